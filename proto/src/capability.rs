@@ -9,19 +9,10 @@ use sha2::Sha256;
 
 use crate::codec::{DecodeError, Put, Reader};
 use crate::ids::{ClusterId, Generation, VolumeId};
+pub use crate::keys::ClusterKey;
 
 /// Bytes of a capability on the wire.
 pub const CAPABILITY_BYTES: usize = 48;
-
-/// The secret that meta servers and storage nodes of one cluster share.
-#[derive(Clone, PartialEq, Eq)]
-pub struct ClusterKey(pub [u8; 32]);
-
-impl std::fmt::Debug for ClusterKey {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("ClusterKey(…)")
-    }
-}
 
 /// What the holder of a capability may do.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

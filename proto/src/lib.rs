@@ -12,6 +12,7 @@ pub mod control;
 pub mod disk;
 pub mod frame;
 pub mod ids;
+pub mod keys;
 pub mod limits;
 pub mod message;
 pub mod planted;

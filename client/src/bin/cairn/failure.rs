@@ -5,6 +5,7 @@ use std::fmt;
 use cairn_client::config::ConfigError;
 use cairn_meta::client::ClientError;
 use cairn_proto::control::Code;
+use cairn_trust::secret_file::SecretError;
 use serde_json::json;
 
 /// Kinds of failure. The numbers and texts are stable: programs rely on them.
@@ -165,6 +166,15 @@ impl std::error::Error for Failure {}
 impl From<ConfigError> for Failure {
     fn from(error: ConfigError) -> Failure {
         Failure::usage(error.to_string())
+    }
+}
+
+impl From<SecretError> for Failure {
+    fn from(error: SecretError) -> Failure {
+        match error {
+            SecretError::Unreadable(..) => Failure::usage(error.to_string()),
+            SecretError::Refused { what, hint } => Failure::usage(what).hint(hint),
+        }
     }
 }
 

@@ -15,8 +15,6 @@ mod failure;
 mod limits;
 mod output;
 mod process;
-mod secret_file;
-mod whole_file;
 
 use std::process::ExitCode;
 

@@ -6,12 +6,12 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::Path;
 use std::time::Instant;
 
+use cairn_trust::whole_file;
 use serde::{Deserialize, Serialize};
 
 use super::layout::Part;
 use crate::failure::{Failure, Kind};
 use crate::limits::{KILL_BOUND, POLL_INTERVAL, PORT_ATTEMPTS_MAX, PORTS};
-use crate::whole_file;
 
 const VERSION: u32 = 1;
 

@@ -8,7 +8,7 @@ use cairn_proto::capability::ClusterKey;
 use super::required;
 use crate::args::Key;
 use crate::failure::Failure;
-use crate::{secret_file, whole_file};
+use cairn_trust::{secret_file, whole_file};
 
 /// Digits of a key: two for each byte.
 const DIGITS: usize = 64;
@@ -70,10 +70,10 @@ mod tests {
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         let key = read(&path).unwrap();
         create(&path).unwrap();
-        assert_eq!(read(&path).unwrap(), key);
+        assert_eq!(read(&path).unwrap().0, key.0);
         let other = dir.path().join("other.key");
         create(&other).unwrap();
-        assert_ne!(read(&other).unwrap(), key);
+        assert_ne!(read(&other).unwrap().0, key.0);
     }
 
     #[test]

@@ -1,0 +1,191 @@
+//! Ed25519 keys (RFC 8032), their fingerprints, and the cluster key. Nothing here draws random numbers or does I/O.
+//!
+//! Certificates, credential files and TLS are in the crate `cairn-trust`.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use ring::signature::{ED25519, Ed25519KeyPair, KeyPair as _, UnparsedPublicKey};
+use ring::{digest, hkdf};
+use zeroize::{Zeroize as _, Zeroizing};
+
+/// Keys that a cluster can revoke at the most.
+pub const REVOKED_KEYS_MAX: usize = 16_384;
+
+/// The DER bytes before the key in an Ed25519 `SubjectPublicKeyInfo` (RFC 8410, section 4).
+const SPKI_PREFIX: [u8; 12] = [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
+
+/// The secret of the metadata servers. Its owner can do everything in the cluster.
+#[derive(Clone)]
+pub struct ClusterKey(pub [u8; 32]);
+
+impl ClusterKey {
+    /// The root: the key that signs certificates, capabilities and device cards. Its seed is HKDF-SHA-256 (RFC 5869) of
+    /// the cluster key, without salt, with info `cairn-root-1`.
+    pub fn root(&self) -> SecretKey {
+        let mut seed = Zeroizing::new([0; 32]);
+        hkdf::Salt::new(hkdf::HKDF_SHA256, &[])
+            .extract(&self.0)
+            .expand(&[b"cairn-root-1"], hkdf::HKDF_SHA256)
+            .and_then(|output| output.fill(&mut *seed))
+            .expect("SHA-256 gives 32 bytes");
+        SecretKey::from_seed(&seed)
+    }
+}
+
+impl Drop for ClusterKey {
+    fn drop(&mut self) {
+        self.0.zeroize();
+    }
+}
+
+impl fmt::Debug for ClusterKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ClusterKey(…)")
+    }
+}
+
+/// The private part of a key pair.
+#[derive(Clone)]
+pub struct SecretKey {
+    seed: Zeroizing<[u8; 32]>,
+    public: PublicKey,
+}
+
+impl SecretKey {
+    /// The key of a seed. The seed must be random, except in tests.
+    pub fn from_seed(seed: &[u8; 32]) -> SecretKey {
+        let public = pair(seed).public_key().as_ref().try_into();
+        SecretKey {
+            seed: Zeroizing::new(*seed),
+            public: PublicKey(public.expect("an Ed25519 key has 32 bytes")),
+        }
+    }
+
+    /// The secret itself, for a credential file.
+    pub fn seed(&self) -> &[u8; 32] {
+        &self.seed
+    }
+
+    /// The public part.
+    pub fn public(&self) -> PublicKey {
+        self.public
+    }
+
+    /// Signs a message. The same key and message always give the same signature.
+    pub fn sign(&self, message: &[u8]) -> Signature {
+        let signature = pair(&self.seed).sign(message);
+        Signature(signature.as_ref().try_into().expect("a signature has 64 bytes"))
+    }
+}
+
+impl fmt::Debug for SecretKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "SecretKey({})", self.public.fingerprint())
+    }
+}
+
+fn pair(seed: &[u8; 32]) -> Ed25519KeyPair {
+    Ed25519KeyPair::from_seed_unchecked(seed).expect("any 32 bytes are a seed")
+}
+
+/// An Ed25519 signature.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Signature(pub [u8; 64]);
+
+/// The public part of a key pair.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct PublicKey(pub [u8; 32]);
+
+impl PublicKey {
+    /// Reads a DER `SubjectPublicKeyInfo`. `None` for another algorithm.
+    pub fn from_spki(der: &[u8]) -> Option<PublicKey> {
+        der.strip_prefix(&SPKI_PREFIX)?.try_into().ok().map(PublicKey)
+    }
+
+    /// The key as a DER `SubjectPublicKeyInfo`.
+    pub fn spki(&self) -> Vec<u8> {
+        [&SPKI_PREFIX[..], &self.0].concat()
+    }
+
+    /// The name of the key.
+    pub fn fingerprint(&self) -> Fingerprint {
+        let hash = digest::digest(&digest::SHA256, &self.spki());
+        Fingerprint(hash.as_ref().try_into().expect("SHA-256 gives 32 bytes"))
+    }
+
+    /// Whether this key signed the message.
+    pub fn has_signed(&self, message: &[u8], signature: &Signature) -> bool {
+        let key = UnparsedPublicKey::new(&ED25519, &self.0);
+        key.verify(message, &signature.0).is_ok()
+    }
+}
+
+/// The public keys of a cluster's root. The list has room for a second key, for a root that is being replaced.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Roots(pub Vec<PublicKey>);
+
+impl Roots {
+    /// Whether one of the roots signed the message.
+    pub fn have_signed(&self, message: &[u8], signature: &Signature) -> bool {
+        self.0.iter().any(|root| root.has_signed(message, signature))
+    }
+}
+
+impl From<PublicKey> for Roots {
+    fn from(root: PublicKey) -> Roots {
+        Roots(vec![root])
+    }
+}
+
+/// The SHA-256 of a public key's `SubjectPublicKeyInfo`. People see `ck1-` and the first 130 bits in base32.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Fingerprint(pub [u8; 32]);
+
+impl Fingerprint {
+    /// `None` unless there are 32 bytes.
+    pub fn from_slice(bytes: &[u8]) -> Option<Fingerprint> {
+        bytes.try_into().ok().map(Fingerprint)
+    }
+}
+
+impl fmt::Display for Fingerprint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        const BASE32: &[u8; 32] = b"abcdefghijklmnopqrstuvwxyz234567";
+        f.write_str("ck1-")?;
+        (0..130).step_by(5).try_for_each(|bit| {
+            let two = u16::from_be_bytes([self.0[bit / 8], self.0[bit / 8 + 1]]);
+            write!(f, "{}", char::from(BASE32[usize::from(two >> (11 - bit % 8)) & 31]))
+        })
+    }
+}
+
+impl fmt::Debug for Fingerprint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+/// The keys that a process refuses.
+pub type RevokedKeys = BTreeSet<Fingerprint>;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The value is what OpenSSL computes: HKDF, the public key of that seed as DER, SHA-256, base32.
+    #[test]
+    fn the_root_of_a_cluster_key_never_changes() {
+        let root = ClusterKey([7; 32]).root().public();
+        assert_eq!(root.fingerprint().to_string(), "ck1-hmfniipcx3pfeqqnessmwvhvaf");
+    }
+
+    #[test]
+    fn a_signature_holds_for_one_key_and_one_message() {
+        let (key, other) = (SecretKey::from_seed(&[1; 32]), SecretKey::from_seed(&[2; 32]));
+        let signature = key.sign(b"this");
+        assert!(key.public().has_signed(b"this", &signature));
+        assert!(!key.public().has_signed(b"that", &signature));
+        assert!(!Roots::from(other.public()).have_signed(b"this", &signature));
+    }
+}

@@ -1,0 +1,321 @@
+//! X.509 certificates (RFC 5280). The root signs each one directly, so there are no chains.
+//!
+//! The claims are URI names: `cairn:cluster/ID`, `cairn:name/NAME`, `cairn:role/ROLE`, `cairn:tenant/T`,
+//! `cairn:volume/ID` and `cairn:expires/UNIX_SECONDS`.
+
+use std::time::Duration;
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use cairn_proto::ids::{ClusterId, VolumeId};
+use cairn_proto::keys::{ClusterKey, Fingerprint, PublicKey, Roots, SecretKey};
+use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, KeyUsagePurpose, SanType};
+use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime};
+use webpki::EndEntityCert;
+
+use crate::limits::CERTIFICATE_BYTES_MAX;
+use crate::{Credential, Distrust, Role, Roles, draw_key};
+
+/// The DNS name in every certificate, for clients that compare names.
+pub(crate) const DNS_NAME: &str = "cairn";
+/// Ends the name in a certificate that an owner of the cluster key made for itself. No principal's name has an `@`.
+const SELF_MADE: &str = "@cluster-key";
+/// The last second of 9999. In a certificate it means "no expiry" (RFC 5280, 4.1.2.5).
+const NEVER_UNIX_S: u64 = 253_402_300_799;
+
+/// What a certificate says about its owner. All text is ASCII.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Claims {
+    /// The principal.
+    pub name: String,
+    /// Its roles.
+    pub roles: Roles,
+    /// Its tenants; empty for all.
+    pub tenants: Vec<String>,
+    /// The volumes of a guest.
+    pub volumes: Vec<VolumeId>,
+    /// When the certificate ends, in seconds since 1970.
+    pub expires_unix_s: Option<u64>,
+}
+
+impl Claims {
+    /// A principal of all tenants that never expires.
+    pub fn new(name: &str, roles: &[Role]) -> Claims {
+        Claims {
+            name: name.to_string(),
+            roles: Roles::of(roles),
+            ..Claims::default()
+        }
+    }
+
+    /// The claims that the owner of the cluster key gives itself for one run.
+    pub(crate) fn self_made(name: &str, role: Role) -> Claims {
+        Claims::new(&format!("{name}{SELF_MADE}"), &[role])
+    }
+
+    /// Whether an owner of the cluster key made the certificate for itself. Meta has no principal for it.
+    pub fn is_self_made(&self) -> bool {
+        self.name.ends_with(SELF_MADE)
+    }
+
+    fn uris(&self, cluster: ClusterId) -> Vec<String> {
+        let mut uris = vec![format!("cairn:cluster/{cluster}"), format!("cairn:name/{}", self.name)];
+        uris.extend(self.roles.iter().map(|role| format!("cairn:role/{role}")));
+        uris.extend(self.tenants.iter().map(|tenant| format!("cairn:tenant/{tenant}")));
+        uris.extend(self.volumes.iter().map(|volume| format!("cairn:volume/{volume}")));
+        uris.extend(self.expires_unix_s.map(|end| format!("cairn:expires/{end}")));
+        uris
+    }
+
+    fn from_uris<'a>(uris: impl Iterator<Item = &'a str>) -> Option<(ClusterId, Claims)> {
+        let (mut cluster, mut claims) = (None, Claims::default());
+        for uri in uris {
+            match uri.strip_prefix("cairn:")?.split_once('/')? {
+                ("cluster", id) => cluster = Some(id.parse().ok()?),
+                ("name", name) => claims.name = name.to_string(),
+                ("role", role) => claims.roles = claims.roles.with(role.parse().ok()?),
+                ("tenant", tenant) => claims.tenants.push(tenant.to_string()),
+                ("volume", id) => claims.volumes.push(VolumeId(id.parse().ok()?)),
+                ("expires", end) => claims.expires_unix_s = Some(end.parse().ok()?),
+                // An unknown claim could be a restriction.
+                _ => return None,
+            }
+        }
+        Some((cluster?, claims))
+    }
+}
+
+/// The owner of a certificate that the root signed.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Peer {
+    /// Its key.
+    pub fingerprint: Fingerprint,
+    /// What the root says about it.
+    pub claims: Claims,
+}
+
+impl Peer {
+    /// Reads a DER certificate, and checks that a root of this cluster signed it. Expiry and revocation are left to
+    /// [`Identity::check`](crate::Identity::check).
+    ///
+    /// # Errors
+    /// [`Distrust::ForeignCluster`] or [`Distrust::NotSigned`].
+    pub fn of(der: &[u8], cluster: ClusterId, roots: &Roots) -> Result<Peer, Distrust> {
+        if der.len() > CERTIFICATE_BYTES_MAX {
+            return Err(Distrust::NotSigned);
+        }
+        let der = CertificateDer::from(der);
+        let parsed = EndEntityCert::try_from(&der).map_err(|_| Distrust::NotSigned)?;
+        let (theirs, claims) = Claims::from_uris(parsed.valid_uri_names()).ok_or(Distrust::NotSigned)?;
+        if theirs != cluster {
+            return Err(Distrust::ForeignCluster { ours: cluster, theirs });
+        }
+        match PublicKey::from_spki(&parsed.subject_public_key_info()) {
+            Some(key) if roots.0.iter().any(|root| is_signed(&parsed, root)) => Ok(Peer {
+                fingerprint: key.fingerprint(),
+                claims,
+            }),
+            _ => Err(Distrust::NotSigned),
+        }
+    }
+}
+
+/// Only the root's key counts: the issuer's name and the clock do not.
+fn is_signed(certificate: &EndEntityCert<'_>, root: &PublicKey) -> bool {
+    let spki = root.spki();
+    let anchors = [TrustAnchor {
+        subject: certificate.issuer().into(),
+        // An anchor has the content without tag and length.
+        subject_public_key_info: spki[2..].into(),
+        name_constraints: None,
+    }];
+    let (time, usage) = (
+        UnixTime::since_unix_epoch(Duration::ZERO),
+        webpki::KeyUsage::client_auth(),
+    );
+    certificate
+        .verify_for_usage(&[webpki::ring::ED25519], &anchors, &[], time, usage, None, None)
+        .is_ok()
+}
+
+/// A certificate in DER.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Certificate(pub Vec<u8>);
+
+impl Certificate {
+    /// The certificate as QEMU, libnbd and curl read it.
+    pub fn pem(&self) -> String {
+        pem("CERTIFICATE", &self.0)
+    }
+}
+
+/// RFC 7468.
+pub(crate) fn pem(label: &str, der: &[u8]) -> String {
+    let mut text = String::with_capacity(2 * der.len() + 128);
+    text += &format!("-----BEGIN {label}-----\n");
+    for line in der.chunks(48) {
+        BASE64_STANDARD.encode_string(line, &mut text);
+        text.push('\n');
+    }
+    text + &format!("-----END {label}-----\n")
+}
+
+/// The root of a cluster with its private key. Only an owner of the cluster key has it.
+#[derive(Clone, Debug)]
+pub struct Authority {
+    cluster: ClusterId,
+    root: SecretKey,
+}
+
+impl Authority {
+    /// The authority of the cluster with this id and key.
+    pub fn new(cluster: ClusterId, key: &ClusterKey) -> Authority {
+        Authority {
+            cluster,
+            root: key.root(),
+        }
+    }
+
+    /// The cluster's id.
+    pub fn cluster(&self) -> ClusterId {
+        self.cluster
+    }
+
+    /// The key that signs.
+    pub fn root(&self) -> &SecretKey {
+        &self.root
+    }
+
+    /// The root's own certificate, for clients that want a CA. It is the same at each call.
+    pub fn root_certificate(&self) -> Certificate {
+        let signed = self.root_params().self_signed(&Signer::new(&self.root));
+        Certificate(signed.expect("the root's parameters are fixed").der().to_vec())
+    }
+
+    /// Signs a certificate for a key. `hosts` are DNS names or IP addresses, for clients that compare names.
+    ///
+    /// # Panics
+    /// A claim or a host is not ASCII. Meta checks that before it registers a principal.
+    pub fn certify(&self, key: PublicKey, claims: &Claims, hosts: &[String]) -> Certificate {
+        let mut params = params(&claims.name, key, claims.expires_unix_s);
+        let ascii = |text: &str| text.try_into().expect("claims and hosts are ASCII");
+        let host = |host: &String| {
+            host.parse()
+                .map_or_else(|_| SanType::DnsName(ascii(host)), SanType::IpAddress)
+        };
+        let names = &mut params.subject_alt_names;
+        names.push(SanType::DnsName(ascii(DNS_NAME)));
+        names.extend(hosts.iter().map(host));
+        names.extend(claims.uris(self.cluster).iter().map(|uri| SanType::URI(ascii(uri))));
+        params.is_ca = IsCa::ExplicitNoCa;
+        params.use_authority_key_identifier_extension = true;
+        // TLS 1.3 enciphers no keys, but QEMU refuses a certificate without that usage.
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment];
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth];
+        let issuer = rcgen::Issuer::new(self.root_params(), Signer::new(&self.root));
+        let signed = params.signed_by(&Subject(key), &issuer);
+        Certificate(signed.expect("the parameters are complete").der().to_vec())
+    }
+
+    /// Draws a key and certifies it. The credential names no metadata server, and meta does not know the key yet.
+    pub fn issue(&self, claims: &Claims, hosts: &[String]) -> Credential {
+        let key = draw_key();
+        Credential {
+            cluster: self.cluster,
+            meta: Vec::new(),
+            roots: self.root.public().into(),
+            name: claims.name.clone(),
+            certificate: self.certify(key.public(), claims, hosts),
+            key,
+            cluster_key: None,
+        }
+    }
+
+    fn root_params(&self) -> CertificateParams {
+        let mut params = params(&format!("Cairn cluster {}", self.cluster), self.root.public(), None);
+        params.is_ca = IsCa::Ca(rcgen::BasicConstraints::Constrained(0));
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+        params
+    }
+}
+
+/// Valid from 1970, so that a wrong clock stops no cluster.
+fn params(name: &str, key: PublicKey, expires_unix_s: Option<u64>) -> CertificateParams {
+    let fingerprint = key.fingerprint().0;
+    let end_unix_s = expires_unix_s.map_or(NEVER_UNIX_S, |end| end.min(NEVER_UNIX_S));
+    let mut params = CertificateParams::default();
+    params.distinguished_name.push(DnType::CommonName, name);
+    params.serial_number = Some(fingerprint[..16].to_vec().into());
+    params.key_identifier_method = rcgen::KeyIdMethod::PreSpecified(fingerprint[..20].to_vec());
+    params.not_before = rcgen::date_time_ymd(1970, 1, 1);
+    params.not_after = params.not_before + Duration::from_secs(end_unix_s);
+    params
+}
+
+/// The day of a time in UTC, such as `2027-01-02`.
+pub(crate) fn day(unix_s: u64) -> String {
+    let time = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(unix_s.min(NEVER_UNIX_S));
+    time.date().to_string()
+}
+
+struct Subject(PublicKey);
+
+impl rcgen::PublicKeyData for Subject {
+    fn der_bytes(&self) -> &[u8] {
+        &self.0.0
+    }
+
+    fn algorithm(&self) -> &'static rcgen::SignatureAlgorithm {
+        &rcgen::PKCS_ED25519
+    }
+}
+
+struct Signer<'a>(&'a SecretKey, Subject);
+
+impl Signer<'_> {
+    fn new(key: &SecretKey) -> Signer<'_> {
+        Signer(key, Subject(key.public()))
+    }
+}
+
+impl rcgen::PublicKeyData for Signer<'_> {
+    fn der_bytes(&self) -> &[u8] {
+        self.1.der_bytes()
+    }
+
+    fn algorithm(&self) -> &'static rcgen::SignatureAlgorithm {
+        self.1.algorithm()
+    }
+}
+
+impl rcgen::SigningKey for Signer<'_> {
+    fn sign(&self, message: &[u8]) -> Result<Vec<u8>, rcgen::Error> {
+        Ok(self.0.sign(message).0.to_vec())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn claims_come_back_and_no_byte_of_a_certificate_can_be_changed() {
+        let claims = Claims {
+            tenants: vec!["a".into(), "b".into()],
+            volumes: vec![VolumeId(7)],
+            expires_unix_s: Some(1_798_848_000),
+            ..Claims::new("vm1", &[Role::Guest, Role::Backup])
+        };
+        let authority = Authority::new(ClusterId([1; 16]), &ClusterKey([1; 32]));
+        let issued = authority.issue(&claims, &["10.0.0.1".into(), "host.example".into()]);
+        let read = |der: &[u8]| Peer::of(der, issued.cluster, &issued.roots);
+        let fingerprint = issued.key.public().fingerprint();
+        assert_eq!(read(&issued.certificate.0), Ok(Peer { fingerprint, claims }));
+        for at in 0..issued.certificate.0.len() {
+            let mut changed = issued.certificate.0.clone();
+            changed[at] ^= 1;
+            assert!(read(&changed).is_err(), "byte {at}");
+        }
+        assert_eq!(read(&authority.root_certificate().0), Err(Distrust::NotSigned));
+        assert_eq!(day(1_798_848_000), "2027-01-02");
+    }
+}

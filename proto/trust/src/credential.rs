@@ -1,0 +1,195 @@
+//! The credential file: all that a host, a person or a tool needs to reach a cluster.
+
+use std::path::Path;
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use cairn_proto::ids::ClusterId;
+use cairn_proto::keys::{ClusterKey, PublicKey, Roots, SecretKey};
+use toml::de::{DeTable, DeValue};
+use zeroize::Zeroizing;
+
+use crate::certificate::pem;
+use crate::limits::{ROOTS_MAX, SECRET_FILE_BYTES_MAX};
+use crate::secret_file::{self, SecretError};
+use crate::{Authority, Certificate, Claims, Peer, Role};
+
+const KEY_PREFIX: &str = "ed25519:";
+/// The DER bytes before the seed in an Ed25519 private key (RFC 8410, section 7).
+const PKCS8_PREFIX: [u8; 16] = *b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
+
+/// The content of a credential file.
+#[derive(Clone, Debug)]
+pub struct Credential {
+    /// The cluster that it opens.
+    pub cluster: ClusterId,
+    /// `host:port` of the metadata servers.
+    pub meta: Vec<String>,
+    /// The cluster's root.
+    pub roots: Roots,
+    /// The principal.
+    pub name: String,
+    /// The principal's private key.
+    pub key: SecretKey,
+    /// The root's certificate for that key.
+    pub certificate: Certificate,
+    /// Only with role `meta`.
+    pub cluster_key: Option<ClusterKey>,
+}
+
+impl Credential {
+    /// Reads a credential file.
+    ///
+    /// # Errors
+    /// The file can't be read, is open to others, or is no credential.
+    pub fn load(path: impl AsRef<Path>) -> Result<Credential, SecretError> {
+        let path = path.as_ref();
+        Credential::parse(&secret_file::read(path)?).map_err(|why| SecretError::Refused {
+            what: format!("{} is no credential ({why})", path.display()),
+            hint: "copy the file again, or ask an operator for a new one".to_string(),
+        })
+    }
+
+    /// Reads the content of a credential file, and checks that its parts belong together.
+    ///
+    /// # Errors
+    /// What is wrong. The words never quote the file, because it has secrets.
+    pub fn parse(content: &[u8]) -> Result<Credential, String> {
+        let text = std::str::from_utf8(content).map_err(|_| "it is not text")?;
+        let table = DeTable::parse(text).map_err(|_| "it is not TOML")?.into_inner();
+        let version = field(&table, "version", |value| Some(value.as_integer()?.as_str() == "1"))?;
+        if !version {
+            return Err("this program reads only version 1".to_string());
+        }
+        let text = |value: &DeValue<'_>| value.as_str().map(str::to_string);
+        let root = |value: &DeValue<'_>| Some(PublicKey(*key_bytes(value, KEY_PREFIX)?));
+        let roots = |value: &DeValue<'_>| list(value, root).filter(|roots| roots.len() <= ROOTS_MAX);
+        let der = |value: &DeValue<'_>| BASE64_STANDARD.decode(value.as_str()?).ok();
+        let cluster_key = || field(&table, "cluster_key", |value| Some(ClusterKey(*key_bytes(value, "")?)));
+        let credential = Credential {
+            cluster: field(&table, "cluster", |value| value.as_str()?.parse().ok())?,
+            meta: field(&table, "meta", |value| list(value, text))?,
+            roots: Roots(field(&table, "root", roots)?),
+            name: field(&table, "name", text)?,
+            key: SecretKey::from_seed(&*field(&table, "key", |value| key_bytes(value, KEY_PREFIX))?),
+            certificate: Certificate(field(&table, "certificate", der)?),
+            cluster_key: table.contains_key("cluster_key").then(cluster_key).transpose()?,
+        };
+        credential.owner()?;
+        Ok(credential)
+    }
+
+    /// What the certificate says.
+    ///
+    /// # Errors
+    /// The parts of the credential do not belong together.
+    pub fn owner(&self) -> Result<Peer, String> {
+        let owner = Peer::of(&self.certificate.0, self.cluster, &self.roots).map_err(|why| why.to_string())?;
+        if owner.fingerprint != self.key.public().fingerprint() || owner.claims.name != self.name {
+            return Err("the certificate is for another key or name".to_string());
+        }
+        match &self.cluster_key {
+            Some(key) if !self.roots.0.contains(&key.root().public()) => {
+                Err("`cluster_key` is the key of another cluster".to_string())
+            }
+            _ => Ok(owner),
+        }
+    }
+
+    /// The content of the file.
+    pub fn text(&self) -> Zeroizing<String> {
+        let root = |root: &PublicKey| format!("{KEY_PREFIX}{}", BASE64_STANDARD.encode(root.0));
+        let roots: Vec<String> = self.roots.0.iter().map(root).collect();
+        // A string that grows would leave copies of the secrets behind.
+        let mut text = Zeroizing::new(String::with_capacity(SECRET_FILE_BYTES_MAX));
+        text.push_str(&format!(
+            "# A credential of Cairn. Keep it secret: mode 0600 or 0640.\n\
+             version = 1\ncluster = \"{}\"\nmeta = {:?}\nroot = {roots:?}\nname = {:?}\n",
+            self.cluster, self.meta, self.name
+        ));
+        let mut line = |name: &str, prefix: &str, bytes: &[u8]| {
+            text.push_str(&format!("{name} = \"{prefix}"));
+            BASE64_STANDARD.encode_string(bytes, &mut text);
+            text.push_str("\"\n");
+        };
+        line("key", KEY_PREFIX, self.key.seed());
+        line("certificate", "", &self.certificate.0);
+        if let Some(key) = &self.cluster_key {
+            line("cluster_key", "", &key.0);
+        }
+        text
+    }
+
+    /// The private key as QEMU and libnbd read it.
+    pub fn key_pem(&self) -> Zeroizing<String> {
+        Zeroizing::new(pem("PRIVATE KEY", &self.pkcs8()))
+    }
+
+    pub(crate) fn pkcs8(&self) -> Zeroizing<Vec<u8>> {
+        Zeroizing::new([&PKCS8_PREFIX[..], self.key.seed()].concat())
+    }
+
+    /// The cluster's root, if the credential has the cluster key.
+    pub fn authority(&self) -> Option<Authority> {
+        self.cluster_key.as_ref().map(|key| Authority::new(self.cluster, key))
+    }
+
+    /// A new key with this role, for one run of a process. `None` without the cluster key.
+    pub fn self_made(&self, role: Role) -> Option<Credential> {
+        let made = self.authority()?.issue(&Claims::self_made(&self.name, role), &[]);
+        Some(Credential {
+            meta: self.meta.clone(),
+            roots: self.roots.clone(),
+            ..made
+        })
+    }
+}
+
+fn field<T>(table: &DeTable<'_>, name: &str, read: impl FnOnce(&DeValue<'_>) -> Option<T>) -> Result<T, String> {
+    let value = table.get(name).ok_or_else(|| format!("`{name}` is missing"))?;
+    read(value.get_ref()).ok_or_else(|| format!("`{name}` is damaged"))
+}
+
+fn list<T>(value: &DeValue<'_>, read: impl Fn(&DeValue<'_>) -> Option<T>) -> Option<Vec<T>> {
+    value.as_array()?.iter().map(|item| read(item.get_ref())).collect()
+}
+
+fn key_bytes(value: &DeValue<'_>, prefix: &str) -> Option<Zeroizing<[u8; 32]>> {
+    let bytes = Zeroizing::new(BASE64_STANDARD.decode(value.as_str()?.strip_prefix(prefix)?).ok()?);
+    bytes[..].try_into().ok().map(Zeroizing::new)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn credential(cluster: u8) -> Credential {
+        let key = ClusterKey([cluster; 32]);
+        let claims = Claims::new(&format!("host-{cluster}"), &[Role::Node]);
+        let issued = Authority::new(ClusterId([cluster; 16]), &key).issue(&claims, &[]);
+        Credential {
+            meta: vec!["10.0.0.1:7401".into(), "[::1]:7401".into()],
+            cluster_key: Some(key),
+            ..issued
+        }
+    }
+
+    #[test]
+    fn a_file_is_read_as_written_and_refused_with_a_line_of_another_file() {
+        let (text, other) = (credential(1).text(), credential(2).text());
+        assert_eq!(Credential::parse(text.as_bytes()).unwrap().text(), text);
+        let differing: Vec<_> = text.lines().zip(other.lines()).filter(|(a, b)| a != b).collect();
+        assert_eq!(differing.len(), 6);
+        for (own, foreign) in differing {
+            assert!(
+                Credential::parse(text.replace(own, foreign).as_bytes()).is_err(),
+                "{own}"
+            );
+        }
+    }
+
+    #[test]
+    fn an_error_quotes_no_secret() {
+        let broken = credential(1).text().replace("\nkey = \"", "\nkey = ");
+        assert_eq!(Credential::parse(broken.as_bytes()).unwrap_err(), "it is not TOML");
+    }
+}

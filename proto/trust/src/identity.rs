@@ -1,0 +1,197 @@
+//! Who a running process is, and which keys it refuses.
+
+use std::fmt;
+use std::sync::Arc;
+
+use cairn_proto::ids::ClusterId;
+use cairn_proto::keys::{Fingerprint, REVOKED_KEYS_MAX, RevokedKeys, Roots};
+use rustls::pki_types::{PrivatePkcs8KeyDer, UnixTime};
+use rustls::sign::CertifiedKey;
+use tokio::sync::watch;
+
+use crate::certificate::day;
+use crate::{Claims, Credential, Peer};
+
+/// The key of a process and the list of revoked keys. Clones share both, and all threads see each change.
+#[derive(Clone, Debug)]
+pub struct Identity {
+    cluster: ClusterId,
+    roots: Roots,
+    key: watch::Sender<Arc<OwnKey>>,
+    revoked: watch::Sender<Arc<RevokedKeys>>,
+}
+
+/// A key of this process with its certificate. A connection keeps the key that it began with.
+#[derive(Debug)]
+pub struct OwnKey {
+    /// The name of the key.
+    pub fingerprint: Fingerprint,
+    /// What the certificate says.
+    pub claims: Claims,
+    pub(crate) certified: Arc<CertifiedKey>,
+}
+
+impl OwnKey {
+    fn of(credential: &Credential) -> Arc<OwnKey> {
+        let Peer { fingerprint, claims } = credential.owner().expect("the credential is whole");
+        let key = rustls::crypto::ring::sign::any_eddsa_type(&PrivatePkcs8KeyDer::from(&credential.pkcs8()[..]));
+        let chain = vec![credential.certificate.0.clone().into()];
+        Arc::new(OwnKey {
+            fingerprint,
+            claims,
+            certified: Arc::new(CertifiedKey::new(chain, key.expect("any seed is a key"))),
+        })
+    }
+}
+
+impl Identity {
+    /// The owner of a credential. No key is known to be revoked yet.
+    ///
+    /// # Panics
+    /// [`Credential::owner`] fails. It does not fail for a credential that was loaded or issued.
+    pub fn new(credential: &Credential) -> Identity {
+        Identity {
+            cluster: credential.cluster,
+            roots: credential.roots.clone(),
+            key: watch::Sender::new(OwnKey::of(credential)),
+            revoked: watch::Sender::default(),
+        }
+    }
+
+    /// The cluster's id.
+    pub fn cluster(&self) -> ClusterId {
+        self.cluster
+    }
+
+    /// The cluster's root.
+    pub fn roots(&self) -> &Roots {
+        &self.roots
+    }
+
+    /// The newest key of the process.
+    pub fn key(&self) -> Arc<OwnKey> {
+        self.key.borrow().clone()
+    }
+
+    /// Tells of each [rotation](Self::rotate).
+    pub fn watch_key(&self) -> watch::Receiver<Arc<OwnKey>> {
+        self.key.subscribe()
+    }
+
+    /// Goes on with the key of a new credential. Returns whether the key differs.
+    ///
+    /// # Errors
+    /// The credential is of another cluster, root or principal. Nothing changes.
+    pub fn rotate(&self, credential: &Credential) -> Result<bool, String> {
+        let (old, new) = (self.key(), OwnKey::of(credential));
+        if credential.cluster != self.cluster || credential.roots != self.roots || new.claims.name != old.claims.name {
+            return Err(format!(
+                "the new credential is `{}` of cluster {}, but this process is `{}` of cluster {}: restart it to change that",
+                new.claims.name, credential.cluster, old.claims.name, self.cluster
+            ));
+        }
+        let differs = new.fingerprint != old.fingerprint;
+        if differs {
+            self.key.send_replace(new);
+        }
+        Ok(differs)
+    }
+
+    /// The keys that are known to be revoked.
+    pub fn revoked(&self) -> Arc<RevokedKeys> {
+        self.revoked.borrow().clone()
+    }
+
+    /// Tells when more keys are revoked.
+    pub fn watch_revoked(&self) -> watch::Receiver<Arc<RevokedKeys>> {
+        self.revoked.subscribe()
+    }
+
+    /// Refuses these keys from now on. A key never leaves the list.
+    pub fn revoke(&self, keys: impl IntoIterator<Item = Fingerprint>) {
+        self.revoked.send_if_modified(|revoked| {
+            let before = revoked.len();
+            for key in keys {
+                if revoked.len() < REVOKED_KEYS_MAX && !revoked.contains(&key) {
+                    Arc::make_mut(revoked).insert(key);
+                }
+            }
+            revoked.len() > before
+        });
+    }
+
+    /// Judges a peer's DER certificate: the root signed it, it has not expired, and its key is not revoked. The caller
+    /// judges the roles. The certificate must come from a finished handshake, which proves that the peer has the key.
+    ///
+    /// # Errors
+    /// Why the peer is refused, in words that the peer may hear.
+    pub fn check(&self, certificate: Option<&[u8]>) -> Result<Peer, Distrust> {
+        let peer = Peer::of(certificate.ok_or(Distrust::NoCertificate)?, self.cluster, &self.roots)?;
+        self.recheck(&peer)?;
+        Ok(peer)
+    }
+
+    /// Judges a peer again that [`check`](Self::check) accepted earlier.
+    ///
+    /// # Errors
+    /// Its key was revoked, or its certificate has expired.
+    pub fn recheck(&self, peer: &Peer) -> Result<(), Distrust> {
+        if self.revoked.borrow().contains(&peer.fingerprint) {
+            return Err(Distrust::UnknownKey(peer.claims.name.clone(), peer.fingerprint));
+        }
+        match peer.claims.expires_unix_s {
+            Some(end) if UnixTime::now().as_secs() >= end => Err(Distrust::Expired(peer.claims.name.clone(), end)),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Why a peer is refused.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Distrust {
+    /// The peer showed no certificate.
+    NoCertificate,
+    /// The root of this cluster did not sign the certificate.
+    NotSigned,
+    /// The certificate names another cluster.
+    ForeignCluster {
+        /// The cluster of this process.
+        ours: ClusterId,
+        /// The cluster of the peer.
+        theirs: ClusterId,
+    },
+    /// The key of this principal is revoked, or was never registered.
+    UnknownKey(String, Fingerprint),
+    /// The certificate of this principal ended at this time, in seconds since 1970.
+    Expired(String, u64),
+    /// This principal belongs to the cluster, but is not the server that was called.
+    WrongServer(String, Fingerprint),
+}
+
+impl fmt::Display for Distrust {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Distrust::NoCertificate => f.write_str(
+                "no credential was given: say --credential FILE; an operator makes one with `cairn access create`",
+            ),
+            Distrust::NotSigned => f.write_str("this cluster did not sign the certificate: ask for a new credential"),
+            Distrust::ForeignCluster { ours, theirs } => write!(
+                f,
+                "this credential is for cluster {theirs}, here is {ours}: check the address, or use another credential"
+            ),
+            Distrust::UnknownKey(name, key) => {
+                write!(f, "this cluster knows no `{name}` ({key}): ask for a new credential")
+            }
+            Distrust::Expired(name, end) => {
+                write!(
+                    f,
+                    "the credential `{name}` ended on {}: `cairn access rotate {name}`",
+                    day(*end)
+                )
+            }
+            Distrust::WrongServer(name, key) => write!(f, "`{name}` ({key}) answered in the place of another server"),
+        }
+    }
+}
+
+impl std::error::Error for Distrust {}

@@ -1,0 +1,37 @@
+#![doc = include_str!("../DESIGN.md")]
+#![forbid(unsafe_code)]
+
+mod certificate;
+mod credential;
+mod identity;
+pub mod limits;
+pub mod lobby;
+mod role;
+pub mod secret_file;
+pub mod tls;
+pub mod whole_file;
+
+pub use certificate::{Authority, Certificate, Claims, Peer};
+pub use credential::Credential;
+pub use identity::{Distrust, Identity, OwnKey};
+pub use role::{Role, Roles};
+pub use {rustls, tokio_rustls};
+
+use cairn_proto::keys::SecretKey;
+use zeroize::Zeroizing;
+
+/// Random bytes from the kernel, good for keys.
+///
+/// # Panics
+/// The kernel has no random numbers. Every Linux that runs Cairn has them.
+#[expect(clippy::disallowed_methods, reason = "keys come from here")]
+pub fn random<const N: usize>() -> Zeroizing<[u8; N]> {
+    let mut bytes = Zeroizing::new([0; N]);
+    getrandom::fill(&mut *bytes).expect("the kernel gives random numbers");
+    bytes
+}
+
+/// Draws a new key pair.
+pub fn draw_key() -> SecretKey {
+    SecretKey::from_seed(&random())
+}

@@ -1,0 +1,22 @@
+//! Bounds of credentials, and of peers that have not proved who they are.
+
+use std::time::Duration;
+
+/// Bytes of a file with a secret at the most.
+pub const SECRET_FILE_BYTES_MAX: usize = 16 << 10;
+/// Bytes of a certificate at the most.
+pub const CERTIFICATE_BYTES_MAX: usize = 5 << 10;
+/// Roots in a credential at the most: two while the root is replaced.
+pub const ROOTS_MAX: usize = 2;
+
+/// Bytes that a stranger may send.
+pub const STRANGER_BYTES_MAX: usize = 8 << 10;
+/// How long a stranger may stay.
+pub const STRANGER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Strangers at one port at the most.
+pub const STRANGERS_MAX: usize = 256;
+/// Strangers from one address at one port at the most.
+pub const STRANGERS_PER_ADDRESS_MAX: usize = 16;
+
+// The rest of a handshake must fit beside the certificate.
+const _: () = assert!(CERTIFICATE_BYTES_MAX + (3 << 10) <= STRANGER_BYTES_MAX);

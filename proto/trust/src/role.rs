@@ -1,0 +1,100 @@
+//! Roles. The table of what each role may call is in `meta/src/state/access.rs`.
+
+use std::fmt;
+use std::str::FromStr;
+
+/// What the owner of a credential does. The numbers are bits in the metadata.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[repr(u8)]
+pub enum Role {
+    /// Runs the cluster.
+    Operator = 1,
+    /// Reads the state of the cluster, but no data.
+    Observer = 2,
+    /// Reads and writes the volumes of its tenants.
+    Hypervisor = 4,
+    /// Creates, grows and deletes the volumes of its tenants.
+    Provisioner = 8,
+    /// Backs up the volumes of its tenants.
+    Backup = 16,
+    /// Serves devices.
+    Node = 32,
+    /// Has the cluster key, and may run a metadata server.
+    Meta = 64,
+    /// Opens the volumes of its certificate over NBD.
+    Guest = 128,
+}
+
+impl Role {
+    /// Every role.
+    pub const ALL: [Role; 8] = {
+        use Role::*;
+        [Operator, Observer, Hypervisor, Provisioner, Backup, Node, Meta, Guest]
+    };
+
+    /// The name in commands and certificates.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Role::Operator => "operator",
+            Role::Observer => "observer",
+            Role::Hypervisor => "hypervisor",
+            Role::Provisioner => "provisioner",
+            Role::Backup => "backup",
+            Role::Node => "node",
+            Role::Meta => "meta",
+            Role::Guest => "guest",
+        }
+    }
+}
+
+impl fmt::Display for Role {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
+impl FromStr for Role {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Role, String> {
+        let role = Role::ALL.into_iter().find(|role| role.as_str() == text);
+        role.ok_or_else(|| format!("there is no such role: choose from {}", Roles::of(&Role::ALL)))
+    }
+}
+
+/// A set of roles, as bits.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Roles(pub u8);
+
+impl Roles {
+    /// The set of these roles.
+    pub fn of(roles: &[Role]) -> Roles {
+        roles.iter().copied().fold(Roles(0), Roles::with)
+    }
+
+    /// Whether the role is in the set.
+    pub fn has(self, role: Role) -> bool {
+        self.0 & role as u8 != 0
+    }
+
+    /// The set with one more role.
+    pub fn with(self, role: Role) -> Roles {
+        Roles(self.0 | role as u8)
+    }
+
+    /// The set without a role.
+    pub fn without(self, role: Role) -> Roles {
+        Roles(self.0 & !(role as u8))
+    }
+
+    /// The roles, in the order of [`Role::ALL`].
+    pub fn iter(self) -> impl Iterator<Item = Role> {
+        Role::ALL.into_iter().filter(move |role| self.has(*role))
+    }
+}
+
+impl fmt::Display for Roles {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.iter().map(Role::as_str).collect::<Vec<_>>().join(","))
+    }
+}

@@ -1,0 +1,130 @@
+//! Files with secrets.
+
+use std::fmt;
+use std::fs::OpenOptions;
+use std::io::{self, Read as _};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::OFlags;
+use rustix::io::Errno;
+use zeroize::Zeroizing;
+
+use crate::limits::SECRET_FILE_BYTES_MAX;
+
+/// Bits of a mode that let others read the file, or anybody but the owner change it.
+const OPEN_TO_OTHERS: u32 = 0o037;
+
+/// Why a file with a secret is not used.
+#[derive(Debug)]
+pub enum SecretError {
+    /// The file can't be read.
+    Unreadable(PathBuf, io::Error),
+    /// The file is not safe, or its content is wrong.
+    Refused {
+        /// What is wrong.
+        what: String,
+        /// What to do.
+        hint: String,
+    },
+}
+
+impl fmt::Display for SecretError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            SecretError::Unreadable(path, error) => write!(f, "can't read {}: {error}", path.display()),
+            SecretError::Refused { what, hint } => write!(f, "{what}: {hint}"),
+        }
+    }
+}
+
+impl std::error::Error for SecretError {}
+
+/// Reads a file with a secret, of at most 16 KiB.
+///
+/// # Errors
+/// The file is not a regular file of this user or root, or others can read or change it. Its group may read it.
+pub fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, SecretError> {
+    let name = path.display();
+    let unreadable = |error| SecretError::Unreadable(path.to_path_buf(), error);
+    let refuse = |what: &str, hint: &str| {
+        Err(SecretError::Refused {
+            what: format!("{name} {what}"),
+            hint: hint.to_string(),
+        })
+    };
+    // A link could lead to any file, and a pipe would wait for ever.
+    let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed();
+    let file = match OpenOptions::new().read(true).custom_flags(flags).open(path) {
+        Err(error) if Errno::from_io_error(&error) == Some(Errno::LOOP) => {
+            return refuse("is a link", "name the file itself");
+        }
+        opened => opened.map_err(unreadable)?,
+    };
+    let found = file.metadata().map_err(unreadable)?;
+    if !found.is_file() {
+        return refuse("is no regular file", "check the path");
+    }
+    let user = rustix::process::geteuid().as_raw();
+    if found.uid() != user && found.uid() != 0 {
+        return refuse(
+            "belongs to another user, who could change it",
+            &format!("chown {user} {name}"),
+        );
+    }
+    if found.mode() & OPEN_TO_OTHERS != 0 {
+        let verb = if found.mode() & 0o004 != 0 {
+            "read"
+        } else {
+            "changed or run"
+        };
+        return refuse(&format!("can be {verb} by others"), &format!("chmod 600 {name}"));
+    }
+    // A buffer that grows would leave copies of the secret behind.
+    let mut content = Zeroizing::new(Vec::with_capacity(2 * SECRET_FILE_BYTES_MAX));
+    let mut file = file.take(SECRET_FILE_BYTES_MAX as u64 + 1);
+    file.read_to_end(&mut content).map_err(unreadable)?;
+    if content.len() > SECRET_FILE_BYTES_MAX {
+        return refuse("is too long for a secret", "check the path");
+    }
+    Ok(content)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::{PermissionsExt as _, symlink};
+
+    use super::*;
+
+    #[test]
+    fn only_a_file_that_others_can_neither_read_nor_change_is_read() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("secret");
+        fs::write(&path, "it").unwrap();
+        for (mode, is_fine) in [
+            (0o600, true),
+            (0o400, true),
+            (0o640, true),
+            (0o644, false),
+            (0o660, false),
+            (0o601, false),
+        ] {
+            fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
+            match read(&path) {
+                Ok(content) => assert!(is_fine && *content == b"it", "{mode:o}"),
+                Err(failure) => assert!(
+                    !is_fine && failure.to_string().contains("by others"),
+                    "{mode:o}: {failure}"
+                ),
+            }
+        }
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
+        let link = dir.path().join("link");
+        symlink(&path, &link).unwrap();
+        assert!(read(&link).unwrap_err().to_string().contains("is a link"));
+        assert!(read(dir.path()).unwrap_err().to_string().contains("no regular file"));
+        fs::write(&path, vec![b'a'; 1 << 20]).unwrap();
+        assert!(read(&path).unwrap_err().to_string().contains("too long"));
+    }
+}

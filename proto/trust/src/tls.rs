@@ -1,0 +1,234 @@
+//! TLS for all ports: version 1.3, `AES_256_GCM`, no session tickets, no 0-RTT.
+//!
+//! A client judges the server during the handshake, so an impostor does not even see the client's certificate. A server
+//! lets any certificate pass, and judges it afterwards with [`Identity::check`]. So it can refuse in words.
+
+use std::sync::{Arc, LazyLock};
+
+use cairn_proto::keys::Fingerprint;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::{CryptoProvider, ring, verify_tls13_signature};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::sign::SingleCertAndKey;
+use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, ServerConfig, SignatureScheme};
+
+use crate::certificate::DNS_NAME;
+use crate::{Distrust, Identity, OwnKey, Role};
+
+static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
+    Arc::new(CryptoProvider {
+        cipher_suites: vec![ring::cipher_suite::TLS13_AES_256_GCM_SHA384],
+        ..ring::default_provider()
+    })
+});
+
+/// The server that a client wants to reach.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Expect {
+    /// Any metadata server of the cluster.
+    Meta,
+    /// A server with one of these keys.
+    Keys(Vec<Fingerprint>),
+}
+
+/// The settings of a server that shows this key. They are cheap enough to make for each connection.
+pub fn server_config(key: &OwnKey) -> ServerConfig {
+    let mut config = ServerConfig::builder_with_provider(PROVIDER.clone())
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .expect("the cipher suite is one of TLS 1.3")
+        .with_client_cert_verifier(Arc::new(AnyClient))
+        .with_cert_resolver(Arc::new(SingleCertAndKey::from(key.certified.clone())));
+    config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
+    config.send_tls13_tickets = 0;
+    config
+}
+
+/// The settings of a client that shows this key, and accepts only the expected server.
+pub fn client_config(identity: &Identity, key: &OwnKey, expect: Expect) -> ClientConfig {
+    let mut config = ClientConfig::builder_with_provider(PROVIDER.clone())
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .expect("the cipher suite is one of TLS 1.3")
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(ExpectedServer(identity.clone(), expect)))
+        .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(key.certified.clone())));
+    config.resumption = rustls::client::Resumption::disabled();
+    config.enable_sni = false;
+    config
+}
+
+/// The name that rustls wants for a connection. It is neither sent nor compared.
+pub fn server_name() -> ServerName<'static> {
+    ServerName::try_from(DNS_NAME).expect("it is a DNS name")
+}
+
+/// The peer's certificate. `None` if it showed none, or has not yet proved that it has the key.
+pub fn peer_certificate(connection: &rustls::CommonState) -> Option<&[u8]> {
+    let chain = connection
+        .peer_certificates()
+        .filter(|_| !connection.is_handshaking())?;
+    chain.first().map(|certificate| certificate.as_ref())
+}
+
+/// Why a client refused the server, if that ended the handshake.
+pub fn distrust_in(error: &Error) -> Option<&Distrust> {
+    match error {
+        Error::InvalidCertificate(CertificateError::Other(other)) => other.0.downcast_ref(),
+        _ => None,
+    }
+}
+
+/// Both verifiers check that the peer has the key of its certificate.
+macro_rules! proof_of_key {
+    () => {
+        fn verify_tls12_signature(
+            &self,
+            _: &[u8],
+            _: &CertificateDer<'_>,
+            _: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, Error> {
+            Err(rustls::PeerIncompatible::Tls12NotOffered.into())
+        }
+
+        fn verify_tls13_signature(
+            &self,
+            message: &[u8],
+            certificate: &CertificateDer<'_>,
+            signature: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, Error> {
+            verify_tls13_signature(
+                message,
+                certificate,
+                signature,
+                &PROVIDER.signature_verification_algorithms,
+            )
+        }
+
+        fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+            PROVIDER.signature_verification_algorithms.supported_schemes()
+        }
+    };
+}
+
+#[derive(Debug)]
+struct AnyClient;
+
+impl ClientCertVerifier for AnyClient {
+    fn client_auth_mandatory(&self) -> bool {
+        false
+    }
+
+    fn root_hint_subjects(&self) -> &[rustls::DistinguishedName] {
+        &[]
+    }
+
+    fn verify_client_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        Ok(ClientCertVerified::assertion())
+    }
+
+    proof_of_key!();
+}
+
+#[derive(Debug)]
+struct ExpectedServer(Identity, Expect);
+
+impl ServerCertVerifier for ExpectedServer {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let judged = self.0.check(Some(certificate)).and_then(|peer| match &self.1 {
+            Expect::Meta if peer.claims.roles.has(Role::Meta) && peer.claims.is_self_made() => Ok(()),
+            Expect::Keys(keys) if keys.contains(&peer.fingerprint) => Ok(()),
+            _ => Err(Distrust::WrongServer(peer.claims.name, peer.fingerprint)),
+        });
+        match judged {
+            Ok(()) => Ok(ServerCertVerified::assertion()),
+            Err(why) => Err(CertificateError::Other(rustls::OtherError(Arc::new(why))).into()),
+        }
+    }
+
+    proof_of_key!();
+}
+
+#[cfg(test)]
+mod tests {
+    use cairn_proto::ids::ClusterId;
+    use cairn_proto::keys::ClusterKey;
+    use rustls::{ClientConnection, Connection, ServerConnection};
+
+    use super::*;
+    use crate::{Authority, Claims, Peer};
+
+    fn member(cluster: u8, root: u8, claims: Claims) -> Identity {
+        Identity::new(&Authority::new(ClusterId([cluster; 16]), &ClusterKey([root; 32])).issue(&claims, &[]))
+    }
+
+    fn node() -> Identity {
+        member(1, 1, Claims::new("n", &[Role::Node]))
+    }
+
+    fn meta(cluster: u8, root: u8) -> Identity {
+        member(cluster, root, Claims::self_made("m", Role::Meta))
+    }
+
+    /// What the server thinks of the client after a handshake.
+    fn shake(client: ClientConfig, server: &Identity) -> Result<Result<Peer, Distrust>, Error> {
+        let mut ends: [Connection; 2] = [
+            ClientConnection::new(Arc::new(client), server_name())?.into(),
+            ServerConnection::new(Arc::new(server_config(&server.key())))?.into(),
+        ];
+        for from in [0, 1, 0] {
+            let mut flight = Vec::new();
+            ends[from].write_tls(&mut flight).unwrap();
+            ends[1 - from].read_tls(&mut &flight[..]).unwrap();
+            ends[1 - from].process_new_packets()?;
+        }
+        Ok(server.check(peer_certificate(&ends[1])))
+    }
+
+    #[test]
+    fn a_client_accepts_only_the_server_that_it_expects() {
+        let (client, device) = (node(), node());
+        let refusal = |server: &Identity, expect| {
+            let error = shake(client_config(&client, &client.key(), expect), server).err()?;
+            Some(distrust_in(&error).unwrap().clone())
+        };
+        let keys = || Expect::Keys(vec![device.key().fingerprint]);
+        assert_eq!(refusal(&meta(1, 1), Expect::Meta), None);
+        assert_eq!(refusal(&meta(1, 2), Expect::Meta), Some(Distrust::NotSigned));
+        assert!(matches!(
+            refusal(&meta(2, 2), Expect::Meta),
+            Some(Distrust::ForeignCluster { .. })
+        ));
+        assert!(matches!(
+            refusal(&device, Expect::Meta),
+            Some(Distrust::WrongServer(..))
+        ));
+        assert_eq!(refusal(&device, keys()), None);
+        assert!(matches!(refusal(&node(), keys()), Some(Distrust::WrongServer(..))));
+        client.revoke([device.key().fingerprint]);
+        assert!(matches!(refusal(&device, keys()), Some(Distrust::UnknownKey(..))));
+    }
+
+    #[test]
+    fn a_certificate_is_of_no_use_without_its_key() {
+        let (owner, thief, server) = (node(), node(), meta(1, 1));
+        let key = owner.key();
+        let seen = shake(client_config(&owner, &key, Expect::Meta), &server).unwrap();
+        assert_eq!(seen.unwrap().fingerprint, key.fingerprint);
+        let stolen = rustls::sign::CertifiedKey::new(key.certified.cert.clone(), thief.key().certified.key.clone());
+        let mut config = client_config(&thief, &key, Expect::Meta);
+        config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(stolen));
+        assert_eq!(shake(config, &server), Err(CertificateError::BadSignature.into()));
+    }
+}

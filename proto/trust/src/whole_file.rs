@@ -1,0 +1,40 @@
+//! Small files that are replaced as a whole.
+
+use std::fs::{self, File, OpenOptions, Permissions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _, fchown};
+use std::path::Path;
+
+/// Replaces a file. Durable when it returns; after a crash in between there is either the old or the new file.
+///
+/// # Errors
+/// The directory can't be written.
+pub fn write(path: &Path, mode: u32, text: &str) -> io::Result<()> {
+    write_for_group(path, mode, None, text)
+}
+
+/// As [`write()`]. The file belongs to the group with this id before it gets its mode and its name.
+///
+/// # Errors
+/// The directory can't be written, or this user may not give files to the group.
+pub fn write_for_group(path: &Path, mode: u32, group: Option<u32>, text: &str) -> io::Result<()> {
+    let path = std::path::absolute(path)?;
+    let dir = path.parent().ok_or(io::ErrorKind::IsADirectory)?;
+    // A new file under a name that nobody can guess: a link in its place would lead the text elsewhere.
+    let new = dir.join(format!(".new-{:016x}", u64::from_le_bytes(*crate::random())));
+    let written = (|| {
+        let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new)?;
+        if group.is_some() {
+            fchown(&file, None, group)?;
+        }
+        file.set_permissions(Permissions::from_mode(mode))?;
+        file.write_all(text.as_bytes())?;
+        file.sync_all()?;
+        fs::rename(&new, &path)
+    })();
+    if written.is_err() {
+        let _ = fs::remove_file(&new);
+    }
+    written?;
+    File::open(dir)?.sync_all()
+}

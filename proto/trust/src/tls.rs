@@ -16,6 +16,10 @@ use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, Serve
 use crate::certificate::DNS_NAME;
 use crate::{Distrust, Identity, OwnKey, Role};
 
+#[expect(
+    deprecated,
+    reason = "`ring` has no post-quantum key exchange: DESIGN.md says why it is used"
+)]
 static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     Arc::new(CryptoProvider {
         cipher_suites: vec![ring::cipher_suite::TLS13_AES_256_GCM_SHA384],

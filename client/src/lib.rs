@@ -1,5 +1,6 @@
 #![doc = include_str!("../DESIGN.md")]
 
+pub mod accounts;
 #[cfg(feature = "program")]
 pub mod config;
 pub mod core;

@@ -179,6 +179,10 @@ calls! {
     attach(AttachRequest) -> AttachResponse, ControlClient, None, true;
     /// Gives the right to write back.
     detach(DetachRequest) -> DetachResponse, ControlClient, None, true;
+    /// Stores the key that the first holder of an encrypted volume has drawn.
+    set_volume_key(SetVolumeKeyRequest) -> SetVolumeKeyResponse, ControlClient, None, true;
+    /// Replaces the wrapping of a volume's key, by compare-and-set.
+    rekey_volume(RekeyVolumeRequest) -> RekeyVolumeResponse, ControlClient, None, true;
     /// The groups of a volume and the devices they are on.
     get_groups(GetGroupsRequest) -> GetGroupsResponse, ControlClient, None, true;
     /// Changes configurations of groups. When it ends without an answer the outcome is unknown.

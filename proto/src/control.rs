@@ -82,6 +82,10 @@ codes! {
     StaleGeneration = "stale-generation" / FailedPrecondition,
     /// The group has another configuration by now.
     StaleEpoch = "stale-epoch" / FailedPrecondition,
+    /// The volume has another key or wrapping by now.
+    StaleKey = "stale-key" / FailedPrecondition,
+    /// The client lacks the KEK of an encrypted volume, or has a wrong one. Metadata servers never say this.
+    KeyUnavailable = "key-unavailable" / FailedPrecondition,
     /// The proposed configuration breaks a rule of replication.
     InvalidConfiguration = "invalid-configuration" / InvalidArgument,
     /// All generations of the volume are used up.

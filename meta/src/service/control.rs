@@ -102,6 +102,7 @@ impl Control for ControlService {
                 replicas: small(replicas, "number of copies")?,
                 write_quorum: small(quorum, "write quorum")?,
                 min_copies_one: request.min_copies_one,
+                kek: request.kek,
                 spread: spread(request.spread)?,
                 silent: world.soft.known_silent(world.state, world.now)?,
             })
@@ -225,6 +226,28 @@ impl Control for ControlService {
         };
         let answer = self.handle.propose(|_| Ok(detach.into()), |_, _| DetachResponse {});
         answer.await.map(Response::new)
+    }
+
+    async fn set_volume_key(&self, request: Request<SetVolumeKeyRequest>) -> Answered<SetVolumeKeyResponse> {
+        let request = request.into_inner();
+        let set = command::SetVolumeKey {
+            volume: selector(request.volume).map_err(refuse)?,
+            generation: generation(request.generation).map_err(refuse)?,
+            key: volume_key(request.key),
+        };
+        let volume = Some(self.change_volume(set).await?);
+        Ok(Response::new(SetVolumeKeyResponse { volume }))
+    }
+
+    async fn rekey_volume(&self, request: Request<RekeyVolumeRequest>) -> Answered<RekeyVolumeResponse> {
+        let request = request.into_inner();
+        let rekey = command::RekeyVolume {
+            volume: selector(request.volume).map_err(refuse)?,
+            old: volume_key(request.old),
+            new: volume_key(request.new),
+        };
+        let volume = Some(self.change_volume(rekey).await?);
+        Ok(Response::new(RekeyVolumeResponse { volume }))
     }
 
     async fn get_groups(&self, request: Request<GetGroupsRequest>) -> Answered<GetGroupsResponse> {

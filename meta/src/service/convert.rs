@@ -73,6 +73,11 @@ pub(super) fn selector(volume: Option<v1::VolumeSelector>) -> Result<Selector, R
     }
 }
 
+pub(super) fn volume_key(key: Option<v1::VolumeKey>) -> model::VolumeKey {
+    let v1::VolumeKey { kek, wrapped } = key.unwrap_or_default();
+    model::VolumeKey { kek, wrapped }
+}
+
 pub(super) fn spread(number: i32) -> Result<Spread, Refusal> {
     match v1::Spread::try_from(number) {
         Ok(v1::Spread::Unspecified | v1::Spread::Host) => Ok(Spread::Host),
@@ -163,6 +168,10 @@ pub(super) fn to_volume(id: VolumeId, volume: &Volume) -> v1::Volume {
         write_quorum: volume.write_quorum.into(),
         min_copies_one: volume.min_copies_one,
         checksum_algorithm: volume.checksum as u32,
+        key: volume
+            .key
+            .clone()
+            .map(|model::VolumeKey { kek, wrapped }| v1::VolumeKey { kek, wrapped }),
         layer: volume.layer.0,
         generation: volume.generation.get(),
         holder: volume.holder.as_ref().map(holder),

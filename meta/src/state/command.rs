@@ -9,7 +9,7 @@ use cairn_proto::ids::*;
 
 use crate::limits::COMMAND_BYTES_MAX;
 use crate::state::codec::{Code, record};
-use crate::state::model::{FailureDomain, Spread};
+use crate::state::model::{FailureDomain, Spread, VolumeKey};
 
 /// The format of every command so far.
 pub const COMMAND_FORMAT: u8 = 1;
@@ -142,6 +142,8 @@ record! {
         pub write_quorum: u8,
         /// Whether writes go on with a single in-sync copy.
         pub min_copies_one: bool,
+        /// The KEK that will wrap its key; `None` for no encryption.
+        pub kek: Option<String>,
         /// How far apart the copies stand at least.
         pub spread: Spread,
         /// Devices that the proposer holds for dead: nothing is placed there.
@@ -199,6 +201,30 @@ record! {
         pub generation: Generation,
         /// Every in-sync copy of every group holds all that was written.
         pub copies_equal: bool,
+    }
+}
+
+record! {
+    /// Stores the key that the first holder of an encrypted volume has drawn.
+    pub struct SetVolumeKey {
+        /// Of which volume.
+        pub volume: Selector,
+        /// The proposer's grant.
+        pub generation: Generation,
+        /// Wrapped under the KEK that the volume names.
+        pub key: VolumeKey,
+    }
+}
+
+record! {
+    /// Replaces the wrapping of a volume's key, by compare-and-set.
+    pub struct RekeyVolume {
+        /// Of which volume.
+        pub volume: Selector,
+        /// What the proposer has read.
+        pub old: VolumeKey,
+        /// The same key in its new wrapping.
+        pub new: VolumeKey,
     }
 }
 
@@ -407,6 +433,10 @@ commands! {
     MoveMember = 16,
     /// Empties a node, or ends that.
     DrainNode = 17,
+    /// Stores the key of an encrypted volume.
+    SetVolumeKey = 18,
+    /// Replaces the wrapping of that key.
+    RekeyVolume = 19,
 }
 
 /// Why bytes are no command.

@@ -70,6 +70,10 @@ numbered! {
         NodeDraining = 27,
         /// A node is not emptied any more.
         NodeUndrained = 28,
+        /// An encrypted volume has got its key.
+        VolumeKeySet = 29,
+        /// The key of a volume was wrapped anew.
+        VolumeRekeyed = 30,
     }
 }
 
@@ -80,6 +84,8 @@ impl EventKind {
             EventKind::VolumeCreated => "volume-created",
             EventKind::VolumeGrown => "volume-grown",
             EventKind::VolumeDeleted => "volume-deleted",
+            EventKind::VolumeKeySet => "volume-key-set",
+            EventKind::VolumeRekeyed => "volume-rekeyed",
             EventKind::Attached => "attached",
             EventKind::TakenOver => "taken-over",
             EventKind::Detached => "detached",

@@ -20,6 +20,7 @@ mod properties;
 pub mod snapshot;
 #[cfg(test)]
 pub(crate) mod tests;
+mod volume_keys;
 mod volumes;
 
 use std::fmt;
@@ -119,6 +120,8 @@ impl State {
             Command::DeleteVolume(command) => self.delete_volume(time_ms, command),
             Command::Attach(command) => self.attach(time_ms, command),
             Command::Detach(command) => self.detach(time_ms, command),
+            Command::SetVolumeKey(command) => self.set_volume_key(time_ms, command),
+            Command::RekeyVolume(command) => self.rekey_volume(time_ms, command),
             Command::ConfigureGroups(command) => self.configure_groups(time_ms, command),
             Command::AddMember(command) => self.add_member(time_ms, command),
             Command::RemoveMember(command) => self.remove_member(time_ms, command),

@@ -67,6 +67,16 @@ record! {
 }
 
 record! {
+    /// The key of an encrypted volume, wrapped under a key-encryption key (KEK) that only clients have.
+    pub struct VolumeKey {
+        /// The name of the KEK.
+        pub kek: String,
+        /// Only clients understand it. Empty until the first holder has drawn the key.
+        pub wrapped: Vec<u8>,
+    }
+}
+
+record! {
     /// A volume.
     pub struct Volume {
         /// Unique among the volumes there are.
@@ -85,6 +95,8 @@ record! {
         pub checksum: ChecksumAlgorithm,
         /// How far apart its copies stand at least.
         pub spread: Spread,
+        /// `None` for a volume without encryption.
+        pub key: Option<VolumeKey>,
         /// What new writes are stored under.
         pub layer: Layer,
         /// The last one granted.

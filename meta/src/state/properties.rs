@@ -26,6 +26,13 @@ fn any_selector() -> impl Strategy<Value = Selector> {
     ]
 }
 
+fn any_key() -> impl Strategy<Value = VolumeKey> {
+    ("[kl]", "[12]?").prop_map(|(kek, wrapped)| VolumeKey {
+        kek,
+        wrapped: wrapped.into(),
+    })
+}
+
 fn any_generation() -> impl Strategy<Value = Generation> {
     (0..4u32).prop_map(|number| Generation::new(number).unwrap())
 }
@@ -83,19 +90,29 @@ fn any_command() -> impl Strategy<Value = Command> {
         ("[a-c]", sizes.clone(), 0..4u8, 0..4u8, any::<bool>(), any_devices()).prop_map(
             |(name, size_bytes, replicas, write_quorum, min_copies_one, silent)| {
                 let spread = Spread::Device;
-                let name = name.clone();
+                let kek = (name != "a").then(|| "k".to_string());
                 CreateVolume {
                     name,
                     size_bytes,
                     replicas,
                     write_quorum,
                     min_copies_one,
+                    kek,
                     spread,
                     silent,
                 }
                 .into()
             }
         ),
+        (any_selector(), any_generation(), any_key()).prop_map(|(volume, generation, key)| {
+            SetVolumeKey {
+                volume,
+                generation,
+                key,
+            }
+            .into()
+        }),
+        (any_selector(), any_key(), any_key()).prop_map(|(volume, old, new)| RekeyVolume { volume, old, new }.into()),
         (any_selector(), sizes).prop_map(|(volume, size_bytes)| GrowVolume { volume, size_bytes }.into()),
         (any_selector(), any::<bool>()).prop_map(|(volume, force)| DeleteVolume { volume, force }.into()),
         (any_selector(), 0..3u8, any::<bool>()).prop_map(|(volume, client, force)| {

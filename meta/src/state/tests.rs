@@ -52,6 +52,7 @@ pub(crate) fn create(name: &str, size_bytes: u64) -> CreateVolume {
         replicas: 3,
         write_quorum: 2,
         min_copies_one: false,
+        kek: None,
         spread: Spread::Host,
         silent: vec![],
     }

@@ -11,7 +11,7 @@ use cairn_proto::units::ByteSize;
 use crate::limits::{TEXT_BYTES_MAX, VOLUMES_MAX};
 use crate::state::command::{Attach, CreateVolume, DeleteVolume, Detach, GrowVolume, Selector};
 use crate::state::events::{Event, EventKind};
-use crate::state::model::{Group, Holder, State, Volume};
+use crate::state::model::{Group, Holder, State, Volume, VolumeKey};
 use crate::state::{Outcome, Refusal, is_name, placement};
 
 /// How many groups a volume of this size gets: one for each [`BYTES_PER_GROUP`], at least one.
@@ -59,7 +59,7 @@ impl State {
         })
     }
 
-    fn find_mut(&mut self, selector: &Selector) -> Result<(VolumeId, &mut Volume), Refusal> {
+    pub(super) fn find_mut(&mut self, selector: &Selector) -> Result<(VolumeId, &mut Volume), Refusal> {
         let id = self.find(selector)?.0;
         let volume = self.volumes.get_mut(&id).expect("it was just found");
         Ok((id, volume))
@@ -80,6 +80,7 @@ impl State {
         }
         check_size(command.size_bytes)?;
         check_copies(command.replicas, command.write_quorum)?;
+        let key = command.kek.as_deref().map(VolumeKey::undrawn).transpose()?;
         if let Some(id) = self.names.get(name) {
             return Err(Refusal::new(
                 Code::NameTaken,
@@ -122,6 +123,7 @@ impl State {
             write_quorum: command.write_quorum,
             min_copies_one: command.min_copies_one,
             checksum: ChecksumAlgorithm::Crc32,
+            key,
             spread: command.spread,
             layer: Layer(0),
             generation: Generation::NONE,

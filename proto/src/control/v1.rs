@@ -189,6 +189,19 @@ pub struct Volume {
     /// By the clock of the metadata server that was asked.
     #[prost(uint64, tag = "12")]
     pub created_unix_ms: u64,
+    /// Absent for a volume without encryption.
+    #[prost(message, optional, tag = "13")]
+    pub key: ::core::option::Option<VolumeKey>,
+}
+/// The key of an encrypted volume, wrapped under a key-encryption key (KEK) that only clients have.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VolumeKey {
+    /// The name of the KEK: 1 to 64 of letters, digits, `-`, `_`, `.`; the first is a letter or a digit.
+    #[prost(string, tag = "1")]
+    pub kek: ::prost::alloc::string::String,
+    /// At most 1024 bytes, which only clients understand. Empty until the first holder has drawn the key.
+    #[prost(bytes = "vec", tag = "2")]
+    pub wrapped: ::prost::alloc::vec::Vec<u8>,
 }
 /// The configuration of one group.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -360,6 +373,9 @@ pub struct CreateVolumeRequest {
     /// How far apart the copies must stand.
     #[prost(enumeration = "Spread", tag = "6")]
     pub spread: i32,
+    /// Encrypts the volume; see VolumeKey.kek. Absent for no encryption.
+    #[prost(string, optional, tag = "7")]
+    pub kek: ::core::option::Option<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CreateVolumeResponse {
@@ -480,6 +496,38 @@ pub struct DetachRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DetachResponse {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetVolumeKeyRequest {
+    #[prost(message, optional, tag = "1")]
+    pub volume: ::core::option::Option<VolumeSelector>,
+    /// The caller's grant. Refused with `stale-generation` if that grant has ended.
+    #[prost(uint32, tag = "2")]
+    pub generation: u32,
+    /// Refused with `stale-key` if the volume has another key, or names another KEK.
+    #[prost(message, optional, tag = "3")]
+    pub key: ::core::option::Option<VolumeKey>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetVolumeKeyResponse {
+    #[prost(message, optional, tag = "1")]
+    pub volume: ::core::option::Option<Volume>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RekeyVolumeRequest {
+    #[prost(message, optional, tag = "1")]
+    pub volume: ::core::option::Option<VolumeSelector>,
+    /// What the caller has read. Refused with `stale-key` if that has changed.
+    #[prost(message, optional, tag = "2")]
+    pub old: ::core::option::Option<VolumeKey>,
+    /// The same key in its new wrapping. The metadata servers can't check that it is the same.
+    #[prost(message, optional, tag = "3")]
+    pub new: ::core::option::Option<VolumeKey>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RekeyVolumeResponse {
+    #[prost(message, optional, tag = "1")]
+    pub volume: ::core::option::Option<Volume>,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetGroupsRequest {
     #[prost(message, optional, tag = "1")]
@@ -1403,6 +1451,56 @@ pub mod control_client {
                 .insert(GrpcMethod::new("cairn.control.v1.Control", "Detach"));
             self.inner.unary(req, path, codec).await
         }
+        /// Stores the key that the first holder of an encrypted volume has drawn. Sent twice it is no error.
+        pub async fn set_volume_key(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetVolumeKeyRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetVolumeKeyResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cairn.control.v1.Control/SetVolumeKey",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cairn.control.v1.Control", "SetVolumeKey"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Replaces the wrapping of a volume's key, by compare-and-set. Sent twice it is no error.
+        pub async fn rekey_volume(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RekeyVolumeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RekeyVolumeResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cairn.control.v1.Control/RekeyVolume",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cairn.control.v1.Control", "RekeyVolume"));
+            self.inner.unary(req, path, codec).await
+        }
         /// The groups of a volume and the devices they are on, as of now.
         pub async fn get_groups(
             &mut self,
@@ -1693,6 +1791,22 @@ pub mod control_server {
             &self,
             request: tonic::Request<super::DetachRequest>,
         ) -> std::result::Result<tonic::Response<super::DetachResponse>, tonic::Status>;
+        /// Stores the key that the first holder of an encrypted volume has drawn. Sent twice it is no error.
+        async fn set_volume_key(
+            &self,
+            request: tonic::Request<super::SetVolumeKeyRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetVolumeKeyResponse>,
+            tonic::Status,
+        >;
+        /// Replaces the wrapping of a volume's key, by compare-and-set. Sent twice it is no error.
+        async fn rekey_volume(
+            &self,
+            request: tonic::Request<super::RekeyVolumeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RekeyVolumeResponse>,
+            tonic::Status,
+        >;
         /// The groups of a volume and the devices they are on, as of now.
         async fn get_groups(
             &self,
@@ -2137,6 +2251,96 @@ pub mod control_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DetachSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cairn.control.v1.Control/SetVolumeKey" => {
+                    #[allow(non_camel_case_types)]
+                    struct SetVolumeKeySvc<T: Control>(pub Arc<T>);
+                    impl<
+                        T: Control,
+                    > tonic::server::UnaryService<super::SetVolumeKeyRequest>
+                    for SetVolumeKeySvc<T> {
+                        type Response = super::SetVolumeKeyResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SetVolumeKeyRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::set_volume_key(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SetVolumeKeySvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cairn.control.v1.Control/RekeyVolume" => {
+                    #[allow(non_camel_case_types)]
+                    struct RekeyVolumeSvc<T: Control>(pub Arc<T>);
+                    impl<
+                        T: Control,
+                    > tonic::server::UnaryService<super::RekeyVolumeRequest>
+                    for RekeyVolumeSvc<T> {
+                        type Response = super::RekeyVolumeResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RekeyVolumeRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::rekey_volume(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RekeyVolumeSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -124,6 +124,7 @@ impl OperatorActor {
             replicas: volume.copies,
             write_quorum: volume.write_quorum,
             min_copies_one: volume.min_copies_one,
+            kek: None,
             spread: self.spread,
             silent: Vec::new(),
         };

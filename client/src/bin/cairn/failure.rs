@@ -138,6 +138,8 @@ fn kind_of(code: Code) -> Kind {
         | Code::TooMany
         | Code::StaleGeneration
         | Code::StaleEpoch
+        | Code::StaleKey
+        | Code::KeyUnavailable
         | Code::DeviceElsewhere
         | Code::DeviceSuperseded
         | Code::ForeignDevice

@@ -136,6 +136,7 @@ pub(crate) fn create_request(name: &str, size: ByteSize, copies: u32) -> v1::Cre
         replicas: copies,
         write_quorum: 0,
         min_copies_one: false,
+        kek: None,
         spread: v1::Spread::Host as i32,
     }
 }

@@ -1,0 +1,251 @@
+//! The wrapped keys of encrypted volumes. Meta stores them, and can't open them. Invariants:
+//!
+//! 1. A volume is encrypted from its creation, or never.
+//! 2. A volume gets one key, from the client that holds it. *Why one:* (1) H1 stores its key, and writes. (2) H2, who
+//!    saw no key before, stores another. (3) Nobody can read what H1 wrote.
+//! 3. A new wrapping replaces only the wrapping that its proposer has read, and neither adds nor removes a key. *Why:*
+//!    (1) An operator sees no key yet, and only names another KEK. (2) The first holder stores its key, and writes.
+//!    (3) The operator's command arrives, and would erase that key.
+//! 4. A command that is sent twice succeeds twice, and changes the state once: its first answer may be lost.
+
+use cairn_proto::control::Code;
+use cairn_proto::limits::{KEK_NAME_BYTES_MAX, WRAPPED_KEY_BYTES_MAX};
+
+use crate::state::command::{RekeyVolume, SetVolumeKey};
+use crate::state::events::{Event, EventKind};
+use crate::state::model::{State, Volume, VolumeKey};
+use crate::state::{Outcome, Refusal, is_name};
+
+impl VolumeKey {
+    /// What a new volume has: the name of a KEK, and no key yet.
+    pub(super) fn undrawn(kek: &str) -> Result<VolumeKey, Refusal> {
+        let key = VolumeKey {
+            kek: kek.to_string(),
+            wrapped: Vec::new(),
+        };
+        key.check().map(|()| key)
+    }
+
+    fn is_drawn(&self) -> bool {
+        !self.wrapped.is_empty()
+    }
+
+    fn check(&self) -> Result<(), Refusal> {
+        if !is_name(&self.kek, KEK_NAME_BYTES_MAX) {
+            return Err(invalid(format!(
+                "the name of a key has 1 to {KEK_NAME_BYTES_MAX} letters, digits, `-`, `_`, `.`, and begins with a \
+                 letter or a digit"
+            )));
+        }
+        if self.wrapped.len() > WRAPPED_KEY_BYTES_MAX {
+            return Err(invalid(format!(
+                "a wrapped key has at most {WRAPPED_KEY_BYTES_MAX} bytes"
+            )));
+        }
+        Ok(())
+    }
+}
+
+impl State {
+    pub(super) fn set_volume_key(&mut self, time_ms: u64, command: &SetVolumeKey) -> Result<Outcome, Refusal> {
+        command.key.check()?;
+        if !command.key.is_drawn() {
+            return Err(invalid("the wrapped key is missing"));
+        }
+        let (id, volume) = self.find_mut(&command.volume)?;
+        let stored = key_of(volume)?;
+        if *stored == command.key {
+            return Ok(Outcome::Volume(id, volume.clone()));
+        }
+        let guest = volume.holder.as_ref().filter(|holder| !holder.repair_worker);
+        if guest.map(|holder| holder.generation) != Some(command.generation) {
+            let (name, generation) = (&volume.name, command.generation);
+            let words = format!("no guest holds volume `{name}` under generation {generation}: attach it anew");
+            return Err(Refusal::new(Code::StaleGeneration, words));
+        }
+        if stored.is_drawn() || stored.kek != command.key.kek {
+            return Err(stale(volume));
+        }
+        volume.key = Some(command.key.clone());
+        let volume = volume.clone();
+        let message = format!(
+            "volume `{}` has its key, wrapped under `{}`",
+            volume.name, command.key.kek
+        );
+        self.note(Event::new(time_ms, EventKind::VolumeKeySet, message).of_volume(id, &volume.name));
+        Ok(Outcome::Volume(id, volume))
+    }
+
+    pub(super) fn rekey_volume(&mut self, time_ms: u64, command: &RekeyVolume) -> Result<Outcome, Refusal> {
+        let RekeyVolume { volume, old, new } = command;
+        new.check()?;
+        if old.is_drawn() != new.is_drawn() {
+            return Err(invalid("a new wrapping can neither add nor remove the key of a volume"));
+        }
+        let (id, volume) = self.find_mut(volume)?;
+        let stored = key_of(volume)?;
+        if stored == new {
+            return Ok(Outcome::Volume(id, volume.clone()));
+        }
+        if stored != old {
+            return Err(stale(volume));
+        }
+        volume.key = Some(new.clone());
+        let volume = volume.clone();
+        let message = format!(
+            "volume `{}` needs the key `{}` instead of `{}`",
+            volume.name, new.kek, old.kek
+        );
+        self.note(Event::new(time_ms, EventKind::VolumeRekeyed, message).of_volume(id, &volume.name));
+        Ok(Outcome::Volume(id, volume))
+    }
+}
+
+fn key_of(volume: &Volume) -> Result<&VolumeKey, Refusal> {
+    volume.key.as_ref().ok_or_else(|| {
+        let name = &volume.name;
+        invalid(format!(
+            "volume `{name}` is not encrypted: `cairn volume copy {name} NEW --encrypt` makes a copy that is"
+        ))
+    })
+}
+
+fn invalid(words: impl Into<String>) -> Refusal {
+    Refusal::new(Code::InvalidArgument, words)
+}
+
+fn stale(volume: &Volume) -> Refusal {
+    let words = format!("the key of volume `{}` has changed meanwhile: try again", volume.name);
+    Refusal::new(Code::StaleKey, words)
+}
+
+#[cfg(test)]
+mod tests {
+    use cairn_proto::ids::Generation;
+
+    use super::*;
+    use crate::state::command::{Attach, CreateVolume};
+    use crate::state::tests::{Fixture, GIB, attach, by_name, create};
+
+    fn key(kek: &str, wrapped: &str) -> VolumeKey {
+        VolumeKey {
+            kek: kek.into(),
+            wrapped: wrapped.into(),
+        }
+    }
+
+    fn encrypted(kek: &str) -> CreateVolume {
+        CreateVolume {
+            kek: Some(kek.into()),
+            ..create("v", GIB)
+        }
+    }
+
+    fn set(generation: u32, key: VolumeKey) -> SetVolumeKey {
+        SetVolumeKey {
+            volume: by_name("v"),
+            generation: Generation::new(generation).unwrap(),
+            key,
+        }
+    }
+
+    fn rekey(old: VolumeKey, new: VolumeKey) -> RekeyVolume {
+        RekeyVolume {
+            volume: by_name("v"),
+            old,
+            new,
+        }
+    }
+
+    /// A cluster in which this volume is held under generation 1.
+    fn held(volume: CreateVolume) -> Fixture {
+        let mut fixture = Fixture::new(3);
+        fixture.apply(volume).unwrap();
+        fixture.apply(attach("v", 1, false)).unwrap();
+        fixture
+    }
+
+    /// The key as a snapshot of the state has it.
+    fn stored(fixture: &Fixture) -> VolumeKey {
+        let state = State::decode(&fixture.0.encode()).unwrap();
+        state.find(&by_name("v")).unwrap().1.key.clone().unwrap()
+    }
+
+    #[test]
+    fn a_volume_without_encryption_never_gets_a_key() {
+        let mut fixture = held(create("v", GIB));
+        assert_eq!(fixture.refused(set(1, key("a", "1"))), Code::InvalidArgument);
+        assert_eq!(fixture.refused(rekey(key("", ""), key("a", ""))), Code::InvalidArgument);
+    }
+
+    #[test]
+    fn only_a_guest_that_holds_the_volume_sets_its_key_and_only_once() {
+        let mut fixture = Fixture::new(3);
+        fixture.apply(encrypted("a")).unwrap();
+        assert_eq!(fixture.refused(set(1, key("a", "0"))), Code::StaleGeneration);
+        fixture
+            .apply(Attach {
+                repair_worker: true,
+                ..attach("v", 1, false)
+            })
+            .unwrap();
+        assert_eq!(fixture.refused(set(1, key("a", "1"))), Code::StaleGeneration);
+        fixture.apply(attach("v", 2, false)).unwrap();
+        fixture.apply(attach("v", 3, true)).unwrap();
+        assert_eq!(fixture.refused(set(2, key("a", "2"))), Code::StaleGeneration);
+        fixture.apply(set(3, key("a", "3"))).unwrap();
+        fixture.apply(attach("v", 4, true)).unwrap();
+        assert_eq!(fixture.refused(set(4, key("a", "4"))), Code::StaleKey);
+        assert_eq!(stored(&fixture), key("a", "3"));
+    }
+
+    #[test]
+    fn commands_may_be_sent_twice_and_late_ones_undo_nothing() {
+        let mut fixture = held(encrypted("a"));
+        let events = fixture.0.last_event();
+        for _ in 0..2 {
+            fixture.apply(set(1, key("a", "1"))).unwrap();
+        }
+        for _ in 0..2 {
+            fixture.apply(rekey(key("a", "1"), key("b", "2"))).unwrap();
+        }
+        assert_eq!(fixture.0.last_event(), events + 2);
+        assert_eq!(fixture.refused(set(1, key("a", "1"))), Code::StaleKey);
+        assert_eq!(fixture.refused(rekey(key("a", "1"), key("c", "3"))), Code::StaleKey);
+        assert_eq!(stored(&fixture), key("b", "2"));
+    }
+
+    #[test]
+    fn a_rekey_that_races_with_the_first_holder_loses_no_key() {
+        let mut fixture = held(encrypted("a"));
+        assert_eq!(
+            fixture.refused(rekey(key("a", ""), key("b", "1"))),
+            Code::InvalidArgument
+        );
+        fixture.apply(rekey(key("a", ""), key("b", ""))).unwrap();
+        assert_eq!(fixture.refused(set(1, key("a", "1"))), Code::StaleKey);
+        fixture.apply(set(1, key("b", "1"))).unwrap();
+        assert_eq!(fixture.refused(rekey(key("b", ""), key("c", ""))), Code::StaleKey);
+        assert_eq!(
+            fixture.refused(rekey(key("b", "1"), key("c", ""))),
+            Code::InvalidArgument
+        );
+    }
+
+    #[test]
+    fn names_and_wrappings_are_bounded() {
+        for name in ["", "../a", &"a".repeat(KEK_NAME_BYTES_MAX + 1)] {
+            assert_eq!(Fixture::new(3).refused(encrypted(name)), Code::InvalidArgument);
+        }
+        let mut fixture = held(encrypted("a"));
+        for bytes in [0, WRAPPED_KEY_BYTES_MAX + 1] {
+            assert_eq!(
+                fixture.refused(set(1, key("a", &"x".repeat(bytes)))),
+                Code::InvalidArgument
+            );
+        }
+        fixture
+            .apply(set(1, key("a", &"x".repeat(WRAPPED_KEY_BYTES_MAX))))
+            .unwrap();
+    }
+}

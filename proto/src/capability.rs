@@ -1,109 +1,140 @@
-//! Capabilities: what meta grants for a volume, in a form that a device can verify without asking meta.
+//! Capabilities: what meta grants for one volume to one key. A device verifies them without meta and without a secret.
 //!
-//! A capability is 48 bytes: volume `u64`, generation `u32`, rights `u8`, three zero bytes, then HMAC-SHA-256 over
-//! `"cairn-capability-1"`, the cluster id and those 16 bytes, under the cluster key. Only meta servers and storage
-//! nodes have the key; a client holds capabilities alone, so it can seal no volume that it was not granted.
+//! | offset | size | field, little-endian |
+//! |---:|---:|---|
+//! | 0 | 8 | volume |
+//! | 8 | 4 | generation |
+//! | 12 | 4 | rights, then three zero bytes |
+//! | 16 | 4 | chunks |
+//! | 20 | 4 | floor |
+//! | 24 | 32 | fingerprint |
+//! | 56 | 8 | incarnation |
+//! | 64 | 64 | the root's signature over `cairn-capability-1`, the cluster's id, and bytes 0 to 63 |
 
-use hmac::{Hmac, Mac};
-use sha2::Sha256;
+use std::ops::Deref;
 
 use crate::codec::{DecodeError, Put, Reader};
 use crate::ids::{ClusterId, Generation, VolumeId};
 pub use crate::keys::ClusterKey;
+use crate::keys::{Fingerprint, Roots, SecretKey, Signature};
+use crate::limits::{CHUNK_BYTES, VOLUME_BYTES_MAX};
 
 /// Bytes of a capability on the wire.
-pub const CAPABILITY_BYTES: usize = 48;
+pub const CAPABILITY_BYTES: usize = 128;
 
 /// What the holder of a capability may do.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 #[repr(u8)]
 pub enum Rights {
-    /// Read only.
+    /// Probe: seal this generation, `Read` and `Confirm`.
     Read = 1,
     /// Read, write and coordinate.
     Write = 2,
 }
 
-/// The right to one volume under one generation, authenticated with the cluster key.
+/// What a capability says.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Capability {
-    /// Of which volume.
+pub struct Grant {
+    /// The volume.
     pub volume: VolumeId,
-    /// Under which grant.
+    /// The generation of the attachment.
     pub generation: Generation,
-    /// To do what.
+    /// What the key's owner may do.
     pub rights: Rights,
-    mac: [u8; 32],
+    /// Chunks of the volume. A device refuses writes beyond them.
+    pub chunks: u32,
+    /// Operations per second that each device reserves; 0 for none. Devices do not use it yet.
+    pub floor: u32,
+    /// The key that may use the capability.
+    pub key: Fingerprint,
+    /// The incarnation of the cluster. Devices do not use it yet.
+    pub incarnation: u64,
 }
 
-impl Capability {
-    /// Grants it. Only meta does.
-    pub fn grant(
-        key: &ClusterKey,
-        cluster: ClusterId,
-        volume: VolumeId,
-        generation: Generation,
-        rights: Rights,
-    ) -> Capability {
-        let mac = mac(key, cluster, volume, generation, rights)
-            .finalize()
-            .into_bytes()
-            .into();
-        Capability {
+impl Grant {
+    /// A grant for a volume of the largest size, without a floor, in incarnation 0.
+    pub fn of_any_size(volume: VolumeId, generation: Generation, rights: Rights, key: Fingerprint) -> Grant {
+        Grant {
             volume,
             generation,
             rights,
-            mac,
+            chunks: (VOLUME_BYTES_MAX / CHUNK_BYTES) as u32,
+            floor: 0,
+            key,
+            incarnation: 0,
         }
     }
 
-    /// Whether this cluster's meta granted it. Takes the same time for every wrong code.
-    pub fn is_valid(&self, key: &ClusterKey, cluster: ClusterId) -> bool {
-        mac(key, cluster, self.volume, self.generation, self.rights)
-            .verify_slice(&self.mac)
-            .is_ok()
+    /// Signs the grant with the cluster's root.
+    pub fn sign(self, root: &SecretKey, cluster: ClusterId) -> Capability {
+        Capability {
+            signature: root.sign(&self.signed_bytes(cluster)),
+            grant: self,
+        }
+    }
+
+    fn signed_bytes(&self, cluster: ClusterId) -> Vec<u8> {
+        let mut bytes = [&b"cairn-capability-1"[..], &cluster.0].concat();
+        self.encode(&mut bytes);
+        bytes
+    }
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.put_u64(self.volume.0);
+        out.put_u32(self.generation.get());
+        out.put_u32(self.rights as u32);
+        out.put_u32(self.chunks);
+        out.put_u32(self.floor);
+        out.put_bytes(&self.key.0);
+        out.put_u64(self.incarnation);
+    }
+}
+
+/// A [`Grant`] with a signature. It is no secret: only the owner of the key that it names can use it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Capability {
+    grant: Grant,
+    signature: Signature,
+}
+
+impl Deref for Capability {
+    type Target = Grant;
+
+    fn deref(&self) -> &Grant {
+        &self.grant
+    }
+}
+
+impl Capability {
+    /// Whether a root of this cluster signed it. The caller must still compare the key.
+    pub fn is_valid(&self, roots: &Roots, cluster: ClusterId) -> bool {
+        roots.have_signed(&self.grant.signed_bytes(cluster), &self.signature)
     }
 
     /// Appends its wire form.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        encode_claims(out, self.volume, self.generation, self.rights);
-        out.put_bytes(&self.mac);
+        self.grant.encode(out);
+        out.put_bytes(&self.signature.0);
     }
 
-    /// Reads its wire form. That it decodes does not make it valid.
+    /// Reads its wire form, and does not verify the signature.
     pub fn decode(reader: &mut Reader<'_>) -> Result<Capability, DecodeError> {
-        let volume = VolumeId(reader.u64()?);
-        let generation = Generation::new(reader.u32()?).ok_or(DecodeError::Invalid("generation"))?;
-        let rights = match reader.u8()? {
-            1 => Rights::Read,
-            2 => Rights::Write,
-            _ => return Err(DecodeError::Invalid("rights")),
+        let grant = Grant {
+            volume: VolumeId(reader.u64()?),
+            generation: Generation::new(reader.u32()?).ok_or(DecodeError::Invalid("generation"))?,
+            rights: match reader.u32()? {
+                1 => Rights::Read,
+                2 => Rights::Write,
+                _ => return Err(DecodeError::Invalid("rights")),
+            },
+            chunks: reader.u32()?,
+            floor: reader.u32()?,
+            key: Fingerprint(reader.array()?),
+            incarnation: reader.u64()?,
         };
-        reader.zeroes(3)?;
-        Ok(Capability {
-            volume,
-            generation,
-            rights,
-            mac: reader.array()?,
-        })
+        let signature = Signature(reader.array()?);
+        Ok(Capability { grant, signature })
     }
-}
-
-fn encode_claims(out: &mut Vec<u8>, volume: VolumeId, generation: Generation, rights: Rights) {
-    out.put_u64(volume.0);
-    out.put_u32(generation.get());
-    out.put_u8(rights as u8);
-    out.put_bytes(&[0; 3]);
-}
-
-fn mac(key: &ClusterKey, cluster: ClusterId, volume: VolumeId, generation: Generation, rights: Rights) -> Hmac<Sha256> {
-    let mut mac = Hmac::<Sha256>::new_from_slice(&key.0).expect("HMAC takes keys of any length");
-    let mut claims = Vec::with_capacity(16);
-    encode_claims(&mut claims, volume, generation, rights);
-    mac.update(b"cairn-capability-1");
-    mac.update(&cluster.0);
-    mac.update(&claims);
-    mac
 }
 
 #[cfg(test)]
@@ -111,31 +142,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_meta_granted_is_valid() {
-        let (key, cluster) = (ClusterKey([1; 32]), ClusterId([2; 16]));
-        let generation = Generation::new(7).unwrap();
-        let granted = Capability::grant(&key, cluster, VolumeId(3), generation, Rights::Write);
-        let mut bytes = Vec::new();
+    fn the_layout_is_final_and_the_signature_covers_every_byte() {
+        let (root, cluster) = (ClusterKey([1; 32]).root(), ClusterId([2; 16]));
+        let roots = Roots::from(root.public());
+        let grant = Grant {
+            volume: VolumeId(3),
+            generation: Generation::new(7).unwrap(),
+            rights: Rights::Write,
+            chunks: 4,
+            floor: 5,
+            key: Fingerprint([9; 32]),
+            incarnation: 6,
+        };
+        let (granted, mut bytes) = (grant.sign(&root, cluster), Vec::new());
         granted.encode(&mut bytes);
-        assert_eq!(bytes.len(), CAPABILITY_BYTES);
-        let read = Capability::decode(&mut Reader::new(&bytes)).unwrap();
-        assert_eq!(read, granted);
-        assert!(read.is_valid(&key, cluster));
-        assert!(!read.is_valid(&ClusterKey([9; 32]), cluster));
-        assert!(!read.is_valid(&key, ClusterId([9; 16])));
-        assert!(
-            !Capability {
-                generation: Generation::new(8).unwrap(),
-                ..read
-            }
-            .is_valid(&key, cluster)
-        );
-        assert!(
-            !Capability {
-                volume: VolumeId(4),
-                ..read
-            }
-            .is_valid(&key, cluster)
-        );
+        let numbers = [3u32, 0, 7, 2, 4, 5].map(u32::to_le_bytes).concat();
+        let claims = [&numbers[..], &[9; 32], &6u64.to_le_bytes()].concat();
+        let signature = root.sign(&[&b"cairn-capability-1"[..], &[2; 16], &claims].concat());
+        assert_eq!(bytes, [&claims[..], &signature.0].concat());
+        assert_eq!(Capability::decode(&mut Reader::new(&bytes)), Ok(granted));
+        assert!(granted.is_valid(&roots, cluster));
+        assert!(!granted.is_valid(&ClusterKey([9; 32]).root().public().into(), cluster));
+        assert!(!granted.is_valid(&roots, ClusterId([9; 16])));
+        for at in 0..CAPABILITY_BYTES {
+            let mut changed = bytes.clone();
+            changed[at] ^= 3;
+            let read = Capability::decode(&mut Reader::new(&changed));
+            assert!(!read.is_ok_and(|read| read.is_valid(&roots, cluster)), "byte {at}");
+        }
     }
 }

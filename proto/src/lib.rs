@@ -4,6 +4,7 @@
 pub mod block;
 pub mod buffer;
 pub mod capability;
+pub mod card;
 pub mod checksum;
 pub mod codec;
 pub mod collections;

@@ -43,6 +43,8 @@ pub const COLLECT_RUNS_MAX: usize = 1920;
 pub const DAMAGED_RUNS_MAX: usize = 256;
 /// Bytes of the address of a device at the most, where a message carries one.
 pub const ADDRESS_BYTES_MAX: usize = 255;
+/// Keys that a device may show at the most: two while its node's credential is rotated.
+pub const DEVICE_KEYS_MAX: usize = 2;
 /// Requests without an answer on one connection at the most. A peer that sends more is disconnected.
 pub const REQUESTS_IN_FLIGHT_MAX: u32 = 1024;
 /// Bytes of data in requests without an answer on one connection at the most.

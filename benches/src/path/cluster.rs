@@ -10,9 +10,10 @@ use cairn_client::core::api::{
 };
 use cairn_client::core::limits::CoreLimits;
 use cairn_client::volume::api::{OpId, VolumeOp};
-use cairn_proto::capability::{Capability, ClusterKey, Rights};
+use cairn_proto::capability::{self, ClusterKey, Rights};
 use cairn_proto::checksum::ChecksumAlgorithm;
 use cairn_proto::ids::{ClientId, ClusterId, DeviceId, DeviceUuid, Epoch, Generation, GroupCount, Incarnation, Layer};
+use cairn_proto::keys::Fingerprint;
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::message::Envelope;
 use cairn_proto::quorum::Quorums;
@@ -219,7 +220,11 @@ impl Node {
         };
         // Room for what is written anew while the old is not given back yet.
         let (disk, store) = open_on_null_device(blocks * 4 + (1 << 16), limits, params)?;
-        let host = DeviceHost::new(now(), HostConfig::new(CLUSTER, KEY, device), store);
+        let host = DeviceHost::new(
+            now(),
+            HostConfig::new(CLUSTER, KEY.root().public().into(), device),
+            store,
+        );
         Ok(Node { host, disk })
     }
 }
@@ -240,7 +245,13 @@ fn meta_says(request: &MetaRequest) -> MetaReply {
             MetaReply::Attached {
                 grant: Grant {
                     generation,
-                    capability: Capability::grant(&KEY, CLUSTER, request.id, generation, Rights::Write),
+                    capability: capability::Grant::of_any_size(
+                        request.id,
+                        generation,
+                        Rights::Write,
+                        Fingerprint([0; 32]),
+                    )
+                    .sign(&KEY.root(), CLUSTER),
                 },
                 groups: vec![config],
                 devices: devices.collect(),

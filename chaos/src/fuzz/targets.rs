@@ -5,10 +5,11 @@ use cairn_client::nbd::{ExportInfo, Refusal};
 use cairn_client::nbd::{Handshake, HandshakeAction, Input, Negotiated, Transmission, TransmissionLimits};
 use cairn_client::volume::api::{VolumeError, VolumeOp};
 use cairn_proto::block::{BlockState, Content, Cursor, Run};
-use cairn_proto::capability::{Capability, ClusterKey, Rights};
+use cairn_proto::capability::{ClusterKey, Grant, Rights};
 use cairn_proto::checksum::Checksum;
 use cairn_proto::frame::FrameHeader;
 use cairn_proto::ids::*;
+use cairn_proto::keys::Fingerprint;
 use cairn_proto::limits::{BLOCK_BYTES, FRAME_HEADER_BYTES};
 use cairn_proto::message::*;
 use cairn_proto::units::{BlockRange, ByteSize};
@@ -77,13 +78,8 @@ fn frames() -> Vec<Vec<u8>> {
         version,
     };
     let blocks = |count: usize| Bytes::from(vec![1; count * BLOCK_BYTES]);
-    let capability = Capability::grant(
-        &ClusterKey([1; 32]),
-        ClusterId([2; 16]),
-        VolumeId(7),
-        generation,
-        Rights::Write,
-    );
+    let capability = Grant::of_any_size(VolumeId(7), generation, Rights::Write, Fingerprint([0; 32]))
+        .sign(&ClusterKey([1; 32]).root(), ClusterId([2; 16]));
     let (group, layer) = (GroupIndex(2), Layer(0));
     let write = |data| {
         Message::Write(Write {

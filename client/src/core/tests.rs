@@ -11,9 +11,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cairn_proto::block::{BlockState, Content};
-use cairn_proto::capability::{Capability, ClusterKey, Rights};
+use cairn_proto::capability::{self, ClusterKey, Rights};
 use cairn_proto::checksum::ChecksumAlgorithm;
 use cairn_proto::ids::*;
+use cairn_proto::keys::Fingerprint;
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::message::*;
 use cairn_proto::quorum::Quorums;
@@ -202,7 +203,8 @@ impl Bench {
                 self.generation += 1;
                 let generation = Generation::new(self.generation).unwrap();
                 let capability =
-                    Capability::grant(&ClusterKey([0; 32]), CLUSTER, request.id, generation, Rights::Write);
+                    capability::Grant::of_any_size(request.id, generation, Rights::Write, Fingerprint([0; 32]))
+                        .sign(&ClusterKey([0; 32]).root(), CLUSTER);
                 MetaReply::Attached {
                     grant: Grant { generation, capability },
                     groups: self.configs.clone(),
@@ -219,11 +221,19 @@ impl Bench {
             MetaQuestion::Probe => {
                 let generation = Generation::new(self.generation).unwrap();
                 let key = ClusterKey([0; 32]);
-                MetaReply::Probed(self.holder.then(|| HeldVolume {
-                    generation,
-                    capability: Capability::grant(&key, CLUSTER, request.id, generation, Rights::Read),
-                    groups: self.configs.clone(),
-                    devices: devices.collect(),
+                MetaReply::Probed(self.holder.then(|| {
+                    HeldVolume {
+                        generation,
+                        capability: capability::Grant::of_any_size(
+                            request.id,
+                            generation,
+                            Rights::Read,
+                            Fingerprint([0; 32]),
+                        )
+                        .sign(&key.root(), CLUSTER),
+                        groups: self.configs.clone(),
+                        devices: devices.collect(),
+                    }
                 }))
             }
             MetaQuestion::Configure { generation, changes } => {

@@ -573,7 +573,8 @@ async fn resolve(addresses: &[String]) -> Vec<SocketAddr> {
 mod tests {
     use super::*;
 
-    use cairn_proto::capability::{ClusterKey, Rights};
+    use cairn_proto::capability::{self, ClusterKey, Rights};
+    use cairn_proto::keys::Fingerprint;
 
     fn volume() -> v1::Volume {
         v1::Volume {
@@ -652,7 +653,9 @@ mod tests {
         let generation = Generation::new(5).unwrap();
         let key = ClusterKey([3; 32]);
         let mut capability = Vec::new();
-        Capability::grant(&key, identity.cluster, VolumeId(7), generation, Rights::Write).encode(&mut capability);
+        capability::Grant::of_any_size(VolumeId(7), generation, Rights::Write, Fingerprint([0; 32]))
+            .sign(&key.root(), identity.cluster)
+            .encode(&mut capability);
         let device = v1::DeviceId {
             uuid: vec![8; 16],
             incarnation: 2,
@@ -680,7 +683,9 @@ mod tests {
         let MetaReply::Attached { grant, groups, devices } = reply else {
             panic!("{reply:?}")
         };
-        assert!(grant.generation == generation && grant.capability.is_valid(&key, identity.cluster));
+        assert!(
+            grant.generation == generation && grant.capability.is_valid(&key.root().public().into(), identity.cluster)
+        );
         assert_eq!(
             groups.iter().map(|group| group.epoch).collect::<Vec<_>>(),
             [Epoch(1), Epoch(2)]

@@ -13,9 +13,10 @@ use cairn_chaos::live::nbd;
 use cairn_chaos::live::process;
 use cairn_chaos::live::wait::{wait_for, wait_until};
 use cairn_chaos::rng::Rng;
-use cairn_proto::capability::{Capability, ClusterKey, Rights};
+use cairn_proto::capability::{ClusterKey, Grant, Rights};
 use cairn_proto::frame::{FRAME_MAGIC, FRAME_VERSION, FrameHeader};
 use cairn_proto::ids::{ClientId, ClusterId, CommitSeq, Correlation, DeviceId, Generation, Incarnation, VolumeId};
+use cairn_proto::keys::Fingerprint;
 use cairn_proto::limits::FRAME_HEADER_BYTES;
 use cairn_proto::message::{Envelope, FailureKind, Hello, Message, PeerLimits, Purpose, Seal, features};
 
@@ -331,7 +332,8 @@ fn a_seal_without_a_valid_capability_fences_nobody() {
         let generation = Generation::new(1_000_000).unwrap();
         for volume in 0..4 {
             let key = ClusterKey([0x55; 32]);
-            let capability = Capability::grant(&key, cluster, VolumeId(volume), generation, Rights::Write);
+            let capability = Grant::of_any_size(VolumeId(volume), generation, Rights::Write, Fingerprint([0; 32]))
+                .sign(&key.root(), cluster);
             let seal = Message::Seal(Seal { capability });
             send(&mut stream, &Envelope::new(Correlation(2 + volume), seal));
             match read_frame(&mut stream) {

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use cairn_proto::capability::{Capability, ClusterKey, Rights};
+use cairn_proto::capability::{ClusterKey, Grant, Rights};
 use cairn_proto::control::v1::control_server::Control;
 use cairn_proto::control::v1::*;
 use cairn_proto::control::{Code, v1};
 use cairn_proto::ids::{ClusterId, DeviceId, Epoch, Generation, GroupId, GroupIndex, NodeId, VolumeId};
+use cairn_proto::keys::Fingerprint;
 use tonic::{Request, Response, Status};
 
 use super::convert;
@@ -80,7 +81,9 @@ impl ControlService {
             .cluster()
             .expect("nothing is granted before the cluster has its id");
         let mut bytes = Vec::new();
-        Capability::grant(&self.key, cluster, volume, generation, rights).encode(&mut bytes);
+        Grant::of_any_size(volume, generation, rights, Fingerprint([0; 32]))
+            .sign(&self.key.root(), cluster)
+            .encode(&mut bytes);
         (bytes, cluster)
     }
 }

@@ -208,7 +208,7 @@ async fn a_single_server_does_all_that_clients_and_nodes_ask() {
     let first = client.attach(attach("a", 1, false)).await.unwrap();
     let capability = Capability::decode(&mut Reader::new(&first.capability)).unwrap();
     let cluster_id = ClusterId(first.cluster_id.clone().try_into().unwrap());
-    assert!(capability.is_valid(&KEY, cluster_id));
+    assert!(capability.is_valid(&KEY.root().public().into(), cluster_id));
     assert_eq!((capability.generation.get(), capability.rights), (1, Rights::Write));
     assert_eq!(
         (first.groups.len(), first.groups[0].in_sync.len(), first.devices.len()),
@@ -272,7 +272,7 @@ async fn a_single_server_does_all_that_clients_and_nodes_ask() {
     );
     let beside = Capability::decode(&mut Reader::new(&groups.read_capability)).unwrap();
     assert_eq!((beside.generation.get(), beside.rights), (2, Rights::Read));
-    assert!(beside.is_valid(&KEY, cluster_id));
+    assert!(beside.is_valid(&KEY.root().public().into(), cluster_id));
 
     client
         .detach(DetachRequest {

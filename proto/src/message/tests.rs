@@ -4,9 +4,10 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::block::{BlockState, Content, Cursor, Run};
-use crate::capability::{Capability, ClusterKey, Rights};
+use crate::capability::{Capability, ClusterKey, Grant, Rights};
 use crate::checksum::Checksum;
 use crate::ids::*;
+use crate::keys::Fingerprint;
 use crate::limits::{BLOCKS_PER_CHUNK, COLLECT_RUNS_MAX, DAMAGED_RUNS_MAX, GROUPS_PER_VOLUME_MAX};
 
 fn holder() -> impl Strategy<Value = Holder> {
@@ -66,13 +67,8 @@ fn data_count(blocks: &[BlockState]) -> usize {
 fn capability() -> impl Strategy<Value = Capability> {
     (holder(), any::<[u8; 32]>(), any::<bool>()).prop_map(|(holder, key, write)| {
         let rights = if write { Rights::Write } else { Rights::Read };
-        Capability::grant(
-            &ClusterKey(key),
-            ClusterId(*b"0123456789abcdef"),
-            holder.volume,
-            holder.generation,
-            rights,
-        )
+        Grant::of_any_size(holder.volume, holder.generation, rights, Fingerprint([0; 32]))
+            .sign(&ClusterKey(key).root(), ClusterId(*b"0123456789abcdef"))
     })
 }
 
@@ -605,13 +601,8 @@ fn the_layout_of_a_fetch_is_final_and_its_address_is_bounded() {
         },
         recovered: CommitSeq(0x11),
         commit: CommitSeq(0x22),
-        capability: Capability::grant(
-            &key,
-            ClusterId([2; 16]),
-            holder.volume,
-            holder.generation,
-            Rights::Write,
-        ),
+        capability: Grant::of_any_size(holder.volume, holder.generation, Rights::Write, Fingerprint([0; 32]))
+            .sign(&key.root(), ClusterId([2; 16])),
         address: "b:1".to_string(),
     };
     let mut control = Vec::new();
@@ -623,8 +614,8 @@ fn the_layout_of_a_fetch_is_final_and_its_address_is_bounded() {
     assert_eq!(hex[..expected.len()], expected);
     let mut capability = Vec::new();
     fetch.capability.encode(&mut capability);
-    assert_eq!(control[80..128], capability);
-    assert_eq!(control[128..], [3, 0, 0, 0, b'b', b':', b'1']);
+    assert_eq!(control[80..208], capability);
+    assert_eq!(control[208..], [3, 0, 0, 0, b'b', b':', b'1']);
     let decode = |control: &[u8], data: Bytes| {
         let mut reader = Reader::new(control);
         let fetch = Fetch::decode(&mut reader, data)?;
@@ -638,17 +629,17 @@ fn the_layout_of_a_fetch_is_final_and_its_address_is_bounded() {
         decode(&control, Bytes::new())
     };
     assert!(matches!(
-        with(128, &[0, 1]),
+        with(208, &[0, 1]),
         Err(DecodeError::TooLarge { field: "address", .. })
     ));
-    assert_eq!(with(132, &[0xff]), Err(DecodeError::Invalid("address")));
+    assert_eq!(with(212, &[0xff]), Err(DecodeError::Invalid("address")));
     assert!(matches!(
         with(28, &[1, 1]),
         Err(DecodeError::TooLarge { field: "blocks", .. })
     ));
     assert_eq!(with(32, &[3]), Err(DecodeError::Invalid("copy source")));
-    let mut nowhere = control[..132].to_vec();
-    nowhere[128] = 0;
+    let mut nowhere = control[..212].to_vec();
+    nowhere[208] = 0;
     assert_eq!(decode(&nowhere, Bytes::new()), Err(DecodeError::Invalid("address")));
 }
 

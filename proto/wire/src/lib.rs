@@ -3,6 +3,7 @@
 //!
 //! - [`frames`]: frames out of a stream of bytes; [`outbox`]: frames into one
 //! - [`tcp`], [`local`]: the sockets; [`fan_out`]: sends to several at once
+//! - [`tls`]: encryption between a TCP socket and its frames
 //! - [`clock`]; [`busy_poll`]: how long to look for work before sleeping
 //! - [`metrics`] of the process
 //!
@@ -12,7 +13,9 @@ pub mod busy_poll;
 pub mod clock;
 pub mod fan_out;
 pub mod frames;
+pub mod limits;
 pub mod local;
 pub mod metrics;
 pub mod outbox;
 pub mod tcp;
+pub mod tls;

@@ -6,9 +6,9 @@ use std::net::TcpListener;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use cairn_proto::capability::ClusterKey;
 use cairn_proto::disk::DiskError;
 use cairn_proto::ids::{CommitSeq, DeviceUuid};
+use cairn_proto::keys::Roots;
 use cairn_wire::clock;
 use tokio::sync::oneshot;
 
@@ -33,7 +33,7 @@ pub struct ThreadConfig {
     /// Where clients connect.
     pub listener: TcpListener,
     /// With which capabilities are verified.
-    pub cluster_key: ClusterKey,
+    pub roots: Roots,
     /// Bounds of the host.
     pub host: HostLimits,
     /// What it does when nobody asks; the wall clock is the machine's.
@@ -215,7 +215,7 @@ fn run(config: ThreadConfig, control: &Arc<ControlQueue>, opened: oneshot::Sende
     let identity = store.identity().expect("it is open");
     let recovered = store.recovered_seq();
     tracing::info!(device = %identity.device, commit = %recovered, "opened");
-    let mut host_config = HostConfig::new(identity.cluster, config.cluster_key, identity.device);
+    let mut host_config = HostConfig::new(identity.cluster, config.roots, identity.device);
     host_config.limits = config.host;
     host_config.planted = planted;
     host_config.background = BackgroundConfig {

@@ -5,10 +5,10 @@ use std::fmt;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use cairn_proto::capability::ClusterKey;
 use cairn_proto::disk::{DiskDone, DiskOp};
 use cairn_proto::frame::FrameError;
 use cairn_proto::ids::{ClusterId, CommitSeq, DeviceId, Epoch, GroupId, GroupIndex, VolumeId};
+use cairn_proto::keys::Roots;
 use cairn_proto::message::{Envelope, Holder};
 use cairn_proto::planted::Planted;
 
@@ -34,8 +34,8 @@ pub struct PeerId(pub u64);
 pub struct HostConfig {
     /// Its cluster, as its superblock says.
     pub cluster: ClusterId,
-    /// With which capabilities are verified.
-    pub cluster_key: ClusterKey,
+    /// The public keys that sign capabilities and device cards.
+    pub roots: Roots,
     /// The device, as its superblock says.
     pub device: DeviceId,
     /// Bounds and times.
@@ -48,10 +48,10 @@ pub struct HostConfig {
 
 impl HostConfig {
     /// With the default limits, and without background work.
-    pub fn new(cluster: ClusterId, cluster_key: ClusterKey, device: DeviceId) -> HostConfig {
+    pub fn new(cluster: ClusterId, roots: Roots, device: DeviceId) -> HostConfig {
         HostConfig {
             cluster,
-            cluster_key,
+            roots,
             device,
             limits: HostLimits::default(),
             background: BackgroundConfig::OFF,

@@ -84,7 +84,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             return Err(Failed::new(FailureKind::WrongDevice, words));
         }
         match &theirs.capability {
-            Some(shown) if !shown.is_valid(&self.config.cluster_key, self.config.cluster) => {
+            Some(shown) if !shown.is_valid(&self.config.roots, self.config.cluster) => {
                 Err(unauthorized(shown.volume, shown.generation))
             }
             _ => Ok(version),
@@ -94,7 +94,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
     pub(super) fn seal(&mut self, request: &Request, seal: &Seal) {
         let (capability, limits) = (&seal.capability, self.config.limits);
         let (volume, generation) = (capability.volume, capability.generation);
-        if !capability.is_valid(&self.config.cluster_key, self.config.cluster) || generation == Generation::NONE {
+        if !capability.is_valid(&self.config.roots, self.config.cluster) || generation == Generation::NONE {
             return self.answer(request, Message::Failed(unauthorized(volume, generation)));
         }
         let connection = self

@@ -158,7 +158,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
         let (capability, holder) = (&fetch.capability, fetch.holder);
         let is_its_own = (capability.volume, capability.generation) == (holder.volume, holder.generation);
-        if !is_its_own || !capability.is_valid(&self.config.cluster_key, self.config.cluster) {
+        if !is_its_own || !capability.is_valid(&self.config.roots, self.config.cluster) {
             let words = "the capability that a fetch is to show is not its holder's";
             return self.fail(request, FailureKind::Unauthorized, words);
         }

@@ -298,7 +298,7 @@ fn start_thread(
         format,
         expect,
         listener,
-        cluster_key: config.cluster_key.clone(),
+        roots: config.cluster_key.root().public().into(),
         host: config.limits.host,
         background: config.background,
         store,

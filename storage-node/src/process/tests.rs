@@ -17,11 +17,12 @@ use std::path::Path;
 
 use cairn_meta::config::{MetaConfig, MetaStart};
 use cairn_proto::buffer::BlockBuf;
-use cairn_proto::capability::{Capability, ClusterKey, Rights};
+use cairn_proto::capability::{Capability, ClusterKey, Grant, Rights};
 use cairn_proto::checksum::range_checksums;
 use cairn_proto::control::v1;
 use cairn_proto::frame::FrameHeader;
 use cairn_proto::ids::*;
+use cairn_proto::keys::Fingerprint;
 use cairn_proto::limits::{BLOCK_BYTES, FRAME_HEADER_BYTES};
 use cairn_proto::message::*;
 use cairn_proto::units::{BlockRange, ByteSize};
@@ -160,7 +161,7 @@ impl Whom {
 
     fn capability(&self, generation: u32) -> Capability {
         let generation = holder(generation).generation;
-        Capability::grant(&KEY, self.cluster, VOLUME, generation, Rights::Write)
+        Grant::of_any_size(VOLUME, generation, Rights::Write, Fingerprint([0; 32])).sign(&KEY.root(), self.cluster)
     }
 }
 

@@ -11,9 +11,10 @@ use cairn_client::volume::api::{OpId, VolumeOp};
 use cairn_meta::state::command::{Attach, Command, ConfigureGroups, Detach, GroupChange, Selector};
 use cairn_meta::state::model::{Device, Group, Volume};
 use cairn_meta::state::{Outcome, Refusal};
-use cairn_proto::capability::{Capability, ClusterKey, Rights};
+use cairn_proto::capability::{self, ClusterKey, Rights};
 use cairn_proto::control::Code;
 use cairn_proto::ids::{ClientId, ClusterId, DeviceId, GroupIndex, NodeId, VolumeId};
+use cairn_proto::keys::Fingerprint;
 use cairn_proto::replication::{GroupConfig, Move};
 use cairn_proto::time::Time;
 use cairn_proto::units::ByteSize;
@@ -402,7 +403,9 @@ impl ClientActor {
             }) => {
                 let generation = volume.generation;
                 ctx.out.push(Output::Attached(request.volume, generation));
-                let capability = Capability::grant(&self.key, self.cluster, request.id, generation, Rights::Write);
+                let capability =
+                    capability::Grant::of_any_size(request.id, generation, Rights::Write, Fingerprint([0; 32]))
+                        .sign(&self.key.root(), self.cluster);
                 Ok(MetaReply::Attached {
                     grant: Grant { generation, capability },
                     groups: groups.into_iter().map(group_config).collect(),

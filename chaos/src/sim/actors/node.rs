@@ -351,7 +351,7 @@ impl NodeActor {
         HostConfig {
             limits: setup.host,
             planted: setup.planted,
-            ..HostConfig::new(setup.cluster, setup.key.clone(), setup.device)
+            ..HostConfig::new(setup.cluster, setup.key.root().public().into(), setup.device)
         }
     }
 

@@ -1,7 +1,8 @@
 //! A probe beside a holder that writes, changes configurations and is taken over from, with answers in any order.
 
-use cairn_proto::capability::{ClusterKey, Rights};
+use cairn_proto::capability::{ClusterKey, Grant, Rights};
 use cairn_proto::ids::{ClusterId, DeviceUuid, Epoch, Generation, GroupCount, Incarnation, Layer, Version};
+use cairn_proto::keys::Fingerprint;
 use cairn_proto::message::{Empty, Failed};
 use cairn_proto::quorum::Quorums;
 use cairn_proto::replication::GroupConfig;
@@ -167,7 +168,8 @@ impl World {
         let (key, cluster) = (ClusterKey([0; 32]), ClusterId([0; 16]));
         HeldVolume {
             generation,
-            capability: Capability::grant(&key, cluster, VolumeId(1), generation, Rights::Read),
+            capability: Grant::of_any_size(VolumeId(1), generation, Rights::Read, Fingerprint([0; 32]))
+                .sign(&key.root(), cluster),
             groups: vec![GroupConfig {
                 epoch: Epoch(self.epoch),
                 in_sync: self.members.iter().copied().map(id).collect(),

@@ -12,8 +12,9 @@ use super::model::{Answer, Device, Held, content, write_of};
 use super::random::Random;
 use super::{GROUPS, VOLUME};
 use crate::block::{BlockState, Content};
-use crate::capability::{Capability, ClusterKey, Rights};
+use crate::capability::{self, ClusterKey, Rights};
 use crate::ids::*;
+use crate::keys::Fingerprint;
 use crate::limits::BLOCK_BYTES;
 use crate::message::{CopySource, Damaged, Holder as Attachment, Message};
 use crate::replication::*;
@@ -144,7 +145,8 @@ impl World {
         let generation = self.meta.grant();
         self.meta.copies = self.copies;
         let key = ClusterKey([1; 32]);
-        let capability = Capability::grant(&key, ClusterId([2; 16]), VOLUME, generation, Rights::Write);
+        let capability = capability::Grant::of_any_size(VOLUME, generation, Rights::Write, Fingerprint([0; 32]))
+            .sign(&key.root(), ClusterId([2; 16]));
         let settings = VolumeSettings {
             id: VOLUME,
             groups: GroupCount::new(GROUPS).unwrap(),

@@ -1,4 +1,4 @@
-use cairn_proto::capability::{Capability, ClusterKey, Rights};
+use cairn_proto::capability::{ClusterKey, Grant, Rights};
 use cairn_proto::disk::DiskError;
 use cairn_proto::ids::*;
 use cairn_proto::message::*;
@@ -28,11 +28,12 @@ fn a_seal_without_a_valid_capability_is_refused_and_fences_nobody() {
     let owner = world.take(1);
     let stranger = world.peer();
     let other_key = ClusterKey([8; 32]);
-    let capability = Capability::grant(&other_key, CLUSTER, VOLUME, holder(9).generation, Rights::Write);
+    let capability =
+        Grant::of_any_size(VOLUME, holder(9).generation, Rights::Write, CLIENT_KEY).sign(&other_key.root(), CLUSTER);
     let answer = world.ask(stranger, Message::Seal(Seal { capability }));
     assert_eq!(kind(answer), Some(FailureKind::Unauthorized));
     assert!(matches!(world.ask(owner, confirm(1)), Some(Message::Confirmed(_))));
-    let zero = Capability::grant(&KEY, CLUSTER, VOLUME, Generation::NONE, Rights::Write);
+    let zero = Grant::of_any_size(VOLUME, Generation::NONE, Rights::Write, CLIENT_KEY).sign(&KEY.root(), CLUSTER);
     let answer = world.ask(stranger, Message::Seal(Seal { capability: zero }));
     assert_eq!(kind(answer), Some(FailureKind::Unauthorized));
 }
@@ -56,7 +57,8 @@ fn a_connection_that_has_shown_no_capability_reaches_nothing() {
 fn a_capability_to_read_is_none_to_write() {
     let mut world = World::new();
     let conn = world.peer();
-    let capability = Capability::grant(&KEY, CLUSTER, VOLUME, holder(1).generation, Rights::Read);
+    let capability =
+        Grant::of_any_size(VOLUME, holder(1).generation, Rights::Read, CLIENT_KEY).sign(&KEY.root(), CLUSTER);
     world.send(conn, Message::Seal(Seal { capability }));
     world.store_ends();
     assert!(matches!(world.answer(conn), Some((Message::Sealed(_), _))));
@@ -236,7 +238,8 @@ fn after_a_restart_a_known_volume_waits_for_a_grant_and_a_new_one_does_not() {
     world.send(conn, seal(2));
     assert!(world.host.store.asked.is_empty(), "it is durable already");
     assert_eq!(world.answer(conn), None);
-    let capability = Capability::grant(&KEY, CLUSTER, VolumeId(8), holder(1).generation, Rights::Write);
+    let capability =
+        Grant::of_any_size(VolumeId(8), holder(1).generation, Rights::Write, CLIENT_KEY).sign(&KEY.root(), CLUSTER);
     world.send(conn, Message::Seal(Seal { capability }));
     world.store_ends();
     assert!(matches!(world.answer(conn), Some((Message::Sealed(sealed), _)) if sealed.holder.volume == VolumeId(8)));
@@ -292,7 +295,8 @@ fn a_connection_holds_a_bounded_number_of_volumes_and_those_that_are_over_make_r
     config.limits.volumes_per_connection = 1;
     let mut world = World::with(config, Default::default());
     let conn = world.take(1);
-    let capability = Capability::grant(&KEY, CLUSTER, VolumeId(8), holder(1).generation, Rights::Write);
+    let capability =
+        Grant::of_any_size(VolumeId(8), holder(1).generation, Rights::Write, CLIENT_KEY).sign(&KEY.root(), CLUSTER);
     let other = Message::Seal(Seal { capability });
     assert_eq!(kind(world.ask(conn, other.clone())), Some(FailureKind::TooManyInFlight));
     let newer = world.peer();
@@ -309,7 +313,8 @@ fn volumes_that_were_released_make_room_on_a_connection_though_nobody_has_attach
     let mut world = World::with(config, Default::default());
     let conn = world.take(1);
     assert!(matches!(world.ask(conn, release(1)), Some(Message::Released(_))));
-    let capability = Capability::grant(&KEY, CLUSTER, VolumeId(8), holder(1).generation, Rights::Write);
+    let capability =
+        Grant::of_any_size(VolumeId(8), holder(1).generation, Rights::Write, CLIENT_KEY).sign(&KEY.root(), CLUSTER);
     assert_eq!(world.ask(conn, Message::Seal(Seal { capability })), None);
     world.store_ends();
     assert!(matches!(world.answer(conn), Some((Message::Sealed(_), true))));

@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 
-use cairn_proto::capability::{Capability, ClusterKey, Rights};
+use cairn_proto::capability::{Capability, ClusterKey, Grant, Rights};
 use cairn_proto::disk::{DiskDone, DiskError};
 use cairn_proto::ids::*;
+use cairn_proto::keys::Fingerprint;
 use cairn_proto::message::*;
 use cairn_proto::time::Time;
 use cairn_proto::units::BlockRange;
@@ -16,6 +17,7 @@ use crate::store::api::{
 };
 
 pub(super) const CLUSTER: ClusterId = ClusterId([3; 16]);
+pub(super) const CLIENT_KEY: Fingerprint = Fingerprint([6; 32]);
 pub(super) const KEY: ClusterKey = ClusterKey([5; 32]);
 pub(super) const VOLUME: VolumeId = VolumeId(7);
 pub(super) const DEVICE: DeviceId = DeviceId {
@@ -158,7 +160,7 @@ pub(super) struct World {
 }
 
 pub(super) fn config() -> HostConfig {
-    HostConfig::new(CLUSTER, KEY, DEVICE)
+    HostConfig::new(CLUSTER, KEY.root().public().into(), DEVICE)
 }
 
 pub(super) fn holder(generation: u32) -> Holder {
@@ -170,7 +172,7 @@ pub(super) fn holder(generation: u32) -> Holder {
 
 pub(super) fn capability(generation: u32) -> Capability {
     let holder = holder(generation);
-    Capability::grant(&KEY, CLUSTER, VOLUME, holder.generation, Rights::Write)
+    Grant::of_any_size(VOLUME, holder.generation, Rights::Write, CLIENT_KEY).sign(&KEY.root(), CLUSTER)
 }
 
 pub(super) fn hello() -> Hello {

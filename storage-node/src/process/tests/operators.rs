@@ -1,6 +1,8 @@
 //! What an operator says and asks, and what becomes of the space of deleted volumes.
 
 use super::*;
+use cairn_proto::capability::Grant;
+use cairn_proto::keys::Fingerprint;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_the_operator_says_of_a_write_cache_is_told_to_meta() {
@@ -109,7 +111,8 @@ async fn the_space_of_a_deleted_volume_comes_back() {
 
     let mut client = Client::connect(address);
     assert!(matches!(client.hello(whom), Message::Hello(_)));
-    let capability = Capability::grant(&KEY, whom.cluster, holder.volume, holder.generation, Rights::Write);
+    let capability = Grant::of_any_size(holder.volume, holder.generation, Rights::Write, Fingerprint([0; 32]))
+        .sign(&KEY.root(), whom.cluster);
     assert!(matches!(
         client.ask(Message::Seal(Seal { capability })),
         Message::Sealed(_)

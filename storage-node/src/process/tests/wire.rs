@@ -1,6 +1,8 @@
 //! What clients of every kind meet at the data plane.
 
 use super::*;
+use cairn_proto::capability::Grant;
+use cairn_proto::keys::Fingerprint;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_stores_what_it_acknowledges_and_has_it_after_a_restart_without_meta() {
@@ -94,7 +96,8 @@ async fn whoever_sends_nonsense_loses_its_connection_and_nobody_else_notices() {
     let mut thief = Client::connect(served.address);
     assert!(matches!(thief.hello(whom), Message::Hello(_)));
     let generation = holder(9).generation;
-    let capability = Capability::grant(&ClusterKey([1; 32]), whom.cluster, VOLUME, generation, Rights::Write);
+    let capability = Grant::of_any_size(VOLUME, generation, Rights::Write, Fingerprint([0; 32]))
+        .sign(&ClusterKey([1; 32]).root(), whom.cluster);
     let answer = thief.ask(Message::Seal(Seal { capability }));
     assert!(
         matches!(&answer, Message::Failed(failed) if failed.kind == FailureKind::Unauthorized),

@@ -69,6 +69,8 @@ planted! {
     FetchIgnoresGeneration = ("fetch-ignores-generation", "host"),
     /// What is fetched from another node is called durable before it is written.
     FetchAckedEarly = ("fetch-acked-early", "host"),
+    /// A capability is accepted from any key.
+    FingerprintIgnored = ("fingerprint-not-compared", "host"),
     /// A write is acknowledged when one copy is durable.
     AckAtOneCopy = ("ack-at-one-copy", "coordinator"),
     /// Members are read that are known to lack blocks of the range.

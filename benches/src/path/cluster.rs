@@ -157,7 +157,7 @@ impl Cluster {
         let peer = host::ConnId(conn.0);
         let connected = HostEvent::Connected {
             conn: peer,
-            origin: None,
+            remote: None,
         };
         self.nodes[place].host.handle(now(), connected);
         self.core.handle(now(), Event::Connected { conn });
@@ -239,6 +239,7 @@ fn meta_says(request: &MetaRequest) -> MetaReply {
     let devices = (0..COPIES).map(|node| DeviceEntry {
         device: device(node),
         addresses: vec![format!("node-{node}:7402")],
+        ..DeviceEntry::default()
     });
     match &request.question {
         MetaQuestion::Attach | MetaQuestion::AttachFree | MetaQuestion::Renew | MetaQuestion::AttachForRepair => {

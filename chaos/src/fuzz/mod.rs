@@ -6,13 +6,14 @@
 mod mutate;
 mod store;
 mod targets;
+mod trust;
 
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 /// Every target.
 pub fn targets() -> impl Iterator<Item = &'static Target> {
-    targets::TARGETS.iter().chain(&store::TARGETS)
+    targets::TARGETS.iter().chain(&store::TARGETS).chain(trust::TARGETS)
 }
 
 use crate::rng::Rng;

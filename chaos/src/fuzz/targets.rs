@@ -5,11 +5,9 @@ use cairn_client::nbd::{ExportInfo, Refusal};
 use cairn_client::nbd::{Handshake, HandshakeAction, Input, Negotiated, Transmission, TransmissionLimits};
 use cairn_client::volume::api::{VolumeError, VolumeOp};
 use cairn_proto::block::{BlockState, Content, Cursor, Run};
-use cairn_proto::capability::{ClusterKey, Grant, Rights};
 use cairn_proto::checksum::Checksum;
 use cairn_proto::frame::FrameHeader;
 use cairn_proto::ids::*;
-use cairn_proto::keys::Fingerprint;
 use cairn_proto::limits::{BLOCK_BYTES, FRAME_HEADER_BYTES};
 use cairn_proto::message::*;
 use cairn_proto::units::{BlockRange, ByteSize};
@@ -78,8 +76,7 @@ fn frames() -> Vec<Vec<u8>> {
         version,
     };
     let blocks = |count: usize| Bytes::from(vec![1; count * BLOCK_BYTES]);
-    let capability = Grant::of_any_size(VolumeId(7), generation, Rights::Write, Fingerprint([0; 32]))
-        .sign(&ClusterKey([1; 32]).root(), ClusterId([2; 16]));
+    let capability = super::trust::capability();
     let (group, layer) = (GroupIndex(2), Layer(0));
     let write = |data| {
         Message::Write(Write {
@@ -104,7 +101,7 @@ fn frames() -> Vec<Vec<u8>> {
             commit: CommitSeq(2),
             client: ClientId([3; 16]),
             limits: PeerLimits::default(),
-            capability: Some(capability),
+            capability: Some(capability.into()),
         }),
         Message::Seal(Seal { capability }),
         Message::Join(Join {
@@ -149,11 +146,10 @@ fn frames() -> Vec<Vec<u8>> {
             layer,
             range,
             why: CopySource::Resync,
-            from: DeviceId::default(),
+            from: super::trust::card().into(),
             recovered: CommitSeq(1),
             commit: CommitSeq(2),
-            capability,
-            address: "127.0.0.1:7700".to_string(),
+            capability: capability.into(),
         }),
         Message::Read(Read {
             holder,

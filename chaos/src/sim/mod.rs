@@ -13,6 +13,7 @@ mod faulting;
 pub mod guest;
 mod harm;
 pub mod inspect;
+pub mod keys;
 mod loss;
 pub mod model_store;
 pub mod msg;

@@ -30,6 +30,7 @@ use super::actors::repair_worker::RepairWorkerActor;
 use super::clock::Clock;
 use super::disk::Disk;
 use super::inspect::Inspected;
+use super::keys::Signer;
 use super::model_store::{Kept, ModelStore};
 use super::options::Options;
 use super::process::Process;
@@ -40,7 +41,7 @@ pub(super) struct Setup {
     seed: u64,
     metas: u8,
     cluster: ClusterId,
-    key: ClusterKey,
+    signer: Rc<Signer>,
     store: StoreLimits,
     host: HostLimits,
     core: CoreLimits,
@@ -78,7 +79,7 @@ impl Setup {
             seed: options.seed,
             metas: options.metas,
             cluster,
-            key: ClusterKey(secret),
+            signer: Rc::new(Signer::new(options.seed, &ClusterKey(secret), cluster)),
             store: store_limits(options, &mut rng),
             host: host_limits(options, &mut rng),
             core: core_limits(options, &mut rng),
@@ -258,7 +259,7 @@ impl Setup {
                     run,
                     metas: self.metas,
                     cluster: self.cluster,
-                    key: self.key.clone(),
+                    roots: self.signer.roots(),
                     device: self.device(index),
                     geometry: disks[usize::from(index)].device.geometry(),
                     rack: self.rack(index).map(|rack| format!("rack-{rack}")).unwrap_or_default(),
@@ -291,7 +292,7 @@ impl Setup {
             config: self.core_config(index, run),
             metas: self.metas,
             run,
-            key: self.key.clone(),
+            signer: self.signer.clone(),
         }
     }
 

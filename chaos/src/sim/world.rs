@@ -397,6 +397,7 @@ impl World {
                 }
                 self.exits.push(process);
             }
+            Output::Stolen(words) => return Err(self.broken("a capability serves one key", words)),
             Output::Broken(words) => return Err(self.broken("components agree with each other", words)),
             Output::Opened(handle) => {
                 if let Some(session) = self.session_mut(process, handle) {

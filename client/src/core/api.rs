@@ -1,10 +1,13 @@
 //! What [`ClientCore`](super::ClientCore) is told and what it wants done: the seam to the driver and to the simulator.
 
 use std::fmt;
+use std::sync::Arc;
 
 use cairn_proto::capability::Capability;
+use cairn_proto::card::DeviceCard;
 use cairn_proto::checksum::ChecksumAlgorithm;
 use cairn_proto::ids::{ClientId, ClusterId, DeviceId, Generation, GroupCount, Layer, VolumeId};
+use cairn_proto::keys::Fingerprint;
 use cairn_proto::message::{Envelope, Purpose};
 use cairn_proto::quorum::Quorums;
 pub use cairn_proto::replication::{
@@ -111,6 +114,10 @@ pub enum Event {
     },
     /// An answer of meta. Every [`Action::Meta`] gets exactly one, `MetaError::Unreachable` if nothing better.
     Meta(MetaAnswer),
+    /// The client has this key from now on. The core must hear that before an answer of meta names the key.
+    Rotated(Fingerprint),
+    /// The cluster refuses the client's newest key, for this reason. All open volumes end with an error.
+    Revoked(String),
 }
 
 /// What the core wants done, in this order.
@@ -126,6 +133,10 @@ pub enum Action {
         purpose: Purpose,
         /// Where it may be: `host:port`, as the device's node registered them. Never empty.
         addresses: Vec<String>,
+        /// The device must prove one of these keys.
+        keys: Vec<Fingerprint>,
+        /// The key that the client proves; `None` for its newest one.
+        own_key: Option<Fingerprint>,
     },
     /// Close a connection or give up an attempt; nothing of it may be delivered from now on.
     Disconnect {
@@ -258,6 +269,8 @@ pub enum MetaReply {
     Refreshed {
         /// The volume's size now.
         size: ByteSize,
+        /// The right to write under the last generation, if this client is the holder.
+        capability: Option<Capability>,
         /// The last generation that was granted.
         generation: Generation,
         /// The configuration of each group, in order of the group index.
@@ -336,12 +349,16 @@ pub struct Advice {
 }
 
 /// A device and where it is.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct DeviceEntry {
     /// Which device.
     pub device: DeviceId,
     /// `host:port` of the node that serves it, the likeliest first.
     pub addresses: Vec<String>,
+    /// The keys of that node: two while its credential is rotated, none when it is revoked.
+    pub keys: Vec<Fingerprint>,
+    /// How other devices reach it. Without a card, copies from it go through the client.
+    pub card: Option<Arc<DeviceCard>>,
 }
 
 /// What a volume is, as meta describes it.

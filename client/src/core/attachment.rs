@@ -101,7 +101,8 @@ impl ClientCore {
         }
     }
 
-    fn refused(&mut self, handle: VolumeHandle, why: String) {
+    /// The volume ends for this reason.
+    pub(super) fn refused(&mut self, handle: VolumeHandle, why: String) {
         let error = VolumeError::Gone(why.clone());
         self.end_attachment(handle, Phase::Gone(why), &error);
     }
@@ -122,7 +123,7 @@ impl ClientCore {
                 return self.refused(handle, why);
             }
         };
-        let mut attachment = Box::new(Attachment::new(now, coordinator));
+        let mut attachment = Box::new(Attachment::new(now, coordinator, grant.capability));
         for device in &attachment.devices {
             let device = self.devices.entry(*device).or_insert_with(|| Device::new(*device, now));
             // The volume waits for it: try to connect now.
@@ -134,10 +135,10 @@ impl ClientCore {
             }
         }
         for (op, operation) in held {
-            let submit = replication::Event::Submit { op, operation };
-            attachment.coordinator.handle(now, submit);
+            attachment.submit(now, op, operation);
         }
         self.enter(handle, Phase::Attached(attachment));
+        self.want_capability(handle);
         let notice = Notice::Attached(grant.generation);
         self.actions.push_back(Action::Notice { volume: handle, notice });
         self.take_addresses(entries);
@@ -151,21 +152,33 @@ impl ClientCore {
             unreachable!("the answer is to a question of an attachment")
         };
         match result {
-            Ok(MetaReply::Refreshed { size, devices, .. }) => {
+            Ok(MetaReply::Refreshed {
+                size,
+                devices,
+                generation,
+                capability,
+                ..
+            }) => {
                 volume.layer.grow(size.0);
                 for answer in attachment.doubts.resolve() {
                     attachment.coordinator.handle(now, answer);
                 }
                 self.take_addresses(devices);
                 self.connect_due();
+                self.regranted(handle, generation, capability);
                 self.renew(handle);
             }
             // If no device has dropped its replica, the volume was not deleted: meta may have been restored from an old
             // backup, and the volume is served on.
             Err(MetaError::NotFound(why)) if attachment.doubts.are_open() => self.refused(handle, why),
             Err(MetaError::Unreachable(_)) => attachment.refresh.is_wanted = true,
-            Ok(_) | Err(_) => {
+            other => {
                 attachment.refresh.is_wanted |= attachment.doubts.are_open() || attachment.wants_renewal;
+                if self.want_capability(handle)
+                    && let Err(MetaError::NotFound(why)) = other
+                {
+                    self.refused(handle, why);
+                }
             }
         }
     }
@@ -281,8 +294,8 @@ impl ClientCore {
             let Some(device) = self.devices.get_mut(&entry.device) else {
                 continue;
             };
-            if device.addresses != entry.addresses {
-                device.addresses = entry.addresses;
+            if device.entry != entry {
+                device.entry = entry;
                 device.backoff.reset();
                 device.retry_at = device.retry_at.min(now);
                 if device.is_up() {

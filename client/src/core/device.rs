@@ -5,11 +5,12 @@ use std::collections::VecDeque;
 use cairn_proto::collections::Map;
 use cairn_proto::frame::Class;
 use cairn_proto::ids::{CommitSeq, Correlation, DeviceId};
+use cairn_proto::keys::Fingerprint;
 use cairn_proto::message::{Envelope, Hello, Message, PeerLimits, WriteData, features};
 use cairn_proto::replication::{self, RequestId};
 use cairn_proto::time::Time;
 
-use super::api::{ConnId, VolumeHandle};
+use super::api::{ConnId, DeviceEntry, VolumeHandle};
 use super::backoff::Backoff;
 use super::limits::CoreLimits;
 
@@ -35,7 +36,10 @@ pub(super) struct InFlight {
 /// A device that some volume uses.
 pub(super) struct Device {
     pub(super) id: DeviceId,
-    pub(super) addresses: Vec<String>,
+    /// What meta has said of it.
+    pub(super) entry: DeviceEntry,
+    /// The client's key on the last connection.
+    pub(super) key: Option<Fingerprint>,
     pub(super) link: Link,
     /// When to connect next, while the link is down.
     pub(super) retry_at: Time,
@@ -64,7 +68,11 @@ impl Device {
     pub(super) fn new(id: DeviceId, now: Time) -> Device {
         Device {
             id,
-            addresses: Vec::new(),
+            entry: DeviceEntry {
+                device: id,
+                ..DeviceEntry::default()
+            },
+            key: None,
             link: Link::Down,
             retry_at: now,
             backoff: Backoff::default(),
@@ -144,7 +152,7 @@ impl Device {
     pub(super) fn located(&self) -> replication::Event {
         replication::Event::Located {
             device: self.id,
-            address: self.addresses.first().cloned().unwrap_or_default(),
+            card: self.entry.card.clone(),
             can_fetch: self.features & features::FETCH != 0,
         }
     }

@@ -83,3 +83,10 @@ const _: () = assert!(PROBE_SILENCE.as_millis() > 2 * cairn_proto::limits::READ_
 
 /// Volumes in one report to meta, at the most: with all their groups it stays below what meta takes.
 pub const REPORTS_MAX: usize = 16;
+
+/// Keys of its own that a client keeps, the newest included. An attachment keeps as many capabilities.
+pub const OWN_KEYS_MAX: usize = 4;
+/// How often a rotation checks whether it can replace the next connection.
+pub const ROTATION_TICK: Duration = Duration::from_millis(50);
+/// How long a rotation waits for a device to catch up, before it replaces the next connection.
+pub const ROTATION_PATIENCE: Duration = Duration::from_secs(2);

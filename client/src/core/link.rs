@@ -24,14 +24,16 @@ impl ClientCore {
         }
     }
 
-    fn connect(&mut self, id: DeviceId) {
+    pub(super) fn connect(&mut self, id: DeviceId) {
+        let own_key = self.key_for(id);
         let device = self.devices.get_mut(&id).expect("the caller has it");
-        if device.addresses.is_empty() {
+        if device.entry.addresses.is_empty() {
             device.retry_at = device.backoff.next(self.now, &self.config.limits);
             return self.want_addresses(id);
         }
         let conn = ConnId(self.next_conn);
         self.next_conn += 1;
+        device.key = own_key;
         device.link = Link::Connecting {
             conn,
             until: self.now + self.config.limits.connect_timeout,
@@ -41,7 +43,9 @@ impl ClientCore {
             conn,
             device: id,
             purpose: Purpose::Guest,
-            addresses: device.addresses.clone(),
+            addresses: device.entry.addresses.clone(),
+            keys: device.entry.keys.clone(),
+            own_key,
         });
     }
 
@@ -212,7 +216,7 @@ impl ClientCore {
     }
 
     /// Gives a connection up. The next attempt follows after a pause, at the address that meta knows then.
-    fn drop_link(&mut self, id: DeviceId, words: &str, close: bool) {
+    pub(super) fn drop_link(&mut self, id: DeviceId, words: &str, close: bool) {
         let device = self.devices.get_mut(&id).expect("the caller has it");
         let was_up = device.is_up();
         let Some(conn) = device.conn() else { return };

@@ -2,13 +2,14 @@
 //!
 //! Reading order: [`api`] (the seam to the driver), this file (where events go), `attachment` (what is asked of meta),
 //! `link` (connections), `probe` and `probing` (reads beside another holder), `pace` (of copies), `volume` and `device`
-//! (state).
+//! (state), `keys` (capabilities and rotation).
 
 pub mod api;
 mod attachment;
 mod backoff;
 mod device;
 mod doubt;
+mod keys;
 pub mod limits;
 mod link;
 pub mod pace;
@@ -24,6 +25,7 @@ use std::iter;
 use cairn_proto::collections::Todo;
 use cairn_proto::frame::Class;
 use cairn_proto::ids::{Correlation, DeviceId};
+use cairn_proto::message::Message;
 use cairn_proto::replication::{self, OpToken, Operation};
 use cairn_proto::time::Time;
 use cairn_proto::timers::Timers;
@@ -54,6 +56,7 @@ pub struct ClientCore {
     timers: Timers<VolumeHandle>,
     actions: VecDeque<Action>,
     pacing: Pacing,
+    rotation: keys::Rotation,
 }
 
 impl ClientCore {
@@ -61,6 +64,7 @@ impl ClientCore {
     pub fn new(config: CoreConfig) -> ClientCore {
         ClientCore {
             pacing: Pacing::new(config.limits.pace),
+            rotation: keys::Rotation::default(),
             config,
             now: Time::ZERO,
             volumes: BTreeMap::new(),
@@ -98,7 +102,10 @@ impl ClientCore {
                 if let Some(volume) = self.volumes.get_mut(&volume) {
                     volume.layer.grow(size.0);
                 }
+                self.want_capability(volume);
             }
+            Event::Rotated(key) => self.rotated(key),
+            Event::Revoked(why) => self.revoked(&why),
             Event::Submit { volume, op, request } => self.submit(volume, op, request, false),
             Event::Probe { volume, op, request } => self.submit(volume, op, request, true),
             Event::Meta(answer) => self.meta_answered(answer),
@@ -116,6 +123,7 @@ impl ClientCore {
         for device in devices {
             self.device_timeout(device);
         }
+        self.rotate_due();
         // A lost device may have given volumes something to do at once.
         self.set_all_timers();
         let due: BTreeSet<VolumeHandle> = iter::from_fn(|| self.timers.pop_due(now)).collect();
@@ -147,7 +155,11 @@ impl ClientCore {
             Link::Connecting { until, .. } => Some(until),
             Link::Up { .. } => device.silence_timeout(limits),
         });
-        devices.chain(volumes).chain(self.pacing.tick_at).min()
+        devices
+            .chain(volumes)
+            .chain(self.pacing.tick_at)
+            .chain(self.rotation.tick_at)
+            .min()
     }
 
     /// A volume as metrics and logs see it.
@@ -253,8 +265,15 @@ impl ClientCore {
                 to,
                 request,
                 class,
-                message,
+                mut message,
             } => {
+                // A seal goes to one device, whose connection may still have an older key.
+                if let Message::Seal(seal) = &mut message
+                    && let Some(device) = self.devices.get(&to[0])
+                    && let Some(fitting) = volume.attachment().and_then(|it| it.capabilities.of(device.key))
+                {
+                    seal.capability = fitting;
+                }
                 // Guests come before repairs.
                 let class = if volume.is_repair { Class::Repair } else { class };
                 let correlation = self.correlation();
@@ -284,10 +303,7 @@ impl ClientCore {
             Phase::Idle => self.ask_attach(handle, [(op, operation)].into()),
             Phase::Probing(probing) => probing.probe.submit(now, op, operation),
             Phase::Asking(asking) => asking.held.push_back((op, operation)),
-            Phase::Attached(attachment) => {
-                let submit = replication::Event::Submit { op, operation };
-                attachment.coordinator.handle(now, submit);
-            }
+            Phase::Attached(attachment) => attachment.submit(now, op, operation),
             Phase::Detaching { .. } | Phase::Fenced | Phase::Gone(_) => {
                 unreachable!("the layer of a volume that has ended starts no operation")
             }

@@ -3,6 +3,7 @@
 
 use std::collections::VecDeque;
 
+use cairn_proto::capability::Capability;
 use cairn_proto::ids::DeviceId;
 use cairn_proto::replication::{self, Coordinator, OpToken, Operation};
 use cairn_proto::time::Time;
@@ -10,6 +11,7 @@ use cairn_proto::time::Time;
 use super::api::{GroupPhase, GroupStatus, MemberRole, MemberStatus, MetaQuestion, MetaRequestId};
 use super::backoff::Backoff;
 use super::doubt::{Doubts, Verdict};
+use super::keys::Capabilities;
 use super::limits::CoreLimits;
 use super::probe::Probe;
 
@@ -55,6 +57,7 @@ pub(super) struct Asking {
 /// A granted attachment.
 pub(super) struct Attachment {
     pub(super) coordinator: Coordinator,
+    pub(super) capabilities: Capabilities,
     /// The devices whose connections it uses.
     pub(super) devices: Vec<DeviceId>,
     /// The coordinator's question to meta that has no answer yet.
@@ -130,10 +133,11 @@ impl Phase {
 
 impl Attachment {
     /// One whose coordinator has just been made.
-    pub(super) fn new(now: Time, coordinator: Coordinator) -> Attachment {
+    pub(super) fn new(now: Time, coordinator: Coordinator, capability: Capability) -> Attachment {
         Attachment {
             devices: coordinator.devices().collect(),
             coordinator,
+            capabilities: Capabilities::new(capability),
             asked: None,
             refresh: Refresh::default(),
             doubts: Doubts::default(),

@@ -13,7 +13,7 @@ use cairn_proto::message::{FailureKind, Holder, Message, Read, ReadAnswer, Seal}
 use cairn_proto::replication::{OpError, OpToken, Operation, Outcome, ReadOutcome, VolumeSettings};
 use cairn_proto::time::Time;
 
-use super::api::HeldVolume;
+use super::api::{DeviceEntry, HeldVolume};
 use super::limits::{PROBE_INTERVAL, PROBE_REQUESTS_MAX, PROBE_SILENCE};
 
 /// The number of requests to seal. Reads have higher ones.
@@ -25,7 +25,7 @@ pub(super) enum ProbeAction {
     /// Ask meta who holds the volume. One question at a time.
     Ask,
     /// Connect to a device at one of these addresses, with the holder's capability.
-    Connect(DeviceId, Vec<String>),
+    Connect(DeviceEntry),
     /// Close the connection to a device.
     Disconnect(DeviceId),
     /// Send a request; its answer comes with the same number.
@@ -394,8 +394,7 @@ impl Probe {
                     let entry = held.devices.iter().find(|entry| entry.device == *device);
                     if let Some(entry) = entry.filter(|entry| !entry.addresses.is_empty()) {
                         self.peers.insert(*device, Peer::connecting(now));
-                        let addresses = entry.addresses.clone();
-                        self.actions.push_back(ProbeAction::Connect(*device, addresses));
+                        self.actions.push_back(ProbeAction::Connect(entry.clone()));
                     }
                     continue;
                 };
@@ -428,10 +427,11 @@ impl Peer {
     }
 }
 
-/// Whether data that was read under `before` is current under `now`: no other holder and no other members.
+/// Whether data that was read under `before` is current under `now`: no other holder and no other members. Another
+/// key of this client counts as a change too, because it needs new connections.
 fn is_same(before: &HeldVolume, now: &HeldVolume) -> bool {
     let epochs = |held: &HeldVolume| held.groups.iter().map(|group| group.epoch).collect::<Vec<_>>();
-    before.generation == now.generation && epochs(before) == epochs(now)
+    before.generation == now.generation && epochs(before) == epochs(now) && before.capability.key == now.capability.key
 }
 
 /// Cuts data into blocks.

@@ -8,7 +8,7 @@ use cairn_proto::message::{Envelope, Hello, Message, Purpose};
 use cairn_proto::replication::{OpToken, Operation};
 
 use super::ClientCore;
-use super::api::{Action, ConnId, MetaError, MetaQuestion, MetaReply, VolumeHandle};
+use super::api::{Action, ConnId, DeviceEntry, MetaError, MetaQuestion, MetaReply, VolumeHandle};
 use super::phase::{Phase, Probing};
 use super::probe::{Probe, ProbeAction};
 
@@ -63,7 +63,13 @@ impl ClientCore {
         match action {
             ProbeAction::Ask => self.ask_for_probe(handle, MetaQuestion::Probe),
             ProbeAction::Attach => self.ask_for_probe(handle, MetaQuestion::AttachFree),
-            ProbeAction::Connect(device, addresses) => {
+            ProbeAction::Connect(DeviceEntry {
+                device,
+                addresses,
+                keys,
+                ..
+            }) => {
+                let own_key = self.probe(handle).and_then(|probe| Some(probe.capability()?.key));
                 let conn = ConnId(self.next_conn);
                 self.next_conn += 1;
                 self.probes.insert(conn, (handle, device));
@@ -72,6 +78,8 @@ impl ClientCore {
                     device,
                     purpose: Purpose::Repair,
                     addresses,
+                    keys,
+                    own_key,
                 });
             }
             ProbeAction::Disconnect(device) => self.close_probes(|volume, of| (volume, of) == (handle, device)),
@@ -129,7 +137,7 @@ impl ClientCore {
         };
         let hello = Hello {
             purpose: Purpose::Repair,
-            capability: self.probe(handle).and_then(|probe| probe.capability()),
+            capability: self.probe(handle).and_then(|probe| probe.capability()).map(Box::new),
             ..self.hello(device)
         };
         self.actions.push_back(Action::Send {

@@ -1,6 +1,7 @@
 //! A client against nodes that hold blocks in a map, and a driver that loses connections.
 
 mod deleted;
+mod keys;
 mod lost;
 mod probes;
 mod renewal;
@@ -67,6 +68,11 @@ struct Bench {
     holder: bool,
     /// Another client attaches the volume right before it is asked for here by who only probes.
     rival: bool,
+    /// What meta's capabilities name.
+    key: Fingerprint,
+    chunks: u32,
+    /// The client's key on each connection.
+    keys: BTreeMap<ConnId, Fingerprint>,
 }
 
 fn device(number: u8) -> DeviceId {
@@ -134,6 +140,9 @@ impl Bench {
             unknown: false,
             holder: false,
             rival: false,
+            key: Fingerprint([0; 32]),
+            chunks: 32,
+            keys: BTreeMap::new(),
         };
         bench.tell(Event::OpenVolume {
             volume: V,
@@ -150,7 +159,10 @@ impl Bench {
     fn act(&mut self) {
         while let Some(action) = self.core.poll_action() {
             match action {
-                Action::Connect { conn, device, .. } => {
+                Action::Connect {
+                    conn, device, own_key, ..
+                } => {
+                    self.keys.insert(conn, own_key.unwrap());
                     if self.refuse {
                         self.core.handle(self.now, Event::Disconnected { conn, refused: true });
                     } else {
@@ -183,6 +195,13 @@ impl Bench {
         }
     }
 
+    fn capability(&self, rights: Rights) -> capability::Capability {
+        let generation = Generation::new(self.generation).unwrap();
+        let mut grant = capability::Grant::of_any_size(description().id, generation, rights, self.key);
+        grant.chunks = self.chunks;
+        grant.sign(&ClusterKey([0; 32]).root(), CLUSTER)
+    }
+
     fn meta(&mut self, request: &MetaRequest) {
         self.asked.push(request.question.clone());
         if request.question == MetaQuestion::AttachFree && std::mem::take(&mut self.rival) {
@@ -197,14 +216,13 @@ impl Bench {
         let devices = self.nodes.keys().map(|device| DeviceEntry {
             device: *device,
             addresses: vec!["node:7000".to_string()],
+            ..DeviceEntry::default()
         });
         let reply = match &request.question {
             MetaQuestion::Attach | MetaQuestion::AttachFree | MetaQuestion::Renew | MetaQuestion::AttachForRepair => {
                 self.generation += 1;
                 let generation = Generation::new(self.generation).unwrap();
-                let capability =
-                    capability::Grant::of_any_size(request.id, generation, Rights::Write, Fingerprint([0; 32]))
-                        .sign(&ClusterKey([0; 32]).root(), CLUSTER);
+                let capability = self.capability(Rights::Write);
                 MetaReply::Attached {
                     grant: Grant { generation, capability },
                     groups: self.configs.clone(),
@@ -213,6 +231,7 @@ impl Bench {
             }
             MetaQuestion::Detach { .. } => MetaReply::Detached,
             MetaQuestion::Refresh => MetaReply::Refreshed {
+                capability: (!self.holder).then(|| self.capability(Rights::Write)),
                 size: ByteSize(2 << 30),
                 generation: Generation::new(self.generation).unwrap(),
                 groups: self.configs.clone(),
@@ -220,20 +239,11 @@ impl Bench {
             },
             MetaQuestion::Probe => {
                 let generation = Generation::new(self.generation).unwrap();
-                let key = ClusterKey([0; 32]);
-                MetaReply::Probed(self.holder.then(|| {
-                    HeldVolume {
-                        generation,
-                        capability: capability::Grant::of_any_size(
-                            request.id,
-                            generation,
-                            Rights::Read,
-                            Fingerprint([0; 32]),
-                        )
-                        .sign(&key.root(), CLUSTER),
-                        groups: self.configs.clone(),
-                        devices: devices.collect(),
-                    }
+                MetaReply::Probed(self.holder.then(|| HeldVolume {
+                    generation,
+                    capability: self.capability(Rights::Read),
+                    groups: self.configs.clone(),
+                    devices: devices.collect(),
                 }))
             }
             MetaQuestion::Configure { generation, changes } => {
@@ -260,6 +270,9 @@ impl Bench {
             return;
         };
         let node = self.nodes.get_mut(&device).unwrap();
+        if let Message::Seal(seal) = &envelope.message {
+            assert_eq!(seal.capability.key, self.keys[&conn]);
+        }
         if node.mute {
             return;
         }

@@ -322,6 +322,7 @@ async fn ask(client: &MetaClient, identity: &Identity, request: &MetaRequest) ->
                 .map_err(failed)?;
             let volume = response.volume.unwrap_or_default();
             Ok(MetaReply::Refreshed {
+                capability: None,
                 size: ByteSize(volume.size_bytes),
                 generation: Generation::new(volume.generation).ok_or_else(|| nonsense("generation"))?,
                 groups: group_configs(response.groups)?,
@@ -504,6 +505,7 @@ fn devices(devices: &[v1::Device]) -> Result<Vec<DeviceEntry>, MetaError> {
         Ok(DeviceEntry {
             device: device_id(device.id.as_ref().ok_or_else(|| nonsense("device"))?)?,
             addresses: device.addresses.iter().take(ADDRESSES_MAX).cloned().collect(),
+            ..DeviceEntry::default()
         })
     };
     devices.iter().map(entry).collect()

@@ -122,6 +122,8 @@ impl Core for TestCore {
                 shared.frames.push((conn, envelope));
                 told
             }
+            Event::Rotated(_) => "rotated".to_string(),
+            Event::Revoked(_) => "revoked".to_string(),
             Event::Grown { size, .. } => format!("grown {}", size.0),
             Event::Meta(answer) => format!("meta {}", answer.request.0),
             Event::RepairVolume { description, .. } => format!("repair {}", description.name),
@@ -554,6 +556,8 @@ fn connect_action(conn: u64, addresses: &[String]) -> Action {
         device: DeviceId::default(),
         purpose: Purpose::Guest,
         addresses: addresses.to_vec(),
+        keys: Vec::new(),
+        own_key: None,
     }
 }
 

@@ -133,6 +133,11 @@ impl VolumeLayer {
         self.size = self.size.max(size);
     }
 
+    /// The size of the volume in bytes.
+    pub fn size(&self) -> u64 {
+        self.size
+    }
+
     /// Operations without a reply.
     pub fn operations(&self) -> usize {
         self.waiting.len() + self.ops.len()

@@ -1,15 +1,17 @@
 //! Fetch: read blocks from another device and write them as it has them, like a [`Copy`] whose content takes the short
 //! way, from node to node. Answered with `Durable`, or with what went wrong.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 
 use super::{Copy, CopySource, Holder, ReadAnswer, check_blocks_bounded, get_place, no_data, put_place};
 use crate::block::Content;
 use crate::buffer::joined;
 use crate::capability::Capability;
+use crate::card::DeviceCard;
 use crate::codec::{DecodeError, Put, Reader};
-use crate::ids::{CommitSeq, DeviceId, DeviceUuid, GroupIndex, Incarnation, Layer};
-use crate::limits::ADDRESS_BYTES_MAX;
+use crate::ids::{CommitSeq, GroupIndex, Layer};
 use crate::units::BlockRange;
 
 /// Read blocks from another device, and write them as it has them.
@@ -25,17 +27,15 @@ pub struct Fetch {
     pub range: BlockRange,
     /// Why, and so when it applies.
     pub why: CopySource,
-    /// Who has the blocks.
-    pub from: DeviceId,
+    /// The device that has the blocks, and how to reach it.
+    pub from: Arc<DeviceCard>,
     /// The commit sequence that device has recovered at its start, as its hello has told the coordinator: it names the
     /// run of its process.
     pub recovered: CommitSeq,
     /// The highest commit sequence that the coordinator has seen of it: who shows a lower one has forgotten something.
     pub commit: CommitSeq,
     /// The proof that the holder may read there.
-    pub capability: Capability,
-    /// Where that device is, as `host:port`: 1 to 255 bytes.
-    pub address: String,
+    pub capability: Box<Capability>,
 }
 
 impl Fetch {
@@ -69,21 +69,13 @@ impl Fetch {
     }
 
     pub(super) fn encode(&self, out: &mut Vec<u8>) -> Vec<Bytes> {
-        assert!(
-            (1..=ADDRESS_BYTES_MAX).contains(&self.address.len()),
-            "an address of {} bytes",
-            self.address.len()
-        );
         self.holder.encode(out);
         put_place(out, self.group, self.layer, self.range);
         self.why.encode(out);
-        out.put_bytes(&self.from.uuid.0);
-        out.put_u64(self.from.incarnation.0);
         out.put_u64(self.recovered.0);
         out.put_u64(self.commit.0);
         self.capability.encode(out);
-        out.put_u32(self.address.len() as u32);
-        out.put_bytes(self.address.as_bytes());
+        self.from.encode(out);
         Vec::new()
     }
 
@@ -93,17 +85,9 @@ impl Fetch {
         let (group, layer, range) = get_place(reader)?;
         check_blocks_bounded(range)?;
         let why = CopySource::decode(reader)?;
-        let from = DeviceId {
-            uuid: DeviceUuid(reader.array()?),
-            incarnation: Incarnation(reader.u64()?),
-        };
         let (recovered, commit) = (CommitSeq(reader.u64()?), CommitSeq(reader.u64()?));
-        let capability = Capability::decode(reader)?;
-        let length = reader.count("address", ADDRESS_BYTES_MAX)?;
-        let address = std::str::from_utf8(reader.bytes(length)?).map_err(|_| DecodeError::Invalid("address"))?;
-        if address.is_empty() {
-            return Err(DecodeError::Invalid("address"));
-        }
+        let capability = Box::new(Capability::decode(reader)?);
+        let from = Arc::new(DeviceCard::decode(reader)?);
         Ok(Fetch {
             holder,
             group,
@@ -114,7 +98,6 @@ impl Fetch {
             recovered,
             commit,
             capability,
-            address: address.to_string(),
         })
     }
 }

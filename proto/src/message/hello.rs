@@ -79,7 +79,8 @@ pub struct Hello {
     /// What it takes.
     pub limits: PeerLimits,
     /// Proof of what it may do, where the purpose asks for one. Volumes are proven by each seal.
-    pub capability: Option<Capability>,
+    /// It is boxed to keep every [`Message`](super::Message) small.
+    pub capability: Option<Box<Capability>>,
 }
 
 impl Hello {
@@ -147,7 +148,9 @@ impl Hello {
             control_bytes,
             data_bytes,
         };
-        let capability = with_capability.then(|| Capability::decode(reader)).transpose()?;
+        let capability = with_capability
+            .then(|| Capability::decode(reader).map(Box::new))
+            .transpose()?;
         Ok(Hello {
             version_min,
             version_max,

@@ -5,6 +5,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::block::{BlockState, Content, Cursor, Run};
 use crate::capability::{Capability, ClusterKey, Grant, Rights};
+use crate::card::DeviceCard;
 use crate::checksum::Checksum;
 use crate::ids::*;
 use crate::keys::Fingerprint;
@@ -80,7 +81,7 @@ fn hello() -> impl Strategy<Value = Message> {
         (1..9u16, 0..9u16),
         purpose,
         any::<(u64, u64, u64)>(),
-        proptest::option::of(capability()),
+        proptest::option::of(capability().prop_map(Box::new)),
     )
         .prop_map(
             |(
@@ -181,6 +182,16 @@ fn copy_hole() -> impl Strategy<Value = Message> {
     })
 }
 
+fn card(device: DeviceId, address: &str) -> DeviceCard {
+    DeviceCard::sign(
+        &ClusterKey([1; 32]).root(),
+        ClusterId([2; 16]),
+        device,
+        &[Fingerprint([3; 32])],
+        address,
+    )
+}
+
 fn fetch() -> impl Strategy<Value = Message> {
     let ids = (any::<[u8; 16]>(), any::<(u64, u64, u64)>());
     let why = prop_oneof![Just(CopySource::Repair), Just(CopySource::Resync)];
@@ -193,14 +204,17 @@ fn fetch() -> impl Strategy<Value = Message> {
                 layer: Layer(layer),
                 range,
                 why,
-                from: DeviceId {
-                    uuid: DeviceUuid(uuid),
-                    incarnation: Incarnation(incarnation),
-                },
+                from: card(
+                    DeviceId {
+                        uuid: DeviceUuid(uuid),
+                        incarnation: Incarnation(incarnation),
+                    },
+                    &address,
+                )
+                .into(),
                 recovered: CommitSeq(recovered),
                 commit: CommitSeq(commit),
-                capability,
-                address,
+                capability: capability.into(),
             })
         },
     )
@@ -595,27 +609,33 @@ fn the_layout_of_a_fetch_is_final_and_its_address_is_bounded() {
         layer: Layer(2),
         range: BlockRange::new(ChunkIndex(9), 5, 4).unwrap(),
         why: CopySource::Resync,
-        from: DeviceId {
-            uuid: DeviceUuid([0xab; 16]),
-            incarnation: Incarnation(6),
-        },
+        from: card(
+            DeviceId {
+                uuid: DeviceUuid([0xab; 16]),
+                incarnation: Incarnation(6),
+            },
+            "b:1",
+        )
+        .into(),
         recovered: CommitSeq(0x11),
         commit: CommitSeq(0x22),
         capability: Grant::of_any_size(holder.volume, holder.generation, Rights::Write, Fingerprint([0; 32]))
-            .sign(&key.root(), ClusterId([2; 16])),
-        address: "b:1".to_string(),
+            .sign(&key.root(), ClusterId([2; 16]))
+            .into(),
     };
     let mut control = Vec::new();
     assert!(fetch.encode(&mut control).is_empty());
     let hex: String = control.iter().map(|byte| format!("{byte:02x}")).collect();
     let expected = "070000000000000003000000 01000000 02000000 09000000 05000000 04000000 0200000000000000 \
-                    abababababababababababababababab 0600000000000000 1100000000000000 2200000000000000";
+                    1100000000000000 2200000000000000";
     let expected = expected.replace(' ', "");
     assert_eq!(hex[..expected.len()], expected);
     let mut capability = Vec::new();
     fetch.capability.encode(&mut capability);
-    assert_eq!(control[80..208], capability);
-    assert_eq!(control[208..], [3, 0, 0, 0, b'b', b':', b'1']);
+    assert_eq!(control[56..184], capability);
+    let mut card = Vec::new();
+    fetch.from.encode(&mut card);
+    assert_eq!(control[184..], card);
     let decode = |control: &[u8], data: Bytes| {
         let mut reader = Reader::new(control);
         let fetch = Fetch::decode(&mut reader, data)?;
@@ -629,18 +649,19 @@ fn the_layout_of_a_fetch_is_final_and_its_address_is_bounded() {
         decode(&control, Bytes::new())
     };
     assert!(matches!(
-        with(208, &[0, 1]),
+        with(244, &[0, 1]),
         Err(DecodeError::TooLarge { field: "address", .. })
     ));
-    assert_eq!(with(212, &[0xff]), Err(DecodeError::Invalid("address")));
+    assert_eq!(with(248, &[0xff]), Err(DecodeError::Invalid("address")));
     assert!(matches!(
         with(28, &[1, 1]),
         Err(DecodeError::TooLarge { field: "blocks", .. })
     ));
     assert_eq!(with(32, &[3]), Err(DecodeError::Invalid("copy source")));
-    let mut nowhere = control[..212].to_vec();
-    nowhere[208] = 0;
-    assert_eq!(decode(&nowhere, Bytes::new()), Err(DecodeError::Invalid("address")));
+    assert!(matches!(
+        with(208, &[3]),
+        Err(DecodeError::TooLarge { field: "keys", .. })
+    ));
 }
 
 #[test]

@@ -1,12 +1,15 @@
 //! What a [`Coordinator`](super::Coordinator) is told and what it wants done.
 
 use std::fmt;
+use std::sync::Arc;
 
 use bytes::Bytes;
 
 use super::attachment::pace::Pace;
 use super::config::GroupConfig;
 use crate::block::BlockState;
+use crate::capability::Capability;
+use crate::card::DeviceCard;
 use crate::checksum::Checksum;
 use crate::frame::Class;
 use crate::ids::{CommitSeq, DeviceId, Epoch, Generation, GroupIndex, Layer, Version};
@@ -120,13 +123,15 @@ pub enum Event {
         /// The commit sequence that it recovered at its start, as it stood in its hello.
         recovered: CommitSeq,
     },
-    /// The address of a connected device, and whether the device can fetch (rules 41 to 44). Without this event copies
+    /// Meta has granted another capability for the same generation. Connected devices get it before any later request.
+    Capability(Capability),
+    /// The card of a connected device, and whether the device can fetch (rules 41 to 44). Without this event copies
     /// to and from the device go through the coordinator.
     Located {
         /// Which device.
         device: DeviceId,
-        /// As `host:port`.
-        address: String,
+        /// How other devices reach it, if meta has said that.
+        card: Option<Arc<DeviceCard>>,
         /// Whether its hello says that it can.
         can_fetch: bool,
     },

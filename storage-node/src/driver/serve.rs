@@ -208,13 +208,7 @@ impl Serving {
                 self.meters.accepted();
                 self.connections.insert(conn, Connection::new(socket, address));
                 self.dirty.insert(conn);
-                self.host.handle(
-                    self.now,
-                    HostEvent::Connected {
-                        conn,
-                        origin: origin.map(|at| at.ip()),
-                    },
-                );
+                self.host.handle(self.now, HostEvent::Connected { conn, remote: None });
             }
             Err(error) => {
                 tracing::warn!(device = %self.device, %error, "can't accept a connection; trying again soon");
@@ -419,7 +413,7 @@ impl Serving {
                 HostAction::Disk(op) => self.ring.disk(self.now, &self.file, op),
                 HostAction::Send { conn, envelope } => self.send(conn, envelope),
                 HostAction::Close { conn, reason } => self.close(conn, &reason),
-                HostAction::Reach { peer, address } => self.reach(peer, address),
+                HostAction::Reach { peer, card } => self.reach(peer, card.address().to_string()),
                 HostAction::SendPeer { peer, envelope } => self.send_peer(peer, &envelope),
                 HostAction::ClosePeer { peer } => self.close_peer(peer),
             }
@@ -485,6 +479,7 @@ impl Serving {
             CloseReason::NoHello(_) => "no-hello",
             CloseReason::Idle(_) => "idle",
             CloseReason::Unexpected(_) => "unexpected",
+            CloseReason::Revoked(_) => "revoked",
             CloseReason::Flood => "flood",
             CloseReason::TooMany(_) => "too-many",
             CloseReason::Displaced => "displaced",

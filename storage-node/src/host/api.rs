@@ -3,12 +3,14 @@
 
 use std::fmt;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
+use cairn_proto::card::DeviceCard;
 use cairn_proto::disk::{DiskDone, DiskOp};
 use cairn_proto::frame::FrameError;
 use cairn_proto::ids::{ClusterId, CommitSeq, DeviceId, Epoch, GroupId, GroupIndex, VolumeId};
-use cairn_proto::keys::Roots;
+use cairn_proto::keys::{Fingerprint, RevokedKeys, Roots};
 use cairn_proto::message::{Envelope, Holder};
 use cairn_proto::planted::Planted;
 
@@ -28,6 +30,17 @@ impl fmt::Display for ConnId {
 /// A connection that the device makes to another one. Chosen by the host, never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct PeerId(pub u64);
+
+/// A peer that has proved its key in a TLS handshake.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Remote {
+    /// The address that it comes from.
+    pub address: IpAddr,
+    /// Its key.
+    pub key: Fingerprint,
+    /// Whether its certificate has the role `node`.
+    pub is_node: bool,
+}
 
 /// Who the device is, and whom it believes.
 #[derive(Clone, Debug)]
@@ -67,9 +80,11 @@ pub enum HostEvent {
     Connected {
         /// What the connection is called from now on.
         conn: ConnId,
-        /// The address that it comes from; `None` for this machine's own Unix socket.
-        origin: Option<IpAddr>,
+        /// Who it is. `None` on the Unix socket, where it runs as the device's user or as root.
+        remote: Option<Remote>,
     },
+    /// The whole list of revoked keys, after it has changed.
+    Revoked(Arc<RevokedKeys>),
     /// A frame came in. Frames of one connection come in the order in which they were sent. Ignored after
     /// [`HostAction::Close`] or [`HostEvent::Disconnected`] of the connection.
     Frame {
@@ -161,8 +176,8 @@ pub enum HostAction {
     Reach {
         /// What the connection is called.
         peer: PeerId,
-        /// Where it is, as `host:port`: what a holder has said, so it may be anything.
-        address: String,
+        /// Its address and its keys. The signature is verified.
+        card: Arc<DeviceCard>,
     },
     /// Send a frame to another device.
     SendPeer {
@@ -199,6 +214,8 @@ pub enum CloseReason {
     TooMany(usize),
     /// It had shown no capability, and was silent for longest when another one needed its place.
     Displaced,
+    /// Its key, or the key of a capability that it has shown, is revoked.
+    Revoked(Fingerprint),
 }
 
 impl fmt::Display for CloseReason {
@@ -209,6 +226,7 @@ impl fmt::Display for CloseReason {
             CloseReason::NoHello(time) => write!(f, "it said no hello within {} ms", time.as_millis()),
             CloseReason::Idle(time) => write!(f, "nothing came from it for {} ms", time.as_millis()),
             CloseReason::Unexpected(what) => write!(f, "it sent {what}, which a client never sends here"),
+            CloseReason::Revoked(key) => write!(f, "the key {key} is revoked"),
             CloseReason::Flood => f.write_str("it has far more in flight than its hello was answered with"),
             CloseReason::TooMany(count) => write!(f, "{count} connections are open already"),
             CloseReason::Displaced => f.write_str("it held no volume and was silent, and another one needed its place"),

@@ -1,7 +1,6 @@
 //! Hello, ping, and who holds a volume: what is answered without waiting behind data.
 
-use cairn_proto::capability::Rights;
-use cairn_proto::ids::{ClientId, Generation, GroupId, VolumeId};
+use cairn_proto::ids::{ClientId, GroupId};
 use cairn_proto::message::{
     Confirm, Envelope, Failed, FailureKind, Hello, Holder, Join, Joined, Message, PeerLimits, Release, ReplicaRole,
     Seal,
@@ -9,8 +8,9 @@ use cairn_proto::message::{
 use cairn_proto::planted::Planted;
 use cairn_proto::replica::{Refusal, SealStep};
 
+use super::access::Access;
 use super::reply::failed;
-use super::session::Connection;
+use super::session::{Connection, Proof};
 use super::{CloseReason, ConnId, DeviceHost, HostAction, Membership, ReplicaStore, Request, Task};
 use crate::store::api::{StoreError, StoreRequest};
 
@@ -21,17 +21,9 @@ impl<S: ReplicaStore> DeviceHost<S> {
             unreachable!("the caller looked");
         };
         let mine = self.own_hello(hello);
-        let message = match self.check_hello(hello, &mine) {
-            Ok(version) => {
-                let connection = self.connections.get_mut(&conn).expect("it was looked up before");
-                connection.greeted(hello, version);
-                if let Some(capability) = &hello.capability {
-                    connection.proves(capability, 1, |_| false);
-                }
-                Message::Hello(mine)
-            }
-            Err(failed) => Message::Failed(failed),
-        };
+        let message = self
+            .admit(conn, hello, &mine)
+            .map_or_else(Message::Failed, |()| Message::Hello(mine));
         let refused = match &message {
             Message::Failed(failed) => Some(failed.words.clone()),
             _ => None,
@@ -41,6 +33,19 @@ impl<S: ReplicaStore> DeviceHost<S> {
         if let Some(words) = refused {
             self.close(conn, CloseReason::Refused(words));
         }
+    }
+
+    /// Checks a hello, and notes what it proves.
+    fn admit(&mut self, conn: ConnId, theirs: &Hello, mine: &Hello) -> Result<(), Failed> {
+        let version = self.check_hello(theirs, mine)?;
+        let shown = theirs.capability.as_deref();
+        let access = shown.map(|shown| self.judge(conn, shown, Access::Read)).transpose()?;
+        let connection = self.connections.get_mut(&conn).expect("it was looked up before");
+        connection.greeted(theirs, version);
+        if let Some((shown, access)) = shown.zip(access) {
+            connection.proves(shown, access, 1, |_| false);
+        }
+        Ok(())
     }
 
     fn own_hello(&self, theirs: &Hello) -> Hello {
@@ -83,27 +88,23 @@ impl<S: ReplicaStore> DeviceHost<S> {
             );
             return Err(Failed::new(FailureKind::WrongDevice, words));
         }
-        match &theirs.capability {
-            Some(shown) if !shown.is_valid(&self.config.roots, self.config.cluster) => {
-                Err(unauthorized(shown.volume, shown.generation))
-            }
-            _ => Ok(version),
-        }
+        Ok(version)
     }
 
     pub(super) fn seal(&mut self, request: &Request, seal: &Seal) {
         let (capability, limits) = (&seal.capability, self.config.limits);
         let (volume, generation) = (capability.volume, capability.generation);
-        if !capability.is_valid(&self.config.roots, self.config.cluster) || generation == Generation::NONE {
-            return self.answer(request, Message::Failed(unauthorized(volume, generation)));
-        }
+        let access = match self.judge(request.conn, capability, Access::Probe) {
+            Ok(access) => access,
+            Err(failed) => return self.answer(request, Message::Failed(failed)),
+        };
         let connection = self
             .connections
             .get_mut(&request.conn)
             .expect("its request has just come");
         let rules = &self.rules;
         let over = |holder: Holder| holder.generation < rules.seen(holder.volume);
-        if !connection.proves(capability, limits.volumes_per_connection, over) {
+        if !connection.proves(capability, access, limits.volumes_per_connection, over) {
             let words = format!(
                 "more than {} volumes on one connection: open another one",
                 limits.volumes_per_connection
@@ -115,7 +116,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
         let holder = request.holder;
         let step = self.rules.seal(holder);
-        if !matches!(step, SealStep::Fenced(_)) {
+        // The seal of a probe does not say that the holder has begun anew.
+        if access == Access::Write && !matches!(step, SealStep::Fenced(_)) {
             self.give_up_fetches(volume, request.conn);
             self.give_up_waiting(request);
         }
@@ -177,7 +179,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
 
     pub(super) fn join(&mut self, request: &Request, join: &Join) {
         let (holder, role) = (join.holder, join.role as u8);
-        if let Err(failed) = self.authorize(request, Rights::Write) {
+        if let Err(failed) = self.authorize(request, Access::Write) {
             return self.answer(request, Message::Failed(failed));
         }
         let group = holder.group(join.group);
@@ -221,8 +223,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
     }
 
     pub(super) fn confirm(&mut self, request: &Request, confirm: &Confirm) {
-        let message = match self.authorize(request, Rights::Read) {
-            Ok(()) => Message::Confirmed(*confirm),
+        let message = match self.authorize(request, Access::Probe) {
+            Ok(_) => Message::Confirmed(*confirm),
             Err(failed) => Message::Failed(failed),
         };
         self.answer(request, message);
@@ -237,7 +239,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             .connections
             .get_mut(&request.conn)
             .expect("its request has just come");
-        if let Err(failed) = allows(connection.rights(holder), Rights::Write, holder) {
+        if let Err(failed) = allows(connection.proof(holder), Access::Write, holder) {
             return self.answer(request, Message::Failed(failed));
         }
         connection.release(holder);
@@ -248,7 +250,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
 
     /// Whether a request of a holder may be done: its generation is the one that is served, and its connection has
     /// shown the capability for it.
-    pub(super) fn authorize(&self, request: &Request, needed: Rights) -> Result<(), Failed> {
+    pub(super) fn authorize(&self, request: &Request, needed: Access) -> Result<&Proof, Failed> {
         let holder = request.holder;
         match self.rules.admit(holder) {
             Ok(()) => {}
@@ -256,19 +258,19 @@ impl<S: ReplicaStore> DeviceHost<S> {
             Err(Refusal::NotSealed) => return Err(not_sealed(holder)),
         }
         let connection = self.connections.get(&request.conn).expect("its request has just come");
-        allows(connection.rights(holder), needed, holder)
+        allows(connection.proof(holder), needed, holder)
     }
 }
 
 /// Whether what a connection has shown for an attachment is enough.
-fn allows(shown: Option<Rights>, needed: Rights, holder: Holder) -> Result<(), Failed> {
+fn allows(shown: Option<&Proof>, needed: Access, holder: Holder) -> Result<&Proof, Failed> {
     match shown {
         None => Err(not_sealed(holder)),
-        Some(rights) if rights < needed => {
+        Some(proof) if proof.access < needed => {
             let words = format!("the capability for volume {} is for reading only", holder.volume);
             Err(Failed::new(FailureKind::Unauthorized, words))
         }
-        Some(_) => Ok(()),
+        Some(proof) => Ok(proof),
     }
 }
 
@@ -278,12 +280,4 @@ fn not_sealed(holder: Holder) -> Failed {
         holder.generation, holder.volume
     );
     Failed::new(FailureKind::NotSealed, words)
-}
-
-fn unauthorized(volume: VolumeId, generation: Generation) -> Failed {
-    let words = format!(
-        "the capability for generation {generation} of volume {volume} was not granted by this cluster's metadata \
-         servers: attach the volume anew, and check that all nodes have the same cluster key"
-    );
-    Failed::new(FailureKind::Unauthorized, words)
 }

@@ -1,7 +1,6 @@
 //! Writes, copies, reads and collects: what waits for its turn at the store.
 
 use bytes::Bytes;
-use cairn_proto::capability::Rights;
 use cairn_proto::checksum::{Checksum, block_checksum};
 use cairn_proto::ids::VolumeId;
 use cairn_proto::limits::{BLOCK_BYTES, COLLECT_RUNS_MAX};
@@ -9,6 +8,7 @@ use cairn_proto::message::{Collect, Copy, CopyHole, Failed, FailureKind, Message
 use cairn_proto::planted::Planted;
 use cairn_proto::units::BlockRange;
 
+use super::access::{Access, unauthorized};
 use super::{DeviceHost, Queued, ReplicaStore, Request, Task};
 use crate::store::api::{Content, StoreRequest, WriteContent};
 
@@ -18,7 +18,7 @@ const COLLECT_COST_BLOCKS: u32 = 16;
 impl<S: ReplicaStore> DeviceHost<S> {
     pub(super) fn write(&mut self, request: &Request, write: Write) {
         let (volume, range) = (write.holder.volume, write.range);
-        let checked = self.authorize_change(request).and_then(|()| match &write.data {
+        let checked = self.authorize_change(request, range).and_then(|()| match &write.data {
             WriteData::Data { bytes, checksums } => {
                 let blocks = (0..range.count()).zip(checksums.iter().copied());
                 self.verify(volume, range, blocks, bytes)
@@ -46,7 +46,9 @@ impl<S: ReplicaStore> DeviceHost<S> {
     }
 
     pub(super) fn copy(&mut self, request: &Request, copy: Copy) {
-        let checked = self.authorize_change(request).and_then(|()| self.verify_copy(&copy));
+        let checked = self
+            .authorize_change(request, copy.range)
+            .and_then(|()| self.verify_copy(&copy));
         match checked {
             Ok(()) => self.enqueue_copy(request, copy),
             Err(failed) => self.answer(request, Message::Failed(failed)),
@@ -56,7 +58,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
     /// A copy whose content was fetched, and verified. Meanwhile a higher generation may have been sealed: then it is
     /// not written.
     pub(super) fn write_fetched(&mut self, request: &Request, copy: Copy) {
-        match self.authorize_change(request) {
+        match self.authorize_change(request, copy.range) {
             Err(failed) if !self.config.planted.is(Planted::FetchIgnoresGeneration) => {
                 self.answer(request, Message::Failed(failed))
             }
@@ -96,7 +98,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
     }
 
     pub(super) fn copy_hole(&mut self, request: &Request, copy: CopyHole) {
-        if let Err(failed) = self.authorize_change(request) {
+        if let Err(failed) = self.authorize_change(request, copy.range) {
             return self.answer(request, Message::Failed(failed));
         }
         let work = StoreRequest::CopyHole {
@@ -110,7 +112,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
     }
 
     pub(super) fn read(&mut self, request: &Request, read: &Read) {
-        if let Err(failed) = self.authorize(request, Rights::Read) {
+        if let Err(failed) = self.authorize(request, Access::Read) {
             return self.answer(request, Message::Failed(failed));
         }
         let (group, layer, range) = (read.holder.group(read.group), read.layer, read.range);
@@ -119,7 +121,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
     }
 
     pub(super) fn collect(&mut self, request: &Request, collect: &Collect) {
-        if let Err(failed) = self.authorize(request, Rights::Write) {
+        if let Err(failed) = self.authorize(request, Access::Write) {
             return self.answer(request, Message::Failed(failed));
         }
         let work = StoreRequest::Collect {
@@ -138,12 +140,17 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.queues.push(key, cost, Queued { request, task, work });
     }
 
-    pub(super) fn authorize_change(&self, request: &Request) -> Result<(), Failed> {
-        match self.authorize(request, Rights::Write) {
+    /// Whether the request may write these blocks.
+    pub(super) fn authorize_change(&self, request: &Request, range: BlockRange) -> Result<(), Failed> {
+        match self.authorize(request, Access::Write) {
             Err(failed) if failed.kind == FailureKind::Fenced && self.config.planted.is(Planted::GenerationIgnored) => {
                 Ok(())
             }
-            checked => checked,
+            Ok(proof) if range.chunk().0 >= proof.chunks => Err(unauthorized(format!(
+                "blocks {range} are beyond the {} chunks of the capability: show a newer one",
+                proof.chunks
+            ))),
+            checked => checked.map(|_| ()),
         }
     }
 

@@ -5,7 +5,9 @@
 //! written, as for a copy that the holder has sent itself.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
+use cairn_proto::card::DeviceCard;
 use cairn_proto::frame::Class;
 use cairn_proto::ids::{ClientId, CommitSeq, Correlation, DeviceId, GroupId, VolumeId};
 use cairn_proto::message::{
@@ -153,16 +155,23 @@ impl Fetches {
 impl<S: ReplicaStore> DeviceHost<S> {
     /// A holder wants blocks of another device here.
     pub(super) fn fetch(&mut self, request: &Request, fetch: Fetch) {
-        if let Err(failed) = self.authorize_change(request) {
+        if let Err(failed) = self.authorize_change(request, fetch.range) {
             return self.answer(request, Message::Failed(failed));
         }
         let (capability, holder) = (&fetch.capability, fetch.holder);
         let is_its_own = (capability.volume, capability.generation) == (holder.volume, holder.generation);
-        if !is_its_own || !capability.is_valid(&self.config.roots, self.config.cluster) {
+        if !is_its_own {
             let words = "the capability that a fetch is to show is not its holder's";
             return self.fail(request, FailureKind::Unauthorized, words);
         }
-        if fetch.from == self.config.device {
+        if let Err(failed) = self.check_card(&fetch.from) {
+            return self.answer(request, Message::Failed(failed));
+        }
+        // The key is not compared: during a rotation the holder may name its new key on an old connection.
+        if let Err(failed) = self.check_capability(capability) {
+            return self.answer(request, Message::Failed(failed));
+        }
+        if fetch.from.device() == self.config.device {
             return self.fail(request, FailureKind::Invalid, "a device fetches nothing from itself");
         }
         let limits = self.config.limits;
@@ -171,12 +180,12 @@ impl<S: ReplicaStore> DeviceHost<S> {
             return self.fail(request, FailureKind::NotFetched, words);
         }
         let key = Key {
-            device: fetch.from,
+            device: fetch.from.device(),
             recovered: fetch.recovered,
             holder,
         };
         let known = self.fetches.peers.iter().find(|(_, peer)| peer.key == key);
-        let Some(id) = known.map(|(id, _)| *id).or_else(|| self.reach(key, &fetch.address)) else {
+        let Some(id) = known.map(|(id, _)| *id).or_else(|| self.reach(key, &fetch.from)) else {
             let words = format!("{} connections to other devices are in use", self.fetches.peers.len());
             return self.fail(request, FailureKind::NotFetched, words);
         };
@@ -192,7 +201,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
     }
 
     /// Begins to connect. `None` if all connections that may be are in use.
-    fn reach(&mut self, key: Key, address: &str) -> Option<PeerId> {
+    fn reach(&mut self, key: Key, card: &Arc<DeviceCard>) -> Option<PeerId> {
         let limits = &self.config.limits;
         if self.fetches.peers.len() >= limits.fetch_peers {
             let idle = self.fetches.peers.iter().filter(|(_, peer)| peer.is_idle());
@@ -211,8 +220,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
             idle_since: self.now,
         };
         self.fetches.peers.insert(id, peer);
-        let address = address.to_string();
-        self.actions.push_back(HostAction::Reach { peer: id, address });
+        let card = card.clone();
+        self.actions.push_back(HostAction::Reach { peer: id, card });
         Some(id)
     }
 
@@ -221,7 +230,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         let Some(peer) = self.fetches.peers.get(&id) else {
             return;
         };
-        let Some(capability) = peer.waiting.front().map(|pending| pending.fetch.capability) else {
+        let Some(capability) = peer.waiting.front().map(|pending| pending.fetch.capability.clone()) else {
             // Whoever wanted something has given up.
             return self.drop_peer(id, FailureKind::NotFetched, "");
         };
@@ -352,7 +361,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
     /// What a holder wanted is here, or is not to be had: it is written as any copy is.
     fn fetched(&mut self, pending: Pending, answer: Result<ReadAnswer, Failed>) {
         let Pending { request, fetch, .. } = pending;
-        let from = fetch.from;
+        let from = fetch.from.device();
         let copy = answer
             .map_err(|failed| failed.to_string())
             .and_then(|answer| fetch.copy(answer).map_err(str::to_string))
@@ -391,7 +400,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
 
     fn refuse_fetches(&mut self, fetches: Vec<Pending>, kind: FailureKind, words: &str) {
         for pending in fetches {
-            let words = format!("from {}: {words}", pending.fetch.from);
+            let words = format!("from {}: {words}", pending.fetch.from.device());
             self.fail(&pending.request, kind, words);
         }
     }

@@ -1,6 +1,7 @@
 //! The replica host: one device, the rules that a replica obeys, and the peers that speak to it. It is sans-I/O: a
 //! driver (or the simulator) tells it what came in, and does what it wants done. DESIGN.md, "Replica host".
 
+mod access;
 mod api;
 mod background;
 mod compact_read;
@@ -19,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::time::Duration;
 
-pub use api::{CloseReason, ConnId, HeldReplica, HostAction, HostConfig, HostEvent, HostStatus, PeerId};
+pub use api::{CloseReason, ConnId, HeldReplica, HostAction, HostConfig, HostEvent, HostStatus, PeerId, Remote};
 use background::{Background, Chore};
 pub use background::{BackgroundConfig, ScrubStatus};
 use cairn_proto::collections::Map;
@@ -106,6 +107,7 @@ pub struct DeviceHost<S = Store> {
     store: S,
     rules: ReplicaRules,
     connections: BTreeMap<ConnId, Connection>,
+    keys: access::Keys,
     seals: Seals,
     queues: Queues<Queued>,
     fetches: Fetches,
@@ -139,6 +141,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             store,
             rules,
             connections: BTreeMap::new(),
+            keys: access::Keys::default(),
             seals: Seals::default(),
             queues: Queues::new(),
             fetches: Fetches::default(),
@@ -156,7 +159,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
     pub fn handle(&mut self, now: Time, event: HostEvent) {
         self.now = now;
         match event {
-            HostEvent::Connected { conn, origin } => self.connected(conn, origin),
+            HostEvent::Connected { conn, remote } => self.connected(conn, remote),
+            HostEvent::Revoked(keys) => self.revoke(keys),
             HostEvent::Frame { conn, envelope } => self.frame(conn, envelope),
             HostEvent::BadFrame { conn, error } => self.close(conn, CloseReason::BadFrame(error)),
             HostEvent::Disconnected { conn } => self.forget(conn),
@@ -293,15 +297,17 @@ impl<S: ReplicaStore> DeviceHost<S> {
         &self.store
     }
 
-    fn connected(&mut self, conn: ConnId, origin: Option<IpAddr>) {
-        self.make_room(origin);
+    fn connected(&mut self, conn: ConnId, remote: Option<Remote>) {
+        self.make_room(remote.map(|remote| remote.address));
         let full = self.connections.len() >= self.config.limits.connections;
         if self.connections.is_empty() {
             self.next_sweep = self.now + SWEEP_INTERVAL;
         }
-        let before = self.connections.insert(conn, Connection::new(self.now, origin));
+        let before = self.connections.insert(conn, Connection::new(self.now, remote));
         assert!(before.is_none(), "{conn} is connected already");
-        if full {
+        if let Some(remote) = remote.filter(|remote| self.keys.revoked.contains(&remote.key)) {
+            self.close(conn, CloseReason::Revoked(remote.key));
+        } else if full {
             self.close(conn, CloseReason::TooMany(self.connections.len() - 1));
         }
     }
@@ -314,7 +320,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             .connections
             .iter()
             .filter(|(_, connection)| connection.is_stranger());
-        let (own, others): (Vec<_>, Vec<_>) = strangers.partition(|(_, connection)| connection.origin == origin);
+        let (own, others): (Vec<_>, Vec<_>) = strangers.partition(|(_, connection)| connection.origin() == origin);
         let is_full = own.len() + others.len() >= limits.strangers || self.connections.len() >= limits.connections;
         let among = if own.len() >= limits.strangers_per_origin {
             own

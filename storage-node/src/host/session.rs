@@ -3,15 +3,19 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use cairn_proto::capability::{Capability, Rights};
+use cairn_proto::capability::Capability;
 use cairn_proto::ids::{ClientId, Generation, VolumeId};
+use cairn_proto::keys::Fingerprint;
 use cairn_proto::message::{Hello, Holder, Purpose};
 use cairn_proto::time::Time;
 
+use super::Remote;
+use super::access::Access;
+
 /// A connection that stands.
 pub(super) struct Connection {
-    /// Where it comes from; `None` for this machine.
-    pub(super) origin: Option<IpAddr>,
+    /// Who is at the other end; `None` on the Unix socket.
+    pub(super) remote: Option<Remote>,
     /// When it was made.
     pub(super) since: Time,
     /// When something came from it last.
@@ -43,17 +47,21 @@ pub struct Peer {
 
 /// A capability that was shown and verified.
 #[derive(Clone, Copy)]
-struct Proof {
+pub(super) struct Proof {
     generation: Generation,
-    rights: Rights,
+    pub(super) access: Access,
+    /// Chunks that may be written.
+    pub(super) chunks: u32,
+    /// The key that the capability names.
+    key: Fingerprint,
     /// Whether the holder has said that it is done.
     released: bool,
 }
 
 impl Connection {
-    pub(super) fn new(now: Time, origin: Option<IpAddr>) -> Connection {
+    pub(super) fn new(now: Time, remote: Option<Remote>) -> Connection {
         Connection {
-            origin,
+            remote,
             since: now,
             heard: now,
             peer: None,
@@ -63,6 +71,17 @@ impl Connection {
             congested: false,
             proofs: BTreeMap::new(),
         }
+    }
+
+    /// The address that it comes from; `None` on the Unix socket.
+    pub(super) fn origin(&self) -> Option<IpAddr> {
+        self.remote.map(|remote| remote.address)
+    }
+
+    /// The peer's key, and the keys of the capabilities that it has shown.
+    pub(super) fn keys(&self) -> impl Iterator<Item = Fingerprint> + '_ {
+        let shown = self.proofs.values().map(|proof| proof.key);
+        shown.chain(self.remote.map(|remote| remote.key))
     }
 
     /// Its hello was accepted.
@@ -79,10 +98,11 @@ impl Connection {
     pub(super) fn proves(
         &mut self,
         capability: &Capability,
+        access: Access,
         volumes_max: usize,
         over: impl Fn(Holder) -> bool,
     ) -> bool {
-        let (volume, generation, rights) = (capability.volume, capability.generation, capability.rights);
+        let (volume, generation) = (capability.volume, capability.generation);
         let known = self.proofs.get(&volume);
         if known.is_some_and(|proof| proof.generation > generation) {
             return true;
@@ -101,7 +121,9 @@ impl Connection {
         }
         let proof = Proof {
             generation,
-            rights,
+            access,
+            chunks: capability.chunks,
+            key: capability.key,
             released: false,
         };
         self.proofs.insert(volume, proof);
@@ -123,9 +145,12 @@ impl Connection {
         self.is_bare() && self.requests == 0
     }
 
-    /// What it has shown a capability for and has not released.
+    /// What it has shown the right to write for and has not released.
     pub(super) fn holds(&self) -> impl Iterator<Item = Holder> + '_ {
-        let live = self.proofs.iter().filter(|(_, proof)| !proof.released);
+        let live = self
+            .proofs
+            .iter()
+            .filter(|(_, proof)| !proof.released && proof.access == Access::Write);
         live.map(|(volume, proof)| Holder {
             volume: *volume,
             generation: proof.generation,
@@ -141,8 +166,8 @@ impl Connection {
     }
 
     /// What the peer may do as this holder.
-    pub(super) fn rights(&self, holder: Holder) -> Option<Rights> {
+    pub(super) fn proof(&self, holder: Holder) -> Option<&Proof> {
         let proof = self.proofs.get(&holder.volume)?;
-        (proof.generation == holder.generation).then_some(proof.rights)
+        (proof.generation == holder.generation).then_some(proof)
     }
 }

@@ -1,6 +1,7 @@
 //! A client: production's core, with a driver that keeps its connections, asks meta, and opens volumes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 
 use cairn_client::core::ClientCore;
 use cairn_client::core::api::{
@@ -11,16 +12,15 @@ use cairn_client::volume::api::{OpId, VolumeOp};
 use cairn_meta::state::command::{Attach, Command, ConfigureGroups, Detach, GroupChange, Selector};
 use cairn_meta::state::model::{Device, Group, Volume};
 use cairn_meta::state::{Outcome, Refusal};
-use cairn_proto::capability::{self, ClusterKey, Rights};
 use cairn_proto::control::Code;
-use cairn_proto::ids::{ClientId, ClusterId, DeviceId, GroupIndex, NodeId, VolumeId};
-use cairn_proto::keys::Fingerprint;
+use cairn_proto::ids::{ClientId, DeviceId, GroupIndex, NodeId, VolumeId};
 use cairn_proto::replication::{GroupConfig, Move};
 use cairn_proto::time::Time;
 use cairn_proto::units::ByteSize;
 
 use super::{Ctx, Input, Output, earliest, node_at};
 use crate::sim::caller::{Caller, Ended};
+use crate::sim::keys::Signer;
 use crate::sim::msg::{Answer, Msg, Placed, Request};
 use crate::sim::network::{Delivery, Link, Side};
 use crate::sim::wire;
@@ -50,7 +50,7 @@ pub struct ClientSetup {
     /// How often the process has been started.
     pub run: u32,
     /// With it, the simulation of meta's service makes the capabilities.
-    pub key: ClusterKey,
+    pub signer: Rc<Signer>,
 }
 
 /// How often an attachment is asked for anew when somebody else was faster, as production's client does.
@@ -68,8 +68,7 @@ struct Attaching {
 pub struct ClientActor {
     core: ClientCore,
     client: ClientId,
-    cluster: ClusterId,
-    key: ClusterKey,
+    signer: Rc<Signer>,
     caller: Caller,
     links: BTreeMap<ConnId, Link>,
     conns: BTreeMap<Link, ConnId>,
@@ -89,8 +88,7 @@ impl ClientActor {
         ClientActor {
             core: ClientCore::new(setup.config),
             client: setup.config.client,
-            cluster: setup.config.cluster,
-            key: setup.key.clone(),
+            signer: setup.signer.clone(),
             caller: Caller::new(setup.metas, u64::from(setup.run) << 32),
             links: BTreeMap::new(),
             conns: BTreeMap::new(),
@@ -403,13 +401,11 @@ impl ClientActor {
             }) => {
                 let generation = volume.generation;
                 ctx.out.push(Output::Attached(request.volume, generation));
-                let capability =
-                    capability::Grant::of_any_size(request.id, generation, Rights::Write, Fingerprint([0; 32]))
-                        .sign(&self.key.root(), self.cluster);
+                let capability = self.signer.capability(request.id, &volume, ctx.me);
                 Ok(MetaReply::Attached {
                     grant: Grant { generation, capability },
                     groups: groups.into_iter().map(group_config).collect(),
-                    devices: entries(&devices),
+                    devices: entries(&self.signer, &devices),
                 })
             }
             Some(Answer::Done {
@@ -420,9 +416,12 @@ impl ClientActor {
             )),
             Some(Answer::Done { .. }) => Ok(MetaReply::Detached),
             Some(Answer::Volume(Some(placed))) => Ok(MetaReply::Refreshed {
+                capability: (placed.volume.holder.as_ref())
+                    .filter(|holder| holder.client == self.client)
+                    .map(|_| self.signer.capability(request.id, &placed.volume, ctx.me)),
                 size: ByteSize(placed.volume.size_bytes),
                 generation: placed.volume.generation,
-                devices: entries(&placed.devices),
+                devices: entries(&self.signer, &placed.devices),
                 groups: placed.groups.into_iter().map(group_config).collect(),
             }),
             Some(Answer::Refused(refusal)) if matches!(request.question, MetaQuestion::Detach { .. }) => {
@@ -460,10 +459,18 @@ fn describe(message: &cairn_proto::message::Message) -> String {
     }
 }
 
-fn entries(devices: &[(DeviceId, Device)]) -> Vec<DeviceEntry> {
-    let entry = |(device, known): &(DeviceId, Device)| DeviceEntry {
-        device: *device,
-        addresses: known.addresses.clone(),
+fn entries(signer: &Signer, devices: &[(DeviceId, Device)]) -> Vec<DeviceEntry> {
+    let entry = |(device, known): &(DeviceId, Device)| {
+        let card = known
+            .addresses
+            .first()
+            .and_then(|address| signer.card(*device, address));
+        DeviceEntry {
+            device: *device,
+            addresses: known.addresses.clone(),
+            keys: card.iter().flat_map(|card| card.keys()).copied().collect(),
+            card,
+        }
     };
     devices.iter().map(entry).collect()
 }

@@ -92,6 +92,8 @@ pub enum Output {
     Grown(VolumeId, u64),
     /// A node can't use its device: its process ends.
     Unusable(String),
+    /// A device has accepted a capability from another key than its owner's.
+    Stolen(String),
     /// Something that must not be.
     Broken(String),
 }

@@ -2,17 +2,18 @@
 //! control plane: open the device, register, stay.
 
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use cairn_meta::limits::NODE_HEARTBEAT_MS;
 use cairn_meta::state::command::{Command, DeviceRegistration, DeviceReport, RegisterNode};
 use cairn_meta::state::model::FailureDomain;
 use cairn_meta::state::{FEATURE_LEVEL, Outcome};
-use cairn_proto::capability::ClusterKey;
+use cairn_proto::capability::Capability;
 use cairn_proto::disk::{DiskDone, DiskGeometry};
-use cairn_proto::ids::{ClusterId, DeviceId, NodeId};
+use cairn_proto::ids::{ClusterId, Correlation, DeviceId, NodeId};
+use cairn_proto::keys::Roots;
 use cairn_proto::limits::BLOCK_BYTES;
+use cairn_proto::message::{Envelope, FailureKind, Message};
 use cairn_proto::planted::Planted;
 use cairn_proto::time::Time;
 use cairn_storage_node::host::limits::HostLimits;
@@ -27,7 +28,7 @@ use crate::sim::model_store::ModelStore;
 use crate::sim::msg::{Answer, Heartbeat, Msg, Request};
 use crate::sim::network::{Delivery, Link, Side};
 use crate::sim::process::Process;
-use crate::sim::wire;
+use crate::sim::{keys, wire};
 
 /// After so many heartbeats it says what it holds.
 const INVENTORY_BEATS: u64 = 4;
@@ -43,8 +44,8 @@ pub struct NodeSetup {
     pub metas: u8,
     /// Its cluster.
     pub cluster: ClusterId,
-    /// The cluster's key.
-    pub key: ClusterKey,
+    /// The cluster's root.
+    pub roots: Roots,
     /// Its device.
     pub device: DeviceId,
     /// The device's length and kind.
@@ -117,6 +118,8 @@ pub struct NodeActor {
     /// When it speaks to meta next.
     beat_at: Option<Time>,
     beats: u64,
+    /// How often a thief has tried a capability here.
+    thefts: u64,
 }
 
 impl NodeActor {
@@ -140,6 +143,7 @@ impl NodeActor {
             registered: None,
             beat_at: None,
             beats: 0,
+            thefts: 0,
             setup,
         }
     }
@@ -228,7 +232,7 @@ impl NodeActor {
         let event = match delivery {
             Delivery::Accepted { link, from } => HostEvent::Connected {
                 conn: ConnId(link.0),
-                origin: Some(Ipv4Addr::from(from.number() as u32).into()),
+                remote: Some(keys::remote(from)),
             },
             Delivery::Connected { link } => match self.links.get(&link) {
                 Some(peer) => HostEvent::PeerConnected { peer: *peer },
@@ -265,7 +269,52 @@ impl NodeActor {
             },
             Delivery::Message { .. } => return,
         };
+        let shown = match &event {
+            HostEvent::Frame {
+                envelope:
+                    Envelope {
+                        message: Message::Seal(seal),
+                        ..
+                    },
+                ..
+            } => Some(seal.capability),
+            _ => None,
+        };
         host.handle(ctx.now, event);
+        if let Some(capability) = shown {
+            self.act(ctx);
+            self.steal(ctx, capability);
+        }
+    }
+
+    /// A thief tries a capability that its owner has just shown. The thief needs no time and no random numbers, so the
+    /// rest of the seed does not depend on it.
+    fn steal(&mut self, ctx: &mut Ctx<'_>, capability: Capability) {
+        let Stage::Serving(host) = &mut self.stage else { return };
+        let (thief, messages) = keys::theft(self.thefts, capability, self.setup.cluster, self.setup.device);
+        let (conn, remote) = (ConnId(u64::MAX - self.thefts), Some(thief));
+        self.thefts += 1;
+        host.handle(ctx.now, HostEvent::Connected { conn, remote });
+        for message in messages {
+            let envelope = Envelope::new(Correlation(0), message);
+            host.handle(ctx.now, HostEvent::Frame { conn, envelope });
+        }
+        host.handle(ctx.now, HostEvent::Disconnected { conn });
+        let (mut is_refused, mut effects) = (false, Vec::new());
+        while let Some(action) = host.poll_action() {
+            match action {
+                HostAction::Send { conn: to, envelope } if to == conn => {
+                    is_refused =
+                        matches!(envelope.message, Message::Failed(it) if it.kind == FailureKind::Unauthorized);
+                }
+                HostAction::Close { conn: closed, .. } if closed == conn => {}
+                other => effects.push(other),
+            }
+        }
+        if !is_refused || !effects.is_empty() {
+            let words = format!("{} let {thief:?} use {:?}; effects: {effects:?}", ctx.me, *capability);
+            ctx.out.push(Output::Stolen(words));
+        }
     }
 
     fn act(&mut self, ctx: &mut Ctx<'_>) {
@@ -286,7 +335,7 @@ impl NodeActor {
         while let Some(action) = host.poll_action() {
             match action {
                 HostAction::Send { conn, envelope } => {
-                    if let cairn_proto::message::Message::Failed(failed) = &envelope.message {
+                    if let Message::Failed(failed) = &envelope.message {
                         ctx.note(format_args!("refuses #{}: {failed}", envelope.correlation));
                     }
                     ctx.net.send(ctx.world, Link(conn.0), Side::Callee, envelope.encode());
@@ -295,8 +344,8 @@ impl NodeActor {
                     ctx.note(format_args!("closes {conn}: {reason}"));
                     ctx.net.close(ctx.world, Link(conn.0), Side::Callee);
                 }
-                HostAction::Reach { peer, address } => {
-                    let Some(node) = node_at(&address) else {
+                HostAction::Reach { peer, card } => {
+                    let Some(node) = node_at(card.address()) else {
                         host.handle(ctx.now, HostEvent::PeerEnded { peer });
                         continue;
                     };
@@ -351,7 +400,7 @@ impl NodeActor {
         HostConfig {
             limits: setup.host,
             planted: setup.planted,
-            ..HostConfig::new(setup.cluster, setup.key.root().public().into(), setup.device)
+            ..HostConfig::new(setup.cluster, setup.roots.clone(), setup.device)
         }
     }
 

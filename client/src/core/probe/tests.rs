@@ -179,6 +179,7 @@ impl World {
                 .map(|d| DeviceEntry {
                     device: id(d),
                     addresses: vec!["node:1".to_string()],
+                    ..DeviceEntry::default()
                 })
                 .collect(),
         }
@@ -262,7 +263,9 @@ impl World {
         while let Some(action) = self.probe.poll_action() {
             match action {
                 ProbeAction::Ask => self.travelling.push(Travelling::Question),
-                ProbeAction::Connect(device, _) => self.travelling.push(Travelling::Connect(number(device))),
+                ProbeAction::Connect(DeviceEntry { device, .. }) => {
+                    self.travelling.push(Travelling::Connect(number(device)))
+                }
                 ProbeAction::Disconnect(device) => {
                     self.travelling.retain(|other| other.device() != Some(number(device)));
                 }

@@ -2,14 +2,16 @@
 //! business.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::context::Context;
 use super::requests::{DeviceAsk, Purpose};
 use super::{Coordinator, Timer};
+use crate::capability::Capability;
+use crate::card::DeviceCard;
 use crate::frame::Class;
 use crate::ids::{CommitSeq, DeviceId, GroupIndex};
-use crate::limits::ADDRESS_BYTES_MAX;
 use crate::message::{Confirm, Failed, Message, Seal};
 use crate::replication::api::{Notice, RequestId};
 use crate::replication::group::{Mask, Slot};
@@ -113,8 +115,8 @@ pub(crate) struct Member {
     pub(crate) recovered: Option<CommitSeq>,
     /// We may read by its grant until then (rule 8).
     pub(crate) grant_until: Time,
-    /// Its address for other devices, from the current connection or an earlier one.
-    pub(crate) address: Option<String>,
+    /// Its card for other devices, from the current connection or an earlier one.
+    pub(crate) card: Option<Arc<DeviceCard>>,
     /// Whether it can fetch, as said on the current connection.
     pub(crate) can_fetch: bool,
     /// The latest request that it answered at our generation (rule 17).
@@ -142,7 +144,7 @@ impl Member {
             commit: CommitSeq(0),
             recovered: None,
             grant_until: Time::ZERO,
-            address: None,
+            card: None,
             can_fetch: false,
             confirmed: None,
             confirming: None,
@@ -332,6 +334,17 @@ impl Coordinator {
         self.cx.seal(m);
     }
 
+    /// Shows a new capability to all connected devices (rule 50). They stay sealed and joined meanwhile.
+    pub(super) fn show_capability(&mut self, capability: Capability) {
+        assert_eq!(capability.generation, self.cx.grant.generation);
+        self.cx.grant.capability = capability;
+        for m in self.cx.members.keys() {
+            if self.cx.is_active() && self.cx.members[m].connected {
+                self.cx.seal(m);
+            }
+        }
+    }
+
     /// Our generation is durable on a device. Only now may it join its groups.
     pub(super) fn sealed(&mut self, m: MemberId) {
         if self.cx.fenced.is_some() {
@@ -389,11 +402,10 @@ impl Coordinator {
         }
     }
 
-    /// Notes a device's address for other devices, and whether it can fetch.
-    pub(super) fn located(&mut self, device: DeviceId, address: String, can_fetch: bool) {
+    /// Notes a device's card for other devices, and whether it can fetch.
+    pub(super) fn located(&mut self, device: DeviceId, card: Option<Arc<DeviceCard>>, can_fetch: bool) {
         if let Some(m) = self.cx.members.find(device) {
-            let is_sound = (1..=ADDRESS_BYTES_MAX).contains(&address.len());
-            self.cx.members[m].address = Some(address).filter(|_| is_sound);
+            self.cx.members[m].card = card.filter(|card| card.device() == device);
             self.cx.members[m].can_fetch = can_fetch;
         }
     }

@@ -155,9 +155,10 @@ impl Coordinator {
             }
             Event::Located {
                 device,
-                address,
+                card,
                 can_fetch,
-            } => self.located(device, address, can_fetch),
+            } => self.located(device, card, can_fetch),
+            Event::Capability(capability) => self.show_capability(capability),
             Event::Look => self.cx.meta.is_wanted = true,
             Event::Pace(pace) => self.set_pace(pace),
             Event::Meta(told) => self.meta_told(told),

@@ -49,7 +49,7 @@ fn asked(world: &mut World) -> usize {
             "it is asked to read"
         );
     }
-    let from = world.fetches[0].fetch.from;
+    let from = world.fetches[0].fetch.from.device();
     world.devices.iter().position(|device| device.id == from).unwrap()
 }
 

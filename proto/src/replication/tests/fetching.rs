@@ -27,7 +27,7 @@ impl World {
     /// What a device reads from another one for a fetch; else why it can't.
     pub(super) fn read_for(&mut self, d: usize, fetch: &Fetch) -> Result<Copy, FailureKind> {
         let now = self.now;
-        let at = self.devices.iter().position(|device| device.id == fetch.from);
+        let at = self.devices.iter().position(|device| device.id == fetch.from.device());
         let at = at.filter(|at| self.devices[*at].alive && !self.cut.contains(&(*at, d)) && self.frozen != Some(*at));
         let Some(at) = at else {
             return Err(FailureKind::PeerUnreachable);
@@ -58,7 +58,7 @@ impl World {
             }
         } else {
             let fetch = self.fetches[i].fetch.clone();
-            let is_frozen = self.frozen.is_some_and(|at| self.devices[at].id == fetch.from);
+            let is_frozen = self.frozen.is_some_and(|at| self.devices[at].id == fetch.from.device());
             if is_frozen && now.saturating_since(self.fetches[i].since) < FETCH_TIMEOUT {
                 return false;
             }

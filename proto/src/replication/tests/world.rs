@@ -13,6 +13,7 @@ use super::random::Random;
 use super::{GROUPS, VOLUME};
 use crate::block::{BlockState, Content};
 use crate::capability::{self, ClusterKey, Rights};
+use crate::card::DeviceCard;
 use crate::ids::*;
 use crate::keys::Fingerprint;
 use crate::limits::BLOCK_BYTES;
@@ -380,9 +381,10 @@ impl World {
             recovered: CommitSeq(self.devices[d].recovered),
         };
         self.tell(h, event);
+        let card = || DeviceCard::sign(&ClusterKey([1; 32]).root(), ClusterId([2; 16]), device, &[], "device:1");
         let event = Event::Located {
             device,
-            address: format!("device-{d}:1"),
+            card: self.faults.fetch.then(|| card().into()),
             can_fetch: self.faults.fetch,
         };
         self.tell(h, event);

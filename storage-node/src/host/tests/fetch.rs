@@ -1,11 +1,15 @@
 //! What is read from another device and written as a copy: stories of the device that fetches, and of the one that is
 //! read.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use cairn_proto::block::{BlockState, Content};
 use cairn_proto::buffer::BlockBuf;
+use cairn_proto::card::DeviceCard;
 use cairn_proto::checksum::range_checksums;
 use cairn_proto::ids::*;
+use cairn_proto::keys::ClusterKey;
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::message::*;
 
@@ -19,18 +23,21 @@ const OTHER: DeviceId = DeviceId {
     incarnation: Incarnation(2),
 };
 
-fn fetch_of(generation: u32, start: u32) -> Fetch {
+fn card(key: &ClusterKey, device: DeviceId) -> Arc<DeviceCard> {
+    DeviceCard::sign(&key.root(), CLUSTER, device, &[], "other:1").into()
+}
+
+pub(super) fn fetch_of(generation: u32, start: u32) -> Fetch {
     Fetch {
         holder: holder(generation),
         group: GroupIndex(0),
         layer: Layer(0),
         range: range(start, 2),
         why: CopySource::Resync,
-        from: OTHER,
+        from: card(&KEY, OTHER),
         recovered: CommitSeq(40),
         commit: CommitSeq(50),
-        capability: capability(generation),
-        address: "other:1".to_string(),
+        capability: capability(generation).into(),
     }
 }
 
@@ -399,15 +406,23 @@ fn a_fetch_needs_the_right_to_write_and_the_capability_of_its_holder() {
     let stranger = world.peer();
     assert_eq!(kind(world.ask(stranger, fetch(1))), Some(FailureKind::NotSealed));
     let other = Fetch {
-        capability: capability(2),
+        capability: capability(2).into(),
         ..fetch_of(1, 4)
     };
     assert_eq!(
         kind(world.ask(conn, Message::Fetch(other))),
         Some(FailureKind::Unauthorized)
     );
+    let forged = Fetch {
+        from: card(&ClusterKey([8; 32]), OTHER),
+        ..fetch_of(1, 4)
+    };
+    assert_eq!(
+        kind(world.ask(conn, Message::Fetch(forged))),
+        Some(FailureKind::Unauthorized)
+    );
     let own = Fetch {
-        from: DEVICE,
+        from: card(&KEY, DEVICE),
         ..fetch_of(1, 4)
     };
     assert_eq!(kind(world.ask(conn, Message::Fetch(own))), Some(FailureKind::Invalid));
@@ -421,7 +436,7 @@ fn who_reads_for_a_holder_is_not_the_holder() {
     let reads = world.connect();
     let hello = Hello {
         purpose: Purpose::Repair,
-        capability: Some(capability(1)),
+        capability: Some(capability(1).into()),
         ..hello()
     };
     assert!(matches!(

@@ -1,3 +1,4 @@
+mod access;
 mod background;
 mod compact_read;
 mod damage;

@@ -279,7 +279,7 @@ impl World {
                 HostAction::Close { conn, reason } => {
                     self.closed.insert(conn, reason);
                 }
-                HostAction::Reach { peer, address } => self.reached.push((peer, address)),
+                HostAction::Reach { peer, card } => self.reached.push((peer, card.address().to_string())),
                 HostAction::SendPeer { peer, envelope } => {
                     self.to_peers.entry(peer).or_default().push_back(envelope);
                 }
@@ -307,9 +307,14 @@ impl World {
     }
 
     pub(super) fn connect_from(&mut self, origin: Option<IpAddr>) -> ConnId {
+        let (key, is_node) = (CLIENT_KEY, false);
+        self.connect_as(origin.map(|address| Remote { address, key, is_node }))
+    }
+
+    pub(super) fn connect_as(&mut self, remote: Option<Remote>) -> ConnId {
         let conn = ConnId(self.next_conn);
         self.next_conn += 1;
-        self.event(HostEvent::Connected { conn, origin });
+        self.event(HostEvent::Connected { conn, remote });
         conn
     }
 

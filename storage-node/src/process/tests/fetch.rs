@@ -1,6 +1,9 @@
 //! One device reads from another over real sockets.
 
 use std::net::TcpListener;
+use std::sync::Arc;
+
+use cairn_proto::card::DeviceCard;
 
 use super::*;
 
@@ -48,6 +51,12 @@ impl Pair {
         Client::attached(self.addresses[index], self.whom[index], 1)
     }
 
+    /// A card of the first device, with any address.
+    fn card(&self, address: &str) -> Arc<DeviceCard> {
+        let Whom { cluster, device } = self.whom[0];
+        DeviceCard::sign(&KEY.root(), cluster, device, &[], address).into()
+    }
+
     /// Read from the first device, what the second is asked for.
     fn fetch(&self, recovered: CommitSeq, range: BlockRange) -> Fetch {
         Fetch {
@@ -56,11 +65,10 @@ impl Pair {
             layer: Layer(0),
             range,
             why: CopySource::Resync,
-            from: self.whom[0].device,
+            from: self.card(&self.addresses[0].to_string()),
             recovered,
             commit: recovered,
-            capability: self.whom[0].capability(1),
-            address: self.addresses[0].to_string(),
+            capability: self.whom[0].capability(1).into(),
         }
     }
 
@@ -151,7 +159,7 @@ async fn a_device_that_is_not_there_or_says_nothing_is_not_waited_for() {
     let closed = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let at = |address: String| {
         Message::Fetch(Fetch {
-            address,
+            from: pair.card(&address),
             ..pair.fetch(CommitSeq(0), range(0, 8))
         })
     };
@@ -190,7 +198,7 @@ async fn nonsense_from_another_device_ends_its_connection_only() {
         let _ = stream.read_to_end(&mut rest);
     });
     let fetch = Fetch {
-        address,
+        from: pair.card(&address),
         ..pair.fetch(CommitSeq(0), range(0, 8))
     };
     let answer = target.ask(Message::Fetch(fetch));

@@ -21,7 +21,7 @@ impl Group {
         if cx.members.is_cut((from, to), cx.now) {
             return false;
         }
-        let (Some(address), Some(recovered)) = (&source.address, source.recovered) else {
+        let (Some(card), Some(recovered)) = (&source.card, source.recovered) else {
             return false;
         };
         let fetch = Message::Fetch(Fetch {
@@ -30,11 +30,10 @@ impl Group {
             layer: state.layer,
             range: state.range,
             why: self.copy_source(cx, target),
-            from: source.device,
+            from: card.clone(),
             recovered,
             commit: source.commit,
-            capability: cx.grant.capability,
-            address: address.clone(),
+            capability: Box::new(cx.grant.capability),
         });
         let state = self.replicas[target].jobs.get_mut(&job);
         state.expect("it was just there").is_fetch = true;

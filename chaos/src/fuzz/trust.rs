@@ -1,0 +1,173 @@
+//! Targets for keys and TLS. Nothing that was changed may be accepted.
+
+use std::sync::LazyLock;
+
+use cairn_proto::capability::{Capability, Grant, Rights};
+use cairn_proto::card::DeviceCard;
+use cairn_proto::codec::Reader;
+use cairn_proto::ids::{ClusterId, DeviceId, Generation, VolumeId};
+use cairn_proto::keys::{ClusterKey, Fingerprint, SecretKey};
+use cairn_trust::tls::{Expect, client_config, server_config};
+use cairn_trust::{Authority, Claims, Credential, Identity, Role};
+use cairn_wire::outbox::Outbox;
+use cairn_wire::tls::{Records, Tls, TlsError, Wire};
+
+use super::Target;
+
+const CLUSTER: ClusterId = ClusterId([2; 16]);
+const KEY: ClusterKey = ClusterKey([1; 32]);
+/// Rounds of one TLS session at the most. In each round both ends send.
+const ROUNDS_MAX: usize = 12;
+
+/// Its key is fixed, so a seed gives the same inputs in every run.
+static CREDENTIAL: LazyLock<Credential> = LazyLock::new(|| {
+    let (authority, claims) = (Authority::new(CLUSTER, &KEY), Claims::new("host-4", &[Role::Node]));
+    let key = SecretKey::from_seed(&[3; 32]);
+    Credential {
+        certificate: authority.certify(key.public(), &claims, &[]),
+        key,
+        cluster_key: Some(KEY),
+        meta: vec!["127.0.0.1:7401".to_string()],
+        ..authority.issue(&claims, &[])
+    }
+});
+static IDENTITY: LazyLock<Identity> = LazyLock::new(|| Identity::new(&CREDENTIAL));
+
+pub(super) const TARGETS: &[Target] = &[
+    Target {
+        name: "capability",
+        what: "capabilities and their signatures",
+        cost: 50,
+        corpus: || vec![encoded(|out| capability().encode(out))],
+        mend: |_| (),
+        run: |input| {
+            if let Ok(read) = Capability::decode(&mut Reader::new(input)) {
+                assert!(input.starts_with(&encoded(|out| read.encode(out))), "one encoding");
+                assert_eq!(read.is_valid(&CREDENTIAL.roots, CLUSTER), read == capability());
+            }
+        },
+    },
+    Target {
+        name: "device-card",
+        what: "device cards and their signatures",
+        cost: 50,
+        corpus: || vec![encoded(|out| card().encode(out))],
+        mend: |_| (),
+        run: |input| {
+            if let Ok(read) = DeviceCard::decode(&mut Reader::new(input)) {
+                assert!(input.starts_with(&encoded(|out| read.encode(out))), "one encoding");
+                assert_eq!(read.is_valid(&CREDENTIAL.roots, CLUSTER), read == card());
+            }
+        },
+    },
+    Target {
+        name: "credential",
+        what: "credential files",
+        cost: 20,
+        corpus: || vec![CREDENTIAL.text().as_bytes().to_vec()],
+        mend: |_| (),
+        run: |input| {
+            if let Ok(read) = Credential::parse(input) {
+                assert_eq!(read.owner(), CREDENTIAL.owner());
+                let again = Credential::parse(read.text().as_bytes()).expect("what was written can be read");
+                assert_eq!(*again.text(), *read.text());
+            }
+        },
+    },
+    Target {
+        name: "tls",
+        what: "a TLS session whose bytes arrive in pieces, some of them changed",
+        cost: 500,
+        corpus: || vec![[9, 7, 0, 0].repeat(8), [200, 255, 0, 0].repeat(6), [0; 4].repeat(6)],
+        mend: |_| (),
+        run: run_tls,
+    },
+];
+
+pub(super) fn capability() -> Capability {
+    let generation = Generation::new(3).expect("a small number");
+    Grant::of_any_size(VolumeId(7), generation, Rights::Write, Fingerprint([4; 32])).sign(&KEY.root(), CLUSTER)
+}
+
+pub(super) fn card() -> DeviceCard {
+    let keys = [Fingerprint([5; 32]), Fingerprint([6; 32])];
+    DeviceCard::sign(&KEY.root(), CLUSTER, DeviceId::default(), &keys, "127.0.0.1:7700")
+}
+
+fn encoded(encode: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    encode(&mut bytes);
+    bytes
+}
+
+/// One end of a TLS session, with all plaintext that it has sent and received.
+#[derive(Default)]
+struct End {
+    wire: Wire,
+    plain: Outbox,
+    sent: Vec<u8>,
+    received: Vec<u8>,
+}
+
+impl End {
+    /// Queues so many bytes, and returns what goes to the socket.
+    fn send(&mut self, count: usize) -> Vec<u8> {
+        let more: Vec<u8> = (self.sent.len()..).take(count).map(|at| (at % 251) as u8).collect();
+        self.sent.extend(&more);
+        self.plain.push(more.into());
+        self.wire.seal(&mut self.plain);
+        let ready = std::mem::take(self.wire.ready_mut(&mut self.plain));
+        ready.front(usize::MAX).concat()
+    }
+
+    fn receive(&mut self, bytes: &[u8], piece_bytes: usize) -> Result<(), TlsError> {
+        let Wire::Tls(tls) = &mut self.wire else {
+            unreachable!("both ends speak TLS")
+        };
+        let (mut records, mut buffer) = (Records::new(piece_bytes), [0; 1000]);
+        for piece in bytes.chunks(piece_bytes) {
+            records.room()[..piece.len()].copy_from_slice(piece);
+            records.received(piece.len());
+            while let count @ 1.. = tls.read(&mut records, buffer.split_at_mut(piece_bytes % 1000).into())? {
+                self.received.extend(&buffer[..count]);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The input is a script, because the keys differ in every session. Each step has four bytes: how much one end sends,
+/// the size of the pieces, a kind of harm, and its place.
+fn run_tls(script: &[u8]) {
+    let key = IDENTITY.key();
+    let client = Tls::client(client_config(&IDENTITY, &key, Expect::Keys(vec![key.fingerprint])));
+    let mut ends = [client, Tls::server(server_config(&key))].map(|tls| End {
+        wire: Wire::Tls(Box::new(tls.renewing_keys_after(2))),
+        ..End::default()
+    });
+    let mut is_harmed = false;
+    let steps = script
+        .chunks_exact(4)
+        .take(2 * ROUNDS_MAX)
+        .chain([&[0, 99, 0, 0][..]; 4]);
+    for (step, from) in steps.zip([0, 1].into_iter().cycle()) {
+        let mut bytes = ends[from].send(usize::from(step[0]) * 97);
+        let at = bytes.len() * usize::from(step[3]) / 256;
+        if step[2] > 0 && !bytes.is_empty() {
+            is_harmed = true;
+            match step[2] % 4 {
+                0 => bytes.truncate(at),
+                1 => bytes[at] ^= step[2],
+                2 => bytes.extend_from_within(at..),
+                _ => bytes.rotate_left(at),
+            }
+        }
+        let outcome = ends[1 - from].receive(&bytes, usize::from(step[1]).pow(2) + 1);
+        assert!(ends[from].sent.starts_with(&ends[1 - from].received), "forged bytes");
+        if let Err(error) = outcome {
+            return assert!(is_harmed, "{error}");
+        }
+    }
+    let is_whole = ends[0].sent == ends[1].received && ends[1].sent == ends[0].received;
+    assert!(is_harmed || is_whole, "bytes are missing");
+}

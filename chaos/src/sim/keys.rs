@@ -1,0 +1,125 @@
+//! The keys of a world: real signatures of the root, a fingerprint for each process, and a thief of capabilities.
+//!
+//! TLS is not simulated. A node learns from the network who has connected, as it would from a handshake.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+use cairn_meta::state::model::Volume;
+use cairn_proto::capability::{Capability, Grant, Rights};
+use cairn_proto::card::DeviceCard;
+use cairn_proto::ids::{ClientId, ClusterId, CommitSeq, DeviceId, VolumeId};
+use cairn_proto::keys::{ClusterKey, Fingerprint, Roots, SecretKey};
+use cairn_proto::message::{Hello, Holder, Message, PeerLimits, Purpose, Release, Seal, features};
+use cairn_proto::units::ByteSize;
+use cairn_storage_node::host::Remote;
+
+use super::actors::node_at;
+use super::process::Process;
+use crate::rng::Rng;
+
+/// Signs what meta's service would sign. It signs nothing twice, because signatures take long.
+#[derive(Debug)]
+pub struct Signer {
+    root: SecretKey,
+    cluster: ClusterId,
+    /// Whether capabilities name the volume's size, so that a holder needs a new one when the volume grows.
+    is_exact: bool,
+    capabilities: RefCell<BTreeMap<VolumeId, Capability>>,
+    cards: RefCell<BTreeMap<(DeviceId, Process), Arc<DeviceCard>>>,
+}
+
+impl Signer {
+    /// The signer of a seed's cluster.
+    pub fn new(seed: u64, key: &ClusterKey, cluster: ClusterId) -> Signer {
+        Signer {
+            root: key.root(),
+            cluster,
+            is_exact: Rng::stream(seed, "chunks").chance(1, 2),
+            capabilities: RefCell::default(),
+            cards: RefCell::default(),
+        }
+    }
+
+    /// What nodes verify signatures with.
+    pub fn roots(&self) -> Roots {
+        self.root.public().into()
+    }
+
+    /// The right of a process to write a volume under its last generation.
+    pub fn capability(&self, id: VolumeId, volume: &Volume, holder: Process) -> Capability {
+        let mut grant = Grant::of_any_size(id, volume.generation, Rights::Write, remote(holder).key);
+        if self.is_exact {
+            grant.chunks = ByteSize(volume.size_bytes).chunks() as u32;
+        }
+        let mut signed = self.capabilities.borrow_mut();
+        if signed.get(&id).is_none_or(|last| **last != grant) {
+            signed.insert(id, grant.sign(&self.root, self.cluster));
+        }
+        signed[&id]
+    }
+
+    /// The card of a device. `None` if no node has the address.
+    pub fn card(&self, device: DeviceId, address: &str) -> Option<Arc<DeviceCard>> {
+        let node = node_at(address)?;
+        let sign = || DeviceCard::sign(&self.root, self.cluster, device, &[remote(node).key], address).into();
+        Some(
+            self.cards
+                .borrow_mut()
+                .entry((device, node))
+                .or_insert_with(sign)
+                .clone(),
+        )
+    }
+}
+
+/// What a handshake would tell a device of this process. A repair worker has the key of its node.
+pub fn remote(process: Process) -> Remote {
+    let owner = match process {
+        Process::RepairWorker(index) => Process::Node(index),
+        other => other,
+    };
+    let mut key = [0; 32];
+    key[..8].copy_from_slice(&owner.number().to_le_bytes());
+    Remote {
+        address: Ipv4Addr::from(process.number() as u32).into(),
+        key: Fingerprint(key),
+        is_node: matches!(owner, Process::Node(_)),
+    }
+}
+
+/// A member of the cluster who tries the capability of another one, and its messages. The device must refuse the last
+/// message. `attempt` chooses among the ways to try.
+pub fn theft(attempt: u64, capability: Capability, cluster: ClusterId, device: DeviceId) -> (Remote, Vec<Message>) {
+    let hello = |shown: Option<Capability>| {
+        Message::Hello(Hello {
+            version_min: Hello::VERSION,
+            version_max: Hello::VERSION,
+            purpose: Purpose::Guest,
+            features: features::NONE,
+            cluster,
+            device,
+            recovered: CommitSeq(0),
+            commit: CommitSeq(0),
+            client: ClientId::default(),
+            limits: PeerLimits::default(),
+            capability: shown.map(Box::new),
+        })
+    };
+    let holder = Holder {
+        volume: capability.volume,
+        generation: capability.generation,
+    };
+    let (client, node) = (remote(Process::Client(u8::MAX)), remote(Process::Node(u8::MAX)));
+    match attempt % 4 {
+        0 => (client, vec![hello(None), Message::Seal(Seal { capability })]),
+        1 => (client, vec![hello(Some(capability))]),
+        2 => (node, vec![hello(Some(capability)), Message::Seal(Seal { capability })]),
+        _ => (
+            node,
+            vec![hello(Some(capability)), Message::Release(Release { holder })],
+        ),
+    }
+}

@@ -1,0 +1,90 @@
+//! A volume grows, and the client's key is rotated or revoked.
+
+use super::*;
+
+const NEW_KEY: Fingerprint = Fingerprint([1; 32]);
+
+impl Bench {
+    fn attached() -> Bench {
+        let mut bench = Bench::new();
+        bench.write(1, 0);
+        bench
+    }
+
+    fn rotate(&mut self) {
+        self.key = NEW_KEY;
+        self.tell(Event::Rotated(NEW_KEY));
+    }
+
+    fn new_connections(&self) -> usize {
+        self.conns.keys().filter(|conn| self.keys[conn] == NEW_KEY).count()
+    }
+}
+
+#[test]
+fn a_write_beyond_the_capability_waits_for_a_larger_one() {
+    let mut bench = Bench::new();
+    bench.chunks = 16;
+    bench.write(1, 0);
+    (bench.chunks, bench.meta_down) = (32, true);
+    let size = ByteSize(2 << 30);
+    bench.tell(Event::Grown { volume: V, size });
+    bench.write(2, 1 << 30);
+    bench.write(3, 0);
+    bench.pass(Duration::from_secs(10));
+    assert!(!bench.replies.contains_key(&OpId(2)) && bench.replies[&OpId(3)].is_ok());
+    bench.meta_down = false;
+    bench.pass(Duration::from_secs(3));
+    assert!(bench.replies[&OpId(2)].is_ok());
+    assert_eq!((bench.generation, bench.sent["Seal"]), (1, 6));
+}
+
+#[test]
+fn a_rotation_replaces_one_connection_at_a_time_under_the_same_generation() {
+    let mut bench = Bench::attached();
+    bench.nodes.get_mut(&device(1)).unwrap().mute = true;
+    bench.rotate();
+    bench.pass(limits::ROTATION_PATIENCE / 2);
+    assert_eq!(bench.new_connections(), 1, "the first device is not back");
+    bench.write(2, 0);
+    assert!(bench.replies[&OpId(2)].is_ok());
+    bench.nodes.get_mut(&device(1)).unwrap().mute = false;
+    bench.pass(Duration::from_secs(10));
+    assert_eq!((bench.new_connections(), bench.generation), (3, 1));
+    assert_eq!(bench.core.rotation.tick_at, None);
+}
+
+#[test]
+fn without_meta_the_old_key_serves_on_also_for_new_connections() {
+    let mut bench = Bench::attached();
+    bench.meta_down = true;
+    bench.rotate();
+    (1..=3).for_each(|number| bench.lose(device(number)));
+    bench.write(2, 0);
+    bench.pass(Duration::from_secs(5));
+    assert!(bench.replies[&OpId(2)].is_ok() && bench.new_connections() == 0);
+    bench.meta_down = false;
+    bench.pass(Duration::from_secs(5));
+    assert_eq!(bench.new_connections(), 3);
+}
+
+#[test]
+fn an_attachment_that_gets_no_new_capability_ends() {
+    let (mut superseded, mut deleted) = (Bench::attached(), Bench::attached());
+    (superseded.generation, deleted.unknown) = (2, true);
+    for mut bench in [superseded, deleted] {
+        bench.rotate();
+        bench.pass(Duration::from_secs(1));
+        assert!(bench.core.is_over(V) && bench.conns.is_empty());
+    }
+}
+
+#[test]
+fn a_revoked_client_ends_what_waits() {
+    let mut bench = Bench::attached();
+    bench.nodes.values_mut().for_each(|node| node.mute = true);
+    bench.write(2, 0);
+    bench.tell(Event::Revoked("it was stolen".to_string()));
+    assert!(matches!(&bench.replies[&OpId(2)], Err(VolumeError::Gone(why)) if why == "it was stolen"));
+    assert!(bench.conns.is_empty());
+}

@@ -1,0 +1,137 @@
+//! Who may use a capability.
+
+use std::sync::Arc;
+
+use cairn_proto::block::BlockState;
+use cairn_proto::capability::Grant;
+use cairn_proto::ids::*;
+use cairn_proto::keys::Fingerprint;
+use cairn_proto::message::*;
+use cairn_proto::units::BlockRange;
+
+use super::fetch::fetch_of;
+use super::support::*;
+use crate::host::*;
+
+const OTHER_KEY: Fingerprint = Fingerprint([7; 32]);
+const REFUSED: Option<FailureKind> = Some(FailureKind::Unauthorized);
+
+/// A connection over TLS, and the answer to its hello. The hello may show the capability of generation 1.
+fn greet(world: &mut World, key: Fingerprint, is_node: bool, shows: bool) -> (ConnId, Option<FailureKind>) {
+    let address = [10, 0, 0, 1].into();
+    let conn = world.connect_as(Some(Remote { address, key, is_node }));
+    let capability = shows.then(|| capability(1).into());
+    (
+        conn,
+        kind(world.ask(conn, Message::Hello(Hello { capability, ..hello() }))),
+    )
+}
+
+/// Each message that changes a block of this chunk.
+fn changes(chunk: u32) -> [Message; 4] {
+    let range = BlockRange::new(ChunkIndex(chunk), 0, 1).unwrap();
+    let Message::Write(write) = write(1, 1, WriteData::Zero) else {
+        unreachable!()
+    };
+    let (holder, group, layer, source, state) = (
+        holder(1),
+        GroupIndex(0),
+        Layer(0),
+        CopySource::Resync,
+        BlockState::ABSENT,
+    );
+    let (blocks, bytes) = (vec![state], Default::default());
+    [
+        Message::Write(Write { range, ..write }),
+        Message::Copy(Copy {
+            holder,
+            group,
+            layer,
+            range,
+            source,
+            blocks,
+            bytes,
+        }),
+        Message::CopyHole(CopyHole {
+            holder,
+            group,
+            layer,
+            range,
+            source,
+            state,
+        }),
+        Message::Fetch(Fetch {
+            range,
+            ..fetch_of(1, 0)
+        }),
+    ]
+}
+
+#[test]
+fn a_capability_serves_only_the_key_that_it_names() {
+    let mut world = World::new();
+    let holds = world.take(1);
+    assert_eq!(greet(&mut world, OTHER_KEY, false, true).1, REFUSED);
+    let (thief, _) = greet(&mut world, OTHER_KEY, false, false);
+    assert_eq!(kind(world.ask(thief, seal(2))), REFUSED);
+    assert!(matches!(world.ask(holds, confirm(1)), Some(Message::Confirmed(_))));
+    let (owner, _) = greet(&mut world, CLIENT_KEY, false, false);
+    assert!(matches!(world.ask(owner, seal(1)), Some(Message::Sealed(_))));
+}
+
+#[test]
+fn a_node_only_reads_with_the_capability_of_another_key() {
+    let mut world = World::new();
+    let holds = world.take(1);
+    let (node, _) = greet(&mut world, OTHER_KEY, true, true);
+    for message in [seal(1), seal(2), join(1), confirm(1), release(1)]
+        .into_iter()
+        .chain(changes(0))
+    {
+        assert_eq!(kind(world.ask(node, message.clone())), REFUSED, "{message:?}");
+    }
+    world.send(node, read(1));
+    world.store_ends();
+    assert!(matches!(world.answer(node), Some((Message::ReadAnswer(_), _))));
+    world.event(HostEvent::Disconnected { conn: holds });
+    assert_eq!(world.host.status().held, [], "a reader can't pose as the holder");
+}
+
+#[test]
+fn nothing_is_written_beyond_the_chunks_until_a_larger_capability_is_shown() {
+    let mut world = World::new();
+    let conn = world.take(1);
+    for (chunks, expected) in [(2, REFUSED), (3, None)] {
+        let capability = Grant {
+            chunks,
+            ..*capability(1)
+        }
+        .sign(&KEY.root(), CLUSTER);
+        assert!(matches!(
+            world.ask(conn, Message::Seal(Seal { capability })),
+            Some(Message::Sealed(_))
+        ));
+        for message in changes(2) {
+            assert_eq!(kind(world.ask(conn, message.clone())), expected, "{message:?}");
+        }
+    }
+    assert_eq!((world.host.store().asked.len(), world.reached.len()), (3, 1));
+}
+
+#[test]
+fn a_revoked_key_loses_its_connections_and_its_capabilities() {
+    let mut world = World::new();
+    let local = world.take(1);
+    let (remote, _) = greet(&mut world, CLIENT_KEY, false, false);
+    let (node, _) = greet(&mut world, OTHER_KEY, true, true);
+    let (bystander, _) = greet(&mut world, OTHER_KEY, false, false);
+    world.event(HostEvent::Revoked(Arc::new([CLIENT_KEY].into())));
+    let (late, _) = greet(&mut world, CLIENT_KEY, false, false);
+    for conn in [local, remote, node, late] {
+        assert_eq!(world.closed.get(&conn), Some(&CloseReason::Revoked(CLIENT_KEY)));
+    }
+    assert!(!world.closed.contains_key(&bystander));
+    let local = world.peer();
+    assert_eq!(kind(world.ask(local, seal(1))), REFUSED);
+    assert_eq!(greet(&mut world, OTHER_KEY, true, true).1, REFUSED);
+}

@@ -32,13 +32,18 @@ impl Library {
     /// Opens a volume of the cluster that this configuration file tells of.
     pub fn open(config: &Path, name: &str) -> Result<Library, String> {
         let config = Config::load(config).map_err(|error| error.to_string())?;
+        let credential = config
+            .cluster
+            .credential
+            .ok_or("the configuration names no credential")?;
+        let credential = cairn_client::Credential::load(credential).map_err(|error| error.to_string())?;
         let words = |error: std::io::Error| format!("no runtime for the library: {error}");
         // A thread that speaks to the metadata servers also while no load runs; the load has the thread of whoever measures.
         let metas = Builder::new_multi_thread().worker_threads(1).enable_all().build();
         let metas = metas.map_err(words)?;
         let load = Builder::new_current_thread().build().map_err(words)?;
         let volume = metas.block_on(async {
-            let client = Client::start(config.cluster.meta, "bench").await;
+            let client = Client::start(&credential, "bench").await;
             let client = client.map_err(|error| error.to_string())?;
             client.open(name).await.map_err(|error| error.to_string())
         })?;

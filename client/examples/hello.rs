@@ -1,23 +1,23 @@
 //! Writes a line to a volume, reads it back, and tells how much of the volume holds data.
 //!
-//! `cargo run --example hello -- 127.0.0.1:7401 demo`: a metadata server, and a volume that nobody else uses.
+//! `cargo run --example hello -- cairn-data/export.cairn demo`: a credential, and a volume that nobody else uses.
 
 use std::error::Error;
 
-use cairn_client::Client;
+use cairn_client::{Client, Credential};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let mut args = std::env::args().skip(1);
-    let (Some(meta), Some(volume)) = (args.next(), args.next()) else {
-        return Err("usage: hello HOST:PORT VOLUME".into());
+    let (Some(credential), Some(volume)) = (args.next(), args.next()) else {
+        return Err("usage: hello CREDENTIAL VOLUME".into());
     };
-    println!("{}", hello(meta, &volume).await?);
+    println!("{}", hello(&credential, &volume).await?);
     Ok(())
 }
 
-pub(crate) async fn hello(meta: String, name: &str) -> Result<String, Box<dyn Error>> {
-    let client = Client::start(vec![meta], "hello").await?;
+pub(crate) async fn hello(credential: &str, name: &str) -> Result<String, Box<dyn Error>> {
+    let client = Client::start(&Credential::load(credential)?, "hello").await?;
     let volume = client.open(name).await?;
 
     // Offsets and lengths are multiples of 512 bytes.

@@ -4,17 +4,17 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
+use cairn_meta::client::MetaClient;
+
 pub use crate::driver::{Died, Ended, Listen, ListenError};
 
 use crate::core::ClientCore;
 use crate::driver::library::{StartError, start_client};
 use crate::driver::{Listener, Running, Settings};
 
-/// What is served, where, and from which cluster.
+/// What is served, and where.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ExportConfig {
-    /// Addresses of metadata servers, `host:port`.
-    pub meta: Vec<String>,
     /// Where to listen; at least one place.
     pub listen: Vec<Listen>,
     /// Names of the volumes that are served; every volume of the cluster if there is no list.
@@ -73,8 +73,8 @@ impl ExportServer {
     /// process's recorder of metrics is installed.
     ///
     /// # Errors
-    /// A place is taken, or no metadata server answers within 15 s.
-    pub async fn start(config: ExportConfig) -> Result<ExportServer, ExportError> {
+    /// A place is taken, or the metadata servers refuse the credential.
+    pub async fn start(meta: MetaClient, config: ExportConfig) -> Result<ExportServer, ExportError> {
         if config.listen.is_empty() {
             return Err(ExportError::NowhereToListen);
         }
@@ -88,7 +88,7 @@ impl ExportServer {
             node_id: 0,
             busy_poll: config.busy_poll,
         };
-        let running = start_client(config.meta, config.words, settings, listeners, ClientCore::new).await;
+        let running = start_client(meta, config.words, settings, listeners, ClientCore::new).await;
         Ok(ExportServer {
             running: running.map_err(ExportError::Start)?,
             places,

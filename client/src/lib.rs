@@ -11,4 +11,5 @@ pub mod planted;
 pub mod repair_worker;
 pub mod volume;
 
+pub use cairn_trust::Credential;
 pub use driver::library::{Client, Volume};

@@ -17,4 +17,4 @@ mod service;
 pub mod state;
 
 #[cfg(feature = "server")]
-pub use service::{MetaError, run, run_on};
+pub use service::{Founding, MetaError, run, run_on};

@@ -34,7 +34,7 @@ pub const COPYSETS_PER_DEVICE: usize = 8;
 /// Bytes of one encoded command at the most.
 pub const COMMAND_BYTES_MAX: usize = 512 << 10;
 /// Bytes of an encoded state at the most.
-pub const STATE_BYTES_MAX: usize = 192 << 20;
+pub const STATE_BYTES_MAX: usize = 320 << 20;
 /// Bytes of one Raft message at the most: a snapshot and its frame.
 pub const RAFT_MESSAGE_BYTES_MAX: usize = STATE_BYTES_MAX + (1 << 20);
 /// Bytes of the entries of one append message, as Raft counts them. One entry may be larger.
@@ -163,8 +163,37 @@ pub const MEMBER_BYTES_MAX: usize = 4 << 20;
 pub const RPCS_PER_CONNECTION_MAX: u32 = 48;
 /// Bytes of one request that may be on their way.
 pub const RPC_WINDOW_BYTES: u32 = 64 << 10;
+/// Connections of known peers to one server at the most.
+pub const CONNECTIONS_MAX: usize = 16_384;
+/// How many of them one key may have.
+pub const CONNECTIONS_PER_KEY_MAX: usize = 256;
 /// How long a request may wait for its outcome.
 pub const REQUEST_TIMEOUT_MS: u64 = 4000;
+
+/// Principals of one cluster at the most.
+pub const PRINCIPALS_MAX: usize = 65_536;
+/// Bytes of a principal's name at the most.
+pub const PRINCIPAL_NAME_BYTES_MAX: usize = 64;
+/// Tenants, volumes and hosts of one principal at the most, each.
+pub const PRINCIPAL_LIST_MAX: usize = 16;
+/// Bytes of a tenant's name at the most.
+pub const TENANT_BYTES_MAX: usize = 64;
+/// Entries of the list of revoked keys that rotations leave free, so that a stolen key can still be revoked.
+pub const REVOCATIONS_RESERVED: usize = 1024;
+/// How long the old key of a rotation stays valid after the new one was used.
+pub const OLD_KEY_GRACE_MS: u64 = 3_600_000;
+/// How often the leader looks for rotations to finish.
+pub const ROTATION_SCAN_MS: u64 = 10_000;
+/// How often the probes of one reader of one volume become an event at the most.
+pub const PROBE_EVENT_INTERVAL_MS: u64 = 3_600_000;
+/// Pairs of reader and volume that the leader remembers for that.
+pub const PROBES_NOTED_MAX: usize = 65_536;
+/// How often refusals of one caller for one reason are logged at the most.
+pub const REFUSAL_LOG_INTERVAL_MS: u64 = 60_000;
+/// Pairs of caller and reason that are logged in that time. The metric counts all refusals.
+pub const REFUSED_CALLERS_MAX: usize = 1024;
+/// How often the leader sends a notice on `Attend` at the least.
+pub const ATTEND_INTERVAL_MS: u64 = 1000;
 
 const _: () = assert!(REPLICAS_MAX <= MEMBERS_MAX);
 const _: () = assert!(COMMAND_BYTES_MAX as u64 <= UNCOMMITTED_BYTES_MAX);

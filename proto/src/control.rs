@@ -1,10 +1,4 @@
-//! The control plane: generated gRPC types and services, the stable codes of its errors, and the tokens with which
-//! members and nodes show that they hold the cluster key.
-
-use hmac::{Hmac, Mac};
-use sha2::Sha256;
-
-use crate::capability::ClusterKey;
+//! The control plane: generated gRPC types and services, and the stable codes of its errors.
 
 /// Generated from `proto/*.proto`, package `cairn.control.v1`; `tests/generated.rs` compares it, and writes it anew.
 #[allow(
@@ -27,8 +21,8 @@ pub use convert::UuidLength;
 pub const CODE_KEY: &str = "cairn-code";
 /// Metadata key of the leader's address, in errors with code [`Code::NotLeader`].
 pub const LEADER_KEY: &str = "cairn-leader";
-/// Metadata key of the token that calls of members and nodes carry.
-pub const TOKEN_KEY: &str = "cairn-token";
+/// Metadata key that is present if the caller's key is revoked, and not just unknown.
+pub const REVOKED_KEY: &str = "cairn-revoked";
 
 macro_rules! codes {
     ($($(#[$doc:meta])* $name:ident = $text:literal / $grpc:ident,)*) => {
@@ -68,7 +62,7 @@ codes! {
     InvalidName = "invalid-name" / InvalidArgument,
     /// A size is zero, no multiple of 4096, too large, or smaller than now.
     InvalidSize = "invalid-size" / InvalidArgument,
-    /// Another volume has the name.
+    /// Another volume or principal has the name.
     NameTaken = "name-taken" / AlreadyExists,
     /// There is no such volume.
     VolumeNotFound = "volume-not-found" / NotFound,
@@ -116,7 +110,17 @@ codes! {
     MemberNeeded = "member-needed" / FailedPrecondition,
     /// Another change of members is not finished yet: try again.
     MemberChangePending = "member-change-pending" / Unavailable,
-    /// The call has no valid token.
+    /// The leader does not reach the new member at its address.
+    MemberUnreachable = "member-unreachable" / FailedPrecondition,
+    /// The caller's roles do not allow the call.
+    Denied = "denied" / PermissionDenied,
+    /// The server is no metadata server of this cluster. The client finds that, and sends nothing.
+    Impostor = "impostor" / Unauthenticated,
+    /// There is no such principal.
+    PrincipalNotFound = "principal-not-found" / NotFound,
+    /// A host has not used its new key yet.
+    KeyNotUsed = "key-not-used" / FailedPrecondition,
+    /// The caller has no credential, or one that is unknown, revoked or expired.
     Unauthenticated = "unauthenticated" / Unauthenticated,
     /// The caller belongs to another cluster.
     ForeignCluster = "foreign-cluster" / FailedPrecondition,
@@ -126,53 +130,6 @@ codes! {
     Internal = "internal" / Internal,
     /// No metadata server could be reached.
     Unreachable = "unreachable" / Unavailable,
-}
-
-/// What a token is good for.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum TokenPurpose {
-    /// Service `Members`.
-    Member,
-    /// Service `Nodes`.
-    Node,
-}
-
-impl TokenPurpose {
-    fn label(self) -> &'static [u8] {
-        match self {
-            TokenPurpose::Member => b"cairn-rpc-1 member",
-            TokenPurpose::Node => b"cairn-rpc-1 node",
-        }
-    }
-
-    fn mac(self, key: &ClusterKey) -> Hmac<Sha256> {
-        let mut mac = Hmac::<Sha256>::new_from_slice(&key.0).expect("HMAC takes keys of any length");
-        mac.update(self.label());
-        mac
-    }
-
-    /// The token, 64 hexadecimal digits: derived from the cluster key, which it does not tell.
-    pub fn token(self, key: &ClusterKey) -> String {
-        let bytes = self.mac(key).finalize().into_bytes();
-        bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-    }
-
-    /// Whether the token is right. Takes the same time for every wrong one of the right length.
-    pub fn verify(self, key: &ClusterKey, token: &str) -> bool {
-        let digits = token.as_bytes();
-        if digits.len() != 64 {
-            return false;
-        }
-        let mut bytes = [0; 32];
-        for (byte, pair) in bytes.iter_mut().zip(digits.chunks_exact(2)) {
-            let digit = |c: u8| (c as char).to_digit(16);
-            match (digit(pair[0]), digit(pair[1])) {
-                (Some(high), Some(low)) => *byte = (high * 16 + low) as u8,
-                _ => return false,
-            }
-        }
-        self.mac(key).verify_slice(&bytes).is_ok()
-    }
 }
 
 #[cfg(test)]
@@ -185,16 +142,5 @@ mod tests {
             assert_eq!(Code::from_text(code.as_str()), Some(*code));
         }
         assert_eq!(Code::from_text("of a later version"), None);
-    }
-
-    #[test]
-    fn a_token_is_good_for_one_key_and_one_purpose() {
-        let key = ClusterKey([7; 32]);
-        let token = TokenPurpose::Node.token(&key);
-        assert!(TokenPurpose::Node.verify(&key, &token));
-        assert!(!TokenPurpose::Member.verify(&key, &token));
-        assert!(!TokenPurpose::Node.verify(&ClusterKey([8; 32]), &token));
-        assert!(!TokenPurpose::Node.verify(&key, ""));
-        assert!(!TokenPurpose::Node.verify(&key, &"é".repeat(32)));
     }
 }

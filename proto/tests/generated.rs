@@ -3,7 +3,13 @@
 use std::path::Path;
 use std::{env, fs};
 
-const FILES: [&str; 4] = ["types.proto", "control.proto", "node.proto", "member.proto"];
+const FILES: [&str; 5] = [
+    "types.proto",
+    "access.proto",
+    "control.proto",
+    "node.proto",
+    "member.proto",
+];
 /// With this variable set the file is written instead of compared.
 const WRITE: &str = "CAIRN_WRITE_GENERATED";
 

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use cairn_proto::capability::ClusterKey;
+use cairn_meta::client::MetaClient;
 use cairn_proto::units::ByteSize;
 
 use crate::driver::DriverLimits;
@@ -30,10 +30,8 @@ pub struct NodeConfig {
     /// `host:port` where clients reach the first device, counted up for the others in the same way; empty for where it
     /// listens.
     pub advertise: String,
-    /// `host:port` of the metadata servers; one that lives is enough.
-    pub meta: Vec<String>,
-    /// The secret that metadata servers and nodes share.
-    pub cluster_key: ClusterKey,
+    /// The metadata servers, and who the node is. Its principal needs role `node`.
+    pub meta: MetaClient,
     /// Where it stands.
     pub domain: FailureDomain,
     /// Where Prometheus metrics are served; `None` for nowhere.

@@ -70,9 +70,7 @@ impl Node {
             Some(listen) => Some(serve_metrics(listen).await.map_err(NodeError::Metrics)?),
             None => None,
         };
-        let meta = MetaClient::new(config.meta.clone())
-            .with_cluster_key(&config.cluster_key)
-            .with_deadline(CALL_DEADLINE);
+        let meta = config.meta.clone().with_deadline(CALL_DEADLINE);
         let Prepared { devices, late, found } = late::prepare_all(&config).await?;
         tracing::info!(node = config.name, devices = devices.len(), "storage node starts");
         Ok(Node {
@@ -106,9 +104,11 @@ impl Node {
     /// # Errors
     /// No device is left that it may serve.
     pub async fn run(mut self, shutdown: impl Future<Output = ()>) -> Result<(), NodeError> {
+        let meta = self.meta.clone();
         let outcome = tokio::select! {
             biased;
             () = shutdown => Ok(()),
+            never = meta.attend() => match never {},
             error = self.serve() => Err(error),
         };
         self.stop().await;
@@ -236,7 +236,7 @@ fn check(config: &NodeConfig) -> Result<(), NodeError> {
             config.devices.len()
         ));
     }
-    if config.meta.is_empty() {
+    if config.meta.endpoints().is_empty() {
         return refuse("no metadata server is given: give the address of at least one".to_string());
     }
     if config.listen.ip().is_unspecified() && config.advertise.is_empty() {

@@ -162,9 +162,11 @@ impl Drop for DevDir {
 /// The `cairn` program, told nothing by the environment that tests run in.
 fn program(options: &DevOptions) -> Command {
     let mut command = Command::new(&options.program);
-    for variable in ["CAIRN_CONFIG", "CAIRN_META", "CAIRN_LOG"] {
+    for variable in ["CAIRN_CONFIG", "CAIRN_CREDENTIAL", "CAIRN_LOG"] {
         command.env_remove(variable);
     }
+    // The harness reads /proc/PID of the processes, also when it is not root.
+    command.env("CAIRN_DUMPABLE", "1");
     command.stdin(Stdio::null());
     command
 }

@@ -7,7 +7,7 @@
 //! version = 1
 //!
 //! [cluster]
-//! meta = ["10.0.0.1:7401", "10.0.0.2:7401", "10.0.0.3:7401"]
+//! credential = "/etc/cairn/credential"
 //!
 //! [node]
 //! name = "node-4"
@@ -26,7 +26,7 @@ use serde::{Deserialize, Serialize};
 
 pub use device::{DeviceSection, WriteCache};
 pub use error::ConfigError;
-pub use sections::{ClusterSection, ExportSection, MemberAddress, MetaSection, NodeSection, ProcessSection};
+pub use sections::{ClusterSection, ExportSection, MetaSection, NodeSection, ProcessSection};
 pub use span::{ParseSpanError, Span};
 
 /// The version that this program reads and writes.
@@ -123,9 +123,10 @@ impl Config {
     /// Makes its relative paths relative to `directory`.
     fn resolve(&mut self, directory: &Path) {
         let resolve = |path: &mut PathBuf| *path = directory.join(&*path);
-        self.cluster.key_file.as_mut().map(resolve);
+        self.cluster.credential.as_mut().map(resolve);
         if let Some(meta) = &mut self.meta {
             meta.dir.as_mut().map(resolve);
+            meta.audit_log.as_mut().map(resolve);
         }
         if let Some(node) = &mut self.node {
             node.devices.iter_mut().map(|device| &mut device.path).for_each(resolve);
@@ -150,12 +151,12 @@ mod tests {
     fn a_file_is_read_and_its_paths_are_relative_to_it() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("cairn.toml");
-        let text = "version = 1\n[cluster]\nmeta = ['127.0.0.1:7401']\nkey_file = 'cluster.key'\n\
+        let text = "version = 1\n[cluster]\nmeta = ['127.0.0.1:7401']\ncredential = 'host.cairn'\n\
                     [node]\ndevices = ['a.img', '/dev/sdx']\n";
         std::fs::write(&path, text).unwrap();
         let config = Config::load(&path).unwrap();
         assert_eq!(config.cluster.meta, ["127.0.0.1:7401"]);
-        assert_eq!(config.cluster.key_file, Some(dir.path().join("cluster.key")));
+        assert_eq!(config.cluster.credential, Some(dir.path().join("host.cairn")));
         let node = config.node.clone().unwrap();
         let paths = [dir.path().join("a.img"), PathBuf::from("/dev/sdx")];
         assert_eq!(node.devices, paths.map(DeviceSection::from));

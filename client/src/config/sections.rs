@@ -1,6 +1,5 @@
 //! The sections of the configuration file. Every key may be left out: a flag or a default takes its place.
 
-use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
@@ -14,11 +13,11 @@ use super::span::Span;
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct ClusterSection {
-    /// Addresses of the metadata servers, `host:port`. One that is alive is enough.
-    pub meta: Vec<String>,
-    /// The file with the cluster key. Metadata servers and storage nodes need it; commands and exports do not.
+    /// The credential file.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub key_file: Option<PathBuf>,
+    pub credential: Option<PathBuf>,
+    /// Addresses of metadata servers, `host:port`, to try instead of those in the credential.
+    pub meta: Vec<String>,
 }
 
 /// `[meta]`: one metadata server.
@@ -37,10 +36,10 @@ pub struct MetaSection {
     /// How others reach it, `host:port`; where it listens unless told otherwise.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub advertise: Option<String>,
-    /// The first metadata servers of a new cluster, this one included: how an empty directory begins.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub members: Vec<MemberAddress>,
-    /// Instead of `members`: an empty directory begins as a further member of the cluster that `[cluster]` names.
+    /// The file that gets a line of JSON for each change of the metadata.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub audit_log: Option<PathBuf>,
+    /// With an empty directory the server joins the credential's cluster.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub join: bool,
     /// How long a device may be silent before its copies are rebuilt on others, `10m`; the same on all servers.
@@ -137,51 +136,6 @@ impl ProcessSection {
     }
 }
 
-/// A metadata server of a new cluster, written `1=10.0.0.1:7401`.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct MemberAddress {
-    /// Its number.
-    pub id: u64,
-    /// How it is reached, `host:port`.
-    pub address: String,
-}
-
-impl fmt::Display for MemberAddress {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}={}", self.id, self.address)
-    }
-}
-
-impl std::str::FromStr for MemberAddress {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<MemberAddress, String> {
-        let parse = || {
-            let (id, address) = text.split_once('=')?;
-            let (host, port) = address.rsplit_once(':')?;
-            port.parse::<u16>().ok().filter(|_| !host.is_empty())?;
-            Some(MemberAddress {
-                id: id.parse().ok().filter(|id| *id > 0)?,
-                address: address.to_string(),
-            })
-        };
-        parse().ok_or_else(|| format!("`{text}` is no metadata server: write ID=HOST:PORT, as 1=10.0.0.1:7401"))
-    }
-}
-
-impl<'de> Deserialize<'de> for MemberAddress {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<MemberAddress, D::Error> {
-        let text = String::deserialize(deserializer)?;
-        text.parse().map_err(serde::de::Error::custom)
-    }
-}
-
-impl Serialize for MemberAddress {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(self)
-    }
-}
-
 /// Sizes as people write them, `10GiB`; written back exactly, in bytes.
 mod size {
     use super::*;
@@ -202,16 +156,6 @@ mod size {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_member_is_an_id_and_an_address() {
-        let member: MemberAddress = "3=meta-3.example:7401".parse().unwrap();
-        assert_eq!((member.id, member.address.as_str()), (3, "meta-3.example:7401"));
-        assert_eq!(member.to_string(), "3=meta-3.example:7401");
-        for wrong in ["", "1", "1=", "1=host", "0=a:1", "x=a:1", "1=a:99999", "1=:1"] {
-            assert!(wrong.parse::<MemberAddress>().is_err(), "{wrong}");
-        }
-    }
 
     #[test]
     fn a_size_is_written_exactly() {

@@ -6,9 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use cairn_meta::client::MetaClient;
-use cairn_proto::ids::{ClientId, ClusterId};
+use cairn_meta::client::{ClientError, MetaClient};
+use cairn_proto::ids::ClientId;
 use cairn_proto::units::ByteSize;
+use cairn_trust::Credential;
 use cairn_wire::busy_poll::BUSY_POLL_DEFAULT;
 use tokio::sync::{Semaphore, oneshot};
 
@@ -21,16 +22,14 @@ use crate::core::api::{CoreConfig, VolumeDescription};
 use crate::core::limits::CoreLimits;
 use crate::volume::api::{OP_BYTES_MAX, StatusExtent, VolumeError, VolumeOp, VolumeReply};
 
-/// How long a client waits at its start for a cluster that has a leader.
-const START_DEADLINE: Duration = Duration::from_secs(15);
-/// How long it pauses between two looks.
-const START_PAUSE: Duration = Duration::from_millis(100);
+/// How long a client waits at its start to hear whether its credential is refused.
+const START_DEADLINE: Duration = Duration::from_secs(1);
 
 /// Why a client could not start.
 #[derive(Debug)]
 pub enum StartError {
-    /// The metadata servers can't be reached, or have no leader.
-    Meta(String),
+    /// The metadata servers refuse the credential, or are of another cluster.
+    Meta(ClientError),
     /// The system refused a thread, a descriptor or randomness.
     System(io::Error),
 }
@@ -56,14 +55,19 @@ impl std::error::Error for StartError {
 /// Starts a driver thread for the cluster of these metadata servers. Must be called within a tokio runtime, which then
 /// speaks to them.
 pub(crate) async fn start_client<C: Core>(
-    endpoints: Vec<String>,
+    meta: MetaClient,
     words: String,
     settings: Settings,
     listeners: Vec<Listener>,
     make_core: impl FnOnce(CoreConfig) -> C,
 ) -> Result<Running, StartError> {
-    let meta = MetaClient::new(endpoints);
-    let cluster = cluster_of(&meta).await?;
+    // Silence is no reason not to start: after a loss of power the metadata servers may come last.
+    if let Ok(Err(error)) = tokio::time::timeout(START_DEADLINE, meta.status()).await
+        && error.is_about_access()
+    {
+        return Err(StartError::Meta(error));
+    }
+    let cluster = meta.identity().cluster();
     let client = draw_client_id().map_err(StartError::System)?;
     let mut limits = CoreLimits::default();
     limits.replication.planted = crate::planted::chosen();
@@ -81,6 +85,13 @@ pub(crate) async fn start_client<C: Core>(
         node_id,
     };
     answer_jobs(&meta, identity, questions.jobs, &questions.mailbox);
+    let mut ended = running.ended.clone();
+    tokio::spawn(async move {
+        tokio::select! {
+            _ = ended.wait_for(Option::is_some) => {}
+            never = meta.attend() => match never {},
+        }
+    });
     Ok(running)
 }
 
@@ -95,30 +106,6 @@ fn draw_client_id() -> io::Result<ClientId> {
     Ok(ClientId(id))
 }
 
-/// The cluster that these metadata servers are; waits for it to have its first leader.
-async fn cluster_of(meta: &MetaClient) -> Result<ClusterId, StartError> {
-    let look = async {
-        loop {
-            let why = match meta.status().await {
-                Ok(status) => match <[u8; 16]>::try_from(&status.cluster_id[..]) {
-                    Ok(id) => return ClusterId(id),
-                    Err(_) => "they have no leader yet".to_string(),
-                },
-                Err(error) => error.to_string(),
-            };
-            tracing::debug!("waiting for the metadata servers: {why}");
-            tokio::time::sleep(START_PAUSE).await;
-        }
-    };
-    match tokio::time::timeout(START_DEADLINE, look).await {
-        Ok(cluster) => Ok(cluster),
-        Err(_) => Err(StartError::Meta(match meta.status().await {
-            Ok(_) => "they have no leader: are most of them running?".to_string(),
-            Err(error) => error.to_string(),
-        })),
-    }
-}
-
 /// A client of one cluster: a thread that serves any number of volumes.
 #[derive(Clone, Debug)]
 pub struct Client {
@@ -126,17 +113,24 @@ pub struct Client {
 }
 
 impl Client {
-    /// Starts one for the cluster of the metadata servers at these addresses (`host:port`). `words` is what it says of
+    /// Starts a client of the credential's cluster. It needs role `hypervisor`. `words` is what it says of
     /// itself to people who ask who holds a volume. Must be called within a tokio runtime.
     ///
     /// # Errors
-    /// No metadata server answers within 15 s, or the system gives no thread.
-    pub async fn start(endpoints: Vec<String>, words: &str) -> Result<Client, StartError> {
+    /// The metadata servers refuse the credential, or the system gives no thread.
+    pub async fn start(credential: &Credential, words: &str) -> Result<Client, StartError> {
         let settings = Settings {
             busy_poll: BUSY_POLL_DEFAULT,
             ..Settings::default()
         };
-        let running = start_client(endpoints, words.to_string(), settings, Vec::new(), ClientCore::new).await?;
+        let running = start_client(
+            MetaClient::of(credential),
+            words.to_string(),
+            settings,
+            Vec::new(),
+            ClientCore::new,
+        )
+        .await?;
         Ok(Client::from(running))
     }
 
@@ -194,8 +188,8 @@ impl Volume {
     ///
     /// # Errors
     /// There is no such volume, or the metadata servers can't be asked.
-    pub async fn open(endpoints: Vec<String>, name: &str) -> Result<Volume, OpenError> {
-        let client = Client::start(endpoints, "library").await;
+    pub async fn open(credential: &Credential, name: &str) -> Result<Volume, OpenError> {
+        let client = Client::start(credential, "library").await;
         let client = client.map_err(|error| OpenError::Unreachable(error.to_string()))?;
         client.open(name).await
     }

@@ -317,7 +317,10 @@ async fn ask(client: &MetaClient, identity: &Identity, request: &MetaRequest) ->
         }
         MetaQuestion::Refresh => {
             let response = client
-                .get_groups(v1::GetGroupsRequest { volume, health: false })
+                .get_groups(v1::GetGroupsRequest {
+                    volume,
+                    ..Default::default()
+                })
                 .await
                 .map_err(failed)?;
             let volume = response.volume.unwrap_or_default();
@@ -330,7 +333,11 @@ async fn ask(client: &MetaClient, identity: &Identity, request: &MetaRequest) ->
             })
         }
         MetaQuestion::Probe => {
-            let request = v1::GetGroupsRequest { volume, health: false };
+            let request = v1::GetGroupsRequest {
+                volume,
+                probe: true,
+                ..Default::default()
+            };
             let response = client.get_groups(request).await.map_err(failed)?;
             Ok(MetaReply::Probed(held(identity, response)?))
         }
@@ -391,7 +398,7 @@ fn held(identity: &Identity, response: v1::GetGroupsResponse) -> Result<Option<H
         return Ok(None);
     };
     if response.read_capability.is_empty() {
-        // A metadata server of an older version: it is as it was with that one, and the volume is attached.
+        // The credential may not probe. The attachment that follows is refused in words.
         return Ok(None);
     }
     Ok(Some(HeldVolume {
@@ -555,6 +562,8 @@ fn failed(error: ClientError) -> MetaError {
         Unreachable | Timeout | NotLeader | Busy | NotReady | MemberChangePending | Internal => {
             MetaError::Unreachable(error.message)
         }
+        // Somebody else answers at an address. That says nothing about the volume.
+        Code::Impostor | Code::ForeignCluster => MetaError::Unreachable(error.message),
         Code::VolumeNotFound => MetaError::NotFound(error.message),
         _ => MetaError::Refused(error.message),
     }
@@ -715,7 +724,8 @@ mod tests {
     fn names_are_looked_up_while_the_metadata_servers_keep_everybody_waiting() {
         // It takes connections and never says a word.
         let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let client = MetaClient::new(vec![silent.local_addr().unwrap().to_string()]);
+        let mut founding = cairn_meta::Founding::new(1, &silent.local_addr().unwrap().to_string()).unwrap();
+        let client = MetaClient::of(&founding.principal("h", &[cairn_trust::Role::Hypervisor], &[]).unwrap());
         let identity = Identity {
             cluster: ClusterId([9; 16]),
             client: ClientId([1; 16]),

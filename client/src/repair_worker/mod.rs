@@ -52,10 +52,10 @@ struct Client {
     node_id: u64,
 }
 
-/// Repairs what meta wants, until `shutdown` ends; then releases what is held. `meta` are the metadata servers
-/// (`host:port`), `name` the node's, for people who ask who holds a volume. It never fails: what can't be done now is
+/// Repairs what meta wants, until `shutdown` ends; then releases what is held. `meta` is the node's client,
+/// `name` the node's name, for people who ask who holds a volume. It never fails: what can't be done now is
 /// tried later.
-pub async fn run(meta: Vec<String>, name: String, tasks: watch::Receiver<Tasks>, shutdown: impl Future<Output = ()>) {
+pub async fn run(meta: MetaClient, name: String, tasks: watch::Receiver<Tasks>, shutdown: impl Future<Output = ()>) {
     let mut repair_worker = RepairWorker {
         meta,
         words: format!("repair worker on node {name}"),
@@ -78,7 +78,7 @@ pub async fn run(meta: Vec<String>, name: String, tasks: watch::Receiver<Tasks>,
 }
 
 struct RepairWorker {
-    meta: Vec<String>,
+    meta: MetaClient,
     words: String,
     tasks: watch::Receiver<Tasks>,
     began: tokio::time::Instant,
@@ -120,7 +120,7 @@ impl RepairWorker {
         let Some(running) = self.client().await else {
             return self.plan.ended(self.now(), volume, None);
         };
-        let meta = MetaClient::new(self.meta.clone());
+        let meta = self.meta.clone();
         self.work.spawn(async move {
             let described = tokio::select! {
                 described = describe_id(&meta, volume) => described,
@@ -198,8 +198,10 @@ mod tests {
         });
         let (running, _questions) = start(core, Settings::default(), Vec::new()).unwrap();
         let running = Arc::new(running);
+        let mut founding = cairn_meta::Founding::new(1, &silent.local_addr().unwrap().to_string()).unwrap();
+        let credential = founding.principal("n", &[cairn_trust::Role::Node], &[]).unwrap();
         let mut repair_worker = RepairWorker {
-            meta: vec![silent.local_addr().unwrap().to_string()],
+            meta: MetaClient::of(&credential),
             words: String::new(),
             tasks: watch::channel(Tasks::default()).1,
             began: tokio::time::Instant::now(),

@@ -14,6 +14,8 @@ use bytes::Bytes;
 use cairn_chaos::live::dev::Dev;
 use cairn_chaos::live::process;
 use cairn_chaos::live::wait::{wait_for, wait_until};
+use cairn_meta::client::Connector;
+use cairn_trust::{Credential, Identity};
 use http_body::Frame;
 use tonic::codegen::{Service as _, http};
 use tonic::transport::{Channel, Endpoint};
@@ -84,6 +86,8 @@ fn endless_messages_take_little_memory_of_a_metadata_server() {
         .enable_all()
         .build()
         .unwrap();
+    // A stranger gets 8 KiB, so the attacker has a credential.
+    let identity = Identity::new(&Credential::load(dev.path().join("node.cairn")).unwrap());
     let sent = Arc::new(AtomicU64::new(0));
     for (service, bytes) in [
         ("Control/ListVolumes", 256 << 10),
@@ -96,7 +100,7 @@ fn endless_messages_take_little_memory_of_a_metadata_server() {
                 let _inside = runtime.enter();
                 let channel = Endpoint::from_shared(format!("http://{address}"))
                     .unwrap()
-                    .connect_lazy();
+                    .connect_with_connector_lazy(Connector::new(&identity, &identity.key()));
                 runtime.spawn(flood(channel, service, bytes, sent.clone()))
             })
             .collect();

@@ -1,6 +1,5 @@
 //! The example program: it runs, and the guide shows it as it is.
 
-use crate::support::cluster::json;
 use crate::support::start;
 
 #[path = "../../examples/hello.rs"]
@@ -10,10 +9,9 @@ mod hello;
 #[test]
 fn the_example_writes_a_line_and_reads_it_back() {
     let dev = start(&["demo:64M"]);
-    let status = json(&dev, &["status"]);
-    let meta = status["leader_address"].as_str().expect("somebody leads").to_string();
+    let credential = dev.path().join("export.cairn").display().to_string();
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let said = runtime.block_on(hello::hello(meta, "demo")).unwrap();
+    let said = runtime.block_on(hello::hello(&credential, "demo")).unwrap();
     assert_eq!(said, "Hello, volume! 4096 bytes of demo hold data.");
 }
 

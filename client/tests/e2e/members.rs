@@ -112,20 +112,13 @@ fn metadata_servers_are_added_and_removed_one_by_one_until_all_are_others_and_no
         let Some(Part::Meta(leader)) = cluster.leader() else {
             panic!("nobody leads")
         };
-        let unconfirmed = cluster.ask(&["meta", "remove", &leader.to_string(), "--cluster-key", &key(&cluster)]);
+        let unconfirmed = cluster.ask(&["meta", "remove", &leader.to_string()]);
         assert_eq!(unconfirmed.code, Some(6), "{unconfirmed:?}");
         assert!(unconfirmed.err.contains("which leads"), "{unconfirmed:?}");
         remove(&mut cluster, leader);
         let left: Vec<u8> = (1..=4).filter(|id| *id != leader).collect();
         wait_listed(&cluster, &left);
-        let nobody = cluster.ask(&[
-            "meta",
-            "remove",
-            &leader.to_string(),
-            "--yes",
-            "--cluster-key",
-            &key(&cluster),
-        ]);
+        let nobody = cluster.ask(&["meta", "remove", &leader.to_string(), "--yes"]);
         assert_eq!(nobody.code, Some(3), "{nobody:?}");
 
         // One that is needed stays; that it is needed is said, and by what.
@@ -173,8 +166,4 @@ impl Drop for Ends<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Release);
     }
-}
-
-fn key(cluster: &Cluster) -> String {
-    cluster.dir().join("cluster.key").display().to_string()
 }

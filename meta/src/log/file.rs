@@ -9,7 +9,7 @@ use cairn_proto::codec::{Put, Reader};
 use crate::log::LogError;
 
 /// Replaces a file. Durable when it returns; after a crash in between there is either the old or the new one.
-pub(super) fn write(dir: &Path, name: &str, magic: &[u8; 8], format: u16, body: &[u8]) -> Result<(), LogError> {
+pub(crate) fn write(dir: &Path, name: &str, magic: &[u8; 8], format: u16, body: &[u8]) -> Result<(), LogError> {
     let mut bytes = magic.to_vec();
     bytes.put_u16(format);
     bytes.put_bytes(body);
@@ -26,7 +26,7 @@ pub(super) fn write(dir: &Path, name: &str, magic: &[u8; 8], format: u16, body: 
 }
 
 /// The body of a file; `None` when there is no such file.
-pub(super) fn read(dir: &Path, name: &str, magic: &[u8; 8], format: u16) -> Result<Option<Vec<u8>>, LogError> {
+pub(crate) fn read(dir: &Path, name: &str, magic: &[u8; 8], format: u16) -> Result<Option<Vec<u8>>, LogError> {
     let path = dir.join(name);
     let bytes = match std::fs::read(&path) {
         Ok(bytes) => bytes,

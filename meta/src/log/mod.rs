@@ -1,7 +1,7 @@
 //! Where a metadata server keeps what it must not forget: its Raft log, its vote, its last snapshot.
 
 mod durable;
-mod file;
+pub(crate) mod file;
 pub mod memory;
 pub mod sled;
 

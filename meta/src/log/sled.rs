@@ -70,6 +70,11 @@ pub struct SledLogStore {
 }
 
 impl SledLogStore {
+    /// Whether a store was ever opened in this directory.
+    pub fn exists(dir: &Path) -> bool {
+        dir.join("log").exists()
+    }
+
     /// Opens a directory, or makes a new one.
     ///
     /// # Errors

@@ -4,10 +4,11 @@ use std::fmt;
 use std::time::Duration;
 
 use cairn_proto::codec::DecodeError;
+use cairn_proto::control::Code;
 
 use crate::limits::*;
 use crate::log::LogError;
-use crate::state::command::CommandError;
+use crate::state::command::{CommandError, Logged};
 use crate::state::snapshot::StateError;
 use crate::state::{Outcome, Refusal};
 
@@ -28,6 +29,8 @@ pub struct NodeConfig {
     pub snapshot_entries: u64,
     /// How many entries are kept behind a snapshot.
     pub kept_entries: u64,
+    /// Whether the node keeps what it applies until [`take_applied`](super::MetaNode::take_applied).
+    pub audit: bool,
 }
 
 impl NodeConfig {
@@ -39,6 +42,7 @@ impl NodeConfig {
             tick: Duration::from_millis(100),
             snapshot_entries: SNAPSHOT_ENTRIES,
             kept_entries: KEPT_ENTRIES,
+            audit: false,
         }
     }
 
@@ -85,6 +89,27 @@ pub enum MetaAction {
         id: u64,
         /// In which term.
         term: u64,
+    },
+}
+
+/// A step of the state, for the audit log.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Applied {
+    /// A snapshot has replaced the state.
+    Snapshot {
+        /// The last entry that it covers.
+        index: u64,
+    },
+    /// A command was applied.
+    Command {
+        /// Of its entry.
+        index: u64,
+        /// The command with its caller.
+        logged: Box<Logged>,
+        /// Why it changed nothing, if it was refused.
+        refused: Option<Code>,
+        /// The words of its events.
+        events: Vec<String>,
     },
 }
 

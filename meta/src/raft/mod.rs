@@ -8,7 +8,7 @@ mod storage;
 #[cfg(test)]
 mod tests;
 
-pub use api::{Answer, MetaAction, MetaStatus, NodeConfig, NodeError, PeerProgress, StepError, Ticket};
+pub use api::{Answer, Applied, MetaAction, MetaStatus, NodeConfig, NodeError, PeerProgress, StepError, Ticket};
 pub use node::MetaNode;
 
 use std::collections::BTreeMap;
@@ -18,12 +18,17 @@ use raft::eraftpb::Snapshot;
 use crate::log::Stored;
 use crate::state::model::{Member, State};
 
-/// What the first members of a cluster begin with: all of them with the same.
+/// The first log of a simulated cluster, whose members all begin together.
 pub fn bootstrap(members: BTreeMap<u64, Member>) -> Stored {
+    bootstrap_with(&State::new(members))
+}
+
+/// The first log of a cluster that begins with this state.
+pub fn bootstrap_with(state: &State) -> Stored {
     let mut snapshot = Snapshot::default();
     let metadata = snapshot.mut_metadata();
     (metadata.index, metadata.term) = (1, 1);
-    metadata.mut_conf_state().voters = members.keys().copied().collect();
-    snapshot.data = State::new(members).encode().into();
+    metadata.mut_conf_state().voters = state.members().keys().copied().collect();
+    snapshot.data = state.encode().into();
     Stored::bootstrap(snapshot)
 }

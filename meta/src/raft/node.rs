@@ -31,6 +31,7 @@ pub struct MetaNode<L> {
     log: L,
     state: State,
     applied: u64,
+    audit: Option<Vec<Applied>>,
     actions: VecDeque<MetaAction>,
     /// What Raft wants made durable; its first messages are on their way already.
     unpersisted: Option<Ready>,
@@ -98,6 +99,7 @@ impl<L: LogStore> MetaNode<L> {
             raw.campaign()?;
         }
         Ok(MetaNode {
+            audit: config.audit.then(|| vec![Applied::Snapshot { index: applied }]),
             config,
             raw,
             log,
@@ -183,21 +185,33 @@ impl<L: LogStore> MetaNode<L> {
         self.next_tick
     }
 
-    /// Proposes a command; `time_ms` is Unix time. It ends with an [`Answer`] in any case.
+    /// Proposes a command of the leader; `time_ms` is Unix time. It ends with an [`Answer`] in any case.
     pub fn propose(&mut self, ticket: Ticket, time_ms: u64, command: Command) {
+        self.propose_logged(
+            ticket,
+            Logged {
+                time_ms,
+                by: None,
+                command,
+            },
+        );
+    }
+
+    /// As [`propose`](Self::propose), for a command that may have a caller.
+    pub fn propose_logged(&mut self, ticket: Ticket, logged: Logged) {
         self.finish_ready();
-        if let Err(answer) = self.try_propose(ticket, time_ms, command) {
+        if let Err(answer) = self.try_propose(ticket, &logged) {
             self.actions.push_back(MetaAction::Answer(ticket, answer));
         }
     }
 
-    fn try_propose(&mut self, ticket: Ticket, time_ms: u64, command: Command) -> Result<(), Answer> {
+    fn try_propose(&mut self, ticket: Ticket, logged: &Logged) -> Result<(), Answer> {
         self.check_leader().map_err(Answer::Refused)?;
         let busy = || Answer::Refused(Refusal::new(Code::Busy, "the metadata server is overloaded: try again"));
         if self.proposals.len() >= PROPOSALS_MAX {
             return Err(busy());
         }
-        let conf_change = self.conf_change(&command)?;
+        let conf_change = self.conf_change(&logged.command)?;
         if conf_change.as_ref().is_some_and(|change| self.is_own_removal(change)) {
             // A leader does not remove itself. Otherwise: 1. One of two members leads, and commits its own removal. 2.
             // It ends, and its last message is lost. 3. The other member still needs two votes. A follower can be
@@ -208,8 +222,7 @@ impl<L: LogStore> MetaNode<L> {
                 "this metadata server leads, and another one is to lead before it is removed: try again in a moment",
             )));
         }
-        let encoded = Logged { time_ms, command }.encode();
-        let bytes = encoded.map_err(|error| {
+        let bytes = logged.encode().map_err(|error| {
             Answer::Refused(Refusal::new(
                 Code::InvalidArgument,
                 format!("this can't be written to the log: {error}"),
@@ -366,6 +379,11 @@ impl<L: LogStore> MetaNode<L> {
         self.actions.pop_front()
     }
 
+    /// What was applied since the last call. Empty without [`NodeConfig::audit`].
+    pub fn take_applied(&mut self) -> Vec<Applied> {
+        self.audit.as_mut().map(std::mem::take).unwrap_or_default()
+    }
+
     /// The state as of what is applied here: linearizable only after [`Answer::Readable`].
     pub fn state(&self) -> &State {
         &self.state
@@ -492,6 +510,9 @@ impl<L: LogStore> MetaNode<L> {
         mirror.stored.hard_state = hard_state;
         self.state = state;
         self.applied = index;
+        if let Some(audit) = &mut self.audit {
+            audit.push(Applied::Snapshot { index });
+        }
         Ok(())
     }
 
@@ -512,9 +533,19 @@ impl<L: LogStore> MetaNode<L> {
                 continue;
             }
             let logged = Logged::decode(bytes).map_err(|error| NodeError::Command(entry.index, error))?;
+            let last_event = self.state.last_event();
             let result = self.state.apply(&logged);
             if result.is_ok() {
                 self.change_members(&logged.command)?;
+            }
+            if let Some(audit) = &mut self.audit {
+                let events = self.state.events_after(last_event);
+                audit.push(Applied::Command {
+                    index: entry.index,
+                    logged: Box::new(logged),
+                    refused: result.as_ref().err().map(|refusal| refusal.code),
+                    events: events.map(|(_, event)| event.message.clone()).collect(),
+                });
             }
             let ticket = origin
                 .ok()

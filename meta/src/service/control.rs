@@ -2,46 +2,37 @@
 
 use std::collections::BTreeMap;
 
-use cairn_proto::capability::{ClusterKey, Grant, Rights};
+use cairn_proto::capability::{Grant, Rights};
+use cairn_proto::card::DeviceCard;
 use cairn_proto::control::v1::control_server::Control;
 use cairn_proto::control::v1::*;
 use cairn_proto::control::{Code, v1};
-use cairn_proto::ids::{ClusterId, DeviceId, Epoch, Generation, GroupId, GroupIndex, NodeId, VolumeId};
+use cairn_proto::ids::{DeviceId, Epoch, GroupId, GroupIndex, NodeId, VolumeId};
 use cairn_proto::keys::Fingerprint;
+use cairn_proto::limits::CHUNK_BYTES;
+use cairn_trust::Authority;
 use tonic::{Request, Response, Status};
 
-use super::convert;
+use super::call::{Call, Calls, refuse};
 use super::convert::*;
-use super::driver::{Failure, Handle, World};
-use super::health;
+use super::driver::World;
+use super::{convert, health, principals};
 use crate::heal::AttachmentReport;
-use crate::limits::{ATTACHMENT_REPORTS_MAX, CHANGES_MAX, DEVICES_PER_NODE_MAX, PAGE_MAX, TEXT_BYTES_MAX};
-use crate::state::command::{self, Command};
-use crate::state::{Outcome, Refusal, State, events, model};
+use crate::limits::{ATTACHMENT_REPORTS_MAX, CHANGES_MAX, DEVICES_PER_NODE_MAX, TEXT_BYTES_MAX};
+use crate::state::access::{Access, Rpc};
+use crate::state::command::{self, Command, Selector};
+use crate::state::{Outcome, Refusal, events, model};
 
-#[derive(Clone)]
 pub(super) struct ControlService {
-    pub(super) handle: Handle,
-    pub(super) key: ClusterKey,
+    pub(super) calls: Calls,
+    pub(super) authority: Authority,
 }
 
 type Answered<T> = Result<Response<T>, Status>;
 
-fn refuse(refusal: Refusal) -> Status {
-    Failure::from(refusal).into()
-}
-
 /// A small number of a request that must fit where it goes.
 fn small(number: u32, what: &str) -> Result<u8, Refusal> {
     u8::try_from(number).map_err(|_| invalid(format!("{number} is too large for the {what}")))
-}
-
-fn page(limit: u32) -> usize {
-    if limit == 0 {
-        PAGE_MAX
-    } else {
-        (limit as usize).min(PAGE_MAX)
-    }
 }
 
 fn volume_of(outcome: Outcome) -> v1::Volume {
@@ -62,37 +53,72 @@ fn group_counts(world: &World<'_>) -> BTreeMap<DeviceId, u64> {
     counts
 }
 
+async fn change_volume(call: &Call, command: impl Into<Command>) -> Result<v1::Volume, Status> {
+    let command = command.into();
+    call.propose(|_, _| Ok(command), |outcome, _| volume_of(outcome)).await
+}
+
+/// A right to a volume under its last generation, for one key.
+fn grant(id: VolumeId, volume: &model::Volume, rights: Rights, key: Fingerprint) -> Grant {
+    let chunks = volume.size_bytes.div_ceil(CHUNK_BYTES);
+    Grant {
+        volume: id,
+        generation: volume.generation,
+        rights,
+        chunks: u32::try_from(chunks).expect("the size of volumes is bounded"),
+        floor: 0,
+        key,
+        incarnation: 0,
+    }
+}
+
+/// Signatures are made here, so that they do not hold up the driver's thread.
 impl ControlService {
-    async fn change_volume(&self, command: impl Into<Command> + Send + 'static) -> Result<v1::Volume, Status> {
-        self.handle
-            .propose(|_| Ok(command.into()), |outcome, _| volume_of(outcome))
-            .await
+    fn capability(&self, grant: Option<Grant>) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        if let Some(grant) = grant {
+            grant
+                .sign(self.authority.root(), self.authority.cluster())
+                .encode(&mut bytes);
+        }
+        bytes
     }
 
-    fn grant(
-        &self,
-        world: &World<'_>,
-        volume: VolumeId,
-        generation: Generation,
-        rights: Rights,
-    ) -> (Vec<u8>, ClusterId) {
-        let cluster = world
-            .state
-            .cluster()
-            .expect("nothing is granted before the cluster has its id");
-        let mut bytes = Vec::new();
-        Grant::of_any_size(volume, generation, rights, Fingerprint([0; 32]))
-            .sign(&self.key.root(), cluster)
-            .encode(&mut bytes);
-        (bytes, cluster)
+    fn sign_cards(&self, devices: &mut [v1::Device]) {
+        for device in devices.iter_mut().filter(|device| !device.keys.is_empty()) {
+            let keys: Vec<_> = device
+                .keys
+                .iter()
+                .filter_map(|key| Fingerprint::from_slice(key))
+                .collect();
+            let id = device_id(device.id.as_ref()).expect("the id is from the state");
+            let (root, cluster) = (self.authority.root(), self.authority.cluster());
+            DeviceCard::sign(root, cluster, id, &keys, &device.addresses[0]).encode(&mut device.card);
+        }
     }
+}
+
+/// Writes the event of a probe, unless this reader has one in the last hour. The capability leaves only after that.
+async fn note_probe(call: &Call, id: VolumeId) -> Result<(), Status> {
+    let is_news = call.look(move |world, access| Ok(world.soft.keys.is_probe_news(&access.name, id, world.now)));
+    if is_news.await? {
+        let (note, reader) = (
+            command::NoteProbe {
+                volume: Selector::Id(id),
+            },
+            call.caller.name.clone(),
+        );
+        let noted = move |_, world: &mut World<'_>| world.soft.keys.noted_probe(reader, id, world.now);
+        call.propose(|_, _| Ok(note.into()), noted).await?;
+    }
+    Ok(())
 }
 
 #[tonic::async_trait]
 impl Control for ControlService {
     async fn create_volume(&self, request: Request<CreateVolumeRequest>) -> Answered<CreateVolumeResponse> {
-        let request = request.into_inner();
-        let make = |request: CreateVolumeRequest, world: &World<'_>| {
+        let (call, request) = self.calls.begin(Rpc::CreateVolume, request)?;
+        let make = |request: CreateVolumeRequest, world: &World<'_>, access: &Access| {
             let replicas = if request.replicas == 0 { 3 } else { request.replicas };
             let quorum = if request.write_quorum == 0 {
                 replicas / 2 + 1
@@ -101,6 +127,10 @@ impl Control for ControlService {
             };
             Ok(command::CreateVolume {
                 name: request.name,
+                tenant: match &access.tenants[..] {
+                    [only] if request.tenant.is_empty() => only.clone(),
+                    _ => request.tenant,
+                },
                 size_bytes: request.size_bytes,
                 replicas: small(replicas, "number of copies")?,
                 write_quorum: small(quorum, "write quorum")?,
@@ -110,8 +140,8 @@ impl Control for ControlService {
                 silent: world.soft.known_silent(world.state, world.now)?,
             })
         };
-        let volume = self.handle.propose(
-            move |world| make(request, world).map(Command::from),
+        let volume = call.propose(
+            move |world, access| make(request, world, access).map(Command::from),
             |outcome, _| volume_of(outcome),
         );
         Ok(Response::new(CreateVolumeResponse {
@@ -120,8 +150,9 @@ impl Control for ControlService {
     }
 
     async fn get_volume(&self, request: Request<GetVolumeRequest>) -> Answered<GetVolumeResponse> {
-        let selector = selector(request.into_inner().volume).map_err(refuse)?;
-        let read = self.handle.read(move |world| {
+        let (mut call, request) = self.calls.begin(Rpc::GetVolume, request)?;
+        let selector = call.about(request.volume)?;
+        let read = call.read(move |world, _| {
             let (id, volume) = world.state.find(&selector)?;
             let groups = world
                 .state
@@ -137,11 +168,12 @@ impl Control for ControlService {
     }
 
     async fn list_volumes(&self, request: Request<ListVolumesRequest>) -> Answered<ListVolumesResponse> {
-        let request = request.into_inner();
-        let read = self.handle.read(move |world| {
+        let (call, request) = self.calls.begin(Rpc::ListVolumes, request)?;
+        let read = call.read(move |world, access| {
             let limit = page(request.limit);
             let after = (std::ops::Bound::Excluded(request.after), std::ops::Bound::Unbounded);
-            let mut ids = world.state.names().range(after).map(|(_, id)| *id);
+            let ids = world.state.names().range(after).map(|(_, id)| *id);
+            let mut ids = ids.filter(|id| world.reaches(access, Rpc::ListVolumes, *id));
             let volumes = ids
                 .by_ref()
                 .take(limit)
@@ -154,33 +186,37 @@ impl Control for ControlService {
     }
 
     async fn grow_volume(&self, request: Request<GrowVolumeRequest>) -> Answered<GrowVolumeResponse> {
-        let request = request.into_inner();
-        let volume = selector(request.volume).map_err(refuse)?;
-        let volume = self
-            .change_volume(command::GrowVolume {
+        let (mut call, request) = self.calls.begin(Rpc::GrowVolume, request)?;
+        let volume = call.about(request.volume)?;
+        let volume = change_volume(
+            &call,
+            command::GrowVolume {
                 volume,
                 size_bytes: request.size_bytes,
-            })
-            .await?;
+            },
+        )
+        .await?;
         Ok(Response::new(GrowVolumeResponse { volume: Some(volume) }))
     }
 
     async fn delete_volume(&self, request: Request<DeleteVolumeRequest>) -> Answered<DeleteVolumeResponse> {
-        let request = request.into_inner();
-        let volume = selector(request.volume).map_err(refuse)?;
-        let volume = self
-            .change_volume(command::DeleteVolume {
+        let (mut call, request) = self.calls.begin(Rpc::DeleteVolume, request)?;
+        let volume = call.about(request.volume)?;
+        let volume = change_volume(
+            &call,
+            command::DeleteVolume {
                 volume,
                 force: request.force,
-            })
-            .await?;
+            },
+        )
+        .await?;
         Ok(Response::new(DeleteVolumeResponse { volume: Some(volume) }))
     }
 
     async fn attach(&self, request: Request<AttachRequest>) -> Answered<AttachResponse> {
-        let request = request.into_inner();
+        let (mut call, request) = self.calls.begin(Rpc::Attach, request)?;
         let mut attach = command::Attach {
-            volume: selector(request.volume).map_err(refuse)?,
+            volume: call.about(request.volume)?,
             client: client_id(&request.client_id).map_err(refuse)?,
             address: request.address,
             force: request.force,
@@ -188,9 +224,9 @@ impl Control for ControlService {
             displace: None,
             after: request.after.map(generation).transpose().map_err(refuse)?,
         };
-        let service = self.clone();
-        let answer = self.handle.propose(
-            move |world| {
+        let (key, cluster) = (call.caller.key, self.authority.cluster());
+        let answer = call.propose(
+            move |world, _| {
                 if attach.repair_worker {
                     let volume = world.state.find(&attach.volume)?.0;
                     attach.displace = world.soft.heal.displaceable(volume, world.state, world.now);
@@ -201,11 +237,10 @@ impl Control for ControlService {
                 let Outcome::Attached { id, volume, groups } = outcome else {
                     unreachable!("not the outcome of an attachment: {outcome:?}")
                 };
-                let (capability, cluster) = service.grant(world, id, volume.generation, Rights::Write);
-                AttachResponse {
+                let answer = AttachResponse {
                     volume: Some(to_volume(id, &volume)),
                     generation: volume.generation.get(),
-                    capability,
+                    capability: Vec::new(),
                     groups: groups
                         .iter()
                         .zip(0..)
@@ -214,53 +249,63 @@ impl Control for ControlService {
                     devices: devices_of(groups.iter(), world),
                     cluster_id: cluster.0.to_vec(),
                     feature_level: world.state.feature_level(),
-                }
+                };
+                (answer, grant(id, &volume, Rights::Write, key))
             },
         );
-        answer.await.map(Response::new)
+        let (mut answer, grant) = answer.await?;
+        answer.capability = self.capability(Some(grant));
+        self.sign_cards(&mut answer.devices);
+        Ok(Response::new(answer))
     }
 
     async fn detach(&self, request: Request<DetachRequest>) -> Answered<DetachResponse> {
-        let request = request.into_inner();
+        let (mut call, request) = self.calls.begin(Rpc::Detach, request)?;
         let detach = command::Detach {
-            volume: selector(request.volume).map_err(refuse)?,
+            volume: call.about(request.volume)?,
             generation: generation(request.generation).map_err(refuse)?,
             copies_equal: request.copies_equal,
         };
-        let answer = self.handle.propose(|_| Ok(detach.into()), |_, _| DetachResponse {});
+        let answer = call.propose(|_, _| Ok(detach.into()), |_, _| DetachResponse {});
         answer.await.map(Response::new)
     }
 
     async fn set_volume_key(&self, request: Request<SetVolumeKeyRequest>) -> Answered<SetVolumeKeyResponse> {
-        let request = request.into_inner();
+        let (mut call, request) = self.calls.begin(Rpc::SetVolumeKey, request)?;
         let set = command::SetVolumeKey {
-            volume: selector(request.volume).map_err(refuse)?,
+            volume: call.about(request.volume)?,
             generation: generation(request.generation).map_err(refuse)?,
             key: volume_key(request.key),
         };
-        let volume = Some(self.change_volume(set).await?);
+        let volume = Some(change_volume(&call, set).await?);
         Ok(Response::new(SetVolumeKeyResponse { volume }))
     }
 
     async fn rekey_volume(&self, request: Request<RekeyVolumeRequest>) -> Answered<RekeyVolumeResponse> {
-        let request = request.into_inner();
+        let (mut call, request) = self.calls.begin(Rpc::RekeyVolume, request)?;
         let rekey = command::RekeyVolume {
-            volume: selector(request.volume).map_err(refuse)?,
+            volume: call.about(request.volume)?,
             old: volume_key(request.old),
             new: volume_key(request.new),
         };
-        let volume = Some(self.change_volume(rekey).await?);
+        let volume = Some(change_volume(&call, rekey).await?);
         Ok(Response::new(RekeyVolumeResponse { volume }))
     }
 
     async fn get_groups(&self, request: Request<GetGroupsRequest>) -> Answered<GetGroupsResponse> {
-        let GetGroupsRequest { volume, health } = request.into_inner();
-        let selector = selector(volume).map_err(refuse)?;
-        let service = self.clone();
-        let read = self.handle.read(move |world| {
+        let (mut call, request) = self.calls.begin(Rpc::GetGroups, request)?;
+        let (selector, key) = (call.about(request.volume)?, call.caller.key);
+        let read = call.read(move |world, access| {
             let (id, volume) = world.state.find(&selector)?;
-            let held = volume.holder.as_ref().map(|holder| holder.generation);
-            let read_capability = held.map(|held| service.grant(world, id, held, Rights::Read).0);
+            // Two processes with one credential must not write under one generation.
+            let is_asker = volume
+                .holder
+                .as_ref()
+                .is_some_and(|holder| holder.client.0[..] == request.client_id);
+            let write = (is_asker && world.holds(access, id)).then(|| grant(id, volume, Rights::Write, key));
+            let may_probe =
+                request.probe && volume.holder.is_some() && access.reaches(Rpc::Attach, &volume.tenant, false);
+            let probe = may_probe.then(|| grant(id, volume, Rights::Read, key));
             let volume = Some(to_volume(id, volume));
             let groups = world
                 .state
@@ -268,20 +313,27 @@ impl Control for ControlService {
                 .map(|(index, group)| to_group(index, group))
                 .collect();
             let devices = devices_of(world.state.groups_of(id).map(|(_, group)| group), world);
-            Ok(GetGroupsResponse {
+            let answer = GetGroupsResponse {
                 volume,
                 groups,
                 devices,
                 // Clients ask all the time while a device is away, and need no more than where the copies are.
-                health: health.then(|| health::volume(world, id)).flatten(),
-                read_capability: read_capability.unwrap_or_default(),
-            })
+                health: request.health.then(|| health::volume(world, id)).flatten(),
+                ..GetGroupsResponse::default()
+            };
+            Ok((answer, write, probe))
         });
-        read.await.map(Response::new)
+        let (mut answer, write, probe) = read.await?;
+        if let Some(probe) = &probe {
+            note_probe(&call, probe.volume).await?;
+        }
+        (answer.capability, answer.read_capability) = (self.capability(write), self.capability(probe));
+        self.sign_cards(&mut answer.devices);
+        Ok(Response::new(answer))
     }
 
     async fn configure_groups(&self, request: Request<ConfigureGroupsRequest>) -> Answered<ConfigureGroupsResponse> {
-        let request = request.into_inner();
+        let (mut call, request) = self.calls.begin(Rpc::ConfigureGroups, request)?;
         let change = |change: GroupChange| {
             if change.cause.len() > TEXT_BYTES_MAX {
                 return Err(invalid(format!("a cause has at most {TEXT_BYTES_MAX} bytes")));
@@ -301,12 +353,12 @@ impl Control for ControlService {
         }
         let changes: Result<Vec<_>, Refusal> = request.changes.into_iter().map(change).collect();
         let mut configure = command::ConfigureGroups {
-            volume: selector(request.volume).map_err(refuse)?,
+            volume: call.about(request.volume)?,
             generation: generation(request.generation).map_err(refuse)?,
             changes: changes.map_err(refuse)?,
         };
-        let answer = self.handle.propose(
-            move |world| {
+        let answer = call.propose(
+            move |world, _| {
                 give_causes(world, &mut configure);
                 Ok(configure.into())
             },
@@ -331,8 +383,8 @@ impl Control for ControlService {
     }
 
     async fn list_nodes(&self, request: Request<ListNodesRequest>) -> Answered<ListNodesResponse> {
-        let request = request.into_inner();
-        let read = self.handle.read(move |world| {
+        let (call, request) = self.calls.begin(Rpc::ListNodes, request)?;
+        let read = call.read(move |world, _| {
             let counts = group_counts(world);
             let mut devices: BTreeMap<NodeId, Vec<v1::Device>> = BTreeMap::new();
             for (id, device) in world.state.devices() {
@@ -358,14 +410,14 @@ impl Control for ControlService {
     }
 
     async fn list_devices(&self, request: Request<ListDevicesRequest>) -> Answered<ListDevicesResponse> {
-        let request = request.into_inner();
+        let (call, request) = self.calls.begin(Rpc::ListDevices, request)?;
         let after = request
             .after
             .as_ref()
             .map(|id| device_id(Some(id)))
             .transpose()
             .map_err(refuse)?;
-        let read = self.handle.read(move |world| {
+        let read = call.read(move |world, _| {
             let counts = group_counts(world);
             let after = after.map_or(std::ops::Bound::Unbounded, std::ops::Bound::Excluded);
             let mut found = world.state.devices().range((after, std::ops::Bound::Unbounded));
@@ -381,10 +433,11 @@ impl Control for ControlService {
     }
 
     async fn drain_node(&self, request: Request<DrainNodeRequest>) -> Answered<DrainNodeResponse> {
-        let DrainNodeRequest { node_id, drain } = request.into_inner();
+        let (call, request) = self.calls.begin(Rpc::DrainNode, request)?;
+        let DrainNodeRequest { node_id, drain } = request;
         let node = NodeId(node_id);
-        let answer = self.handle.propose(
-            move |world| {
+        let answer = call.propose(
+            move |world, _| {
                 let silent = world.soft.known_silent(world.state, world.now)?;
                 Ok(command::DrainNode { node, drain, silent }.into())
             },
@@ -396,7 +449,7 @@ impl Control for ControlService {
     }
 
     async fn scrub_devices(&self, request: Request<ScrubDevicesRequest>) -> Answered<ScrubDevicesResponse> {
-        let request = request.into_inner();
+        let (call, request) = self.calls.begin(Rpc::ScrubDevices, request)?;
         if request.devices.len() > DEVICES_PER_NODE_MAX {
             return Err(refuse(invalid(format!(
                 "at most {DEVICES_PER_NODE_MAX} devices can be named at a time"
@@ -404,7 +457,7 @@ impl Control for ControlService {
         }
         let devices: Result<Vec<_>, Refusal> = request.devices.iter().map(|id| device_id(Some(id))).collect();
         let devices = devices.map_err(refuse)?;
-        let asked = self.handle.look(move |world| {
+        let asked = call.look(move |world, _| {
             world.check_leads()?;
             let in_use = |id: &DeviceId| {
                 let device = world.state.devices().get(id);
@@ -428,7 +481,7 @@ impl Control for ControlService {
         &self,
         request: Request<ReportAttachmentsRequest>,
     ) -> Answered<ReportAttachmentsResponse> {
-        let request = request.into_inner();
+        let (call, request) = self.calls.begin(Rpc::ReportAttachments, request)?;
         if request.reports.len() > ATTACHMENT_REPORTS_MAX {
             return Err(refuse(invalid(format!(
                 "at most {ATTACHMENT_REPORTS_MAX} attachments can be reported at a time"
@@ -436,12 +489,14 @@ impl Control for ControlService {
         }
         let reports: Result<Vec<_>, Refusal> = request.reports.iter().map(attachment_report).collect();
         let reports = reports.map_err(refuse)?;
-        let answer = self.handle.look(move |world| {
+        let answer = call.look(move |world, access| {
             world.check_leads()?;
             let advice = reports.into_iter().map(|(volume, report)| {
-                let heal = &mut world.soft.heal;
-                heal.heard_attachment(volume, report.clone(), world.state, world.now);
-                advise(world, volume, &report)
+                if world.holds(access, volume) {
+                    let heal = &mut world.soft.heal;
+                    heal.heard_attachment(volume, report.clone(), world.state, world.now);
+                }
+                advise(world, access, volume, &report)
             });
             Ok(ReportAttachmentsResponse {
                 advice: advice.collect(),
@@ -452,27 +507,85 @@ impl Control for ControlService {
     }
 
     async fn list_events(&self, request: Request<ListEventsRequest>) -> Answered<ListEventsResponse> {
-        let request = request.into_inner();
-        let read = self.handle.read(move |world| Ok(list_events(world.state, &request)));
+        let (call, request) = self.calls.begin(Rpc::ListEvents, request)?;
+        let read = call.read(move |world, access| Ok(list_events(world, access, &request)));
         read.await.map(Response::new)
     }
 
-    async fn status(&self, _: Request<StatusRequest>) -> Answered<StatusResponse> {
-        self.handle
-            .look(|world| Ok(health::status(world)))
+    async fn status(&self, request: Request<StatusRequest>) -> Answered<StatusResponse> {
+        let (call, _) = self.calls.begin(Rpc::Status, request)?;
+        call.look(|world, access| Ok(health::status(world, access)))
             .await
             .map(Response::new)
+    }
+
+    type AttendStream = principals::Notices;
+
+    async fn attend(&self, request: Request<AttendRequest>) -> Answered<principals::Notices> {
+        let (call, request) = self.calls.begin(Rpc::Attend, request)?;
+        principals::attend(self.calls.clone(), call, request)
+            .await
+            .map(Response::new)
+    }
+
+    async fn create_principal(&self, request: Request<CreatePrincipalRequest>) -> Answered<IssuedCredential> {
+        let (call, request) = self.calls.begin(Rpc::CreatePrincipal, request)?;
+        principals::create(call, &self.authority, request)
+            .await
+            .map(Response::new)
+    }
+
+    async fn rotate_principal(&self, request: Request<RotatePrincipalRequest>) -> Answered<IssuedCredential> {
+        let (call, request) = self.calls.begin(Rpc::RotatePrincipal, request)?;
+        principals::rotate(call, &self.authority, request)
+            .await
+            .map(Response::new)
+    }
+
+    async fn finish_rotation(&self, request: Request<FinishRotationRequest>) -> Answered<Principal> {
+        let (call, request) = self.calls.begin(Rpc::FinishRotation, request)?;
+        principals::finish_rotation(call, request).await.map(Response::new)
+    }
+
+    async fn revoke_principal(&self, request: Request<RevokePrincipalRequest>) -> Answered<Principal> {
+        let (call, request) = self.calls.begin(Rpc::RevokePrincipal, request)?;
+        principals::revoke(call, request).await.map(Response::new)
+    }
+
+    async fn list_principals(&self, request: Request<ListPrincipalsRequest>) -> Answered<ListPrincipalsResponse> {
+        let (call, request) = self.calls.begin(Rpc::ListPrincipals, request)?;
+        principals::list(call, request).await.map(Response::new)
+    }
+
+    async fn assign_device(&self, request: Request<AssignDeviceRequest>) -> Answered<AssignDeviceResponse> {
+        let (call, request) = self.calls.begin(Rpc::AssignDevice, request)?;
+        principals::assign_device(call, request).await.map(Response::new)
+    }
+
+    async fn refresh_credential(
+        &self,
+        request: Request<RefreshCredentialRequest>,
+    ) -> Answered<RefreshCredentialResponse> {
+        let (call, _) = self.calls.begin(Rpc::RefreshCredential, request)?;
+        Ok(Response::new(RefreshCredentialResponse {
+            members: call.look(|world, _| Ok(convert::addresses(world))).await?,
+            root_certificate: self.authority.root_certificate().0,
+        }))
     }
 }
 
 /// What the holder of a volume should know.
-fn advise(world: &World<'_>, volume: VolumeId, report: &AttachmentReport) -> AttachmentAdvice {
-    let known = world.state.volumes().get(&volume);
+fn advise(world: &World<'_>, access: &Access, volume: VolumeId, report: &AttachmentReport) -> AttachmentAdvice {
+    let known = world
+        .state
+        .volumes()
+        .get(&volume)
+        .filter(|_| world.reaches(access, Rpc::ReportAttachments, volume));
     let is_last = known.is_some_and(|known| known.generation == report.generation);
     let is_wanted = |node| world.soft.heal.is_repaired_by(volume, node);
     let newer = |index: &GroupIndex, epoch: Epoch| {
         let group = world.state.groups().get(&GroupId { volume, index: *index });
-        group.is_some_and(|group| group.epoch > epoch)
+        known.is_some() && group.is_some_and(|group| group.epoch > epoch)
     };
     let look = report.groups.iter().filter(|(index, group)| newer(index, group.epoch));
     AttachmentAdvice {
@@ -508,10 +621,23 @@ fn give_causes(world: &World<'_>, configure: &mut command::ConfigureGroups) {
     }
 }
 
-fn list_events(state: &State, request: &ListEventsRequest) -> ListEventsResponse {
+fn list_events(world: &World<'_>, access: &Access, request: &ListEventsRequest) -> ListEventsResponse {
     let limit = page(request.limit);
     let of_volume = |event: &events::Event| request.volume.is_empty() || event.name == request.volume;
-    let mut found = state.events_after(request.after).filter(|(_, event)| of_volume(event));
+    let of_caller = |event: &events::Event| {
+        // The owner of the cluster key calls as `NAME@cluster-key`.
+        let is_meant = |name: &str| name == request.by || name.split('@').next() == Some(&request.by);
+        request.by.is_empty() || event.by.as_ref().is_some_and(|by| is_meant(&by.name))
+    };
+    let sees_cluster = access.check(Rpc::ListNodes).is_ok();
+    let is_visible = |event: &events::Event| match event.volume {
+        Some(id) => access.reaches(Rpc::ListEvents, &event.tenant, world.repairs(access, id)),
+        None => sees_cluster,
+    };
+    let state = world.state;
+    let mut found = state
+        .events_after(request.after)
+        .filter(|(_, event)| of_volume(event) && of_caller(event) && is_visible(event));
     let (events, more) = if request.newest {
         let mut events: Vec<Event> = found.rev().take(limit).map(|(id, event)| to_event(id, event)).collect();
         events.reverse();
@@ -527,12 +653,4 @@ fn list_events(state: &State, request: &ListEventsRequest) -> ListEventsResponse
         first_id: state.events().next().map_or(0, |(id, _)| id),
         last_id: state.last_event(),
     }
-}
-
-/// Used where a service needs the code of a missing token.
-pub(super) fn unauthenticated() -> Status {
-    refuse(Refusal::new(
-        Code::Unauthenticated,
-        "this call needs the cluster key: start the caller with the key file of this cluster",
-    ))
 }

@@ -9,16 +9,26 @@ use cairn_proto::limits::GROUPS_PER_VOLUME_MAX;
 use super::driver::World;
 use crate::heal::condition::{GroupCondition, Repair, RepairState, VolumeCondition};
 use crate::heal::{AttachmentReport, GroupReport, Progress};
-use crate::limits::REPORTED_MEMBERS_MAX;
+use crate::limits::{PAGE_MAX, REPORTED_MEMBERS_MAX};
 use crate::state::command::{DeviceReport, Selector};
 use crate::state::model::{self, DeviceState, Group, Holder, Node, Spread, Volume};
+use crate::state::principals::Principal;
 use crate::state::{Refusal, State, events};
 
 pub(super) fn invalid(message: impl Into<String>) -> Refusal {
     Refusal::new(Code::InvalidArgument, message)
 }
 
-fn uuid(bytes: &[u8], what: &str) -> Result<[u8; 16], Refusal> {
+/// How many items a page gets.
+pub(super) fn page(limit: u32) -> usize {
+    if limit == 0 {
+        PAGE_MAX
+    } else {
+        (limit as usize).min(PAGE_MAX)
+    }
+}
+
+pub(super) fn uuid(bytes: &[u8], what: &str) -> Result<[u8; 16], Refusal> {
     bytes
         .try_into()
         .map_err(|_| invalid(format!("{what} has {} bytes, not 16", bytes.len())))
@@ -137,7 +147,7 @@ fn group_report(report: &v1::GroupReport) -> Result<(GroupIndex, GroupReport), R
             copied_blocks: member.copied_blocks,
             comparing: member.comparing,
         };
-        Ok((device_id(member.device.as_ref())?, progress))
+        Ok::<_, Refusal>((device_id(member.device.as_ref())?, progress))
     };
     let described = GroupReport {
         epoch: Epoch(report.epoch),
@@ -154,6 +164,7 @@ fn to_device_ids(ids: &[DeviceId]) -> Vec<v1::DeviceId> {
 pub(super) fn to_volume(id: VolumeId, volume: &Volume) -> v1::Volume {
     let holder = |holder: &Holder| v1::Holder {
         client_id: holder.client.0.to_vec(),
+        principal: holder.principal.clone(),
         address: holder.address.clone(),
         generation: holder.generation.get(),
         since_unix_ms: holder.since_ms,
@@ -162,6 +173,7 @@ pub(super) fn to_volume(id: VolumeId, volume: &Volume) -> v1::Volume {
     v1::Volume {
         id: id.0,
         name: volume.name.clone(),
+        tenant: volume.tenant.clone(),
         size_bytes: volume.size_bytes,
         group_count: volume.group_count.get().into(),
         replicas: volume.replicas.into(),
@@ -262,7 +274,11 @@ fn to_repair(repair: &Repair, condition: &VolumeCondition, name: &str, state: &S
 }
 
 pub(super) fn to_event(id: u64, event: &events::Event) -> v1::Event {
+    let by = event.by.as_ref();
     v1::Event {
+        by: by.map(|by| by.name.clone()).unwrap_or_default(),
+        by_key: by.map(|by| by.key.0.to_vec()).unwrap_or_default(),
+        from: by.map(|by| by.from.clone()).unwrap_or_default(),
         id,
         unix_ms: event.time_ms,
         kind: event.kind.as_str().to_string(),
@@ -297,6 +313,12 @@ pub(super) fn to_device(id: &DeviceId, world: &World<'_>, groups: u64) -> Option
     let trouble = report
         .map(|report| &report.trouble)
         .filter(|trouble| !trouble.is_empty() && !device.forgot);
+    let keys = world
+        .state
+        .principals
+        .get(&device.principal)
+        .into_iter()
+        .flat_map(Principal::keys);
     Some(v1::Device {
         id: Some((*id).into()),
         node_id: device.node.0,
@@ -314,6 +336,8 @@ pub(super) fn to_device(id: &DeviceId, world: &World<'_>, groups: u64) -> Option
         trouble: trouble.unwrap_or(&device.trouble).clone(),
         write_cache: world.soft.write_cache(id).into(),
         scrub: world.soft.scrub(id),
+        keys: keys.map(|key| key.0.to_vec()).collect(),
+        card: Vec::new(),
     })
 }
 
@@ -327,6 +351,7 @@ pub(super) fn to_node(id: NodeId, node: &Node, world: &World<'_>, devices: Vec<v
     v1::Node {
         id: id.0,
         name: node.name.clone(),
+        principal: node.principal.clone(),
         domain: Some(to_domain(&node.domain)),
         seems_alive: world.soft.is_alive(id, world.now),
         heard_ms_ago: world.soft.heard_ms_ago(id, world.now),

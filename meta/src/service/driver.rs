@@ -6,12 +6,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use cairn_proto::control::{CODE_KEY, Code, LEADER_KEY};
-use cairn_proto::ids::ClusterId;
 use cairn_proto::time::Time;
+use cairn_trust::Identity;
 use cairn_wire::metrics::Seconds;
 use tokio::sync::{oneshot, watch};
 use tonic::Status;
 
+use super::audit::AuditLog;
 use super::health;
 use super::soft::{SeenMember, Soft};
 use super::transport::Transport;
@@ -19,9 +20,10 @@ use crate::heal;
 use crate::limits::{CONDITION_INTERVAL_MS, EVENTS_MAX, HEAL_INTERVAL_MS, REQUEST_TIMEOUT_MS};
 use crate::log::sled::SledLogStore;
 use crate::raft::{Answer, MetaAction, MetaNode, MetaStatus, NodeError, Ticket};
-use crate::state::command::{Command, InitCluster, ReportDevices};
+use crate::state::access::Caller;
+use crate::state::command::{Command, Logged, ReportDevices};
 use crate::state::model::State;
-use crate::state::{FEATURE_LEVEL, Outcome, Refusal};
+use crate::state::{Outcome, Refusal};
 
 /// How often the leader looks after what is due.
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_millis(200);
@@ -99,7 +101,7 @@ pub(super) enum Event {
         bytes: Vec<u8>,
     },
     /// A command, made here of what is known here.
-    Propose(Make, Then),
+    Propose(Caller, Make, Then),
     /// A linearizable read.
     Read(Query),
     /// Whatever is known here now.
@@ -173,6 +175,7 @@ impl Handle {
     /// Proposes the command that `make` makes, and says what `then` makes of its outcome.
     pub(super) async fn propose<T: Send + 'static>(
         &self,
+        by: Caller,
         make: impl FnOnce(&mut World<'_>) -> Result<Command, Refusal> + Send + 'static,
         then: impl FnOnce(Outcome, &mut World<'_>) -> T + Send + 'static,
     ) -> Result<T, Status> {
@@ -181,7 +184,7 @@ impl Handle {
             // Whoever asked may have gone away.
             let _ = sender.send(outcome.map(|outcome| then(outcome, world)));
         });
-        self.ask(Event::Propose(Box::new(make), then), receiver).await
+        self.ask(Event::Propose(by, Box::new(make), then), receiver).await
     }
 
     /// Reads what is true now.
@@ -240,8 +243,8 @@ pub(super) struct Myself {
     pub(super) id: u64,
     pub(super) address: String,
     pub(super) directory: u64,
-    /// What a new cluster will be called if this member is the first to lead it.
-    pub(super) cluster_draft: ClusterId,
+    /// Its key for this run.
+    pub(super) identity: Identity,
 }
 
 /// Why the driver ended.
@@ -259,6 +262,9 @@ pub(super) struct Driver {
     events: Receiver<Event>,
     transport: Transport,
     rejections: Rejections,
+    audit: Option<AuditLog>,
+    /// How many revoked keys the identity was told.
+    revoked_told: usize,
     soft: Soft,
     origin: Instant,
     last_ticket: u64,
@@ -286,6 +292,7 @@ impl Driver {
         events: Receiver<Event>,
         transport: Transport,
         rejections: Rejections,
+        audit: Option<AuditLog>,
     ) -> Driver {
         Driver {
             myself,
@@ -293,6 +300,8 @@ impl Driver {
             events,
             transport,
             rejections,
+            audit,
+            revoked_told: 0,
             soft: Soft::default(),
             origin: Instant::now(),
             last_ticket: 0,
@@ -360,7 +369,7 @@ impl Driver {
                 directory,
                 bytes,
             } => self.take_message(from, address, directory, &bytes),
-            Event::Propose(make, then) => self.propose(make, then),
+            Event::Propose(by, make, then) => self.propose(by, make, then),
             Event::Read(query) => {
                 let ticket = self.ticket();
                 self.reads.insert(ticket, query);
@@ -415,15 +424,22 @@ impl Driver {
         }
     }
 
-    fn propose(&mut self, make: Make, then: Then) {
-        let mut world = self.world();
+    fn propose(&mut self, by: Caller, make: Make, then: Then) {
+        let (time_ms, mut world) = (unix_ms(), self.world());
         let made = world.check_leads().and_then(|()| make(&mut world));
-        match made {
+        match made.and_then(|command| world.state.authorize(&by, time_ms, &command).map(|()| command)) {
             Ok(command) => {
                 metrics::counter!("cairn_meta_proposals_total", "command" => command.tag().1).increment(1);
                 let ticket = self.ticket();
                 self.proposals.insert(ticket, (Instant::now(), then));
-                self.node.propose(ticket, unix_ms(), command);
+                self.node.propose_logged(
+                    ticket,
+                    Logged {
+                        time_ms,
+                        by: Some(by),
+                        command,
+                    },
+                );
             }
             Err(refusal) => {
                 let failure = failure(refusal, &world);
@@ -467,7 +483,20 @@ impl Driver {
         result
     }
 
+    /// Tells the gate and the audit log what was applied, before any caller hears of it.
+    fn publish(&mut self) {
+        let news = self.node.state().revoked.get(self.revoked_told..).unwrap_or_default();
+        if !news.is_empty() {
+            self.myself.identity.revoke(news.iter().copied());
+            self.revoked_told += news.len();
+        }
+        if let Some(audit) = &mut self.audit {
+            audit.append(self.node.take_applied());
+        }
+    }
+
     fn take_actions(&mut self) {
+        self.publish();
         while let Some(action) = self.node.poll_action() {
             match action {
                 MetaAction::Send { to, message } => {
@@ -571,16 +600,6 @@ impl Driver {
     /// What the leader should put into the log by itself.
     fn due(&mut self) -> Option<Command> {
         let state = self.node.state();
-        if state.cluster().is_none() {
-            let cluster = self.myself.cluster_draft;
-            return Some(
-                InitCluster {
-                    cluster,
-                    feature_level: FEATURE_LEVEL,
-                }
-                .into(),
-            );
-        }
         for id in state.members().keys() {
             let (address, directory) = if *id == self.myself.id {
                 (&self.myself.address, self.myself.directory)
@@ -593,8 +612,12 @@ impl Driver {
                 return Some(update.into());
             }
         }
-        let devices = self.soft.due_reports(state, self.now());
-        (!devices.is_empty()).then(|| ReportDevices { devices }.into())
+        let now = self.now();
+        let devices = self.soft.due_reports(state, now);
+        match devices.is_empty() {
+            true => self.soft.keys.due(state, now),
+            false => Some(ReportDevices { devices }.into()),
+        }
     }
 
     fn gauge(&mut self) {
@@ -613,7 +636,7 @@ impl Driver {
 }
 
 #[expect(clippy::disallowed_methods, reason = "the driver is where clocks are read")]
-fn unix_ms() -> u64 {
+pub(super) fn unix_ms() -> u64 {
     SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .map_or(0, |since| since.as_millis() as u64)

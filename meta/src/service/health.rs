@@ -8,6 +8,7 @@ use super::convert;
 use super::driver::World;
 use crate::heal::condition::{Conditions, RepairState, Totals, VolumeCondition};
 use crate::limits::UNHEALTHY_MAX;
+use crate::state::access::{Access, Rpc};
 use crate::state::model::{self, Device, DeviceState, Node};
 
 /// Problems in one answer at the most.
@@ -17,7 +18,8 @@ const NAMES_MAX: usize = 3;
 /// From this part of a device's capacity on it is said to fill up: 90 of 100.
 const FULL_PERCENT: u64 = 90;
 
-pub(super) fn status(world: &World<'_>) -> StatusResponse {
+/// The numbers are of the whole cluster. Volumes are named only if the caller may look at them.
+pub(super) fn status(world: &World<'_>, access: &Access) -> StatusResponse {
     let state = world.state;
     let in_use = |device: &Device| matches!(device.state, DeviceState::Active | DeviceState::Failed);
     let mut answer = StatusResponse {
@@ -51,13 +53,14 @@ pub(super) fn status(world: &World<'_>) -> StatusResponse {
         answer.problems = problems(world, &Totals::default(), &[]);
         return answer;
     }
-    let (totals, unwell) = totals(world);
+    let (totals, mut unwell) = totals(world);
+    answer.volumes_unhealthy = unwell.len() as u64;
+    unwell.retain(|condition| world.reaches(access, Rpc::GetVolume, condition.volume));
     answer.problems = problems(world, &totals, &unwell);
     answer.groups = totals.groups;
     answer.groups_degraded = totals.degraded;
     answer.groups_below_quorum = totals.below_quorum;
     answer.repairs = totals.repairs;
-    answer.volumes_unhealthy = unwell.len() as u64;
     let shown = unwell.iter().take(UNHEALTHY_MAX);
     answer.unhealthy = shown
         .map(|condition| convert::to_volume_health(condition, state, false))
@@ -128,6 +131,8 @@ fn problems(world: &World<'_>, totals: &Totals, unwell: &[VolumeCondition]) -> V
         .state
         .nodes()
         .iter()
+        // Nobody waits for a revoked node.
+        .filter(|(_, node)| world.state.principals.contains_key(&node.principal))
         .filter(|(id, _)| !world.soft.is_alive(**id, world.now))
     {
         let heard = world.soft.heard_ms_ago(*id, world.now);
@@ -158,6 +163,18 @@ fn device_problem(world: &World<'_>, id: &DeviceId, device: &Device) -> Option<(
     }
     let found = convert::to_device(id, world, 0)?;
     let node = world.state.nodes().get(&device.node).map_or("?", |node| &node.name);
+    if world.state.is_shut_out(device) {
+        let words = format!(
+            "device {id} of node `{node}` is shut out, because `{}` was revoked: its copies are made elsewhere",
+            device.principal
+        );
+        return world
+            .state
+            .groups()
+            .values()
+            .any(|group| group.has(id))
+            .then_some(("device-revoked", words));
+    }
     if device.forgot {
         return Some((
             "device-forgot",
@@ -237,7 +254,8 @@ fn names<'a>(world: &World<'_>, volumes: impl Iterator<Item = &'a VolumeConditio
         .map(|volume| format!("`{}`", volume.name))
         .collect();
     match names.len() {
-        count @ 0..=NAMES_MAX => names[..count].join(", "),
+        0 => "volumes of other tenants".to_string(),
+        count @ 1..=NAMES_MAX => names[..count].join(", "),
         count => format!("{} and {} more", names[..NAMES_MAX].join(", "), count - NAMES_MAX),
     }
 }

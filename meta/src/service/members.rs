@@ -6,16 +6,20 @@ use std::time::Duration;
 use cairn_proto::control::Code;
 use cairn_proto::control::v1::members_server::Members;
 use cairn_proto::control::v1::*;
+use cairn_trust::Identity;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::call::Calls;
 use super::convert;
 use super::driver::{Event, Failure, Handle, World};
 use crate::client::MetaClient;
 use crate::limits::{MEMBER_ANSWER_MS, PIECE_BYTES_MAX, RAFT_MESSAGE_BYTES_MAX, READY_ENTRIES};
+use crate::state::access::Rpc;
 use crate::state::{Refusal, command};
 
 pub(super) struct MembersService {
     pub(super) handle: Handle,
+    pub(super) calls: Calls,
     pub(super) id: u64,
 }
 
@@ -101,15 +105,15 @@ fn check_left(world: &World<'_>, id: u64) -> Result<(), Refusal> {
 /// Refuses to add a member that does not answer at its address. It would count for the majority, and never vote: 1. One
 /// of three members is down. 2. The other two add a fourth. 3. From then on every decision needs three members, its
 /// removal too.
-async fn check_answers(id: u64, address: &str) -> Result<(), Status> {
-    let client = MetaClient::new(vec![]).with_deadline(Duration::from_millis(MEMBER_ANSWER_MS));
+async fn check_answers(identity: &Identity, id: u64, address: &str) -> Result<(), Status> {
+    let client = MetaClient::new(vec![], identity.clone()).with_deadline(Duration::from_millis(MEMBER_ANSWER_MS));
     let found = match client.status_of(address).await {
         Ok(status) if status.member_id == id => return Ok(()),
         Ok(status) => format!("metadata server {} answers there", status.member_id),
         Err(error) => error.message,
     };
     Err(refuse(
-        Code::InvalidMember,
+        Code::MemberUnreachable,
         format!(
             "the leader does not reach metadata server {id} at {address}, where it says that it is ({found}): give it the address at \
              which the others reach it (`--advertise`), and see that no firewall is between them"
@@ -120,7 +124,8 @@ async fn check_answers(id: u64, address: &str) -> Result<(), Status> {
 #[tonic::async_trait]
 impl Members for MembersService {
     async fn deliver(&self, request: Request<Streaming<RaftPiece>>) -> Result<Response<DeliverResponse>, Status> {
-        let mut stream = request.into_inner();
+        let (call, mut stream) = self.calls.begin(Rpc::Deliver, request)?;
+        call.look(|_, _| Ok(())).await?;
         let mut message = Vec::new();
         let mut checked = false;
         loop {
@@ -155,19 +160,20 @@ impl Members for MembersService {
     }
 
     async fn add_member(&self, request: Request<AddMemberRequest>) -> Result<Response<AddMemberResponse>, Status> {
-        let AddMemberRequest { id, address, directory } = request.into_inner();
+        let (call, request) = self.calls.begin(Rpc::AddMember, request)?;
+        let AddMemberRequest { id, address, directory } = request;
         let command = command::AddMember { id, address, directory };
         let asked = command.clone();
-        let is_new = self.handle.look(move |world| {
+        let is_new = call.look(move |world, _| {
             world.check_leads()?;
             world.state.check_add_member(&asked)?;
             Ok(!world.state.members().contains_key(&id))
         });
         if is_new.await? {
-            check_answers(id, &command.address).await?;
+            check_answers(self.calls.identity(), id, &command.address).await?;
         }
-        let answer = self.handle.propose(
-            move |_| Ok(command.into()),
+        let answer = call.propose(
+            move |_, _| Ok(command.into()),
             |_, world| AddMemberResponse {
                 cluster_id: world
                     .state
@@ -184,9 +190,10 @@ impl Members for MembersService {
         &self,
         request: Request<RemoveMemberRequest>,
     ) -> Result<Response<RemoveMemberResponse>, Status> {
-        let id = request.into_inner().id;
-        let answer = self.handle.propose(
-            move |world| {
+        let (call, request) = self.calls.begin(Rpc::RemoveMember, request)?;
+        let id = request.id;
+        let answer = call.propose(
+            move |world, _| {
                 check_left(world, id)?;
                 Ok(command::RemoveMember { id }.into())
             },

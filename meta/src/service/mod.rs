@@ -1,48 +1,54 @@
 //! The process: log, driver thread, gRPC services, connections to the other members.
 
+mod audit;
+mod call;
 mod control;
 mod convert;
 mod driver;
+mod founding;
+mod gate;
 mod health;
+mod key_use;
 mod members;
 mod nodes;
+mod principals;
 mod soft;
 #[cfg(test)]
 mod tests;
 mod transport;
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::future::Future;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use cairn_proto::capability::ClusterKey;
+use cairn_proto::control::Code;
 use cairn_proto::control::v1::AddMemberRequest;
 use cairn_proto::control::v1::control_server::ControlServer;
 use cairn_proto::control::v1::members_server::MembersServer;
 use cairn_proto::control::v1::nodes_server::NodesServer;
-use cairn_proto::control::{Code, TOKEN_KEY, TokenPurpose};
-use cairn_proto::ids::ClusterId;
+use cairn_trust::{Authority, Role, random};
 use cairn_wire::metrics::{MetricsError, serve_metrics};
 use tokio::net::TcpListener;
-use tokio::sync::oneshot;
-use tonic::Request;
-use tonic::service::Interceptor;
+use tokio::sync::{mpsc, oneshot};
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::interceptor::InterceptedService;
-use tonic::transport::server::TcpIncoming;
 
 use crate::client::MetaClient;
-use crate::config::{MetaConfig, MetaStart};
+use crate::config::MetaConfig;
 use crate::limits::{MEMBER_BYTES_MAX, REQUEST_BYTES_MAX, RPC_WINDOW_BYTES, RPCS_PER_CONNECTION_MAX};
 use crate::log::sled::{Identity, SledLogStore};
-use crate::log::{LogError, LogStore as _, Stored};
-use crate::raft::{MetaNode, NodeConfig, NodeError, bootstrap};
+use crate::log::{LogError, Stored};
+use crate::raft::{MetaNode, NodeConfig, NodeError};
+use crate::state::Refusal;
+use crate::state::access::Rpc;
 use crate::state::devices::is_address;
-use crate::state::model::Member;
+use audit::AuditLog;
+use call::Calls;
 use control::ControlService;
 use driver::{Driver, End, Event, Handle, Myself};
+pub use founding::Founding;
 use members::MembersService;
 use nodes::NodesService;
 use transport::Transport;
@@ -59,6 +65,8 @@ const JOIN_PAUSE: Duration = Duration::from_millis(500);
 pub enum MetaError {
     /// It was told something that can't be.
     Config(String),
+    /// A cluster was to be founded in a directory that has metadata.
+    Founded(PathBuf),
     /// Its address can't be listened on.
     Listen(SocketAddr, std::io::Error),
     /// Its directory can't be used.
@@ -79,6 +87,11 @@ impl fmt::Display for MetaError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             MetaError::Config(what) | MetaError::Rejected(what) => f.write_str(what),
+            MetaError::Founded(dir) => write!(
+                f,
+                "{} has metadata already: `cairn meta` starts its server",
+                dir.display()
+            ),
             MetaError::Listen(address, error) => {
                 write!(
                     f,
@@ -135,26 +148,44 @@ pub async fn run_on(
     config: MetaConfig,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), MetaError> {
-    let address = check(&config, &listener)?;
+    check(&config)?;
+    let credential = &config.credential;
+    let (Some(authority), Some(own)) = (credential.authority(), credential.self_made(Role::Meta)) else {
+        return Err(MetaError::Config(format!(
+            "the credential `{}` lacks the cluster key: on a metadata host, create one with --role meta",
+            credential.name
+        )));
+    };
     let _metrics = match config.metrics_listen {
         Some(listen) => Some(serve_metrics(listen).await.map_err(MetaError::Metrics)?),
         None => None,
     };
-    let (id, dir, start) = (config.id, config.dir.clone(), config.start.clone());
-    let opened = tokio::task::spawn_blocking(move || open(id, dir, &start)).await;
-    let (log, identity, is_waiting) = opened.map_err(|error| MetaError::Service(error.to_string()))??;
+    let told = config.clone();
+    let opened = tokio::task::spawn_blocking(move || open(&told)).await;
+    let (node, Identity { id, directory }) = opened.map_err(|error| MetaError::Service(error.to_string()))??;
+    let known = node.state().members().get(&id);
     let myself = Myself {
         id,
-        address,
-        directory: identity.directory,
-        cluster_draft: ClusterId(random()?),
+        address: address(&config, &listener, known.map(|member| member.address.as_str()))?,
+        directory,
+        identity: cairn_trust::Identity::new(&own),
     };
     tracing::info!(id, address = %myself.address, dir = %config.dir.display(), "metadata server starts");
-    let node = MetaNode::new(NodeConfig::new(id, u64::from_le_bytes(random()?)), log).map_err(MetaError::Node)?;
+    let join_at = config.join.clone().filter(|_| node.state().cluster().is_none());
+    let audit = config.audit_log.as_ref().map(|path| {
+        AuditLog::open(path)
+            .map_err(|error| MetaError::Config(format!("can't open the audit log {}: {error}", path.display())))
+    });
     let (handle, events) = driver::channel();
-    let token = TokenPurpose::Member.token(&config.cluster_key);
-    let transport = Transport::new(handle.clone(), myself.clone(), token);
-    let mut driver = Driver::new(myself.clone(), node, events, transport, handle.rejections.clone());
+    let transport = Transport::new(handle.clone(), myself.clone());
+    let mut driver = Driver::new(
+        myself.clone(),
+        node,
+        events,
+        transport,
+        handle.rejections.clone(),
+        audit.transpose()?,
+    );
     driver.heal_by(config.heal);
     let (ended, end) = oneshot::channel();
     let thread = std::thread::Builder::new().name(format!("meta-{id}")).spawn(move || {
@@ -162,8 +193,8 @@ pub async fn run_on(
         let _ = ended.send(driver.run());
     });
     let thread = thread.map_err(|error| MetaError::Service(format!("can't start a thread: {error}")))?;
-    let join = is_waiting.then(|| tokio::spawn(join(config.clone(), myself.clone())));
-    let result = serve(listener, &config, handle.clone(), end, shutdown).await;
+    let join = join_at.map(|others| tokio::spawn(join(others, myself.clone(), handle.clone())));
+    let result = serve(listener, &myself, authority, handle.clone(), end, shutdown).await;
     if let Some(join) = join {
         join.abort();
     }
@@ -191,118 +222,99 @@ async fn stop(handle: Handle, thread: std::thread::JoinHandle<()>) {
     }
 }
 
-fn check(config: &MetaConfig, listener: &TcpListener) -> Result<String, MetaError> {
-    let fail = |what: String| Err(MetaError::Config(what));
-    if config.id == 0 {
-        return fail("a metadata server needs an id above 0".to_string());
-    }
-    let address = if config.advertise.is_empty() {
-        let local = listener
-            .local_addr()
-            .map_err(|error| MetaError::Listen(config.listen, error))?;
-        if local.ip().is_unspecified() {
-            return fail(format!(
-                "{local} does not say where the others find this metadata server: set `advertise`"
-            ));
-        }
-        local.to_string()
-    } else {
-        config.advertise.clone()
-    };
-    let members: &[(u64, String)] = match &config.start {
-        MetaStart::Bootstrap(members) => members,
-        MetaStart::Join(_) => &[],
-    };
-    let addresses = members.iter().map(|(_, address)| address);
-    if let Some(odd) = addresses.chain([&address]).find(|address| !is_address(address)) {
-        return fail(format!(
-            "`{}` is not an address where metadata servers find each other: write host:port",
-            odd.escape_debug()
-        ));
-    }
+fn check(config: &MetaConfig) -> Result<(), MetaError> {
     let shortest = Duration::from_millis(crate::limits::REBUILD_AFTER_MS.1);
     if config.heal.rebuild_after < shortest {
-        return fail(format!(
+        return Err(MetaError::Config(format!(
             "copies can't be rebuilt after {} ms: give at least {} s, or a node that restarts would start copies",
             config.heal.rebuild_after.as_millis(),
             shortest.as_secs()
-        ));
+        )));
     }
-    if let MetaStart::Bootstrap(members) = &config.start {
-        let mut ids: Vec<u64> = members.iter().map(|(id, _)| *id).collect();
-        ids.sort_unstable();
-        ids.dedup();
-        if ids.len() != members.len() || !ids.contains(&config.id) || ids[0] == 0 {
-            return fail(format!(
-                "the first members must have distinct ids above 0, and metadata server {} must be one of them",
-                config.id
-            ));
-        }
-        if members.len() > crate::limits::META_MEMBERS_MAX {
-            return fail(format!(
-                "there can be at most {} metadata servers",
-                crate::limits::META_MEMBERS_MAX
-            ));
-        }
+    if config.advertise.is_empty() {
+        Ok(())
+    } else {
+        check_address(&config.advertise)
     }
-    Ok(address)
 }
 
-/// Opens the directory, or makes a new one. The flag: the log is empty, so the member waits to be added.
-fn open(id: u64, dir: PathBuf, start: &MetaStart) -> Result<(SledLogStore, Identity, bool), MetaError> {
-    let mut log = SledLogStore::open(&dir)?;
-    let identity = match log.identity() {
-        Some(identity) if identity.id != id => {
-            return Err(MetaError::Config(format!(
-                "{} belongs to metadata server {}, not {id}: give each one its own directory",
-                dir.display(),
-                identity.id
-            )));
+fn check_address(address: &str) -> Result<(), MetaError> {
+    if is_address(address) {
+        return Ok(());
+    }
+    Err(MetaError::Config(format!(
+        "`{}` is not an address where metadata servers find each other: write host:port",
+        address.escape_debug()
+    )))
+}
+
+/// Where the others reach this server. `known` is what the cluster has recorded.
+fn address(config: &MetaConfig, listener: &TcpListener, known: Option<&str>) -> Result<String, MetaError> {
+    let local = listener
+        .local_addr()
+        .map_err(|error| MetaError::Listen(config.listen, error))?;
+    match known {
+        _ if !config.advertise.is_empty() => Ok(config.advertise.clone()),
+        _ if !local.ip().is_unspecified() => Ok(local.to_string()),
+        Some(known) => Ok(known.to_string()),
+        None => Err(MetaError::Config(format!(
+            "{local} does not say where the others find this metadata server: set `advertise`"
+        ))),
+    }
+}
+
+/// Opens the directory. Only a server that joins may make a new one.
+fn open(config: &MetaConfig) -> Result<(MetaNode<SledLogStore>, Identity), MetaError> {
+    let dir = config.dir.display();
+    let fail = |words: String| Err(MetaError::Config(words));
+    let empty = format!(
+        "{dir} holds no metadata: `cairn meta init` founds a new cluster, and `cairn meta --join --id N` joins one. \
+         If this server had metadata, check that its disk is mounted"
+    );
+    if config.join.is_none() && !founding::is_used(&config.dir) {
+        return fail(empty);
+    }
+    let mut log = SledLogStore::open(&config.dir)?;
+    founding::finish(&config.dir, &mut log)?;
+    let identity = match (log.identity(), config.id) {
+        (Some(Identity { id, .. }), Some(told)) if id != told => {
+            return fail(format!(
+                "{dir} belongs to metadata server {id}, not {told}: give each one its own directory"
+            ));
         }
-        Some(identity) => identity,
-        None => {
-            let directory = u64::from_le_bytes(random()?).max(1);
-            let identity = Identity { id, directory };
-            let stored = match start {
-                MetaStart::Bootstrap(members) => {
-                    let member = |(id, address): &(u64, String)| {
-                        (
-                            *id,
-                            Member {
-                                address: address.clone(),
-                                directory: 0,
-                            },
-                        )
-                    };
-                    bootstrap(members.iter().map(member).collect::<BTreeMap<u64, Member>>())
-                }
-                MetaStart::Join(_) => Stored::default(),
-            };
-            log.initialise(identity, &stored)?;
+        (Some(identity), _) => identity,
+        (None, Some(id)) if config.join.is_some() => {
+            let identity = new_directory(id)?;
+            log.initialise(identity, &Stored::default())?;
             identity
         }
+        (None, _) => return fail(empty),
     };
-    let is_waiting = log.load()?.snapshot.is_empty();
-    Ok((log, identity, is_waiting))
+    let settings = NodeConfig {
+        audit: config.audit_log.is_some(),
+        ..NodeConfig::new(identity.id, u64::from_le_bytes(*random()))
+    };
+    let node = MetaNode::new(settings, log).map_err(MetaError::Node)?;
+    match (node.state().cluster(), config.credential.cluster) {
+        (Some(own), told) if own != told => fail(format!(
+            "this credential is for cluster {told}, {dir} is of {own}: use another credential"
+        )),
+        (None, _) if config.join.is_none() => fail(empty),
+        _ => Ok((node, identity)),
+    }
 }
 
-#[expect(
-    clippy::disallowed_methods,
-    reason = "ids of directories, runs and clusters come from here"
-)]
-fn random<const N: usize>() -> Result<[u8; N], MetaError> {
-    let mut bytes = [0; N];
-    getrandom::fill(&mut bytes)
-        .map_err(|error| MetaError::Service(format!("the system has no randomness: {error}")))?;
-    Ok(bytes)
+fn new_directory(id: u64) -> Result<Identity, MetaError> {
+    if id == 0 {
+        return Err(MetaError::Config("a metadata server needs an id above 0".to_string()));
+    }
+    let directory = u64::from_le_bytes(*random()).max(1);
+    Ok(Identity { id, directory })
 }
 
-/// Has this member added to the cluster, as often as it takes.
-async fn join(config: MetaConfig, myself: Myself) {
-    let MetaStart::Join(endpoints) = config.start else {
-        return;
-    };
-    let client = MetaClient::new(endpoints).with_cluster_key(&config.cluster_key);
+/// Asks to be added until the cluster accepts this member, or refuses its id.
+async fn join(others: Vec<String>, myself: Myself, handle: Handle) {
+    let client = MetaClient::new(others, myself.identity);
     let request = AddMemberRequest {
         id: myself.id,
         address: myself.address,
@@ -310,46 +322,34 @@ async fn join(config: MetaConfig, myself: Myself) {
     };
     while let Err(error) = client.add_member(request.clone()).await {
         tracing::error!("can't be added to the cluster: {error}");
-        tokio::time::sleep(JOIN_PAUSE).await;
-    }
-}
-
-/// The connections that come to `listener`. Their answers are sent at once: an answer is two frames, and the second
-/// would else wait for the peer's delayed acknowledgement of the first, 40 ms. The option of the same name of tonic's
-/// server holds only for its own listener.
-fn incoming(listener: TcpListener) -> TcpIncoming {
-    TcpIncoming::from(listener).with_nodelay(Some(true))
-}
-
-/// Refuses calls without the right token, before anything of their messages is read.
-fn only_with(key: &ClusterKey, purpose: TokenPurpose) -> impl Interceptor + Clone + use<> {
-    let key = key.clone();
-    move |call: Request<()>| {
-        let token = call.metadata().get(TOKEN_KEY).and_then(|token| token.to_str().ok());
-        match token.is_some_and(|token| purpose.verify(&key, token)) {
-            true => Ok(call),
-            false => Err(control::unauthenticated()),
+        if error.code == Code::InvalidMember {
+            // If the queue is full, the next attempt says it again.
+            let _ = handle.offer(Event::Rejected(Refusal::new(error.code, error.message)));
         }
+        tokio::time::sleep(JOIN_PAUSE).await;
     }
 }
 
 async fn serve(
     listener: TcpListener,
-    config: &MetaConfig,
+    myself: &Myself,
+    authority: Authority,
     handle: Handle,
     end: oneshot::Receiver<End>,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), MetaError> {
-    let key = &config.cluster_key;
+    let calls = Calls::new(handle.clone(), myself.identity.clone());
     let control = ControlService {
-        handle: handle.clone(),
-        key: key.clone(),
+        calls: calls.clone(),
+        authority,
     };
-    let nodes = NodesService { handle: handle.clone() };
+    let nodes = NodesService { calls: calls.clone() };
     let members = MembersService {
         handle: handle.clone(),
-        id: config.id,
+        calls: calls.clone(),
+        id: myself.id,
     };
+    let (admitted, connections) = mpsc::channel(1);
     let (stop, stopped) = oneshot::channel::<()>();
     let server = tonic::transport::Server::builder()
         .concurrency_limit_per_connection(RPCS_PER_CONNECTION_MAX as usize)
@@ -357,23 +357,26 @@ async fn serve(
         .initial_stream_window_size(RPC_WINDOW_BYTES)
         .http2_keepalive_interval(Some(KEEPALIVE.0))
         .http2_keepalive_timeout(Some(KEEPALIVE.1))
-        .add_service(ControlServer::new(control).max_decoding_message_size(REQUEST_BYTES_MAX))
+        .add_service(InterceptedService::new(
+            ControlServer::new(control).max_decoding_message_size(REQUEST_BYTES_MAX),
+            calls.guard(Rpc::Status),
+        ))
         .add_service(InterceptedService::new(
             NodesServer::new(nodes).max_decoding_message_size(REQUEST_BYTES_MAX),
-            only_with(key, TokenPurpose::Node),
+            calls.guard(Rpc::RegisterNode),
         ))
         .add_service(InterceptedService::new(
             MembersServer::new(members).max_decoding_message_size(MEMBER_BYTES_MAX),
-            only_with(key, TokenPurpose::Member),
+            calls.guard(Rpc::RemoveMember),
         ))
-        .serve_with_incoming_shutdown(incoming(listener), async {
+        .serve_with_incoming_shutdown(ReceiverStream::new(connections), async {
             // Either way it is time to stop.
             let _ = stopped.await;
         });
     tokio::pin!(server, shutdown, end);
     let result = tokio::select! {
         ended = &mut end => Err(match ended {
-            Ok(End::Removed) => MetaError::Removed(config.id),
+            Ok(End::Removed) => MetaError::Removed(myself.id),
             Ok(End::Rejected(refusal)) => MetaError::Rejected(refusal.message),
             Ok(End::Failed(error)) => MetaError::Node(error),
             Ok(End::Stopped) | Err(_) => MetaError::Service("its thread is gone".to_string()),
@@ -381,6 +384,7 @@ async fn serve(
         result = &mut server => {
             return Err(MetaError::Service(result.err().map_or("it closed".to_string(), |error| error.to_string())));
         }
+        () = gate::run(listener, myself.identity.clone(), admitted) => unreachable!("the gate never ends"),
         () = &mut shutdown => Ok(()),
     };
     handle.wind_down().await;

@@ -8,31 +8,36 @@ use cairn_proto::control::v1::*;
 use cairn_proto::ids::{CommitSeq, DeviceId, DeviceUuid, Epoch, Generation, GroupId, GroupIndex, NodeId, VolumeId};
 use tonic::{Request, Response, Status};
 
+use super::call::{Calls, refuse};
 use super::convert;
 use super::convert::*;
-use super::driver::{Failure, Handle, World};
+use super::driver::World;
 use super::soft::Looked;
 use crate::limits::{
     ADDRESSES_MAX, DAMAGED_VOLUMES_MAX, DEVICES_PER_NODE_MAX, HELD_VOLUMES_MAX, INVENTORY_PAGE_MAX, NODE_HEARTBEAT_MS,
 };
+use crate::state::access::{Access, Rpc};
 use crate::state::command::{self, DeviceRegistration};
 use crate::state::{Outcome, Refusal};
 
 pub(super) struct NodesService {
-    pub(super) handle: Handle,
-}
-
-fn refuse(refusal: Refusal) -> Status {
-    Failure::from(refusal).into()
+    pub(super) calls: Calls,
 }
 
 /// The node must be registered, by this run of its process.
-fn check_node(world: &World<'_>, id: NodeId, run: [u8; 16]) -> Result<(), Refusal> {
+fn check_node(world: &World<'_>, access: &Access, id: NodeId, run: [u8; 16]) -> Result<(), Refusal> {
     world.check_leads()?;
     match world.state.nodes().get(&id) {
         None => Err(Refusal::new(
             Code::NodeNotFound,
             format!("no storage node has the id {id}: register it again"),
+        )),
+        Some(node) if node.principal != access.name => Err(Refusal::new(
+            Code::Denied,
+            format!(
+                "`{}` may not speak for node `{}`: use that node's credential",
+                access.name, node.name
+            ),
         )),
         Some(node) if node.run != run => Err(Refusal::new(
             Code::NodeSuperseded,
@@ -43,6 +48,12 @@ fn check_node(world: &World<'_>, id: NodeId, run: [u8; 16]) -> Result<(), Refusa
         )),
         Some(_) => Ok(()),
     }
+}
+
+/// A node speaks only for its own devices.
+fn is_own(world: &World<'_>, access: &Access, node: NodeId, device: &DeviceId) -> bool {
+    let known = world.state.devices().get(device);
+    known.is_some_and(|known| known.node == node && known.principal == access.name)
 }
 
 fn registration(device: &RegisterDevice) -> Result<DeviceRegistration, Refusal> {
@@ -86,7 +97,7 @@ impl Nodes for NodesService {
         &self,
         request: Request<RegisterNodeRequest>,
     ) -> Result<Response<RegisterNodeResponse>, Status> {
-        let request = request.into_inner();
+        let (call, request) = self.calls.begin(Rpc::RegisterNode, request)?;
         if request.devices.len() > DEVICES_PER_NODE_MAX {
             return Err(refuse(invalid(format!(
                 "a node serves at most {DEVICES_PER_NODE_MAX} devices"
@@ -101,8 +112,8 @@ impl Nodes for NodesService {
             feature_level: request.feature_level,
             devices: devices.map_err(refuse)?,
         };
-        let answer = self.handle.propose(
-            move |world| {
+        let answer = call.propose(
+            move |world, _| {
                 for device in &mut register.devices {
                     device.displace = may_displace(world, &register.name, device.id.uuid)?;
                 }
@@ -144,7 +155,7 @@ impl Nodes for NodesService {
     }
 
     async fn heartbeat(&self, request: Request<HeartbeatRequest>) -> Result<Response<HeartbeatResponse>, Status> {
-        let request = request.into_inner();
+        let (call, request) = self.calls.begin(Rpc::Heartbeat, request)?;
         if request.devices.len() > DEVICES_PER_NODE_MAX {
             return Err(refuse(invalid(format!(
                 "a node serves at most {DEVICES_PER_NODE_MAX} devices"
@@ -156,28 +167,27 @@ impl Nodes for NodesService {
             ))));
         }
         let run = run_id(&request.run_id).map_err(refuse)?;
-        let answer = self.handle.look(move |world| {
+        let answer = call.look(move |world, access| {
             let node = NodeId(request.node_id);
-            check_node(world, node, run)?;
+            check_node(world, access, node, run)?;
             world.soft.heard_node(node, world.now);
             let mut send_inventory = Vec::new();
             let mut scrub = Vec::new();
             for device in &request.devices {
                 let report = device_report(device)?;
                 let id = report.id;
-                let known = world.state.devices().get(&id).is_some_and(|known| known.node == node);
-                if known {
-                    world.soft.heard_served(id, world.now);
+                if !is_own(world, access, node, &id) {
+                    continue;
                 }
-                if known
-                    && world
-                        .soft
-                        .heard_device(report, Looked::at(device.inventory_digest, world.state), world.now)
+                world.soft.heard_served(id, world.now);
+                if world
+                    .soft
+                    .heard_device(report, Looked::at(device.inventory_digest, world.state), world.now)
                 {
                     send_inventory.push(id.into());
                 }
                 world.soft.heard_write_cache(&id, device.write_cache());
-                if world.soft.heard_scrub(&id, device.scrub) && known {
+                if world.soft.heard_scrub(&id, device.scrub) {
                     scrub.push(id.into());
                 }
             }
@@ -209,7 +219,7 @@ impl Nodes for NodesService {
         &self,
         request: Request<InventoryRequest>,
     ) -> Result<Response<InventoryResponse>, Status> {
-        let request = request.into_inner();
+        let (call, request) = self.calls.begin(Rpc::ReportInventory, request)?;
         if request.groups.len() > INVENTORY_PAGE_MAX {
             return Err(refuse(invalid(format!(
                 "a page of an inventory has at most {INVENTORY_PAGE_MAX} groups"
@@ -218,8 +228,12 @@ impl Nodes for NodesService {
         let run = run_id(&request.run_id).map_err(refuse)?;
         let device = device_id(request.device.as_ref()).map_err(refuse)?;
         // A linearizable read: a Join that has reached the device before the page was begun is in the state then.
-        let answer = self.handle.read(move |world| {
-            check_node(world, NodeId(request.node_id), run)?;
+        let answer = call.read(move |world, access| {
+            check_node(world, access, NodeId(request.node_id), run)?;
+            if !is_own(world, access, NodeId(request.node_id), &device) {
+                let words = format!("`{}` may not speak for device {device}: register it first", access.name);
+                return Err(Refusal::new(Code::Denied, words));
+            }
             let looked = Looked::at(request.inventory_digest, world.state);
             world
                 .soft

@@ -9,6 +9,7 @@ use cairn_proto::control::v1::{DeviceScrub, WriteCache};
 use cairn_proto::ids::{DeviceId, NodeId};
 use cairn_proto::time::Time;
 
+use super::key_use::KeyUse;
 use crate::heal::{HealSettings, View};
 use crate::limits::{MEMBER_SILENCE_MS, RELEASE_INTERVAL_MS, REPORT_INTERVAL_MS, REPORTS_MAX};
 use crate::state::Refusal;
@@ -64,6 +65,7 @@ pub(super) struct Soft {
     pub(super) heal: View,
     /// What an operator has decided about it.
     pub(super) heal_settings: HealSettings,
+    pub(super) keys: KeyUse,
     devices: BTreeMap<DeviceId, SoftDevice>,
     /// Devices that an operator wants to be verified, with the pass that they were at, until they begin.
     wanted_scrubs: BTreeMap<DeviceId, u64>,
@@ -74,6 +76,7 @@ impl Soft {
     /// This member has just become the leader, or has ceased to be.
     pub(super) fn reset(&mut self, now: Time) {
         self.heal.reset(now);
+        self.keys = KeyUse::default();
         self.devices.clear();
         self.wanted_scrubs.clear();
     }
@@ -252,6 +255,9 @@ impl Soft {
     /// What should be written to the log now: at once when a device fails or recovers, now and then when its usage or
     /// commit sequence has moved.
     pub(super) fn due_reports(&mut self, state: &State, now: Time) -> Vec<DeviceReport> {
+        // The last words of a revoked node count no more.
+        self.devices
+            .retain(|id, _| !state.devices().get(id).is_some_and(|device| state.is_shut_out(device)));
         let mut due = Vec::new();
         for (id, soft) in &mut self.devices {
             let Some(device) = state.devices().get(id) else {

@@ -1,6 +1,7 @@
 //! Real servers on loopback, as real clients see them.
 
 mod healing;
+mod support;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -8,15 +9,15 @@ use std::path::Path;
 use cairn_proto::capability::{Capability, ClusterKey, Rights};
 use cairn_proto::codec::Reader;
 use cairn_proto::control::v1::control_client::ControlClient;
-use cairn_proto::control::v1::nodes_client::NodesClient;
 use cairn_proto::control::v1::*;
 use cairn_proto::control::{CODE_KEY, LEADER_KEY};
+use cairn_proto::ids::ClusterId;
 use tokio::task::JoinHandle;
-use tokio_stream::StreamExt as _;
 
 use super::*;
 use crate::client::ClientError;
 use crate::heal::HealSettings;
+use support::*;
 
 const KEY: ClusterKey = ClusterKey([7; 32]);
 
@@ -32,14 +33,15 @@ struct Cluster {
     servers: BTreeMap<u64, Server>,
 }
 
-fn config(dir: &Path, id: u64, listen: SocketAddr, start: MetaStart) -> MetaConfig {
+fn config(dir: &Path, id: u64, listen: SocketAddr) -> MetaConfig {
     MetaConfig {
-        id,
+        id: Some(id),
         dir: dir.join(format!("meta-{id}")),
         listen,
         advertise: String::new(),
-        start,
-        cluster_key: KEY,
+        join: None,
+        credential: founding(listen).1,
+        audit_log: None,
         metrics_listen: None,
         heal: HealSettings::default(),
     }
@@ -66,26 +68,28 @@ impl Cluster {
             addresses,
             servers: BTreeMap::new(),
         };
-        for (id, listener) in listeners {
-            let start = cluster.first_members();
-            cluster.run(id, listener, start);
+        found(cluster.dir.path(), cluster.addresses[&1]);
+        // The others join at the same time, in any order.
+        for (id, listener) in listeners.into_iter().rev() {
+            cluster.run(id, listener);
+        }
+        for attempt in 0.. {
+            assert!(attempt < 1000, "the servers do not join");
+            let status = cluster.client().status().await.unwrap_or_default();
+            let has_log = |member: &&Member| member.matched_index >= Some(status.commit_index);
+            if status.members.iter().filter(has_log).count() as u64 == count {
+                break;
+            }
+            tokio::time::sleep(Duration::from_millis(20)).await;
         }
         cluster
     }
 
-    fn first_members(&self) -> MetaStart {
-        MetaStart::Bootstrap(
-            self.addresses
-                .iter()
-                .map(|(id, address)| (*id, address.to_string()))
-                .collect(),
-        )
-    }
-
-    fn run(&mut self, id: u64, listener: TcpListener, start: MetaStart) {
+    fn run(&mut self, id: u64, listener: TcpListener) {
         let config = MetaConfig {
             heal: self.heal,
-            ..config(self.dir.path(), id, listener.local_addr().unwrap(), start)
+            join: Some(self.client().endpoints()),
+            ..config(self.dir.path(), id, listener.local_addr().unwrap())
         };
         let (shutdown, stopped) = oneshot::channel();
         let task = tokio::spawn(run_on(listener, config, async {
@@ -102,15 +106,12 @@ impl Cluster {
 
     async fn restart(&mut self, id: u64) {
         let listener = TcpListener::bind(self.addresses[&id]).await.unwrap();
-        let start = self.first_members();
-        self.run(id, listener, start);
+        self.run(id, listener);
     }
 
     fn client(&self) -> MetaClient {
         let addresses = self.addresses.values().map(SocketAddr::to_string).collect();
-        MetaClient::new(addresses)
-            .with_cluster_key(&KEY)
-            .with_deadline(Duration::from_secs(30))
+        client_of(addresses).with_deadline(Duration::from_secs(30))
     }
 
     async fn leader(&self) -> u64 {
@@ -261,7 +262,8 @@ async fn a_single_server_does_all_that_clients_and_nodes_ask() {
     let groups = client
         .get_groups(GetGroupsRequest {
             volume: by_name("a"),
-            health: false,
+            probe: true,
+            ..Default::default()
         })
         .await
         .unwrap();
@@ -420,9 +422,7 @@ async fn three_servers_go_on_without_their_leader_and_take_it_back() {
     let follower = (1..=3).find(|id| *id != leader).unwrap();
 
     // A follower says who leads, and a client that knows only the follower finds its way.
-    let mut direct = ControlClient::connect(format!("http://{}", cluster.addresses[&follower]))
-        .await
-        .unwrap();
+    let mut direct = ControlClient::new(channel(client.identity(), cluster.addresses[&follower]));
     let refused = direct
         .get_volume(GetVolumeRequest { volume: by_name("a") })
         .await
@@ -430,7 +430,7 @@ async fn three_servers_go_on_without_their_leader_and_take_it_back() {
     assert_eq!(refused.metadata().get(CODE_KEY).unwrap(), "not-leader");
     let pointed = refused.metadata().get(LEADER_KEY).unwrap().to_str().unwrap();
     assert_eq!(pointed, cluster.addresses[&leader].to_string());
-    let narrow = MetaClient::new(vec![cluster.addresses[&follower].to_string()]);
+    let narrow = client_of(vec![cluster.addresses[&follower].to_string()]);
     narrow
         .get_volume(GetVolumeRequest { volume: by_name("a") })
         .await
@@ -468,8 +468,7 @@ async fn a_server_joins_and_another_is_removed() {
     client.register_node(registration(1)).await.unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let start = MetaStart::Join(client.endpoints());
-    cluster.run(4, listener, start);
+    cluster.run(4, listener);
     for attempt in 0.. {
         assert!(attempt < 1000, "the new member does not get the state");
         if client
@@ -517,8 +516,9 @@ async fn a_server_that_is_not_where_it_says_is_not_added() {
             address: address.to_string(),
             directory: 1,
         };
-        let refused = client.add_member(join).await.unwrap_err();
-        assert_eq!(refused.code, Code::InvalidMember, "{refused}");
+        let member = MetaClient::of(&founding(cluster.addresses[&1]).1.self_made(Role::Meta).unwrap());
+        let refused = member.add_member(join).await.unwrap_err();
+        assert_eq!(refused.code, Code::MemberUnreachable, "{refused}");
         assert!(refused.message.contains(&address.to_string()), "{refused}");
     }
     client.register_node(registration(2)).await.unwrap();
@@ -643,21 +643,6 @@ async fn strangers_and_garbage_get_nothing_and_take_nothing_down() {
     let cluster = Cluster::start(1).await;
     let client = cluster.client();
     let address = cluster.addresses[&1];
-    let stranger = MetaClient::new(vec![address.to_string()]).with_cluster_key(&ClusterKey([8; 32]));
-    assert_eq!(
-        code(stranger.register_node(registration(1)).await),
-        Code::Unauthenticated
-    );
-    let join = AddMemberRequest {
-        id: 9,
-        address: "127.0.0.1:1".into(),
-        directory: 1,
-    };
-    assert_eq!(code(stranger.add_member(join).await), Code::Unauthenticated);
-    let mut bare = NodesClient::connect(format!("http://{address}")).await.unwrap();
-    let refused = bare.heartbeat(HeartbeatRequest::default()).await.unwrap_err();
-    assert_eq!(refused.metadata().get(CODE_KEY).unwrap(), "unauthenticated");
-
     let mut socket = tokio::net::TcpStream::connect(address).await.unwrap();
     socket.write_all(&[0xff; 4096]).await.unwrap();
     let mut rest = vec![];
@@ -700,10 +685,10 @@ async fn what_cannot_start_says_why() {
     let dir = tempfile::tempdir().unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let taken = listener.local_addr().unwrap();
-    let alone = |id| MetaStart::Bootstrap(vec![(id, taken.to_string())]);
+    found(dir.path(), taken);
     let words = |result: Result<(), MetaError>| result.unwrap_err().to_string();
     let forever = std::future::pending::<()>;
-    let error = words(run(config(dir.path(), 1, taken, alone(1)), forever()).await);
+    let error = words(run(config(dir.path(), 1, taken), forever()).await);
     assert!(
         error.contains("can't listen on") && error.contains("another address"),
         "{error}"
@@ -712,50 +697,29 @@ async fn what_cannot_start_says_why() {
     let error = words(
         run_on(
             other().await.unwrap(),
-            config(dir.path(), 0, taken, alone(0)),
+            MetaConfig {
+                join: Some(vec![]),
+                ..config(dir.path(), 0, taken)
+            },
             forever(),
         )
         .await,
     );
     assert!(error.contains("above 0"), "{error}");
-    let error = words(
-        run_on(
-            other().await.unwrap(),
-            config(dir.path(), 2, taken, alone(1)),
-            forever(),
-        )
-        .await,
-    );
-    assert!(error.contains("one of them"), "{error}");
+    let error = words(run_on(other().await.unwrap(), config(dir.path(), 2, taken), forever()).await);
+    assert!(error.contains("cairn meta init") && error.contains("--join"), "{error}");
     let without_port = MetaConfig {
         advertise: "meta-1".to_string(),
-        ..config(dir.path(), 1, taken, alone(1))
+        ..config(dir.path(), 1, taken)
     };
     let error = words(run_on(other().await.unwrap(), without_port, forever()).await);
     assert!(error.contains("host:port"), "{error}");
 
     // Two processes on one directory, and a directory of another member.
-    let first = tokio::spawn(run_on(listener, config(dir.path(), 1, taken, alone(1)), forever()));
-    let client = MetaClient::new(vec![taken.to_string()]);
+    let first = tokio::spawn(run_on(listener, config(dir.path(), 1, taken), forever()));
+    let client = client_of(vec![taken.to_string()]);
     client.list_volumes(ListVolumesRequest::default()).await.unwrap();
-    let error = words(
-        run_on(
-            other().await.unwrap(),
-            config(dir.path(), 1, taken, alone(1)),
-            forever(),
-        )
-        .await,
-    );
+    let error = words(run_on(other().await.unwrap(), config(dir.path(), 1, taken), forever()).await);
     assert!(error.contains("in use"), "{error}");
     drop(first);
-}
-
-#[tokio::test]
-async fn answers_do_not_wait_for_acknowledgements() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let _client = tokio::net::TcpStream::connect(listener.local_addr().unwrap())
-        .await
-        .unwrap();
-    let served = incoming(listener).next().await.unwrap().unwrap();
-    assert!(served.nodelay().unwrap());
 }

@@ -6,21 +6,21 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use cairn_proto::control::Code;
 use cairn_proto::control::v1::RaftPiece;
 use cairn_proto::control::v1::members_client::MembersClient;
-use cairn_proto::control::{CODE_KEY, Code, TOKEN_KEY};
 use cairn_proto::ids::ClusterId;
 use tokio::runtime;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
 use tonic::transport::Endpoint;
-use tonic::{Request, Status};
 
 use super::driver::{Event, Handle, Myself};
+use crate::client::{Connector, code_of};
 use crate::limits::{META_MEMBERS_MAX, OUTGOING_BYTES_MAX, OUTGOING_MAX, PIECE_BYTES_MAX};
 use crate::state::Refusal;
 
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a piece may wait for room on the wire before the connection is held for dead.
 const SEND_TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause after a connection has ended: the first and the longest.
@@ -45,7 +45,6 @@ pub(super) struct Transport {
     runtime: runtime::Handle,
     handle: Handle,
     myself: Myself,
-    token: String,
     peers: BTreeMap<u64, Peer>,
     /// Where members said that they are, for those that the state does not know yet.
     learned: BTreeMap<u64, String>,
@@ -53,13 +52,12 @@ pub(super) struct Transport {
 
 impl Transport {
     /// Must be called within a runtime: that is where the connections live.
-    pub(super) fn new(handle: Handle, myself: Myself, token: String) -> Transport {
+    pub(super) fn new(handle: Handle, myself: Myself) -> Transport {
         let runtime = runtime::Handle::current();
         Transport {
             runtime,
             handle,
             myself,
-            token,
             peers: BTreeMap::new(),
             learned: BTreeMap::new(),
         }
@@ -110,7 +108,6 @@ impl Transport {
             queued_bytes: queued_bytes.clone(),
             handle: self.handle.clone(),
             myself: self.myself.clone(),
-            token: self.token.clone(),
         };
         self.runtime.spawn(link.run());
         Peer {
@@ -128,7 +125,6 @@ struct Link {
     queued_bytes: Arc<AtomicUsize>,
     handle: Handle,
     myself: Myself,
-    token: String,
 }
 
 impl Link {
@@ -170,21 +166,15 @@ impl Link {
         };
         let endpoint = Endpoint::from_shared(format!("http://{}", self.address)).map_err(invalid)?;
         let endpoint = endpoint
-            .connect_timeout(CONNECT_TIMEOUT)
-            .tcp_nodelay(true)
             .http2_keep_alive_interval(KEEPALIVE.0)
             .keep_alive_timeout(KEEPALIVE.1);
         let channel = endpoint
-            .connect()
+            .connect_with_connector(Connector::new(&self.myself.identity, &self.myself.identity.key()))
             .await
             .map_err(|error| (Status::from_error(Box::new(error)), false))?;
         let (pieces, stream) = mpsc::channel(PIECES_MAX);
-        let mut request = Request::new(ReceiverStream::new(stream));
-        if let Ok(token) = self.token.parse() {
-            request.metadata_mut().insert(TOKEN_KEY, token);
-        }
         let mut client = MembersClient::new(channel);
-        let call = client.deliver(request);
+        let call = client.deliver(ReceiverStream::new(stream));
         tokio::pin!(call);
         let mut sent = false;
         loop {
@@ -231,12 +221,7 @@ impl Link {
     }
 
     fn explain(&self, status: &Status) {
-        let code = status
-            .metadata()
-            .get(CODE_KEY)
-            .and_then(|value| value.to_str().ok())
-            .and_then(Code::from_text);
-        match code {
+        match code_of(status) {
             Some(Code::InvalidMember) => {
                 let refusal = Refusal::new(Code::InvalidMember, status.message());
                 // If the queue is full it is said again at the next attempt.

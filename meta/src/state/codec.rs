@@ -3,6 +3,8 @@
 
 use cairn_proto::codec::{DecodeError, Put, Reader};
 use cairn_proto::ids::*;
+use cairn_proto::keys::Fingerprint;
+use cairn_trust::Roles;
 
 use crate::limits::COMMAND_BYTES_MAX;
 
@@ -59,7 +61,7 @@ macro_rules! newtypes {
     };
 }
 
-newtypes! { ClusterId DeviceUuid ClientId VolumeId GroupIndex Incarnation Epoch Layer NodeId CommitSeq }
+newtypes! { ClusterId DeviceUuid ClientId VolumeId GroupIndex Incarnation Epoch Layer NodeId CommitSeq Fingerprint Roles }
 
 impl Code for bool {
     fn encode(&self, out: &mut Vec<u8>) {
@@ -71,7 +73,7 @@ impl Code for bool {
     }
 }
 
-impl Code for [u8; 16] {
+impl<const N: usize> Code for [u8; N] {
     fn encode(&self, out: &mut Vec<u8>) {
         out.put_bytes(self);
     }

@@ -1,15 +1,19 @@
 //! The commands of the state machine and their encoding, final since format 1.
 //!
-//! `u8` format (1), `u16` tag, `u64` the proposer's Unix time in milliseconds, then the fields of the record. A command
-//! that needs other fields gets a new tag; tags are never used again. A tag that is not known is refused: at the
+//! `u8` format (1), `u16` tag, `u64` the proposer's Unix time in milliseconds, the caller, then the fields of the record.
+//! A command that needs other fields gets a new tag; tags are never used again. A tag that is not known is refused: at the
 //! proposer as an error, in the log as a reason to stop, since skipping it would let members differ.
 
 use cairn_proto::codec::{DecodeError, Put, Reader};
 use cairn_proto::ids::*;
 
 use crate::limits::COMMAND_BYTES_MAX;
+use crate::state::access::Caller;
 use crate::state::codec::{Code, record};
 use crate::state::model::{FailureDomain, Spread, VolumeKey};
+pub use crate::state::principals::{
+    AssignDevice, CreatePrincipal, FinishRotation, NoteKeyUsed, RevokePrincipal, RotatePrincipal,
+};
 
 /// The format of every command so far.
 pub const COMMAND_FORMAT: u8 = 1;
@@ -134,6 +138,8 @@ record! {
     pub struct CreateVolume {
         /// Its name.
         pub name: String,
+        /// Its tenant; empty for none.
+        pub tenant: String,
         /// A multiple of 4096.
         pub size_bytes: u64,
         /// `R`.
@@ -267,7 +273,7 @@ record! {
 record! {
     /// Adds a metadata server. Travels as a Raft configuration change.
     pub struct AddMember {
-        /// Above every id that was ever used.
+        /// An id that was never used.
         pub id: u64,
         /// `host:port`.
         pub address: String,
@@ -364,6 +370,14 @@ record! {
     }
 }
 
+record! {
+    /// Writes an event: the caller reads a volume beside its holder.
+    pub struct NoteProbe {
+        /// Which volume.
+        pub volume: Selector,
+    }
+}
+
 macro_rules! commands {
     ($($(#[$doc:meta])* $name:ident = $tag:literal,)*) => {
         /// A change of the state.
@@ -437,6 +451,20 @@ commands! {
     SetVolumeKey = 18,
     /// Replaces the wrapping of that key.
     RekeyVolume = 19,
+    /// Registers a principal.
+    CreatePrincipal = 20,
+    /// Gives a principal a second key.
+    RotatePrincipal = 21,
+    /// Notes that the new key is in use.
+    NoteKeyUsed = 22,
+    /// Revokes the old key.
+    FinishRotation = 23,
+    /// Shuts a principal out.
+    RevokePrincipal = 24,
+    /// Lets another principal serve a device.
+    AssignDevice = 25,
+    /// Notes who reads a volume beside its holder.
+    NoteProbe = 26,
 }
 
 /// Why bytes are no command.
@@ -486,6 +514,8 @@ impl std::error::Error for CommandError {}
 pub struct Logged {
     /// The proposer's Unix time in milliseconds: the only time the state machine knows.
     pub time_ms: u64,
+    /// Who asked for it; `None` for the leader's own work.
+    pub by: Option<Caller>,
     /// What to do.
     pub command: Command,
 }
@@ -497,6 +527,7 @@ impl Logged {
         let mut out = vec![COMMAND_FORMAT];
         out.put_u16(self.command.tag().0);
         out.put_u64(self.time_ms);
+        self.by.encode(&mut out);
         self.command.encode_body(&mut out);
         if out.len() > COMMAND_BYTES_MAX {
             return Err(CommandError::TooLarge(out.len()));
@@ -518,8 +549,9 @@ impl Logged {
             return Err(CommandError::Unknown { format, tag });
         }
         let time_ms = reader.u64()?;
+        let by = Code::decode(&mut reader)?;
         let command = Command::decode_body(tag, &mut reader)?;
         reader.finish()?;
-        Ok(Logged { time_ms, command })
+        Ok(Logged { time_ms, by, command })
     }
 }

@@ -12,7 +12,7 @@ use crate::state::model::{Device, DeviceState, Node, State};
 use crate::state::{DeviceOutcome, Outcome, Refusal, is_name};
 
 impl State {
-    pub(super) fn register_node(&mut self, time_ms: u64, command: &RegisterNode) -> Result<Outcome, Refusal> {
+    pub(super) fn register_node(&mut self, time_ms: u64, by: &str, command: &RegisterNode) -> Result<Outcome, Refusal> {
         check_node(command)?;
         if command.feature_level < self.feature_level {
             return Err(Refusal::new(
@@ -25,6 +25,11 @@ impl State {
         }
         let known = self.nodes.iter().find(|(_, node)| node.name == command.name);
         let id = match known {
+            Some((_, node)) if node.principal != by && self.principals.contains_key(&node.principal) => {
+                let (name, owner) = (&node.name, &node.principal);
+                let words = format!("node `{name}` belongs to `{owner}`: use that credential, or another --name");
+                return Err(Refusal::new(Code::Denied, words));
+            }
             Some((id, _)) => *id,
             None if self.nodes.len() >= NODES_MAX => {
                 return Err(Refusal::new(
@@ -40,6 +45,7 @@ impl State {
         let node = Node {
             draining: self.nodes.get(&id).and_then(|node| node.draining.clone()),
             name: command.name.clone(),
+            principal: by.to_string(),
             run: command.run,
             domain: command.domain.clone(),
             version: command.version.clone(),
@@ -105,6 +111,7 @@ impl State {
         };
         let record = Device {
             node,
+            principal: self.nodes[&node].principal.clone(),
             addresses: device.addresses.clone(),
             capacity_bytes: device.capacity_bytes,
             used_bytes: device.used_bytes,
@@ -176,6 +183,17 @@ impl State {
                 ),
             ));
         }
+        // 1. After a power cut all nodes are silent. 2. A broken-into node registers their devices as its own. 3. It
+        // holds every copy of their groups, or has declared them all formatted.
+        let by = &self.nodes[&node].principal;
+        if let Some((_, known)) = self.devices_with(id.uuid).find(|(_, known)| known.principal != *by) {
+            let words = format!(
+                "device {id} belongs to `{}`: if the disk was moved, run `cairn access assign-device {} {by}`, and \
+                 start this node again",
+                known.principal, id.uuid
+            );
+            return Err(Refusal::new(Code::Denied, words));
+        }
         let elsewhere = self.devices_with(id.uuid).find(|(_, known)| {
             let in_use = matches!(known.state, DeviceState::Active | DeviceState::Failed);
             known.node != node && in_use && !device.displace
@@ -203,7 +221,12 @@ impl State {
             ));
         }
         for report in &command.devices {
-            let Some(device) = self.devices.get_mut(&report.id) else {
+            // A report that was on its way must not revive the device of a revoked node.
+            let is_shut_out = self
+                .devices
+                .get(&report.id)
+                .is_some_and(|device| self.is_shut_out(device));
+            let Some(device) = self.devices.get_mut(&report.id).filter(|_| !is_shut_out) else {
                 continue;
             };
             device.capacity_bytes = report.capacity_bytes;
@@ -231,11 +254,11 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    fn devices_with(&self, uuid: DeviceUuid) -> impl Iterator<Item = (&DeviceId, &Device)> {
+    pub(crate) fn devices_with(&self, uuid: DeviceUuid) -> impl Iterator<Item = (&DeviceId, &Device)> {
         self.devices.range(formats(uuid))
     }
 
-    fn formats_of_mut(&mut self, uuid: DeviceUuid) -> impl Iterator<Item = (&DeviceId, &mut Device)> {
+    pub(super) fn formats_of_mut(&mut self, uuid: DeviceUuid) -> impl Iterator<Item = (&DeviceId, &mut Device)> {
         self.devices.range_mut(formats(uuid))
     }
 }

@@ -8,6 +8,7 @@ use std::ops::Bound;
 use cairn_proto::ids::*;
 
 use crate::limits::{EVENTS_KEPT, TEXT_BYTES_MAX};
+use crate::state::access::Caller;
 use crate::state::codec::{numbered, record};
 use crate::state::model::State;
 
@@ -74,6 +75,18 @@ numbered! {
         VolumeKeySet = 29,
         /// The key of a volume was wrapped anew.
         VolumeRekeyed = 30,
+        /// A credential was created.
+        PrincipalCreated = 31,
+        /// A credential has got a new key.
+        PrincipalRotated = 32,
+        /// The old key of a credential was revoked.
+        RotationFinished = 33,
+        /// A credential was revoked.
+        PrincipalRevoked = 34,
+        /// Another principal may serve a device.
+        DeviceAssigned = 35,
+        /// Somebody reads a volume beside its holder.
+        Probed = 36,
     }
 }
 
@@ -86,6 +99,12 @@ impl EventKind {
             EventKind::VolumeDeleted => "volume-deleted",
             EventKind::VolumeKeySet => "volume-key-set",
             EventKind::VolumeRekeyed => "volume-rekeyed",
+            EventKind::PrincipalCreated => "credential-created",
+            EventKind::PrincipalRotated => "credential-rotated",
+            EventKind::RotationFinished => "rotation-finished",
+            EventKind::PrincipalRevoked => "credential-revoked",
+            EventKind::DeviceAssigned => "device-assigned",
+            EventKind::Probed => "probed",
             EventKind::Attached => "attached",
             EventKind::TakenOver => "taken-over",
             EventKind::Detached => "detached",
@@ -136,6 +155,10 @@ record! {
         pub message: String,
         /// Why, for people; may be empty.
         pub cause: String,
+        /// The volume's tenant.
+        pub tenant: String,
+        /// Whose call caused it; `None` for the leader's own work.
+        pub by: Option<Caller>,
     }
 }
 
@@ -152,6 +175,8 @@ impl Event {
             node: None,
             message: message.into(),
             cause: String::new(),
+            tenant: String::new(),
+            by: None,
         }
     }
 
@@ -183,6 +208,9 @@ impl State {
     pub(super) fn note(&mut self, mut event: Event) {
         event.message = bounded(event.message);
         event.cause = bounded(event.cause);
+        if let Some(volume) = event.volume.and_then(|id| self.volumes.get(&id)) {
+            event.tenant.clone_from(&volume.tenant);
+        }
         self.last_event += 1;
         self.events.insert(self.last_event, event);
         while self.events.len() > EVENTS_KEPT {

@@ -22,20 +22,24 @@ impl State {
                 command.address.escape_debug()
             ));
         }
-        if let Some(known) = self.members.get(&command.id) {
+        let (id, highest) = (
+            command.id,
+            self.members.keys().chain(&self.former_members).max().unwrap_or(&0),
+        );
+        if let Some(known) = self.members.get(&id) {
             // The same again, after a lost answer.
             if known.address == command.address && known.directory == command.directory {
                 return Ok(());
             }
             return refuse(format!(
-                "metadata server {} is {} already: choose an id above {}",
-                command.id, known.address, self.last_member
+                "the cluster knows metadata server {id} at {} with another directory or address: join with an id above \
+                 {highest}; if server {id} has lost its log, first run `cairn meta remove {id}`",
+                known.address
             ));
         }
-        if command.id <= self.last_member {
+        if id == 0 || self.was_member(id) {
             return refuse(format!(
-                "id {} was used before, and a member that was removed can't come back: choose an id above {}",
-                command.id, self.last_member
+                "id {id} was used before, and a member that was removed can't come back: choose an id above {highest}"
             ));
         }
         if self.members.len() >= META_MEMBERS_MAX {
@@ -57,7 +61,6 @@ impl State {
             let message = format!("metadata server {id} at {address} was added");
             self.note(Event::new(time_ms, EventKind::MemberAdded, message));
         }
-        self.last_member = self.last_member.max(command.id);
         Ok(Outcome::Done)
     }
 
@@ -67,7 +70,7 @@ impl State {
     /// It may not.
     pub fn check_remove_member(&self, command: &RemoveMember) -> Result<(), Refusal> {
         let id = command.id;
-        if id == 0 || id > self.last_member {
+        if !self.members.contains_key(&id) && !self.was_member(id) {
             return Err(Refusal::new(
                 Code::InvalidMember,
                 format!("there never was a metadata server {id}"),
@@ -85,6 +88,7 @@ impl State {
     pub(super) fn remove_member(&mut self, time_ms: u64, command: &RemoveMember) -> Result<Outcome, Refusal> {
         self.check_remove_member(command)?;
         if let Some(member) = self.members.remove(&command.id) {
+            self.former_members.push(command.id);
             let message = format!("metadata server {} at {} was removed", command.id, member.address);
             self.note(Event::new(time_ms, EventKind::MemberRemoved, message));
         }

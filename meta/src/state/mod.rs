@@ -3,6 +3,9 @@
 //! No clock, no randomness, no I/O: equal commands in equal order give equal bytes on every member. What depends on the
 //! moment (time, who seems dead) is an argument inside the command.
 
+pub mod access;
+#[cfg(test)]
+pub(crate) mod access_tests;
 pub(crate) mod codec;
 pub mod command;
 pub(crate) mod devices;
@@ -15,6 +18,7 @@ mod healing_tests;
 mod members;
 pub mod model;
 pub(crate) mod placement;
+pub mod principals;
 #[cfg(test)]
 mod properties;
 pub mod snapshot;
@@ -69,6 +73,8 @@ pub enum Outcome {
     Done,
     /// The volume as it is now, or as it was when it was deleted.
     Volume(VolumeId, Volume),
+    /// The principal as it is now, or as it was when it was revoked.
+    Principal(principals::Principal),
     /// A grant, with the groups as of its commit.
     Attached {
         /// Which volume.
@@ -110,15 +116,20 @@ impl State {
             ));
         }
         let time_ms = logged.time_ms;
+        if let Some(caller) = &logged.by {
+            self.authorize(caller, time_ms, &logged.command)?;
+        }
+        let by = logged.by.as_ref().map_or("", |caller| &caller.name);
+        let first_event = self.last_event + 1;
         let outcome = match &logged.command {
             Command::InitCluster(command) => self.init_cluster(command),
             Command::RaiseFeatureLevel(command) => self.raise_feature_level(command),
-            Command::RegisterNode(command) => self.register_node(time_ms, command),
+            Command::RegisterNode(command) => self.register_node(time_ms, by, command),
             Command::ReportDevices(command) => self.report_devices(time_ms, command),
             Command::CreateVolume(command) => self.create_volume(time_ms, command),
             Command::GrowVolume(command) => self.grow_volume(time_ms, command),
             Command::DeleteVolume(command) => self.delete_volume(time_ms, command),
-            Command::Attach(command) => self.attach(time_ms, command),
+            Command::Attach(command) => self.attach(time_ms, by, command),
             Command::Detach(command) => self.detach(time_ms, command),
             Command::SetVolumeKey(command) => self.set_volume_key(time_ms, command),
             Command::RekeyVolume(command) => self.rekey_volume(time_ms, command),
@@ -130,7 +141,17 @@ impl State {
             Command::NoteDevices(command) => self.note_devices(time_ms, command),
             Command::MoveMember(command) => self.move_member(time_ms, command),
             Command::DrainNode(command) => self.drain_node(time_ms, command),
+            Command::CreatePrincipal(command) => self.create_principal(time_ms, command),
+            Command::RotatePrincipal(command) => self.rotate_principal(time_ms, command),
+            Command::NoteKeyUsed(command) => self.note_key_used(command),
+            Command::FinishRotation(command) => self.finish_rotation(time_ms, command),
+            Command::RevokePrincipal(command) => self.revoke_principal(time_ms, command),
+            Command::AssignDevice(command) => self.assign_device(time_ms, command),
+            Command::NoteProbe(command) => self.note_probe(time_ms, by, command),
         };
+        for (_, event) in self.events.range_mut(first_event..) {
+            event.by.clone_from(&logged.by);
+        }
         debug_assert_eq!(self.check_invariants(), Ok(()), "after {:?}", logged.command);
         outcome
     }

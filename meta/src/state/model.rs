@@ -5,10 +5,12 @@ use std::collections::BTreeMap;
 use cairn_proto::checksum::ChecksumAlgorithm;
 use cairn_proto::codec::{DecodeError, Reader};
 use cairn_proto::ids::*;
+use cairn_proto::keys::Fingerprint;
 use cairn_proto::quorum::Quorums;
 
 use crate::state::codec::{Code, numbered, record};
 use crate::state::events::Event;
+use crate::state::principals::Principal;
 
 record! {
     /// Where a device stands, from the outside in; the device itself is the innermost level. Empty is not told apart.
@@ -55,6 +57,8 @@ record! {
     pub struct Holder {
         /// One run of a client process.
         pub client: ClientId,
+        /// The principal that runs it.
+        pub principal: String,
         /// What it says of itself, for people.
         pub address: String,
         /// Under which grant.
@@ -81,6 +85,8 @@ record! {
     pub struct Volume {
         /// Unique among the volumes there are.
         pub name: String,
+        /// Fixed at creation; empty for none.
+        pub tenant: String,
         /// A multiple of 4096.
         pub size_bytes: u64,
         /// Fixed at creation.
@@ -148,6 +154,8 @@ record! {
     pub struct Device {
         /// Who serves it.
         pub node: NodeId,
+        /// The only principal that may serve it.
+        pub principal: String,
         /// `host:port` of its data plane, best first.
         pub addresses: Vec<String>,
         /// Bytes that it can hold.
@@ -184,6 +192,8 @@ record! {
     pub struct Node {
         /// As the operator names hosts apart.
         pub name: String,
+        /// The principal that runs it.
+        pub principal: String,
         /// The run of its process that registered last.
         pub run: [u8; 16],
         /// Where its devices stand.
@@ -231,7 +241,11 @@ pub struct State {
     /// Counts what may have made copies superfluous, for the same purpose: a member was replaced, or a group has got
     /// all its copies back.
     pub(crate) releases: u64,
-    pub(crate) last_member: u64,
+    /// Ids of the metadata servers that were removed.
+    pub(crate) former_members: Vec<u64>,
+    pub(crate) principals: BTreeMap<String, Principal>,
+    /// Revoked keys, the oldest first. The list only grows.
+    pub(crate) revoked: Vec<Fingerprint>,
     pub(crate) volumes: BTreeMap<VolumeId, Volume>,
     pub(crate) groups: BTreeMap<GroupId, Group>,
     pub(crate) devices: BTreeMap<DeviceId, Device>,
@@ -258,10 +272,8 @@ impl Code for ChecksumAlgorithm {
 impl State {
     /// The state before the first command of a cluster that begins with these metadata servers.
     pub fn new(members: BTreeMap<u64, Member>) -> State {
-        let last_member = members.last_key_value().map_or(0, |(id, _)| *id);
         State {
             members,
-            last_member,
             ..State::default()
         }
     }
@@ -313,7 +325,7 @@ impl State {
 
     /// Whether a metadata server with this id was removed.
     pub fn was_member(&self, id: u64) -> bool {
-        id <= self.last_member && !self.members.contains_key(&id)
+        self.former_members.contains(&id)
     }
 
     /// The volumes by name.

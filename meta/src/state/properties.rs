@@ -92,6 +92,7 @@ fn any_command() -> impl Strategy<Value = Command> {
                 let spread = Spread::Device;
                 let kek = (name != "a").then(|| "k".to_string());
                 CreateVolume {
+                    tenant: String::new(),
                     name,
                     size_bytes,
                     replicas,
@@ -269,7 +270,7 @@ proptest! {
 
     #[test]
     fn commands_round_trip(time_ms: u64, command in any_command()) {
-        let logged = Logged { time_ms, command };
+        let logged = Logged { time_ms, by: None, command };
         let bytes = logged.encode().unwrap();
         prop_assert_eq!(Logged::decode(&bytes), Ok(logged));
         for cut in 0..bytes.len() {

@@ -61,7 +61,9 @@ impl State {
         self.last_node.encode(&mut out);
         self.deletions.encode(&mut out);
         self.releases.encode(&mut out);
-        self.last_member.encode(&mut out);
+        self.former_members.encode(&mut out);
+        self.principals.encode(&mut out);
+        self.revoked.encode(&mut out);
         self.volumes.encode(&mut out);
         self.groups.encode(&mut out);
         self.devices.encode(&mut out);
@@ -100,7 +102,9 @@ impl State {
             last_node: Code::decode(&mut reader)?,
             deletions: Code::decode(&mut reader)?,
             releases: Code::decode(&mut reader)?,
-            last_member: Code::decode(&mut reader)?,
+            former_members: Code::decode(&mut reader)?,
+            principals: Code::decode(&mut reader)?,
+            revoked: Code::decode(&mut reader)?,
             volumes: Code::decode(&mut reader)?,
             groups: Code::decode(&mut reader)?,
             devices: Code::decode(&mut reader)?,

@@ -53,6 +53,7 @@ pub(crate) fn create(name: &str, size_bytes: u64) -> CreateVolume {
         write_quorum: 2,
         min_copies_one: false,
         kek: None,
+        tenant: String::new(),
         spread: Spread::Host,
         silent: vec![],
     }
@@ -101,6 +102,7 @@ impl Fixture {
     pub(crate) fn apply(&mut self, command: impl Into<Command>) -> Result<Outcome, Refusal> {
         let before = self.0.clone();
         let result = self.0.apply(&Logged {
+            by: None,
             time_ms: 5,
             command: command.into(),
         });
@@ -606,6 +608,7 @@ fn bounds_hold() {
     let mut oversized = node("n1", [""; 3], vec![]);
     oversized.version = "x".repeat(COMMAND_BYTES_MAX);
     let logged = Logged {
+        by: None,
         time_ms: 0,
         command: oversized.into(),
     };
@@ -615,6 +618,7 @@ fn bounds_hold() {
 #[test]
 fn later_formats_and_unknown_tags_are_refused_with_words() {
     let bytes = Logged {
+        by: None,
         time_ms: 1,
         command: RemoveMember { id: 2 }.into(),
     }
@@ -710,6 +714,7 @@ fn the_encoding_of_commands_does_not_change() {
         after: Generation::new(4),
     };
     let bytes = Logged {
+        by: None,
         time_ms: 3,
         command: attach.into(),
     }

@@ -8,11 +8,12 @@ use cairn_proto::limits::{
 };
 use cairn_proto::units::ByteSize;
 
-use crate::limits::{TEXT_BYTES_MAX, VOLUMES_MAX};
-use crate::state::command::{Attach, CreateVolume, DeleteVolume, Detach, GrowVolume, Selector};
+use crate::limits::{TENANT_BYTES_MAX, TEXT_BYTES_MAX, VOLUMES_MAX};
+use crate::state::command::{Attach, CreateVolume, DeleteVolume, Detach, GrowVolume, NoteProbe, Selector};
 use crate::state::events::{Event, EventKind};
 use crate::state::model::{Group, Holder, State, Volume, VolumeKey};
-use crate::state::{Outcome, Refusal, is_name, placement};
+use crate::state::principals::check_name;
+use crate::state::{Outcome, Refusal, placement};
 
 /// How many groups a volume of this size gets: one for each [`BYTES_PER_GROUP`], at least one.
 pub(crate) fn group_count(size_bytes: u64) -> GroupCount {
@@ -40,6 +41,11 @@ fn check_size(size_bytes: u64) -> Result<(), Refusal> {
     Ok(())
 }
 
+pub(super) fn not_found(selector: &Selector) -> Refusal {
+    let words = format!("there is no volume {selector}: see which there are with `cairn volume list`");
+    Refusal::new(Code::VolumeNotFound, words)
+}
+
 impl State {
     /// The volume that is meant.
     ///
@@ -51,12 +57,9 @@ impl State {
             Selector::Name(name) => self.names.get(name).copied(),
         };
         let found = id.and_then(|id| self.volumes.get_key_value(&id));
-        found.map(|(id, volume)| (*id, volume)).ok_or_else(|| {
-            Refusal::new(
-                Code::VolumeNotFound,
-                format!("there is no volume {selector}: see which there are with `cairn volume list`"),
-            )
-        })
+        found
+            .map(|(id, volume)| (*id, volume))
+            .ok_or_else(|| not_found(selector))
     }
 
     pub(super) fn find_mut(&mut self, selector: &Selector) -> Result<(VolumeId, &mut Volume), Refusal> {
@@ -67,16 +70,9 @@ impl State {
 
     pub(super) fn create_volume(&mut self, time_ms: u64, command: &CreateVolume) -> Result<Outcome, Refusal> {
         let name = &command.name;
-        if !is_name(name, VOLUME_NAME_BYTES_MAX) {
-            let name: String = name.chars().take(40).collect();
-            return Err(Refusal::new(
-                Code::InvalidName,
-                format!(
-                    "`{}` can't name a volume: use 1 to {VOLUME_NAME_BYTES_MAX} letters, digits, `-`, `_`, `.`, and \
-                     begin with a letter or a digit",
-                    name.escape_debug()
-                ),
-            ));
+        check_name(name, "volume", VOLUME_NAME_BYTES_MAX)?;
+        if !command.tenant.is_empty() {
+            check_name(&command.tenant, "tenant", TENANT_BYTES_MAX)?;
         }
         check_size(command.size_bytes)?;
         check_copies(command.replicas, command.write_quorum)?;
@@ -117,6 +113,7 @@ impl State {
         }
         let volume = Volume {
             name: name.clone(),
+            tenant: command.tenant.clone(),
             size_bytes: command.size_bytes,
             group_count,
             replicas: command.replicas,
@@ -194,12 +191,13 @@ impl State {
             .as_ref()
             .filter(|holder| !holder.repair_worker)
             .map_or(String::new(), |holder| format!("by force: {} held it", say(holder)));
-        let event = Event::new(time_ms, EventKind::VolumeDeleted, message).because(cause);
+        let mut event = Event::new(time_ms, EventKind::VolumeDeleted, message).because(cause);
+        event.tenant.clone_from(&volume.tenant);
         self.note(event.of_volume(id, &volume.name));
         Ok(Outcome::Volume(id, volume))
     }
 
-    pub(super) fn attach(&mut self, time_ms: u64, command: &Attach) -> Result<Outcome, Refusal> {
+    pub(super) fn attach(&mut self, time_ms: u64, by: &str, command: &Attach) -> Result<Outcome, Refusal> {
         if command.address.len() > TEXT_BYTES_MAX {
             return Err(Refusal::new(
                 Code::InvalidArgument,
@@ -217,12 +215,13 @@ impl State {
             ));
         }
         let in_the_way = |holder: &&Holder| {
+            // Client ids are no secret, so the principal must be the same too.
+            let is_same = holder.client == command.client && holder.principal == by;
             if command.repair_worker {
                 // Whatever it is called, and however hard it asks: a living guest is never fenced by a repair worker.
-                !(holder.repair_worker && holder.client == command.client)
-                    && command.displace != Some(holder.generation)
+                !(holder.repair_worker && is_same) && command.displace != Some(holder.generation)
             } else {
-                holder.client != command.client && !holder.repair_worker && !command.force
+                !is_same && !holder.repair_worker && !command.force
             }
         };
         if let Some(holder) = volume.holder.as_ref().filter(in_the_way) {
@@ -250,6 +249,7 @@ impl State {
         volume.copies_equal = false;
         let former = volume.holder.replace(Holder {
             client: command.client,
+            principal: by.to_string(),
             address: command.address.clone(),
             generation,
             since_ms: time_ms,
@@ -259,6 +259,13 @@ impl State {
         self.note(attached(time_ms, command, former.as_ref(), &volume).of_volume(id, &volume.name));
         let groups = self.groups_of(id).map(|(_, group)| group.clone()).collect();
         Ok(Outcome::Attached { id, volume, groups })
+    }
+
+    pub(super) fn note_probe(&mut self, time_ms: u64, by: &str, command: &NoteProbe) -> Result<Outcome, Refusal> {
+        let (id, volume) = self.find(&command.volume)?;
+        let message = format!("`{by}` may read volume `{}` beside its holder", volume.name);
+        self.note(Event::new(time_ms, EventKind::Probed, message).of_volume(id, &volume.name));
+        Ok(Outcome::Done)
     }
 
     pub(super) fn detach(&mut self, time_ms: u64, command: &Detach) -> Result<Outcome, Refusal> {

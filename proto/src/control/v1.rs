@@ -67,6 +67,12 @@ pub struct Device {
     /// As its node said to this leader; absent while it has said nothing.
     #[prost(message, optional, tag = "14")]
     pub scrub: ::core::option::Option<DeviceScrub>,
+    /// Fingerprints of the one or two keys that its node may show; none if they are revoked.
+    #[prost(bytes = "vec", repeated, tag = "20")]
+    pub keys: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    /// Its signed device card; only beside groups, and only if it has keys.
+    #[prost(bytes = "vec", tag = "21")]
+    pub card: ::prost::alloc::vec::Vec<u8>,
 }
 /// How the verification of a device is. Times are seconds since 1970 by the node's clock, zero where not known. Counts of
 /// blocks are of 4096 bytes.
@@ -130,6 +136,9 @@ pub struct Node {
     /// An operator wants it to hold nothing.
     #[prost(bool, tag = "8")]
     pub draining: bool,
+    /// The principal that runs it.
+    #[prost(string, tag = "20")]
+    pub principal: ::prost::alloc::string::String,
 }
 /// Who may write a volume.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -149,6 +158,9 @@ pub struct Holder {
     /// Whether it only repairs the volume; it gives way to everybody else.
     #[prost(bool, tag = "5")]
     pub repair_worker: bool,
+    /// The principal that runs the client.
+    #[prost(string, tag = "20")]
+    pub principal: ::prost::alloc::string::String,
 }
 /// A volume.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -192,6 +204,9 @@ pub struct Volume {
     /// Absent for a volume without encryption.
     #[prost(message, optional, tag = "13")]
     pub key: ::core::option::Option<VolumeKey>,
+    /// Fixed at creation; empty for none.
+    #[prost(string, tag = "20")]
+    pub tenant: ::prost::alloc::string::String,
 }
 /// The key of an encrypted volume, wrapped under a key-encryption key (KEK) that only clients have.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -335,6 +350,168 @@ impl WriteCache {
         }
     }
 }
+/// The owner of a credential.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Principal {
+    /// 1 to 64 of letters, digits, `-`, `_`, `.`; the first is a letter or a digit.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Of `operator`, `observer`, `hypervisor`, `provisioner`, `backup`, `node`, `meta`, `guest`.
+    #[prost(string, repeated, tag = "2")]
+    pub roles: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Empty for all.
+    #[prost(string, repeated, tag = "3")]
+    pub tenants: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The volumes of a guest.
+    #[prost(fixed64, repeated, tag = "4")]
+    pub volume_ids: ::prost::alloc::vec::Vec<u64>,
+    /// DNS names and IP addresses in its certificate.
+    #[prost(string, repeated, tag = "5")]
+    pub hosts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Fingerprints of 32 bytes, the newest first. Two during a rotation.
+    #[prost(bytes = "vec", repeated, tag = "6")]
+    pub keys: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    /// During a rotation: the new key has made a call, so the old one is revoked in about an hour.
+    #[prost(bool, tag = "7")]
+    pub new_key_used: bool,
+    /// When the newest key was registered.
+    #[prost(uint64, tag = "8")]
+    pub created_unix_ms: u64,
+    /// Absent for never.
+    #[prost(uint64, optional, tag = "9")]
+    pub expires_unix_ms: ::core::option::Option<u64>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CreatePrincipalRequest {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Ed25519, 32 bytes. The private key stays with the caller.
+    #[prost(bytes = "vec", tag = "2")]
+    pub public_key: ::prost::alloc::vec::Vec<u8>,
+    #[prost(string, repeated, tag = "3")]
+    pub roles: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// At most 16; empty for all.
+    #[prost(string, repeated, tag = "4")]
+    pub tenants: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Names of a guest's volumes, at most 16. The certificate has their ids.
+    #[prost(string, repeated, tag = "5")]
+    pub volumes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// At most 16, and 256 bytes in all.
+    #[prost(string, repeated, tag = "6")]
+    pub hosts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Absent for ever. Not with the roles `meta`, `node` and `hypervisor`.
+    #[prost(uint64, optional, tag = "7")]
+    pub lifetime_ms: ::core::option::Option<u64>,
+    /// Revokes the keys of a principal that has the name already.
+    #[prost(bool, tag = "8")]
+    pub replace: bool,
+    /// With `replace`: even if a volume stops.
+    #[prost(bool, tag = "9")]
+    pub force: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RotatePrincipalRequest {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Ed25519, 32 bytes.
+    #[prost(bytes = "vec", tag = "2")]
+    pub public_key: ::prost::alloc::vec::Vec<u8>,
+    /// Absent for as long as the last time.
+    #[prost(uint64, optional, tag = "3")]
+    pub lifetime_ms: ::core::option::Option<u64>,
+}
+/// The public parts of a credential file.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct IssuedCredential {
+    #[prost(message, optional, tag = "1")]
+    pub principal: ::core::option::Option<Principal>,
+    /// X.509, DER.
+    #[prost(bytes = "vec", tag = "2")]
+    pub certificate: ::prost::alloc::vec::Vec<u8>,
+    /// X.509, DER.
+    #[prost(bytes = "vec", tag = "3")]
+    pub root_certificate: ::prost::alloc::vec::Vec<u8>,
+    /// Addresses of the metadata servers.
+    #[prost(string, repeated, tag = "4")]
+    pub members: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FinishRotationRequest {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RevokePrincipalRequest {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Even if a volume stops without the principal's devices.
+    #[prost(bool, tag = "2")]
+    pub force: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListPrincipalsRequest {
+    /// Only names after this one; empty to begin.
+    #[prost(string, tag = "1")]
+    pub after: ::prost::alloc::string::String,
+    /// At most 1000; 0 means that.
+    #[prost(uint32, tag = "2")]
+    pub limit: u32,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListPrincipalsResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub principals: ::prost::alloc::vec::Vec<Principal>,
+    /// Whether there are more: ask again after the last name.
+    #[prost(bool, tag = "2")]
+    pub more: bool,
+    /// Length of the list of revoked keys, which has room for 16,384.
+    #[prost(uint64, tag = "3")]
+    pub revoked_keys: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RefreshCredentialRequest {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RefreshCredentialResponse {
+    /// X.509, DER.
+    #[prost(bytes = "vec", tag = "1")]
+    pub root_certificate: ::prost::alloc::vec::Vec<u8>,
+    /// Addresses of the metadata servers.
+    #[prost(string, repeated, tag = "2")]
+    pub members: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AssignDeviceRequest {
+    /// 16 bytes.
+    #[prost(bytes = "vec", tag = "1")]
+    pub uuid: ::prost::alloc::vec::Vec<u8>,
+    /// A principal with role `node`.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AssignDeviceResponse {}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AttendRequest {
+    /// As in the last notice; 0 to begin.
+    #[prost(uint32, tag = "1")]
+    pub revoked_count: u32,
+}
+/// What the leader tells a process. A notice comes at least every second.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Notice {
+    /// Fingerprints that follow those sent before; at most 1000. The list only grows.
+    #[prost(bytes = "vec", repeated, tag = "1")]
+    pub revoked: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    /// How many revoked keys the process knows with these.
+    #[prost(uint32, tag = "2")]
+    pub revoked_count: u32,
+    /// Whether more of them follow at once.
+    #[prost(bool, tag = "3")]
+    pub more: bool,
+    /// Addresses of the metadata servers.
+    #[prost(string, repeated, tag = "4")]
+    pub members: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
 /// A volume, by id or by name.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct VolumeSelector {
@@ -376,6 +553,9 @@ pub struct CreateVolumeRequest {
     /// Encrypts the volume; see VolumeKey.kek. Absent for no encryption.
     #[prost(string, optional, tag = "7")]
     pub kek: ::core::option::Option<::prost::alloc::string::String>,
+    /// At most 64 bytes. Empty for none, or for the only tenant of the caller.
+    #[prost(string, tag = "20")]
+    pub tenant: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CreateVolumeResponse {
@@ -535,6 +715,12 @@ pub struct GetGroupsRequest {
     /// Whether it is wanted too how they are. That may take a look at all groups of the cluster.
     #[prost(bool, tag = "2")]
     pub health: bool,
+    /// 16 bytes, if the holder wants its capability anew; else empty.
+    #[prost(bytes = "vec", tag = "20")]
+    pub client_id: ::prost::alloc::vec::Vec<u8>,
+    /// Whether `read_capability` is wanted. That writes an event, once an hour for each reader.
+    #[prost(bool, tag = "21")]
+    pub probe: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GetGroupsResponse {
@@ -548,9 +734,12 @@ pub struct GetGroupsResponse {
     /// How they are, as far as the leader knows; only if it was asked for.
     #[prost(message, optional, tag = "4")]
     pub health: ::core::option::Option<VolumeHealth>,
-    /// While somebody holds the volume: the right to read beside them, under their grant. See `Capability` in `cairn-proto`.
+    /// With `probe`, while somebody holds the volume: the right to read beside them, under their grant. See `Capability` in `cairn-proto`.
     #[prost(bytes = "vec", tag = "5")]
     pub read_capability: ::prost::alloc::vec::Vec<u8>,
+    /// Only for the holder's own process: the right to write, for the present size and the caller's key.
+    #[prost(bytes = "vec", tag = "20")]
+    pub capability: ::prost::alloc::vec::Vec<u8>,
 }
 /// A change of one group.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -807,6 +996,15 @@ pub struct Event {
     /// About which node, or the node of the device then; 0 for none.
     #[prost(fixed64, tag = "10")]
     pub node_id: u64,
+    /// The principal whose call caused it; empty for the work of the leader.
+    #[prost(string, tag = "20")]
+    pub by: ::prost::alloc::string::String,
+    /// The fingerprint of its key.
+    #[prost(bytes = "vec", tag = "21")]
+    pub by_key: ::prost::alloc::vec::Vec<u8>,
+    /// `host:port` that it called from.
+    #[prost(string, tag = "22")]
+    pub from: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListEventsRequest {
@@ -822,6 +1020,9 @@ pub struct ListEventsRequest {
     /// The newest ones instead of the oldest where there are more than `limit`. They come oldest first all the same.
     #[prost(bool, tag = "4")]
     pub newest: bool,
+    /// Only events that this principal caused; empty for all.
+    #[prost(string, tag = "20")]
+    pub by: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListEventsResponse {
@@ -1202,6 +1403,7 @@ pub mod control_client {
     /// What clients and operators ask of the metadata servers. Every call may be sent to any member; one that is not the
     /// leader refuses with code `not-leader` and the leader's address in the metadata `cairn-leader`, except `Status`, which
     /// each member answers for itself. Every error carries a stable code in the metadata `cairn-code`.
+    /// Connections use TLS 1.3 with certificates on both sides. `meta/src/state/access.rs` says who may call what.
     #[derive(Debug, Clone)]
     pub struct ControlClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -1704,6 +1906,202 @@ pub mod control_client {
                 .insert(GrpcMethod::new("cairn.control.v1.Control", "ListEvents"));
             self.inner.unary(req, path, codec).await
         }
+        /// What the leader tells a process that serves volumes or devices. Open it again when it ends.
+        pub async fn attend(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AttendRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::Notice>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cairn.control.v1.Control/Attend",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cairn.control.v1.Control", "Attend"));
+            self.inner.server_streaming(req, path, codec).await
+        }
+        /// Registers a key, and certifies it. The same again is no error.
+        pub async fn create_principal(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CreatePrincipalRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::IssuedCredential>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cairn.control.v1.Control/CreatePrincipal",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cairn.control.v1.Control", "CreatePrincipal"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Gives a principal a second key. The same again is no error.
+        pub async fn rotate_principal(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RotatePrincipalRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::IssuedCredential>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cairn.control.v1.Control/RotatePrincipal",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cairn.control.v1.Control", "RotatePrincipal"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Revokes the old key of a rotation now.
+        pub async fn finish_rotation(
+            &mut self,
+            request: impl tonic::IntoRequest<super::FinishRotationRequest>,
+        ) -> std::result::Result<tonic::Response<super::Principal>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cairn.control.v1.Control/FinishRotation",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cairn.control.v1.Control", "FinishRotation"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Revokes the keys of a principal. Its volumes are held by nobody, and its devices count as failed.
+        pub async fn revoke_principal(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RevokePrincipalRequest>,
+        ) -> std::result::Result<tonic::Response<super::Principal>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cairn.control.v1.Control/RevokePrincipal",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cairn.control.v1.Control", "RevokePrincipal"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// All principals, by name.
+        pub async fn list_principals(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListPrincipalsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListPrincipalsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cairn.control.v1.Control/ListPrincipals",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cairn.control.v1.Control", "ListPrincipals"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// The parts of a credential that the cluster decides.
+        pub async fn refresh_credential(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RefreshCredentialRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RefreshCredentialResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cairn.control.v1.Control/RefreshCredential",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("cairn.control.v1.Control", "RefreshCredential"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
+        /// Lets another principal serve a device.
+        pub async fn assign_device(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AssignDeviceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AssignDeviceResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cairn.control.v1.Control/AssignDevice",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cairn.control.v1.Control", "AssignDevice"));
+            self.inner.unary(req, path, codec).await
+        }
         /// How the cluster is.
         pub async fn status(
             &mut self,
@@ -1872,6 +2270,67 @@ pub mod control_server {
             tonic::Response<super::ListEventsResponse>,
             tonic::Status,
         >;
+        /// Server streaming response type for the Attend method.
+        type AttendStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::Notice, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// What the leader tells a process that serves volumes or devices. Open it again when it ends.
+        async fn attend(
+            &self,
+            request: tonic::Request<super::AttendRequest>,
+        ) -> std::result::Result<tonic::Response<Self::AttendStream>, tonic::Status>;
+        /// Registers a key, and certifies it. The same again is no error.
+        async fn create_principal(
+            &self,
+            request: tonic::Request<super::CreatePrincipalRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::IssuedCredential>,
+            tonic::Status,
+        >;
+        /// Gives a principal a second key. The same again is no error.
+        async fn rotate_principal(
+            &self,
+            request: tonic::Request<super::RotatePrincipalRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::IssuedCredential>,
+            tonic::Status,
+        >;
+        /// Revokes the old key of a rotation now.
+        async fn finish_rotation(
+            &self,
+            request: tonic::Request<super::FinishRotationRequest>,
+        ) -> std::result::Result<tonic::Response<super::Principal>, tonic::Status>;
+        /// Revokes the keys of a principal. Its volumes are held by nobody, and its devices count as failed.
+        async fn revoke_principal(
+            &self,
+            request: tonic::Request<super::RevokePrincipalRequest>,
+        ) -> std::result::Result<tonic::Response<super::Principal>, tonic::Status>;
+        /// All principals, by name.
+        async fn list_principals(
+            &self,
+            request: tonic::Request<super::ListPrincipalsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListPrincipalsResponse>,
+            tonic::Status,
+        >;
+        /// The parts of a credential that the cluster decides.
+        async fn refresh_credential(
+            &self,
+            request: tonic::Request<super::RefreshCredentialRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RefreshCredentialResponse>,
+            tonic::Status,
+        >;
+        /// Lets another principal serve a device.
+        async fn assign_device(
+            &self,
+            request: tonic::Request<super::AssignDeviceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AssignDeviceResponse>,
+            tonic::Status,
+        >;
         /// How the cluster is.
         async fn status(
             &self,
@@ -1881,6 +2340,7 @@ pub mod control_server {
     /// What clients and operators ask of the metadata servers. Every call may be sent to any member; one that is not the
     /// leader refuses with code `not-leader` and the leader's address in the metadata `cairn-leader`, except `Status`, which
     /// each member answers for itself. Every error carries a stable code in the metadata `cairn-code`.
+    /// Connections use TLS 1.3 with certificates on both sides. `meta/src/state/access.rs` says who may call what.
     #[derive(Debug)]
     pub struct ControlServer<T> {
         inner: Arc<T>,
@@ -2710,6 +3170,367 @@ pub mod control_server {
                     };
                     Box::pin(fut)
                 }
+                "/cairn.control.v1.Control/Attend" => {
+                    #[allow(non_camel_case_types)]
+                    struct AttendSvc<T: Control>(pub Arc<T>);
+                    impl<
+                        T: Control,
+                    > tonic::server::ServerStreamingService<super::AttendRequest>
+                    for AttendSvc<T> {
+                        type Response = super::Notice;
+                        type ResponseStream = T::AttendStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::AttendRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::attend(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AttendSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cairn.control.v1.Control/CreatePrincipal" => {
+                    #[allow(non_camel_case_types)]
+                    struct CreatePrincipalSvc<T: Control>(pub Arc<T>);
+                    impl<
+                        T: Control,
+                    > tonic::server::UnaryService<super::CreatePrincipalRequest>
+                    for CreatePrincipalSvc<T> {
+                        type Response = super::IssuedCredential;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CreatePrincipalRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::create_principal(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CreatePrincipalSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cairn.control.v1.Control/RotatePrincipal" => {
+                    #[allow(non_camel_case_types)]
+                    struct RotatePrincipalSvc<T: Control>(pub Arc<T>);
+                    impl<
+                        T: Control,
+                    > tonic::server::UnaryService<super::RotatePrincipalRequest>
+                    for RotatePrincipalSvc<T> {
+                        type Response = super::IssuedCredential;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RotatePrincipalRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::rotate_principal(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RotatePrincipalSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cairn.control.v1.Control/FinishRotation" => {
+                    #[allow(non_camel_case_types)]
+                    struct FinishRotationSvc<T: Control>(pub Arc<T>);
+                    impl<
+                        T: Control,
+                    > tonic::server::UnaryService<super::FinishRotationRequest>
+                    for FinishRotationSvc<T> {
+                        type Response = super::Principal;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::FinishRotationRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::finish_rotation(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = FinishRotationSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cairn.control.v1.Control/RevokePrincipal" => {
+                    #[allow(non_camel_case_types)]
+                    struct RevokePrincipalSvc<T: Control>(pub Arc<T>);
+                    impl<
+                        T: Control,
+                    > tonic::server::UnaryService<super::RevokePrincipalRequest>
+                    for RevokePrincipalSvc<T> {
+                        type Response = super::Principal;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RevokePrincipalRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::revoke_principal(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RevokePrincipalSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cairn.control.v1.Control/ListPrincipals" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListPrincipalsSvc<T: Control>(pub Arc<T>);
+                    impl<
+                        T: Control,
+                    > tonic::server::UnaryService<super::ListPrincipalsRequest>
+                    for ListPrincipalsSvc<T> {
+                        type Response = super::ListPrincipalsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListPrincipalsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::list_principals(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListPrincipalsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cairn.control.v1.Control/RefreshCredential" => {
+                    #[allow(non_camel_case_types)]
+                    struct RefreshCredentialSvc<T: Control>(pub Arc<T>);
+                    impl<
+                        T: Control,
+                    > tonic::server::UnaryService<super::RefreshCredentialRequest>
+                    for RefreshCredentialSvc<T> {
+                        type Response = super::RefreshCredentialResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RefreshCredentialRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::refresh_credential(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RefreshCredentialSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cairn.control.v1.Control/AssignDevice" => {
+                    #[allow(non_camel_case_types)]
+                    struct AssignDeviceSvc<T: Control>(pub Arc<T>);
+                    impl<
+                        T: Control,
+                    > tonic::server::UnaryService<super::AssignDeviceRequest>
+                    for AssignDeviceSvc<T> {
+                        type Response = super::AssignDeviceResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::AssignDeviceRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::assign_device(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AssignDeviceSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 "/cairn.control.v1.Control/Status" => {
                     #[allow(non_camel_case_types)]
                     struct StatusSvc<T: Control>(pub Arc<T>);
@@ -2993,7 +3814,7 @@ pub mod nodes_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// What storage nodes tell the metadata servers. Calls carry the token for `node` in the metadata `cairn-token`.
+    /// What storage nodes tell the metadata servers. Callers need role `node`, and speak only for their own devices.
     #[derive(Debug, Clone)]
     pub struct NodesClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -3189,7 +4010,7 @@ pub mod nodes_server {
             tonic::Status,
         >;
     }
-    /// What storage nodes tell the metadata servers. Calls carry the token for `node` in the metadata `cairn-token`.
+    /// What storage nodes tell the metadata servers. Callers need role `node`, and speak only for their own devices.
     #[derive(Debug)]
     pub struct NodesServer<T> {
         inner: Arc<T>,
@@ -3464,7 +4285,7 @@ pub struct RaftPiece {
 pub struct DeliverResponse {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AddMemberRequest {
-    /// Above every id that was ever used.
+    /// An id that was never used.
     #[prost(fixed64, tag = "1")]
     pub id: u64,
     /// `host:port`.
@@ -3502,7 +4323,7 @@ pub mod members_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// What metadata servers and those who add or remove them say. Calls carry the token for `member` in `cairn-token`.
+    /// What metadata servers and those who add or remove them say. Callers need role `meta`; operators may remove.
     #[derive(Debug, Clone)]
     pub struct MembersClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -3697,7 +4518,7 @@ pub mod members_server {
             tonic::Status,
         >;
     }
-    /// What metadata servers and those who add or remove them say. Calls carry the token for `member` in `cairn-token`.
+    /// What metadata servers and those who add or remove them say. Callers need role `meta`; operators may remove.
     #[derive(Debug)]
     pub struct MembersServer<T> {
         inner: Arc<T>,

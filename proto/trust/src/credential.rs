@@ -1,5 +1,6 @@
 //! The credential file: all that a host, a person or a tool needs to reach a cluster.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
@@ -11,7 +12,7 @@ use zeroize::Zeroizing;
 use crate::certificate::pem;
 use crate::limits::{ROOTS_MAX, SECRET_FILE_BYTES_MAX};
 use crate::secret_file::{self, SecretError};
-use crate::{Authority, Certificate, Claims, Peer, Role};
+use crate::{Authority, Certificate, Claims, Peer, Role, whole_file};
 
 const KEY_PREFIX: &str = "ed25519:";
 /// The DER bytes before the seed in an Ed25519 private key (RFC 8410, section 7).
@@ -117,6 +118,19 @@ impl Credential {
             line("cluster_key", "", &key.0);
         }
         text
+    }
+
+    /// Writes the file durably. A new file gets mode 0600; a file that its group may read stays so.
+    ///
+    /// # Errors
+    /// The directory can't be written.
+    pub fn save(&self, path: &Path) -> std::io::Result<()> {
+        match std::fs::symlink_metadata(path) {
+            Ok(old) if old.is_file() && old.mode() & 0o077 == 0o040 => {
+                whole_file::write_for_group(path, 0o640, Some(old.gid()), &self.text())
+            }
+            _ => whole_file::write(path, 0o600, &self.text()),
+        }
     }
 
     /// The private key as QEMU and libnbd read it.

@@ -298,7 +298,7 @@ fn start_thread(
         format,
         expect,
         listener,
-        roots: config.cluster_key.root().public().into(),
+        roots: config.meta.identity().roots().clone(),
         host: config.limits.host,
         background: config.background,
         store,

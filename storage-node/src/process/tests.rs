@@ -15,7 +15,8 @@ use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
-use cairn_meta::config::{MetaConfig, MetaStart};
+use cairn_meta::Founding;
+use cairn_meta::config::MetaConfig;
 use cairn_proto::buffer::BlockBuf;
 use cairn_proto::capability::{Capability, ClusterKey, Grant, Rights};
 use cairn_proto::checksum::range_checksums;
@@ -26,6 +27,7 @@ use cairn_proto::keys::Fingerprint;
 use cairn_proto::limits::{BLOCK_BYTES, FRAME_HEADER_BYTES};
 use cairn_proto::message::*;
 use cairn_proto::units::{BlockRange, ByteSize};
+use cairn_trust::Credential;
 use cairn_wire::local::names_at;
 use tokio::sync::oneshot;
 
@@ -37,6 +39,17 @@ use crate::store::OpenError;
 const KEY: ClusterKey = ClusterKey([5; 32]);
 const VOLUME: VolumeId = VolumeId(7);
 
+const CLUSTER: ClusterId = ClusterId([5; 16]);
+
+/// A cluster with fixed keys, and the credential that its nodes and the tests use.
+fn founding(cluster: ClusterId, meta: &str) -> (Founding, Credential) {
+    use cairn_trust::Role::{Meta, Node, Operator};
+    let mut founding = Founding::with_key(cluster, KEY, 1, meta).unwrap();
+    let key = cairn_proto::keys::SecretKey::from_seed(&[1; 32]);
+    let credential = founding.principal_with_key(key, "host", &[Operator, Node, Meta], &[]);
+    (founding, credential.unwrap())
+}
+
 fn config(dir: &Path, meta: &str) -> NodeConfig {
     NodeConfig {
         name: "node-1".to_string(),
@@ -46,8 +59,7 @@ fn config(dir: &Path, meta: &str) -> NodeConfig {
         }],
         listen: "127.0.0.1:0".parse().unwrap(),
         advertise: String::new(),
-        meta: vec![meta.to_string()],
-        cluster_key: KEY,
+        meta: MetaClient::of(&founding(CLUSTER, meta).1),
         domain: FailureDomain {
             host: "node-1".to_string(),
             ..FailureDomain::default()
@@ -85,29 +97,42 @@ async fn until(stopped: oneshot::Receiver<()>) {
 
 struct Meta {
     address: String,
+    client: MetaClient,
     running: Running<cairn_meta::MetaError>,
 }
 
 impl Meta {
     async fn start(dir: &Path) -> Meta {
+        Meta::start_of(CLUSTER, dir).await
+    }
+
+    async fn start_of(cluster: ClusterId, dir: &Path) -> Meta {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
+        let (founding, credential) = founding(cluster, &address);
+        founding.store(&dir.join("meta")).unwrap();
+        let client = MetaClient::of(&credential);
         let config = MetaConfig {
-            id: 1,
+            id: None,
             dir: dir.join("meta"),
             listen: listener.local_addr().unwrap(),
             advertise: String::new(),
-            start: MetaStart::Bootstrap(vec![(1, address.clone())]),
-            cluster_key: KEY,
+            join: None,
+            credential,
+            audit_log: None,
             metrics_listen: None,
             heal: Default::default(),
         };
         let running = Running::spawn(|stopped| cairn_meta::run_on(listener, config, until(stopped)));
-        Meta { address, running }
+        Meta {
+            address,
+            client,
+            running,
+        }
     }
 
     fn client(&self) -> MetaClient {
-        MetaClient::new(vec![self.address.clone()])
+        self.client.clone()
     }
 
     /// The first device, as soon as it is registered and heard of.

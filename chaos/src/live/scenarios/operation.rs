@@ -396,14 +396,16 @@ fn config_error(run: &mut Run) -> Result<(), Failure> {
     before(run)?;
     let dir = run.cluster.dir().to_path_buf();
     let of_dir = |name: &str| dir.join(name).display().to_string();
-    let (wrong_key, empty) = (of_dir("wrong.key"), of_dir("wrong.img"));
-    std::fs::write(&wrong_key, "a5".repeat(32)).map_err(|error| Failure::new(FailureKind::Setup, error.to_string()))?;
+    let empty = of_dir("wrong.img");
     let nodes: Vec<Part> = run.cluster.nodes().collect();
     let (Part::Node(one), node) = (nodes[0], nodes[0]) else {
         unreachable!("nodes are nodes")
     };
     let device = run.cluster.device(one).display().to_string();
-    let (address, key) = (run.cluster.address(node), of_dir("cluster.key"));
+    let (address, key) = (
+        run.cluster.address(node),
+        run.cluster.credential(node).display().to_string(),
+    );
     let (host, _) = address.split_once(':').unwrap_or_default();
     let elsewhere = format!("{host}:0");
     let node_args = |listen: &str, device: &str, key: &str| -> Vec<String> {
@@ -415,7 +417,7 @@ fn config_error(run: &mut Run) -> Result<(), Failure> {
             listen,
             "--device",
             device,
-            "--cluster-key",
+            "--credential",
             key,
         ];
         args.iter().map(ToString::to_string).collect()
@@ -435,8 +437,8 @@ fn config_error(run: &mut Run) -> Result<(), Failure> {
             args
         }),
         (
-            "a key that does not exist",
-            node_args(&elsewhere, &empty, &of_dir("none.key")),
+            "a credential that does not exist",
+            node_args(&elsewhere, &empty, &of_dir("none.cairn")),
         ),
     ];
     tries.push((
@@ -449,10 +451,6 @@ fn config_error(run: &mut Run) -> Result<(), Failure> {
             &elsewhere,
             "--dir",
             &run.cluster.meta_dir(1).display().to_string(),
-            "--cluster-key",
-            &key,
-            "--member",
-            &format!("1={elsewhere}"),
         ]
         .iter()
         .map(ToString::to_string)

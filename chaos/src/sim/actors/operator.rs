@@ -125,6 +125,7 @@ impl OperatorActor {
             write_quorum: volume.write_quorum,
             min_copies_one: volume.min_copies_one,
             kek: None,
+            tenant: String::new(),
             spread: self.spread,
             silent: Vec::new(),
         };

@@ -1,173 +1,156 @@
-//! Which cluster a command is about: what stands on the command line goes before the environment, and that before the
-//! files that are looked for.
+//! Which cluster a command is about, and who asks. The command line goes before the environment, and that before files.
 
 use std::path::{Path, PathBuf};
 
 use cairn_client::config::Config;
 use cairn_meta::client::MetaClient;
+use cairn_trust::secret_file::SecretError;
+use cairn_trust::{Credential, Distrust, Role};
 
-use crate::args::{Global, host_port};
-use crate::failure::Failure;
+use crate::args::Global;
+use crate::failure::{Failure, Kind};
 use crate::limits::META_DEADLINE;
 
 /// Names a configuration file.
 pub(crate) const CONFIG_VARIABLE: &str = "CAIRN_CONFIG";
-/// Names metadata servers.
-pub(crate) const META_VARIABLE: &str = "CAIRN_META";
+/// Names a credential file.
+pub(crate) const CREDENTIAL_VARIABLE: &str = "CAIRN_CREDENTIAL";
 
 /// Where a configuration file is looked for when none is named: what `cairn dev` makes, then the machine's.
 const DEFAULT_FILES: [&str; 2] = ["cairn-data/cairn.toml", "/etc/cairn/cairn.toml"];
+/// Where a credential is looked for when none is named, after `~/.config/cairn/credential`.
+const HOST_CREDENTIALS: [&str; 2] = ["/etc/cairn/meta.cairn", "/etc/cairn/credential"];
 
-/// What the environment says.
-#[derive(Clone, Debug, Default)]
-struct Environment {
-    config: Option<PathBuf>,
-    meta: Option<String>,
+fn variable(name: &str) -> Option<PathBuf> {
+    std::env::var_os(name)
+        .filter(|value| !value.is_empty())
+        .map(PathBuf::from)
 }
 
-impl Environment {
-    fn read() -> Environment {
-        let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty());
-        Environment {
-            config: variable(CONFIG_VARIABLE).map(PathBuf::from),
-            meta: variable(META_VARIABLE).map(|value| value.to_string_lossy().into_owned()),
-        }
-    }
+fn config_path(global: &Global) -> Option<PathBuf> {
+    global.config.clone().or_else(|| variable(CONFIG_VARIABLE))
 }
 
-/// The configuration that was named, or none: what runs a part of a cluster takes no file that nobody named.
+fn load_config(path: Option<PathBuf>) -> Result<Config, Failure> {
+    Ok(path.map(|path| Config::load(&path)).transpose()?.unwrap_or_default())
+}
+
+/// The configuration of a process. A process takes no file that nobody named.
 pub(crate) fn named_config(global: &Global) -> Result<Config, Failure> {
-    match global.config.clone().or_else(|| Environment::read().config) {
-        Some(path) => Ok(Config::load(&path)?),
-        None => Ok(Config::default()),
-    }
+    load_config(config_path(global))
 }
 
-/// The configuration of the cluster that a command is about: the one that was named, or the one that is found where nothing names
-/// a cluster.
+/// The configuration of a command: the one that was named, else the one that is found.
 pub(crate) fn command_config(global: &Global) -> Result<Config, Failure> {
-    let environment = Environment::read();
-    if let Some(path) = global.config.as_ref().or(environment.config.as_ref()) {
-        return Ok(Config::load(path)?);
+    if let Some(path) = config_path(global) {
+        return load_config(Some(path));
     }
-    let found = DEFAULT_FILES.iter().map(Path::new).find(|path| path.exists());
-    match found {
-        Some(path) if global.meta.is_empty() && environment.meta.is_none() => Ok(Config::load(path)?),
-        _ => Ok(Config::default()),
+    let mut found = load_config(DEFAULT_FILES.iter().map(PathBuf::from).find(|path| path.exists()))?;
+    // The file that happens to lie here may be about another cluster than the credential.
+    if credential_path(global, &Config::default()).is_some() {
+        found.cluster.meta.clear();
     }
+    Ok(found)
 }
 
-/// The metadata servers of a process: the flag, else its configuration, else the environment.
-pub(crate) fn process_meta_addresses(global: &Global, config: &Config) -> Result<Vec<String>, Failure> {
-    first_addresses([
-        Some(global.meta.clone()),
-        Some(config.cluster.meta.clone()),
-        environment_addresses(&Environment::read())?,
-    ])
+/// The credential file that was named, if any.
+pub(crate) fn credential_path(global: &Global, config: &Config) -> Option<PathBuf> {
+    let named = global.credential.clone().or_else(|| variable(CREDENTIAL_VARIABLE));
+    named.or_else(|| config.cluster.credential.clone())
 }
 
-/// A client of the cluster's metadata servers, with a bounded patience.
-pub(crate) fn meta_client(global: &Global) -> Result<MetaClient, Failure> {
-    let addresses = meta_addresses(global, &Environment::read(), &DEFAULT_FILES)?;
-    Ok(MetaClient::new(addresses).with_deadline(META_DEADLINE))
+/// A credential, and where it was found.
+#[derive(Clone, Debug)]
+pub(crate) struct Found {
+    pub(crate) path: PathBuf,
+    /// With the addresses of `--meta` or the configuration, if these name any.
+    pub(crate) credential: Credential,
+    /// Whether the addresses are those of the file.
+    pub(crate) has_own_addresses: bool,
 }
 
-fn meta_addresses(global: &Global, environment: &Environment, files: &[&str]) -> Result<Vec<String>, Failure> {
-    if !global.meta.is_empty() {
-        return Ok(global.meta.clone());
+/// Finds and reads the credential.
+pub(crate) fn credential(global: &Global, config: &Config) -> Result<Found, Failure> {
+    let (path, mut credential) = match credential_path(global, config) {
+        Some(path) => (path.clone(), Credential::load(path)?),
+        None => {
+            let own = variable("HOME").map(|home| home.join(".config/cairn/credential"));
+            first_readable(own.as_deref().into_iter().chain(HOST_CREDENTIALS.map(Path::new)))?
+        }
+    };
+    let told = [&global.meta, &config.cluster.meta]
+        .into_iter()
+        .find(|told| !told.is_empty());
+    if let Some(told) = told {
+        credential.meta.clone_from(told);
     }
-    if let Some(path) = &global.config {
-        return addresses_of(path);
-    }
-    if let Some(addresses) = environment_addresses(environment)? {
-        return Ok(addresses);
-    }
-    if let Some(path) = &environment.config {
-        return addresses_of(path);
-    }
-    match files.iter().map(Path::new).find(|path| path.exists()) {
-        Some(path) => addresses_of(path),
-        None => first_addresses([]),
-    }
-}
-
-fn environment_addresses(environment: &Environment) -> Result<Option<Vec<String>>, Failure> {
-    let parse = |text: &String| text.split(',').map(host_port).collect::<Result<Vec<_>, _>>();
-    let addresses = environment.meta.as_ref().map(parse).transpose();
-    addresses.map_err(|error| Failure::usage(format!("{META_VARIABLE} names no metadata servers: {error}")))
-}
-
-fn addresses_of(path: &Path) -> Result<Vec<String>, Failure> {
-    let addresses = Config::load(path)?.cluster.meta;
-    if addresses.is_empty() {
+    if credential.meta.is_empty() {
         return Err(Failure::usage(format!("{} names no metadata server", path.display()))
-            .hint("Write `meta = [\"HOST:PORT\"]` under [cluster] there, or say --meta HOST:PORT,..."));
+            .hint("Write `meta = [\"HOST:PORT\"]` there, or say --meta HOST:PORT,..."));
     }
-    Ok(addresses)
-}
-
-fn first_addresses<const N: usize>(choices: [Option<Vec<String>>; N]) -> Result<Vec<String>, Failure> {
-    let mut choices = choices.into_iter().flatten();
-    choices.find(|addresses| !addresses.is_empty()).ok_or_else(|| {
-        Failure::usage("no metadata server is named").hint(
-            "Say --meta HOST:PORT,... or --config FILE (a file with `meta = [...]` under [cluster]). `cairn dev` starts \
-             a cluster here and writes such a file.",
-        )
+    Ok(Found {
+        path,
+        credential,
+        has_own_addresses: told.is_none(),
     })
 }
 
+fn first_readable<'a>(paths: impl Iterator<Item = &'a Path>) -> Result<(PathBuf, Credential), Failure> {
+    for path in paths {
+        match Credential::load(path) {
+            Err(SecretError::Unreadable(..)) => {}
+            loaded => return Ok((path.to_path_buf(), loaded?)),
+        }
+    }
+    Err(Failure::new(Kind::Denied, Distrust::NoCertificate.to_string())
+        .hint("`cairn dev` starts a cluster on this machine; --config DIR/cairn.toml names its credential."))
+}
+
+/// A client for a command. The owner of the cluster key acts as an operator.
+pub(crate) fn client_of(credential: &Credential) -> MetaClient {
+    MetaClient::of(credential.self_made(Role::Operator).as_ref().unwrap_or(credential))
+}
+
+/// A client of the cluster that a command is about, with a bounded patience.
+pub(crate) fn meta_client(global: &Global) -> Result<MetaClient, Failure> {
+    let found = credential(global, &command_config(global)?)?;
+    Ok(client_of(&found.credential).with_deadline(META_DEADLINE))
+}
+
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
 
-    #[test]
-    fn the_command_line_goes_before_the_environment_and_that_before_files() {
-        let dir = tempfile::tempdir().unwrap();
-        let file = |name: &str| {
-            let path = dir.path().join(name);
-            std::fs::write(&path, format!("version = 1\n[cluster]\nmeta = ['{name}:1']\n")).unwrap();
-            path
-        };
-        let default = file("default");
-        let files = [default.to_str().unwrap()];
-        let global = |meta: &str, config: Option<PathBuf>| Global {
-            config,
-            meta: meta.split_whitespace().map(str::to_string).collect(),
-            ..Global::default()
-        };
-        let environment = |meta: Option<&str>, config: Option<PathBuf>| Environment {
-            meta: meta.map(str::to_string),
-            config,
-        };
-        let full = environment(Some("env:1,env:2"), Some(file("env-file")));
-        let found = |global: &Global, environment: &Environment| meta_addresses(global, environment, &files).unwrap();
-        assert_eq!(found(&global("flag:1", Some(file("named"))), &full), ["flag:1"]);
-        assert_eq!(found(&global("", Some(file("named"))), &full), ["named:1"]);
-        assert_eq!(found(&global("", None), &full), ["env:1", "env:2"]);
-        assert_eq!(
-            found(&global("", None), &environment(None, full.config.clone())),
-            ["env-file:1"]
-        );
-        assert_eq!(found(&global("", None), &environment(None, None)), ["default:1"]);
-        let failure = meta_addresses(&global("", None), &environment(None, None), &[]).unwrap_err();
-        assert!(
-            failure.kind.exit_code() == 2 && failure.to_string().contains("--meta"),
-            "{failure}"
-        );
-        let failure = meta_addresses(&global("", None), &environment(Some("x"), None), &[]).unwrap_err();
-        assert!(failure.what.contains(META_VARIABLE), "{failure}");
+    /// The credential of a host that does everything, in a cluster at `h:1`.
+    pub(crate) fn host(name: &str) -> Credential {
+        let mut founding = cairn_meta::Founding::new(1, "h:1").unwrap();
+        founding
+            .principal(name, &[Role::Meta, Role::Node, Role::Hypervisor], &[])
+            .unwrap()
     }
 
     #[test]
-    fn a_file_without_addresses_is_named() {
+    fn the_command_line_goes_before_the_configuration_and_that_before_the_credential() {
         let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("empty.toml");
-        std::fs::write(&path, "version = 1\n").unwrap();
-        assert!(
-            addresses_of(&path)
-                .unwrap_err()
-                .what
-                .contains("empty.toml names no metadata server")
-        );
+        let file = |name: &str| {
+            host(name).save(&dir.path().join(name)).unwrap();
+            Some(dir.path().join(name))
+        };
+        let (mut global, mut config) = (Global::default(), Config::default());
+        let found = |global: &Global, config: &Config| {
+            let found = credential(global, config).unwrap().credential;
+            format!("{} {}", found.name, found.meta[0])
+        };
+        (global.credential, config.cluster.credential) = (file("flag"), file("configured"));
+        assert_eq!(found(&global, &config), "flag h:1");
+        config.cluster.meta = vec!["configured:1".into()];
+        assert_eq!(found(&global, &config), "flag configured:1");
+        global.meta = vec!["flag:1".into()];
+        assert_eq!(found(&global, &config), "flag flag:1");
+
+        let paths = ["missing", "configured", "flag"].map(|name| dir.path().join(name));
+        let first = |count| first_readable(paths.iter().map(PathBuf::as_path).take(count));
+        assert_eq!(first(3).unwrap().1.name, "configured");
+        assert_eq!(first(1).unwrap_err().kind, Kind::Denied);
     }
 }

@@ -30,6 +30,8 @@ pub(crate) enum Kind {
     Unhealthy = 8,
     /// A device was read, and something on it is damaged.
     Damaged = 9,
+    /// The credential is missing, or does not allow it.
+    Denied = 10,
 }
 
 impl Kind {
@@ -50,6 +52,7 @@ impl Kind {
             Kind::Occupied => "occupied",
             Kind::Unhealthy => "unhealthy",
             Kind::Damaged => "damaged",
+            Kind::Denied => "denied",
         }
     }
 }
@@ -82,6 +85,10 @@ impl Failure {
         Failure::new(Kind::Failed, what)
     }
 
+    pub(crate) fn unwritable(path: &std::path::Path, error: &std::io::Error) -> Failure {
+        Failure::failed(format!("can't write {}: {error}", path.display()))
+    }
+
     /// With what to do next.
     pub(crate) fn hint(self, hint: impl Into<String>) -> Failure {
         Failure {
@@ -112,6 +119,7 @@ impl Failure {
                     _ => format!("{}\n  `cairn status` shows who is missing.", error.message),
                 })
             }
+            _ if error.is_about_access() => Failure::new(kind, &error.message),
             _ => Failure::new(kind, format!("can't {doing}: {error}")),
         }
     }
@@ -125,12 +133,13 @@ impl Failure {
 /// What the metadata servers need to decide anything.
 const MAJORITY: &str = "a majority of them must run and reach each other, `cairn status` shows who is missing. \
                                    Volumes that are in use go on meanwhile.";
-const OTHER_CLUSTER: &str = "Is the cluster running? `cairn dev` starts one here; --meta or --config name another one.";
+const OTHER_CLUSTER: &str =
+    "Is the cluster running? `cairn dev` starts one here; --credential or --config name another one.";
 
 fn kind_of(code: Code) -> Kind {
     match code {
         Code::InvalidArgument | Code::InvalidName | Code::InvalidSize | Code::InvalidMember => Kind::Usage,
-        Code::VolumeNotFound | Code::DeviceNotFound | Code::NodeNotFound => Kind::NotFound,
+        Code::VolumeNotFound | Code::DeviceNotFound | Code::NodeNotFound | Code::PrincipalNotFound => Kind::NotFound,
         Code::NameTaken => Kind::Exists,
         Code::Unreachable | Code::Timeout | Code::NotLeader | Code::NotReady | Code::Busy => Kind::Unreachable,
         Code::VolumeAttached
@@ -146,9 +155,9 @@ fn kind_of(code: Code) -> Kind {
         | Code::NodeSuperseded
         | Code::MemberChangePending
         | Code::MemberNeeded
-        | Code::Unauthenticated
-        | Code::ForeignCluster
+        | Code::KeyNotUsed
         | Code::FeatureLevel => Kind::Refused,
+        Code::Unauthenticated | Code::Denied | Code::ForeignCluster | Code::Impostor => Kind::Denied,
         _ => Kind::Failed,
     }
 }
@@ -224,6 +233,7 @@ mod tests {
             Occupied,
             Unhealthy,
             Damaged,
+            Denied,
         ];
         for (i, kind) in kinds.iter().enumerate() {
             assert_eq!(usize::from(kind.exit_code()), i + 1);

@@ -68,3 +68,6 @@ pub(crate) const IN_USE_PATIENCE: Duration = Duration::from_secs(2);
 pub(crate) const PROGRESS_INTERVAL_TERMINAL: Duration = Duration::from_millis(100);
 /// See [`PROGRESS_INTERVAL_TERMINAL`].
 pub(crate) const PROGRESS_INTERVAL_LOG: Duration = Duration::from_secs(10);
+
+/// How often a process reads its credential file.
+pub(crate) const CREDENTIAL_INTERVAL: Duration = Duration::from_secs(5);

@@ -41,6 +41,7 @@ pub(crate) const VERSION: &str = if cairn_client::planted::BUILT_IN {
 fn main() -> ExitCode {
     // Usage errors end here, with code 2.
     let cli = Cli::parse();
+    hide_memory();
     match run(&cli) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
@@ -51,6 +52,14 @@ fn main() -> ExitCode {
             }
             ExitCode::from(failure.kind.exit_code())
         }
+    }
+}
+
+/// Keeps keys out of core files, and away from debuggers of the same user.
+fn hide_memory() {
+    if std::env::var_os("CAIRN_DUMPABLE").is_none_or(|value| value != "1") {
+        // Only a sandbox refuses this, and then the sandbox decides.
+        let _ = rustix::process::set_dumpable_behavior(rustix::process::DumpableBehavior::NotDumpable);
     }
 }
 
@@ -68,11 +77,13 @@ fn run(cli: &Cli) -> Result<(), Failure> {
             Some(NodeCommand::Undrain(args)) => commands::drain::undrain(global, args),
             None => process::node::run(global, args),
         },
+        Command::Access(command) => commands::access::run(global, command),
         Command::Status(args) => commands::status::run(global, args),
         Command::Events(args) => commands::events::run(global, args),
         Command::Completion(args) => commands::completion::run(args),
         Command::Dev(args) => dev::run(global, args),
         Command::Meta(args) => match &args.command {
+            Some(MetaCommand::Init(args)) => commands::meta::init(global, args),
             Some(MetaCommand::List) => commands::meta::list(global),
             Some(MetaCommand::Remove(args)) => commands::meta::remove(global, args),
             None => process::meta::run(global, args),

@@ -3,13 +3,12 @@
 
 use std::fs;
 use std::net::TcpListener;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output};
 use std::time::{Duration, Instant};
 
+use cairn_client::Credential;
 use cairn_meta::client::MetaClient;
-use cairn_proto::capability::ClusterKey;
 use cairn_proto::control::v1;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -33,16 +32,14 @@ impl Cluster {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
         drop(listener);
-        let key = dir.path().join("cluster.key");
-        let mut options = fs::OpenOptions::new();
-        let mut file = options.write(true).create_new(true).mode(0o600).open(key).unwrap();
-        std::io::Write::write_all(&mut file, "07".repeat(32).as_bytes()).unwrap();
         let config = format!(
-            "version = 1\n[cluster]\nmeta = ['{address}']\nkey_file = 'cluster.key'\n\
-             [meta]\nid = 1\ndir = 'meta'\nlisten = '{address}'\nmembers = ['1={address}']\n\
+            "version = 1\n[cluster]\ncredential = 'host.cairn'\n\
+             [meta]\nid = 1\ndir = 'meta'\nlisten = '{address}'\n\
              [process]\nlog_file = 'meta.log'\npid_file = 'meta.pid'\n"
         );
         fs::write(dir.path().join("c.toml"), config).unwrap();
+        let init = ["meta", "init", "--config", "c.toml", "--role", "node"];
+        crate::support::run(program().current_dir(dir.path()).args(init)).expect_success();
         let meta = program()
             .arg("meta")
             .arg("--config")
@@ -94,7 +91,7 @@ impl Cluster {
 
     /// Registers nodes as their processes would, and lets them be silent from then on.
     fn register_nodes(&self, count: u8) {
-        let client = MetaClient::new(vec![self.address.clone()]).with_cluster_key(&ClusterKey([7; 32]));
+        let client = MetaClient::of(&Credential::load(self.path("host.cairn")).unwrap());
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
@@ -336,27 +333,12 @@ fn a_process_that_lacks_something_says_what() {
         assert_eq!(output.status.code(), Some(2), "{args:?}: {}", stderr(&output));
         stderr(&output)
     };
-    assert!(refused(&["meta"]).contains("--id N"));
-    assert!(refused(&["export", "--meta", "h:1"]).contains("--nbd-unix PATH"));
-    fs::write(dir.path().join("key"), "00".repeat(32)).unwrap();
-    let meta = [
-        "meta",
-        "--id",
-        "1",
-        "--member",
-        "1=h:1",
-        "--dir",
-        "d",
-        "--listen",
-        "127.0.0.1:1",
-        "--cluster-key",
-        "key",
-    ];
-    let text = refused(&meta);
-    assert!(
-        text.contains("can be read or changed by others") && text.contains("chmod 600"),
-        "{text}"
-    );
-    let text = refused(&["export", "--meta", "h:1", "--nbd-unix", "s", "--log", "=x=="]);
+    super::write_credential(&dir.path().join("c"));
+    assert!(refused(&["meta", "--credential", "c"]).contains("--dir DIR"));
+    assert!(refused(&["export", "--credential", "c"]).contains("--nbd-unix PATH"));
+    let text = refused(&["meta", "--credential", "c", "--dir", "d", "--listen", "127.0.0.1:0"]);
+    assert!(text.contains("cairn meta init") && text.contains("--join"), "{text}");
+    assert!(!dir.path().join("d").exists());
+    let text = refused(&["export", "--credential", "c", "--nbd-unix", "s", "--log", "=x=="]);
     assert!(text.contains("is no filter for logs"), "{text}");
 }

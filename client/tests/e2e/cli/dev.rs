@@ -204,7 +204,7 @@ fn a_signal_during_the_start_stops_every_process() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = start(dir.path(), &["--metas", "1", "--nodes", "1", "--device-size", "1G"]);
     wait_until("a running node", || dir.path().join("run/node-1.pid").exists());
-    assert_eq!(fs::metadata(dir.path().join("cluster.key")).unwrap().len(), 65);
+    cairn_client::Credential::load(dir.path().join("operator.cairn")).unwrap();
     cluster.signal(Signal::INT);
     let output = cluster.output();
     assert_eq!(

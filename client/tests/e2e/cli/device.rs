@@ -8,8 +8,8 @@ use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use cairn_client::Credential;
 use cairn_client::Volume;
-use cairn_client::config::Config;
 use rustix::fs::{FlockOperation, flock};
 use serde_json::Value;
 
@@ -116,10 +116,10 @@ fn the_device_of_a_killed_cluster_is_read_and_a_flipped_bit_is_found_and_named()
     let device = dir.path().join("node-1").join("device-1");
     let path = device.to_str().unwrap();
     let dev = Dev::start(dir.path());
-    let meta = Config::load(&dir.path().join("cairn.toml")).unwrap().cluster.meta;
+    let credential = Credential::load(dir.path().join("export.cairn")).unwrap();
     let content = content(100);
     tokio::runtime::Runtime::new().unwrap().block_on(async {
-        let volume = Volume::open(meta, "demo").await.unwrap();
+        let volume = Volume::open(&credential, "demo").await.unwrap();
         volume
             .write((64 << 20) + 40 * BLOCK as u64, Bytes::from(content.clone()))
             .await

@@ -8,10 +8,14 @@ use std::time::{Duration, Instant};
 
 use super::stderr;
 
-/// The program in `dir`.
+/// The program in `dir`. Where `--meta` names servers, it has a credential.
 fn command(dir: &Path, args: &[&str]) -> Command {
     let mut command = super::program();
-    command.args(args).current_dir(dir);
+    if args.contains(&"--meta") {
+        super::write_credential(&dir.join("c"));
+        command.env("CAIRN_CREDENTIAL", "c");
+    }
+    command.env("HOME", dir).args(args).current_dir(dir);
     command
 }
 
@@ -92,15 +96,15 @@ fn failures_are_json_for_programs() {
 #[test]
 fn without_a_cluster_named_the_ways_to_name_one_are_told() {
     let dir = tempfile::tempdir().unwrap();
-    if Path::new("/etc/cairn/cairn.toml").exists() {
+    if Path::new("/etc/cairn").exists() {
         println!("SKIPPED: this machine has a configuration in /etc/cairn");
         return;
     }
     let output = cairn(dir.path(), &["status"]);
-    assert_eq!(output.status.code(), Some(2));
+    assert_eq!(output.status.code(), Some(10));
     let text = stderr(&output);
     assert!(
-        text.contains("--meta") && text.contains("--config") && text.contains("cairn dev"),
+        text.contains("--credential") && text.contains("--config") && text.contains("cairn dev"),
         "{text}"
     );
 }
@@ -131,7 +135,8 @@ fn the_configuration_of_a_dev_cluster_is_found_in_the_working_directory() {
     let dir = tempfile::tempdir().unwrap();
     let address = free_address();
     fs::create_dir(dir.path().join("cairn-data")).unwrap();
-    let text = format!("version = 1\n[cluster]\nmeta = ['{address}']\n");
+    super::write_credential(&dir.path().join("cairn-data/c"));
+    let text = format!("version = 1\n[cluster]\ncredential = 'c'\nmeta = ['{address}']\n");
     fs::write(dir.path().join("cairn-data/cairn.toml"), text).unwrap();
     let output = cairn(dir.path(), &["status"]);
     assert_eq!(output.status.code(), Some(5), "{}", stderr(&output));

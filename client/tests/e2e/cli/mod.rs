@@ -10,7 +10,7 @@ use std::process::{Command, Output, Stdio};
 /// The program under test, told nothing by the environment.
 fn program() -> Command {
     let mut command = Command::new(crate::support::cairn());
-    for variable in ["CAIRN_CONFIG", "CAIRN_META", "CAIRN_LOG"] {
+    for variable in ["CAIRN_CONFIG", "CAIRN_CREDENTIAL", "CAIRN_LOG"] {
         command.env_remove(variable);
     }
     command.stdin(Stdio::null());
@@ -19,4 +19,15 @@ fn program() -> Command {
 
 fn stderr(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
+}
+
+/// Writes the credential of a cluster that runs nowhere.
+fn write_credential(path: &std::path::Path) {
+    use cairn_trust::Role::{Hypervisor, Meta};
+    let mut founding = cairn_meta::Founding::new(1, "127.0.0.1:1").unwrap();
+    founding
+        .principal("host", &[Meta, Hypervisor], &[])
+        .unwrap()
+        .save(path)
+        .unwrap();
 }

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use cairn_chaos::live::tools;
-use cairn_client::Client;
 use cairn_client::export::{ExportConfig, ExportServer, Listen};
+use cairn_client::{Client, Credential};
 use cairn_meta::client::MetaClient;
 use cairn_proto::control::v1;
 use cairn_proto::units::ByteSize;
@@ -18,7 +18,7 @@ use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-use super::{KEY, lone_meta};
+use super::lone_meta;
 
 const BOUND: Duration = Duration::from_secs(60);
 const SIZE: u64 = 64 << 20;
@@ -44,7 +44,7 @@ impl Part {
 
 struct Cluster {
     dir: tempfile::TempDir,
-    meta_address: String,
+    credential: Credential,
     meta: Option<Part>,
     nodes: Vec<Option<Part>>,
     ports: Vec<SocketAddr>,
@@ -56,15 +56,15 @@ impl Cluster {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let listen = listener.local_addr().unwrap();
         let config = lone_meta(dir.path(), listen);
+        let credential = config.credential.clone();
         let meta = Some(Part::spawn(|stopped| async move {
             let stopped = async { drop(stopped.await) };
             cairn_meta::run_on(listener, config, stopped).await.unwrap();
         }));
-        let meta_address = listen.to_string();
         let (nodes, ports) = (Vec::new(), Vec::new());
         let mut cluster = Cluster {
             dir,
-            meta_address,
+            credential,
             meta,
             nodes,
             ports,
@@ -74,7 +74,7 @@ impl Cluster {
             cluster.nodes.push(None);
             cluster.start_node(number).await;
         }
-        let client = MetaClient::new(vec![cluster.meta_address.clone()]);
+        let client = MetaClient::of(&cluster.credential);
         let end = Instant::now() + BOUND;
         while client.status().await.is_ok_and(|status| status.devices < 3) {
             assert!(Instant::now() < end, "the devices never registered");
@@ -99,8 +99,7 @@ impl Cluster {
             }],
             listen: self.ports[number],
             advertise: String::new(),
-            meta: vec![self.meta_address.clone()],
-            cluster_key: KEY,
+            meta: MetaClient::of(&self.credential),
             domain: FailureDomain {
                 host: name.clone(),
                 ..FailureDomain::default()
@@ -123,12 +122,13 @@ impl Cluster {
 
     async fn export(&self) -> ExportServer {
         let config = ExportConfig {
-            meta: vec![self.meta_address.clone()],
             listen: vec![Listen::Unix(self.path("nbd.sock"))],
             words: "a test".to_string(),
             ..Default::default()
         };
-        ExportServer::start(config).await.unwrap()
+        ExportServer::start(MetaClient::of(&self.credential), config)
+            .await
+            .unwrap()
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -161,8 +161,7 @@ async fn run(program: &str, args: &[&str]) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn what_was_written_is_read_by_the_next_holder_and_without_meta() {
     let mut cluster = Cluster::start().await;
-    let endpoints = vec![cluster.meta_address.clone()];
-    let client = Client::start(endpoints.clone(), "the first").await.unwrap();
+    let client = Client::start(&cluster.credential, "the first").await.unwrap();
     let volume = client.open("demo").await.unwrap();
     let data: Bytes = (0..1 << 20).map(|i| (i % 251) as u8).collect::<Vec<u8>>().into();
     volume.write(0, data.clone()).await.unwrap();
@@ -177,7 +176,7 @@ async fn what_was_written_is_read_by_the_next_holder_and_without_meta() {
     let ended = client.shut_down().await.unwrap();
     assert_eq!((ended.unfinished, ended.unreleased), (0, 0));
 
-    let client = Client::start(endpoints, "the second").await.unwrap();
+    let client = Client::start(&cluster.credential, "the second").await.unwrap();
     let volume = client.open("demo").await.unwrap();
     assert!(volume.read(0, 1 << 20).await.unwrap() == expected);
     cluster.meta.take().unwrap().stop().await;

@@ -7,22 +7,22 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use cairn_chaos::live::tools;
-use cairn_client::Client;
 use cairn_client::driver::OpenError;
 use cairn_client::export::{ExportConfig, ExportError, ExportServer, Listen, ListenError};
+use cairn_client::{Client, Credential};
 use cairn_meta::client::MetaClient;
 use cairn_proto::control::v1;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 
-use super::{KEY, lone_meta};
+use super::lone_meta;
 
 const BOUND: Duration = Duration::from_secs(20);
 const SIZE: u64 = 1 << 30;
 
 /// A metadata server with three devices whose addresses nobody listens on, and the volume `demo`.
 struct Meta {
-    address: String,
+    credential: Credential,
     client: MetaClient,
     stop: Option<oneshot::Sender<()>>,
     dir: tempfile::TempDir,
@@ -34,12 +34,12 @@ impl Meta {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let listen: SocketAddr = listener.local_addr().unwrap();
         let config = lone_meta(dir.path(), listen);
+        let credential = config.credential.clone();
         let (stop, stopped) = oneshot::channel::<()>();
         tokio::spawn(cairn_meta::run_on(listener, config, async {
             let _ = stopped.await;
         }));
-        let address = listen.to_string();
-        let client = MetaClient::new(vec![address.clone()]).with_cluster_key(&KEY);
+        let client = MetaClient::of(&credential);
         for number in 1..=3 {
             client.register_node(node(number)).await.unwrap();
         }
@@ -51,7 +51,7 @@ impl Meta {
         client.create_volume(demo).await.unwrap();
         let stop = Some(stop);
         Meta {
-            address,
+            credential,
             client,
             stop,
             dir,
@@ -70,12 +70,13 @@ impl Meta {
     }
 
     async fn export(&self) -> ExportServer {
-        ExportServer::start(self.export_config()).await.unwrap()
+        ExportServer::start(self.client.clone(), self.export_config())
+            .await
+            .unwrap()
     }
 
     fn export_config(&self) -> ExportConfig {
         ExportConfig {
-            meta: vec![self.address.clone()],
             listen: vec![Listen::Unix(self.socket())],
             words: "a test".to_string(),
             ..Default::default()
@@ -177,7 +178,7 @@ async fn exports_are_what_meta_says_and_open_ones_outlive_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_first_operation_takes_the_attachment_from_whoever_has_it() {
     let meta = Meta::start().await;
-    let client = Client::start(vec![meta.address.clone()], "the first").await.unwrap();
+    let client = Client::start(&meta.credential, "the first").await.unwrap();
     let volume = client.open("demo").await.unwrap();
     assert_eq!(
         client.open("none").await.unwrap_err(),
@@ -189,7 +190,7 @@ async fn the_first_operation_takes_the_attachment_from_whoever_has_it() {
     let holder = meta.demo().await.holder.unwrap();
     assert_eq!((holder.address.as_str(), holder.generation), ("the first", 1));
 
-    let second = Client::start(vec![meta.address.clone()], "the second").await.unwrap();
+    let second = Client::start(&meta.credential, "the second").await.unwrap();
     let volume = second.open("demo").await.unwrap();
     let writing = tokio::spawn(async move { volume.write_zeroes(0, 4096, true).await });
     wait("the second attachment", || async { meta.demo().await.generation == 2 }).await;
@@ -202,7 +203,9 @@ async fn the_first_operation_takes_the_attachment_from_whoever_has_it() {
 async fn a_place_that_is_taken_is_refused_with_words() {
     let meta = Meta::start().await;
     let server = meta.export().await;
-    let second = ExportServer::start(meta.export_config()).await.unwrap_err();
+    let second = ExportServer::start(meta.client.clone(), meta.export_config())
+        .await
+        .unwrap_err();
     assert!(matches!(second, ExportError::Listen(ListenError::InUse(_))), "{second}");
     assert!(second.to_string().contains("another process serves there"), "{second}");
     let path = meta.socket();

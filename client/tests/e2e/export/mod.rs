@@ -3,23 +3,25 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
-use cairn_meta::config::{MetaConfig, MetaStart};
-use cairn_proto::capability::ClusterKey;
+use cairn_meta::config::MetaConfig;
+use cairn_trust::Role::{Meta, Node, Operator};
 
 mod cluster;
 mod meta;
 
-const KEY: ClusterKey = ClusterKey([7; 32]);
-
 /// A metadata server that is its whole cluster, with its state in `dir`.
 fn lone_meta(dir: &Path, listen: SocketAddr) -> MetaConfig {
+    let mut founding = cairn_meta::Founding::new(1, &listen.to_string()).unwrap();
+    let credential = founding.principal("host", &[Meta, Node, Operator], &[]).unwrap();
+    founding.store(&dir.join("meta")).unwrap();
     MetaConfig {
-        id: 1,
+        id: None,
         dir: dir.join("meta"),
         listen,
         advertise: String::new(),
-        start: MetaStart::Bootstrap(vec![(1, listen.to_string())]),
-        cluster_key: KEY,
+        join: None,
+        credential,
+        audit_log: None,
         metrics_listen: None,
         heal: Default::default(),
     }

@@ -122,7 +122,12 @@ async fn a_device_that_is_gone_is_replaced_and_all_of_it_is_told() {
     assert_eq!(outcome.code, "");
     let groups = || {
         let (volume, health) = (by_name("a"), true);
-        client.get_groups(GetGroupsRequest { volume, health })
+        client.get_groups(GetGroupsRequest {
+            client_id: vec![],
+            probe: false,
+            volume,
+            health,
+        })
     };
     let replaced = async {
         loop {

@@ -74,8 +74,13 @@ async fn a_device_of_another_cluster_is_not_served() {
     meta.running.stop().await;
 
     let other = tempfile::tempdir().unwrap();
-    let meta = Meta::start(other.path()).await;
-    let node = Node::start(config(dir.path(), &meta.address)).await.unwrap();
+    let meta = Meta::start_of(ClusterId([6; 16]), other.path()).await;
+    let node = Node::start(NodeConfig {
+        meta: meta.client(),
+        ..config(dir.path(), &meta.address)
+    })
+    .await
+    .unwrap();
     let outcome = tokio::time::timeout(Duration::from_secs(30), node.run(std::future::pending())).await;
     let error = outcome.expect("it ends").unwrap_err();
     assert!(matches!(error, NodeError::Refused { .. }), "{error}");
@@ -104,7 +109,7 @@ async fn configurations_that_make_no_sense_are_refused_with_words() {
         ),
         (
             NodeConfig {
-                meta: Vec::new(),
+                meta: MetaClient::new(Vec::new(), config(dir.path(), "a:1").meta.identity().clone()),
                 ..good.clone()
             },
             "no metadata server",

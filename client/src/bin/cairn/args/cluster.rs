@@ -1,10 +1,13 @@
 //! The arguments of commands that ask the cluster, or change it. `commands` has what they do.
 
+use std::path::PathBuf;
+
 use cairn_proto::limits::REPLICAS_MAX;
 use cairn_proto::units::ByteSize;
+use cairn_trust::Role;
 use clap::{Args, Subcommand, ValueEnum};
 
-use super::{FormatDevice, InspectDevice, Key};
+use super::{FormatDevice, InspectDevice, host_port};
 use crate::limits::EVENTS_SHOWN;
 
 #[derive(Subcommand, Debug)]
@@ -30,6 +33,9 @@ pub(crate) struct CreateVolume {
     pub(crate) name: String,
     /// Its size, as 10GiB or 512M (powers of 1024; a multiple of 4096 bytes)
     pub(crate) size: ByteSize,
+    /// Whose volume it is, for good [default: the only tenant of the credential, else none]
+    #[arg(long, value_name = "NAME")]
+    pub(crate) tenant: Option<String>,
     /// Copies of each block
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=REPLICAS_MAX as i64))]
     pub(crate) copies: u32,
@@ -107,6 +113,8 @@ pub(crate) enum NodeCommand {
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum MetaCommand {
+    /// Found a new cluster: make the directory of its first metadata server, and the credential with the cluster key
+    Init(InitMeta),
     /// List all metadata servers
     #[command(visible_alias = "ls", after_help = "Example:\n  cairn meta list")]
     List,
@@ -115,8 +123,35 @@ pub(crate) enum MetaCommand {
 }
 
 #[derive(Args, Debug)]
+#[command(after_help = "\
+It writes the file of --credential. Keep a copy of that file outside the cluster.
+
+Example:
+  cairn meta init --dir /var/lib/cairn/meta --advertise 10.0.0.1:7401 --credential meta.cairn")]
+pub(crate) struct InitMeta {
+    /// The server's number [default: 1]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    pub(crate) id: Option<u64>,
+    /// Where the server keeps its log and state
+    #[arg(long, value_name = "DIR")]
+    pub(crate) dir: Option<PathBuf>,
+    /// How others reach the server
+    #[arg(long, value_name = "HOST:PORT", value_parser = host_port)]
+    pub(crate) advertise: Option<String>,
+    /// The name of the credential [default: meta-N]
+    #[arg(long, value_name = "NAME")]
+    pub(crate) name: Option<String>,
+    /// Roles beside meta, as node,hypervisor, so that this host needs only one file
+    #[arg(long = "role", value_name = "ROLE", value_delimiter = ',')]
+    pub(crate) roles: Vec<Role>,
+    /// A DNS name or IP address under which NBD clients reach this host; may be repeated
+    #[arg(long = "host", value_name = "HOST")]
+    pub(crate) hosts: Vec<String>,
+}
+
+#[derive(Args, Debug)]
 #[command(
-    after_help = "It may lead, or be gone. It is refused when too few of those that are left would answer. Before it is removed a successor is added:\n`cairn meta --join` starts one.\n\nExample:\n  cairn meta remove 2 --yes --cluster-key /etc/cairn/cluster.key"
+    after_help = "It may lead, or be gone. It is refused when too few of those that are left would answer. Before it is removed a successor is added:\n`cairn meta --join` starts one.\n\nExample:\n  cairn meta remove 2 --yes"
 )]
 pub(crate) struct RemoveMeta {
     /// Its number
@@ -124,8 +159,6 @@ pub(crate) struct RemoveMeta {
     /// Do not ask. Needed where there is no terminal to ask on
     #[arg(long, short)]
     pub(crate) yes: bool,
-    #[command(flatten)]
-    pub(crate) key: Key,
 }
 
 #[derive(Args, Debug)]
@@ -191,6 +224,9 @@ pub(crate) struct Events {
     /// Only what is about this volume
     #[arg(long, value_name = "NAME")]
     pub(crate) volume: Option<String>,
+    /// Only what the owner of this credential has done
+    #[arg(long, value_name = "NAME")]
+    pub(crate) by: Option<String>,
     /// The newest so many
     #[arg(long, value_name = "N", default_value_t = EVENTS_SHOWN, value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub(crate) limit: u32,

@@ -1,5 +1,6 @@
 //! What can be written on the command line.
 
+mod access;
 mod cluster;
 mod device;
 mod process;
@@ -8,16 +9,18 @@ use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
 
+pub(crate) use access::{AccessCommand, AssignDevice, CreateAccess, Destination, RevokeAccess, RotateAccess};
 pub(crate) use cluster::{
-    CreateVolume, DeleteVolume, DrainNode, Events, GrowVolume, MetaCommand, NodeCommand, RemoveMeta, ScrubNode,
-    ShowNode, ShowVolume, SpreadArg, Status, UndrainNode, VolumeCommand,
+    CreateVolume, DeleteVolume, DrainNode, Events, GrowVolume, InitMeta, MetaCommand, NodeCommand, RemoveMeta,
+    ScrubNode, ShowNode, ShowVolume, SpreadArg, Status, UndrainNode, VolumeCommand,
 };
 pub(crate) use device::{FormatDevice, InspectDevice};
-pub(crate) use process::{Dev, Export, Key, Meta, Node, Process, VolumeSpec};
+pub(crate) use process::{Dev, Export, Meta, Node, Process, VolumeSpec};
 
 const AFTER_HELP: &str = "\
-Which cluster, in this order: --meta, --config, CAIRN_META, CAIRN_CONFIG, ./cairn-data/cairn.toml (which `cairn dev` makes),
-/etc/cairn/cairn.toml.
+The credential, in this order: --credential, CAIRN_CREDENTIAL, the configuration, ~/.config/cairn/credential,
+/etc/cairn/meta.cairn, /etc/cairn/credential.
+The configuration: --config, CAIRN_CONFIG, ./cairn-data/cairn.toml (which `cairn dev` makes), /etc/cairn/cairn.toml.
 
 Exit codes:
   0  done
@@ -26,10 +29,11 @@ Exit codes:
   3  not found: no such volume, node or device
   4  exists already
   5  unreachable: no metadata server, or no majority of them, answered in time
-  6  refused as things are now: in use, too few devices, not confirmed, another cluster
+  6  refused as things are now: in use, too few devices, not confirmed
   7  occupied: a port, a socket or a directory is in use by another process
   8  unhealthy: `cairn status --check` found problems
   9  damaged: `cairn node inspect` found damage on a device
+ 10  denied: no credential, a wrong one, or one whose roles do not allow it
 
 Start a cluster on this machine with `cairn dev`.";
 
@@ -51,7 +55,10 @@ pub(crate) struct Global {
     /// Configuration file, see `cairn --help`
     #[arg(long, value_name = "FILE", global = true)]
     pub(crate) config: Option<PathBuf>,
-    /// Metadata servers, HOST:PORT separated by commas; one that is alive is enough
+    /// Credential file: who asks, and which cluster
+    #[arg(long, value_name = "FILE", global = true)]
+    pub(crate) credential: Option<PathBuf>,
+    /// Metadata servers to try instead of those in the credential, HOST:PORT separated by commas
     #[arg(long, value_name = "ADDRESSES", global = true, value_delimiter = ',', value_parser = host_port)]
     pub(crate) meta: Vec<String>,
     /// Print JSON for programs instead of tables for people
@@ -75,6 +82,9 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Volume(VolumeCommand),
     Node(Node),
+    /// Create, list, rotate and revoke credentials
+    #[command(subcommand)]
+    Access(AccessCommand),
     Status(Status),
     Events(Events),
     Meta(Meta),

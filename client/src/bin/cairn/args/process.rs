@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use cairn_client::config::{MemberAddress, Span, WriteCache};
+use cairn_client::config::{Span, WriteCache};
 use cairn_proto::units::ByteSize;
 use clap::Args;
 
@@ -57,19 +57,16 @@ pub(crate) struct Dev {
     pub(crate) plain_tcp: bool,
 }
 
-/// List and remove metadata servers; without a subcommand, run one.
+/// Found a cluster, list and remove metadata servers; without a subcommand, run one.
 #[derive(Args, Debug)]
 #[command(args_conflicts_with_subcommands = true)]
 #[command(after_help = "\
 Examples:
   cairn meta list
-  cairn meta --id 4 --join --meta 10.0.0.1:7401,10.0.0.2:7401 --dir /var/lib/cairn/meta --listen 10.0.0.4:7401 \\
-      --cluster-key /etc/cairn/cluster.key
-  cairn meta --id 1 --dir /var/lib/cairn/meta --listen 10.0.0.1:7401 --cluster-key /etc/cairn/cluster.key \\
-      --member 1=10.0.0.1:7401 --member 2=10.0.0.2:7401 --member 3=10.0.0.3:7401
-  cairn meta --config /etc/cairn/cairn.toml
-
-A new cluster key: (umask 077; tr -dc 0-9a-f < /dev/urandom | head -c 64 > cluster.key)")]
+  cairn meta init --dir /var/lib/cairn/meta --advertise 10.0.0.1:7401 --credential meta.cairn
+  cairn meta --dir /var/lib/cairn/meta --listen 10.0.0.1:7401 --credential meta.cairn
+  cairn meta --join --id 2 --dir /var/lib/cairn/meta --listen 10.0.0.2:7401 --credential host-2.cairn
+  cairn meta --config /etc/cairn/cairn.toml")]
 pub(crate) struct Meta {
     #[command(subcommand)]
     pub(crate) command: Option<MetaCommand>,
@@ -85,18 +82,16 @@ pub(crate) struct Meta {
     /// How others reach it, when that is not where it listens
     #[arg(long, value_name = "HOST:PORT", value_parser = host_port)]
     pub(crate) advertise: Option<String>,
-    /// A first metadata server of a new cluster, this one included; repeated
-    #[arg(long = "member", value_name = "ID=HOST:PORT", conflicts_with = "join")]
-    pub(crate) members: Vec<MemberAddress>,
-    /// Begin as a further metadata server of the cluster at --meta, under a number above all that were ever used
+    /// Append a line of JSON to this file for each change of the metadata
+    #[arg(long, value_name = "FILE")]
+    pub(crate) audit_log: Option<PathBuf>,
+    /// With an empty directory: join the credential's cluster, under an --id that was never used
     #[arg(long)]
     pub(crate) join: bool,
     /// How long a device may be silent before its copies are rebuilt on others, as 90s, 10m or 2h; the same on all
     /// metadata servers [default: 10m]
     #[arg(long, value_name = "TIME")]
     pub(crate) rebuild_after: Option<Span>,
-    #[command(flatten)]
-    pub(crate) key: Key,
     #[command(flatten)]
     pub(crate) process: Process,
 }
@@ -108,7 +103,7 @@ pub(crate) struct Meta {
 Examples:
   cairn node list
   cairn node --name host-4 --listen 10.0.0.4:7402 --device /dev/nvme0n1 --device /dev/nvme1n1 \\
-      --meta 10.0.0.1:7401,10.0.0.2:7401 --cluster-key /etc/cairn/cluster.key
+      --credential host-4.cairn
   cairn node --config /etc/cairn/cairn.toml")]
 pub(crate) struct Node {
     #[command(subcommand)]
@@ -143,8 +138,6 @@ pub(crate) struct Node {
     #[arg(long, value_name = "NAME")]
     pub(crate) room: Option<String>,
     #[command(flatten)]
-    pub(crate) key: Key,
-    #[command(flatten)]
     pub(crate) process: Process,
 }
 
@@ -152,8 +145,8 @@ pub(crate) struct Node {
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
-  cairn export --meta 10.0.0.1:7401 --nbd-unix /run/cairn/nbd.sock
-  cairn export --meta 10.0.0.1:7401 --nbd-tcp 127.0.0.1:10809 --volume vm1
+  cairn export --credential host-4.cairn --nbd-unix /run/cairn/nbd.sock
+  cairn export --credential host-4.cairn --nbd-tcp 127.0.0.1:10809 --volume vm1
   nbdinfo 'nbd+unix:///vm1?socket=/run/cairn/nbd.sock'")]
 pub(crate) struct Export {
     /// The Unix socket to serve
@@ -173,14 +166,6 @@ pub(crate) struct Export {
     pub(crate) volumes: Vec<String>,
     #[command(flatten)]
     pub(crate) process: Process,
-}
-
-/// The cluster's secret.
-#[derive(Args, Debug)]
-pub(crate) struct Key {
-    /// File with the cluster key: 64 hexadecimal digits, for its owner only, the same on all servers and nodes
-    #[arg(long = "cluster-key", value_name = "FILE")]
-    pub(crate) file: Option<PathBuf>,
 }
 
 /// What every process does beside its task.

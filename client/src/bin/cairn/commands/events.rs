@@ -2,6 +2,7 @@
 
 use cairn_meta::client::MetaClient;
 use cairn_proto::control::v1;
+use cairn_proto::keys::Fingerprint;
 use serde::Serialize;
 
 use super::{block_on, device_id, utc};
@@ -25,6 +26,9 @@ struct EventRecord {
     device: Option<String>,
     incarnation: Option<String>,
     node_id: Option<u64>,
+    by: Option<String>,
+    by_key: Option<String>,
+    from: Option<String>,
 }
 
 impl From<v1::Event> for EventRecord {
@@ -39,6 +43,9 @@ impl From<v1::Event> for EventRecord {
             volume_id: Some(event.volume_id).filter(|id| *id != 0),
             volume: Some(event.volume).filter(|name| !name.is_empty()),
             group: event.group,
+            by: Some(event.by).filter(|by| !by.is_empty()),
+            by_key: Fingerprint::from_slice(&event.by_key).map(|key| key.to_string()),
+            from: Some(event.from).filter(|from| !from.is_empty()),
             device: device.map(|id| id.uuid.to_string()),
             incarnation: device.map(|id| id.incarnation.to_string()),
             node_id: Some(event.node_id).filter(|id| *id != 0),
@@ -59,6 +66,7 @@ pub(crate) fn run(global: &Global, args: &Events) -> Result<(), Failure> {
         let request = v1::ListEventsRequest {
             after: 0,
             limit: args.limit,
+            by: args.by.clone().unwrap_or_default(),
             volume: args.volume.clone().unwrap_or_default(),
             newest: true,
         };
@@ -91,11 +99,15 @@ async fn follow(global: &Global, meta: &MetaClient, args: &Events, mut last: u64
         let request = v1::ListEventsRequest {
             after: last,
             limit: LIST_PAGE,
+            by: args.by.clone().unwrap_or_default(),
             volume: args.volume.clone().unwrap_or_default(),
             newest: false,
         };
         let answer = match meta.list_events(request).await {
             Ok(answer) => answer,
+            Err(error) if error.is_about_access() => {
+                return Err(Failure::of_meta("list the events", &meta.endpoints(), &error));
+            }
             Err(error) => {
                 if !is_cut_off {
                     output::say(format_args!("cairn: no events for a while, trying on: {error}"));
@@ -137,7 +149,11 @@ fn line(event: &EventRecord) -> String {
         .as_ref()
         .map(|cause| format!(": {cause}"))
         .unwrap_or_default();
-    format!("{}  {}{cause}\n", utc(event.unix_ms), event.message)
+    let caller = event.by.as_ref().zip(event.from.as_ref());
+    let by = caller
+        .map(|(by, from)| format!(" [by {by} from {from}]"))
+        .unwrap_or_default();
+    format!("{}  {}{cause}{by}\n", utc(event.unix_ms), event.message)
 }
 
 #[cfg(test)]
@@ -146,6 +162,9 @@ mod tests {
 
     fn event() -> v1::Event {
         v1::Event {
+            by: String::new(),
+            by_key: vec![],
+            from: String::new(),
             id: 9,
             unix_ms: 1_790_000_000_123,
             kind: "ejected".to_string(),

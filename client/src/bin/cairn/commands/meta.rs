@@ -1,16 +1,80 @@
-//! `cairn meta list` and `cairn meta remove`. A metadata server is added by starting it with `--join`.
+//! `cairn meta init`, `list` and `remove`. A metadata server is added by starting it with `--join`.
 
+use cairn_meta::Founding;
 use cairn_meta::client::MetaClient;
 use cairn_proto::control::v1;
+use cairn_trust::Role;
 use serde::Serialize;
 
 use super::block_on;
 use super::status::{MemberRecord, members_table};
-use crate::args::{Global, RemoveMeta};
-use crate::context::{command_config, meta_client};
+use crate::args::{Global, InitMeta, RemoveMeta};
+use crate::context::{credential_path, meta_client, named_config};
 use crate::failure::{Failure, Kind};
 use crate::output::{self, confirm, count};
-use crate::process::key;
+use crate::process::meta::failure;
+use crate::process::required;
+
+pub(crate) fn init(global: &Global, args: &InitMeta) -> Result<(), Failure> {
+    let config = named_config(global)?;
+    let section = config.meta.clone().unwrap_or_default();
+    let dir = required(
+        args.dir.clone().or(section.dir),
+        "the directory",
+        "--dir DIR",
+        "dir = \"DIR\"",
+    )?;
+    let listen = section.listen.filter(|listen| !listen.ip().is_unspecified());
+    let address = args
+        .advertise
+        .clone()
+        .or(section.advertise)
+        .or(listen.map(|listen| listen.to_string()));
+    let address = required(
+        address,
+        "the server's address",
+        "--advertise HOST:PORT",
+        "advertise = \"HOST:PORT\"",
+    )?;
+    let path = credential_path(global, &config);
+    let path = required(
+        path,
+        "where to write the credential",
+        "--credential FILE",
+        "credential = \"FILE\"",
+    )?;
+    if path.symlink_metadata().is_ok() {
+        let what = format!("{} exists already, and may hold the key of a cluster", path.display());
+        return Err(Failure::new(Kind::Exists, what)
+            .hint("To add a server to that cluster, run `cairn meta --join`. For a new cluster, name another file."));
+    }
+    let id = args.id.or(section.id).unwrap_or(1);
+    let name = args.name.clone().unwrap_or_else(|| format!("meta-{id}"));
+    let roles = [&args.roles[..], &[Role::Meta]].concat();
+    let mut founding = Founding::new(id, &address).map_err(failure)?;
+    let credential = founding.principal(&name, &roles, &args.hosts).map_err(failure)?;
+    credential
+        .save(&path)
+        .map_err(|error| Failure::unwritable(&path, &error))?;
+    if let Err(error) = founding.store(&dir) {
+        // The key opens nothing, and its file would make the next attempt fail.
+        let _ = std::fs::remove_file(&path);
+        return Err(failure(error));
+    }
+    let (cluster, path, dir) = (
+        credential.cluster.to_string(),
+        path.display().to_string(),
+        dir.display(),
+    );
+    let founded = serde_json::json!({ "cluster_id": cluster, "id": id, "name": name, "credential_file": path });
+    output::show(global.json, &founded, || {
+        format!(
+            "founded cluster {cluster}\n\
+             {path} has the cluster key: keep a copy of it outside the cluster\n\
+             start the server: cairn meta --dir {dir} --listen {address} --credential {path}\n"
+        )
+    })
+}
 
 /// All metadata servers, for programs.
 #[derive(Serialize, Clone, PartialEq, Eq, Debug)]
@@ -44,12 +108,11 @@ struct Removed {
 }
 
 pub(crate) fn remove(global: &Global, args: &RemoveMeta) -> Result<(), Failure> {
-    let key = key::of(&args.key, &command_config(global)?)?;
     let listing = listing(&meta_client(global)?)?;
     let member = find(&listing, args.id)?.clone();
     confirm(&question(&listing, &member), args.yes)?;
     // A client of its own: connections live no longer than what they were made for.
-    let meta = meta_client(global)?.with_cluster_key(&key);
+    let meta = meta_client(global)?;
     let doing = format!("remove metadata server {} at {}", member.id, member.address);
     let answer = block_on(meta.remove_member(v1::RemoveMemberRequest { id: member.id }));
     let answer = answer.map_err(|error| Failure::of_meta(&doing, &meta.endpoints(), &error))?;
@@ -94,7 +157,7 @@ fn words(removed: &Removed) -> String {
     let addresses: Vec<&str> = removed.members.iter().map(|member| member.address.as_str()).collect();
     format!(
         "metadata server {} is removed, and its process ends: {} left, of which {} may be down\n\
-         what is started from now on is told: --meta {}\n",
+         credential files should list: {}\n",
         removed.id,
         count(left, "metadata server"),
         may_fail(left),
@@ -140,7 +203,7 @@ mod tests {
         assert_eq!(
             words(&removed),
             "metadata server 2 is removed, and its process ends: 2 metadata servers left, of which 0 may be down\n\
-             what is started from now on is told: --meta 10.0.0.1:7401,10.0.0.3:7401\n"
+             credential files should list: 10.0.0.1:7401,10.0.0.3:7401\n"
         );
     }
 

@@ -1,5 +1,6 @@
 //! What commands do that ask the cluster, or change it. `args` has their arguments.
 
+pub(crate) mod access;
 pub(crate) mod completion;
 pub(crate) mod device;
 pub(crate) mod drain;

@@ -420,6 +420,7 @@ mod tests {
 
     fn node(id: u64, name: &str, alive: bool) -> NodeRecord {
         v1::Node {
+            principal: String::new(),
             id,
             name: name.to_string(),
             domain: Some(v1::FailureDomain {

@@ -2,12 +2,13 @@
 //!
 //! A new subcommand is a variant of [`VolumeCommand`] and a function here. CLI.md lists what it prints as JSON.
 //!
-//! If it asks meta something new, the call goes to `proto/proto/control.proto`, `meta/src/client.rs` and
+//! If it asks meta something new, the call goes to `proto/proto/control.proto`, `meta/src/client/mod.rs` and
 //! `meta/src/service/control.rs`, and a change of the state to `meta/src/state/command.rs`. `proto/src/control.rs` says
 //! how the Rust form of the call is generated.
 
 use cairn_meta::client::{ClientError, MetaClient};
 use cairn_proto::collections::Map;
+use cairn_proto::control::Code;
 use cairn_proto::control::v1::{self, volume_selector};
 use cairn_proto::ids::{DeviceId, VolumeId};
 use cairn_proto::units::ByteSize;
@@ -39,6 +40,7 @@ pub(crate) fn run(global: &Global, command: &VolumeCommand) -> Result<(), Failur
 struct VolumeRecord {
     id: u64,
     name: String,
+    tenant: Option<String>,
     size_bytes: u64,
     copies: u32,
     write_quorum: u32,
@@ -53,6 +55,7 @@ struct VolumeRecord {
 #[derive(Serialize, Clone, PartialEq, Eq, Debug)]
 struct HolderRecord {
     client_id: String,
+    principal: String,
     address: String,
     generation: u32,
     since_unix_ms: u64,
@@ -85,6 +88,7 @@ impl From<v1::Volume> for VolumeRecord {
         VolumeRecord {
             id: volume.id,
             name: volume.name,
+            tenant: Some(volume.tenant).filter(|tenant| !tenant.is_empty()),
             size_bytes: volume.size_bytes,
             copies: volume.replicas,
             write_quorum: volume.write_quorum,
@@ -93,6 +97,7 @@ impl From<v1::Volume> for VolumeRecord {
             generation: volume.generation,
             holder: volume.holder.map(|holder| HolderRecord {
                 client_id: uuid_text(&holder.client_id),
+                principal: holder.principal,
                 address: holder.address,
                 generation: holder.generation,
                 since_unix_ms: holder.since_unix_ms,
@@ -132,6 +137,7 @@ fn present(volume: Option<v1::Volume>) -> Result<v1::Volume, Failure> {
 pub(crate) fn create_request(name: &str, size: ByteSize, copies: u32) -> v1::CreateVolumeRequest {
     v1::CreateVolumeRequest {
         name: name.to_string(),
+        tenant: String::new(),
         size_bytes: size.0,
         replicas: copies,
         write_quorum: 0,
@@ -148,6 +154,7 @@ pub(crate) fn by_name_request(name: &str) -> v1::GetVolumeRequest {
 
 async fn create(global: &Global, meta: &MetaClient, args: &CreateVolume) -> Result<(), Failure> {
     let request = v1::CreateVolumeRequest {
+        tenant: args.tenant.clone().unwrap_or_default(),
         write_quorum: args.write_quorum.unwrap_or(0),
         min_copies_one: args.allow_single_copy,
         spread: match args.spread {
@@ -230,8 +237,19 @@ async fn show(global: &Global, meta: &MetaClient, args: &ShowVolume) -> Result<(
     let request = v1::GetGroupsRequest {
         volume: by_name(&args.name),
         health: true,
+        ..Default::default()
     };
-    let answer = meta.get_groups(request).await;
+    let answer = match meta.get_groups(request).await {
+        // A provisioner sees the volume, but not the devices.
+        Err(error) if error.code == Code::Denied => {
+            let answer = meta.get_volume(by_name_request(&args.name)).await;
+            answer.map(|answer| v1::GetGroupsResponse {
+                volume: answer.volume,
+                ..Default::default()
+            })
+        }
+        answer => answer,
+    };
     let answer = answer.map_err(|error| failed(meta, format!("show volume `{}`", args.name), &error))?;
     let shown = Shown {
         volume: present(answer.volume)?.into(),
@@ -276,6 +294,9 @@ fn describe(volume: &VolumeRecord, groups: &[GroupRecord], health: Option<&Healt
     let mut table = Table::pairs();
     table.row(["name", volume.name.as_str()]);
     table.row(["id".to_string(), VolumeId(volume.id).to_string()]);
+    if let Some(tenant) = &volume.tenant {
+        table.row(["tenant", tenant]);
+    }
     table.row(["size", &volume.size()]);
     let single = if volume.allow_single_copy {
         ", goes on with one"
@@ -301,6 +322,9 @@ fn describe(volume: &VolumeRecord, groups: &[GroupRecord], health: Option<&Healt
         table.row(["health".to_string(), health::words(health)]);
     }
     let mut text = table.render();
+    if groups.is_empty() {
+        return text;
+    }
     let mut table = Table::new(&["GROUP", "IN SYNC", "JOINING", "STALE"]);
     let names = |copies: &[CopyRecord]| {
         let name = |copy: &CopyRecord| {
@@ -391,6 +415,7 @@ mod tests {
             write_quorum: 2,
             generation: 4,
             holder: holder.map(|address| v1::Holder {
+                principal: String::new(),
                 client_id: vec![0xab; 16],
                 address: address.to_string(),
                 generation: 4,

@@ -126,9 +126,9 @@ impl Layout {
         self.sub("nbd.sock")
     }
 
-    /// The cluster key.
-    pub(crate) fn key(&self) -> PathBuf {
-        self.sub("cluster.key")
+    /// The credential file of a principal.
+    pub(crate) fn credential(&self, name: &str) -> PathBuf {
+        self.sub(&format!("{name}.cairn"))
     }
 
     /// What is remembered from one start to the next.
@@ -194,7 +194,7 @@ fn percent_encoded(path: &OsStr) -> String {
 }
 
 /// Refuses a directory that somebody else has made or can change: 1. Another user makes /tmp/cairn, with a link
-/// `cluster.key` in it. 2. The cluster key is written to that user's file, or a file of this user is replaced.
+/// `operator.cairn` in it. 2. The cluster key is written to that user's file, or a file of this user is replaced.
 fn check_private(dir: &Path) -> Result<(), Failure> {
     let found = fs::symlink_metadata(dir)
         .map_err(|error| Failure::failed(format!("can't look at the directory {}: {error}", dir.display())))?;

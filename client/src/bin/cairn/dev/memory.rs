@@ -38,6 +38,12 @@ pub(crate) struct Ports {
 }
 
 impl Memory {
+    /// Where the metadata servers listen.
+    pub(crate) fn meta_addresses(&self) -> Vec<String> {
+        let metas = (1..=self.counts().0).filter_map(|k| self.listen(Part::Meta(k)));
+        metas.map(|address| address.to_string()).collect()
+    }
+
     /// What a directory remembers; nothing for a new one.
     pub(crate) fn load(path: &Path) -> Result<Memory, Failure> {
         let text = match fs::read_to_string(path) {

@@ -6,6 +6,7 @@
 //! Reading order: `layout` (the directory), `memory` (ports that stay the same), `lock` (one at a time), `parts` (the
 //! processes), `ready` and `probe` (until volumes can be used), `logs`.
 
+mod credentials;
 mod layout;
 mod lock;
 mod logs;
@@ -24,11 +25,12 @@ use tokio::task::JoinHandle;
 
 use crate::args::{Dev, Global};
 use crate::commands::block_on;
+use crate::context::client_of;
 use crate::failure::{Failure, Kind};
 use crate::limits::{LOG_FOLLOW_INTERVAL, PATIENCE_INTERVAL, RESTART_CALM, RESTART_PAUSES, START_BOUND};
 use crate::output::{self, count};
 use crate::process::export::check_tcp;
-use crate::process::{StopSignals, key, refuse_canary};
+use crate::process::{StopSignals, refuse_canary};
 use layout::{Layout, Part};
 use memory::Memory;
 use parts::{Ended, Parts, Wishes, write_configs};
@@ -67,7 +69,7 @@ pub(crate) fn run(global: &Global, args: &Dev) -> Result<(), Failure> {
         say!("a port of {part} was taken by another process: it has another one now");
     }
     memory.store(&layout.state())?;
-    key::create(&layout.key())?;
+    let meta = client_of(&credentials::prepare(&layout, &memory)?);
     if memory.was_ready() && args.device_size.is_some() {
         say!("--device-size is for new devices only; those that exist stay as they are");
     }
@@ -88,6 +90,7 @@ pub(crate) fn run(global: &Global, args: &Dev) -> Result<(), Failure> {
             layout: &layout,
             memory: &mut memory,
             args,
+            meta,
             signals,
             parts,
             pauses: BTreeMap::new(),
@@ -128,6 +131,7 @@ struct Cluster<'a> {
     layout: &'a Layout,
     memory: &'a mut Memory,
     args: &'a Dev,
+    meta: MetaClient,
     signals: StopSignals,
     parts: Parts,
     /// How long each part waits before its next restart.
@@ -177,17 +181,10 @@ impl Cluster<'_> {
     async fn start(&mut self) -> Result<Option<Vec<String>>, Failure> {
         let progress = Progress::default();
         let layout = self.layout;
-        let metas = self
-            .memory
-            .parts()
-            .into_iter()
-            .filter(|part| matches!(part, Part::Meta(_)));
-        let addresses = metas
-            .filter_map(|part| self.memory.listen(part))
-            .map(|address| address.to_string());
         let start = Start {
             layout,
-            meta: MetaClient::new(addresses.collect()),
+            meta: self.meta.clone(),
+            metas: self.memory.counts().0,
             nodes: self.memory.counts().1,
             is_new: !self.memory.was_ready(),
             volumes: &self.args.volumes,

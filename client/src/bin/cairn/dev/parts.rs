@@ -9,18 +9,17 @@ use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::Instant;
 
-use cairn_client::config::{
-    ClusterSection, Config, ExportSection, MemberAddress, MetaSection, NodeSection, ProcessSection, Span,
-};
+use cairn_client::config::{ClusterSection, Config, ExportSection, MetaSection, NodeSection, ProcessSection, Span};
 use cairn_proto::units::ByteSize;
 use rustix::process::Signal;
 use tokio::process::Command;
 use tokio::task::JoinSet;
 
+use super::credentials::{OPERATOR, principal};
 use super::layout::{Layout, Part};
 use super::lock;
 use super::memory::Memory;
-use crate::context::{CONFIG_VARIABLE, META_VARIABLE};
+use crate::context::{CONFIG_VARIABLE, CREDENTIAL_VARIABLE};
 use crate::failure::Failure;
 use crate::limits::{KILL_BOUND, LOG_BYTES_MAX, POLL_INTERVAL, STOP_BOUND};
 use crate::process::PARENT_VARIABLE;
@@ -46,18 +45,10 @@ pub(crate) struct Wishes {
 /// Writes the configuration of each part, and the one for other commands.
 pub(crate) fn write_configs(layout: &Layout, memory: &Memory, wishes: &Wishes) -> Result<(), Failure> {
     let parts = memory.parts();
-    let metas = parts.iter().filter_map(|part| match part {
-        Part::Meta(k) => Some(MemberAddress {
-            id: u64::from(*k),
-            address: memory.listen(*part)?.to_string(),
-        }),
-        _ => None,
-    });
-    let members: Vec<MemberAddress> = metas.collect();
     let common = Config {
         cluster: ClusterSection {
-            meta: members.iter().map(|member| member.address.clone()).collect(),
-            key_file: Some(layout.key()),
+            meta: memory.meta_addresses(),
+            credential: Some(layout.credential(OPERATOR)),
         },
         ..Config::default()
     };
@@ -80,13 +71,14 @@ pub(crate) fn write_configs(layout: &Layout, memory: &Memory, wishes: &Wishes) -
             },
             ..common.clone()
         };
+        config.cluster.credential = Some(layout.credential(principal(part)));
         match part {
             Part::Meta(k) => {
                 config.meta = Some(MetaSection {
                     id: Some(u64::from(k)),
                     dir: Some(data),
                     listen: memory.listen(part),
-                    members: members.clone(),
+                    join: true,
                     rebuild_after: wishes.rebuild_after,
                     ..MetaSection::default()
                 });
@@ -116,7 +108,7 @@ pub(crate) fn write_configs(layout: &Layout, memory: &Memory, wishes: &Wishes) -
 
 fn write(path: &Path, config: &Config) -> Result<(), Failure> {
     let text = format!("# Written by `cairn dev` at each start.\n{}", config.to_toml());
-    fs::write(path, text).map_err(|error| Failure::failed(format!("can't write {}: {error}", path.display())))
+    fs::write(path, text).map_err(|error| Failure::unwritable(path, &error))
 }
 
 /// A process that has ended.
@@ -192,7 +184,7 @@ impl Parts {
             .env(PARENT_VARIABLE, "1")
             // These are about some cluster, and perhaps about another one.
             .env_remove(CONFIG_VARIABLE)
-            .env_remove(META_VARIABLE)
+            .env_remove(CREDENTIAL_VARIABLE)
             // Ctrl-C on the terminal is for this process, which stops the others in order.
             .process_group(0)
             // While the other end of this pipe is open, this process lives.
@@ -313,9 +305,9 @@ mod tests {
         let load = |part| Config::load(&layout.part_config(part)).unwrap();
         let meta = load(Part::Meta(2));
         let section = meta.meta.unwrap();
-        assert_eq!((section.id, section.members.len()), (Some(2), 3));
+        assert_eq!((section.id, meta.cluster.meta.len()), (Some(2), 3));
         assert_eq!(section.rebuild_after, wishes.rebuild_after);
-        assert_eq!(section.listen.unwrap().to_string(), section.members[1].address);
+        assert_eq!(section.listen.unwrap().to_string(), meta.cluster.meta[1]);
         assert_eq!(meta.process.pid_file, Some(layout.pid_file(Part::Meta(2))));
         let node = load(Part::Node(2)).node.unwrap();
         assert_eq!(node.devices, [layout.data(Part::Node(2)).join(DEVICE_FILE).into()]);

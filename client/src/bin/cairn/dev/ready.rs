@@ -79,6 +79,7 @@ impl Progress {
 pub(crate) struct Start<'a> {
     pub(crate) layout: &'a Layout,
     pub(crate) meta: MetaClient,
+    pub(crate) metas: u32,
     pub(crate) nodes: u32,
     /// Whether the cluster was never started before.
     pub(crate) is_new: bool,
@@ -112,7 +113,7 @@ impl Start<'_> {
         self.progress.wait_for("the metadata servers to choose a leader");
         loop {
             match self.meta.status().await {
-                Ok(status) if status.leader_id != 0 && !status.cluster_id.is_empty() => {
+                Ok(status) if status.leader_id != 0 && (!self.is_new || self.have_joined(&status)) => {
                     say!("metadata is up, meta-{} leads ({})", status.leader_id, self.elapsed());
                     return;
                 }
@@ -123,6 +124,15 @@ impl Start<'_> {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Whether all metadata servers have the state, so that any of them may die.
+    fn have_joined(&self, status: &cairn_proto::control::v1::StatusResponse) -> bool {
+        let joined = status
+            .members
+            .iter()
+            .filter(|member| member.matched_index >= Some(status.commit_index));
+        joined.count() == self.metas as usize
     }
 
     async fn wait_for_nodes(&self) -> Result<(), Failure> {

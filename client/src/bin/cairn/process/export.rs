@@ -3,30 +3,41 @@
 use std::net::SocketAddr;
 
 use cairn_client::config::Config;
+use cairn_client::driver::library::StartError;
 use cairn_client::export::{ExportConfig, ExportError, ExportServer, Listen, ListenError};
+use cairn_meta::client::MetaClient;
+use cairn_trust::Role;
 use cairn_wire::metrics::serve_metrics;
 
-use super::{Settings, Shutdown, shutdown_requested};
+use super::{Settings, Shutdown, credential, shutdown_requested};
 use crate::args::{Export, Global};
-use crate::context::{named_config, process_meta_addresses};
+use crate::context::{self, named_config};
 use crate::failure::{Failure, Kind};
 
 pub(crate) fn run(global: &Global, args: &Export) -> Result<(), Failure> {
     let config = named_config(global)?;
     let settings = Settings::new(global.log.as_deref(), &args.process, &config.process);
-    let export = export_config(global, args, &config, &settings)?;
+    let export = export_config(args, &config, &settings)?;
+    let found = context::credential(global, &config)?;
+    let meta = credential::client(&found, &[Role::Hypervisor, Role::Operator], "export volumes")?;
     super::run("export", &settings, |shutdown| {
-        serve(export, settings.metrics, shutdown)
+        credential::follow(found, meta.clone());
+        serve(meta, export, settings.metrics, shutdown)
     })
 }
 
-async fn serve(config: ExportConfig, metrics: Option<std::net::SocketAddr>, shutdown: Shutdown) -> Result<(), Failure> {
+async fn serve(
+    meta: MetaClient,
+    config: ExportConfig,
+    metrics: Option<std::net::SocketAddr>,
+    shutdown: Shutdown,
+) -> Result<(), Failure> {
     let _metrics = match metrics {
         Some(address) => Some(serve_metrics(address).await.map_err(super::metrics_failure)?),
         None => None,
     };
     let server = tokio::select! {
-        server = ExportServer::start(config) => server.map_err(start_failure)?,
+        server = ExportServer::start(meta, config) => server.map_err(start_failure)?,
         () = shutdown_requested(shutdown.clone()) => return Ok(()),
     };
     for place in server.places() {
@@ -50,7 +61,8 @@ fn start_failure(error: ExportError) -> Failure {
         ExportError::Listen(ListenError::InUse(_)) => Kind::Occupied,
         ExportError::Listen(ListenError::PathTooLong(_)) | ExportError::NowhereToListen => Kind::Usage,
         ExportError::Listen(_) => Kind::Failed,
-        ExportError::Start(_) => Kind::Unreachable,
+        ExportError::Start(StartError::Meta(error)) => return Failure::new(Kind::Denied, &error.message),
+        ExportError::Start(_) => Kind::Failed,
     };
     Failure::new(kind, error.to_string())
 }
@@ -69,12 +81,7 @@ pub(crate) fn check_tcp(address: Option<SocketAddr>, plain: bool) -> Result<(), 
     }
 }
 
-fn export_config(
-    global: &Global,
-    args: &Export,
-    config: &Config,
-    settings: &Settings,
-) -> Result<ExportConfig, Failure> {
+fn export_config(args: &Export, config: &Config, settings: &Settings) -> Result<ExportConfig, Failure> {
     let section = config.export.clone().unwrap_or_default();
     let unix = args.nbd_unix.clone().or(section.nbd_unix).map(Listen::Unix);
     let tcp = args.nbd_tcp.or(section.nbd_tcp);
@@ -96,7 +103,6 @@ fn export_config(
     // A single volume need not be named by its clients.
     let default_export = volumes.first().filter(|_| volumes.len() == 1).cloned();
     Ok(ExportConfig {
-        meta: process_meta_addresses(global, config)?,
         listen,
         only,
         default_export,
@@ -126,14 +132,13 @@ mod tests {
         };
         let config = Config::parse(Path::new("c.toml"), config).unwrap();
         let settings = Settings::new(None, &args.process, &config.process);
-        export_config(&cli.global, args, &config, &settings)
+        export_config(args, &config, &settings)
     }
 
     #[test]
     fn flags_complete_and_override_the_file() {
         let file = "version = 1\n[cluster]\nmeta = ['h:1']\n[export]\nnbd_unix = '/s'\nvolumes = ['a', 'b']\n";
         let config = parse("cairn export --nbd-tcp 127.0.0.1:10809", file).unwrap();
-        assert_eq!(config.meta, ["h:1"]);
         assert_eq!(
             config.listen,
             [
@@ -143,11 +148,8 @@ mod tests {
         );
         assert_eq!(config.only.unwrap().len(), 2);
         assert_eq!(config.default_export, None);
-        let config = parse("cairn export --volume c --meta x:2", file).unwrap();
-        assert_eq!(
-            (config.meta, config.default_export),
-            (vec!["x:2".to_string()], Some("c".to_string()))
-        );
+        let config = parse("cairn export --volume c", file).unwrap();
+        assert_eq!(config.default_export, Some("c".to_string()));
     }
 
     #[test]
@@ -167,9 +169,5 @@ mod tests {
     fn what_is_missing_is_named() {
         let failure = parse("cairn export --meta h:1", "version = 1\n").unwrap_err();
         assert!(failure.to_string().contains("--nbd-unix PATH"), "{failure}");
-        if std::env::var_os("CAIRN_META").is_none() {
-            let failure = parse("cairn export --nbd-unix /s", "version = 1\n").unwrap_err();
-            assert!(failure.to_string().contains("--meta HOST:PORT"), "{failure}");
-        }
     }
 }

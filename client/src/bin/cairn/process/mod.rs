@@ -3,9 +3,9 @@
 //! One file per part translates flags and configuration into what the part's library wants. The rest (logs, metrics,
 //! the process id file, signals) is here.
 
+mod credential;
 mod descriptors;
 pub(crate) mod export;
-pub(crate) mod key;
 mod logging;
 pub(crate) mod meta;
 pub(crate) mod node;
@@ -106,12 +106,12 @@ where
         tokio::pin!(part);
         tokio::select! {
             result = &mut part => return result,
-            signal = signals.next() => tracing::info!("{signal} received, stopping"),
+            signal = signals.next_but_hangup() => tracing::info!("{signal} received, stopping"),
         }
         sender.send_replace(true);
         tokio::select! {
             result = &mut part => result,
-            signal = signals.next() => Err(Failure::failed(format!("{name} was ended at once by a second {signal}"))),
+            signal = signals.next_but_hangup() => Err(Failure::failed(format!("{name} was ended at once by a second {signal}"))),
             () = tokio::time::sleep(SHUTDOWN_BOUND) => Err(Failure::failed(format!(
                 "{name} has not stopped within {} s and was ended", SHUTDOWN_BOUND.as_secs()
             ))),

@@ -5,25 +5,32 @@ use std::time::Duration;
 use cairn_client::config::{Config, DeviceSection, WriteCache};
 use cairn_client::planted;
 use cairn_client::repair_worker::{self, Task, Tasks};
+use cairn_meta::client::MetaClient;
 use cairn_proto::ids::{Generation, VolumeId};
 use cairn_proto::units::ByteSize;
 use cairn_storage_node::config::{DeviceConfig, FailureDomain, NodeConfig, NodeLimits};
 use cairn_storage_node::host::BackgroundConfig;
 use cairn_storage_node::process::{Node, NodeError, RepairTasks};
+use cairn_trust::Role;
 use cairn_wire::metrics::MetricsError;
 use tokio::sync::watch;
 
-use super::{Settings, Shutdown, host_name, key, required};
+use super::{Settings, Shutdown, credential, host_name, required};
 use crate::args::{self, Global};
-use crate::context::{named_config, process_meta_addresses};
+use crate::context::{self, named_config};
 use crate::failure::{Failure, Kind};
 use crate::limits::{RATE_MIN, SCRUB_INTERVAL_DAYS_MAX};
 
 pub(crate) fn run(global: &Global, args: &args::Node) -> Result<(), Failure> {
     let config = named_config(global)?;
     let settings = Settings::new(global.log.as_deref(), &args.process, &config.process);
-    let node = node_config(global, args, &config, &settings)?;
-    super::run("node", &settings, |shutdown| serve(node, shutdown))
+    let found = context::credential(global, &config)?;
+    let meta = credential::client(&found, &[Role::Node], "serve devices")?;
+    let node = node_config(meta.clone(), args, &config, &settings)?;
+    super::run("node", &settings, |shutdown| {
+        credential::follow(found, meta);
+        serve(node, shutdown)
+    })
 }
 
 /// Serves the devices, and repairs what meta says. What serves data does not depend on the latter.
@@ -71,7 +78,7 @@ fn failure(error: &NodeError) -> Failure {
 }
 
 fn node_config(
-    global: &Global,
+    meta: MetaClient,
     args: &args::Node,
     config: &Config,
     settings: &Settings,
@@ -116,8 +123,7 @@ fn node_config(
         devices: devices.into_iter().map(device).collect(),
         listen,
         advertise: args.advertise.clone().or(section.advertise).unwrap_or_default(),
-        meta: process_meta_addresses(global, config)?,
-        cluster_key: key::of(&args.key, config)?,
+        meta,
         domain: FailureDomain {
             room: args.room.clone().or(section.room).unwrap_or_default(),
             rack: args.rack.clone().or(section.rack).unwrap_or_default(),
@@ -173,51 +179,35 @@ mod tests {
         };
         let config = Config::parse(Path::new("c.toml"), config).unwrap();
         let settings = Settings::new(None, &args.process, &config.process);
-        node_config(&cli.global, args, &config, &settings)
+        node_config(MetaClient::of(&context::tests::host("h")), args, &config, &settings)
     }
 
     #[test]
     fn flags_complete_and_override_the_file() {
-        let dir = tempfile::tempdir().unwrap();
-        let key = dir.path().join("k");
-        key::create(&key).unwrap();
-        let file = format!(
-            "version = 1\n[cluster]\nmeta = ['h:1']\nkey_file = '{}'\n\
-             [node]\nname = 'a'\nlisten = '127.0.0.1:1'\ndevices = ['/x', '/y']\ndevice_size = '1G'\nrack = 'r'\n",
-            key.display()
-        );
-        let config = parse("cairn node", &file).unwrap();
+        let file = "version = 1\n\
+             [node]\nname = 'a'\nlisten = '127.0.0.1:1'\ndevices = ['/x', '/y']\ndevice_size = '1G'\nrack = 'r'\n";
+        let config = parse("cairn node", file).unwrap();
         assert_eq!((config.name.as_str(), config.devices.len()), ("a", 2));
         assert_eq!(config.devices[1].create_size, Some(ByteSize(1 << 30)));
         assert_eq!((config.domain.host.as_str(), config.domain.rack.as_str()), ("a", "r"));
-        let config = parse(
-            "cairn node --device /z --name b --host c --listen 127.0.0.1:9 --meta x:2",
-            &file,
-        )
-        .unwrap();
+        let config = parse("cairn node --device /z --name b --host c --listen 127.0.0.1:9", file).unwrap();
         assert_eq!(config.devices[0].path, PathBuf::from("/z"));
         assert_eq!((config.name.as_str(), config.domain.host.as_str()), ("b", "c"));
-        assert_eq!((config.listen.port(), config.meta), (9, vec!["x:2".to_string()]));
+        assert_eq!(config.listen.port(), 9);
     }
 
     #[test]
     fn the_operator_may_know_a_write_cache_better() {
-        let dir = tempfile::tempdir().unwrap();
-        let key = dir.path().join("k");
-        key::create(&key).unwrap();
-        let file = format!(
-            "version = 1\n[cluster]\nmeta = ['h:1']\nkey_file = '{}'\n[node]\nname = 'a'\nlisten = '127.0.0.1:1'\n\
-             devices = ['/x', {{ path = '/y', write_cache = 'none' }}, '/z']\n",
-            key.display()
-        );
+        let file = "version = 1\n[node]\nname = 'a'\nlisten = '127.0.0.1:1'\n\
+             devices = ['/x', { path = '/y', write_cache = 'none' }, '/z']\n";
         let told = |line: &str| {
-            let devices = parse(line, &file).unwrap().devices;
+            let devices = parse(line, file).unwrap().devices;
             devices.iter().map(|device| device.volatile_cache).collect::<Vec<_>>()
         };
         assert_eq!(told("cairn node"), [None, Some(false), None]);
         let line = "cairn node --write-cache /y=volatile --write-cache /z=none";
         assert_eq!(told(line), [None, Some(true), Some(false)]);
-        let failure = parse("cairn node --write-cache /w=none", &file).unwrap_err();
+        let failure = parse("cairn node --write-cache /w=none", file).unwrap_err();
         assert!(
             failure.to_string().contains("/w, which is none of the devices"),
             "{failure}"
@@ -226,14 +216,10 @@ mod tests {
 
     #[test]
     fn background_work_has_rates_that_can_be_told() {
-        let dir = tempfile::tempdir().unwrap();
-        let key = dir.path().join("k");
-        key::create(&key).unwrap();
         let told = |lines: &str| {
             let file = format!(
-                "version = 1\n[cluster]\nmeta = ['h:1']\nkey_file = '{}'\n[node]\nname = 'a'\nlisten = '127.0.0.1:1'\n\
-                 devices = ['/x']\n{lines}",
-                key.display()
+                "version = 1\n[node]\nname = 'a'\nlisten = '127.0.0.1:1'\n\
+                 devices = ['/x']\n{lines}"
             );
             parse("cairn node", &file).map(|config| config.background)
         };
@@ -258,8 +244,5 @@ mod tests {
         assert!(failure.to_string().contains("--device PATH"), "{failure}");
         let failure = parse("cairn node --device /x", "version = 1\n").unwrap_err();
         assert!(failure.to_string().contains("--listen ADDR"), "{failure}");
-        let line = "cairn node --device /x --listen 127.0.0.1:1 --meta h:1";
-        let failure = parse(line, "version = 1\n").unwrap_err();
-        assert!(failure.to_string().contains("--cluster-key FILE"), "{failure}");
     }
 }

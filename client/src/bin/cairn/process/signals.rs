@@ -24,6 +24,14 @@ impl StopSignals {
         })
     }
 
+    /// Waits for SIGINT or SIGTERM. A server takes SIGHUP as the request to read its credential again.
+    pub(crate) async fn next_but_hangup(&mut self) -> &'static str {
+        tokio::select! {
+            _ = self.interrupt.recv() => "SIGINT",
+            _ = self.terminate.recv() => "SIGTERM",
+        }
+    }
+
     /// Waits for the next one; gives its name. Nothing is lost when the wait is given up.
     pub(crate) async fn next(&mut self) -> &'static str {
         tokio::select! {

@@ -1,5 +1,8 @@
 //! How everybody else speaks to the metadata servers: finds the leader, retries what may be retried, gives up in time.
 
+mod attend;
+mod connector;
+
 use std::collections::BTreeMap;
 use std::error::Error as _;
 use std::fmt;
@@ -7,20 +10,23 @@ use std::future::Future;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use cairn_proto::capability::ClusterKey;
 use cairn_proto::control::v1::control_client::ControlClient;
 use cairn_proto::control::v1::members_client::MembersClient;
 use cairn_proto::control::v1::nodes_client::NodesClient;
 use cairn_proto::control::v1::*;
-use cairn_proto::control::{CODE_KEY, Code, LEADER_KEY, TOKEN_KEY, TokenPurpose};
+use cairn_proto::control::{CODE_KEY, Code, LEADER_KEY, REVOKED_KEY};
+use cairn_proto::keys::Fingerprint;
+use cairn_trust::{Credential, Distrust, Identity, OwnKey, tls};
 use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status};
 
+#[cfg(feature = "server")]
+pub(crate) use connector::ALPN;
+pub use connector::Connector;
+
 /// How long one attempt at one member may take.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long connecting to one member may take.
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a call may take in all, unless told otherwise.
 const CALL_DEADLINE: Duration = Duration::from_secs(15);
 /// The first and the longest pause after all members were tried.
@@ -41,6 +47,16 @@ pub struct ClientError {
     pub outcome_unknown: bool,
 }
 
+impl ClientError {
+    /// Whether the credential, or the server's certificate, was refused.
+    pub fn is_about_access(&self) -> bool {
+        matches!(
+            self.code,
+            Code::Unauthenticated | Code::Denied | Code::ForeignCluster | Code::Impostor
+        )
+    }
+}
+
 impl fmt::Display for ClientError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.message)?;
@@ -58,16 +74,12 @@ impl std::error::Error for ClientError {}
 pub struct MetaClient {
     shared: Arc<Shared>,
     deadline: Duration,
-    tokens: Option<Tokens>,
-}
-
-#[derive(Clone)]
-struct Tokens {
-    member: String,
-    node: String,
 }
 
 struct Shared {
+    identity: Identity,
+    /// The addresses that the client began with. They are tried last: one may join after the members were told.
+    first: Vec<String>,
     endpoints: Mutex<Vec<String>>,
     state: Mutex<State>,
 }
@@ -75,7 +87,7 @@ struct Shared {
 #[derive(Default)]
 struct State {
     leader: Option<String>,
-    channels: BTreeMap<String, Channel>,
+    channels: BTreeMap<String, (Fingerprint, Channel)>,
 }
 
 impl fmt::Debug for MetaClient {
@@ -100,23 +112,26 @@ enum Attempt<T> {
 impl MetaClient {
     /// A client of the members at these addresses (`host:port`). It connects when it is first used. One address of a
     /// living member is enough: it leads to the leader.
-    pub fn new(endpoints: Vec<String>) -> MetaClient {
+    pub fn new(endpoints: Vec<String>, identity: Identity) -> MetaClient {
         MetaClient {
             shared: Arc::new(Shared {
+                identity,
+                first: endpoints.clone(),
                 endpoints: Mutex::new(endpoints),
                 state: Mutex::default(),
             }),
             deadline: CALL_DEADLINE,
-            tokens: None,
         }
     }
 
-    /// Shows with each call that needs it that the caller holds the cluster key. Nodes and members need that.
-    pub fn with_cluster_key(mut self, key: &ClusterKey) -> MetaClient {
-        let member = TokenPurpose::Member.token(key);
-        let node = TokenPurpose::Node.token(key);
-        self.tokens = Some(Tokens { member, node });
-        self
+    /// A client of the credential's cluster, as the credential's principal.
+    pub fn of(credential: &Credential) -> MetaClient {
+        MetaClient::new(credential.meta.clone(), Identity::new(credential))
+    }
+
+    /// Who calls. After a rotation of its key the client makes new connections.
+    pub fn identity(&self) -> &Identity {
+        &self.shared.identity
     }
 
     /// How long a call may take in all; 15 s unless told otherwise.
@@ -139,12 +154,12 @@ impl MetaClient {
 }
 
 macro_rules! calls {
-    ($($(#[$doc:meta])* $name:ident($request:ty) -> $response:ty, $client:ident, $token:ident, $repeat:literal;)*) => {
+    ($($(#[$doc:meta])* $name:ident($request:ty) -> $response:ty, $client:ident, $repeat:literal;)*) => {
         impl MetaClient {
             $(
                 $(#[$doc])*
                 pub async fn $name(&self, request: $request) -> Result<$response, ClientError> {
-                    self.call($repeat, TokenKind::$token, request, |channel, request| async move {
+                    self.call($repeat, request, |channel, request| async move {
                         let mut client = $client::new(channel)
                             .max_decoding_message_size(MESSAGE_BYTES_MAX);
                         client.$name(request).await
@@ -156,59 +171,66 @@ macro_rules! calls {
     };
 }
 
-#[derive(Clone, Copy)]
-enum TokenKind {
-    None,
-    Node,
-    Member,
-}
-
 // The literal: whether the call may be sent again after an attempt whose outcome is not known.
 calls! {
     /// Creates a volume and places its groups.
-    create_volume(CreateVolumeRequest) -> CreateVolumeResponse, ControlClient, None, false;
+    create_volume(CreateVolumeRequest) -> CreateVolumeResponse, ControlClient, false;
     /// One volume with its groups.
-    get_volume(GetVolumeRequest) -> GetVolumeResponse, ControlClient, None, true;
+    get_volume(GetVolumeRequest) -> GetVolumeResponse, ControlClient, true;
     /// A page of the volumes, by name.
-    list_volumes(ListVolumesRequest) -> ListVolumesResponse, ControlClient, None, true;
+    list_volumes(ListVolumesRequest) -> ListVolumesResponse, ControlClient, true;
     /// Makes a volume larger.
-    grow_volume(GrowVolumeRequest) -> GrowVolumeResponse, ControlClient, None, true;
+    grow_volume(GrowVolumeRequest) -> GrowVolumeResponse, ControlClient, true;
     /// Deletes a volume.
-    delete_volume(DeleteVolumeRequest) -> DeleteVolumeResponse, ControlClient, None, false;
+    delete_volume(DeleteVolumeRequest) -> DeleteVolumeResponse, ControlClient, false;
     /// Takes the right to write. After a lost answer it is granted again: only the last generation counts.
-    attach(AttachRequest) -> AttachResponse, ControlClient, None, true;
+    attach(AttachRequest) -> AttachResponse, ControlClient, true;
     /// Gives the right to write back.
-    detach(DetachRequest) -> DetachResponse, ControlClient, None, true;
+    detach(DetachRequest) -> DetachResponse, ControlClient, true;
     /// Stores the key that the first holder of an encrypted volume has drawn.
-    set_volume_key(SetVolumeKeyRequest) -> SetVolumeKeyResponse, ControlClient, None, true;
+    set_volume_key(SetVolumeKeyRequest) -> SetVolumeKeyResponse, ControlClient, true;
     /// Replaces the wrapping of a volume's key, by compare-and-set.
-    rekey_volume(RekeyVolumeRequest) -> RekeyVolumeResponse, ControlClient, None, true;
+    rekey_volume(RekeyVolumeRequest) -> RekeyVolumeResponse, ControlClient, true;
     /// The groups of a volume and the devices they are on.
-    get_groups(GetGroupsRequest) -> GetGroupsResponse, ControlClient, None, true;
+    get_groups(GetGroupsRequest) -> GetGroupsResponse, ControlClient, true;
     /// Changes configurations of groups. When it ends without an answer the outcome is unknown.
-    configure_groups(ConfigureGroupsRequest) -> ConfigureGroupsResponse, ControlClient, None, true;
+    configure_groups(ConfigureGroupsRequest) -> ConfigureGroupsResponse, ControlClient, true;
     /// A page of the nodes.
-    list_nodes(ListNodesRequest) -> ListNodesResponse, ControlClient, None, true;
+    list_nodes(ListNodesRequest) -> ListNodesResponse, ControlClient, true;
     /// A page of the devices.
-    list_devices(ListDevicesRequest) -> ListDevicesResponse, ControlClient, None, true;
+    list_devices(ListDevicesRequest) -> ListDevicesResponse, ControlClient, true;
     /// Has devices verify all that they hold.
-    scrub_devices(ScrubDevicesRequest) -> ScrubDevicesResponse, ControlClient, None, true;
+    scrub_devices(ScrubDevicesRequest) -> ScrubDevicesResponse, ControlClient, true;
     /// Empties a node, or ends that.
-    drain_node(DrainNodeRequest) -> DrainNodeResponse, ControlClient, None, true;
+    drain_node(DrainNodeRequest) -> DrainNodeResponse, ControlClient, true;
     /// What a holder says of its volumes.
-    report_attachments(ReportAttachmentsRequest) -> ReportAttachmentsResponse, ControlClient, None, true;
+    report_attachments(ReportAttachmentsRequest) -> ReportAttachmentsResponse, ControlClient, true;
     /// What has happened.
-    list_events(ListEventsRequest) -> ListEventsResponse, ControlClient, None, true;
-    /// Makes a node and its devices known. Needs the cluster key.
-    register_node(RegisterNodeRequest) -> RegisterNodeResponse, NodesClient, Node, true;
-    /// Says that a node is there. Needs the cluster key.
-    heartbeat(HeartbeatRequest) -> HeartbeatResponse, NodesClient, Node, true;
-    /// A page of what a device holds. Needs the cluster key.
-    report_inventory(InventoryRequest) -> InventoryResponse, NodesClient, Node, true;
-    /// Adds a metadata server. Needs the cluster key.
-    add_member(AddMemberRequest) -> AddMemberResponse, MembersClient, Member, true;
-    /// Removes a metadata server. Needs the cluster key.
-    remove_member(RemoveMemberRequest) -> RemoveMemberResponse, MembersClient, Member, true;
+    list_events(ListEventsRequest) -> ListEventsResponse, ControlClient, true;
+    /// Registers a key, and has it certified.
+    create_principal(CreatePrincipalRequest) -> IssuedCredential, ControlClient, true;
+    /// Gives a principal a second key.
+    rotate_principal(RotatePrincipalRequest) -> IssuedCredential, ControlClient, true;
+    /// Revokes the old key of a rotation now.
+    finish_rotation(FinishRotationRequest) -> Principal, ControlClient, true;
+    /// Shuts a principal out.
+    revoke_principal(RevokePrincipalRequest) -> Principal, ControlClient, false;
+    /// A page of the principals, by name.
+    list_principals(ListPrincipalsRequest) -> ListPrincipalsResponse, ControlClient, true;
+    /// The root's certificate, and the addresses of the metadata servers.
+    refresh_credential(RefreshCredentialRequest) -> RefreshCredentialResponse, ControlClient, true;
+    /// Lets another principal serve a device.
+    assign_device(AssignDeviceRequest) -> AssignDeviceResponse, ControlClient, true;
+    /// Makes a node and its devices known.
+    register_node(RegisterNodeRequest) -> RegisterNodeResponse, NodesClient, true;
+    /// Says that a node is there.
+    heartbeat(HeartbeatRequest) -> HeartbeatResponse, NodesClient, true;
+    /// A page of what a device holds.
+    report_inventory(InventoryRequest) -> InventoryResponse, NodesClient, true;
+    /// Adds a metadata server.
+    add_member(AddMemberRequest) -> AddMemberResponse, MembersClient, true;
+    /// Removes a metadata server.
+    remove_member(RemoveMemberRequest) -> RemoveMemberResponse, MembersClient, true;
 }
 
 impl MetaClient {
@@ -236,7 +258,8 @@ impl MetaClient {
                         best = Some(status);
                     }
                 }
-                Err(error) => last_error = Some(error),
+                // A refusal says more than a server that is down.
+                Err(error) => last_error = last_error.filter(ClientError::is_about_access).or(Some(error)),
             }
         }
         best.ok_or_else(|| last_error.unwrap_or_else(no_endpoints))
@@ -244,7 +267,7 @@ impl MetaClient {
 
     /// How the cluster is, as the member at this address sees it. One attempt.
     pub async fn status_of(&self, address: &str) -> Result<StatusResponse, ClientError> {
-        let channel = self.channel(address)?;
+        let channel = self.channel(address, &self.identity().key())?;
         let answer = async move { ControlClient::new(channel).status(StatusRequest {}).await };
         match tokio::time::timeout(ATTEMPT_TIMEOUT.min(self.deadline), answer).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
@@ -253,13 +276,7 @@ impl MetaClient {
         }
     }
 
-    async fn call<Req, Res, F, Fut>(
-        &self,
-        repeat: bool,
-        token: TokenKind,
-        request: Req,
-        send: F,
-    ) -> Result<Res, ClientError>
+    async fn call<Req, Res, F, Fut>(&self, repeat: bool, request: Req, send: F) -> Result<Res, ClientError>
     where
         Req: Clone,
         F: Fn(Channel, Request<Req>) -> Fut,
@@ -271,7 +288,7 @@ impl MetaClient {
         let mut unknown = false;
         loop {
             let mut queue = self.order();
-            let mut pointed = 0;
+            let (mut pointed, mut only_strangers) = (0, !queue.is_empty());
             while let Some(address) = queue.pop() {
                 let left = end.saturating_duration_since(Instant::now());
                 if left.is_zero() {
@@ -280,10 +297,7 @@ impl MetaClient {
                         ..last_error
                     });
                 }
-                match self
-                    .attempt(&address, left.min(ATTEMPT_TIMEOUT), token, &request, &send)
-                    .await
-                {
+                match self.attempt(&address, left.min(ATTEMPT_TIMEOUT), &request, &send).await {
                     Attempt::Done(response) => {
                         lock(&self.shared.state).leader = Some(address);
                         return Ok(response);
@@ -300,11 +314,12 @@ impl MetaClient {
                             queue.retain(|other| *other != leader);
                             queue.push(leader);
                         }
+                        only_strangers &= error.is_about_access();
                         last_error = error;
                     }
                     Attempt::Unknown(error) => {
                         self.forget_leader(&address);
-                        unknown = true;
+                        (unknown, only_strangers) = (true, false);
                         last_error = error;
                         if !repeat {
                             return Err(ClientError {
@@ -315,7 +330,7 @@ impl MetaClient {
                     }
                 }
             }
-            if Instant::now() + pause >= end {
+            if only_strangers || Instant::now() + pause >= end {
                 return Err(ClientError {
                     outcome_unknown: unknown,
                     ..last_error
@@ -326,30 +341,26 @@ impl MetaClient {
         }
     }
 
-    async fn attempt<Req, Res, F, Fut>(
-        &self,
-        address: &str,
-        timeout: Duration,
-        token: TokenKind,
-        message: &Req,
-        send: &F,
-    ) -> Attempt<Res>
+    async fn attempt<Req, Res, F, Fut>(&self, address: &str, timeout: Duration, message: &Req, send: &F) -> Attempt<Res>
     where
         Req: Clone,
         F: Fn(Channel, Request<Req>) -> Fut,
         Fut: Future<Output = Result<Response<Res>, Status>>,
     {
-        let channel = match self.channel(address) {
+        let key = self.identity().key();
+        let channel = match self.channel(address, &key) {
             Ok(channel) => channel,
             Err(error) => return Attempt::Elsewhere(error, None),
         };
-        let mut request = Request::new(message.clone());
-        if let Some(value) = self.token_of(token).and_then(|token| token.parse().ok()) {
-            request.metadata_mut().insert(TOKEN_KEY, value);
-        }
+        let request = Request::new(message.clone());
         match tokio::time::timeout(timeout, send(channel, request)).await {
             Ok(Ok(response)) => Attempt::Done(response.into_inner()),
-            Ok(Err(status)) => classify(&status, address),
+            Ok(Err(status)) => {
+                if status.metadata().contains_key(REVOKED_KEY) {
+                    self.identity().revoke([key.fingerprint]);
+                }
+                classify(&status, address)
+            }
             Err(_) => {
                 // A connection that swallows requests (a peer that was cut off) is not used again.
                 lock(&self.shared.state).channels.remove(address);
@@ -358,18 +369,17 @@ impl MetaClient {
         }
     }
 
-    fn token_of(&self, kind: TokenKind) -> Option<&str> {
-        let tokens = self.tokens.as_ref()?;
-        match kind {
-            TokenKind::None => None,
-            TokenKind::Node => Some(&tokens.node),
-            TokenKind::Member => Some(&tokens.member),
-        }
-    }
-
     /// The members in the order of a stack: the leader, as far as known, is on top.
     fn order(&self) -> Vec<String> {
         let mut queue = self.endpoints();
+        let others: Vec<String> = self
+            .shared
+            .first
+            .iter()
+            .filter(|first| !queue.contains(first))
+            .cloned()
+            .collect();
+        queue.extend(others);
         queue.reverse();
         if let Some(leader) = lock(&self.shared.state).leader.clone() {
             queue.retain(|address| *address != leader);
@@ -385,9 +395,13 @@ impl MetaClient {
         }
     }
 
-    fn channel(&self, address: &str) -> Result<Channel, ClientError> {
+    fn channel(&self, address: &str, key: &OwnKey) -> Result<Channel, ClientError> {
         let mut state = lock(&self.shared.state);
-        if let Some(channel) = state.channels.get(address) {
+        if let Some((_, channel)) = state
+            .channels
+            .get(address)
+            .filter(|(shown, _)| *shown == key.fingerprint)
+        {
             return Ok(channel.clone());
         }
         let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|_| ClientError {
@@ -395,19 +409,18 @@ impl MetaClient {
             message: format!("`{address}` is not the address of a metadata server: write host:port"),
             outcome_unknown: false,
         })?;
-        let channel = endpoint
-            .connect_timeout(CONNECT_TIMEOUT)
-            .tcp_nodelay(true)
-            .connect_lazy();
+        let channel = endpoint.connect_with_connector_lazy(Connector::new(self.identity(), key));
         if state.channels.len() >= CHANNELS_MAX {
             state.channels.clear();
         }
-        state.channels.insert(address.to_string(), channel.clone());
+        state
+            .channels
+            .insert(address.to_string(), (key.fingerprint, channel.clone()));
         Ok(channel)
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -444,7 +457,41 @@ fn never_sent(status: &Status) -> bool {
     false
 }
 
+/// The stable code of a metadata server's refusal.
+pub fn code_of(status: &Status) -> Option<Code> {
+    Code::from_text(status.metadata().get(CODE_KEY)?.to_str().ok()?)
+}
+
+/// The error for a server whose certificate this client has refused.
+fn distrusted(status: &Status, address: &str) -> Option<ClientError> {
+    let mut sources = std::iter::successors(status.source(), |&error| error.source());
+    let error = sources.find_map(|error| error.downcast_ref::<std::io::Error>()?.get_ref()?.downcast_ref())?;
+    let (code, message) = match tls::distrust_in(error)? {
+        Distrust::ForeignCluster { ours, theirs } => {
+            let as_the_server_says = Distrust::ForeignCluster {
+                ours: *theirs,
+                theirs: *ours,
+            };
+            (Code::ForeignCluster, format!("{as_the_server_says} (asked {address})"))
+        }
+        _ => (
+            Code::Impostor,
+            format!(
+                "{address} is no metadata server of this cluster: nothing was sent; check the address, and who listens there"
+            ),
+        ),
+    };
+    Some(ClientError {
+        code,
+        message,
+        outcome_unknown: false,
+    })
+}
+
 fn error_of(status: &Status, address: &str) -> ClientError {
+    if let Some(error) = distrusted(status, address) {
+        return error;
+    }
     let code = status.metadata().get(CODE_KEY).and_then(|value| value.to_str().ok());
     match code {
         Some(text) => ClientError {
@@ -492,9 +539,25 @@ fn no_endpoints() -> ClientError {
 
 #[cfg(test)]
 mod tests {
+    use cairn_trust::tokio_rustls::TlsAcceptor;
+    use cairn_trust::{Authority, Claims, Role};
+    use tokio::io::AsyncWriteExt as _;
     use tokio::net::TcpListener;
 
     use super::*;
+
+    fn host() -> Credential {
+        let key = cairn_proto::keys::ClusterKey([1; 32]);
+        let issued = Authority::new(Default::default(), &key).issue(&Claims::new("a", &[Role::Operator]), &[]);
+        Credential {
+            cluster_key: Some(key),
+            ..issued
+        }
+    }
+
+    fn client_of(endpoints: Vec<String>) -> MetaClient {
+        MetaClient::new(endpoints, Identity::new(&host()))
+    }
 
     async fn nobody() -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -504,7 +567,7 @@ mod tests {
     #[tokio::test]
     async fn with_nobody_there_a_call_ends_at_its_deadline_with_words() {
         let address = nobody().await;
-        let client = MetaClient::new(vec![address.clone()]).with_deadline(Duration::from_millis(300));
+        let client = client_of(vec![address.clone()]).with_deadline(Duration::from_millis(300));
         let error = client.create_volume(CreateVolumeRequest::default()).await.unwrap_err();
         assert_eq!(
             (error.code, error.outcome_unknown),
@@ -514,13 +577,13 @@ mod tests {
         assert!(error.to_string().contains(&address), "{error}");
         let error = client.status().await.unwrap_err();
         assert_eq!(error.code, Code::Unreachable);
-        let error = MetaClient::new(vec![])
+        let error = client_of(vec![])
             .with_deadline(Duration::from_millis(10))
             .status()
             .await
             .unwrap_err();
         assert!(error.to_string().contains("give at least one address"), "{error}");
-        let client = MetaClient::new(vec!["no address".into()]).with_deadline(Duration::from_millis(10));
+        let client = client_of(vec!["no address".into()]).with_deadline(Duration::from_millis(10));
         let error = client.list_nodes(ListNodesRequest::default()).await.unwrap_err();
         assert_eq!(error.code, Code::InvalidArgument, "{error}");
     }
@@ -543,7 +606,15 @@ mod tests {
         // It takes connections and never answers.
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let client = MetaClient::new(vec![address]).with_deadline(Duration::from_millis(300));
+        tokio::spawn(async move {
+            let config = tls::server_config(&Identity::new(&host().self_made(Role::Meta).unwrap()).key());
+            let tcp = listener.accept().await.unwrap().0;
+            let mut stream = TlsAcceptor::from(Arc::new(config)).accept(tcp).await.unwrap();
+            // An empty SETTINGS frame.
+            stream.write_all(&[0, 0, 0, 4, 0, 0, 0, 0, 0]).await.unwrap();
+            std::future::pending::<()>().await;
+        });
+        let client = client_of(vec![address]).with_deadline(Duration::from_millis(300));
         let error = client.create_volume(CreateVolumeRequest::default()).await.unwrap_err();
         assert_eq!((error.code, error.outcome_unknown), (Code::Timeout, true));
         assert!(error.to_string().contains("look before you ask again"), "{error}");

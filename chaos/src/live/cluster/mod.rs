@@ -3,6 +3,8 @@
 //!
 //! Processes end with the thread that started them, however it ends.
 
+mod credentials;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::fs;
@@ -108,10 +110,8 @@ impl Said {
 pub struct Cluster {
     options: ClusterOptions,
     network: (u8, u8),
-    /// Metadata servers that are to be there; the first so many began the cluster.
+    /// Metadata servers that are to be there.
     metas: BTreeSet<u8>,
-    /// Where each further one asked to join. It is told so at every start, whoever is left of those.
-    joined_at: BTreeMap<u8, String>,
     /// The number of the newest metadata server.
     last_meta: u8,
     running: BTreeMap<Part, Guarded>,
@@ -160,17 +160,9 @@ impl Cluster {
         for sub in ["log", "run"] {
             fs::create_dir_all(options.dir.join(sub)).map_err(failed)?;
         }
-        let key = options.dir.join("cluster.key");
-        if !key.exists() {
-            // Nothing here is secret.
-            fs::write(&key, "5a".repeat(32)).map_err(failed)?;
-            let owner_only = std::os::unix::fs::PermissionsExt::from_mode(0o600);
-            fs::set_permissions(&key, owner_only).map_err(failed)?;
-        }
         let network = free_network().ok_or_else(|| ClusterError("no loopback network is free".to_string()))?;
         Ok(Cluster {
             metas: (1..=options.metas).collect(),
-            joined_at: BTreeMap::new(),
             last_meta: options.metas,
             options,
             network,
@@ -285,7 +277,6 @@ impl Cluster {
             ways.join(meta)?;
         }
         self.last_meta += 1;
-        self.joined_at.insert(self.last_meta, self.meta_addresses());
         self.metas.insert(self.last_meta);
         Ok(meta)
     }
@@ -294,8 +285,7 @@ impl Cluster {
     /// see
     /// [`Cluster::ended`].
     pub fn remove_meta(&mut self, id: u8) -> Said {
-        let key = self.options.dir.join("cluster.key").display().to_string();
-        let said = self.ask(&["meta", "remove", &id.to_string(), "--yes", "--cluster-key", &key]);
+        let said = self.ask(&["meta", "remove", &id.to_string(), "--yes"]);
         if said.is_success() {
             self.forget_meta(id);
         }
@@ -435,16 +425,18 @@ impl Cluster {
     }
 
     fn bare(&self, mut command: Command) -> Command {
-        for variable in ["CAIRN_CONFIG", "CAIRN_META", "CAIRN_LOG"] {
+        for variable in ["CAIRN_CONFIG", "CAIRN_LOG"] {
             command.env_remove(variable);
         }
+        command.env("CAIRN_CREDENTIAL", self.credential(Part::Meta(1)));
+        // The harness reads /proc/PID of the processes, also when it is not root.
+        command.env("CAIRN_DUMPABLE", "1");
         command.current_dir(&self.options.dir);
         command
     }
 
     fn command(&self, part: Part) -> Command {
         let mut command = self.program_of(part);
-        let dir = &self.options.dir;
         let address = self.address(part);
         match part {
             Part::Meta(id) => {
@@ -452,15 +444,7 @@ impl Cluster {
                 command.arg("--dir").arg(self.meta_dir(id));
                 let rebuild_after = format!("{}s", self.options.rebuild_after.as_secs());
                 command.args(["--rebuild-after", &rebuild_after]);
-                if let Some(others) = self.joined_at.get(&id) {
-                    command.args(["--join", "--meta", others]);
-                } else {
-                    // Those that began the cluster, whether they are in it still or not.
-                    for id in 1..=self.options.metas {
-                        let member = self.reached_at(Part::Meta(id));
-                        command.args(["--member", &format!("{id}={member}")]);
-                    }
-                }
+                command.args(["--join", "--meta", &self.meta_addresses()]);
             }
             Part::Node(k) => {
                 command.args(["node", "--name", &part.to_string(), "--listen", &address]);
@@ -479,9 +463,7 @@ impl Cluster {
         if let Some(advertised) = self.advertised.get(&part) {
             command.args(["--advertise", &advertised.to_string()]);
         }
-        if !matches!(part, Part::Export(_)) {
-            command.arg("--cluster-key").arg(dir.join("cluster.key"));
-        }
+        command.arg("--credential").arg(self.credential(part));
         command.args(["--metrics", &self.metrics_address(part)]);
         command.envs(self.options.env.iter().map(|(name, value)| (name, value)));
         command
@@ -499,6 +481,7 @@ impl Cluster {
         if let Some(ways) = &mut self.ways {
             ways.join(part)?;
         }
+        self.provide_credential(part)?;
         let mut command = self.command(part);
         command
             .process_group(0)
@@ -619,6 +602,13 @@ impl Cluster {
             .iter()
             .map(|problem| format!("{}: {}", problem["code"].as_str().unwrap_or("?"), problem["message"]))
             .collect();
+        let members = said.json["members"].as_array().map_or(0, Vec::len);
+        if members < self.metas.len() {
+            words.push(format!(
+                "{members} of {} metadata servers have joined",
+                self.metas.len()
+            ));
+        }
         let alive = said.json["devices_alive"].as_u64().unwrap_or(0);
         if alive < u64::from(self.options.nodes) {
             words.push(format!("{alive} of {} devices are alive", self.options.nodes));

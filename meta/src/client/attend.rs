@@ -1,0 +1,63 @@
+//! `Attend`: the stream on which the leader tells a process of revoked keys, and where the metadata servers are.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use cairn_proto::control::Code;
+use cairn_proto::control::v1::AttendRequest;
+use cairn_proto::control::v1::control_client::ControlClient;
+use cairn_proto::keys::Fingerprint;
+
+use super::{ClientError, MetaClient, PAUSES, lock};
+use crate::limits::ATTEND_INTERVAL_MS;
+
+/// How long the stream may be silent before another leader is searched.
+const SILENCE_MAX: Duration = Duration::from_millis(3 * ATTEND_INTERVAL_MS);
+
+impl MetaClient {
+    /// Keeps the revoked keys of this client's identity up to date, and its list of servers. It never ends: drop it.
+    pub async fn attend(&self) -> Infallible {
+        let mut key = self.identity().watch_key();
+        let (mut revoked_count, mut logged) = (0, None);
+        loop {
+            let ended = tokio::select! {
+                ended = self.listen(&mut revoked_count) => ended,
+                // The next stream shows the new key, which tells meta that the key is in use.
+                _ = key.changed() => continue,
+            };
+            let refusal = ended.as_ref().err().filter(|error| error.is_about_access());
+            let code: Option<Code> = refusal.map(|error| error.code);
+            if let Some(error) = refusal.filter(|_| logged != code) {
+                tracing::error!(code = error.code.as_str(), "{error}");
+            }
+            logged = code;
+            tokio::time::sleep(if ended.is_ok() { PAUSES.0 } else { PAUSES.1 }).await;
+        }
+    }
+
+    /// Follows one stream to its end. The error says why none could be opened.
+    async fn listen(&self, revoked_count: &mut u32) -> Result<(), ClientError> {
+        let request = AttendRequest {
+            revoked_count: *revoked_count,
+        };
+        let open = |channel, request| async move { ControlClient::new(channel).attend(request).await };
+        let mut stream = self.call(true, request, open).await?;
+        let leader = lock(&self.shared.state).leader.clone().unwrap_or_default();
+        loop {
+            match tokio::time::timeout(SILENCE_MAX, stream.message()).await {
+                Ok(Ok(Some(notice))) => {
+                    self.identity()
+                        .revoke(notice.revoked.iter().filter_map(|key| Fingerprint::from_slice(key)));
+                    *revoked_count = notice.revoked_count;
+                    self.set_endpoints(notice.members);
+                }
+                Ok(_) => return Ok(()),
+                Err(_) => {
+                    lock(&self.shared.state).channels.remove(&leader);
+                    self.forget_leader(&leader);
+                    return Ok(());
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,269 @@
+//! The way from a request to the driver. Services reach the state only through a [`Call`], which judges the caller.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use cairn_proto::control::v1::VolumeSelector;
+use cairn_proto::control::{Code, REVOKED_KEY};
+use cairn_proto::ids::VolumeId;
+use cairn_trust::{Distrust, Identity, Peer};
+use tokio::time::Instant;
+use tonic::metadata::MetadataValue;
+use tonic::service::Interceptor;
+use tonic::{Request, Status};
+
+use super::convert;
+use super::driver::{Failure, Handle, World, unix_ms};
+use super::gate::Visitor;
+use crate::client::{code_of, lock};
+use crate::limits::{REFUSAL_LOG_INTERVAL_MS, REFUSED_CALLERS_MAX};
+use crate::state::access::{Access, Caller, Rpc};
+use crate::state::command::{Command, Selector};
+use crate::state::{Outcome, Refusal};
+
+/// A refusal as gRPC sends it.
+pub(super) fn refuse(refusal: Refusal) -> Status {
+    Failure::from(refusal).into()
+}
+
+/// By caller and reason: when a refusal was last logged, and how many have followed.
+type Refusals = BTreeMap<(String, Code), (Instant, u64)>;
+
+/// Makes a [`Call`] of each request.
+#[derive(Clone)]
+pub(super) struct Calls {
+    handle: Handle,
+    identity: Identity,
+    refusals: Arc<Mutex<Refusals>>,
+}
+
+impl Calls {
+    pub(super) fn new(handle: Handle, identity: Identity) -> Calls {
+        Calls {
+            handle,
+            identity,
+            refusals: Arc::default(),
+        }
+    }
+
+    /// This server.
+    pub(super) fn identity(&self) -> &Identity {
+        &self.identity
+    }
+
+    /// Completes when the process is to stop.
+    pub(super) async fn stopping(&self) {
+        self.handle.stopping().await;
+    }
+
+    /// Guards a service before a message is read. `mildest` is the call that every user of the service may make.
+    pub(super) fn guard(&self, mildest: Rpc) -> impl Interceptor + Clone + use<> {
+        let calls = self.clone();
+        move |request: Request<()>| {
+            let visitor = visitor_of(&request);
+            let claims = &calls.peer(&visitor)?.claims;
+            let claimed = Access {
+                name: claims.name.clone(),
+                roles: claims.roles,
+                tenants: Vec::new(),
+            };
+            claimed
+                .check(mildest)
+                .map_err(|refusal| calls.logged(&visitor, refuse(refusal)))?;
+            Ok(request)
+        }
+    }
+
+    /// Takes a request apart into its call and its message.
+    pub(super) fn begin<T>(&self, rpc: Rpc, request: Request<T>) -> Result<(Call, T), Status> {
+        let visitor = visitor_of(&request);
+        let Peer { fingerprint, claims } = self.peer(&visitor)?;
+        let caller = Caller {
+            name: claims.name.clone(),
+            key: *fingerprint,
+            from: visitor.from.to_string(),
+            own_roles: claims.is_self_made().then_some(claims.roles),
+        };
+        Ok((
+            Call {
+                calls: self.clone(),
+                visitor,
+                caller,
+                rpc,
+                volume: None,
+            },
+            request.into_inner(),
+        ))
+    }
+
+    fn peer<'a>(&self, visitor: &'a Visitor) -> Result<&'a Peer, Status> {
+        let peer = visitor.peer.as_ref().map_err(Distrust::clone);
+        peer.and_then(|peer| self.identity.recheck(peer).map(|()| peer))
+            .map_err(|why| {
+                let is_revoked = matches!(why, Distrust::UnknownKey(..));
+                let mut status = refuse(why.into());
+                if is_revoked {
+                    status
+                        .metadata_mut()
+                        .insert(REVOKED_KEY, MetadataValue::from_static("1"));
+                }
+                self.logged(visitor, status)
+            })
+    }
+
+    /// Counts a refusal of access, and logs it once a minute for each caller and reason.
+    fn logged(&self, visitor: &Visitor, status: Status) -> Status {
+        let Some(code @ (Code::Unauthenticated | Code::Denied | Code::ForeignCluster)) = code_of(&status) else {
+            return status;
+        };
+        metrics::counter!("cairn_meta_refused_total", "reason" => code.as_str()).increment(1);
+        let who = match &visitor.peer {
+            Ok(peer) => peer.claims.name.clone(),
+            Err(Distrust::UnknownKey(name, _) | Distrust::Expired(name, _)) => name.clone(),
+            Err(_) => visitor.from.ip().to_string(),
+        };
+        let is_recent = |at: &Instant| at.elapsed() < Duration::from_millis(REFUSAL_LOG_INTERVAL_MS);
+        let (key, mut refusals) = ((who, code), lock(&self.refusals));
+        if let Some((_, count)) = refusals.get_mut(&key).filter(|(at, _)| is_recent(at)) {
+            *count += 1;
+            return status;
+        }
+        let count = 1 + refusals.remove(&key).map_or(0, |(_, count)| count);
+        if refusals.len() >= REFUSED_CALLERS_MAX {
+            refusals.retain(|_, (at, _)| is_recent(at));
+        }
+        if refusals.len() < REFUSED_CALLERS_MAX {
+            refusals.insert(key, (Instant::now(), 0));
+            tracing::warn!(from = %visitor.from, reason = code.as_str(), count, "refused: {}", status.message());
+        }
+        status
+    }
+}
+
+fn visitor_of<T>(request: &Request<T>) -> Arc<Visitor> {
+    request
+        .extensions()
+        .get()
+        .cloned()
+        .expect("every connection comes through the gate")
+}
+
+/// One call of a known peer.
+#[derive(Clone)]
+pub(super) struct Call {
+    calls: Calls,
+    visitor: Arc<Visitor>,
+    pub(super) caller: Caller,
+    rpc: Rpc,
+    volume: Option<Selector>,
+}
+
+impl Call {
+    /// The call is about this volume, which must be within the caller's reach.
+    pub(super) fn about(&mut self, volume: Option<VolumeSelector>) -> Result<Selector, Status> {
+        Ok(self.volume.insert(convert::selector(volume).map_err(refuse)?).clone())
+    }
+
+    /// Proposes the command that `make` makes, and returns what `then` makes of its outcome.
+    pub(super) async fn propose<T: Send + 'static>(
+        &self,
+        make: impl FnOnce(&mut World<'_>, &Access) -> Result<Command, Refusal> + Send + 'static,
+        then: impl FnOnce(Outcome, &mut World<'_>) -> T + Send + 'static,
+    ) -> Result<T, Status> {
+        let result = self
+            .calls
+            .handle
+            .propose(self.caller.clone(), self.judged(make), then)
+            .await;
+        self.confirmed(result).await
+    }
+
+    /// A linearizable read.
+    pub(super) async fn read<T: Send + 'static>(
+        &self,
+        query: impl FnOnce(&mut World<'_>, &Access) -> Result<T, Refusal> + Send + 'static,
+    ) -> Result<T, Status> {
+        let result = self.calls.handle.read(self.judged(query)).await;
+        result.map_err(|status| self.calls.logged(&self.visitor, status))
+    }
+
+    /// Looks at what this member knows.
+    pub(super) async fn look<T: Send + 'static>(
+        &self,
+        look: impl FnOnce(&mut World<'_>, &Access) -> Result<T, Refusal> + Send + 'static,
+    ) -> Result<T, Status> {
+        // A stream looks again and again, and its key may be revoked meanwhile.
+        self.calls.peer(&self.visitor)?;
+        let result = self.calls.handle.look(self.judged(look)).await;
+        self.confirmed(result).await
+    }
+
+    fn judged<T, F>(&self, work: F) -> impl FnOnce(&mut World<'_>) -> Result<T, Refusal> + Send + use<T, F>
+    where
+        F: FnOnce(&mut World<'_>, &Access) -> Result<T, Refusal> + Send,
+    {
+        let call = self.clone();
+        move |world| call.judge(world).and_then(|access| work(world, &access))
+    }
+
+    fn judge(&self, world: &mut World<'_>) -> Result<Access, Refusal> {
+        let access = world.state.access(&self.caller, unix_ms())?;
+        if world.leads {
+            world.soft.keys.heard(world.state, &self.caller);
+        }
+        match &self.volume {
+            Some(volume) => access.check_volume(world.state, self.rpc, volume, |id| world.repairs(&access, id))?,
+            None => access.check(self.rpc)?,
+        }
+        Ok(access)
+    }
+
+    async fn confirmed<T>(&self, result: Result<T, Status>) -> Result<T, Status> {
+        match result {
+            Ok(answer) => Ok(answer),
+            Err(status) => Err(self.calls.logged(&self.visitor, self.confirm(status).await)),
+        }
+    }
+
+    /// Says "unknown" only after a linearizable read. *Why:* 1. This member lags, or was deposed. 2. It has not heard of
+    /// a new key or volume. 3. The client takes the refusal for final, and its guest gets errors.
+    async fn confirm(&self, status: Status) -> Status {
+        let call = self.clone();
+        match code_of(&status) {
+            Some(code @ (Code::Unauthenticated | Code::VolumeNotFound)) => {
+                let again = self.calls.handle.read(move |world| call.judge(world)).await;
+                again.err().unwrap_or_else(|| match code {
+                    Code::Unauthenticated => refuse(Refusal::new(Code::Busy, "this server was behind: try again")),
+                    _ => status,
+                })
+            }
+            _ => status,
+        }
+    }
+}
+
+impl World<'_> {
+    /// Whether a call of this caller may touch the volume. False if there is no such volume.
+    pub(super) fn reaches(&self, access: &Access, rpc: Rpc, id: VolumeId) -> bool {
+        let volume = self.state.volumes().get(&id);
+        volume.is_some_and(|volume| access.reaches(rpc, &volume.tenant, self.repairs(access, id)))
+    }
+
+    /// Whether the caller's principal holds the volume.
+    pub(super) fn holds(&self, access: &Access, id: VolumeId) -> bool {
+        let holder = self.state.volumes().get(&id).and_then(|volume| volume.holder.as_ref());
+        holder.is_some_and(|holder| holder.principal == access.name)
+    }
+
+    /// Whether a node of the caller has the task to repair the volume, or still holds it for that.
+    pub(super) fn repairs(&self, access: &Access, id: VolumeId) -> bool {
+        let node = self
+            .soft
+            .heal
+            .tasks
+            .get(&id)
+            .and_then(|task| self.state.nodes().get(&task.node));
+        node.is_some_and(|node| node.principal == access.name) || self.holds(access, id)
+    }
+}

@@ -1,0 +1,171 @@
+//! A cluster is founded once, by a command. *Why not at a server's first start:* 1. All directories are lost.
+//! 2. Services start by themselves, and found a new cluster. 3. It answers the nodes.
+
+use std::collections::BTreeMap;
+use std::fs::{self, DirBuilder, File};
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::Path;
+
+use cairn_proto::ids::ClusterId;
+use cairn_proto::keys::{ClusterKey, SecretKey};
+use cairn_trust::{Authority, Credential, Role, Roles, draw_key, random};
+
+use super::driver::unix_ms;
+use super::{MetaError, check_address, new_directory};
+use crate::log::sled::{Identity, SledLogStore};
+use crate::log::{LogError, file};
+use crate::raft::bootstrap_with;
+use crate::state::command::{Command, CreatePrincipal, InitCluster, Logged};
+use crate::state::model::Member;
+use crate::state::principals::Profile;
+use crate::state::{FEATURE_LEVEL, State};
+
+/// The file with the first state. The first start of the server makes its log from it, and removes it.
+const FILE: &str = "founding";
+const MAGIC: &[u8; 8] = b"CAIRNNEW";
+const FORMAT: u16 = 1;
+
+/// A new cluster of one metadata server. It exists only in memory until [`store`](Self::store).
+#[derive(Debug)]
+pub struct Founding {
+    cluster: ClusterId,
+    key: ClusterKey,
+    address: String,
+    state: State,
+}
+
+impl Founding {
+    /// Draws the cluster's id and key. `address` is the `host:port` at which others reach server `id`.
+    ///
+    /// # Errors
+    /// The id is 0, or the address is not valid.
+    pub fn new(id: u64, address: &str) -> Result<Founding, MetaError> {
+        Founding::with_key(ClusterId(*random()), ClusterKey(*random()), id, address)
+    }
+
+    /// As [`new`](Self::new), with a cluster id and key that the caller has drawn.
+    ///
+    /// # Errors
+    /// As [`new`](Self::new).
+    pub fn with_key(cluster: ClusterId, key: ClusterKey, id: u64, address: &str) -> Result<Founding, MetaError> {
+        check_address(address)?;
+        let first = Member {
+            address: address.to_string(),
+            directory: new_directory(id)?.directory,
+        };
+        let mut founding = Founding {
+            cluster,
+            key,
+            address: address.to_string(),
+            state: State::new(BTreeMap::from([(id, first)])),
+        };
+        founding.apply(
+            InitCluster {
+                cluster,
+                feature_level: FEATURE_LEVEL,
+            }
+            .into(),
+        )?;
+        Ok(founding)
+    }
+
+    /// Registers a first principal, and returns its credential. With role `meta` that has the cluster key.
+    ///
+    /// # Errors
+    /// The name, the roles or the hosts are not valid.
+    pub fn principal(&mut self, name: &str, roles: &[Role], hosts: &[String]) -> Result<Credential, MetaError> {
+        self.principal_with_key(draw_key(), name, roles, hosts)
+    }
+
+    /// As [`principal`](Self::principal), with a key that the caller has drawn.
+    ///
+    /// # Errors
+    /// As [`principal`](Self::principal).
+    pub fn principal_with_key(
+        &mut self,
+        key: SecretKey,
+        name: &str,
+        roles: &[Role],
+        hosts: &[String],
+    ) -> Result<Credential, MetaError> {
+        self.apply(Command::from(CreatePrincipal {
+            name: name.to_string(),
+            key: key.public().fingerprint(),
+            profile: Profile {
+                roles: Roles::of(roles),
+                hosts: hosts.to_vec(),
+                ..Profile::default()
+            },
+            lifetime_ms: None,
+            replace: false,
+            force: false,
+            silent: Vec::new(),
+        }))?;
+        let authority = Authority::new(self.cluster, &self.key);
+        Ok(Credential {
+            cluster: self.cluster,
+            meta: vec![self.address.clone()],
+            roots: authority.root().public().into(),
+            name: name.to_string(),
+            certificate: authority.certify(key.public(), &self.state.principals[name].claims(name), hosts),
+            key,
+            cluster_key: roles.contains(&Role::Meta).then(|| self.key.clone()),
+        })
+    }
+
+    /// Makes the server's directory, durably. Save the cluster key first: the directory is of no use without it.
+    ///
+    /// # Errors
+    /// The directory belongs to a server already, or can't be written.
+    pub fn store(self, dir: &Path) -> Result<(), MetaError> {
+        if is_used(dir) {
+            return Err(MetaError::Founded(dir.to_path_buf()));
+        }
+        let made = DirBuilder::new().recursive(true).mode(0o700).create(dir);
+        made.and_then(|()| File::open(dir.join(".."))?.sync_all())
+            .map_err(failed("make", dir))?;
+        Ok(file::write(dir, FILE, MAGIC, FORMAT, &self.state.encode())?)
+    }
+
+    fn apply(&mut self, command: Command) -> Result<(), MetaError> {
+        let applied = self.state.apply(&Logged {
+            time_ms: unix_ms(),
+            by: None,
+            command,
+        });
+        applied.map(drop).map_err(|refusal| MetaError::Config(refusal.message))
+    }
+}
+
+fn failed(doing: &str, path: &Path) -> impl FnOnce(std::io::Error) -> LogError {
+    move |error| LogError::io(format!("{doing} {}", path.display()), error)
+}
+
+/// Whether a cluster was founded in the directory, or a server has run there.
+pub(super) fn is_used(dir: &Path) -> bool {
+    dir.join(FILE).exists() || SledLogStore::exists(dir)
+}
+
+/// Makes the log from the first state, if that is still to do. The file must go before the server runs: it would
+/// bring the first state back if the log were lost.
+pub(super) fn finish(dir: &Path, log: &mut SledLogStore) -> Result<(), LogError> {
+    let path = dir.join(FILE);
+    let Some(bytes) = file::read(dir, FILE, MAGIC, FORMAT)? else {
+        return Ok(());
+    };
+    if log.identity().is_none() {
+        let damaged = || LogError::damaged(path.display().to_string());
+        let state = State::decode(&bytes).map_err(|_| damaged())?;
+        let (&id, member) = state.members().first_key_value().ok_or_else(damaged)?;
+        log.initialise(
+            Identity {
+                id,
+                directory: member.directory,
+            },
+            &bootstrap_with(&state),
+        )?;
+    }
+    fs::remove_file(&path)
+        .and_then(|()| File::open(dir)?.sync_all())
+        .map_err(failed("remove", &path))
+}

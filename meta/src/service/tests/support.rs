@@ -1,0 +1,32 @@
+//! The cluster of these tests has fixed keys.
+
+use cairn_proto::keys::SecretKey;
+use cairn_trust::Credential;
+use tonic::transport::{Channel, Endpoint};
+
+use super::*;
+use crate::client::Connector;
+
+/// A cluster whose first server is at this address, and the credential of its only principal.
+pub(super) fn founding(first: impl fmt::Display) -> (Founding, Credential) {
+    let mut founding = Founding::with_key(ClusterId([7; 16]), KEY, 1, &first.to_string()).unwrap();
+    let roles = [Role::Operator, Role::Node, Role::Meta];
+    let credential = founding.principal_with_key(SecretKey::from_seed(&[1; 32]), "host", &roles, &[]);
+    (founding, credential.unwrap())
+}
+
+pub(super) fn found(dir: &Path, first: SocketAddr) {
+    founding(first).0.store(&dir.join("meta-1")).unwrap();
+}
+
+pub(super) fn client_of(meta: Vec<String>) -> MetaClient {
+    MetaClient::of(&Credential {
+        meta,
+        ..founding("a:1").1
+    })
+}
+
+pub(super) fn channel(identity: &cairn_trust::Identity, address: SocketAddr) -> Channel {
+    let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
+    endpoint.connect_with_connector_lazy(Connector::new(identity, &identity.key()))
+}

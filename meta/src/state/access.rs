@@ -1,0 +1,304 @@
+//! Who may call what. The table has one line for each RPC.
+//!
+//! A read is judged against the state that it reads. A command is judged twice: before it is proposed, and against the
+//! state that it meets. *Why again:* 1. A revocation is proposed. 2. The revoked principal's `Attach` is proposed.
+//! 3. Both are applied, and a revoked principal holds a volume.
+
+use cairn_proto::control::Code;
+use cairn_proto::ids::{Generation, VolumeId};
+use cairn_proto::keys::Fingerprint;
+use cairn_trust::{Distrust, Role, Roles};
+
+use crate::state::codec::record;
+use crate::state::command::{Command, Selector};
+use crate::state::volumes::not_found;
+use crate::state::{Refusal, State};
+
+record! {
+    /// Who calls, as its TLS connection proves.
+    pub struct Caller {
+        /// The name in its certificate.
+        pub name: String,
+        /// Its key.
+        pub key: Fingerprint,
+        /// `host:port` of its end of the connection.
+        pub from: String,
+        /// The roles that an owner of the cluster key gave itself. `None` for a principal: the state has its roles.
+        pub own_roles: Option<Roles>,
+    }
+}
+
+/// For which volumes a role may make a call.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Scope {
+    No,
+    All,
+    /// The volumes of its tenants.
+    Own,
+    /// The volumes that meta gave it to repair.
+    Task,
+}
+
+macro_rules! table {
+    ($($rpc:ident: $($scope:ident)* $doing:literal;)*) => {
+        /// A call of the control plane.
+        #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+        pub enum Rpc {
+            $(#[doc = concat!("To ", $doing, ".")] $rpc,)*
+        }
+
+        impl Rpc {
+            /// Every call.
+            pub const ALL: &[Rpc] = &[$(Rpc::$rpc,)*];
+
+            /// The scopes in the order of [`Role::ALL`], and words for a refusal. A guest may call nothing.
+            fn line(self) -> ([Scope; 8], &'static str) {
+                match self { $(Rpc::$rpc => ([$(Scope::$scope,)* Scope::No], $doing),)* }
+            }
+        }
+    };
+}
+
+table! {
+    //                 operator observer hypervisor provisioner backup node meta
+    Status:            All      All      All        All         All    All  All  "ask for the status";
+    RefreshCredential: All      All      All        All         All    All  No   "ask for the root";
+    GetVolume:         All      Own      Own        Own         Own    Task No   "look at volumes";
+    ListVolumes:       All      Own      Own        Own         Own    Task No   "list volumes";
+    ListEvents:        All      Own      Own        Own         Own    Task No   "list events";
+    ListNodes:         All      All      No         No          No     No   No   "list nodes";
+    ListDevices:       All      All      No         No          No     No   No   "list devices";
+    ListPrincipals:    All      All      No         No          No     No   No   "list credentials";
+    GetGroups:         All      Own      Own        No          Own    Task No   "see where copies are";
+    Attach:            All      No       Own        No          No     Task No   "attach volumes";
+    Detach:            All      No       Own        No          No     Task No   "detach volumes";
+    ConfigureGroups:   All      No       Own        No          No     Task No   "change groups";
+    SetVolumeKey:      All      No       Own        No          No     No   No   "set the keys of volumes";
+    Attend:            All      No       Own        No          Own    Task No   "serve volumes";
+    ReportAttachments: All      No       Own        No          Own    Task No   "report attachments";
+    CreateVolume:      All      No       No         Own         No     No   No   "create volumes";
+    GrowVolume:        All      No       No         Own         No     No   No   "grow volumes";
+    RekeyVolume:       All      No       No         Own         No     No   No   "rekey volumes";
+    DeleteVolume:      All      No       No         Own         No     No   No   "delete volumes";
+    DrainNode:         All      No       No         No          No     No   No   "drain nodes";
+    ScrubDevices:      All      No       No         No          No     No   No   "scrub devices";
+    AssignDevice:      All      No       No         No          No     No   No   "assign devices";
+    CreatePrincipal:   All      No       No         No          No     No   No   "create credentials";
+    RotatePrincipal:   All      No       No         No          No     No   No   "rotate credentials";
+    FinishRotation:    All      No       No         No          No     No   No   "finish rotations";
+    RevokePrincipal:   All      No       No         No          No     No   No   "revoke credentials";
+    RemoveMember:      All      No       No         No          No     No   All  "remove metadata servers";
+    AddMember:         No       No       No         No          No     No   All  "add metadata servers";
+    Deliver:           No       No       No         No          No     No   All  "send Raft messages";
+    RegisterNode:      No       No       No         No          No     All  No   "serve devices";
+    Heartbeat:         No       No       No         No          No     All  No   "send heartbeats";
+    ReportInventory:   No       No       No         No          No     All  No   "report inventories";
+}
+
+/// What a caller may do.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Access {
+    /// The caller's name.
+    pub name: String,
+    /// Its roles.
+    pub roles: Roles,
+    /// Its tenants; empty for all.
+    pub tenants: Vec<String>,
+}
+
+impl Access {
+    fn scopes(&self, rpc: Rpc) -> impl Iterator<Item = Scope> {
+        let line = Role::ALL.into_iter().zip(rpc.line().0);
+        line.filter(|(role, _)| self.roles.has(*role)).map(|(_, scope)| scope)
+    }
+
+    /// Checks that one of the roles may make the call.
+    ///
+    /// # Errors
+    /// `denied`, with the roles that may.
+    pub fn check(&self, rpc: Rpc) -> Result<(), Refusal> {
+        if self.scopes(rpc).any(|scope| scope != Scope::No) {
+            return Ok(());
+        }
+        let (scopes, doing) = rpc.line();
+        let able = Role::ALL
+            .into_iter()
+            .zip(scopes)
+            .filter(|(_, scope)| *scope != Scope::No);
+        let able: Vec<&str> = able.map(|(role, _)| role.as_str()).collect();
+        Err(self.denied(&format!("{doing}: use a credential with role {}", able.join(" or "))))
+    }
+
+    /// Whether the call may touch a volume of this tenant. `repairs`: meta gave the caller that volume to repair.
+    pub fn reaches(&self, rpc: Rpc, tenant: &str, repairs: bool) -> bool {
+        self.scopes(rpc).any(|scope| match scope {
+            Scope::No => false,
+            Scope::All => true,
+            Scope::Own => self.tenants.is_empty() || self.tenants.iter().any(|own| own == tenant),
+            Scope::Task => repairs,
+        })
+    }
+
+    /// Checks a call about one volume.
+    ///
+    /// # Errors
+    /// `denied`; or `volume-not-found`, in the same words for a foreign volume as for a missing one.
+    pub fn check_volume(
+        &self,
+        state: &State,
+        rpc: Rpc,
+        selector: &Selector,
+        repairs: impl Fn(VolumeId) -> bool,
+    ) -> Result<(), Refusal> {
+        self.check(rpc)?;
+        let (id, volume) = state.find(selector)?;
+        match self.reaches(rpc, &volume.tenant, repairs(id)) {
+            true => Ok(()),
+            false => Err(not_found(selector)),
+        }
+    }
+
+    fn denied(&self, doing: &str) -> Refusal {
+        let article = |role| {
+            if matches!(role, Role::Operator | Role::Observer) {
+                "an"
+            } else {
+                "a"
+            }
+        };
+        let roles: Vec<String> = self
+            .roles
+            .iter()
+            .map(|role| format!("{} {role}", article(role)))
+            .collect();
+        let is = if roles.is_empty() {
+            "has no role".to_string()
+        } else {
+            format!("is {}", roles.join(" and "))
+        };
+        Refusal::new(Code::Denied, format!("`{}` {is} and may not {doing}", self.name))
+    }
+}
+
+impl From<Distrust> for Refusal {
+    fn from(why: Distrust) -> Refusal {
+        let code = match why {
+            Distrust::ForeignCluster { .. } => Code::ForeignCluster,
+            _ => Code::Unauthenticated,
+        };
+        Refusal::new(code, why.to_string())
+    }
+}
+
+impl State {
+    /// What a caller may do at this Unix time in milliseconds. The list of principals decides, not the certificate.
+    ///
+    /// # Errors
+    /// `unauthenticated`: the key is unknown or revoked, or the principal has expired.
+    pub fn access(&self, caller: &Caller, time_ms: u64) -> Result<Access, Refusal> {
+        let name = caller.name.clone();
+        if let Some(roles) = caller.own_roles {
+            return Ok(Access {
+                name,
+                roles,
+                tenants: Vec::new(),
+            });
+        }
+        let known = self.principals.get(&name);
+        let Some(principal) = known.filter(|known| known.keys().any(|key| key == caller.key)) else {
+            return Err(Distrust::UnknownKey(name, caller.key).into());
+        };
+        match principal.expires_ms {
+            Some(end_ms) if time_ms >= end_ms => Err(Distrust::Expired(name, end_ms / 1000).into()),
+            _ => Ok(Access {
+                name,
+                // Role `meta` stands for the cluster key in the file. The principal's own key has no such right.
+                roles: principal.profile.roles.without(Role::Meta),
+                tenants: principal.profile.tenants.clone(),
+            }),
+        }
+    }
+
+    /// Judges a caller's command. Repair tasks are not in the state: the leader checks them before it proposes.
+    ///
+    /// # Errors
+    /// `unauthenticated`, `denied` or `volume-not-found`.
+    pub fn authorize(&self, caller: &Caller, time_ms: u64, command: &Command) -> Result<(), Refusal> {
+        let access = self.access(caller, time_ms)?;
+        let on = |rpc, volume, repairs| access.check_volume(self, rpc, volume, |_| repairs);
+        let as_holder = |rpc, volume, generation| {
+            on(rpc, volume, true)?;
+            self.check_holder(&access, rpc, volume, generation)
+        };
+        let giving = |rpc, roles: Roles| {
+            access.check(rpc)?;
+            match roles.has(Role::Meta) && caller.own_roles.is_none() {
+                true => Err(access.denied("give role meta without the cluster key: run this on a metadata host")),
+                false => Ok(()),
+            }
+        };
+        match command {
+            Command::CreateVolume(create) => {
+                access.check(Rpc::CreateVolume)?;
+                let own = access.tenants.join(" or ");
+                match access.reaches(Rpc::CreateVolume, &create.tenant, false) {
+                    true => Ok(()),
+                    false => Err(access.denied(&format!("create volumes of other tenants: say --tenant {own}"))),
+                }
+            }
+            Command::GrowVolume(grow) => on(Rpc::GrowVolume, &grow.volume, false),
+            Command::DeleteVolume(delete) => on(Rpc::DeleteVolume, &delete.volume, false),
+            Command::RekeyVolume(rekey) => on(Rpc::RekeyVolume, &rekey.volume, false),
+            Command::NoteProbe(probe) => on(Rpc::Attach, &probe.volume, false),
+            // A node attaches only as a repair worker, which never fences a living guest.
+            Command::Attach(attach) => on(Rpc::Attach, &attach.volume, attach.repair_worker),
+            Command::Detach(detach) => as_holder(Rpc::Detach, &detach.volume, detach.generation),
+            Command::ConfigureGroups(change) => as_holder(Rpc::ConfigureGroups, &change.volume, change.generation),
+            Command::SetVolumeKey(set) => as_holder(Rpc::SetVolumeKey, &set.volume, set.generation),
+            Command::RegisterNode(_) => access.check(Rpc::RegisterNode),
+            Command::DrainNode(_) => access.check(Rpc::DrainNode),
+            Command::AssignDevice(_) => access.check(Rpc::AssignDevice),
+            Command::AddMember(_) => access.check(Rpc::AddMember),
+            Command::RemoveMember(_) => access.check(Rpc::RemoveMember),
+            Command::CreatePrincipal(create) => giving(Rpc::CreatePrincipal, create.profile.roles),
+            Command::RotatePrincipal(rotate) => {
+                let roles = self.principals.get(&rotate.name).map(|known| known.profile.roles);
+                giving(Rpc::RotatePrincipal, roles.unwrap_or_default())
+            }
+            Command::FinishRotation(_) => access.check(Rpc::FinishRotation),
+            Command::RevokePrincipal(_) => access.check(Rpc::RevokePrincipal),
+            Command::InitCluster(_)
+            | Command::RaiseFeatureLevel(_)
+            | Command::ReportDevices(_)
+            | Command::UpdateMember(_)
+            | Command::ReplaceMember(_)
+            | Command::NoteDevices(_)
+            | Command::MoveMember(_)
+            | Command::NoteKeyUsed(_) => Err(access.denied("do the work of the leader")),
+        }
+    }
+
+    /// Only the holder's principal acts under the last grant. Each command judges other generations itself.
+    fn check_holder(
+        &self,
+        access: &Access,
+        rpc: Rpc,
+        volume: &Selector,
+        generation: Generation,
+    ) -> Result<(), Refusal> {
+        let (_, volume) = self.find(volume)?;
+        let is_allowed = match &volume.holder {
+            _ if generation != volume.generation => true,
+            Some(holder) => holder.principal == access.name,
+            // The answer to the first `Detach` may have been lost.
+            None => rpc == Rpc::Detach,
+        };
+        match is_allowed {
+            true => Ok(()),
+            false => Err(access.denied(&format!(
+                "act for the holder of volume `{}`: attach it first",
+                volume.name
+            ))),
+        }
+    }
+}

@@ -18,6 +18,8 @@ struct Aim {
 enum Figure {
     /// Rate as a part of that of this peer, at least.
     Rate(Kind),
+    /// Rate with TLS as a part of that over Unix sockets, at least.
+    Tls,
     /// Mean latency as a multiple of that of this peer, at most.
     Latency(Kind),
     /// Processor time of the whole machine per I/O in microseconds, at most.
@@ -30,7 +32,7 @@ const fn aim(case: &'static str, what: Figure, bound: f64) -> Aim {
     Aim { case, what, bound }
 }
 
-const AIMS: [Aim; 13] = [
+const AIMS: &[Aim] = &[
     aim("randwrite-4k-qd1", Figure::Rate(Kind::Ceph), 5.0),
     aim("randwrite-4k-qd1", Figure::Latency(Kind::RawDsync3), 1.7),
     aim("randwrite-4k-qd1", Figure::Tail, 5.0),
@@ -44,12 +46,17 @@ const AIMS: [Aim; 13] = [
     aim("randread-4k-qd64", Figure::Processor, 30.0),
     aim("seqwrite-1m-qd8", Figure::Rate(Kind::Ceph), 2.5),
     aim("seqread-1m-qd8", Figure::Rate(Kind::QemuNbd), 0.9),
+    aim("randwrite-4k-qd1", Figure::Tls, 0.9),
+    aim("randread-4k-qd1", Figure::Tls, 0.9),
+    aim("randwrite-4k-qd64", Figure::Tls, 0.8),
+    aim("randread-4k-qd64", Figure::Tls, 0.8),
+    aim("seqread-order-qd8", Figure::Tls, 0.6),
 ];
 
 /// The aims of the cases that were run, each with the median of the rounds and their lowest and highest.
 pub fn table(samples: &[Sample]) -> String {
     let mut out = String::from("\nAims (median of the rounds, lowest–highest)\n");
-    for aim in &AIMS {
+    for aim in AIMS {
         let mine = || samples.iter().filter(|s| s.case == aim.case && s.target == Kind::Cairn);
         if mine().next().is_none() {
             continue;
@@ -67,6 +74,11 @@ pub fn table(samples: &[Sample]) -> String {
                 format!("rate / {}", peer.name()),
                 true,
                 beside(peer, |s| s.figures.iops),
+            ),
+            Figure::Tls => (
+                "rate of tls / cairn".to_string(),
+                true,
+                beside(Kind::CairnTls, |s| s.figures.iops.recip()),
             ),
             Figure::Latency(peer) => (
                 format!("mean latency / {}", peer.name()),

@@ -10,6 +10,7 @@
 #![allow(clippy::disallowed_methods, reason = "this crate measures real time")]
 
 pub mod aims;
+pub mod attach;
 pub mod calls;
 pub mod ceph;
 pub mod cost;

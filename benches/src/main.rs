@@ -211,6 +211,9 @@ struct FioArguments {
     /// What to measure, separated by commas; the first is compared with the others.
     #[arg(long, value_enum, value_delimiter = ',', default_values = ["cairn", "raw", "raw-dsync3", "qemu-nbd"])]
     targets: Vec<Kind>,
+    /// Measure what TLS to the devices costs, and the time of attaching: short for `--targets cairn-tls,cairn`.
+    #[arg(long, conflicts_with = "targets")]
+    tls: bool,
     /// Only cases whose name contains one of these, separated by commas.
     #[arg(long, value_delimiter = ',')]
     cases: Vec<String>,
@@ -305,7 +308,10 @@ fn run_matrix(arguments: FioArguments) -> Result<(), String> {
     matrix::run(&MatrixOptions {
         rounds: arguments.rounds,
         runtime_s: arguments.runtime,
-        targets: arguments.targets,
+        targets: match arguments.tls {
+            true => vec![Kind::CairnTls, Kind::Cairn],
+            false => arguments.targets,
+        },
         cases: arguments.cases,
         size: arguments.size,
         dir: arguments.cluster.dir,

@@ -11,6 +11,7 @@ use cairn_chaos::live::tools;
 use cairn_proto::units::ByteSize;
 
 use crate::aims;
+use crate::attach;
 use crate::calls::{self, CallsPerIo, SystemCalls, WakeUps};
 use crate::cost::{Counted, Cpu, CpuPerIo, Stages};
 use crate::library;
@@ -165,6 +166,7 @@ pub fn run(options: &MatrixOptions) -> Result<(), String> {
     print!("{}", report::calls(&samples, &targets, &cases));
     print!("{}", report::stages(&samples, &cases));
     print!("{}", aims::table(&samples));
+    print!("{}", attach::table(&up, options.rounds)?);
     if let Some(path) = &options.json {
         let text = format!("{:#}\n", report::json(&samples));
         fs::write(path, text).map_err(|error| format!("{}: {error}", path.display()))?;

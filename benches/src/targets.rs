@@ -20,7 +20,7 @@ use crate::library::Library;
 /// How long a server may take to listen.
 const LISTEN_BOUND: Duration = Duration::from_secs(20);
 /// The volume that is measured.
-const VOLUME: &str = "bench";
+pub const VOLUME: &str = "bench";
 
 /// The kinds of target.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, ValueEnum)]
@@ -29,6 +29,8 @@ pub enum Kind {
     Cairn,
     /// The same, a cluster of its own, through the library in this process instead of NBD and fio.
     CairnLibrary,
+    /// The same as `cairn`, with TCP and TLS instead of Unix sockets between the export and the devices.
+    CairnTls,
     /// The same as `cairn`, a cluster of another build: what a change gives, within one run.
     #[value(skip)]
     CairnBefore,
@@ -48,13 +50,17 @@ pub enum Kind {
 impl Kind {
     /// Whether it is a cluster of Cairn's.
     pub fn is_cairn(self) -> bool {
-        matches!(self, Kind::Cairn | Kind::CairnLibrary | Kind::CairnBefore)
+        matches!(
+            self,
+            Kind::Cairn | Kind::CairnTls | Kind::CairnLibrary | Kind::CairnBefore
+        )
     }
 
     /// As it stands in tables.
     pub fn name(self) -> &'static str {
         match self {
             Kind::Cairn => "cairn",
+            Kind::CairnTls => "tls",
             Kind::CairnLibrary => "library",
             Kind::CairnBefore => "before",
             Kind::Raw => "raw",
@@ -89,7 +95,9 @@ pub struct Up {
 /// Brings a target up in `dir`, with room for `size` bytes. `cairn` is the program, used where there is a cluster.
 pub fn bring_up(kind: Kind, dir: &Path, size: ByteSize, cairn: &Path) -> Result<Up, String> {
     match kind {
-        Kind::Cairn | Kind::CairnLibrary | Kind::CairnBefore => return bring_up_cairn(kind, dir, size, cairn),
+        Kind::Cairn | Kind::CairnTls | Kind::CairnLibrary | Kind::CairnBefore => {
+            return bring_up_cairn(kind, dir, size, cairn);
+        }
         Kind::Ceph => return bring_up_ceph(dir, size),
         _ => {}
     }
@@ -162,6 +170,7 @@ pub fn device_size(volume: ByteSize) -> ByteSize {
 
 fn bring_up_cairn(kind: Kind, dir: &Path, size: ByteSize, cairn: &Path) -> Result<Up, String> {
     let options = DevOptions::new(cairn)
+        .local_tls(kind == Kind::CairnTls)
         .volumes(&[&format!("{VOLUME}:{}", size.0)])
         .device_size(&device_size(size).0.to_string());
     let dir = DevDir::new(dir).map_err(|error| format!("{}: {error}", dir.display()))?;

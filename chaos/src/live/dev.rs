@@ -35,6 +35,8 @@ pub struct DevOptions {
     pub device_size: String,
     /// Whatever else stands on its command line.
     pub args: Vec<String>,
+    /// Whether its clients reach the devices over TCP and TLS, as on separate machines.
+    pub local_tls: bool,
 }
 
 impl DevOptions {
@@ -45,6 +47,7 @@ impl DevOptions {
             volumes: vec!["demo:256M".to_string()],
             device_size: "1G".to_string(),
             args: Vec::new(),
+            local_tls: false,
         }
     }
 
@@ -58,6 +61,11 @@ impl DevOptions {
     pub fn device_size(mut self, size: &str) -> DevOptions {
         self.device_size = size.to_string();
         self
+    }
+
+    /// With or without TLS between clients and devices.
+    pub fn local_tls(self, local_tls: bool) -> DevOptions {
+        DevOptions { local_tls, ..self }
     }
 
     /// More arguments.
@@ -167,6 +175,9 @@ fn program(options: &DevOptions) -> Command {
     }
     // The harness reads /proc/PID of the processes, also when it is not root.
     command.env("CAIRN_DUMPABLE", "1");
+    if options.local_tls {
+        command.env(cairn_wire::local::LOCAL_TLS_VARIABLE, "1");
+    }
     command.stdin(Stdio::null());
     command
 }

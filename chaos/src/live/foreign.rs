@@ -3,11 +3,13 @@
 
 use std::time::{Duration, Instant};
 
+use cairn_trust::{Credential, Identity};
+
 use super::cluster::Part;
 use super::inject::garbage::{self, Door, Manner, Memory};
-use super::process;
 use super::report::{Failure, FailureKind};
 use super::run::Run;
+use super::{process, tls};
 
 /// How long one injection lasts.
 const SPAN: Duration = Duration::from_secs(8);
@@ -28,17 +30,24 @@ pub(super) fn foreign(run: &mut Run) -> Result<(), Failure> {
     strangers(run, SPAN)
 }
 
-/// All sockets on which the processes of the cluster listen.
-fn doors(run: &Run) -> Vec<Door> {
+/// All sockets on which the processes of the cluster listen. A port with TLS is two doors: before and behind the
+/// handshake.
+fn doors(run: &Run, member: &Identity) -> Vec<Door> {
     let running = run.cluster.running();
-    let tcp = running
+    let tcp: Vec<_> = running
         .iter()
-        .flat_map(|part| process::listening(run.cluster.pid(*part)));
+        .flat_map(|part| process::listening(run.cluster.pid(*part)))
+        .collect();
+    let inner: Vec<Door> = std::thread::scope(|scope| {
+        let ask = |at| scope.spawn(move || Some(Door::Tls(at, tls::key_at(member, at, garbage::HANDSHAKE_BOUND)?)));
+        let asked: Vec<_> = tcp.iter().copied().map(ask).collect();
+        asked.into_iter().filter_map(|thread| thread.join().ok()?).collect()
+    });
     let exports = running.iter().filter_map(|part| match part {
         Part::Export(k) => Some(Door::Unix(run.cluster.socket(*k))),
         _ => None,
     });
-    tcp.map(Door::Tcp).chain(exports).collect()
+    tcp.into_iter().map(Door::Tcp).chain(inner).chain(exports).collect()
 }
 
 /// A volume for strangers who know the words: who reads it takes it over, which guests of the others must not suffer
@@ -47,14 +56,14 @@ const VOLUME: &str = "s";
 const VOLUME_BYTES: &str = "32M";
 
 /// Right beginnings of what the doors speak: NBD's greeting and the choice of an export, a frame's header, HTTP/2 as
-/// gRPC has it.
-fn beginnings() -> Vec<Vec<u8>> {
+/// gRPC has it, a TLS handshake.
+fn beginnings(member: &Identity) -> Vec<Vec<u8>> {
     let mut go = b"\0\0\0\x03IHAVEOPT\0\0\0\x07\0\0\0\x07\0\0\0\x01s\0\0".to_vec();
     let read = b"\x25\x60\x95\x13\0\0\0\0\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\0\0\0\x10\0";
     let chosen = go.clone();
     go.extend(read);
     let http = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0".to_vec();
-    vec![chosen, go, http, b"CRNF".to_vec()]
+    vec![chosen, go, http, b"CRNF".to_vec(), tls::client_hello(member)]
 }
 
 /// For so long.
@@ -65,15 +74,22 @@ pub(super) fn strangers(run: &mut Run, span: Duration) -> Result<(), Failure> {
     }
     let running = run.cluster.running();
     let seed = run.rng.word();
+    let credential = Credential::load(run.cluster.credential(Part::Meta(1)));
+    let member = Identity::new(&credential.map_err(|error| Failure::new(FailureKind::Setup, error.to_string()))?);
+    let doors = doors(run, &member);
+    if !doors.iter().any(|door| matches!(door, Door::Tls(..))) {
+        return Err(Failure::new(FailureKind::Setup, "no port has answered a TLS handshake"));
+    }
     let plan = |seed: u64| garbage::Plan {
-        doors: doors(run),
+        doors: doors.clone(),
+        member: Some(member.clone()),
         pids: running.iter().map(|part| run.cluster.pid(*part)).collect(),
         span,
         seed,
         lingering: LINGERING,
-        beginnings: beginnings(),
+        beginnings: beginnings(&member),
     };
-    let doors = doors(run).len();
+    let doors = doors.len();
     let plans: Vec<garbage::Plan> = (0..STRANGERS).map(|k| plan(seed.wrapping_add(k))).collect();
     let threads: Vec<_> = plans
         .into_iter()

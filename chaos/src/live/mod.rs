@@ -32,6 +32,7 @@ pub mod scenarios;
 pub mod scrape;
 pub mod steps;
 pub mod stop;
+pub mod tls;
 pub mod tools;
 pub mod vm;
 pub mod wait;

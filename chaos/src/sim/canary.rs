@@ -47,7 +47,8 @@ const HIDDEN: &[Planted] = &[
 fn known_seed(planted: Planted) -> Option<u64> {
     match planted {
         Planted::SkipDataChecksum => Some(32),
-        Planted::GenerationIgnored | Planted::JoinerCounted => Some(20),
+        Planted::GenerationIgnored => Some(6),
+        Planted::JoinerCounted => Some(20),
         Planted::ProposeBeforeRepair => Some(192),
         Planted::LostTooEarly => Some(312),
         Planted::ReturnedIgnored => Some(5_006_639),

@@ -8,14 +8,18 @@ use std::os::fd::AsFd;
 use cairn_proto::buffer::BlockBuf;
 use cairn_proto::frame::FrameError;
 use cairn_proto::ids::{Correlation, DeviceId};
+use cairn_proto::keys::Fingerprint;
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::message::{Envelope, Message};
 use cairn_proto::time::Time;
+use cairn_trust::Distrust;
 use cairn_wire::fan_out::{FAN_OUT_MAX, FAN_OUT_PIECES_MAX};
 use cairn_wire::frames::{FrameReader, Next};
-use cairn_wire::local::{check_owner, names_at, prepare_local};
+use cairn_wire::limits::RECEIVE_BYTES_MAX;
+use cairn_wire::local::{check_same_user, names_at, prepare_local};
 use cairn_wire::outbox::Outbox;
 use cairn_wire::tcp::send_at_once;
+use cairn_wire::tls::{Records, TlsError, Wire};
 use mio::Interest;
 use mio::net::{TcpStream, UnixStream};
 
@@ -40,12 +44,16 @@ enum Stage {
     /// One address is tried, the rest come after it.
     Connecting {
         stream: Stream,
+        address: SocketAddr,
         rest: VecDeque<SocketAddr>,
         deadline: Time,
     },
+    /// The socket is connected. The rest is tried if a stranger answers the handshake.
     Up {
         stream: Stream,
         reader: FrameReader<BlockBuf>,
+        address: SocketAddr,
+        rest: VecDeque<SocketAddr>,
     },
 }
 
@@ -55,6 +63,11 @@ pub(super) struct Device {
     conn: ConnId,
     id: DeviceId,
     stage: Stage,
+    /// The keys that the device may have. After a handshake only the one that it has proved.
+    keys: Vec<Fingerprint>,
+    own_key: Option<Fingerprint>,
+    wire: Wire,
+    records: Records,
     outbox: Outbox,
     /// A request whose round trip is being measured: one at a time, so that measuring costs next to nothing.
     measured: Option<(Correlation, Time)>,
@@ -66,6 +79,8 @@ enum Over {
     Closed,
     Lost(io::Error),
     Frame(FrameError),
+    Tls(TlsError),
+    Revoked,
     /// It takes nothing.
     Stuck(u64),
 }
@@ -76,6 +91,8 @@ impl std::fmt::Display for Over {
             Over::Closed => f.write_str("the node closed it"),
             Over::Lost(error) => error.fmt(f),
             Over::Frame(error) => error.fmt(f),
+            Over::Tls(error) => error.fmt(f),
+            Over::Revoked => f.write_str("the key of its node is revoked"),
             Over::Stuck(bytes) => write!(f, "{bytes} bytes wait to be sent, more than any device may ask for"),
         }
     }
@@ -104,17 +121,31 @@ impl Device {
 }
 
 impl<C: Core> Driver<C> {
-    pub(super) fn connect(&mut self, conn: ConnId, id: DeviceId, addresses: Vec<String>) {
+    pub(super) fn connect(
+        &mut self,
+        conn: ConnId,
+        id: DeviceId,
+        addresses: Vec<String>,
+        keys: Vec<Fingerprint>,
+        own_key: Option<Fingerprint>,
+    ) {
         let device = Device {
             readiness: Readiness::default(),
             conn,
             id,
             stage: Stage::Resolving,
+            keys,
+            own_key,
+            wire: Wire::Plain,
+            records: Records::default(),
             outbox: Outbox::default(),
             measured: None,
         };
         let key = self.sources.insert(None);
         self.by_conn.insert(conn, key);
+        if self.keyring.are_revoked(&device.keys) {
+            return self.device_gone(key, conn, true);
+        }
         let literal: Option<Vec<SocketAddr>> = addresses
             .iter()
             .take(ADDRESSES_MAX)
@@ -154,7 +185,7 @@ impl<C: Core> Driver<C> {
     fn try_addresses(&mut self, key: usize, mut device: Box<Device>, mut rest: VecDeque<SocketAddr>) {
         while let Some(address) = rest.pop_front() {
             let interests = Interest::READABLE | Interest::WRITABLE;
-            let stream = connect(address).and_then(|mut stream| {
+            let stream = connect(address, self.keyring.is_tls_only).and_then(|mut stream| {
                 self.poll.registry().register(&mut stream, token_of(key), interests)?;
                 Ok(stream)
             });
@@ -165,7 +196,12 @@ impl<C: Core> Driver<C> {
                         queued: device.readiness.queued,
                         ..Readiness::default()
                     };
-                    device.stage = Stage::Connecting { stream, rest, deadline };
+                    device.stage = Stage::Connecting {
+                        stream,
+                        address,
+                        rest,
+                        deadline,
+                    };
                     self.sources[key] = Some(Source::Device(device));
                     return;
                 }
@@ -204,57 +240,123 @@ impl<C: Core> Driver<C> {
                 }
             }
         }
-        let result = self.receive(&mut device);
-        self.put_back(key, device, result);
+        match self.receive(&mut device) {
+            Err(Over::Tls(TlsError::Distrust(why))) => self.met_stranger(key, device, &why),
+            result => self.put_back(key, device, result),
+        }
     }
 
+    /// Somebody without the device's key has answered. Nothing was sent to it. The next address may be the right one.
+    fn met_stranger(&mut self, key: usize, mut device: Box<Device>, why: &Distrust) {
+        let Stage::Up { address, rest, .. } = std::mem::replace(&mut device.stage, Stage::Resolving) else {
+            unreachable!("a handshake was under way")
+        };
+        self.metrics.device_wrong_key.increment(1);
+        if self.keyring.impersonated.len() >= LOST_MAX {
+            self.keyring.impersonated.clear();
+        }
+        if self.keyring.impersonated.insert(device.id) {
+            tracing::warn!(%why, "a stranger answers for device {} at {address}: using the other copies", device.id);
+        }
+        device.wire = Wire::Plain;
+        self.try_addresses(key, device, rest);
+    }
+
+    /// The socket is connected. The core hears of a TCP connection only after the handshake.
     fn device_up(&mut self, device: &mut Device) {
         let stage = std::mem::replace(&mut device.stage, Stage::Resolving);
-        let Stage::Connecting { stream, .. } = stage else {
+        let Stage::Connecting {
+            stream, address, rest, ..
+        } = stage
+        else {
             unreachable!("it was being connected")
         };
+        match stream {
+            Stream::Unix(_) => self.core.handle(self.now, Event::Connected { conn: device.conn }),
+            Stream::Tcp(_) => {
+                device.wire = self.keyring.call(device.own_key, &device.keys);
+                device.records = Records::new(RECEIVE_BYTES_MAX);
+            }
+        }
         let reader = FrameReader::new(FRAME_READ_AHEAD_BYTES);
-        device.stage = Stage::Up { stream, reader };
-        self.core.handle(self.now, Event::Connected { conn: device.conn });
+        device.stage = Stage::Up {
+            stream,
+            reader,
+            address,
+            rest,
+        };
     }
 
     fn receive(&mut self, device: &mut Device) -> Result<(), Over> {
         for _ in 0..ROUNDS_MAX {
-            let Stage::Up { stream, reader } = &mut device.stage else {
+            let Stage::Up { stream, reader, .. } = &mut device.stage else {
                 return Ok(());
             };
             if !device.readiness.readable {
                 return Ok(());
             }
-            let [data, ahead] = reader.room();
+            let [data, ahead] = match device.wire {
+                Wire::Plain => reader.room(),
+                Wire::Tls(_) => [&mut [], device.records.room()],
+            };
             let outcome = stream.read_into(data, ahead, &mut self.calls).map_err(Over::Lost)?;
             device.readiness.after_read(outcome);
-            match outcome {
+            let count = match outcome {
                 ReadOutcome::End => return Err(Over::Closed),
                 ReadOutcome::Nothing => return Ok(()),
-                ReadOutcome::Bytes(count) | ReadOutcome::BytesThenNothing(count) => {
-                    reader.received(count);
-                    self.metrics.device_received_bytes.increment(count as u64);
-                }
+                ReadOutcome::Bytes(count) | ReadOutcome::BytesThenNothing(count) => count,
+            };
+            self.metrics.device_received_bytes.increment(count as u64);
+            let Wire::Tls(tls) = &mut device.wire else {
+                reader.received(count);
+                self.deliver(device.conn, reader, &mut device.measured)?;
+                continue;
+            };
+            device.records.received(count);
+            if tls.is_handshaking() && tls.shake(&mut device.records).map_err(Over::Tls)? {
+                let peer = self.keyring.identity.check(tls.peer_certificate());
+                device.keys = vec![peer.map_err(|_| Over::Revoked)?.fingerprint];
+                self.keyring.impersonated.remove(&device.id);
+                self.metrics.device_handshakes.increment(1);
+                self.core.handle(self.now, Event::Connected { conn: device.conn });
             }
-            while let Some(envelope) = next_frame(reader)? {
-                self.metrics.answer(&envelope.message);
-                if let Message::Durable(done) = &envelope.message {
-                    self.busy_poll.wrote(self.now, done.device_time());
-                }
-                if let Some((_, since)) = device.measured.take_if(|(sent, _)| *sent == envelope.correlation) {
-                    self.metrics.round_trip(self.now.saturating_since(since));
-                }
-                self.core.handle(
-                    self.now,
-                    Event::Frame {
-                        conn: device.conn,
-                        envelope,
-                    },
-                );
+            while let count @ 1.. = tls.read(&mut device.records, reader.room()).map_err(Over::Tls)? {
+                reader.received(count);
+                self.deliver(device.conn, reader, &mut device.measured)?;
             }
         }
         Ok(())
+    }
+
+    /// Gives the core every frame that is complete.
+    fn deliver(
+        &mut self,
+        conn: ConnId,
+        reader: &mut FrameReader<BlockBuf>,
+        measured: &mut Option<(Correlation, Time)>,
+    ) -> Result<(), Over> {
+        while let Some(envelope) = next_frame(reader)? {
+            self.metrics.answer(&envelope.message);
+            if let Message::Durable(done) = &envelope.message {
+                self.busy_poll.wrote(self.now, done.device_time());
+            }
+            if let Some((_, since)) = measured.take_if(|(sent, _)| *sent == envelope.correlation) {
+                self.metrics.round_trip(self.now.saturating_since(since));
+            }
+            self.core.handle(self.now, Event::Frame { conn, envelope });
+        }
+        Ok(())
+    }
+
+    /// Closes the connections to devices whose keys are revoked.
+    pub(super) fn leave_revoked_devices(&mut self) {
+        for key in self.by_conn.values().copied().collect::<Vec<_>>() {
+            let is_revoked =
+                |source: &mut Source| matches!(source, Source::Device(it) if self.keyring.are_revoked(&it.keys));
+            if let Some(Source::Device(device)) = self.sources[key].take_if(is_revoked) {
+                self.put_back(key, device, Err(Over::Revoked));
+            }
+        }
     }
 
     /// Queues one encoding for all of them.
@@ -305,11 +407,14 @@ impl<C: Core> Driver<C> {
         else {
             return;
         };
+        for (_, device) in devices.iter_mut() {
+            device.wire.seal(&mut device.outbox);
+        }
         let mut slices = [[IoSlice::new(&[]); FAN_OUT_PIECES_MAX]; FAN_OUT_MAX];
         let mut sends = Vec::with_capacity(FAN_OUT_MAX);
         for ((_, device), slices) in devices.iter().zip(&mut slices) {
             if let Stage::Up { stream, .. } = &device.stage {
-                let used = device.outbox.slices(slices);
+                let used = device.wire.ready(&device.outbox).slices(slices);
                 sends.push((stream.as_fd(), &slices[..used]));
             }
         }
@@ -318,7 +423,7 @@ impl<C: Core> Driver<C> {
             Ok((fan_out, sent)) => {
                 self.fan_out = Some(fan_out);
                 for ((_, device), count) in devices.iter_mut().zip(sent) {
-                    device.outbox.advance(count);
+                    device.wire.ready_mut(&mut device.outbox).advance(count);
                     self.metrics.device_sent_bytes.increment(count as u64);
                 }
             }
@@ -332,11 +437,15 @@ impl<C: Core> Driver<C> {
         let Stage::Up { stream, .. } = &mut device.stage else {
             return Ok(());
         };
-        if device.readiness.writable {
-            let before = device.outbox.bytes();
-            let took = stream.write_from(&mut device.outbox, &mut self.calls);
-            device.readiness.writable = took.map_err(Over::Lost)?;
-            self.metrics.device_sent_bytes.increment(before - device.outbox.bytes());
+        while device.readiness.writable {
+            device.wire.seal(&mut device.outbox);
+            let ready = device.wire.ready_mut(&mut device.outbox);
+            let before = ready.bytes();
+            if before == 0 {
+                break;
+            }
+            device.readiness.writable = stream.write_from(ready, &mut self.calls).map_err(Over::Lost)?;
+            self.metrics.device_sent_bytes.increment(before - ready.bytes());
         }
         match device.outbox.bytes() {
             bytes if bytes > DEVICE_OUTBOX_BYTES_MAX => Err(Over::Stuck(bytes)),
@@ -357,7 +466,8 @@ impl<C: Core> Driver<C> {
             self.lost.insert(device.id, self.now);
             return self.device_gone(key, device.conn, false);
         }
-        if device.readiness.writable && !device.outbox.is_empty() {
+        device.wire.seal(&mut device.outbox);
+        if device.readiness.writable && !device.wire.ready(&device.outbox).is_empty() {
             self.unsent.insert(key);
         }
         if device.readiness.readable && !std::mem::replace(&mut device.readiness.queued, true) {
@@ -394,10 +504,10 @@ fn next_frame(reader: &mut FrameReader<BlockBuf>) -> Result<Option<Envelope>, Ov
 }
 
 /// Begins to connect: to a device on this machine by its Unix socket, if it has one.
-fn connect(address: SocketAddr) -> io::Result<Stream> {
-    for name in names_at(address) {
+fn connect(address: SocketAddr, is_tls_only: bool) -> io::Result<Stream> {
+    for name in names_at(address).into_iter().filter(|_| !is_tls_only) {
         let local = UnixStream::connect_addr(&name).and_then(|stream| {
-            check_owner(&stream)?;
+            check_same_user(&stream)?;
             prepare_local(&stream)?;
             Ok(stream)
         });

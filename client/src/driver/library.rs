@@ -77,7 +77,7 @@ pub(crate) async fn start_client<C: Core>(
         limits,
     });
     let node_id = settings.node_id;
-    let (running, questions) = start(core, settings, listeners).map_err(StartError::System)?;
+    let (running, questions) = start(core, meta.identity().clone(), settings, listeners).map_err(StartError::System)?;
     let identity = Identity {
         cluster,
         client,

@@ -7,10 +7,12 @@ use std::time::Duration;
 
 use cairn_meta::client::{ClientError, MetaClient};
 use cairn_proto::capability::Capability;
+use cairn_proto::card::DeviceCard;
 use cairn_proto::checksum::ChecksumAlgorithm;
 use cairn_proto::codec::Reader;
 use cairn_proto::control::{Code, v1};
 use cairn_proto::ids::{ClientId, ClusterId, DeviceId, Epoch, Generation, GroupCount, Layer, VolumeId};
+use cairn_proto::keys::Fingerprint;
 use cairn_proto::quorum::Quorums;
 use cairn_proto::units::ByteSize;
 use tokio::sync::{Semaphore, mpsc};
@@ -318,6 +320,7 @@ async fn ask(client: &MetaClient, identity: &Identity, request: &MetaRequest) ->
         MetaQuestion::Refresh => {
             let response = client
                 .get_groups(v1::GetGroupsRequest {
+                    client_id: identity.client.0.to_vec(),
                     volume,
                     ..Default::default()
                 })
@@ -325,7 +328,9 @@ async fn ask(client: &MetaClient, identity: &Identity, request: &MetaRequest) ->
                 .map_err(failed)?;
             let volume = response.volume.unwrap_or_default();
             Ok(MetaReply::Refreshed {
-                capability: None,
+                capability: (!response.capability.is_empty())
+                    .then(|| capability(&response.capability))
+                    .transpose()?,
                 size: ByteSize(volume.size_bytes),
                 generation: Generation::new(volume.generation).ok_or_else(|| nonsense("generation"))?,
                 groups: group_configs(response.groups)?,
@@ -512,7 +517,12 @@ fn devices(devices: &[v1::Device]) -> Result<Vec<DeviceEntry>, MetaError> {
         Ok(DeviceEntry {
             device: device_id(device.id.as_ref().ok_or_else(|| nonsense("device"))?)?,
             addresses: device.addresses.iter().take(ADDRESSES_MAX).cloned().collect(),
-            ..DeviceEntry::default()
+            keys: device
+                .keys
+                .iter()
+                .filter_map(|key| Fingerprint::from_slice(key))
+                .collect(),
+            card: DeviceCard::decode(&mut Reader::new(&device.card)).ok().map(Arc::new),
         })
     };
     devices.iter().map(entry).collect()
@@ -585,7 +595,6 @@ mod tests {
     use super::*;
 
     use cairn_proto::capability::{self, ClusterKey, Rights};
-    use cairn_proto::keys::Fingerprint;
 
     fn volume() -> v1::Volume {
         v1::Volume {

@@ -15,6 +15,7 @@ pub mod limits;
 mod devices;
 mod guests;
 mod jitter;
+mod keyring;
 mod listen;
 mod mailbox;
 mod meta;
@@ -145,13 +146,14 @@ pub(crate) struct Questions {
 /// Starts the thread. Whoever calls it answers the questions.
 pub(crate) fn start<C: Core>(
     core: C,
+    identity: cairn_trust::Identity,
     settings: Settings,
     listeners: Vec<Listener>,
 ) -> io::Result<(Running, Questions)> {
     let poll = Poll::new()?;
     let mailbox = Arc::new(Mailbox::new(mio::Waker::new(poll.registry(), thread::WAKER)?));
     let (asked, jobs) = meta::lanes();
-    let driver = thread::Driver::new(core, poll, mailbox.clone(), asked, settings, listeners)?;
+    let driver = thread::Driver::new(core, identity, poll, mailbox.clone(), asked, settings, listeners)?;
     let (end, ended) = watch::channel(None);
     let thread = std::thread::Builder::new()
         .name("cairn-driver".to_string())

@@ -3,6 +3,7 @@
 mod holders;
 mod programs;
 mod room;
+mod tls;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{Read, Write};
@@ -209,7 +210,8 @@ impl World {
         let Listen::Tcp(address) = tcp.place().clone() else {
             unreachable!()
         };
-        let (running, questions) = start(TestCore(shared.clone()), settings, vec![unix, tcp]).unwrap();
+        let (running, questions) =
+            start(TestCore(shared.clone()), tls::HOST.clone(), settings, vec![unix, tcp]).unwrap();
         for jobs in questions.jobs {
             let (mailbox, meta) = (questions.mailbox.clone(), shared.clone());
             std::thread::spawn(move || play_meta(jobs, &mailbox, &meta));
@@ -556,7 +558,7 @@ fn connect_action(conn: u64, addresses: &[String]) -> Action {
         device: DeviceId::default(),
         purpose: Purpose::Guest,
         addresses: addresses.to_vec(),
-        keys: Vec::new(),
+        keys: vec![tls::HOST.key().fingerprint],
         own_key: None,
     }
 }
@@ -607,7 +609,7 @@ fn frames_go_to_every_device_and_come_back() {
             conn as u64,
             &[dead.clone(), node.local_addr().unwrap().to_string()],
         ));
-        streams.push(node.accept().unwrap().0);
+        streams.push(tls::accept(node));
         world.wait_told(&format!("connected {conn}"));
     }
     let write = write(256);
@@ -645,11 +647,15 @@ fn frames_go_to_every_device_and_come_back() {
     }
     // What the core closes is closed; what the node closes is told.
     world.act(Action::Disconnect { conn: ConnId(0) });
-    assert_eq!(streams[0].read(&mut [0; 1]).unwrap(), 0);
+    assert_eq!(
+        streams[0].read(&mut [0; 1]).unwrap_err().kind(),
+        std::io::ErrorKind::UnexpectedEof
+    );
     streams.pop();
     world.wait_told("disconnected 1 refused=false");
     // It is reached again, a moment later.
     world.act(connect_action(7, &[nodes[1].local_addr().unwrap().to_string()]));
+    let _again = tls::accept(&nodes[1]);
     world.wait_told("connected 7");
     assert_eq!(world.count("disconnected 0 refused=false"), 0);
 }
@@ -701,7 +707,7 @@ fn a_refused_connection_is_told_at_once_and_garbage_ends_one() {
 
     let node = TcpListener::bind("127.0.0.1:0").unwrap();
     world.act(connect_action(3, &[node.local_addr().unwrap().to_string()]));
-    let (mut stream, _) = node.accept().unwrap();
+    let mut stream = tls::accept(&node);
     world.wait_told("connected 3");
     stream.write_all(&[0x5a; 100]).unwrap();
     world.wait_told("disconnected 3 refused=false");

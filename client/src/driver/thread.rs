@@ -18,6 +18,7 @@ use super::Core;
 use super::devices::Device;
 use super::guests::Guest;
 use super::jitter::Jitter;
+use super::keyring::Keyring;
 use super::limits::{DEADLINE_CHECK, DRAIN_DEADLINE, EVENTS_MAX, RELEASE_DEADLINE, REPAIRING_MAX, ROUNDS_MAX};
 use super::listen::Listener;
 use super::mailbox::{Command, Mailbox, OpenReply, RepairEnded, Usage, UserId, Waiter};
@@ -143,11 +144,13 @@ pub(super) struct Driver<C> {
     /// Devices whose connection was lost lately, and when.
     pub(super) lost: BTreeMap<DeviceId, Time>,
     pub(super) jitter: Jitter,
+    pub(super) keyring: Keyring,
 }
 
 impl<C: Core> Driver<C> {
     pub(super) fn new(
         core: C,
+        identity: cairn_trust::Identity,
         poll: Poll,
         mailbox: Arc<Mailbox>,
         asked: Asked,
@@ -188,6 +191,7 @@ impl<C: Core> Driver<C> {
             next_check: Time::ZERO,
             lost: BTreeMap::new(),
             jitter: Jitter::new()?,
+            keyring: Keyring::new(identity),
         };
         for mut listener in listeners {
             let entry = driver.sources.vacant_entry();
@@ -370,8 +374,10 @@ impl<C: Core> Driver<C> {
                 conn,
                 device,
                 addresses,
+                keys,
+                own_key,
                 ..
-            } => self.connect(conn, device, addresses),
+            } => self.connect(conn, device, addresses, keys, own_key),
             Action::Disconnect { conn } => self.disconnect(conn),
             Action::Send { to, envelope } => self.send(&to, &envelope),
             Action::Reply { op, result, .. } => self.reply(op, result),
@@ -436,7 +442,11 @@ impl<C: Core> Driver<C> {
                     self.guest_catalogue(key, serial, answer);
                 }
             }
-            Command::Meta(answer) => self.core.handle(self.now, Event::Meta(answer)),
+            Command::Meta(answer) => {
+                // The answer may name a key that the core does not know yet.
+                self.follow_identity();
+                self.core.handle(self.now, Event::Meta(answer));
+            }
             Command::Resolved { conn, addresses } => self.resolved(conn, addresses),
             Command::Open { name, reply } => self.open(name, reply),
             Command::Submit { user, op, waiter } => match self.volumes.handle_of_user(User::Library(user)) {
@@ -584,6 +594,7 @@ impl<C: Core> Driver<C> {
     }
 
     fn check_deadlines(&mut self) {
+        self.follow_identity();
         self.ready.extend(std::mem::take(&mut self.stalled));
         let keys: Vec<usize> = self.sources.iter().map(|(key, _)| key).collect();
         for key in keys {

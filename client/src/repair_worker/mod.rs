@@ -196,10 +196,16 @@ mod tests {
             client: ClientId([2; 16]),
             limits: CoreLimits::DEFAULT,
         });
-        let (running, _questions) = start(core, Settings::default(), Vec::new()).unwrap();
-        let running = Arc::new(running);
         let mut founding = cairn_meta::Founding::new(1, &silent.local_addr().unwrap().to_string()).unwrap();
         let credential = founding.principal("n", &[cairn_trust::Role::Node], &[]).unwrap();
+        let (running, _questions) = start(
+            core,
+            cairn_trust::Identity::new(&credential),
+            Settings::default(),
+            Vec::new(),
+        )
+        .unwrap();
+        let running = Arc::new(running);
         let mut repair_worker = RepairWorker {
             meta: MetaClient::of(&credential),
             words: String::new(),

@@ -11,7 +11,7 @@ use std::thread;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cairn_chaos::live::dev::Dev;
+use cairn_chaos::live::dev::{Dev, DevOptions};
 use cairn_chaos::live::process;
 use cairn_chaos::live::wait::{wait_for, wait_until};
 use cairn_meta::client::Connector;
@@ -21,7 +21,7 @@ use tonic::codegen::{Service as _, http};
 use tonic::transport::{Channel, Endpoint};
 
 use crate::support::nbd::Nbd;
-use crate::support::{run, start};
+use crate::support::{cairn, run, start, start_with};
 
 const BOUND: Duration = Duration::from_secs(60);
 const MIB: u64 = 1 << 20;
@@ -148,7 +148,7 @@ fn occupy(dev: &Dev, over: &Arc<AtomicBool>) -> Vec<thread::JoinHandle<()>> {
 
 #[test]
 fn idle_connections_keep_no_guest_from_its_disk() {
-    let mut dev = start(&["demo:64M"]);
+    let mut dev = start_with(DevOptions::new(cairn()).local_tls(true));
     let over = Arc::new(AtomicBool::new(false));
     let attackers = occupy(&dev, &over);
     let line = dev.kill("export");

@@ -15,6 +15,7 @@ mod example;
 mod export;
 mod faults;
 mod guest;
+mod impostor;
 mod members;
 mod memory;
 mod migrate;

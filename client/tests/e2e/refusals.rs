@@ -11,14 +11,15 @@ use std::time::Duration;
 use cairn_chaos::live::dev::Dev;
 use cairn_chaos::live::nbd;
 use cairn_chaos::live::process;
+use cairn_chaos::live::tls::{self, TlsStream};
 use cairn_chaos::live::wait::{wait_for, wait_until};
 use cairn_chaos::rng::Rng;
 use cairn_proto::capability::{ClusterKey, Grant, Rights};
 use cairn_proto::frame::{FRAME_MAGIC, FRAME_VERSION, FrameHeader};
 use cairn_proto::ids::{ClientId, ClusterId, CommitSeq, Correlation, DeviceId, Generation, Incarnation, VolumeId};
-use cairn_proto::keys::Fingerprint;
 use cairn_proto::limits::FRAME_HEADER_BYTES;
 use cairn_proto::message::{Envelope, FailureKind, Hello, Message, PeerLimits, Purpose, Seal, features};
+use cairn_trust::{Credential, Identity};
 
 use crate::support::nbd::{ANSWER_BOUND, Nbd};
 use crate::support::{Ran, run, start};
@@ -255,6 +256,12 @@ fn nonsense_on_every_socket_takes_nothing_down() {
         let _ = stream.read(&mut [0; 4096]);
         assert!(process::is_running(before["export"]), "the export died of {what}");
     }
+    let (me, device) = (operator(&dev), devices(&dev).1.remove(0).1);
+    for (_, bytes) in nonsense() {
+        let mut stream = shake(&me, &device);
+        let _ = stream.write_all(&bytes);
+        held.push(stream.sock);
+    }
     let mut options = nbd::hello(&dev.socket(), ANSWER_BOUND).unwrap();
     nbd::send_option(&mut options, 0xdead, &[1; 1000]).unwrap();
     let (kind, _) = nbd::read_option_reply(&mut options).unwrap();
@@ -274,7 +281,7 @@ fn nonsense_on_every_socket_takes_nothing_down() {
 }
 
 /// Reads one frame.
-fn read_frame(stream: &mut TcpStream) -> Option<Message> {
+fn read_frame(stream: &mut TlsStream) -> Option<Message> {
     let mut head = vec![0; FRAME_HEADER_BYTES];
     stream.read_exact(&mut head).ok()?;
     let header = FrameHeader::decode(head.first_chunk()?).ok()?;
@@ -287,7 +294,7 @@ fn read_frame(stream: &mut TcpStream) -> Option<Message> {
         .map(|envelope| envelope.message)
 }
 
-fn send(stream: &mut TcpStream, envelope: &Envelope) {
+fn send(stream: &mut TlsStream, envelope: &Envelope) {
     stream.write_all(&envelope.encode().head).unwrap();
 }
 
@@ -310,10 +317,18 @@ fn devices(dev: &Dev) -> (ClusterId, Vec<(DeviceId, String)>) {
     (cluster, devices.collect())
 }
 
+fn operator(dev: &Dev) -> Identity {
+    Identity::new(&Credential::load(dev.path().join("operator.cairn")).unwrap())
+}
+
+fn shake(me: &Identity, address: &str) -> TlsStream {
+    let address = address.parse().unwrap();
+    tls::connect(me, address, &[tls::key_at(me, address, BOUND).unwrap()], BOUND).unwrap()
+}
+
 /// Connects to a device and says hello; what it answers.
-fn greet(address: &str, device: DeviceId, cluster: ClusterId) -> (TcpStream, Option<Message>) {
-    let mut stream = TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(BOUND)).unwrap();
+fn greet(me: &Identity, address: &str, device: DeviceId, cluster: ClusterId) -> (TlsStream, Option<Message>) {
+    let mut stream = shake(me, address);
     send(&mut stream, &hello(device, cluster));
     let answer = read_frame(&mut stream);
     (stream, answer)
@@ -326,13 +341,14 @@ fn a_seal_without_a_valid_capability_fences_nobody() {
     nbd.write(0, &[8; 4096]);
     let (cluster, devices) = devices(&dev);
     assert_eq!(devices.len(), 3);
+    let me = operator(&dev);
     for (device, address) in devices {
-        let (mut stream, answer) = greet(&address, device, cluster);
+        let (mut stream, answer) = greet(&me, &address, device, cluster);
         assert!(matches!(answer, Some(Message::Hello(_))), "{answer:?}");
         let generation = Generation::new(1_000_000).unwrap();
         for volume in 0..4 {
             let key = ClusterKey([0x55; 32]);
-            let capability = Grant::of_any_size(VolumeId(volume), generation, Rights::Write, Fingerprint([0; 32]))
+            let capability = Grant::of_any_size(VolumeId(volume), generation, Rights::Write, me.key().fingerprint)
                 .sign(&key.root(), cluster);
             let seal = Message::Seal(Seal { capability });
             send(&mut stream, &Envelope::new(Correlation(2 + volume), seal));
@@ -341,7 +357,7 @@ fn a_seal_without_a_valid_capability_fences_nobody() {
                 other => panic!("{device} answered a forged seal with {other:?}"),
             }
         }
-        let (_, answer) = greet(&address, device, ClusterId([7; 16]));
+        let (_, answer) = greet(&me, &address, device, ClusterId([7; 16]));
         assert!(
             matches!(&answer, Some(Message::Failed(failed)) if failed.kind == FailureKind::WrongCluster),
             "{answer:?}"

@@ -13,7 +13,10 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net;
 
 use rustix::net::sockopt::{set_socket_send_buffer_size, socket_peercred};
-use rustix::process::geteuid;
+use rustix::process::{Uid, geteuid};
+
+/// With this environment variable set to 1, clients use TCP and TLS for devices on their own machine too.
+pub const LOCAL_TLS_VARIABLE: &str = "CAIRN_LOCAL_TLS";
 
 /// Bytes that one side may have on their way. The machine's `net.core.wmem_max` may allow less.
 const SEND_BUFFER_BYTES: usize = 2 << 20;
@@ -49,13 +52,26 @@ pub fn prepare_local(socket: impl AsFd) -> io::Result<()> {
     Ok(set_socket_send_buffer_size(socket, SEND_BUFFER_BYTES)?)
 }
 
-/// Whether a client may take the other side for a device.
+/// Whether a device may serve the other side without TLS.
 ///
 /// # Errors
-/// It is a process of another user, who is not root either: anybody may take an abstract name.
+/// It is a process of another user, who is not root either.
 pub fn check_owner(socket: impl AsFd) -> io::Result<()> {
+    check_peer(socket, |peer| peer.is_root() || peer == geteuid())
+}
+
+/// Whether a client may use this socket to a device. Otherwise it uses TCP.
+///
+/// # Errors
+/// It is a process of another user: anybody may take an abstract name. Root is no exception, because root's device
+/// would refuse this client.
+pub fn check_same_user(socket: impl AsFd) -> io::Result<()> {
+    check_peer(socket, |peer| peer == geteuid())
+}
+
+fn check_peer(socket: impl AsFd, is_allowed: impl FnOnce(Uid) -> bool) -> io::Result<()> {
     let peer = socket_peercred(socket)?.uid;
-    if !peer.is_root() && peer != geteuid() {
+    if !is_allowed(peer) {
         let words = format!("the other side is a process of user {}", peer.as_raw());
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, words));
     }

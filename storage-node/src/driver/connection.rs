@@ -12,9 +12,12 @@ use cairn_proto::limits::FRAME_HEADER_BYTES;
 use cairn_proto::message::Envelope;
 use cairn_proto::time::Time;
 use cairn_wire::frames::{FrameReader, Next};
+use cairn_wire::limits::{RECEIVE_BYTES_MAX, RECORDS_PER_KEY};
 use cairn_wire::outbox::Outbox;
+use cairn_wire::tls::{Records, Tls, TlsError, Wire};
 
 use super::budget::{Budget, BudgetBuf};
+use super::gate::Standing;
 use super::limits::{DriverLimits, SEND_PIECES_MAX, STAGE_BYTES_PEER, STAGE_BYTES_STRANGER};
 use crate::host::{ConnId, PeerId};
 
@@ -45,11 +48,33 @@ pub(super) enum Trust {
     Holder,
 }
 
+/// Memory that the kernel receives into. It lies on the heap, so it stays in place when this value moves.
+#[derive(Debug)]
+pub(super) enum Target {
+    /// Of a Unix socket.
+    Frames(FrameReader<BudgetBuf>),
+    /// Of a TCP socket.
+    Records(Records),
+}
+
+impl Target {
+    /// Where to receive, in this order.
+    pub(super) fn room(&mut self) -> [&mut [u8]; 2] {
+        match self {
+            Target::Frames(reader) => reader.room(),
+            Target::Records(records) => [&mut [], records.room()],
+        }
+    }
+}
+
 /// The receiving side of a connection.
 #[derive(Debug)]
 pub(super) struct Inbox {
     /// `None` while the kernel writes to its memory.
     reader: Option<FrameReader<BudgetBuf>>,
+    /// `None` without TLS, and while the kernel writes to its memory.
+    pub(super) records: Option<Records>,
+    is_receiving: bool,
     /// Whether memory was taken for a frame that is not complete yet.
     has_begun: bool,
     trust: Trust,
@@ -63,6 +88,8 @@ impl Inbox {
     pub(super) fn new() -> Inbox {
         Inbox {
             reader: Some(FrameReader::new(STAGE_BYTES_STRANGER)),
+            records: None,
+            is_receiving: false,
             has_begun: false,
             trust: Trust::Stranger,
             since: None,
@@ -82,24 +109,60 @@ impl Inbox {
 
     /// Whether nothing is being received.
     pub(super) fn is_idle(&self) -> bool {
-        self.reader.is_some()
+        !self.is_receiving
     }
 
-    /// Takes the reader back, into which so many bytes were received.
-    pub(super) fn received(&mut self, now: Time, mut reader: FrameReader<BudgetBuf>, count: usize) {
-        self.since = self.since.or(Some(now));
-        self.progress = now;
-        reader.received(count);
-        self.reader = Some(reader);
+    /// Whether received bytes wait to be decrypted. Nothing more is received meanwhile.
+    pub(super) fn has_records(&self) -> bool {
+        self.records.as_ref().is_some_and(|records| !records.is_empty())
     }
 
-    /// Gives the reader away, to be received into.
-    pub(super) fn take_reader(&mut self) -> FrameReader<BudgetBuf> {
-        let mut reader = self.reader.take().expect("nothing is being received");
-        if self.trust > Trust::Stranger {
-            reader.grow(STAGE_BYTES_PEER);
+    /// Takes the memory back, into which so many bytes were received.
+    pub(super) fn received(&mut self, now: Time, target: Target, count: usize) {
+        (self.is_receiving, self.progress) = (false, now);
+        match target {
+            Target::Frames(reader) => {
+                self.since = self.since.or(Some(now));
+                self.reader.insert(reader).received(count);
+            }
+            Target::Records(records) => self.records.insert(records).received(count),
         }
-        reader
+    }
+
+    /// Lends out the memory to receive into.
+    pub(super) fn take_target(&mut self) -> Target {
+        assert!(
+            !std::mem::replace(&mut self.is_receiving, true),
+            "one receive at a time"
+        );
+        self.grow();
+        match self.records.take() {
+            Some(records) => Target::Records(records),
+            None => Target::Frames(self.reader.take().expect("nothing is being received")),
+        }
+    }
+
+    /// Gives a peer that was greeted its larger buffers.
+    fn grow(&mut self) {
+        if self.trust > Trust::Stranger {
+            self.reader.iter_mut().for_each(|reader| reader.grow(STAGE_BYTES_PEER));
+            self.records
+                .iter_mut()
+                .for_each(|records| records.grow(RECEIVE_BYTES_MAX));
+        }
+    }
+
+    /// Decrypts as much as the next frames have room for. Returns whether there is more to parse.
+    pub(super) fn decrypt(&mut self, now: Time, wire: &mut Wire) -> Result<bool, TlsError> {
+        let Wire::Tls(tls) = wire else { return Ok(false) };
+        self.grow();
+        let (Some(records), Some(reader)) = (&mut self.records, &mut self.reader) else {
+            return Ok(false);
+        };
+        let count = tls.read(records, reader.room())?;
+        reader.received(count);
+        self.since = self.since.or((count > 0).then_some(now));
+        Ok(count > 0)
     }
 
     /// What comes next on this connection. To be called until it needs more.
@@ -167,7 +230,9 @@ fn admit(header: &FrameHeader, trust: Trust) -> Result<(), FrameError> {
 /// The sending side of a connection.
 #[derive(Debug, Default)]
 pub(super) struct Outgoing {
+    /// Plaintext. The device's total counts only these bytes: the wire bounds its own.
     queue: Outbox,
+    pub(super) wire: Wire,
     in_flight: bool,
     discarded: bool,
     /// When something was sent last, or the first piece came.
@@ -177,7 +242,7 @@ pub(super) struct Outgoing {
 impl Outgoing {
     /// Queues a frame.
     pub(super) fn push(&mut self, now: Time, frame: EncodedFrame) {
-        if self.queue.is_empty() {
+        if self.bytes() == 0 {
             self.progress = now;
         }
         self.queue.push(frame.head);
@@ -186,33 +251,46 @@ impl Outgoing {
 
     /// Bytes that are not sent yet.
     pub(super) fn bytes(&self) -> usize {
-        self.queue.bytes() as usize
+        self.wire.unsent_bytes(&self.queue) as usize
+    }
+
+    /// Encrypts what is sent next. Returns how many bytes have left the queue of plaintext.
+    pub(super) fn seal(&mut self) -> usize {
+        let before = self.queue.bytes();
+        self.wire.seal(&mut self.queue);
+        (before - self.queue.bytes()) as usize
     }
 
     /// What to send next, if something is to be sent and nothing is being sent.
     pub(super) fn next(&mut self) -> Option<Vec<Bytes>> {
-        if self.in_flight || self.queue.is_empty() {
+        let ready = self.wire.ready(&self.queue);
+        if self.in_flight || ready.is_empty() {
             return None;
         }
         self.in_flight = true;
-        Some(self.queue.front(SEND_PIECES_MAX))
+        Some(ready.front(SEND_PIECES_MAX))
     }
 
     /// The same, to be sent at once or not at all: as many pieces as there is room for in `slices`. Returns how many
     /// those are.
     pub(super) fn slices<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
-        if self.in_flight { 0 } else { self.queue.slices(slices) }
+        if self.in_flight {
+            0
+        } else {
+            self.wire.ready(&self.queue).slices(slices)
+        }
     }
 
-    /// So many bytes of it are sent. Returns how many of those were still waited for.
+    /// So many bytes of it are sent. Returns how many bytes have left the queue of plaintext.
     pub(super) fn sent(&mut self, now: Time, count: usize) -> usize {
         self.in_flight = false;
         self.progress = now;
         if self.discarded {
             return 0;
         }
-        self.queue.advance(count);
-        count
+        let before = self.queue.bytes();
+        self.wire.ready_mut(&mut self.queue).advance(count);
+        (before - self.queue.bytes()) as usize
     }
 
     /// Whether nothing is being sent.
@@ -222,13 +300,15 @@ impl Outgoing {
 
     /// Whether the peer takes nothing of it any more.
     pub(super) fn is_stuck(&self, now: Time, patience: Duration) -> bool {
-        !self.queue.is_empty() && now.saturating_since(self.progress) >= patience
+        self.bytes() > 0 && now.saturating_since(self.progress) >= patience
     }
 
     /// The connection is over: forgets what is not sent, also what is being sent, and says how many bytes that was.
     pub(super) fn discard(&mut self) -> usize {
         self.discarded = true;
-        std::mem::take(&mut self.queue).bytes() as usize
+        let plain = std::mem::take(&mut self.queue);
+        self.wire.ready_mut(&mut self.queue).clear();
+        plain.bytes() as usize
     }
 }
 
@@ -240,6 +320,7 @@ pub(super) struct Connection {
     pub(super) address: String,
     /// What the host calls it, if it was made to another device.
     pub(super) peer: Option<PeerId>,
+    pub(super) standing: Standing,
     pub(super) inbox: Inbox,
     pub(super) outgoing: Outgoing,
     /// The host holds back its requests, because its answers do not get out.
@@ -253,10 +334,25 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    pub(super) fn new(socket: OwnedFd, address: String) -> Connection {
+    /// A connection over TCP, whose handshake begins.
+    pub(super) fn remote(now: Time, socket: OwnedFd, address: String, tls: Tls, standing: Standing) -> Connection {
+        let mut connection = Connection {
+            address,
+            standing,
+            ..Connection::local(socket)
+        };
+        connection.inbox.records = Some(Records::new(STAGE_BYTES_STRANGER));
+        connection.outgoing.wire = Wire::Tls(Box::new(tls.renewing_keys_after(RECORDS_PER_KEY)));
+        connection.outgoing.progress = now;
+        connection
+    }
+
+    /// A connection over the Unix socket.
+    pub(super) fn local(socket: OwnedFd) -> Connection {
         Connection {
             socket: Rc::new(socket),
-            address,
+            address: "this machine".to_string(),
+            standing: Standing::Local,
             peer: None,
             inbox: Inbox::new(),
             outgoing: Outgoing::default(),
@@ -339,7 +435,7 @@ mod tests {
 
     /// Receives as much of it as there is room for, and says how much that was.
     fn receive(inbox: &mut Inbox, now: Time, mut bytes: &[u8]) -> usize {
-        let mut reader = inbox.take_reader();
+        let mut reader = inbox.take_target();
         let mut count = 0;
         for room in reader.room() {
             let part = room.len().min(bytes.len());

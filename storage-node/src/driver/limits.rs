@@ -23,6 +23,9 @@ pub(super) const SEND_PIECES_NOW: usize = 64;
 /// Pieces of memory in one send.
 pub(super) const SEND_PIECES_MAX: usize = 256;
 
+/// Steps of TLS handshakes in one turn of the thread. A step takes a few tenths of a millisecond.
+pub(super) const HANDSHAKE_STEPS_MAX: usize = 4;
+
 /// Threads that connect to other devices at the same time.
 pub(super) const REACH_THREADS_MAX: usize = 64;
 /// How long one of them tries one address.
@@ -40,7 +43,7 @@ pub(super) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) const KEEPALIVE_PROBES: u32 = 3;
 /// How long to wait before accepting again when the process has no file descriptor left.
 pub(super) const ACCEPT_PAUSE: Duration = Duration::from_millis(200);
-/// How often connections are looked through for slow ones.
+/// How often connections are looked through for slow ones, and for revoked keys.
 pub(super) const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
 /// How long requests in flight may take to end when the process is asked to end.
 pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);

@@ -8,6 +8,7 @@ mod connection;
 mod control;
 mod device;
 mod format;
+mod gate;
 mod limits;
 mod listeners;
 mod meters;

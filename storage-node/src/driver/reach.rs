@@ -6,17 +6,20 @@ use std::net::{TcpStream, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairn_proto::card::DeviceCard;
 use cairn_proto::message::{Envelope, Message};
 
 use super::connection::{Connection, Trust};
 use super::control::{Control, ControlQueue};
+use super::gate::Standing;
 use super::limits::{LINGER, REACH_ADDRESSES_MAX, REACH_THREADS_MAX, REACH_TIMEOUT};
 use super::serve::{Serving, prepare};
 use crate::host::{ConnId, HostEvent, PeerId};
 
 impl Serving {
     /// Connects to another device.
-    pub(super) fn reach(&mut self, peer: PeerId, address: String) {
+    pub(super) fn reach(&mut self, peer: PeerId, card: Arc<DeviceCard>) {
+        let address = card.address().to_string();
         let queue = self.control.clone();
         let spawned = if self.reach_threads < REACH_THREADS_MAX {
             let named = std::thread::Builder::new().name("cairn-reach".to_string());
@@ -27,7 +30,7 @@ impl Serving {
         match spawned {
             Ok(_) => {
                 self.reach_threads += 1;
-                self.reaching.insert(peer);
+                self.reaching.insert(peer, card);
             }
             Err(error) => {
                 tracing::warn!(device = %self.device, ?peer, %error, "can't connect to another device");
@@ -39,9 +42,9 @@ impl Serving {
     /// A thread has connected, or could not.
     pub(super) fn reached(&mut self, peer: PeerId, result: io::Result<TcpStream>) {
         self.reach_threads -= 1;
-        if !self.reaching.remove(&peer) || self.end_by.is_some() {
+        let Some(card) = self.reaching.remove(&peer).filter(|_| self.end_by.is_none()) else {
             return;
-        }
+        };
         match result.and_then(|socket| prepare(&socket).map(|()| socket)) {
             Ok(socket) => {
                 let conn = ConnId(self.next_conn);
@@ -50,14 +53,14 @@ impl Serving {
                     .peer_addr()
                     .map_or_else(|_| "unknown".to_string(), |at| at.to_string());
                 tracing::debug!(device = %self.device, %conn, %address, "connected to another device");
-                let mut connection = Connection::new(socket.into(), address);
+                let (tls, standing) = (self.gate.call(&card), Standing::Called(peer));
+                let mut connection = Connection::remote(self.now, socket.into(), address, tls, standing);
                 connection.peer = Some(peer);
-                // It was chosen by a holder, and may send whatever a device answers with.
+                // Once it has proved its key, it may send whatever a device answers with.
                 connection.inbox.trust(Trust::Holder);
                 self.connections.insert(conn, connection);
                 self.peers.insert(peer, conn);
                 self.dirty.insert(conn);
-                self.host.handle(self.now, HostEvent::PeerConnected { peer });
             }
             Err(error) => {
                 tracing::debug!(device = %self.device, ?peer, %error, "can't connect to another device");

@@ -18,11 +18,10 @@ use cairn_proto::buffer::BlockBuf;
 use cairn_proto::disk::{DeviceBlock, DiskDone, DiskError, DiskOp, DiskToken};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::time::Time;
-use cairn_wire::frames::FrameReader;
 use io_uring::{IoUring, opcode, squeue, types};
 use slab::Slab;
 
-use super::budget::BudgetBuf;
+use super::connection::Target;
 use super::limits::{RING_COMPLETIONS, RING_ENTRIES};
 use super::listeners::Way;
 use crate::host::ConnId;
@@ -89,7 +88,7 @@ enum InFlight {
     Receive {
         conn: ConnId,
         _socket: Rc<OwnedFd>,
-        reader: FrameReader<BudgetBuf>,
+        reader: Target,
         _vectors: Box<[IoVec; 2]>,
     },
     Send {
@@ -113,7 +112,7 @@ pub(super) enum Completion {
     /// An operation of the device.
     Disk(DiskDone),
     /// So many bytes came in; zero at the end of the stream.
-    Received(ConnId, FrameReader<BudgetBuf>, io::Result<usize>),
+    Received(ConnId, Target, io::Result<usize>),
     /// So many bytes went out.
     Sent(ConnId, io::Result<usize>),
     /// Somebody has connected.
@@ -219,7 +218,7 @@ impl Ring {
     }
 
     /// Receives on a connection.
-    pub(super) fn receive(&mut self, conn: ConnId, socket: &Rc<OwnedFd>, mut reader: FrameReader<BudgetBuf>) {
+    pub(super) fn receive(&mut self, conn: ConnId, socket: &Rc<OwnedFd>, mut reader: Target) {
         let vectors = Box::new(reader.room().map(IoVec::of_mut));
         assert!(vectors[0].len + vectors[1].len > 0, "no room to receive into");
         self.start(InFlight::Receive {

@@ -8,19 +8,20 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairn_proto::card::DeviceCard;
 use cairn_proto::frame::FrameError;
 use cairn_proto::ids::DeviceId;
 use cairn_proto::message::{Envelope, FailureKind, Message};
 use cairn_proto::time::Time;
 use cairn_wire::busy_poll::BusyPoll;
 use cairn_wire::clock;
-use cairn_wire::frames::FrameReader;
 use cairn_wire::tcp::send_at_once;
 use rustix::net::{SendAncillaryBuffer, SendFlags, Shutdown, sendmsg, shutdown, sockopt};
 
-use super::budget::{Budget, BudgetBuf};
-use super::connection::{Connection, Parsed, Trust};
+use super::budget::Budget;
+use super::connection::{Connection, Parsed, Target, Trust};
 use super::control::{Control, ControlQueue};
+use super::gate::{Gate, Standing};
 use super::limits::{
     ACCEPT_PAUSE, DRAIN_TIMEOUT, DriverLimits, KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, KEEPALIVE_PROBES, LINGER,
     SEND_PIECES_NOW, SWEEP_INTERVAL,
@@ -43,6 +44,7 @@ pub(super) struct Serving {
     pub(super) host: DeviceHost,
     pub(super) device: DeviceId,
     listeners: Listeners,
+    pub(super) gate: Gate,
     event: Rc<OwnedFd>,
     pub(super) control: Arc<ControlQueue>,
     pub(super) limits: DriverLimits,
@@ -52,8 +54,8 @@ pub(super) struct Serving {
     pub(super) connections: BTreeMap<ConnId, Connection>,
     /// Those that were made to other devices.
     pub(super) peers: BTreeMap<PeerId, ConnId>,
-    /// Those that are being made.
-    pub(super) reaching: BTreeSet<PeerId>,
+    /// Those that are being made, and whom they are to reach.
+    pub(super) reaching: BTreeMap<PeerId, Arc<DeviceCard>>,
     /// Threads that are at it, also for what nobody wants any more.
     pub(super) reach_threads: usize,
     /// Connections of which something may be sent, received or closed.
@@ -80,7 +82,7 @@ impl Serving {
         file: Rc<OwnedFd>,
         host: DeviceHost,
         device: DeviceId,
-        listener: TcpListener,
+        (listener, gate): (TcpListener, Gate),
         limits: DriverLimits,
         control: Arc<ControlQueue>,
     ) -> Result<Serving, DriverError> {
@@ -95,6 +97,7 @@ impl Serving {
             host,
             device,
             listeners: Listeners::new(listener).map_err(prepare)?,
+            gate,
             event: Rc::new(control.event().map_err(prepare)?),
             control,
             limits,
@@ -103,7 +106,7 @@ impl Serving {
             busy_poll: BusyPoll::up_to(limits.busy_poll),
             connections: BTreeMap::new(),
             peers: BTreeMap::new(),
-            reaching: BTreeSet::new(),
+            reaching: BTreeMap::new(),
             reach_threads: 0,
             dirty: BTreeSet::new(),
             next_conn: 0,
@@ -128,6 +131,7 @@ impl Serving {
             }
             self.hear_control();
             self.keep_time();
+            self.shake_hands();
             self.take_room();
             self.act();
             // What waits for room has nobody else to wake it.
@@ -183,7 +187,7 @@ impl Serving {
         match completion {
             Completion::Disk(done) if done.token == TRIAL => self.tried(done),
             Completion::Disk(done) => self.host.handle(self.now, HostEvent::Disk(done)),
-            Completion::Received(conn, reader, result) => self.received(conn, reader, result),
+            Completion::Received(conn, target, result) => self.received(conn, target, result),
             Completion::Sent(conn, result) => self.sent(conn, result),
             Completion::Accepted(way, result) => self.accepted(way, result),
             Completion::Woken => self.ring.wait_for(&self.event),
@@ -200,15 +204,16 @@ impl Serving {
                 let conn = ConnId(self.next_conn);
                 self.next_conn += 1;
                 let (socket, origin, prepared) = welcome(way, socket);
-                let address = origin.map_or_else(|| "this machine".to_string(), |at| at.to_string());
                 if let Err(error) = prepared {
                     tracing::debug!(device = %self.device, %conn, %error, "can't set options of the socket");
                 }
-                tracing::debug!(device = %self.device, %conn, %address, "connected");
+                tracing::debug!(device = %self.device, %conn, ?origin, "connected");
                 self.meters.accepted();
-                self.connections.insert(conn, Connection::new(socket, address));
                 self.dirty.insert(conn);
-                self.host.handle(self.now, HostEvent::Connected { conn, remote: None });
+                match origin {
+                    Some(from) => self.admit_stranger(conn, socket, from),
+                    None => self.admit_local(conn, socket),
+                }
             }
             Err(error) => {
                 tracing::warn!(device = %self.device, %error, "can't accept a connection; trying again soon");
@@ -217,14 +222,14 @@ impl Serving {
         }
     }
 
-    fn received(&mut self, conn: ConnId, reader: FrameReader<BudgetBuf>, result: io::Result<usize>) {
+    fn received(&mut self, conn: ConnId, target: Target, result: io::Result<usize>) {
         self.dirty.insert(conn);
         let connection = self
             .connections
             .get_mut(&conn)
             .expect("it goes when nothing is in flight");
         let count = *result.as_ref().unwrap_or(&0);
-        connection.inbox.received(self.now, reader, count);
+        connection.inbox.received(self.now, target, count);
         if connection.closing.is_some() {
             return;
         }
@@ -235,11 +240,17 @@ impl Serving {
             }
             return self.broken(conn);
         }
-        self.parse(conn);
+        match connection.standing {
+            Standing::Local | Standing::Known(_) => self.parse(conn),
+            Standing::Stranger(..) | Standing::Called(_) => {
+                self.gate.lobby.heard(&conn);
+                self.gate.waiting.push_back(conn);
+            }
+        }
     }
 
     /// Gives the host every frame that is complete.
-    fn parse(&mut self, conn: ConnId) {
+    pub(super) fn parse(&mut self, conn: ConnId) {
         loop {
             let Some(connection) = self.connections.get_mut(&conn) else {
                 return;
@@ -263,7 +274,11 @@ impl Serving {
                     }
                 }
                 Parsed::Bad(error) => return self.bad_frame(conn, error),
-                Parsed::More => return,
+                Parsed::More => match connection.inbox.decrypt(self.now, &mut connection.outgoing.wire) {
+                    Ok(true) => {}
+                    Ok(false) => return,
+                    Err(error) => return self.tls_failed(conn, &error),
+                },
                 Parsed::NoMemory => {
                     connection.starved = true;
                     return;
@@ -306,7 +321,9 @@ impl Serving {
     }
 
     /// The connection does not stand any more.
-    fn broken(&mut self, conn: ConnId) {
+    pub(super) fn broken(&mut self, conn: ConnId) {
+        self.gate.lobby.leave(&conn);
+        self.gate.waiting.retain(|waiting| *waiting != conn);
         let connection = self.connections.get_mut(&conn).expect("the caller has looked");
         connection.closing = Some(self.now);
         self.sending -= connection.outgoing.discard();
@@ -371,6 +388,7 @@ impl Serving {
             let _ = self.listeners.listen_locally();
         }
         self.try_disk();
+        self.sweep_gate();
         self.meters.status(&self.status(), &self.budget);
         self.meters.system_calls(self.ring.enters(), self.sends);
         let others_wait = self.budget.waiting() > 0;
@@ -413,7 +431,7 @@ impl Serving {
                 HostAction::Disk(op) => self.ring.disk(self.now, &self.file, op),
                 HostAction::Send { conn, envelope } => self.send(conn, envelope),
                 HostAction::Close { conn, reason } => self.close(conn, &reason),
-                HostAction::Reach { peer, card } => self.reach(peer, card.address().to_string()),
+                HostAction::Reach { peer, card } => self.reach(peer, card),
                 HostAction::SendPeer { peer, envelope } => self.send_peer(peer, &envelope),
                 HostAction::ClosePeer { peer } => self.close_peer(peer),
             }
@@ -517,6 +535,7 @@ impl Serving {
             let Some(connection) = self.connections.get_mut(&conn) else {
                 continue;
             };
+            self.sending -= connection.outgoing.seal();
             if connection.shut {
                 self.sending -= connection.outgoing.discard();
             } else if let Some(pieces) = connection.outgoing.next() {
@@ -532,10 +551,10 @@ impl Serving {
                 Some(_) => {}
                 None if stopping => {}
                 None => {
-                    let waits = connection.congested || connection.starved;
+                    let waits = connection.congested || connection.starved || connection.inbox.has_records();
                     if connection.inbox.is_idle() && !waits {
-                        let reader = connection.inbox.take_reader();
-                        self.ring.receive(conn, &connection.socket, reader);
+                        let target = connection.inbox.take_target();
+                        self.ring.receive(conn, &connection.socket, target);
                     }
                 }
             }
@@ -554,6 +573,7 @@ impl Serving {
         if connection.shut {
             return;
         }
+        self.sending -= connection.outgoing.seal();
         let mut slices = [IoSlice::new(&[]); SEND_PIECES_NOW];
         let used = connection.outgoing.slices(&mut slices);
         if used == 0 {
@@ -613,7 +633,7 @@ impl Serving {
             .flatten()
             .min();
         match wake {
-            _ if !self.dirty.is_empty() => Duration::ZERO,
+            _ if !self.dirty.is_empty() || !self.gate.waiting.is_empty() => Duration::ZERO,
             Some(at) => at.saturating_since(now).min(IDLE),
             None => IDLE,
         }

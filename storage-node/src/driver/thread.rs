@@ -8,12 +8,12 @@ use std::sync::Arc;
 
 use cairn_proto::disk::DiskError;
 use cairn_proto::ids::{CommitSeq, DeviceUuid};
-use cairn_proto::keys::Roots;
 use cairn_wire::clock;
 use tokio::sync::oneshot;
 
 use super::control::{Control, ControlQueue};
 use super::device::DeviceFile;
+use super::gate::Gate;
 use super::limits::DriverLimits;
 use super::open;
 use super::ring::Ring;
@@ -32,8 +32,8 @@ pub struct ThreadConfig {
     pub expect: Option<DeviceUuid>,
     /// Where clients connect.
     pub listener: TcpListener,
-    /// With which capabilities are verified.
-    pub roots: Roots,
+    /// The node's key, the cluster's root, and the revoked keys.
+    pub node: cairn_trust::Identity,
     /// Bounds of the host.
     pub host: HostLimits,
     /// What it does when nobody asks; the wall clock is the machine's.
@@ -215,7 +215,7 @@ fn run(config: ThreadConfig, control: &Arc<ControlQueue>, opened: oneshot::Sende
     let identity = store.identity().expect("it is open");
     let recovered = store.recovered_seq();
     tracing::info!(device = %identity.device, commit = %recovered, "opened");
-    let mut host_config = HostConfig::new(identity.cluster, config.roots, identity.device);
+    let mut host_config = HostConfig::new(identity.cluster, config.node.roots().clone(), identity.device);
     host_config.limits = config.host;
     host_config.planted = planted;
     host_config.background = BackgroundConfig {
@@ -229,7 +229,7 @@ fn run(config: ThreadConfig, control: &Arc<ControlQueue>, opened: oneshot::Sende
         file,
         host,
         identity.device,
-        config.listener,
+        (config.listener, Gate::new(config.node)),
         config.driver,
         control.clone(),
     )?

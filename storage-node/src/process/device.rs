@@ -298,7 +298,7 @@ fn start_thread(
         format,
         expect,
         listener,
-        roots: config.meta.identity().roots().clone(),
+        node: config.meta.identity().clone(),
         host: config.limits.host,
         background: config.background,
         store,

@@ -3,6 +3,7 @@
 mod absent;
 mod failed;
 mod fetch;
+mod gate;
 mod operators;
 mod refusals;
 mod wire;
@@ -10,10 +11,10 @@ mod wire;
 use std::future::Future;
 use std::io::{Read, Write as _};
 use std::net::{SocketAddr, TcpStream};
-use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
+use std::sync::{Arc, LazyLock};
 
 use cairn_meta::Founding;
 use cairn_meta::config::MetaConfig;
@@ -23,11 +24,12 @@ use cairn_proto::checksum::range_checksums;
 use cairn_proto::control::v1;
 use cairn_proto::frame::FrameHeader;
 use cairn_proto::ids::*;
-use cairn_proto::keys::Fingerprint;
 use cairn_proto::limits::{BLOCK_BYTES, FRAME_HEADER_BYTES};
 use cairn_proto::message::*;
 use cairn_proto::units::{BlockRange, ByteSize};
-use cairn_trust::Credential;
+use cairn_trust::rustls::{ClientConnection, StreamOwned};
+use cairn_trust::tls::{Expect, client_config, server_name};
+use cairn_trust::{Credential, Identity};
 use cairn_wire::local::names_at;
 use tokio::sync::oneshot;
 
@@ -186,7 +188,7 @@ impl Whom {
 
     fn capability(&self, generation: u32) -> Capability {
         let generation = holder(generation).generation;
-        Grant::of_any_size(VOLUME, generation, Rights::Write, Fingerprint([0; 32])).sign(&KEY.root(), self.cluster)
+        Grant::of_any_size(VOLUME, generation, Rights::Write, HOST.key().fingerprint).sign(&KEY.root(), self.cluster)
     }
 }
 
@@ -197,27 +199,58 @@ fn holder(generation: u32) -> Holder {
     }
 }
 
+/// The identity of the nodes, and of their clients.
+static HOST: LazyLock<Identity> = LazyLock::new(|| Identity::new(&founding(CLUSTER, "127.0.0.1:1").1));
+
+const ANSWER_BOUND: Duration = Duration::from_secs(20);
+
+trait Stream: Read + std::io::Write + Send {}
+impl<T: Read + std::io::Write + Send> Stream for T {}
+
+fn tcp(address: SocketAddr) -> TcpStream {
+    let socket = TcpStream::connect(address).unwrap();
+    socket.set_read_timeout(Some(ANSWER_BOUND)).unwrap();
+    socket.set_nodelay(true).unwrap();
+    socket
+}
+
 /// A client that waits for each answer.
 struct Client {
-    stream: TcpStream,
+    stream: Box<dyn Stream>,
     correlation: u64,
 }
 
 impl Client {
     fn connect(address: SocketAddr) -> Client {
-        Client::over(TcpStream::connect(address).unwrap())
+        Client::connect_as(address, &HOST)
+    }
+
+    fn connect_as(address: SocketAddr, who: &Identity) -> Client {
+        let config = client_config(&HOST, &who.key(), Expect::Keys(vec![HOST.key().fingerprint]));
+        let (mut session, mut socket) = (
+            ClientConnection::new(Arc::new(config), server_name()).unwrap(),
+            tcp(address),
+        );
+        session.complete_io(&mut socket).unwrap();
+        Client::over(StreamOwned::new(session, socket))
+    }
+
+    fn without_tls(address: SocketAddr) -> Client {
+        Client::over(tcp(address))
     }
 
     /// The way that clients on the same machine take.
     fn connect_locally(address: SocketAddr) -> Client {
-        let stream = UnixStream::connect_addr(&names_at(address)[0]).unwrap();
-        // What is used of it here any stream socket can.
-        Client::over(TcpStream::from(OwnedFd::from(stream)))
+        let socket = UnixStream::connect_addr(&names_at(address)[0]).unwrap();
+        socket.set_read_timeout(Some(ANSWER_BOUND)).unwrap();
+        Client::over(socket)
     }
 
-    fn over(stream: TcpStream) -> Client {
-        stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
-        Client { stream, correlation: 0 }
+    fn over(stream: impl Stream + 'static) -> Client {
+        Client {
+            stream: Box::new(stream),
+            correlation: 0,
+        }
     }
 
     fn send(&mut self, message: Message) {
@@ -249,10 +282,11 @@ impl Client {
 
     /// Whether the peer has closed the connection without another word.
     fn is_closed(&mut self) -> bool {
-        let mut byte = [0];
-        matches!(self.stream.read(&mut byte), Ok(0))
-            || self.stream.take_error().ok().flatten().is_some()
-            || matches!(self.stream.read(&mut byte), Err(error) if error.kind() == std::io::ErrorKind::ConnectionReset)
+        use std::io::ErrorKind::{ConnectionReset, UnexpectedEof};
+        matches!(
+            self.stream.read(&mut [0]).map_err(|error| error.kind()),
+            Ok(0) | Err(ConnectionReset | UnexpectedEof)
+        )
     }
 
     fn hello(&mut self, whom: Whom) -> Message {

@@ -10,7 +10,11 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::{Duration, Instant};
 
+use cairn_proto::keys::Fingerprint;
+use cairn_trust::Identity;
+
 use super::limits::{GARBAGE_ANSWER_BOUND, GARBAGE_BYTES_MAX, GARBAGE_CONNECTIONS_MAX, GARBAGE_SAMPLES_MAX};
+use crate::live::tls::{self, TlsStream};
 use crate::live::{process, stop};
 use crate::rng::Rng;
 
@@ -18,12 +22,16 @@ use crate::rng::Rng;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 /// A trickling connection sends a byte this often.
 const TRICKLE_INTERVAL: Duration = Duration::from_millis(200);
+/// How long a server may take for its part of a handshake.
+pub const HANDSHAKE_BOUND: Duration = Duration::from_secs(2);
 
 /// A listening socket.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Door {
     /// By its address.
     Tcp(SocketAddr),
+    /// By its address and its key. [`Plan::member`] shakes hands there, and misbehaves inside the session.
+    Tls(SocketAddr, Fingerprint),
     /// By its path.
     Unix(PathBuf),
 }
@@ -32,6 +40,7 @@ impl fmt::Display for Door {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Door::Tcp(address) => write!(f, "{address}"),
+            Door::Tls(address, _) => write!(f, "{address} with TLS"),
             Door::Unix(path) => write!(f, "{}", path.display()),
         }
     }
@@ -110,6 +119,8 @@ impl fmt::Display for Manner {
 pub struct Plan {
     /// Where.
     pub doors: Vec<Door>,
+    /// A member of the cluster, for doors with TLS.
+    pub member: Option<Identity>,
     /// Processes whose resident memory is watched.
     pub pids: Vec<i32>,
     /// For how long.
@@ -201,18 +212,24 @@ impl fmt::Display for Outcome {
 
 enum Stream {
     Tcp(TcpStream),
+    Tls(Box<TlsStream>),
     Unix(UnixStream),
 }
 
 impl Stream {
-    fn connect(door: &Door) -> io::Result<Stream> {
+    fn connect(door: &Door, member: Option<&Identity>) -> io::Result<Stream> {
         let stream = match door {
             Door::Tcp(address) => Stream::Tcp(TcpStream::connect_timeout(address, GARBAGE_ANSWER_BOUND)?),
+            Door::Tls(address, key) => {
+                let member = member.ok_or(io::ErrorKind::InvalidInput)?;
+                Stream::Tls(Box::new(tls::connect(member, *address, &[*key], HANDSHAKE_BOUND)?))
+            }
             Door::Unix(path) => Stream::Unix(UnixStream::connect(path)?),
         };
         let bound = Some(GARBAGE_ANSWER_BOUND);
         match &stream {
             Stream::Tcp(tcp) => tcp.set_read_timeout(bound).and(tcp.set_write_timeout(bound)),
+            Stream::Tls(tls) => tls.sock.set_read_timeout(bound).and(tls.sock.set_write_timeout(bound)),
             Stream::Unix(unix) => unix.set_read_timeout(bound).and(unix.set_write_timeout(bound)),
         }?;
         Ok(stream)
@@ -221,6 +238,7 @@ impl Stream {
     fn set_nonblocking(&self) -> io::Result<()> {
         match self {
             Stream::Tcp(tcp) => tcp.set_nonblocking(true),
+            Stream::Tls(tls) => tls.sock.set_nonblocking(true),
             Stream::Unix(unix) => unix.set_nonblocking(true),
         }
     }
@@ -229,6 +247,7 @@ impl Stream {
         let how = std::net::Shutdown::Write;
         match self {
             Stream::Tcp(tcp) => tcp.shutdown(how),
+            Stream::Tls(tls) => tls.sock.shutdown(how),
             Stream::Unix(unix) => unix.shutdown(how),
         }
     }
@@ -238,6 +257,7 @@ impl Read for Stream {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         match self {
             Stream::Tcp(tcp) => tcp.read(into),
+            Stream::Tls(tls) => tls.read(into),
             Stream::Unix(unix) => unix.read(into),
         }
     }
@@ -247,6 +267,7 @@ impl Write for Stream {
     fn write(&mut self, from: &[u8]) -> io::Result<usize> {
         match self {
             Stream::Tcp(tcp) => tcp.write(from),
+            Stream::Tls(tls) => tls.write(from),
             Stream::Unix(unix) => unix.write(from),
         }
     }
@@ -346,7 +367,7 @@ impl Run<'_> {
         let door = self.rng.pick(&self.plan.doors).clone();
         let manner = Manner::ALL[self.visits % Manner::ALL.len()];
         self.visits += 1;
-        let stream = match Stream::connect(&door) {
+        let stream = match Stream::connect(&door, self.plan.member.as_ref()) {
             Ok(stream) => stream,
             Err(_) => {
                 *self.outcome.refused.entry(door).or_default() += 1;
@@ -538,6 +559,7 @@ mod tests {
             span: Duration::from_millis(1500),
             seed: 1,
             lingering: 8,
+            member: None,
             beginnings: vec![b"CAIRN".to_vec()],
         };
         let outcome = run(&plan);

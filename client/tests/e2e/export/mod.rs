@@ -7,7 +7,9 @@ use cairn_meta::config::MetaConfig;
 use cairn_trust::Role::{Meta, Node, Operator};
 
 mod cluster;
+mod keys;
 mod meta;
+mod tamper;
 
 /// A metadata server that is its whole cluster, with its state in `dir`.
 fn lone_meta(dir: &Path, listen: SocketAddr) -> MetaConfig {

@@ -54,7 +54,7 @@ impl Pair {
     /// A card of the first device, with any address.
     fn card(&self, address: &str) -> Arc<DeviceCard> {
         let Whom { cluster, device } = self.whom[0];
-        DeviceCard::sign(&KEY.root(), cluster, device, &[], address).into()
+        DeviceCard::sign(&KEY.root(), cluster, device, &[HOST.key().fingerprint], address).into()
     }
 
     /// Read from the first device, what the second is asked for.
@@ -177,6 +177,14 @@ async fn a_device_that_is_not_there_or_says_nothing_is_not_waited_for() {
             "{address}: {answer:?}"
         );
     }
+    // The right device, whose card names another key.
+    let (keys, address) = ([cairn_proto::keys::Fingerprint([1; 32])], pair.addresses[0].to_string());
+    let from = DeviceCard::sign(&KEY.root(), CLUSTER, pair.whom[0].device, &keys, &address).into();
+    let answer = target.ask(Message::Fetch(Fetch {
+        from,
+        ..pair.fetch(pair.recovered(), range(0, 8))
+    }));
+    assert_eq!(kind(&answer), Some(FailureKind::PeerUnreachable), "{answer:?}");
     // Whatever it has waited for, it serves on.
     assert!(matches!(target.write(1, 1, range(0, 4), 4), Message::Durable(_)));
     assert_eq!(target.read(1, range(0, 4)), [4; 4]);
@@ -191,7 +199,8 @@ async fn nonsense_from_another_device_ends_its_connection_only() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let garbage = std::thread::spawn(move || {
-        let (mut stream, _) = listener.accept().unwrap();
+        let session = cairn_trust::rustls::ServerConnection::new(cairn_trust::tls::server_config(&HOST.key()).into());
+        let mut stream = StreamOwned::new(session.unwrap(), listener.accept().unwrap().0);
         stream.write_all(&[0x55; 4096]).unwrap();
         // Until the other side has had enough.
         let mut rest = Vec::new();

@@ -1,8 +1,6 @@
 //! What an operator says and asks, and what becomes of the space of deleted volumes.
 
 use super::*;
-use cairn_proto::capability::Grant;
-use cairn_proto::keys::Fingerprint;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_the_operator_says_of_a_write_cache_is_told_to_meta() {
@@ -111,7 +109,7 @@ async fn the_space_of_a_deleted_volume_comes_back() {
 
     let mut client = Client::connect(address);
     assert!(matches!(client.hello(whom), Message::Hello(_)));
-    let capability = Grant::of_any_size(holder.volume, holder.generation, Rights::Write, Fingerprint([0; 32]))
+    let capability = Grant::of_any_size(holder.volume, holder.generation, Rights::Write, HOST.key().fingerprint)
         .sign(&KEY.root(), whom.cluster);
     assert!(matches!(
         client.ask(Message::Seal(Seal { capability })),

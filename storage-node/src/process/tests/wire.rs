@@ -1,8 +1,6 @@
 //! What clients of every kind meet at the data plane.
 
 use super::*;
-use cairn_proto::capability::Grant;
-use cairn_proto::keys::Fingerprint;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_stores_what_it_acknowledges_and_has_it_after_a_restart_without_meta() {
@@ -96,7 +94,7 @@ async fn whoever_sends_nonsense_loses_its_connection_and_nobody_else_notices() {
     let mut thief = Client::connect(served.address);
     assert!(matches!(thief.hello(whom), Message::Hello(_)));
     let generation = holder(9).generation;
-    let capability = Grant::of_any_size(VOLUME, generation, Rights::Write, Fingerprint([0; 32]))
+    let capability = Grant::of_any_size(VOLUME, generation, Rights::Write, HOST.key().fingerprint)
         .sign(&ClusterKey([1; 32]).root(), whom.cluster);
     let answer = thief.ask(Message::Seal(Seal { capability }));
     assert!(
@@ -116,7 +114,7 @@ async fn whoever_sends_nonsense_loses_its_connection_and_nobody_else_notices() {
         .write_all(&Envelope::new(Correlation(1), Message::Ping(Empty)).encode().head[..30])
         .unwrap();
     drop(torn);
-    let scan: Vec<_> = (0..200).map(|_| Client::connect(served.address)).collect();
+    let scan: Vec<_> = (0..200).map(|_| Client::without_tls(served.address)).collect();
     drop(scan);
 
     assert!(matches!(client.write(1, 1, range(0, 4), 4), Message::Durable(_)));
@@ -225,27 +223,25 @@ async fn many_requests_at_once_are_all_answered_and_counted() {
     let mut client = Client::attached(served.address, whom, 1);
     let bytes = BlockBuf::copied_from(&[7; 64 * BLOCK_BYTES]).freeze();
     let count = 200u64;
-    let mut writer = client.stream.try_clone().unwrap();
-    let sender = std::thread::spawn(move || {
-        for seq in 1..=count {
-            let at = range((seq as u32 % 200) * 64, 64);
-            let write = Write {
-                holder: holder(1),
-                group: GroupIndex(0),
-                layer: Layer(0),
-                range: at,
-                version: Version::new(holder(1).generation, Seq::new(seq).unwrap()),
-                stable: Version::ZERO,
-                data: WriteData::Data {
-                    bytes: bytes.clone(),
-                    checksums: range_checksums(VOLUME, at, &bytes),
-                },
-            };
-            let frame = Envelope::new(Correlation(1000 + seq), Message::Write(write)).encode();
-            writer.write_all(&frame.head).unwrap();
-            frame.data.iter().for_each(|piece| writer.write_all(piece).unwrap());
-        }
-    });
+    let writer = &mut client.stream;
+    for seq in 1..=count {
+        let at = range((seq as u32 % 200) * 64, 64);
+        let write = Write {
+            holder: holder(1),
+            group: GroupIndex(0),
+            layer: Layer(0),
+            range: at,
+            version: Version::new(holder(1).generation, Seq::new(seq).unwrap()),
+            stable: Version::ZERO,
+            data: WriteData::Data {
+                bytes: bytes.clone(),
+                checksums: range_checksums(VOLUME, at, &bytes),
+            },
+        };
+        let frame = Envelope::new(Correlation(1000 + seq), Message::Write(write)).encode();
+        writer.write_all(&frame.head).unwrap();
+        frame.data.iter().for_each(|piece| writer.write_all(piece).unwrap());
+    }
     let mut answers: Vec<_> = (0..count)
         .map(|_| {
             let envelope = client.receive();
@@ -257,7 +253,6 @@ async fn many_requests_at_once_are_all_answered_and_counted() {
             envelope.correlation.0 - 1000
         })
         .collect();
-    sender.join().unwrap();
     answers.sort_unstable();
     assert_eq!(answers, (1..=count).collect::<Vec<_>>());
     assert_eq!(client.read(1, range(64, 64)), [7; 64]);

@@ -2,8 +2,11 @@
 
 use std::io;
 use std::net::{SocketAddr, TcpStream};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
 use std::time::Instant;
 
+use cairn_wire::local::names_at;
 use rustix::event::PollFlags;
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, connect, socket_with, sockopt};
@@ -47,6 +50,8 @@ pub(super) enum Fate {
 pub(super) struct Connection {
     client: Option<TcpStream>,
     target: Target,
+    /// Whether both ends are Unix sockets. Everything that the proxy does with them works on any stream socket.
+    pub(super) is_local: bool,
     up: Pipe,
     down: Pipe,
     /// Nothing is forwarded ever again.
@@ -66,8 +71,26 @@ pub(super) struct Context<'a> {
 impl Connection {
     /// Of a client that was just accepted.
     pub(super) fn new(client: TcpStream, switches: &Switches) -> io::Result<Connection> {
-        client.set_nonblocking(true)?;
         client.set_nodelay(true)?;
+        Connection::of(client, switches)
+    }
+
+    /// Of a client that came over the Unix socket. It is connected to the Unix socket of the device at `target`.
+    pub(super) fn local(client: UnixStream, target: SocketAddr, switches: &Switches) -> io::Result<Connection> {
+        let device = names_at(target)
+            .iter()
+            .find_map(|name| UnixStream::connect_addr(name).ok());
+        let device = device.ok_or(io::ErrorKind::ConnectionRefused)?;
+        device.set_nonblocking(true)?;
+        Ok(Connection {
+            target: Target::Connected(OwnedFd::from(device).into()),
+            is_local: true,
+            ..Connection::of(OwnedFd::from(client).into(), switches)?
+        })
+    }
+
+    fn of(client: TcpStream, switches: &Switches) -> io::Result<Connection> {
+        client.set_nonblocking(true)?;
         Ok(Connection {
             client: Some(client),
             target: if switches.half_open {
@@ -75,6 +98,7 @@ impl Connection {
             } else {
                 Target::Later
             },
+            is_local: false,
             up: Pipe::new(),
             down: Pipe::new(),
             silent: switches.half_open,

@@ -47,7 +47,8 @@ pub enum Fault {
         /// Bytes.
         bytes: u64,
     },
-    /// Of so many bytes one has a bit flipped, on average.
+    /// Of so many bytes one has a bit flipped, on average. TLS ends a connection at the first flip. So the proxy also
+    /// offers a device's Unix socket meanwhile: clients come back there, and only checksums protect their frames.
     Corrupt {
         /// At least 1.
         one_in: u64,

@@ -17,11 +17,13 @@ use std::fmt;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::net::UnixListener;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use cairn_wire::local::listen_beside;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, listen, socket_with, sockopt};
 
@@ -128,6 +130,7 @@ impl Proxy {
             address: listen,
             target,
             door: Door::Open(listener),
+            local_door: None,
             requests,
             waker: Arc::clone(&waker),
             connections: BTreeMap::new(),
@@ -223,6 +226,8 @@ struct Loop {
     address: SocketAddr,
     target: SocketAddr,
     door: Door,
+    /// The Unix socket that a device at this address would have. It is open only while bits are flipped.
+    local_door: Option<UnixListener>,
     requests: Receiver<Request>,
     waker: Arc<OwnedFd>,
     connections: BTreeMap<u64, Connection>,
@@ -238,6 +243,7 @@ struct Loop {
 enum Source {
     Waker,
     Door,
+    LocalDoor,
     Connection(u64, End),
 }
 
@@ -250,6 +256,7 @@ impl Loop {
                 match source {
                     Source::Waker => woken = true,
                     Source::Door => self.accept(),
+                    Source::LocalDoor => self.accept_locally(),
                     Source::Connection(id, end) => self.step(id, end, flags),
                 }
             }
@@ -271,6 +278,10 @@ impl Loop {
         let mut fds = vec![PollFd::new(&*self.waker, PollFlags::IN)];
         if let Door::Open(listener) = &self.door {
             sources.push(Source::Door);
+            fds.push(PollFd::new(listener, PollFlags::IN));
+        }
+        if let Some(listener) = &self.local_door {
+            sources.push(Source::LocalDoor);
             fds.push(PollFd::new(listener, PollFlags::IN));
         }
         let mut until = now + IDLE;
@@ -299,12 +310,22 @@ impl Loop {
         // Errors here are the client's that has gone away again, or of a system without free descriptors: the next look
         // will show.
         let Ok((client, _)) = listener.accept() else { return };
+        self.admit(Connection::new(client, &self.switches));
+    }
+
+    fn accept_locally(&mut self) {
+        if let Some(Ok((client, _))) = self.local_door.as_ref().map(UnixListener::accept) {
+            self.admit(Connection::local(client, self.target, &self.switches));
+        }
+    }
+
+    fn admit(&mut self, connection: io::Result<Connection>) {
         self.counters.accepted += 1;
         if self.connections.len() >= PROXY_CONNECTIONS_MAX {
             self.counters.too_many += 1;
             return;
         }
-        let Ok(connection) = Connection::new(client, &self.switches) else {
+        let Ok(connection) = connection else {
             return;
         };
         if connection.is_silent() {
@@ -393,6 +414,11 @@ impl Loop {
                     connection.reset_after(Some(bytes));
                 }
             }
+            Fault::Corrupt { .. } if self.local_door.is_none() && !self.switches.refuse => {
+                self.local_door
+                    .insert(listen_beside(self.address)?)
+                    .set_nonblocking(true)?;
+            }
             Fault::Refuse => return self.shut(),
             _ => {}
         }
@@ -401,6 +427,8 @@ impl Loop {
 
     fn heal(&mut self) -> io::Result<()> {
         self.switches = Switches::default();
+        self.local_door = None;
+        self.connections.retain(|_, connection| !connection.is_local);
         let ids: Vec<u64> = self.connections.keys().copied().collect();
         for id in ids {
             if let Some(connection) = self.connections.get_mut(&id) {
@@ -419,6 +447,7 @@ impl Loop {
     }
 
     fn shut(&mut self) -> io::Result<()> {
+        self.local_door = None;
         if matches!(self.door, Door::Shut(_)) {
             return Ok(());
         }

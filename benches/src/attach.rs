@@ -1,0 +1,58 @@
+//! How much longer attaching takes with TLS. A volume is attached at its first write, so that write is timed.
+
+use std::time::{Duration, Instant};
+
+use cairn_chaos::live::dev::Dev;
+use cairn_chaos::live::nbd::{Command, Connection};
+use cairn_chaos::live::scrape::sum;
+use cairn_chaos::live::wait::wait_until;
+
+use crate::store::stats::Spread;
+use crate::targets::{Kind, Up, VOLUME};
+
+/// Attachments of each cluster in one round.
+const ATTACHMENTS: u32 = 5;
+/// How long attaching or releasing may take.
+const BOUND: Duration = Duration::from_secs(60);
+/// Milliseconds that TLS may add.
+const AIM_MS: f64 = 5.0;
+
+/// Attaches with and without TLS in turn, and returns the lines for the report. Empty unless both targets are up.
+///
+/// # Errors
+/// A write failed, or a target does not use the transport that it is named for.
+pub fn table(up: &[Up], rounds: u32) -> Result<String, String> {
+    let cluster = |kind| up.iter().find(|up| up.kind == kind)?.cluster.as_ref();
+    let (Some(tls), Some(plain)) = (cluster(Kind::CairnTls), cluster(Kind::Cairn)) else {
+        return Ok(String::new());
+    };
+    let shook = |cluster| metric(cluster, "cairn_client_device_handshakes_total").map(|count| count > 0.0);
+    if (shook(tls), shook(plain)) != (Some(true), Some(false)) {
+        return Err("only the target `tls` may use TLS, and it must: unset CAIRN_LOCAL_TLS".to_string());
+    }
+    let pairs = (0..rounds * ATTACHMENTS).map(|_| Ok((attach_ms(tls)?, attach_ms(plain)?)));
+    let pairs = pairs.collect::<Result<Vec<_>, String>>()?;
+    let spread = |figure: fn(&(f64, f64)) -> f64| Spread::of(pairs.iter().map(figure));
+    let (tls, plain) = (spread(|pair| pair.0), spread(|pair| pair.1));
+    let more = tls.median - plain.median;
+    let verdict = if more <= AIM_MS { "met" } else { "MISSED" };
+    Ok(format!(
+        "\nAttaching and the first write, ms: tls {tls}, cairn {plain}; {more:.2} more, at most {AIM_MS}: {verdict}\n"
+    ))
+}
+
+fn metric(cluster: &Dev, name: &str) -> Option<f64> {
+    Some(sum(&cluster.metrics("export").ok()?, name, ""))
+}
+
+fn attach_ms(cluster: &Dev) -> Result<f64, String> {
+    if !wait_until(BOUND, || metric(cluster, "cairn_client_open_volumes") == Some(0.0)) {
+        return Err(format!("the volume was not released within {BOUND:?}"));
+    }
+    let mut nbd = Connection::open(&cluster.socket(), VOLUME).map_err(|error| error.to_string())?;
+    let began = Instant::now();
+    match nbd.ask_plainly(Command::Write { fua: false }, 0, 4096, &[1; 4096], BOUND) {
+        Ok(Ok(_)) => Ok(began.elapsed().as_secs_f64() * 1e3),
+        failed => Err(format!("the first write failed: {failed:?}")),
+    }
+}

@@ -1,0 +1,83 @@
+//! The client's keys on connections to devices. Tells the core of rotations, and acts on revoked keys.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use cairn_proto::ids::DeviceId;
+use cairn_proto::keys::{Fingerprint, RevokedKeys};
+use cairn_trust::tls::{Expect, client_config};
+use cairn_trust::{Identity, OwnKey, Peer};
+use cairn_wire::limits::RECORDS_PER_KEY;
+use cairn_wire::local::LOCAL_TLS_VARIABLE;
+use cairn_wire::tls::{Tls, Wire};
+
+use super::Core;
+use super::thread::Driver;
+use crate::core::api::Event;
+use crate::core::limits::OWN_KEYS_MAX;
+
+/// The identity of the process, as far as the driver has acted on it.
+pub(super) struct Keyring {
+    pub(super) identity: Identity,
+    /// The newest is first. The core may use an older one during a rotation.
+    own: VecDeque<Arc<OwnKey>>,
+    revoked: Arc<RevokedKeys>,
+    /// Whether the newest key is revoked, or has expired.
+    is_refused: bool,
+    /// Whether devices on this machine are reached over TLS too.
+    pub(super) is_tls_only: bool,
+    /// Devices for which the log has named a stranger since their last good handshake.
+    pub(super) impersonated: BTreeSet<DeviceId>,
+}
+
+impl Keyring {
+    pub(super) fn new(identity: Identity) -> Keyring {
+        Keyring {
+            own: [identity.key()].into(),
+            identity,
+            revoked: Arc::default(),
+            is_refused: false,
+            is_tls_only: std::env::var_os(LOCAL_TLS_VARIABLE).is_some_and(|value| value == "1"),
+            impersonated: BTreeSet::new(),
+        }
+    }
+
+    /// A session with a device that has one of these keys. The client shows `own_key`, or else its newest key.
+    pub(super) fn call(&self, own_key: Option<Fingerprint>, keys: &[Fingerprint]) -> Wire {
+        let own = self.own.iter().find(|key| Some(key.fingerprint) == own_key);
+        let config = client_config(&self.identity, own.unwrap_or(&self.own[0]), Expect::Keys(keys.to_vec()));
+        Wire::Tls(Box::new(Tls::client(config).renewing_keys_after(RECORDS_PER_KEY)))
+    }
+
+    /// Whether none of a device's keys can be trusted.
+    pub(super) fn are_revoked(&self, keys: &[Fingerprint]) -> bool {
+        keys.iter().all(|key| self.revoked.contains(key))
+    }
+}
+
+impl<C: Core> Driver<C> {
+    /// Acts on a new key of the process, and on newly revoked keys.
+    pub(super) fn follow_identity(&mut self) {
+        let keyring = &mut self.keyring;
+        let (revoked, key) = (keyring.identity.revoked(), keyring.identity.key());
+        if key.fingerprint != keyring.own[0].fingerprint {
+            keyring.own.truncate(OWN_KEYS_MAX - 1);
+            keyring.own.push_front(key.clone());
+            self.core.handle(self.now, Event::Rotated(key.fingerprint));
+        }
+        let own = Peer {
+            fingerprint: key.fingerprint,
+            claims: key.claims.clone(),
+        };
+        let refusal = keyring.identity.recheck(&own).err();
+        let was_refused = std::mem::replace(&mut keyring.is_refused, refusal.is_some());
+        if let Some(why) = refusal.filter(|_| !was_refused) {
+            tracing::error!("all I/O of this process fails: {why}");
+            self.core.handle(self.now, Event::Revoked(why.to_string()));
+        }
+        if !Arc::ptr_eq(&revoked, &keyring.revoked) {
+            keyring.revoked = revoked;
+            self.leave_revoked_devices();
+        }
+    }
+}

@@ -1,0 +1,191 @@
+//! Who gets in: TLS handshakes, the bounds for strangers, and revoked keys.
+//!
+//! The host hears of a TCP connection only after the peer has proved its key.
+
+use std::collections::VecDeque;
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+
+use cairn_proto::card::DeviceCard;
+use cairn_proto::ids::Correlation;
+use cairn_proto::keys::RevokedKeys;
+use cairn_proto::message::{Envelope, Failed, FailureKind, Message};
+use cairn_proto::time::Time;
+use cairn_trust::limits::STRANGER_TIMEOUT;
+use cairn_trust::lobby::Lobby;
+use cairn_trust::tls::{Expect, client_config, server_config};
+use cairn_trust::{Identity, Peer, Role};
+use cairn_wire::local::check_owner;
+use cairn_wire::tls::{Tls, TlsError, Wire};
+
+use super::connection::Connection;
+use super::limits::{HANDSHAKE_STEPS_MAX, LINGER};
+use super::serve::Serving;
+use crate::host::{ConnId, HostEvent, PeerId, Remote};
+
+/// What the other end of a connection has proved.
+#[derive(Debug)]
+pub(super) enum Standing {
+    /// It runs on this machine, as the node's user or as root.
+    Local,
+    /// Nothing yet. It connected from this address at this time.
+    Stranger(IpAddr, Time),
+    /// Nothing yet. This device has called it, and the host bounds the wait.
+    Called(PeerId),
+    /// It has the key of this certificate.
+    Known(Box<Peer>),
+}
+
+/// The node's identity, and the handshakes of one device.
+pub(super) struct Gate {
+    identity: Identity,
+    /// The list that the host has.
+    revoked: Arc<RevokedKeys>,
+    pub(super) lobby: Lobby<ConnId>,
+    /// Connections that have received a part of a handshake. They receive no more until their turn.
+    pub(super) waiting: VecDeque<ConnId>,
+}
+
+impl Gate {
+    pub(super) fn new(identity: Identity) -> Gate {
+        Gate {
+            identity,
+            revoked: Arc::default(),
+            lobby: Lobby::default(),
+            waiting: VecDeque::new(),
+        }
+    }
+
+    /// A session with the device of this card.
+    pub(super) fn call(&self, card: &DeviceCard) -> Tls {
+        let expect = Expect::Keys(card.keys().to_vec());
+        Tls::client(client_config(&self.identity, &self.identity.key(), expect))
+    }
+}
+
+impl Serving {
+    /// Takes a connection from the Unix socket, unless another user made it.
+    pub(super) fn admit_local(&mut self, conn: ConnId, socket: OwnedFd) {
+        if let Err(error) = check_owner(&socket) {
+            tracing::debug!(device = %self.device, %conn, %error, "refused on the Unix socket");
+            return self.meters.closed("other-user");
+        }
+        self.connections.insert(conn, Connection::local(socket));
+        self.host.handle(self.now, HostEvent::Connected { conn, remote: None });
+    }
+
+    /// Gives a TCP connection a place among the strangers.
+    pub(super) fn admit_stranger(&mut self, conn: ConnId, socket: OwnedFd, from: SocketAddr) {
+        let tls = Tls::server(server_config(&self.gate.identity.key()));
+        let standing = Standing::Stranger(from.ip(), self.now);
+        self.connections.insert(
+            conn,
+            Connection::remote(self.now, socket, from.to_string(), tls, standing),
+        );
+        if let Some(displaced) = self.gate.lobby.enter(conn, from.ip()) {
+            self.meters.closed("displaced");
+            self.broken(displaced);
+        }
+    }
+
+    /// Takes a few steps of handshakes. The others wait for the next turn, so that a flood delays no guest for long.
+    pub(super) fn shake_hands(&mut self) {
+        for _ in 0..HANDSHAKE_STEPS_MAX {
+            let Some(conn) = self.gate.waiting.pop_front() else {
+                return;
+            };
+            self.shake(conn);
+        }
+    }
+
+    fn shake(&mut self, conn: ConnId) {
+        let Some(connection) = self.connections.get_mut(&conn).filter(|it| it.closing.is_none()) else {
+            return;
+        };
+        let (Wire::Tls(tls), Some(records)) = (&mut connection.outgoing.wire, &mut connection.inbox.records) else {
+            unreachable!("{conn} waits with a part of a handshake")
+        };
+        self.dirty.insert(conn);
+        match tls.shake(records) {
+            Ok(true) => self.gate.lobby.leave(&conn),
+            Ok(false) => return,
+            Err(error) => return self.tls_failed(conn, &error),
+        }
+        let peer = match self.gate.identity.check(tls.peer_certificate()) {
+            Ok(peer) if peer.claims.roles.iter().any(|role| role != Role::Guest) => peer,
+            Ok(peer) => return self.refuse(conn, format!("`{}` is a guest: connect to an export", peer.claims.name)),
+            Err(why) => return self.refuse(conn, why.to_string()),
+        };
+        let (key, is_node) = (peer.fingerprint, peer.claims.roles.has(Role::Node));
+        tracing::debug!(device = %self.device, %conn, name = peer.claims.name, %key, "handshake done");
+        let event = match std::mem::replace(&mut connection.standing, Standing::Known(Box::new(peer))) {
+            Standing::Stranger(address, _) => HostEvent::Connected {
+                conn,
+                remote: Some(Remote { address, key, is_node }),
+            },
+            Standing::Called(peer) => HostEvent::PeerConnected { peer },
+            other => unreachable!("{conn} has no handshake to finish: {other:?}"),
+        };
+        self.host.handle(self.now, event);
+        self.parse(conn);
+    }
+
+    /// Tells a peer why its certificate is refused, and closes the connection.
+    fn refuse(&mut self, conn: ConnId, words: String) {
+        let connection = self.connections.get_mut(&conn).expect("the caller has looked");
+        if connection.peer.is_some() {
+            return self.broken(conn);
+        }
+        tracing::info!(device = %self.device, %conn, address = connection.address, "refused: {words}");
+        self.meters.closed("unauthenticated");
+        connection.closing = Some(self.now + LINGER);
+        let failed = Failed::new(FailureKind::Unauthorized, words);
+        self.enqueue(conn, &Envelope::new(Correlation(0), Message::Failed(failed)));
+    }
+
+    /// Ends a connection whose TLS session is over.
+    pub(super) fn tls_failed(&mut self, conn: ConnId, error: &TlsError) {
+        let Connection { address, standing, .. } = &self.connections[&conn];
+        match (error, standing) {
+            (TlsError::Closed, _) => {}
+            (TlsError::Distrust(why), _) => {
+                tracing::warn!(device = %self.device, "a stranger answers for the device at {address}: {why}");
+                self.meters.closed("wrong-key");
+            }
+            // Anybody can cause this, so it must not fill the log.
+            (_, Standing::Stranger(..)) => {
+                tracing::debug!(device = %self.device, %conn, address, "closing the connection: {error}");
+                self.meters.closed("bad-handshake");
+            }
+            _ => {
+                tracing::warn!(device = %self.device, %conn, address, "closing the connection: {error}");
+                self.meters.closed("bad-record");
+            }
+        }
+        self.broken(conn);
+    }
+
+    /// Closes the connections of slow strangers, and of peers whose credential is revoked or has expired.
+    pub(super) fn sweep_gate(&mut self) {
+        let open = self.connections.iter().filter(|(_, it)| it.closing.is_none());
+        let over = open.filter_map(|(conn, connection)| match &connection.standing {
+            Standing::Stranger(_, since) => (*since + STRANGER_TIMEOUT <= self.now).then_some((*conn, "no-handshake")),
+            Standing::Known(peer) => {
+                let why = self.gate.identity.recheck(peer).err()?;
+                tracing::info!(device = %self.device, %conn, address = connection.address, "closing the connection: {why}");
+                Some((*conn, "revoked"))
+            }
+            Standing::Local | Standing::Called(_) => None,
+        });
+        for (conn, why) in over.collect::<Vec<_>>() {
+            self.meters.closed(why);
+            self.broken(conn);
+        }
+        let revoked = self.gate.identity.revoked();
+        if !Arc::ptr_eq(&revoked, &self.gate.revoked) {
+            self.gate.revoked = revoked.clone();
+            self.host.handle(self.now, HostEvent::Revoked(revoked));
+        }
+    }
+}

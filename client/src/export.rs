@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use cairn_meta::client::MetaClient;
 
-pub use crate::driver::{Died, Ended, Listen, ListenError};
+pub use crate::driver::{Access, Died, Ended, Listen, ListenError, SocketAccess};
 
 use crate::core::ClientCore;
 use crate::driver::library::{StartError, start_client};
@@ -19,6 +19,8 @@ pub struct ExportConfig {
     pub listen: Vec<Listen>,
     /// Names of the volumes that are served; every volume of the cluster if there is no list.
     pub only: Option<BTreeSet<String>>,
+    /// Who may open them.
+    pub access: Access,
     /// The volume that a client gets that names none.
     pub default_export: Option<String>,
     /// Whether writes are refused.
@@ -78,11 +80,13 @@ impl ExportServer {
         if config.listen.is_empty() {
             return Err(ExportError::NowhereToListen);
         }
-        let bound: Result<Vec<Listener>, ListenError> = config.listen.iter().map(Listener::bind).collect();
+        let bind = |listen| Listener::bind(listen, config.access.socket);
+        let bound: Result<Vec<Listener>, ListenError> = config.listen.iter().map(bind).collect();
         let listeners = bound.map_err(ExportError::Listen)?;
         let places = listeners.iter().map(|listener| listener.place().clone()).collect();
         let settings = Settings {
             only: config.only,
+            access: config.access,
             default_export: config.default_export,
             read_only: config.read_only,
             node_id: 0,

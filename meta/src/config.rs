@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use cairn_trust::Credential;
+use cairn_wire::metrics::HttpPort;
 
 use crate::heal;
 
@@ -25,7 +26,7 @@ pub struct MetaConfig {
     /// The file that gets a line of JSON for each applied command.
     pub audit_log: Option<PathBuf>,
     /// Where Prometheus metrics are served; `None` for nowhere.
-    pub metrics_listen: Option<SocketAddr>,
+    pub metrics_listen: Option<HttpPort>,
     /// How the cluster heals while this one leads. All are told the same.
     pub heal: heal::HealSettings,
 }

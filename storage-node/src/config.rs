@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use cairn_meta::client::MetaClient;
 use cairn_proto::units::ByteSize;
+use cairn_wire::metrics::HttpPort;
 
 use crate::driver::DriverLimits;
 use crate::host::BackgroundConfig;
@@ -35,7 +36,7 @@ pub struct NodeConfig {
     /// Where it stands.
     pub domain: FailureDomain,
     /// Where Prometheus metrics are served; `None` for nowhere.
-    pub metrics_listen: Option<SocketAddr>,
+    pub metrics_listen: Option<HttpPort>,
     /// What its devices do when nobody asks. The wall clock is the machine's, whatever it says here.
     pub background: BackgroundConfig,
     /// Bounds, for tests and unusual machines.

@@ -67,7 +67,11 @@ impl Node {
     pub async fn start(config: NodeConfig) -> Result<Node, NodeError> {
         check(&config)?;
         let metrics = match config.metrics_listen {
-            Some(listen) => Some(serve_metrics(listen).await.map_err(NodeError::Metrics)?),
+            Some(port) => Some(
+                serve_metrics(port, config.meta.identity())
+                    .await
+                    .map_err(NodeError::Metrics)?,
+            ),
             None => None,
         };
         let meta = config.meta.clone().with_deadline(CALL_DEADLINE);

@@ -1,7 +1,7 @@
 //! What is fuzzed.
 
 use bytes::Bytes;
-use cairn_client::nbd::{ExportInfo, Refusal};
+use cairn_client::nbd::{ExportInfo, Refusal, TlsMode};
 use cairn_client::nbd::{Handshake, HandshakeAction, Input, Negotiated, Transmission, TransmissionLimits};
 use cairn_client::volume::api::{VolumeError, VolumeOp};
 use cairn_proto::block::{BlockState, Content, Cursor, Run};
@@ -265,12 +265,23 @@ fn handshakes() -> Vec<Vec<u8>> {
 }
 
 fn run_handshake(input: &[u8]) {
-    let mut handshake = Handshake::new();
+    for tls in [TlsMode::Off, TlsMode::Optional, TlsMode::Required] {
+        run_handshake_with(tls, input);
+    }
+}
+
+fn run_handshake_with(tls: TlsMode, input: &[u8]) {
+    let mut handshake = Handshake::with_tls(tls);
+    let mut may_ask = tls != TlsMode::Required;
     // In pieces, as a socket gives them; the driver stops reading while a question is open.
     for piece in input.chunks(100) {
         handshake.receive(piece);
         while let Some(action) = handshake.poll_action() {
             match action {
+                HandshakeAction::StartTls => may_ask = true,
+                HandshakeAction::ListExports | HandshakeAction::Describe(_) if !may_ask => {
+                    panic!("{action:?} before TLS")
+                }
                 HandshakeAction::ListExports => handshake.catalogue(Ok(vec!["demo".to_string()])),
                 HandshakeAction::Describe(name) if name == "demo" => {
                     handshake.description(Ok(ExportInfo {

@@ -18,7 +18,6 @@ use super::ledger::Ledger;
 use super::meta_disk::MetaDisk;
 use super::process;
 use super::report::{Failure, FailureKind, Table, Timeline};
-use super::scrape::scrape_what_comes;
 use super::stop;
 use super::vm::{self, Vm};
 use super::wait::wait_until;
@@ -663,7 +662,7 @@ impl Run {
         // What can't be written can't be looked at: the words of the failure are printed in any case.
         let _ = fs::create_dir_all(&metrics);
         for part in self.cluster.running() {
-            let text = scrape_what_comes(self.cluster.metrics_address(part));
+            let text = self.cluster.metrics(part);
             let _ = fs::write(metrics.join(format!("{part}.txt")), text);
         }
         let _ = fs::write(dir.join("status.txt"), format!("{:#?}", self.cluster.ask(&["status"])));

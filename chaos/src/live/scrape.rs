@@ -29,7 +29,7 @@ fn fetch(address: impl ToSocketAddrs, text: &mut Vec<u8>) -> std::io::Result<()>
     let address = address.to_socket_addrs()?.next().ok_or_else(none)?;
     let mut stream = TcpStream::connect_timeout(&address, ANSWER_BOUND)?;
     stream.set_read_timeout(Some(ANSWER_BOUND))?;
-    stream.write_all(b"GET /metrics HTTP/1.0\r\nConnection: close\r\n\r\n")?;
+    stream.write_all(b"GET /metrics HTTP/1.0\r\nHost: localhost\r\nConnection: close\r\n\r\n")?;
     stream.take(BYTES_MAX).read_to_end(text)?;
     Ok(())
 }

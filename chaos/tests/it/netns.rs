@@ -80,6 +80,18 @@ impl Talker {
 }
 
 #[test]
+fn a_thread_within_a_namespace_has_its_address() {
+    if !cairn_chaos::live::inject::netns::available() {
+        return;
+    }
+    let mut network = Network::new().unwrap();
+    let namespace = network.join().unwrap();
+    let address = network.address(namespace);
+    let binds = || TcpListener::bind((address, 0)).is_ok();
+    assert!(network.within(namespace, binds).unwrap() && !binds());
+}
+
+#[test]
 fn ways_between_namespaces_are_cut_in_silence_and_opened_again() {
     if !netns::available() || !tools::available(&[("bash", "bash")]) {
         return;

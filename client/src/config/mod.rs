@@ -18,6 +18,7 @@
 mod device;
 mod error;
 mod sections;
+mod socket_mode;
 mod span;
 
 use std::path::{Path, PathBuf};
@@ -27,6 +28,7 @@ use serde::{Deserialize, Serialize};
 pub use device::{DeviceSection, WriteCache};
 pub use error::ConfigError;
 pub use sections::{ClusterSection, ExportSection, MetaSection, NodeSection, ProcessSection};
+pub use socket_mode::SocketMode;
 pub use span::{ParseSpanError, Span};
 
 /// The version that this program reads and writes.
@@ -135,6 +137,7 @@ impl Config {
             export.nbd_unix.as_mut().map(resolve);
         }
         self.process.log_file.as_mut().map(resolve);
+        self.process.http_token_file.as_mut().map(resolve);
         self.process.pid_file.as_mut().map(resolve);
     }
 }

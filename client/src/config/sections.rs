@@ -1,5 +1,6 @@
 //! The sections of the configuration file. Every key may be left out: a flag or a default takes its place.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
@@ -7,6 +8,7 @@ use cairn_proto::units::ByteSize;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::device::DeviceSection;
+use super::socket_mode::SocketMode;
 use super::span::Span;
 
 /// `[cluster]`: where the cluster is.
@@ -94,10 +96,16 @@ pub struct ExportSection {
     /// The Unix socket.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub nbd_unix: Option<PathBuf>,
-    /// The TCP address. NBD over TCP has no authentication: only for networks where everybody is trusted.
+    /// The mode of the Unix socket; by default `0600`, or `0660` with a group.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub socket_mode: Option<SocketMode>,
+    /// The group of the Unix socket, by name or number.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub socket_group: Option<String>,
+    /// The TCP address. Clients need TLS and a guest's certificate.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub nbd_tcp: Option<SocketAddr>,
-    /// Whether the TCP address may be one that other machines reach.
+    /// Whether TCP clients may do without TLS, and then open all volumes.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub plain_tcp: bool,
     /// Whether writes are refused.
@@ -106,6 +114,9 @@ pub struct ExportSection {
     /// Only these volumes; all of them when empty.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<String>,
+    /// The volumes that each user of the Unix socket may open. A `*` in a volume's name stands for any text.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub users: Option<BTreeMap<String, Vec<String>>>,
 }
 
 /// `[process]`: what every process does beside its task.
@@ -121,6 +132,9 @@ pub struct ProcessSection {
     /// Where metrics are served over HTTP for Prometheus.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub metrics: Option<SocketAddr>,
+    /// The file with the bearer token that HTTP clients must show. Every address but loopback needs it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub http_token_file: Option<PathBuf>,
     /// Where the process writes its id while it runs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pid_file: Option<PathBuf>,

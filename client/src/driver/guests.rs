@@ -1,14 +1,20 @@
 //! NBD connections.
 
+mod admission;
+
 use std::fmt;
 use std::io;
 
+use cairn_proto::ids::VolumeId;
 use cairn_proto::time::Time;
+use cairn_trust::Distrust;
 use cairn_wire::outbox::Outbox;
 use mio::Interest;
 
 use super::Core;
-use super::limits::{GUEST_BYTES_MAX, GUESTS_MAX, HANDSHAKE_IDLE, PROBE_BYTES_MAX, PROBES_MAX, ROUNDS_MAX};
+use super::access::Pass;
+use super::channel::Channel;
+use super::limits::{GUEST_BYTES_MAX, HANDSHAKE_IDLE, PROBE_BYTES_MAX, PROBES_MAX, ROUNDS_MAX};
 use super::meta::{Job, OpenError};
 use super::socket::{Calls, ReadOutcome, Readiness, Stream};
 use super::thread::{Asker, Driver, Phase, Source, token_of};
@@ -19,9 +25,8 @@ use crate::nbd::{
     TransmissionLimits,
 };
 use crate::volume::api::{VolumeError, VolumeOp, VolumeReply};
-
-/// Bytes read at once during a handshake.
-const HANDSHAKE_READ_BYTES: usize = 4096;
+use admission::Caller;
+pub(super) use admission::Strangers;
 
 enum Stage {
     Handshake(Box<Handshake>),
@@ -33,7 +38,11 @@ pub(super) struct Guest {
     pub(super) readiness: Readiness,
     /// Tells it from others that had its key before.
     pub(super) serial: u64,
-    stream: Stream,
+    channel: Channel,
+    caller: Caller,
+    pass: Pass,
+    /// Whether it is a stranger whose refusal is counted already.
+    was_refused: bool,
     stage: Stage,
     /// What the handshake has to say.
     outbox: Outbox,
@@ -43,7 +52,7 @@ pub(super) struct Guest {
     probes: u32,
     /// Its share of the bytes that all NBD connections hold.
     held: u64,
-    /// Until when it must have spoken, during the handshake.
+    /// Until when it must have spoken, during the handshake. A stranger must have its pass by then.
     deadline: Time,
     closing: Option<CloseReason>,
 }
@@ -55,6 +64,9 @@ enum Over {
     Overdue,
     Shutdown,
     Full(OpenError),
+    /// A stranger has met one of its bounds.
+    Stranger(&'static str),
+    Distrusted(Box<Distrust>),
 }
 
 impl fmt::Display for Over {
@@ -65,6 +77,8 @@ impl fmt::Display for Over {
             Over::Overdue => write!(f, "the client said nothing for {} s", HANDSHAKE_IDLE.as_secs()),
             Over::Shutdown => f.write_str("this server is shutting down"),
             Over::Full(error) => error.fmt(f),
+            Over::Stranger(why) => f.write_str(why),
+            Over::Distrusted(why) => why.fmt(f),
         }
     }
 }
@@ -76,6 +90,10 @@ impl From<io::Error> for Over {
 }
 
 impl Guest {
+    fn is_stranger(&self) -> bool {
+        matches!(self.pass, Pass::Nothing)
+    }
+
     pub(super) fn is_overdue(&self, now: Time) -> bool {
         matches!(self.stage, Stage::Handshake(_)) && now >= self.deadline
     }
@@ -105,52 +123,14 @@ impl Guest {
             return Ok(false);
         }
         let mut wrote = !self.outbox.is_empty();
-        self.readiness.writable = self.stream.write_from(&mut self.outbox, calls)?;
+        self.readiness.writable = self.channel.write_from(&mut self.outbox, calls)?;
         if let Stage::Transmission(transmission) = &mut self.stage
             && self.readiness.writable
         {
             wrote |= !transmission.outbox().is_empty();
-            self.readiness.writable = self.stream.write_from(transmission.outbox(), calls)?;
+            self.readiness.writable = self.channel.write_from(transmission.outbox(), calls)?;
         }
         Ok(wrote && self.readiness.writable)
-    }
-
-    /// Reads once. Gives whether there may be more; `None` when nothing may be read now.
-    fn read(&mut self, now: Time, calls: &mut Calls) -> io::Result<Option<bool>> {
-        if !self.readiness.readable {
-            return Ok(None);
-        }
-        let outcome = match &mut self.stage {
-            Stage::Handshake(handshake) => {
-                if !handshake.wants_input() || self.closing.is_some() {
-                    return Ok(None);
-                }
-                let mut buf = [0; HANDSHAKE_READ_BYTES];
-                let outcome = self.stream.read_into(&mut buf, &mut [], calls)?;
-                if let ReadOutcome::Bytes(count) | ReadOutcome::BytesThenNothing(count) = outcome {
-                    handshake.receive(&buf[..count]);
-                    self.deadline = now + HANDSHAKE_IDLE;
-                }
-                outcome
-            }
-            Stage::Transmission(transmission) => {
-                let Some((payload, ahead)) = transmission.read_target() else {
-                    return Ok(None);
-                };
-                let outcome = self.stream.read_into(payload, ahead, calls)?;
-                if let ReadOutcome::Bytes(count) | ReadOutcome::BytesThenNothing(count) = outcome {
-                    transmission.received(count);
-                }
-                outcome
-            }
-        };
-        if outcome == ReadOutcome::End {
-            self.closing.get_or_insert(CloseReason::Finished);
-            if let Stage::Transmission(transmission) = &mut self.stage {
-                transmission.close_input();
-            }
-        }
-        Ok(Some(self.readiness.after_read(outcome)))
     }
 
     /// Drops what can't be taken now of a client that may have gone. Over TCP one that has gone looks like one that
@@ -158,7 +138,7 @@ impl Guest {
     fn take_now_or_never(&mut self) {
         if let Stage::Transmission(transmission) = &mut self.stage
             && self.readiness.closed
-            && matches!(self.stream, Stream::Tcp(_))
+            && matches!(self.channel.stream, Stream::Tcp(_))
             && transmission.read_target().is_none()
         {
             transmission.close_input();
@@ -177,10 +157,8 @@ impl Guest {
 
 impl<C: Core> Driver<C> {
     pub(super) fn add_guest(&mut self, mut stream: Stream) {
-        if self.guests >= GUESTS_MAX {
-            tracing::warn!("an NBD connection is refused: there are {GUESTS_MAX} already");
-            return;
-        }
+        // It fails only if the client has gone already.
+        let Ok(caller) = Caller::of(&stream) else { return };
         let entry = self.sources.vacant_entry();
         let interests = Interest::READABLE | Interest::WRITABLE;
         if let Err(error) = self
@@ -192,11 +170,14 @@ impl<C: Core> Driver<C> {
             return;
         }
         self.serial += 1;
-        let guest = Guest {
+        let mut guest = Guest {
             readiness: Readiness::default(),
             serial: self.serial,
-            stream,
-            stage: Stage::Handshake(Box::default()),
+            channel: Channel::new(stream),
+            caller,
+            pass: Pass::Nothing,
+            was_refused: false,
+            stage: Stage::Handshake(Box::new(Handshake::with_tls(caller.tls_mode(&self.settings.access)))),
             outbox: Outbox::default(),
             described: None,
             probes: PROBES_MAX,
@@ -204,7 +185,10 @@ impl<C: Core> Driver<C> {
             deadline: self.now + HANDSHAKE_IDLE,
             closing: None,
         };
-        entry.insert(Some(Source::Guest(Box::new(guest))));
+        let key = entry.key();
+        entry.insert(None);
+        self.welcome(key, &mut guest);
+        self.sources[key] = Some(Source::Guest(Box::new(guest)));
         self.guests += 1;
     }
 
@@ -219,27 +203,35 @@ impl<C: Core> Driver<C> {
                 }
                 self.sources[key] = Some(Source::Guest(guest));
             }
-            Err(over) => {
-                let export = guest.described.as_ref().map_or("", |description| &description.name);
-                match &over {
-                    Over::Closed(CloseReason::Finished) | Over::Shutdown => {
-                        tracing::debug!(export, "an NBD connection ended: {over}");
-                    }
-                    _ => tracing::warn!(export, "an NBD connection was closed: {over}"),
-                }
-                self.forget_guest(key, &guest);
-            }
+            Err(over) => self.end_guest(key, &mut guest, &over),
         }
     }
 
     /// Closes a connection without ado.
     pub(super) fn drop_guest(&mut self, key: usize) {
-        if let Some(Source::Guest(guest)) = self.sources[key].take() {
-            self.forget_guest(key, &guest);
+        self.expel(key, &Over::Shutdown);
+    }
+
+    /// Closes a connection that is in the table.
+    fn expel(&mut self, key: usize, over: &Over) {
+        if let Some(Source::Guest(mut guest)) = self.sources[key].take() {
+            self.end_guest(key, &mut guest, over);
         }
     }
 
-    fn forget_guest(&mut self, key: usize, guest: &Guest) {
+    fn end_guest(&mut self, key: usize, guest: &mut Guest, over: &Over) {
+        let export = guest.described.as_ref().map_or("", |description| &description.name);
+        let from = guest.caller;
+        match over {
+            _ if guest.was_refused => {}
+            _ if guest.is_stranger() => self.note_refusal(from, &format_args!("it showed no certificate: {over}")),
+            Over::Closed(CloseReason::Finished) | Over::Shutdown => {
+                tracing::debug!(export, %from, "an NBD connection ended: {over}");
+            }
+            _ => tracing::warn!(export, %from, "an NBD connection was closed: {over}"),
+        }
+        guest.channel.close(&mut self.calls);
+        self.strangers.lobby.leave(&key);
         self.sources.remove(key);
         self.guests -= 1;
         self.starved.remove(&key);
@@ -268,7 +260,10 @@ impl<C: Core> Driver<C> {
 
     fn drive_guest(&mut self, key: usize, guest: &mut Guest, may_read: bool) -> Result<(), Over> {
         if guest.is_overdue(self.now) {
-            return Err(Over::Overdue);
+            return Err(match guest.is_stranger() {
+                true => Over::Stranger("its time is over"),
+                false => Over::Overdue,
+            });
         }
         for round in 0..=ROUNDS_MAX {
             loop {
@@ -288,22 +283,56 @@ impl<C: Core> Driver<C> {
             }
             guest.take_now_or_never();
             self.check_over(guest)?;
-            if !may_read || round == ROUNDS_MAX || guest.read(self.now, &mut self.calls)?.is_none() {
+            if !may_read || round == ROUNDS_MAX || !self.read_guest(key, guest)? {
                 break;
             }
         }
         let registry = self.poll.registry();
-        Ok(guest.readiness.watch(&mut guest.stream, registry, token_of(key))?)
+        Ok(guest
+            .readiness
+            .watch(&mut guest.channel.stream, registry, token_of(key))?)
+    }
+
+    /// Reads once. Returns false if nothing may be read now.
+    fn read_guest(&mut self, key: usize, guest: &mut Guest) -> Result<bool, Over> {
+        if !guest.readiness.readable {
+            return Ok(false);
+        }
+        let outcome = match &mut guest.stage {
+            Stage::Handshake(handshake) if !handshake.wants_input() || guest.closing.is_some() => return Ok(false),
+            Stage::Handshake(_) => match self.read_options(key, guest)? {
+                Some(outcome) => outcome,
+                None => return Ok(false),
+            },
+            Stage::Transmission(transmission) => {
+                let Some((payload, ahead)) = transmission.read_target() else {
+                    return Ok(false);
+                };
+                let outcome = guest.channel.read_into(payload, ahead, &mut self.calls)?;
+                match outcome {
+                    ReadOutcome::Bytes(count) | ReadOutcome::BytesThenNothing(count) => transmission.received(count),
+                    ReadOutcome::End => transmission.close_input(),
+                    ReadOutcome::Nothing => {}
+                }
+                outcome
+            }
+        };
+        if outcome == ReadOutcome::End {
+            guest.closing.get_or_insert(CloseReason::Finished);
+        }
+        guest.readiness.after_read(outcome);
+        Ok(true)
     }
 
     fn check_over(&self, guest: &mut Guest) -> Result<(), Over> {
         let shutdown = self.phase != Phase::Running;
+        let has_sent = guest.channel.has_sent(&guest.outbox);
         match &mut guest.stage {
             Stage::Transmission(transmission) => {
-                if guest.outbox.is_empty() && transmission.is_finished() {
+                if has_sent && transmission.is_finished() {
                     return Err(Over::Closed(guest.closing.take().unwrap_or(CloseReason::Finished)));
                 }
-                if shutdown && transmission.is_idle() {
+                if shutdown && has_sent && transmission.is_idle() {
                     Err(Over::Shutdown)
                 } else {
                     Ok(())
@@ -311,7 +340,7 @@ impl<C: Core> Driver<C> {
             }
             Stage::Handshake(_) => match &guest.closing {
                 // The last words are not worth waiting for when the socket does not take them.
-                Some(reason) if guest.outbox.is_empty() || guest.readiness.closed => Err(Over::Closed(reason.clone())),
+                Some(reason) if has_sent || guest.readiness.closed => Err(Over::Closed(reason.clone())),
                 _ if shutdown => Err(Over::Shutdown),
                 _ => Ok(()),
             },
@@ -325,6 +354,7 @@ impl<C: Core> Driver<C> {
         {
             match action {
                 HandshakeAction::Send(bytes) => guest.outbox.push(bytes.into()),
+                HandshakeAction::StartTls => self.start_tls(key, guest),
                 HandshakeAction::Close(reason) => guest.closing = Some(reason),
                 HandshakeAction::ListExports => self.list_exports(key, guest),
                 HandshakeAction::Describe(name) => self.describe_export(key, guest, name),
@@ -381,7 +411,12 @@ impl<C: Core> Driver<C> {
         }
     }
 
-    pub(super) fn guest_catalogue(&mut self, key: usize, serial: u64, answer: Result<Vec<String>, MetaError>) {
+    pub(super) fn guest_catalogue(
+        &mut self,
+        key: usize,
+        serial: u64,
+        answer: Result<Vec<(String, VolumeId)>, MetaError>,
+    ) {
         let only = self.settings.only.clone();
         let Some(guest) = self.handshaking(key, serial) else {
             return;
@@ -390,9 +425,10 @@ impl<C: Core> Driver<C> {
             return;
         };
         handshake.catalogue(match answer {
-            Ok(mut names) => {
-                names.retain(|name| only.as_ref().is_none_or(|only| only.contains(name)));
-                Ok(names)
+            Ok(mut volumes) => {
+                volumes.retain(|(name, _)| only.as_ref().is_none_or(|only| only.contains(name)));
+                volumes.retain(|(name, id)| guest.pass.opens(name, Some(*id)));
+                Ok(volumes.into_iter().map(|(name, _)| name).collect())
             }
             Err(error) => Err(Refusal::Unavailable(error.to_string())),
         });
@@ -406,7 +442,11 @@ impl<C: Core> Driver<C> {
         name: &str,
         answer: Result<VolumeDescription, OpenError>,
     ) {
-        let answer = self.volumes.or_known(name, answer).and_then(|description| {
+        let answer = self.volumes.or_known(name, answer);
+        // Without a word of meta on the volume, the client hears why there is none.
+        let is_decided = matches!(answer, Ok(_) | Err(OpenError::NotFound(_)));
+        let id = answer.as_ref().ok().map(|description| description.id);
+        let answer = answer.and_then(|description| {
             let room = self.volumes.has_room(description.id);
             if room { Ok(description) } else { Err(OpenError::TooMany) }
         });
@@ -417,6 +457,12 @@ impl<C: Core> Driver<C> {
         let Stage::Handshake(handshake) = &mut guest.stage else {
             return;
         };
+        if is_decided && !guest.pass.opens(name, id) {
+            let (caller, refusal) = (guest.caller, guest.pass.refusal(name));
+            handshake.description(Err(refusal.clone()));
+            self.resumed.insert(key);
+            return self.note_refusal(caller, &refusal);
+        }
         handshake.description(match answer {
             Ok(description) => {
                 let size = description.size.0;
@@ -441,6 +487,7 @@ impl<C: Core> Driver<C> {
             unreachable!("a transmission starts once")
         };
         let rest = handshake.into_rest();
+        guest.channel.widen();
         tracing::debug!(
             export = description.name,
             structured = negotiated.structured,

@@ -13,7 +13,7 @@ use cairn_trust::Credential;
 use cairn_wire::busy_poll::BUSY_POLL_DEFAULT;
 use tokio::sync::{Semaphore, oneshot};
 
-use super::limits::{LIBRARY_BYTES_MAX, LIBRARY_OPS_MAX, LIBRARY_PERMIT_BYTES};
+use super::limits::{LIBRARY_BYTES_MAX, LIBRARY_OPS_MAX, LIBRARY_PERMIT_BYTES, REVOKED_KEYS_DEADLINE};
 use super::mailbox::{Command, Usage, Waiter};
 use super::meta::{Identity, OpenError, answer_jobs};
 use super::{Core, Died, Ended, Listener, Running, Settings, start};
@@ -66,6 +66,16 @@ pub(crate) async fn start_client<C: Core>(
         && error.is_about_access()
     {
         return Err(StartError::Meta(error));
+    }
+    // Guests' certificates are refused until the revoked keys are known. Early guests rather wait in the listen queue.
+    if listeners
+        .iter()
+        .any(|listener| matches!(listener.place(), super::Listen::Tcp(_)))
+    {
+        tokio::select! {
+            _ = tokio::time::timeout(REVOKED_KEYS_DEADLINE, meta.identity().wait_revoked_known()) => {}
+            never = meta.attend() => match never {},
+        }
     }
     let cluster = meta.identity().cluster();
     let client = draw_client_id().map_err(StartError::System)?;

@@ -20,8 +20,24 @@ pub const DEADLINE_CHECK: Duration = Duration::from_millis(250);
 /// How often an attachment is asked for when the volume's generation has changed since it was read.
 pub const ATTACH_TRIES: u32 = 4;
 
-/// NBD connections at a time.
+/// NBD connections at a time. Strangers have places of their own.
 pub const GUESTS_MAX: usize = 256;
+/// NBD connections with one certificate, so that one guest can't take all places.
+pub const GUESTS_PER_KEY_MAX: usize = 64;
+/// Bytes read at once during the handshake of an NBD connection.
+pub const HANDSHAKE_READ_BYTES: usize = 4096;
+/// Bytes of TLS records read at once after that handshake.
+pub const GUEST_RECORDS_BYTES: usize = 64 << 10;
+/// Steps of NBD clients' TLS handshakes in one turn of the loop. Each delays all I/O by a signature or two.
+pub const TLS_STEPS_MAX: u32 = 4;
+/// How long an export with a TCP port waits at its start for the list of revoked keys.
+pub const REVOKED_KEYS_DEADLINE: Duration = Duration::from_secs(5);
+/// Connections that wait at a Unix socket until they are accepted.
+pub const BACKLOG_MAX: i32 = 4096;
+/// Refusals of NBD clients that are logged in one [`REFUSAL_LOG_PERIOD`]. The others are only counted.
+pub const REFUSALS_LOGGED_MAX: u32 = 64;
+/// See [`REFUSALS_LOGGED_MAX`].
+pub const REFUSAL_LOG_PERIOD: Duration = Duration::from_secs(60);
 /// How long a read of the very start of a volume may be that only probes, on an export that writes.
 pub const PROBE_BYTES_MAX: u32 = 64 << 10;
 /// How many of the first operations of an NBD connection may be such reads. A hypervisor probes the format and guesses

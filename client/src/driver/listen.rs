@@ -4,15 +4,17 @@ use std::fmt;
 use std::fs;
 use std::io;
 use std::net::SocketAddr;
-use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt, lchown};
 use std::path::{Path, PathBuf};
 
 use mio::net::{TcpListener, TcpStream, UnixListener};
 use mio::{Interest, Registry, Token};
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+use rustix::io::Errno;
+use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, sockopt};
 
-use rustix::net::sockopt;
-
-use super::limits::{KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, KEEPALIVE_PROBES};
+use super::access::SocketAccess;
+use super::limits::{BACKLOG_MAX, KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, KEEPALIVE_PROBES};
 use super::socket::Stream;
 
 /// The longest path of a unix socket, in bytes, on Linux.
@@ -105,9 +107,9 @@ pub(crate) struct Listener {
 }
 
 impl Listener {
-    pub(crate) fn bind(listen: &Listen) -> Result<Listener, ListenError> {
+    pub(crate) fn bind(listen: &Listen, access: SocketAccess) -> Result<Listener, ListenError> {
         let failed = |error: io::Error| match error.kind() {
-            io::ErrorKind::AddrInUse => ListenError::InUse(listen.clone()),
+            io::ErrorKind::AddrInUse | io::ErrorKind::AlreadyExists => ListenError::InUse(listen.clone()),
             _ => ListenError::Io(listen.clone(), error),
         };
         let (socket, listen) = match listen {
@@ -118,7 +120,7 @@ impl Listener {
             }
             Listen::Unix(path) => {
                 remove_stale(path)?;
-                let socket = UnixListener::bind(path).map_err(failed)?;
+                let socket = bind_unix(path, access).map_err(failed)?;
                 let (path, inode) = (path.clone(), inode_of(path));
                 (Socket::Unix { socket, path, inode }, listen.clone())
             }
@@ -154,6 +156,36 @@ impl Listener {
             Err(error) => Err(error),
         }
     }
+}
+
+/// The socket gets its group and mode under another name, and before it listens. So nobody connects too early, and a
+/// client that finds the socket is not turned away.
+fn bind_unix(path: &Path, access: SocketAccess) -> io::Result<UnixListener> {
+    let mut name = format!("{:016x}.new", u64::from_le_bytes(*cairn_trust::random()));
+    name.truncate(SOCKET_PATH_BYTES_MAX.saturating_sub(path.with_file_name("").as_os_str().len()));
+    let draft = path.with_file_name(name);
+    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+    let socket = rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
+    rustix::net::bind(&socket, &SocketAddrUnix::new(&draft)?)?;
+    let publish = || {
+        if let Some(group) = access.group {
+            lchown(&draft, None, Some(group)).map_err(|error| {
+                io::Error::other(format!(
+                    "can't give it to group {group} ({error}): add this user to the group"
+                ))
+            })?;
+        }
+        fs::set_permissions(&draft, fs::Permissions::from_mode(access.mode))?;
+        rustix::net::listen(&socket, BACKLOG_MAX)?;
+        // Another export may have taken the name meanwhile.
+        match renameat_with(CWD, &draft, CWD, path, RenameFlags::NOREPLACE) {
+            // The file system does not know the flag.
+            Err(Errno::INVAL) => fs::rename(&draft, path),
+            renamed => Ok(renamed?),
+        }
+    };
+    publish().inspect_err(|_| drop(fs::remove_file(&draft)))?;
+    Ok(UnixListener::from_std(socket.into()))
 }
 
 /// A client whose host has vanished would hold its volume for ever.
@@ -207,6 +239,29 @@ fn remove_stale(path: &Path) -> Result<(), ListenError> {
 mod tests {
     use super::*;
 
+    fn bind(listen: &Listen) -> Result<Listener, ListenError> {
+        Listener::bind(listen, SocketAccess::default())
+    }
+
+    #[test]
+    fn a_socket_gets_its_mode_at_the_longest_path_and_replaces_no_rival() {
+        let top = tempfile::tempdir().unwrap();
+        let room = SOCKET_PATH_BYTES_MAX - top.path().as_os_str().len() - "//sock".len();
+        let dir = top.path().join("d".repeat(room));
+        fs::create_dir(&dir).unwrap();
+        let path = dir.join("sock");
+        for mode in [0o600, 0o666] {
+            let access = SocketAccess { mode, group: None };
+            let _listener = Listener::bind(&Listen::Unix(path.clone()), access).unwrap();
+            assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, mode);
+            assert_eq!(
+                bind_unix(&path, access).unwrap_err().kind(),
+                io::ErrorKind::AlreadyExists
+            );
+            assert_eq!(fs::read_dir(&dir).unwrap().count(), 1);
+        }
+    }
+
     #[test]
     fn a_socket_left_behind_is_replaced_and_one_in_use_is_not() {
         let dir = tempfile::tempdir().unwrap();
@@ -215,8 +270,8 @@ mod tests {
         // Dropped without removal of the file, as after a kill.
         drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
         assert!(path.exists());
-        let listener = Listener::bind(&listen).unwrap();
-        let error = Listener::bind(&listen).err().unwrap();
+        let listener = bind(&listen).unwrap();
+        let error = bind(&listen).err().unwrap();
         assert!(matches!(error, ListenError::InUse(_)), "{error}");
         assert!(path.exists(), "the refused one took nothing away");
         drop(listener);
@@ -228,18 +283,18 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("precious");
         fs::write(&path, "data").unwrap();
-        let error = Listener::bind(&Listen::Unix(path.clone())).err().unwrap();
+        let error = bind(&Listen::Unix(path.clone())).err().unwrap();
         assert!(matches!(error, ListenError::NotASocket(_)), "{error}");
         assert_eq!(fs::read(&path).unwrap(), b"data");
         let long = dir.path().join("x".repeat(120));
-        let error = Listener::bind(&Listen::Unix(long)).err().unwrap();
+        let error = bind(&Listen::Unix(long)).err().unwrap();
         assert!(error.to_string().contains("at most 107 bytes"), "{error}");
     }
 
     #[test]
     fn a_taken_port_is_said_so() {
-        let first = Listener::bind(&Listen::Tcp("127.0.0.1:0".parse().unwrap())).unwrap();
-        let error = Listener::bind(first.place()).err().unwrap();
+        let first = bind(&Listen::Tcp("127.0.0.1:0".parse().unwrap())).unwrap();
+        let error = bind(first.place()).err().unwrap();
         assert!(error.to_string().contains("the port is taken"), "{error}");
     }
 }

@@ -5,7 +5,7 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use cairn_proto::ids::Generation;
+use cairn_proto::ids::{Generation, VolumeId};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::meta::OpenError;
@@ -85,7 +85,7 @@ pub(super) enum Command {
     /// An answer to [`Job::Catalogue`](super::meta::Job::Catalogue).
     Catalogue {
         ticket: usize,
-        answer: Result<Vec<String>, MetaError>,
+        answer: Result<Vec<(String, VolumeId)>, MetaError>,
     },
     /// An answer to [`Job::Core`](super::meta::Job::Core).
     Meta(MetaAnswer),

@@ -279,16 +279,20 @@ async fn describe(client: &MetaClient, name: &str) -> Result<VolumeDescription, 
     Ok(description(&response.volume.unwrap_or_default())?)
 }
 
-async fn catalogue(client: &MetaClient) -> Result<Vec<String>, MetaError> {
-    let mut names: Vec<String> = Vec::new();
+async fn catalogue(client: &MetaClient) -> Result<Vec<(String, VolumeId)>, MetaError> {
+    let mut names: Vec<(String, VolumeId)> = Vec::new();
     loop {
-        let after = names.last().cloned().unwrap_or_default();
+        let after = names.last().map(|(name, _)| name.clone()).unwrap_or_default();
         let page = client
             .list_volumes(v1::ListVolumesRequest { after, limit: 0 })
             .await
             .map_err(failed)?;
         let more = page.more && !page.volumes.is_empty() && names.len() <= LISTED_EXPORTS_MAX;
-        names.extend(page.volumes.into_iter().map(|volume| volume.name));
+        names.extend(
+            page.volumes
+                .into_iter()
+                .map(|volume| (volume.name, VolumeId(volume.id))),
+        );
         if !more {
             return Ok(names);
         }

@@ -12,6 +12,8 @@
 pub mod library;
 pub mod limits;
 
+mod access;
+mod channel;
 mod devices;
 mod guests;
 mod jitter;
@@ -33,6 +35,7 @@ use cairn_proto::time::Time;
 use mio::Poll;
 use tokio::sync::{oneshot, watch};
 
+pub use access::{Access, SocketAccess};
 pub use listen::{Listen, ListenError};
 pub use meta::OpenError;
 pub use thread::Ended;

@@ -29,6 +29,16 @@ pub(super) enum ReadOutcome {
     End,
 }
 
+impl ReadOutcome {
+    /// The bytes that were read.
+    pub(super) fn count(self) -> usize {
+        match self {
+            ReadOutcome::Bytes(count) | ReadOutcome::BytesThenNothing(count) => count,
+            ReadOutcome::Nothing | ReadOutcome::End => 0,
+        }
+    }
+}
+
 /// System calls of the driver's thread. Plain numbers, told to the metrics now and then, so that counting costs an I/O
 /// nothing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

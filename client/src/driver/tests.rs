@@ -1,5 +1,6 @@
 //! The driver with a stand-in for the core: a volume in memory, and whatever a test wants to be done.
 
+mod certificates;
 mod holders;
 mod programs;
 mod room;
@@ -191,6 +192,7 @@ fn description(name: &str) -> Option<VolumeDescription> {
 
 /// A driver with two volumes, a unix socket and a TCP port, and a thread that plays meta.
 struct World {
+    identity: cairn_trust::Identity,
     shared: Arc<Mutex<Shared>>,
     running: Option<Running>,
     port: u16,
@@ -199,25 +201,32 @@ struct World {
 
 impl World {
     fn start() -> World {
-        World::with(Settings::default())
+        let mut settings = Settings::default();
+        settings.access.plain_tcp = true;
+        World::with(settings)
     }
 
     fn with(settings: Settings) -> World {
+        World::of(tls::HOST.clone(), settings)
+    }
+
+    fn of(identity: cairn_trust::Identity, settings: Settings) -> World {
         let dir = tempfile::tempdir().unwrap();
         let shared = Arc::new(Mutex::new(Shared::default()));
-        let unix = Listener::bind(&Listen::Unix(dir.path().join("sock"))).unwrap();
-        let tcp = Listener::bind(&Listen::Tcp("127.0.0.1:0".parse().unwrap())).unwrap();
+        let unix = Listener::bind(&Listen::Unix(dir.path().join("sock")), SocketAccess::default()).unwrap();
+        let tcp = Listener::bind(&Listen::Tcp("127.0.0.1:0".parse().unwrap()), SocketAccess::default()).unwrap();
         let Listen::Tcp(address) = tcp.place().clone() else {
             unreachable!()
         };
         let (running, questions) =
-            start(TestCore(shared.clone()), tls::HOST.clone(), settings, vec![unix, tcp]).unwrap();
+            start(TestCore(shared.clone()), identity.clone(), settings, vec![unix, tcp]).unwrap();
         for jobs in questions.jobs {
             let (mailbox, meta) = (questions.mailbox.clone(), shared.clone());
             std::thread::spawn(move || play_meta(jobs, &mailbox, &meta));
         }
         let (running, port) = (Some(running), address.port());
         World {
+            identity,
             shared,
             running,
             port,
@@ -285,7 +294,10 @@ fn play_meta(mut jobs: mpsc::Receiver<Job>, mailbox: &Mailbox, shared: &Mutex<Sh
                 answer: if down {
                     Err(unreachable())
                 } else {
-                    Ok(vec!["disk".to_string(), "other".to_string()])
+                    Ok(vec![
+                        ("disk".to_string(), VolumeId(1)),
+                        ("other".to_string(), VolumeId(2)),
+                    ])
                 },
             },
             Job::Resolve { conn, .. } => Command::Resolved {
@@ -344,8 +356,13 @@ impl Client {
     /// Chooses an export; the words of the error if it is refused.
     fn go(mut self, export: &str) -> Result<Client, String> {
         self.read(18);
-        let mut out = vec![0, 0, 0, 3];
-        out.put_slice(b"IHAVEOPT\0\0\0\x07");
+        self.stream.write_all(&[0, 0, 0, 3]).unwrap();
+        self.choose(export)
+    }
+
+    /// The same after the greeting.
+    fn choose(mut self, export: &str) -> Result<Client, String> {
+        let mut out = b"IHAVEOPT\0\0\0\x07".to_vec();
         out.put_u32(6 + export.len() as u32);
         out.put_u32(export.len() as u32);
         out.put_slice(export.as_bytes());

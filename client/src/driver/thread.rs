@@ -15,8 +15,9 @@ use slab::Slab;
 use tokio::sync::oneshot;
 
 use super::Core;
+use super::access::Access;
 use super::devices::Device;
-use super::guests::Guest;
+use super::guests::{Guest, Strangers};
 use super::jitter::Jitter;
 use super::keyring::Keyring;
 use super::limits::{DEADLINE_CHECK, DRAIN_DEADLINE, EVENTS_MAX, RELEASE_DEADLINE, REPAIRING_MAX, ROUNDS_MAX};
@@ -38,6 +39,8 @@ pub(super) const WAKER: Token = Token(0);
 pub(crate) struct Settings {
     /// The volumes that are served; all if there is no list.
     pub(crate) only: Option<BTreeSet<String>>,
+    /// Who may open them.
+    pub(crate) access: Access,
     /// What a client gets that names none.
     pub(crate) default_export: Option<String>,
     /// Whether writes are refused.
@@ -134,6 +137,7 @@ pub(super) struct Driver<C> {
     /// Bytes that all NBD connections hold.
     pub(super) guest_bytes: u64,
     pub(super) guests: usize,
+    pub(super) strangers: Strangers,
     pub(super) serial: u64,
     mailbox: Arc<Mailbox>,
     asked: Asked,
@@ -183,6 +187,7 @@ impl<C: Core> Driver<C> {
             busy_poll: BusyPoll::up_to(busy_poll),
             guest_bytes: 0,
             guests: 0,
+            strangers: Strangers::default(),
             serial: 0,
             mailbox,
             asked,
@@ -221,6 +226,7 @@ impl<C: Core> Driver<C> {
                 self.next_check = self.now + DEADLINE_CHECK;
                 self.check_deadlines();
             }
+            self.strangers.next_turn();
             for _ in 0..self.ready.len() {
                 let Some(key) = self.ready.pop_front() else { break };
                 self.serve(key);
@@ -612,6 +618,7 @@ impl<C: Core> Driver<C> {
                 _ => {}
             }
         }
+        self.expel_distrusted_guests();
         self.metrics.publish();
         self.metrics.in_flight.set(self.pending.len() as f64);
         self.metrics.guests.set(self.guests as f64);

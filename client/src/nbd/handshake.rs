@@ -34,6 +34,10 @@ pub enum Refusal {
     Shutdown,
     /// It can't be told now, in words for a person.
     Unavailable(String),
+    /// The client must start TLS first.
+    TlsRequired,
+    /// The client has no right to it, in words for a person.
+    Denied(String),
 }
 
 impl fmt::Display for Refusal {
@@ -41,9 +45,23 @@ impl fmt::Display for Refusal {
         match self {
             Refusal::Unknown => f.write_str("there is no such volume: `cairn volume list` shows those that exist"),
             Refusal::Shutdown => f.write_str("the server is shutting down"),
-            Refusal::Unavailable(why) => f.write_str(why),
+            Refusal::TlsRequired => {
+                f.write_str("this export wants TLS and a guest's certificate: use nbds://, or `tls-creds` with QEMU")
+            }
+            Refusal::Unavailable(why) | Refusal::Denied(why) => f.write_str(why),
         }
     }
+}
+
+/// What a server does about `NBD_OPT_STARTTLS`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum TlsMode {
+    /// It refuses the option.
+    Off,
+    /// The client chooses.
+    Optional,
+    /// It refuses all other options until TLS has started.
+    Required,
 }
 
 /// Why a connection is to be closed.
@@ -69,6 +87,8 @@ pub enum CloseReason {
     },
     /// The client would not stop asking.
     TooManyOptions,
+    /// Plain bytes followed `NBD_OPT_STARTTLS`.
+    PlainAfterStartTls,
     /// The export can't be had, and the client asked in the way that has no error answer.
     Refused(String),
 }
@@ -83,6 +103,7 @@ impl fmt::Display for CloseReason {
             CloseReason::BadClientFlags(flags) => write!(f, "the client set unknown handshake flags ({flags:#x})"),
             CloseReason::TooLong { what, length } => write!(f, "{what} of {length} bytes is too long"),
             CloseReason::TooManyOptions => write!(f, "the client sent more than {OPTIONS_MAX} options"),
+            CloseReason::PlainAfterStartTls => f.write_str("plain bytes followed the request to start TLS"),
             CloseReason::Refused(why) => write!(f, "the export was refused: {why}"),
         }
     }
@@ -110,6 +131,8 @@ pub enum HandshakeAction {
     ListExports,
     /// Answer with [`Handshake::description`]. An empty name stands for the default export, if there is one.
     Describe(String),
+    /// Write what was to be sent as it is. All later bytes, in both directions, go through TLS.
+    StartTls,
     /// Write what was to be sent, and close.
     Close(CloseReason),
     /// The handshake is over; bytes that came after it are in [`Handshake::into_rest`].
@@ -141,6 +164,10 @@ pub struct Handshake {
     inbox: Vec<u8>,
     actions: VecDeque<HandshakeAction>,
     options: u32,
+    tls: TlsMode,
+    tls_started: bool,
+    /// The answer to every option, while the client may do nothing.
+    barred: Option<Refusal>,
     no_zeroes: bool,
     structured: bool,
     /// The export for which `base:allocation` was selected last.
@@ -154,8 +181,13 @@ impl Default for Handshake {
 }
 
 impl Handshake {
-    /// Starts with the server's greeting.
+    /// Starts with the server's greeting, and offers no TLS.
     pub fn new() -> Handshake {
+        Handshake::with_tls(TlsMode::Off)
+    }
+
+    /// Starts with the server's greeting.
+    pub fn with_tls(tls: TlsMode) -> Handshake {
         let mut greeting = Vec::with_capacity(18);
         greeting.put_u64(NBDMAGIC);
         greeting.put_u64(IHAVEOPT);
@@ -165,10 +197,18 @@ impl Handshake {
             inbox: Vec::new(),
             actions: VecDeque::from([HandshakeAction::Send(greeting)]),
             options: 0,
+            tls,
+            tls_started: false,
+            barred: (tls == TlsMode::Required).then_some(Refusal::TlsRequired),
             no_zeroes: false,
             structured: false,
             base_allocation: None,
         }
+    }
+
+    /// Refuses all further options with these words. QEMU prints them; of a closed socket it says only "Broken pipe".
+    pub fn deny(&mut self, words: String) {
+        self.barred = Some(Refusal::Denied(words));
     }
 
     /// Whether the socket should be read. It should not while a question is open, and after the end of the handshake.
@@ -342,6 +382,11 @@ impl Handshake {
     }
 
     fn handle(&mut self, option: u32, data: &[u8]) {
+        match (self.barred.clone(), option) {
+            (None, _) | (_, option::ABORT) | (Some(Refusal::TlsRequired), option::STARTTLS) => {}
+            (Some(refusal), option::EXPORT_NAME) => return self.close(CloseReason::Refused(refusal.to_string())),
+            (Some(refusal), _) => return self.refuse(option, &refusal),
+        }
         match option {
             option::EXPORT_NAME => match whole_string(data) {
                 Ok(name) if name.len() <= VOLUME_NAME_BYTES_MAX => self.describe(option, name, false),
@@ -370,10 +415,36 @@ impl Handshake {
                 self.structured = true;
                 self.reply(option, option_reply::ACK, &[]);
             }
-            option::STARTTLS => self.reply(option, option_reply::ERR_UNSUP, b"this server has no TLS"),
+            option::STARTTLS => self.start_tls(),
             option::LIST_META_CONTEXT | option::SET_META_CONTEXT => self.meta_context(option, data),
             _ => self.reply(option, option_reply::ERR_UNSUP, b"unknown option"),
         }
+    }
+
+    fn start_tls(&mut self) {
+        let option = option::STARTTLS;
+        if self.tls == TlsMode::Off {
+            return self.reply(
+                option,
+                option_reply::ERR_UNSUP,
+                b"this socket has no TLS: connect without it",
+            );
+        }
+        if self.tls_started {
+            return self.reply(option, option_reply::ERR_INVALID, b"TLS has started already");
+        }
+        // 1. An attacker on the network appends options and a write to the client's request. 2. The client proves who
+        // it is. 3. The attacker's bytes would run with the client's rights.
+        if !self.inbox.is_empty() {
+            return self.close(CloseReason::PlainAfterStartTls);
+        }
+        // The attacker may also have sent the earlier options.
+        self.structured = false;
+        self.base_allocation = None;
+        self.tls_started = true;
+        self.barred = None;
+        self.reply(option, option_reply::ACK, &[]);
+        self.actions.push_back(HandshakeAction::StartTls);
     }
 
     fn meta_context(&mut self, option: u32, data: &[u8]) {
@@ -467,6 +538,8 @@ impl Handshake {
     fn refuse(&mut self, option: u32, refusal: &Refusal) {
         let reply = match refusal {
             Refusal::Shutdown => option_reply::ERR_SHUTDOWN,
+            Refusal::TlsRequired => option_reply::ERR_TLS_REQD,
+            Refusal::Denied(_) => option_reply::ERR_POLICY,
             // "The requested export is not available": the words tell the two cases apart.
             Refusal::Unknown | Refusal::Unavailable(_) => option_reply::ERR_UNKNOWN,
         };

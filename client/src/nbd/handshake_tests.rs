@@ -10,7 +10,10 @@ const INFO: ExportInfo = ExportInfo {
 /// Runs a handshake on `input`, cut into pieces of `step` bytes, with one export `disk`. Gives what was sent, and how it
 /// ended.
 fn run(input: &[u8], step: usize) -> (Vec<u8>, Option<HandshakeAction>) {
-    let mut handshake = Handshake::new();
+    run_on(&mut Handshake::new(), input, step)
+}
+
+fn run_on(handshake: &mut Handshake, input: &[u8], step: usize) -> (Vec<u8>, Option<HandshakeAction>) {
     let mut input = input.chunks(step);
     let mut sent = Vec::new();
     loop {
@@ -61,6 +64,47 @@ fn reply_types(sent: &[u8]) -> Vec<u32> {
         rest.advance(length);
     }
     types
+}
+
+const GO_DISK: &[u8] = b"\0\0\0\x04disk\0\0";
+
+#[test]
+fn a_client_without_tls_or_without_rights_gets_only_refusals() {
+    let mut denied = Handshake::new();
+    denied.deny("no".to_string());
+    for (mut handshake, refusal) in [
+        (Handshake::with_tls(TlsMode::Required), 0x8000_0005),
+        (denied, 0x8000_0002),
+    ] {
+        let options = [
+            option(3, b""),
+            option(6, GO_DISK),
+            option(7, GO_DISK),
+            option(99, b""),
+            option(1, b"disk"),
+        ];
+        let (sent, end) = run_on(&mut handshake, &[FLAGS, &options.concat()].concat(), 7);
+        assert_eq!(reply_types(&sent), [refusal; 4]);
+        assert!(matches!(end, Some(HandshakeAction::Close(CloseReason::Refused(_)))));
+    }
+}
+
+#[test]
+fn nothing_that_was_sent_before_tls_counts_within_it() {
+    let injected = [FLAGS, &option(5, b""), &option(7, GO_DISK)].concat();
+    let (_, end) = run_on(&mut Handshake::with_tls(TlsMode::Required), &injected, 4096);
+    assert_eq!(end, Some(HandshakeAction::Close(CloseReason::PlainAfterStartTls)));
+
+    let mut handshake = Handshake::with_tls(TlsMode::Optional);
+    let (sent, end) = run_on(
+        &mut handshake,
+        &[FLAGS, &option(8, b""), &option(5, b"")].concat(),
+        4096,
+    );
+    assert_eq!((reply_types(&sent), end), (vec![1, 1], Some(HandshakeAction::StartTls)));
+    let (sent, end) = run_on(&mut handshake, &[option(5, b""), option(7, GO_DISK)].concat(), 4096);
+    assert!(sent.starts_with(&reply(5, 0x8000_0003, b"TLS has started already")));
+    assert!(matches!(end, Some(HandshakeAction::Transmission(agreed)) if !agreed.structured));
 }
 
 /// Every number of it is written out from the protocol's description.

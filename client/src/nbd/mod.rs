@@ -7,7 +7,7 @@
 //! [`VolumeOp`](crate::volume::api::VolumeOp)s and their results into replies; `options`, `request` and `reply` are the
 //! formats below them, `wire` the numbers, [`limits`] the bounds.
 //!
-//! Deliberately absent: oldstyle negotiation, TLS (it lies below this codec), extended headers, `NBD_CMD_CACHE`.
+//! Deliberately absent: oldstyle negotiation, extended headers, `NBD_CMD_CACHE`.
 
 pub mod handshake;
 pub mod limits;
@@ -17,5 +17,5 @@ mod request;
 pub mod transmission;
 mod wire;
 
-pub use handshake::{CloseReason, ExportInfo, Handshake, HandshakeAction, Negotiated, Refusal};
+pub use handshake::{CloseReason, ExportInfo, Handshake, HandshakeAction, Negotiated, Refusal, TlsMode};
 pub use transmission::{Input, RequestToken, Transmission, TransmissionLimits};

@@ -11,6 +11,7 @@ mod attacks;
 mod cli;
 mod damage;
 mod dev;
+mod doors;
 mod example;
 mod export;
 mod faults;

@@ -2,18 +2,18 @@
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::net::UnixStream;
-use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use cairn_chaos::live::dev::Dev;
 use cairn_chaos::live::machine::{Guest, Machine, said};
-use cairn_chaos::live::process::Guarded;
 use cairn_chaos::live::tools;
 use cairn_chaos::live::wait::wait_until;
 use serde_json::{Value, json};
 
 use crate::support::cluster::{events, is_held};
+use crate::support::export::{Export, guest_certificate, qemu_credentials, qemu_disk};
 use crate::support::nbd::Nbd;
 use crate::support::{heavy, run, start};
 
@@ -36,31 +36,6 @@ while true; do
   say "round $round"
 done
 "#;
-
-/// A further export of a cluster's volumes, on the socket `name` in its directory.
-struct Export {
-    socket: PathBuf,
-    _process: Guarded,
-}
-
-impl Export {
-    fn start(dev: &Dev, name: &str, args: &[&str]) -> Export {
-        let socket = dev.path().join(name);
-        let mut command = dev.cairn(&["export", "--nbd-unix"]);
-        command.arg(&socket).args(args).stdin(Stdio::null());
-        let process = Guarded::new(command.spawn().unwrap());
-        let serves = wait_until(BOUND, || UnixStream::connect(&socket).is_ok());
-        assert!(serves, "the second export does not listen");
-        Export {
-            socket,
-            _process: process,
-        }
-    }
-
-    fn uri(&self) -> String {
-        format!("nbd+unix:///demo?socket={}", self.socket.display())
-    }
-}
 
 /// QEMU's way to take commands.
 struct Monitor(BufReader<UnixStream>);
@@ -118,16 +93,17 @@ struct Vm {
 }
 
 impl Vm {
-    fn start(guest: &Guest, uri: &str, awaits_another: bool) -> Vm {
+    fn start(guest: &Guest, export: &Export, certificate: &Path, awaits_another: bool) -> Vm {
         let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| dir.path().join(name).display().to_string();
         let monitor = format!("unix:{},server=on,wait=off", path("monitor"));
         let incoming = format!("unix:{}", path("incoming"));
-        let mut args = vec!["-qmp", &monitor];
+        let credentials = qemu_credentials(certificate);
+        let mut args = vec!["-qmp", &monitor, "-object", &credentials];
         if awaits_another {
             args.extend(["-incoming", &incoming]);
         }
-        let drive = format!("file={uri},format=raw,file.reconnect-delay=600");
+        let drive = qemu_disk(export.port(), "demo") + ",file.tls-hostname=cairn,file.reconnect-delay=600";
         let machine = guest.boot_with(&drive, WORK, &[], dir.path(), &args);
         let monitor = Monitor::connect(dir.path());
         Vm { machine, monitor, dir }
@@ -167,21 +143,22 @@ fn taken_over(dev: &Dev) -> usize {
 }
 
 #[test]
-fn a_guest_moves_to_another_export_while_it_runs() {
+fn a_guest_moves_to_another_tls_export_while_it_runs() {
     let Some(guest) = Guest::new() else { return };
     if !tools::available(&[("nbdinfo", "libnbd-bin")]) {
         return;
     }
     let _turn = heavy();
     let dev = start(&["demo:256M"]);
-    let there = Export::start(&dev, "there.sock", &[]);
-    let mut source = Vm::start(&guest, &dev.uri("demo"), false);
+    let (here, there) = (Export::with_tls(&dev), Export::with_tls(&dev));
+    let certificate = guest_certificate(&dev, "demo-guest", "demo", &[]);
+    let mut source = Vm::start(&guest, &here, &certificate, false);
     source.expect_work();
-    run(Command::new("nbdinfo").arg(there.uri())).expect_success();
+    run(Command::new("nbdinfo").arg(dev.uri("demo"))).expect_success();
     source.expect_work();
 
     // A migration that comes to nothing: the target has looked at the disk, and is gone again.
-    let target = Vm::start(&guest, &there.uri(), true);
+    let target = Vm::start(&guest, &there, &certificate, true);
     source.expect_work();
     source.migrate_to(&target, 1 << 20);
     source.monitor.wait_status("query-migrate", "active");
@@ -192,7 +169,7 @@ fn a_guest_moves_to_another_export_while_it_runs() {
     source.expect_work();
     assert_eq!(taken_over(&dev), 0, "nobody took the disk from the guest that runs");
 
-    let mut target = Vm::start(&guest, &there.uri(), true);
+    let mut target = Vm::start(&guest, &there, &certificate, true);
     source.expect_work();
     source.migrate_to(&target, 1 << 30);
     source.monitor.wait_status("query-migrate", "completed");
@@ -218,9 +195,11 @@ fn a_volume_is_copied_from_a_read_only_export_while_its_holder_keeps_it() {
     let data: Vec<u8> = (0..8 << 20).map(|i: u32| (i / 4096 % 251) as u8).collect();
     holder.write(63 << 20, &data);
     holder.write(512, &[9; 512]);
-    let beside = Export::start(&dev, "beside.sock", &["--read-only"]);
+    let socket = dev.path().join("beside.sock");
+    let _beside = Export::start(dev.cairn(&["export", "--read-only", "--nbd-unix"]).arg(&socket));
+    let uri = format!("nbd+unix:///demo?socket={}", socket.display());
     let copy = dev.path().join("copy");
-    run(Command::new("nbdcopy").arg(beside.uri()).arg(&copy)).expect_success();
+    run(Command::new("nbdcopy").arg(uri).arg(&copy)).expect_success();
     let copied = std::fs::read(&copy).unwrap();
     assert_eq!(copied.len(), 96 << 20);
     assert!(copied[63 << 20..][..data.len()] == data && copied[512..1024] == [9; 512]);

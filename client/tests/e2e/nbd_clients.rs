@@ -179,6 +179,7 @@ fn shake_hands(socket: &mut UnixStream) -> std::io::Result<Option<(Negotiated, V
                 }),
                 _ => Err(Refusal::Unknown),
             }),
+            Some(HandshakeAction::StartTls) => unreachable!("TLS is not offered"),
             Some(HandshakeAction::Close(_)) => return Ok(None),
             Some(HandshakeAction::Transmission(negotiated)) => {
                 return Ok(Some((negotiated, handshake.into_rest())));

@@ -48,6 +48,9 @@ impl MetaClient {
                 Ok(Ok(Some(notice))) => {
                     self.identity()
                         .revoke(notice.revoked.iter().filter_map(|key| Fingerprint::from_slice(key)));
+                    if !notice.more {
+                        self.identity().set_revoked_known();
+                    }
                     *revoked_count = notice.revoked_count;
                     self.set_endpoints(notice.members);
                 }

@@ -156,8 +156,9 @@ pub async fn run_on(
             credential.name
         )));
     };
+    let identity = cairn_trust::Identity::new(&own);
     let _metrics = match config.metrics_listen {
-        Some(listen) => Some(serve_metrics(listen).await.map_err(MetaError::Metrics)?),
+        Some(port) => Some(serve_metrics(port, &identity).await.map_err(MetaError::Metrics)?),
         None => None,
     };
     let told = config.clone();
@@ -168,7 +169,7 @@ pub async fn run_on(
         id,
         address: address(&config, &listener, known.map(|member| member.address.as_str()))?,
         directory,
-        identity: cairn_trust::Identity::new(&own),
+        identity,
     };
     tracing::info!(id, address = %myself.address, dir = %config.dir.display(), "metadata server starts");
     let join_at = config.join.clone().filter(|_| node.state().cluster().is_none());

@@ -210,7 +210,13 @@ impl Authority {
         params.use_authority_key_identifier_extension = true;
         // TLS 1.3 enciphers no keys, but QEMU refuses a certificate without that usage.
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment];
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth];
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+        // QEMU and Prometheus know no roles, and every certificate has the name `cairn`. With this usage a guest could
+        // pose as an export to other guests.
+        let serves = |role| matches!(role, Role::Meta | Role::Node | Role::Hypervisor | Role::Operator);
+        if claims.roles.iter().any(serves) {
+            params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
+        }
         let issuer = rcgen::Issuer::new(self.root_params(), Signer::new(&self.root));
         let signed = params.signed_by(&Subject(key), &issuer);
         Certificate(signed.expect("the parameters are complete").der().to_vec())

@@ -19,6 +19,7 @@ pub struct Identity {
     roots: Roots,
     key: watch::Sender<Arc<OwnKey>>,
     revoked: watch::Sender<Arc<RevokedKeys>>,
+    revoked_known: watch::Sender<bool>,
 }
 
 /// A key of this process with its certificate. A connection keeps the key that it began with.
@@ -55,6 +56,7 @@ impl Identity {
             roots: credential.roots.clone(),
             key: watch::Sender::new(OwnKey::of(credential)),
             revoked: watch::Sender::default(),
+            revoked_known: watch::Sender::default(),
         }
     }
 
@@ -118,6 +120,22 @@ impl Identity {
             }
             revoked.len() > before
         });
+    }
+
+    /// Notes that meta has told this process the whole list of revoked keys.
+    pub fn set_revoked_known(&self) {
+        self.revoked_known.send_replace(true);
+    }
+
+    /// Whether meta has told the whole list at least once. Until then [`check`](Self::check) may accept a revoked key.
+    pub fn is_revoked_known(&self) -> bool {
+        *self.revoked_known.borrow()
+    }
+
+    /// Waits until [`is_revoked_known`](Self::is_revoked_known).
+    pub async fn wait_revoked_known(&self) {
+        // The wait fails only without a sender, and `self` is one.
+        let _ = self.revoked_known.subscribe().wait_for(|known| *known).await;
     }
 
     /// Judges a peer's DER certificate: the root signed it, it has not expired, and its key is not revoked. The caller

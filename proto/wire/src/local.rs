@@ -12,7 +12,8 @@ use std::os::fd::AsFd;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net;
 
-use rustix::net::sockopt::{set_socket_send_buffer_size, socket_peercred};
+use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
+use rustix::net::sockopt::set_socket_send_buffer_size;
 use rustix::process::{Uid, geteuid};
 
 /// With this environment variable set to 1, clients use TCP and TLS for devices on their own machine too.
@@ -70,12 +71,21 @@ pub fn check_same_user(socket: impl AsFd) -> io::Result<()> {
 }
 
 fn check_peer(socket: impl AsFd, is_allowed: impl FnOnce(Uid) -> bool) -> io::Result<()> {
-    let peer = socket_peercred(socket)?.uid;
+    let peer = Uid::from_raw(peer_user(socket)?);
     if !is_allowed(peer) {
         let words = format!("the other side is a process of user {}", peer.as_raw());
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, words));
     }
     Ok(())
+}
+
+/// The id of the user at the other end of a Unix socket.
+///
+/// # Errors
+/// It is no socket.
+pub fn peer_user(socket: impl AsFd) -> io::Result<u32> {
+    // A peer outside this container has process id 0, and the type of rustix can't hold that.
+    Ok(getsockopt(&socket, PeerCredentials)?.uid())
 }
 
 #[cfg(test)]

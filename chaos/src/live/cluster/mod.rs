@@ -318,8 +318,21 @@ impl Cluster {
         format!("127.{second}.{third}.{}:{port}", kind * 64 + k)
     }
 
-    /// Where a part serves its metrics.
-    pub fn metrics_address(&self, part: Part) -> String {
+    /// The metrics of a part, as far as it answers.
+    pub fn metrics(&self, part: Part) -> String {
+        let address = self.metrics_address(part);
+        let scrape = || super::scrape::scrape_what_comes(address);
+        match self.ways.as_ref().and_then(|ways| Some((ways, *ways.of.get(&part)?))) {
+            Some((ways, at)) => ways.network.within(at, scrape).unwrap_or_default(),
+            None => scrape(),
+        }
+    }
+
+    /// Where a part serves its metrics: on loopback, within its namespace if it has one.
+    fn metrics_address(&self, part: Part) -> String {
+        if self.ways.as_ref().is_some_and(|ways| ways.of.contains_key(&part)) {
+            return format!("127.0.0.1:{METRICS_PORT}");
+        }
         let address = self.address(part);
         let host = address.split(':').next().unwrap_or_default();
         format!("{host}:{METRICS_PORT}")

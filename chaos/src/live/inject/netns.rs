@@ -13,9 +13,12 @@ use std::ffi::OsStr;
 use std::fmt;
 use std::io;
 use std::net::Ipv4Addr;
+use std::os::fd::AsFd as _;
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
+
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use super::limits::NAMESPACES_MAX;
 use crate::live::tools;
@@ -166,6 +169,17 @@ impl Network {
     /// The end of its cable that is on the bridge.
     fn outer(&self, namespace: Namespace) -> String {
         format!("{}v{}", self.name, namespace.0)
+    }
+
+    /// Runs a function on a thread in a namespace, where it reaches that namespace's loopback addresses.
+    ///
+    /// # Errors
+    /// The namespace can't be entered.
+    pub fn within<T: Send>(&self, namespace: Namespace, work: impl FnOnce() -> T + Send) -> io::Result<T> {
+        let file = std::fs::File::open(format!("/var/run/netns/{}", self.name(namespace)))?;
+        let enter = || move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Network)).map(|()| work());
+        let ended = std::thread::scope(|scope| scope.spawn(enter).join());
+        Ok(ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?)
     }
 
     /// A command that runs a program in a namespace.

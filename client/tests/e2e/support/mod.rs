@@ -1,6 +1,7 @@
 //! What the tests have in common.
 
 pub(crate) mod cluster;
+pub(crate) mod export;
 pub(crate) mod nbd;
 pub(crate) mod stamped;
 

@@ -1,28 +1,26 @@
-//! The Prometheus endpoint of a process: `GET /metrics` over plain HTTP, for every kind of Cairn process.
+//! The Prometheus endpoint of a process: `GET /metrics`, for every kind of Cairn process.
+//!
+//! Metrics name volumes and devices. So every address but loopback has TLS and a bearer token: see [`HttpPort`].
 
+mod http;
+mod limits;
+mod port;
 mod registry;
 mod seconds;
 
 use std::fmt;
 use std::net::SocketAddr;
-use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::sync::OnceLock;
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
+use cairn_trust::Identity;
+use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
+pub use port::HttpPort;
 pub use seconds::Seconds;
 
 use registry::Registry;
 
-/// Requests that are answered at the same time; more wait in the listen queue.
-const CONNECTIONS_MAX: usize = 8;
-/// Bytes of a request's head at the most.
-const REQUEST_BYTES_MAX: usize = 8 << 10;
-/// How long one request may take from connection to answer.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Upper bounds of the buckets of [`Seconds`].
 const SECONDS_BUCKETS: [f64; 16] = [
     0.000_01, 0.000_025, 0.000_05, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.5, 1.0,
@@ -79,17 +77,19 @@ impl Drop for MetricsServer {
     }
 }
 
-/// Records the metrics of this process and serves them at `http://ADDR/metrics`. May be called again for another
-/// address: the recorder is shared. Must be called within a tokio runtime.
+/// Records the metrics of this process and serves them at `/metrics`. TLS shows the newest key of `identity`. May be
+/// called again for another address: the recorder is shared. Must be called within a tokio runtime.
 ///
 /// # Errors
 /// The address can't be listened on, or the process records its metrics elsewhere.
-pub async fn serve_metrics(listen: SocketAddr) -> Result<MetricsServer, MetricsError> {
-    let registry = recorder()?;
+pub async fn serve_metrics(port: HttpPort, identity: &Identity) -> Result<MetricsServer, MetricsError> {
+    let (registry, listen) = (recorder()?, port.address);
     let failed = |error| MetricsError::Listen(listen, error);
     let listener = TcpListener::bind(listen).await.map_err(failed)?;
     let local_addr = listener.local_addr().map_err(failed)?;
-    let task = tokio::spawn(accept(listener, registry));
+    let scheme = if port.has_tls() { "https" } else { "http" };
+    tracing::info!("serving metrics on {scheme}://{local_addr}/metrics");
+    let task = tokio::spawn(http::serve(listener, port, identity.clone(), registry));
     Ok(MetricsServer { local_addr, task })
 }
 
@@ -103,74 +103,64 @@ fn recorder() -> Result<Registry, MetricsError> {
     registry.clone().map_err(MetricsError::Recorder)
 }
 
-async fn accept(listener: TcpListener, registry: Registry) {
-    let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    loop {
-        let Ok(permit) = permits.clone().acquire_owned().await else {
-            return;
-        };
-        match listener.accept().await {
-            Ok((stream, _)) => {
-                let registry = registry.clone();
-                tokio::spawn(async move {
-                    // A client that does not read its answer in time loses the connection.
-                    let _ = tokio::time::timeout(REQUEST_TIMEOUT, answer(stream, &registry)).await;
-                    drop(permit);
-                });
-            }
-            Err(error) => {
-                tracing::warn!(%error, "the metrics endpoint can't accept a connection");
-                tokio::time::sleep(Duration::from_millis(100)).await;
-            }
-        }
-    }
-}
-
-async fn answer(mut stream: TcpStream, registry: &Registry) -> std::io::Result<()> {
-    let mut head = Vec::with_capacity(1024);
-    while !head.windows(4).any(|window| window == b"\r\n\r\n") {
-        if head.len() >= REQUEST_BYTES_MAX || stream.read_buf(&mut head).await? == 0 {
-            return Ok(());
-        }
-    }
-    let path = head.split(|byte| *byte == b' ').nth(1).unwrap_or_default();
-    let (status, body) = if head.starts_with(b"GET ") && (path == b"/metrics" || path.starts_with(b"/metrics?")) {
-        ("200 OK", registry.to_string())
-    } else {
-        ("404 Not Found", "ask for /metrics\n".to_string())
-    };
-    let head = format!(
-        "HTTP/1.1 {status}\r\nContent-Type: text/plain; version=0.0.4; charset=utf-8\r\nContent-Length: {}\r\n\
-         Connection: close\r\n\r\n",
-        body.len()
-    );
-    stream.write_all(head.as_bytes()).await?;
-    stream.write_all(body.as_bytes()).await?;
-    stream.shutdown().await
-}
-
 #[cfg(test)]
 mod tests {
+    use cairn_proto::ids::ClusterId;
+    use cairn_proto::keys::ClusterKey;
+    use cairn_trust::limits::{STRANGER_BYTES_MAX, STRANGERS_PER_ADDRESS_MAX};
+    use cairn_trust::{Authority, Claims, Role};
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpStream;
+
     use super::*;
 
+    const REQUEST: &[u8] = b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n";
+
+    async fn serve(address: SocketAddr) -> Result<MetricsServer, MetricsError> {
+        let authority = Authority::new(ClusterId([1; 16]), &ClusterKey([1; 32]));
+        let identity = Identity::new(&authority.issue(&Claims::new("n", &[Role::Node]), &[]));
+        serve_metrics(HttpPort::new(address, None).unwrap(), &identity).await
+    }
+
     async fn ask(address: SocketAddr, request: &[u8]) -> String {
-        let mut stream = TcpStream::connect(address).await.unwrap();
+        ask_on(TcpStream::connect(address).await.unwrap(), request).await
+    }
+
+    /// The answer is empty if the server just closes the connection.
+    async fn ask_on(mut stream: TcpStream, request: &[u8]) -> String {
         stream.write_all(request).await.unwrap();
         let mut answer = String::new();
-        stream.read_to_string(&mut answer).await.unwrap();
+        let _ = stream.read_to_string(&mut answer).await;
         answer
     }
 
     #[tokio::test]
+    async fn idle_sockets_keep_nobody_out_and_a_long_request_gets_no_answer() {
+        let server = serve("127.0.0.1:0".parse().unwrap()).await.unwrap();
+        let mut idle = Vec::new();
+        for _ in 0..STRANGERS_PER_ADDRESS_MAX {
+            idle.push(TcpStream::connect(server.local_addr()).await.unwrap());
+        }
+        assert!(ask(server.local_addr(), REQUEST).await.starts_with("HTTP/1.1 200"));
+        assert_eq!(ask_on(idle.remove(0), REQUEST).await, "", "the oldest lost its place");
+        assert!(ask_on(idle.remove(0), REQUEST).await.starts_with("HTTP/1.1 200"));
+        let long = format!(
+            "GET /metrics?{} HTTP/1.1\r\nHost: localhost\r\n\r\n",
+            "x".repeat(STRANGER_BYTES_MAX)
+        );
+        assert_eq!(ask(server.local_addr(), long.as_bytes()).await, "");
+    }
+
+    #[tokio::test]
     async fn what_is_counted_is_served_and_garbage_ends_only_its_connection() {
-        let server = serve_metrics("127.0.0.1:0".parse().unwrap()).await.unwrap();
+        let server = serve("127.0.0.1:0".parse().unwrap()).await.unwrap();
         metrics::counter!("cairn_metrics_test_total").increment(3);
         let garbage = ask(server.local_addr(), b"\x00\xff\r\n\r\n").await;
-        assert!(garbage.starts_with("HTTP/1.1 404"), "{garbage}");
-        let answer = ask(server.local_addr(), b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n").await;
+        assert!(garbage.starts_with("HTTP/1.1 403"), "{garbage}");
+        let answer = ask(server.local_addr(), REQUEST).await;
         assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
         assert!(answer.contains("cairn_metrics_test_total 3"), "{answer}");
-        let again = serve_metrics(server.local_addr()).await;
+        let again = serve(server.local_addr()).await;
         assert!(matches!(again, Err(MetricsError::Listen(..))), "a port is taken once");
     }
 }

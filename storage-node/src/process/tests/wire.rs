@@ -214,7 +214,7 @@ async fn many_requests_at_once_are_all_answered_and_counted() {
     let dir = tempfile::tempdir().unwrap();
     let meta = Meta::start(dir.path()).await;
     let mut config = config(dir.path(), &meta.address);
-    config.metrics_listen = Some("127.0.0.1:0".parse().unwrap());
+    config.metrics_listen = Some(cairn_wire::metrics::HttpPort::new("127.0.0.1:0".parse().unwrap(), None).unwrap());
     let node = Node::start(config).await.unwrap();
     let (address, metrics) = (node.addresses()[0], node.metrics_address().unwrap());
     let running = Running::spawn(|stopped| node.run(until(stopped)));
@@ -257,7 +257,9 @@ async fn many_requests_at_once_are_all_answered_and_counted() {
     assert_eq!(answers, (1..=count).collect::<Vec<_>>());
     assert_eq!(client.read(1, range(64, 64)), [7; 64]);
     let mut scrape = TcpStream::connect(metrics).unwrap();
-    scrape.write_all(b"GET /metrics HTTP/1.1\r\n\r\n").unwrap();
+    scrape
+        .write_all(b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n")
+        .unwrap();
     let mut text = String::new();
     scrape.read_to_string(&mut text).unwrap();
     let device = whom.device.uuid;

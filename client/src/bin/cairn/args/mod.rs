@@ -15,7 +15,7 @@ pub(crate) use cluster::{
     ScrubNode, ShowNode, ShowVolume, SpreadArg, Status, UndrainNode, VolumeCommand,
 };
 pub(crate) use device::{FormatDevice, InspectDevice};
-pub(crate) use process::{Dev, Export, Meta, Node, Process, VolumeSpec};
+pub(crate) use process::{Dev, Export, Meta, Node, Process, Socket, VolumeSpec};
 
 const AFTER_HELP: &str = "\
 The credential, in this order: --credential, CAIRN_CREDENTIAL, the configuration, ~/.config/cairn/credential,

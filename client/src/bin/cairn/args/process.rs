@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use cairn_client::config::{Span, WriteCache};
+use cairn_client::config::{SocketMode, Span, WriteCache};
 use cairn_proto::units::ByteSize;
 use clap::Args;
 
@@ -49,12 +49,14 @@ pub(crate) struct Dev {
     /// How long a node may be gone before its copies are rebuilt on others, as 90s, 10m or 2h [default: 10m]
     #[arg(long, value_name = "TIME")]
     pub(crate) rebuild_after: Option<Span>,
-    /// Serve the volumes on this TCP address too
+    /// Serve the volumes on this TCP address too; clients need TLS and a certificate, except on loopback
     #[arg(long, value_name = "ADDR")]
     pub(crate) nbd_tcp: Option<SocketAddr>,
-    /// Let the TCP address be one that other machines reach: everybody there can read and write the volumes
+    /// Serve TCP without TLS too: everybody who reaches the address can read and write the volumes
     #[arg(long)]
     pub(crate) plain_tcp: bool,
+    #[command(flatten)]
+    pub(crate) socket: Socket,
 }
 
 /// Found a cluster, list and remove metadata servers; without a subcommand, run one.
@@ -152,12 +154,14 @@ pub(crate) struct Export {
     /// The Unix socket to serve
     #[arg(long, value_name = "PATH")]
     pub(crate) nbd_unix: Option<PathBuf>,
-    /// The TCP address to serve: one of this machine alone, unless --plain-tcp is given
+    /// The TCP address to serve: clients need TLS and a guest's certificate
     #[arg(long, value_name = "ADDR")]
     pub(crate) nbd_tcp: Option<SocketAddr>,
-    /// Let the TCP address be one that other machines reach: everybody there can read and write the volumes
+    /// Serve TCP without TLS too: everybody who reaches the address can read and write the volumes
     #[arg(long)]
     pub(crate) plain_tcp: bool,
+    #[command(flatten)]
+    pub(crate) socket: Socket,
     /// Refuse writes
     #[arg(long)]
     pub(crate) read_only: bool,
@@ -168,13 +172,27 @@ pub(crate) struct Export {
     pub(crate) process: Process,
 }
 
+/// Who can connect to the Unix socket of an export.
+#[derive(Args, Clone, Debug, Default)]
+pub(crate) struct Socket {
+    /// Let this group use the NBD socket, such as kvm for the QEMU of libvirt
+    #[arg(long = "socket-group", value_name = "GROUP")]
+    pub(crate) group: Option<String>,
+    /// The mode of the NBD socket [default: 0600, or 0660 with --socket-group]
+    #[arg(long = "socket-mode", value_name = "MODE")]
+    pub(crate) mode: Option<SocketMode>,
+}
+
 /// What every process does beside its task.
 #[derive(Args, Debug)]
 #[command(next_help_heading = "Process options")]
 pub(crate) struct Process {
-    /// Serve metrics for Prometheus at http://ADDR/metrics
+    /// Serve metrics for Prometheus at http://ADDR/metrics; any address but loopback has TLS, and needs a token
     #[arg(long, value_name = "ADDR")]
     pub(crate) metrics: Option<SocketAddr>,
+    /// File with the bearer token that clients of --metrics must show
+    #[arg(long, value_name = "FILE")]
+    pub(crate) http_token_file: Option<PathBuf>,
     /// Append logs to this file instead of standard error
     #[arg(long, value_name = "FILE")]
     pub(crate) log_file: Option<PathBuf>,

@@ -4,8 +4,10 @@ use std::ffi::OsStr;
 use std::fmt;
 use std::fs::{self, DirBuilder};
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
+
+use cairn_client::export::SocketAccess;
 
 use crate::failure::Failure;
 use crate::limits::UNIX_PATH_BYTES_MAX;
@@ -111,6 +113,27 @@ impl Layout {
         Ok(())
     }
 
+    /// Lets the users of the socket pass through the directory. Secrets and subdirectories stay closed to them.
+    pub(crate) fn open_way_to_socket(&self, access: SocketAccess) -> Result<(), Failure> {
+        // Whoever may write to the socket may search the directory.
+        let search = (access.mode & 0o022) >> 1;
+        if search == 0 {
+            return Ok(());
+        }
+        let open = || {
+            chown(&self.dir, None, access.group)?;
+            let mode = fs::metadata(&self.dir)?.mode() | search;
+            fs::set_permissions(&self.dir, fs::Permissions::from_mode(mode))
+        };
+        open().map_err(|error| {
+            Failure::failed(format!(
+                "can't open {} to the users of the socket: {error}",
+                self.dir.display()
+            ))
+            .hint("This user must be in the group of --socket-group.")
+        })
+    }
+
     /// The directory itself.
     pub(crate) fn dir(&self) -> &Path {
         &self.dir
@@ -214,7 +237,7 @@ fn check_private(dir: &Path) -> Result<(), Failure> {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::{PermissionsExt as _, symlink};
+    use std::os::unix::fs::symlink;
 
     use super::*;
 

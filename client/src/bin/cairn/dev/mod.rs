@@ -29,7 +29,7 @@ use crate::context::client_of;
 use crate::failure::{Failure, Kind};
 use crate::limits::{LOG_FOLLOW_INTERVAL, PATIENCE_INTERVAL, RESTART_CALM, RESTART_PAUSES, START_BOUND};
 use crate::output::{self, count};
-use crate::process::export::check_tcp;
+use crate::process::export::socket_access;
 use crate::process::{StopSignals, refuse_canary};
 use layout::{Layout, Part};
 use memory::Memory;
@@ -62,7 +62,7 @@ pub(crate) fn run(global: &Global, args: &Dev) -> Result<(), Failure> {
             .collect();
         say!("stopped what an earlier start had left running: {}", names.join(", "));
     }
-    check_tcp(args.nbd_tcp, args.plain_tcp)?;
+    layout.open_way_to_socket(socket_access(&args.socket)?)?;
     let mut memory = Memory::load(&layout.state())?;
     let (metas, nodes) = counts(&memory, args)?;
     for part in memory.assign(metas, nodes)? {
@@ -76,7 +76,8 @@ pub(crate) fn run(global: &Global, args: &Dev) -> Result<(), Failure> {
     let wishes = Wishes {
         device_size: args.device_size.unwrap_or(DEVICE_SIZE),
         nbd_tcp: args.nbd_tcp,
-        plain_tcp: args.plain_tcp,
+        plain_tcp: is_plain_tcp(args),
+        socket: args.socket.clone(),
         log: global.log.clone(),
         rebuild_after: args.rebuild_after,
     };
@@ -100,6 +101,11 @@ pub(crate) fn run(global: &Global, args: &Dev) -> Result<(), Failure> {
         let stopped = cluster.stop().await;
         result.and(stopped)
     })
+}
+
+/// Whether TCP clients may do without TLS. On loopback they may, so that there is nothing to set up.
+fn is_plain_tcp(args: &Dev) -> bool {
+    args.plain_tcp || args.nbd_tcp.is_some_and(|address| address.ip().is_loopback())
 }
 
 /// How many metadata servers and storage nodes there are to be. A cluster can get more nodes; what it has it needs.
@@ -307,7 +313,17 @@ impl Cluster<'_> {
                      nbdcopy '{uri}' image.raw\n"
                 ));
                 if let Some(address) = self.args.nbd_tcp {
-                    text.push_str(&format!("Over TCP: nbd://{address}/{volume}\n"));
+                    text.push_str(&match is_plain_tcp(self.args) {
+                        true => format!(
+                            "Over TCP: nbd://{address}/{volume}\n  \
+                             Every user who reaches that address can read and write all volumes.\n"
+                        ),
+                        false => format!(
+                            "Over TCP, at {address}, QEMU needs `tls-hostname=cairn` and a certificate:\n  \
+                             {program} --config {} access create NAME --role guest --volume {volume} --pem DIR\n",
+                            config.display()
+                        ),
+                    });
                 }
             }
             None => text.push_str(&format!(

@@ -19,6 +19,7 @@ use super::credentials::{OPERATOR, principal};
 use super::layout::{Layout, Part};
 use super::lock;
 use super::memory::Memory;
+use crate::args::Socket;
 use crate::context::{CONFIG_VARIABLE, CREDENTIAL_VARIABLE};
 use crate::failure::Failure;
 use crate::limits::{KILL_BOUND, LOG_BYTES_MAX, POLL_INTERVAL, STOP_BOUND};
@@ -34,8 +35,10 @@ pub(crate) struct Wishes {
     pub(crate) device_size: ByteSize,
     /// Where NBD is served over TCP.
     pub(crate) nbd_tcp: Option<SocketAddr>,
-    /// Whether that may be one that other machines reach.
+    /// Whether its clients may do without TLS.
     pub(crate) plain_tcp: bool,
+    /// Who can connect to the Unix socket.
+    pub(crate) socket: Socket,
     /// What is logged.
     pub(crate) log: Option<String>,
     /// How long a node may be gone before its copies are rebuilt on others.
@@ -97,6 +100,8 @@ pub(crate) fn write_configs(layout: &Layout, memory: &Memory, wishes: &Wishes) -
                     nbd_unix: Some(layout.socket()),
                     nbd_tcp: wishes.nbd_tcp,
                     plain_tcp: wishes.plain_tcp,
+                    socket_group: wishes.socket.group.clone(),
+                    socket_mode: wishes.socket.mode,
                     ..ExportSection::default()
                 });
             }
@@ -298,6 +303,7 @@ mod tests {
             device_size: ByteSize(1 << 30),
             nbd_tcp: None,
             plain_tcp: false,
+            socket: Socket::default(),
             log: Some("debug".to_string()),
             rebuild_after: Some("5s".parse().unwrap()),
         };

@@ -1,16 +1,17 @@
 //! `cairn export`: flags and configuration become an NBD server.
 
-use std::net::SocketAddr;
+use std::collections::BTreeMap;
 
-use cairn_client::config::Config;
+use cairn_client::accounts::{group_id, user_id};
+use cairn_client::config::{Config, ExportSection, SocketMode};
 use cairn_client::driver::library::StartError;
-use cairn_client::export::{ExportConfig, ExportError, ExportServer, Listen, ListenError};
+use cairn_client::export::{Access, ExportConfig, ExportError, ExportServer, Listen, ListenError, SocketAccess};
 use cairn_meta::client::MetaClient;
 use cairn_trust::Role;
-use cairn_wire::metrics::serve_metrics;
+use cairn_wire::metrics::{HttpPort, serve_metrics};
 
 use super::{Settings, Shutdown, credential, shutdown_requested};
-use crate::args::{Export, Global};
+use crate::args::{Export, Global, Socket};
 use crate::context::{self, named_config};
 use crate::failure::{Failure, Kind};
 
@@ -20,28 +21,37 @@ pub(crate) fn run(global: &Global, args: &Export) -> Result<(), Failure> {
     let export = export_config(args, &config, &settings)?;
     let found = context::credential(global, &config)?;
     let meta = credential::client(&found, &[Role::Hypervisor, Role::Operator], "export volumes")?;
+    let metrics = settings.http_port()?;
     super::run("export", &settings, |shutdown| {
         credential::follow(found, meta.clone());
-        serve(meta, export, settings.metrics, shutdown)
+        serve(meta, export, metrics, shutdown)
     })
 }
 
 async fn serve(
     meta: MetaClient,
     config: ExportConfig,
-    metrics: Option<std::net::SocketAddr>,
+    metrics: Option<HttpPort>,
     shutdown: Shutdown,
 ) -> Result<(), Failure> {
     let _metrics = match metrics {
-        Some(address) => Some(serve_metrics(address).await.map_err(super::metrics_failure)?),
+        Some(port) => Some(
+            serve_metrics(port, meta.identity())
+                .await
+                .map_err(super::metrics_failure)?,
+        ),
         None => None,
     };
+    let plain_tcp = config.access.plain_tcp;
     let server = tokio::select! {
         server = ExportServer::start(meta, config) => server.map_err(start_failure)?,
         () = shutdown_requested(shutdown.clone()) => return Ok(()),
     };
     for place in server.places() {
         tracing::info!("serving NBD on {place}");
+        if plain_tcp && matches!(place, Listen::Tcp(_)) {
+            tracing::warn!("plain_tcp is set: everybody who reaches {place} can read and write the volumes");
+        }
     }
     let died = |error| Failure::failed(format!("the export has ended by itself: {error}"));
     tokio::select! {
@@ -67,26 +77,44 @@ fn start_failure(error: ExportError) -> Failure {
     Failure::new(kind, error.to_string())
 }
 
-/// NBD over TCP has neither encryption nor credentials: it is served to other machines only if somebody says so.
-pub(crate) fn check_tcp(address: Option<SocketAddr>, plain: bool) -> Result<(), Failure> {
-    match address {
-        Some(address) if !plain && !address.ip().is_loopback() => Err(Failure::usage(format!(
-            "everybody who reaches {address} could read and write the volumes: NBD over TCP is neither encrypted nor asks who it is"
-        ))
-        .hint(
-            "Serve a Unix socket (--nbd-unix) or a loopback address instead. Where everybody on the network is trusted, \
-             say --plain-tcp, or write `plain_tcp = true` under [export].",
-        )),
-        _ => Ok(()),
+/// The permissions of the Unix socket. A group without a mode may use the socket.
+pub(crate) fn socket_access(socket: &Socket) -> Result<SocketAccess, Failure> {
+    let group = socket
+        .group
+        .as_deref()
+        .map(group_id)
+        .transpose()
+        .map_err(Failure::usage)?;
+    let mode = match (socket.mode, group) {
+        (Some(SocketMode(mode)), _) => mode,
+        (None, Some(_)) => 0o660,
+        (None, None) => SocketAccess::default().mode,
+    };
+    Ok(SocketAccess { mode, group })
+}
+
+fn access(args: &Export, section: &ExportSection) -> Result<Access, Failure> {
+    let socket = socket_access(&Socket {
+        group: args.socket.group.clone().or_else(|| section.socket_group.clone()),
+        mode: args.socket.mode.or(section.socket_mode),
+    })?;
+    let mut users: BTreeMap<u32, Vec<String>> = BTreeMap::new();
+    for (name, patterns) in section.users.iter().flatten() {
+        let id = user_id(name).map_err(|words| Failure::usage(format!("[export.users]: {words}")))?;
+        users.entry(id).or_default().extend_from_slice(patterns);
     }
+    Ok(Access {
+        socket,
+        users: section.users.is_some().then_some(users),
+        plain_tcp: args.plain_tcp || section.plain_tcp,
+    })
 }
 
 fn export_config(args: &Export, config: &Config, settings: &Settings) -> Result<ExportConfig, Failure> {
     let section = config.export.clone().unwrap_or_default();
+    let access = access(args, &section)?;
     let unix = args.nbd_unix.clone().or(section.nbd_unix).map(Listen::Unix);
-    let tcp = args.nbd_tcp.or(section.nbd_tcp);
-    check_tcp(tcp, args.plain_tcp || section.plain_tcp)?;
-    let tcp = tcp.map(Listen::Tcp);
+    let tcp = args.nbd_tcp.or(section.nbd_tcp).map(Listen::Tcp);
     let listen: Vec<Listen> = unix.into_iter().chain(tcp).collect();
     if listen.is_empty() {
         return Err(Failure::usage("where to serve NBD is not given").hint(
@@ -105,6 +133,7 @@ fn export_config(args: &Export, config: &Config, settings: &Settings) -> Result<
     Ok(ExportConfig {
         listen,
         only,
+        access,
         default_export,
         read_only: args.read_only || section.read_only,
         words: format!(
@@ -153,16 +182,22 @@ mod tests {
     }
 
     #[test]
-    fn other_machines_are_served_over_tcp_only_if_somebody_says_so() {
-        let file = "version = 1\n[cluster]\nmeta = ['h:1']\n";
-        for address in ["10.0.0.1:10809", "0.0.0.0:10809", "[::]:10809"] {
-            let line = format!("cairn export --nbd-tcp {address}");
-            let failure = parse(&line, file).unwrap_err();
-            assert!(failure.to_string().contains("--plain-tcp"), "{failure}");
-            assert!(parse(&format!("{line} --plain-tcp"), file).is_ok());
-            assert!(parse(&line, &format!("{file}[export]\nplain_tcp = true\n")).is_ok());
-        }
-        assert!(parse("cairn export --nbd-tcp [::1]:10809", file).is_ok());
+    fn others_get_in_only_if_somebody_says_so() {
+        let access = |flags: &str, keys: &str| {
+            let line = format!("cairn export --nbd-tcp 127.0.0.1:10809 {flags}");
+            parse(&line, &format!("version = 1\n[export]\n{keys}\n")).map(|config| config.access)
+        };
+        assert_eq!(access("", "").unwrap(), Access::default());
+        assert!(access("--plain-tcp", "").unwrap().plain_tcp && access("", "plain_tcp = true").unwrap().plain_tcp);
+        let socket = access("--socket-group 7", "socket_group = 'root'").unwrap().socket;
+        assert_eq!((socket.mode, socket.group), (0o660, Some(7)));
+        assert_eq!(
+            access("--socket-mode 666", "socket_mode = '0600'").unwrap().socket.mode,
+            0o666
+        );
+        assert_eq!(access("", "[export.users]").unwrap().users, Some(BTreeMap::new()));
+        let failure = access("", "users = { xyzzy = ['a'] }").unwrap_err();
+        assert!(failure.to_string().contains("no user `xyzzy`"), "{failure}");
     }
 
     #[test]

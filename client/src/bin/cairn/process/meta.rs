@@ -79,7 +79,7 @@ fn meta_config(
         join: (args.join || section.join).then(|| credential.meta.clone()),
         credential,
         audit_log: args.audit_log.clone().or(section.audit_log),
-        metrics_listen: settings.metrics,
+        metrics_listen: settings.http_port()?,
         heal: heal(args.rebuild_after.or(section.rebuild_after)),
     })
 }

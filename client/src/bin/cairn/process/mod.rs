@@ -20,7 +20,7 @@ use std::time::Duration;
 use cairn_client::config::ProcessSection;
 use cairn_client::planted::{self, Planted};
 use cairn_wire::busy_poll::BUSY_POLL_DEFAULT;
-use cairn_wire::metrics::MetricsError;
+use cairn_wire::metrics::{HttpPort, MetricsError};
 use tokio::sync::watch;
 
 use crate::args::Process;
@@ -47,7 +47,8 @@ pub(crate) async fn shutdown_requested(mut shutdown: Shutdown) {
 pub(crate) struct Settings {
     pub(crate) log: String,
     pub(crate) log_file: Option<PathBuf>,
-    pub(crate) metrics: Option<std::net::SocketAddr>,
+    metrics: Option<std::net::SocketAddr>,
+    http_token_file: Option<PathBuf>,
     pub(crate) pid_file: Option<PathBuf>,
     pub(crate) busy_poll: Duration,
 }
@@ -58,11 +59,21 @@ impl Settings {
             log: log.or(section.log.as_deref()).unwrap_or(DEFAULT_LOG).to_string(),
             log_file: flags.log_file.clone().or_else(|| section.log_file.clone()),
             metrics: flags.metrics.or(section.metrics),
+            http_token_file: flags
+                .http_token_file
+                .clone()
+                .or_else(|| section.http_token_file.clone()),
             pid_file: flags.pid_file.clone().or_else(|| section.pid_file.clone()),
             busy_poll: section
                 .busy_poll_us
                 .map_or(BUSY_POLL_DEFAULT, |us| Duration::from_micros(us.into())),
         }
+    }
+
+    /// Where metrics are served, if anywhere. Reads the token.
+    fn http_port(&self) -> Result<Option<HttpPort>, Failure> {
+        let port = |address| HttpPort::new(address, self.http_token_file.as_deref());
+        Ok(self.metrics.map(port).transpose()?)
     }
 }
 
@@ -165,6 +176,7 @@ mod tests {
     fn flags_go_before_the_file_and_the_file_before_defaults() {
         let flags = |log_file: Option<&str>| Process {
             metrics: None,
+            http_token_file: None,
             log_file: log_file.map(PathBuf::from),
             pid_file: None,
         };

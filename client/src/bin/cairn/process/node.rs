@@ -129,7 +129,7 @@ fn node_config(
             rack: args.rack.clone().or(section.rack).unwrap_or_default(),
             host: args.host.clone().or(section.host).unwrap_or_else(|| name.clone()),
         },
-        metrics_listen: settings.metrics,
+        metrics_listen: settings.http_port()?,
         background: BackgroundConfig {
             scrub_rate: rate("scrub_rate", section.scrub_rate, background.scrub_rate)?,
             scrub_interval: interval(section.scrub_interval_days)?.unwrap_or(background.scrub_interval),

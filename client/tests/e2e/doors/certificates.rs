@@ -1,0 +1,232 @@
+//! QEMU and libnbd over TLS, with right and wrong certificates.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Instant;
+
+use cairn_chaos::live::dev::{Dev, DevOptions};
+use cairn_chaos::live::process::Guarded;
+use cairn_chaos::live::tools;
+use cairn_chaos::live::wait::wait_until;
+use cairn_proto::ids::{ClusterId, VolumeId};
+use cairn_proto::keys::ClusterKey;
+use cairn_trust::{Authority, Claims, Credential, Role};
+
+use super::{assert_refused, listed};
+use crate::support::cluster::{is_held, json, log_of};
+use crate::support::export::{Export, guest_certificate, port_after, qemu_credentials, qemu_disk};
+use crate::support::{PROGRAM_BOUND, cairn, heavy, run, start_with};
+
+/// A cluster with an export that wants TLS.
+struct Door {
+    export: Export,
+    dev: Dev,
+    /// The directory with a right certificate for `vm1`.
+    right: PathBuf,
+}
+
+#[test]
+fn only_the_right_certificate_opens_a_volume_over_tcp() {
+    if !tools::available(&[
+        ("qemu-img", "qemu-utils"),
+        ("nbdinfo", "libnbd-bin"),
+        ("openssl", "openssl"),
+    ]) {
+        return;
+    }
+    let _turn = heavy();
+    let options = DevOptions::new(cairn()).volumes(&["vm1:8M", "vm2:8M", "vm3:8M"]);
+    let dev = start_with(options.args(&["--metas", "1", "--nbd-tcp", "127.0.0.1:0"]));
+    let mut door = Door {
+        export: Export::with_tls(&dev),
+        right: guest_certificate(&dev, "right", "vm1", &[]),
+        dev,
+    };
+    door.carries_data();
+    door.wants_tls_unless_it_is_that_of_cairn_dev();
+    door.refuses_wrong_certificates();
+    door.knows_volumes_by_id();
+    door.shuts_out_a_revoked_guest();
+    door.has_certificates_with_the_right_usages();
+}
+
+impl Door {
+    fn uri(&self, certificate: &Path, volume: &str) -> String {
+        format!(
+            "nbds://127.0.0.1:{}/{volume}?tls-certificates={}",
+            self.export.port(),
+            certificate.display()
+        )
+    }
+
+    fn qemu_img(&self, verb: &str, certificate: &Path, volume: &str) -> Command {
+        let mut command = Command::new("qemu-img");
+        command.args([verb, "--object", &qemu_credentials(certificate), "--image-opts"]);
+        command.arg(qemu_disk(self.export.port(), volume));
+        command
+    }
+
+    /// QEMU prints the export's words, libnbd only the kind of the refusal.
+    #[track_caller]
+    fn assert_denied(&self, certificate: &Path, volume: &str, words: &str) {
+        assert_refused(&mut self.qemu_img("info", certificate, volume), words);
+        assert_refused(Command::new("nbdinfo").arg(self.uri(certificate, volume)), "policy");
+    }
+
+    /// A directory with the cluster's CA, and with this key and certificate.
+    fn directory(&self, name: &str, credential: Option<&Credential>) -> PathBuf {
+        let dir = self.dev.path().join(name);
+        fs::create_dir(&dir).unwrap();
+        fs::copy(self.right.join("ca-cert.pem"), dir.join("ca-cert.pem")).unwrap();
+        if let Some(credential) = credential {
+            fs::write(dir.join("client-cert.pem"), credential.certificate.pem()).unwrap();
+            fs::write(dir.join("client-key.pem"), credential.key_pem()).unwrap();
+        }
+        dir
+    }
+
+    fn operator(&self) -> Credential {
+        Credential::load(self.dev.path().join("operator.cairn")).unwrap()
+    }
+
+    fn carries_data(&self) {
+        let data: Vec<u8> = (0..8 << 20).map(|at: u32| (at % 251) as u8).collect();
+        let [image, first, second] = ["image", "first", "second"].map(|name| self.dev.path().join(name));
+        fs::write(&image, &data).unwrap();
+        let uri = self.uri(&self.right, "vm1");
+        run(Command::new("nbdcopy").arg(&image).arg(&uri)).expect_success();
+        run(Command::new("nbdcopy").arg(&uri).arg(&first)).expect_success();
+        run(self.qemu_img("convert", &self.right, "vm1").arg(&second)).expect_success();
+        assert!(fs::read(first).unwrap() == data && fs::read(second).unwrap() == data);
+        let info = run(Command::new("nbdinfo").arg(&uri)).expect_success();
+        assert!(info.out.contains("with TLS"), "{info:#?}");
+        assert_eq!(listed(Command::new("nbdinfo").arg(self.uri(&self.right, ""))), ["vm1"]);
+        assert!(
+            !self.export.log().contains("NBD connection was closed"),
+            "{}",
+            self.export.log()
+        );
+    }
+
+    fn wants_tls_unless_it_is_that_of_cairn_dev(&self) {
+        let plain = |port| format!("nbd://127.0.0.1:{port}/vm1");
+        assert_refused(
+            Command::new("qemu-img").arg("info").arg(plain(self.export.port())),
+            "this export wants TLS",
+        );
+        assert_refused(Command::new("nbdinfo").arg(plain(self.export.port())), "TLS");
+        let port = port_after(&log_of(&self.dev, "export"), "serving NBD on TCP ");
+        run(Command::new("nbdinfo").arg("--size").arg(plain(port))).expect_success();
+    }
+
+    fn refuses_wrong_certificates(&self) {
+        self.assert_denied(
+            &self.directory("absent", None),
+            "vm1",
+            "this export wants a certificate: ",
+        );
+        self.assert_denied(&self.right, "vm2", "yours is not for `vm2`");
+        let id = json(&self.dev, &["volume", "show", "vm1"])["id"].as_u64().unwrap();
+        let mut claims = Claims::new("forged", &[Role::Guest]);
+        claims.volumes.push(VolumeId(id));
+        let ours = self.operator().authority().unwrap();
+
+        // QEMU shows only a certificate whose root it knows.
+        let foreign = Authority::new(ClusterId([7; 16]), &ClusterKey([7; 32]));
+        let dir = self.directory("foreign", Some(&foreign.issue(&claims, &[])));
+        fs::write(
+            dir.join("ca-cert.pem"),
+            ours.root_certificate().pem() + &foreign.root_certificate().pem(),
+        )
+        .unwrap();
+        self.assert_denied(&dir, "vm1", "this credential is for cluster");
+
+        // QEMU does not even show these two, so the export's words are in its log.
+        let forged = Authority::new(ours.cluster(), &ClusterKey([7; 32])).issue(&claims, &[]);
+        claims.expires_unix_s = Some(86_400);
+        for (name, credential, words) in [
+            ("forged", forged, "this cluster did not sign the certificate"),
+            ("expired", ours.issue(&claims, &[]), "ended on 1970-01-02"),
+        ] {
+            let dir = self.directory(name, Some(&credential));
+            self.assert_denied(&dir, "vm1", "certificate");
+            let log = self.export.log();
+            assert!(
+                log.lines()
+                    .any(|line| line.contains(words) && line.contains("127.0.0.1:")),
+                "{log}"
+            );
+        }
+    }
+
+    fn knows_volumes_by_id(&self) {
+        let old = guest_certificate(&self.dev, "old", "vm2", &[]);
+        run(Command::new("nbdinfo").arg("--size").arg(self.uri(&old, "vm2"))).expect_success();
+        run(&mut self.dev.cairn(&["volume", "delete", "vm2", "--yes"])).expect_success();
+        run(&mut self.dev.cairn(&["volume", "create", "vm2", "8M"])).expect_success();
+        self.assert_denied(&old, "vm2", "yours is not for `vm2`");
+    }
+
+    fn shuts_out_a_revoked_guest(&mut self) {
+        let stolen = guest_certificate(&self.dev, "stolen", "vm3", &["--expires", "90d"]);
+        let mut command = Command::new("qemu-io");
+        command.args(["--object", &qemu_credentials(&stolen), "--image-opts"]);
+        command.arg(qemu_disk(self.export.port(), "vm3"));
+        command.args(["-c", "write 0 4k", "-c", "sleep 600000"]);
+        let mut thief = Guarded::new(command.stdin(Stdio::null()).stdout(Stdio::null()).spawn().unwrap());
+        assert!(wait_until(PROGRAM_BOUND, || is_held(&self.dev, "vm3")));
+        let began = Instant::now();
+        run(&mut self.dev.cairn(&["access", "revoke", "stolen", "--yes"])).expect_success();
+        let words = "this cluster knows no `stolen`";
+        assert!(wait_until(PROGRAM_BOUND, || self
+            .export
+            .log()
+            .contains(&format!("was closed: {words}"))));
+        println!("the revoked guest lost its connection after {:?}", began.elapsed());
+        assert!(wait_until(PROGRAM_BOUND, || !is_held(&self.dev, "vm3")));
+        assert_eq!(
+            thief.child().try_wait().unwrap(),
+            None,
+            "the guest did not leave by itself"
+        );
+        self.assert_denied(&stolen, "vm3", words);
+
+        self.export = Export::with_tls(&self.dev);
+        self.assert_denied(&stolen, "vm3", words);
+        run(&mut self.qemu_img("info", &self.right, "vm1")).expect_success();
+    }
+
+    fn has_certificates_with_the_right_usages(&self) {
+        let openssl = |dir: &Path, line: &str| {
+            let mut command = Command::new("openssl");
+            command.current_dir(dir).args(line.split(' '));
+            command
+        };
+        // No client takes a guest for an export.
+        let verify = |purpose| {
+            openssl(
+                &self.right,
+                &format!("verify -purpose {purpose} -CAfile ca-cert.pem client-cert.pem"),
+            )
+        };
+        run(&mut verify("sslclient")).expect_success();
+        assert_refused(&mut verify("sslserver"), "certificate purpose");
+
+        // The right certificate, signed again without key encipherment. The export does not need that usage.
+        let mut root = self.operator();
+        root.key = root.authority().unwrap().root().clone();
+        let dir = self.directory("unusual", None);
+        fs::write(dir.join("root.pem"), root.key_pem()).unwrap();
+        fs::write(dir.join("usage"), "keyUsage=critical,digitalSignature\n").unwrap();
+        fs::copy(self.right.join("client-key.pem"), dir.join("client-key.pem")).unwrap();
+        let sign = "x509 -in ../right/client-cert.pem -CA ca-cert.pem -CAkey root.pem -extfile usage -preserve_dates";
+        run(openssl(&dir, sign).args(["-out", "client-cert.pem"])).expect_success();
+        run(Command::new("nbdinfo").arg("--size").arg(self.uri(&dir, "vm1"))).expect_success();
+        // QEMU wants the usage at least up to version 10.0.
+        let version = run(Command::new("qemu-img").arg("--version")).out;
+        if version.split([' ', '.']).nth(2).unwrap().parse::<u32>().unwrap() < 10 {
+            assert_refused(&mut self.qemu_img("info", &dir, "vm1"), "key encipherment");
+        }
+    }
+}

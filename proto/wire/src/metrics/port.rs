@@ -1,0 +1,198 @@
+//! Which requests the HTTP port answers.
+
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+
+use cairn_trust::secret_file::{self, SecretError};
+use ring::digest::{SHA256, digest};
+
+use super::limits::{TOKEN_CHARS_MAX, TOKEN_CHARS_MIN};
+
+const MAKE_TOKEN: &str = "make one with `(umask 077; head -c 24 /dev/urandom | base64 > FILE)`";
+
+/// Where a process serves HTTP, and to whom. An address that is not loopback always has TLS and a token.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct HttpPort {
+    pub(super) address: SocketAddr,
+    token: Option<TokenHash>,
+}
+
+/// The SHA-256 of a token. The time that it takes to compare two hashes tells nothing about the token.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct TokenHash([u8; 32]);
+
+impl TokenHash {
+    fn of(token: &[u8]) -> TokenHash {
+        TokenHash(
+            digest(&SHA256, token)
+                .as_ref()
+                .try_into()
+                .expect("SHA-256 has 32 bytes"),
+        )
+    }
+
+    fn read(path: &Path) -> Result<TokenHash, SecretError> {
+        let content = secret_file::read(path)?;
+        let token = content.trim_ascii();
+        if (TOKEN_CHARS_MIN..=TOKEN_CHARS_MAX).contains(&token.len()) && token.iter().all(u8::is_ascii_graphic) {
+            return Ok(TokenHash::of(token));
+        }
+        Err(SecretError::Refused {
+            what: format!(
+                "{} has no token of {TOKEN_CHARS_MIN} to {TOKEN_CHARS_MAX} ASCII characters without spaces",
+                path.display()
+            ),
+            hint: MAKE_TOKEN.to_string(),
+        })
+    }
+}
+
+impl fmt::Debug for TokenHash {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("TokenHash(..)")
+    }
+}
+
+/// Why a request gets no metrics.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Refusal {
+    NoTls,
+    WrongToken,
+    ForeignHost,
+    NotFound,
+}
+
+impl Refusal {
+    /// The status with the headers that it needs, and words for a person.
+    pub(super) fn answer(self) -> (&'static str, &'static str) {
+        match self {
+            Refusal::NoTls => (
+                "400 Bad Request",
+                "this port speaks TLS: use https://; `cairn access ca` prints the CA\n",
+            ),
+            Refusal::WrongToken => (
+                "401 Unauthorized\r\nWWW-Authenticate: Bearer",
+                "this port wants the token of `http_token_file`: send `Authorization: Bearer TOKEN`\n",
+            ),
+            Refusal::ForeignHost => (
+                "403 Forbidden",
+                "this port has no other name: ask for localhost or a loopback address\n",
+            ),
+            Refusal::NotFound => ("404 Not Found", "ask for /metrics\n"),
+        }
+    }
+}
+
+impl HttpPort {
+    /// A port at this address. With a token file, clients must show the token, on loopback too.
+    ///
+    /// # Errors
+    /// The address is not loopback and there is no token file, or the file is open to others or has no token.
+    pub fn new(address: SocketAddr, token_file: Option<&Path>) -> Result<HttpPort, SecretError> {
+        let token = token_file.map(TokenHash::read).transpose()?;
+        let port = HttpPort { address, token };
+        if port.has_tls() && token.is_none() {
+            return Err(SecretError::Refused {
+                what: format!("metrics on {address} need a token, because other hosts reach that address"),
+                hint: format!("{MAKE_TOKEN}, and name it with --http-token-file, or `http_token_file` under [process]"),
+            });
+        }
+        Ok(port)
+    }
+
+    pub(super) fn has_tls(&self) -> bool {
+        !self.address.ip().to_canonical().is_loopback()
+    }
+
+    /// Judges the head of a request.
+    pub(super) fn judge(&self, head: &str) -> Result<(), Refusal> {
+        // 1. The operator opens a web page. 2. The page's DNS name changes to 127.0.0.1. 3. The browser lets the page
+        // read this port. Only `Host` gives that away.
+        if !self.has_tls() && !header(head, "host").is_some_and(is_loopback_host) {
+            return Err(Refusal::ForeignHost);
+        }
+        let shown = header(head, "authorization").and_then(|value| value.split_once(' '));
+        let shown = shown.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
+        if self.token.is_some() && self.token != shown.map(|(_, token)| TokenHash::of(token.trim().as_bytes())) {
+            return Err(Refusal::WrongToken);
+        }
+        match head.strip_prefix("GET /metrics") {
+            Some(rest) if rest.starts_with([' ', '?']) => Ok(()),
+            _ => Err(Refusal::NotFound),
+        }
+    }
+}
+
+/// The value of a header that is there exactly once.
+fn header<'a>(head: &'a str, name: &str) -> Option<&'a str> {
+    let lines = head.lines().skip(1).take_while(|line| !line.is_empty());
+    let mut found = lines
+        .filter_map(|line| line.split_once(':'))
+        .filter(|(key, _)| key.eq_ignore_ascii_case(name));
+    let (_, value) = found.next()?;
+    found.next().is_none().then_some(value.trim())
+}
+
+fn is_loopback_host(host: &str) -> bool {
+    let name = match host.rsplit_once(':') {
+        Some((name, port)) if port.parse::<u16>().is_ok() => name,
+        _ => host,
+    };
+    let address = name.trim_matches(['[', ']']).parse::<IpAddr>();
+    name.eq_ignore_ascii_case("localhost") || address.is_ok_and(|address| address.to_canonical().is_loopback())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn judge(address: &str, token: Option<&str>, headers: &str) -> Result<(), Refusal> {
+        let port = HttpPort {
+            address: address.parse().unwrap(),
+            token: token.map(|token| TokenHash::of(token.as_bytes())),
+        };
+        port.judge(&format!("GET /metrics HTTP/1.1\r\n{headers}\r\n\r\n"))
+    }
+
+    #[test]
+    fn loopback_answers_only_to_its_own_names() {
+        for host in ["localhost", "LocalHost:9400", "127.3.0.1:9400", "[::1]", "[::1]:9400"] {
+            assert_eq!(judge("127.0.0.1:1", None, &format!("host: {host}")), Ok(()), "{host}");
+        }
+        for headers in [
+            "Host: localhost.example.com",
+            "Host: 127.0.0.1.example.com:9400",
+            "Host: 0.0.0.0",
+            "X-Host: localhost",
+            "Host: localhost\r\nHost: example.com",
+            "\r\nHost: localhost",
+        ] {
+            assert_eq!(judge("[::1]:1", None, headers), Err(Refusal::ForeignHost), "{headers}");
+        }
+    }
+
+    #[test]
+    fn only_the_whole_token_opens_a_port_that_has_one() {
+        for address in ["127.0.0.1:1", "10.0.0.1:1"] {
+            let show = |value| {
+                judge(
+                    address,
+                    Some("secret"),
+                    &format!("Host: localhost\r\nAuthorization: {value}"),
+                )
+            };
+            assert_eq!(show("Bearer secret"), Ok(()));
+            for wrong in [
+                "",
+                "Bearer ",
+                "Bearer secre",
+                "Bearer secrets",
+                "Basic secret",
+                "secret",
+            ] {
+                assert_eq!(show(wrong), Err(Refusal::WrongToken), "{wrong}");
+            }
+        }
+    }
+}

@@ -20,6 +20,8 @@ enum Figure {
     Rate(Kind),
     /// Rate with TLS as a part of that over Unix sockets, at least.
     Tls,
+    /// Rate of an encrypted volume as a part of that of a plain one, at least.
+    Encrypted,
     /// Mean latency as a multiple of that of this peer, at most.
     Latency(Kind),
     /// Processor time of the whole machine per I/O in microseconds, at most.
@@ -51,6 +53,12 @@ const AIMS: &[Aim] = &[
     aim("randwrite-4k-qd64", Figure::Tls, 0.8),
     aim("randread-4k-qd64", Figure::Tls, 0.8),
     aim("seqread-order-qd8", Figure::Tls, 0.6),
+    aim("randwrite-4k-qd1", Figure::Encrypted, 0.85),
+    aim("randread-4k-qd1", Figure::Encrypted, 0.85),
+    aim("randwrite-4k-qd64", Figure::Encrypted, 0.85),
+    aim("randread-4k-qd64", Figure::Encrypted, 0.85),
+    aim("seqwrite-1m-qd8", Figure::Encrypted, 0.85),
+    aim("seqread-order-qd8", Figure::Encrypted, 0.85),
 ];
 
 /// The aims of the cases that were run, each with the median of the rounds and their lowest and highest.
@@ -79,6 +87,11 @@ pub fn table(samples: &[Sample]) -> String {
                 "rate of tls / cairn".to_string(),
                 true,
                 beside(Kind::CairnTls, |s| s.figures.iops.recip()),
+            ),
+            Figure::Encrypted => (
+                "rate of encrypted / cairn".to_string(),
+                true,
+                beside(Kind::CairnEncrypted, |s| s.figures.iops.recip()),
             ),
             Figure::Latency(peer) => (
                 format!("mean latency / {}", peer.name()),

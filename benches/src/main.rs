@@ -225,6 +225,9 @@ struct FioArguments {
     /// The `cairn` program of another build, measured as one more target: what a change gives.
     #[arg(long)]
     before: Option<PathBuf>,
+    /// Measure what an encrypted volume costs: short for `--targets cairn-encrypted,cairn`.
+    #[arg(long, conflicts_with = "targets")]
+    encrypt: bool,
     /// Also write all figures of all rounds to this file.
     #[arg(long)]
     json: Option<PathBuf>,
@@ -308,9 +311,11 @@ fn run_matrix(arguments: FioArguments) -> Result<(), String> {
     matrix::run(&MatrixOptions {
         rounds: arguments.rounds,
         runtime_s: arguments.runtime,
-        targets: match arguments.tls {
-            true => vec![Kind::CairnTls, Kind::Cairn],
-            false => arguments.targets,
+        targets: match (arguments.tls, arguments.encrypt) {
+            (true, true) => vec![Kind::CairnTls, Kind::CairnEncrypted, Kind::Cairn],
+            (true, false) => vec![Kind::CairnTls, Kind::Cairn],
+            (false, true) => vec![Kind::CairnEncrypted, Kind::Cairn],
+            (false, false) => arguments.targets,
         },
         cases: arguments.cases,
         size: arguments.size,

@@ -34,6 +34,8 @@ pub enum Kind {
     /// The same as `cairn`, a cluster of another build: what a change gives, within one run.
     #[value(skip)]
     CairnBefore,
+    /// The same as `cairn`, a cluster of its own, with an encrypted volume.
+    CairnEncrypted,
     /// A file opened with `O_DIRECT`, through io_uring. A write is not durable when answered.
     Raw,
     /// The same, each write durable when answered (`O_DSYNC`).
@@ -52,7 +54,7 @@ impl Kind {
     pub fn is_cairn(self) -> bool {
         matches!(
             self,
-            Kind::Cairn | Kind::CairnTls | Kind::CairnLibrary | Kind::CairnBefore
+            Kind::Cairn | Kind::CairnTls | Kind::CairnLibrary | Kind::CairnBefore | Kind::CairnEncrypted
         )
     }
 
@@ -63,6 +65,7 @@ impl Kind {
             Kind::CairnTls => "tls",
             Kind::CairnLibrary => "library",
             Kind::CairnBefore => "before",
+            Kind::CairnEncrypted => "encrypted",
             Kind::Raw => "raw",
             Kind::RawDsync => "raw-dsync",
             Kind::RawDsync3 => "3-dsync",
@@ -95,7 +98,7 @@ pub struct Up {
 /// Brings a target up in `dir`, with room for `size` bytes. `cairn` is the program, used where there is a cluster.
 pub fn bring_up(kind: Kind, dir: &Path, size: ByteSize, cairn: &Path) -> Result<Up, String> {
     match kind {
-        Kind::Cairn | Kind::CairnTls | Kind::CairnLibrary | Kind::CairnBefore => {
+        _ if kind.is_cairn() => {
             return bring_up_cairn(kind, dir, size, cairn);
         }
         Kind::Ceph => return bring_up_ceph(dir, size),
@@ -175,6 +178,9 @@ fn bring_up_cairn(kind: Kind, dir: &Path, size: ByteSize, cairn: &Path) -> Resul
         .device_size(&device_size(size).0.to_string());
     let dir = DevDir::new(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
     let cluster = Dev::start(options, dir).map_err(|error| error.to_string())?;
+    if kind == Kind::CairnEncrypted {
+        encrypt(&cluster, size)?;
+    }
     let mut roles = roles_of(&cluster);
     let mut library = None;
     if kind == Kind::CairnLibrary {
@@ -192,6 +198,24 @@ fn bring_up_cairn(kind: Kind, dir: &Path, size: ByteSize, cairn: &Path) -> Resul
         _ceph: None,
         _files: None,
     })
+}
+
+/// Replaces the cluster's empty volume by an encrypted one.
+fn encrypt(cluster: &Dev, size: ByteSize) -> Result<(), String> {
+    let size = size.0.to_string();
+    for args in [
+        ["volume", "delete", VOLUME, "--yes", "--force"],
+        ["volume", "create", VOLUME, &size, "--encrypt"],
+    ] {
+        let ran = cluster
+            .cairn(&args)
+            .output()
+            .map_err(|error| format!("cairn can't be run: {error}"))?;
+        if !ran.status.success() {
+            return Err(String::from_utf8_lossy(&ran.stderr).into_owned());
+        }
+    }
+    Ok(())
 }
 
 /// The processes of a cluster by what they do.

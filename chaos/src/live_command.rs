@@ -100,6 +100,8 @@ enum Story {
     Faults,
     /// Faults drawn at random, until the minutes are over
     Random,
+    /// Encrypted volumes get new key-encryption keys under load, twice or until the minutes are over
+    Rekey,
     /// Cuts of the power of everything
     Power,
     /// What operators do, at random, against a model
@@ -279,6 +281,7 @@ pub(crate) fn run(args: &LiveArgs) -> ExitCode {
         scenario: match args.scenario {
             Story::Faults | Story::Operators => Scenario::Faults,
             Story::Random => Scenario::Random,
+            Story::Rekey => Scenario::Rekey,
             Story::Power => Scenario::Power(args.cuts),
             Story::Garbage => Scenario::Garbage,
         },
@@ -305,6 +308,7 @@ pub(crate) fn outcome(
         name: name.to_string(),
         bytes: mib << 20,
         export,
+        kek: None,
     };
     let options = RunOptions {
         cluster,

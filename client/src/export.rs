@@ -11,9 +11,10 @@ pub use crate::driver::{Access, Died, Ended, Listen, ListenError, SocketAccess};
 use crate::core::ClientCore;
 use crate::driver::library::{StartError, start_client};
 use crate::driver::{Listener, Running, Settings};
+use crate::keys::Keks;
 
 /// What is served, and where.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct ExportConfig {
     /// Where to listen; at least one place.
     pub listen: Vec<Listen>,
@@ -25,6 +26,8 @@ pub struct ExportConfig {
     pub default_export: Option<String>,
     /// Whether writes are refused.
     pub read_only: bool,
+    /// Opens encrypted volumes.
+    pub keys: Keks,
     /// What the server says of itself to people who ask who holds a volume; at most 256 bytes.
     pub words: String,
     /// How long its thread looks for work before it sleeps, at the most; zero to sleep at once.
@@ -89,6 +92,7 @@ impl ExportServer {
             access: config.access,
             default_export: config.default_export,
             read_only: config.read_only,
+            keys: config.keys,
             node_id: 0,
             busy_poll: config.busy_poll,
         };

@@ -82,6 +82,7 @@ impl Cluster {
             },
             layer: Layer(0),
             checksum: ChecksumAlgorithm::Crc32,
+            encryption: Default::default(),
         };
         let open = Event::OpenVolume {
             volume: HANDLE,

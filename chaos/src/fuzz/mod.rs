@@ -7,13 +7,18 @@ mod mutate;
 mod store;
 mod targets;
 mod trust;
+mod wrapped_key;
 
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 /// Every target.
 pub fn targets() -> impl Iterator<Item = &'static Target> {
-    targets::TARGETS.iter().chain(&store::TARGETS).chain(trust::TARGETS)
+    targets::TARGETS
+        .iter()
+        .chain(&store::TARGETS)
+        .chain(trust::TARGETS)
+        .chain([&wrapped_key::TARGET])
 }
 
 use crate::rng::Rng;

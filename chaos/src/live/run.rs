@@ -44,6 +44,8 @@ pub struct VolumeOptions {
     pub bytes: u64,
     /// Which export serves it to guests.
     pub export: u8,
+    /// The name of its key-encryption key, if it is encrypted.
+    pub kek: Option<String>,
 }
 
 /// What a run begins with.
@@ -154,6 +156,9 @@ impl Run {
         }
         if options.has_proxies && !options.has_namespaces {
             run.put_proxies()?;
+        }
+        if options.volumes.iter().any(|volume| volume.kek.is_some()) {
+            super::rekey::add_kek(run.cluster.dir(), 0)?;
         }
         run.cluster.begin()?;
         for volume in &options.volumes {
@@ -330,7 +335,8 @@ impl Run {
 
     /// Creates a volume, without guests.
     pub fn create(&mut self, volume: &VolumeOptions) -> Result<Disk, Failure> {
-        let shown = self.cluster.create_volume(&volume.name, &volume.bytes.to_string())?;
+        let (size, kek) = (volume.bytes.to_string(), volume.kek.as_deref());
+        let shown = self.cluster.create_volume_under(&volume.name, &size, kek)?;
         let id = VolumeId(self.disks.len() as u64 + 1);
         let groups = shown["groups"]
             .as_u64()
@@ -361,6 +367,11 @@ impl Run {
             .filter(used)
             .map(|export| Part::Export(*export))
             .collect()
+    }
+
+    /// The names of its volumes.
+    pub fn disk_names(&self) -> Vec<String> {
+        self.disks.iter().map(|(disk, _)| disk.name.clone()).collect()
     }
 
     /// The volume of this name.

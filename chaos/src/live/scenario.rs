@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use super::foreign;
+use super::rekey;
 use super::report::{Failure, FailureKind, Table};
 use super::run::{Run, RunOptions};
 use super::scenarios::disk::power_cut as cut;
@@ -33,6 +34,8 @@ pub enum Scenario {
     Faults,
     /// Faults drawn at random.
     Random,
+    /// Encrypted volumes get a new key-encryption key again and again.
+    Rekey,
     /// So many cuts of the power of everything.
     Power(u64),
     /// Strangers at every socket, for as long as the plan says.
@@ -108,7 +111,10 @@ pub fn chosen(only: &[String]) -> Result<Vec<&'static Fault>, String> {
 }
 
 /// Runs it. When it fails everything is kept in the directory of the cluster.
-pub fn run(options: RunOptions, plan: &Plan) -> Outcome {
+pub fn run(mut options: RunOptions, plan: &Plan) -> Outcome {
+    if plan.scenario == Scenario::Rekey {
+        rekey::prepare(&mut options);
+    }
     let begun = Instant::now();
     let dir = options.cluster.dir.clone();
     let mut first_io = Vec::new();
@@ -180,6 +186,7 @@ fn play(run: &mut Run, plan: &Plan, begun: Instant, first_io: &mut Vec<Duration>
             run.step("garbage", Some(steps::PAUSE_MAX), |run| foreign::strangers(run, span))
                 .map(drop)
         }
+        Scenario::Rekey => rekey::play(run, is_over),
         Scenario::Power(cuts) => {
             for _ in 0..cuts {
                 power_cut(run, first_io)?;

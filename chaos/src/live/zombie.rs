@@ -30,6 +30,7 @@ fn disk(run: &mut Run) -> Result<Disk, Failure> {
     }
     run.add_place(NEW);
     run.create(&VolumeOptions {
+        kek: None,
         name: NAME.to_string(),
         bytes: BYTES,
         export: NEW,

@@ -37,6 +37,7 @@ const EXIT_PAUSE: Duration = Duration::from_millis(500);
 
 /// An entry of the schedule.
 #[derive(Debug)]
+#[allow(clippy::large_enum_variant, reason = "most events are of the large kind")]
 pub(super) enum Event {
     Net(NetEvent<Msg>),
     /// A disk operation has taken its time; of which run of the node's process.

@@ -17,16 +17,19 @@
 
 mod device;
 mod error;
+mod keys;
 mod sections;
 mod socket_mode;
 mod span;
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
 pub use device::{DeviceSection, WriteCache};
 pub use error::ConfigError;
+pub use keys::KeySection;
 pub use sections::{ClusterSection, ExportSection, MetaSection, NodeSection, ProcessSection};
 pub use socket_mode::SocketMode;
 pub use span::{ParseSpanError, Span};
@@ -57,6 +60,15 @@ pub struct Config {
     /// What every process of this file does: logs, metrics, its process id.
     #[serde(default, skip_serializing_if = "ProcessSection::is_empty")]
     pub process: ProcessSection,
+    /// The key-encryption keys of encrypted volumes, by name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub keys: BTreeMap<String, KeySection>,
+    /// A directory with a file `NAME.kek` for each such key that has no section.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kek_dir: Option<PathBuf>,
+    /// The file that it was loaded from, if that can be read again.
+    #[serde(skip)]
+    pub path: Option<PathBuf>,
 }
 
 impl Default for Config {
@@ -68,6 +80,9 @@ impl Default for Config {
             node: None,
             export: None,
             process: ProcessSection::default(),
+            keys: BTreeMap::new(),
+            kek_dir: None,
+            path: None,
         }
     }
 }
@@ -91,8 +106,9 @@ impl Config {
         }
         let text = std::fs::read_to_string(path).map_err(read)?;
         let mut config = Config::parse(path, &text)?;
-        let directory = std::path::absolute(path).map_err(read)?;
-        config.resolve(directory.parent().unwrap_or(Path::new("/")));
+        let absolute = std::path::absolute(path).map_err(read)?;
+        config.resolve(absolute.parent().unwrap_or(Path::new("/")));
+        config.path = path.is_file().then_some(absolute);
         Ok(config)
     }
 
@@ -136,6 +152,8 @@ impl Config {
         if let Some(export) = &mut self.export {
             export.nbd_unix.as_mut().map(resolve);
         }
+        self.kek_dir.as_mut().map(resolve);
+        self.keys.values_mut().for_each(|key| key.resolve(directory));
         self.process.log_file.as_mut().map(resolve);
         self.process.http_token_file.as_mut().map(resolve);
         self.process.pid_file.as_mut().map(resolve);
@@ -163,7 +181,10 @@ mod tests {
         let node = config.node.clone().unwrap();
         let paths = [dir.path().join("a.img"), PathBuf::from("/dev/sdx")];
         assert_eq!(node.devices, paths.map(DeviceSection::from));
-        assert_eq!(Config::parse(&path, &config.to_toml()).unwrap(), config);
+        assert_eq!(
+            Config::parse(&path, &config.to_toml()).unwrap(),
+            Config { path: None, ..config }
+        );
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
+use cairn_crypt::VolumeKey;
 use cairn_proto::capability::Capability;
 use cairn_proto::card::DeviceCard;
 use cairn_proto::checksum::ChecksumAlgorithm;
@@ -16,6 +17,7 @@ pub use cairn_proto::replication::{
 use cairn_proto::units::ByteSize;
 
 use crate::volume::api::{OpId, VolumeError, VolumeOp, VolumeReply};
+pub use crate::volume::crypt::Encryption;
 
 /// One attempt to connect, and the connection that comes of it. Chosen by the core, never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -92,6 +94,14 @@ pub enum Event {
         volume: VolumeHandle,
         /// Its size now.
         size: ByteSize,
+    },
+    /// The key of an encrypted volume that was opened without it. It comes before the answer of meta that needs it: a
+    /// grant, or the end of a probe.
+    Unlocked {
+        /// Of which volume.
+        volume: VolumeHandle,
+        /// The key that meta has committed.
+        key: VolumeKey,
     },
     /// Do this. Answered with exactly one [`Action::Reply`].
     Submit {
@@ -308,6 +318,8 @@ pub enum MetaError {
     NotFound(String),
     /// This client may not have it: the core does not ask again.
     Refused(String),
+    /// The volume is encrypted, and this client can't get its key: the core does not ask again.
+    KeyUnavailable(String),
 }
 
 impl fmt::Display for MetaError {
@@ -317,6 +329,7 @@ impl fmt::Display for MetaError {
             MetaError::Superseded(generation) => {
                 write!(f, "generation {generation} has taken the volume over")
             }
+            MetaError::KeyUnavailable(why) => f.write_str(why),
             MetaError::NotFound(why) | MetaError::Refused(why) => write!(f, "refused by the metadata servers: {why}"),
         }
     }
@@ -380,6 +393,8 @@ pub struct VolumeDescription {
     pub layer: Layer,
     /// How its block checksums are computed.
     pub checksum: ChecksumAlgorithm,
+    /// Whether it is encrypted, and with which key.
+    pub encryption: Encryption,
 }
 
 /// How far a volume's attachment is.

@@ -93,7 +93,9 @@ impl ClientCore {
                 let held = std::mem::take(&mut asking.held);
                 self.attached(handle, (grant, groups, devices), held);
             }
-            Err(MetaError::Refused(why) | MetaError::NotFound(why)) => self.refused(handle, why),
+            Err(MetaError::Refused(why) | MetaError::NotFound(why) | MetaError::KeyUnavailable(why)) => {
+                self.refused(handle, why)
+            }
             Err(MetaError::Superseded(seen)) => self.notice(handle, Notice::Fenced { seen }),
             Err(MetaError::Unreachable(_)) | Ok(_) => {
                 asking.retry_at = asking.backoff.next(self.now, &self.config.limits);
@@ -256,9 +258,7 @@ impl ClientCore {
             Ok(MetaReply::Configured(outcomes)) => MetaTold::Changed(outcomes),
             Err(MetaError::Superseded(generation)) => MetaTold::Superseded(generation),
             // The question may have been sent twice. That the second was refused does not say what became of the first.
-            Ok(_) | Err(MetaError::Unreachable(_) | MetaError::Refused(_) | MetaError::NotFound(_)) => {
-                MetaTold::Unreachable
-            }
+            Ok(_) | Err(_) => MetaTold::Unreachable,
         };
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
         if let Some(coordinator) = volume.coordinator() {

@@ -106,6 +106,12 @@ impl ClientCore {
             }
             Event::Rotated(key) => self.rotated(key),
             Event::Revoked(why) => self.revoked(&why),
+            Event::Unlocked { volume: handle, key } => {
+                if let Some(volume) = self.volumes.get_mut(&handle) {
+                    volume.layer.unlock(key);
+                    self.touched.insert(handle);
+                }
+            }
             Event::Submit { volume, op, request } => self.submit(volume, op, request, false),
             Event::Probe { volume, op, request } => self.submit(volume, op, request, true),
             Event::Meta(answer) => self.meta_answered(answer),

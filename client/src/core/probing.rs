@@ -24,6 +24,8 @@ impl ClientCore {
                 volume.phase = Phase::Probing(Box::new(Probing { probe, asked: None }));
             }
             (Phase::Probing(_), false) => self.attach_instead(handle),
+            // The key comes with the grant, and the layer starts no write without it.
+            (Phase::Idle, false) if volume.layer.lacks_key() => self.ask_attach(handle, VecDeque::new()),
             _ => {}
         }
     }
@@ -117,6 +119,7 @@ impl ClientCore {
             }
             // Asking for the attachment ends all operations with the reason of the refusal.
             Err(MetaError::NotFound(_) | MetaError::Refused(_)) => self.attach_instead(handle),
+            Err(MetaError::KeyUnavailable(why)) => self.refused(handle, why),
             // The probe asks again later.
             Ok(_) | Err(MetaError::Unreachable(_) | MetaError::Superseded(_)) => probe.not_told(),
         }

@@ -1,6 +1,7 @@
 //! A client against nodes that hold blocks in a map, and a driver that loses connections.
 
 mod deleted;
+mod encrypted;
 mod keys;
 mod lost;
 mod probes;
@@ -95,6 +96,7 @@ fn description() -> VolumeDescription {
         },
         layer: Layer(0),
         checksum: ChecksumAlgorithm::Crc32,
+        encryption: Default::default(),
     }
 }
 

@@ -42,7 +42,12 @@ pub(super) enum ClosingStep {
 impl Volume {
     pub(super) fn new(description: VolumeDescription, limits: &CoreLimits) -> Volume {
         Volume {
-            layer: VolumeLayer::new(description.id, description.size.0, limits.volume),
+            layer: VolumeLayer::new(
+                description.id,
+                description.size.0,
+                description.encryption.clone(),
+                limits.volume,
+            ),
             description,
             phase: Phase::Idle,
             is_repair: false,

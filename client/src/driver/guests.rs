@@ -435,6 +435,17 @@ impl<C: Core> Driver<C> {
         self.resumed.insert(key);
     }
 
+    /// Whether the asker of this ticket may open the volume. No other may have a key command run, or hear of a KEK.
+    pub(super) fn may_open(&mut self, ticket: usize, volume: &VolumeDescription) -> bool {
+        match self.asks.get(ticket) {
+            Some(&Asker::Guest { key, serial, .. }) => {
+                let guest = self.handshaking(key, serial);
+                guest.is_some_and(|guest| guest.pass.opens(&volume.name, Some(volume.id)))
+            }
+            asker => asker.is_some(),
+        }
+    }
+
     pub(super) fn guest_described(
         &mut self,
         key: usize,

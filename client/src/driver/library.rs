@@ -20,6 +20,7 @@ use super::{Core, Died, Ended, Listener, Running, Settings, start};
 use crate::core::ClientCore;
 use crate::core::api::{CoreConfig, VolumeDescription};
 use crate::core::limits::CoreLimits;
+use crate::keys::Keks;
 use crate::volume::api::{OP_BYTES_MAX, StatusExtent, VolumeError, VolumeOp, VolumeReply};
 
 /// How long a client waits at its start to hear whether its credential is refused.
@@ -86,13 +87,14 @@ pub(crate) async fn start_client<C: Core>(
         client,
         limits,
     });
-    let node_id = settings.node_id;
+    let (node_id, keys) = (settings.node_id, settings.keys.clone());
     let (running, questions) = start(core, meta.identity().clone(), settings, listeners).map_err(StartError::System)?;
     let identity = Identity {
         cluster,
         client,
         words,
         node_id,
+        keys,
     };
     answer_jobs(&meta, identity, questions.jobs, &questions.mailbox);
     let mut ended = running.ended.clone();
@@ -129,7 +131,16 @@ impl Client {
     /// # Errors
     /// The metadata servers refuse the credential, or the system gives no thread.
     pub async fn start(credential: &Credential, words: &str) -> Result<Client, StartError> {
+        Client::start_with_keys(credential, words, Keks::default()).await
+    }
+
+    /// Like [`start`](Self::start), for a client that can also open the volumes that are encrypted under these keys.
+    ///
+    /// # Errors
+    /// As [`start`](Self::start).
+    pub async fn start_with_keys(credential: &Credential, words: &str, keys: Keks) -> Result<Client, StartError> {
         let settings = Settings {
+            keys,
             busy_poll: BUSY_POLL_DEFAULT,
             ..Settings::default()
         };
@@ -147,7 +158,7 @@ impl Client {
     /// Opens a volume. Its attachment is taken at the first operation, from whoever has it then.
     ///
     /// # Errors
-    /// There is no such volume, or the metadata servers can't be asked.
+    /// There is no such volume, its key-encryption key is missing or wrong, or the metadata servers can't be asked.
     pub async fn open(&self, name: &str) -> Result<Volume, OpenError> {
         let (reply, answer) = oneshot::channel();
         let name = name.to_string();
@@ -157,9 +168,20 @@ impl Client {
             running: self.running.clone(),
             usage,
             description,
+            is_read_only: false,
             operations: Arc::new(Semaphore::new(LIBRARY_OPS_MAX)),
             bytes: Arc::new(Semaphore::new(LIBRARY_BYTES_MAX / LIBRARY_PERMIT_BYTES)),
         })
+    }
+
+    /// Opens a volume for reading, and takes it from no guest. A read beside a guest may see a write in progress.
+    ///
+    /// # Errors
+    /// As [`open`](Self::open).
+    pub async fn open_read_only(&self, name: &str) -> Result<Volume, OpenError> {
+        let mut volume = self.open(name).await?;
+        volume.is_read_only = true;
+        Ok(volume)
     }
 
     /// Ends the client in order: what is in flight ends, attachments are released. Other clones, and volumes, are of no
@@ -189,6 +211,7 @@ pub struct Volume {
     running: Arc<Running>,
     usage: Usage,
     description: VolumeDescription,
+    is_read_only: bool,
     operations: Arc<Semaphore>,
     bytes: Arc<Semaphore>,
 }
@@ -284,6 +307,13 @@ impl Volume {
         if payload > OP_BYTES_MAX as usize {
             return Err(VolumeError::Invalid("more than 32 MiB in one operation"));
         }
+        let only_reads = matches!(
+            op,
+            VolumeOp::Read { .. } | VolumeOp::BlockStatus { .. } | VolumeOp::Flush
+        );
+        if self.is_read_only && !only_reads {
+            return Err(VolumeError::Invalid("the volume was opened for reading only"));
+        }
         let shutdown = |_| VolumeError::Shutdown;
         let permits = [self.operations.clone().acquire_owned().await.map_err(shutdown)?, {
             let count = payload.div_ceil(LIBRARY_PERMIT_BYTES) as u32;
@@ -294,6 +324,7 @@ impl Volume {
         self.running.send(Command::Submit {
             user: self.usage.user,
             op,
+            is_probe: self.is_read_only,
             waiter,
         });
         answer.await.unwrap_or(Err(VolumeError::Shutdown))

@@ -5,11 +5,12 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use cairn_crypt::VolumeKey;
 use cairn_proto::ids::{Generation, VolumeId};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::meta::OpenError;
-use crate::core::api::{Advice, ConnId, MetaAnswer, MetaError, VolumeDescription};
+use crate::core::api::{Advice, ConnId, MetaAnswer, MetaError, VolumeDescription, VolumeHandle};
 use crate::volume::api::{VolumeError, VolumeOp, VolumeReply};
 
 /// A volume that the library has opened.
@@ -89,12 +90,19 @@ pub(super) enum Command {
     },
     /// An answer to [`Job::Core`](super::meta::Job::Core).
     Meta(MetaAnswer),
+    /// The same, with the key that the volume needs first.
+    MetaWithKey(MetaAnswer, VolumeHandle, VolumeKey),
     /// An answer to [`Job::Resolve`](super::meta::Job::Resolve).
     Resolved { conn: ConnId, addresses: Vec<SocketAddr> },
     /// Open a volume for the library.
     Open { name: String, reply: OpenReply },
     /// An operation of the library.
-    Submit { user: UserId, op: VolumeOp, waiter: Waiter },
+    Submit {
+        user: UserId,
+        op: VolumeOp,
+        is_probe: bool,
+        waiter: Waiter,
+    },
     /// The library closes a volume; answered when its attachment is released.
     Leave { user: UserId, reply: oneshot::Sender<()> },
     /// An answer to [`Job::Report`](super::meta::Job::Report).

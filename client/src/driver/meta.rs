@@ -19,12 +19,15 @@ use tokio::sync::{Semaphore, mpsc};
 
 use super::limits::{ADDRESSES_MAX, ATTACH_TRIES, META_CONCURRENCY_MAX, META_QUEUE_MAX, REPORTED_MEMBERS_MAX};
 use super::mailbox::{Command, Mailbox};
+use super::unlock::Unlocker;
 use crate::core::api::{
     Advice, AttachmentReport, ChangeOutcome, ConfigChange, ConnId, DeviceEntry, Grant, GroupConfig, GroupStatus,
     HeldVolume, MemberRole, MemberStatus, MetaAnswer, MetaError, MetaQuestion, MetaReply, MetaRequest, Move,
     VolumeDescription,
 };
+use crate::keys::Keks;
 use crate::nbd::limits::LISTED_EXPORTS_MAX;
+use crate::volume::crypt::{Draft, Encryption};
 
 /// Why a volume can't be opened.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -35,6 +38,8 @@ pub enum OpenError {
     Unreachable(String),
     /// They refused, or what they said makes no sense here.
     Refused(String),
+    /// The volume is encrypted, and its key-encryption key is missing or wrong.
+    KeyUnavailable(String),
     /// Too many volumes are open in this process.
     TooMany,
     /// The client is shutting down.
@@ -51,7 +56,7 @@ impl fmt::Display for OpenError {
                 )
             }
             OpenError::Unreachable(why) => write!(f, "the metadata servers can't be reached: {why}"),
-            OpenError::Refused(why) => f.write_str(why),
+            OpenError::Refused(why) | OpenError::KeyUnavailable(why) => f.write_str(why),
             OpenError::TooMany => {
                 f.write_str("too many volumes are open in this process: close some, or start another")
             }
@@ -66,6 +71,7 @@ impl From<MetaError> for OpenError {
     fn from(error: MetaError) -> OpenError {
         match error {
             MetaError::Unreachable(why) => OpenError::Unreachable(why),
+            MetaError::KeyUnavailable(why) => OpenError::KeyUnavailable(why),
             MetaError::Superseded(_) => OpenError::Refused(error.to_string()),
             MetaError::NotFound(why) | MetaError::Refused(why) => OpenError::Refused(why),
         }
@@ -83,8 +89,10 @@ pub(super) enum Job {
     },
     /// Which volumes are there?
     Catalogue { ticket: usize },
-    /// For the core.
-    Core(MetaRequest),
+    /// What is the key of this encrypted volume? Answered like [`Job::Describe`].
+    Unlock { ticket: usize, volume: VolumeDescription },
+    /// For the core, with the draft of an encrypted volume that has no key here yet.
+    Core(MetaRequest, Option<Arc<Draft>>),
     /// Where is a device whose addresses are names? Not meta's business, but as slow.
     Resolve { conn: ConnId, addresses: Vec<String> },
     /// Tell how volumes are.
@@ -93,15 +101,16 @@ pub(super) enum Job {
 
 /// Questions of different patience wait apart from each other. Without a metadata server those of the core take as long
 /// as a call may, and there are several for each volume; a device that is back is to be found all the same, and a
-/// volume that is open to be served to new connections.
-const LANES: usize = 3;
+/// volume that is open to be served to new connections. A silent key service must delay only the volumes that need it.
+const LANES: usize = 4;
 
 impl Job {
     fn lane(&self) -> usize {
         match self {
             Job::Resolve { .. } => 0,
             Job::Describe { .. } => 1,
-            Job::Catalogue { .. } | Job::Core(_) | Job::Report(_) => 2,
+            Job::Catalogue { .. } | Job::Core(..) | Job::Report(_) => 2,
+            Job::Unlock { .. } => 3,
         }
     }
 }
@@ -114,8 +123,8 @@ pub(super) type Jobs = [mpsc::Receiver<Job>; LANES];
 
 /// A bounded way for questions.
 pub(super) fn lanes() -> (Asked, Jobs) {
-    let [a, b, c] = [(); LANES].map(|()| mpsc::channel(META_QUEUE_MAX));
-    (Asked([a.0, b.0, c.0]), [a.1, b.1, c.1])
+    let [a, b, c, d] = [(); LANES].map(|()| mpsc::channel(META_QUEUE_MAX));
+    (Asked([a.0, b.0, c.0, d.0]), [a.1, b.1, c.1, d.1])
 }
 
 impl Asked {
@@ -139,6 +148,7 @@ pub(super) struct Identity {
     pub(super) words: String,
     /// Of repair workers: the node that they run on; else 0.
     pub(super) node_id: u64,
+    pub(super) keys: Keks,
 }
 
 /// Has jobs answered on the tokio runtime until the driver's thread has gone.
@@ -169,7 +179,17 @@ async fn answer_lane(
 }
 
 async fn answer(client: MetaClient, identity: &Identity, job: Job) -> Command {
+    let unlocker = Unlocker {
+        meta: &client,
+        keys: &identity.keys,
+        cluster: identity.cluster,
+        client: identity.client,
+    };
     match job {
+        Job::Unlock { ticket, volume } => Command::Described {
+            ticket,
+            answer: unlocker.open(volume).await,
+        },
         Job::Describe { ticket, name, deadline } => {
             let answer = describe(&client.with_deadline(deadline), &name).await;
             Command::Described { ticket, answer }
@@ -178,10 +198,20 @@ async fn answer(client: MetaClient, identity: &Identity, job: Job) -> Command {
             ticket,
             answer: catalogue(&client).await,
         },
-        Job::Core(request) => Command::Meta(MetaAnswer {
-            request: request.request,
-            result: ask(&client, identity, &request).await,
-        }),
+        Job::Core(asked, draft) => {
+            let result = ask(&client, identity, &asked).await;
+            let key = match (draft, &result) {
+                (Some(draft), Ok(reply)) => unlocker.key_for(asked.id, draft, reply).await,
+                _ => Ok(None),
+            };
+            let request = asked.request;
+            let answer = |result| MetaAnswer { request, result };
+            match key {
+                Ok(None) => Command::Meta(answer(result)),
+                Ok(Some(key)) => Command::MetaWithKey(answer(result), asked.volume, key),
+                Err(error) => Command::Meta(answer(Err(error))),
+            }
+        }
         Job::Report(reports) => Command::Advice(report(&client, identity.node_id, &reports).await),
         Job::Resolve { conn, addresses } => Command::Resolved {
             conn,
@@ -555,6 +585,10 @@ fn description(volume: &v1::Volume) -> Result<VolumeDescription, MetaError> {
             min_copies_one: volume.min_copies_one,
         },
         layer: Layer(volume.layer),
+        encryption: match volume.key.clone() {
+            Some(key) => Encryption::Locked(Arc::new(key.into())),
+            None => Encryption::None,
+        },
         checksum: match volume.checksum_algorithm {
             1 => ChecksumAlgorithm::Crc32,
             _ => return Err(nonsense("checksum algorithm")),
@@ -568,7 +602,7 @@ fn nonsense(what: &str) -> MetaError {
     ))
 }
 
-fn failed(error: ClientError) -> MetaError {
+pub(super) fn failed(error: ClientError) -> MetaError {
     use Code::{Busy, Internal, MemberChangePending, NotLeader, NotReady, Timeout, Unreachable};
     match error.code {
         // `Internal`: that one server has failed, or a newer one says what this version does not know. Neither is a
@@ -673,6 +707,7 @@ mod tests {
             client: ClientId([1; 16]),
             words: String::new(),
             node_id: 0,
+            keys: Keks::default(),
         };
         let generation = Generation::new(5).unwrap();
         let key = ClusterKey([3; 32]);
@@ -744,6 +779,7 @@ mod tests {
             client: ClientId([1; 16]),
             words: String::new(),
             node_id: 0,
+            keys: Keks::default(),
         };
         let poll = mio::Poll::new().unwrap();
         let waker = mio::Waker::new(poll.registry(), mio::Token(0)).unwrap();

@@ -7,7 +7,7 @@
 //! channel, and answered through a mailbox that wakes the thread.
 //!
 //! Reading order: `thread` (the loop), `guests` and `devices` (the two kinds of connections), `volumes` (who uses
-//! which), `meta` and `mailbox` (the other threads), [`library`] (the public face).
+//! which), `meta`, `unlock` and `mailbox` (the other threads), [`library`] (the public face).
 
 pub mod library;
 pub mod limits;
@@ -24,6 +24,7 @@ mod meta;
 mod metrics;
 mod socket;
 mod thread;
+mod unlock;
 mod volumes;
 
 use std::fmt;

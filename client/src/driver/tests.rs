@@ -126,6 +126,7 @@ impl Core for TestCore {
             }
             Event::Rotated(_) => "rotated".to_string(),
             Event::Revoked(_) => "revoked".to_string(),
+            Event::Unlocked { .. } => "unlocked".to_string(),
             Event::Grown { size, .. } => format!("grown {}", size.0),
             Event::Meta(answer) => format!("meta {}", answer.request.0),
             Event::RepairVolume { description, .. } => format!("repair {}", description.name),
@@ -187,6 +188,7 @@ fn description(name: &str) -> Option<VolumeDescription> {
         },
         layer: Layer(0),
         checksum: ChecksumAlgorithm::Crc32,
+        encryption: Default::default(),
     })
 }
 
@@ -304,7 +306,7 @@ fn play_meta(mut jobs: mpsc::Receiver<Job>, mailbox: &Mailbox, shared: &Mutex<Sh
                 conn,
                 addresses: Vec::new(),
             },
-            Job::Core(_) | Job::Report(_) => continue,
+            Job::Core(..) | Job::Report(_) | Job::Unlock { .. } => continue,
         };
         mailbox.send(command);
     }

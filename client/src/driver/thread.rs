@@ -28,8 +28,10 @@ use super::metrics::{Kind, Metrics};
 use super::socket::Calls;
 use super::volumes::{User, Volumes};
 use crate::core::api::{Action, ConnId, Event, MetaAnswer, MetaError, Notice, VolumeDescription, VolumeHandle};
+use crate::keys::Keks;
 use crate::nbd::RequestToken;
 use crate::volume::api::{OpId, VolumeError, VolumeOp, VolumeReply};
+use crate::volume::crypt::Encryption;
 
 /// The token of the mailbox's waker; sockets come after it.
 pub(super) const WAKER: Token = Token(0);
@@ -45,6 +47,8 @@ pub(crate) struct Settings {
     pub(crate) default_export: Option<String>,
     /// Whether writes are refused.
     pub(crate) read_only: bool,
+    /// Opens encrypted volumes.
+    pub(crate) keys: Keks,
     /// Of a repair worker: the node that it runs on; else 0.
     pub(crate) node_id: u64,
     /// How long the thread looks for work before it sleeps, at the most; zero to sleep at once.
@@ -389,7 +393,8 @@ impl<C: Core> Driver<C> {
             Action::Reply { op, result, .. } => self.reply(op, result),
             Action::Meta(request) => {
                 let id = request.request;
-                if let Err(error) = self.ask(Job::Core(request)) {
+                let draft = self.volumes.draft_of(request.volume);
+                if let Err(error) = self.ask(Job::Core(request, draft)) {
                     let result = Err(error);
                     self.core
                         .handle(self.now, Event::Meta(MetaAnswer { request: id, result }));
@@ -438,6 +443,12 @@ impl<C: Core> Driver<C> {
 
     fn obey(&mut self, command: Command) {
         match command {
+            Command::Described {
+                ticket,
+                answer: Ok(volume),
+            } if matches!(volume.encryption, Encryption::Locked(_)) && self.may_open(ticket, &volume) => {
+                self.unlock(ticket, volume);
+            }
             Command::Described { ticket, answer } => match self.asks.try_remove(ticket) {
                 Some(Asker::Guest { key, serial, name }) => self.guest_described(key, serial, &name, answer),
                 Some(Asker::Library { name, reply }) => self.library_described(&name, answer, reply),
@@ -453,10 +464,22 @@ impl<C: Core> Driver<C> {
                 self.follow_identity();
                 self.core.handle(self.now, Event::Meta(answer));
             }
+            Command::MetaWithKey(answer, volume, key) => {
+                self.volumes.unlock(volume, &key);
+                self.core.handle(self.now, Event::Unlocked { volume, key });
+                self.obey(Command::Meta(answer));
+            }
             Command::Resolved { conn, addresses } => self.resolved(conn, addresses),
             Command::Open { name, reply } => self.open(name, reply),
-            Command::Submit { user, op, waiter } => match self.volumes.handle_of_user(User::Library(user)) {
-                Some(volume) if self.phase == Phase::Running => self.submit(volume, op, false, Origin::Library(waiter)),
+            Command::Submit {
+                user,
+                op,
+                is_probe,
+                waiter,
+            } => match self.volumes.handle_of_user(User::Library(user)) {
+                Some(volume) if self.phase == Phase::Running => {
+                    self.submit(volume, op, is_probe, Origin::Library(waiter))
+                }
                 _ => waiter.tell(Err(VolumeError::Shutdown)),
             },
             Command::Advice(advice) => self.core.handle(self.now, Event::Advice(advice)),
@@ -538,6 +561,19 @@ impl<C: Core> Driver<C> {
             let answer = Err(error.into());
             self.mailbox.send(Command::Described { ticket, answer });
         }
+    }
+
+    /// Adds the key to the description of an encrypted volume. If the volume is open, that needs no KEK.
+    fn unlock(&mut self, ticket: usize, mut volume: VolumeDescription) {
+        let answer = if let Some(key) = self.volumes.key_of(volume.id) {
+            volume.encryption = Encryption::Unlocked(key);
+            Ok(volume)
+        } else if let Err(error) = self.ask(Job::Unlock { ticket, volume }) {
+            Err(error.into())
+        } else {
+            return;
+        };
+        self.obey(Command::Described { ticket, answer });
     }
 
     fn library_described(&mut self, name: &str, answer: Result<VolumeDescription, OpenError>, reply: OpenReply) {

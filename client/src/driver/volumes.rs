@@ -1,8 +1,10 @@
 //! The open volumes of one driver and who uses them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
+use cairn_crypt::VolumeKey;
 use cairn_proto::ids::VolumeId;
 use slab::Slab;
 use tokio::sync::oneshot;
@@ -11,6 +13,7 @@ use super::limits::{DESCRIBE_AGAIN_DEADLINE, DESCRIBE_DEADLINE, VOLUMES_MAX};
 use super::mailbox::{OpenReply, Usage, UserId};
 use super::meta::OpenError;
 use crate::core::api::{Event, VolumeDescription, VolumeHandle};
+use crate::volume::crypt::{Draft, Encryption};
 
 /// Who uses a volume.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -74,6 +77,30 @@ impl Volumes {
         let mut entries = self.entries.iter().map(|(_, entry)| entry);
         let entry = entries.find(|entry| entry.handle == handle);
         entry.map_or("(closed)", |entry| &entry.description.name)
+    }
+
+    /// The key of an open, encrypted volume.
+    pub(super) fn key_of(&self, id: VolumeId) -> Option<VolumeKey> {
+        match &self.entries[*self.by_id.get(&id)?].description.encryption {
+            Encryption::Unlocked(key) => Some(key.clone()),
+            _ => None,
+        }
+    }
+
+    /// The draft of an encrypted volume that has no key here yet.
+    pub(super) fn draft_of(&self, handle: VolumeHandle) -> Option<Arc<Draft>> {
+        let (_, entry) = self.entries.iter().find(|(_, entry)| entry.handle == handle)?;
+        match &entry.description.encryption {
+            Encryption::Drafted(draft) => Some(draft.clone()),
+            _ => None,
+        }
+    }
+
+    /// Replaces the draft of a volume by the key that meta has committed.
+    pub(super) fn unlock(&mut self, handle: VolumeHandle, key: &VolumeKey) {
+        if let Some((_, entry)) = self.entries.iter_mut().find(|(_, entry)| entry.handle == handle) {
+            entry.description.encryption = Encryption::Unlocked(key.clone());
+        }
     }
 
     /// Short when there is an answer already: an open volume is served with all metadata servers down.

@@ -4,9 +4,10 @@
 //! overlap run one after the other. A piece that writes a part of a block reads the block first, and writes all of it
 //! (rule 15).
 //!
-//! Reading order: [`api`] (the seam to exports), `piece` (splitting), `order` (overlaps), then this file.
+//! Reading order: [`api`] (the seam to exports), `piece` (splitting), `order` (overlaps), this file, [`crypt`].
 
 pub mod api;
+pub mod crypt;
 pub mod limits;
 mod order;
 mod piece;
@@ -14,6 +15,7 @@ mod piece;
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use cairn_crypt::VolumeKey;
 use cairn_proto::block::Content;
 use cairn_proto::buffer::BlockBuf;
 use cairn_proto::checksum::range_checksums;
@@ -24,6 +26,7 @@ use cairn_proto::units::BlockRange;
 use slab::Slab;
 
 use self::api::{OP_BYTES_MAX, OpId, STATUS_EXTENTS_MAX, StatusExtent, VolumeError, VolumeOp, VolumeReply};
+use self::crypt::Encryption;
 use self::limits::{STATUS_CHUNKS_MAX, VolumeLimits};
 use self::order::Order;
 use self::piece::{Span, Work};
@@ -45,6 +48,9 @@ pub struct VolumeLayer {
     volume: VolumeId,
     size: u64,
     limits: VolumeLimits,
+    encryption: Encryption,
+    /// Pieces that wait for the volume's key before they write.
+    keyless: Vec<PieceKey>,
     /// Operations without a permit, in order.
     waiting: VecDeque<(OpId, VolumeOp)>,
     ops: Slab<Op>,
@@ -111,11 +117,13 @@ enum Part {
 
 impl VolumeLayer {
     /// A volume of so many bytes.
-    pub fn new(volume: VolumeId, size: u64, limits: VolumeLimits) -> VolumeLayer {
+    pub fn new(volume: VolumeId, size: u64, encryption: Encryption, limits: VolumeLimits) -> VolumeLayer {
         VolumeLayer {
             volume,
             size,
             limits,
+            encryption,
+            keyless: Vec::new(),
             waiting: VecDeque::new(),
             ops: Slab::new(),
             unsplit: VecDeque::new(),
@@ -136,6 +144,26 @@ impl VolumeLayer {
     /// The size of the volume in bytes.
     pub fn size(&self) -> u64 {
         self.size
+    }
+
+    /// Whether the volume is encrypted, and writes wait for [`unlock`](Self::unlock).
+    pub fn lacks_key(&self) -> bool {
+        self.encryption.lacks_key()
+    }
+
+    /// Takes the key that meta has committed, and starts the writes that waited for it.
+    pub fn unlock(&mut self, key: VolumeKey) {
+        assert!(
+            self.encryption != Encryption::None,
+            "volume {} is not encrypted",
+            self.volume
+        );
+        self.encryption = Encryption::Unlocked(key);
+        for piece in std::mem::take(&mut self.keyless) {
+            self.write_piece(piece);
+        }
+        self.pump();
+        self.admit();
     }
 
     /// Operations without a reply.
@@ -186,11 +214,20 @@ impl VolumeLayer {
     }
 
     /// The coordinator has ended an operation.
-    pub fn done(&mut self, token: OpToken, result: Result<Outcome, OpError>) {
+    pub fn done(&mut self, token: OpToken, mut result: Result<Outcome, OpError>) {
         // A layer that was closed has answered everybody, and knows no parts.
         let Some(part) = self.parts.try_remove(token.0 as usize) else {
             return;
         };
+        if !matches!(self.encryption, Encryption::None)
+            && let Ok(Outcome::Read(read)) = &mut result
+        {
+            let range = match part {
+                Part::Whole(piece) => self.pieces[piece.0].span.blocks(),
+                Part::Before(_, block) => block,
+            };
+            result = self.encryption.decrypt(range, read).and(result);
+        }
         match (part, result) {
             (Part::Whole(piece), Ok(outcome)) => self.piece_done(piece, outcome),
             (Part::Before(piece, block), Ok(Outcome::Read(read))) => self.before_read(piece, block, &read),
@@ -218,6 +255,7 @@ impl VolumeLayer {
         self.closed = Some(error.clone());
         self.parts.clear();
         self.pieces.clear();
+        self.keyless.clear();
         self.unsplit.clear();
         self.order = Order::default();
         self.op_bytes = 0;
@@ -396,6 +434,9 @@ impl VolumeLayer {
 
     /// Writes a piece, merged with what its partial blocks held.
     fn write_piece(&mut self, key: PieceKey) {
+        if self.lacks_key() {
+            return self.keyless.push(key);
+        }
         let piece = &self.pieces[key.0];
         let op = &self.ops[piece.op.0];
         let (span, range) = (piece.span, piece.span.blocks());
@@ -405,12 +446,7 @@ impl VolumeLayer {
                 let from = (span.offset - op.start) as usize;
                 let own = data.slice(from..from + span.length as usize);
                 let bytes = if is_partial { merge(piece, Some(&own)) } else { own };
-                let checksums = range_checksums(self.volume, range, &bytes);
-                Operation::Write {
-                    range,
-                    bytes,
-                    checksums,
-                }
+                self.write_of(range, bytes)
             }
             Work::Zero | Work::Discard if is_partial => {
                 if piece.before.iter().all(|(_, before)| before.is_none()) {
@@ -418,18 +454,24 @@ impl VolumeLayer {
                     return self.end_piece(key, None);
                 }
                 let bytes = merge(piece, None);
-                let checksums = range_checksums(self.volume, range, &bytes);
-                Operation::Write {
-                    range,
-                    bytes,
-                    checksums,
-                }
+                self.write_of(range, bytes)
             }
             Work::Zero => Operation::Zero { range },
             Work::Discard => Operation::Discard { range },
             Work::Read | Work::Status => unreachable!("not a write"),
         };
         self.start(Part::Whole(key), operation);
+    }
+
+    /// The write of whole blocks. Checksums cover what devices store, so that they find damage without a key.
+    fn write_of(&self, range: BlockRange, plain: Bytes) -> Operation {
+        let bytes = self.encryption.encrypt(range, plain);
+        let checksums = range_checksums(self.volume, range, &bytes);
+        Operation::Write {
+            range,
+            bytes,
+            checksums,
+        }
     }
 
     /// A partial block was read, so it is known what the piece must keep of it.

@@ -104,7 +104,7 @@ struct Bench {
 impl Bench {
     fn new(limits: VolumeLimits) -> Bench {
         Bench {
-            layer: VolumeLayer::new(VolumeId(1), SIZE, limits),
+            layer: VolumeLayer::new(VolumeId(1), SIZE, Encryption::None, limits),
             blocks: Blocks::default(),
             replies: BTreeMap::new(),
         }
@@ -286,14 +286,22 @@ fn status_tells_holes_from_data_and_starts_where_it_was_asked() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(64))]
+    #![proptest_config(ProptestConfig::with_cases(128))]
     #[test]
     fn the_bytes_are_those_of_the_operations_one_after_the_other(
         ops in prop::collection::vec((0u8..4, 0u64..64, 1u64..40, any::<u8>()), 1..24),
         order in prop::collection::vec(0usize..16, 1..8),
+        // An encrypted volume gets its key after so many operations.
+        key_after in prop::option::of(0u64..8),
     ) {
         let base = CHUNK_BYTES - 16 * 512;
         let mut bench = Bench::new(VolumeLimits::DEFAULT);
+        let key = VolumeKey::new(&std::array::from_fn(|at| at as u8));
+        let key_after = key_after.map(|op| op.min(ops.len() as u64 - 1));
+        if key_after.is_some() {
+            let stored = crypt::StoredKey { kek: "a".into(), wrapped: Vec::new() };
+            bench.layer.encryption = Encryption::Locked(stored.into());
+        }
         let mut model = vec![0u8; 128 * 512];
         for ((kind, sector, sectors, fill), op) in ops.into_iter().zip(0..) {
             let (at, length) = (sector as usize * 512, sectors as usize * 512);
@@ -312,6 +320,11 @@ proptest! {
                 bench.layer.repeat();
                 bench.poll();
             }
+            if key_after == Some(op) {
+                prop_assert!(bench.blocks.held.is_empty());
+                bench.layer.unlock(key.clone());
+                bench.poll();
+            }
         }
         bench.run(&order);
         prop_assert!(bench.replies.values().all(|reply| matches!(reply, Ok(VolumeReply::Done))));
@@ -319,5 +332,14 @@ proptest! {
         prop_assert_eq!(bench.layer.operations(), 0);
         let read = bench.read(base + 512, 127 * 512);
         prop_assert_eq!(&read[..], &model[512..]);
+        for (plain, number) in model.as_chunks().0.iter().zip(base / BLOCK_BYTES as u64..) {
+            let mut expected = *plain;
+            if key_after.is_some() {
+                key.encrypt(number, plain, &mut expected);
+            }
+            if let Some(Some(stored)) = bench.blocks.held.get(&number) {
+                prop_assert_eq!(&stored[..], &expected[..]);
+            }
+        }
     }
 }

@@ -12,6 +12,7 @@ mod cli;
 mod damage;
 mod dev;
 mod doors;
+mod encrypt;
 mod example;
 mod export;
 mod faults;

@@ -677,8 +677,14 @@ impl Cluster {
 
     /// Creates a volume.
     pub fn create_volume(&self, name: &str, size: &str) -> Result<Value, ClusterError> {
+        self.create_volume_under(name, size, None)
+    }
+
+    /// The same; with a key-encryption key the volume is encrypted.
+    pub fn create_volume_under(&self, name: &str, size: &str, kek: Option<&str>) -> Result<Value, ClusterError> {
         let said = wait_for(READY_BOUND, || {
             let mut args = vec!["volume", "create", name, size];
+            args.extend(kek.into_iter().flat_map(|kek| ["--encrypt", "--kek", kek]));
             if !self.racks.is_empty() {
                 args.extend(["--spread", "rack"]);
             }

@@ -82,6 +82,8 @@ impl Outcome {
 /// What guests are made of.
 pub struct Guest {
     files: PathBuf,
+    modules: Vec<&'static str>,
+    programs: Vec<PathBuf>,
     scratch: tempfile::TempDir,
 }
 
@@ -107,7 +109,25 @@ impl Guest {
             return None;
         }
         let scratch = tempfile::tempdir().expect("a temporary directory can be made");
-        Some(Guest { files, scratch })
+        let programs = HOST_PROGRAMS.map(|name| tools::find(name).expect("found before"));
+        Some(Guest {
+            files,
+            modules: MODULES.into(),
+            programs: programs.into(),
+            scratch,
+        })
+    }
+
+    /// Puts a program of this machine into the guest's `/sbin`, with its libraries.
+    pub fn add_program(&mut self, program: PathBuf) {
+        self.programs.push(program);
+    }
+
+    /// Has the guest load more modules, in this order. If one is missing, see [`tools::skip`].
+    pub fn add_modules(&mut self, modules: &[&'static str]) -> bool {
+        self.modules.extend(modules);
+        let is_there = |name: &&str| self.files.join(format!("modules/{name}.ko")).is_file();
+        modules.iter().all(is_there) || tools::skip(&format!("needs the modules {modules:?}: run .ci/fetch-guest"))
     }
 
     /// Boots with the disk at `uri`, runs the scenario (a shell script with `say`, `must` and `kernel_complaints` at
@@ -165,8 +185,8 @@ impl Guest {
         archive.file("/init", true, INIT.as_bytes());
         archive.file("/scenario", false, scenario.as_bytes());
         archive.file("/bin/busybox", true, &read(&self.files.join("busybox")));
-        archive.file("/modules/order", false, MODULES.join("\n").as_bytes());
-        for module in MODULES {
+        archive.file("/modules/order", false, self.modules.join("\n").as_bytes());
+        for module in &self.modules {
             let name = format!("{module}.ko");
             archive.file(
                 &format!("/modules/{name}"),
@@ -175,10 +195,10 @@ impl Guest {
             );
         }
         let mut libraries = std::collections::BTreeSet::new();
-        for name in HOST_PROGRAMS {
-            let program = tools::find(name).expect("found before");
-            archive.file(&format!("/sbin/{name}"), true, &read(&program));
-            libraries.extend(libraries_of(&program));
+        for program in &self.programs {
+            let name = program.file_name().expect("a program is a file").display();
+            archive.file(&format!("/sbin/{name}"), true, &read(program));
+            libraries.extend(libraries_of(program));
         }
         for library in libraries {
             archive.file(&library, true, &read(Path::new(&library)));

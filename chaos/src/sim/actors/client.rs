@@ -529,5 +529,6 @@ fn describe_volume(placed: &Placed) -> VolumeDescription {
         quorums: placed.volume.quorums(),
         layer: *layer,
         checksum: *checksum,
+        encryption: Default::default(),
     }
 }

@@ -53,6 +53,7 @@ impl Ctx<'_> {
 
 /// What happens to a process.
 #[derive(Clone, Debug)]
+#[allow(clippy::large_enum_variant, reason = "most inputs are of the large kind")]
 pub enum Input {
     /// The network brings something.
     Net(Delivery<Msg>),

@@ -56,13 +56,19 @@ pub(crate) const PROBES_MAX: usize = 16;
 pub(crate) const LOG_FOLLOW_INTERVAL: Duration = Duration::from_millis(100);
 /// How often `cairn events --follow` asks.
 pub(crate) const EVENTS_INTERVAL: Duration = Duration::from_secs(1);
+/// Bytes that `cairn volume copy` reads and writes at once.
+pub(crate) const COPY_PIECE_BYTES: u32 = 1 << 20;
+/// Pieces that it copies at a time.
+pub(crate) const COPY_PIECES_MAX: usize = 16;
+/// How long it waits for one read or write.
+pub(crate) const COPY_IO_BOUND: Duration = Duration::from_secs(120);
 /// Events that are shown unless told otherwise.
 pub(crate) const EVENTS_SHOWN: u32 = 50;
 /// Repairs that `cairn status` shows to people at the most.
 pub(crate) const REPAIRS_SHOWN_MAX: usize = 20;
 /// How often `cairn dev` says what it waits for.
 pub(crate) const PATIENCE_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a device that is in use is waited for: who had it may just be ending.
+/// How long a device or volume that is in use is waited for: who had it may just be ending.
 pub(crate) const IN_USE_PATIENCE: Duration = Duration::from_secs(2);
 /// How often a long look at a device says how far it is: on a terminal, and in a log.
 pub(crate) const PROGRESS_INTERVAL_TERMINAL: Duration = Duration::from_millis(100);

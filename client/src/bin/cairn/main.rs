@@ -80,6 +80,7 @@ fn run(cli: &Cli) -> Result<(), Failure> {
         Command::Access(command) => commands::access::run(global, command),
         Command::Status(args) => commands::status::run(global, args),
         Command::Events(args) => commands::events::run(global, args),
+        Command::Key(command) => commands::key::run(global, command),
         Command::Completion(args) => commands::completion::run(args),
         Command::Dev(args) => dev::run(global, args),
         Command::Meta(args) => match &args.command {

@@ -4,7 +4,7 @@ use super::*;
 
 impl Bench {
     /// Another client has written to the first block, and holds the volume.
-    fn held_by_another() -> Bench {
+    pub(super) fn held_by_another() -> Bench {
         let mut bench = Bench::new();
         bench.write(1, 0);
         let mut theirs = Bench::new();
@@ -14,7 +14,7 @@ impl Bench {
         theirs
     }
 
-    fn probe(&mut self, op: u64, offset: u64) {
+    pub(super) fn probe(&mut self, op: u64, offset: u64) {
         let length = BLOCK_BYTES as u32;
         self.tell(Event::Probe {
             volume: V,
@@ -37,7 +37,7 @@ impl Bench {
     }
 
     #[track_caller]
-    fn assert_read(&self, op: u64, byte: u8) {
+    pub(super) fn assert_read(&self, op: u64, byte: u8) {
         match &self.replies[&OpId(op)] {
             Ok(VolumeReply::Read(pieces)) => assert_eq!(pieces.concat(), [byte; BLOCK_BYTES]),
             other => panic!("{other:?}"),

@@ -167,7 +167,7 @@ fn a_volume_lives_from_its_creation_to_its_deletion() {
     assert!(text.contains("`demo`"), "{text}");
     assert_eq!(
         cluster.succeeds(&["volume", "list"]),
-        "NAME   SIZE  COPIES  USED BY\ndemo  1 GiB       3  -\n"
+        "NAME   SIZE  COPIES  KEY  USED BY\ndemo  1 GiB       3  -    -\n"
     );
     let shown = cluster.succeeds(&["volume", "show", "demo"]);
     for words in [
@@ -198,7 +198,7 @@ fn a_volume_lives_from_its_creation_to_its_deletion() {
     );
     assert_eq!(
         cluster.succeeds(&["volume", "delete", "demo", "--yes"]),
-        "deleted volume demo\n"
+        "deleted volume demo\nIt was not encrypted: its data stays readable on the devices until it is overwritten.\n"
     );
     for args in [
         ["volume", "show", "demo"].as_slice(),

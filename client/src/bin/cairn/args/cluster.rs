@@ -7,7 +7,7 @@ use cairn_proto::units::ByteSize;
 use cairn_trust::Role;
 use clap::{Args, Subcommand, ValueEnum};
 
-use super::{FormatDevice, InspectDevice, host_port};
+use super::{CopyVolume, Encrypt, FormatDevice, InspectDevice, RekeyVolume, host_port};
 use crate::limits::EVENTS_SHOWN;
 
 #[derive(Subcommand, Debug)]
@@ -21,6 +21,10 @@ pub(crate) enum VolumeCommand {
     Show(ShowVolume),
     /// Make a volume larger
     Grow(GrowVolume),
+    /// Make a new volume with the content of another one
+    Copy(CopyVolume),
+    /// Put an encrypted volume under another key-encryption key
+    Rekey(RekeyVolume),
     /// Delete a volume and all its data
     #[command(visible_alias = "rm")]
     Delete(DeleteVolume),
@@ -45,6 +49,8 @@ pub(crate) struct CreateVolume {
     /// Go on writing when a single copy is left: no wait, and no second copy of what is written then
     #[arg(long)]
     pub(crate) allow_single_copy: bool,
+    #[command(flatten)]
+    pub(crate) encrypt: Encrypt,
     /// How far apart the copies must stand at least
     #[arg(long, value_enum, default_value_t = SpreadArg::Host)]
     pub(crate) spread: SpreadArg,

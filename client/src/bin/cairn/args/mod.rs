@@ -3,6 +3,7 @@
 mod access;
 mod cluster;
 mod device;
+mod encrypt;
 mod process;
 
 use std::path::PathBuf;
@@ -15,6 +16,7 @@ pub(crate) use cluster::{
     ScrubNode, ShowNode, ShowVolume, SpreadArg, Status, UndrainNode, VolumeCommand,
 };
 pub(crate) use device::{FormatDevice, InspectDevice};
+pub(crate) use encrypt::{CopyVolume, DEFAULT_KEK, Encrypt, KeyCommand, RekeyVolume};
 pub(crate) use process::{Dev, Export, Meta, Node, Process, Socket, VolumeSpec};
 
 const AFTER_HELP: &str = "\
@@ -29,7 +31,7 @@ Exit codes:
   3  not found: no such volume, node or device
   4  exists already
   5  unreachable: no metadata server, or no majority of them, answered in time
-  6  refused as things are now: in use, too few devices, not confirmed
+  6  refused as things are now: in use, too few devices, not confirmed, a missing key
   7  occupied: a port, a socket or a directory is in use by another process
   8  unhealthy: `cairn status --check` found problems
   9  damaged: `cairn node inspect` found damage on a device
@@ -78,7 +80,7 @@ pub(crate) struct Global {
 #[derive(Subcommand, Debug)]
 pub(crate) enum Command {
     Dev(Dev),
-    /// Create, list, show, grow and delete volumes
+    /// Create, list, show, grow, copy, rekey and delete volumes
     #[command(subcommand)]
     Volume(VolumeCommand),
     Node(Node),
@@ -89,6 +91,9 @@ pub(crate) enum Command {
     Events(Events),
     Meta(Meta),
     Export(Export),
+    /// Make keys for encrypted volumes
+    #[command(subcommand)]
+    Key(KeyCommand),
     Completion(Completion),
 }
 

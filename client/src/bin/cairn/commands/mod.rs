@@ -2,10 +2,12 @@
 
 pub(crate) mod access;
 pub(crate) mod completion;
+mod copy;
 pub(crate) mod device;
 pub(crate) mod drain;
 pub(crate) mod events;
 pub(crate) mod health;
+pub(crate) mod key;
 pub(crate) mod meta;
 pub(crate) mod node;
 pub(crate) mod status;

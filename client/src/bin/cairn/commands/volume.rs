@@ -16,8 +16,8 @@ use serde::Serialize;
 
 use super::health::{self, HealthRecord};
 use super::{ago, block_on, device_id, since, uuid_text};
-use crate::args::{CreateVolume, DeleteVolume, Global, GrowVolume, ShowVolume, SpreadArg, VolumeCommand};
-use crate::context::meta_client;
+use crate::args::{CreateVolume, DeleteVolume, Global, GrowVolume, RekeyVolume, ShowVolume, SpreadArg, VolumeCommand};
+use crate::context::{command_config, meta_client};
 use crate::failure::Failure;
 use crate::limits::LIST_PAGE;
 use crate::output::{self, Table, confirm};
@@ -30,6 +30,8 @@ pub(crate) fn run(global: &Global, command: &VolumeCommand) -> Result<(), Failur
             VolumeCommand::List => list(global, &meta).await,
             VolumeCommand::Show(args) => show(global, &meta, args).await,
             VolumeCommand::Grow(args) => grow(global, &meta, args).await,
+            VolumeCommand::Copy(args) => super::copy::run(global, &meta, args).await,
+            VolumeCommand::Rekey(args) => rekey(global, &meta, args).await,
             VolumeCommand::Delete(args) => delete(global, &meta, args).await,
         }
     })
@@ -37,7 +39,7 @@ pub(crate) fn run(global: &Global, command: &VolumeCommand) -> Result<(), Failur
 
 /// A volume, for programs.
 #[derive(Serialize, Clone, PartialEq, Eq, Debug)]
-struct VolumeRecord {
+pub(super) struct VolumeRecord {
     id: u64,
     name: String,
     tenant: Option<String>,
@@ -45,6 +47,7 @@ struct VolumeRecord {
     copies: u32,
     write_quorum: u32,
     allow_single_copy: bool,
+    kek: Option<String>,
     groups: u32,
     generation: u32,
     holder: Option<HolderRecord>,
@@ -93,6 +96,7 @@ impl From<v1::Volume> for VolumeRecord {
             copies: volume.replicas,
             write_quorum: volume.write_quorum,
             allow_single_copy: volume.min_copies_one,
+            kek: volume.key.map(|key| key.kek),
             groups: volume.group_count,
             generation: volume.generation,
             holder: volume.holder.map(|holder| HolderRecord {
@@ -113,10 +117,29 @@ impl VolumeRecord {
         ByteSize(self.size_bytes).to_string()
     }
 
+    /// Whether it is encrypted, in words.
+    pub(super) fn encryption(&self) -> String {
+        match &self.kek {
+            Some(kek) => format!("encrypted under the key `{kek}`"),
+            None => "not encrypted".to_string(),
+        }
+    }
+
     fn used_by(&self) -> String {
         match &self.holder {
             Some(holder) => holder.address.clone(),
             None => "-".to_string(),
+        }
+    }
+}
+
+impl From<SpreadArg> for v1::Spread {
+    fn from(spread: SpreadArg) -> v1::Spread {
+        match spread {
+            SpreadArg::Device => v1::Spread::Device,
+            SpreadArg::Host => v1::Spread::Host,
+            SpreadArg::Rack => v1::Spread::Rack,
+            SpreadArg::Room => v1::Spread::Room,
         }
     }
 }
@@ -129,7 +152,7 @@ fn by_name(name: &str) -> Option<v1::VolumeSelector> {
 }
 
 /// The volume of an answer, which always has one.
-fn present(volume: Option<v1::Volume>) -> Result<v1::Volume, Failure> {
+pub(super) fn present(volume: Option<v1::Volume>) -> Result<v1::Volume, Failure> {
     volume.ok_or_else(|| Failure::failed("the metadata server's answer lacks the volume: is it of another version?"))
 }
 
@@ -157,20 +180,20 @@ async fn create(global: &Global, meta: &MetaClient, args: &CreateVolume) -> Resu
         tenant: args.tenant.clone().unwrap_or_default(),
         write_quorum: args.write_quorum.unwrap_or(0),
         min_copies_one: args.allow_single_copy,
-        spread: match args.spread {
-            SpreadArg::Device => v1::Spread::Device,
-            SpreadArg::Host => v1::Spread::Host,
-            SpreadArg::Rack => v1::Spread::Rack,
-            SpreadArg::Room => v1::Spread::Room,
-        } as i32,
+        spread: v1::Spread::from(args.spread).into(),
+        kek: args.encrypt.kek(None),
         ..create_request(&args.name, args.size, args.copies)
     };
     let answer = meta.create_volume(request).await;
     let answer = answer.map_err(|error| failed(meta, format!("create volume `{}`", args.name), &error))?;
     let volume = VolumeRecord::from(present(answer.volume)?);
     output::show(global.json, &volume, || {
+        let encryption = match volume.kek {
+            Some(_) => format!(", {}", volume.encryption()),
+            None => String::new(),
+        };
         format!(
-            "created volume {} ({}, {} copies)\n",
+            "created volume {} ({}, {} copies{encryption})\n",
             volume.name,
             volume.size(),
             volume.copies
@@ -214,12 +237,13 @@ fn table(volumes: &[VolumeRecord]) -> String {
     if volumes.is_empty() {
         return "there is no volume: `cairn volume create NAME SIZE` makes one\n".to_string();
     }
-    let mut table = Table::new(&["NAME", "SIZE", "COPIES", "USED BY"]).right(&[1, 2]);
+    let mut table = Table::new(&["NAME", "SIZE", "COPIES", "KEY", "USED BY"]).right(&[1, 2]);
     for volume in volumes {
         table.row([
             volume.name.clone(),
             volume.size(),
             volume.copies.to_string(),
+            volume.kek.as_deref().unwrap_or("-").to_string(),
             volume.used_by(),
         ]);
     }
@@ -298,6 +322,7 @@ fn describe(volume: &VolumeRecord, groups: &[GroupRecord], health: Option<&Healt
         table.row(["tenant", tenant]);
     }
     table.row(["size", &volume.size()]);
+    table.row(["data", &volume.encryption()]);
     let single = if volume.allow_single_copy {
         ", goes on with one"
     } else {
@@ -374,6 +399,26 @@ async fn grow(global: &Global, meta: &MetaClient, args: &GrowVolume) -> Result<(
     })
 }
 
+async fn rekey(global: &Global, meta: &MetaClient, args: &RekeyVolume) -> Result<(), Failure> {
+    let keys = command_config(global)?.keks();
+    let failed = |error| failed(meta, format!("rekey volume `{}`", args.name), &error);
+    let before = present(
+        meta.get_volume(by_name_request(&args.name))
+            .await
+            .map_err(failed)?
+            .volume,
+    )?;
+    let volume = keys.rekey(meta, VolumeId(before.id), &args.kek).await;
+    let volume = VolumeRecord::from(volume.map_err(failed)?);
+    output::show(global.json, &volume, || {
+        let mut text = format!("volume {} is {} now\n", volume.name, volume.encryption());
+        if let Some(old) = before.key.map(|key| key.kek).filter(|old| *old != args.kek) {
+            text += &format!("Keep the key `{old}` until a backup of the metadata has this change.\n");
+        }
+        text
+    })
+}
+
 async fn delete(global: &Global, meta: &MetaClient, args: &DeleteVolume) -> Result<(), Failure> {
     // Looked up first: nobody should confirm what does not exist, and the size may remind of something.
     let doing = || format!("delete volume `{}`", args.name);
@@ -394,10 +439,16 @@ async fn delete(global: &Global, meta: &MetaClient, args: &DeleteVolume) -> Resu
     let answer = meta.delete_volume(request).await;
     let answer = answer.map_err(|error| failed(meta, doing(), &error))?;
     let volume = VolumeRecord::from(present(answer.volume)?);
-    output::show(global.json, &volume, || format!("deleted volume {}\n", volume.name))
+    output::show(global.json, &volume, || {
+        let rest = match &volume.kek {
+            Some(kek) => format!("What remains of it on the devices can be read only with the key `{kek}`."),
+            None => "It was not encrypted: its data stays readable on the devices until it is overwritten.".to_string(),
+        };
+        format!("deleted volume {}\n{rest}\n", volume.name)
+    })
 }
 
-fn failed(meta: &MetaClient, doing: String, error: &ClientError) -> Failure {
+pub(super) fn failed(meta: &MetaClient, doing: String, error: &ClientError) -> Failure {
     Failure::of_meta(&doing, &meta.endpoints(), error)
 }
 
@@ -432,9 +483,9 @@ mod tests {
     fn volumes_are_a_table_for_people() {
         assert_eq!(
             table(&[volume("demo", None), volume("a", Some("export on host-1"))]),
-            "NAME    SIZE  COPIES  USED BY\n\
-             demo  10 GiB       3  -\n\
-             a     10 GiB       3  export on host-1\n"
+            "NAME    SIZE  COPIES  KEY  USED BY\n\
+             demo  10 GiB       3  -    -\n\
+             a     10 GiB       3  -    export on host-1\n"
         );
         assert!(table(&[]).contains("cairn volume create"));
     }
@@ -445,7 +496,7 @@ mod tests {
         assert_eq!(
             json,
             "{\"id\":7,\"name\":\"demo\",\"size_bytes\":10737418240,\"copies\":3,\"write_quorum\":2,\
-             \"allow_single_copy\":false,\"groups\":1,\"generation\":4,\"holder\":{\
+             \"allow_single_copy\":false,\"kek\":null,\"groups\":1,\"generation\":4,\"holder\":{\
              \"client_id\":\"abababab-abab-abab-abab-abababababab\",\"address\":\"here\",\"generation\":4,\
              \"since_unix_ms\":1,\"repair_worker\":false},\"created_unix_ms\":1}"
         );

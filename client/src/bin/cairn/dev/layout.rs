@@ -102,7 +102,13 @@ impl Layout {
 
     /// Makes the directories, for this user alone: the cluster key, the sockets and the guests' data lie there.
     pub(crate) fn create(&self) -> Result<(), Failure> {
-        for dir in [self.dir.clone(), self.sub("run"), self.sub("log"), self.sub("conf")] {
+        for dir in [
+            self.dir.clone(),
+            self.sub("run"),
+            self.sub("log"),
+            self.sub("conf"),
+            self.keks(),
+        ] {
             let make = DirBuilder::new().recursive(true).mode(0o700).create(&dir);
             make.map_err(|error| {
                 Failure::failed(format!("can't make the directory {}: {error}", dir.display()))
@@ -157,6 +163,11 @@ impl Layout {
     /// What is remembered from one start to the next.
     pub(crate) fn state(&self) -> PathBuf {
         self.sub("dev.toml")
+    }
+
+    /// The key-encryption keys of encrypted volumes.
+    pub(crate) fn keks(&self) -> PathBuf {
+        self.sub("keys")
     }
 
     /// Locked while a `cairn dev` uses the directory.

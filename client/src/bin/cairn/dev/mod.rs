@@ -73,6 +73,11 @@ pub(crate) fn run(global: &Global, args: &Dev) -> Result<(), Failure> {
     if memory.was_ready() && args.device_size.is_some() {
         say!("--device-size is for new devices only; those that exist stay as they are");
     }
+    // Only for a new cluster: a key that its user has destroyed must not come back as another one.
+    let kek = layout.keks().join(format!("{}.kek", crate::args::DEFAULT_KEK));
+    if !memory.was_ready() && !kek.exists() {
+        crate::commands::key::create(&kek)?;
+    }
     let wishes = Wishes {
         device_size: args.device_size.unwrap_or(DEVICE_SIZE),
         nbd_tcp: args.nbd_tcp,

@@ -53,6 +53,7 @@ pub(crate) fn write_configs(layout: &Layout, memory: &Memory, wishes: &Wishes) -
             meta: memory.meta_addresses(),
             credential: Some(layout.credential(OPERATOR)),
         },
+        kek_dir: Some(layout.keks()),
         ..Config::default()
     };
     for part in parts {

@@ -317,11 +317,15 @@ fn note(last_error: &Mutex<String>, volume: &str, error: &dyn Display) {
     }
 }
 
-/// Whether the volume has answered; if not, it was deleted.
+/// Whether the volume has answered; if not, it was deleted, or its key is missing.
 async fn until_it_answers(socket: &Path, meta: &MetaClient, volume: &str, last_error: &Mutex<String>) -> bool {
     while let Err(error) = read_first_block(socket, volume).await {
         note(last_error, volume, &error);
-        if matches!(error, ProbeError::Refused(_)) {
+        if let ProbeError::Refused(words) = &error {
+            if words.ends_with(&format!("({})", Code::KeyUnavailable.as_str())) {
+                say!("{words}");
+                return false;
+            }
             let look = meta.get_volume(volume::by_name_request(volume)).await;
             if look.is_err_and(|error| error.code == Code::VolumeNotFound) {
                 return false;

@@ -135,6 +135,7 @@ fn export_config(args: &Export, config: &Config, settings: &Settings) -> Result<
         only,
         access,
         default_export,
+        keys: config.keks(),
         read_only: args.read_only || section.read_only,
         words: format!(
             "cairn export on {} (process {})",

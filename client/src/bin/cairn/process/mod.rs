@@ -146,7 +146,7 @@ pub(crate) fn required<T>(value: Option<T>, what: &str, flag: &str, key: &str) -
 }
 
 /// The name of this host; `localhost` where the system does not tell.
-fn host_name() -> String {
+pub(crate) fn host_name() -> String {
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     match name.trim() {
         "" => "localhost".to_string(),

@@ -1,0 +1,138 @@
+//! The moments between a grant and its key, step by step, against a real metadata server.
+
+use cairn_meta::config::MetaConfig;
+use cairn_proto::limits::BLOCK_BYTES;
+use cairn_trust::Role::{Hypervisor, Meta, Node, Operator};
+use tokio::net::TcpListener;
+
+use super::*;
+use crate::keys::{Kek, KekSource};
+
+const ID: VolumeId = VolumeId(1);
+
+/// One encrypted volume without a key, and two hosts with credentials of their own.
+struct Cluster {
+    hosts: [MetaClient; 2],
+    keys: Keks,
+    _dir: tempfile::TempDir,
+}
+
+impl Cluster {
+    async fn start() -> Cluster {
+        let dir = tempfile::tempdir().unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let listen = listener.local_addr().unwrap();
+        let mut founding = cairn_meta::Founding::new(1, &listen.to_string()).unwrap();
+        let credential = founding.principal("h0", &[Meta, Node, Operator], &[]).unwrap();
+        let hosts = [&credential, &founding.principal("h1", &[Hypervisor], &[]).unwrap()].map(MetaClient::of);
+        founding.store(&dir.path().join("meta")).unwrap();
+        let config = MetaConfig {
+            id: None,
+            dir: dir.path().join("meta"),
+            listen,
+            advertise: String::new(),
+            join: None,
+            credential,
+            audit_log: None,
+            metrics_listen: None,
+            heal: Default::default(),
+        };
+        tokio::spawn(cairn_meta::run_on(listener, config, std::future::pending()));
+        let node = v1::RegisterNodeRequest {
+            name: "h0".to_string(),
+            run_id: vec![1; 16],
+            devices: vec![v1::RegisterDevice {
+                id: Some(v1::DeviceId {
+                    uuid: vec![1; 16],
+                    incarnation: 1,
+                }),
+                addresses: vec!["127.0.0.1:1".to_string()],
+                capacity_bytes: 1 << 40,
+                ..Default::default()
+            }],
+            feature_level: 1,
+            ..Default::default()
+        };
+        hosts[0].register_node(node).await.unwrap();
+        let volume = v1::CreateVolumeRequest {
+            name: "v".to_string(),
+            size_bytes: 1 << 20,
+            replicas: 1,
+            kek: Some("a".to_string()),
+            ..Default::default()
+        };
+        hosts[0].create_volume(volume).await.unwrap();
+        let keys = Keks::from_iter(["a", "b"].map(|name| (name, KekSource::Given(Kek(cairn_trust::random())))));
+        Cluster { hosts, keys, _dir: dir }
+    }
+
+    /// A host that has opened the volume.
+    async fn host(&self, number: u8) -> (Unlocker<'_>, Arc<Draft>) {
+        let meta = &self.hosts[usize::from(number)];
+        let host = Unlocker {
+            meta,
+            keys: &self.keys,
+            cluster: meta.identity().cluster(),
+            client: ClientId([number; 16]),
+        };
+        let draft = host.keeper(ID, "v").draft("a").await.unwrap();
+        (host, Arc::new(draft))
+    }
+}
+
+async fn attach(host: &Unlocker<'_>) -> Generation {
+    let request = v1::AttachRequest {
+        volume: by_id(ID),
+        client_id: host.client.0.to_vec(),
+        force: true,
+        ..Default::default()
+    };
+    Generation::new(host.meta.attach(request).await.unwrap().generation).unwrap()
+}
+
+/// Equal for equal keys.
+fn sample(key: &VolumeKey) -> Vec<u8> {
+    let mut out = [0; BLOCK_BYTES];
+    key.encrypt(0, &[0; BLOCK_BYTES], &mut out);
+    out[..16].to_vec()
+}
+
+#[tokio::test]
+async fn after_a_lost_answer_the_holder_gets_the_same_key_even_across_a_rekey() {
+    let cluster = Cluster::start().await;
+    let (host, draft) = cluster.host(1).await;
+    for rekey in [false, false, true] {
+        if rekey {
+            cluster.keys.rekey(&cluster.hosts[0], ID, "b").await.unwrap();
+        }
+        // The host forgets each result, and begins again with a new grant.
+        let key = host.granted(ID, draft.clone(), attach(&host).await).await.unwrap();
+        assert_eq!(sample(&key), sample(&draft.key));
+    }
+}
+
+#[tokio::test]
+async fn a_holder_that_is_overtaken_before_its_key_is_stored_gets_none() {
+    let cluster = Cluster::start().await;
+    let ((slow, slow_draft), (fast, fast_draft)) = (cluster.host(1).await, cluster.host(0).await);
+    let (first, second) = (attach(&slow).await, attach(&slow).await);
+    let by_itself = slow.granted(ID, slow_draft.clone(), first).await;
+    assert!(matches!(by_itself, Err(MetaError::Unreachable(_))), "{by_itself:?}");
+    let third = attach(&fast).await;
+    assert_eq!(
+        slow.granted(ID, slow_draft.clone(), second).await,
+        Err(MetaError::Superseded(third))
+    );
+    fast.granted(ID, fast_draft.clone(), third).await.unwrap();
+    let key = slow.granted(ID, slow_draft.clone(), attach(&slow).await).await.unwrap();
+    assert_eq!(sample(&key), sample(&fast_draft.key));
+
+    // A holder that has lost its KEK gives the volume back.
+    let keyless = Unlocker {
+        keys: &Keks::default(),
+        ..slow
+    };
+    let refused = keyless.granted(ID, slow_draft, attach(&keyless).await).await;
+    assert!(matches!(refused, Err(MetaError::KeyUnavailable(_))), "{refused:?}");
+    assert_eq!(get_volume(fast.meta, ID).await.unwrap().holder, None);
+}

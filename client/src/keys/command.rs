@@ -1,0 +1,120 @@
+//! Key commands: programs that wrap and unwrap for Cairn, with a KMS or a TPM behind them.
+//!
+//! A command reads one line of JSON, prints one JSON object, and ends. It shares this process's standard error. Errors
+//! never quote its answer, which may have a key in it.
+
+use std::io;
+use std::process::{ExitStatus, Stdio};
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use cairn_crypt::{Kek, TICKET_BYTES_MAX};
+use rustix::process::{Pid, Signal, kill_process_group};
+use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::process::{Child, Command};
+use zeroize::Zeroizing;
+
+use super::limits::{ANSWER_BYTES_MAX, COMMAND_DEADLINE};
+
+/// Has the command wrap `secret` under its key `name`. Returns the ticket for [`unwrap`].
+pub(super) async fn wrap(line: &[String], name: &str, secret: &Kek) -> Result<String, String> {
+    let key = Zeroizing::new(BASE64.encode(&secret.0));
+    let name = json!(name).to_string();
+    let request = Zeroizing::new([r#"{"op":"wrap","kek":"#, &name, r#","key":""#, &key, "\"}\n"].concat());
+    let answer = run(line, &request, COMMAND_DEADLINE).await?;
+    match field(&answer, "wrapped") {
+        Some(ticket) if (1..=TICKET_BYTES_MAX).contains(&ticket.len()) => Ok(ticket.to_string()),
+        _ => Err(format!(
+            "its command must print JSON with `wrapped`, a text of 1 to {TICKET_BYTES_MAX} bytes"
+        )),
+    }
+}
+
+/// Has the command return the secret for which it gave this ticket.
+pub(super) async fn unwrap(line: &[String], name: &str, ticket: &str) -> Result<Kek, String> {
+    let request = format!("{}\n", json!({ "op": "unwrap", "kek": name, "wrapped": ticket }));
+    let answer = run(line, &request, COMMAND_DEADLINE).await?;
+    let mut secret = Kek(Zeroizing::default());
+    match field(&answer, "key").map(|key| BASE64.decode_slice(&key, &mut *secret.0)) {
+        Some(Ok(bytes)) if bytes == secret.0.len() => Ok(secret),
+        _ => Err("its command must print JSON with `key`, 32 bytes in base64".to_string()),
+    }
+}
+
+fn field(answer: &[u8], name: &str) -> Option<Zeroizing<String>> {
+    match serde_json::from_slice::<Value>(answer).ok()?.get_mut(name)?.take() {
+        Value::String(text) => Some(Zeroizing::new(text)),
+        _ => None,
+    }
+}
+
+/// Runs the command, and returns what it has printed.
+async fn run(line: &[String], request: &str, deadline: Duration) -> Result<Zeroizing<Vec<u8>>, String> {
+    let (program, arguments) = line.split_first().ok_or("its `command` is empty: name a program")?;
+    let mut command = Command::new(program);
+    command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped());
+    let child = command.process_group(0).spawn();
+    let mut running = Running(child.map_err(|error| format!("can't run {program}: {error}"))?);
+    // A buffer that grows would leave copies of the secret behind.
+    let mut answer = Zeroizing::new(Vec::with_capacity(2 * ANSWER_BYTES_MAX));
+    match tokio::time::timeout(deadline, running.talk(request, &mut answer)).await {
+        Ok(Ok(status)) if status.success() => Ok(answer),
+        Ok(Ok(status)) => Err(format!("{program} has failed with {status}; see its standard error")),
+        Ok(Err(error)) => Err(format!("can't read the answer of {program}: {error}")),
+        Err(_) => Err(format!(
+            "{program} has not answered within {deadline:?}: check its key service"
+        )),
+    }
+}
+
+/// A command that leads its own process group. If it is dropped before its end, the whole group is killed.
+struct Running(Child);
+
+impl Running {
+    async fn talk(&mut self, request: &str, answer: &mut Vec<u8>) -> io::Result<ExitStatus> {
+        let mut input = self.0.stdin.take().expect("it is a pipe");
+        // If the command has ended without reading, its status says more than this error.
+        let _ = input.write_all(request.as_bytes()).await;
+        drop(input);
+        let output = self.0.stdout.take().expect("it is a pipe");
+        if output.take(ANSWER_BYTES_MAX as u64 + 1).read_to_end(answer).await? > ANSWER_BYTES_MAX {
+            return Err(io::Error::other(format!("it has more than {ANSWER_BYTES_MAX} bytes")));
+        }
+        self.0.wait().await
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        // A child has an id only until it was waited for, so the id can't be another process's.
+        if let Some(group) = self.0.id().and_then(|id| Pid::from_raw(id.cast_signed())) {
+            let _ = kill_process_group(group, Signal::KILL);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_silent_key_command_is_given_up() {
+        let line = ["sleep", "600"].map(String::from);
+        let words = run(&line, "", Duration::from_millis(50)).await.unwrap_err();
+        assert!(words.starts_with("sleep has not answered within 50ms"), "{words}");
+    }
+
+    #[tokio::test]
+    async fn a_key_command_that_is_given_up_ends_with_its_children() {
+        let mut command = Command::new("sh");
+        command.args(["-c", "sleep 120 & echo; wait"]).stdout(Stdio::piped());
+        let mut running = Running(command.process_group(0).spawn().unwrap());
+        let mut output = running.0.stdout.take().unwrap();
+        output.read_u8().await.unwrap();
+        drop(running);
+        let closed = tokio::time::timeout(Duration::from_secs(60), output.read_u8()).await;
+        assert_eq!(closed.unwrap().unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
+    }
+}

@@ -1,0 +1,289 @@
+//! Key-encryption keys (KEKs): where a client finds them, and how it wraps the keys of volumes with them.
+//!
+//! Give [`Keks`] to [`Client::start_with_keys`](crate::Client::start_with_keys). `guide/encrypt.md` is the page
+//! for users; [`cairn_crypt`] has the invariants and formats.
+
+mod command;
+pub mod limits;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+pub use cairn_crypt::Kek;
+use cairn_crypt::{Owner, VolumeKey, Wrapping};
+use cairn_meta::client::{ClientError, MetaClient};
+use cairn_proto::control::{Code, v1};
+use cairn_proto::ids::VolumeId;
+use cairn_trust::{random, secret_file};
+
+use self::limits::STORE_TRIES;
+use crate::volume::crypt::{Draft, StoredKey};
+
+/// Where one KEK is.
+#[derive(Clone, Debug)]
+pub enum KekSource {
+    /// In memory.
+    Given(Kek),
+    /// In a file of 64 hexadecimal digits that other users can't read. The file is read at each use.
+    File(PathBuf),
+    /// Behind a program, with its arguments. `guide/encrypt.md` says what the program reads and answers.
+    Command(Vec<String>),
+}
+
+type Lookup = dyn Fn(&str) -> Result<Option<KekSource>, String> + Send + Sync;
+
+/// The KEKs of a client, by name. The default has none. Collect them from pairs of a name and a [`KekSource`].
+#[derive(Clone)]
+pub struct Keks(Arc<Lookup>);
+
+impl Keks {
+    /// Calls `lookup` with the name each time a KEK is needed, so KEKs can come and go while the client
+    /// runs. `lookup` may block. Its error is shown to people.
+    pub fn new(lookup: impl Fn(&str) -> Result<Option<KekSource>, String> + Send + Sync + 'static) -> Keks {
+        Keks(Arc::new(lookup))
+    }
+
+    /// Wraps the key of a volume under the KEK named `kek`, and returns the volume. It touches no data, and guests
+    /// notice nothing. It needs the old and the new KEK.
+    ///
+    /// # Errors
+    /// [`Code::KeyUnavailable`] if a KEK is missing or wrong; else what the metadata servers say.
+    pub async fn rekey(&self, meta: &MetaClient, volume: VolumeId, kek: &str) -> Result<v1::Volume, ClientError> {
+        let cluster = meta.identity().cluster();
+        let mut tries = 1;
+        loop {
+            let seen = get_volume(meta, volume).await?;
+            let keeper = self.keeper(Owner { cluster, volume }, &seen.name);
+            let keyless = StoredKey {
+                kek: kek.to_string(),
+                wrapped: Vec::new(),
+            };
+            let new = match seen.key.clone().map(StoredKey::from) {
+                // Meta refuses this, and says why.
+                None => keyless,
+                // The draft only shows that the new KEK works.
+                Some(old) if old.wrapped.is_empty() => keeper.draft(kek).await.map(|_| keyless)?,
+                Some(old) => keeper.wrap(&keeper.open(&old).await?, kek).await?,
+            };
+            let request = v1::RekeyVolumeRequest {
+                volume: by_id(volume),
+                old: seen.key,
+                new: Some(new.into()),
+            };
+            match meta.rekey_volume(request).await {
+                Err(error) if error.code == Code::StaleKey && tries < STORE_TRIES => tries += 1,
+                answer => return Ok(answer?.volume.unwrap_or_default()),
+            }
+        }
+    }
+
+    pub(crate) fn keeper<'a>(&'a self, owner: Owner, name: &'a str) -> Keeper<'a> {
+        Keeper {
+            keys: self,
+            owner,
+            name,
+        }
+    }
+
+    async fn find(&self, kek: &str) -> Result<Found, String> {
+        let (lookup, kek) = (self.0.clone(), kek.to_string());
+        let found = tokio::task::spawn_blocking(move || match lookup(&kek)? {
+            None => Err(format!(
+                "add [keys.{kek}] with its `file` or `command` to the configuration"
+            )),
+            Some(KekSource::Given(kek)) => Ok(Found::Kek(kek)),
+            Some(KekSource::File(path)) => read(&path).map(Found::Kek),
+            Some(KekSource::Command(line)) => Ok(Found::Command(line)),
+        });
+        found.await.map_err(|error| error.to_string())?
+    }
+}
+
+impl Default for Keks {
+    fn default() -> Keks {
+        Keks::new(|_| Ok(None))
+    }
+}
+
+impl<N: Into<String>> FromIterator<(N, KekSource)> for Keks {
+    fn from_iter<I: IntoIterator<Item = (N, KekSource)>>(pairs: I) -> Keks {
+        let keks: BTreeMap<String, KekSource> = pairs.into_iter().map(|(name, kek)| (name.into(), kek)).collect();
+        Keks::new(move |name| Ok(keks.get(name).cloned()))
+    }
+}
+
+impl fmt::Debug for Keks {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Keks").finish_non_exhaustive()
+    }
+}
+
+/// A KEK that is ready for use.
+enum Found {
+    Kek(Kek),
+    Command(Vec<String>),
+}
+
+fn read(path: &Path) -> Result<Kek, String> {
+    let text = secret_file::read(path).map_err(|error| error.to_string())?;
+    Kek::from_hex(&text).ok_or_else(|| format!("{} must have 64 hexadecimal digits: check the path", path.display()))
+}
+
+/// Wraps and unwraps the key of one volume. All its errors have [`Code::KeyUnavailable`].
+pub(crate) struct Keeper<'a> {
+    keys: &'a Keks,
+    owner: Owner,
+    /// The volume's name, for errors.
+    name: &'a str,
+}
+
+impl Keeper<'_> {
+    /// Draws a key, and wraps it.
+    pub(crate) async fn draft(&self, kek: &str) -> Result<Draft, ClientError> {
+        let key = VolumeKey::new(&random());
+        let stored = self.wrap(&key, kek).await?;
+        Ok(Draft { key, stored })
+    }
+
+    /// Unwraps a key.
+    pub(crate) async fn open(&self, stored: &StoredKey) -> Result<VolumeKey, ClientError> {
+        let opened = self.try_open(stored).await;
+        opened.map_err(|why| self.unavailable(&stored.kek, &why))
+    }
+
+    async fn wrap(&self, key: &VolumeKey, name: &str) -> Result<StoredKey, ClientError> {
+        let unavailable = |why: String| self.unavailable(name, &why);
+        let (ticket, kek) = match self.keys.find(name).await.map_err(unavailable)? {
+            Found::Kek(kek) => (String::new(), kek),
+            Found::Command(line) => {
+                let kek = Kek(random());
+                (command::wrap(&line, name, &kek).await.map_err(unavailable)?, kek)
+            }
+        };
+        let stored = StoredKey {
+            kek: name.to_string(),
+            wrapped: Wrapping::new(key, self.owner, &kek, ticket, *random()).encode(),
+        };
+        // A wrapping that can't be opened would lose the volume.
+        self.open(&stored).await?;
+        Ok(stored)
+    }
+
+    async fn try_open(&self, stored: &StoredKey) -> Result<VolumeKey, String> {
+        let wrapping = Wrapping::decode(&stored.wrapped);
+        let wrapping = wrapping.ok_or("this version can't read the wrapped key: upgrade the client")?;
+        let kek = match (self.keys.find(&stored.kek).await?, wrapping.ticket()) {
+            (Found::Kek(kek), "") => kek,
+            (Found::Kek(_), _) => return Err("it was a `command` when the volume got it: name that command".into()),
+            (Found::Command(_), "") => return Err("it was a `file` when the volume got it: name that file".into()),
+            (Found::Command(line), ticket) => command::unwrap(&line, &stored.kek, ticket).await?,
+        };
+        let wrong = "this host has a different key of that name: give it the right one";
+        wrapping.open(self.owner, &kek).ok_or_else(|| wrong.to_string())
+    }
+
+    fn unavailable(&self, kek: &str, why: &str) -> ClientError {
+        let code = Code::KeyUnavailable;
+        ClientError {
+            code,
+            // NBD has no other place for the code.
+            message: format!(
+                "volume `{}` needs the key `{kek}`: {why} ({})",
+                self.name,
+                code.as_str()
+            ),
+            outcome_unknown: false,
+        }
+    }
+}
+
+impl From<v1::VolumeKey> for StoredKey {
+    fn from(v1::VolumeKey { kek, wrapped }: v1::VolumeKey) -> StoredKey {
+        StoredKey { kek, wrapped }
+    }
+}
+
+impl From<StoredKey> for v1::VolumeKey {
+    fn from(StoredKey { kek, wrapped }: StoredKey) -> v1::VolumeKey {
+        v1::VolumeKey { kek, wrapped }
+    }
+}
+
+pub(crate) fn by_id(id: VolumeId) -> Option<v1::VolumeSelector> {
+    let by = Some(v1::volume_selector::By::Id(id.0));
+    Some(v1::VolumeSelector { by })
+}
+
+pub(crate) async fn get_volume(meta: &MetaClient, id: VolumeId) -> Result<v1::Volume, ClientError> {
+    let answer = meta.get_volume(v1::GetVolumeRequest { volume: by_id(id) }).await?;
+    Ok(answer.volume.unwrap_or_default())
+}
+
+#[cfg(test)]
+mod tests {
+    use cairn_proto::ids::ClusterId;
+
+    use super::*;
+
+    const OWNER: Owner = Owner {
+        cluster: ClusterId([1; 16]),
+        volume: VolumeId(2),
+    };
+    /// A key command whose ticket is the key itself.
+    const ECHO: &str = r#"sed 's/"key"/"wrapped"/; t; s/"wrapped"/"key"/'"#;
+
+    fn script(text: &str) -> Keks {
+        Keks::from_iter([("a", KekSource::Command(["sh", "-c", text].map(String::from).into()))])
+    }
+
+    #[tokio::test]
+    async fn a_kek_that_is_missing_wrong_or_exposed_is_refused_with_words() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = |name: &str, mode, text: &str| {
+            let path = dir.path().join(name);
+            cairn_trust::whole_file::write(&path, mode, text).unwrap();
+            Keks::from_iter([("a", KekSource::File(path))])
+        };
+        let right = "ab".repeat(32);
+        let draft = file("right", 0o600, &right)
+            .keeper(OWNER, "vm1")
+            .draft("a")
+            .await
+            .unwrap();
+        let cases = [
+            (Keks::default(), "volume `vm1` needs the key `a`: add [keys.a] "),
+            (file("wrong", 0o600, &"cd".repeat(32)), "a different key"),
+            (file("open", 0o644, &right), "chmod 600"),
+            (file("short", 0o600, "ab"), "64 hexadecimal digits"),
+            (script(ECHO), "it was a `file`"),
+        ];
+        for (keys, words) in cases {
+            let error = keys.keeper(OWNER, "vm1").open(&draft.stored).await.unwrap_err();
+            assert!(
+                error.code == Code::KeyUnavailable && error.message.contains(words),
+                "{error}"
+            );
+        }
+    }
+
+    #[tokio::test]
+    async fn only_a_command_that_returns_its_key_wraps_anything() {
+        script(ECHO).keeper(OWNER, "vm1").draft("a").await.unwrap();
+        let forgets = format!(r#"echo '{{"wrapped":"x","key":"{}="}}'"#, "A".repeat(43));
+        let long = format!(r#"echo '{{"wrapped":"{}"}}'"#, "x".repeat(1000));
+        let cases = [
+            (&forgets[..], "a different key"),
+            (&long, "`wrapped`"),
+            (r#"echo '{"wrapped":"x"}'"#, "`key`"),
+            ("echo hello", "`wrapped`"),
+            ("exit 3", "exit status: 3"),
+            ("exec yes", "more than"),
+        ];
+        for (text, words) in cases {
+            let error = script(text).keeper(OWNER, "vm1").draft("a").await.unwrap_err();
+            assert!(error.message.contains(words), "{text}: {error}");
+        }
+    }
+}

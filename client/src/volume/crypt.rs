@@ -1,0 +1,94 @@
+//! Encryption in the data path. `crypt/DESIGN.md` has its invariants.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use cairn_crypt::VolumeKey;
+use cairn_proto::block::Content;
+use cairn_proto::buffer::BlockBuf;
+use cairn_proto::limits::BLOCK_BYTES;
+use cairn_proto::replication::{OpError, ReadOutcome};
+use cairn_proto::units::BlockRange;
+
+/// Whether a volume is encrypted, and what this client knows of its key.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub enum Encryption {
+    /// The volume is not encrypted.
+    #[default]
+    None,
+    /// Only what meta stores is known. A repair worker needs no more.
+    Locked(Arc<StoredKey>),
+    /// The volume had no key when it was opened.
+    Drafted(Arc<Draft>),
+    /// The key that meta has committed.
+    Unlocked(VolumeKey),
+}
+
+/// A volume's key as meta stores it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct StoredKey {
+    /// The name of the KEK.
+    pub kek: String,
+    /// The bytes of a [`cairn_crypt::Wrapping`]. Empty while the volume has no key.
+    pub wrapped: Vec<u8>,
+}
+
+/// The key that this client proposes if it becomes the first holder. Until then it encrypts nothing.
+#[derive(PartialEq, Eq, Debug)]
+pub struct Draft {
+    /// The key.
+    pub key: VolumeKey,
+    /// What meta is to store.
+    pub stored: StoredKey,
+}
+
+impl Encryption {
+    /// Whether the volume is encrypted and its key is not known.
+    pub(super) fn lacks_key(&self) -> bool {
+        matches!(self, Encryption::Locked(_) | Encryption::Drafted(_))
+    }
+
+    /// The blocks of a range as devices store them.
+    pub(super) fn encrypt(&self, range: BlockRange, plain: Bytes) -> Bytes {
+        let key = match self {
+            Encryption::None => return plain,
+            Encryption::Unlocked(key) => key,
+            Encryption::Locked(_) | Encryption::Drafted(_) => panic!("a write of {range:?} has not waited for the key"),
+        };
+        assert_eq!(plain.len(), range.bytes());
+        let mut encrypted = BlockBuf::to_be_filled(range.count() as usize);
+        for ((plain, out), index) in blocks(&plain).iter().zip(encrypted.as_chunks_mut().0).zip(0..) {
+            key.encrypt(range.volume_block(index), plain, out);
+        }
+        encrypted.freeze()
+    }
+
+    /// Turns what was read of a range into what the guest wrote.
+    pub(super) fn decrypt(&self, range: BlockRange, read: &mut ReadOutcome) -> Result<(), OpError> {
+        let states = read.blocks.iter().zip(0..);
+        let with_data = states.filter(|(state, _)| matches!(state.content, Content::Data(_)));
+        let count = with_data.clone().count();
+        let key = match self {
+            Encryption::None => return Ok(()),
+            _ if count == 0 => return Ok(()),
+            Encryption::Unlocked(key) => key,
+            // No holder writes before the volume has a key.
+            Encryption::Locked(_) | Encryption::Drafted(_) => return Err(OpError::Damaged),
+        };
+        let mut plain = BlockBuf::to_be_filled(count);
+        let mut encrypted = read.bytes.iter().flat_map(|piece| blocks(piece));
+        for ((_, index), out) in with_data.zip(plain.as_chunks_mut().0) {
+            let block = encrypted.next().expect("each block with data has its bytes");
+            key.decrypt(range.volume_block(index), block, out);
+        }
+        read.bytes.clear();
+        read.bytes.push(plain.freeze());
+        Ok(())
+    }
+}
+
+fn blocks(bytes: &[u8]) -> &[[u8; BLOCK_BYTES]] {
+    let (blocks, rest) = bytes.as_chunks();
+    assert!(rest.is_empty(), "{} bytes are no whole blocks", bytes.len());
+    blocks
+}

@@ -197,9 +197,9 @@ impl Bench {
         }
     }
 
-    fn capability(&self, rights: Rights) -> capability::Capability {
+    fn capability(&self, volume: VolumeId, rights: Rights) -> capability::Capability {
         let generation = Generation::new(self.generation).unwrap();
-        let mut grant = capability::Grant::of_any_size(description().id, generation, rights, self.key);
+        let mut grant = capability::Grant::of_any_size(volume, generation, rights, self.key);
         grant.chunks = self.chunks;
         grant.sign(&ClusterKey([0; 32]).root(), CLUSTER)
     }
@@ -224,7 +224,7 @@ impl Bench {
             MetaQuestion::Attach | MetaQuestion::AttachFree | MetaQuestion::Renew | MetaQuestion::AttachForRepair => {
                 self.generation += 1;
                 let generation = Generation::new(self.generation).unwrap();
-                let capability = self.capability(Rights::Write);
+                let capability = self.capability(request.id, Rights::Write);
                 MetaReply::Attached {
                     grant: Grant { generation, capability },
                     groups: self.configs.clone(),
@@ -233,7 +233,7 @@ impl Bench {
             }
             MetaQuestion::Detach { .. } => MetaReply::Detached,
             MetaQuestion::Refresh => MetaReply::Refreshed {
-                capability: (!self.holder).then(|| self.capability(Rights::Write)),
+                capability: (!self.holder).then(|| self.capability(request.id, Rights::Write)),
                 size: ByteSize(2 << 30),
                 generation: Generation::new(self.generation).unwrap(),
                 groups: self.configs.clone(),
@@ -243,7 +243,7 @@ impl Bench {
                 let generation = Generation::new(self.generation).unwrap();
                 MetaReply::Probed(self.holder.then(|| HeldVolume {
                     generation,
-                    capability: self.capability(Rights::Read),
+                    capability: self.capability(request.id, Rights::Read),
                     groups: self.configs.clone(),
                     devices: devices.collect(),
                 }))

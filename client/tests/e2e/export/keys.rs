@@ -164,7 +164,9 @@ fn a_guest_gets_no_error_until_its_own_host_is_revoked() {
     let (holder, _export) = runtime.block_on(operator.export(&socket));
     let nbd = Nbd::connect(&socket, "demo").unwrap();
     let (mut guest, proxy) = (Guest { nbd, writes: 0 }, &nodes[0].1);
-    guest.works_until("traffic keys are renewed", || proxy.seen().key_updates >= 2);
+    guest.works_until("all nodes are used", || {
+        nodes.iter().all(|node| node.1.seen().accepted > 0)
+    });
 
     // After these rotations no first key is valid any more.
     for process in [&holder].into_iter().chain(nodes.iter().map(|node| &node.0)) {
@@ -205,8 +207,10 @@ fn a_guest_gets_no_error_until_its_own_host_is_revoked() {
     };
     runtime.block_on(operator.meta.grow_volume(grow)).unwrap();
     let mut larger = Nbd::connect(&socket, "demo").unwrap();
-    larger.write(CHUNK_BYTES, &vec![3; 4 << 20]);
+    // These are more than 1024 records.
+    (0..5).for_each(|_| larger.write(CHUNK_BYTES, &vec![3; 4 << 20]));
     assert!(larger.read(CHUNK_BYTES, 4 << 20) == vec![3; 4 << 20]);
+    guest.works_until("traffic keys are renewed", || proxy.seen().key_updates >= 2);
 
     for harm in [Harm::Replay, Harm::Reorder, Harm::Omit, Harm::Cut, Harm::Flip] {
         for is_up in [true, false] {

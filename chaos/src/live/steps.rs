@@ -110,6 +110,7 @@ pub fn all() -> impl Iterator<Item = &'static Fault> {
         .chain(scenarios::device::FAULTS)
         .chain(scenarios::operation::FAULTS)
         .chain(scenarios::network::FAULTS)
+        .chain(scenarios::access::FAULTS)
 }
 
 /// Those of processes and clients.

@@ -16,15 +16,15 @@ use super::wait::wait_until;
 use crate::rng::Rng;
 
 /// The exports that fight; no other guest uses them.
-const OLD: u8 = 61;
-const NEW: u8 = 62;
+pub(super) const OLD: u8 = 61;
+pub(super) const NEW: u8 = 62;
 /// How long the old holder may go on after it was resumed, to do harm.
 const AFTERLIFE: Duration = Duration::from_secs(3);
-const NAME: &str = "zombie";
+pub(super) const NAME: &str = "zombie";
 const BYTES: u64 = 96 << 20;
 
 /// Sees to it that there is a volume for this, and gives it.
-fn disk(run: &mut Run) -> Result<Disk, Failure> {
+pub(super) fn disk(run: &mut Run) -> Result<Disk, Failure> {
     if let Some(disk) = run.disk(NAME) {
         return Ok(disk);
     }
@@ -117,7 +117,7 @@ fn fight(run: &mut Run, is_frozen: bool) -> Result<(), Failure> {
     Ok(())
 }
 
-fn wait_done(guests: &[Guest], count: u64, who: &str) -> Result<(), Failure> {
+pub(super) fn wait_done(guests: &[Guest], count: u64, who: &str) -> Result<(), Failure> {
     if wait_until(IO_BOUND, || guests.iter().all(|guest| guest.done() >= count)) {
         return Ok(());
     }

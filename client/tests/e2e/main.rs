@@ -7,6 +7,7 @@
     reason = "these tests watch real processes in real time, and a panic is how a test fails"
 )]
 
+mod access;
 mod attacks;
 mod cli;
 mod damage;
@@ -25,6 +26,7 @@ mod nbd_clients;
 mod power;
 mod programs;
 mod rebuild;
+mod recording;
 mod refusals;
 mod stand_in;
 mod support;

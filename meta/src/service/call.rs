@@ -60,25 +60,27 @@ impl Calls {
     /// Guards a service before a message is read. `mildest` is the call that every user of the service may make.
     pub(super) fn guard(&self, mildest: Rpc) -> impl Interceptor + Clone + use<> {
         let calls = self.clone();
-        move |request: Request<()>| {
-            let visitor = visitor_of(&request);
-            let claims = &calls.peer(&visitor)?.claims;
-            let claimed = Access {
-                name: claims.name.clone(),
-                roles: claims.roles,
-                tenants: Vec::new(),
-            };
-            claimed
-                .check(mildest)
-                .map_err(|refusal| calls.logged(&visitor, refuse(refusal)))?;
-            Ok(request)
-        }
+        move |request: Request<()>| calls.admit(&visitor_of(&request), mildest).map(|_| request)
+    }
+
+    /// Refuses what even the certificate does not allow. The state has the last word later.
+    fn admit<'a>(&self, visitor: &'a Visitor, rpc: Rpc) -> Result<&'a Peer, Status> {
+        let peer = self.peer(visitor)?;
+        let claimed = Access {
+            name: peer.claims.name.clone(),
+            roles: peer.claims.roles,
+            tenants: Vec::new(),
+        };
+        claimed
+            .check(rpc)
+            .map_err(|refusal| self.logged(visitor, refuse(refusal)))?;
+        Ok(peer)
     }
 
     /// Takes a request apart into its call and its message.
     pub(super) fn begin<T>(&self, rpc: Rpc, request: Request<T>) -> Result<(Call, T), Status> {
         let visitor = visitor_of(&request);
-        let Peer { fingerprint, claims } = self.peer(&visitor)?;
+        let Peer { fingerprint, claims } = self.admit(&visitor, rpc)?;
         let caller = Caller {
             name: claims.name.clone(),
             key: *fingerprint,

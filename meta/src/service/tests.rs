@@ -1,5 +1,6 @@
 //! Real servers on loopback, as real clients see them.
 
+mod access;
 mod healing;
 mod support;
 

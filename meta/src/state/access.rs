@@ -120,6 +120,9 @@ impl Access {
         if self.scopes(rpc).any(|scope| scope != Scope::No) {
             return Ok(());
         }
+        if self.roles.has(Role::Guest) {
+            return Err(self.denied("call the metadata servers: its certificate is only for NBD"));
+        }
         let (scopes, doing) = rpc.line();
         let able = Role::ALL
             .into_iter()

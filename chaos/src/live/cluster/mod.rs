@@ -193,6 +193,11 @@ impl Cluster {
         Ok(())
     }
 
+    /// The interface that carries all traffic between the parts, if they are in namespaces.
+    pub fn bridge(&self) -> Option<String> {
+        self.ways.as_ref().map(|ways| ways.network.bridge())
+    }
+
     /// Whether ways between parts can be cut, see [`Cluster::cut`].
     pub fn has_namespaces(&self) -> bool {
         self.ways.is_some()

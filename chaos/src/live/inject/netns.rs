@@ -117,7 +117,8 @@ impl Network {
         Ok(network)
     }
 
-    fn bridge(&self) -> String {
+    /// The interface that carries all traffic between the namespaces.
+    pub fn bridge(&self) -> String {
         format!("{}br", self.name)
     }
 

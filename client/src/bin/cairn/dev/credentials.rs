@@ -32,7 +32,7 @@ pub(crate) fn prepare(layout: &Layout, memory: &Memory) -> Result<Credential, Fa
     let has_data = |part: &Part| std::fs::read_dir(layout.data(*part)).is_ok_and(|mut files| files.next().is_some());
     let used: Vec<Part> = memory.parts().into_iter().filter(has_data).collect();
     let addresses = memory.meta_addresses();
-    if used.is_empty() {
+    if used.is_empty() || !(memory.was_ready() || layout.credential(OPERATOR).exists()) {
         found(layout, &addresses)?;
     } else if !used.iter().any(|part| matches!(part, Part::Meta(_))) {
         let what = format!("{} has devices, but its metadata is gone", layout.dir().display());

@@ -1,0 +1,168 @@
+//! Credentials as an operator meets them: a cluster by hand, and every wrong credential.
+
+use std::fs;
+use std::net::TcpListener;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use cairn_chaos::live::process::Guarded;
+use cairn_chaos::live::wait::wait_until;
+use cairn_proto::keys::ClusterKey;
+use cairn_trust::{Authority, Claims, Credential, Role};
+use serde_json::Value;
+
+use crate::support::{Ran, cairn, cluster_dir, run, start};
+
+const BOUND: Duration = Duration::from_secs(60);
+
+/// `cairn LINE` in a shell in this directory, so that `>` works as it does for people.
+fn command(dir: &Path, line: &str) -> Command {
+    let mut command = Command::new("sh");
+    command
+        .args(["-c", &format!("umask 022; exec \"$0\" {line}"), cairn()])
+        .current_dir(dir);
+    command
+        .env("HOME", dir)
+        .env_remove("CAIRN_CONFIG")
+        .env_remove("CAIRN_CREDENTIAL");
+    command
+}
+
+fn ask(dir: &Path, line: &str) -> Ran {
+    run(&mut command(dir, line))
+}
+
+#[test]
+fn each_wrong_credential_gets_its_code_and_words() {
+    let dev = start(&["demo:64M"]);
+    let dir = dev.path();
+    for line in [
+        "access create prometheus --role observer > prometheus",
+        "access create shop --role provisioner --tenant shop > shop",
+        "access create host-4 --role hypervisor --out revoked",
+        "access revoke host-4 --yes",
+        "access create csi --role provisioner --expires 1ms --out expired",
+        "access create vm --role guest --volume demo --out guest",
+        "access create anna --role operator --out replaced",
+        "access create anna --role operator --replace --out open",
+    ] {
+        ask(dir, &format!("--config cairn.toml {line}")).expect_success();
+    }
+    fs::set_permissions(dir.join("open"), fs::Permissions::from_mode(0o644)).unwrap();
+    let operator = Credential::load(dir.join("operator.cairn")).unwrap();
+    for (file, authority) in [
+        ("unknown", operator.authority().unwrap()),
+        ("foreign", Authority::new(Default::default(), &ClusterKey([1; 32]))),
+        ("other-root", Authority::new(operator.cluster, &ClusterKey([1; 32]))),
+    ] {
+        let issued = authority.issue(&Claims::new("operator", &[Role::Operator]), &[]);
+        Credential {
+            meta: operator.meta.clone(),
+            ..issued
+        }
+        .save(&dir.join(file))
+        .unwrap();
+    }
+    for (file, code, words) in [
+        ("unknown", 10, "this cluster knows no `operator` (ck1-"),
+        ("revoked", 10, "this cluster knows no `host-4` (ck1-"),
+        ("replaced", 10, "this cluster knows no `anna` (ck1-"),
+        ("expired", 10, "the credential `csi` ended on 20"),
+        ("foreign", 10, "this credential is for cluster 00000000-"),
+        (
+            "other-root",
+            10,
+            "is no metadata server of this cluster: nothing was sent",
+        ),
+        (
+            "prometheus",
+            10,
+            "`prometheus` is an observer and may not delete volumes",
+        ),
+        ("guest", 10, "`vm` is a guest and may not"),
+        ("shop", 3, "there is no volume `demo`"),
+        ("open", 2, "open can be read by others\n  chmod 600 open"),
+        ("missing", 2, "can't read missing"),
+    ] {
+        let ran = ask(dir, &format!("--credential {file} volume delete demo --yes --force"));
+        print!("{file:12} {:2} {}", ran.status.code().unwrap(), ran.err);
+        assert!(
+            ran.status.code() == Some(code) && ran.err.contains(words),
+            "{file}: {ran:?}"
+        );
+    }
+    for line in [
+        "export --nbd-unix s --credential revoked",
+        "node --device d --listen 127.0.0.1:0 --credential shop",
+    ] {
+        assert_eq!(ask(dir, line).status.code(), Some(10), "{line}");
+    }
+    // The advice for an expired credential works, and the volume is still there.
+    ask(dir, "--config cairn.toml access rotate csi --expires 1d --out expired").expect_success();
+    ask(dir, "--credential expired volume show demo").expect_success();
+    let kept = ask(dir, "--config cairn.toml access rotate csi --out operator.cairn");
+    assert_eq!(kept.status.code(), Some(4), "{kept:?}");
+}
+
+#[test]
+fn a_cluster_is_founded_once_and_each_host_needs_one_file() {
+    let dir = cluster_dir();
+    let dir = dir.path();
+    let [first, second] = [(); 2]
+        .map(|()| TcpListener::bind("127.0.0.1:0").unwrap())
+        .map(|port| port.local_addr().unwrap());
+    let serve = |line: &str| Guarded::new(command(dir, line).stderr(Stdio::null()).spawn().unwrap());
+    let soon = |line: &str| {
+        assert!(
+            wait_until(BOUND, || ask(dir, line).status.success()),
+            "{:?}",
+            ask(dir, line)
+        )
+    };
+    let init = |meta, file| {
+        ask(
+            dir,
+            &format!("meta init --dir {meta} --advertise {first} --credential {file}"),
+        )
+        .status
+        .code()
+    };
+    assert_eq!(
+        [init("m1", "one"), init("m1", "other"), init("other", "one")],
+        [0, 4, 4].map(Some)
+    );
+    assert!(!dir.join("other").exists());
+
+    let _first = serve(&format!(
+        "meta --dir m1 --listen {first} --credential one --audit-log audit-1"
+    ));
+    soon("--credential one access create host-2 --role meta,node > two");
+    let _second = serve(&format!(
+        "meta --join --id 2 --dir m2 --listen {second} --credential two --audit-log audit-2"
+    ));
+    let _node = serve("node --device disk --device-size 256M --listen 127.0.0.1:0 --credential two");
+    let knows_both = |file| Credential::load(dir.join(file)).unwrap().meta.len() == 2;
+    assert!(wait_until(BOUND, || knows_both("one") && knows_both("two")));
+
+    soon("--credential two access create csi --role provisioner --tenant shop > csi");
+    soon("--credential csi volume create vm1 64M --copies 1");
+    let events = ask(dir, "--credential one events --by csi").expect_success().out;
+    assert!(
+        events.lines().count() == 1 && events.contains("[by csi from 127.0.0.1:"),
+        "{events}"
+    );
+    let audited = |file, is_it: fn(&Value) -> bool| {
+        let text = fs::read_to_string(dir.join(file)).unwrap();
+        text.lines()
+            .filter_map(|line| serde_json::from_str(line).ok())
+            .any(|line| is_it(&line))
+    };
+    let is_creation =
+        |line: &Value| line["by"] == "csi" && line["command"] == "CreateVolume" && line["refused"].is_null();
+    assert!(wait_until(BOUND, || audited("audit-1", is_creation)
+        && audited("audit-2", is_creation)));
+    let has_gap = |file| audited(file, |line| line["gap_from"].is_u64());
+    assert!(!has_gap("audit-1") && has_gap("audit-2"));
+}

@@ -759,6 +759,7 @@ mod tests {
         let line = format!("--join --meta {first}");
         assert!(shown(&cluster.command(joiner)).contains(&line));
         cluster.forget_meta(1);
+        let line = format!("--join --meta {}", cluster.address(joiner));
         assert!(shown(&cluster.command(joiner)).contains(&line));
     }
 

@@ -196,7 +196,7 @@ mod tests {
         let keys: Vec<_> = json.as_object().unwrap().keys().map(String::as_str).collect();
         assert_eq!(
             keys.join(" "),
-            "cause device group id incarnation kind message node_id unix_ms volume volume_id"
+            "by by_key cause device from group id incarnation kind message node_id unix_ms volume volume_id"
         );
         let bare = serde_json::to_value(EventRecord::from(v1::Event::default())).unwrap();
         assert!(bare["cause"].is_null() && bare["volume"].is_null() && bare["device"].is_null());

@@ -495,9 +495,9 @@ mod tests {
         let json = serde_json::to_string(&volume("demo", Some("here"))).unwrap();
         assert_eq!(
             json,
-            "{\"id\":7,\"name\":\"demo\",\"size_bytes\":10737418240,\"copies\":3,\"write_quorum\":2,\
+            "{\"id\":7,\"name\":\"demo\",\"tenant\":null,\"size_bytes\":10737418240,\"copies\":3,\"write_quorum\":2,\
              \"allow_single_copy\":false,\"kek\":null,\"groups\":1,\"generation\":4,\"holder\":{\
-             \"client_id\":\"abababab-abab-abab-abab-abababababab\",\"address\":\"here\",\"generation\":4,\
+             \"client_id\":\"abababab-abab-abab-abab-abababababab\",\"principal\":\"\",\"address\":\"here\",\"generation\":4,\
              \"since_unix_ms\":1,\"repair_worker\":false},\"created_unix_ms\":1}"
         );
     }

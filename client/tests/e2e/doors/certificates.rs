@@ -166,6 +166,12 @@ impl Door {
         run(&mut self.dev.cairn(&["volume", "delete", "vm2", "--yes"])).expect_success();
         run(&mut self.dev.cairn(&["volume", "create", "vm2", "8M"])).expect_success();
         self.assert_denied(&old, "vm2", "yours is not for `vm2`");
+        // The export would fail to find this key. The refusal must not tell of it.
+        run(&mut self
+            .dev
+            .cairn(&["volume", "create", "vm4", "8M", "--encrypt", "--kek", "none"]))
+        .expect_success();
+        self.assert_denied(&old, "vm4", "yours is not for `vm4`");
     }
 
     fn shuts_out_a_revoked_guest(&mut self) {

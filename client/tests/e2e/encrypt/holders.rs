@@ -3,8 +3,11 @@
 use cairn_chaos::live::tools;
 use cairn_client::Client;
 use cairn_client::driver::OpenError;
+use cairn_client::driver::limits::META_CONCURRENCY_MAX;
 use cairn_client::keys::{Kek, KekSource, Keks};
 use cairn_client::volume::api::VolumeError;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::timeout;
 
 use super::*;
 
@@ -97,5 +100,25 @@ pub(super) async fn the_library_takes_keys(dev: &Dev) {
     let volume = client.open_read_only("raced").await.unwrap();
     assert_eq!(volume.read(0, BLOCK).await.unwrap(), block("first"));
     assert!(matches!(volume.discard(0, 512).await, Err(VolumeError::Invalid(_))));
+    client.shut_down().await.unwrap();
+}
+
+#[tokio::main(flavor = "current_thread")]
+pub(super) async fn a_silent_key_service_delays_no_plain_volume(dev: &Dev) {
+    let (ask, mut asked) = mpsc::unbounded_channel();
+    let keys = Keks::new(move |_| {
+        let (reply, answer) = oneshot::channel();
+        ask.send(reply).unwrap();
+        Ok(answer.blocking_recv().ok())
+    });
+    let client = Client::start_with_keys(&operator(dev), "test", keys).await.unwrap();
+    let mut unanswered = Vec::new();
+    for _ in 0..META_CONCURRENCY_MAX {
+        let client = client.clone();
+        tokio::spawn(async move { client.open("raced").await });
+        unanswered.push(timeout(WHOLE_BOUND, asked.recv()).await.unwrap());
+    }
+    let read = async { client.open("plain").await.unwrap().read(0, BLOCK).await };
+    timeout(WHOLE_BOUND, read).await.unwrap().unwrap();
     client.shut_down().await.unwrap();
 }

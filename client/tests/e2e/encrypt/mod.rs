@@ -33,6 +33,7 @@ fn encrypted_volumes_are_read_with_their_keys_and_in_no_other_way() {
     holders::a_probe_that_cannot_get_the_key_leaves_the_holder_alone(&dev, &other);
     holders::a_new_kek_comes_and_the_old_one_goes_beside_a_guest(&dev, &other);
     holders::the_library_takes_keys(&dev);
+    holders::a_silent_key_service_delays_no_plain_volume(&dev);
     commands::the_key_command_of_the_guide_works(&dev, &other);
     drop(other);
     commands::a_copy_has_the_content_and_a_key_of_its_own(&dev);

@@ -441,7 +441,9 @@ async fn delete(global: &Global, meta: &MetaClient, args: &DeleteVolume) -> Resu
     let volume = VolumeRecord::from(present(answer.volume)?);
     output::show(global.json, &volume, || {
         let rest = match &volume.kek {
-            Some(kek) => format!("What remains of it on the devices can be read only with the key `{kek}`."),
+            Some(kek) => {
+                format!("Its remains on the devices open only with the key `{kek}`, or one that it had before.")
+            }
             None => "It was not encrypted: its data stays readable on the devices until it is overwritten.".to_string(),
         };
         format!("deleted volume {}\n{rest}\n", volume.name)

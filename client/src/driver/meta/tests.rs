@@ -1,0 +1,205 @@
+//! What the driver makes of the answers of meta.
+
+use super::*;
+
+use cairn_proto::capability::{self, ClusterKey, Rights};
+
+fn volume() -> v1::Volume {
+    v1::Volume {
+        id: 7,
+        name: "disk".to_string(),
+        size_bytes: 1 << 30,
+        group_count: 2,
+        replicas: 3,
+        write_quorum: 2,
+        checksum_algorithm: 1,
+        layer: 4,
+        ..v1::Volume::default()
+    }
+}
+
+#[test]
+fn a_description_is_taken_over_and_nonsense_is_refused() {
+    let described = description(&volume()).unwrap();
+    assert_eq!(
+        (described.id, described.size.0, described.groups.get()),
+        (VolumeId(7), 1 << 30, 2)
+    );
+    let mut quorums = Quorums {
+        write_quorum: 2,
+        min_copies_one: false,
+    };
+    assert_eq!((described.quorums, described.layer), (quorums, Layer(4)));
+    let one = v1::Volume {
+        min_copies_one: true,
+        ..volume()
+    };
+    quorums.min_copies_one = true;
+    assert_eq!(description(&one).unwrap().quorums, quorums);
+    let bad: [fn(&mut v1::Volume); 5] = [
+        |volume| volume.group_count = 33,
+        |volume| volume.group_count = 0,
+        |volume| volume.replicas = 300,
+        |volume| volume.write_quorum = 0,
+        |volume| volume.checksum_algorithm = 2,
+    ];
+    for change in bad {
+        let mut volume = volume();
+        change(&mut volume);
+        assert!(matches!(description(&volume), Err(MetaError::Refused(_))), "{volume:?}");
+    }
+}
+
+#[test]
+fn who_asks_for_no_more_than_is_free_is_kept_off_by_guests_alone() {
+    let [us, them] = [1, 2].map(|byte| ClientId([byte; 16]));
+    let held = |client: ClientId, repair_worker| v1::Volume {
+        holder: Some(v1::Holder {
+            client_id: client.0.to_vec(),
+            repair_worker,
+            ..v1::Holder::default()
+        }),
+        ..volume()
+    };
+    let may = |question: MetaQuestion| {
+        let volumes = [held(us, false), held(them, false), held(them, true), volume()];
+        volumes.map(|volume| question.may_attach(us, guest_of(&volume)))
+    };
+    assert_eq!(may(MetaQuestion::Attach), [true; 4]);
+    assert_eq!(may(MetaQuestion::AttachFree), [true, false, true, true]);
+    assert_eq!(may(MetaQuestion::Renew), [true, false, false, false]);
+}
+
+#[test]
+fn a_grant_is_taken_over_in_the_order_of_its_groups() {
+    let identity = Identity {
+        cluster: ClusterId([9; 16]),
+        client: ClientId([1; 16]),
+        words: String::new(),
+        node_id: 0,
+        keys: Keks::default(),
+    };
+    let generation = Generation::new(5).unwrap();
+    let key = ClusterKey([3; 32]);
+    let mut capability = Vec::new();
+    capability::Grant::of_any_size(VolumeId(7), generation, Rights::Write, Fingerprint([0; 32]))
+        .sign(&key.root(), identity.cluster)
+        .encode(&mut capability);
+    let device = v1::DeviceId {
+        uuid: vec![8; 16],
+        incarnation: 2,
+    };
+    let group = |index| v1::GroupConfig {
+        index,
+        epoch: u64::from(index) + 1,
+        in_sync: vec![device.clone()],
+        ..Default::default()
+    };
+    let response = v1::AttachResponse {
+        volume: Some(volume()),
+        generation: 5,
+        capability,
+        groups: vec![group(1), group(0)],
+        devices: vec![v1::Device {
+            id: Some(device.clone()),
+            addresses: vec!["h:1".to_string()],
+            ..Default::default()
+        }],
+        cluster_id: vec![9; 16],
+        feature_level: 1,
+    };
+    let reply = attached(&identity, response.clone()).unwrap();
+    let MetaReply::Attached { grant, groups, devices } = reply else {
+        panic!("{reply:?}")
+    };
+    assert!(grant.generation == generation && grant.capability.is_valid(&key.root().public().into(), identity.cluster));
+    assert_eq!(
+        groups.iter().map(|group| group.epoch).collect::<Vec<_>>(),
+        [Epoch(1), Epoch(2)]
+    );
+    assert_eq!(devices[0].addresses, ["h:1"]);
+    assert_eq!(groups[0].in_sync, [devices[0].device]);
+
+    let mut foreign = response.clone();
+    foreign.cluster_id = vec![0; 16];
+    assert!(
+        attached(&identity, foreign)
+            .unwrap_err()
+            .to_string()
+            .contains("another cluster")
+    );
+    let mut hole = response.clone();
+    hole.groups = vec![group(1)];
+    assert!(attached(&identity, hole).is_err());
+    let mut cut = response;
+    cut.capability.pop();
+    assert!(attached(&identity, cut).is_err());
+}
+
+#[test]
+fn names_are_looked_up_while_the_metadata_servers_keep_everybody_waiting() {
+    // It takes connections and never says a word.
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let mut founding = cairn_meta::Founding::new(1, &silent.local_addr().unwrap().to_string()).unwrap();
+    let client = MetaClient::of(&founding.principal("h", &[cairn_trust::Role::Hypervisor], &[]).unwrap());
+    let identity = Identity {
+        cluster: ClusterId([9; 16]),
+        client: ClientId([1; 16]),
+        words: String::new(),
+        node_id: 0,
+        keys: Keks::default(),
+    };
+    let poll = mio::Poll::new().unwrap();
+    let waker = mio::Waker::new(poll.registry(), mio::Token(0)).unwrap();
+    let mailbox = Arc::new(Mailbox::new(waker));
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.unwrap().block_on(async {
+        let (asked, jobs) = lanes();
+        answer_jobs(&client, identity, jobs, &mailbox);
+        for ticket in 0..2 * META_CONCURRENCY_MAX {
+            asked.put(Job::Catalogue { ticket }).unwrap();
+        }
+        let addresses = vec!["localhost:1".to_string()];
+        let conn = ConnId(1);
+        asked.put(Job::Resolve { conn, addresses }).unwrap();
+        let found = async {
+            while !mailbox
+                .take()
+                .iter()
+                .any(|command| matches!(command, Command::Resolved { .. }))
+            {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        };
+        let patience = Duration::from_secs(5);
+        tokio::time::timeout(patience, found)
+            .await
+            .expect("it waits for them too");
+    });
+}
+
+#[test]
+fn what_may_pass_is_unreachable_and_what_stays_is_refused() {
+    let error = |code| ClientError {
+        code,
+        message: "so".to_string(),
+        outcome_unknown: false,
+    };
+    for code in [
+        Code::Unreachable,
+        Code::Timeout,
+        Code::NotLeader,
+        Code::Busy,
+        Code::NotReady,
+        Code::Internal,
+    ] {
+        assert_eq!(failed(error(code)), MetaError::Unreachable("so".to_string()));
+    }
+    for code in [Code::GenerationsExhausted, Code::FeatureLevel] {
+        assert_eq!(failed(error(code)), MetaError::Refused("so".to_string()));
+    }
+    assert_eq!(
+        failed(error(Code::VolumeNotFound)),
+        MetaError::NotFound("so".to_string())
+    );
+}

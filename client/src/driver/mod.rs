@@ -8,6 +8,7 @@
 //!
 //! Reading order: `thread` (the loop), `guests` and `devices` (the two kinds of connections), `volumes` (who uses
 //! which), `meta`, `unlock` and `mailbox` (the other threads), [`library`] (the public face).
+//! `access` says which volumes an NBD client may open, and `channel` carries its TLS.
 
 pub mod library;
 pub mod limits;

@@ -71,7 +71,10 @@ impl Door {
     #[track_caller]
     fn assert_denied(&self, certificate: &Path, volume: &str, words: &str) {
         assert_refused(&mut self.qemu_img("info", certificate, volume), words);
-        assert_refused(Command::new("nbdinfo").arg(self.uri(certificate, volume)), "policy");
+        assert_refused(
+            Command::new("nbdcopy").arg(self.uri(certificate, volume)).arg("null:"),
+            "policy",
+        );
     }
 
     /// A directory with the cluster's CA, and with this key and certificate.
@@ -86,8 +89,18 @@ impl Door {
         dir
     }
 
-    fn operator(&self) -> Credential {
-        Credential::load(self.dev.path().join("operator.cairn")).unwrap()
+    fn authority(&self) -> Authority {
+        let operator = Credential::load(self.dev.path().join("operator.cairn")).unwrap();
+        operator.authority().unwrap()
+    }
+
+    /// The claims of a guest of `vm1`.
+    fn claims(&self) -> Claims {
+        let id = json(&self.dev, &["volume", "show", "vm1"])["id"].as_u64().unwrap();
+        Claims {
+            volumes: vec![VolumeId(id)],
+            ..Claims::new("handmade", &[Role::Guest])
+        }
     }
 
     fn carries_data(&self) {
@@ -115,7 +128,10 @@ impl Door {
             Command::new("qemu-img").arg("info").arg(plain(self.export.port())),
             "this export wants TLS",
         );
-        assert_refused(Command::new("nbdinfo").arg(plain(self.export.port())), "TLS");
+        assert_refused(
+            Command::new("nbdcopy").arg(plain(self.export.port())).arg("null:"),
+            "TLS",
+        );
         let port = port_after(&log_of(&self.dev, "export"), "serving NBD on TCP ");
         run(Command::new("nbdinfo").arg("--size").arg(plain(port))).expect_success();
     }
@@ -127,10 +143,13 @@ impl Door {
             "this export wants a certificate: ",
         );
         self.assert_denied(&self.right, "vm2", "yours is not for `vm2`");
-        let id = json(&self.dev, &["volume", "show", "vm1"])["id"].as_u64().unwrap();
-        let mut claims = Claims::new("forged", &[Role::Guest]);
-        claims.volumes.push(VolumeId(id));
-        let ours = self.operator().authority().unwrap();
+        // The export lacks this volume's key. The guest must learn neither that, nor that the volume exists.
+        run(&mut self
+            .dev
+            .cairn(&["volume", "create", "secret", "8M", "--encrypt", "--kek", "absent"]))
+        .expect_success();
+        self.assert_denied(&self.right, "secret", "yours is not for `secret`");
+        let (ours, mut claims) = (self.authority(), self.claims());
 
         // QEMU shows only a certificate whose root it knows.
         let foreign = Authority::new(ClusterId([7; 16]), &ClusterKey([7; 32]));
@@ -204,35 +223,43 @@ impl Door {
     }
 
     fn has_certificates_with_the_right_usages(&self) {
-        let openssl = |dir: &Path, line: &str| {
-            let mut command = Command::new("openssl");
-            command.current_dir(dir).args(line.split(' '));
-            command
-        };
         // No client takes a guest for an export.
         let verify = |purpose| {
-            openssl(
-                &self.right,
-                &format!("verify -purpose {purpose} -CAfile ca-cert.pem client-cert.pem"),
-            )
+            let mut command = Command::new("openssl");
+            command.args([
+                "verify",
+                "-purpose",
+                purpose,
+                "-CAfile",
+                "ca-cert.pem",
+                "client-cert.pem",
+            ]);
+            command.current_dir(&self.right);
+            command
         };
         run(&mut verify("sslclient")).expect_success();
         assert_refused(&mut verify("sslserver"), "certificate purpose");
 
-        // The right certificate, signed again without key encipherment. The export does not need that usage.
-        let mut root = self.operator();
-        root.key = root.authority().unwrap().root().clone();
-        let dir = self.directory("unusual", None);
-        fs::write(dir.join("root.pem"), root.key_pem()).unwrap();
-        fs::write(dir.join("usage"), "keyUsage=critical,digitalSignature\n").unwrap();
-        fs::copy(self.right.join("client-key.pem"), dir.join("client-key.pem")).unwrap();
-        let sign = "x509 -in ../right/client-cert.pem -CA ca-cert.pem -CAkey root.pem -extfile usage -preserve_dates";
-        run(openssl(&dir, sign).args(["-out", "client-cert.pem"])).expect_success();
+        // Only some builds of QEMU, such as 10.0.2, want the usage "key encipherment". The export does not.
+        let dir = self.directory(
+            "unusual",
+            Some(&without_key_encipherment(&self.authority(), &self.claims())),
+        );
         run(Command::new("nbdinfo").arg("--size").arg(self.uri(&dir, "vm1"))).expect_success();
-        // QEMU wants the usage at least up to version 10.0.
-        let version = run(Command::new("qemu-img").arg("--version")).out;
-        if version.split([' ', '.']).nth(2).unwrap().parse::<u32>().unwrap() < 10 {
-            assert_refused(&mut self.qemu_img("info", &dir, "vm1"), "key encipherment");
-        }
     }
+}
+
+/// Issues a certificate, which must have that usage. Clears its bit, and signs the certificate again.
+fn without_key_encipherment(authority: &Authority, claims: &Claims) -> Credential {
+    let mut credential = authority.issue(claims, &[]);
+    let der = &mut credential.certificate.0;
+    let usage = der
+        .windows(6)
+        .position(|bytes| bytes == b"\x04\x04\x03\x02\x05\xa0")
+        .unwrap();
+    der[usage + 4..][..2].copy_from_slice(b"\x07\x80");
+    // 4 bytes stand before the signed part, and 10 between it and the signature.
+    let (front, signature) = der.split_last_chunk_mut::<64>().unwrap();
+    *signature = authority.root().sign(&front[4..front.len() - 10]).0;
+    credential
 }

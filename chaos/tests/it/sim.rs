@@ -1,7 +1,8 @@
 //! The simulator itself: seeds run the same twice, and a fixed set of them keeps all promises.
 
+use cairn_chaos::sim::nemesis::FaultKind;
 use cairn_chaos::sim::options::Options;
-use cairn_chaos::sim::run::{Report, run_seed};
+use cairn_chaos::sim::run::{Report, run, run_seed};
 use cairn_chaos::sim::trace::{Keep, first_difference};
 
 /// Seeds of which each run of the tests simulates all. A larger number of other seeds runs in `.ci/run`.
@@ -67,6 +68,16 @@ fn a_new_disk_gets_the_copy_of_the_dead_one_that_it_replaces() {
 #[test]
 fn a_volume_with_a_block_that_is_damaged_on_all_copies_is_settled() {
     assert_kept(&run_seed(20_003_254, Keep::Hash).0);
+}
+
+#[test]
+fn volumes_that_grow_again_and_again_keep_all_promises() {
+    for mut options in [58, 62, 70, 80, 175, 270].map(Options::of_seed) {
+        options.faults.weights[FaultKind::Grow as usize] = options.faults.weights.iter().sum();
+        let (report, _) = run(options, Keep::Hash);
+        assert_kept(&report);
+        assert!(report.stats.faults.contains_key("grow"), "seed {}", report.seed);
+    }
 }
 
 #[test]

@@ -172,6 +172,10 @@ pub const REQUEST_TIMEOUT_MS: u64 = 4000;
 
 /// Principals of one cluster at the most.
 pub const PRINCIPALS_MAX: usize = 65_536;
+/// Storage nodes of one principal at the most, so that a broken-into host can't use up [`NODES_MAX`].
+pub const NODES_PER_PRINCIPAL_MAX: usize = 32;
+/// Devices of one principal at the most, former ones included.
+pub const DEVICES_PER_PRINCIPAL_MAX: usize = 256;
 /// Bytes of a principal's name at the most.
 pub const PRINCIPAL_NAME_BYTES_MAX: usize = 64;
 /// Tenants, volumes and hosts of one principal at the most, each.

@@ -23,6 +23,7 @@ mod socket_mode;
 mod span;
 
 use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
@@ -97,15 +98,23 @@ impl Config {
             path: path.to_path_buf(),
             source,
         };
-        let length = std::fs::metadata(path).map_err(read)?.len();
+        let file = std::fs::File::open(path).map_err(read)?;
+        let found = file.metadata().map_err(read)?;
+        let length = found.len();
         if length > CONFIG_BYTES_MAX {
             return Err(ConfigError::TooLong {
                 path: path.to_path_buf(),
                 length,
             });
         }
-        let text = std::fs::read_to_string(path).map_err(read)?;
+        let text = std::io::read_to_string(file).map_err(read)?;
         let mut config = Config::parse(path, &text)?;
+        // Commands find a configuration in the working directory, where another user may have put it.
+        let is_own = [0, rustix::process::geteuid().as_raw()].contains(&found.uid()) && found.mode() & 0o002 == 0;
+        if !is_own && !config.keys.is_empty() {
+            let words = "[keys] can name programs to run, and another user can change the file: chown or chmod o-w it";
+            return Err(read(std::io::Error::other(words)));
+        }
         let absolute = std::path::absolute(path).map_err(read)?;
         config.resolve(absolute.parent().unwrap_or(Path::new("/")));
         config.path = path.is_file().then_some(absolute);
@@ -255,6 +264,20 @@ mod tests {
         assert!(text.contains("`10 bananas` is not a size"), "{text}");
         let text = refusal("version = 1\n[node\n");
         assert!(text.starts_with("cairn.toml, line 2: "), "{text}");
+    }
+
+    #[test]
+    fn a_key_command_that_others_can_change_is_refused() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "version = 1\n[keys.a]\ncommand = ['/bin/true']\n").unwrap();
+        Config::load(file.path()).unwrap();
+        std::fs::set_permissions(&file, std::os::unix::fs::PermissionsExt::from_mode(0o666)).unwrap();
+        assert!(
+            Config::load(file.path())
+                .unwrap_err()
+                .to_string()
+                .contains("another user can change")
+        );
     }
 
     #[test]

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use cairn_meta::client::{ClientError, MetaClient};
+use cairn_proto::control::Code;
 use cairn_proto::ids::ClientId;
 use cairn_proto::units::ByteSize;
 use cairn_trust::Credential;
@@ -29,7 +30,7 @@ const START_DEADLINE: Duration = Duration::from_secs(1);
 /// Why a client could not start.
 #[derive(Debug)]
 pub enum StartError {
-    /// The metadata servers refuse the credential, or are of another cluster.
+    /// The metadata servers refuse the credential.
     Meta(ClientError),
     /// The system refused a thread, a descriptor or randomness.
     System(io::Error),
@@ -63,8 +64,9 @@ pub(crate) async fn start_client<C: Core>(
     make_core: impl FnOnce(CoreConfig) -> C,
 ) -> Result<Running, StartError> {
     // Silence is no reason not to start: after a loss of power the metadata servers may come last.
+    // Nor is a stranger at one of their addresses.
     if let Ok(Err(error)) = tokio::time::timeout(START_DEADLINE, meta.status()).await
-        && error.is_about_access()
+        && matches!(error.code, Code::Unauthenticated | Code::Denied)
     {
         return Err(StartError::Meta(error));
     }
@@ -153,6 +155,14 @@ impl Client {
         )
         .await?;
         Ok(Client::from(running))
+    }
+
+    /// Goes on with the credential that `cairn access rotate` has made. Open volumes notice nothing.
+    ///
+    /// # Errors
+    /// The credential is of another principal or cluster, or is revoked. The client keeps its key.
+    pub fn rotate(&self, credential: &Credential) -> Result<(), String> {
+        self.running.identity.rotate(credential).map(drop)
     }
 
     /// Opens a volume. Its attachment is taken at the first operation, from whoever has it then.

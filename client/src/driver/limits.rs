@@ -24,6 +24,8 @@ pub const ATTACH_TRIES: u32 = 4;
 pub const GUESTS_MAX: usize = 256;
 /// NBD connections with one certificate, so that one guest can't take all places.
 pub const GUESTS_PER_KEY_MAX: usize = 64;
+/// NBD connections of one user of `[export.users]`. libvirt runs all its VMs as one user.
+pub const GUESTS_PER_USER_MAX: usize = 192;
 /// Bytes read at once during the handshake of an NBD connection.
 pub const HANDSHAKE_READ_BYTES: usize = 4096;
 /// Bytes of TLS records read at once after that handshake.

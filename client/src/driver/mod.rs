@@ -137,6 +137,7 @@ impl std::error::Error for Died {}
 
 /// A running driver thread. Dropping it tells the thread to end, and does not wait.
 pub(crate) struct Running {
+    identity: cairn_trust::Identity,
     mailbox: Arc<Mailbox>,
     thread: Option<JoinHandle<()>>,
     ended: watch::Receiver<Option<Result<Ended, Died>>>,
@@ -158,7 +159,15 @@ pub(crate) fn start<C: Core>(
     let poll = Poll::new()?;
     let mailbox = Arc::new(Mailbox::new(mio::Waker::new(poll.registry(), thread::WAKER)?));
     let (asked, jobs) = meta::lanes();
-    let driver = thread::Driver::new(core, identity, poll, mailbox.clone(), asked, settings, listeners)?;
+    let driver = thread::Driver::new(
+        core,
+        identity.clone(),
+        poll,
+        mailbox.clone(),
+        asked,
+        settings,
+        listeners,
+    )?;
     let (end, ended) = watch::channel(None);
     let thread = std::thread::Builder::new()
         .name("cairn-driver".to_string())
@@ -171,7 +180,15 @@ pub(crate) fn start<C: Core>(
         jobs,
         mailbox: mailbox.clone(),
     };
-    Ok((Running { mailbox, thread, ended }, questions))
+    Ok((
+        Running {
+            identity,
+            mailbox,
+            thread,
+            ended,
+        },
+        questions,
+    ))
 }
 
 impl Running {

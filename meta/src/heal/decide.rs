@@ -367,8 +367,9 @@ fn needy(state: &State, view: &View, standings: &Standings, now: Time) -> BTreeM
         .filter(|id| view.needs_equal_copies(**id, state, now))
     {
         // While a member is away the volume waits for it: a coordinator that started now would have to eject it.
+        // But a revoked holder must be fenced now.
         let mut members = state.groups_of(*volume).flat_map(|(_, group)| &group.in_sync);
-        if members.all(|device| standings.is_well(device)) {
+        if state.volumes()[volume].holder_revoked || members.all(|device| standings.is_well(device)) {
             for (_, group) in state.groups_of(*volume) {
                 add(*volume, group);
             }

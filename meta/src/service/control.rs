@@ -583,9 +583,14 @@ fn advise(world: &World<'_>, access: &Access, volume: VolumeId, report: &Attachm
         .filter(|_| world.reaches(access, Rpc::ReportAttachments, volume));
     let is_last = known.is_some_and(|known| known.generation == report.generation);
     let is_wanted = |node| world.soft.heal.is_repaired_by(volume, node);
+    // The holder must know a node's new key before it has to connect again: meta may be down then.
+    let is_rotating = |device: &DeviceId| {
+        let owner = world.state.principals.get(&world.state.devices()[device].principal);
+        owner.is_some_and(|owner| owner.old_key.is_some())
+    };
     let newer = |index: &GroupIndex, epoch: Epoch| {
         let group = world.state.groups().get(&GroupId { volume, index: *index });
-        known.is_some() && group.is_some_and(|group| group.epoch > epoch)
+        known.is_some() && group.is_some_and(|group| group.epoch > epoch || group.named().any(is_rotating))
     };
     let look = report.groups.iter().filter(|(index, group)| newer(index, group.epoch));
     AttachmentAdvice {

@@ -35,6 +35,11 @@ impl KeyUse {
         if known.is_some_and(|known| known.old_key.is_some() && !known.is_key_used && known.key == caller.key) {
             self.used.insert(caller.name.clone(), caller.key);
         }
+        // The hour begins anew while a host uses its old key. *Why:* 1. An operator tries the new file. 2. It is not
+        // installed that day. 3. An hour later the host's guests get errors.
+        if let Some(known) = known.filter(|known| known.old_key == Some(caller.key) && known.is_host()) {
+            self.finishing.remove(&(caller.name.clone(), known.key));
+        }
     }
 
     /// Whether the first use of a principal's new key is still to be written to the log.
@@ -110,7 +115,7 @@ mod tests {
     use crate::state::access_tests::{apply, caller, cluster, principal, rotate};
 
     #[test]
-    fn an_old_key_is_revoked_an_hour_after_the_new_one_was_used() {
+    fn an_old_key_is_revoked_an_hour_after_the_host_has_changed_to_the_new_one() {
         let (mut state, mut keys) = (cluster(), KeyUse::default());
         let mut valid_at = |state: &mut State, minute: u64, calling| {
             keys.heard(state, &caller("h", calling));
@@ -121,7 +126,7 @@ mod tests {
         };
         apply(&mut state, None, principal("h", 10, &[Role::Hypervisor])).unwrap();
         apply(&mut state, None, rotate("h", 11)).unwrap();
-        for (minute, calling) in [(1, 10), (500, 10), (1000, 11), (1059, 11)] {
+        for (minute, calling) in [(1, 10), (500, 10), (900, 11), (999, 10), (1000, 10), (1059, 11)] {
             assert_eq!(valid_at(&mut state, minute, calling), [true, true], "minute {minute}");
         }
         assert_eq!(valid_at(&mut state, 1060, 11), [false, true]);

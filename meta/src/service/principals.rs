@@ -139,8 +139,7 @@ pub(super) async fn finish_rotation(call: Call, request: FinishRotationRequest) 
     let name = request.name.clone();
     let changed = change(call, |world, _| {
         let known = world.state.principal(&name)?;
-        let is_host = known.profile.roles.has(Role::Node) || known.profile.roles.has(Role::Hypervisor);
-        if is_host && known.old_key.is_some() && !known.is_key_used && !world.soft.keys.is_pending(&name) {
+        if known.is_host() && known.old_key.is_some() && !known.is_key_used && !world.soft.keys.is_pending(&name) {
             let words =
                 format!("`{name}` has not used its new key yet, and would be shut out: install the new file first");
             return Err(Refusal::new(Code::KeyNotUsed, words));

@@ -44,7 +44,7 @@ pub(crate) fn rotate(name: &str, key: u8) -> RotatePrincipal {
     }
 }
 
-fn revoke(name: &str, force: bool) -> RevokePrincipal {
+pub(crate) fn revoke(name: &str, force: bool) -> RevokePrincipal {
     RevokePrincipal {
         name: name.into(),
         force,
@@ -168,6 +168,14 @@ fn a_node_takes_neither_the_name_nor_the_silent_device_of_another() {
     )
     .unwrap();
     assert_eq!(take(state, 1), None);
+    apply(state, None, revoke("n3", true)).unwrap();
+    assert_eq!(
+        apply(state, N1, node("n3", [""; 3], vec![])),
+        Err(Code::Denied),
+        "it would get its repair tasks"
+    );
+    let invented = (1..100).find(|number| apply(state, N1, node(&format!("x{number}"), [""; 3], vec![])).is_err());
+    assert_eq!(invented, Some(crate::limits::NODES_PER_PRINCIPAL_MAX));
 }
 
 #[test]

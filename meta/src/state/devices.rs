@@ -4,7 +4,8 @@ use cairn_proto::control::Code;
 use cairn_proto::ids::*;
 
 use crate::limits::{
-    ADDRESSES_MAX, DEVICES_MAX, DEVICES_PER_NODE_MAX, NAME_BYTES_MAX, NODES_MAX, REPORTS_MAX, TEXT_BYTES_MAX,
+    ADDRESSES_MAX, DEVICES_MAX, DEVICES_PER_NODE_MAX, DEVICES_PER_PRINCIPAL_MAX, NAME_BYTES_MAX, NODES_MAX,
+    NODES_PER_PRINCIPAL_MAX, REPORTS_MAX, TEXT_BYTES_MAX,
 };
 use crate::state::command::{DeviceRegistration, RegisterNode, ReportDevices};
 use crate::state::events::{Event, EventKind};
@@ -25,7 +26,7 @@ impl State {
         }
         let known = self.nodes.iter().find(|(_, node)| node.name == command.name);
         let id = match known {
-            Some((_, node)) if node.principal != by && self.principals.contains_key(&node.principal) => {
+            Some((_, node)) if node.principal != by => {
                 let (name, owner) = (&node.name, &node.principal);
                 let words = format!("node `{name}` belongs to `{owner}`: use that credential, or another --name");
                 return Err(Refusal::new(Code::Denied, words));
@@ -38,6 +39,12 @@ impl State {
                 ));
             }
             None => {
+                check_share(
+                    by,
+                    self.nodes.values().map(|node| &node.principal),
+                    NODES_PER_PRINCIPAL_MAX,
+                    "nodes",
+                )?;
                 self.last_node += 1;
                 NodeId(self.last_node)
             }
@@ -95,6 +102,15 @@ impl State {
                 Code::TooMany,
                 format!("the cluster has {DEVICES_MAX} devices, and that is the limit: remove some first"),
             ));
+        }
+        if known.is_none() {
+            let owners = self.devices.values().map(|device| &device.principal);
+            check_share(
+                &self.nodes[&node].principal,
+                owners,
+                DEVICES_PER_PRINCIPAL_MAX,
+                "devices",
+            )?;
         }
         // A run opens a device once, so what the same run says with a lower sequence is an earlier message that comes late.
         let run = self.nodes[&node].run;
@@ -269,6 +285,15 @@ fn formats(uuid: DeviceUuid) -> std::ops::RangeInclusive<DeviceId> {
         incarnation: Incarnation(incarnation),
     };
     id(0)..=id(u64::MAX)
+}
+
+/// Refuses one more of something if the principal has its share already.
+fn check_share<'a>(by: &str, owners: impl Iterator<Item = &'a String>, max: usize, what: &str) -> Result<(), Refusal> {
+    if by.is_empty() || owners.filter(|owner| *owner == by).count() < max {
+        return Ok(());
+    }
+    let words = format!("`{by}` has {max} {what}, which is the limit: give each host a credential of its own");
+    Err(Refusal::new(Code::TooMany, words))
 }
 
 fn check_node(command: &RegisterNode) -> Result<(), Refusal> {

@@ -114,6 +114,8 @@ record! {
         /// All in-sync copies were equal when the last attachment ended, or there never was one. False from each grant
         /// on until it is given back in order, with nothing lacking.
         pub copies_equal: bool,
+        /// The principal of the last grant was revoked, so a newer generation must be sealed soon.
+        pub holder_revoked: bool,
     }
 }
 

@@ -127,6 +127,11 @@ impl Principal {
         std::iter::once(self.key).chain(self.old_key)
     }
 
+    /// Whether it serves devices or volumes, so that guests depend on its keys.
+    pub fn is_host(&self) -> bool {
+        self.profile.roles.has(Role::Node) || self.profile.roles.has(Role::Hypervisor)
+    }
+
     /// What its certificate says. Role `meta` is never in it.
     pub fn claims(&self, name: &str) -> Claims {
         Claims {
@@ -282,7 +287,7 @@ impl State {
         let mut held = 0;
         for volume in self.volumes.values_mut() {
             if volume.holder.take_if(|holder| holder.principal == name).is_some() {
-                volume.copies_equal = false;
+                (volume.copies_equal, volume.holder_revoked) = (false, true);
                 held += 1;
             }
         }

@@ -127,6 +127,7 @@ impl State {
             holder: None,
             created_ms: time_ms,
             copies_equal: true,
+            holder_revoked: false,
         };
         self.names.insert(name.clone(), id);
         self.volumes.insert(id, volume.clone());
@@ -246,7 +247,7 @@ impl State {
             )
         })?;
         volume.generation = generation;
-        volume.copies_equal = false;
+        (volume.copies_equal, volume.holder_revoked) = (false, false);
         let former = volume.holder.replace(Holder {
             client: command.client,
             principal: by.to_string(),

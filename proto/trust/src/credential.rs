@@ -120,14 +120,15 @@ impl Credential {
         text
     }
 
-    /// Writes the file durably. A new file gets mode 0600; a file that its group may read stays so.
+    /// Writes the file durably. A new file gets mode 0600; a replaced file keeps its readers.
     ///
     /// # Errors
     /// The directory can't be written.
     pub fn save(&self, path: &Path) -> std::io::Result<()> {
         match std::fs::symlink_metadata(path) {
-            Ok(old) if old.is_file() && old.mode() & 0o077 == 0o040 => {
-                whole_file::write_for_group(path, 0o640, Some(old.gid()), &self.text())
+            Ok(old) if old.is_file() && old.mode() & 0o037 == 0 => {
+                let group = (old.mode() & 0o040 != 0).then_some(old.gid());
+                whole_file::write_for(path, old.mode() & 0o640, (Some(old.uid()), group), &self.text())
             }
             _ => whole_file::write(path, 0o600, &self.text()),
         }

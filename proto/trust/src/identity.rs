@@ -83,7 +83,7 @@ impl Identity {
     /// Goes on with the key of a new credential. Returns whether the key differs.
     ///
     /// # Errors
-    /// The credential is of another cluster, root or principal. Nothing changes.
+    /// The credential is of another cluster, root or principal, or is revoked or expired. Nothing changes.
     pub fn rotate(&self, credential: &Credential) -> Result<bool, String> {
         let (old, new) = (self.key(), OwnKey::of(credential));
         if credential.cluster != self.cluster || credential.roots != self.roots || new.claims.name != old.claims.name {
@@ -94,6 +94,8 @@ impl Identity {
         }
         let differs = new.fingerprint != old.fingerprint;
         if differs {
+            // An old file that comes back must not take the disks from running guests.
+            self.recheck(&credential.owner()?).map_err(|why| why.to_string())?;
             self.key.send_replace(new);
         }
         Ok(differs)
@@ -213,3 +215,22 @@ impl fmt::Display for Distrust {
 }
 
 impl std::error::Error for Distrust {}
+
+#[cfg(test)]
+mod tests {
+    use cairn_proto::keys::ClusterKey;
+
+    use super::*;
+    use crate::{Authority, Role};
+
+    #[test]
+    fn a_process_takes_only_a_valid_key_of_its_own_principal() {
+        let authority = Authority::new(ClusterId([1; 16]), &ClusterKey([1; 32]));
+        let [old, new, other] = ["a", "a", "b"].map(|name| authority.issue(&Claims::new(name, &[Role::Node]), &[]));
+        let identity = Identity::new(&old);
+        assert_eq!([identity.rotate(&new), identity.rotate(&new)], [Ok(true), Ok(false)]);
+        identity.revoke([old.key.public().fingerprint()]);
+        assert!(identity.rotate(&old).is_err() && identity.rotate(&other).is_err());
+        assert_eq!(identity.key().fingerprint, new.key.public().fingerprint());
+    }
+}

@@ -10,22 +10,22 @@ use std::path::Path;
 /// # Errors
 /// The directory can't be written.
 pub fn write(path: &Path, mode: u32, text: &str) -> io::Result<()> {
-    write_for_group(path, mode, None, text)
+    write_for(path, mode, (None, None), text)
 }
 
-/// As [`write()`]. The file belongs to the group with this id before it gets its mode and its name.
+/// As [`write()`]. The file belongs to the user and group with these ids before it gets its mode and its name.
 ///
 /// # Errors
-/// The directory can't be written, or this user may not give files to the group.
-pub fn write_for_group(path: &Path, mode: u32, group: Option<u32>, text: &str) -> io::Result<()> {
+/// The directory can't be written, or this user may not give the file away.
+pub fn write_for(path: &Path, mode: u32, (user, group): (Option<u32>, Option<u32>), text: &str) -> io::Result<()> {
     let path = std::path::absolute(path)?;
     let dir = path.parent().ok_or(io::ErrorKind::IsADirectory)?;
     // A new file under a name that nobody can guess: a link in its place would lead the text elsewhere.
     let new = dir.join(format!(".new-{:016x}", u64::from_le_bytes(*crate::random())));
     let written = (|| {
         let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new)?;
-        if group.is_some() {
-            fchown(&file, None, group)?;
+        if user.or(group).is_some() {
+            fchown(&file, user, group)?;
         }
         file.set_permissions(Permissions::from_mode(mode))?;
         file.write_all(text.as_bytes())?;

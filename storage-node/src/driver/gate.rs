@@ -137,7 +137,8 @@ impl Serving {
         if connection.peer.is_some() {
             return self.broken(conn);
         }
-        tracing::info!(device = %self.device, %conn, address = connection.address, "refused: {words}");
+        // A stranger must not fill the log. The metric counts refusals, and the peer hears the words.
+        tracing::debug!(device = %self.device, %conn, address = connection.address, "refused: {words}");
         self.meters.closed("unauthenticated");
         connection.closing = Some(self.now + LINGER);
         let failed = Failed::new(FailureKind::Unauthorized, words);

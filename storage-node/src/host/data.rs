@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use cairn_proto::checksum::{Checksum, block_checksum};
-use cairn_proto::ids::VolumeId;
+use cairn_proto::ids::{Layer, VolumeId};
 use cairn_proto::limits::{BLOCK_BYTES, COLLECT_RUNS_MAX};
 use cairn_proto::message::{Collect, Copy, CopyHole, Failed, FailureKind, Message, Read, Write, WriteData};
 use cairn_proto::planted::Planted;
@@ -18,13 +18,15 @@ const COLLECT_COST_BLOCKS: u32 = 16;
 impl<S: ReplicaStore> DeviceHost<S> {
     pub(super) fn write(&mut self, request: &Request, write: Write) {
         let (volume, range) = (write.holder.volume, write.range);
-        let checked = self.authorize_change(request, range).and_then(|()| match &write.data {
-            WriteData::Data { bytes, checksums } => {
-                let blocks = (0..range.count()).zip(checksums.iter().copied());
-                self.verify(volume, range, blocks, bytes)
-            }
-            WriteData::Zero | WriteData::Discard => Ok(()),
-        });
+        let checked = self
+            .authorize_change(request, write.layer, range)
+            .and_then(|()| match &write.data {
+                WriteData::Data { bytes, checksums } => {
+                    let blocks = (0..range.count()).zip(checksums.iter().copied());
+                    self.verify(volume, range, blocks, bytes)
+                }
+                WriteData::Zero | WriteData::Discard => Ok(()),
+            });
         if let Err(failed) = checked {
             return self.answer(request, Message::Failed(failed));
         }
@@ -47,7 +49,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
 
     pub(super) fn copy(&mut self, request: &Request, copy: Copy) {
         let checked = self
-            .authorize_change(request, copy.range)
+            .authorize_change(request, copy.layer, copy.range)
             .and_then(|()| self.verify_copy(&copy));
         match checked {
             Ok(()) => self.enqueue_copy(request, copy),
@@ -58,7 +60,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
     /// A copy whose content was fetched, and verified. Meanwhile a higher generation may have been sealed: then it is
     /// not written.
     pub(super) fn write_fetched(&mut self, request: &Request, copy: Copy) {
-        match self.authorize_change(request, copy.range) {
+        match self.authorize_change(request, copy.layer, copy.range) {
             Err(failed) if !self.config.planted.is(Planted::FetchIgnoresGeneration) => {
                 self.answer(request, Message::Failed(failed))
             }
@@ -98,7 +100,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
     }
 
     pub(super) fn copy_hole(&mut self, request: &Request, copy: CopyHole) {
-        if let Err(failed) = self.authorize_change(request, copy.range) {
+        if let Err(failed) = self.authorize_change(request, copy.layer, copy.range) {
             return self.answer(request, Message::Failed(failed));
         }
         let work = StoreRequest::CopyHole {
@@ -141,7 +143,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
     }
 
     /// Whether the request may write these blocks.
-    pub(super) fn authorize_change(&self, request: &Request, range: BlockRange) -> Result<(), Failed> {
+    pub(super) fn authorize_change(&self, request: &Request, layer: Layer, range: BlockRange) -> Result<(), Failed> {
         match self.authorize(request, Access::Write) {
             Err(failed) if failed.kind == FailureKind::Fenced && self.config.planted.is(Planted::GenerationIgnored) => {
                 Ok(())
@@ -150,6 +152,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
                 "blocks {range} are beyond the {} chunks of the capability: show a newer one",
                 proof.chunks
             ))),
+            // Each further layer would let a holder fill its chunks once more.
+            Ok(_) if layer != Layer(0) => Err(unauthorized("a volume without snapshots has only layer 0")),
             checked => checked.map(|_| ()),
         }
     }

@@ -83,6 +83,9 @@ pub const HELD_MAX: usize = cairn_meta::limits::VOLUMES_MAX;
 /// Volumes with damaged blocks that a status lists at the most.
 pub const DAMAGED_VOLUMES_MAX: usize = cairn_meta::limits::DAMAGED_VOLUMES_MAX;
 
+/// Connections of one key at the most.
+pub const CONNECTIONS_PER_KEY_MAX: usize = 256;
+
 /// Verified capabilities that a host remembers, and as many device cards.
 pub const VERIFIED_MAX: usize = 64;
 

@@ -298,6 +298,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
     }
 
     fn connected(&mut self, conn: ConnId, remote: Option<Remote>) {
+        self.limit_key(remote);
         self.make_room(remote.map(|remote| remote.address));
         let full = self.connections.len() >= self.config.limits.connections;
         if self.connections.is_empty() {
@@ -309,6 +310,23 @@ impl<S: ReplicaStore> DeviceHost<S> {
             self.close(conn, CloseReason::Revoked(remote.key));
         } else if full {
             self.close(conn, CloseReason::TooMany(self.connections.len() - 1));
+        }
+    }
+
+    /// One key can't take all places. Its longest silent connection goes, which may be left from before a restart.
+    fn limit_key(&mut self, remote: Option<Remote>) {
+        let Some(Remote { key, .. }) = remote else { return };
+        let own = self
+            .connections
+            .iter()
+            .filter(|(_, it)| it.remote.is_some_and(|other| other.key == key));
+        let own: Vec<(Time, ConnId)> = own.map(|(conn, it)| (it.heard, *conn)).collect();
+        if let Some((_, conn)) = own
+            .iter()
+            .min()
+            .filter(|_| own.len() >= limits::CONNECTIONS_PER_KEY_MAX)
+        {
+            self.close(*conn, CloseReason::TooMany(own.len()));
         }
     }
 

@@ -17,16 +17,22 @@ use crate::rng::Rng;
 
 /// Those about credentials.
 pub const FAULTS: &[Fault] = &[
-    fault("rotate-credentials", "rotate", Some(PAUSE_MAX), rotate),
+    fault("rotate-credentials", "rotate", Some(PAUSE_MAX), |run| {
+        rotate(run, |_| Ok(()))
+    }),
     fault("revoke-holder", "revoke", Some(PAUSE_MAX), revoke_holder),
     fault("revoke-node", "revoke", Some(PAUSE_MAX), revoke_node),
-    fault("restart-without-meta", "kill-meta", WAITS, restart_without_meta),
+    fault("restart-without-meta", "kill-meta", WAITS, |run| {
+        rotate(run, restart_without_meta)
+    }),
 ];
 
 /// How long a revoked holder may go on.
 const REVOKED_BOUND: Duration = Duration::from_secs(5);
 /// How long processes get to act on a new or a revoked key.
 const SPREAD: Duration = Duration::from_secs(2);
+/// After this long each holder has reported to meta, and has heard of the new keys of nodes.
+const REPORTED: Duration = Duration::from_secs(12);
 
 fn operate(run: &mut Run, args: &[&str]) -> Result<(), Failure> {
     let (said, line) = (run.cluster.ask(args), args.join(" "));
@@ -48,7 +54,7 @@ fn revoke(run: &mut Run, part: Part) -> Result<(), Failure> {
 }
 
 /// All nodes and exports get new keys, and then all old keys are revoked.
-fn rotate(run: &mut Run) -> Result<(), Failure> {
+fn rotate(run: &mut Run, meanwhile: fn(&mut Run) -> Result<(), Failure>) -> Result<(), Failure> {
     before(run)?;
     let parts: Vec<Part> = run.cluster.nodes().chain(run.exports()).collect();
     for part in &parts {
@@ -57,6 +63,7 @@ fn rotate(run: &mut Run) -> Result<(), Failure> {
         process::signal(run.cluster.pid(*part), Signal::HUP);
     }
     run.load(SPREAD)?;
+    meanwhile(run)?;
     for part in parts {
         operate(run, &["access", "rotate", &part.to_string(), "--finish", "--yes"])?;
     }
@@ -122,9 +129,10 @@ fn revoke_node(run: &mut Run) -> Result<(), Failure> {
     run.start(node)
 }
 
-/// With all metadata servers down, guests go on after all nodes have restarted. A restarted export waits for meta.
+/// With all metadata servers down, guests go on after all nodes have restarted with new keys.
+/// A restarted export waits for meta.
 fn restart_without_meta(run: &mut Run) -> Result<(), Failure> {
-    before(run)?;
+    run.load(REPORTED)?;
     let (metas, nodes): (Vec<Part>, Vec<Part>) = (run.cluster.metas().collect(), run.cluster.nodes().collect());
     run.kill(&metas);
     run.kill(&nodes);
@@ -135,5 +143,6 @@ fn restart_without_meta(run: &mut Run) -> Result<(), Failure> {
     run.kill(&exports);
     exports.into_iter().try_for_each(|export| run.start(export))?;
     run.load(SPREAD)?;
-    metas.into_iter().try_for_each(|meta| run.start(meta))
+    metas.into_iter().try_for_each(|meta| run.start(meta))?;
+    run.wait_answers()
 }

@@ -17,8 +17,8 @@ use super::{Guest, Over, Stage};
 use crate::driver::Core;
 use crate::driver::access::{Access, Pass};
 use crate::driver::limits::{
-    GUESTS_MAX, GUESTS_PER_KEY_MAX, HANDSHAKE_IDLE, HANDSHAKE_READ_BYTES, REFUSAL_LOG_PERIOD, REFUSALS_LOGGED_MAX,
-    TLS_STEPS_MAX,
+    GUESTS_MAX, GUESTS_PER_KEY_MAX, GUESTS_PER_USER_MAX, HANDSHAKE_IDLE, HANDSHAKE_READ_BYTES, REFUSAL_LOG_PERIOD,
+    REFUSALS_LOGGED_MAX, TLS_STEPS_MAX,
 };
 use crate::driver::socket::{ReadOutcome, Stream};
 use crate::driver::thread::{Driver, Source};
@@ -136,6 +136,11 @@ impl<C: Core> Driver<C> {
         if passes().count() >= GUESTS_MAX {
             return Err(format!(
                 "this export has {GUESTS_MAX} connections already: close some, or start another export"
+            ));
+        }
+        if matches!(pass, Pass::User(..)) && passes().filter(|other| *other == pass).count() >= GUESTS_PER_USER_MAX {
+            return Err(format!(
+                "this user has {GUESTS_PER_USER_MAX} connections already: close some"
             ));
         }
         if pass.peer().is_some() && passes().filter(|other| *other == pass).count() >= GUESTS_PER_KEY_MAX {

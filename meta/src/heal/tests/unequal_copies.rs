@@ -99,3 +99,18 @@ fn a_new_leader_knows_of_it_too() {
     story.pass(PAUSE + 1);
     assert!(story.keeper().is_some());
 }
+
+#[test]
+fn a_revoked_holder_is_fenced_although_a_member_is_away() {
+    use crate::state::access_tests::{apply, principal, revoke};
+    let mut story = Story::new();
+    story.dies(2);
+    story.pass(10);
+    let state = &mut story.fixture.0;
+    let attach = crate::state::tests::attach(&state.volumes()[&VolumeId(1)].name, 1, false);
+    apply(state, None, principal("h", 1, &[cairn_trust::Role::Hypervisor])).unwrap();
+    apply(state, Some(("h", 1)), attach).unwrap();
+    apply(state, None, revoke("h", false)).unwrap();
+    story.pass(PAUSE + 2);
+    assert!(story.keeper().is_some());
+}

@@ -135,3 +135,19 @@ fn a_revoked_key_loses_its_connections_and_its_capabilities() {
     assert_eq!(kind(world.ask(local, seal(1))), REFUSED);
     assert_eq!(greet(&mut world, OTHER_KEY, true, true).1, REFUSED);
 }
+
+#[test]
+fn one_key_takes_neither_all_connections_nor_space_in_other_layers() {
+    let mut world = World::new();
+    let (bystander, _) = greet(&mut world, OTHER_KEY, true, true);
+    for _ in 0..crate::host::limits::CONNECTIONS_PER_KEY_MAX + 3 {
+        greet(&mut world, CLIENT_KEY, false, true);
+    }
+    assert!(world.closed.len() == 3 && !world.closed.contains_key(&bystander));
+    let conn = world.take(1);
+    let Message::Write(mut write) = changes(0)[0].clone() else {
+        panic!("the first change is a write")
+    };
+    write.layer.0 = 1;
+    assert_eq!(kind(world.ask(conn, Message::Write(write))), REFUSED);
+}

@@ -86,7 +86,7 @@ pub(crate) struct Destination {
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Put the new file in the place of the old one. Running processes take it within 5 s, or at once on SIGHUP. The old key is
-revoked an hour after the new one was first used. Guests never call the metadata servers: for them, say --finish.
+revoked an hour after they have changed. For guests, and for a key that may have leaked, say --finish.
 
 Examples:
   cairn access rotate host-4 > host-4.cairn

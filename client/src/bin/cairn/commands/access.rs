@@ -339,7 +339,7 @@ fn advice(principal: &PrincipalRecord) -> String {
         1 if principal.has(Role::Meta) => "it has the cluster key, so give it only to a metadata host".to_string(),
         1 => "give it to its owner, and keep no other copy".to_string(),
         _ if principal.has(Role::Guest) => format!("when the guest uses it, run `cairn access rotate {name} --finish`"),
-        _ => "put it in the place of the old file; the old key ends an hour after the new one is used".to_string(),
+        _ => "put it in the place of the old file; the old key ends an hour after the change".to_string(),
     }
 }
 
@@ -358,7 +358,7 @@ fn make_output_private() {
 
 fn write_pem(dir: &Path, credential: &Credential, root: &Certificate, group: Option<u32>) -> std::io::Result<()> {
     let mode = if group.is_some() { 0o640 } else { 0o600 };
-    whole_file::write_for_group(&dir.join("client-key.pem"), mode, group, &credential.key_pem())?;
+    whole_file::write_for(&dir.join("client-key.pem"), mode, (None, group), &credential.key_pem())?;
     whole_file::write(&dir.join("client-cert.pem"), 0o644, &credential.certificate.pem())?;
     whole_file::write(&dir.join("ca-cert.pem"), 0o644, &root.pem())
 }

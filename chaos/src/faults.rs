@@ -442,8 +442,22 @@ pub const CATALOGUE: &[Fault] = &[
         live: Injected::Yes,
         noticed: NOTHING,
     },
-fault("operation","rotate","nodes and exports get new keys under load",Injected::Never,NOTHING).live(),
-fault("operation","revoke","the credential of a holder or a node is revoked",Injected::Never,"the holder's I/O ends; others notice nothing").live(),
+    fault(
+        "operation",
+        "rotate",
+        "nodes and exports get new keys under load",
+        Injected::Never,
+        NOTHING,
+    )
+    .live(),
+    fault(
+        "operation",
+        "revoke",
+        "the credential of a holder or a node is revoked",
+        Injected::Never,
+        "the holder's I/O ends; others notice nothing",
+    )
+    .live(),
     Fault {
         layer: "operation",
         name: "config-error",

@@ -175,7 +175,8 @@ impl<C: Core> Driver<C> {
         if !lost_lately {
             return self.try_addresses(key, device, addresses);
         }
-        let until = self.now + self.jitter.up_to(RECONNECT_JITTER_MAX);
+        let [drawn] = *cairn_trust::random();
+        let until = self.now + RECONNECT_JITTER_MAX * u32::from(drawn) / u32::from(u8::MAX);
         self.next_check = self.next_check.min(until);
         device.stage = Stage::Holding { addresses, until };
         self.sources[key] = Some(Source::Device(device));

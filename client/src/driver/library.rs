@@ -32,7 +32,7 @@ const START_DEADLINE: Duration = Duration::from_secs(1);
 pub enum StartError {
     /// The metadata servers refuse the credential.
     Meta(ClientError),
-    /// The system refused a thread, a descriptor or randomness.
+    /// The system refused a thread or a descriptor.
     System(io::Error),
 }
 
@@ -81,7 +81,7 @@ pub(crate) async fn start_client<C: Core>(
         }
     }
     let cluster = meta.identity().cluster();
-    let client = draw_client_id().map_err(StartError::System)?;
+    let client = ClientId(*cairn_trust::random());
     let mut limits = CoreLimits::default();
     limits.replication.planted = crate::planted::chosen();
     let core = make_core(CoreConfig {
@@ -107,17 +107,6 @@ pub(crate) async fn start_client<C: Core>(
         }
     });
     Ok(running)
-}
-
-/// A number that no other run of a client has.
-fn draw_client_id() -> io::Result<ClientId> {
-    let mut id = [0; 16];
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "a process draws its own name once, at the edge"
-    )]
-    getrandom::fill(&mut id).map_err(io::Error::from)?;
-    Ok(ClientId(id))
 }
 
 /// A client of one cluster: a thread that serves any number of volumes.

@@ -17,7 +17,6 @@ mod access;
 mod channel;
 mod devices;
 mod guests;
-mod jitter;
 mod keyring;
 mod listen;
 mod mailbox;

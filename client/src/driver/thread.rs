@@ -18,7 +18,6 @@ use super::Core;
 use super::access::Access;
 use super::devices::Device;
 use super::guests::{Guest, Strangers};
-use super::jitter::Jitter;
 use super::keyring::Keyring;
 use super::limits::{DEADLINE_CHECK, DRAIN_DEADLINE, EVENTS_MAX, RELEASE_DEADLINE, REPAIRING_MAX, ROUNDS_MAX};
 use super::listen::Listener;
@@ -151,7 +150,6 @@ pub(super) struct Driver<C> {
     pub(super) next_check: Time,
     /// Devices whose connection was lost lately, and when.
     pub(super) lost: BTreeMap<DeviceId, Time>,
-    pub(super) jitter: Jitter,
     pub(super) keyring: Keyring,
 }
 
@@ -199,7 +197,6 @@ impl<C: Core> Driver<C> {
             unfinished: 0,
             next_check: Time::ZERO,
             lost: BTreeMap::new(),
-            jitter: Jitter::new()?,
             keyring: Keyring::new(identity),
         };
         for mut listener in listeners {

@@ -476,9 +476,7 @@ fn distrusted(status: &Status, address: &str) -> Option<ClientError> {
         }
         _ => (
             Code::Impostor,
-            format!(
-                "{address} is no metadata server of this cluster: nothing was sent; check the address, and who listens there"
-            ),
+            format!("{address} is no metadata server of this cluster: nothing was sent; find out who listens there"),
         ),
     };
     Some(ClientError {

@@ -228,8 +228,8 @@ impl Call {
         }
     }
 
-    /// Says "unknown" only after a linearizable read. *Why:* 1. This member lags, or was deposed. 2. It has not heard of
-    /// a new key or volume. 3. The client takes the refusal for final, and its guest gets errors.
+    /// Says "unknown" only after a linearizable read. *Why:* 1. This member lags, or was deposed. 2. It has not
+    /// heard of a new key or volume. 3. The client takes the refusal for final, and its guest gets errors.
     async fn confirm(&self, status: Status) -> Status {
         let call = self.clone();
         match code_of(&status) {

@@ -1,8 +1,8 @@
 //! The commands of the state machine and their encoding, final since format 1.
 //!
-//! `u8` format (1), `u16` tag, `u64` the proposer's Unix time in milliseconds, the caller, then the fields of the record.
-//! A command that needs other fields gets a new tag; tags are never used again. A tag that is not known is refused: at the
-//! proposer as an error, in the log as a reason to stop, since skipping it would let members differ.
+//! `u8` format (1), `u16` tag, `u64` the proposer's Unix time in milliseconds, the caller, then the record's fields.
+//! A command that needs other fields gets a new tag; tags are never used again. An unknown tag is an error at the
+//! proposer. In the log it stops the member, because skipping it would let members differ.
 
 use cairn_proto::codec::{DecodeError, Put, Reader};
 use cairn_proto::ids::*;

@@ -370,7 +370,8 @@ pub(super) fn check_name(name: &str, what: &str, bytes_max: usize) -> Result<(),
         return Ok(());
     }
     let words = format!(
-        "`{}` can't name a {what}: use 1 to {bytes_max} letters, digits, `-`, `_`, `.`, and begin with a letter or a digit",
+        "`{}` can't name a {what}: use 1 to {bytes_max} letters, digits, `-`, `_`, `.`, and begin with \
+         a letter or a digit",
         name.escape_debug().take(40).collect::<String>()
     );
     Err(Refusal::new(Code::InvalidName, words))

@@ -88,7 +88,7 @@ impl Identity {
         let (old, new) = (self.key(), OwnKey::of(credential));
         if credential.cluster != self.cluster || credential.roots != self.roots || new.claims.name != old.claims.name {
             return Err(format!(
-                "the new credential is `{}` of cluster {}, but this process is `{}` of cluster {}: restart it to change that",
+                "the new credential is `{}` of cluster {}, but this process is `{}` of cluster {}: restart it",
                 new.claims.name, credential.cluster, old.claims.name, self.cluster
             ));
         }

@@ -122,7 +122,9 @@ where
         sender.send_replace(true);
         tokio::select! {
             result = &mut part => result,
-            signal = signals.next_but_hangup() => Err(Failure::failed(format!("{name} was ended at once by a second {signal}"))),
+            signal = signals.next_but_hangup() => {
+                Err(Failure::failed(format!("{name} was ended at once by a second {signal}")))
+            }
             () = tokio::time::sleep(SHUTDOWN_BOUND) => Err(Failure::failed(format!(
                 "{name} has not stopped within {} s and was ended", SHUTDOWN_BOUND.as_secs()
             ))),

@@ -19,6 +19,7 @@ const GARBAGE_SPAN: Duration = Duration::from_secs(180);
 /// Faults that are no part of a mix: they last too long.
 const LONG: &[&str] = &[
     "freeze-node-60s",
+    "restart-without-meta",
     "node-gone",
     "node-back",
     "node-lost",

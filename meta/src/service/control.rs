@@ -617,6 +617,9 @@ fn give_causes(world: &World<'_>, configure: &mut command::ConfigureGroups) {
         let ejected = group.in_sync.iter().find(|device| !change.in_sync.contains(device));
         change.cause = match ejected {
             None => continue,
+            Some(device) if world.state.is_shut_out(&world.state.devices()[device]) => {
+                "its credential was revoked".to_string()
+            }
             Some(device) if world.soft.report(device).is_some_and(|report| report.failed) => {
                 "it can't acknowledge writes".to_string()
             }

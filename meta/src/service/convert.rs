@@ -327,7 +327,7 @@ pub(super) fn to_device(id: &DeviceId, world: &World<'_>, groups: u64) -> Option
         used_bytes: report.map_or(device.used_bytes, |report| report.used_bytes),
         domain: node.map(|node| to_domain(&node.domain)),
         state: state.into(),
-        seems_alive: in_use && world.soft.is_served(id, world.now),
+        seems_alive: in_use && !world.state.is_shut_out(device) && world.soft.is_served(id, world.now),
         commit_seq: report
             .map_or(device.commit_seq, |report| report.commit_seq.max(device.commit_seq))
             .0,
@@ -353,7 +353,7 @@ pub(super) fn to_node(id: NodeId, node: &Node, world: &World<'_>, devices: Vec<v
         name: node.name.clone(),
         principal: node.principal.clone(),
         domain: Some(to_domain(&node.domain)),
-        seems_alive: world.soft.is_alive(id, world.now),
+        seems_alive: world.state.principals.contains_key(&node.principal) && world.soft.is_alive(id, world.now),
         heard_ms_ago: world.soft.heard_ms_ago(id, world.now),
         version: node.version.clone(),
         devices,

@@ -41,7 +41,11 @@ pub(super) fn status(world: &World<'_>, access: &Access) -> StatusResponse {
         version: env!("CARGO_PKG_VERSION").to_string(),
         ..StatusResponse::default()
     };
-    for (id, device) in state.devices().iter().filter(|(_, device)| in_use(device)) {
+    for (id, device) in state
+        .devices()
+        .iter()
+        .filter(|(_, device)| in_use(device) && !state.is_shut_out(device))
+    {
         let report = world.soft.report(id);
         answer.devices += 1;
         answer.devices_alive += u64::from(world.leads && world.soft.is_served(id, world.now));
@@ -172,7 +176,7 @@ fn device_problem(world: &World<'_>, id: &DeviceId, device: &Device) -> Option<(
             .state
             .groups()
             .values()
-            .any(|group| group.has(id))
+            .any(|group| group.named().any(|named| named == id))
             .then_some(("device-revoked", words));
     }
     if device.forgot {

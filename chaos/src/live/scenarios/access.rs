@@ -22,7 +22,7 @@ pub const FAULTS: &[Fault] = &[
     }),
     fault("revoke-holder", "revoke", Some(PAUSE_MAX), revoke_holder),
     fault("revoke-node", "revoke", Some(PAUSE_MAX), revoke_node),
-    fault("restart-without-meta", "kill-meta", WAITS, |run| {
+    fault("restart-without-meta", "rotate", WAITS, |run| {
         rotate(run, restart_without_meta)
     }),
 ];

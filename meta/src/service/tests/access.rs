@@ -352,3 +352,18 @@ async fn a_stranger_who_does_not_check_the_server_is_refused_in_words() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn more_callers_than_one_address_has_places_are_all_answered() {
+    let cluster = Cluster::start(1).await;
+    let clients: Vec<_> = (0..2 * cairn_trust::limits::STRANGERS_PER_ADDRESS_MAX)
+        .map(|_| cluster.client())
+        .collect();
+    let calls: tokio::task::JoinSet<_> = clients
+        .into_iter()
+        .map(|client| async move { client.status().await })
+        .collect();
+    for answer in calls.join_all().await {
+        answer.unwrap();
+    }
+}

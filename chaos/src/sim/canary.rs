@@ -50,7 +50,7 @@ fn known_seed(planted: Planted) -> Option<u64> {
         Planted::GenerationIgnored => Some(6),
         Planted::JoinerCounted => Some(20),
         Planted::ProposeBeforeRepair => Some(192),
-        Planted::LostTooEarly => Some(312),
+        Planted::LostTooEarly => Some(327),
         Planted::ReturnedIgnored => Some(5_006_639),
         Planted::SettledUnseen => Some(35),
         Planted::LeftClose => Some(1422),

@@ -8,7 +8,7 @@ use cairn_proto::control::v1::AttendRequest;
 use cairn_proto::control::v1::control_client::ControlClient;
 use cairn_proto::keys::Fingerprint;
 
-use super::{ClientError, MetaClient, PAUSES, lock};
+use super::{Boxed, ClientError, MetaClient, PAUSES, lock};
 use crate::limits::ATTEND_INTERVAL_MS;
 
 /// How long the stream may be silent before another leader is searched.
@@ -16,7 +16,12 @@ const SILENCE_MAX: Duration = Duration::from_millis(3 * ATTEND_INTERVAL_MS);
 
 impl MetaClient {
     /// Keeps the revoked keys of this client's identity up to date, and its list of servers. It never ends: drop it.
-    pub async fn attend(&self) -> Infallible {
+    #[inline(never)]
+    pub fn attend(&self) -> Boxed<'_, Infallible> {
+        Box::pin(self.keep_listening())
+    }
+
+    async fn keep_listening(&self) -> Infallible {
         let mut key = self.identity().watch_key();
         let (mut revoked_count, mut logged) = (0, None);
         loop {

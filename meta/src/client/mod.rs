@@ -2,6 +2,7 @@
 
 mod attend;
 mod connector;
+mod encoded;
 
 use std::collections::BTreeMap;
 use std::error::Error as _;
@@ -10,13 +11,11 @@ use std::future::Future;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use cairn_proto::control::v1::control_client::ControlClient;
-use cairn_proto::control::v1::members_client::MembersClient;
-use cairn_proto::control::v1::nodes_client::NodesClient;
 use cairn_proto::control::v1::*;
 use cairn_proto::control::{CODE_KEY, Code, LEADER_KEY, REVOKED_KEY};
 use cairn_proto::keys::Fingerprint;
 use cairn_trust::{Credential, Distrust, Identity, OwnKey, tls};
+use prost::Message as _;
 use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status};
@@ -35,6 +34,9 @@ const PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_
 const CHANNELS_MAX: usize = 32;
 /// Bytes of one answer at the most.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 4 << 20;
+
+/// A future that is compiled here, once, and not in each crate that awaits it.
+pub type Boxed<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// Why a call ended without the answer that was asked for.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -154,83 +156,79 @@ impl MetaClient {
 }
 
 macro_rules! calls {
-    ($($(#[$doc:meta])* $name:ident($request:ty) -> $response:ty, $client:ident, $repeat:literal;)*) => {
+    ($($(#[$doc:meta])* $name:ident($request:ty) -> $response:ty, $path:literal, $repeat:literal;)*) => {
         impl MetaClient {
             $(
                 $(#[$doc])*
                 pub async fn $name(&self, request: $request) -> Result<$response, ClientError> {
-                    self.call($repeat, request, |channel, request| async move {
-                        let mut client = $client::new(channel)
-                            .max_decoding_message_size(MESSAGE_BYTES_MAX);
-                        client.$name(request).await
-                    })
-                    .await
+                    let path = concat!("/cairn.control.v1.", $path);
+                    encoded::decode(self.call_encoded(path, $repeat, request.encode_to_vec().into()).await?)
                 }
             )*
         }
     };
 }
 
-// The literal: whether the call may be sent again after an attempt whose outcome is not known.
+// The flag: whether the call may be sent again after an attempt whose outcome is not known.
 calls! {
     /// Creates a volume and places its groups.
-    create_volume(CreateVolumeRequest) -> CreateVolumeResponse, ControlClient, false;
+    create_volume(CreateVolumeRequest) -> CreateVolumeResponse, "Control/CreateVolume", false;
     /// One volume with its groups.
-    get_volume(GetVolumeRequest) -> GetVolumeResponse, ControlClient, true;
+    get_volume(GetVolumeRequest) -> GetVolumeResponse, "Control/GetVolume", true;
     /// A page of the volumes, by name.
-    list_volumes(ListVolumesRequest) -> ListVolumesResponse, ControlClient, true;
+    list_volumes(ListVolumesRequest) -> ListVolumesResponse, "Control/ListVolumes", true;
     /// Makes a volume larger.
-    grow_volume(GrowVolumeRequest) -> GrowVolumeResponse, ControlClient, true;
+    grow_volume(GrowVolumeRequest) -> GrowVolumeResponse, "Control/GrowVolume", true;
     /// Deletes a volume.
-    delete_volume(DeleteVolumeRequest) -> DeleteVolumeResponse, ControlClient, false;
+    delete_volume(DeleteVolumeRequest) -> DeleteVolumeResponse, "Control/DeleteVolume", false;
     /// Takes the right to write. After a lost answer it is granted again: only the last generation counts.
-    attach(AttachRequest) -> AttachResponse, ControlClient, true;
+    attach(AttachRequest) -> AttachResponse, "Control/Attach", true;
     /// Gives the right to write back.
-    detach(DetachRequest) -> DetachResponse, ControlClient, true;
+    detach(DetachRequest) -> DetachResponse, "Control/Detach", true;
     /// Stores the key that the first holder of an encrypted volume has drawn.
-    set_volume_key(SetVolumeKeyRequest) -> SetVolumeKeyResponse, ControlClient, true;
+    set_volume_key(SetVolumeKeyRequest) -> SetVolumeKeyResponse, "Control/SetVolumeKey", true;
     /// Replaces the wrapping of a volume's key, by compare-and-set.
-    rekey_volume(RekeyVolumeRequest) -> RekeyVolumeResponse, ControlClient, true;
+    rekey_volume(RekeyVolumeRequest) -> RekeyVolumeResponse, "Control/RekeyVolume", true;
     /// The groups of a volume and the devices they are on.
-    get_groups(GetGroupsRequest) -> GetGroupsResponse, ControlClient, true;
+    get_groups(GetGroupsRequest) -> GetGroupsResponse, "Control/GetGroups", true;
     /// Changes configurations of groups. When it ends without an answer the outcome is unknown.
-    configure_groups(ConfigureGroupsRequest) -> ConfigureGroupsResponse, ControlClient, true;
+    configure_groups(ConfigureGroupsRequest) -> ConfigureGroupsResponse, "Control/ConfigureGroups", true;
     /// A page of the nodes.
-    list_nodes(ListNodesRequest) -> ListNodesResponse, ControlClient, true;
+    list_nodes(ListNodesRequest) -> ListNodesResponse, "Control/ListNodes", true;
     /// A page of the devices.
-    list_devices(ListDevicesRequest) -> ListDevicesResponse, ControlClient, true;
+    list_devices(ListDevicesRequest) -> ListDevicesResponse, "Control/ListDevices", true;
     /// Has devices verify all that they hold.
-    scrub_devices(ScrubDevicesRequest) -> ScrubDevicesResponse, ControlClient, true;
+    scrub_devices(ScrubDevicesRequest) -> ScrubDevicesResponse, "Control/ScrubDevices", true;
     /// Empties a node, or ends that.
-    drain_node(DrainNodeRequest) -> DrainNodeResponse, ControlClient, true;
+    drain_node(DrainNodeRequest) -> DrainNodeResponse, "Control/DrainNode", true;
     /// What a holder says of its volumes.
-    report_attachments(ReportAttachmentsRequest) -> ReportAttachmentsResponse, ControlClient, true;
+    report_attachments(ReportAttachmentsRequest) -> ReportAttachmentsResponse, "Control/ReportAttachments", true;
     /// What has happened.
-    list_events(ListEventsRequest) -> ListEventsResponse, ControlClient, true;
+    list_events(ListEventsRequest) -> ListEventsResponse, "Control/ListEvents", true;
     /// Registers a key, and has it certified.
-    create_principal(CreatePrincipalRequest) -> IssuedCredential, ControlClient, true;
+    create_principal(CreatePrincipalRequest) -> IssuedCredential, "Control/CreatePrincipal", true;
     /// Gives a principal a second key.
-    rotate_principal(RotatePrincipalRequest) -> IssuedCredential, ControlClient, true;
+    rotate_principal(RotatePrincipalRequest) -> IssuedCredential, "Control/RotatePrincipal", true;
     /// Revokes the old key of a rotation now.
-    finish_rotation(FinishRotationRequest) -> Principal, ControlClient, true;
+    finish_rotation(FinishRotationRequest) -> Principal, "Control/FinishRotation", true;
     /// Shuts a principal out.
-    revoke_principal(RevokePrincipalRequest) -> Principal, ControlClient, false;
+    revoke_principal(RevokePrincipalRequest) -> Principal, "Control/RevokePrincipal", false;
     /// A page of the principals, by name.
-    list_principals(ListPrincipalsRequest) -> ListPrincipalsResponse, ControlClient, true;
+    list_principals(ListPrincipalsRequest) -> ListPrincipalsResponse, "Control/ListPrincipals", true;
     /// The root's certificate, and the addresses of the metadata servers.
-    refresh_credential(RefreshCredentialRequest) -> RefreshCredentialResponse, ControlClient, true;
+    refresh_credential(RefreshCredentialRequest) -> RefreshCredentialResponse, "Control/RefreshCredential", true;
     /// Lets another principal serve a device.
-    assign_device(AssignDeviceRequest) -> AssignDeviceResponse, ControlClient, true;
+    assign_device(AssignDeviceRequest) -> AssignDeviceResponse, "Control/AssignDevice", true;
     /// Makes a node and its devices known.
-    register_node(RegisterNodeRequest) -> RegisterNodeResponse, NodesClient, true;
+    register_node(RegisterNodeRequest) -> RegisterNodeResponse, "Nodes/RegisterNode", true;
     /// Says that a node is there.
-    heartbeat(HeartbeatRequest) -> HeartbeatResponse, NodesClient, true;
+    heartbeat(HeartbeatRequest) -> HeartbeatResponse, "Nodes/Heartbeat", true;
     /// A page of what a device holds.
-    report_inventory(InventoryRequest) -> InventoryResponse, NodesClient, true;
+    report_inventory(InventoryRequest) -> InventoryResponse, "Nodes/ReportInventory", true;
     /// Adds a metadata server.
-    add_member(AddMemberRequest) -> AddMemberResponse, MembersClient, true;
+    add_member(AddMemberRequest) -> AddMemberResponse, "Members/AddMember", true;
     /// Removes a metadata server.
-    remove_member(RemoveMemberRequest) -> RemoveMemberResponse, MembersClient, true;
+    remove_member(RemoveMemberRequest) -> RemoveMemberResponse, "Members/RemoveMember", true;
 }
 
 impl MetaClient {
@@ -268,9 +266,13 @@ impl MetaClient {
     /// How the cluster is, as the member at this address sees it. One attempt.
     pub async fn status_of(&self, address: &str) -> Result<StatusResponse, ClientError> {
         let channel = self.channel(address, &self.identity().key())?;
-        let answer = async move { ControlClient::new(channel).status(StatusRequest {}).await };
+        let answer = encoded::send(
+            channel,
+            "/cairn.control.v1.Control/Status",
+            Request::new(bytes::Bytes::new()),
+        );
         match tokio::time::timeout(ATTEMPT_TIMEOUT.min(self.deadline), answer).await {
-            Ok(Ok(response)) => Ok(response.into_inner()),
+            Ok(Ok(response)) => encoded::decode(response.into_inner()),
             Ok(Err(status)) => Err(error_of(&status, address)),
             Err(_) => Err(no_answer(address)),
         }

@@ -35,7 +35,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::interceptor::InterceptedService;
 
-use crate::client::MetaClient;
+use crate::client::{Boxed, MetaClient};
 use crate::config::MetaConfig;
 use crate::limits::{MEMBER_BYTES_MAX, REQUEST_BYTES_MAX, RPC_WINDOW_BYTES, RPCS_PER_CONNECTION_MAX};
 use crate::log::sled::{Identity, SledLogStore};
@@ -132,7 +132,7 @@ impl From<LogError> for MetaError {
 ///
 /// # Errors
 /// It could not start, or had to stop: [`MetaError`] says why in words.
-pub async fn run(config: MetaConfig, shutdown: impl Future<Output = ()>) -> Result<(), MetaError> {
+pub async fn run(config: MetaConfig, shutdown: impl Future<Output = ()> + Send) -> Result<(), MetaError> {
     let listener = TcpListener::bind(config.listen)
         .await
         .map_err(|error| MetaError::Listen(config.listen, error))?;
@@ -146,8 +146,17 @@ pub async fn run(config: MetaConfig, shutdown: impl Future<Output = ()>) -> Resu
 pub async fn run_on(
     listener: TcpListener,
     config: MetaConfig,
-    shutdown: impl Future<Output = ()>,
+    shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), MetaError> {
+    boxed(listener, config, Box::pin(shutdown)).await
+}
+
+#[inline(never)]
+fn boxed(listener: TcpListener, config: MetaConfig, shutdown: Boxed<'_, ()>) -> Boxed<'_, Result<(), MetaError>> {
+    Box::pin(run_until(listener, config, shutdown))
+}
+
+async fn run_until(listener: TcpListener, config: MetaConfig, shutdown: Boxed<'_, ()>) -> Result<(), MetaError> {
     check(&config)?;
     let credential = &config.credential;
     let (Some(authority), Some(own)) = (credential.authority(), credential.self_made(Role::Meta)) else {

@@ -68,6 +68,16 @@ impl World {
         found.find(|(_, content)| self.volumes.iter().any(|volume| volume.created.id == content.volume))
     }
 
+    /// Whether the simulator damaged what `op` wrote to `block` on this node. False for a device that has lied about a
+    /// write: `copies_lost` allows for that device already.
+    pub(super) fn has_rotted(&self, node: u8, op: &Op, block: u64) -> bool {
+        let disk = &self.disks[usize::from(node)];
+        let is_of_op = |content: &Content| {
+            content.volume == op.volume && content.block == block && content.writers.contains(&op.number)
+        };
+        !disk.has_lied() && disk.harmed.iter().any(is_of_op)
+    }
+
     /// Whether an operation may be told that a block is damaged. Only where all that is left of the newest content may
     /// be on the device that lies: a write that nobody was ever told of may have reached that device and no other.
     /// Whether anybody was told is not known there, so an older copy must not take its place. And where one copy is

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use cairn_proto::block::Content;
 use cairn_proto::ids::{ChunkIndex, Generation, GroupId};
 use cairn_proto::limits::{BLOCKS_PER_CHUNK, SECTOR_BYTES};
 use cairn_proto::units::BlockRange;
@@ -93,7 +94,9 @@ impl World {
             };
             let op = self.history.op(number);
             let words = self.covers(op, block, &content);
-            has += usize::from(words.is_ok() && in_sync.contains(&node));
+            // The device stored the write, and the simulator damaged it before the last member answered.
+            let has_rotted = state.content == Content::Damaged && self.has_rotted(node, op, block);
+            has += usize::from((words.is_ok() || has_rotted) && in_sync.contains(&node));
             let words = words.err().unwrap_or_else(|| "has it".to_string());
             seen.insert(node, format!("{state:?} {words}"));
         }

@@ -61,6 +61,11 @@ fn a_read_ends_though_the_device_that_was_to_stand_in_for_a_member_is_full() {
 }
 
 #[test]
+fn a_copy_that_rots_before_the_write_is_acknowledged_is_no_lost_write() {
+    assert_kept(&run_seed(31_009_885, Keep::Hash).0);
+}
+
+#[test]
 fn a_new_disk_gets_the_copy_of_the_dead_one_that_it_replaces() {
     assert_kept(&run_seed(20_001_353, Keep::Hash).0);
 }

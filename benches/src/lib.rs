@@ -16,6 +16,7 @@ pub mod ceph;
 pub mod cost;
 pub mod library;
 pub mod matrix;
+pub mod meta;
 pub mod path;
 pub mod rebuild;
 pub mod report;

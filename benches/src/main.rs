@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use cairn_benches::matrix::{self, MatrixOptions};
+use cairn_benches::meta::{self, MetaOptions};
 use cairn_benches::path::{self, PathOptions};
 use cairn_benches::rebuild::{self, RebuildOptions};
 use cairn_benches::scale::{self, ScaleOptions};
@@ -31,6 +32,8 @@ enum Benches {
     Volume(VolumeArguments),
     /// What an idle cluster costs, and an I/O as work grows. Example: cargo run --release -p cairn-benches -- scale
     Scale(ScaleArguments),
+    /// What metadata servers compute in a large cluster. Example: cargo run --release -p cairn-benches -- meta
+    Meta(MetaOptions),
     /// The longest I/O when something fails. Example: cargo run --release -p cairn-benches -- stall
     Stall(StallArguments),
     /// What guests feel of a rebuild. Example: cargo run --release -p cairn-benches -- rebuild --size 2G
@@ -267,6 +270,7 @@ fn main() -> ExitCode {
             dir: arguments.cluster.dir,
             cairn: arguments.cluster.cairn,
         }),
+        Benches::Meta(options) => meta::run(&options),
         Benches::Stall(arguments) => stall::run(&StallOptions {
             runtime_s: arguments.runtime,
             only: arguments.only,

@@ -30,6 +30,12 @@ pub const PAGE_MAX: usize = 1000;
 pub const INVENTORY_PAGE_MAX: usize = 4096;
 /// Distinct replica sets that one device takes part in, as far as placement can choose.
 pub const COPYSETS_PER_DEVICE: usize = 8;
+/// A device with fewer replica sets gets a new one, even if the other members have enough.
+pub const COPYSETS_PER_DEVICE_MIN: usize = 4;
+/// Fitting devices that are compared for a new volume, or for a spare.
+pub const PLACEMENT_SAMPLE: usize = 64;
+/// Groups and devices up to which a build with debug assertions checks the whole state after each command.
+pub const SELF_CHECK_RECORDS_MAX: usize = 1024;
 
 /// Bytes of one encoded command at the most.
 pub const COMMAND_BYTES_MAX: usize = 512 << 10;
@@ -100,6 +106,10 @@ pub const DRAINS_MAX: usize = 16;
 pub const SPREADS_MAX: usize = 2;
 /// How often it is looked whether copies could stand further apart.
 pub const SPREAD_INTERVAL_MS: u64 = 10_000;
+/// Groups that are checked each time. The next time goes on behind them.
+pub const SPREAD_GROUPS_MAX: usize = 2048;
+/// Searches for a better place each time, multiplied by the devices of the cluster.
+pub const SPREAD_LOOKS_MAX: usize = DEVICES_MAX;
 /// For how long all that have a part in it must have been heard of without a pause: a device that goes to and fro
 /// between two nodes moves nothing.
 pub const SPREAD_STEADY_MS: u64 = 60_000;
@@ -201,6 +211,10 @@ pub const ATTEND_INTERVAL_MS: u64 = 1000;
 
 const _: () = assert!(REPLICAS_MAX <= MEMBERS_MAX);
 const _: () = assert!(COMMAND_BYTES_MAX as u64 <= UNCOMMITTED_BYTES_MAX);
+const _: () = assert!(
+    STALE_MAX + 2 * MEMBERS_MAX < PLACEMENT_SAMPLE,
+    "a full sample has a device that the group does not name"
+);
 const _: () = assert!(KEPT_ENTRIES < SNAPSHOT_ENTRIES);
 const _: () = assert!(HEARTBEAT_TICKS < ELECTION_TICKS);
 const _: () = assert!(NODE_HEARTBEAT_MS as u64 * 3 < NODE_SILENCE_MS);

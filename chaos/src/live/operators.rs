@@ -479,7 +479,7 @@ impl World {
                 Ok(())
             }
             Some(EXISTS) if exists => Ok(()),
-            // Copies need three nodes.
+            // A second node may still count as silent, and one node is no write quorum.
             Some(REFUSED) if !exists && self.node_is_away() => Ok(()),
             code => Err(wrong(format!(
                 "creating {name}, which {}, ended with {code:?}: {}",

@@ -213,6 +213,14 @@ impl Options {
         options
     }
 
+    /// The nodes that count as silent while the volumes are created. In every tenth seed only a write quorum is left,
+    /// so that the faults meet volumes that lack a copy. Seeds that allow only one fault at a time have none.
+    pub fn silent_at_creation(&self) -> std::ops::Range<u8> {
+        let is_chosen = self.seed % 10 == 7 && !self.lonely && !self.rot && !self.loss && self.racks == 0;
+        let quorum = self.volumes.iter().map(|volume| volume.write_quorum).max();
+        quorum.filter(|_| is_chosen).unwrap_or(self.nodes)..self.nodes
+    }
+
     /// All volumes have so many copies, or one in every place that there is from the start; two at least where devices
     /// are lost or lie.
     pub fn set_copies(&mut self, copies: u8) {

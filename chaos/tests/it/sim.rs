@@ -86,6 +86,18 @@ fn volumes_that_grow_again_and_again_keep_all_promises() {
 }
 
 #[test]
+fn volumes_that_are_created_with_a_copy_missing_keep_all_promises() {
+    let lacks_a_copy = |options: &Options| {
+        let silent = options.silent_at_creation();
+        !silent.is_empty() && options.volumes.iter().any(|volume| volume.copies > silent.start)
+    };
+    let chosen: Vec<Options> = (0..500).map(Options::of_seed).filter(lacks_a_copy).collect();
+    for options in &chosen[..4] {
+        assert_kept(&run(options.clone(), Keep::Hash).0);
+    }
+}
+
+#[test]
 fn seeds_differ_in_what_they_choose() {
     let chosen: std::collections::BTreeSet<String> = (0..50)
         .map(|seed| {

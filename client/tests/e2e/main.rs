@@ -22,6 +22,7 @@ mod impostor;
 mod members;
 mod memory;
 mod migrate;
+mod missing_copy;
 mod nbd_clients;
 mod power;
 mod programs;

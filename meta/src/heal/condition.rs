@@ -1,6 +1,8 @@
 //! How volumes are, and how far their repairs are. All of it is derived from the state and from what the leader has
 //! heard.
 
+use std::collections::BTreeSet;
+
 use cairn_proto::ids::{DeviceId, GroupIndex, VolumeId};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::replication::GroupPhase;
@@ -134,6 +136,43 @@ impl<'a> Conditions<'a> {
             spares: None,
             spare_searches: SPARE_SEARCHES_MAX,
         }
+    }
+
+    /// Sums over all volumes, and the volumes that are not well: those with the fewest copies first.
+    pub fn survey(&mut self) -> (Totals, Vec<VolumeCondition>) {
+        let (state, suspects) = (self.state, self.suspects());
+        let (mut totals, mut unwell) = (Totals::default(), Vec::new());
+        for condition in suspects.iter().filter_map(|id| self.volume(*id)) {
+            totals.add(&condition);
+            if !condition.is_well() {
+                unwell.push(condition);
+            }
+        }
+        if state.checks_itself() {
+            let others = state.volumes().keys().filter(|id| !suspects.contains(id));
+            for condition in others.filter_map(|id| self.volume(*id)) {
+                assert!(
+                    condition.is_well() && condition.repairs.is_empty(),
+                    "the survey overlooks {condition:?}"
+                );
+            }
+        }
+        totals.groups = state.groups().len() as u64;
+        unwell.sort_by_key(|condition| (condition.fewest_copies(), condition.volume));
+        (totals, unwell)
+    }
+
+    /// The volumes that may add anything but whole groups to the sums.
+    fn suspects(&self) -> BTreeSet<VolumeId> {
+        let troubled = self.standings.troubled(self.state).into_iter().map(|id| id.volume);
+        let damaged = self.view.damaged().flat_map(|(_, volumes)| volumes).copied();
+        let volumes = self.state.volumes().iter();
+        let in_repair = volumes.filter_map(|(id, volume)| volume.holder.as_ref()?.repair_worker.then_some(*id));
+        troubled
+            .chain(damaged)
+            .chain(in_repair)
+            .chain(self.view.with_reported_trouble())
+            .collect()
     }
 
     /// How a volume is; `None` if there is none with this id.

@@ -87,6 +87,19 @@ impl Standings {
         self.of(device) == Standing::Well
     }
 
+    /// The groups that may need healing: those that are not whole, and those that name a device that is not well.
+    pub(crate) fn troubled<'a>(&self, state: &'a State) -> BTreeSet<&'a GroupId> {
+        let on_unwell = self.unwell.keys().flat_map(|device| state.groups_on(device));
+        let troubled: BTreeSet<&GroupId> = on_unwell.chain(state.groups_not_whole()).collect();
+        if state.checks_itself() {
+            for (id, volume, group) in state.resolve(state.groups().keys().filter(|id| !troubled.contains(id))) {
+                let is_calm = want(state, volume, group, self).is_none() && !is_actionable(volume, group, self);
+                assert!(is_calm, "healing overlooks group {id}: {group:?}");
+            }
+        }
+        troubled
+    }
+
     pub(crate) fn is_lost(&self, device: &DeviceId) -> bool {
         self.of(device) == Standing::Lost
     }
@@ -154,7 +167,12 @@ fn want(state: &State, volume: &Volume, group: &Group, standings: &Standings) ->
     let replicas = usize::from(volume.replicas) + usize::from(group.moving.is_some());
     let mut others = group.joining.iter().chain(&group.stale);
     // Filling a device of a node that is being emptied would be in vain too.
-    let is_lost = |device: &DeviceId| standings.is_lost(device) || state.is_draining(device);
+    // A placeholder has no data that is worth waiting for.
+    let is_lost = |device: &DeviceId| {
+        standings.is_lost(device)
+            || state.is_draining(device)
+            || (group.is_placeholder(device) && standings.of(device) == Standing::Away)
+    };
     let lost: Vec<DeviceId> = others.clone().filter(|device| is_lost(device)).copied().collect();
     let rest = others.clone().count() - lost.len();
     let can_go = |device: &&DeviceId| !group.rescue.contains(device);
@@ -182,8 +200,7 @@ pub(super) fn kept_though_lost(volume: &Volume, group: &Group, standings: &Stand
 fn replacements(state: &State, view: &View, standings: &Standings, now: Time) -> Vec<Command> {
     let mut wanted: Vec<(usize, GroupId, &Volume, &Group, Want)> = Vec::new();
     let mut filling: BTreeMap<DeviceId, usize> = BTreeMap::new();
-    for (id, group) in state.groups() {
-        let volume = &state.volumes()[&id.volume];
+    for (id, volume, group) in state.resolve(standings.troubled(state)) {
         let want = want(state, volume, group, standings);
         if want.is_none() && group.rebuilding.is_empty() {
             continue;
@@ -200,7 +217,7 @@ fn replacements(state: &State, view: &View, standings: &Standings, now: Time) ->
             (Some(Want::Move(_)), _) if view.planted.is(Planted::LeftLost) => {}
             // One spare is not enough for this group to be written again. Other groups need it more.
             (Some(Want::Move(_)), Some(copies)) if copies + 1 < volume.quorums().in_sync_min() => {}
-            (Some(want), copies) => wanted.push((copies.unwrap_or(0), *id, volume, group, want)),
+            (Some(want), copies) => wanted.push((copies.unwrap_or(0), id, volume, group, want)),
         }
     }
     wanted.sort_by_key(|(copies, id, ..)| (*copies, *id));
@@ -232,7 +249,7 @@ fn replacements(state: &State, view: &View, standings: &Standings, now: Time) ->
                 (lost, Some(spare))
             }
         };
-        let cause = why_lost(state, view, standings, &lost, now);
+        let cause = why_lost(state, view, standings, group, &lost, now);
         let (volume, index, epoch) = (id.volume, id.index, group.epoch);
         replacements.push(match spare.filter(|_| is_move) {
             Some(to) => Command::from(MoveMember {
@@ -256,7 +273,10 @@ fn replacements(state: &State, view: &View, standings: &Standings, now: Time) ->
     replacements
 }
 
-fn why_lost(state: &State, view: &View, standings: &Standings, device: &DeviceId, now: Time) -> String {
+fn why_lost(state: &State, view: &View, standings: &Standings, group: &Group, device: &DeviceId, now: Time) -> String {
+    if group.is_placeholder(device) {
+        return "it was absent when the volume was created".to_string();
+    }
     if !standings.is_lost(device) {
         return match state.is_draining(device) {
             true => "its node is to hold nothing".to_string(),
@@ -350,8 +370,8 @@ fn needy(state: &State, view: &View, standings: &Standings, now: Time) -> BTreeM
             *least = copies.min(*least);
         }
     };
-    for (id, group) in state.groups() {
-        if is_actionable(&state.volumes()[&id.volume], group, standings) {
+    for (id, volume, group) in state.resolve(standings.troubled(state)) {
+        if is_actionable(volume, group, standings) {
             add(id.volume, group);
         }
     }
@@ -361,9 +381,8 @@ fn needy(state: &State, view: &View, standings: &Standings, now: Time) -> BTreeM
             add(volume, group);
         }
     }
-    for volume in state
-        .volumes()
-        .keys()
+    for volume in view
+        .without_reporting_guest(state, now)
         .filter(|id| view.needs_equal_copies(**id, state, now))
     {
         // While a member is away the volume waits for it: a coordinator that started now would have to eject it.

@@ -3,6 +3,7 @@
 //! Such a copy is needed only if the group has lost blocks meanwhile: it may have the last good ones. So it takes the
 //! place of a member once, and the holder compares it with the others.
 
+use std::collections::BTreeSet;
 use std::collections::btree_map::Entry;
 use std::time::Duration;
 
@@ -70,7 +71,9 @@ pub(super) fn returns(state: &State, view: &View, standings: &Standings, now: Ti
         return commands;
     }
     let mut spares = usable(state, view, now);
-    for (id, volume, group) in whole_groups(state, standings) {
+    let waiting = view.late.iter().filter(|(_, since)| since.is_some());
+    let ids: BTreeSet<&GroupId> = waiting.map(|((id, _), _)| id).collect();
+    for (id, volume, group) in whole_groups(state, standings, ids) {
         if load.moving >= DRAINS_MAX {
             break;
         }

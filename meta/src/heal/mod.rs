@@ -1,6 +1,7 @@
 //! Healing without an operator: what the leader proposes and whom it asks, from the state and what it has heard. Pure.
 
 pub mod condition;
+mod cursor;
 pub mod decide;
 mod late;
 mod moves;

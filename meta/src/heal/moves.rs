@@ -2,28 +2,34 @@
 //! they need to, because a device or a node has moved, are spread. Both come last: nothing here touches a group that
 //! lacks a copy.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use cairn_proto::ids::{DeviceId, GroupId};
+use cairn_proto::limits::MEMBERS_MAX;
 use cairn_proto::planted::Planted;
 use cairn_proto::time::Time;
 
 use super::decide::{Standings, copies_within_reach, kept_though_lost};
 use super::late::returns;
 use super::view::View;
-use crate::limits::{DRAINS_MAX, REBUILDS_MAX, SPARE_SEARCHES_MAX, SPREAD_INTERVAL_MS, SPREAD_STEADY_MS, SPREADS_MAX};
+use crate::limits::{
+    DRAINS_MAX, REBUILDS_MAX, SPARE_SEARCHES_MAX, SPREAD_GROUPS_MAX, SPREAD_INTERVAL_MS, SPREAD_LOOKS_MAX,
+    SPREAD_STEADY_MS, SPREADS_MAX,
+};
 use crate::state::command::{Command, MoveMember, ReplaceMember};
-use crate::state::model::{FailureDomain, Group, Move, State, Volume};
-use crate::state::placement::{Spares, closeness_of};
+use crate::state::model::{Group, Move, Spread, State, Volume};
+use crate::state::placement::{Site, Spares};
 
 /// How close a device stands to the nearest of the others in sync.
 fn nearest(state: &State, group: &Group, from: &DeviceId, device: &DeviceId) -> usize {
-    let others = group.in_sync.iter().filter(|other| *other != from);
-    others
-        .map(|other| closeness_of(state, device, other))
-        .max()
-        .unwrap_or(0)
+    Site::of(state, device).map_or(0, |site| site.nearest(&sites_beside(state, group, from)))
+}
+
+/// Where the other members in sync stand.
+fn sites_beside<'a>(state: &'a State, group: &Group, member: &DeviceId) -> Vec<Site<'a>> {
+    let others = group.in_sync.iter().filter(|other| *other != member);
+    others.filter_map(|other| Site::of(state, other)).collect()
 }
 
 /// Whether a copy should still move as was decided.
@@ -59,11 +65,10 @@ impl Load {
             moving: 0,
             rebuilding: 0,
         };
-        let groups = state.groups().iter().filter(|(_, group)| !group.rebuilding.is_empty());
-        let is_within_reach = |(id, group): &(&GroupId, &Group)| {
-            copies_within_reach(&state.volumes()[&id.volume], group, standings).is_some()
-        };
-        for (_, group) in groups.filter(is_within_reach) {
+        for (_, volume, group) in state.resolve(state.groups_not_whole()) {
+            if group.rebuilding.is_empty() || copies_within_reach(volume, group, standings).is_none() {
+                continue;
+            }
             let moves = usize::from(group.moving.is_some());
             load.moving += moves;
             load.rebuilding += group.rebuilding.len() - moves.min(group.rebuilding.len());
@@ -104,9 +109,11 @@ pub(super) fn moves(state: &State, view: &mut View, standings: &Standings, now: 
 
 /// Copies that leave nodes which are to hold nothing.
 fn drains(state: &State, view: &View, standings: &Standings, now: Time, load: &mut Load) -> Vec<Command> {
-    let mut spares = usable(state, view, now);
+    let mut spares = None;
     let mut commands = Vec::new();
-    let wanted = whole_groups(state, standings).filter_map(|(id, volume, group)| {
+    let draining = state.devices().keys().filter(|device| state.is_draining(device));
+    let ids: BTreeSet<&GroupId> = draining.flat_map(|device| state.groups_on(device)).collect();
+    let wanted = whole_groups(state, standings, ids).filter_map(|(id, volume, group)| {
         let from = group.in_sync.iter().find(|device| state.is_draining(device))?;
         Some((id, volume, group, *from))
     });
@@ -114,6 +121,7 @@ fn drains(state: &State, view: &View, standings: &Standings, now: Time, load: &m
         if load.moving >= DRAINS_MAX || load.moving + load.rebuilding >= REBUILDS_MAX.0 {
             break;
         }
+        let spares = spares.get_or_insert_with(|| usable(state, view, now));
         let chosen = spares.choose(volume, group, from, |device| has_turn(load, device));
         commands.extend(chosen.map(|to| begin(load, id, group, (from, to), "its node is to hold nothing")));
     }
@@ -134,47 +142,55 @@ fn spreads(
         let served = view.served_for(device, now);
         served.is_some_and(|served| served >= Duration::from_millis(SPREAD_STEADY_MS))
     };
-    let (floor, mut spares, mut commands) = (floor(state), None, Vec::new());
-    let groups = whole_groups(state, standings).filter(|(id, ..)| from.is_none_or(|from| *id >= from));
-    let uneven = groups.filter(|(_, _, group)| is_uneven(state, group, floor) && group.in_sync.iter().all(is_steady));
+    let (landmarks, mut spares, mut commands) = (landmarks(state), None, Vec::new());
+    let searches_max = (SPREAD_LOOKS_MAX / state.devices().len().max(1)).min(SPARE_SEARCHES_MAX);
+    let mut ids = state.groups().range(from.unwrap_or_default()..).map(|(id, _)| id);
+    let groups = whole_groups(state, standings, ids.by_ref().take(SPREAD_GROUPS_MAX));
+    let uneven =
+        groups.filter(|(_, _, group)| is_uneven(state, group, &landmarks) && group.in_sync.iter().all(is_steady));
     for (searches, (id, volume, group)) in uneven.enumerate() {
-        if searches >= SPARE_SEARCHES_MAX || load.moving >= SPREADS_MAX {
+        if searches >= searches_max.max(1) || load.moving >= SPREADS_MAX {
             return (commands, Some(id));
         }
         let spares = spares.get_or_insert_with(|| usable(state, view, now));
         let chosen = group.in_sync.iter().find_map(|from| {
-            let close = nearest(state, group, from, from);
+            let (close, others) = (nearest(state, group, from, from), sites_beside(state, group, from));
             let able = |device: &DeviceId| {
-                nearest(state, group, from, device) < close && is_steady(device) && has_turn(load, device)
+                let is_further = Site::of(state, device).is_some_and(|site| site.nearest(&others) < close);
+                is_further && is_steady(device) && has_turn(load, device)
             };
-            Some((*from, spares.choose(volume, group, *from, able)?))
+            let mut unbounded = u64::MAX;
+            Some((*from, spares.choose_within(&mut unbounded, volume, group, *from, able)?))
         });
         if let Some(places) = chosen {
             let cause = "it stands close to another copy, and there is room further away";
             commands.push(begin(load, id, group, places, cause));
         }
     }
-    (commands, None)
+    (commands, ids.next().copied())
 }
 
-/// Whether two copies stand closer to each other than this cluster forces them to.
-fn is_uneven(state: &State, group: &Group, floor: usize) -> bool {
-    let mut members = group.in_sync.iter();
-    members.any(|device| nearest(state, group, device, device) > floor)
+/// Whether two copies share a room, rack or host, though the cluster has one that the group does not use.
+fn is_uneven(state: &State, group: &Group, landmarks: &[Vec<Site<'_>>; 3]) -> bool {
+    let sites: Vec<Site<'_>> = group.in_sync.iter().filter_map(|id| Site::of(state, id)).collect();
+    let closest = (1..sites.len())
+        .map(|at| sites[at].nearest(&sites[..at]))
+        .max()
+        .unwrap_or(0);
+    closest > 0 && landmarks[closest - 1].iter().any(|site| site.nearest(&sites) < closest)
 }
 
-/// How close the two nodes that are furthest from each other stand.
-fn floor(state: &State) -> usize {
-    let differ = |level: fn(&FailureDomain) -> &String| {
-        let mut names = state.nodes().values().map(|node| level(&node.domain));
-        let first = names.next();
-        names.any(|name| Some(name) != first)
-    };
-    match (differ(|domain| &domain.room), differ(|domain| &domain.rack)) {
-        (true, _) => 0,
-        (false, true) => 1,
-        (false, false) => 2,
-    }
+/// Some distinct rooms, racks and hosts of the cluster: all, or more than a group can use.
+fn landmarks(state: &State) -> [Vec<Site<'_>>; 3] {
+    [Spread::Room, Spread::Rack, Spread::Host].map(|level| {
+        let mut seen = BTreeSet::new();
+        let nodes = state.nodes().iter().filter(|(_, node)| node.draining.is_none());
+        let sites = nodes.map(|(id, node)| Site::of_node(*id, node));
+        sites
+            .filter(|site| seen.insert(site.domain(level)))
+            .take(MEMBERS_MAX + 1)
+            .collect()
+    })
 }
 
 /// The devices that can take a copy: only those that this leader has really heard of.
@@ -206,16 +222,13 @@ pub(super) fn begin(
     command.into()
 }
 
-/// Groups that have all their copies, within reach, and nothing to do.
+/// Those of the groups that have all their copies, within reach, and nothing to do.
 pub(super) fn whole_groups<'a>(
     state: &'a State,
     standings: &Standings,
+    ids: impl IntoIterator<Item = &'a GroupId>,
 ) -> impl Iterator<Item = (GroupId, &'a Volume, &'a Group)> {
-    let groups = state
-        .groups()
-        .iter()
-        .map(|(id, group)| (*id, &state.volumes()[&id.volume], group));
-    groups.filter(|(_, volume, group)| {
+    state.resolve(ids).filter(|(_, volume, group)| {
         let idle = group.joining.is_empty() && group.stale.is_empty() && group.moving.is_none();
         let all = group.in_sync.len() >= usize::from(volume.replicas);
         idle && all && group.in_sync.iter().all(|device| standings.is_well(device))
@@ -224,19 +237,21 @@ pub(super) fn whole_groups<'a>(
 
 /// Ends moves that are not wanted any more. The device that was to get the copy is released.
 fn ended(state: &State, view: &View, standings: &Standings, now: Time) -> impl Iterator<Item = ReplaceMember> {
-    state.groups().iter().filter_map(move |(id, group)| {
-        let moving = group
-            .moving
-            .as_ref()
-            .filter(|moving| !group.in_sync.contains(&moving.to))
-            .filter(|moving| !is_wanted(state, view, standings, now, id, moving))?;
-        Some(ReplaceMember {
-            volume: id.volume,
-            index: id.index,
-            epoch: group.epoch,
-            lost: moving.to,
-            spare: None,
-            cause: "the copy stays where it is".to_string(),
+    state
+        .resolve(state.groups_not_whole())
+        .filter_map(move |(id, _, group)| {
+            let moving = group
+                .moving
+                .as_ref()
+                .filter(|moving| !group.in_sync.contains(&moving.to))
+                .filter(|moving| !is_wanted(state, view, standings, now, &id, moving))?;
+            Some(ReplaceMember {
+                volume: id.volume,
+                index: id.index,
+                epoch: group.epoch,
+                lost: moving.to,
+                spare: None,
+                cause: "the copy stays where it is".to_string(),
+            })
         })
-    })
 }

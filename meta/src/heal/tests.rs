@@ -2,6 +2,7 @@
 
 mod late;
 mod moving;
+mod placeholders;
 mod unequal_copies;
 
 use std::time::Duration;

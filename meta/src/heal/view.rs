@@ -10,6 +10,7 @@ use cairn_proto::planted::Planted;
 use cairn_proto::replication::GroupPhase;
 use cairn_proto::time::Time;
 
+use super::cursor::Cursor;
 use crate::limits::{
     ATTACHMENTS_HEARD_MAX, DAMAGED_VOLUMES_MAX, HELD_VOLUMES_MAX, HOLDER_SILENCE_MS, NODE_SILENCE_MS, RATE_SAMPLE_MS,
     REPAIR_WORKER_SILENCE_MS, UNEQUAL_COPIES_PAUSE_MS,
@@ -73,6 +74,8 @@ struct Attachment {
     /// When anything in its groups was last seen to move.
     moved: Time,
     rates: BTreeMap<(GroupIndex, DeviceId), Rate>,
+    /// Some member lacks something, or is out of reach.
+    has_trouble: bool,
 }
 
 /// A volume that a node repairs.
@@ -225,6 +228,8 @@ impl View {
                 rates.insert(key, Rate::measure(rate, progress.copied_blocks, now));
             }
         }
+        let mut members = report.groups.values().flat_map(|group| group.members.values());
+        let has_trouble = members.any(|member| !member.connected || !member.complete || member.lacking_blocks > 0);
         let moved = match &before {
             Some(before) if before.report.groups == report.groups => before.moved,
             _ => now,
@@ -236,6 +241,7 @@ impl View {
                 heard: now,
                 moved,
                 rates,
+                has_trouble,
             },
         );
     }
@@ -243,31 +249,36 @@ impl View {
     /// Notes new grants. Forgets volumes, devices and nodes that don't exist any more, and what was said of older
     /// attachments.
     pub(crate) fn follow(&mut self, state: &State, now: Time) {
-        let grants = std::mem::take(&mut self.grants);
+        let mut grants = Cursor::new(&self.grants);
         let held = state.volumes().iter().filter(|(_, known)| known.holder.is_some());
         self.grants = held
             .map(|(volume, known)| {
-                let seen = grants.get(volume).filter(|seen| seen.0 == known.generation);
+                let seen = grants.seek(volume).filter(|seen| seen.0 == known.generation);
                 (*volume, seen.copied().unwrap_or((known.generation, now)))
             })
             .collect();
 
-        let abandoned = std::mem::take(&mut self.abandoned);
+        let mut abandoned = Cursor::new(&self.abandoned);
         let unequal = state.volumes().iter().filter(|(_, known)| !known.copies_equal);
         let free = unequal.filter(|(_, known)| known.holder.is_none());
         self.abandoned = free
             .map(|(volume, known)| {
-                let seen = abandoned.get(volume).filter(|seen| seen.0 == known.generation);
+                let seen = abandoned.seek(volume).filter(|seen| seen.0 == known.generation);
                 (*volume, seen.copied().unwrap_or((known.generation, now)))
             })
             .collect();
 
-        let generation = |volume: &VolumeId| state.volumes().get(volume).map(|volume| volume.generation);
-        self.attachments
-            .retain(|volume, known| generation(volume) == Some(known.report.generation));
+        let mut volumes = Cursor::new(state.volumes());
+        self.attachments.retain(|id, known| {
+            volumes
+                .seek(id)
+                .is_some_and(|volume| volume.generation == known.report.generation)
+        });
+        let mut volumes = Cursor::new(state.volumes());
         self.held
-            .retain(|volume, (shown, _)| generation(volume) == Some(*shown));
-        self.devices.retain(|device, _| state.devices().contains_key(device));
+            .retain(|id, (shown, _)| volumes.seek(id).is_some_and(|volume| volume.generation == *shown));
+        let mut devices = Cursor::new(state.devices());
+        self.devices.retain(|id, _| devices.seek(id).is_some());
         self.left.retain(|device| state.devices().contains_key(device));
         self.nodes.retain(|node, _| state.nodes().contains_key(node));
         self.damaged.retain(|node, volumes| {
@@ -379,6 +390,28 @@ impl View {
         let unheard = group.in_sync.iter().filter(|device| !is_heard(device));
         let is_lost = |device: &&DeviceId| self.silence(device, now) >= self.patience;
         unheard.clone().count() >= quorum && unheard.filter(is_lost).count() < quorum
+    }
+
+    /// The volumes whose copies may be unequal, except those whose guest has reported lately. Call it after
+    /// [`follow`](Self::follow), which forgets the reports of earlier holders.
+    pub(super) fn without_reporting_guest<'a>(
+        &'a self,
+        state: &'a State,
+        now: Time,
+    ) -> impl Iterator<Item = &'a VolumeId> {
+        let mut attachments = Cursor::new(&self.attachments);
+        state.volumes().iter().filter_map(move |(id, volume)| {
+            let is_guest = volume.holder.as_ref().is_some_and(|holder| !holder.repair_worker);
+            let is_fresh = |known: &Attachment| now.saturating_since(known.heard) < ms(HOLDER_SILENCE_MS);
+            let reports = is_guest && attachments.seek(id).is_some_and(is_fresh);
+            (!volume.copies_equal && !reports).then_some(id)
+        })
+    }
+
+    /// The volumes whose holder has reported a member that lacks something, or is out of its reach.
+    pub(super) fn with_reported_trouble(&self) -> impl Iterator<Item = VolumeId> {
+        let reported = self.attachments.iter().filter(|(_, known)| known.has_trouble);
+        reported.map(|(id, _)| *id)
     }
 
     /// Whether the copies of a volume may be unequal, and only a repair worker can make them equal: it was released so

@@ -140,13 +140,17 @@ impl Control for ControlService {
                 silent: world.soft.known_silent(world.state, world.now)?,
             })
         };
-        let volume = call.propose(
+        let answer = call.propose(
             move |world, access| make(request, world, access).map(Command::from),
-            |outcome, _| volume_of(outcome),
+            |outcome, world| {
+                let volume = volume_of(outcome);
+                CreateVolumeResponse {
+                    copies_missing: world.state.copies_missing(VolumeId(volume.id)) as u32,
+                    volume: Some(volume),
+                }
+            },
         );
-        Ok(Response::new(CreateVolumeResponse {
-            volume: Some(volume.await?),
-        }))
+        Ok(Response::new(answer.await?))
     }
 
     async fn get_volume(&self, request: Request<GetVolumeRequest>) -> Answered<GetVolumeResponse> {

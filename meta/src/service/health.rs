@@ -57,7 +57,7 @@ pub(super) fn status(world: &World<'_>, access: &Access) -> StatusResponse {
         answer.problems = problems(world, &Totals::default(), &[]);
         return answer;
     }
-    let (totals, mut unwell) = totals(world);
+    let (totals, mut unwell) = conditions(world).survey();
     answer.volumes_unhealthy = unwell.len() as u64;
     unwell.retain(|condition| world.reaches(access, Rpc::GetVolume, condition.volume));
     answer.problems = problems(world, &totals, &unwell);
@@ -172,12 +172,7 @@ fn device_problem(world: &World<'_>, id: &DeviceId, device: &Device) -> Option<(
             "device {id} of node `{node}` is shut out, because `{}` was revoked: its copies are made elsewhere",
             device.principal
         );
-        return world
-            .state
-            .groups()
-            .values()
-            .any(|group| group.named().any(|named| named == id))
-            .then_some(("device-revoked", words));
+        return (!world.state.groups_on(id).is_empty()).then_some(("device-revoked", words));
     }
     if device.forgot {
         return Some((
@@ -234,21 +229,6 @@ pub(super) fn volume(world: &World<'_>, id: VolumeId) -> Option<VolumeHealth> {
 
 fn conditions<'a>(world: &'a World<'_>) -> Conditions<'a> {
     Conditions::new(world.state, &world.soft.heal, world.now, &world.soft.heal_settings)
-}
-
-/// Sums over all volumes, and those that are not well: the ones with the fewest copies first.
-fn totals(world: &World<'_>) -> (Totals, Vec<VolumeCondition>) {
-    let (mut conditions, mut totals) = (conditions(world), Totals::default());
-    let mut unwell = Vec::new();
-    for id in world.state.volumes().keys() {
-        let condition = conditions.volume(*id).expect("the volume is there");
-        totals.add(&condition);
-        if !condition.is_well() {
-            unwell.push(condition);
-        }
-    }
-    unwell.sort_by_key(|condition| (condition.fewest_copies(), condition.volume));
-    (totals, unwell)
 }
 
 /// Names of volumes, a few of them.
@@ -329,7 +309,7 @@ fn volume_problems(world: &World<'_>, totals: &Totals, unwell: &[VolumeCondition
 /// The numbers for whoever watches.
 pub(super) fn gauge(world: &World<'_>) {
     let (totals, unwell) = match world.leads {
-        true => totals(world),
+        true => conditions(world).survey(),
         false => (Totals::default(), vec![]),
     };
     let set = |name: &'static str, value: u64| metrics::gauge!(name).set(value as f64);

@@ -21,12 +21,11 @@ impl State {
     /// The copies that a node has or is getting: each group, and the device that it is on. Copies that only a rescue
     /// set names are among them.
     pub fn copies_on(&self, node: NodeId) -> impl Iterator<Item = (&GroupId, &Group, DeviceId)> {
-        let is_there = move |device: &DeviceId| self.devices.get(device).is_some_and(|device| device.node == node);
-        self.groups.iter().flat_map(move |(id, group)| {
-            let mut devices: Vec<DeviceId> = group.named().filter(|device| is_there(device)).copied().collect();
-            devices.sort_unstable();
-            devices.dedup();
-            devices.into_iter().map(move |device| (id, group, device))
+        let devices = self.devices.iter().filter(move |(_, device)| device.node == node);
+        devices.flat_map(move |(device, _)| {
+            self.groups_on(device)
+                .iter()
+                .map(move |id| (id, &self.groups[id], *device))
         })
     }
 

@@ -117,7 +117,7 @@ impl State {
         }
         let replicas = usize::from(volume.replicas);
         self.releases += u64::from(now.in_sync.len() < replicas && group.in_sync.len() >= replicas);
-        self.groups.insert(id, group);
+        self.put_group(id, group);
         Ok(())
     }
 

@@ -49,7 +49,7 @@ impl State {
             .because(&command.cause);
         event.group = Some(index);
         self.note_device(event, lost);
-        self.groups.insert(id, group.clone());
+        self.put_group(id, group.clone());
         self.releases += 1;
         Ok(Outcome::Configured(vec![(index, group, None)]))
     }
@@ -201,7 +201,7 @@ impl State {
         let mut event = event.of_volume(volume_id, &name).because(&command.cause);
         event.group = Some(index);
         self.note_device(event, to);
-        self.groups.insert(id, next.clone());
+        self.put_group(id, next.clone());
         Ok(Outcome::Configured(vec![(index, next, None)]))
     }
 

@@ -15,6 +15,7 @@ mod groups;
 mod healing;
 #[cfg(test)]
 mod healing_tests;
+mod index;
 mod members;
 pub mod model;
 pub(crate) mod placement;
@@ -152,7 +153,10 @@ impl State {
         for (_, event) in self.events.range_mut(first_event..) {
             event.by.clone_from(&logged.by);
         }
-        debug_assert_eq!(self.check_invariants(), Ok(()), "after {:?}", logged.command);
+        if self.checks_itself() {
+            assert_eq!(self.check_invariants(), Ok(()), "after {:?}", logged.command);
+            assert!(self.is_indexed(), "the index is wrong after {:?}", logged.command);
+        }
         outcome
     }
 
@@ -215,7 +219,7 @@ impl State {
         if oldest.is_some_and(|id| id == 0 || id + self.events.len() as u64 != self.last_event + 1) {
             return fail("the events have a gap".to_string());
         }
-        for (id, group) in &self.groups {
+        for (id, group) in self.groups() {
             let quorum = usize::from(self.volumes[&id.volume].write_quorum);
             if group.in_sync.is_empty() || group.epoch.0 == 0 {
                 return fail(format!("group {id} has no in-sync member"));

@@ -10,6 +10,7 @@ use cairn_proto::quorum::Quorums;
 
 use crate::state::codec::{Code, numbered, record};
 use crate::state::events::Event;
+use crate::state::index::Groups;
 use crate::state::principals::Principal;
 
 record! {
@@ -249,7 +250,7 @@ pub struct State {
     /// Revoked keys, the oldest first. The list only grows.
     pub(crate) revoked: Vec<Fingerprint>,
     pub(crate) volumes: BTreeMap<VolumeId, Volume>,
-    pub(crate) groups: BTreeMap<GroupId, Group>,
+    pub(crate) groups: Groups,
     pub(crate) devices: BTreeMap<DeviceId, Device>,
     pub(crate) nodes: BTreeMap<NodeId, Node>,
     pub(crate) members: BTreeMap<u64, Member>,
@@ -368,6 +369,12 @@ impl Group {
     /// Whether the device is a member, in sync or joining.
     pub fn has(&self, device: &DeviceId) -> bool {
         self.in_sync.contains(device) || self.joining.contains(device)
+    }
+
+    /// Whether the device was absent when the group was created, and the group has not changed since. Such a device has
+    /// no data of the group.
+    pub fn is_placeholder(&self, device: &DeviceId) -> bool {
+        self.epoch == Epoch(1) && self.stale.contains(device)
     }
 
     /// Every device that the configuration names.

@@ -5,405 +5,257 @@
 //! volume with them. With few sets hardly any three do. Why there are not fewer still: all devices that share a set
 //! with a dead one help to make its copies again.
 
+mod site;
+mod spares;
+#[cfg(test)]
+mod tests;
+
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_proto::control::Code;
 use cairn_proto::ids::*;
 
-use crate::limits::COPYSETS_PER_DEVICE;
+use crate::limits::{COPYSETS_PER_DEVICE, COPYSETS_PER_DEVICE_MIN, PLACEMENT_SAMPLE};
 use crate::state::Refusal;
 use crate::state::command::CreateVolume;
-use crate::state::model::{Device, DeviceState, FailureDomain, Group, Spread, State, Volume};
+use crate::state::model::{Device, DeviceState, Spread, State};
+pub(crate) use site::Site;
+pub(crate) use spares::{Spares, is_apart};
 
 /// A device that is fuller than this is chosen only if there is no other.
 const NEARLY_FULL_PERCENT: u64 = 95;
 
-struct Candidate {
+/// The devices of a new group. Both lists are sorted.
+pub(super) struct Placed {
+    /// At least a write quorum.
+    pub(super) in_sync: Vec<DeviceId>,
+    /// Absent devices. They stand for the copies that have no place now.
+    pub(super) stale: Vec<DeviceId>,
+}
+
+/// A device that a group may name.
+struct Candidate<'a> {
     id: DeviceId,
-    domain: FailureDomain,
-    node: NodeId,
-    capacity_bytes: u64,
-    /// Without the space that running copies will take.
-    free_bytes: u64,
-    /// The part of `free_bytes` that copies have got since.
-    given_bytes: u64,
+    site: Site<'a>,
+    /// It is silent or has failed.
+    absent: bool,
     nearly_full: bool,
-    /// Bytes that its groups take if their volumes are filled.
+    capacity_bytes: u64,
     promised_bytes: u128,
-    copysets: usize,
+    /// The part of its capacity that is promised, times 2²⁰.
+    load: u128,
+    copysets: &'a BTreeMap<Vec<DeviceId>, u32>,
 }
 
-impl Candidate {
-    /// Orders by the part of the capacity that is promised, without rounding.
-    fn load(&self) -> (bool, u128) {
-        let part = self.promised_bytes.saturating_mul(1 << 20) / u128::from(self.capacity_bytes.max(1));
-        (self.nearly_full, part)
-    }
-}
-
-/// One in-sync set for each group, in order.
-pub(super) fn place(state: &State, command: &CreateVolume, count: GroupCount) -> Result<Vec<Vec<DeviceId>>, Refusal> {
-    let replicas = usize::from(command.replicas);
-    let mut copysets: BTreeSet<Vec<DeviceId>> = state.groups.values().map(|group| group.in_sync.clone()).collect();
-    copysets.retain(|set| set.len() == replicas);
-    let mut candidates = candidates(state, |device| command.silent.contains(device), &copysets);
-    let share = u128::from(command.size_bytes / u64::from(count.get()));
-    let mut sets = Vec::new();
-    for _ in 0..count.get() {
-        let fresh =
-            fresh_set(&candidates, command.spread, replicas).ok_or_else(|| not_enough(state, command, &candidates))?;
-        let bounded = |device: &DeviceId| candidates[device].copysets < COPYSETS_PER_DEVICE;
-        let set = if copysets.contains(&fresh) || fresh.iter().all(bounded) {
-            fresh
-        } else {
-            // There are too many sets already: take the least loaded one that is usable.
-            let usable = copysets
-                .iter()
-                .filter(|set| is_spread(set, &candidates, command.spread));
-            let load = |set: &&Vec<DeviceId>| set.iter().map(|device| candidates[device].load()).max();
-            usable.min_by_key(load).cloned().unwrap_or(fresh)
-        };
-        let is_new = copysets.insert(set.clone());
-        for device in &set {
-            let candidate = candidates.get_mut(device).expect("a set is made of candidates");
-            candidate.promised_bytes += share;
-            candidate.copysets += usize::from(is_new);
-        }
-        sets.push(set);
-    }
-    Ok(sets)
-}
-
-fn candidates(
-    state: &State,
-    is_silent: impl Fn(&DeviceId) -> bool,
-    copysets: &BTreeSet<Vec<DeviceId>>,
-) -> BTreeMap<DeviceId, Candidate> {
-    let mut promised: BTreeMap<DeviceId, u128> = BTreeMap::new();
-    // `used_bytes` of a spare does not have the copies yet that are being made there.
-    let mut expected: BTreeMap<DeviceId, u64> = BTreeMap::new();
-    for (id, group) in &state.groups {
-        let volume = &state.volumes[&id.volume];
-        let share = share(volume);
-        for device in group.in_sync.iter().chain(&group.joining).chain(&group.rebuilding) {
-            *promised.entry(*device).or_default() += u128::from(share);
-        }
-        for device in &group.rebuilding {
-            let expected = expected.entry(*device).or_default();
-            *expected = expected.saturating_add(copy_bytes(state, volume, group));
-        }
-    }
-    let usable = state
-        .devices
-        .iter()
-        .filter(|(id, device)| device.state == DeviceState::Active && !device.forgot && !is_silent(id));
-    let candidate = |(id, device): (&DeviceId, &Device)| {
-        let node = state.nodes.get(&device.node).filter(|node| node.draining.is_none())?;
-        let candidate = Candidate {
-            id: *id,
-            domain: node.domain.clone(),
-            node: device.node,
-            capacity_bytes: device.capacity_bytes,
-            free_bytes: (device.capacity_bytes)
-                .saturating_sub(device.used_bytes)
-                .saturating_sub(expected.get(id).copied().unwrap_or_default()),
-            given_bytes: 0,
-            nearly_full: device.used_bytes / NEARLY_FULL_PERCENT >= device.capacity_bytes / 100,
-            promised_bytes: promised.get(id).copied().unwrap_or_default(),
-            copysets: copysets.iter().filter(|set| set.contains(id)).count(),
-        };
-        Some((*id, candidate))
-    };
-    usable.filter_map(candidate).collect()
-}
-
-/// What must differ between two copies at this level. Levels without a name count as the same one, but hosts without a
-/// name differ by their node.
-fn domain_at(candidate: &Candidate, spread: Spread) -> Vec<String> {
-    domain_of(&candidate.id, &candidate.domain, candidate.node, spread)
-}
-
-fn domain_of(id: &DeviceId, domain: &FailureDomain, node: NodeId, spread: Spread) -> Vec<String> {
-    let FailureDomain { room, rack, host } = domain.clone();
-    let host = if host.is_empty() { format!("node {node}") } else { host };
-    match spread {
-        Spread::Room => vec![room],
-        Spread::Rack => vec![room, rack],
-        Spread::Host => vec![room, rack, host],
-        Spread::Device => vec![room, rack, host, id.uuid.to_string()],
-    }
-}
-
-fn domain_of_device(state: &State, id: &DeviceId, spread: Spread) -> Option<Vec<String>> {
-    let device = state.devices.get(id)?;
-    let node = state.nodes.get(&device.node)?;
-    Some(domain_of(id, &node.domain, device.node, spread))
-}
-
-/// Whether a device stands far enough from the members of the group, and from those that may come back to it.
-///
-/// If there is no such device the group goes on with a copy less. A copy that stands too close is worse: 1. Two copies
-/// are on one host, and one is on another. 2. The two acknowledge a write. 3. The one host is lost, and the write with
-/// it. With a copy less each write would have been on both hosts.
-///
-/// The `replaced` device does not count if it can't be a member beside the spare: a new disk may stand where the dead
-/// one stood. An in-sync member leaves in the same change that admits the spare, and a volume with two copies never has
-/// a third.
-pub(super) fn is_apart(
-    state: &State,
-    volume: &Volume,
-    now: &Group,
-    without: &Group,
-    replaced: DeviceId,
-    spare: DeviceId,
-) -> bool {
-    let spread = volume.spread;
-    let Some(domain) = domain_of_device(state, &spare, spread) else {
-        return false;
-    };
-    let leaves = now.in_sync.contains(&replaced) || volume.replicas <= 2;
-    let comes_back = |other: &DeviceId| {
-        let gone = |device: &Device| matches!(device.state, DeviceState::Replaced | DeviceState::Removed);
-        without.has(other) || !state.devices.get(other).is_some_and(gone)
-    };
-    let counts = |other: &&DeviceId| **other != spare && comes_back(other) && !(leaves && **other == replaced);
-    let mut others = without.named().filter(counts);
-    others.all(|other| {
-        other.uuid != spare.uuid && domain_of_device(state, other, spread).is_none_or(|other| other != domain)
-    })
-}
-
-/// Bytes that one of the volume's groups takes if the volume is filled.
-fn share(volume: &Volume) -> u64 {
-    volume.size_bytes / u64::from(volume.group_count.get())
-}
-
-/// Bytes that another copy of the group takes now, at the most. No copy is larger than all that is stored on a device
-/// that has one.
-fn copy_bytes(state: &State, volume: &Volume, group: &Group) -> u64 {
-    let used = group.in_sync.iter().filter_map(|device| state.devices.get(device));
-    let least = used.map(|device| device.used_bytes).min();
-    least.map_or(share(volume), |least| least.min(share(volume)))
-}
-
-/// Finds devices that can replace members of groups.
-pub(crate) struct Spares<'a> {
-    state: &'a State,
-    copysets: BTreeSet<Vec<DeviceId>>,
-    candidates: BTreeMap<DeviceId, Candidate>,
-    /// Seats for which no device was found, and the fewest bytes for which there was no room.
-    hopeless: BTreeMap<Seat<'a>, u64>,
-}
-
-/// What decides which devices can replace a member, apart from the room that the copy needs: the spread, how many
-/// copies there should be, the devices that the group names, and the lost one. Replica sets are few, so many groups
-/// have the same seat.
-type Seat<'a> = (Spread, u8, [&'a [DeviceId]; 4], DeviceId);
-
-impl<'a> Spares<'a> {
-    /// Chooses among all devices that are not silent.
-    pub(crate) fn new(state: &'a State, is_silent: impl Fn(&DeviceId) -> bool) -> Spares<'a> {
-        let copysets = state.groups.values().map(|group| group.in_sync.clone()).collect();
-        let candidates = candidates(state, is_silent, &copysets);
-        Spares {
-            state,
-            copysets,
-            candidates,
-            hopeless: BTreeMap::new(),
-        }
-    }
-
-    /// The best device that can replace a member, among those that `may` get a copy: one that makes no new replica set
-    /// if it has many already, far from the other members, with the least promised of its capacity.
-    ///
-    /// A search without result is remembered by its seat and not repeated: room only gets less while this lives, and
-    /// `may` does not change for the better. After the loss of a rack that saves a search of all devices for every
-    /// group.
-    pub(crate) fn choose(
-        &mut self,
-        volume: &Volume,
-        group: &'a Group,
-        lost: DeviceId,
-        may: impl Fn(&DeviceId) -> bool,
-    ) -> Option<DeviceId> {
-        let members = [&group.in_sync, &group.joining, &group.stale, &group.rescue];
-        let seat = (volume.spread, volume.replicas, members.map(Vec::as_slice), lost);
-        let need = Vacancy::new(self.state, volume, group, lost).need;
-        if self.hopeless.get(&seat).is_some_and(|too_many| need >= *too_many) {
+impl<'a> Candidate<'a> {
+    fn new(state: &'a State, id: &DeviceId, device: &Device, is_silent: bool) -> Option<Candidate<'a>> {
+        let in_use = matches!(device.state, DeviceState::Active | DeviceState::Failed);
+        if !in_use || device.forgot || state.is_draining(id) {
             return None;
         }
-        let mut unbounded = u64::MAX;
-        let chosen = self.choose_within(&mut unbounded, volume, group, lost, may);
-        if chosen.is_none() {
-            self.hopeless.insert(seat, need);
-        }
-        chosen
-    }
-
-    /// Like [`choose`](Self::choose), for one of several copies that take at most `rest` bytes together. What this copy
-    /// gets is taken off `rest`. The size of each single copy is not known. So there may be room for all of them, and
-    /// still one may have to wait for another.
-    pub(crate) fn choose_within(
-        &mut self,
-        rest: &mut u64,
-        volume: &Volume,
-        group: &Group,
-        lost: DeviceId,
-        may: impl Fn(&DeviceId) -> bool,
-    ) -> Option<DeviceId> {
-        let vacancy = Vacancy::new(self.state, volume, group, lost);
-        let given = vacancy.need.min(*rest);
-        let members = vacancy.left.in_sync.iter().chain(&vacancy.left.joining);
-        let members: Vec<&Candidate> = members.filter_map(|device| self.candidates.get(device)).collect();
-        let key = |candidate: &&Candidate| {
-            let closest = members.iter().map(|other| closeness(candidate, other)).max();
-            let mut set: Vec<DeviceId> = members.iter().map(|other| other.id).collect();
-            set.push(candidate.id);
-            set.sort_unstable();
-            let is_new = !self.copysets.contains(&set) && candidate.copysets >= COPYSETS_PER_DEVICE;
-            (is_new, closest, candidate.load(), candidate.id)
+        let duties = state.duties(id);
+        let mut candidate = Candidate {
+            id: *id,
+            site: Site::on(state, device.node, id)?,
+            absent: is_silent || device.state == DeviceState::Failed,
+            nearly_full: device.used_bytes / NEARLY_FULL_PERCENT >= device.capacity_bytes / 100,
+            capacity_bytes: device.capacity_bytes,
+            promised_bytes: 0,
+            load: 0,
+            copysets: &duties.copysets,
         };
-        let able = self.candidates.values().filter(|candidate| may(&candidate.id));
-        let best = able
-            .filter(|candidate| candidate.free_bytes >= candidate.given_bytes.saturating_add(given))
-            .filter(|candidate| vacancy.fits(self.state, candidate))
-            .min_by_key(key);
-        let chosen = best?.id;
-        let candidate = self.candidates.get_mut(&chosen).expect("it was just chosen");
-        candidate.promised_bytes += u128::from(vacancy.share);
-        candidate.given_bytes += given;
-        *rest -= given;
-        Some(chosen)
+        candidate.promise(duties.promised_bytes);
+        Some(candidate)
     }
 
-    /// Whether any device can replace the member.
-    pub(crate) fn has(&self, volume: &Volume, group: &Group, lost: DeviceId) -> bool {
-        let vacancy = Vacancy::new(self.state, volume, group, lost);
-        self.candidates
-            .values()
-            .any(|candidate| vacancy.fits(self.state, candidate))
+    fn is_good(&self) -> bool {
+        !self.absent && !self.nearly_full
+    }
+
+    fn promise(&mut self, bytes: u128) {
+        self.promised_bytes += bytes;
+        self.load = self.promised_bytes.saturating_mul(1 << 20) / u128::from(self.capacity_bytes.max(1));
     }
 }
 
-/// What a group asks of the device that replaces a member.
-struct Vacancy<'a> {
-    volume: &'a Volume,
-    group: &'a Group,
-    lost: DeviceId,
-    /// The group without the lost member.
-    left: Group,
-    /// Bytes that the copy takes if the volume is filled.
-    share: u64,
-    /// Bytes that must have room now.
-    need: u64,
+/// The devices for each group of the next volume, in order.
+pub(super) fn place(state: &State, command: &CreateVolume, count: GroupCount) -> Result<Vec<Placed>, Refusal> {
+    let mut placer = Placer {
+        state,
+        command,
+        silent: command.silent.iter().collect(),
+        candidates: BTreeMap::new(),
+        new_sets: BTreeSet::new(),
+    };
+    placer.sample();
+    let group_bytes = command.size_bytes / u64::from(count.get());
+    (0..count.get())
+        .map(|_| placer.place(group_bytes).ok_or_else(|| placer.not_enough()))
+        .collect()
 }
 
-impl<'a> Vacancy<'a> {
-    fn new(state: &State, volume: &'a Volume, group: &'a Group, lost: DeviceId) -> Vacancy<'a> {
-        let mut left = group.clone();
-        for list in [&mut left.in_sync, &mut left.joining, &mut left.stale] {
-            // A member of the rescue set stays named there.
-            list.retain(|device| *device != lost);
-        }
-        Vacancy {
-            volume,
-            group,
-            lost,
-            share: share(volume),
-            need: copy_bytes(state, volume, &left),
-            left,
+/// The placement of one volume.
+struct Placer<'a> {
+    state: &'a State,
+    command: &'a CreateVolume,
+    silent: BTreeSet<&'a DeviceId>,
+    /// The sample, and the members of the replica sets that were considered.
+    candidates: BTreeMap<DeviceId, Candidate<'a>>,
+    /// The replica sets that this volume is the first to use.
+    new_sets: BTreeSet<Vec<DeviceId>>,
+}
+
+/// How bad a replica set is. Less is better, and the first field counts most.
+#[derive(PartialEq, Eq, PartialOrd, Ord, Default)]
+struct Burden {
+    absent: usize,
+    nearly_full: usize,
+    load: u128,
+}
+
+impl<'a> Placer<'a> {
+    /// Draws devices until there are enough good ones, in a failure domain for each copy. If there are not, it takes
+    /// all. So a sample never costs a volume a copy.
+    fn sample(&mut self) {
+        let CreateVolume { spread, replicas, .. } = *self.command;
+        let mut rest: Vec<&DeviceId> = self.state.devices.keys().collect();
+        let (mut good, mut domains) = (0, BTreeSet::new());
+        while !rest.is_empty() && (good < PLACEMENT_SAMPLE || domains.len() < replicas.into()) {
+            let id = rest.swap_remove(draw(self.state.last_volume, rest.len() as u64, rest.len()));
+            if let Some(candidate) = self.candidate(id).filter(|candidate| candidate.is_good()) {
+                good += 1;
+                domains.insert(candidate.site.domain(spread));
+            }
         }
     }
 
-    fn fits(&self, state: &State, candidate: &Candidate) -> bool {
-        let id = candidate.id;
-        candidate.free_bytes >= self.need
-            && !candidate.nearly_full
-            && !self.group.named().any(|device| *device == id)
-            && is_apart(state, self.volume, self.group, &self.left, self.lost, id)
+    fn candidate(&mut self, id: &DeviceId) -> Option<&mut Candidate<'a>> {
+        Some(match self.candidates.entry(*id) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(free) => free.insert(Candidate::new(
+                self.state,
+                id,
+                self.state.devices.get(id)?,
+                self.silent.contains(id),
+            )?),
+        })
+    }
+
+    fn place(&mut self, group_bytes: u64) -> Option<Placed> {
+        let fresh = self.fresh_set()?;
+        let set = self.existing_set(&fresh).unwrap_or(fresh);
+        for device in &set {
+            self.candidate(device)?.promise(group_bytes.into());
+        }
+        let (stale, in_sync): (Vec<_>, Vec<_>) = set.iter().partition(|id| self.candidates[id].absent);
+        if !self.candidates[&set[0]].copysets.contains_key(&set) {
+            self.new_sets.insert(set);
+        }
+        (in_sync.len() >= self.command.write_quorum.into()).then_some(Placed { in_sync, stale })
+    }
+
+    /// Chooses the least loaded device first. Each further one is the furthest from those chosen; of several, the least
+    /// loaded. Absent devices come last.
+    fn fresh_set(&self) -> Option<Vec<DeviceId>> {
+        let spread = self.command.spread;
+        let (mut set, mut sites, mut taken) = (Vec::new(), Vec::new(), Vec::new());
+        for _ in 0..self.command.replicas {
+            let apart = self
+                .candidates
+                .values()
+                .filter(|it| !taken.contains(&it.site.domain(spread)));
+            let best = apart.min_by_key(|it| (it.absent, it.nearly_full, it.site.nearest(&sites), it.load))?;
+            set.push(best.id);
+            sites.push(best.site);
+            taken.push(best.site.domain(spread));
+        }
+        set.sort_unstable();
+        Some(set)
+    }
+
+    /// The replica set to use instead of `fresh`, if that would be one too many for one of its devices.
+    fn existing_set(&mut self, fresh: &[DeviceId]) -> Option<Vec<DeviceId>> {
+        let counts = fresh.iter().map(|device| self.sets_of(device).count());
+        let (fewest, most) = (counts.clone().min()?, counts.max()?);
+        // 1. All devices have as many sets as they may. 2. A device is added. 3. Without the exception for devices with
+        // few sets, it would never get a copy.
+        if most < COPYSETS_PER_DEVICE || fewest < COPYSETS_PER_DEVICE_MIN {
+            return None;
+        }
+        let sets: Vec<Vec<DeviceId>> = fresh.iter().flat_map(|device| self.sets_of(device)).cloned().collect();
+        let (best, set) = sets
+            .into_iter()
+            .filter_map(|set| Some((self.burden(&set)?, set)))
+            .min()?;
+        let bound = Burden {
+            load: u128::MAX,
+            ..self.burden(fresh)?
+        };
+        (best <= bound).then_some(set)
+    }
+
+    /// A candidate's replica sets that have the size that the volume needs.
+    fn sets_of(&self, device: &DeviceId) -> impl Iterator<Item = &Vec<DeviceId>> {
+        let new = self.new_sets.iter().filter(|set| set.contains(device));
+        let all = self.candidates[device].copysets.keys().chain(new);
+        all.filter(|set| set.len() == usize::from(self.command.replicas))
+    }
+
+    /// `None` if the volume can't use the set.
+    fn burden(&mut self, set: &[DeviceId]) -> Option<Burden> {
+        let (spread, mut burden, mut taken) = (self.command.spread, Burden::default(), Vec::new());
+        for device in set {
+            let candidate = self
+                .candidate(device)
+                .filter(|it| !taken.contains(&it.site.domain(spread)))?;
+            taken.push(candidate.site.domain(spread));
+            burden.absent += usize::from(candidate.absent);
+            burden.nearly_full += usize::from(candidate.nearly_full);
+            burden.load = burden.load.saturating_add(candidate.load);
+        }
+        Some(burden)
+    }
+
+    fn not_enough(&self) -> Refusal {
+        let CreateVolume {
+            spread,
+            replicas,
+            write_quorum,
+            ..
+        } = *self.command;
+        let domains = |absent_too: bool| {
+            let counted = self.candidates.values().filter(|it| absent_too || !it.absent);
+            counted.map(|it| it.site.domain(spread)).collect::<BTreeSet<_>>().len()
+        };
+        let (all, present) = (domains(true), domains(false));
+        let places = match spread {
+            Spread::Device => "devices",
+            Spread::Host => "hosts",
+            Spread::Rack => "racks",
+            Spread::Room => "rooms",
+        };
+        let words = match all < replicas.into() {
+            true => format!(
+                "a volume with {replicas} copies needs {replicas} usable devices on distinct {places}, and there are \
+                 {all}: add or start storage nodes, or ask for fewer copies"
+            ),
+            false => format!(
+                "a volume with {replicas} copies needs {write_quorum} working devices on distinct {places} to be \
+                 written, and has {present} ({} more do not answer, or have failed): start the storage nodes that \
+                 `cairn status` names",
+                all - present
+            ),
+        };
+        Refusal::new(Code::NotEnoughDevices, words)
     }
 }
 
-/// How many levels two candidates share, counted from the room: fewer is further apart.
-fn closeness(a: &Candidate, b: &Candidate) -> usize {
-    let levels = [Spread::Room, Spread::Rack, Spread::Host];
-    levels
-        .into_iter()
-        .take_while(|level| domain_at(a, *level) == domain_at(b, *level))
-        .count()
-}
-
-/// The same for two devices. An unknown device is as far away as can be.
-pub(crate) fn closeness_of(state: &State, a: &DeviceId, b: &DeviceId) -> usize {
-    let levels = [Spread::Room, Spread::Rack, Spread::Host];
-    let is_same = |level: &Spread| {
-        let (a, b) = (domain_of_device(state, a, *level), domain_of_device(state, b, *level));
-        a.is_some() && a == b
-    };
-    levels.into_iter().take_while(is_same).count()
-}
-
-/// Chooses the least loaded device first. Each further one is the one furthest from those chosen; of several, the least
-/// loaded.
-fn fresh_set(candidates: &BTreeMap<DeviceId, Candidate>, spread: Spread, replicas: usize) -> Option<Vec<DeviceId>> {
-    let mut chosen: Vec<&Candidate> = Vec::new();
-    while chosen.len() < replicas {
-        let apart = |candidate: &&Candidate| {
-            let domain = domain_at(candidate, spread);
-            chosen.iter().all(|other| domain_at(other, spread) != domain)
-        };
-        let key = |candidate: &&Candidate| {
-            let closest = chosen
-                .iter()
-                .map(|other| closeness(candidate, other))
-                .max()
-                .unwrap_or(0);
-            (candidate.nearly_full, closest, candidate.load(), candidate.id)
-        };
-        chosen.push(candidates.values().filter(apart).min_by_key(key)?);
-    }
-    let mut set: Vec<DeviceId> = chosen.iter().map(|candidate| candidate.id).collect();
-    set.sort_unstable();
-    Some(set)
-}
-
-fn is_spread(set: &[DeviceId], candidates: &BTreeMap<DeviceId, Candidate>, spread: Spread) -> bool {
-    let domains: Option<BTreeSet<Vec<String>>> = set
-        .iter()
-        .map(|device| Some(domain_at(candidates.get(device)?, spread)))
-        .collect();
-    domains.is_some_and(|domains| domains.len() == set.len())
-}
-
-fn not_enough(state: &State, command: &CreateVolume, candidates: &BTreeMap<DeviceId, Candidate>) -> Refusal {
-    let domains: BTreeSet<Vec<String>> = candidates
-        .values()
-        .map(|candidate| domain_at(candidate, command.spread))
-        .collect();
-    let place = match command.spread {
-        Spread::Device => "distinct devices",
-        Spread::Host => "distinct hosts",
-        Spread::Rack => "distinct racks",
-        Spread::Room => "distinct rooms",
-    };
-    let silent = command
-        .silent
-        .iter()
-        .filter(|id| state.devices.contains_key(id))
-        .count();
-    let silent = if silent == 0 {
-        String::new()
-    } else {
-        format!(" ({silent} more do not answer)")
-    };
-    Refusal::new(
-        Code::NotEnoughDevices,
-        format!(
-            "a volume with {} copies needs {} usable devices on {place}, and there are {}{silent}: add or start storage \
-             nodes, or ask for fewer copies",
-            command.replicas,
-            command.replicas,
-            domains.len()
-        ),
-    )
+/// Number `round` of the SplitMix64 sequence of `seed`, scaled to below `bound`. It must never change: all members
+/// replay the log with it.
+fn draw(seed: u64, round: u64, bound: usize) -> usize {
+    let word = seed.wrapping_add(round.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+    let word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let word = (word ^ (word >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    ((u128::from(word ^ (word >> 31)) * bound as u128) >> 64) as usize
 }

@@ -6,6 +6,7 @@ use cairn_proto::codec::{DecodeError, Put, Reader};
 
 use crate::limits::STATE_BYTES_MAX;
 use crate::state::codec::Code;
+use crate::state::index::Groups;
 use crate::state::model::State;
 
 const MAGIC: &[u8; 8] = b"CAIRNMET";
@@ -106,7 +107,7 @@ impl State {
             principals: Code::decode(&mut reader)?,
             revoked: Code::decode(&mut reader)?,
             volumes: Code::decode(&mut reader)?,
-            groups: Code::decode(&mut reader)?,
+            groups: Groups::unindexed(Code::decode(&mut reader)?),
             devices: Code::decode(&mut reader)?,
             nodes: Code::decode(&mut reader)?,
             members: Code::decode(&mut reader)?,
@@ -115,14 +116,10 @@ impl State {
             names: Default::default(),
         };
         reader.finish()?;
-        state.names = state
-            .volumes
-            .iter()
-            .map(|(id, volume)| (volume.name.clone(), *id))
-            .collect();
         if let Some(id) = state.groups.keys().find(|id| !state.volumes.contains_key(&id.volume)) {
             return Err(StateError::Inconsistent(format!("group {id} has no volume")));
         }
+        state.reindex();
         state.check_invariants().map_err(StateError::Inconsistent)?;
         Ok(state)
     }

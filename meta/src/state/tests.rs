@@ -524,7 +524,7 @@ fn a_device_that_says_less_than_it_did_has_forgotten_something() {
 #[test]
 fn too_few_devices_are_counted_in_the_error() {
     let mut fixture = Fixture::new(3);
-    let silent = vec![device(2)];
+    let silent = vec![device(2), device(3)];
     let refusal = fixture
         .apply(CreateVolume {
             silent,
@@ -532,7 +532,7 @@ fn too_few_devices_are_counted_in_the_error() {
         })
         .unwrap_err();
     assert_eq!(refusal.code, ErrorCode::NotEnoughDevices);
-    for words in ["needs 3", "there are 2", "1 more do not answer"] {
+    for words in ["needs 2", "has 1", "2 more do not answer"] {
         assert!(refusal.message.contains(words), "{refusal}");
     }
     // Three devices of one host are one place.

@@ -62,6 +62,13 @@ impl State {
             .ok_or_else(|| not_found(selector))
     }
 
+    /// How many in-sync copies the worst group of the volume lacks.
+    pub fn copies_missing(&self, id: VolumeId) -> usize {
+        let missing =
+            |(_, group): (_, &Group)| usize::from(self.volumes[&id].replicas).saturating_sub(group.in_sync.len());
+        self.groups_of(id).map(missing).max().unwrap_or(0)
+    }
+
     pub(super) fn find_mut(&mut self, selector: &Selector) -> Result<(VolumeId, &mut Volume), Refusal> {
         let id = self.find(selector)?.0;
         let volume = self.volumes.get_mut(&id).expect("it was just found");
@@ -93,24 +100,6 @@ impl State {
         let sets = placement::place(self, command, group_count)?;
         self.last_volume += 1;
         let id = VolumeId(self.last_volume);
-        for (in_sync, index) in sets.into_iter().zip(0..) {
-            let group = Group {
-                epoch: Epoch(1),
-                in_sync,
-                joining: vec![],
-                stale: vec![],
-                rescue: vec![],
-                rebuilding: vec![],
-                moving: None,
-            };
-            self.groups.insert(
-                GroupId {
-                    volume: id,
-                    index: GroupIndex(index),
-                },
-                group,
-            );
-        }
         let volume = Volume {
             name: name.clone(),
             tenant: command.tenant.clone(),
@@ -131,11 +120,33 @@ impl State {
         };
         self.names.insert(name.clone(), id);
         self.volumes.insert(id, volume.clone());
+        for (placement::Placed { in_sync, stale }, index) in sets.into_iter().zip(0..) {
+            let group = Group {
+                epoch: Epoch(1),
+                in_sync,
+                joining: vec![],
+                stale,
+                rescue: vec![],
+                rebuilding: vec![],
+                moving: None,
+            };
+            self.put_group(
+                GroupId {
+                    volume: id,
+                    index: GroupIndex(index),
+                },
+                group,
+            );
+        }
         let message = format!(
             "volume `{name}` was created ({}, {} copies)",
             ByteSize(command.size_bytes),
             command.replicas
         );
+        let message = match self.copies_missing(id) {
+            0 => message,
+            missing => format!("{message}; copies missing until there is a place: {missing}"),
+        };
         self.note(Event::new(time_ms, EventKind::VolumeCreated, message).of_volume(id, name));
         Ok(Outcome::Volume(id, volume))
     }
@@ -157,6 +168,7 @@ impl State {
         let before = std::mem::replace(&mut volume.size_bytes, command.size_bytes);
         let volume = volume.clone();
         if before != command.size_bytes {
+            self.reindex_volume(id);
             let (name, before, after) = (&volume.name, ByteSize(before), ByteSize(command.size_bytes));
             let message = format!("volume `{name}` has grown from {before} to {after}");
             self.note(Event::new(time_ms, EventKind::VolumeGrown, message).of_volume(id, name));
@@ -179,10 +191,7 @@ impl State {
                 ),
             ));
         }
-        let groups: Vec<GroupIndex> = self.groups_of(id).map(|(index, _)| index).collect();
-        for index in groups {
-            self.groups.remove(&GroupId { volume: id, index });
-        }
+        self.remove_groups(id);
         let volume = self.volumes.remove(&id).expect("it was just found");
         self.names.remove(&volume.name);
         self.deletions += 1;

@@ -561,6 +561,9 @@ pub struct CreateVolumeRequest {
 pub struct CreateVolumeResponse {
     #[prost(message, optional, tag = "1")]
     pub volume: ::core::option::Option<Volume>,
+    /// Copies that have no place now, because devices are absent. They are made as soon as there is one.
+    #[prost(uint32, tag = "120")]
+    pub copies_missing: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetVolumeRequest {

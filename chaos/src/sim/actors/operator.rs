@@ -7,7 +7,7 @@ use cairn_meta::state::Outcome;
 use cairn_meta::state::command::{Command, CreateVolume, DrainNode, GrowVolume, Selector};
 use cairn_meta::state::model::{Spread, Volume};
 use cairn_proto::control::Code;
-use cairn_proto::ids::{NodeId, VolumeId};
+use cairn_proto::ids::{DeviceId, NodeId, VolumeId};
 use cairn_proto::time::Time;
 
 use super::{Ctx, Input, Output, earliest};
@@ -22,8 +22,8 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// What the operator is told.
 #[derive(Clone, Debug)]
 pub enum Wish {
-    /// Create these volumes.
-    Create(Vec<VolumeOptions>),
+    /// Create these volumes, while these devices count as silent.
+    Create(Vec<VolumeOptions>, Vec<DeviceId>),
     /// Let a volume have this size.
     Grow(VolumeId, u64),
     /// Let a node hold nothing, or let it hold copies again.
@@ -45,6 +45,7 @@ pub struct OperatorActor {
     spread: Spread,
     /// The volumes that are still to be created, the last first.
     todo: Vec<VolumeOptions>,
+    silent: Vec<DeviceId>,
     created: Vec<Created>,
     retry_at: Option<Time>,
     growing: BTreeMap<u64, (VolumeId, u64)>,
@@ -60,6 +61,7 @@ impl OperatorActor {
             caller: Caller::new(metas, 0),
             spread,
             todo: Vec::new(),
+            silent: Vec::new(),
             created: Vec::new(),
             retry_at: None,
             growing: BTreeMap::new(),
@@ -70,7 +72,8 @@ impl OperatorActor {
 
     pub(super) fn handle(&mut self, ctx: &mut Ctx<'_>, input: Input) {
         match input {
-            Input::Operator(Wish::Create(volumes)) => {
+            Input::Operator(Wish::Create(volumes, silent)) => {
+                self.silent = silent;
                 self.todo = volumes.into_iter().rev().collect();
                 self.create(ctx);
             }
@@ -127,7 +130,7 @@ impl OperatorActor {
             kek: None,
             tenant: String::new(),
             spread: self.spread,
-            silent: Vec::new(),
+            silent: self.silent.clone(),
         };
         let mut calls = Vec::new();
         let request = Request::Command(Command::CreateVolume(command));

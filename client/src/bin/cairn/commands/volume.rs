@@ -176,6 +176,12 @@ pub(crate) fn by_name_request(name: &str) -> v1::GetVolumeRequest {
 }
 
 async fn create(global: &Global, meta: &MetaClient, args: &CreateVolume) -> Result<(), Failure> {
+    #[derive(Serialize)]
+    struct Created<'a> {
+        #[serde(flatten)]
+        volume: &'a VolumeRecord,
+        copies_missing: u32,
+    }
     let request = v1::CreateVolumeRequest {
         tenant: args.tenant.clone().unwrap_or_default(),
         write_quorum: args.write_quorum.unwrap_or(0),
@@ -187,13 +193,25 @@ async fn create(global: &Global, meta: &MetaClient, args: &CreateVolume) -> Resu
     let answer = meta.create_volume(request).await;
     let answer = answer.map_err(|error| failed(meta, format!("create volume `{}`", args.name), &error))?;
     let volume = VolumeRecord::from(present(answer.volume)?);
-    output::show(global.json, &volume, || {
+    let created = Created {
+        volume: &volume,
+        copies_missing: answer.copies_missing,
+    };
+    output::show(global.json, &created, || {
+        let missing = match created.copies_missing {
+            0 => String::new(),
+            count => format!(
+                "{count} of {} copies missing, because devices are down: see `cairn status`. The volume can be used, \
+                 and gets all copies as soon as there is a place.\n",
+                volume.copies
+            ),
+        };
         let encryption = match volume.kek {
             Some(_) => format!(", {}", volume.encryption()),
             None => String::new(),
         };
         format!(
-            "created volume {} ({}, {} copies{encryption})\n",
+            "created volume {} ({}, {} copies{encryption})\n{missing}",
             volume.name,
             volume.size(),
             volume.copies

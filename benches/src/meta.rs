@@ -1,0 +1,265 @@
+//! What the metadata servers compute in a large cluster: the real state machine and healing, without Raft and network.
+
+use std::hint::black_box;
+use std::time::{Duration, Instant};
+
+use cairn_chaos::rng::Rng;
+use cairn_meta::heal::condition::Conditions;
+use cairn_meta::heal::{AttachmentReport, HealSettings, View, decide};
+use cairn_meta::limits::{DEVICES_MAX, VOLUMES_MAX};
+use cairn_meta::state::command::*;
+use cairn_meta::state::model::{FailureDomain, Spread};
+use cairn_meta::state::{FEATURE_LEVEL, State};
+use cairn_proto::ids::*;
+use cairn_proto::time::Time;
+
+const DEVICES_PER_NODE: usize = 4;
+const NODES_PER_RACK: u32 = 20;
+/// The most that one creation may take.
+const CREATION_MAX: Duration = Duration::from_millis(5);
+/// The most that healing may take in a second.
+const HEALING_MAX: Duration = Duration::from_millis(20);
+
+/// The size of the cluster.
+#[derive(clap::Args, Debug)]
+pub struct MetaOptions {
+    /// Storage nodes, with 4 devices each, in racks of 20.
+    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(4..=(DEVICES_MAX / DEVICES_PER_NODE) as i64))]
+    pub nodes: u32,
+    /// Volumes of 100 GiB. All are attached.
+    #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=VOLUMES_MAX as i64))]
+    pub volumes: u32,
+}
+
+#[derive(Default)]
+struct Cluster {
+    state: State,
+    view: View,
+    now: Time,
+    settings: HealSettings,
+    dead: Option<NodeId>,
+}
+
+/// Prints a table of processor times.
+///
+/// # Errors
+/// A bound is missed, or the state machine refuses a command.
+pub fn run(options: &MetaOptions) -> Result<(), String> {
+    let began = Instant::now();
+    let mut cluster = Cluster::default();
+    cluster.settings.rebuild_after = Duration::from_secs(5);
+    cluster.register(options.nodes)?;
+    let creations = (0..options.volumes).map(|number| cluster.create(number));
+    let mut creations = creations.collect::<Result<Vec<_>, _>>()?;
+    let loads = cluster
+        .state
+        .devices()
+        .keys()
+        .map(|id| cluster.state.groups_on(id).len());
+    println!(
+        "{} nodes and {} volumes, set up in {:.1?}; a device has {} to {} groups\n",
+        options.nodes,
+        options.volumes,
+        began.elapsed(),
+        loads.clone().min().unwrap_or(0),
+        loads.max().unwrap_or(0)
+    );
+    println!("| processor time | mean | longest | bound of the mean |\n|---|---:|---:|---:|");
+    creations.drain(..creations.len().saturating_sub(100));
+    let mut is_met = row("one creation", &creations, Some(CREATION_MAX));
+
+    // A leader judges holders and spreads copies only after its first minute.
+    cluster.heal(20, Duration::from_secs(4));
+    let second = Duration::from_secs(1);
+    is_met &= row(
+        "healing each second, all well",
+        &cluster.heal(20, second).0,
+        Some(HEALING_MAX),
+    );
+    row("sums of `status`, all well", &[cluster.status()], None);
+
+    cluster.lose_node()?;
+    cluster.heal(2, Duration::from_secs(4));
+    let (times, commands) = cluster.heal(20, second);
+    if !commands
+        .iter()
+        .any(|command| matches!(command, Command::ReplaceMember(_)))
+    {
+        return Err("healing replaces no copy of the lost node".to_string());
+    }
+    is_met &= row("healing each second, a node lost", &times, Some(HEALING_MAX));
+    row("sums of `status`, a node lost", &[cluster.status()], None);
+    commands.into_iter().try_for_each(|command| cluster.apply(command))?;
+
+    let (time, bytes) = timed(|| cluster.state.encode());
+    row(
+        &format!("encoding a snapshot of {} KiB", bytes.len() >> 10),
+        &[time],
+        None,
+    );
+    let (time, decoded) = timed(|| State::decode(&bytes));
+    row("decoding it", &[time], None);
+    if decoded.as_ref() != Ok(&cluster.state) {
+        return Err("the snapshot gives another state or index".to_string());
+    }
+    is_met
+        .then_some(())
+        .ok_or_else(|| "a bound is missed; bounds hold for optimised builds".to_string())
+}
+
+/// Prints a row. Returns whether its bound is met.
+fn row(what: &str, times: &[Duration], bound: Option<Duration>) -> bool {
+    let mean = times.iter().sum::<Duration>() / times.len() as u32;
+    let longest = times.iter().max().unwrap_or(&mean);
+    let words = bound.map(|bound| format!("{bound:?}")).unwrap_or_default();
+    println!("| {what} | {mean:.1?} | {longest:.1?} | {words} |");
+    bound.is_none_or(|bound| mean <= bound)
+}
+
+/// Measures this thread's processor time, which other processes hardly change.
+fn timed<T>(work: impl FnOnce() -> T) -> (Duration, T) {
+    let clock = || {
+        let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
+        Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
+    };
+    let began = clock();
+    let result = black_box(work());
+    (clock() - began, result)
+}
+
+impl Cluster {
+    fn apply(&mut self, command: impl Into<Command>) -> Result<(), String> {
+        let logged = Logged {
+            time_ms: 0,
+            by: None,
+            command: command.into(),
+        };
+        self.state.apply(&logged).map(drop).map_err(|refusal| refusal.message)
+    }
+
+    fn register(&mut self, nodes: u32) -> Result<(), String> {
+        self.apply(InitCluster {
+            cluster: ClusterId([1; 16]),
+            feature_level: FEATURE_LEVEL,
+        })?;
+        let mut rng = Rng::new(1);
+        for node in 0..nodes {
+            let device = |_| {
+                let mut id = DeviceId::default();
+                rng.fill(&mut id.uuid.0);
+                DeviceRegistration {
+                    id,
+                    addresses: vec![format!("host-{node}:7000")],
+                    capacity_bytes: 4 << 40,
+                    used_bytes: 1 << 40,
+                    commit_seq: CommitSeq(0),
+                    cluster: None,
+                    displace: false,
+                }
+            };
+            self.apply(RegisterNode {
+                name: format!("node-{node}"),
+                run: [1; 16],
+                domain: FailureDomain {
+                    room: "room".to_string(),
+                    rack: format!("rack-{}", node / NODES_PER_RACK),
+                    host: format!("host-{node}"),
+                },
+                version: String::new(),
+                feature_level: FEATURE_LEVEL,
+                devices: (0..DEVICES_PER_NODE).map(device).collect(),
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Creates and attaches a volume. Returns the time of the creation.
+    fn create(&mut self, number: u32) -> Result<Duration, String> {
+        let name = format!("volume-{number}");
+        let command = CreateVolume {
+            name: name.clone(),
+            tenant: String::new(),
+            size_bytes: 100 << 30,
+            replicas: 3,
+            write_quorum: 2,
+            min_copies_one: false,
+            kek: None,
+            spread: Spread::Host,
+            silent: vec![],
+        };
+        let (time, created) = timed(|| self.apply(command));
+        created?;
+        self.apply(Attach {
+            volume: Selector::Name(name),
+            client: ClientId([1; 16]),
+            address: "hypervisor".to_string(),
+            force: false,
+            repair_worker: false,
+            displace: None,
+            after: None,
+        })?;
+        Ok(time)
+    }
+
+    /// A node with copies falls silent, and the holders eject its devices.
+    fn lose_node(&mut self) -> Result<(), String> {
+        let first = self.state.groups().values().next().expect("there is a volume");
+        let node = self.state.devices()[&first.in_sync[0]].node;
+        self.dead = Some(node);
+        let ejections = self.state.copies_on(node).map(|(id, group, device)| ConfigureGroups {
+            volume: Selector::Id(id.volume),
+            generation: self.state.volumes()[&id.volume].generation,
+            changes: vec![GroupChange {
+                index: id.index,
+                epoch: group.epoch,
+                in_sync: group
+                    .in_sync
+                    .iter()
+                    .copied()
+                    .filter(|member| *member != device)
+                    .collect(),
+                joining: vec![],
+                cause: String::new(),
+            }],
+        });
+        let ejections: Vec<ConfigureGroups> = ejections.collect();
+        ejections.into_iter().try_for_each(|command| self.apply(command))
+    }
+
+    /// Lets the leader hear everybody and decide. Returns the time of each decision, and the last commands. None is
+    /// applied, so each round chooses as many spares as it may.
+    fn heal(&mut self, rounds: usize, step: Duration) -> (Vec<Duration>, Vec<Command>) {
+        let (mut times, mut last) = (Vec::new(), Vec::new());
+        for _ in 0..rounds {
+            self.now += step;
+            let (state, view, now) = (&self.state, &mut self.view, self.now);
+            for (id, device) in state
+                .devices()
+                .iter()
+                .filter(|(_, device)| Some(device.node) != self.dead)
+            {
+                view.heard_node(device.node, now);
+                view.heard_device(*id, now);
+            }
+            for (id, volume) in state.volumes() {
+                let report = AttachmentReport {
+                    generation: volume.generation,
+                    repair_worker: None,
+                    groups: Default::default(),
+                    damaged_blocks: 0,
+                    repaired_blocks: 0,
+                };
+                view.heard_attachment(*id, report, state, now);
+                view.heard_volumes(NodeId(1), [(*id, volume.generation)], [], state, now);
+            }
+            let (time, commands) = timed(|| decide(state, view, now, &self.settings));
+            times.push(time);
+            last = commands;
+        }
+        (times, last)
+    }
+
+    fn status(&self) -> Duration {
+        timed(|| Conditions::new(&self.state, &self.view, self.now, &self.settings).survey()).0
+    }
+}

@@ -1,0 +1,113 @@
+//! Placement in clusters that have more devices than one sample, and with devices that are absent.
+
+use super::*;
+use crate::state::tests::{Fixture, GIB, create, device, node, registration};
+
+fn add_node(fixture: &mut Fixture, rack: &str, numbers: std::ops::Range<u8>) {
+    let name = format!("n{}", numbers.start);
+    let devices = numbers.map(|number| registration(device(number))).collect();
+    fixture.apply(node(&name, ["", rack, ""], devices)).unwrap();
+}
+
+/// Devices 1 to 200, on 50 nodes in two racks.
+fn large() -> Fixture {
+    let mut fixture = Fixture::new(0);
+    for node in 0..50u8 {
+        add_node(
+            &mut fixture,
+            ["a", "b"][usize::from(node % 2)],
+            node * 4 + 1..node * 4 + 5,
+        );
+    }
+    fixture
+}
+
+/// Creates volumes of 8 groups, without the checks of [`Fixture::apply`].
+fn fill(state: &mut State, count: usize) {
+    for _ in 0..count {
+        let command = create(&format!("v{}", state.last_volume), 128 * GIB);
+        state.create_volume(0, &command).unwrap();
+    }
+}
+
+#[test]
+fn samples_load_devices_evenly_and_find_a_new_device() {
+    let mut fixture = large();
+    fill(&mut fixture.0, 250);
+    for id in fixture.0.devices.keys() {
+        let (groups, sets) = (fixture.0.groups_on(id).len(), fixture.0.duties(id).copysets.len());
+        assert!((25..=35).contains(&groups), "{groups} groups, and the mean is 30");
+        assert!(sets <= COPYSETS_PER_DEVICE, "{sets} replica sets");
+    }
+    add_node(&mut fixture, "a", 201..202);
+    fill(&mut fixture.0, 30);
+    let groups = fixture.0.groups_on(&device(201)).len();
+    assert!(groups >= 15, "the new device has {groups} groups");
+
+    let mut restored = State::decode(&fixture.0.encode()).unwrap();
+    fill(&mut restored, 3);
+    fill(&mut fixture.0, 3);
+    assert!(
+        restored == fixture.0,
+        "a member that starts from a snapshot places alike"
+    );
+}
+
+#[test]
+fn the_only_device_that_fits_is_found_among_many() {
+    let mut fixture = large();
+    add_node(&mut fixture, "c", 201..202);
+    for number in 0..10 {
+        fixture
+            .apply(CreateVolume {
+                spread: Spread::Rack,
+                ..create(&format!("v{number}"), GIB)
+            })
+            .unwrap();
+    }
+    assert_eq!(fixture.0.groups_on(&device(201)).len(), 10);
+    add_node(&mut fixture, "c", 202..203);
+    let state = &fixture.0;
+    let mut spares = Spares::new(state, |id| *id == device(201));
+    for (_, volume, group) in state.resolve(state.groups.keys()) {
+        assert_eq!(spares.choose(volume, group, device(201), |_| true), Some(device(202)));
+    }
+}
+
+#[test]
+fn an_absent_device_is_named_only_if_no_other_fits_and_the_rest_can_write() {
+    let without = |name: &str, numbers: &[u8]| CreateVolume {
+        silent: numbers.iter().copied().map(device).collect(),
+        ..create(name, 512 * GIB)
+    };
+    let mut fixture = Fixture::new(4);
+    fixture.apply(without("whole", &[1])).unwrap();
+    assert!(fixture.0.groups_on(&device(1)).is_empty());
+
+    fixture.apply(without("short", &[1, 2])).unwrap();
+    assert_eq!(fixture.0.groups_not_whole().len(), 32);
+    for (_, group) in fixture.0.groups_of(VolumeId(2)) {
+        assert_eq!(
+            (&group.in_sync[..], group.stale.len()),
+            (&[device(3), device(4)][..], 1)
+        );
+    }
+    for command in [
+        without("v", &[1, 2, 3]),
+        CreateVolume {
+            min_copies_one: true,
+            ..without("v", &[1, 2, 3])
+        },
+        CreateVolume {
+            write_quorum: 3,
+            ..without("v", &[1, 2])
+        },
+        CreateVolume {
+            replicas: 5,
+            write_quorum: 3,
+            ..without("v", &[])
+        },
+    ] {
+        assert_eq!(fixture.refused(command), Code::NotEnoughDevices);
+    }
+}

@@ -39,8 +39,8 @@ pub const SELF_CHECK_RECORDS_MAX: usize = 1024;
 
 /// Bytes of one encoded command at the most.
 pub const COMMAND_BYTES_MAX: usize = 512 << 10;
-/// Bytes of an encoded state at the most.
-pub const STATE_BYTES_MAX: usize = 320 << 20;
+/// Bytes of an encoded state at the most. Lost guests take up to 112 MiB of them.
+pub const STATE_BYTES_MAX: usize = 448 << 20;
 /// Bytes of one Raft message at the most: a snapshot and its frame.
 pub const RAFT_MESSAGE_BYTES_MAX: usize = STATE_BYTES_MAX + (1 << 20);
 /// Bytes of the entries of one append message, as Raft counts them. One entry may be larger.

@@ -14,6 +14,7 @@ pub mod v1 {
 }
 
 mod convert;
+mod guests;
 
 pub use convert::UuidLength;
 
@@ -68,6 +69,8 @@ codes! {
     VolumeNotFound = "volume-not-found" / NotFound,
     /// The volume is held by a client.
     VolumeAttached = "volume-attached" / FailedPrecondition,
+    /// Another guest has taken the volume.
+    LostDisk = "lost-disk" / FailedPrecondition,
     /// There are too few devices in distinct failure domains.
     NotEnoughDevices = "not-enough-devices" / FailedPrecondition,
     /// A bound of the cluster is reached.

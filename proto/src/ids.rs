@@ -70,6 +70,23 @@ uuid! {
     /// One run of a client process: tells two holders with the same name apart.
     ClientId
 }
+uuid! {
+    /// A guest: one start of a VM or a tool. It stays the same when the export restarts.
+    GuestName
+}
+uuid! {
+    /// An export in all its runs on one host.
+    ExportId
+}
+
+number! {
+    /// Counts the grants of one volume to guests. A recovery raises it too.
+    GuestTurn(u64)
+}
+number! {
+    /// Orders the claims that one run of an export makes for one volume.
+    ClaimNumber(u64)
+}
 
 number! {
     /// A volume. Drawn from a counter in meta, never reused. Zero is no volume.

@@ -12,6 +12,7 @@ pub mod collections;
 pub mod control;
 pub mod disk;
 pub mod frame;
+pub mod guests;
 pub mod ids;
 pub mod keys;
 pub mod limits;

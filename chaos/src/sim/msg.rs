@@ -13,6 +13,7 @@ use cairn_storage_node::host::HeldReplica;
 
 /// A message between processes.
 #[derive(Clone, Debug)]
+#[allow(clippy::large_enum_variant, reason = "few messages are under way")]
 pub enum Msg {
     /// Raft, as bytes.
     Raft(Bytes),

@@ -410,6 +410,7 @@ async fn attach(
             force: !repair_worker,
             repair_worker,
             after: Some(seen.generation),
+            guest_turn: None,
         };
         match client.attach(request).await {
             Ok(response) => return attached(identity, response),

@@ -179,6 +179,10 @@ calls! {
     list_volumes(ListVolumesRequest) -> ListVolumesResponse, "Control/ListVolumes", true;
     /// Makes a volume larger.
     grow_volume(GrowVolumeRequest) -> GrowVolumeResponse, "Control/GrowVolume", true;
+    /// Changes the settings of a volume.
+    set_volume(SetVolumeRequest) -> SetVolumeResponse, "Control/SetVolume", true;
+    /// Has a guest of a volume judged, or tells its goodbye.
+    claim_volume(ClaimVolumeRequest) -> ClaimVolumeResponse, "Control/ClaimVolume", true;
     /// Deletes a volume.
     delete_volume(DeleteVolumeRequest) -> DeleteVolumeResponse, "Control/DeleteVolume", false;
     /// Takes the right to write. After a lost answer it is granted again: only the last generation counts.

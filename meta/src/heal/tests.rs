@@ -100,6 +100,7 @@ impl Story {
                 repair_worker,
                 displace: self.view.displaceable(volume, &self.fixture.0, self.now),
                 after: None,
+                turn: None,
             })
             .unwrap();
         self.fixture.0.volumes()[&volume].generation
@@ -151,6 +152,7 @@ impl Story {
                 repair_worker: false,
                 displace: None,
                 after: None,
+                turn: None,
             };
             self.fixture.apply(attach).unwrap();
             if !group.in_sync.contains(&device(number)) {

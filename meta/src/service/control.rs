@@ -7,7 +7,7 @@ use cairn_proto::card::DeviceCard;
 use cairn_proto::control::v1::control_server::Control;
 use cairn_proto::control::v1::*;
 use cairn_proto::control::{Code, v1};
-use cairn_proto::ids::{DeviceId, Epoch, GroupId, GroupIndex, NodeId, VolumeId};
+use cairn_proto::ids::{DeviceId, Epoch, GroupId, GroupIndex, GuestTurn, NodeId, VolumeId};
 use cairn_proto::keys::Fingerprint;
 use cairn_proto::limits::CHUNK_BYTES;
 use cairn_trust::Authority;
@@ -137,6 +137,7 @@ impl Control for ControlService {
                 min_copies_one: request.min_copies_one,
                 kek: request.kek,
                 spread: spread(request.spread)?,
+                shared: request.shared,
                 silent: world.soft.known_silent(world.state, world.now)?,
             })
         };
@@ -203,6 +204,29 @@ impl Control for ControlService {
         Ok(Response::new(GrowVolumeResponse { volume: Some(volume) }))
     }
 
+    async fn set_volume(&self, request: Request<SetVolumeRequest>) -> Answered<SetVolumeResponse> {
+        let (mut call, request) = self.calls.begin(Rpc::SetVolume, request)?;
+        let (volume, shared, force) = (call.about(request.volume)?, request.shared, request.force);
+        let volume = Some(change_volume(&call, command::SetVolume { volume, shared, force }).await?);
+        Ok(Response::new(SetVolumeResponse { volume }))
+    }
+
+    async fn claim_volume(&self, request: Request<ClaimVolumeRequest>) -> Answered<ClaimVolumeResponse> {
+        let (mut call, mut request) = self.calls.begin(Rpc::ClaimVolume, request)?;
+        let volume = call.about(request.volume.take())?;
+        let claim = request
+            .known()
+            .ok_or_else(|| invalid("a field of the claim is missing or invalid"));
+        let answer = call.propose(
+            |_, _| Ok(command::ClaimVolume { volume, claim: claim? }.into()),
+            |outcome, _| match outcome {
+                Outcome::Ruled(ruling) => ClaimVolumeResponse::from(ruling),
+                other => unreachable!("not the outcome of a claim: {other:?}"),
+            },
+        );
+        answer.await.map(Response::new)
+    }
+
     async fn delete_volume(&self, request: Request<DeleteVolumeRequest>) -> Answered<DeleteVolumeResponse> {
         let (mut call, request) = self.calls.begin(Rpc::DeleteVolume, request)?;
         let volume = call.about(request.volume)?;
@@ -226,6 +250,7 @@ impl Control for ControlService {
             force: request.force,
             repair_worker: request.repair_worker,
             displace: None,
+            turn: request.guest_turn.map(GuestTurn),
             after: request.after.map(generation).transpose().map_err(refuse)?,
         };
         let (key, cluster) = (call.caller.key, self.authority.cluster());

@@ -187,6 +187,9 @@ pub(super) fn to_volume(id: VolumeId, volume: &Volume) -> v1::Volume {
         layer: volume.layer.0,
         generation: volume.generation.get(),
         holder: volume.holder.as_ref().map(holder),
+        shared: volume.guests.shared,
+        guest_turn: volume.guests.turn.0,
+        guest: volume.guests.named().cloned().map(v1::Guest::from),
         created_unix_ms: volume.created_ms,
     }
 }

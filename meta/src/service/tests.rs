@@ -177,6 +177,7 @@ fn attach(name: &str, client: u8, force: bool) -> AttachRequest {
         force,
         repair_worker: false,
         after: None,
+        guest_turn: None,
     }
 }
 

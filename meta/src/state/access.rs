@@ -74,10 +74,12 @@ table! {
     Detach:            All      No       Own        No          No     Task No   "detach volumes";
     ConfigureGroups:   All      No       Own        No          No     Task No   "change groups";
     SetVolumeKey:      All      No       Own        No          No     No   No   "set the keys of volumes";
+    ClaimVolume:       All      No       Own        No          No     No   No   "attach volumes for guests";
     Attend:            All      No       Own        No          Own    Task No   "serve volumes";
     ReportAttachments: All      No       Own        No          Own    Task No   "report attachments";
     CreateVolume:      All      No       No         Own         No     No   No   "create volumes";
     GrowVolume:        All      No       No         Own         No     No   No   "grow volumes";
+    SetVolume:         All      No       No         Own         No     No   No   "change volumes";
     RekeyVolume:       All      No       No         Own         No     No   No   "rekey volumes";
     DeleteVolume:      All      No       No         Own         No     No   No   "delete volumes";
     DrainNode:         All      No       No         No          No     No   No   "drain nodes";
@@ -250,6 +252,8 @@ impl State {
                 }
             }
             Command::GrowVolume(grow) => on(Rpc::GrowVolume, &grow.volume, false),
+            Command::SetVolume(set) => on(Rpc::SetVolume, &set.volume, false),
+            Command::ClaimVolume(claim) => on(Rpc::ClaimVolume, &claim.volume, false),
             Command::DeleteVolume(delete) => on(Rpc::DeleteVolume, &delete.volume, false),
             Command::RekeyVolume(rekey) => on(Rpc::RekeyVolume, &rekey.volume, false),
             Command::NoteProbe(probe) => on(Rpc::Attach, &probe.volume, false),

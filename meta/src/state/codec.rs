@@ -63,6 +63,8 @@ macro_rules! newtypes {
 
 newtypes! { ClusterId DeviceUuid ClientId VolumeId GroupIndex Incarnation Epoch Layer NodeId CommitSeq Fingerprint Roles }
 
+newtypes! { GuestName ExportId GuestTurn ClaimNumber }
+
 impl Code for bool {
     fn encode(&self, out: &mut Vec<u8>) {
         out.put_u8(u8::from(*self));

@@ -10,6 +10,7 @@ use cairn_proto::ids::*;
 use crate::limits::COMMAND_BYTES_MAX;
 use crate::state::access::Caller;
 use crate::state::codec::{Code, record};
+pub use crate::state::guests::{ClaimVolume, SetVolume};
 use crate::state::model::{FailureDomain, Spread, VolumeKey};
 pub use crate::state::principals::{
     AssignDevice, CreatePrincipal, FinishRotation, NoteKeyUsed, RevokePrincipal, RotatePrincipal,
@@ -152,6 +153,8 @@ record! {
         pub kek: Option<String>,
         /// How far apart the copies stand at least.
         pub spread: Spread,
+        /// Whether all guests of one export may write.
+        pub shared: bool,
         /// Devices that the proposer holds for dead: nothing is placed there.
         pub silent: Vec<DeviceId>,
     }
@@ -172,7 +175,7 @@ record! {
     pub struct DeleteVolume {
         /// Which one.
         pub volume: Selector,
-        /// Even when a client holds it.
+        /// Even when a client holds it, or a guest may come back.
         pub force: bool,
     }
 }
@@ -195,6 +198,8 @@ record! {
         /// The last generation that was granted when the client decided to ask; refused when another was granted since.
         /// Without it a request that comes late takes the volume from whoever has it by then.
         pub after: Option<Generation>,
+        /// For a guest: the turn in the ruling on its claim. Refused in any other turn.
+        pub turn: Option<GuestTurn>,
     }
 }
 
@@ -429,6 +434,10 @@ commands! {
     Attach = 7,
     /// Gives it back.
     Detach = 8,
+    /// Judges a guest.
+    ClaimVolume = 90,
+    /// Changes the settings of a volume.
+    SetVolume = 91,
     /// Changes configurations of groups.
     ConfigureGroups = 9,
     /// Raises what all members understand.

@@ -19,11 +19,13 @@ numbered! {
         VolumeCreated = 1,
         /// A volume was made larger.
         VolumeGrown = 2,
+        /// A setting of a volume was changed.
+        VolumeSet = 90,
         /// A volume was deleted.
         VolumeDeleted = 3,
         /// A client holds a volume.
         Attached = 4,
-        /// A client holds a volume that another one held until then.
+        /// A guest or a client has taken a volume from another one.
         TakenOver = 5,
         /// A client has given a volume back.
         Detached = 6,
@@ -96,6 +98,7 @@ impl EventKind {
         match self {
             EventKind::VolumeCreated => "volume-created",
             EventKind::VolumeGrown => "volume-grown",
+            EventKind::VolumeSet => "volume-set",
             EventKind::VolumeDeleted => "volume-deleted",
             EventKind::VolumeKeySet => "volume-key-set",
             EventKind::VolumeRekeyed => "volume-rekeyed",

@@ -12,6 +12,7 @@ pub(crate) mod devices;
 mod drain;
 pub mod events;
 mod groups;
+pub mod guests;
 mod healing;
 #[cfg(test)]
 mod healing_tests;
@@ -74,6 +75,8 @@ pub enum Outcome {
     Done,
     /// The volume as it is now, or as it was when it was deleted.
     Volume(VolumeId, Volume),
+    /// The answer to a claim.
+    Ruled(cairn_proto::guests::Ruling),
     /// The principal as it is now, or as it was when it was revoked.
     Principal(principals::Principal),
     /// A grant, with the groups as of its commit.
@@ -129,6 +132,8 @@ impl State {
             Command::ReportDevices(command) => self.report_devices(time_ms, command),
             Command::CreateVolume(command) => self.create_volume(time_ms, command),
             Command::GrowVolume(command) => self.grow_volume(time_ms, command),
+            Command::SetVolume(command) => self.set_volume(time_ms, command),
+            Command::ClaimVolume(command) => self.claim_volume(time_ms, by, command),
             Command::DeleteVolume(command) => self.delete_volume(time_ms, command),
             Command::Attach(command) => self.attach(time_ms, by, command),
             Command::Detach(command) => self.detach(time_ms, command),

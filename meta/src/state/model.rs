@@ -10,6 +10,7 @@ use cairn_proto::quorum::Quorums;
 
 use crate::state::codec::{Code, numbered, record};
 use crate::state::events::Event;
+use crate::state::guests::Guests;
 use crate::state::index::Groups;
 use crate::state::principals::Principal;
 
@@ -110,6 +111,8 @@ record! {
         pub generation: Generation,
         /// Who has it, unless it was given back.
         pub holder: Option<Holder>,
+        /// Which guest has it, and which have lost it.
+        pub guests: Guests,
         /// Unix time of the proposer, in milliseconds.
         pub created_ms: u64,
         /// All in-sync copies were equal when the last attachment ended, or there never was one. False from each grant

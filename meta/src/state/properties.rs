@@ -100,6 +100,7 @@ fn any_command() -> impl Strategy<Value = Command> {
                     min_copies_one,
                     kek,
                     spread,
+                    shared: false,
                     silent,
                 }
                 .into()
@@ -125,6 +126,7 @@ fn any_command() -> impl Strategy<Value = Command> {
                 repair_worker: client == 2,
                 displace: (client == 2 && force).then(|| Generation::new(1).unwrap()),
                 after: (client == 1 && force).then(|| Generation::new(1).unwrap()),
+                turn: None,
             }
             .into()
         }),

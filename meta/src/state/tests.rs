@@ -55,6 +55,7 @@ pub(crate) fn create(name: &str, size_bytes: u64) -> CreateVolume {
         kek: None,
         tenant: String::new(),
         spread: Spread::Host,
+        shared: false,
         silent: vec![],
     }
 }
@@ -72,6 +73,7 @@ pub(crate) fn attach(name: &str, client: u8, force: bool) -> Attach {
         repair_worker: false,
         displace: None,
         after: None,
+        turn: None,
     }
 }
 
@@ -712,6 +714,7 @@ fn the_encoding_of_commands_does_not_change() {
         repair_worker: true,
         displace: Generation::new(5),
         after: Generation::new(4),
+        turn: None,
     };
     let bytes = Logged {
         by: None,
@@ -722,7 +725,7 @@ fn the_encoding_of_commands_does_not_change() {
     .unwrap();
     let mut expected = vec![1, 7, 0, 3, 0, 0, 0, 0, 0, 0, 0, 0, 1, 2, 1, 0, 0, 0, 0, 0, 0];
     expected.extend([0xcc; 16]);
-    expected.extend([2, 0, 0, 0, b'a', b'b', 1, 1, 1, 5, 0, 0, 0, 1, 4, 0, 0, 0]);
+    expected.extend([2, 0, 0, 0, b'a', b'b', 1, 1, 1, 5, 0, 0, 0, 1, 4, 0, 0, 0, 0]);
     assert_eq!(bytes, expected);
 }
 

@@ -11,6 +11,7 @@ use cairn_proto::units::ByteSize;
 use crate::limits::{TENANT_BYTES_MAX, TEXT_BYTES_MAX, VOLUMES_MAX};
 use crate::state::command::{Attach, CreateVolume, DeleteVolume, Detach, GrowVolume, NoteProbe, Selector};
 use crate::state::events::{Event, EventKind};
+use crate::state::guests::Guests;
 use crate::state::model::{Group, Holder, State, Volume, VolumeKey};
 use crate::state::principals::check_name;
 use crate::state::{Outcome, Refusal, placement};
@@ -114,6 +115,10 @@ impl State {
             layer: Layer(0),
             generation: Generation::NONE,
             holder: None,
+            guests: Guests {
+                shared: command.shared,
+                ..Guests::default()
+            },
             created_ms: time_ms,
             copies_equal: true,
             holder_revoked: false,
@@ -191,6 +196,9 @@ impl State {
                 ),
             ));
         }
+        if !command.force {
+            volume.check_no_guest(", or force the deletion")?;
+        }
         self.remove_groups(id);
         let volume = self.volumes.remove(&id).expect("it was just found");
         self.names.remove(&volume.name);
@@ -215,6 +223,7 @@ impl State {
             ));
         }
         let (id, volume) = self.find_mut(&command.volume)?;
+        volume.check_turn(command.turn)?;
         if command.after.is_some_and(|after| after != volume.generation) {
             return Err(Refusal::new(
                 Code::StaleGeneration,
@@ -336,11 +345,12 @@ fn attached(time_ms: u64, command: &Attach, former: Option<&Holder>, volume: &Vo
             EventKind::RepairWorkerBegan,
             format!("{holder} repairs volume `{name}`"),
         ),
-        Some(former) => (
+        // The claim of a guest has named both sides already.
+        Some(former) if command.turn.is_none() || volume.guests.shared || former.repair_worker => (
             EventKind::TakenOver,
             format!("{holder} has taken volume `{name}` over from {}", say(former)),
         ),
-        None => (EventKind::Attached, format!("{holder} holds volume `{name}`")),
+        _ => (EventKind::Attached, format!("{holder} holds volume `{name}`")),
     };
     let cause = match former {
         Some(former) if former.client == command.client => "the same client takes a new grant",

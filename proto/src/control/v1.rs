@@ -162,6 +162,22 @@ pub struct Holder {
     #[prost(string, tag = "20")]
     pub principal: ::prost::alloc::string::String,
 }
+/// One start of a VM or a tool.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Guest {
+    /// 16 bytes; zeroes for a guest without a name.
+    #[prost(bytes = "vec", tag = "1")]
+    pub name: ::prost::alloc::vec::Vec<u8>,
+    /// 16 bytes: its export, in all runs on one host.
+    #[prost(bytes = "vec", tag = "2")]
+    pub export: ::prost::alloc::vec::Vec<u8>,
+    /// Its process id there, if the name is that of a process.
+    #[prost(uint32, optional, tag = "3")]
+    pub process: ::core::option::Option<u32>,
+    /// For people; at most 128 bytes.
+    #[prost(string, tag = "4")]
+    pub words: ::prost::alloc::string::String,
+}
 /// A volume.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Volume {
@@ -207,6 +223,15 @@ pub struct Volume {
     /// Fixed at creation; empty for none.
     #[prost(string, tag = "20")]
     pub tenant: ::prost::alloc::string::String,
+    /// Whether all guests of one export may write.
+    #[prost(bool, tag = "90")]
+    pub shared: bool,
+    /// Grows with each grant to a guest.
+    #[prost(uint64, tag = "91")]
+    pub guest_turn: u64,
+    /// The guest that uses the volume or may come back, if it has a name.
+    #[prost(message, optional, tag = "92")]
+    pub guest: ::core::option::Option<Guest>,
 }
 /// The key of an encrypted volume, wrapped under a key-encryption key (KEK) that only clients have.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -556,6 +581,9 @@ pub struct CreateVolumeRequest {
     /// At most 64 bytes. Empty for none, or for the only tenant of the caller.
     #[prost(string, tag = "20")]
     pub tenant: ::prost::alloc::string::String,
+    /// Whether all guests of one export may write.
+    #[prost(bool, tag = "90")]
+    pub shared: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CreateVolumeResponse {
@@ -608,10 +636,66 @@ pub struct GrowVolumeResponse {
     pub volume: ::core::option::Option<Volume>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetVolumeRequest {
+    #[prost(message, optional, tag = "1")]
+    pub volume: ::core::option::Option<VolumeSelector>,
+    /// Takes the disk from a guest that may come back. A client that holds the volume still prevents the change.
+    #[prost(bool, tag = "2")]
+    pub force: bool,
+    /// Whether all guests of one export may write; absent to keep the setting.
+    #[prost(bool, optional, tag = "3")]
+    pub shared: ::core::option::Option<bool>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetVolumeResponse {
+    #[prost(message, optional, tag = "1")]
+    pub volume: ::core::option::Option<Volume>,
+}
+/// `Claim` in `cairn-proto` explains the fields.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClaimVolumeRequest {
+    #[prost(message, optional, tag = "1")]
+    pub volume: ::core::option::Option<VolumeSelector>,
+    #[prost(uint64, tag = "2")]
+    pub number: u64,
+    /// 16 bytes: the run of the export.
+    #[prost(bytes = "vec", tag = "3")]
+    pub client_id: ::prost::alloc::vec::Vec<u8>,
+    #[prost(message, optional, tag = "4")]
+    pub guest: ::core::option::Option<Guest>,
+    /// The number of a `Want`.
+    #[prost(uint32, tag = "5")]
+    pub want: u32,
+    #[prost(uint64, tag = "6")]
+    pub turn: u64,
+    #[prost(bool, tag = "7")]
+    pub holds: bool,
+    #[prost(uint64, tag = "8")]
+    pub known_since: u64,
+}
+/// `Ruling` in `cairn-proto` explains the fields.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClaimVolumeResponse {
+    /// `granted`, `beside`, `lost-disk` or `nothing`.
+    #[prost(string, tag = "1")]
+    pub verdict: ::prost::alloc::string::String,
+    /// With `lost-disk`: who took the disk, and when.
+    #[prost(string, tag = "2")]
+    pub message: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "3")]
+    pub turn: u64,
+    #[prost(uint32, optional, tag = "4")]
+    pub held: ::core::option::Option<u32>,
+    #[prost(bool, tag = "5")]
+    pub shared: bool,
+    #[prost(bool, tag = "6")]
+    pub vacant: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteVolumeRequest {
     #[prost(message, optional, tag = "1")]
     pub volume: ::core::option::Option<VolumeSelector>,
-    /// Even when a client holds it.
+    /// Even when a client holds it, or a guest may come back.
     #[prost(bool, tag = "2")]
     pub force: bool,
 }
@@ -642,6 +726,9 @@ pub struct AttachRequest {
     /// So a request that comes late takes nothing from whoever has come since.
     #[prost(uint32, optional, tag = "6")]
     pub after: ::core::option::Option<u32>,
+    /// For a guest: the turn in the answer to its claim. Refused with `lost-disk` in any other turn.
+    #[prost(uint64, optional, tag = "90")]
+    pub guest_turn: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AttachResponse {
@@ -1587,6 +1674,56 @@ pub mod control_client {
                 .insert(GrpcMethod::new("cairn.control.v1.Control", "GrowVolume"));
             self.inner.unary(req, path, codec).await
         }
+        /// Changes the settings of a volume that is not in use. The same again is no error.
+        pub async fn set_volume(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetVolumeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetVolumeResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cairn.control.v1.Control/SetVolume",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cairn.control.v1.Control", "SetVolume"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Judges a guest of a volume, or hears its goodbye. Sent twice it takes effect once.
+        pub async fn claim_volume(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ClaimVolumeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ClaimVolumeResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cairn.control.v1.Control/ClaimVolume",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cairn.control.v1.Control", "ClaimVolume"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Deletes a volume. Its id is never used again.
         pub async fn delete_volume(
             &mut self,
@@ -2174,6 +2311,22 @@ pub mod control_server {
             tonic::Response<super::GrowVolumeResponse>,
             tonic::Status,
         >;
+        /// Changes the settings of a volume that is not in use. The same again is no error.
+        async fn set_volume(
+            &self,
+            request: tonic::Request<super::SetVolumeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetVolumeResponse>,
+            tonic::Status,
+        >;
+        /// Judges a guest of a volume, or hears its goodbye. Sent twice it takes effect once.
+        async fn claim_volume(
+            &self,
+            request: tonic::Request<super::ClaimVolumeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ClaimVolumeResponse>,
+            tonic::Status,
+        >;
         /// Deletes a volume. Its id is never used again.
         async fn delete_volume(
             &self,
@@ -2583,6 +2736,94 @@ pub mod control_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GrowVolumeSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cairn.control.v1.Control/SetVolume" => {
+                    #[allow(non_camel_case_types)]
+                    struct SetVolumeSvc<T: Control>(pub Arc<T>);
+                    impl<T: Control> tonic::server::UnaryService<super::SetVolumeRequest>
+                    for SetVolumeSvc<T> {
+                        type Response = super::SetVolumeResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SetVolumeRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::set_volume(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SetVolumeSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cairn.control.v1.Control/ClaimVolume" => {
+                    #[allow(non_camel_case_types)]
+                    struct ClaimVolumeSvc<T: Control>(pub Arc<T>);
+                    impl<
+                        T: Control,
+                    > tonic::server::UnaryService<super::ClaimVolumeRequest>
+                    for ClaimVolumeSvc<T> {
+                        type Response = super::ClaimVolumeResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ClaimVolumeRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::claim_volume(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ClaimVolumeSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -307,6 +307,7 @@ impl ClientActor {
                     repair_worker,
                     displace: None,
                     after: Some(placed.volume.generation),
+                    turn: None,
                 };
                 let call = self.call(ctx, Request::Command(Command::Attach(attach)));
                 let attaching = Attaching {

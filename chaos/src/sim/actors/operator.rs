@@ -130,6 +130,7 @@ impl OperatorActor {
             kek: None,
             tenant: String::new(),
             spread: self.spread,
+            shared: false,
             silent: self.silent.clone(),
         };
         let mut calls = Vec::new();

@@ -143,6 +143,7 @@ fn kind_of(code: Code) -> Kind {
         Code::NameTaken => Kind::Exists,
         Code::Unreachable | Code::Timeout | Code::NotLeader | Code::NotReady | Code::Busy => Kind::Unreachable,
         Code::VolumeAttached
+        | Code::LostDisk
         | Code::NotEnoughDevices
         | Code::TooMany
         | Code::StaleGeneration

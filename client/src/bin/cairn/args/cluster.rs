@@ -21,6 +21,8 @@ pub(crate) enum VolumeCommand {
     Show(ShowVolume),
     /// Make a volume larger
     Grow(GrowVolume),
+    /// Change the settings of a volume that is not in use
+    Set(SetVolume),
     /// Make a new volume with the content of another one
     Copy(CopyVolume),
     /// Put an encrypted volume under another key-encryption key
@@ -54,6 +56,9 @@ pub(crate) struct CreateVolume {
     /// How far apart the copies must stand at least
     #[arg(long, value_enum, default_value_t = SpreadArg::Host)]
     pub(crate) spread: SpreadArg,
+    /// Let all guests of one export write at once: only for cluster file systems
+    #[arg(long)]
+    pub(crate) shared: bool,
 }
 
 /// How far apart copies stand.
@@ -86,6 +91,19 @@ pub(crate) struct GrowVolume {
 }
 
 #[derive(Args, Debug)]
+#[command(after_help = "Example:\n  cairn volume set demo --shared\n  cairn volume set demo --shared=false")]
+pub(crate) struct SetVolume {
+    /// Which
+    pub(crate) name: String,
+    /// Let all guests of one export write at once: only for cluster file systems
+    #[arg(long, required = true, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+    pub(crate) shared: Option<bool>,
+    /// Take the disk from a guest that has left without a goodbye
+    #[arg(long)]
+    pub(crate) force: bool,
+}
+
+#[derive(Args, Debug)]
 #[command(after_help = "Example:\n  cairn volume delete demo\n  cairn volume delete demo --yes")]
 pub(crate) struct DeleteVolume {
     /// Which
@@ -93,7 +111,7 @@ pub(crate) struct DeleteVolume {
     /// Do not ask. Needed where there is no terminal to ask on
     #[arg(long, short)]
     pub(crate) yes: bool,
-    /// Even when a client holds it; its I/O fails from then on
+    /// Even when it is in use; the I/O of its guest fails from then on
     #[arg(long)]
     pub(crate) force: bool,
 }

@@ -13,7 +13,7 @@ use clap::{Args, Parser, Subcommand};
 pub(crate) use access::{AccessCommand, AssignDevice, CreateAccess, Destination, RevokeAccess, RotateAccess};
 pub(crate) use cluster::{
     CreateVolume, DeleteVolume, DrainNode, Events, GrowVolume, InitMeta, MetaCommand, NodeCommand, RemoveMeta,
-    ScrubNode, ShowNode, ShowVolume, SpreadArg, Status, UndrainNode, VolumeCommand,
+    ScrubNode, SetVolume, ShowNode, ShowVolume, SpreadArg, Status, UndrainNode, VolumeCommand,
 };
 pub(crate) use device::{FormatDevice, InspectDevice};
 pub(crate) use encrypt::{CopyVolume, DEFAULT_KEK, Encrypt, KeyCommand, RekeyVolume};

@@ -159,6 +159,7 @@ impl Copier<'_> {
             tenant: source.tenant.clone(),
             write_quorum: source.write_quorum,
             min_copies_one: source.min_copies_one,
+            shared: source.shared,
             spread: v1::Spread::from(self.args.spread).into(),
             kek: self.args.encrypt.kek(inherited),
             ..create_request(name, ByteSize(source.size_bytes), source.replicas)

@@ -16,7 +16,9 @@ use serde::Serialize;
 
 use super::health::{self, HealthRecord};
 use super::{ago, block_on, device_id, since, uuid_text};
-use crate::args::{CreateVolume, DeleteVolume, Global, GrowVolume, RekeyVolume, ShowVolume, SpreadArg, VolumeCommand};
+use crate::args::{
+    CreateVolume, DeleteVolume, Global, GrowVolume, RekeyVolume, SetVolume, ShowVolume, SpreadArg, VolumeCommand,
+};
 use crate::context::{command_config, meta_client};
 use crate::failure::Failure;
 use crate::limits::LIST_PAGE;
@@ -30,6 +32,7 @@ pub(crate) fn run(global: &Global, command: &VolumeCommand) -> Result<(), Failur
             VolumeCommand::List => list(global, &meta).await,
             VolumeCommand::Show(args) => show(global, &meta, args).await,
             VolumeCommand::Grow(args) => grow(global, &meta, args).await,
+            VolumeCommand::Set(args) => set(global, &meta, args).await,
             VolumeCommand::Copy(args) => super::copy::run(global, &meta, args).await,
             VolumeCommand::Rekey(args) => rekey(global, &meta, args).await,
             VolumeCommand::Delete(args) => delete(global, &meta, args).await,
@@ -51,6 +54,8 @@ pub(super) struct VolumeRecord {
     groups: u32,
     generation: u32,
     holder: Option<HolderRecord>,
+    shared: bool,
+    guest: Option<String>,
     created_unix_ms: u64,
 }
 
@@ -107,6 +112,8 @@ impl From<v1::Volume> for VolumeRecord {
                 since_unix_ms: holder.since_unix_ms,
                 repair_worker: holder.repair_worker,
             }),
+            shared: volume.shared,
+            guest: volume.guest.map(|guest| guest.words),
             created_unix_ms: volume.created_unix_ms,
         }
     }
@@ -128,7 +135,7 @@ impl VolumeRecord {
     fn used_by(&self) -> String {
         match &self.holder {
             Some(holder) => holder.address.clone(),
-            None => "-".to_string(),
+            None => self.guest.as_deref().unwrap_or("-").to_string(),
         }
     }
 }
@@ -167,6 +174,7 @@ pub(crate) fn create_request(name: &str, size: ByteSize, copies: u32) -> v1::Cre
         min_copies_one: false,
         kek: None,
         spread: v1::Spread::Host as i32,
+        shared: false,
     }
 }
 
@@ -188,6 +196,7 @@ async fn create(global: &Global, meta: &MetaClient, args: &CreateVolume) -> Resu
         min_copies_one: args.allow_single_copy,
         spread: v1::Spread::from(args.spread).into(),
         kek: args.encrypt.kek(None),
+        shared: args.shared,
         ..create_request(&args.name, args.size, args.copies)
     };
     let answer = meta.create_volume(request).await;
@@ -361,6 +370,12 @@ fn describe(volume: &VolumeRecord, groups: &[GroupRecord], health: Option<&Healt
         ]),
         None => table.row(["used by", "nobody"]),
     }
+    match &volume.guest {
+        Some(guest) if volume.holder.is_none() => table.row(["guest", &format!("{guest}, which may come back")]),
+        Some(guest) => table.row(["guest", guest]),
+        None if volume.shared => table.row(["guest", "shared: all guests of one export may write"]),
+        None => {}
+    }
     if let Some(health) = health {
         table.row(["health".to_string(), health::words(health)]);
     }
@@ -414,6 +429,21 @@ async fn grow(global: &Global, meta: &MetaClient, args: &GrowVolume) -> Result<(
     let volume = VolumeRecord::from(present(answer.volume)?);
     output::show(global.json, &volume, || {
         format!("volume {} has {} now\n", volume.name, volume.size())
+    })
+}
+
+async fn set(global: &Global, meta: &MetaClient, args: &SetVolume) -> Result<(), Failure> {
+    let request = v1::SetVolumeRequest {
+        volume: by_name(&args.name),
+        shared: args.shared,
+        force: args.force,
+    };
+    let answer = meta.set_volume(request).await;
+    let answer = answer.map_err(|error| failed(meta, format!("change volume `{}`", args.name), &error))?;
+    let volume = VolumeRecord::from(present(answer.volume)?);
+    let now = if volume.shared { "shared" } else { "for one guest" };
+    output::show(global.json, &volume, || {
+        format!("volume {} is {now} now\n", volume.name)
     })
 }
 
@@ -518,7 +548,7 @@ mod tests {
             "{\"id\":7,\"name\":\"demo\",\"tenant\":null,\"size_bytes\":10737418240,\"copies\":3,\"write_quorum\":2,\
              \"allow_single_copy\":false,\"kek\":null,\"groups\":1,\"generation\":4,\"holder\":{\
              \"client_id\":\"abababab-abab-abab-abab-abababababab\",\"principal\":\"\",\"address\":\"here\",\"generation\":4,\
-             \"since_unix_ms\":1,\"repair_worker\":false},\"created_unix_ms\":1}"
+             \"since_unix_ms\":1,\"repair_worker\":false},\"shared\":false,\"guest\":null,\"created_unix_ms\":1}"
         );
     }
 

@@ -1,0 +1,354 @@
+//! One disk, one guest: who has a volume, and who has lost it. See `proto/RULES.md`, D1 to D6.
+
+#[cfg(test)]
+mod tests;
+
+use cairn_proto::codec::{DecodeError, Reader};
+use cairn_proto::control::Code;
+use cairn_proto::guests::{Claim, Guest, Ruling, Verdict, Want};
+use cairn_proto::ids::{ClaimNumber, ClientId, Generation, GuestName, GuestTurn};
+use cairn_proto::limits::{GUEST_WORDS_BYTES_MAX, LOST_GUESTS_MAX};
+
+use super::codec::{self, record};
+use super::command::Selector;
+use super::events::{Event, EventKind};
+use super::model::{State, Volume};
+use super::{Outcome, Refusal};
+
+record! {
+    /// Judges what an export asks for one of its guests.
+    pub struct ClaimVolume {
+        /// Which volume.
+        pub volume: Selector,
+        /// What the export asks.
+        pub claim: Claim,
+    }
+}
+
+record! {
+    /// Changes the settings of a volume that is not in use.
+    pub struct SetVolume {
+        /// Which volume.
+        pub volume: Selector,
+        /// Whether all guests of one export may write; `None` keeps the setting.
+        pub shared: Option<bool>,
+        /// Takes the disk from a guest that may come back.
+        pub force: bool,
+    }
+}
+
+record! {
+    /// The guests of a volume.
+    #[derive(Default)]
+    pub struct Guests {
+        /// All guests of one export may write. No names are kept meanwhile.
+        pub shared: bool,
+        /// Grows with each grant to a guest.
+        pub turn: GuestTurn,
+        /// The guest that uses the volume, or may come back.
+        pub guest: Option<Owner>,
+        /// The last [`LOST_GUESTS_MAX`] names that lost it or read beside its guest, the oldest first.
+        pub lost: Vec<Loser>,
+    }
+}
+
+record! {
+    /// The last claim that was judged for a name. All zeroes after a recovery.
+    #[derive(Copy, Default)]
+    pub struct LastClaim {
+        /// The run of the export that made it.
+        pub run: ClientId,
+        /// Its number there.
+        pub number: ClaimNumber,
+    }
+}
+
+record! {
+    /// The guest that has the disk.
+    pub struct Owner {
+        /// Who it is.
+        pub guest: Guest,
+        /// The claim of its last grant.
+        pub last: LastClaim,
+    }
+}
+
+record! {
+    /// A name that is refused.
+    pub struct Loser {
+        /// The name.
+        pub name: GuestName,
+        /// Tells which run answered it last.
+        pub last: LastClaim,
+        /// It reads beside another guest. Only that run knows whether it may still write (D5).
+        pub is_beside: bool,
+        /// Who took or had the disk, for people.
+        pub to: String,
+        /// When, as Unix time of the proposer in milliseconds; 0 if not known.
+        pub time_ms: u64,
+    }
+}
+
+impl LastClaim {
+    fn of(claim: &Claim) -> LastClaim {
+        LastClaim {
+            run: claim.run,
+            number: claim.number,
+        }
+    }
+
+    /// D2. A late goodbye must not count: the guest may have come back since.
+    fn is_ended_by(self, goodbye: &Claim) -> bool {
+        let is_later = self.run == goodbye.run && self.number < goodbye.number;
+        is_later || goodbye.want == Want::Ended || self == LastClaim::default()
+    }
+}
+
+impl Loser {
+    fn words(&self, time_ms: u64) -> String {
+        let when = match self.time_ms {
+            0 => "before the metadata was recovered".to_string(),
+            then => format!("{} s ago", time_ms.saturating_sub(then) / 1000),
+        };
+        format!("it lost the disk to {} {when}", self.to)
+    }
+}
+
+impl Guests {
+    /// What a recovery knows: the bare names. The caller sets the turn.
+    pub fn of_names(shared: bool, name: Option<GuestName>, lost: &[GuestName]) -> Guests {
+        let last = LastClaim::default();
+        let guest = name.map(|name| Guest {
+            name,
+            words: "a guest from before the recovery".to_string(),
+            ..Guest::default()
+        });
+        let mut guests = Guests {
+            shared,
+            guest: guest.map(|guest| Owner { guest, last }),
+            ..Guests::default()
+        };
+        for name in lost {
+            guests.lose(*name, last, false, "another guest", 0);
+        }
+        guests
+    }
+
+    /// The name of the guest that uses the volume, or may come back.
+    pub fn name(&self) -> Option<GuestName> {
+        self.named().map(|guest| guest.name)
+    }
+
+    /// That guest, if it has a name.
+    pub fn named(&self) -> Option<&Guest> {
+        let guest = self.guest.as_ref().map(|owner| &owner.guest);
+        guest.filter(|guest| guest.name != GuestName::NONE)
+    }
+
+    /// The names that are refused, the oldest first.
+    pub fn lost_names(&self) -> Vec<GuestName> {
+        self.lost.iter().map(|loser| loser.name).collect()
+    }
+
+    /// Judges a claim. `held` is the grant under which the claim's run holds the volume, if it does.
+    pub fn judge(&mut self, time_ms: u64, claim: &Claim, held: Option<Generation>) -> Ruling {
+        Ruling {
+            verdict: self.decide(time_ms, claim, held.is_some()),
+            turn: self.turn,
+            held,
+            is_shared: self.shared,
+            is_vacant: self.guest.is_none(),
+        }
+    }
+
+    fn decide(&mut self, time_ms: u64, claim: &Claim, holds: bool) -> Verdict {
+        let (name, last) = (claim.guest.name, LastClaim::of(claim));
+        if claim.want.is_goodbye() {
+            self.guest
+                .take_if(|owner| owner.guest.name == name && owner.last.is_ended_by(claim));
+            self.lost
+                .retain(|loser| loser.name != name || !loser.last.is_ended_by(claim));
+            return Verdict::Nothing;
+        }
+        if self.guest.as_ref().is_some_and(|owner| owner.last == last) {
+            // The first answer was lost.
+            return Verdict::Granted;
+        }
+        if claim.want == Want::Look || claim.turn != self.turn || (claim.holds && !holds) {
+            return Verdict::Nothing;
+        }
+        if self.shared {
+            self.next_turn();
+            return Verdict::Granted;
+        }
+        if let Some(loser) = self.lost.iter_mut().find(|loser| loser.name == name) {
+            let is_same_run = loser.last.run == claim.run;
+            if is_same_run && loser.last.number > claim.number {
+                return Verdict::Nothing;
+            }
+            loser.is_beside &= is_same_run && loser.last.number >= claim.known_since;
+            loser.last = last;
+            if !loser.is_beside {
+                return Verdict::Lost(loser.words(time_ms));
+            }
+        }
+        let is_neighbour = |first: &Guest| first.name != name && first.export == claim.guest.export;
+        if claim.want == Want::Beside || (claim.want == Want::Read && self.named().is_some_and(is_neighbour)) {
+            let first = self.named().map_or("another guest", |first| &first.words).to_string();
+            self.lose(name, last, true, &first, time_ms);
+            return Verdict::Beside;
+        }
+        self.lost.retain(|loser| loser.name != name);
+        self.guest.take_if(|owner| owner.guest.name == name);
+        self.take_disk(&claim.guest.words, time_ms);
+        let guest = claim.guest.clone();
+        self.guest = Some(Owner { guest, last });
+        Verdict::Granted
+    }
+
+    /// D1: moves the guest's name to `lost`.
+    fn take_disk(&mut self, by: &str, time_ms: u64) {
+        if let Some(owner) = self.guest.take() {
+            self.lose(owner.guest.name, owner.last, false, by, time_ms);
+        }
+        self.next_turn();
+    }
+
+    fn next_turn(&mut self) {
+        self.turn = GuestTurn(self.turn.0.wrapping_add(1));
+    }
+
+    fn lose(&mut self, name: GuestName, last: LastClaim, is_beside: bool, to: &str, time_ms: u64) {
+        if name == GuestName::NONE {
+            return;
+        }
+        self.guest.take_if(|owner| owner.guest.name == name);
+        self.lost.retain(|loser| loser.name != name);
+        if self.lost.len() >= LOST_GUESTS_MAX {
+            self.lost.remove(0);
+        }
+        self.lost.push(Loser {
+            name,
+            last,
+            is_beside,
+            to: to.to_string(),
+            time_ms,
+        });
+    }
+}
+
+impl Volume {
+    /// Refuses while a guest may come back to the volume. `advice` says what else the caller can do.
+    pub(super) fn check_no_guest(&self, advice: &str) -> Result<(), Refusal> {
+        match self.guests.named() {
+            Some(guest) => Err(self.in_use(&format!("{}, which has not said goodbye", guest.words), advice)),
+            None => Ok(()),
+        }
+    }
+
+    /// Refuses while a client other than `own` holds the volume.
+    fn check_no_holder(&self, own: Option<ClientId>) -> Result<(), Refusal> {
+        match &self.holder {
+            Some(holder) if !holder.repair_worker && Some(holder.client) != own => {
+                Err(self.in_use(&holder.address, ""))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn in_use(&self, by: &str, advice: &str) -> Refusal {
+        let words = format!("volume `{}` is in use by {by}: stop its guest first{advice}", self.name);
+        Refusal::new(Code::VolumeAttached, words)
+    }
+
+    /// Refuses an attachment for a guest if another guest was granted the volume after it.
+    pub(super) fn check_turn(&self, turn: Option<GuestTurn>) -> Result<(), Refusal> {
+        if turn.is_none_or(|turn| turn == self.guests.turn) {
+            return Ok(());
+        }
+        let words = format!(
+            "another guest was granted volume `{}` since the claim: claim it again",
+            self.name
+        );
+        Err(Refusal::new(Code::LostDisk, words))
+    }
+}
+
+impl State {
+    pub(super) fn claim_volume(&mut self, time_ms: u64, by: &str, command: &ClaimVolume) -> Result<Outcome, Refusal> {
+        let claim = &command.claim;
+        if claim.guest.words.len() > GUEST_WORDS_BYTES_MAX {
+            let words = format!("an export may say at most {GUEST_WORDS_BYTES_MAX} bytes of a guest");
+            return Err(Refusal::new(Code::InvalidArgument, words));
+        }
+        let (id, volume) = self.find_mut(&command.volume)?;
+        if claim.want == Want::Unused {
+            volume.check_no_holder(Some(claim.run))?;
+            volume.check_no_guest("")?;
+        }
+        let holder = volume.holder.as_ref();
+        let own = holder.filter(|holder| holder.client == claim.run && holder.principal == by);
+        let former = volume.guests.guest.clone();
+        let ruling = volume.guests.judge(time_ms, claim, own.map(|holder| holder.generation));
+        let is_other = |former: &Owner| {
+            former.guest.name != claim.guest.name
+                || (claim.guest.name == GuestName::NONE && former.last.run != claim.run)
+        };
+        if let Some(former) = former.filter(|former| ruling.verdict == Verdict::Granted && is_other(former)) {
+            let (name, new, old) = (&volume.name, &claim.guest.words, &former.guest.words);
+            let message = format!("{new} has taken volume `{name}` over from {old}");
+            let event = Event::new(time_ms, EventKind::TakenOver, message).of_volume(id, name);
+            self.note(event.because("the former guest had not said goodbye: it has moved, died, or runs twice"));
+        }
+        Ok(Outcome::Ruled(ruling))
+    }
+
+    pub(super) fn set_volume(&mut self, time_ms: u64, command: &SetVolume) -> Result<Outcome, Refusal> {
+        let (id, volume) = self.find_mut(&command.volume)?;
+        let Some(shared) = command.shared.filter(|shared| *shared != volume.guests.shared) else {
+            return Ok(Outcome::Volume(id, volume.clone()));
+        };
+        // Force does not help here: a holder would go on under the old setting.
+        volume.check_no_holder(None)?;
+        if !command.force {
+            volume.check_no_guest(", or take the disk from it with --force")?;
+        }
+        volume.guests.take_disk("`cairn volume set --force`", time_ms);
+        volume.guests.shared = shared;
+        let volume = volume.clone();
+        let now = if shared { "shared" } else { "for one guest" };
+        let message = format!("volume `{}` is {now} now", volume.name);
+        self.note(Event::new(time_ms, EventKind::VolumeSet, message).of_volume(id, &volume.name));
+        Ok(Outcome::Volume(id, volume))
+    }
+}
+
+/// Encodes records of another crate like those of `record!`.
+macro_rules! fields {
+    ($($name:ident { $($field:ident)* })*) => {
+        $(impl codec::Code for $name {
+            fn encode(&self, out: &mut Vec<u8>) {
+                $(codec::Code::encode(&self.$field, out);)*
+            }
+
+            fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+                Ok($name { $($field: codec::Code::decode(reader)?,)* })
+            }
+        })*
+    };
+}
+
+fields! {
+    Guest { name export process words }
+    Claim { run number guest want turn holds known_since }
+}
+
+impl codec::Code for Want {
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.push(*self as u8);
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        Want::from_number(reader.u8()?.into()).ok_or(DecodeError::Invalid("want"))
+    }
+}

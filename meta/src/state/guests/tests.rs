@@ -1,0 +1,244 @@
+use cairn_proto::control::v1;
+use cairn_proto::ids::ExportId;
+use proptest::prelude::*;
+
+use super::*;
+use crate::state::command::{Attach, DeleteVolume, Detach, Logged};
+use crate::state::tests::{Fixture, GIB, attach, by_name, create};
+
+/// A cluster with volume `v`. Runs 1 and 3 belong to one export, run 2 to another.
+struct Story {
+    fixture: Fixture,
+    claims: u64,
+}
+
+impl Story {
+    fn new() -> Story {
+        let mut fixture = Fixture::new(3);
+        fixture.apply(create("v", GIB)).unwrap();
+        Story { fixture, claims: 0 }
+    }
+
+    fn guests(&self) -> Guests {
+        self.fixture.0.find(&by_name("v")).unwrap().1.guests.clone()
+    }
+
+    fn claim(&mut self, run: u8, guest: u8, want: Want) -> ClaimVolume {
+        self.claims += 1;
+        let claim = Claim {
+            run: ClientId([run; 16]),
+            number: ClaimNumber(self.claims),
+            guest: Guest {
+                name: GuestName([guest; 16]),
+                export: ExportId([1 + run % 2; 16]),
+                process: Some(guest.into()),
+                words: format!("VM{guest}"),
+            },
+            want,
+            turn: self.guests().turn,
+            holds: false,
+            known_since: ClaimNumber(0),
+        };
+        ClaimVolume {
+            volume: by_name("v"),
+            claim,
+        }
+    }
+
+    /// Applies the command, and checks the encodings on its way.
+    fn send(&mut self, command: &ClaimVolume) -> Verdict {
+        let wire = v1::ClaimVolumeRequest::of(None, command.claim.clone());
+        assert_eq!(wire.known().as_ref(), Some(&command.claim));
+        let logged = Logged {
+            by: None,
+            time_ms: 1,
+            command: command.clone().into(),
+        };
+        assert_eq!(Logged::decode(&logged.encode().unwrap()), Ok(logged));
+        let Ok(Outcome::Ruled(ruling)) = self.fixture.apply(command.clone()) else {
+            panic!("no ruling on {command:?}")
+        };
+        assert_eq!(
+            v1::ClaimVolumeResponse::from(ruling.clone()).known().as_ref(),
+            Some(&ruling)
+        );
+        ruling.verdict
+    }
+
+    fn ask(&mut self, run: u8, guest: u8, want: Want) -> Verdict {
+        let claim = self.claim(run, guest, want);
+        self.send(&claim)
+    }
+
+    fn refusal(&mut self, command: impl Into<crate::state::command::Command>) -> Option<Code> {
+        self.fixture.apply(command).err().map(|refusal| refusal.code)
+    }
+}
+
+#[test]
+fn a_loser_hears_who_took_the_disk_and_the_event_names_both() {
+    let mut story = Story::new();
+    story.ask(1, 1, Want::Take);
+    let turn = Some(story.guests().turn);
+    story.ask(2, 2, Want::Read);
+    let (_, event) = story.fixture.0.events().next_back().unwrap();
+    assert_eq!(
+        (event.kind, &*event.message),
+        (EventKind::TakenOver, "VM2 has taken volume `v` over from VM1")
+    );
+    assert_eq!(
+        story.refusal(Attach {
+            turn,
+            ..attach("v", 1, true)
+        }),
+        Some(Code::LostDisk)
+    );
+    story.ask(2, 2, Want::Goodbye);
+    assert_eq!(
+        story.ask(3, 1, Want::Read),
+        Verdict::Lost("it lost the disk to VM2 0 s ago".into())
+    );
+    story.ask(3, 1, Want::Goodbye);
+    assert_eq!(story.ask(3, 1, Want::Read), Verdict::Granted);
+}
+
+#[test]
+fn the_oldest_loser_is_pushed_out_and_a_recovery_keeps_the_names() {
+    let mut story = Story::new();
+    for guest in 1..=66 {
+        story.ask(1, guest, Want::Take);
+    }
+    let guests = story.guests();
+    assert_eq!(
+        guests.lost_names(),
+        Vec::from_iter((2..=65).map(|guest| GuestName([guest; 16])))
+    );
+    let mut recovered = Guests::of_names(false, guests.name(), &guests.lost_names());
+    assert_eq!(
+        (recovered.name(), recovered.lost_names()),
+        (guests.name(), guests.lost_names())
+    );
+    assert!(
+        recovered
+            .judge(1, &story.claim(1, 66, Want::Goodbye).claim, None)
+            .is_vacant
+    );
+}
+
+#[test]
+fn a_released_volume_is_in_use_until_its_guest_says_goodbye() {
+    let mut story = Story::new();
+    let volume = || by_name("v");
+    let set = |shared, force| SetVolume {
+        volume: volume(),
+        shared: Some(shared),
+        force,
+    };
+    let delete = || DeleteVolume {
+        volume: volume(),
+        force: false,
+    };
+    let in_use = Some(Code::VolumeAttached);
+    story.ask(1, 1, Want::Take);
+    story.fixture.apply(attach("v", 1, true)).unwrap();
+    assert_eq!(story.refusal(set(true, true)), in_use);
+    let generation = Generation::new(1).unwrap();
+    story
+        .fixture
+        .apply(Detach {
+            volume: volume(),
+            generation,
+            copies_equal: true,
+        })
+        .unwrap();
+    let import = story.claim(2, 0, Want::Unused);
+    assert_eq!(
+        [
+            story.refusal(import),
+            story.refusal(delete()),
+            story.refusal(set(true, false))
+        ],
+        [in_use; 3]
+    );
+
+    assert_eq!(story.refusal(set(true, true)), None);
+    for guest in [2, 3, 2] {
+        assert_eq!(story.ask(1, guest, Want::Take), Verdict::Granted);
+    }
+    assert_eq!(story.refusal(set(false, false)), None);
+    assert!(matches!(story.ask(1, 1, Want::Take), Verdict::Lost(_)));
+    assert_eq!(story.ask(2, 0, Want::Unused), Verdict::Granted);
+    assert_eq!(story.refusal(delete()), None);
+}
+
+/// What one claim may do to the record.
+fn check_rules(before: &Guests, claim: &Claim, holds: bool, verdict: &Verdict, after: &Guests) {
+    let name = claim.guest.name;
+    let names = |guests: &Guests| {
+        let owner = guests.guest.iter().map(|owner| (owner.guest.name, owner.last));
+        let all = owner.chain(guests.lost.iter().map(|loser| (loser.name, loser.last)));
+        Vec::from_iter(all.filter(|(name, _)| *name != GuestName::NONE))
+    };
+    for (known, last) in names(before) {
+        let is_heard = claim.want == Want::Goodbye && last.run == claim.run && last.number < claim.number;
+        let leaves = known == name && (is_heard || claim.want == Want::Ended);
+        let count = names(after).iter().filter(|(other, _)| *other == known).count();
+        assert_eq!(count, usize::from(!leaves), "D1, D2: only a goodbye forgets {known}");
+    }
+    if !claim.want.is_goodbye() && (claim.turn != before.turn || (claim.holds && !holds)) {
+        assert_eq!(after, before, "D4: an old claim changes nothing");
+    }
+    if let Some(loser) = before.lost.iter().find(|loser| loser.name == name) {
+        let is_known = loser.is_beside && loser.last.run == claim.run && loser.last.number >= claim.known_since;
+        assert!(
+            is_known || matches!(verdict, Verdict::Lost(_) | Verdict::Nothing),
+            "D1, D5"
+        );
+    }
+    for loser in after
+        .lost
+        .iter()
+        .filter(|loser| loser.is_beside && !before.lost.contains(loser))
+    {
+        assert_eq!((loser.name, verdict), (name, &Verdict::Beside), "D5");
+    }
+    match verdict {
+        Verdict::Granted => {
+            assert_eq!(after.guest.as_ref().unwrap().guest, claim.guest);
+            assert!(after == before || after.turn > before.turn, "D4");
+        }
+        Verdict::Beside => assert!(name == GuestName::NONE || after.lost_names().contains(&name), "D5"),
+        Verdict::Lost(_) => assert!(before.lost_names().contains(&name) && after.guest == before.guest),
+        Verdict::Nothing => assert_eq!(after.turn, before.turn),
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(100))]
+
+    #[test]
+    fn claims_keep_the_rules_also_when_they_come_late_or_twice(
+        steps in prop::collection::vec((1..4u8, 0..5u8, 0..7usize, 0..8u8, any::<prop::sample::Index>()), 1..60),
+    ) {
+        let (mut story, mut made, mut holder) = (Story::new(), Vec::new(), 0);
+        for (run, guest, want, twist, earlier) in steps {
+            let before = story.guests();
+            if Want::ALL[want] == Want::Unused {
+                story.fixture.apply(attach("v", run, true)).unwrap();
+                holder = run;
+                prop_assert_eq!(story.guests(), before, "D3: an attachment moves no name");
+                continue;
+            }
+            let mut command = story.claim(run, guest, Want::ALL[want]);
+            command.claim.holds = twist == 0;
+            if twist == 1 {
+                command.claim.known_since = command.claim.number;
+            }
+            made.push(command.clone());
+            let command = if twist > 5 { earlier.get(&made) } else { &command };
+            let verdict = story.send(command);
+            check_rules(&before, &command.claim, command.claim.run.0[0] == holder, &verdict, &story.guests());
+        }
+        prop_assert_eq!(State::decode(&story.fixture.0.encode()), Ok(story.fixture.0));
+    }
+}

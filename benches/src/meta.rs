@@ -185,6 +185,7 @@ impl Cluster {
             min_copies_one: false,
             kek: None,
             spread: Spread::Host,
+            shared: false,
             silent: vec![],
         };
         let (time, created) = timed(|| self.apply(command));
@@ -197,6 +198,7 @@ impl Cluster {
             repair_worker: false,
             displace: None,
             after: None,
+            turn: None,
         })?;
         Ok(time)
     }

@@ -6,8 +6,6 @@ use std::path::PathBuf;
 use cairn_trust::Credential;
 use cairn_wire::metrics::HttpPort;
 
-use crate::heal;
-
 /// One metadata server.
 #[derive(Clone, Debug)]
 pub struct MetaConfig {
@@ -27,6 +25,4 @@ pub struct MetaConfig {
     pub audit_log: Option<PathBuf>,
     /// Where Prometheus metrics are served; `None` for nowhere.
     pub metrics_listen: Option<HttpPort>,
-    /// How the cluster heals while this one leads. All are told the same.
-    pub heal: heal::HealSettings,
 }

@@ -95,6 +95,20 @@ pub const EVENTS_KEPT: usize = 4096;
 /// How long a device may be silent before its copies are rebuilt elsewhere, unless told otherwise, and the shortest
 /// that can be told: below it a restart of a node would start copies.
 pub const REBUILD_AFTER_MS: (u64, u64) = (600_000, 1000);
+/// The longest wait for a silent device that can be set.
+pub const REBUILD_AFTER_MS_MAX: u64 = 30 * 86_400_000;
+/// How often the leader writes down how long it has waited for a device. A change of leader loses at most so much.
+pub const ABSENCE_STEP_MS: u64 = 5000;
+/// How long the record of a removed or replaced device is kept.
+pub const GONE_KEPT_MS: u64 = 30 * 86_400_000;
+/// The longest maintenance of a node.
+pub const MAINTENANCE_MS_MAX: u64 = 7 * 86_400_000;
+/// How long the slot of a device stays lit.
+pub const LOCATE_MS: u64 = 900_000;
+/// Disks that one command describes at the most.
+pub const HARDWARE_NOTES_MAX: usize = 128;
+/// How long a new leader waits for the reports of holders. A holder reports every 2 s while a copy lacks blocks.
+pub const FIRST_REPORTS_MS: u64 = 3000;
 /// How often the leader looks what is to be healed.
 pub const HEAL_INTERVAL_MS: u64 = 1000;
 /// Spares that are being filled at the same time: in the cluster, and on one device. Each begins with reading all of a

@@ -95,6 +95,10 @@ codes! {
     DeviceSuperseded = "device-superseded" / FailedPrecondition,
     /// The device belongs to another cluster.
     ForeignDevice = "foreign-device" / FailedPrecondition,
+    /// A group still names the device, or a device of the node.
+    HoldsCopies = "holds-copies" / FailedPrecondition,
+    /// A volume would stop without the node.
+    WouldStop = "would-stop" / FailedPrecondition,
     /// The node is not registered: register again.
     NodeNotFound = "node-not-found" / NotFound,
     /// Another run of the same node has registered since.

@@ -16,6 +16,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::config::NodeConfig;
 use crate::driver::WriteCache;
+use crate::hardware::Disks;
 use crate::host::{HeldReplica, HostStatus, ScrubStatus};
 use crate::process::RepairTasks;
 use crate::process::device::{Device, Phase, random};
@@ -26,6 +27,8 @@ pub(crate) const FEATURE_LEVEL: u32 = 1;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The shortest and the longest interval that meta can ask for.
 const INTERVAL_BOUNDS: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(60));
+/// How long a node that stops tries to say so.
+const GOODBYE_DEADLINE: Duration = Duration::from_secs(1);
 /// Groups on one page of an inventory.
 const INVENTORY_PAGE: usize = 4096;
 /// Volumes that meta can have a node repair.
@@ -46,6 +49,7 @@ pub(crate) struct Reporter {
     /// As registered, and with which devices.
     registered: Option<(u64, Vec<DeviceId>)>,
     interval: Duration,
+    disks: Disks,
     /// The last attachment that was named as held: the next heartbeat goes on behind it.
     held_until: Option<Holder>,
     /// Where what meta wants to be repaired is told.
@@ -69,8 +73,23 @@ impl Reporter {
             run: random().unwrap_or([1; 16]),
             registered: None,
             interval: INTERVAL,
+            disks: Disks::default(),
             held_until: None,
             silent: false,
+        }
+    }
+
+    /// Tells meta that this run stops. Without that, meta finds it out after 5 s.
+    pub(crate) async fn goodbye(self) {
+        let Some((node_id, _)) = self.registered else { return };
+        let goodbye = v1::HeartbeatRequest {
+            node_id,
+            run_id: self.run.to_vec(),
+            leaving: true,
+            ..v1::HeartbeatRequest::default()
+        };
+        if let Err(error) = self.meta.with_deadline(GOODBYE_DEADLINE).heartbeat(goodbye).await {
+            tracing::info!(%error, "can't tell the metadata servers that the node stops");
         }
     }
 
@@ -134,6 +153,7 @@ impl Reporter {
                 continue;
             };
             asked.push(opened.identity.device);
+            self.disks.examine(opened.identity.device, &device.path);
             registrations.push(v1::RegisterDevice {
                 id: Some(opened.identity.device.into()),
                 addresses: vec![device.advertised.clone()],
@@ -188,7 +208,10 @@ impl Reporter {
         let Some((node_id, _)) = self.registered else {
             return Ok(());
         };
-        let reports = devices.iter().filter_map(report_of).collect();
+        let reports = devices
+            .iter()
+            .filter_map(|device| report_of(device, &self.disks))
+            .collect();
         let held = next_held(&held(devices), &mut self.held_until);
         let answer = self
             .meta
@@ -196,6 +219,8 @@ impl Reporter {
                 node_id,
                 run_id: self.run.to_vec(),
                 devices: reports,
+                leaving: false,
+                lights: self.disks.lights(),
                 held: held.into_iter().map(wire_held).collect(),
                 damaged: damaged(devices),
             })
@@ -203,6 +228,7 @@ impl Reporter {
         self.meta.set_endpoints(answer.members);
         self.set_interval(answer.heartbeat_interval_ms);
         self.tell_repair_tasks(node_id, &answer.repair_tasks);
+        self.disks.light(&answer.locate);
         for wanted in &answer.scrub {
             let is_wanted = |device: &&Device| id_of(device).map(v1::DeviceId::from).as_ref() == Some(wanted);
             if let Some(Phase::Running(thread)) = devices.iter().find(is_wanted).map(|device| &device.phase) {
@@ -316,7 +342,7 @@ fn outdate(last: &mut HostStatus, trouble: Option<&str>, silence: Duration) {
 }
 
 /// How a device is that is, or was, served.
-fn report_of(device: &Device) -> Option<v1::DeviceHeartbeat> {
+fn report_of(device: &Device, disks: &Disks) -> Option<v1::DeviceHeartbeat> {
     let status = device.last_status.as_ref()?;
     let mut report = v1::DeviceHeartbeat {
         id: Some(id_of(device)?.into()),
@@ -326,6 +352,7 @@ fn report_of(device: &Device) -> Option<v1::DeviceHeartbeat> {
         inventory_digest: status.inventory_digest,
         failed: status.failed.is_some(),
         trouble: status.failed.clone().unwrap_or_default(),
+        hardware: disks.hardware(&id_of(device)?),
         write_cache: write_cache(device.write_cache).into(),
         scrub: Some(wire_scrub(&status.scrub)),
     };

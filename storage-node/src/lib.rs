@@ -2,6 +2,7 @@
 
 pub mod config;
 pub mod driver;
+mod hardware;
 mod heartbeat;
 pub mod host;
 pub mod process;

@@ -109,19 +109,19 @@ impl Node {
     /// No device is left that it may serve.
     pub async fn run(mut self, shutdown: impl Future<Output = ()>) -> Result<(), NodeError> {
         let meta = self.meta.clone();
+        let mut reporter = Reporter::new(&self.config, self.meta.clone(), self.repair_tasks.clone());
         let outcome = tokio::select! {
             biased;
             () = shutdown => Ok(()),
             never = meta.attend() => match never {},
-            error = self.serve() => Err(error),
+            error = self.serve(&mut reporter) => Err(error),
         };
-        self.stop().await;
+        tokio::join!(reporter.goodbye(), self.stop());
         outcome
     }
 
     /// Ends only when nothing is left to serve.
-    async fn serve(&mut self) -> NodeError {
-        let mut reporter = Reporter::new(&self.config, self.meta.clone(), self.repair_tasks.clone());
+    async fn serve(&mut self, reporter: &mut Reporter) -> NodeError {
         loop {
             self.take_in_late();
             for device in self.devices.iter_mut().filter(|device| device.is_formatted()) {

@@ -9,7 +9,6 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::device::DeviceSection;
 use super::socket_mode::SocketMode;
-use super::span::Span;
 
 /// `[cluster]`: where the cluster is.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize, Serialize)]
@@ -44,9 +43,6 @@ pub struct MetaSection {
     /// With an empty directory the server joins the credential's cluster.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub join: bool,
-    /// How long a device may be silent before its copies are rebuilt on others, `10m`; the same on all servers.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub rebuild_after: Option<Span>,
 }
 
 /// `[node]`: one storage node.

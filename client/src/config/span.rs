@@ -19,6 +19,13 @@ const UNITS: [(&str, u64); 5] = [
     ("ms", 1),
 ];
 
+impl Span {
+    /// Whole milliseconds; `u64::MAX` if there are more.
+    pub fn as_ms(self) -> u64 {
+        u64::try_from(self.0.as_millis()).unwrap_or(u64::MAX)
+    }
+}
+
 impl fmt::Display for Span {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ms = self.0.as_millis();

@@ -19,6 +19,7 @@ mod export;
 mod faults;
 mod guest;
 mod impostor;
+mod life;
 mod members;
 mod memory;
 mod migrate;

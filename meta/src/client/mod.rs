@@ -205,6 +205,20 @@ calls! {
     scrub_devices(ScrubDevicesRequest) -> ScrubDevicesResponse, "Control/ScrubDevices", true;
     /// Empties a node, or ends that.
     drain_node(DrainNodeRequest) -> DrainNodeResponse, "Control/DrainNode", true;
+    /// Empties a device, or ends that.
+    drain_device(DrainDeviceRequest) -> DrainNodeResponse, "Control/DrainDevice", true;
+    /// Removes a node that holds nothing.
+    remove_node(RemoveNodeRequest) -> RemoveResponse, "Control/RemoveNode", false;
+    /// Removes a device that holds nothing.
+    remove_device(RemoveDeviceRequest) -> RemoveResponse, "Control/RemoveDevice", true;
+    /// Switches the light of a device's slot.
+    locate_device(LocateDeviceRequest) -> LocateDeviceResponse, "Control/LocateDevice", true;
+    /// Begins or ends the maintenance of a node.
+    set_maintenance(SetMaintenanceRequest) -> Maintenance, "Control/SetMaintenance", true;
+    /// What would happen if some nodes stopped now.
+    explain_stop(ExplainStopRequest) -> ExplainStopResponse, "Control/ExplainStop", true;
+    /// Changes settings of the cluster.
+    change_settings(Settings) -> Settings, "Control/ChangeSettings", true;
     /// What a holder says of its volumes.
     report_attachments(ReportAttachmentsRequest) -> ReportAttachmentsResponse, "Control/ReportAttachments", true;
     /// What has happened.

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use cairn_proto::ids::{DeviceId, GroupIndex, VolumeId};
+use cairn_proto::ids::{DeviceId, GroupId, GroupIndex, VolumeId};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::replication::GroupPhase;
 use cairn_proto::time::Time;
@@ -21,10 +21,12 @@ pub struct GroupCondition {
     pub index: GroupIndex,
     /// Copies that it should have.
     pub wanted: usize,
-    /// Members in sync.
+    /// Members in sync that lack no blocks.
     pub in_sync: usize,
-    /// Members in sync that can be reached, as far as the leader knows.
+    /// Those of them that can be reached, as far as the leader knows.
     pub reachable: usize,
+    /// Other members whose nodes are in maintenance.
+    pub excused: usize,
     /// Members that are being filled.
     pub joining: usize,
     /// Members that must be filled again, or for the first time.
@@ -117,7 +119,7 @@ pub struct Conditions<'a> {
     state: &'a State,
     view: &'a View,
     now: Time,
-    settings: &'a HealSettings,
+    settings: HealSettings,
     standings: Standings,
     spares: Option<Spares<'a>>,
     /// For how many more copies a spare may be searched.
@@ -126,12 +128,12 @@ pub struct Conditions<'a> {
 
 impl<'a> Conditions<'a> {
     /// At this moment.
-    pub fn new(state: &'a State, view: &'a View, now: Time, settings: &'a HealSettings) -> Conditions<'a> {
+    pub fn new(state: &'a State, view: &'a View, now: Time, settings: &HealSettings) -> Conditions<'a> {
         Conditions {
             state,
             view,
             now,
-            settings,
+            settings: *settings,
             standings: Standings::new(state, view, now, settings),
             spares: None,
             spare_searches: SPARE_SEARCHES_MAX,
@@ -190,24 +192,36 @@ impl<'a> Conditions<'a> {
         };
         for (index, group) in state.groups_of(id) {
             let said = report.and_then(|report| report.groups.get(&index));
-            condition.groups.push(self.group(volume, index, group, said));
+            condition
+                .groups
+                .push(self.group(volume, GroupId { volume: id, index }, group, said));
             self.repairs((id, volume), index, group, said, &mut condition.repairs);
         }
         Some(condition)
     }
 
-    fn group(&self, volume: &Volume, index: GroupIndex, group: &Group, said: Option<&GroupReport>) -> GroupCondition {
+    fn group(&self, volume: &Volume, id: GroupId, group: &Group, said: Option<&GroupReport>) -> GroupCondition {
         let in_sync = group.in_sync.len();
         let members = group.in_sync.iter();
-        let reachable = members.filter(|device| self.standings.is_well(device)).count();
+        let answering = members.clone().filter(|device| self.standings.is_well(device));
+        let has_all = |device: &&DeviceId| !self.view.lacks(self.state, id, device);
+        let unsound = members
+            .clone()
+            .filter(|device| !self.standings.is_well(device) || !has_all(device));
+        let is_excused = |device: &&DeviceId| self.state.is_in_maintenance(device) && !self.standings.is_lost(device);
         GroupCondition {
-            index,
+            index: id.index,
             wanted: volume.replicas.into(),
-            in_sync,
-            reachable,
+            in_sync: members.filter(has_all).count(),
+            reachable: answering.clone().filter(has_all).count(),
+            excused: unsound
+                .chain(&group.joining)
+                .chain(&group.stale)
+                .filter(is_excused)
+                .count(),
             joining: group.joining.len(),
             stale: group.stale.len(),
-            below_quorum: reachable < volume.quorums().write(in_sync),
+            below_quorum: answering.count() < volume.quorums().write(in_sync),
             phase: said.map(|said| said.phase),
         }
     }
@@ -225,7 +239,8 @@ impl<'a> Conditions<'a> {
             let progress = said.and_then(|said| said.members.get(device)).copied();
             let progress = progress.unwrap_or_default();
             let is_kept = group.moving.is_none() && kept_though_lost(volume, group, &self.standings) == Some(*device);
-            let is_filled = progress.connected && (progress.lacking_blocks > 0 || !is_in_sync);
+            let lacks = self.view.lacks(self.state, GroupId { volume: id, index }, device);
+            let is_filled = progress.connected && (lacks || !is_in_sync);
             let state = match self.standings.of(device) {
                 Standing::Away => RepairState::AwaitingReturn,
                 Standing::Lost if (is_kept || !is_in_sync) && !self.has_spare(volume, group, device) => {
@@ -234,14 +249,14 @@ impl<'a> Conditions<'a> {
                 Standing::Lost => RepairState::Waiting,
                 Standing::Well if is_filled && progress.comparing => RepairState::Comparing,
                 Standing::Well if is_filled && (is_in_sync || group.joining.contains(device)) => RepairState::Copying,
-                Standing::Well if is_in_sync => continue,
+                Standing::Well if is_in_sync && !lacks => continue,
                 Standing::Well => RepairState::Waiting,
             };
             let rate = self.view.rate(id, index, *device);
             let rate = rate.filter(|_| matches!(state, RepairState::Copying | RepairState::Comparing));
             let remaining_ms = match state {
-                RepairState::AwaitingReturn => {
-                    let silence = self.view.silence(device, self.now);
+                RepairState::AwaitingReturn if !self.state.is_in_maintenance(device) => {
+                    let silence = self.view.absence(device, &self.state.devices()[device], self.now);
                     let left = self.settings.patience().saturating_sub(silence);
                     Some(u64::try_from(left.as_millis()).unwrap_or(u64::MAX))
                 }
@@ -289,6 +304,8 @@ pub struct Totals {
     pub groups: u64,
     /// Those with fewer copies in sync and within reach than they should have.
     pub degraded: u64,
+    /// Degraded groups that miss only copies on nodes in maintenance. They are no problem.
+    pub excused: u64,
     /// Those in which writes wait.
     pub below_quorum: u64,
     /// Degraded groups of which a copy is being filled.
@@ -309,6 +326,7 @@ impl Totals {
         let count = |filter: fn(&&GroupCondition) -> bool| condition.groups.iter().filter(filter).count() as u64;
         self.groups += condition.groups.len() as u64;
         self.degraded += count(|group| group.is_degraded());
+        self.excused += count(|group| group.is_degraded() && group.reachable + group.excused >= group.wanted);
         self.below_quorum += count(|group| group.below_quorum);
         self.filling += count(|group| group.is_degraded() && group.joining > 0);
         self.repairs += condition.repairs.len() as u64;

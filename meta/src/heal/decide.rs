@@ -11,25 +11,32 @@ use cairn_proto::ids::{DeviceId, GroupId, NodeId, VolumeId};
 use cairn_proto::planted::Planted;
 use cairn_proto::time::Time;
 
+use super::absence::notes;
 use super::moves::moves;
 use super::view::{Task, View};
 use crate::limits::{
     NODE_SILENCE_MS, REBUILD_AFTER_MS, REBUILDS_MAX, REPAIR_PAUSE_MS, REPAIR_STUCK_MS, REPAIRS_PER_NODE_MAX,
-    REPORTS_MAX, SILENCE_NOTED_MS, UNEQUAL_COPIES_PAUSE_MS,
+    UNEQUAL_COPIES_PAUSE_MS,
 };
-use crate::state::command::{Command, DeviceNote, MoveMember, NoteDevices, ReplaceMember};
+use crate::state::command::{Command, MoveMember, NoteDevices, ReplaceMember};
 use crate::state::model::{DeviceState, Group, State, Volume};
 use crate::state::placement::Spares;
 
 /// What an operator decides about healing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct HealSettings {
-    /// How long a device may be silent before its copies are rebuilt elsewhere; counted from when the leader heard it
-    /// last, or began to lead.
+    /// How long a device may be silent before its copies are rebuilt elsewhere.
     pub rebuild_after: Duration,
 }
 
 impl HealSettings {
+    /// The settings that the state has.
+    pub fn of(state: &State) -> HealSettings {
+        HealSettings {
+            rebuild_after: ms(state.settings().rebuild_after_ms),
+        }
+    }
+
     /// How long a silent device is waited for: at least the [`NODE_SILENCE_MS`] after which it counts as silent.
     pub fn patience(&self) -> Duration {
         self.rebuild_after.max(ms(NODE_SILENCE_MS))
@@ -70,7 +77,10 @@ impl Standings {
         let standing = |id: &DeviceId, device: &crate::state::model::Device| match device.state {
             DeviceState::Failed | DeviceState::Replaced | DeviceState::Removed => Standing::Lost,
             DeviceState::Active if view.is_served(id, now) => Standing::Well,
-            DeviceState::Active if view.silence(id, now) >= patience => Standing::Lost,
+            DeviceState::Active if state.is_in_maintenance(id) => Standing::Away,
+            // An operator drains a dead disk to end the wait for it.
+            DeviceState::Active if device.silent && device.life.draining.is_some() => Standing::Lost,
+            DeviceState::Active if view.absence(id, device, now) >= patience => Standing::Lost,
             DeviceState::Active => Standing::Away,
         };
         let all = state.devices().iter().map(|(id, device)| (*id, standing(id, device)));
@@ -123,28 +133,6 @@ pub fn decide(state: &State, view: &mut View, now: Time, settings: &HealSettings
         commands.extend(moves(state, view, &standings, now));
     }
     commands
-}
-
-/// The devices that have fallen silent or come back, and have stayed so long enough to be worth an event.
-fn notes(state: &State, view: &View, now: Time) -> Vec<DeviceNote> {
-    let in_use = |state: DeviceState| matches!(state, DeviceState::Active | DeviceState::Failed);
-    let devices = state.devices().iter().filter(|(_, device)| in_use(device.state));
-    let note = |(id, device): (&DeviceId, &crate::state::model::Device)| {
-        let (silent, cause) = if device.silent {
-            let served = view.served_for(id, now)?;
-            let seconds = served.as_secs();
-            (served >= ms(SILENCE_NOTED_MS.1)).then(|| (false, format!("heard of for {seconds} s without a pause")))?
-        } else {
-            let silence = view.silence(id, now);
-            let cause = match view.is_alive(device.node, now) {
-                true => "its node is heard of, and does not serve it",
-                false => "its node is not heard of",
-            };
-            (silence >= ms(SILENCE_NOTED_MS.0)).then(|| (true, cause.to_string()))?
-        };
-        Some(DeviceNote { id: *id, silent, cause })
-    };
-    devices.filter_map(note).take(REPORTS_MAX).collect()
 }
 
 /// A change that a group needs.
@@ -279,7 +267,7 @@ fn why_lost(state: &State, view: &View, standings: &Standings, group: &Group, de
     }
     if !standings.is_lost(device) {
         return match state.is_draining(device) {
-            true => "its node is to hold nothing".to_string(),
+            true => "it is to hold nothing".to_string(),
             false => "the group has all its copies on others".to_string(),
         };
     }
@@ -287,7 +275,10 @@ fn why_lost(state: &State, view: &View, standings: &Standings, group: &Group, de
         Some(DeviceState::Failed) => "it can't acknowledge writes".to_string(),
         Some(DeviceState::Replaced) => "it was formatted anew".to_string(),
         Some(DeviceState::Removed) => "it was taken out".to_string(),
-        _ => format!("it was not heard of for {} s", view.silence(device, now).as_secs()),
+        _ => format!(
+            "it was not heard of for {} s",
+            view.absence(device, &state.devices()[device], now).as_secs()
+        ),
     }
 }
 

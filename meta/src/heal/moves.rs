@@ -85,7 +85,7 @@ pub(super) fn moves(state: &State, view: &mut View, standings: &Standings, now: 
     let mut commands: Vec<Command> = ended(state, view, standings, now).map(Command::from).collect();
     let mut load = Load::new(state, standings);
     commands.extend(returns(state, view, standings, now, &mut load));
-    if state.nodes().values().any(|node| node.draining.is_some()) && !view.planted.is(Planted::LeftOnDrained) {
+    if state.devices().keys().any(|id| state.is_draining(id)) && !view.planted.is(Planted::LeftOnDrained) {
         commands.extend(drains(state, view, standings, now, &mut load));
         // Spreading waits for copies that leave a node now, but not for a node that stays empty or finds no room: that
         // can last as long as its operator likes.
@@ -123,7 +123,7 @@ fn drains(state: &State, view: &View, standings: &Standings, now: Time, load: &m
         }
         let spares = spares.get_or_insert_with(|| usable(state, view, now));
         let chosen = spares.choose(volume, group, from, |device| has_turn(load, device));
-        commands.extend(chosen.map(|to| begin(load, id, group, (from, to), "its node is to hold nothing")));
+        commands.extend(chosen.map(|to| begin(load, id, group, (from, to), "it is to hold nothing")));
     }
     commands
 }

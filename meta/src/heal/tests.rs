@@ -1,6 +1,7 @@
 //! What the leader decides, without a leader.
 
 mod late;
+mod life;
 mod moving;
 mod placeholders;
 mod unequal_copies;
@@ -267,20 +268,6 @@ fn a_device_that_flaps_makes_no_more_events_than_the_hysteresis_allows() {
     }
     let events = story.count(EventKind::DeviceSilent) + story.count(EventKind::DeviceBack);
     assert_eq!(events, 1, "it was silent once, and never back for long enough");
-}
-
-#[test]
-fn a_new_leader_counts_silence_from_its_own_beginning() {
-    let mut story = Story::new();
-    story.attach(1, false);
-    story.dies(3);
-    story.pass_with(None, 50);
-    story.configure(&[1, 2], &[]);
-    story.view.reset(story.now);
-    story.pass_with(None, 58);
-    assert_eq!(story.group().stale, [device(3)]);
-    story.pass_with(None, 4);
-    assert_eq!(story.group().stale, [device(4)]);
 }
 
 #[test]

@@ -43,6 +43,15 @@ pub struct GroupReport {
     pub members: BTreeMap<DeviceId, Progress>,
 }
 
+impl GroupReport {
+    fn lacks(&self, device: &DeviceId) -> bool {
+        let is_served = self.phase == GroupPhase::Serving;
+        self.members
+            .get(device)
+            .is_some_and(|member| member.lacking_blocks > 0 || (is_served && member.comparing))
+    }
+}
+
 /// A volume as its holder sees it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AttachmentReport {
@@ -107,6 +116,10 @@ pub struct View {
     /// Devices that their node did not serve any more when it was restarted, until they are heard of again.
     left: BTreeSet<DeviceId>,
     nodes: BTreeMap<NodeId, Time>,
+    /// Nodes that have said goodbye, and the run that said it.
+    goodbyes: BTreeMap<NodeId, [u8; 16]>,
+    /// For devices that are not heard: a moment, and how long they had been waited for then.
+    pub(super) waited: BTreeMap<DeviceId, (Time, Duration)>,
     /// The grant of each held volume, and since when this leader knows it.
     grants: BTreeMap<VolumeId, (Generation, Time)>,
     /// Volumes that nobody holds and whose copies may be unequal: the last grant, and since when this leader knows it.
@@ -145,16 +158,29 @@ impl View {
     /// A node was heard of.
     pub fn heard_node(&mut self, node: NodeId, now: Time) {
         self.nodes.insert(node, now);
+        self.goodbyes.remove(&node);
+    }
+
+    /// This run of a node stops. The node and its devices are silent at once.
+    pub fn heard_goodbye(&mut self, node: NodeId, run: [u8; 16], state: &State, now: Time) {
+        self.nodes.insert(node, now);
+        self.goodbyes.insert(node, run);
+        self.heard_start(node, &BTreeSet::new(), state, now);
+    }
+
+    /// Whether this run of a node has said goodbye. A message that it sent earlier may still arrive.
+    pub fn has_left(&self, node: NodeId, run: [u8; 16]) -> bool {
+        self.goodbyes.get(&node) == Some(&run)
     }
 
     /// A node said that it serves the device.
     pub fn heard_device(&mut self, device: DeviceId, now: Time) {
         let heard = self.devices.entry(device).or_insert(Heard { last: now, since: now });
-        if now.saturating_since(heard.last) >= ms(NODE_SILENCE_MS) {
+        if self.left.remove(&device) || now.saturating_since(heard.last) >= ms(NODE_SILENCE_MS) {
             heard.since = now;
         }
         heard.last = now;
-        self.left.remove(&device);
+        self.waited.remove(&device);
     }
 
     /// A node was started, and serves these devices. No one serves its other devices from now on, so they count as
@@ -281,6 +307,7 @@ impl View {
         self.devices.retain(|id, _| devices.seek(id).is_some());
         self.left.retain(|device| state.devices().contains_key(device));
         self.nodes.retain(|node, _| state.nodes().contains_key(node));
+        self.goodbyes.retain(|node, _| state.nodes().contains_key(node));
         self.damaged.retain(|node, volumes| {
             volumes.retain(|volume| state.volumes().contains_key(volume));
             !volumes.is_empty() && state.nodes().contains_key(node)
@@ -316,7 +343,30 @@ impl View {
     /// Whether the node seems alive.
     pub fn is_alive(&self, node: NodeId, now: Time) -> bool {
         let heard = self.nodes.get(&node).copied().unwrap_or(self.leader_since);
-        now.saturating_since(heard) < ms(NODE_SILENCE_MS)
+        now.saturating_since(heard) < ms(NODE_SILENCE_MS) && !self.goodbyes.contains_key(&node)
+    }
+
+    /// Whether this leader has led too shortly to know whether the node is alive.
+    pub fn is_node_unknown(&self, node: NodeId, now: Time) -> bool {
+        self.is_alive(node, now) && !self.nodes.contains_key(&node)
+    }
+
+    /// Whether this leader has ever heard the device.
+    pub(super) fn was_heard(&self, device: &DeviceId) -> bool {
+        self.devices.contains_key(device)
+    }
+
+    /// Whether the last report of the volume's holder says that this copy lacks blocks.
+    pub fn lacks(&self, state: &State, id: GroupId, device: &DeviceId) -> bool {
+        let said = self
+            .attachment(id.volume)
+            .and_then(|report| report.groups.get(&id.index));
+        // A release with equal copies is newer than any report.
+        said.is_some_and(|said| said.lacks(device))
+            && state
+                .volumes()
+                .get(&id.volume)
+                .is_some_and(|volume| !volume.copies_equal)
     }
 
     /// Milliseconds since the node was heard of.

@@ -16,7 +16,7 @@ use tonic::{Request, Response, Status};
 use super::call::{Call, Calls, refuse};
 use super::convert::*;
 use super::driver::World;
-use super::{convert, health, principals};
+use super::{convert, explain, health, life, principals};
 use crate::heal::AttachmentReport;
 use crate::limits::{ATTACHMENT_REPORTS_MAX, CHANGES_MAX, DEVICES_PER_NODE_MAX, TEXT_BYTES_MAX};
 use crate::state::access::{Access, Rpc};
@@ -421,7 +421,7 @@ impl Control for ControlService {
                 devices
                     .entry(device.node)
                     .or_default()
-                    .extend(to_device(id, world, groups));
+                    .extend(to_listed_device(id, world, groups));
             }
             let after = (
                 std::ops::Bound::Excluded(NodeId(request.after)),
@@ -449,10 +449,11 @@ impl Control for ControlService {
         let read = call.read(move |world, _| {
             let counts = group_counts(world);
             let after = after.map_or(std::ops::Bound::Unbounded, std::ops::Bound::Excluded);
-            let mut found = world.state.devices().range((after, std::ops::Bound::Unbounded));
+            let found = world.state.devices().range((after, std::ops::Bound::Unbounded));
+            let mut found = found.filter(|(_, device)| device.state != model::DeviceState::Removed);
             let devices = found.by_ref().take(page(request.limit));
             let devices =
-                devices.filter_map(|(id, _)| to_device(id, world, counts.get(id).copied().unwrap_or_default()));
+                devices.filter_map(|(id, _)| to_listed_device(id, world, counts.get(id).copied().unwrap_or_default()));
             Ok(ListDevicesResponse {
                 devices: devices.collect(),
                 more: found.next().is_some(),
@@ -475,6 +476,42 @@ impl Control for ControlService {
             },
         );
         answer.await.map(Response::new)
+    }
+
+    async fn drain_device(&self, request: Request<DrainDeviceRequest>) -> Answered<DrainNodeResponse> {
+        let (call, request) = self.calls.begin(Rpc::DrainDevice, request)?;
+        life::drain_device(call, request).await.map(Response::new)
+    }
+
+    async fn remove_node(&self, request: Request<RemoveNodeRequest>) -> Answered<RemoveResponse> {
+        let (call, request) = self.calls.begin(Rpc::RemoveNode, request)?;
+        life::remove_node(call, request).await.map(Response::new)
+    }
+
+    async fn remove_device(&self, request: Request<RemoveDeviceRequest>) -> Answered<RemoveResponse> {
+        let (call, request) = self.calls.begin(Rpc::RemoveDevice, request)?;
+        life::remove_device(call, request).await.map(Response::new)
+    }
+
+    async fn locate_device(&self, request: Request<LocateDeviceRequest>) -> Answered<LocateDeviceResponse> {
+        let (call, request) = self.calls.begin(Rpc::LocateDevice, request)?;
+        life::locate_device(call, request).await.map(Response::new)
+    }
+
+    async fn set_maintenance(&self, request: Request<SetMaintenanceRequest>) -> Answered<Maintenance> {
+        let (call, request) = self.calls.begin(Rpc::SetMaintenance, request)?;
+        life::set_maintenance(call, request).await.map(Response::new)
+    }
+
+    async fn change_settings(&self, request: Request<Settings>) -> Answered<Settings> {
+        let (call, request) = self.calls.begin(Rpc::ChangeSettings, request)?;
+        life::change_settings(call, request).await.map(Response::new)
+    }
+
+    async fn explain_stop(&self, request: Request<ExplainStopRequest>) -> Answered<ExplainStopResponse> {
+        let (call, request) = self.calls.begin(Rpc::ExplainStop, request)?;
+        let read = call.read(move |world, access| explain::stop(world, access, &request));
+        read.await.map(Response::new)
     }
 
     async fn scrub_devices(&self, request: Request<ScrubDevicesRequest>) -> Answered<ScrubDevicesResponse> {

@@ -232,6 +232,8 @@ pub(super) fn to_volume_health(condition: &VolumeCondition, state: &State, whole
         damaged_blocks: condition.damaged_blocks.0,
         repaired_blocks: condition.damaged_blocks.1,
         volume: name,
+        not_known_yet: false,
+        device_full: false,
     }
 }
 
@@ -330,7 +332,10 @@ pub(super) fn to_device(id: &DeviceId, world: &World<'_>, groups: u64) -> Option
         used_bytes: report.map_or(device.used_bytes, |report| report.used_bytes),
         domain: node.map(|node| to_domain(&node.domain)),
         state: state.into(),
-        seems_alive: in_use && !world.state.is_shut_out(device) && world.soft.is_served(id, world.now),
+        seems_alive: in_use && !world.state.is_shut_out(device) && world.hears(id),
+        not_known_yet: world.is_device_unknown(id),
+        draining: world.state.is_draining(id),
+        hardware: None,
         commit_seq: report
             .map_or(device.commit_seq, |report| report.commit_seq.max(device.commit_seq))
             .0,
@@ -341,6 +346,28 @@ pub(super) fn to_device(id: &DeviceId, world: &World<'_>, groups: u64) -> Option
         scrub: world.soft.scrub(id),
         keys: keys.map(|key| key.0.to_vec()).collect(),
         card: Vec::new(),
+    })
+}
+
+/// A device as operators see it, with its disk. `None` for a removed one.
+pub(super) fn to_listed_device(id: &DeviceId, world: &World<'_>, groups: u64) -> Option<v1::Device> {
+    let device = world
+        .state
+        .devices()
+        .get(id)
+        .filter(|device| device.state != DeviceState::Removed)?;
+    let disk = device.life.hardware.clone();
+    let hardware = v1::Hardware {
+        path: disk.path,
+        by_id: disk.by_id,
+        model: disk.model,
+        serial: disk.serial,
+        medium: disk.medium,
+        size_bytes: disk.size_bytes,
+    };
+    Some(v1::Device {
+        hardware: Some(hardware),
+        ..to_device(id, world, groups)?
     })
 }
 
@@ -356,7 +383,11 @@ pub(super) fn to_node(id: NodeId, node: &Node, world: &World<'_>, devices: Vec<v
         name: node.name.clone(),
         principal: node.principal.clone(),
         domain: Some(to_domain(&node.domain)),
-        seems_alive: world.state.principals.contains_key(&node.principal) && world.soft.is_alive(id, world.now),
+        seems_alive: world.state.principals.contains_key(&node.principal)
+            && world.soft.is_alive(id, world.now)
+            && !world.is_node_unknown(id),
+        not_known_yet: world.is_node_unknown(id),
+        maintenance_until_unix_ms: node.maintenance_until_ms,
         heard_ms_ago: world.soft.heard_ms_ago(id, world.now),
         version: node.version.clone(),
         devices,

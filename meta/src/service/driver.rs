@@ -317,11 +317,6 @@ impl Driver {
         }
     }
 
-    /// How the cluster heals while this member leads.
-    pub(super) fn heal_by(&mut self, settings: heal::HealSettings) {
-        self.soft.heal_settings = settings;
-    }
-
     fn now(&self) -> Time {
         Time::ZERO + self.origin.elapsed()
     }
@@ -587,7 +582,7 @@ impl Driver {
             return;
         }
         self.healed = now;
-        let settings = self.soft.heal_settings;
+        let settings = heal::HealSettings::of(self.node.state());
         let commands = heal::decide(self.node.state(), &mut self.soft.heal, now, &settings);
         for command in commands {
             metrics::counter!("cairn_meta_proposals_total", "command" => command.tag().1).increment(1);
@@ -613,9 +608,12 @@ impl Driver {
             }
         }
         let now = self.now();
+        if let Some(expire) = state.due_expiry(unix_ms()) {
+            return Some(expire.into());
+        }
         let devices = self.soft.due_reports(state, now);
         match devices.is_empty() {
-            true => self.soft.keys.due(state, now),
+            true => self.soft.keys.due(state, now).or_else(|| self.soft.disks.due()),
             false => Some(ReportDevices { devices }.into()),
         }
     }

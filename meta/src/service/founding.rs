@@ -113,6 +113,14 @@ impl Founding {
         })
     }
 
+    /// Gives the cluster other settings than the usual ones.
+    ///
+    /// # Errors
+    /// A value is out of its range.
+    pub fn change_settings(&mut self, change: crate::state::command::ChangeSettings) -> Result<(), MetaError> {
+        self.apply(change.into())
+    }
+
     /// Makes the server's directory, durably. Save the cluster key first: the directory is of no use without it.
     ///
     /// # Errors

@@ -4,12 +4,13 @@ use cairn_proto::control::v1::{Drain, Problem, StatusResponse, VolumeHealth};
 use cairn_proto::ids::{DeviceId, NodeId, VolumeId};
 use cairn_proto::units::ByteSize;
 
-use super::convert;
 use super::driver::World;
+use super::{convert, life};
+use crate::heal::HealSettings;
 use crate::heal::condition::{Conditions, RepairState, Totals, VolumeCondition};
 use crate::limits::UNHEALTHY_MAX;
 use crate::state::access::{Access, Rpc};
-use crate::state::model::{self, Device, DeviceState, Node};
+use crate::state::model::{self, Device, DeviceState};
 
 /// Problems in one answer at the most.
 const PROBLEMS_MAX: usize = 100;
@@ -21,7 +22,10 @@ const FULL_PERCENT: u64 = 90;
 /// The numbers are of the whole cluster. Volumes are named only if the caller may look at them.
 pub(super) fn status(world: &World<'_>, access: &Access) -> StatusResponse {
     let state = world.state;
-    let in_use = |device: &Device| matches!(device.state, DeviceState::Active | DeviceState::Failed);
+    let in_maintenance = state
+        .nodes()
+        .iter()
+        .filter(|(_, node)| node.maintenance_until_ms.is_some());
     let mut answer = StatusResponse {
         cluster_id: state.cluster().map(|cluster| cluster.0.to_vec()).unwrap_or_default(),
         member_id: world.status.id,
@@ -38,17 +42,21 @@ pub(super) fn status(world: &World<'_>, access: &Access) -> StatusResponse {
         feature_level: state.feature_level(),
         volumes: state.volumes().len() as u64,
         nodes: state.nodes().len() as u64,
+        not_known_yet: world.is_anything_unknown(),
+        rebuild_after_ms: state.settings().rebuild_after_ms,
+        maintenance: in_maintenance.map(|(id, _)| life::maintenance_of(state, *id)).collect(),
         version: env!("CARGO_PKG_VERSION").to_string(),
         ..StatusResponse::default()
     };
     for (id, device) in state
         .devices()
         .iter()
-        .filter(|(_, device)| in_use(device) && !state.is_shut_out(device))
+        .filter(|(_, device)| device.is_in_use() && !state.is_shut_out(device))
     {
         let report = world.soft.report(id);
         answer.devices += 1;
-        answer.devices_alive += u64::from(world.leads && world.soft.is_served(id, world.now));
+        answer.devices_alive += u64::from(world.leads && world.hears(id));
+        answer.devices_not_known += u64::from(!world.leads || world.is_device_unknown(id));
         answer.capacity_bytes += report.map_or(device.capacity_bytes, |report| report.capacity_bytes);
         answer.used_bytes += report.map_or(device.used_bytes, |report| report.used_bytes);
     }
@@ -69,28 +77,34 @@ pub(super) fn status(world: &World<'_>, access: &Access) -> StatusResponse {
     answer.unhealthy = shown
         .map(|condition| convert::to_volume_health(condition, state, false))
         .collect();
-    let rebuild_after = world.soft.heal_settings.rebuild_after.as_millis();
     answer.drains = drains(world);
-    answer.rebuild_after_ms = u64::try_from(rebuild_after).unwrap_or(u64::MAX);
     answer
 }
 
-/// How far nodes are emptied.
+/// How far nodes and devices are emptied.
 fn drains(world: &World<'_>) -> Vec<Drain> {
     let (state, mut conditions) = (world.state, conditions(world));
     let draining = state
         .nodes()
         .iter()
-        .filter_map(|(id, node)| Some((*id, node, node.draining.as_ref()?)));
-    let drain = |(id, node, draining): (NodeId, &Node, &model::Drain)| {
+        .filter_map(|(id, node)| Some((*id, None, node.draining.as_ref()?)));
+    let devices = state
+        .devices()
+        .iter()
+        .filter_map(|(id, device)| Some((device.node, Some(*id), device.life.draining.as_ref()?)));
+    let drain = |(id, only, draining): (NodeId, Option<DeviceId>, &model::Drain)| {
         let mut drain = Drain {
             node_id: id.0,
-            node: node.name.clone(),
+            node: state.node(id).map(|node| node.name.clone()).unwrap_or_default(),
+            device: only.map(Into::into),
             since_unix_ms: draining.since_ms,
             copies_at_start: draining.copies,
             ..Drain::default()
         };
-        for (group_id, group, device) in state.copies_on(id) {
+        for (group_id, group, device) in state
+            .copies_on(id)
+            .filter(|(.., device)| only.is_none_or(|only| only == *device))
+        {
             drain.copies_left += 1;
             let moves = group.moving.as_ref().is_some_and(|moving| moving.from == device);
             drain.copies_moving += u64::from(moves);
@@ -100,7 +114,7 @@ fn drains(world: &World<'_>) -> Vec<Drain> {
         }
         drain
     };
-    draining.map(drain).collect()
+    draining.chain(devices).map(drain).collect()
 }
 
 fn problems(world: &World<'_>, totals: &Totals, unwell: &[VolumeCondition]) -> Vec<Problem> {
@@ -120,11 +134,20 @@ fn problems(world: &World<'_>, totals: &Totals, unwell: &[VolumeCondition]) -> V
              runs"
                 .to_string(),
         );
+    } else if world.is_anything_unknown() {
+        let why = match world.leads {
+            true => "a new leader has not heard everybody yet",
+            false => "the leader does not answer",
+        };
+        say("not-known-yet", format!("{why}: ask again in 5 s"));
     }
     if !world.leads {
         return problems;
     }
-    for member in convert::members(world).iter().filter(|member| !member.seems_alive) {
+    for member in convert::members(world)
+        .iter()
+        .filter(|member| !member.seems_alive && !world.is_member_unknown(member.id))
+    {
         let (id, address) = (member.id, &member.address);
         say(
             "meta-silent",
@@ -137,7 +160,7 @@ fn problems(world: &World<'_>, totals: &Totals, unwell: &[VolumeCondition]) -> V
         .iter()
         // Nobody waits for a revoked node.
         .filter(|(_, node)| world.state.principals.contains_key(&node.principal))
-        .filter(|(id, _)| !world.soft.is_alive(**id, world.now))
+        .filter(|(id, node)| node.maintenance_until_ms.is_none() && !world.soft.is_alive(**id, world.now))
     {
         let heard = world.soft.heard_ms_ago(*id, world.now);
         let since = heard.map_or("since this leader took over".to_string(), |ms| {
@@ -146,7 +169,7 @@ fn problems(world: &World<'_>, totals: &Totals, unwell: &[VolumeCondition]) -> V
         say(
             "node-silent",
             format!(
-                "storage node `{}` was not heard of {since}: start it, or see to its host",
+                "storage node `{}` was not heard of {since}: start it, see to its host, or remove it",
                 node.name
             ),
         );
@@ -208,7 +231,7 @@ fn device_problem(world: &World<'_>, id: &DeviceId, device: &Device) -> Option<(
             ),
         ));
     }
-    if device.state == DeviceState::Active && found.used_bytes / FULL_PERCENT >= (found.capacity_bytes / 100).max(1) {
+    if device.state == DeviceState::Active && is_full(&found) {
         return Some((
             "device-full",
             format!(
@@ -221,14 +244,23 @@ fn device_problem(world: &World<'_>, id: &DeviceId, device: &Device) -> Option<(
     None
 }
 
+fn is_full(device: &cairn_proto::control::v1::Device) -> bool {
+    device.used_bytes / FULL_PERCENT >= (device.capacity_bytes / 100).max(1)
+}
+
 /// How a volume is, all its groups included.
 pub(super) fn volume(world: &World<'_>, id: VolumeId) -> Option<VolumeHealth> {
     let condition = conditions(world).volume(id)?;
-    Some(convert::to_volume_health(&condition, world.state, true))
+    let devices = convert::devices_of(world.state.groups_of(id).map(|(_, group)| group), world);
+    Some(VolumeHealth {
+        not_known_yet: world.is_volume_unknown(id),
+        device_full: devices.iter().any(|device| device.seems_alive && is_full(device)),
+        ..convert::to_volume_health(&condition, world.state, true)
+    })
 }
 
 fn conditions<'a>(world: &'a World<'_>) -> Conditions<'a> {
-    Conditions::new(world.state, &world.soft.heal, world.now, &world.soft.heal_settings)
+    Conditions::new(world.state, &world.soft.heal, world.now, &HealSettings::of(world.state))
 }
 
 /// Names of volumes, a few of them.
@@ -258,13 +290,13 @@ fn volume_problems(world: &World<'_>, totals: &Totals, unwell: &[VolumeCondition
             ),
         );
     }
-    if totals.degraded > 0 {
+    if totals.degraded > totals.excused {
         let (degraded, filling) = (totals.degraded, totals.filling);
-        let after = world.soft.heal_settings.patience();
+        let after = HealSettings::of(world.state).patience();
         say(
             "groups-degraded",
             format!(
-                "{degraded} groups of volumes have fewer copies within reach than they should, {filling} of them get one \
+                "{degraded} groups of volumes have fewer whole copies within reach than they should, {filling} of them get one \
                  more just now: see to the nodes above; what is gone for {} s is rebuilt elsewhere",
                 after.as_secs()
             ),
@@ -314,7 +346,7 @@ pub(super) fn gauge(world: &World<'_>) {
     };
     let set = |name: &'static str, value: u64| metrics::gauge!(name).set(value as f64);
     set("cairn_meta_groups", totals.groups);
-    set("cairn_meta_groups_degraded", totals.degraded);
+    set("cairn_meta_groups_degraded", totals.degraded - totals.excused);
     set("cairn_meta_groups_below_quorum", totals.below_quorum);
     set("cairn_meta_volumes_unhealthy", unwell.len() as u64);
     set("cairn_meta_volumes_damaged", totals.damaged_volumes);

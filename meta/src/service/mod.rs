@@ -4,11 +4,15 @@ mod audit;
 mod call;
 mod control;
 mod convert;
+mod disks;
 mod driver;
+mod explain;
 mod founding;
 mod gate;
 mod health;
 mod key_use;
+mod known;
+mod life;
 mod members;
 mod nodes;
 mod principals;
@@ -188,7 +192,7 @@ async fn run_until(listener: TcpListener, config: MetaConfig, shutdown: Boxed<'_
     });
     let (handle, events) = driver::channel();
     let transport = Transport::new(handle.clone(), myself.clone());
-    let mut driver = Driver::new(
+    let driver = Driver::new(
         myself.clone(),
         node,
         events,
@@ -196,7 +200,6 @@ async fn run_until(listener: TcpListener, config: MetaConfig, shutdown: Boxed<'_
         handle.rejections.clone(),
         audit.transpose()?,
     );
-    driver.heal_by(config.heal);
     let (ended, end) = oneshot::channel();
     let thread = std::thread::Builder::new().name(format!("meta-{id}")).spawn(move || {
         // Nobody listens when the service has ended first.
@@ -233,14 +236,6 @@ async fn stop(handle: Handle, thread: std::thread::JoinHandle<()>) {
 }
 
 fn check(config: &MetaConfig) -> Result<(), MetaError> {
-    let shortest = Duration::from_millis(crate::limits::REBUILD_AFTER_MS.1);
-    if config.heal.rebuild_after < shortest {
-        return Err(MetaError::Config(format!(
-            "copies can't be rebuilt after {} ms: give at least {} s, or a node that restarts would start copies",
-            config.heal.rebuild_after.as_millis(),
-            shortest.as_secs()
-        )));
-    }
     if config.advertise.is_empty() {
         Ok(())
     } else {

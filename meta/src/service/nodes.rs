@@ -112,6 +112,7 @@ impl Nodes for NodesService {
             feature_level: request.feature_level,
             devices: devices.map_err(refuse)?,
         };
+        let run = register.run;
         let answer = call.propose(
             move |world, _| {
                 for device in &mut register.devices {
@@ -119,15 +120,17 @@ impl Nodes for NodesService {
                 }
                 Ok(register.into())
             },
-            |outcome, world| {
+            move |outcome, world| {
                 let Outcome::Registered { node, devices } = outcome else {
                     unreachable!("not the outcome of a registration: {outcome:?}")
                 };
-                world.soft.heard_node(node, world.now);
                 let served = devices.iter().filter(|device| device.refusal.is_none());
                 let served: BTreeSet<DeviceId> = served.map(|device| device.id).collect();
                 let (state, now) = (world.state, world.now);
-                world.soft.heal.heard_start(node, &served, state, now);
+                if !world.soft.heal.has_left(node, run) {
+                    world.soft.heard_node(node, now);
+                    world.soft.heal.heard_start(node, &served, state, now);
+                }
                 let device = |device: crate::state::DeviceOutcome| DeviceOutcome {
                     id: Some(device.id.into()),
                     code: device
@@ -156,7 +159,7 @@ impl Nodes for NodesService {
 
     async fn heartbeat(&self, request: Request<HeartbeatRequest>) -> Result<Response<HeartbeatResponse>, Status> {
         let (call, request) = self.calls.begin(Rpc::Heartbeat, request)?;
-        if request.devices.len() > DEVICES_PER_NODE_MAX {
+        if request.devices.len().max(request.lights.len()) > DEVICES_PER_NODE_MAX {
             return Err(refuse(invalid(format!(
                 "a node serves at most {DEVICES_PER_NODE_MAX} devices"
             ))));
@@ -170,6 +173,10 @@ impl Nodes for NodesService {
         let answer = call.look(move |world, access| {
             let node = NodeId(request.node_id);
             check_node(world, access, node, run)?;
+            if request.leaving || world.soft.heal.has_left(node, run) {
+                world.soft.heal.heard_goodbye(node, run, world.state, world.now);
+                return Ok(HeartbeatResponse::default());
+            }
             world.soft.heard_node(node, world.now);
             let mut send_inventory = Vec::new();
             let mut scrub = Vec::new();
@@ -186,6 +193,7 @@ impl Nodes for NodesService {
                 {
                     send_inventory.push(id.into());
                 }
+                world.soft.disks.heard(world.state, id, device.hardware.as_ref());
                 world.soft.heard_write_cache(&id, device.write_cache());
                 if world.soft.heard_scrub(&id, device.scrub) {
                     scrub.push(id.into());
@@ -206,6 +214,10 @@ impl Nodes for NodesService {
             Ok(HeartbeatResponse {
                 heartbeat_interval_ms: NODE_HEARTBEAT_MS,
                 send_inventory,
+                locate: world
+                    .soft
+                    .disks
+                    .lights_of(world.state, node, &request.lights, world.now),
                 scrub,
                 members: convert::addresses(world),
                 feature_level: world.state.feature_level(),

@@ -9,8 +9,9 @@ use cairn_proto::control::v1::{DeviceScrub, WriteCache};
 use cairn_proto::ids::{DeviceId, NodeId};
 use cairn_proto::time::Time;
 
+use super::disks::Disks;
 use super::key_use::KeyUse;
-use crate::heal::{HealSettings, View};
+use crate::heal::View;
 use crate::limits::{MEMBER_SILENCE_MS, RELEASE_INTERVAL_MS, REPORT_INTERVAL_MS, REPORTS_MAX};
 use crate::state::Refusal;
 use crate::state::command::DeviceReport;
@@ -63,8 +64,7 @@ pub(super) struct SeenMember {
 pub(super) struct Soft {
     /// What healing decides by.
     pub(super) heal: View,
-    /// What an operator has decided about it.
-    pub(super) heal_settings: HealSettings,
+    pub(super) disks: Disks,
     pub(super) keys: KeyUse,
     devices: BTreeMap<DeviceId, SoftDevice>,
     /// Devices that an operator wants to be verified, with the pass that they were at, until they begin.
@@ -78,6 +78,7 @@ impl Soft {
         self.heal.reset(now);
         self.keys = KeyUse::default();
         self.devices.clear();
+        self.disks = Disks::default();
         self.wanted_scrubs.clear();
     }
 
@@ -247,7 +248,7 @@ impl Soft {
             .filter(|(_, device)| device.state == DeviceState::Active);
         let silent = devices.filter(|(id, _)| {
             let failed = self.report(id).is_some_and(|report| report.failed);
-            failed || !self.is_served(id, now)
+            failed || !self.is_served(id, now) || state.is_in_maintenance(id)
         });
         silent.map(|(id, _)| *id).collect()
     }
@@ -257,7 +258,7 @@ impl Soft {
     pub(super) fn due_reports(&mut self, state: &State, now: Time) -> Vec<DeviceReport> {
         // The last words of a revoked node count no more.
         self.devices
-            .retain(|id, _| !state.devices().get(id).is_some_and(|device| state.is_shut_out(device)));
+            .retain(|id, _| state.devices().get(id).is_some_and(|device| !state.is_shut_out(device)));
         let mut due = Vec::new();
         for (id, soft) in &mut self.devices {
             let Some(device) = state.devices().get(id) else {

@@ -17,7 +17,6 @@ use tokio::task::JoinHandle;
 
 use super::*;
 use crate::client::ClientError;
-use crate::heal::HealSettings;
 use support::*;
 
 const KEY: ClusterKey = ClusterKey([7; 32]);
@@ -28,7 +27,6 @@ struct Server {
 }
 
 struct Cluster {
-    heal: HealSettings,
     dir: tempfile::TempDir,
     addresses: BTreeMap<u64, SocketAddr>,
     servers: BTreeMap<u64, Server>,
@@ -44,16 +42,11 @@ fn config(dir: &Path, id: u64, listen: SocketAddr) -> MetaConfig {
         credential: founding(listen).1,
         audit_log: None,
         metrics_listen: None,
-        heal: HealSettings::default(),
     }
 }
 
 impl Cluster {
     async fn start(count: u64) -> Cluster {
-        Cluster::start_with(count, HealSettings::default()).await
-    }
-
-    async fn start_with(count: u64, heal: HealSettings) -> Cluster {
         let dir = tempfile::tempdir().unwrap();
         let mut listeners = BTreeMap::new();
         for id in 1..=count {
@@ -64,7 +57,6 @@ impl Cluster {
             .map(|(id, listener)| (*id, listener.local_addr().unwrap()))
             .collect();
         let mut cluster = Cluster {
-            heal,
             dir,
             addresses,
             servers: BTreeMap::new(),
@@ -88,7 +80,6 @@ impl Cluster {
 
     fn run(&mut self, id: u64, listener: TcpListener) {
         let config = MetaConfig {
-            heal: self.heal,
             join: Some(self.client().endpoints()),
             ..config(self.dir.path(), id, listener.local_addr().unwrap())
         };

@@ -68,6 +68,7 @@ table! {
     ListEvents:        All      Own      Own        Own         Own    Task No   "list events";
     ListNodes:         All      All      No         No          No     No   No   "list nodes";
     ListDevices:       All      All      No         No          No     No   No   "list devices";
+    ExplainStop:       All      All      No         No          No     No   No   "ask what would stop";
     ListPrincipals:    All      All      No         No          No     No   No   "list credentials";
     GetGroups:         All      Own      Own        No          Own    Task No   "see where copies are";
     Attach:            All      No       Own        No          No     Task No   "attach volumes";
@@ -83,6 +84,12 @@ table! {
     RekeyVolume:       All      No       No         Own         No     No   No   "rekey volumes";
     DeleteVolume:      All      No       No         Own         No     No   No   "delete volumes";
     DrainNode:         All      No       No         No          No     No   No   "drain nodes";
+    DrainDevice:       All      No       No         No          No     No   No   "drain devices";
+    RemoveNode:        All      No       No         No          No     No   No   "remove nodes";
+    RemoveDevice:      All      No       No         No          No     No   No   "remove devices";
+    LocateDevice:      All      No       No         No          No     No   No   "light the slots of devices";
+    SetMaintenance:    All      No       No         No          No     No   No   "put nodes in maintenance";
+    ChangeSettings:    All      No       No         No          No     No   No   "change settings";
     ScrubDevices:      All      No       No         No          No     No   No   "scrub devices";
     AssignDevice:      All      No       No         No          No     No   No   "assign devices";
     CreatePrincipal:   All      No       No         No          No     No   No   "create credentials";
@@ -264,6 +271,11 @@ impl State {
             Command::SetVolumeKey(set) => as_holder(Rpc::SetVolumeKey, &set.volume, set.generation),
             Command::RegisterNode(_) => access.check(Rpc::RegisterNode),
             Command::DrainNode(_) => access.check(Rpc::DrainNode),
+            Command::DrainDevice(_) => access.check(Rpc::DrainDevice),
+            Command::RemoveNode(_) => access.check(Rpc::RemoveNode),
+            Command::RemoveDevice(_) => access.check(Rpc::RemoveDevice),
+            Command::SetMaintenance(_) => access.check(Rpc::SetMaintenance),
+            Command::ChangeSettings(_) => access.check(Rpc::ChangeSettings),
             Command::AssignDevice(_) => access.check(Rpc::AssignDevice),
             Command::AddMember(_) => access.check(Rpc::AddMember),
             Command::RemoveMember(_) => access.check(Rpc::RemoveMember),
@@ -280,6 +292,8 @@ impl State {
             | Command::UpdateMember(_)
             | Command::ReplaceMember(_)
             | Command::NoteDevices(_)
+            | Command::NoteHardware(_)
+            | Command::Expire(_)
             | Command::MoveMember(_)
             | Command::NoteKeyUsed(_) => Err(access.denied("do the work of the leader")),
         }

@@ -11,10 +11,12 @@ use crate::limits::COMMAND_BYTES_MAX;
 use crate::state::access::Caller;
 use crate::state::codec::{Code, record};
 pub use crate::state::guests::{ClaimVolume, SetVolume};
+pub use crate::state::life::{DrainDevice, Expire, NoteHardware, RemoveDevice, RemoveNode, SetMaintenance};
 use crate::state::model::{FailureDomain, Spread, VolumeKey};
 pub use crate::state::principals::{
     AssignDevice, CreatePrincipal, FinishRotation, NoteKeyUsed, RevokePrincipal, RotatePrincipal,
 };
+pub use crate::state::settings::ChangeSettings;
 
 /// The format of every command so far.
 pub const COMMAND_FORMAT: u8 = 1;
@@ -332,6 +334,8 @@ record! {
         pub id: DeviceId,
         /// It is not.
         pub silent: bool,
+        /// How long leaders have waited for it, in milliseconds.
+        pub absent_ms: u64,
         /// Why that is thought, for people.
         pub cause: String,
     }
@@ -456,6 +460,20 @@ commands! {
     MoveMember = 16,
     /// Empties a node, or ends that.
     DrainNode = 17,
+    /// Empties a device, or ends that.
+    DrainDevice = 100,
+    /// Removes a node that holds nothing.
+    RemoveNode = 101,
+    /// Removes a device that holds nothing.
+    RemoveDevice = 102,
+    /// Begins or ends the maintenance of a node.
+    SetMaintenance = 103,
+    /// Ends what has had its time.
+    Expire = 104,
+    /// Writes down which disks devices are.
+    NoteHardware = 105,
+    /// Changes settings of the cluster.
+    ChangeSettings = 106,
     /// Stores the key of an encrypted volume.
     SetVolumeKey = 18,
     /// Replaces the wrapping of that key.

@@ -32,6 +32,7 @@ impl State {
                 return Err(Refusal::new(Code::Denied, words));
             }
             Some((id, _)) => *id,
+            None if self.has_only_removed(command) => return Ok(self.turn_away(command)),
             None if self.nodes.len() >= NODES_MAX => {
                 return Err(Refusal::new(
                     Code::TooMany,
@@ -49,7 +50,11 @@ impl State {
                 NodeId(self.last_node)
             }
         };
+        if self.nodes.get(&id).is_some_and(|node| node.run != command.run) {
+            self.end_maintenance(time_ms, id, "it was stopped, and is back");
+        }
         let node = Node {
+            maintenance_until_ms: self.nodes.get(&id).and_then(|node| node.maintenance_until_ms),
             draining: self.nodes.get(&id).and_then(|node| node.draining.clone()),
             name: command.name.clone(),
             principal: by.to_string(),
@@ -136,6 +141,7 @@ impl State {
             forgot,
             trouble,
             silent: known.is_some_and(|known| known.silent),
+            life: known.map(|known| known.life.clone()).unwrap_or_default(),
             run,
         };
         let former_node = known.map(|known| known.node);
@@ -143,10 +149,10 @@ impl State {
         // Formatted anew: what was a member under the former incarnation will not come back.
         let mut superseded = Vec::new();
         for (former_id, former) in self.formats_of_mut(id.uuid).filter(|(former, _)| **former != id) {
-            if former.state != DeviceState::Replaced {
+            if former.is_in_use() {
                 superseded.push(*former_id);
+                former.retire(DeviceState::Replaced, time_ms);
             }
-            former.state = DeviceState::Replaced;
         }
         let words = record.trouble.clone();
         self.devices.insert(id, record);

@@ -1,42 +1,34 @@
-//! Draining: an operator empties a storage node while it serves on.
+//! Draining: an operator empties a storage node or a device while it serves on.
 
 use std::collections::BTreeMap;
 
 use cairn_proto::control::Code;
 use cairn_proto::ids::*;
 
-use crate::state::command::DrainNode;
+use crate::state::command::{DrainDevice, DrainNode};
 use crate::state::events::{Event, EventKind};
 use crate::state::model::{Drain, Group, State};
 use crate::state::placement::Spares;
 use crate::state::{Outcome, Refusal};
 
 impl State {
-    /// Whether the device's node is being emptied.
+    /// Whether the device, or its node, is being emptied.
     pub fn is_draining(&self, device: &DeviceId) -> bool {
-        let node = self.devices.get(device).and_then(|device| self.nodes.get(&device.node));
-        node.is_some_and(|node| node.draining.is_some())
+        self.devices.get(device).is_some_and(|device| {
+            device.life.draining.is_some() || self.nodes.get(&device.node).is_some_and(|node| node.draining.is_some())
+        })
     }
 
     /// The copies that a node has or is getting: each group, and the device that it is on. Copies that only a rescue
     /// set names are among them.
     pub fn copies_on(&self, node: NodeId) -> impl Iterator<Item = (&GroupId, &Group, DeviceId)> {
         let devices = self.devices.iter().filter(move |(_, device)| device.node == node);
-        devices.flat_map(move |(device, _)| {
-            self.groups_on(device)
-                .iter()
-                .map(move |id| (id, &self.groups[id], *device))
-        })
+        devices.flat_map(|(device, _)| self.copies_on_device(*device))
     }
 
     pub(super) fn drain_node(&mut self, time_ms: u64, command: &DrainNode) -> Result<Outcome, Refusal> {
         let id = command.node;
-        let Some(node) = self.nodes.get(&id) else {
-            return Err(Refusal::new(
-                Code::NodeNotFound,
-                format!("there is no storage node with the id {id}: `cairn node list` shows those that exist"),
-            ));
-        };
+        let node = self.node(id)?;
         if command.drain == node.draining.is_some() {
             return Ok(Outcome::Done);
         }
@@ -50,7 +42,8 @@ impl State {
         };
         self.nodes.get_mut(&id).expect("it was just there").draining = draining;
         if command.drain
-            && let Err(refusal) = self.check_room_elsewhere(id, &name, &command.silent)
+            && let Err(refusal) =
+                self.check_room_elsewhere(self.copies_on(id), &format!("node `{name}`"), &command.silent)
         {
             self.nodes.get_mut(&id).expect("it was just there").draining = None;
             return Err(refusal);
@@ -71,15 +64,57 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Checks whether other nodes have room for all copies of a node. The node is marked as draining already, so
-    /// nothing is placed there.
-    fn check_room_elsewhere(&self, id: NodeId, name: &str, silent: &[DeviceId]) -> Result<(), Refusal> {
+    /// The copies that a device has or is getting, as in [`Self::copies_on`].
+    pub fn copies_on_device(&self, id: DeviceId) -> impl Iterator<Item = (&GroupId, &Group, DeviceId)> {
+        self.groups_on(&id)
+            .iter()
+            .map(move |group| (group, &self.groups[group], id))
+    }
+
+    pub(super) fn drain_device(&mut self, time_ms: u64, command: &DrainDevice) -> Result<Outcome, Refusal> {
+        let id = command.device;
+        let device = self.device(&id)?;
+        // The copies of a replaced device are made elsewhere anyway.
+        if command.drain == device.life.draining.is_some() || !device.is_in_use() {
+            return Ok(Outcome::Done);
+        }
+        let words = self.device_words(&id);
+        if command.drain {
+            self.check_room_elsewhere(
+                self.copies_on_device(id),
+                &words,
+                &[&command.silent[..], &[id]].concat(),
+            )?;
+        }
+        let draining = command.drain.then(|| Drain {
+            since_ms: time_ms,
+            copies: self.copies_on_device(id).count() as u64,
+        });
+        self.devices.get_mut(&id).expect("it was just there").life.draining = draining;
+        let (kind, what) = match command.drain {
+            true => (
+                EventKind::DeviceDraining,
+                "is to hold nothing: its copies are made elsewhere",
+            ),
+            false => (EventKind::DeviceUndrained, "may hold copies again"),
+        };
+        self.note_device(Event::new(time_ms, kind, format!("{words} {what}")), id);
+        Ok(Outcome::Done)
+    }
+
+    /// Checks whether other devices have room for these copies. Their own devices must be draining or in `silent`.
+    fn check_room_elsewhere<'a>(
+        &self,
+        copies: impl Iterator<Item = (&'a GroupId, &'a Group, DeviceId)>,
+        what: &str,
+        silent: &[DeviceId],
+    ) -> Result<(), Refusal> {
         let mut spares = Spares::new(self, |device| silent.contains(device));
         let counted = |(_, group, device): &(&GroupId, &Group, DeviceId)| group.has(device);
         let (mut all, mut stuck, mut first) = (0, 0, None);
         // The size of a single copy is not known. All copies on a device together have the bytes that are used there.
         let mut rests: BTreeMap<DeviceId, u64> = BTreeMap::new();
-        for (group_id, group, device) in self.copies_on(id).filter(counted) {
+        for (group_id, group, device) in copies.filter(counted) {
             all += 1;
             let volume = &self.volumes[&group_id.volume];
             // A copy that is still being filled has not reached its size, so the used bytes are no bound for it.
@@ -98,7 +133,7 @@ impl State {
         Err(Refusal::new(
             Code::NotEnoughDevices,
             format!(
-                "node `{name}` can't be emptied: {stuck} of its {all} copies (the first is of group {index} of volume \
+                "{what} can't be emptied: {stuck} of its {all} copies (the first is of group {index} of volume \
                  `{}`) have no other device that answers, has room, and stands on a distinct {spread} from the other \
                  copies; add a node, or start those that are down, and try again",
                 volume.name

@@ -73,6 +73,20 @@ numbered! {
         NodeDraining = 27,
         /// A node is not emptied any more.
         NodeUndrained = 28,
+        /// A device is to hold nothing.
+        DeviceDraining = 100,
+        /// A device may hold copies again.
+        DeviceUndrained = 101,
+        /// A device was removed.
+        DeviceRemoved = 102,
+        /// A storage node was removed.
+        NodeRemoved = 103,
+        /// A node may be away for a while.
+        MaintenanceBegan = 104,
+        /// The maintenance of a node is over.
+        MaintenanceEnded = 105,
+        /// A setting of the cluster was changed.
+        SettingChanged = 106,
         /// An encrypted volume has got its key.
         VolumeKeySet = 29,
         /// The key of a volume was wrapped anew.
@@ -127,6 +141,13 @@ impl EventKind {
             EventKind::DeviceForgot => "device-forgot",
             EventKind::DeviceReformatted => "device-reformatted",
             EventKind::DeviceMoved => "device-moved",
+            EventKind::DeviceDraining => "device-draining",
+            EventKind::DeviceUndrained => "device-undrained",
+            EventKind::DeviceRemoved => "device-removed",
+            EventKind::NodeRemoved => "node-removed",
+            EventKind::MaintenanceBegan => "maintenance-began",
+            EventKind::MaintenanceEnded => "maintenance-ended",
+            EventKind::SettingChanged => "setting-changed",
             EventKind::NodeAdded => "node-added",
             EventKind::MemberAdded => "member-added",
             EventKind::MemberRemoved => "member-removed",
@@ -225,6 +246,12 @@ impl State {
     pub(super) fn note_device(&mut self, mut event: Event, device: DeviceId) {
         event.device = Some(device);
         event.node = self.devices.get(&device).map(|device| device.node);
+        self.note(event);
+    }
+
+    /// Writes down an event about a node.
+    pub(super) fn note_node(&mut self, mut event: Event, node: NodeId) {
+        event.node = Some(node);
         self.note(event);
     }
 

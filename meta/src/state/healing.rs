@@ -218,6 +218,7 @@ impl State {
             let Some(device) = self.devices.get_mut(&note.id) else {
                 continue;
             };
+            device.life.absent_ms = note.absent_ms;
             if device.silent == note.silent {
                 continue;
             }

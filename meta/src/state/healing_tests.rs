@@ -240,6 +240,7 @@ fn a_device_that_was_formatted_anew_can_take_its_own_place() {
 fn silence_and_return_are_written_down_once() {
     let mut fixture = fixture(3);
     let note = |number, silent| DeviceNote {
+        absent_ms: 0,
         id: device(number),
         silent,
         cause: "its node is not heard of".into(),

@@ -17,13 +17,18 @@ mod healing;
 #[cfg(test)]
 mod healing_tests;
 mod index;
+pub mod life;
+#[cfg(test)]
+mod life_tests;
 mod members;
 pub mod model;
 pub(crate) mod placement;
 pub mod principals;
 #[cfg(test)]
 mod properties;
+pub mod settings;
 pub mod snapshot;
+pub mod stop;
 #[cfg(test)]
 pub(crate) mod tests;
 mod volume_keys;
@@ -147,6 +152,13 @@ impl State {
             Command::NoteDevices(command) => self.note_devices(time_ms, command),
             Command::MoveMember(command) => self.move_member(time_ms, command),
             Command::DrainNode(command) => self.drain_node(time_ms, command),
+            Command::DrainDevice(command) => self.drain_device(time_ms, command),
+            Command::RemoveNode(command) => self.remove_node(time_ms, command),
+            Command::RemoveDevice(command) => self.remove_device(time_ms, command),
+            Command::SetMaintenance(command) => self.set_maintenance(time_ms, command),
+            Command::Expire(command) => self.expire(time_ms, command),
+            Command::NoteHardware(command) => self.note_hardware(command),
+            Command::ChangeSettings(command) => self.change_settings(time_ms, command),
             Command::CreatePrincipal(command) => self.create_principal(time_ms, command),
             Command::RotatePrincipal(command) => self.rotate_principal(time_ms, command),
             Command::NoteKeyUsed(command) => self.note_key_used(command),

@@ -12,7 +12,9 @@ use crate::state::codec::{Code, numbered, record};
 use crate::state::events::Event;
 use crate::state::guests::Guests;
 use crate::state::index::Groups;
+use crate::state::life::DeviceLife;
 use crate::state::principals::Principal;
+use crate::state::settings::Settings;
 
 record! {
     /// Where a device stands, from the outside in; the device itself is the innermost level. Empty is not told apart.
@@ -178,13 +180,15 @@ record! {
         pub trouble: String,
         /// No node serves it, as the last event about it says.
         pub silent: bool,
+        /// What outlasts its registrations.
+        pub life: DeviceLife,
         /// The run of its node's process that has opened it.
         pub run: [u8; 16],
     }
 }
 
 record! {
-    /// A node that an operator empties.
+    /// A node or a device that an operator empties.
     pub struct Drain {
         /// Unix time of the proposer, in milliseconds.
         pub since_ms: u64,
@@ -210,6 +214,8 @@ record! {
         pub feature_level: u32,
         /// An operator empties it: it gets no new copies, and those that it has move to other nodes.
         pub draining: Option<Drain>,
+        /// While it is in maintenance: the Unix time in milliseconds at which the leader ends that.
+        pub maintenance_until_ms: Option<u64>,
     }
 }
 
@@ -256,6 +262,7 @@ pub struct State {
     pub(crate) groups: Groups,
     pub(crate) devices: BTreeMap<DeviceId, Device>,
     pub(crate) nodes: BTreeMap<NodeId, Node>,
+    pub(crate) settings: Settings,
     pub(crate) members: BTreeMap<u64, Member>,
     /// The id of the newest event.
     pub(crate) last_event: u64,

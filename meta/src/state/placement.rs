@@ -50,8 +50,9 @@ struct Candidate<'a> {
 
 impl<'a> Candidate<'a> {
     fn new(state: &'a State, id: &DeviceId, device: &Device, is_silent: bool) -> Option<Candidate<'a>> {
-        let in_use = matches!(device.state, DeviceState::Active | DeviceState::Failed);
-        if !in_use || device.forgot || state.is_draining(id) {
+        // A node in maintenance may stop at any moment.
+        let is_silent = is_silent || state.is_in_maintenance(id);
+        if !device.is_in_use() || device.forgot || state.is_draining(id) {
             return None;
         }
         let duties = state.duties(id);

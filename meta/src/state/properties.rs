@@ -54,6 +54,30 @@ fn any_registration() -> impl Strategy<Value = DeviceRegistration> {
         })
 }
 
+fn any_life_command() -> impl Strategy<Value = Command> {
+    let any_node = || (0..6u64).prop_map(NodeId);
+    prop_oneof![
+        any_node().prop_map(|node| RemoveNode { node }.into()),
+        any_device().prop_map(|device| RemoveDevice { device }.into()),
+        (any_device(), any::<bool>(), any_devices()).prop_map(|(device, drain, silent)| DrainDevice {
+            device,
+            drain,
+            silent
+        }
+        .into()),
+        (any_node(), 0..3u64, any::<bool>(), any_devices()).prop_map(|(node, duration_ms, force, silent)| {
+            SetMaintenance {
+                node,
+                duration_ms,
+                force,
+                silent,
+            }
+            .into()
+        }),
+        any::<u64>().prop_map(|now_ms| Expire { now_ms }.into()),
+    ]
+}
+
 fn any_command() -> impl Strategy<Value = Command> {
     let sizes = prop_oneof![Just(4096u64), Just(GIB), Just(600 * GIB), any::<u64>()];
     let change =
@@ -177,9 +201,15 @@ fn any_command() -> impl Strategy<Value = Command> {
         }),
         (any_device(), any::<bool>()).prop_map(|(id, silent)| {
             let cause = String::new();
-            let devices = vec![DeviceNote { id, silent, cause }];
+            let devices = vec![DeviceNote {
+                id,
+                silent,
+                absent_ms: 7,
+                cause,
+            }];
             NoteDevices { devices }.into()
         }),
+        any_life_command(),
         (0..3u32).prop_map(|level| RaiseFeatureLevel { level }.into()),
         (0..9u64, any::<u64>()).prop_map(|(id, directory)| AddMember {
             id,

@@ -69,6 +69,7 @@ impl State {
         self.groups.encode(&mut out);
         self.devices.encode(&mut out);
         self.nodes.encode(&mut out);
+        self.settings.encode(&mut out);
         self.members.encode(&mut out);
         self.last_event.encode(&mut out);
         self.events.encode(&mut out);
@@ -110,6 +111,7 @@ impl State {
             groups: Groups::unindexed(Code::decode(&mut reader)?),
             devices: Code::decode(&mut reader)?,
             nodes: Code::decode(&mut reader)?,
+            settings: Code::decode(&mut reader)?,
             members: Code::decode(&mut reader)?,
             last_event: Code::decode(&mut reader)?,
             events: Code::decode(&mut reader)?,

@@ -67,12 +67,50 @@ pub struct Device {
     /// As its node said to this leader; absent while it has said nothing.
     #[prost(message, optional, tag = "14")]
     pub scrub: ::core::option::Option<DeviceScrub>,
+    /// A new leader has not heard it yet. `seems_alive` is false meanwhile.
+    #[prost(bool, tag = "100")]
+    pub not_known_yet: bool,
+    /// An operator wants it, or its node, to hold nothing.
+    #[prost(bool, tag = "101")]
+    pub draining: bool,
+    /// As its node said last; only in lists of nodes and devices.
+    #[prost(message, optional, tag = "102")]
+    pub hardware: ::core::option::Option<Hardware>,
     /// Fingerprints of the one or two keys that its node may show; none if they are revoked.
     #[prost(bytes = "vec", repeated, tag = "20")]
     pub keys: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
     /// Its signed device card; only beside groups, and only if it has keys.
     #[prost(bytes = "vec", tag = "21")]
     pub card: ::prost::alloc::vec::Vec<u8>,
+}
+/// The disk behind a device. Each text has at most 256 bytes, and is empty if unknown.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Hardware {
+    /// As in the configuration of its node.
+    #[prost(string, tag = "1")]
+    pub path: ::prost::alloc::string::String,
+    /// Its name in `/dev/disk/by-id`.
+    #[prost(string, tag = "2")]
+    pub by_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub model: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub serial: ::prost::alloc::string::String,
+    /// `nvme`, `ssd`, `hdd` or `file`.
+    #[prost(string, tag = "5")]
+    pub medium: ::prost::alloc::string::String,
+    /// Of the block device or file.
+    #[prost(uint64, tag = "6")]
+    pub size_bytes: u64,
+}
+/// A node has tried to light the slot of a device.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SlotLight {
+    #[prost(message, optional, tag = "1")]
+    pub device: ::core::option::Option<DeviceId>,
+    /// Why the light is not on; empty if it is on.
+    #[prost(string, tag = "2")]
+    pub trouble: ::prost::alloc::string::String,
 }
 /// How the verification of a device is. Times are seconds since 1970 by the node's clock, zero where not known. Counts of
 /// blocks are of 4096 bytes.
@@ -136,6 +174,12 @@ pub struct Node {
     /// An operator wants it to hold nothing.
     #[prost(bool, tag = "8")]
     pub draining: bool,
+    /// A new leader has not heard it yet. `seems_alive` is false meanwhile.
+    #[prost(bool, tag = "100")]
+    pub not_known_yet: bool,
+    /// When its maintenance ends at the latest.
+    #[prost(uint64, optional, tag = "101")]
+    pub maintenance_until_unix_ms: ::core::option::Option<u64>,
     /// The principal that runs it.
     #[prost(string, tag = "20")]
     pub principal: ::prost::alloc::string::String,
@@ -536,6 +580,115 @@ pub struct Notice {
     /// Addresses of the metadata servers.
     #[prost(string, repeated, tag = "4")]
     pub members: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RemoveNodeRequest {
+    #[prost(fixed64, tag = "1")]
+    pub node_id: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RemoveDeviceRequest {
+    #[prost(message, optional, tag = "1")]
+    pub device: ::core::option::Option<DeviceId>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RemoveResponse {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DrainDeviceRequest {
+    #[prost(message, optional, tag = "1")]
+    pub device: ::core::option::Option<DeviceId>,
+    /// False ends the drain.
+    #[prost(bool, tag = "2")]
+    pub drain: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LocateDeviceRequest {
+    #[prost(message, optional, tag = "1")]
+    pub device: ::core::option::Option<DeviceId>,
+    /// False switches the light off.
+    #[prost(bool, tag = "2")]
+    pub on: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LocateDeviceResponse {
+    /// Absent until the node has tried to switch the light on: ask again.
+    #[prost(message, optional, tag = "1")]
+    pub light: ::core::option::Option<SlotLight>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetMaintenanceRequest {
+    #[prost(fixed64, tag = "1")]
+    pub node_id: u64,
+    /// At most 7 days. 0 ends the maintenance.
+    #[prost(uint64, tag = "2")]
+    pub duration_ms: u64,
+    /// Even if a volume would stop without the node.
+    #[prost(bool, tag = "3")]
+    pub force: bool,
+}
+/// A node that may be away without a rebuild or an alert.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Maintenance {
+    #[prost(fixed64, tag = "1")]
+    pub node_id: u64,
+    /// Its name.
+    #[prost(string, tag = "2")]
+    pub node: ::prost::alloc::string::String,
+    /// Absent if the maintenance has ended.
+    #[prost(uint64, optional, tag = "3")]
+    pub until_unix_ms: ::core::option::Option<u64>,
+}
+/// Settings of the cluster. In a request, an absent setting stays as it is.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Settings {
+    /// How long a device may be silent before its copies are rebuilt elsewhere: 1 s to 30 days.
+    #[prost(uint64, optional, tag = "1")]
+    pub rebuild_after_ms: ::core::option::Option<u64>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ExplainStopRequest {
+    /// The nodes that would stop.
+    #[prost(fixed64, repeated, tag = "1")]
+    pub node_ids: ::prost::alloc::vec::Vec<u64>,
+    /// A single device that would stop, beside these.
+    #[prost(message, optional, tag = "2")]
+    pub device: ::core::option::Option<DeviceId>,
+    /// Whether the answer shall name further nodes that may stop too.
+    #[prost(bool, tag = "3")]
+    pub more: bool,
+}
+/// Some volumes.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VolumeNames {
+    #[prost(uint64, tag = "1")]
+    pub count: u64,
+    /// At most 100, and only those that the caller may look at.
+    #[prost(string, repeated, tag = "2")]
+    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ExplainStopResponse {
+    /// Volumes with a group that would lack its quorum.
+    #[prost(message, optional, tag = "1")]
+    pub stopped: ::core::option::Option<VolumeNames>,
+    /// Other volumes with a group that would have a single copy.
+    #[prost(message, optional, tag = "2")]
+    pub one_copy_left: ::core::option::Option<VolumeNames>,
+    /// Metadata servers on the hosts of the nodes.
+    #[prost(fixed64, repeated, tag = "3")]
+    pub member_ids: ::prost::alloc::vec::Vec<u64>,
+    /// Without these the metadata servers would have no majority.
+    #[prost(bool, tag = "4")]
+    pub metadata_stops: bool,
+    /// Further nodes that may all stop together with the named ones.
+    #[prost(string, repeated, tag = "5")]
+    pub more: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Nodes in maintenance. They count as stopped.
+    #[prost(string, repeated, tag = "6")]
+    pub in_maintenance: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// A new leader has not heard everybody yet. Unheard devices count as stopped.
+    #[prost(bool, tag = "7")]
+    pub not_known_yet: bool,
 }
 /// A volume, by id or by name.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -953,6 +1106,9 @@ pub struct Drain {
     /// Those of them for which there is no place just now.
     #[prost(uint64, tag = "7")]
     pub copies_without_place: u64,
+    /// Present if only this device of the node is emptied.
+    #[prost(message, optional, tag = "100")]
+    pub device: ::core::option::Option<DeviceId>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ScrubDevicesRequest {
@@ -1136,10 +1292,10 @@ pub struct GroupHealth {
     /// Copies that it should have.
     #[prost(uint32, tag = "2")]
     pub copies_wanted: u32,
-    /// Members in sync.
+    /// Members in sync that lack no blocks.
     #[prost(uint32, tag = "3")]
     pub copies_in_sync: u32,
-    /// Members in sync that can be reached, as far as the leader knows.
+    /// Those of them that can be reached, as far as the leader knows.
     #[prost(uint32, tag = "4")]
     pub copies_reachable: u32,
     /// Members that are being filled.
@@ -1189,6 +1345,12 @@ pub struct VolumeHealth {
     /// How many of them were repaired.
     #[prost(uint64, tag = "11")]
     pub repaired_blocks: u64,
+    /// A new leader has not heard all its devices, or its holder, yet. Only from `GetGroups`.
+    #[prost(bool, tag = "100")]
+    pub not_known_yet: bool,
+    /// A device with a copy is at least 90 % full. Only from `GetGroups`.
+    #[prost(bool, tag = "101")]
+    pub device_full: bool,
 }
 /// A copy of a group that is not as it should be, and what is done about it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1276,6 +1438,15 @@ pub struct StatusResponse {
     pub devices: u64,
     #[prost(uint64, tag = "13")]
     pub devices_alive: u64,
+    /// Devices that are neither alive nor silent: a new leader has not heard them yet, or no leader answers.
+    #[prost(uint64, tag = "100")]
+    pub devices_not_known: u64,
+    /// There may be more problems than this answer names, for one of these two reasons.
+    #[prost(bool, tag = "101")]
+    pub not_known_yet: bool,
+    /// Nodes in maintenance.
+    #[prost(message, repeated, tag = "102")]
+    pub maintenance: ::prost::alloc::vec::Vec<Maintenance>,
     #[prost(uint64, tag = "14")]
     pub capacity_bytes: u64,
     #[prost(uint64, tag = "15")]
@@ -1993,6 +2164,169 @@ pub mod control_client {
                 .insert(GrpcMethod::new("cairn.control.v1.Control", "DrainNode"));
             self.inner.unary(req, path, codec).await
         }
+        /// The same for one device.
+        pub async fn drain_device(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DrainDeviceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DrainNodeResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cairn.control.v1.Control/DrainDevice",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cairn.control.v1.Control", "DrainDevice"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Removes a node and its devices. Refused while a group names one of them.
+        pub async fn remove_node(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RemoveNodeRequest>,
+        ) -> std::result::Result<tonic::Response<super::RemoveResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cairn.control.v1.Control/RemoveNode",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cairn.control.v1.Control", "RemoveNode"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Removes a device. Refused while a group names it. Sent twice it is no error.
+        pub async fn remove_device(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RemoveDeviceRequest>,
+        ) -> std::result::Result<tonic::Response<super::RemoveResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cairn.control.v1.Control/RemoveDevice",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cairn.control.v1.Control", "RemoveDevice"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Has a node light the slot of a device, for 15 minutes or until the leader changes.
+        pub async fn locate_device(
+            &mut self,
+            request: impl tonic::IntoRequest<super::LocateDeviceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::LocateDeviceResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cairn.control.v1.Control/LocateDevice",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cairn.control.v1.Control", "LocateDevice"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Lets a node be away without a rebuild or an alert, or ends that.
+        pub async fn set_maintenance(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetMaintenanceRequest>,
+        ) -> std::result::Result<tonic::Response<super::Maintenance>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cairn.control.v1.Control/SetMaintenance",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cairn.control.v1.Control", "SetMaintenance"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// What would happen if some nodes stopped now.
+        pub async fn explain_stop(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ExplainStopRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ExplainStopResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cairn.control.v1.Control/ExplainStop",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cairn.control.v1.Control", "ExplainStop"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Changes settings of the cluster, and answers with all of them.
+        pub async fn change_settings(
+            &mut self,
+            request: impl tonic::IntoRequest<super::Settings>,
+        ) -> std::result::Result<tonic::Response<super::Settings>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cairn.control.v1.Control/ChangeSettings",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cairn.control.v1.Control", "ChangeSettings"));
+            self.inner.unary(req, path, codec).await
+        }
         /// What a holder (a client, or a repair worker) says of the volumes that it holds. Kept by the leader alone, and only for a
         /// while: every 10 s for each volume, every 2 s while one of its groups is not whole.
         pub async fn report_attachments(
@@ -2409,6 +2743,50 @@ pub mod control_server {
             tonic::Response<super::DrainNodeResponse>,
             tonic::Status,
         >;
+        /// The same for one device.
+        async fn drain_device(
+            &self,
+            request: tonic::Request<super::DrainDeviceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DrainNodeResponse>,
+            tonic::Status,
+        >;
+        /// Removes a node and its devices. Refused while a group names one of them.
+        async fn remove_node(
+            &self,
+            request: tonic::Request<super::RemoveNodeRequest>,
+        ) -> std::result::Result<tonic::Response<super::RemoveResponse>, tonic::Status>;
+        /// Removes a device. Refused while a group names it. Sent twice it is no error.
+        async fn remove_device(
+            &self,
+            request: tonic::Request<super::RemoveDeviceRequest>,
+        ) -> std::result::Result<tonic::Response<super::RemoveResponse>, tonic::Status>;
+        /// Has a node light the slot of a device, for 15 minutes or until the leader changes.
+        async fn locate_device(
+            &self,
+            request: tonic::Request<super::LocateDeviceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::LocateDeviceResponse>,
+            tonic::Status,
+        >;
+        /// Lets a node be away without a rebuild or an alert, or ends that.
+        async fn set_maintenance(
+            &self,
+            request: tonic::Request<super::SetMaintenanceRequest>,
+        ) -> std::result::Result<tonic::Response<super::Maintenance>, tonic::Status>;
+        /// What would happen if some nodes stopped now.
+        async fn explain_stop(
+            &self,
+            request: tonic::Request<super::ExplainStopRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ExplainStopResponse>,
+            tonic::Status,
+        >;
+        /// Changes settings of the cluster, and answers with all of them.
+        async fn change_settings(
+            &self,
+            request: tonic::Request<super::Settings>,
+        ) -> std::result::Result<tonic::Response<super::Settings>, tonic::Status>;
         /// What a holder (a client, or a repair worker) says of the volumes that it holds. Kept by the leader alone, and only for a
         /// while: every 10 s for each volume, every 2 s while one of its groups is not whole.
         async fn report_attachments(
@@ -3324,6 +3702,319 @@ pub mod control_server {
                     };
                     Box::pin(fut)
                 }
+                "/cairn.control.v1.Control/DrainDevice" => {
+                    #[allow(non_camel_case_types)]
+                    struct DrainDeviceSvc<T: Control>(pub Arc<T>);
+                    impl<
+                        T: Control,
+                    > tonic::server::UnaryService<super::DrainDeviceRequest>
+                    for DrainDeviceSvc<T> {
+                        type Response = super::DrainNodeResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::DrainDeviceRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::drain_device(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = DrainDeviceSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cairn.control.v1.Control/RemoveNode" => {
+                    #[allow(non_camel_case_types)]
+                    struct RemoveNodeSvc<T: Control>(pub Arc<T>);
+                    impl<
+                        T: Control,
+                    > tonic::server::UnaryService<super::RemoveNodeRequest>
+                    for RemoveNodeSvc<T> {
+                        type Response = super::RemoveResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RemoveNodeRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::remove_node(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RemoveNodeSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cairn.control.v1.Control/RemoveDevice" => {
+                    #[allow(non_camel_case_types)]
+                    struct RemoveDeviceSvc<T: Control>(pub Arc<T>);
+                    impl<
+                        T: Control,
+                    > tonic::server::UnaryService<super::RemoveDeviceRequest>
+                    for RemoveDeviceSvc<T> {
+                        type Response = super::RemoveResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RemoveDeviceRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::remove_device(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RemoveDeviceSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cairn.control.v1.Control/LocateDevice" => {
+                    #[allow(non_camel_case_types)]
+                    struct LocateDeviceSvc<T: Control>(pub Arc<T>);
+                    impl<
+                        T: Control,
+                    > tonic::server::UnaryService<super::LocateDeviceRequest>
+                    for LocateDeviceSvc<T> {
+                        type Response = super::LocateDeviceResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::LocateDeviceRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::locate_device(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = LocateDeviceSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cairn.control.v1.Control/SetMaintenance" => {
+                    #[allow(non_camel_case_types)]
+                    struct SetMaintenanceSvc<T: Control>(pub Arc<T>);
+                    impl<
+                        T: Control,
+                    > tonic::server::UnaryService<super::SetMaintenanceRequest>
+                    for SetMaintenanceSvc<T> {
+                        type Response = super::Maintenance;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SetMaintenanceRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::set_maintenance(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SetMaintenanceSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cairn.control.v1.Control/ExplainStop" => {
+                    #[allow(non_camel_case_types)]
+                    struct ExplainStopSvc<T: Control>(pub Arc<T>);
+                    impl<
+                        T: Control,
+                    > tonic::server::UnaryService<super::ExplainStopRequest>
+                    for ExplainStopSvc<T> {
+                        type Response = super::ExplainStopResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ExplainStopRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::explain_stop(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ExplainStopSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cairn.control.v1.Control/ChangeSettings" => {
+                    #[allow(non_camel_case_types)]
+                    struct ChangeSettingsSvc<T: Control>(pub Arc<T>);
+                    impl<T: Control> tonic::server::UnaryService<super::Settings>
+                    for ChangeSettingsSvc<T> {
+                        type Response = super::Settings;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::Settings>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::change_settings(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ChangeSettingsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 "/cairn.control.v1.Control/ReportAttachments" => {
                     #[allow(non_camel_case_types)]
                     struct ReportAttachmentsSvc<T: Control>(pub Arc<T>);
@@ -3937,6 +4628,12 @@ pub struct HeartbeatRequest {
     pub run_id: ::prost::alloc::vec::Vec<u8>,
     #[prost(message, repeated, tag = "3")]
     pub devices: ::prost::alloc::vec::Vec<DeviceHeartbeat>,
+    /// The process stops. The node is silent at once, and later heartbeats of this run are ignored.
+    #[prost(bool, tag = "100")]
+    pub leaving: bool,
+    /// The answers to `locate`.
+    #[prost(message, repeated, tag = "101")]
+    pub lights: ::prost::alloc::vec::Vec<SlotLight>,
     /// Attachments whose holders have shown a valid capability on a connection that is alive now; at most 4096. A
     /// node that knows of more goes on with its next heartbeat where this one ends.
     #[prost(message, repeated, tag = "4")]
@@ -3984,6 +4681,9 @@ pub struct DeviceHeartbeat {
     /// What is known of its write cache.
     #[prost(enumeration = "WriteCache", tag = "8")]
     pub write_cache: i32,
+    /// Absent until the node has found it out.
+    #[prost(message, optional, tag = "100")]
+    pub hardware: ::core::option::Option<Hardware>,
     /// How its verification is.
     #[prost(message, optional, tag = "9")]
     pub scrub: ::core::option::Option<DeviceScrub>,
@@ -3995,6 +4695,9 @@ pub struct HeartbeatResponse {
     /// Devices whose inventory meta wants to have.
     #[prost(message, repeated, tag = "2")]
     pub send_inventory: ::prost::alloc::vec::Vec<DeviceId>,
+    /// All devices whose slots shall be lit now.
+    #[prost(message, repeated, tag = "100")]
+    pub locate: ::prost::alloc::vec::Vec<DeviceId>,
     /// Metadata servers now, so that a node finds them when they move.
     #[prost(string, repeated, tag = "3")]
     pub members: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,

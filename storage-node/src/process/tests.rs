@@ -123,7 +123,6 @@ impl Meta {
             credential,
             audit_log: None,
             metrics_listen: None,
-            heal: Default::default(),
         };
         let running = Running::spawn(|stopped| cairn_meta::run_on(listener, config, until(stopped)));
         Meta {

@@ -4,6 +4,7 @@ use std::error::Error;
 use std::path::PathBuf;
 
 use cairn_meta::Founding;
+use cairn_meta::state::command::ChangeSettings;
 use cairn_trust::Role;
 
 use super::{Cluster, ClusterError, Part, READY_BOUND};
@@ -60,6 +61,8 @@ impl Cluster {
 
     fn found(&self) -> Result<(), Box<dyn Error>> {
         let mut founding = Founding::new(1, &self.reached_at(Part::Meta(1)))?;
+        let rebuild_after_ms = Some(self.rebuild_after().as_millis().try_into()?);
+        founding.change_settings(ChangeSettings { rebuild_after_ms })?;
         for part in self
             .nodes()
             .chain((1..=FIRST_EXPORTS).map(Part::Export))

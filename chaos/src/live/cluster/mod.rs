@@ -460,8 +460,6 @@ impl Cluster {
             Part::Meta(id) => {
                 command.args(["meta", "--id", &id.to_string(), "--listen", &address]);
                 command.arg("--dir").arg(self.meta_dir(id));
-                let rebuild_after = format!("{}s", self.options.rebuild_after.as_secs());
-                command.args(["--rebuild-after", &rebuild_after]);
                 command.args(["--join", "--meta", &self.meta_addresses()]);
             }
             Part::Node(k) => {

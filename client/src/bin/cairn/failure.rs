@@ -145,6 +145,8 @@ fn kind_of(code: Code) -> Kind {
         Code::VolumeAttached
         | Code::LostDisk
         | Code::NotEnoughDevices
+        | Code::HoldsCopies
+        | Code::WouldStop
         | Code::TooMany
         | Code::StaleGeneration
         | Code::StaleEpoch

@@ -7,6 +7,12 @@ use cairn_proto::units::ByteSize;
 
 /// How long a command waits for the metadata servers in all.
 pub(crate) const META_DEADLINE: Duration = Duration::from_secs(5);
+/// How long a command waits while the cluster's health is not known yet: an election, and the new leader's 5 s.
+pub(crate) const KNOWN_BOUND: Duration = Duration::from_secs(12);
+/// How long `cairn device locate` waits for the node's answer. That takes two heartbeats.
+pub(crate) const LOCATE_BOUND: Duration = Duration::from_secs(10);
+/// How often these commands ask again.
+pub(crate) const ASK_INTERVAL: Duration = Duration::from_millis(250);
 /// Entries that are asked for in one page of a list.
 pub(crate) const LIST_PAGE: u32 = 1000;
 /// The lowest rate of background work, in bytes a second, beside none.

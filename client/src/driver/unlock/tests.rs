@@ -35,7 +35,6 @@ impl Cluster {
             credential,
             audit_log: None,
             metrics_listen: None,
-            heal: Default::default(),
         };
         tokio::spawn(cairn_meta::run_on(listener, config, std::future::pending()));
         let node = v1::RegisterNodeRequest {

@@ -25,6 +25,5 @@ fn lone_meta(dir: &Path, listen: SocketAddr) -> MetaConfig {
         credential,
         audit_log: None,
         metrics_listen: None,
-        heal: Default::default(),
     }
 }

@@ -89,11 +89,14 @@ fn heartbeats(client: &MetaClient, nodes: Vec<(u8, u64)>) -> tokio::task::JoinSe
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_device_that_is_gone_is_replaced_and_all_of_it_is_told() {
-    let heal = HealSettings {
-        rebuild_after: Duration::from_secs(1),
-    };
-    let mut cluster = Cluster::start_with(1, heal).await;
+    let mut cluster = Cluster::start(1).await;
     let client = cluster.client();
+    client
+        .change_settings(Settings {
+            rebuild_after_ms: Some(1000),
+        })
+        .await
+        .unwrap();
     let mut nodes = vec![];
     for number in 1..=3 {
         let id = client.register_node(registration(number)).await.unwrap().node_id;
@@ -262,5 +265,33 @@ async fn an_empty_device_in_the_place_of_another_is_told_at_once_and_the_damage_
     anew.devices[0].id.as_mut().unwrap().incarnation = 2;
     client.register_node(anew).await.unwrap();
     assert_eq!(problems(&client).await, ["groups-degraded"]);
+    cluster.stop(1).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_a_run_sent_before_its_goodbye_does_not_revive_it() {
+    let mut cluster = Cluster::start(1).await;
+    let client = cluster.client();
+    let node_id = client.register_node(registration(1)).await.unwrap().node_id;
+    for leaving in [true, false] {
+        let beat = HeartbeatRequest {
+            node_id,
+            run_id: vec![1; 16],
+            leaving,
+            ..HeartbeatRequest::default()
+        };
+        client.heartbeat(beat).await.unwrap();
+        client.register_node(registration(1)).await.unwrap();
+        assert_eq!(problems(&client).await, ["node-silent"]);
+        assert_eq!(client.status().await.unwrap().devices_alive, 0);
+    }
+    client
+        .register_node(RegisterNodeRequest {
+            run_id: vec![2; 16],
+            ..registration(1)
+        })
+        .await
+        .unwrap();
+    assert_eq!(problems(&client).await, Vec::<String>::new());
     cluster.stop(1).await.unwrap();
 }

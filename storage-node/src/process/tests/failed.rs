@@ -76,8 +76,9 @@ async fn a_device_that_fails_writes_is_read_from_until_it_takes_them_and_is_open
 
 /// Lets the node serve until it is so far.
 async fn serve_until(node: &mut Node, is_so_far: impl Fn(&Device) -> bool) {
+    let mut reporter = Reporter::new(&node.config, node.meta.clone(), node.repair_tasks.clone());
     for _ in 0..60 {
-        let ended = tokio::time::timeout(Duration::from_millis(300), node.serve()).await;
+        let ended = tokio::time::timeout(Duration::from_millis(300), node.serve(&mut reporter)).await;
         assert!(ended.is_err(), "{ended:?}");
         if matches!(&node.devices[..], [device] if device.is_running() && is_so_far(device)) {
             return;

@@ -129,6 +129,10 @@ pub(crate) enum NodeCommand {
     Drain(DrainNode),
     /// Let a node hold copies again
     Undrain(UndrainNode),
+    /// Let a node be away for a while, without a rebuild or an alert
+    Maintenance(super::MaintainNode),
+    /// Remove a node that holds nothing, with its devices
+    Remove(super::RemoveNode),
     /// Look at a device that no node serves: what it holds, and whether all of it can be read
     Inspect(InspectDevice),
     /// Format a device, or make it blank
@@ -194,7 +198,7 @@ pub(crate) struct ShowNode {
 
 #[derive(Args, Debug)]
 #[command(
-    after_help = "No volume has a copy less at any time. It is refused when some copy has no place elsewhere. When `cairn status` says that the\nnode holds nothing it may be stopped for good.\n\nExample:\n  cairn node drain node-1 --yes"
+    after_help = "No volume has a copy less at any time. It is refused when some copy has no place elsewhere. When `cairn status` says that the\nnode holds nothing, stop it, and run `cairn node remove`.\n\nExample:\n  cairn node drain node-1 --yes"
 )]
 pub(crate) struct DrainNode {
     /// Its name or number
@@ -227,7 +231,7 @@ pub(crate) struct ScrubNode {
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  cairn status\n  cairn --config DIR/cairn.toml status --check && echo all is well")]
 pub(crate) struct Status {
-    /// Exit with code 8 when something is wrong
+    /// Exit with code 8 when something is wrong. After a change of the leader, wait until that is known
     #[arg(long)]
     pub(crate) check: bool,
 }

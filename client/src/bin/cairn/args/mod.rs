@@ -4,6 +4,7 @@ mod access;
 mod cluster;
 mod device;
 mod encrypt;
+mod life;
 mod process;
 
 use std::path::PathBuf;
@@ -17,6 +18,7 @@ pub(crate) use cluster::{
 };
 pub(crate) use device::{FormatDevice, InspectDevice};
 pub(crate) use encrypt::{CopyVolume, DEFAULT_KEK, Encrypt, KeyCommand, RekeyVolume};
+pub(crate) use life::{DeviceCommand, ExplainCommand, MaintainNode, RemoveNode, Setting, SettingCommand};
 pub(crate) use process::{Dev, Export, Meta, Node, Process, Socket, VolumeSpec};
 
 const AFTER_HELP: &str = "\
@@ -84,11 +86,20 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Volume(VolumeCommand),
     Node(Node),
+    /// List, show, find, empty and remove the devices of the cluster
+    #[command(subcommand)]
+    Device(DeviceCommand),
     /// Create, list, rotate and revoke credentials
     #[command(subcommand)]
     Access(AccessCommand),
     Status(Status),
     Events(Events),
+    /// Ask what would happen
+    #[command(subcommand)]
+    Explain(ExplainCommand),
+    /// List and change the settings of the cluster
+    #[command(subcommand)]
+    Setting(SettingCommand),
     Meta(Meta),
     Export(Export),
     /// Make keys for encrypted volumes

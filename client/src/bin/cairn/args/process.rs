@@ -46,7 +46,7 @@ pub(crate) struct Dev {
     /// Start a process again when it dies
     #[arg(long)]
     pub(crate) supervise: bool,
-    /// How long a node may be gone before its copies are rebuilt on others, as 90s, 10m or 2h [default: 10m]
+    /// Set `rebuild-after`: how long a node may be gone before its copies are rebuilt on others, as 90s or 2h
     #[arg(long, value_name = "TIME")]
     pub(crate) rebuild_after: Option<Span>,
     /// Serve the volumes on this TCP address too; clients need TLS and a certificate, except on loopback
@@ -90,10 +90,6 @@ pub(crate) struct Meta {
     /// With an empty directory: join the credential's cluster, under an --id that was never used
     #[arg(long)]
     pub(crate) join: bool,
-    /// How long a device may be silent before its copies are rebuilt on others, as 90s, 10m or 2h; the same on all
-    /// metadata servers [default: 10m]
-    #[arg(long, value_name = "TIME")]
-    pub(crate) rebuild_after: Option<Span>,
     #[command(flatten)]
     pub(crate) process: Process,
 }

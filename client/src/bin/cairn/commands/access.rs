@@ -249,6 +249,10 @@ impl Asker {
 
     async fn revoke(&self, args: &RevokeAccess) -> Result<(), Failure> {
         let name = &args.name;
+        if !self.json {
+            let told = super::explain::preview_principal(&self.meta, name).await;
+            told.map_err(self.failed(format!("revoke credential `{name}`")))?;
+        }
         confirm(
             &format!("Revoke `{name}`? Its guests get I/O errors, and its devices count as failed"),
             args.yes,

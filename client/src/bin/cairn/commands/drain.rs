@@ -3,8 +3,7 @@
 use cairn_proto::control::v1;
 use serde::Serialize;
 
-use super::node;
-use super::{ago, block_on, since};
+use super::{ago, block_on, explain, node, since, uuid_text};
 use crate::args::{DrainNode, Global, UndrainNode};
 use crate::context::meta_client;
 use crate::failure::Failure;
@@ -14,6 +13,7 @@ use crate::output::{self, Table, confirm, count};
 pub(crate) fn drain(global: &Global, args: &DrainNode) -> Result<(), Failure> {
     let found = node::find_named(global, &args.node)?;
     if !found.draining {
+        explain::preview(global, explain::of_nodes(vec![found.id]))?;
         let copies = count(found.copies, "group");
         confirm(
             &format!(
@@ -74,6 +74,8 @@ fn ask(global: &Global, found: &node::Named, drain: bool) -> Result<DrainAsked, 
 pub(crate) struct DrainRecord {
     node: String,
     node_id: u64,
+    /// The UUID, if only this device is emptied.
+    device: Option<String>,
     state: &'static str,
     since_unix_ms: u64,
     copies_at_start: u64,
@@ -91,6 +93,7 @@ impl From<v1::Drain> for DrainRecord {
                 _ => "draining",
             },
             node: drain.node,
+            device: drain.device.map(|id| uuid_text(&id.uuid)),
             node_id: drain.node_id,
             since_unix_ms: drain.since_unix_ms,
             copies_at_start: drain.copies_at_start,
@@ -104,7 +107,7 @@ impl From<v1::Drain> for DrainRecord {
 impl DrainRecord {
     fn words(&self) -> &'static str {
         match self.state {
-            "empty" => "holds nothing: it may be stopped",
+            "empty" => "holds nothing: it may be stopped and removed",
             "no_place" => "waits: no device with room far enough from the other copies, add a node",
             _ => "its copies are made elsewhere",
         }
@@ -119,7 +122,10 @@ pub(crate) fn table(drains: &[DrainRecord]) -> String {
     let mut table = Table::new(&["NODE", "LEFT", "OF", "MOVING", "SINCE", "STATE"]).right(&[1, 2, 3]);
     for drain in drains {
         table.row([
-            drain.node.clone(),
+            match &drain.device {
+                Some(uuid) => format!("{}, device {uuid:.8}", drain.node),
+                None => drain.node.clone(),
+            },
             drain.copies_left.to_string(),
             drain.copies_at_start.max(drain.copies_left).to_string(),
             drain.copies_moving.to_string(),
@@ -137,6 +143,7 @@ mod tests {
     fn drain(left: u64, moving: u64, without_place: u64) -> DrainRecord {
         v1::Drain {
             node_id: 3,
+            device: None,
             node: "node-3".to_string(),
             since_unix_ms: 1,
             copies_at_start: 8,

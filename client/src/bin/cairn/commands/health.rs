@@ -17,6 +17,8 @@ pub(crate) struct HealthRecord {
     pub(crate) groups_degraded: u32,
     pub(crate) groups_below_quorum: u32,
     pub(crate) damaged: bool,
+    pub(crate) not_known_yet: bool,
+    pub(crate) device_full: bool,
     pub(crate) repair_worker: bool,
     pub(crate) damaged_blocks: u64,
     pub(crate) repaired_blocks: u64,
@@ -63,6 +65,8 @@ impl From<v1::VolumeHealth> for HealthRecord {
             groups_degraded: health.groups_degraded,
             groups_below_quorum: health.groups_below_quorum,
             damaged: health.damaged,
+            not_known_yet: health.not_known_yet,
+            device_full: health.device_full,
             repair_worker: health.repair_worker,
             damaged_blocks: health.damaged_blocks,
             repaired_blocks: health.repaired_blocks,
@@ -216,6 +220,12 @@ pub(crate) fn words(health: &HealthRecord) -> String {
     if health.damaged {
         parts.push("damage that is not repaired yet".to_string());
     }
+    if health.not_known_yet {
+        parts.push("not known yet: a new leader has not heard everybody".to_string());
+    }
+    if health.device_full {
+        parts.push("a device is full, or nearly: new data may be refused".to_string());
+    }
     if parts.is_empty() {
         parts.push(match health.repairs.is_empty() {
             true => "all copies in sync".to_string(),
@@ -337,8 +347,8 @@ pub(crate) mod tests {
         };
         assert_eq!(
             keys(&json),
-            "damaged damaged_blocks groups groups_below_quorum groups_degraded groups_whole repair_worker \
-             repaired_blocks repairs volume volume_id"
+            "damaged damaged_blocks device_full groups groups_below_quorum groups_degraded groups_whole \
+             not_known_yet repair_worker repaired_blocks repairs volume volume_id"
         );
         assert_eq!(
             keys(&json["groups"][0]),

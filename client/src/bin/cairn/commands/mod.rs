@@ -4,19 +4,28 @@ pub(crate) mod access;
 pub(crate) mod completion;
 mod copy;
 pub(crate) mod device;
+pub(crate) mod disks;
 pub(crate) mod drain;
 pub(crate) mod events;
+pub(crate) mod explain;
 pub(crate) mod health;
 pub(crate) mod key;
+pub(crate) mod life;
 pub(crate) mod meta;
 pub(crate) mod node;
+pub(crate) mod setting;
 pub(crate) mod status;
 pub(crate) mod volume;
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use cairn_meta::client::{ClientError, MetaClient};
 use cairn_proto::control::v1;
 use cairn_proto::ids::{DeviceId, DeviceUuid};
+
+use crate::args::Global;
+use crate::context::meta_client;
+use crate::failure::Failure;
 
 /// Runs one command to its end, on this thread.
 pub(crate) fn block_on<F: Future>(command: F) -> F::Output {
@@ -25,6 +34,16 @@ pub(crate) fn block_on<F: Future>(command: F) -> F::Output {
         .build()
         .expect("a runtime needs only memory and an epoll descriptor")
         .block_on(command)
+}
+
+/// Calls the metadata servers. `doing` completes "can't …" in the failure.
+fn call<T>(
+    global: &Global,
+    doing: &str,
+    ask: impl AsyncFnOnce(&MetaClient) -> Result<T, ClientError>,
+) -> Result<T, Failure> {
+    let meta = meta_client(global)?;
+    block_on(ask(&meta)).map_err(|error| Failure::of_meta(doing, &meta.endpoints(), &error))
 }
 
 /// A device as it is named everywhere.

@@ -5,6 +5,7 @@ use cairn_proto::control::v1;
 use cairn_proto::units::ByteSize;
 use serde::Serialize;
 
+use super::disks::{HardwareRecord, or_dash};
 use super::{ago, block_on, device_id, percent, short};
 use crate::args::{Global, ScrubNode, ShowNode};
 use crate::context::meta_client;
@@ -89,7 +90,7 @@ struct ScrubAsked {
     devices: Vec<String>,
 }
 
-fn listing(global: &Global) -> Result<Listing, Failure> {
+pub(super) fn listing(global: &Global) -> Result<Listing, Failure> {
     let meta = meta_client(global)?;
     let nodes = block_on(all(&meta));
     let nodes = nodes.map_err(|error| Failure::of_meta("list the nodes", &meta.endpoints(), &error))?;
@@ -99,22 +100,24 @@ fn listing(global: &Global) -> Result<Listing, Failure> {
 }
 
 #[derive(Serialize)]
-struct Listing {
-    nodes: Vec<NodeRecord>,
+pub(super) struct Listing {
+    pub(super) nodes: Vec<NodeRecord>,
 }
 
 /// A storage node, for programs.
 #[derive(Serialize, Clone, PartialEq, Eq, Debug)]
-struct NodeRecord {
-    id: u64,
-    name: String,
+pub(super) struct NodeRecord {
+    pub(super) id: u64,
+    pub(super) name: String,
     alive: bool,
+    not_known_yet: bool,
+    maintenance_until_unix_ms: Option<u64>,
     heard_ms_ago: Option<u64>,
     version: String,
     domain: DomainRecord,
     /// It is to hold nothing.
     draining: bool,
-    devices: Vec<DeviceRecord>,
+    pub(super) devices: Vec<DeviceRecord>,
 }
 
 /// Where it stands.
@@ -127,23 +130,27 @@ struct DomainRecord {
 
 /// One device of a node.
 #[derive(Serialize, Clone, PartialEq, Eq, Debug)]
-struct DeviceRecord {
+pub(super) struct DeviceRecord {
     #[serde(skip)]
-    id: v1::DeviceId,
-    uuid: String,
+    pub(super) id: v1::DeviceId,
+    pub(super) uuid: String,
     /// As text: programs that know only floating-point numbers would round it.
     incarnation: String,
-    state: &'static str,
+    pub(super) state: &'static str,
     alive: bool,
+    not_known_yet: bool,
+    draining: bool,
+    #[serde(flatten)]
+    pub(super) hardware: HardwareRecord,
     addresses: Vec<String>,
-    capacity_bytes: u64,
-    used_bytes: u64,
-    groups: u64,
+    pub(super) capacity_bytes: u64,
+    pub(super) used_bytes: u64,
+    pub(super) groups: u64,
     /// Not known while its node is silent.
     write_cache: Option<&'static str>,
     /// Not known while its node is silent.
     scrub: Option<ScrubRecord>,
-    trouble: Option<String>,
+    pub(super) trouble: Option<String>,
 }
 
 /// How the verification of a device is.
@@ -211,6 +218,8 @@ impl From<v1::Node> for NodeRecord {
             id: node.id,
             name: node.name,
             alive: node.seems_alive,
+            not_known_yet: node.not_known_yet,
+            maintenance_until_unix_ms: node.maintenance_until_unix_ms,
             heard_ms_ago: node.heard_ms_ago,
             version: node.version,
             draining: node.draining,
@@ -246,6 +255,9 @@ impl From<v1::Device> for DeviceRecord {
                 v1::DeviceState::Unspecified => "unknown",
             },
             alive: device.seems_alive,
+            not_known_yet: device.not_known_yet,
+            draining: device.draining,
+            hardware: device.hardware.unwrap_or_default().into(),
             addresses: device.addresses,
             capacity_bytes: device.capacity_bytes,
             used_bytes: device.used_bytes,
@@ -257,17 +269,28 @@ impl From<v1::Device> for DeviceRecord {
     }
 }
 
+impl DeviceRecord {
+    pub(super) fn state_words(&self) -> String {
+        let state = match self.state {
+            "active" if self.not_known_yet => "not known yet",
+            "active" if self.alive => "up",
+            "active" => "down",
+            state => state,
+        };
+        format!("{state}{}", if self.draining { ", draining" } else { "" })
+    }
+}
+
 impl NodeRecord {
     fn state(&self) -> String {
-        let state = self.up_or_down();
-        match self.draining {
-            true => format!("{state}, draining"),
-            false => state,
-        }
+        let draining = if self.draining { ", draining" } else { "" };
+        let maintenance = self.maintenance_until_unix_ms.map_or("", |_| ", in maintenance");
+        format!("{}{draining}{maintenance}", self.up_or_down())
     }
 
     fn up_or_down(&self) -> String {
         match (self.alive, self.heard_ms_ago) {
+            _ if self.not_known_yet => "not known yet".to_string(),
             (true, _) => "up".to_string(),
             (false, Some(ms)) => format!("down for {}", ago(ms)),
             (false, None) => "down".to_string(),
@@ -279,7 +302,7 @@ impl NodeRecord {
         self.devices.iter().filter(|device| device.state == "active")
     }
 
-    fn place(&self) -> String {
+    pub(super) fn place(&self) -> String {
         let domain = &self.domain;
         let parts = [&domain.room, &domain.rack, &domain.host];
         parts
@@ -330,7 +353,7 @@ pub(crate) fn find_named(global: &Global, wanted: &str) -> Result<Named, Failure
 }
 
 /// By name; by number where no node has that name.
-fn find<'a>(nodes: &'a [NodeRecord], wanted: &str) -> Result<&'a NodeRecord, Failure> {
+pub(super) fn find<'a>(nodes: &'a [NodeRecord], wanted: &str) -> Result<&'a NodeRecord, Failure> {
     let by_name = nodes.iter().find(|node| node.name == wanted);
     let by_id = || nodes.iter().find(|node| wanted.parse() == Ok(node.id));
     by_name.or_else(by_id).ok_or_else(|| {
@@ -379,19 +402,16 @@ fn describe(node: &NodeRecord) -> String {
         "VERIFIED",
         "DAMAGED",
         "ADDRESS",
+        "PATH",
+        "SERIAL",
         "TROUBLE",
     ];
     let mut table = Table::new(&headings).right(&[2, 3, 4]);
     for device in &node.devices {
         let uuid = device.uuid.parse().unwrap_or_default();
-        let state = match (device.state, device.alive) {
-            ("active", true) => "up",
-            ("active", false) => "down",
-            (state, _) => state,
-        };
         table.row([
             short(&uuid),
-            state.to_string(),
+            device.state_words(),
             ByteSize(device.capacity_bytes).to_string(),
             percent(device.used_bytes, device.capacity_bytes),
             device.groups.to_string(),
@@ -406,6 +426,8 @@ fn describe(node: &NodeRecord) -> String {
             device.scrub.as_ref().map_or("?".to_string(), ScrubRecord::progress),
             device.scrub.as_ref().map_or("?".to_string(), ScrubRecord::damage),
             device.addresses.join(" "),
+            or_dash(&device.hardware.path).to_string(),
+            or_dash(&device.hardware.serial).to_string(),
             device.trouble.clone().unwrap_or_default(),
         ]);
     }
@@ -453,7 +475,7 @@ mod tests {
                 }),
                 ..v1::Device::default()
             }],
-            draining: false,
+            ..v1::Node::default()
         }
         .into()
     }
@@ -478,8 +500,9 @@ mod tests {
         assert!(text.starts_with("name     node-1\nid       1\nstate    up\n"), "{text}");
         assert!(
             text.ends_with(
-                "DEVICE    STATE   SIZE  USED  GROUPS  WRITE CACHE  VERIFIED     DAMAGED   ADDRESS         TROUBLE\n\
-                 01010101  up     8 GiB  25 %       5  volatile     pass 3 25 %  2 blocks  127.0.0.1:7402\n"
+                "DEVICE    STATE   SIZE  USED  GROUPS  WRITE CACHE  VERIFIED     DAMAGED   ADDRESS         \
+                 PATH  SERIAL  TROUBLE\n\
+                 01010101  up     8 GiB  25 %       5  volatile     pass 3 25 %  2 blocks  127.0.0.1:7402  -     -\n"
             ),
             "{text}"
         );
@@ -507,11 +530,12 @@ mod tests {
         let keys = |value: &serde_json::Value| value.as_object().unwrap().keys().cloned().collect::<Vec<_>>().join(" ");
         assert_eq!(
             keys(&json),
-            "alive devices domain draining heard_ms_ago id name version"
+            "alive devices domain draining heard_ms_ago id maintenance_until_unix_ms name not_known_yet version"
         );
         assert_eq!(
             keys(&json["devices"][0]),
-            "addresses alive capacity_bytes groups incarnation scrub state trouble used_bytes uuid write_cache"
+            "addresses alive by_id capacity_bytes draining groups incarnation medium model not_known_yet path scrub \
+             serial size_bytes state trouble used_bytes uuid write_cache"
         );
     }
 }

@@ -1,33 +1,55 @@
 //! `cairn status`.
 
+use std::time::Instant;
+
+use cairn_meta::client::{ClientError, MetaClient};
 use cairn_proto::control::v1;
 use cairn_proto::units::ByteSize;
 use serde::Serialize;
 
 use super::drain::{self, DrainRecord};
 use super::health::{self, HealthRecord};
-use super::{block_on, percent, uuid_text};
+use super::life::MaintenanceRecord;
+use super::{call, percent, uuid_text};
 use crate::args::{Global, Status};
-use crate::context::meta_client;
 use crate::failure::{Failure, Kind};
-use crate::limits::REPAIRS_SHOWN_MAX;
+use crate::limits::{ASK_INTERVAL, KNOWN_BOUND, REPAIRS_SHOWN_MAX};
 use crate::output::{self, Table, count};
 
 pub(crate) fn run(global: &Global, args: &Status) -> Result<(), Failure> {
-    let meta = meta_client(global)?;
-    let answer = block_on(meta.status());
-    let answer = answer.map_err(|error| Failure::of_meta("see how the cluster is", &meta.endpoints(), &error))?;
+    let answer = call(global, "see how the cluster is", async |meta| match args.check {
+        true => known(meta).await,
+        false => meta.status().await,
+    })?;
     let record = StatusRecord::from(answer);
     output::show(global.json, &record, || describe(&record))?;
     if record.leader_id.is_none() {
         return Err(Failure::new(Kind::Unreachable, "no metadata server leads")
             .hint("A majority of them must run and reach each other. Volumes that are in use go on meanwhile."));
     }
+    if args.check && record.leader_id != Some(record.answered_by) {
+        return Err(
+            Failure::new(Kind::Unreachable, "the leader of the metadata servers does not answer")
+                .hint("Only the leader knows how the cluster is. Check that this host reaches its address."),
+        );
+    }
     if args.check && !record.problems.is_empty() {
         let problems = count(record.problems.len() as u64, "problem");
         return Err(Failure::new(Kind::Unhealthy, format!("the cluster has {problems}")));
     }
     Ok(())
+}
+
+/// Asks until the leader knows how the cluster is. After [`KNOWN_BOUND`] it returns the last answer.
+pub(super) async fn known(meta: &MetaClient) -> Result<v1::StatusResponse, ClientError> {
+    let end = Instant::now() + KNOWN_BOUND;
+    loop {
+        let status = meta.status().await?;
+        if !status.not_known_yet || Instant::now() >= end {
+            return Ok(status);
+        }
+        tokio::time::sleep(ASK_INTERVAL).await;
+    }
 }
 
 /// How the cluster is, for programs.
@@ -50,7 +72,11 @@ struct StatusRecord {
     drains: Vec<DrainRecord>,
     nodes: u64,
     devices: u64,
-    devices_alive: u64,
+    /// Only the leader knows it.
+    devices_alive: Option<u64>,
+    devices_not_known: u64,
+    not_known_yet: bool,
+    maintenance: Vec<MaintenanceRecord>,
     capacity_bytes: u64,
     used_bytes: u64,
     problems: Vec<ProblemRecord>,
@@ -118,7 +144,10 @@ impl From<v1::StatusResponse> for StatusRecord {
             rebuild_after_ms: Some(status.rebuild_after_ms).filter(|ms| *ms > 0),
             nodes: status.nodes,
             devices: status.devices,
-            devices_alive: status.devices_alive,
+            devices_alive: (status.leader_id == status.member_id).then_some(status.devices_alive),
+            devices_not_known: status.devices_not_known,
+            not_known_yet: status.not_known_yet,
+            maintenance: status.maintenance.into_iter().map(MaintenanceRecord::from).collect(),
             capacity_bytes: status.capacity_bytes,
             used_bytes: status.used_bytes,
             problems: status
@@ -150,10 +179,9 @@ fn describe(status: &StatusRecord) -> String {
     table.row([
         "storage".to_string(),
         format!(
-            "{}, {} of {} alive, {} used of {} ({})",
+            "{}, {}, {} used of {} ({})",
             count(status.nodes, "node"),
-            status.devices_alive,
-            count(status.devices, "device"),
+            devices(status),
             ByteSize(status.used_bytes),
             ByteSize(status.capacity_bytes),
             percent(status.used_bytes, status.capacity_bytes)
@@ -170,6 +198,10 @@ fn describe(status: &StatusRecord) -> String {
             text.push_str(&format!("  {}: {}\n", problem.code, problem.message));
         }
     }
+    if !status.maintenance.is_empty() {
+        text.push('\n');
+        text.extend(status.maintenance.iter().map(MaintenanceRecord::line));
+    }
     let repairs = health::table(status.unhealthy.iter(), REPAIRS_SHOWN_MAX);
     if !repairs.is_empty() {
         text.push_str("\nrepairs:\n");
@@ -177,12 +209,21 @@ fn describe(status: &StatusRecord) -> String {
     }
     let drains = drain::table(&status.drains);
     if !drains.is_empty() {
-        text.push_str("\nnodes that are emptied:\n");
+        text.push_str("\nnodes and devices that are emptied:\n");
         text.push_str(&drains);
     }
     text.push('\n');
     text.push_str(&members_table(&status.members, status.leader_id));
     text
+}
+
+fn devices(status: &StatusRecord) -> String {
+    let all = count(status.devices, "device");
+    match (status.devices_alive, status.devices_not_known) {
+        (None, _) => format!("{all} (state not known: no leader answers)"),
+        (Some(alive), 0) => format!("{alive} of {all} alive"),
+        (Some(alive), unknown) => format!("{all} ({alive} heard, {unknown} not known yet)"),
+    }
 }
 
 /// How the volumes are, in a line.
@@ -292,9 +333,9 @@ mod tests {
         let keys: Vec<_> = json.as_object().unwrap().keys().map(String::as_str).collect();
         assert_eq!(
             keys.join(" "),
-            "answered_by capacity_bytes cluster_id devices devices_alive drains groups groups_below_quorum groups_degraded \
-             leader_address leader_id members nodes problems rebuild_after_ms repairs term unhealthy used_bytes version \
-             volumes volumes_unhealthy"
+            "answered_by capacity_bytes cluster_id devices devices_alive devices_not_known drains groups \
+             groups_below_quorum groups_degraded leader_address leader_id maintenance members nodes not_known_yet \
+             problems rebuild_after_ms repairs term unhealthy used_bytes version volumes volumes_unhealthy"
         );
         assert_eq!(json["members"][2]["alive"], false);
     }

@@ -89,6 +89,7 @@ struct CopyRecord {
     node_id: Option<u64>,
     host: String,
     alive: bool,
+    not_known_yet: bool,
 }
 
 impl From<v1::Volume> for VolumeRecord {
@@ -327,6 +328,7 @@ fn groups(groups: &[v1::GroupConfig], devices: &[v1::Device]) -> Vec<GroupRecord
                     .map(|domain| domain.host)
                     .unwrap_or_default(),
                 alive: device.is_some_and(|device| device.seems_alive),
+                not_known_yet: device.is_some_and(|device| device.not_known_yet),
             }
         };
         ids.iter().map(copy).collect()
@@ -384,14 +386,23 @@ fn describe(volume: &VolumeRecord, groups: &[GroupRecord], health: Option<&Healt
         return text;
     }
     let mut table = Table::new(&["GROUP", "IN SYNC", "JOINING", "STALE"]);
-    let names = |copies: &[CopyRecord]| {
+    let names = |index: u32, copies: &[CopyRecord]| {
         let name = |copy: &CopyRecord| {
             let host = if copy.host.is_empty() {
                 &copy.device[..8]
             } else {
                 &copy.host
             };
-            format!("{host}{}", if copy.alive { "" } else { " (down)" })
+            let mut repairs = health.iter().flat_map(|health| &health.repairs);
+            let lacks =
+                repairs.any(|repair| repair.group == index && repair.device == copy.device && repair.lacking_bytes > 0);
+            let remark = match copy.alive {
+                _ if copy.not_known_yet => " (not known yet)",
+                false => " (down)",
+                true if lacks => " (lacks blocks)",
+                true => "",
+            };
+            format!("{host}{remark}")
         };
         let mut names: Vec<String> = copies.iter().map(name).collect();
         names.sort();
@@ -404,9 +415,9 @@ fn describe(volume: &VolumeRecord, groups: &[GroupRecord], health: Option<&Healt
     for group in groups {
         table.row([
             group.index.to_string(),
-            names(&group.in_sync),
-            names(&group.joining),
-            names(&group.stale),
+            names(group.index, &group.in_sync),
+            names(group.index, &group.joining),
+            names(group.index, &group.stale),
         ]);
     }
     text.push('\n');

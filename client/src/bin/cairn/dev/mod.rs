@@ -84,7 +84,6 @@ pub(crate) fn run(global: &Global, args: &Dev) -> Result<(), Failure> {
         plain_tcp: is_plain_tcp(args),
         socket: args.socket.clone(),
         log: global.log.clone(),
-        rebuild_after: args.rebuild_after,
     };
     write_configs(&layout, &memory, &wishes)?;
     Parts::forget(&layout, &memory.parts());
@@ -199,6 +198,7 @@ impl Cluster<'_> {
             nodes: self.memory.counts().1,
             is_new: !self.memory.was_ready(),
             volumes: &self.args.volumes,
+            rebuild_after: self.args.rebuild_after,
             progress: &progress,
             began: Instant::now(),
         };

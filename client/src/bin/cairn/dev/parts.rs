@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::Instant;
 
-use cairn_client::config::{ClusterSection, Config, ExportSection, MetaSection, NodeSection, ProcessSection, Span};
+use cairn_client::config::{ClusterSection, Config, ExportSection, MetaSection, NodeSection, ProcessSection};
 use cairn_proto::units::ByteSize;
 use rustix::process::Signal;
 use tokio::process::Command;
@@ -41,8 +41,6 @@ pub(crate) struct Wishes {
     pub(crate) socket: Socket,
     /// What is logged.
     pub(crate) log: Option<String>,
-    /// How long a node may be gone before its copies are rebuilt on others.
-    pub(crate) rebuild_after: Option<Span>,
 }
 
 /// Writes the configuration of each part, and the one for other commands.
@@ -83,7 +81,6 @@ pub(crate) fn write_configs(layout: &Layout, memory: &Memory, wishes: &Wishes) -
                     dir: Some(data),
                     listen: memory.listen(part),
                     join: true,
-                    rebuild_after: wishes.rebuild_after,
                     ..MetaSection::default()
                 });
             }
@@ -306,14 +303,12 @@ mod tests {
             plain_tcp: false,
             socket: Socket::default(),
             log: Some("debug".to_string()),
-            rebuild_after: Some("5s".parse().unwrap()),
         };
         write_configs(&layout, &memory, &wishes).unwrap();
         let load = |part| Config::load(&layout.part_config(part)).unwrap();
         let meta = load(Part::Meta(2));
         let section = meta.meta.unwrap();
         assert_eq!((section.id, meta.cluster.meta.len()), (Some(2), 3));
-        assert_eq!(section.rebuild_after, wishes.rebuild_after);
         assert_eq!(section.listen.unwrap().to_string(), meta.cluster.meta[1]);
         assert_eq!(meta.process.pid_file, Some(layout.pid_file(Part::Meta(2))));
         let node = load(Part::Node(2)).node.unwrap();

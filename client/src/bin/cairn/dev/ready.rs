@@ -8,6 +8,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
+use cairn_client::config::Span;
 use cairn_meta::client::{ClientError, MetaClient};
 use cairn_proto::control::Code;
 use cairn_proto::units::ByteSize;
@@ -84,6 +85,7 @@ pub(crate) struct Start<'a> {
     /// Whether the cluster was never started before.
     pub(crate) is_new: bool,
     pub(crate) volumes: &'a [VolumeSpec],
+    pub(crate) rebuild_after: Option<Span>,
     pub(crate) progress: &'a Progress,
     pub(crate) began: Instant,
 }
@@ -93,6 +95,13 @@ impl Start<'_> {
     pub(crate) async fn bring_up(&self) -> Result<Vec<String>, Failure> {
         self.wait_for_leader().await;
         self.wait_for_nodes().await?;
+        if let Some(span) = self.rebuild_after {
+            let change = cairn_proto::control::v1::Settings {
+                rebuild_after_ms: Some(span.as_ms()),
+            };
+            self.persist("set rebuild-after", || self.meta.change_settings(change), |_| ())
+                .await?;
+        }
         let (existing, missing) = self.look_for_volumes().await?;
         let made = missing.iter().map(|spec| spec.name.clone());
         let all: BTreeSet<String> = existing.iter().cloned().chain(made).collect();
@@ -146,7 +155,12 @@ impl Start<'_> {
                 .persist("list the nodes", || node::all(&self.meta), tell)
                 .await?
                 .into_iter()
-                .filter(|node| node.seems_alive && node.devices.iter().any(|device| device.seems_alive))
+                // After a restart a broken node must not hold up the volumes that can do without it.
+                .filter(|node| {
+                    node.devices
+                        .iter()
+                        .any(|device| device.seems_alive || device.not_known_yet)
+                })
                 .map(|node| node.name)
                 .collect();
             let is_missing = |part: &Part| !alive.contains(&part.to_string()) && !self.progress.is_dead(*part);

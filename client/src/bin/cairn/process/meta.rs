@@ -1,9 +1,8 @@
 //! `cairn meta`: flags and configuration become a metadata server.
 
-use cairn_client::config::{Config, Span};
+use cairn_client::config::Config;
 use cairn_meta::MetaError;
 use cairn_meta::config::MetaConfig;
-use cairn_meta::heal::HealSettings;
 use cairn_trust::Credential;
 use cairn_wire::metrics::MetricsError;
 
@@ -50,14 +49,6 @@ pub(crate) fn failure(error: MetaError) -> Failure {
     Failure::new(kind, error.to_string())
 }
 
-/// How the cluster heals while this server leads.
-fn heal(rebuild_after: Option<Span>) -> HealSettings {
-    match rebuild_after {
-        Some(Span(rebuild_after)) => HealSettings { rebuild_after },
-        None => HealSettings::default(),
-    }
-}
-
 fn meta_config(
     credential: Credential,
     args: &Meta,
@@ -80,7 +71,6 @@ fn meta_config(
         credential,
         audit_log: args.audit_log.clone().or(section.audit_log),
         metrics_listen: settings.http_port()?,
-        heal: heal(args.rebuild_after.or(section.rebuild_after)),
     })
 }
 
@@ -107,11 +97,6 @@ mod tests {
         let config = parse("cairn meta --listen 127.0.0.1:9", file).unwrap();
         assert_eq!((config.id, config.listen.port()), (Some(2), 9));
         assert_eq!(config.join, None);
-        assert_eq!(config.heal, HealSettings::default());
-        let healing = format!("{file}rebuild_after = '90s'\n");
-        let rebuild_after = |line| parse(line, &healing).unwrap().heal.rebuild_after.as_secs();
-        assert_eq!(rebuild_after("cairn meta"), 90);
-        assert_eq!(rebuild_after("cairn meta --rebuild-after 2h"), 7200);
         let config = parse("cairn meta --join", file).unwrap();
         assert_eq!(config.join, Some(vec!["h:1".to_string()]));
     }

@@ -1,0 +1,200 @@
+//! Operators stop, maintain, empty and remove nodes and devices, and the cluster tells them the truth.
+
+use cairn_chaos::live::dev::{Dev, DevOptions};
+use cairn_chaos::live::process::{self, CommandLine};
+use cairn_chaos::live::wait::wait_until;
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+use crate::support::cluster::{WHOLE_BOUND, device_file, events, json, log_of, settled_hosts, wait_healthy};
+use crate::support::nbd::Nbd;
+use crate::support::{cairn, heavy, run, start, start_with};
+
+/// Runs a command that must end with this code, and returns all that it printed.
+#[track_caller]
+fn ends(dev: &Dev, code: i32, line: &str) -> String {
+    let ran = run(&mut dev.cairn(&line.split(' ').collect::<Vec<_>>()));
+    assert_eq!(ran.status.code(), Some(code), "{line}: {ran:#?}");
+    ran.out + &ran.err
+}
+
+#[track_caller]
+fn says(dev: &Dev, code: i32, line: &str, words: &str) {
+    let text = ends(dev, code, line);
+    assert!(text.contains(words), "{line}: {text}");
+}
+
+/// Waits for a status of which `holds` is true.
+#[track_caller]
+fn wait_status(dev: &Dev, holds: impl Fn(&Value) -> bool) -> Value {
+    let mut last = Value::Null;
+    let has_come = wait_until(WHOLE_BOUND, || {
+        last = json(dev, &["status"]);
+        holds(&last)
+    });
+    assert!(has_come, "{last:#}");
+    last
+}
+
+/// Stops a part in good order.
+fn stop(dev: &Dev, part: &str) -> CommandLine {
+    let pid = dev.pid(part);
+    let line = CommandLine::of(pid).unwrap();
+    process::signal(pid, Signal::TERM);
+    assert!(wait_until(WHOLE_BOUND, || !process::is_running(pid)));
+    line
+}
+
+/// A cluster whose volume `demo` has data, a guest, and the nodes with its copies.
+fn cluster(nodes: &str) -> (Dev, Nbd, [String; 3]) {
+    let dev = start_with(DevOptions::new(cairn()).args(&["--metas", "1", "--nodes", nodes]));
+    let mut guest = Nbd::connect(&dev.socket(), "demo").unwrap();
+    guest.write(0, &[7; 8192]);
+    wait_healthy(&dev);
+    let hosts = Vec::from_iter(settled_hosts(&dev, "demo").unwrap());
+    (dev, guest, hosts.try_into().unwrap())
+}
+
+#[test]
+fn a_stopped_node_is_a_problem_at_once_unless_it_is_in_maintenance() {
+    let (mut dev, mut guest, [a, b, _]) = cluster("4");
+    let more = json(&dev, &["explain", "stop", &a, "--more"]);
+    assert_eq!(more["more"].as_array().unwrap().len(), 1, "only the empty node: {more}");
+    says(&dev, 6, &format!("explain stop {a} {b}"), "demo");
+
+    let line = stop(&dev, &a);
+    says(&dev, 8, "status --check", "node-silent");
+    says(&dev, 6, &format!("node maintenance {b} 1h"), "`demo` would stop");
+    dev.restart(&a, &line);
+    wait_healthy(&dev);
+
+    ends(&dev, 0, &format!("node maintenance {a} 1h"));
+    ends(&dev, 6, &format!("node maintenance {b} 1h"));
+    ends(&dev, 2, "setting set rebuild-after 1ms");
+    ends(&dev, 0, "setting set rebuild-after 6s");
+    stop(&dev, &a);
+    guest.write(4096, &[8; 4096]);
+    // Both events come later than `rebuild-after`.
+    let is_overdue = || {
+        ["ejected", "device-silent"]
+            .iter()
+            .all(|kind| events(&dev).contains_key(*kind))
+    };
+    assert!(wait_until(WHOLE_BOUND, is_overdue));
+    says(&dev, 0, "status --check", "is in maintenance");
+    assert_eq!(
+        json(&dev, &["status"])["unhealthy"][0]["repairs"][0]["state"],
+        "awaiting_return"
+    );
+    dev.restart(&a, &line);
+    wait_status(&dev, |status| {
+        status["maintenance"] == json!([]) && status["problems"] == json!([])
+    });
+    assert_eq!(events(&dev).get("replaced"), None);
+
+    ends(&dev, 0, &format!("node maintenance {b} 1s"));
+    wait_status(&dev, |status| status["maintenance"] == json!([]));
+}
+
+#[test]
+fn a_device_is_found_drained_and_removed_and_a_removed_node_is_no_alarm() {
+    let (mut dev, mut guest, [a, ..]) = cluster("4");
+    let device = || json(&dev, &["node", "show", &a])["devices"][0].clone();
+    assert!(wait_until(WHOLE_BOUND, || device()["medium"] == "file"));
+    let uuid = device()["uuid"].as_str().unwrap()[..8].to_string();
+    let path = device_file(&dev, &a).display().to_string();
+    says(&dev, 0, "device list", &path);
+    says(&dev, 6, &format!("device locate {uuid}"), "knows no light");
+    says(&dev, 6, &format!("device remove {uuid} --yes"), "cairn device drain");
+    says(&dev, 6, &format!("node remove {a} --yes"), "cairn node drain");
+
+    ends(&dev, 0, &format!("device drain {uuid} --yes"));
+    let before = wait_status(&dev, |status| status["drains"][0]["state"] == "empty");
+    let line = stop(&dev, &a);
+    // A new leader has never heard the device, and still knows its disk.
+    let meta = dev.kill("meta-1");
+    dev.restart("meta-1", &meta);
+    wait_status(&dev, |status| status["devices_alive"] == 3);
+    says(&dev, 0, &format!("device show {uuid}"), &path);
+
+    says(&dev, 6, &format!("device remove {uuid}"), "not confirmed");
+    ends(&dev, 0, &format!("device remove {uuid} --yes"));
+    ends(&dev, 3, &format!("device show {uuid}"));
+    let after = json(&dev, &["status"]);
+    assert_eq!(
+        after["capacity_bytes"],
+        before["capacity_bytes"].as_u64().unwrap() / 4 * 3
+    );
+    says(&dev, 8, "status --check", "node-silent");
+    ends(&dev, 0, &format!("node remove {a} --yes"));
+    wait_healthy(&dev);
+
+    dev.restart(&a, &line);
+    assert!(wait_until(WHOLE_BOUND, || log_of(&dev, &a)
+        .contains("an operator has removed device")));
+    says(&dev, 0, "status --check", "3 nodes, 3 of 3 devices alive");
+    assert_eq!(guest.read(0, 8192), [7; 8192]);
+}
+
+#[test]
+fn a_new_leader_calls_no_dead_device_alive_and_goes_on_waiting_for_it() {
+    let mut dev = start(&["demo:64M"]);
+    ends(&dev, 0, "setting set rebuild-after 1000s");
+    let waited_ms = |status: &Value| Some(1_000_000 - status["unhealthy"][0]["repairs"][0]["remaining_ms"].as_u64()?);
+    dev.kill("node-3");
+    assert!(wait_until(WHOLE_BOUND, || events(&dev).contains_key("device-silent")));
+    let old = wait_status(&dev, |status| status["leader_id"].is_u64())["leader_id"].clone();
+    let line = dev.kill(&format!("meta-{old}"));
+    dev.restart(&format!("meta-{old}"), &line);
+
+    let mut check = dev.cairn(&["status", "--check"]);
+    let check = std::thread::spawn(move || run(&mut check));
+    let known = wait_status(&dev, |status| {
+        assert!(
+            status["devices_alive"] != 3 && status["problems"] != json!([]),
+            "{status}"
+        );
+        status["not_known_yet"] == false
+    });
+    // The old leader has waited for 10 s, the new one for 5 s.
+    assert!(waited_ms(&known) >= Some(15_000), "{known}");
+    let check = check.join().unwrap();
+    assert!(
+        check.status.code() == Some(8) && check.out.contains("node-silent"),
+        "{check:#?}"
+    );
+    says(&dev, 0, "setting list", "1000s");
+
+    dev.kill("meta-1");
+    dev.kill("meta-2");
+    let alone = wait_status(&dev, |status| status["problems"][0]["code"] == "no-leader");
+    assert_eq!(alone["devices_alive"], Value::Null);
+    says(&dev, 5, "status", "3 devices (state not known");
+}
+
+#[test]
+fn a_copy_on_a_full_device_is_not_in_sync() {
+    let _turn = heavy();
+    let options = DevOptions::new(cairn()).volumes(&["demo:64M"]).device_size("64M");
+    let dev = start_with(options.args(&["--metas", "1"]));
+    // A volume with a single copy fills one device.
+    ends(&dev, 0, "volume create filler 64M --copies 1");
+    let mut filler = Nbd::connect(&dev.socket(), "filler").unwrap();
+    let mut guest = Nbd::connect(&dev.socket(), "demo").unwrap();
+    guest.write(0, &[1; 4096]);
+    let data = vec![2; 1 << 20];
+    assert!((0..64).any(|mib| filler.try_write(mib << 20, &data).unwrap().is_err()));
+    (0..4).for_each(|mib| guest.write(mib << 20, &data));
+
+    // The holder ejects the copy later. The truth must not wait for that.
+    let status = wait_status(&dev, |status| status["groups_degraded"] == 1);
+    let group = &status["unhealthy"][0]["groups"][0];
+    assert!(
+        group["copies_in_sync"] == 2 && group["stale"] == 0 && group["joining"] == 0,
+        "{group}"
+    );
+    says(&dev, 0, "volume show demo", "fewer copies");
+    says(&dev, 0, "volume show filler", "a device is full");
+    ends(&dev, 0, "volume delete filler --force --yes");
+    wait_healthy(&dev);
+}

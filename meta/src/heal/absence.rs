@@ -1,0 +1,67 @@
+//! How long the cluster has waited for a silent device. The wait goes on over changes of the leader.
+//!
+//! The state has the time that leaders have waited, not the moment at which the silence began. *Why:* 1. All nodes are
+//! stopped for a night, then the metadata servers. 2. In the morning some nodes start a minute after the others.
+//! 3. By the clock they were silent for hours, so all their copies would be made again.
+
+use std::time::Duration;
+
+use cairn_proto::ids::DeviceId;
+use cairn_proto::time::Time;
+
+use super::view::View;
+use crate::limits::{ABSENCE_STEP_MS, REPORTS_MAX, SILENCE_NOTED_MS};
+use crate::state::command::DeviceNote;
+use crate::state::model::{Device, State};
+
+impl View {
+    /// How long this leader and earlier ones have waited for the device. Time in maintenance does not count.
+    pub fn absence(&self, id: &DeviceId, device: &Device, now: Time) -> Duration {
+        match self.waited.get(id) {
+            Some((at, waited)) => *waited + now.saturating_since(*at),
+            None if self.was_heard(id) => self.silence(id, now),
+            None => Duration::from_millis(device.life.absent_ms) + self.silence(id, now),
+        }
+    }
+}
+
+/// The devices that have fallen silent, have come back, or were waited for a step longer.
+pub(super) fn notes(state: &State, view: &mut View, now: Time) -> Vec<DeviceNote> {
+    view.waited.retain(|id, _| state.devices().contains_key(id));
+    let mut notes = Vec::new();
+    for (id, device) in state.devices().iter().filter(|(_, device)| device.is_in_use()) {
+        let mut absence = Duration::ZERO;
+        if view.served_for(id, now).is_none() {
+            if !state.is_in_maintenance(id) {
+                absence = view.absence(id, device, now);
+            }
+            // From now on the state includes this leader's own wait, which must not count twice.
+            view.waited.insert(*id, (now, absence));
+        }
+        notes.extend(note(view, (id, device), absence, now));
+    }
+    notes.truncate(REPORTS_MAX);
+    notes
+}
+
+fn note(view: &View, (id, device): (&DeviceId, &Device), absence: Duration, now: Time) -> Option<DeviceNote> {
+    let ms = Duration::from_millis;
+    let served = view.served_for(id, now);
+    let silent = match device.silent {
+        true => served.is_none_or(|served| served < ms(SILENCE_NOTED_MS.1)),
+        false => view.silence(id, now) >= ms(SILENCE_NOTED_MS.0),
+    };
+    let noted = ms(device.life.absent_ms);
+    let has_grown = noted < view.patience && absence >= noted + ms(ABSENCE_STEP_MS);
+    (silent != device.silent || has_grown || absence < noted).then(|| DeviceNote {
+        id: *id,
+        silent,
+        absent_ms: u64::try_from(absence.as_millis()).unwrap_or(u64::MAX),
+        cause: match served {
+            _ if silent == device.silent => String::new(),
+            Some(served) => format!("heard of for {} s without a pause", served.as_secs()),
+            None if view.is_alive(device.node, now) => "its node is heard of, and does not serve it".to_string(),
+            None => "its node is not heard of".to_string(),
+        },
+    })
+}

@@ -1,0 +1,245 @@
+//! Which disk a device is, and the light of its slot. Both come from `/sys`.
+//!
+//! A dying disk can block any of these calls, so they run on threads of their own. Heartbeats never wait for them.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
+
+use cairn_proto::control::v1;
+use cairn_proto::ids::DeviceId;
+
+use crate::config::DEVICES_MAX;
+
+/// The unit of `size` in `/sys/block`.
+const SECTOR_BYTES: u64 = 512;
+/// Bytes before the serial number in the SCSI page "Unit Serial Number".
+const VPD_HEADER_BYTES: usize = 4;
+
+/// A result that a thread brings later.
+type Later<T> = Arc<OnceLock<T>>;
+
+fn later<T: Send + Sync + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Later<T> {
+    let result = Later::default();
+    let shared = result.clone();
+    if let Err(error) = std::thread::Builder::new().spawn(move || shared.set(work()).is_ok()) {
+        tracing::warn!(%error, "can't start a thread to look at a disk");
+    }
+    result
+}
+
+#[derive(Debug, Default)]
+struct Disk {
+    hardware: v1::Hardware,
+    /// The file that switches the light of its slot. It outlasts the disk.
+    light: Option<PathBuf>,
+}
+
+/// The last switching of a light.
+#[derive(Debug)]
+struct Switch {
+    on: bool,
+    outcome: Later<Result<(), String>>,
+}
+
+/// The disks of the devices that this process has served.
+#[derive(Debug, Default)]
+pub(crate) struct Disks {
+    disks: BTreeMap<DeviceId, Later<Disk>>,
+    switches: BTreeMap<DeviceId, Switch>,
+}
+
+impl Disks {
+    /// Begins to find out which disk a device is.
+    pub(crate) fn examine(&mut self, id: DeviceId, path: &Path) {
+        if self.disks.get(&id).is_none_or(|disk| disk.get().is_some()) {
+            let path = path.to_path_buf();
+            self.disks.insert(id, later(move || examine(&path)));
+        }
+    }
+
+    /// `None` until it is found out.
+    pub(crate) fn hardware(&self, id: &DeviceId) -> Option<v1::Hardware> {
+        Some(self.disks.get(id)?.get()?.hardware.clone())
+    }
+
+    /// Lights the slots of these devices, and switches off those that it lit before.
+    pub(crate) fn light(&mut self, wanted: &[v1::DeviceId]) {
+        let wanted: Vec<DeviceId> = wanted
+            .iter()
+            .take(DEVICES_MAX)
+            .filter_map(|id| id.try_into().ok())
+            .collect();
+        self.switches.retain(|_, last| last.on || last.outcome.get().is_none());
+        let all: Vec<DeviceId> = self.switches.keys().chain(&wanted).copied().collect();
+        for id in all {
+            let on = wanted.contains(&id);
+            // One thread for each light at a time, so that on and off keep their order.
+            if self
+                .switches
+                .get(&id)
+                .is_none_or(|last| last.on != on && last.outcome.get().is_some())
+            {
+                let file = self.disks.get(&id).and_then(|disk| disk.get()?.light.clone());
+                let outcome = later(move || switch(file, on));
+                self.switches.insert(id, Switch { on, outcome });
+            }
+        }
+    }
+
+    /// What became of the lights that shall be on.
+    pub(crate) fn lights(&self) -> Vec<v1::SlotLight> {
+        let answer = |(id, last): (&DeviceId, &Switch)| {
+            let trouble = last
+                .outcome
+                .get()
+                .filter(|_| last.on)?
+                .clone()
+                .err()
+                .unwrap_or_default();
+            Some(v1::SlotLight {
+                device: Some((*id).into()),
+                trouble,
+            })
+        };
+        self.switches.iter().filter_map(answer).take(DEVICES_MAX).collect()
+    }
+}
+
+fn switch(file: Option<PathBuf>, on: bool) -> Result<(), String> {
+    let file = file.ok_or("its node knows no light for it")?;
+    fs::write(&file, if on { "1" } else { "0" })
+        .map_err(|error| format!("{error}: its node can't write {}", file.display()))
+}
+
+fn examine(path: &Path) -> Disk {
+    let mut disk = Disk::default();
+    match fs::metadata(path) {
+        Ok(found) if found.file_type().is_block_device() => {
+            let (major, minor) = (rustix::fs::major(found.rdev()), rustix::fs::minor(found.rdev()));
+            disk = from_sys(Path::new(&format!("/sys/dev/block/{major}:{minor}")));
+            let is_same = |link: &PathBuf| fs::metadata(link).is_ok_and(|other| other.rdev() == found.rdev());
+            let link = entries(Path::new("/dev/disk/by-id")).filter(is_same).min();
+            disk.hardware.by_id = link.as_deref().map(name_of).unwrap_or_default().to_string();
+        }
+        Ok(found) => (disk.hardware.medium, disk.hardware.size_bytes) = ("file".to_string(), found.len()),
+        Err(_) => {}
+    }
+    disk.hardware.path = path.display().to_string();
+    disk
+}
+
+/// Reads the directory of a disk or a partition.
+fn from_sys(block: &Path) -> Disk {
+    let whole = block.join(if block.join("partition").exists() { ".." } else { "." });
+    let whole = fs::canonicalize(&whole).unwrap_or(whole);
+    let read = |name: &str| text(&whole.join(name), 0);
+    let medium = match read("queue/rotational").as_deref() {
+        _ if name_of(&whole).starts_with("nvme") => "nvme",
+        Some("0") => "ssd",
+        Some(_) => "hdd",
+        None => "",
+    };
+    // NVMe, virtio, and SCSI or SATA.
+    let serial = read("device/serial")
+        .or_else(|| read("serial"))
+        .or_else(|| text(&whole.join("device/vpd_pg80"), VPD_HEADER_BYTES));
+    let sectors = text(&block.join("size"), 0).and_then(|size| size.parse::<u64>().ok());
+    Disk {
+        hardware: v1::Hardware {
+            model: read("device/model").unwrap_or_default(),
+            serial: serial.unwrap_or_default(),
+            medium: medium.to_string(),
+            size_bytes: sectors.unwrap_or(0).saturating_mul(SECTOR_BYTES),
+            ..v1::Hardware::default()
+        },
+        light: light_of(&whole.join("device")),
+    }
+}
+
+/// The light in a SCSI enclosure (SES), or that of a PCIe slot (NPEM).
+fn light_of(device: &Path) -> Option<PathBuf> {
+    if let Some(slot) = entries(device).find(|entry| name_of(entry).starts_with("enclosure_device:")) {
+        return fs::canonicalize(slot.join("locate")).ok();
+    }
+    // With NVMe multipath, `device` is the subsystem, which links to its controllers.
+    let controllers = entries(device)
+        .filter(|entry| name_of(entry).starts_with("nvme"))
+        .chain([device.to_path_buf()]);
+    // The light belongs to the controller's PCI function, or to the port above it.
+    let dirs = controllers.flat_map(|controller| ["device/leds", "device/../leds"].map(|dir| controller.join(dir)));
+    let led = dirs
+        .flat_map(|dir| entries(&dir))
+        .find(|led| name_of(led).ends_with(":enclosure:locate"))?;
+    fs::canonicalize(led.join("brightness")).ok()
+}
+
+fn text(file: &Path, skipped_bytes: usize) -> Option<String> {
+    let bytes = fs::read(file).ok()?;
+    let text = String::from_utf8_lossy(bytes.get(skipped_bytes..)?);
+    Some(text.trim_matches([' ', '\n', '\0']).to_string()).filter(|text| !text.is_empty())
+}
+
+fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    fs::read_dir(dir)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.path())
+}
+
+fn name_of(path: &Path) -> &str {
+    path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn disks_are_described_and_their_slots_lit() {
+        let sys = tempfile::tempdir().unwrap();
+        let (ses, npem) = (
+            "sdb/device/enclosure_device:Slot 03/locate",
+            "nvme0n1/device/device/leds/0000:02:00.0:enclosure:locate/brightness",
+        );
+        for (name, content) in [
+            ("sdb/sdb1/partition", "1\n"),
+            ("sdb/sdb1/size", "8\n"),
+            ("sdb/queue/rotational", "1\n"),
+            ("sdb/device/model", "ST8000  \n"),
+            ("sdb/device/vpd_pg80", "\0?\0\x06  ZA1B"),
+            ("nvme0n1/size", "2\n"),
+            ("nvme0n1/device/model", "PM9A3\n"),
+            ("nvme0n1/device/serial", "S64F  \n"),
+            (ses, "0"),
+            (npem, "0"),
+        ] {
+            let path = sys.path().join(name);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, content).unwrap();
+        }
+        for (block, light, expected) in [
+            ("sdb/sdb1", ses, "ST8000 ZA1B hdd 4096"),
+            ("nvme0n1", npem, "PM9A3 S64F nvme 1024"),
+        ] {
+            let (mut disks, id) = (Disks::default(), DeviceId::default());
+            disks
+                .disks
+                .insert(id, Arc::new(from_sys(&sys.path().join(block)).into()));
+            let found = disks.hardware(&id).unwrap();
+            assert_eq!(
+                format!("{} {} {} {}", found.model, found.serial, found.medium, found.size_bytes),
+                expected
+            );
+            for (wanted, content) in [(vec![id.into()], "1"), (vec![], "0")] {
+                disks.light(&wanted);
+                assert_eq!(disks.switches[&id].outcome.wait(), &Ok(()));
+                assert_eq!(fs::read_to_string(sys.path().join(light)).unwrap(), content);
+                assert_eq!(disks.lights().len(), wanted.len());
+            }
+        }
+    }
+}

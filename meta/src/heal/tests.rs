@@ -184,6 +184,7 @@ impl Story {
             connected: true,
             copied_blocks: copied,
             lacking_blocks: 10,
+            is_outside: true,
             ..Progress::default()
         };
         let members = self.group().stale.iter().map(|device| (*device, progress)).collect();

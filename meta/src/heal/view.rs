@@ -30,6 +30,8 @@ pub struct Progress {
     pub copied_blocks: u64,
     /// Whether it is still being compared.
     pub comparing: bool,
+    /// Whether it is joining or stale.
+    pub is_outside: bool,
 }
 
 /// A group as its coordinator sees it.
@@ -48,6 +50,8 @@ impl GroupReport {
         let is_served = self.phase == GroupPhase::Serving;
         self.members
             .get(device)
+            // A joiner is admitted only when it has everything, whatever it lacked at the last report.
+            .filter(|member| !member.is_outside)
             .is_some_and(|member| member.lacking_blocks > 0 || (is_served && member.comparing))
     }
 }
@@ -356,7 +360,7 @@ impl View {
         self.devices.contains_key(device)
     }
 
-    /// Whether the last report of the volume's holder says that this copy lacks blocks.
+    /// Whether the last report of the volume's holder says that this in-sync copy lacks blocks.
     pub fn lacks(&self, state: &State, id: GroupId, device: &DeviceId) -> bool {
         let said = self
             .attachment(id.volume)

@@ -574,7 +574,11 @@ async fn a_new_leader_places_no_volume_on_a_device_of_which_it_has_not_heard() {
     for number in 1..=2 {
         client.register_node(registration(number)).await.unwrap();
     }
-    let refused = client.create_volume(create("v")).await.unwrap_err();
+    let needs_all = CreateVolumeRequest {
+        write_quorum: 3,
+        ..create("v")
+    };
+    let refused = client.create_volume(needs_all).await.unwrap_err();
     assert_eq!(refused.code, Code::NotEnoughDevices, "{refused}");
     for number in 1..=3 {
         client.register_node(registration(number)).await.unwrap();

@@ -15,7 +15,7 @@ use cairn_meta::state::{Outcome, Refusal};
 use cairn_proto::control::Code;
 use cairn_proto::ids::{DeviceId, GroupId, NodeId, VolumeId};
 use cairn_proto::planted::Planted;
-use cairn_proto::replication::GroupStatus;
+use cairn_proto::replication::{GroupStatus, MemberRole};
 use cairn_proto::time::Time;
 
 use crate::sim::msg::{Answer, Heartbeat, Request};
@@ -234,6 +234,7 @@ fn describe_group(group: &GroupStatus) -> heal::GroupReport {
             lacking_blocks: member.lacking_blocks,
             copied_blocks: member.copied_blocks,
             comparing: member.comparing,
+            is_outside: member.role != MemberRole::InSync,
         };
         (member.device, progress)
     };

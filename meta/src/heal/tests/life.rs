@@ -120,3 +120,13 @@ fn a_member_that_lacks_blocks_is_no_whole_copy() {
     story.detach(true);
     assert_eq!((totals(&story).degraded, totals(&story).repairs), (0, 0));
 }
+
+#[test]
+fn a_report_from_before_its_admission_does_not_count_against_a_member() {
+    let mut story = without_3();
+    story.alive.push(3);
+    story.pass_with(None, 1);
+    story.configure(&[1, 2], &[3]);
+    story.configure(&[1, 2, 3], &[]);
+    assert_eq!(totals(&story).degraded, 0);
+}

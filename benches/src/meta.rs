@@ -139,6 +139,7 @@ impl Cluster {
 
     fn register(&mut self, nodes: u32) -> Result<(), String> {
         self.apply(InitCluster {
+            incarnation: Default::default(),
             cluster: ClusterId([1; 16]),
             feature_level: FEATURE_LEVEL,
         })?;

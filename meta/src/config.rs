@@ -23,6 +23,8 @@ pub struct MetaConfig {
     pub credential: Credential,
     /// The file that gets a line of JSON for each applied command.
     pub audit_log: Option<PathBuf>,
+    /// A directory that gets a copy of each backup.
+    pub backup_to: Option<PathBuf>,
     /// Where Prometheus metrics are served; `None` for nowhere.
     pub metrics_listen: Option<HttpPort>,
 }

@@ -1,6 +1,8 @@
 #![doc = include_str!("../DESIGN.md")]
 #![forbid(unsafe_code)]
 
+#[cfg(feature = "server")]
+pub mod backup;
 pub mod client;
 #[cfg(feature = "server")]
 pub mod config;

@@ -11,11 +11,11 @@ pub const DEVICES_MAX: usize = 4096;
 /// Devices of one node at the most.
 pub const DEVICES_PER_NODE_MAX: usize = 64;
 /// Metadata servers at the most.
-pub const META_MEMBERS_MAX: usize = 7;
+pub const META_MEMBERS_MAX: usize = cairn_proto::limits::META_ADDRESSES_MAX;
 /// Data-plane addresses of one device at the most.
 pub const ADDRESSES_MAX: usize = 4;
 /// Ejected members of a group that still hold data, at the most; the oldest are forgotten.
-pub const STALE_MAX: usize = 16;
+pub const STALE_MAX: usize = cairn_proto::limits::STALE_MAX;
 /// Bytes of a name or a level of a failure domain at the most.
 pub const NAME_BYTES_MAX: usize = 128;
 /// Bytes of an address, or of what somebody says for people, at the most.
@@ -172,6 +172,27 @@ pub const RELEASE_INTERVAL_MS: u64 = 30_000;
 pub const LATE_KEPT_MS: u64 = 3_600_000;
 /// How many such copies at the most; the others are dropped.
 pub const LATE_COPIES_MAX: usize = 4096;
+
+/// By how much a recovery raises epochs and revisions.
+pub const RECOVERY_STEP: u32 = 1000;
+/// A recovery raises generations by at least this, and by less than twice this.
+pub const GENERATION_STEP: u32 = 1 << 16;
+/// How far a late seal may lie above the last grant, and still be believed: four unseen recoveries.
+pub const LATE_GENERATIONS_MAX: u32 = 8 * GENERATION_STEP;
+/// The highest epoch that a report may name, so that no later one overflows.
+pub const EPOCH_MAX: u64 = 1 << 62;
+/// Copies of one group that a recovery remembers; the oldest go first.
+pub const FOUND_COPIES_MAX: usize = 64;
+/// How long a leader waits before it finishes a recovery: for any client, and for a holder that nodes still serve.
+pub const CLIENTS_RETURN_MS: (u64, u64) = (3000, 30_000);
+/// Seconds between two backups.
+pub const BACKUP_INTERVAL_S: u64 = 3600;
+/// Seconds until the first backup, and between attempts while nobody leads.
+pub const BACKUP_CHECK_S: u64 = 10;
+/// For how many seconds one backup of each hour is kept, and one of each day.
+pub const BACKUPS_KEPT_S: (u64, u64) = (2 * 86_400, 30 * 86_400);
+/// Seconds without a backup that are a problem.
+pub const BACKUP_OLD_S: u64 = 26 * 3600;
 /// Requests to the driver thread that wait at the most.
 pub const EVENTS_MAX: usize = 1024;
 /// Messages to one member that wait at the most; more are dropped, and Raft sends again.

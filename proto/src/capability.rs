@@ -14,7 +14,7 @@
 use std::ops::Deref;
 
 use crate::codec::{DecodeError, Put, Reader};
-use crate::ids::{ClusterId, Generation, VolumeId};
+use crate::ids::{ClusterId, ClusterIncarnation, Generation, VolumeId};
 pub use crate::keys::ClusterKey;
 use crate::keys::{Fingerprint, Roots, SecretKey, Signature};
 use crate::limits::{CHUNK_BYTES, VOLUME_BYTES_MAX};
@@ -47,8 +47,8 @@ pub struct Grant {
     pub floor: u32,
     /// The key that may use the capability.
     pub key: Fingerprint,
-    /// The incarnation of the cluster. Devices do not use it yet.
-    pub incarnation: u64,
+    /// The incarnation of the cluster that signed it.
+    pub incarnation: ClusterIncarnation,
 }
 
 impl Grant {
@@ -61,7 +61,7 @@ impl Grant {
             chunks: (VOLUME_BYTES_MAX / CHUNK_BYTES) as u32,
             floor: 0,
             key,
-            incarnation: 0,
+            incarnation: ClusterIncarnation(0),
         }
     }
 
@@ -86,7 +86,7 @@ impl Grant {
         out.put_u32(self.chunks);
         out.put_u32(self.floor);
         out.put_bytes(&self.key.0);
-        out.put_u64(self.incarnation);
+        out.put_u64(self.incarnation.0);
     }
 }
 
@@ -130,7 +130,7 @@ impl Capability {
             chunks: reader.u32()?,
             floor: reader.u32()?,
             key: Fingerprint(reader.array()?),
-            incarnation: reader.u64()?,
+            incarnation: ClusterIncarnation(reader.u64()?),
         };
         let signature = Signature(reader.array()?);
         Ok(Capability { grant, signature })
@@ -152,7 +152,7 @@ mod tests {
             chunks: 4,
             floor: 5,
             key: Fingerprint([9; 32]),
-            incarnation: 6,
+            incarnation: ClusterIncarnation(6),
         };
         let (granted, mut bytes) = (grant.sign(&root, cluster), Vec::new());
         granted.encode(&mut bytes);

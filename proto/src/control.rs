@@ -24,6 +24,8 @@ pub const CODE_KEY: &str = "cairn-code";
 pub const LEADER_KEY: &str = "cairn-leader";
 /// Metadata key that is present if the caller's key is revoked, and not just unknown.
 pub const REVOKED_KEY: &str = "cairn-revoked";
+/// Metadata key of an incarnation card: the highest that a caller knows, or the one that supersedes a server.
+pub const INCARNATION_KEY: &str = "cairn-incarnation-bin";
 
 macro_rules! codes {
     ($($(#[$doc:meta])* $name:ident = $text:literal / $grpc:ident,)*) => {
@@ -111,6 +113,12 @@ codes! {
     Timeout = "timeout" / DeadlineExceeded,
     /// The cluster has not been initialised yet: try again.
     NotReady = "not-ready" / Unavailable,
+    /// The metadata is being recovered, or the volume is not served again yet. The volume may well exist.
+    Recovering = "recovering" / Unavailable,
+    /// No recovery is under way.
+    NotRecovering = "not-recovering" / FailedPrecondition,
+    /// The cluster was recovered without this metadata server.
+    Superseded = "superseded" / Unavailable,
     /// The member id was used before, or is not allowed.
     InvalidMember = "invalid-member" / InvalidArgument,
     /// Without the member too few of the others would answer.

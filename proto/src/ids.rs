@@ -101,6 +101,14 @@ number! {
     Incarnation(u64)
 }
 number! {
+    /// New when a cluster is founded, and at each recovery of its metadata. A later one is higher.
+    ClusterIncarnation(u64)
+}
+number! {
+    /// Counts the changes of a volume's descriptor.
+    Revision(u32)
+}
+number! {
     /// The number of a group's configuration; changed only by a Raft commit.
     Epoch(u64)
 }

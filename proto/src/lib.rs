@@ -10,10 +10,13 @@ pub mod codec;
 pub mod collections;
 #[cfg(feature = "control")]
 pub mod control;
+pub mod descriptor;
 pub mod disk;
+pub mod found;
 pub mod frame;
 pub mod guests;
 pub mod ids;
+pub mod incarnation;
 pub mod keys;
 pub mod limits;
 pub mod message;

@@ -29,6 +29,14 @@ pub const WRAPPED_KEY_BYTES_MAX: usize = 1024;
 pub const REPLICAS_MAX: usize = 5;
 /// Members of a configuration at the most: the in-sync and the joining set together.
 pub const MEMBERS_MAX: usize = 8;
+/// Stale members of a configuration at the most.
+pub const STALE_MAX: usize = 16;
+/// Bytes of a volume's signed descriptor at the most.
+pub const DESCRIPTOR_BYTES_MAX: usize = 3 << 10;
+/// Addresses of metadata servers on an incarnation card at the most.
+pub const META_ADDRESSES_MAX: usize = 7;
+/// Volumes in one page of a device's report to a recovered cluster at the most.
+pub const FOUND_PAGE_MAX: usize = 256;
 
 /// Bits of a version that hold the write number; the others hold the generation.
 pub const SEQ_BITS: u32 = 40;

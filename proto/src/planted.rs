@@ -107,6 +107,10 @@ planted! {
     LeftOnDrained = ("left-on-drained", "meta"),
     /// Nobody takes the place of a lost copy without which nothing can be written.
     LeftLost = ("left-lost", "meta"),
+    /// After a recovery, new volumes get the ids that follow the highest known one.
+    IdsNotRaised = ("ids-not-raised", "meta"),
+    /// After a recovery, the next grant follows the highest known one.
+    GenerationsNotRaised = ("generations-not-raised", "meta"),
 }
 
 impl Planted {

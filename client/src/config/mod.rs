@@ -154,6 +154,7 @@ impl Config {
         if let Some(meta) = &mut self.meta {
             meta.dir.as_mut().map(resolve);
             meta.audit_log.as_mut().map(resolve);
+            meta.backup_to.as_mut().map(resolve);
         }
         if let Some(node) = &mut self.node {
             node.devices.iter_mut().map(|device| &mut device.path).for_each(resolve);

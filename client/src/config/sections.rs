@@ -40,6 +40,9 @@ pub struct MetaSection {
     /// The file that gets a line of JSON for each change of the metadata.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub audit_log: Option<PathBuf>,
+    /// A directory that gets a copy of each backup.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub backup_to: Option<PathBuf>,
     /// With an empty directory the server joins the credential's cluster.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub join: bool,

@@ -11,7 +11,7 @@ use cairn_proto::card::DeviceCard;
 use cairn_proto::checksum::ChecksumAlgorithm;
 use cairn_proto::codec::Reader;
 use cairn_proto::control::{Code, v1};
-use cairn_proto::ids::{ClientId, ClusterId, DeviceId, Epoch, Generation, GroupCount, Layer, VolumeId};
+use cairn_proto::ids::{ClientId, ClusterId, DeviceId, Generation, GroupCount, Layer, VolumeId};
 use cairn_proto::keys::Fingerprint;
 use cairn_proto::quorum::Quorums;
 use cairn_proto::units::ByteSize;
@@ -22,7 +22,7 @@ use super::mailbox::{Command, Mailbox};
 use super::unlock::Unlocker;
 use crate::core::api::{
     Advice, AttachmentReport, ChangeOutcome, ConfigChange, ConnId, DeviceEntry, Grant, GroupConfig, GroupStatus,
-    HeldVolume, MemberRole, MemberStatus, MetaAnswer, MetaError, MetaQuestion, MetaReply, MetaRequest, Move,
+    HeldVolume, MemberRole, MemberStatus, MetaAnswer, MetaError, MetaQuestion, MetaReply, MetaRequest,
     VolumeDescription,
 };
 use crate::keys::Keks;
@@ -343,6 +343,7 @@ async fn ask(client: &MetaClient, identity: &Identity, request: &MetaRequest) ->
             let (generation, copies_equal) = (generation.get(), *copies_equal);
             client
                 .detach(v1::DetachRequest {
+                    revision: Default::default(),
                     volume,
                     generation,
                     copies_equal,
@@ -530,21 +531,7 @@ fn group_configs(mut groups: Vec<v1::GroupConfig>) -> Result<Vec<GroupConfig>, M
 }
 
 fn group_config(group: &v1::GroupConfig) -> Result<GroupConfig, MetaError> {
-    let members = |ids: &[v1::DeviceId]| ids.iter().map(device_id).collect::<Result<Vec<_>, _>>();
-    Ok(GroupConfig {
-        epoch: Epoch(group.epoch),
-        in_sync: members(&group.in_sync)?,
-        joining: members(&group.joining)?,
-        stale: members(&group.stale)?,
-        rescue: members(&group.rescue)?,
-        moving: match (&group.moving_from, &group.moving_to) {
-            (Some(from), Some(to)) => Some(Move {
-                from: device_id(from)?,
-                to: device_id(to)?,
-            }),
-            _ => None,
-        },
-    })
+    group.read().map_err(|_| nonsense("group"))
 }
 
 fn devices(devices: &[v1::Device]) -> Result<Vec<DeviceEntry>, MetaError> {

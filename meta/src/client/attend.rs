@@ -6,6 +6,7 @@ use std::time::Duration;
 use cairn_proto::control::Code;
 use cairn_proto::control::v1::AttendRequest;
 use cairn_proto::control::v1::control_client::ControlClient;
+use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::keys::Fingerprint;
 
 use super::{Boxed, ClientError, MetaClient, PAUSES, lock};
@@ -23,10 +24,10 @@ impl MetaClient {
 
     async fn keep_listening(&self) -> Infallible {
         let mut key = self.identity().watch_key();
-        let (mut revoked_count, mut logged) = (0, None);
+        let (mut known, mut logged) = (AttendRequest::default(), None);
         loop {
             let ended = tokio::select! {
-                ended = self.listen(&mut revoked_count) => ended,
+                (ended, ()) = async { tokio::join!(self.listen(&mut known), self.survey()) } => ended,
                 // The next stream shows the new key, which tells meta that the key is in use.
                 _ = key.changed() => continue,
             };
@@ -41,12 +42,9 @@ impl MetaClient {
     }
 
     /// Follows one stream to its end. The error says why none could be opened.
-    async fn listen(&self, revoked_count: &mut u32) -> Result<(), ClientError> {
-        let request = AttendRequest {
-            revoked_count: *revoked_count,
-        };
+    async fn listen(&self, known: &mut AttendRequest) -> Result<(), ClientError> {
         let open = |channel, request| async move { ControlClient::new(channel).attend(request).await };
-        let mut stream = self.call(true, request, open).await?;
+        let mut stream = self.call(true, *known, open).await?;
         let leader = lock(&self.shared.state).leader.clone().unwrap_or_default();
         loop {
             match tokio::time::timeout(SILENCE_MAX, stream.message()).await {
@@ -56,7 +54,18 @@ impl MetaClient {
                     if !notice.more {
                         self.identity().set_revoked_known();
                     }
-                    *revoked_count = notice.revoked_count;
+                    known.revoked_count = notice.revoked_count;
+                    if let Some(card) = IncarnationCard::from_bytes(&notice.incarnation) {
+                        known.incarnation = card.incarnation().0;
+                        self.hear_of(card);
+                    }
+                    if self
+                        .incarnation()
+                        .is_some_and(|card| card.incarnation().0 > known.incarnation)
+                    {
+                        // The next call tells this server that it is superseded.
+                        return Ok(());
+                    }
                     self.set_endpoints(notice.members);
                 }
                 Ok(_) => return Ok(()),

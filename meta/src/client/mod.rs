@@ -1,8 +1,10 @@
 //! How everybody else speaks to the metadata servers: finds the leader, retries what may be retried, gives up in time.
 
 mod attend;
+mod backup;
 mod connector;
 mod encoded;
+mod incarnation;
 
 use std::collections::BTreeMap;
 use std::error::Error as _;
@@ -13,6 +15,7 @@ use std::time::Duration;
 
 use cairn_proto::control::v1::*;
 use cairn_proto::control::{CODE_KEY, Code, LEADER_KEY, REVOKED_KEY};
+use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::keys::Fingerprint;
 use cairn_trust::{Credential, Distrust, Identity, OwnKey, tls};
 use prost::Message as _;
@@ -23,6 +26,9 @@ use tonic::{Request, Response, Status};
 #[cfg(feature = "server")]
 pub(crate) use connector::ALPN;
 pub use connector::Connector;
+pub(crate) use incarnation::card_in;
+#[cfg(feature = "server")]
+pub(crate) use incarnation::show_card;
 
 /// How long one attempt at one member may take.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -89,6 +95,7 @@ struct Shared {
 #[derive(Default)]
 struct State {
     leader: Option<String>,
+    incarnation: Option<IncarnationCard>,
     channels: BTreeMap<String, (Fingerprint, Channel)>,
 }
 
@@ -243,6 +250,18 @@ calls! {
     heartbeat(HeartbeatRequest) -> HeartbeatResponse, "Nodes/Heartbeat", true;
     /// A page of what a device holds.
     report_inventory(InventoryRequest) -> InventoryResponse, "Nodes/ReportInventory", true;
+    /// A page of what a device holds, for a recovered cluster.
+    report_found(FoundRequest) -> FoundResponse, "Nodes/ReportFound", true;
+    /// Tells a recovered cluster that the caller holds a volume.
+    report_holding(HoldingRequest) -> HoldingResponse, "Control/ReportHolding", true;
+    /// How far a recovery is.
+    get_recovery(GetRecoveryRequest) -> Recovery, "Control/GetRecovery", true;
+    /// Ends a recovery.
+    finish_recovery(FinishRecoveryRequest) -> Recovery, "Control/FinishRecovery", false;
+    /// Serves a volume that was not whole at the end of a recovery.
+    adopt_volume(AdoptVolumeRequest) -> Volume, "Control/AdoptVolume", true;
+    /// Gives up copies that a recovery has kept.
+    discard_found(DiscardFoundRequest) -> Recovery, "Control/DiscardFound", false;
     /// Adds a metadata server.
     add_member(AddMemberRequest) -> AddMemberResponse, "Members/AddMember", true;
     /// Removes a metadata server.
@@ -274,6 +293,10 @@ impl MetaClient {
                         best = Some(status);
                     }
                 }
+                Err(error) if error.code == Code::Superseded => {
+                    queue.extend(self.order());
+                    last_error = Some(error);
+                }
                 // A refusal says more than a server that is down.
                 Err(error) => last_error = last_error.filter(ClientError::is_about_access).or(Some(error)),
             }
@@ -287,11 +310,16 @@ impl MetaClient {
         let answer = encoded::send(
             channel,
             "/cairn.control.v1.Control/Status",
-            Request::new(bytes::Bytes::new()),
+            self.request(bytes::Bytes::new()),
         );
         match tokio::time::timeout(ATTEMPT_TIMEOUT.min(self.deadline), answer).await {
             Ok(Ok(response)) => encoded::decode(response.into_inner()),
-            Ok(Err(status)) => Err(error_of(&status, address)),
+            Ok(Err(status)) => {
+                if let Some(card) = card_in(status.metadata()) {
+                    self.hear_of(card);
+                }
+                Err(error_of(&status, address))
+            }
             Err(_) => Err(no_answer(address)),
         }
     }
@@ -372,12 +400,15 @@ impl MetaClient {
             Ok(channel) => channel,
             Err(error) => return Attempt::Elsewhere(error, None),
         };
-        let request = Request::new(message.clone());
+        let request = self.request(message.clone());
         match tokio::time::timeout(timeout, send(channel, request)).await {
             Ok(Ok(response)) => Attempt::Done(response.into_inner()),
             Ok(Err(status)) => {
                 if status.metadata().contains_key(REVOKED_KEY) {
                     self.identity().revoke([key.fingerprint]);
+                }
+                if let Some(card) = card_in(status.metadata()) {
+                    self.hear_of(card);
                 }
                 classify(&status, address)
             }
@@ -392,14 +423,17 @@ impl MetaClient {
     /// The members in the order of a stack: the leader, as far as known, is on top.
     fn order(&self) -> Vec<String> {
         let mut queue = self.endpoints();
-        let others: Vec<String> = self
+        let card = self.incarnation();
+        for other in self
             .shared
             .first
             .iter()
-            .filter(|first| !queue.contains(first))
-            .cloned()
-            .collect();
-        queue.extend(others);
+            .chain(card.iter().flat_map(IncarnationCard::addresses))
+        {
+            if !queue.contains(other) {
+                queue.push(other.clone());
+            }
+        }
         queue.reverse();
         if let Some(leader) = lock(&self.shared.state).leader.clone() {
             queue.retain(|address| *address != leader);
@@ -457,7 +491,7 @@ fn classify<T>(status: &Status, address: &str) -> Attempt<T> {
     }
     match error.code {
         Code::NotLeader => Attempt::Elsewhere(error, metadata(LEADER_KEY).map(str::to_string)),
-        Code::Busy | Code::NotReady | Code::MemberChangePending => Attempt::Elsewhere(error, None),
+        Code::Busy | Code::NotReady | Code::MemberChangePending | Code::Superseded => Attempt::Elsewhere(error, None),
         Code::Timeout => Attempt::Unknown(error),
         // Its log has failed, and another one leads soon. A code that is not known here stands for this one too, and is final.
         Code::Internal if metadata(CODE_KEY) == Some(Code::Internal.as_str()) => Attempt::Elsewhere(error, None),

@@ -392,7 +392,7 @@ fn needy(state: &State, view: &View, standings: &Standings, now: Time) -> BTreeM
 /// that this leader knows. The leader soon hears of repair workers that an earlier leader has chosen.
 fn may_be_repaired(state: &State, view: &View, volume: VolumeId, now: Time) -> bool {
     let Some(holder) = &state.volumes()[&volume].holder else {
-        return true;
+        return !state.volumes()[&volume].unclaimed || view.displaceable(volume, state, now).is_some();
     };
     let at_work = view.attachment(volume).and_then(|report| report.repair_worker);
     let is_at_work = at_work.is_some_and(|node| view.is_alive(node, now)) || view.tasks.contains_key(&volume);
@@ -439,7 +439,7 @@ fn renew_tasks(state: &State, view: &mut View, now: Time) {
         let Some(known) = state.volumes().get(volume).filter(|known| known.holder.is_none()) else {
             continue;
         };
-        let own = task.generation_seen.get() + 1;
+        let own = known.generation_floor.max(task.generation_seen.get() + 1);
         if known.generation.get() > own {
             (task.generation_seen, task.over) = (known.generation, None);
         } else if known.generation.get() == own {

@@ -111,6 +111,7 @@ impl Story {
     fn detach(&mut self, copies_equal: bool) {
         let generation = self.fixture.0.volumes()[&VolumeId(1)].generation;
         let detach = Detach {
+            revision: Default::default(),
             volume: by_name("v"),
             generation,
             copies_equal,
@@ -588,6 +589,7 @@ fn a_guest_that_comes_and_goes_between_two_looks_leaves_the_volume_to_its_repair
     story
         .fixture
         .apply(Detach {
+            revision: Default::default(),
             volume: Selector::Id(VolumeId(1)),
             generation,
             copies_equal: true,
@@ -600,6 +602,7 @@ fn a_guest_that_comes_and_goes_between_two_looks_leaves_the_volume_to_its_repair
     story
         .fixture
         .apply(Detach {
+            revision: Default::default(),
             volume: Selector::Id(VolumeId(1)),
             generation,
             copies_equal: true,

@@ -209,8 +209,7 @@ impl View {
         now: Time,
     ) {
         for (volume, generation) in held.into_iter().take(HELD_VOLUMES_MAX) {
-            let is_last = |known: &Volume| known.generation == generation;
-            if state.volumes().get(&volume).is_some_and(is_last) {
+            if state.generation_of(volume) == Some(generation) {
                 self.held.insert(volume, (generation, now));
             }
         }
@@ -280,7 +279,10 @@ impl View {
     /// attachments.
     pub(crate) fn follow(&mut self, state: &State, now: Time) {
         let mut grants = Cursor::new(&self.grants);
-        let held = state.volumes().iter().filter(|(_, known)| known.holder.is_some());
+        let held = state
+            .volumes()
+            .iter()
+            .filter(|(_, known)| known.holder.is_some() || known.unclaimed);
         self.grants = held
             .map(|(volume, known)| {
                 let seen = grants.seek(volume).filter(|seen| seen.0 == known.generation);
@@ -305,8 +307,13 @@ impl View {
                 .is_some_and(|volume| volume.generation == known.report.generation)
         });
         let mut volumes = Cursor::new(state.volumes());
-        self.held
-            .retain(|id, (shown, _)| volumes.seek(id).is_some_and(|volume| volume.generation == *shown));
+        self.held.retain(|id, (shown, _)| {
+            volumes
+                .seek(id)
+                .map(|volume| volume.generation)
+                .or_else(|| state.generation_of(*id))
+                == Some(*shown)
+        });
         let mut devices = Cursor::new(state.devices());
         self.devices.retain(|id, _| devices.seek(id).is_some());
         self.left.retain(|device| state.devices().contains_key(device));
@@ -379,6 +386,13 @@ impl View {
         Some(now.saturating_since(*heard).as_millis() as u64)
     }
 
+    /// Whether a node has just said that a client with the volume's last generation is connected.
+    pub fn is_held(&self, volume: VolumeId, now: Time) -> bool {
+        self.held
+            .get(&volume)
+            .is_some_and(|(_, at)| now.saturating_since(*at) < ms(NODE_SILENCE_MS))
+    }
+
     /// What the holder of the volume has said last.
     pub fn attachment(&self, volume: VolumeId) -> Option<&AttachmentReport> {
         self.attachments.get(&volume).map(|known| &known.report)
@@ -411,25 +425,24 @@ impl View {
     /// - It can't be at work out of hearing (`is_out_of_hearing`).
     pub fn displaceable(&self, volume: VolumeId, state: &State, now: Time) -> Option<Generation> {
         let known = state.volumes().get(&volume)?;
-        let holder = known.holder.as_ref()?;
-        let granted = self.grants.get(&volume).filter(|seen| seen.0 == holder.generation)?.1;
+        let is_repair_worker = !known.unclaimed && known.holder.as_ref()?.repair_worker;
+        let generation = known.generation;
+        let granted = self.grants.get(&volume).filter(|seen| seen.0 == generation)?.1;
         let silent_for = |bound: u64| {
             let silent = |heard: Option<Time>| heard.is_none_or(|heard| now.saturating_since(heard) >= ms(bound));
             let reported = self.attachments.get(&volume);
-            let reported = reported.filter(|known| known.report.generation == holder.generation);
-            let held = self.held.get(&volume).filter(|held| held.0 == holder.generation);
+            let reported = reported.filter(|known| known.report.generation == generation);
+            let held = self.held.get(&volume).filter(|held| held.0 == generation);
             let known = now.saturating_since(granted) >= ms(bound);
-            known
-                && silent(reported.map(|known| known.heard))
-                && (holder.repair_worker || silent(held.map(|held| held.1)))
+            known && silent(reported.map(|known| known.heard)) && (is_repair_worker || silent(held.map(|held| held.1)))
         };
-        let is_dead = if holder.repair_worker {
+        let is_dead = if is_repair_worker {
             silent_for(REPAIR_WORKER_SILENCE_MS)
         } else {
             let mut groups = state.groups_of(volume);
             silent_for(HOLDER_SILENCE_MS) && !groups.any(|(_, group)| self.is_out_of_hearing(known, group, now))
         };
-        is_dead.then_some(holder.generation)
+        is_dead.then_some(generation)
     }
 
     /// Whether a client could write to the group without this leader hearing of it: a write quorum of members was

@@ -203,6 +203,7 @@ impl World {
 
     fn init(&mut self) {
         self.apply(InitCluster {
+            incarnation: Default::default(),
             cluster: ClusterId([1; 16]),
             feature_level: 1,
         })

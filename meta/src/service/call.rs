@@ -7,7 +7,7 @@ use std::time::Duration;
 use cairn_proto::control::v1::VolumeSelector;
 use cairn_proto::control::{Code, REVOKED_KEY};
 use cairn_proto::ids::VolumeId;
-use cairn_trust::{Distrust, Identity, Peer};
+use cairn_trust::{Distrust, Identity, Peer, Role, Roles};
 use tokio::time::Instant;
 use tonic::metadata::MetadataValue;
 use tonic::service::Interceptor;
@@ -16,10 +16,11 @@ use tonic::{Request, Status};
 use super::convert;
 use super::driver::{Failure, Handle, World, unix_ms};
 use super::gate::Visitor;
-use crate::client::{code_of, lock};
+use super::succession::Succession;
+use crate::client::{card_in, code_of, lock};
 use crate::limits::{REFUSAL_LOG_INTERVAL_MS, REFUSED_CALLERS_MAX};
 use crate::state::access::{Access, Caller, Rpc};
-use crate::state::command::{Command, Selector};
+use crate::state::command::{Command, ReadmitPrincipal, Selector};
 use crate::state::{Outcome, Refusal};
 
 /// A refusal as gRPC sends it.
@@ -52,6 +53,10 @@ impl Calls {
         &self.identity
     }
 
+    pub(super) fn succession(&self) -> &Succession {
+        &self.handle.succession
+    }
+
     /// Completes when the process is to stop.
     pub(super) async fn stopping(&self) {
         self.handle.stopping().await;
@@ -81,6 +86,8 @@ impl Calls {
     pub(super) fn begin<T>(&self, rpc: Rpc, request: Request<T>) -> Result<(Call, T), Status> {
         let visitor = visitor_of(&request);
         let Peer { fingerprint, claims } = self.admit(&visitor, rpc)?;
+        self.succession().hear_of(card_in(request.metadata()));
+        self.succession().check()?;
         let caller = Caller {
             name: claims.name.clone(),
             key: *fingerprint,
@@ -173,6 +180,7 @@ impl Call {
         make: impl FnOnce(&mut World<'_>, &Access) -> Result<Command, Refusal> + Send + 'static,
         then: impl FnOnce(Outcome, &mut World<'_>) -> T + Send + 'static,
     ) -> Result<T, Status> {
+        self.readmit().await?;
         let result = self
             .calls
             .handle
@@ -186,6 +194,7 @@ impl Call {
         &self,
         query: impl FnOnce(&mut World<'_>, &Access) -> Result<T, Refusal> + Send + 'static,
     ) -> Result<T, Status> {
+        self.readmit().await?;
         let result = self.calls.handle.read(self.judged(query)).await;
         result.map_err(|status| self.calls.logged(&self.visitor, status))
     }
@@ -197,8 +206,33 @@ impl Call {
     ) -> Result<T, Status> {
         // A stream looks again and again, and its key may be revoked meanwhile.
         self.calls.peer(&self.visitor)?;
+        self.readmit().await?;
         let result = self.calls.handle.look(self.judged(look)).await;
         self.confirmed(result).await
+    }
+
+    /// During a recovery, lists a caller again that the state has forgotten (rule M9).
+    async fn readmit(&self) -> Result<(), Status> {
+        if !self.calls.succession().is_recovering() || self.caller.own_roles.is_some() {
+            return Ok(());
+        }
+        let Peer {
+            fingerprint: key,
+            claims,
+        } = self.calls.peer(&self.visitor)?.clone();
+        let (handle, name) = (&self.calls.handle, claims.name.clone());
+        if !handle
+            .look(move |world| Ok(world.state.may_readmit(&name, key)))
+            .await?
+        {
+            return Ok(());
+        }
+        let command = ReadmitPrincipal::of(key, claims);
+        let by = Caller {
+            own_roles: Some(Roles::of(&[Role::Meta])),
+            ..self.caller.clone()
+        };
+        handle.propose(by, |_| Ok(command.into()), |_, _| ()).await
     }
 
     fn judged<T, F>(&self, work: F) -> impl FnOnce(&mut World<'_>) -> Result<T, Refusal> + Send + use<T, F>

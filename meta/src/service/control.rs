@@ -1,31 +1,38 @@
 //! The service of clients and operators.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use cairn_proto::capability::{Grant, Rights};
 use cairn_proto::card::DeviceCard;
 use cairn_proto::control::v1::control_server::Control;
 use cairn_proto::control::v1::*;
 use cairn_proto::control::{Code, v1};
-use cairn_proto::ids::{DeviceId, Epoch, GroupId, GroupIndex, GuestTurn, NodeId, VolumeId};
+use cairn_proto::ids::{DeviceId, Epoch, GroupId, GroupIndex, GuestTurn, NodeId, Revision, VolumeId};
 use cairn_proto::keys::Fingerprint;
 use cairn_proto::limits::CHUNK_BYTES;
 use cairn_trust::Authority;
 use tonic::{Request, Response, Status};
 
+use super::backups::Backups;
 use super::call::{Call, Calls, refuse};
 use super::convert::*;
-use super::driver::World;
-use super::{convert, explain, health, life, principals};
+use super::driver::{World, unix_ms};
+use super::{convert, explain, health, life, principals, recovery};
+use crate::backup::Backup;
 use crate::heal::AttachmentReport;
-use crate::limits::{ATTACHMENT_REPORTS_MAX, CHANGES_MAX, DEVICES_PER_NODE_MAX, TEXT_BYTES_MAX};
+use crate::limits::{
+    ATTACHMENT_REPORTS_MAX, CHANGES_MAX, DEVICES_PER_NODE_MAX, PAGE_MAX, PIECE_BYTES_MAX, TEXT_BYTES_MAX,
+};
 use crate::state::access::{Access, Rpc};
 use crate::state::command::{self, Command, Selector};
+use crate::state::recovery::holder_unknown;
 use crate::state::{Outcome, Refusal, events, model};
 
 pub(super) struct ControlService {
     pub(super) calls: Calls,
     pub(super) authority: Authority,
+    pub(super) backups: Arc<Backups>,
 }
 
 type Answered<T> = Result<Response<T>, Status>;
@@ -59,7 +66,7 @@ async fn change_volume(call: &Call, command: impl Into<Command>) -> Result<v1::V
 }
 
 /// A right to a volume under its last generation, for one key.
-fn grant(id: VolumeId, volume: &model::Volume, rights: Rights, key: Fingerprint) -> Grant {
+fn grant(world: &World<'_>, id: VolumeId, volume: &model::Volume, rights: Rights, key: Fingerprint) -> Grant {
     let chunks = volume.size_bytes.div_ceil(CHUNK_BYTES);
     Grant {
         volume: id,
@@ -68,7 +75,7 @@ fn grant(id: VolumeId, volume: &model::Volume, rights: Rights, key: Fingerprint)
         chunks: u32::try_from(chunks).expect("the size of volumes is bounded"),
         floor: 0,
         key,
-        incarnation: 0,
+        incarnation: world.state.incarnation(),
     }
 }
 
@@ -82,6 +89,17 @@ impl ControlService {
                 .encode(&mut bytes);
         }
         bytes
+    }
+
+    fn descriptor(&self, grant: Option<Grant>, volume: &model::Volume) -> Vec<u8> {
+        let (root, cluster) = (self.authority.root(), self.authority.cluster());
+        grant
+            .map(|grant| {
+                volume
+                    .descriptor(grant.volume, root, cluster, grant.incarnation)
+                    .to_bytes()
+            })
+            .unwrap_or_default()
     }
 
     fn sign_cards(&self, devices: &mut [v1::Device]) {
@@ -175,6 +193,7 @@ impl Control for ControlService {
     async fn list_volumes(&self, request: Request<ListVolumesRequest>) -> Answered<ListVolumesResponse> {
         let (call, request) = self.calls.begin(Rpc::ListVolumes, request)?;
         let read = call.read(move |world, access| {
+            world.state.check_not_recovering()?;
             let limit = page(request.limit);
             let after = (std::ops::Bound::Excluded(request.after), std::ops::Bound::Unbounded);
             let ids = world.state.names().range(after).map(|(_, id)| *id);
@@ -185,7 +204,18 @@ impl Control for ControlService {
                 .map(|id| to_volume(id, &world.state.volumes()[&id]))
                 .collect();
             let more = ids.next().is_some();
-            Ok(ListVolumesResponse { volumes, more })
+            let found = world.state.found().iter().filter(|(_, found)| {
+                let tenant = found.record.as_ref().map_or("", |volume| &volume.tenant);
+                !more && access.reaches(Rpc::ListVolumes, tenant, false)
+            });
+            let not_served = found
+                .take(PAGE_MAX)
+                .map(|(id, found)| recovery::to_found(world.state, *id, found));
+            Ok(ListVolumesResponse {
+                volumes,
+                more,
+                not_served: not_served.collect(),
+            })
         });
         read.await.map(Response::new)
     }
@@ -256,8 +286,11 @@ impl Control for ControlService {
         let (key, cluster) = (call.caller.key, self.authority.cluster());
         let answer = call.propose(
             move |world, _| {
+                let (volume, known) = world.state.find(&attach.volume)?;
+                if known.unclaimed && !attach.force && world.soft.heal.is_held(volume, world.now) {
+                    return Err(holder_unknown());
+                }
                 if attach.repair_worker {
-                    let volume = world.state.find(&attach.volume)?.0;
                     attach.displace = world.soft.heal.displaceable(volume, world.state, world.now);
                 }
                 Ok(attach.into())
@@ -269,7 +302,6 @@ impl Control for ControlService {
                 let answer = AttachResponse {
                     volume: Some(to_volume(id, &volume)),
                     generation: volume.generation.get(),
-                    capability: Vec::new(),
                     groups: groups
                         .iter()
                         .zip(0..)
@@ -278,11 +310,14 @@ impl Control for ControlService {
                     devices: devices_of(groups.iter(), world),
                     cluster_id: cluster.0.to_vec(),
                     feature_level: world.state.feature_level(),
+                    ..AttachResponse::default()
                 };
-                (answer, grant(id, &volume, Rights::Write, key))
+                (answer, grant(world, id, &volume, Rights::Write, key), volume)
             },
         );
-        let (mut answer, grant) = answer.await?;
+        let (mut answer, grant, volume) = answer.await?;
+        answer.descriptor = self.descriptor(Some(grant), &volume);
+        answer.incarnation = self.calls.succession().card_bytes();
         answer.capability = self.capability(Some(grant));
         self.sign_cards(&mut answer.devices);
         Ok(Response::new(answer))
@@ -294,6 +329,7 @@ impl Control for ControlService {
             volume: call.about(request.volume)?,
             generation: generation(request.generation).map_err(refuse)?,
             copies_equal: request.copies_equal,
+            revision: Revision(request.revision),
         };
         let answer = call.propose(|_, _| Ok(detach.into()), |_, _| DetachResponse {});
         answer.await.map(Response::new)
@@ -326,16 +362,19 @@ impl Control for ControlService {
         let (selector, key) = (call.about(request.volume)?, call.caller.key);
         let read = call.read(move |world, access| {
             let (id, volume) = world.state.find(&selector)?;
+            if volume.unclaimed && !request.client_id.is_empty() && !request.probe {
+                return Err(holder_unknown());
+            }
             // Two processes with one credential must not write under one generation.
             let is_asker = volume
                 .holder
                 .as_ref()
                 .is_some_and(|holder| holder.client.0[..] == request.client_id);
-            let write = (is_asker && world.holds(access, id)).then(|| grant(id, volume, Rights::Write, key));
+            let write = (is_asker && world.holds(access, id)).then(|| grant(world, id, volume, Rights::Write, key));
             let may_probe =
                 request.probe && volume.holder.is_some() && access.reaches(Rpc::Attach, &volume.tenant, false);
-            let probe = may_probe.then(|| grant(id, volume, Rights::Read, key));
-            let volume = Some(to_volume(id, volume));
+            let probe = may_probe.then(|| grant(world, id, volume, Rights::Read, key));
+            let (record, volume) = (volume.clone(), Some(to_volume(id, volume)));
             let groups = world
                 .state
                 .groups_of(id)
@@ -350,9 +389,11 @@ impl Control for ControlService {
                 health: request.health.then(|| health::volume(world, id)).flatten(),
                 ..GetGroupsResponse::default()
             };
-            Ok((answer, write, probe))
+            Ok((answer, write, probe, record))
         });
-        let (mut answer, write, probe) = read.await?;
+        let (mut answer, write, probe, record) = read.await?;
+        answer.descriptor = self.descriptor(write, &record);
+        answer.incarnation = self.calls.succession().card_bytes();
         if let Some(probe) = &probe {
             note_probe(&call, probe.volume).await?;
         }
@@ -580,9 +621,58 @@ impl Control for ControlService {
 
     async fn status(&self, request: Request<StatusRequest>) -> Answered<StatusResponse> {
         let (call, _) = self.calls.begin(Rpc::Status, request)?;
-        call.look(|world, access| Ok(health::status(world, access)))
+        let mut status = call.look(|world, access| Ok(health::status(world, access))).await?;
+        status.problems.extend(self.backups.problem(unix_ms() / 1000));
+        Ok(Response::new(status))
+    }
+
+    async fn get_incarnation(&self, request: Request<GetIncarnationRequest>) -> Answered<GetIncarnationResponse> {
+        self.calls.begin(Rpc::GetIncarnation, request)?;
+        Ok(Response::new(GetIncarnationResponse {
+            incarnation: self.calls.succession().card_bytes(),
+        }))
+    }
+
+    type BackupStream = tokio_stream::Iter<std::vec::IntoIter<Result<BackupPiece, Status>>>;
+
+    async fn backup(&self, request: Request<BackupRequest>) -> Answered<Self::BackupStream> {
+        let (call, _) = self.calls.begin(Rpc::Backup, request)?;
+        let bytes = call.read(|world, _| Ok(Backup::encode(world.state, unix_ms()))).await?;
+        let pieces = bytes
+            .chunks(PIECE_BYTES_MAX)
+            .map(|data| Ok(BackupPiece { data: data.to_vec() }));
+        Ok(Response::new(tokio_stream::iter(Vec::from_iter(pieces))))
+    }
+
+    async fn report_holding(&self, request: Request<HoldingRequest>) -> Answered<HoldingResponse> {
+        let (call, request) = self.calls.begin(Rpc::ReportHolding, request)?;
+        recovery::holding(call, self.calls.identity(), request)
             .await
             .map(Response::new)
+    }
+
+    async fn get_recovery(&self, request: Request<GetRecoveryRequest>) -> Answered<Recovery> {
+        let (call, _) = self.calls.begin(Rpc::GetRecovery, request)?;
+        call.read(|world, _| Ok(recovery::overview(world)))
+            .await
+            .map(Response::new)
+    }
+
+    async fn finish_recovery(&self, request: Request<FinishRecoveryRequest>) -> Answered<Recovery> {
+        let (call, request) = self.calls.begin(Rpc::FinishRecovery, request)?;
+        recovery::finish(call, request).await.map(Response::new)
+    }
+
+    async fn adopt_volume(&self, request: Request<AdoptVolumeRequest>) -> Answered<v1::Volume> {
+        let (call, request) = self.calls.begin(Rpc::AdoptVolume, request)?;
+        change_volume(&call, recovery::adoption(&request)?)
+            .await
+            .map(Response::new)
+    }
+
+    async fn discard_found(&self, request: Request<DiscardFoundRequest>) -> Answered<Recovery> {
+        let (call, request) = self.calls.begin(Rpc::DiscardFound, request)?;
+        recovery::discard(call, request).await.map(Response::new)
     }
 
     type AttendStream = principals::Notices;
@@ -642,6 +732,14 @@ impl Control for ControlService {
 
 /// What the holder of a volume should know.
 fn advise(world: &World<'_>, access: &Access, volume: VolumeId, report: &AttachmentReport) -> AttachmentAdvice {
+    if world.state.awaits_holder(volume, report.generation) {
+        return AttachmentAdvice {
+            volume_id: volume.0,
+            generation: report.generation.get(),
+            recovering: true,
+            ..AttachmentAdvice::default()
+        };
+    }
     let known = world
         .state
         .volumes()
@@ -664,6 +762,8 @@ fn advise(world: &World<'_>, access: &Access, volume: VolumeId, report: &Attachm
         give_way: report.repair_worker.is_some_and(|node| !is_last || !is_wanted(node)),
         look: look.map(|(index, _)| index.0.into()).collect(),
         generation: known.map_or(0, |known| known.generation.get()),
+        revision: known.map_or(0, |known| known.revision.0),
+        recovering: false,
     }
 }
 

@@ -197,15 +197,8 @@ pub(super) fn to_volume(id: VolumeId, volume: &Volume) -> v1::Volume {
 
 pub(super) fn to_group(index: GroupIndex, group: &Group) -> v1::GroupConfig {
     v1::GroupConfig {
-        index: index.0.into(),
-        epoch: group.epoch.0,
-        in_sync: to_device_ids(&group.in_sync),
-        joining: to_device_ids(&group.joining),
-        stale: to_device_ids(&group.stale),
-        rescue: to_device_ids(&group.rescue),
         rebuilding: to_device_ids(&group.rebuilding),
-        moving_from: group.moving.as_ref().map(|moving| moving.from.into()),
-        moving_to: group.moving.as_ref().map(|moving| moving.to.into()),
+        ..v1::GroupConfig::new(index, &group.config())
     }
 }
 

@@ -15,6 +15,7 @@ use tonic::Status;
 use super::audit::AuditLog;
 use super::health;
 use super::soft::{SeenMember, Soft};
+use super::succession::Succession;
 use super::transport::Transport;
 use crate::heal;
 use crate::limits::{CONDITION_INTERVAL_MS, EVENTS_MAX, HEAL_INTERVAL_MS, REQUEST_TIMEOUT_MS};
@@ -124,17 +125,19 @@ pub(super) type Rejections = Arc<Mutex<BTreeMap<(u64, u64), Refusal>>>;
 pub(super) struct Handle {
     events: SyncSender<Event>,
     pub(super) rejections: Rejections,
+    pub(super) succession: Arc<Succession>,
     /// Says true when the process is to stop: streams end then.
     stopping: Arc<watch::Sender<bool>>,
 }
 
 /// The channel to a driver that is still to be started.
-pub(super) fn channel() -> (Handle, Receiver<Event>) {
+pub(super) fn channel(succession: Succession) -> (Handle, Receiver<Event>) {
     let (events, receiver) = std::sync::mpsc::sync_channel(EVENTS_MAX);
     (
         Handle {
             events,
             rejections: Rejections::default(),
+            succession: Arc::new(succession),
             stopping: Arc::default(),
         },
         receiver,
@@ -480,6 +483,7 @@ impl Driver {
 
     /// Tells the gate and the audit log what was applied, before any caller hears of it.
     fn publish(&mut self) {
+        self.transport.succession().follow(self.node.state());
         let news = self.node.state().revoked.get(self.revoked_told..).unwrap_or_default();
         if !news.is_empty() {
             self.myself.identity.revoke(news.iter().copied());

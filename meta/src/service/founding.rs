@@ -5,19 +5,23 @@ use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
+use std::time::Duration;
 
-use cairn_proto::ids::ClusterId;
+use cairn_proto::ids::{ClusterId, ClusterIncarnation};
 use cairn_proto::keys::{ClusterKey, SecretKey};
+use cairn_proto::planted::Planted;
 use cairn_trust::{Authority, Credential, Role, Roles, draw_key, random};
 
 use super::driver::unix_ms;
 use super::{MetaError, check_address, new_directory};
+use crate::backup::Backup;
 use crate::log::sled::{Identity, SledLogStore};
 use crate::log::{LogError, file};
-use crate::raft::bootstrap_with;
+use crate::raft::{MetaNode, NodeConfig, bootstrap_with};
 use crate::state::command::{Command, CreatePrincipal, InitCluster, Logged};
 use crate::state::model::Member;
 use crate::state::principals::Profile;
+use crate::state::recovery::{ReadmitPrincipal, Restart};
 use crate::state::{FEATURE_LEVEL, State};
 
 /// The file with the first state. The first start of the server makes its log from it, and removes it.
@@ -25,7 +29,7 @@ const FILE: &str = "founding";
 const MAGIC: &[u8; 8] = b"CAIRNNEW";
 const FORMAT: u16 = 1;
 
-/// A new cluster of one metadata server. It exists only in memory until [`store`](Self::store).
+/// A new or a recovered cluster of one metadata server. It exists only in memory until [`store`](Self::store).
 #[derive(Debug)]
 pub struct Founding {
     cluster: ClusterId,
@@ -62,11 +66,59 @@ impl Founding {
         founding.apply(
             InitCluster {
                 cluster,
+                incarnation: new_incarnation(),
                 feature_level: FEATURE_LEVEL,
             }
             .into(),
         )?;
         Ok(founding)
+    }
+
+    /// Makes this cluster the next incarnation of a lost one with the same id. It takes up to a second.
+    ///
+    /// # Errors
+    /// The old state is of another cluster, or is newer than the clock.
+    #[expect(clippy::disallowed_methods, reason = "a command waits here, not a core")]
+    pub fn recover(mut self, old: Backup) -> Result<Founding, MetaError> {
+        // Within one second the order of two incarnations is random.
+        std::thread::sleep(Duration::from_millis(1000 - unix_ms() % 1000));
+        let restart = Restart {
+            cluster: self.cluster,
+            incarnation: new_incarnation(),
+            members: self.state.members,
+            time_ms: unix_ms(),
+            source_ms: old.time_ms,
+            planted: Planted::Nothing,
+        };
+        self.state = old
+            .state
+            .recover(restart)
+            .map_err(|refusal| MetaError::Config(refusal.message))?;
+        Ok(self)
+    }
+
+    /// Forgets all principals of a recovered cluster that has a new key: their certificates are void.
+    pub fn forget_principals(&mut self) {
+        self.state.principals.clear();
+        self.state.revoked.clear();
+    }
+
+    /// Lists the owner of a credential in a recovered cluster, unless it is listed or revoked.
+    ///
+    /// # Errors
+    /// The credential is not whole.
+    pub fn readmit(&mut self, credential: &Credential) -> Result<(), MetaError> {
+        let owner = credential.owner().map_err(MetaError::Config)?;
+        let mut command = ReadmitPrincipal::of(owner.fingerprint, owner.claims);
+        if credential.cluster_key.is_some() {
+            command.profile.roles = command.profile.roles.with(Role::Meta);
+        }
+        self.apply(command.into())
+    }
+
+    /// The state that [`store`](Self::store) writes.
+    pub fn state(&self) -> &State {
+        &self.state
     }
 
     /// Registers a first principal, and returns its credential. With role `meta` that has the cluster key.
@@ -142,6 +194,34 @@ impl Founding {
             command,
         });
         applied.map(drop).map_err(|refusal| MetaError::Config(refusal.message))
+    }
+}
+
+fn new_incarnation() -> ClusterIncarnation {
+    ClusterIncarnation::at(unix_ms() / 1000, u32::from_le_bytes(*random()))
+}
+
+impl Backup {
+    /// What a stopped server knows to be committed. Its later entries may contradict what the others committed.
+    ///
+    /// # Errors
+    /// The directory holds no metadata, is damaged, or its server runs.
+    pub fn of_survivor(dir: &Path) -> Result<Backup, MetaError> {
+        let empty = || MetaError::Config(format!("{} holds no metadata: name another directory", dir.display()));
+        if !SledLogStore::exists(dir) {
+            return Err(empty());
+        }
+        let log = SledLogStore::open(dir)?;
+        let id = log.identity().ok_or_else(empty)?.id;
+        let mut node = MetaNode::new(NodeConfig::new(id, 0), log).map_err(MetaError::Node)?;
+        while node.drive().map_err(MetaError::Node)? {
+            while node.poll_action().is_some() {}
+        }
+        let time_ms = node.state().events().next_back().ok_or_else(empty)?.1.time_ms;
+        Ok(Backup {
+            time_ms,
+            state: node.state().clone(),
+        })
     }
 }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 use cairn_proto::control::Code;
 use cairn_proto::control::v1::members_server::Members;
 use cairn_proto::control::v1::*;
+use cairn_proto::ids::ClusterIncarnation;
 use cairn_trust::Identity;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -29,6 +30,9 @@ fn refuse(code: Code, message: impl Into<String>) -> Status {
 
 impl MembersService {
     fn check(&self, piece: &RaftPiece, message: usize) -> Result<(), Status> {
+        self.handle
+            .succession
+            .check_member(ClusterIncarnation(piece.incarnation))?;
         if piece.to != self.id {
             return Err(refuse(
                 Code::InvalidArgument,

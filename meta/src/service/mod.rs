@@ -1,6 +1,7 @@
 //! The process: log, driver thread, gRPC services, connections to the other members.
 
 mod audit;
+mod backups;
 mod call;
 mod control;
 mod convert;
@@ -16,7 +17,9 @@ mod life;
 mod members;
 mod nodes;
 mod principals;
+mod recovery;
 mod soft;
+mod succession;
 #[cfg(test)]
 mod tests;
 mod transport;
@@ -25,6 +28,7 @@ use std::fmt;
 use std::future::Future;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use cairn_proto::control::Code;
@@ -49,12 +53,14 @@ use crate::state::Refusal;
 use crate::state::access::Rpc;
 use crate::state::devices::is_address;
 use audit::AuditLog;
+use backups::Backups;
 use call::Calls;
 use control::ControlService;
 use driver::{Driver, End, Event, Handle, Myself};
 pub use founding::Founding;
 use members::MembersService;
 use nodes::NodesService;
+use succession::Succession;
 use transport::Transport;
 
 /// How long requests in work may take to end when the process is to stop.
@@ -190,7 +196,7 @@ async fn run_until(listener: TcpListener, config: MetaConfig, shutdown: Boxed<'_
         AuditLog::open(path)
             .map_err(|error| MetaError::Config(format!("can't open the audit log {}: {error}", path.display())))
     });
-    let (handle, events) = driver::channel();
+    let (handle, events) = driver::channel(Succession::open(&config.dir, authority.clone(), node.state())?);
     let transport = Transport::new(handle.clone(), myself.clone());
     let driver = Driver::new(
         myself.clone(),
@@ -206,11 +212,14 @@ async fn run_until(listener: TcpListener, config: MetaConfig, shutdown: Boxed<'_
         let _ = ended.send(driver.run());
     });
     let thread = thread.map_err(|error| MetaError::Service(format!("can't start a thread: {error}")))?;
-    let join = join_at.map(|others| tokio::spawn(join(others, myself.clone(), handle.clone())));
-    let result = serve(listener, &myself, authority, handle.clone(), end, shutdown).await;
-    if let Some(join) = join {
-        join.abort();
-    }
+    let (backups, mut tasks) = (Arc::new(Backups::new(&config, id)), tokio::task::JoinSet::new());
+    tasks.spawn(backups.clone().keep(handle.clone()));
+    match join_at {
+        Some(others) => tasks.spawn(join(others, myself.clone(), handle.clone())),
+        None => tasks.spawn(greet(credential.meta.clone(), myself.clone(), handle.clone())),
+    };
+    let result = serve(listener, &myself, authority, backups, handle.clone(), end, shutdown).await;
+    drop(tasks);
     stop(handle, thread).await;
     result
 }
@@ -273,8 +282,8 @@ fn open(config: &MetaConfig) -> Result<(MetaNode<SledLogStore>, Identity), MetaE
     let dir = config.dir.display();
     let fail = |words: String| Err(MetaError::Config(words));
     let empty = format!(
-        "{dir} holds no metadata: `cairn meta init` founds a new cluster, and `cairn meta --join --id N` joins one. \
-         If this server had metadata, check that its disk is mounted"
+        "{dir} holds no metadata: `cairn meta init` founds a new cluster, `cairn meta --join --id N` joins one, and \
+         `cairn meta recover` brings a lost one back. If this server had metadata, check that its disk is mounted"
     );
     if config.join.is_none() && !founding::is_used(&config.dir) {
         return fail(empty);
@@ -317,9 +326,18 @@ fn new_directory(id: u64) -> Result<Identity, MetaError> {
     Ok(Identity { id, directory })
 }
 
+/// Compares incarnations with the servers at these addresses, so that the older side stops.
+async fn greet(others: Vec<String>, myself: Myself, handle: Handle) {
+    handle
+        .succession
+        .compare(&MetaClient::new(others, myself.identity))
+        .await;
+}
+
 /// Asks to be added until the cluster accepts this member, or refuses its id.
 async fn join(others: Vec<String>, myself: Myself, handle: Handle) {
     let client = MetaClient::new(others, myself.identity);
+    handle.succession.compare(&client).await;
     let request = AddMemberRequest {
         id: myself.id,
         address: myself.address,
@@ -339,6 +357,7 @@ async fn serve(
     listener: TcpListener,
     myself: &Myself,
     authority: Authority,
+    backups: Arc<Backups>,
     handle: Handle,
     end: oneshot::Receiver<End>,
     shutdown: impl Future<Output = ()>,
@@ -347,6 +366,7 @@ async fn serve(
     let control = ControlService {
         calls: calls.clone(),
         authority,
+        backups,
     };
     let nodes = NodesService { calls: calls.clone() };
     let members = MembersService {

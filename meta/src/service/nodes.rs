@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use cairn_proto::control::Code;
 use cairn_proto::control::v1::nodes_server::Nodes;
 use cairn_proto::control::v1::*;
+use cairn_proto::ids::ClusterIncarnation;
 use cairn_proto::ids::{CommitSeq, DeviceId, DeviceUuid, Epoch, Generation, GroupId, GroupIndex, NodeId, VolumeId};
+use cairn_proto::limits::FOUND_PAGE_MAX;
 use tonic::{Request, Response, Status};
 
 use super::call::{Calls, refuse};
@@ -18,6 +20,7 @@ use crate::limits::{
 };
 use crate::state::access::{Access, Rpc};
 use crate::state::command::{self, DeviceRegistration};
+use crate::state::recovery::NO_RUN;
 use crate::state::{Outcome, Refusal};
 
 pub(super) struct NodesService {
@@ -27,7 +30,7 @@ pub(super) struct NodesService {
 /// The node must be registered, by this run of its process.
 fn check_node(world: &World<'_>, access: &Access, id: NodeId, run: [u8; 16]) -> Result<(), Refusal> {
     world.check_leads()?;
-    match world.state.nodes().get(&id) {
+    match world.state.nodes().get(&id).filter(|node| node.run != NO_RUN) {
         None => Err(Refusal::new(
             Code::NodeNotFound,
             format!("no storage node has the id {id}: register it again"),
@@ -54,6 +57,14 @@ fn check_node(world: &World<'_>, access: &Access, id: NodeId, run: [u8; 16]) -> 
 fn is_own(world: &World<'_>, access: &Access, node: NodeId, device: &DeviceId) -> bool {
     let known = world.state.devices().get(device);
     known.is_some_and(|known| known.node == node && known.principal == access.name)
+}
+
+fn check_own(world: &World<'_>, access: &Access, node: NodeId, device: &DeviceId) -> Result<(), Refusal> {
+    if is_own(world, access, node, device) {
+        return Ok(());
+    }
+    let words = format!("`{}` may not speak for device {device}: register it first", access.name);
+    Err(Refusal::new(Code::Denied, words))
 }
 
 fn registration(device: &RegisterDevice) -> Result<DeviceRegistration, Refusal> {
@@ -113,6 +124,7 @@ impl Nodes for NodesService {
             devices: devices.map_err(refuse)?,
         };
         let run = register.run;
+        let incarnation = self.calls.succession().card_bytes();
         let answer = call.propose(
             move |world, _| {
                 for device in &mut register.devices {
@@ -142,6 +154,7 @@ impl Nodes for NodesService {
                     forgot: device.forgot,
                 };
                 RegisterNodeResponse {
+                    incarnation,
                     node_id: node.0,
                     cluster_id: world
                         .state
@@ -170,6 +183,7 @@ impl Nodes for NodesService {
             ))));
         }
         let run = run_id(&request.run_id).map_err(refuse)?;
+        let incarnation = self.calls.succession().card_bytes();
         let answer = call.look(move |world, access| {
             let node = NodeId(request.node_id);
             check_node(world, access, node, run)?;
@@ -179,7 +193,7 @@ impl Nodes for NodesService {
             }
             world.soft.heard_node(node, world.now);
             let mut send_inventory = Vec::new();
-            let mut scrub = Vec::new();
+            let (mut scrub, mut send_found) = (Vec::new(), Vec::new());
             for device in &request.devices {
                 let report = device_report(device)?;
                 let id = report.id;
@@ -194,6 +208,7 @@ impl Nodes for NodesService {
                     send_inventory.push(id.into());
                 }
                 world.soft.disks.heard(world.state, id, device.hardware.as_ref());
+                send_found.extend(world.state.wants_found(&id).then(|| id.into()));
                 world.soft.heard_write_cache(&id, device.write_cache());
                 if world.soft.heard_scrub(&id, device.scrub) {
                     scrub.push(id.into());
@@ -212,6 +227,8 @@ impl Nodes for NodesService {
                 generation_seen: generation.get(),
             };
             Ok(HeartbeatResponse {
+                incarnation,
+                send_found,
                 heartbeat_interval_ms: NODE_HEARTBEAT_MS,
                 send_inventory,
                 locate: world
@@ -225,6 +242,26 @@ impl Nodes for NodesService {
             })
         });
         answer.await.map(Response::new)
+    }
+
+    async fn report_found(&self, request: Request<FoundRequest>) -> Result<Response<FoundResponse>, Status> {
+        let (call, request) = self.calls.begin(Rpc::ReportFound, request)?;
+        if request.volumes.len() > FOUND_PAGE_MAX {
+            return Err(refuse(invalid(format!("a page has at most {FOUND_PAGE_MAX} volumes"))));
+        }
+        let (node, run) = (NodeId(request.node_id), run_id(&request.run_id).map_err(refuse)?);
+        let volumes = request.volumes.iter().map(super::recovery::found_volume);
+        let found = command::NoteFound {
+            device: device_id(request.device.as_ref()).map_err(refuse)?,
+            incarnation: ClusterIncarnation(request.incarnation),
+            volumes: volumes.collect::<Result<_, _>>().map_err(refuse)?,
+            last: request.last,
+        };
+        let make = move |world: &mut World<'_>, access: &Access| {
+            check_node(world, access, node, run)?;
+            check_own(world, access, node, &found.device).map(|()| found.into())
+        };
+        call.propose(make, |_, _| FoundResponse {}).await.map(Response::new)
     }
 
     async fn report_inventory(
@@ -242,10 +279,7 @@ impl Nodes for NodesService {
         // A linearizable read: a Join that has reached the device before the page was begun is in the state then.
         let answer = call.read(move |world, access| {
             check_node(world, access, NodeId(request.node_id), run)?;
-            if !is_own(world, access, NodeId(request.node_id), &device) {
-                let words = format!("`{}` may not speak for device {device}: register it first", access.name);
-                return Err(Refusal::new(Code::Denied, words));
-            }
+            check_own(world, access, NodeId(request.node_id), &device)?;
             let looked = Looked::at(request.inventory_digest, world.state);
             world
                 .soft

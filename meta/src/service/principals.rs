@@ -205,7 +205,8 @@ pub(super) type Notices = ReceiverStream<Result<Notice, Status>>;
 /// still leads.
 pub(super) async fn attend(calls: Calls, call: Call, request: AttendRequest) -> Result<Notices, Status> {
     let mut revoked = calls.identity().watch_revoked();
-    let mut next = Ok(notice(&call, request.revoked_count).await?);
+    let is_same_list = request.incarnation == calls.succession().incarnation().0;
+    let mut next = Ok(notice(&calls, &call, if is_same_list { request.revoked_count } else { 0 }).await?);
     let (sender, notices) = mpsc::channel(1);
     tokio::spawn(async move {
         loop {
@@ -219,19 +220,22 @@ pub(super) async fn attend(calls: Calls, call: Call, request: AttendRequest) -> 
                 () = sender.closed() => return,
                 () = calls.stopping() => return,
             }
-            next = notice(&call, count).await;
+            next = notice(&calls, &call, count).await;
         }
     });
     Ok(ReceiverStream::new(notices))
 }
 
-async fn notice(call: &Call, known: u32) -> Result<Notice, Status> {
+async fn notice(calls: &Calls, call: &Call, known: u32) -> Result<Notice, Status> {
+    calls.succession().check()?;
+    let incarnation = calls.succession().card_bytes();
     let look = call.look(move |world, _| {
         world.check_leads()?;
         let all = &world.state.revoked;
         let start = all.len().min(known as usize);
         let end = all.len().min(start + PAGE_MAX);
         Ok(Notice {
+            incarnation,
             revoked: all[start..end].iter().map(|key| key.0.to_vec()).collect(),
             revoked_count: end as u32,
             more: end < all.len(),

@@ -41,6 +41,7 @@ fn config(dir: &Path, id: u64, listen: SocketAddr) -> MetaConfig {
         join: None,
         credential: founding(listen).1,
         audit_log: None,
+        backup_to: None,
         metrics_listen: None,
     }
 }
@@ -271,6 +272,7 @@ async fn a_single_server_does_all_that_clients_and_nodes_ask() {
 
     client
         .detach(DetachRequest {
+            revision: Default::default(),
             volume: by_name("a"),
             generation: 2,
             copies_equal: true,

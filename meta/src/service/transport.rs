@@ -17,7 +17,8 @@ use tonic::Status;
 use tonic::transport::Endpoint;
 
 use super::driver::{Event, Handle, Myself};
-use crate::client::{Connector, code_of};
+use super::succession::Succession;
+use crate::client::{Connector, card_in, code_of, show_card};
 use crate::limits::{META_MEMBERS_MAX, OUTGOING_BYTES_MAX, OUTGOING_MAX, PIECE_BYTES_MAX};
 use crate::state::Refusal;
 
@@ -63,6 +64,10 @@ impl Transport {
         }
     }
 
+    pub(super) fn succession(&self) -> &Succession {
+        &self.handle.succession
+    }
+
     /// A member said where it is.
     pub(super) fn learn(&mut self, id: u64, address: &str) {
         if self.learned.len() <= META_MEMBERS_MAX * 2 && self.learned.get(&id).is_none_or(|known| known != address) {
@@ -71,6 +76,9 @@ impl Transport {
     }
 
     pub(super) fn send(&mut self, to: u64, address: Option<&str>, cluster: Option<ClusterId>, message: Vec<u8>) {
+        if self.succession().is_superseded() {
+            return;
+        }
         let Some(address) = address
             .or(self.learned.get(&to).map(String::as_str))
             .map(str::to_string)
@@ -174,7 +182,9 @@ impl Link {
             .map_err(|error| (Status::from_error(Box::new(error)), false))?;
         let (pieces, stream) = mpsc::channel(PIECES_MAX);
         let mut client = MembersClient::new(channel);
-        let call = client.deliver(ReceiverStream::new(stream));
+        let mut request = tonic::Request::new(ReceiverStream::new(stream));
+        show_card(request.metadata_mut(), self.handle.succession.card().as_ref());
+        let call = client.deliver(request);
         tokio::pin!(call);
         let mut sent = false;
         loop {
@@ -212,6 +222,7 @@ impl Link {
             last: place + 1 == count,
             from_address: self.myself.address.clone(),
             cluster_id: cluster_id.clone(),
+            incarnation: self.handle.succession.incarnation().0,
         };
         chunks
             .into_iter()
@@ -221,6 +232,7 @@ impl Link {
     }
 
     fn explain(&self, status: &Status) {
+        self.handle.succession.hear_of(card_in(status.metadata()));
         match code_of(status) {
             Some(Code::InvalidMember) => {
                 let refusal = Refusal::new(Code::InvalidMember, status.message());

@@ -102,6 +102,14 @@ table! {
     RegisterNode:      No       No       No         No          No     All  No   "serve devices";
     Heartbeat:         No       No       No         No          No     All  No   "send heartbeats";
     ReportInventory:   No       No       No         No          No     All  No   "report inventories";
+    ReportFound:       No       No       No         No          No     All  No   "report what devices hold";
+    ReportHolding:     All      No       Own        No          No     Task No   "hold volumes";
+    GetIncarnation:    All      All      All        All         All    All  All  "ask for the incarnation";
+    Backup:            All      No       No         No          No     No   No   "back up the metadata";
+    GetRecovery:       All      No       No         No          No     No   No   "look at a recovery";
+    FinishRecovery:    All      No       No         No          No     No   No   "finish a recovery";
+    AdoptVolume:       All      No       No         No          No     No   No   "adopt volumes";
+    DiscardFound:      All      No       No         No          No     No   No   "discard copies";
 }
 
 /// What a caller may do.
@@ -286,6 +294,13 @@ impl State {
             }
             Command::FinishRotation(_) => access.check(Rpc::FinishRotation),
             Command::RevokePrincipal(_) => access.check(Rpc::RevokePrincipal),
+            Command::NoteFound(_) => access.check(Rpc::ReportFound),
+            Command::NoteHolding(_) => access.check(Rpc::ReportHolding),
+            // A metadata server proposes it in the name of the caller.
+            Command::ReadmitPrincipal(_) => access.check(Rpc::Deliver),
+            Command::FinishRecovery(_) => access.check(Rpc::FinishRecovery),
+            Command::AdoptVolume(_) => access.check(Rpc::AdoptVolume),
+            Command::DiscardFound(_) => access.check(Rpc::DiscardFound),
             Command::InitCluster(_)
             | Command::RaiseFeatureLevel(_)
             | Command::ReportDevices(_)
@@ -307,7 +322,7 @@ impl State {
         volume: &Selector,
         generation: Generation,
     ) -> Result<(), Refusal> {
-        let (_, volume) = self.find(volume)?;
+        let (_, volume) = self.find_for_holder(volume, generation)?;
         let is_allowed = match &volume.holder {
             _ if generation != volume.generation => true,
             Some(holder) => holder.principal == access.name,

@@ -2,8 +2,11 @@
 //! strings and lists begin with a `u32` count, options with a byte 0 or 1, enums with their number.
 
 use cairn_proto::codec::{DecodeError, Put, Reader};
+use cairn_proto::descriptor::Descriptor;
+use cairn_proto::found::FoundVolume;
 use cairn_proto::ids::*;
 use cairn_proto::keys::Fingerprint;
+use cairn_proto::replication::{GroupConfig, Origin};
 use cairn_trust::Roles;
 
 use crate::limits::COMMAND_BYTES_MAX;
@@ -62,6 +65,68 @@ macro_rules! newtypes {
 }
 
 newtypes! { ClusterId DeviceUuid ClientId VolumeId GroupIndex Incarnation Epoch Layer NodeId CommitSeq Fingerprint Roles }
+newtypes! { ClusterIncarnation Revision }
+
+/// Types that have a wire form already.
+macro_rules! as_on_the_wire {
+    ($($type:ident)*) => {
+        $(impl Code for $type {
+            fn encode(&self, out: &mut Vec<u8>) {
+                $type::encode(self, out);
+            }
+
+            fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+                $type::decode(reader)
+            }
+        })*
+    };
+}
+
+as_on_the_wire! { Descriptor GroupConfig Origin }
+
+impl Code for FoundVolume {
+    fn encode(&self, out: &mut Vec<u8>) {
+        (self.volume, self.sealed).encode(out);
+        self.descriptor.encode(out);
+        self.groups.encode(out);
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        let ((volume, sealed), (descriptor, groups)) = Code::decode(reader)?;
+        Ok(FoundVolume {
+            volume,
+            sealed,
+            descriptor,
+            groups,
+        })
+    }
+}
+
+impl<A: Code, B: Code> Code for (A, B) {
+    fn encode(&self, out: &mut Vec<u8>) {
+        self.0.encode(out);
+        self.1.encode(out);
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        Ok((A::decode(reader)?, B::decode(reader)?))
+    }
+}
+
+impl<T: Code + Ord> Code for std::collections::BTreeSet<T> {
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.put_u32(self.len() as u32);
+        self.iter().for_each(|item| item.encode(out));
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        let items = Vec::<T>::decode(reader)?;
+        match items.is_sorted_by(|a, b| a < b) {
+            true => Ok(items.into_iter().collect()),
+            false => Err(DecodeError::Invalid("order of keys")),
+        }
+    }
+}
 
 newtypes! { GuestName ExportId GuestTurn ClaimNumber }
 

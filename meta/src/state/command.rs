@@ -16,6 +16,7 @@ use crate::state::model::{FailureDomain, Spread, VolumeKey};
 pub use crate::state::principals::{
     AssignDevice, CreatePrincipal, FinishRotation, NoteKeyUsed, RevokePrincipal, RotatePrincipal,
 };
+pub use crate::state::recovery::{AdoptVolume, DiscardFound, FinishRecovery, NoteFound, NoteHolding, ReadmitPrincipal};
 pub use crate::state::settings::ChangeSettings;
 
 /// The format of every command so far.
@@ -67,6 +68,8 @@ record! {
     pub struct InitCluster {
         /// Drawn at random by the proposer.
         pub cluster: ClusterId,
+        /// Its first incarnation.
+        pub incarnation: ClusterIncarnation,
         /// Where the cluster begins.
         pub feature_level: u32,
     }
@@ -214,6 +217,8 @@ record! {
         pub generation: Generation,
         /// Every in-sync copy of every group holds all that was written.
         pub copies_equal: bool,
+        /// Of the descriptor that all in-sync members have.
+        pub revision: Revision,
     }
 }
 
@@ -492,6 +497,18 @@ commands! {
     AssignDevice = 25,
     /// Notes who reads a volume beside its holder.
     NoteProbe = 26,
+    /// Tells a recovered cluster what a device holds.
+    NoteFound = 60,
+    /// Tells a recovered cluster who holds a volume.
+    NoteHolding = 61,
+    /// Lists the owner of a certificate again.
+    ReadmitPrincipal = 62,
+    /// Ends a recovery.
+    FinishRecovery = 63,
+    /// Serves a volume that came too late for a recovery.
+    AdoptVolume = 64,
+    /// Gives up copies that a recovery has kept.
+    DiscardFound = 65,
 }
 
 /// Why bytes are no command.

@@ -10,6 +10,7 @@ use crate::limits::{
 use crate::state::command::{DeviceRegistration, RegisterNode, ReportDevices};
 use crate::state::events::{Event, EventKind};
 use crate::state::model::{Device, DeviceState, Node, State};
+use crate::state::recovery::{NO_NODE, NO_RUN};
 use crate::state::{DeviceOutcome, Outcome, Refusal, is_name};
 
 impl State {
@@ -26,7 +27,7 @@ impl State {
         }
         let known = self.nodes.iter().find(|(_, node)| node.name == command.name);
         let id = match known {
-            Some((_, node)) if node.principal != by => {
+            Some((_, node)) if node.principal != by && !(self.is_recovering() && node.run == NO_RUN) => {
                 let (name, owner) = (&node.name, &node.principal);
                 let words = format!("node `{name}` belongs to `{owner}`: use that credential, or another --name");
                 return Err(Refusal::new(Code::Denied, words));
@@ -153,6 +154,7 @@ impl State {
                 superseded.push(*former_id);
                 former.retire(DeviceState::Replaced, time_ms);
             }
+            former.principal.clone_from(&record.principal);
         }
         let words = record.trouble.clone();
         self.devices.insert(id, record);
@@ -208,7 +210,12 @@ impl State {
         // 1. After a power cut all nodes are silent. 2. A broken-into node registers their devices as its own. 3. It
         // holds every copy of their groups, or has declared them all formatted.
         let by = &self.nodes[&node].principal;
-        if let Some((_, known)) = self.devices_with(id.uuid).find(|(_, known)| known.principal != *by) {
+        // A recovery believes the nodes: the disk may have moved after the backup.
+        let is_claimed = |(id, known): &(&DeviceId, &Device)| {
+            known.node != NO_NODE && !(self.is_recovering() && self.wants_found(id))
+        };
+        let claimed = || self.devices_with(id.uuid).filter(is_claimed);
+        if let Some((_, known)) = claimed().find(|(_, known)| known.principal != *by) {
             let words = format!(
                 "device {id} belongs to `{}`: if the disk was moved, run `cairn access assign-device {} {by}`, and \
                  start this node again",
@@ -216,7 +223,7 @@ impl State {
             );
             return Err(Refusal::new(Code::Denied, words));
         }
-        let elsewhere = self.devices_with(id.uuid).find(|(_, known)| {
+        let elsewhere = claimed().find(|(_, known)| {
             let in_use = matches!(known.state, DeviceState::Active | DeviceState::Failed);
             known.node != node && in_use && !device.displace
         });

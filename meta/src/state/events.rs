@@ -103,6 +103,16 @@ numbered! {
         DeviceAssigned = 35,
         /// Somebody reads a volume beside its holder.
         Probed = 36,
+        /// A recovery of the metadata has begun.
+        RecoveryBegan = 60,
+        /// A recovery of the metadata is finished.
+        RecoveryFinished = 61,
+        /// A volume that came too late for a recovery is served.
+        VolumeAdopted = 62,
+        /// A late copy may be newer than what was recovered.
+        NewerCopy = 63,
+        /// An operator has given up copies that a recovery had kept.
+        FoundDiscarded = 64,
     }
 }
 
@@ -127,6 +137,11 @@ impl EventKind {
             EventKind::Detached => "detached",
             EventKind::RepairWorkerBegan => "repair-worker-began",
             EventKind::RepairWorkerDone => "repair-worker-done",
+            EventKind::RecoveryBegan => "recovery-began",
+            EventKind::RecoveryFinished => "recovery-finished",
+            EventKind::VolumeAdopted => "volume-adopted",
+            EventKind::NewerCopy => "newer-copy",
+            EventKind::FoundDiscarded => "found-discarded",
             EventKind::Ejected => "ejected",
             EventKind::Joining => "joining",
             EventKind::JoinEnded => "join-ended",

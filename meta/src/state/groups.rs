@@ -14,7 +14,7 @@ use crate::state::{Outcome, Refusal};
 
 impl State {
     pub(super) fn configure_groups(&mut self, time_ms: u64, command: &ConfigureGroups) -> Result<Outcome, Refusal> {
-        let (id, volume) = self.find(&command.volume)?;
+        let (id, volume) = self.find_for_holder(&command.volume, command.generation)?;
         let refuse = |code, why: String| Err(Refusal::new(code, why));
         if command.generation != volume.generation || command.generation == Generation::NONE {
             // Rule 18: H1 must not eject a after H2 was granted and has read a's group.
@@ -160,6 +160,11 @@ impl State {
         }
         for device in joining.iter().filter(|device| !now.joining.contains(device)) {
             match self.devices.get(device).map(|found| found.state) {
+                Some(_) if self.may_be_newer(id, device) && !now.has(device) => {
+                    return refuse(format!(
+                        "{device} may have a newer copy: see `cairn meta recover status`"
+                    ));
+                }
                 Some(DeviceState::Active) => {}
                 Some(state) => return refuse(format!("{device} can't join: it is {state:?}")),
                 None => {
@@ -241,6 +246,7 @@ fn succeed(now: &Group, volume: &Volume, in_sync: Vec<DeviceId>, joining: Vec<De
     };
     Group {
         epoch: Epoch(now.epoch.0 + 1),
+        origin: now.origin,
         moving: now.moving.clone().filter(is_open),
         rebuilding,
         in_sync,

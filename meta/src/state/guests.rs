@@ -288,8 +288,11 @@ impl State {
         }
         let holder = volume.holder.as_ref();
         let own = holder.filter(|holder| holder.client == claim.run && holder.principal == by);
-        let former = volume.guests.guest.clone();
+        let (former, names) = (volume.guests.guest.clone(), volume.guests.bare());
         let ruling = volume.guests.judge(time_ms, claim, own.map(|holder| holder.generation));
+        if volume.guests.bare() != names {
+            volume.revise();
+        }
         let is_other = |former: &Owner| {
             former.guest.name != claim.guest.name
                 || (claim.guest.name == GuestName::NONE && former.last.run != claim.run)
@@ -315,6 +318,7 @@ impl State {
         }
         volume.guests.take_disk("`cairn volume set --force`", time_ms);
         volume.guests.shared = shared;
+        volume.revise_at_once();
         let volume = volume.clone();
         let now = if shared { "shared" } else { "for one guest" };
         let message = format!("volume `{}` is {now} now", volume.name);

@@ -26,6 +26,7 @@ pub(crate) mod placement;
 pub mod principals;
 #[cfg(test)]
 mod properties;
+pub mod recovery;
 pub mod settings;
 pub mod snapshot;
 pub mod stop;
@@ -145,6 +146,12 @@ impl State {
             Command::SetVolumeKey(command) => self.set_volume_key(time_ms, command),
             Command::RekeyVolume(command) => self.rekey_volume(time_ms, command),
             Command::ConfigureGroups(command) => self.configure_groups(time_ms, command),
+            Command::NoteFound(command) => self.note_found(time_ms, command),
+            Command::NoteHolding(command) => self.note_holding(time_ms, by, command),
+            Command::ReadmitPrincipal(command) => self.readmit_principal(time_ms, command),
+            Command::FinishRecovery(command) => self.finish_recovery(time_ms, command),
+            Command::AdoptVolume(command) => self.adopt_volume(time_ms, command),
+            Command::DiscardFound(command) => self.discard_found(time_ms, command),
             Command::AddMember(command) => self.add_member(time_ms, command),
             Command::RemoveMember(command) => self.remove_member(time_ms, command),
             Command::UpdateMember(command) => self.update_member(command),
@@ -180,6 +187,7 @@ impl State {
     fn init_cluster(&mut self, command: &InitCluster) -> Result<Outcome, Refusal> {
         if self.cluster.is_none() {
             self.cluster = Some(command.cluster);
+            self.incarnation = command.incarnation;
             self.feature_level = command.feature_level;
         }
         Ok(Outcome::Done)
@@ -208,7 +216,11 @@ impl State {
         }
         let mut groups = 0;
         for (id, volume) in &self.volumes {
-            if self.names.get(&volume.name) != Some(id) || id.0 == 0 || id.0 > self.last_volume {
+            if self.names.get(&volume.name) != Some(id)
+                || id.0 == 0
+                || id.0 > self.last_volume
+                || self.is_undecided(*id)
+            {
                 return fail(format!(
                     "volume {id} `{}` is not reachable by its name and id",
                     volume.name

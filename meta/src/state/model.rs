@@ -7,6 +7,7 @@ use cairn_proto::codec::{DecodeError, Reader};
 use cairn_proto::ids::*;
 use cairn_proto::keys::Fingerprint;
 use cairn_proto::quorum::Quorums;
+use cairn_proto::replication::{self, GroupConfig, Origin};
 
 use crate::state::codec::{Code, numbered, record};
 use crate::state::events::Event;
@@ -14,6 +15,7 @@ use crate::state::guests::Guests;
 use crate::state::index::Groups;
 use crate::state::life::DeviceLife;
 use crate::state::principals::Principal;
+use crate::state::recovery::Recovery;
 use crate::state::settings::Settings;
 
 record! {
@@ -109,6 +111,14 @@ record! {
         pub key: Option<VolumeKey>,
         /// What new writes are stored under.
         pub layer: Layer,
+        /// Of its descriptor.
+        pub revision: Revision,
+        /// The revision of the last change of name, size or key. The copies are not equal until they have it.
+        pub revision_needed: Revision,
+        /// No lower generation is granted: a lost incarnation may have granted it (rule M4).
+        pub generation_floor: u32,
+        /// A client from before a recovery may hold the volume, and has not reported.
+        pub unclaimed: bool,
         /// The last one granted.
         pub generation: Generation,
         /// Who has it, unless it was given back.
@@ -142,6 +152,8 @@ record! {
     pub struct Group {
         /// Grows by one with each change.
         pub epoch: Epoch,
+        /// Which metadata it comes from.
+        pub origin: Origin,
         /// `I`.
         pub in_sync: Vec<DeviceId>,
         /// `J`.
@@ -244,8 +256,10 @@ impl Volume {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct State {
     pub(crate) cluster: Option<ClusterId>,
+    pub(crate) incarnation: ClusterIncarnation,
+    pub(crate) recovery: Recovery,
     pub(crate) feature_level: u32,
-    /// The id of the volume created last. Every id up to it that names no volume is of one deleted for good.
+    /// The id of the volume created last. See [`State::is_deleted`].
     pub(crate) last_volume: u64,
     pub(crate) last_node: u64,
     /// Counts deletions of volumes. After one, devices report their inventories again.
@@ -364,18 +378,37 @@ impl State {
         let (Some(group), Some(volume)) = (self.groups.get(&id), self.volumes.get(&id.volume)) else {
             return false;
         };
-        let is_named = group.named().any(|named| named == device);
+        let is_named = group.named().any(|named| named == device) || self.may_be_newer(id, device);
         !is_named && group.epoch > last && group.in_sync.len() >= usize::from(volume.replicas)
     }
 
     /// Whether the volume was deleted: true for ever after, since ids are never used again. An id that was never drawn
     /// here (of another cluster, or from after a backup) is not deleted.
     pub fn is_deleted(&self, volume: VolumeId) -> bool {
-        volume.0 != 0 && volume.0 <= self.last_volume && !self.volumes.contains_key(&volume)
+        volume.0 != 0
+            && volume.0 <= self.last_volume
+            && !self.volumes.contains_key(&volume)
+            && !self.is_undecided(volume)
     }
 }
 
 impl Group {
+    /// The configuration as holders and devices know it.
+    pub fn config(&self) -> GroupConfig {
+        GroupConfig {
+            epoch: self.epoch,
+            origin: self.origin,
+            in_sync: self.in_sync.clone(),
+            joining: self.joining.clone(),
+            stale: self.stale.clone(),
+            rescue: self.rescue.clone(),
+            moving: self
+                .moving
+                .clone()
+                .map(|Move { from, to }| replication::Move { from, to }),
+        }
+    }
+
     /// Whether the device is a member, in sync or joining.
     pub fn has(&self, device: &DeviceId) -> bool {
         self.in_sync.contains(device) || self.joining.contains(device)

@@ -100,6 +100,7 @@ fn any_command() -> impl Strategy<Value = Command> {
     );
     prop_oneof![
         any::<[u8; 16]>().prop_map(|id| InitCluster {
+            incarnation: Default::default(),
             cluster: ClusterId(id),
             feature_level: 1
         }
@@ -156,6 +157,7 @@ fn any_command() -> impl Strategy<Value = Command> {
         }),
         (any_selector(), any_generation(), any::<bool>()).prop_map(|(volume, generation, copies_equal)| {
             Detach {
+                revision: Default::default(),
                 volume,
                 generation,
                 copies_equal,

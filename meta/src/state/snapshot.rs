@@ -57,6 +57,8 @@ impl State {
         let mut out = MAGIC.to_vec();
         out.put_u16(STATE_FORMAT);
         self.cluster.encode(&mut out);
+        self.incarnation.encode(&mut out);
+        self.recovery.encode(&mut out);
         self.feature_level.encode(&mut out);
         self.last_volume.encode(&mut out);
         self.last_node.encode(&mut out);
@@ -99,6 +101,8 @@ impl State {
         }
         let mut state = State {
             cluster: Code::decode(&mut reader)?,
+            incarnation: Code::decode(&mut reader)?,
+            recovery: Code::decode(&mut reader)?,
             feature_level: Code::decode(&mut reader)?,
             last_volume: Code::decode(&mut reader)?,
             last_node: Code::decode(&mut reader)?,

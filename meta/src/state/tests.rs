@@ -89,6 +89,7 @@ impl Fixture {
         let mut fixture = Fixture(State::new(BTreeMap::from([(1, member)])));
         fixture
             .apply(InitCluster {
+                incarnation: Default::default(),
                 cluster: ClusterId([9; 16]),
                 feature_level: 1,
             })
@@ -165,12 +166,14 @@ fn nothing_happens_before_the_cluster_has_its_id() {
     assert_eq!(fixture.refused(create("v", GIB)), ErrorCode::NotReady);
     fixture
         .apply(InitCluster {
+            incarnation: Default::default(),
             cluster: ClusterId([1; 16]),
             feature_level: 1,
         })
         .unwrap();
     fixture
         .apply(InitCluster {
+            incarnation: Default::default(),
             cluster: ClusterId([2; 16]),
             feature_level: 1,
         })
@@ -291,6 +294,7 @@ fn generations_only_grow_and_the_last_holder_alone_counts() {
     assert_eq!(fixture.refused(attach("v", 2, false)), ErrorCode::VolumeAttached);
     assert_eq!(granted(fixture.apply(attach("v", 2, true)).unwrap()), 3);
     let detach = |generation| Detach {
+        revision: Default::default(),
         volume: by_name("v"),
         generation: Generation::new(generation).unwrap(),
         copies_equal: true,

@@ -26,11 +26,11 @@ impl VolumeKey {
         key.check().map(|()| key)
     }
 
-    fn is_drawn(&self) -> bool {
+    pub(super) fn is_drawn(&self) -> bool {
         !self.wrapped.is_empty()
     }
 
-    fn check(&self) -> Result<(), Refusal> {
+    pub(super) fn check(&self) -> Result<(), Refusal> {
         if !is_name(&self.kek, KEK_NAME_BYTES_MAX) {
             return Err(invalid(format!(
                 "the name of a key has 1 to {KEK_NAME_BYTES_MAX} letters, digits, `-`, `_`, `.`, and begins with a \
@@ -67,6 +67,7 @@ impl State {
             return Err(stale(volume));
         }
         volume.key = Some(command.key.clone());
+        volume.revise_at_once();
         let volume = volume.clone();
         let message = format!(
             "volume `{}` has its key, wrapped under `{}`",
@@ -91,6 +92,7 @@ impl State {
             return Err(stale(volume));
         }
         volume.key = Some(new.clone());
+        volume.revise_at_once();
         let volume = volume.clone();
         let message = format!(
             "volume `{}` needs the key `{}` instead of `{}`",

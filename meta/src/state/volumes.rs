@@ -6,6 +6,7 @@ use cairn_proto::ids::*;
 use cairn_proto::limits::{
     BLOCK_BYTES, BYTES_PER_GROUP, GROUPS_PER_VOLUME_MAX, REPLICAS_MAX, VOLUME_BYTES_MAX, VOLUME_NAME_BYTES_MAX,
 };
+use cairn_proto::replication::Origin;
 use cairn_proto::units::ByteSize;
 
 use crate::limits::{TENANT_BYTES_MAX, TEXT_BYTES_MAX, VOLUMES_MAX};
@@ -14,6 +15,7 @@ use crate::state::events::{Event, EventKind};
 use crate::state::guests::Guests;
 use crate::state::model::{Group, Holder, State, Volume, VolumeKey};
 use crate::state::principals::check_name;
+use crate::state::recovery::holder_unknown;
 use crate::state::{Outcome, Refusal, placement};
 
 /// How many groups a volume of this size gets: one for each [`BYTES_PER_GROUP`], at least one.
@@ -22,7 +24,7 @@ pub(crate) fn group_count(size_bytes: u64) -> GroupCount {
     GroupCount::new(count as u8).expect("it was clamped to what is allowed")
 }
 
-fn check_size(size_bytes: u64) -> Result<(), Refusal> {
+pub(super) fn check_size(size_bytes: u64) -> Result<(), Refusal> {
     let refuse = |why: &str| {
         let size = ByteSize(size_bytes);
         Err(Refusal::new(
@@ -60,7 +62,19 @@ impl State {
         let found = id.and_then(|id| self.volumes.get_key_value(&id));
         found
             .map(|(id, volume)| (*id, volume))
-            .ok_or_else(|| not_found(selector))
+            .ok_or_else(|| self.not_served(selector))
+    }
+
+    /// As [`find`](Self::find), for a client that acts under a grant.
+    pub(super) fn find_for_holder(
+        &self,
+        selector: &Selector,
+        grant: Generation,
+    ) -> Result<(VolumeId, &Volume), Refusal> {
+        match self.find(selector)? {
+            (id, _) if self.awaits_holder(id, grant) => Err(holder_unknown()),
+            found => Ok(found),
+        }
     }
 
     /// How many in-sync copies the worst group of the volume lacks.
@@ -91,6 +105,10 @@ impl State {
                 format!("there is a volume `{name}` already (id {id}): choose another name, or delete that one first"),
             ));
         }
+        let absence = self.not_served(&Selector::Name(name.clone()));
+        if absence.code != Code::VolumeNotFound {
+            return Err(absence);
+        }
         if self.volumes.len() >= VOLUMES_MAX {
             return Err(Refusal::new(
                 Code::TooMany,
@@ -113,6 +131,10 @@ impl State {
             key,
             spread: command.spread,
             layer: Layer(0),
+            revision: Revision(1),
+            revision_needed: Revision(0),
+            generation_floor: 0,
+            unclaimed: false,
             generation: Generation::NONE,
             holder: None,
             guests: Guests {
@@ -128,6 +150,10 @@ impl State {
         for (placement::Placed { in_sync, stale }, index) in sets.into_iter().zip(0..) {
             let group = Group {
                 epoch: Epoch(1),
+                origin: Origin {
+                    incarnation: self.incarnation,
+                    ..Origin::default()
+                },
                 in_sync,
                 joining: vec![],
                 stale,
@@ -171,6 +197,9 @@ impl State {
             ));
         }
         let before = std::mem::replace(&mut volume.size_bytes, command.size_bytes);
+        if before != command.size_bytes {
+            volume.revise_at_once();
+        }
         let volume = volume.clone();
         if before != command.size_bytes {
             self.reindex_volume(id);
@@ -202,6 +231,7 @@ impl State {
         self.remove_groups(id);
         let volume = self.volumes.remove(&id).expect("it was just found");
         self.names.remove(&volume.name);
+        self.recovery.newer.remove(&id);
         self.deletions += 1;
         let message = format!("volume `{}` was deleted", volume.name);
         let cause = volume
@@ -254,17 +284,21 @@ impl State {
                 ),
             ));
         }
-        let generation = volume.generation.next().ok_or_else(|| {
-            Refusal::new(
-                Code::GenerationsExhausted,
-                format!(
-                    "volume `{}` was attached {} times, and that is the limit",
-                    volume.name,
-                    Generation::MAX
-                ),
-            )
-        })?;
-        volume.generation = generation;
+        if volume.unclaimed && command.repair_worker && command.displace != Some(volume.generation) {
+            return Err(holder_unknown());
+        }
+        let generation =
+            Generation::new(volume.generation_floor.max(volume.generation.get() + 1)).ok_or_else(|| {
+                Refusal::new(
+                    Code::GenerationsExhausted,
+                    format!(
+                        "volume `{}` was attached {} times, and that is the limit",
+                        volume.name,
+                        Generation::MAX
+                    ),
+                )
+            })?;
+        (volume.generation, volume.unclaimed) = (generation, false);
         (volume.copies_equal, volume.holder_revoked) = (false, false);
         let former = volume.holder.replace(Holder {
             client: command.client,
@@ -288,6 +322,7 @@ impl State {
     }
 
     pub(super) fn detach(&mut self, time_ms: u64, command: &Detach) -> Result<Outcome, Refusal> {
+        self.find_for_holder(&command.volume, command.generation)?;
         let (id, volume) = self.find_mut(&command.volume)?;
         if command.generation == Generation::NONE || command.generation > volume.generation {
             return Err(Refusal::new(
@@ -301,7 +336,9 @@ impl State {
         // An older grant has ended already: there is nothing left to give back.
         let is_last = command.generation == volume.generation;
         if let Some(holder) = volume.holder.take_if(|_| is_last) {
-            volume.copies_equal = command.copies_equal;
+            // A holder from before a recovery may speak of other members.
+            let is_current = command.generation.get() >= volume.generation_floor;
+            volume.copies_equal = command.copies_equal && is_current && command.revision >= volume.revision_needed;
             let name = volume.name.clone();
             let (kind, message) = match holder.repair_worker {
                 true => (
@@ -323,7 +360,7 @@ impl State {
     }
 }
 
-fn check_copies(replicas: u8, write_quorum: u8) -> Result<(), Refusal> {
+pub(super) fn check_copies(replicas: u8, write_quorum: u8) -> Result<(), Refusal> {
     let refuse = |why: String| Err(Refusal::new(Code::InvalidArgument, why));
     if replicas == 0 || usize::from(replicas) > REPLICAS_MAX {
         return refuse(format!("a volume has 1 to {REPLICAS_MAX} copies, not {replicas}"));

@@ -3,8 +3,12 @@
 use std::fmt;
 
 use super::v1;
-use crate::ids::{DeviceId, DeviceUuid, Incarnation};
-use crate::replication::GroupPhase;
+use crate::codec::{DecodeError, Reader};
+use crate::descriptor::Descriptor;
+use crate::found::FoundVolume;
+use crate::ids::*;
+use crate::limits::{MEMBERS_MAX, STALE_MAX};
+use crate::replication::{GroupConfig, GroupPhase, Move, Origin};
 
 /// A device's UUID has so many bytes, not 16.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -35,6 +39,93 @@ impl TryFrom<&v1::DeviceId> for DeviceId {
         Ok(DeviceId {
             uuid: DeviceUuid(uuid),
             incarnation: Incarnation(id.incarnation),
+        })
+    }
+}
+
+impl v1::GroupConfig {
+    /// The wire form of a group's configuration.
+    pub fn new(index: GroupIndex, config: &GroupConfig) -> v1::GroupConfig {
+        let list = |devices: &[DeviceId]| devices.iter().copied().map(v1::DeviceId::from).collect();
+        v1::GroupConfig {
+            index: index.0.into(),
+            epoch: config.epoch.0,
+            in_sync: list(&config.in_sync),
+            joining: list(&config.joining),
+            stale: list(&config.stale),
+            rescue: list(&config.rescue),
+            rebuilding: Vec::new(),
+            moving_from: config.moving.map(|moving| moving.from.into()),
+            moving_to: config.moving.map(|moving| moving.to.into()),
+            incarnation: config.origin.incarnation.0,
+            found_epoch: config.origin.found.0,
+            loss_accepted: config.origin.loss_accepted,
+        }
+    }
+
+    /// The configuration.
+    ///
+    /// # Errors
+    /// A list is too long, or a UUID has not 16 bytes.
+    pub fn read(&self) -> Result<GroupConfig, DecodeError> {
+        let device = |id: &v1::DeviceId| DeviceId::try_from(id).map_err(|_| DecodeError::Invalid("device"));
+        let list = |ids: &[v1::DeviceId], limit| match ids.len() <= limit {
+            true => ids.iter().map(device).collect(),
+            false => Err(DecodeError::Invalid("devices")),
+        };
+        Ok(GroupConfig {
+            epoch: Epoch(self.epoch),
+            in_sync: list(&self.in_sync, MEMBERS_MAX)?,
+            joining: list(&self.joining, MEMBERS_MAX)?,
+            stale: list(&self.stale, STALE_MAX)?,
+            rescue: list(&self.rescue, MEMBERS_MAX)?,
+            moving: match (&self.moving_from, &self.moving_to) {
+                (Some(from), Some(to)) => Some(Move {
+                    from: device(from)?,
+                    to: device(to)?,
+                }),
+                _ => None,
+            },
+            origin: Origin {
+                incarnation: ClusterIncarnation(self.incarnation),
+                found: Epoch(self.found_epoch),
+                loss_accepted: self.loss_accepted,
+            },
+        })
+    }
+}
+
+impl From<&FoundVolume> for v1::FoundVolume {
+    fn from(found: &FoundVolume) -> v1::FoundVolume {
+        v1::FoundVolume {
+            volume_id: found.volume.0,
+            sealed: found.sealed.get(),
+            descriptor: found.descriptor.as_ref().map(Descriptor::to_bytes).unwrap_or_default(),
+            groups: found
+                .groups
+                .iter()
+                .map(|(index, config)| v1::GroupConfig::new(*index, config))
+                .collect(),
+        }
+    }
+}
+
+impl TryFrom<&v1::FoundVolume> for FoundVolume {
+    type Error = DecodeError;
+
+    fn try_from(found: &v1::FoundVolume) -> Result<FoundVolume, DecodeError> {
+        let group = |group: &v1::GroupConfig| {
+            let index = u8::try_from(group.index).map_err(|_| DecodeError::Invalid("group"))?;
+            Ok((GroupIndex(index), group.read()?))
+        };
+        Ok(FoundVolume {
+            volume: VolumeId(found.volume_id),
+            sealed: Generation::new(found.sealed).ok_or(DecodeError::Invalid("generation"))?,
+            descriptor: match &found.descriptor[..] {
+                [] => None,
+                bytes => Some(Descriptor::decode(&mut Reader::new(bytes))?),
+            },
+            groups: found.groups.iter().map(group).collect::<Result<_, _>>()?,
         })
     }
 }

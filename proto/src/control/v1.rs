@@ -317,6 +317,15 @@ pub struct GroupConfig {
     /// Who takes its place: joining or stale; or in sync, while there is a copy too many.
     #[prost(message, optional, tag = "9")]
     pub moving_to: ::core::option::Option<DeviceId>,
+    /// The incarnation of the cluster that committed it.
+    #[prost(fixed64, tag = "60")]
+    pub incarnation: u64,
+    /// The epoch that the first recovery found; 0 if there was none.
+    #[prost(fixed64, tag = "61")]
+    pub found_epoch: u64,
+    /// An operator has accepted that writes may be missing.
+    #[prost(bool, tag = "62")]
+    pub loss_accepted: bool,
 }
 /// A metadata server.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -564,6 +573,9 @@ pub struct AttendRequest {
     /// As in the last notice; 0 to begin.
     #[prost(uint32, tag = "1")]
     pub revoked_count: u32,
+    /// Of the last notice. Another incarnation has another list, and sends all of it.
+    #[prost(fixed64, tag = "60")]
+    pub incarnation: u64,
 }
 /// What the leader tells a process. A notice comes at least every second.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -580,6 +592,9 @@ pub struct Notice {
     /// Addresses of the metadata servers.
     #[prost(string, repeated, tag = "4")]
     pub members: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The signed card of the cluster's incarnation.
+    #[prost(bytes = "vec", tag = "60")]
+    pub incarnation: ::prost::alloc::vec::Vec<u8>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RemoveNodeRequest {
@@ -690,6 +705,158 @@ pub struct ExplainStopResponse {
     #[prost(bool, tag = "7")]
     pub not_known_yet: bool,
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetIncarnationRequest {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetIncarnationResponse {
+    /// The signed incarnation card; empty while the server has not joined.
+    #[prost(bytes = "vec", tag = "1")]
+    pub incarnation: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupRequest {}
+/// The pieces, one after the other, are a backup file.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupPiece {
+    /// At most 1 MiB.
+    #[prost(bytes = "vec", tag = "1")]
+    pub data: ::prost::alloc::vec::Vec<u8>,
+}
+/// What a device holds of a volume, or what its holder knows.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FoundVolume {
+    #[prost(fixed64, tag = "1")]
+    pub volume_id: u64,
+    /// The device's seal, or the holder's grant.
+    #[prost(uint32, tag = "2")]
+    pub sealed: u32,
+    /// Empty for none.
+    #[prost(bytes = "vec", tag = "3")]
+    pub descriptor: ::prost::alloc::vec::Vec<u8>,
+    /// At most 32.
+    #[prost(message, repeated, tag = "4")]
+    pub groups: ::prost::alloc::vec::Vec<GroupConfig>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FoundRequest {
+    #[prost(fixed64, tag = "1")]
+    pub node_id: u64,
+    #[prost(bytes = "vec", tag = "2")]
+    pub run_id: ::prost::alloc::vec::Vec<u8>,
+    #[prost(message, optional, tag = "3")]
+    pub device: ::core::option::Option<DeviceId>,
+    /// The incarnation of the cluster that was durable on the device before the first page was listed.
+    #[prost(fixed64, tag = "4")]
+    pub incarnation: u64,
+    /// At most 256.
+    #[prost(message, repeated, tag = "5")]
+    pub volumes: ::prost::alloc::vec::Vec<FoundVolume>,
+    /// Whether this is the last page. All others were answered.
+    #[prost(bool, tag = "6")]
+    pub last: bool,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FoundResponse {}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct HoldingRequest {
+    /// The caller's right to write, from before the recovery.
+    #[prost(bytes = "vec", tag = "1")]
+    pub capability: ::prost::alloc::vec::Vec<u8>,
+    /// As in AttachRequest.
+    #[prost(bytes = "vec", tag = "2")]
+    pub client_id: ::prost::alloc::vec::Vec<u8>,
+    #[prost(string, tag = "3")]
+    pub address: ::prost::alloc::string::String,
+    #[prost(bool, tag = "4")]
+    pub repair_worker: bool,
+    #[prost(message, optional, tag = "5")]
+    pub volume: ::core::option::Option<FoundVolume>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HoldingResponse {}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetRecoveryRequest {}
+/// A device that recovery waits for.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MissingDevice {
+    #[prost(message, optional, tag = "1")]
+    pub id: ::core::option::Option<DeviceId>,
+    /// The name of its node; empty if that is not known.
+    #[prost(string, tag = "2")]
+    pub node: ::prost::alloc::string::String,
+}
+/// A volume that is not served yet, or that has a newer copy.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecoveredVolume {
+    #[prost(fixed64, tag = "1")]
+    pub id: u64,
+    /// Empty if no descriptor was found.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "3")]
+    pub size_bytes: u64,
+    /// `whole`, `short`, `not-seen` or `newer-copy`.
+    #[prost(string, tag = "4")]
+    pub state: ::prost::alloc::string::String,
+    /// Whether a device that was not heard may have newer content.
+    #[prost(bool, tag = "5")]
+    pub may_be_newer: bool,
+}
+/// How far a recovery is, or what it has left to decide.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Recovery {
+    /// True until `FinishRecovery`.
+    #[prost(bool, tag = "1")]
+    pub recovering: bool,
+    #[prost(fixed64, tag = "2")]
+    pub incarnation: u64,
+    /// The time of the backup, or of the survivor's last event; 0 for a recovery from nothing.
+    #[prost(uint64, tag = "3")]
+    pub source_unix_ms: u64,
+    /// Nodes of which a device has reported.
+    #[prost(string, repeated, tag = "4")]
+    pub nodes_heard: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(message, repeated, tag = "5")]
+    pub missing_devices: ::prost::alloc::vec::Vec<MissingDevice>,
+    /// At most 1000, those that need attention first.
+    #[prost(message, repeated, tag = "6")]
+    pub volumes: ::prost::alloc::vec::Vec<RecoveredVolume>,
+    /// How many there are, and how many of them are whole.
+    #[prost(uint64, tag = "7")]
+    pub volume_count: u64,
+    #[prost(uint64, tag = "8")]
+    pub whole_count: u64,
+    /// Principals that were listed again because they showed a certificate; at most 16,384.
+    #[prost(string, repeated, tag = "9")]
+    pub principals_returned: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether clients may still be about to report. `FinishRecovery` answers `busy` then, for at most 30 s.
+    #[prost(bool, tag = "10")]
+    pub awaits_clients: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FinishRecoveryRequest {
+    /// UUIDs of devices that are given up. They must be switched off.
+    #[prost(bytes = "vec", repeated, tag = "1")]
+    pub lost: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    /// Volumes that are served from the copies that were heard, even if writes are missing there.
+    #[prost(fixed64, repeated, tag = "2")]
+    pub accept_loss: ::prost::alloc::vec::Vec<u64>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AdoptVolumeRequest {
+    #[prost(fixed64, tag = "1")]
+    pub volume_id: u64,
+    /// As in FinishRecoveryRequest.
+    #[prost(bytes = "vec", repeated, tag = "2")]
+    pub lost: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    #[prost(bool, tag = "3")]
+    pub accept_loss: bool,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DiscardFoundRequest {
+    #[prost(fixed64, tag = "1")]
+    pub volume_id: u64,
+}
 /// A volume, by id or by name.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct VolumeSelector {
@@ -774,6 +941,9 @@ pub struct ListVolumesResponse {
     /// Whether there are more: ask again after the last name.
     #[prost(bool, tag = "2")]
     pub more: bool,
+    /// With the last page: volumes that are not served since a recovery; at most 1000.
+    #[prost(message, repeated, tag = "60")]
+    pub not_served: ::prost::alloc::vec::Vec<RecoveredVolume>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GrowVolumeRequest {
@@ -905,6 +1075,12 @@ pub struct AttachResponse {
     /// What all members of the cluster understand.
     #[prost(uint32, tag = "7")]
     pub feature_level: u32,
+    /// The signed card of the cluster's incarnation.
+    #[prost(bytes = "vec", tag = "60")]
+    pub incarnation: ::prost::alloc::vec::Vec<u8>,
+    /// For the holder: the volume's signed descriptor, which it brings to the devices.
+    #[prost(bytes = "vec", tag = "61")]
+    pub descriptor: ::prost::alloc::vec::Vec<u8>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DetachRequest {
@@ -916,6 +1092,9 @@ pub struct DetachRequest {
     /// Every in-sync copy of every group holds all that was written.
     #[prost(bool, tag = "3")]
     pub copies_equal: bool,
+    /// Of the descriptor that all in-sync members have.
+    #[prost(uint32, tag = "60")]
+    pub revision: u32,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DetachResponse {}
@@ -983,6 +1162,12 @@ pub struct GetGroupsResponse {
     /// Only for the holder's own process: the right to write, for the present size and the caller's key.
     #[prost(bytes = "vec", tag = "20")]
     pub capability: ::prost::alloc::vec::Vec<u8>,
+    /// The signed card of the cluster's incarnation.
+    #[prost(bytes = "vec", tag = "60")]
+    pub incarnation: ::prost::alloc::vec::Vec<u8>,
+    /// For the holder: the volume's signed descriptor, which it brings to the devices.
+    #[prost(bytes = "vec", tag = "61")]
+    pub descriptor: ::prost::alloc::vec::Vec<u8>,
 }
 /// A change of one group.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1199,6 +1384,12 @@ pub struct AttachmentAdvice {
     /// The last generation granted; 0 when the volume was deleted.
     #[prost(uint32, tag = "4")]
     pub generation: u32,
+    /// Of the volume's descriptor: ask for the groups if it is new.
+    #[prost(uint32, tag = "60")]
+    pub revision: u32,
+    /// The metadata was recovered: call `ReportHolding`, and go on.
+    #[prost(bool, tag = "61")]
+    pub recovering: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReportAttachmentsResponse {
@@ -2598,6 +2789,169 @@ pub mod control_client {
                 .insert(GrpcMethod::new("cairn.control.v1.Control", "Status"));
             self.inner.unary(req, path, codec).await
         }
+        /// The incarnation of the server that is asked.
+        pub async fn get_incarnation(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetIncarnationRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetIncarnationResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cairn.control.v1.Control/GetIncarnation",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cairn.control.v1.Control", "GetIncarnation"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// The state, as a backup file.
+        pub async fn backup(
+            &mut self,
+            request: impl tonic::IntoRequest<super::BackupRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::BackupPiece>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cairn.control.v1.Control/Backup",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cairn.control.v1.Control", "Backup"));
+            self.inner.server_streaming(req, path, codec).await
+        }
+        /// Tells a recovered cluster that the caller holds a volume. The same again is no error.
+        pub async fn report_holding(
+            &mut self,
+            request: impl tonic::IntoRequest<super::HoldingRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::HoldingResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cairn.control.v1.Control/ReportHolding",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cairn.control.v1.Control", "ReportHolding"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// How far a recovery is.
+        pub async fn get_recovery(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetRecoveryRequest>,
+        ) -> std::result::Result<tonic::Response<super::Recovery>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cairn.control.v1.Control/GetRecovery",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cairn.control.v1.Control", "GetRecovery"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Ends a recovery, and serves the volumes that are whole.
+        pub async fn finish_recovery(
+            &mut self,
+            request: impl tonic::IntoRequest<super::FinishRecoveryRequest>,
+        ) -> std::result::Result<tonic::Response<super::Recovery>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cairn.control.v1.Control/FinishRecovery",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cairn.control.v1.Control", "FinishRecovery"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Serves a volume that was not whole at the end of a recovery. The same again is no error.
+        pub async fn adopt_volume(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AdoptVolumeRequest>,
+        ) -> std::result::Result<tonic::Response<super::Volume>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cairn.control.v1.Control/AdoptVolume",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cairn.control.v1.Control", "AdoptVolume"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Deletes a volume that is not served. Of a served volume it gives up the late copies.
+        pub async fn discard_found(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DiscardFoundRequest>,
+        ) -> std::result::Result<tonic::Response<super::Recovery>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cairn.control.v1.Control/DiscardFound",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cairn.control.v1.Control", "DiscardFound"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -2870,6 +3224,50 @@ pub mod control_server {
             &self,
             request: tonic::Request<super::StatusRequest>,
         ) -> std::result::Result<tonic::Response<super::StatusResponse>, tonic::Status>;
+        /// The incarnation of the server that is asked.
+        async fn get_incarnation(
+            &self,
+            request: tonic::Request<super::GetIncarnationRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetIncarnationResponse>,
+            tonic::Status,
+        >;
+        /// Server streaming response type for the Backup method.
+        type BackupStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::BackupPiece, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// The state, as a backup file.
+        async fn backup(
+            &self,
+            request: tonic::Request<super::BackupRequest>,
+        ) -> std::result::Result<tonic::Response<Self::BackupStream>, tonic::Status>;
+        /// Tells a recovered cluster that the caller holds a volume. The same again is no error.
+        async fn report_holding(
+            &self,
+            request: tonic::Request<super::HoldingRequest>,
+        ) -> std::result::Result<tonic::Response<super::HoldingResponse>, tonic::Status>;
+        /// How far a recovery is.
+        async fn get_recovery(
+            &self,
+            request: tonic::Request<super::GetRecoveryRequest>,
+        ) -> std::result::Result<tonic::Response<super::Recovery>, tonic::Status>;
+        /// Ends a recovery, and serves the volumes that are whole.
+        async fn finish_recovery(
+            &self,
+            request: tonic::Request<super::FinishRecoveryRequest>,
+        ) -> std::result::Result<tonic::Response<super::Recovery>, tonic::Status>;
+        /// Serves a volume that was not whole at the end of a recovery. The same again is no error.
+        async fn adopt_volume(
+            &self,
+            request: tonic::Request<super::AdoptVolumeRequest>,
+        ) -> std::result::Result<tonic::Response<super::Volume>, tonic::Status>;
+        /// Deletes a volume that is not served. Of a served volume it gives up the late copies.
+        async fn discard_found(
+            &self,
+            request: tonic::Request<super::DiscardFoundRequest>,
+        ) -> std::result::Result<tonic::Response<super::Recovery>, tonic::Status>;
     }
     /// What clients and operators ask of the metadata servers. Every call may be sent to any member; one that is not the
     /// leader refuses with code `not-leader` and the leader's address in the metadata `cairn-leader`, except `Status`, which
@@ -4509,6 +4907,320 @@ pub mod control_server {
                     };
                     Box::pin(fut)
                 }
+                "/cairn.control.v1.Control/GetIncarnation" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetIncarnationSvc<T: Control>(pub Arc<T>);
+                    impl<
+                        T: Control,
+                    > tonic::server::UnaryService<super::GetIncarnationRequest>
+                    for GetIncarnationSvc<T> {
+                        type Response = super::GetIncarnationResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetIncarnationRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::get_incarnation(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetIncarnationSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cairn.control.v1.Control/Backup" => {
+                    #[allow(non_camel_case_types)]
+                    struct BackupSvc<T: Control>(pub Arc<T>);
+                    impl<
+                        T: Control,
+                    > tonic::server::ServerStreamingService<super::BackupRequest>
+                    for BackupSvc<T> {
+                        type Response = super::BackupPiece;
+                        type ResponseStream = T::BackupStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::BackupRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::backup(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = BackupSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cairn.control.v1.Control/ReportHolding" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReportHoldingSvc<T: Control>(pub Arc<T>);
+                    impl<T: Control> tonic::server::UnaryService<super::HoldingRequest>
+                    for ReportHoldingSvc<T> {
+                        type Response = super::HoldingResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::HoldingRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::report_holding(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReportHoldingSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cairn.control.v1.Control/GetRecovery" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetRecoverySvc<T: Control>(pub Arc<T>);
+                    impl<
+                        T: Control,
+                    > tonic::server::UnaryService<super::GetRecoveryRequest>
+                    for GetRecoverySvc<T> {
+                        type Response = super::Recovery;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetRecoveryRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::get_recovery(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetRecoverySvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cairn.control.v1.Control/FinishRecovery" => {
+                    #[allow(non_camel_case_types)]
+                    struct FinishRecoverySvc<T: Control>(pub Arc<T>);
+                    impl<
+                        T: Control,
+                    > tonic::server::UnaryService<super::FinishRecoveryRequest>
+                    for FinishRecoverySvc<T> {
+                        type Response = super::Recovery;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::FinishRecoveryRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::finish_recovery(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = FinishRecoverySvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cairn.control.v1.Control/AdoptVolume" => {
+                    #[allow(non_camel_case_types)]
+                    struct AdoptVolumeSvc<T: Control>(pub Arc<T>);
+                    impl<
+                        T: Control,
+                    > tonic::server::UnaryService<super::AdoptVolumeRequest>
+                    for AdoptVolumeSvc<T> {
+                        type Response = super::Volume;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::AdoptVolumeRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::adopt_volume(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AdoptVolumeSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cairn.control.v1.Control/DiscardFound" => {
+                    #[allow(non_camel_case_types)]
+                    struct DiscardFoundSvc<T: Control>(pub Arc<T>);
+                    impl<
+                        T: Control,
+                    > tonic::server::UnaryService<super::DiscardFoundRequest>
+                    for DiscardFoundSvc<T> {
+                        type Response = super::Recovery;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::DiscardFoundRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::discard_found(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = DiscardFoundSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 _ => {
                     Box::pin(async move {
                         let mut response = http::Response::new(
@@ -4603,6 +5315,9 @@ pub struct RegisterNodeResponse {
     /// In the order of the request.
     #[prost(message, repeated, tag = "5")]
     pub devices: ::prost::alloc::vec::Vec<DeviceOutcome>,
+    /// The signed card of the cluster's incarnation.
+    #[prost(bytes = "vec", tag = "60")]
+    pub incarnation: ::prost::alloc::vec::Vec<u8>,
 }
 /// What became of the registration of one device.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4709,6 +5424,12 @@ pub struct HeartbeatResponse {
     /// Volumes that this node shall repair now, all of them; at most 4.
     #[prost(message, repeated, tag = "6")]
     pub repair_tasks: ::prost::alloc::vec::Vec<RepairTask>,
+    /// The signed card of the cluster's incarnation.
+    #[prost(bytes = "vec", tag = "60")]
+    pub incarnation: ::prost::alloc::vec::Vec<u8>,
+    /// Devices that have not told the recovered cluster what they hold.
+    #[prost(message, repeated, tag = "61")]
+    pub send_found: ::prost::alloc::vec::Vec<DeviceId>,
 }
 /// A group that a device holds.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4917,6 +5638,28 @@ pub mod nodes_client {
                 .insert(GrpcMethod::new("cairn.control.v1.Nodes", "ReportInventory"));
             self.inner.unary(req, path, codec).await
         }
+        /// Tells a recovered cluster what a device holds, page by page. A page may be sent twice.
+        pub async fn report_found(
+            &mut self,
+            request: impl tonic::IntoRequest<super::FoundRequest>,
+        ) -> std::result::Result<tonic::Response<super::FoundResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cairn.control.v1.Nodes/ReportFound",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cairn.control.v1.Nodes", "ReportFound"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -4956,6 +5699,11 @@ pub mod nodes_server {
             tonic::Response<super::InventoryResponse>,
             tonic::Status,
         >;
+        /// Tells a recovered cluster what a device holds, page by page. A page may be sent twice.
+        async fn report_found(
+            &self,
+            request: tonic::Request<super::FoundRequest>,
+        ) -> std::result::Result<tonic::Response<super::FoundResponse>, tonic::Status>;
     }
     /// What storage nodes tell the metadata servers. Callers need role `node`, and speak only for their own devices.
     #[derive(Debug)]
@@ -5165,6 +5913,49 @@ pub mod nodes_server {
                     };
                     Box::pin(fut)
                 }
+                "/cairn.control.v1.Nodes/ReportFound" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReportFoundSvc<T: Nodes>(pub Arc<T>);
+                    impl<T: Nodes> tonic::server::UnaryService<super::FoundRequest>
+                    for ReportFoundSvc<T> {
+                        type Response = super::FoundResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::FoundRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Nodes>::report_found(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReportFoundSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 _ => {
                     Box::pin(async move {
                         let mut response = http::Response::new(
@@ -5227,6 +6018,9 @@ pub struct RaftPiece {
     /// 16 bytes, or empty while the cluster has no id yet.
     #[prost(bytes = "vec", tag = "7")]
     pub cluster_id: ::prost::alloc::vec::Vec<u8>,
+    /// Of the sender's cluster.
+    #[prost(fixed64, tag = "60")]
+    pub incarnation: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeliverResponse {}

@@ -1,7 +1,8 @@
 //! What meta says about a volume and its groups, as a coordinator needs it.
 
-use crate::ids::{DeviceId, Epoch, Generation, GroupCount, Layer, VolumeId};
-use crate::limits::MEMBERS_MAX;
+use crate::codec::{DecodeError, Put, Reader};
+use crate::ids::*;
+use crate::limits::{MEMBERS_MAX, STALE_MAX};
 use crate::quorum::Quorums;
 
 /// The configuration of one group, as committed by meta.
@@ -19,6 +20,43 @@ pub struct GroupConfig {
     pub rescue: Vec<DeviceId>,
     /// The copy that is to move to another device (rule 35).
     pub moving: Option<Move>,
+    /// Which metadata it comes from.
+    pub origin: Origin,
+}
+
+/// Which metadata a configuration comes from (rule M5).
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Origin {
+    /// The incarnation of the cluster that committed it.
+    pub incarnation: ClusterIncarnation,
+    /// The epoch that the group's first recovery found; 0 if there was none.
+    pub found: Epoch,
+    /// An operator has accepted that writes may be missing.
+    pub loss_accepted: bool,
+}
+
+impl Origin {
+    /// Whether the group has been through a recovery.
+    pub fn is_recovered(&self) -> bool {
+        self.found.0 != 0
+    }
+
+    /// Appends its fields, little-endian.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        out.put_u64(self.incarnation.0);
+        out.put_u64(self.found.0);
+        out.put_u8(self.loss_accepted.into());
+    }
+
+    /// Reads what [`encode`](Self::encode) wrote.
+    pub fn decode(reader: &mut Reader<'_>) -> Result<Origin, DecodeError> {
+        let (incarnation, found) = (ClusterIncarnation(reader.u64()?), Epoch(reader.u64()?));
+        Ok(Origin {
+            incarnation,
+            found,
+            loss_accepted: reader.bool("loss accepted")?,
+        })
+    }
 }
 
 /// A member of `I` hands its copy over to another device (rule 35). The new device is filled first; then one change
@@ -32,6 +70,56 @@ pub struct Move {
 }
 
 impl GroupConfig {
+    /// Bytes of the wire form at the most.
+    pub const BYTES_MAX: usize = 8 + 17 + 5 * 4 + (3 * MEMBERS_MAX + STALE_MAX + 2) * 24;
+
+    /// Of two configurations of one group, the one with the higher value is newer.
+    pub fn age(&self) -> (ClusterIncarnation, Epoch) {
+        (self.origin.incarnation, self.epoch)
+    }
+
+    /// Appends its wire form, little-endian: epoch, origin, and five lists of devices, each after its count `u32`.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        out.put_u64(self.epoch.0);
+        self.origin.encode(out);
+        let moving = self.moving.map_or(Vec::new(), |moving| vec![moving.from, moving.to]);
+        for list in [&self.in_sync, &self.joining, &self.stale, &self.rescue, &moving] {
+            out.put_u32(list.len() as u32);
+            for device in list {
+                out.put_bytes(&device.uuid.0);
+                out.put_u64(device.incarnation.0);
+            }
+        }
+    }
+
+    /// Reads its wire form. The lists are bounded; [`problem`](Self::problem) judges their meaning.
+    pub fn decode(reader: &mut Reader<'_>) -> Result<GroupConfig, DecodeError> {
+        let (epoch, origin) = (Epoch(reader.u64()?), Origin::decode(reader)?);
+        let mut list = |limit| -> Result<Vec<DeviceId>, DecodeError> {
+            let count = reader.count("devices", limit)?;
+            let device = |_| {
+                Ok(DeviceId {
+                    uuid: DeviceUuid(reader.array()?),
+                    incarnation: Incarnation(reader.u64()?),
+                })
+            };
+            (0..count).map(device).collect()
+        };
+        Ok(GroupConfig {
+            epoch,
+            origin,
+            in_sync: list(MEMBERS_MAX)?,
+            joining: list(MEMBERS_MAX)?,
+            stale: list(STALE_MAX)?,
+            rescue: list(MEMBERS_MAX)?,
+            moving: match list(2)?[..] {
+                [] => None,
+                [from, to] => Some(Move { from, to }),
+                _ => return Err(DecodeError::Invalid("move")),
+            },
+        })
+    }
+
     /// All devices that it names, except the rescue set; members first.
     pub fn named(&self) -> impl Iterator<Item = DeviceId> {
         let named = self.in_sync.iter().chain(&self.joining).chain(&self.stale);

@@ -15,7 +15,7 @@ pub use api::{
 };
 pub use attachment::Coordinator;
 pub use attachment::pace::{GuestLoad, Pace, SMALL_BLOCKS_MAX, Tally};
-pub use config::{Grant, GroupConfig, Move, VolumeSettings};
+pub use config::{Grant, GroupConfig, Move, Origin, VolumeSettings};
 pub use limits::ReplicationLimits;
 
 #[cfg(test)]

@@ -17,7 +17,19 @@ pub fn write(path: &Path, mode: u32, text: &str) -> io::Result<()> {
 ///
 /// # Errors
 /// The directory can't be written, or this user may not give the file away.
-pub fn write_for(path: &Path, mode: u32, (user, group): (Option<u32>, Option<u32>), text: &str) -> io::Result<()> {
+pub fn write_for(path: &Path, mode: u32, owner: (Option<u32>, Option<u32>), text: &str) -> io::Result<()> {
+    replace(path, mode, owner, text.as_bytes())
+}
+
+/// As [`write()`], for content that is not text.
+///
+/// # Errors
+/// The directory can't be written.
+pub fn write_bytes(path: &Path, mode: u32, bytes: &[u8]) -> io::Result<()> {
+    replace(path, mode, (None, None), bytes)
+}
+
+fn replace(path: &Path, mode: u32, (user, group): (Option<u32>, Option<u32>), bytes: &[u8]) -> io::Result<()> {
     let path = std::path::absolute(path)?;
     let dir = path.parent().ok_or(io::ErrorKind::IsADirectory)?;
     // A new file under a name that nobody can guess: a link in its place would lead the text elsewhere.
@@ -28,7 +40,7 @@ pub fn write_for(path: &Path, mode: u32, (user, group): (Option<u32>, Option<u32
             fchown(&file, user, group)?;
         }
         file.set_permissions(Permissions::from_mode(mode))?;
-        file.write_all(text.as_bytes())?;
+        file.write_all(bytes)?;
         file.sync_all()?;
         fs::rename(&new, &path)
     })();

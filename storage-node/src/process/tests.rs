@@ -122,6 +122,7 @@ impl Meta {
             join: None,
             credential,
             audit_log: None,
+            backup_to: None,
             metrics_listen: None,
         };
         let running = Running::spawn(|stopped| cairn_meta::run_on(listener, config, until(stopped)));

@@ -256,6 +256,7 @@ impl ClientActor {
                 generation,
                 copies_equal,
             } => Request::Command(Command::Detach(Detach {
+                revision: Default::default(),
                 volume,
                 generation: *generation,
                 copies_equal: *copies_equal,
@@ -479,6 +480,7 @@ fn entries(signer: &Signer, devices: &[(DeviceId, Device)]) -> Vec<DeviceEntry> 
 fn group_config(group: Group) -> GroupConfig {
     GroupConfig {
         epoch: group.epoch,
+        origin: group.origin,
         in_sync: group.in_sync,
         joining: group.joining,
         stale: group.stale,

@@ -238,6 +238,7 @@ impl MetaActor {
         self.founding = true;
         let ticket = self.ticket();
         let command = InitCluster {
+            incarnation: Default::default(),
             cluster: self.cluster,
             feature_level: FEATURE_LEVEL,
         };

@@ -147,6 +147,9 @@ fn kind_of(code: Code) -> Kind {
         | Code::NotEnoughDevices
         | Code::HoldsCopies
         | Code::WouldStop
+        | Code::Recovering
+        | Code::NotRecovering
+        | Code::Superseded
         | Code::TooMany
         | Code::StaleGeneration
         | Code::StaleEpoch

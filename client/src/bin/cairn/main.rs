@@ -90,6 +90,8 @@ fn run(cli: &Cli) -> Result<(), Failure> {
         Command::Dev(args) => dev::run(global, args),
         Command::Meta(args) => match &args.command {
             Some(MetaCommand::Init(args)) => commands::meta::init(global, args),
+            Some(MetaCommand::Backup(args)) => commands::recover::backup(global, args),
+            Some(MetaCommand::Recover(args)) => commands::recover::run(global, args),
             Some(MetaCommand::List) => commands::meta::list(global),
             Some(MetaCommand::Remove(args)) => commands::meta::remove(global, args),
             None => process::meta::run(global, args),

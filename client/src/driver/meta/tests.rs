@@ -1,6 +1,7 @@
 //! What the driver makes of the answers of meta.
 
 use super::*;
+use cairn_proto::ids::Epoch;
 
 use cairn_proto::capability::{self, ClusterKey, Rights};
 
@@ -96,6 +97,8 @@ fn a_grant_is_taken_over_in_the_order_of_its_groups() {
         ..Default::default()
     };
     let response = v1::AttachResponse {
+        descriptor: Default::default(),
+        incarnation: Default::default(),
         volume: Some(volume()),
         generation: 5,
         capability,

@@ -34,6 +34,7 @@ impl Cluster {
             join: None,
             credential,
             audit_log: None,
+            backup_to: None,
             metrics_listen: None,
         };
         tokio::spawn(cairn_meta::run_on(listener, config, std::future::pending()));

@@ -24,6 +24,7 @@ fn lone_meta(dir: &Path, listen: SocketAddr) -> MetaConfig {
         join: None,
         credential,
         audit_log: None,
+        backup_to: None,
         metrics_listen: None,
     }
 }

@@ -138,6 +138,7 @@ async fn each_role_may_call_what_the_guide_says() {
                             &channel,
                             method,
                             DetachRequest {
+                                revision: Default::default(),
                                 volume: by_name(volume),
                                 generation,
                                 copies_equal: false,

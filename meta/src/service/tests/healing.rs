@@ -30,6 +30,7 @@ async fn a_holder_that_reports_hears_what_has_changed() {
         answer.unwrap().advice.remove(0)
     };
     let quiet = AttachmentAdvice {
+        revision: 1,
         volume_id,
         generation: 1,
         ..AttachmentAdvice::default()

@@ -7,7 +7,9 @@ use cairn_proto::units::ByteSize;
 use cairn_trust::Role;
 use clap::{Args, Subcommand, ValueEnum};
 
-use super::{CopyVolume, Encrypt, FormatDevice, InspectDevice, RekeyVolume, host_port};
+use super::{
+    AdoptVolume, BackupMeta, CopyVolume, Encrypt, FormatDevice, InspectDevice, RecoverMeta, RekeyVolume, host_port,
+};
 use crate::limits::EVENTS_SHOWN;
 
 #[derive(Subcommand, Debug)]
@@ -30,6 +32,8 @@ pub(crate) enum VolumeCommand {
     /// Delete a volume and all its data
     #[command(visible_alias = "rm")]
     Delete(DeleteVolume),
+    /// Serve a volume that a recovery of the metadata has left out
+    Adopt(AdoptVolume),
 }
 
 #[derive(Args, Debug)]
@@ -148,6 +152,10 @@ pub(crate) enum MetaCommand {
     List,
     /// Remove a metadata server for good: its process ends, and its number is never used again
     Remove(RemoveMeta),
+    /// Write the metadata to a file
+    Backup(BackupMeta),
+    /// Bring lost metadata back: from the devices alone, with a backup, or with one surviving server
+    Recover(RecoverMeta),
 }
 
 #[derive(Args, Debug)]
@@ -157,15 +165,8 @@ It writes the file of --credential. Keep a copy of that file outside the cluster
 Example:
   cairn meta init --dir /var/lib/cairn/meta --advertise 10.0.0.1:7401 --credential meta.cairn")]
 pub(crate) struct InitMeta {
-    /// The server's number [default: 1]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
-    pub(crate) id: Option<u64>,
-    /// Where the server keeps its log and state
-    #[arg(long, value_name = "DIR")]
-    pub(crate) dir: Option<PathBuf>,
-    /// How others reach the server
-    #[arg(long, value_name = "HOST:PORT", value_parser = host_port)]
-    pub(crate) advertise: Option<String>,
+    #[command(flatten)]
+    pub(crate) server: FirstServer,
     /// The name of the credential [default: meta-N]
     #[arg(long, value_name = "NAME")]
     pub(crate) name: Option<String>,
@@ -175,6 +176,19 @@ pub(crate) struct InitMeta {
     /// A DNS name or IP address under which NBD clients reach this host; may be repeated
     #[arg(long = "host", value_name = "HOST")]
     pub(crate) hosts: Vec<String>,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct FirstServer {
+    /// The server's number [default: 1]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    pub(crate) id: Option<u64>,
+    /// Where the server keeps its log and state
+    #[arg(long, value_name = "DIR")]
+    pub(crate) dir: Option<PathBuf>,
+    /// How others reach the server
+    #[arg(long, value_name = "HOST:PORT", value_parser = host_port)]
+    pub(crate) advertise: Option<String>,
 }
 
 #[derive(Args, Debug)]

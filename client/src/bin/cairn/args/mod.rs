@@ -6,6 +6,7 @@ mod device;
 mod encrypt;
 mod life;
 mod process;
+mod recover;
 
 use std::path::PathBuf;
 
@@ -13,13 +14,14 @@ use clap::{Args, Parser, Subcommand};
 
 pub(crate) use access::{AccessCommand, AssignDevice, CreateAccess, Destination, RevokeAccess, RotateAccess};
 pub(crate) use cluster::{
-    CreateVolume, DeleteVolume, DrainNode, Events, GrowVolume, InitMeta, MetaCommand, NodeCommand, RemoveMeta,
-    ScrubNode, SetVolume, ShowNode, ShowVolume, SpreadArg, Status, UndrainNode, VolumeCommand,
+    CreateVolume, DeleteVolume, DrainNode, Events, FirstServer, GrowVolume, InitMeta, MetaCommand, NodeCommand,
+    RemoveMeta, ScrubNode, SetVolume, ShowNode, ShowVolume, SpreadArg, Status, UndrainNode, VolumeCommand,
 };
 pub(crate) use device::{FormatDevice, InspectDevice};
 pub(crate) use encrypt::{CopyVolume, DEFAULT_KEK, Encrypt, KeyCommand, RekeyVolume};
 pub(crate) use life::{DeviceCommand, ExplainCommand, MaintainNode, RemoveNode, Setting, SettingCommand};
 pub(crate) use process::{Dev, Export, Meta, Node, Process, Socket, VolumeSpec};
+pub(crate) use recover::*;
 
 const AFTER_HELP: &str = "\
 The credential, in this order: --credential, CAIRN_CREDENTIAL, the configuration, ~/.config/cairn/credential,

@@ -40,6 +40,9 @@ pub(crate) struct Dev {
     /// Size of each new device file; it takes space only as it is written [default: 8GiB]
     #[arg(long, value_name = "SIZE")]
     pub(crate) device_size: Option<ByteSize>,
+    /// Make the metadata anew from the devices, when it is lost, damaged or an old copy
+    #[arg(long)]
+    pub(crate) recover: bool,
     /// Show the logs of all processes here as well as in DIR/log
     #[arg(long)]
     pub(crate) foreground_logs: bool,
@@ -59,7 +62,7 @@ pub(crate) struct Dev {
     pub(crate) socket: Socket,
 }
 
-/// Found a cluster, list and remove metadata servers; without a subcommand, run one.
+/// Found, back up or recover a cluster, list and remove metadata servers; without a subcommand, run one.
 #[derive(Args, Debug)]
 #[command(args_conflicts_with_subcommands = true)]
 #[command(after_help = "\
@@ -87,6 +90,9 @@ pub(crate) struct Meta {
     /// Append a line of JSON to this file for each change of the metadata
     #[arg(long, value_name = "FILE")]
     pub(crate) audit_log: Option<PathBuf>,
+    /// Copy the hourly backups of the metadata to this directory, which must exist; best on another host
+    #[arg(long, value_name = "DIR")]
+    pub(crate) backup_to: Option<PathBuf>,
     /// With an empty directory: join the credential's cluster, under an --id that was never used
     #[arg(long)]
     pub(crate) join: bool,

@@ -1,41 +1,87 @@
 //! `cairn meta init`, `list` and `remove`. A metadata server is added by starting it with `--join`.
 
+use std::fs::DirBuilder;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+
+use cairn_client::config::Config;
 use cairn_meta::Founding;
 use cairn_meta::client::MetaClient;
 use cairn_proto::control::v1;
-use cairn_trust::Role;
+use cairn_trust::{Credential, Role};
 use serde::Serialize;
 
 use super::block_on;
 use super::status::{MemberRecord, members_table};
-use crate::args::{Global, InitMeta, RemoveMeta};
+use crate::args::{FirstServer, Global, InitMeta, RemoveMeta};
 use crate::context::{credential_path, meta_client, named_config};
 use crate::failure::{Failure, Kind};
 use crate::output::{self, confirm, count};
 use crate::process::meta::failure;
 use crate::process::required;
 
+/// The first metadata server of a new or a recovered cluster.
+pub(super) struct Server {
+    pub(super) id: u64,
+    pub(super) dir: PathBuf,
+    pub(super) address: String,
+}
+
+impl Server {
+    pub(super) fn of(args: &FirstServer, config: &Config) -> Result<Server, Failure> {
+        let section = config.meta.clone().unwrap_or_default();
+        let dir = required(
+            args.dir.clone().or(section.dir),
+            "the directory",
+            "--dir DIR",
+            "dir = \"DIR\"",
+        )?;
+        let listen = section.listen.filter(|listen| !listen.ip().is_unspecified());
+        let address = args
+            .advertise
+            .clone()
+            .or(section.advertise)
+            .or(listen.map(|listen| listen.to_string()));
+        let address = required(
+            address,
+            "the server's address",
+            "--advertise HOST:PORT",
+            "advertise = \"HOST:PORT\"",
+        )?;
+        Ok(Server {
+            id: args.id.or(section.id).unwrap_or(1),
+            dir,
+            address,
+        })
+    }
+
+    /// Writes the credential with a new cluster key, and then the server's directory.
+    pub(super) fn store(&self, founding: Founding, credential: &Credential, path: &Path) -> Result<(), Failure> {
+        if path.symlink_metadata().is_ok() {
+            let what = format!("{} exists already, and may hold the key of a cluster", path.display());
+            return Err(Failure::new(Kind::Exists, what)
+                .hint("To add a server to that cluster, run `cairn meta --join`. Else name another file."));
+        }
+        if path.starts_with(&self.dir) {
+            let made = DirBuilder::new().recursive(true).mode(0o700).create(&self.dir);
+            made.map_err(|error| Failure::unwritable(&self.dir, &error))?;
+        }
+        credential
+            .save(path)
+            .map_err(|error| Failure::unwritable(path, &error))?;
+        if let Err(error) = founding.store(&self.dir) {
+            // The key opens nothing, and its file would make the next attempt fail.
+            let _ = std::fs::remove_file(path);
+            return Err(failure(error));
+        }
+        Ok(())
+    }
+}
+
 pub(crate) fn init(global: &Global, args: &InitMeta) -> Result<(), Failure> {
     let config = named_config(global)?;
-    let section = config.meta.clone().unwrap_or_default();
-    let dir = required(
-        args.dir.clone().or(section.dir),
-        "the directory",
-        "--dir DIR",
-        "dir = \"DIR\"",
-    )?;
-    let listen = section.listen.filter(|listen| !listen.ip().is_unspecified());
-    let address = args
-        .advertise
-        .clone()
-        .or(section.advertise)
-        .or(listen.map(|listen| listen.to_string()));
-    let address = required(
-        address,
-        "the server's address",
-        "--advertise HOST:PORT",
-        "advertise = \"HOST:PORT\"",
-    )?;
+    let server = Server::of(&args.server, &config)?;
+    let Server { id, dir, address } = &server;
     let path = credential_path(global, &config);
     let path = required(
         path,
@@ -43,24 +89,11 @@ pub(crate) fn init(global: &Global, args: &InitMeta) -> Result<(), Failure> {
         "--credential FILE",
         "credential = \"FILE\"",
     )?;
-    if path.symlink_metadata().is_ok() {
-        let what = format!("{} exists already, and may hold the key of a cluster", path.display());
-        return Err(Failure::new(Kind::Exists, what)
-            .hint("To add a server to that cluster, run `cairn meta --join`. For a new cluster, name another file."));
-    }
-    let id = args.id.or(section.id).unwrap_or(1);
     let name = args.name.clone().unwrap_or_else(|| format!("meta-{id}"));
     let roles = [&args.roles[..], &[Role::Meta]].concat();
-    let mut founding = Founding::new(id, &address).map_err(failure)?;
+    let mut founding = Founding::new(*id, address).map_err(failure)?;
     let credential = founding.principal(&name, &roles, &args.hosts).map_err(failure)?;
-    credential
-        .save(&path)
-        .map_err(|error| Failure::unwritable(&path, &error))?;
-    if let Err(error) = founding.store(&dir) {
-        // The key opens nothing, and its file would make the next attempt fail.
-        let _ = std::fs::remove_file(&path);
-        return Err(failure(error));
-    }
+    server.store(founding, &credential, &path)?;
     let (cluster, path, dir) = (
         credential.cluster.to_string(),
         path.display().to_string(),

@@ -13,6 +13,7 @@ pub(crate) mod key;
 pub(crate) mod life;
 pub(crate) mod meta;
 pub(crate) mod node;
+pub(crate) mod recover;
 pub(crate) mod setting;
 pub(crate) mod status;
 pub(crate) mod volume;

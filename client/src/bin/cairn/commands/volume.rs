@@ -29,6 +29,7 @@ pub(crate) fn run(global: &Global, command: &VolumeCommand) -> Result<(), Failur
     block_on(async {
         match command {
             VolumeCommand::Create(args) => create(global, &meta, args).await,
+            VolumeCommand::Adopt(args) => super::recover::adopt(global, &meta, args).await,
             VolumeCommand::List => list(global, &meta).await,
             VolumeCommand::Show(args) => show(global, &meta, args).await,
             VolumeCommand::Grow(args) => grow(global, &meta, args).await,
@@ -229,8 +230,12 @@ async fn create(global: &Global, meta: &MetaClient, args: &CreateVolume) -> Resu
     })
 }
 
-/// All volumes, page by page.
+/// All volumes that are served.
 pub(crate) async fn all(meta: &MetaClient) -> Result<Vec<v1::Volume>, ClientError> {
+    Ok(all_pages(meta).await?.volumes)
+}
+
+async fn all_pages(meta: &MetaClient) -> Result<v1::ListVolumesResponse, ClientError> {
     let mut volumes: Vec<v1::Volume> = Vec::new();
     loop {
         let after = volumes.last().map(|volume| volume.name.clone()).unwrap_or_default();
@@ -242,7 +247,7 @@ pub(crate) async fn all(meta: &MetaClient) -> Result<Vec<v1::Volume>, ClientErro
         let more = page.more && !page.volumes.is_empty();
         volumes.extend(page.volumes);
         if !more {
-            return Ok(volumes);
+            return Ok(v1::ListVolumesResponse { volumes, ..page });
         }
     }
 }
@@ -251,14 +256,30 @@ async fn list(global: &Global, meta: &MetaClient) -> Result<(), Failure> {
     #[derive(Serialize)]
     struct Listing {
         volumes: Vec<VolumeRecord>,
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        not_served: Vec<u64>,
     }
-    let volumes = all(meta)
+    let v1::ListVolumesResponse {
+        volumes, not_served, ..
+    } = all_pages(meta)
         .await
         .map_err(|error| failed(meta, "list volumes".into(), &error))?;
     let listing = Listing {
         volumes: volumes.into_iter().map(VolumeRecord::from).collect(),
+        not_served: not_served.iter().map(|volume| volume.id).collect(),
     };
-    output::show(global.json, &listing, || table(&listing.volumes))
+    let waits = |volume: &v1::RecoveredVolume| {
+        format!(
+            "{} (id {}) is not served: see `cairn meta recover status`\n",
+            volume.name, volume.id
+        )
+    };
+    output::show(global.json, &listing, || {
+        match String::from_iter(not_served.iter().map(waits)) {
+            waiting if listing.volumes.is_empty() && !waiting.is_empty() => waiting,
+            waiting => table(&listing.volumes) + &waiting,
+        }
+    })
 }
 
 fn table(volumes: &[VolumeRecord]) -> String {

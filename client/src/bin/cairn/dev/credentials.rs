@@ -13,7 +13,7 @@ use crate::process::meta::failure;
 /// The principal with all rights. Commands and metadata servers use its file.
 pub(crate) const OPERATOR: &str = "operator";
 
-const PRINCIPALS: [(&str, &[Role]); 3] = [
+pub(super) const PRINCIPALS: [(&str, &[Role]); 3] = [
     (OPERATOR, &[Role::Operator, Role::Meta, Role::Node, Role::Hypervisor]),
     ("node", &[Role::Node]),
     ("export", &[Role::Hypervisor]),
@@ -28,16 +28,22 @@ pub(crate) fn principal(part: Part) -> &'static str {
 }
 
 /// Founds the cluster if the directory is new. Returns the operator's credential, with today's addresses.
-pub(crate) fn prepare(layout: &Layout, memory: &Memory) -> Result<Credential, Failure> {
+pub(crate) fn prepare(layout: &Layout, memory: &Memory, recover: bool) -> Result<Credential, Failure> {
     let has_data = |part: &Part| std::fs::read_dir(layout.data(*part)).is_ok_and(|mut files| files.next().is_some());
     let used: Vec<Part> = memory.parts().into_iter().filter(has_data).collect();
     let addresses = memory.meta_addresses();
-    if used.is_empty() || !(memory.was_ready() || layout.credential(OPERATOR).exists()) {
+    let metas = used.iter().filter(|part| matches!(part, Part::Meta(_))).count();
+    if recover && used.is_empty() {
+        let what = format!("{} has no cluster to recover", layout.dir().display());
+        return Err(Failure::usage(what).hint("Name the cluster's directory with --dir."));
+    } else if recover {
+        super::recover::begin(layout, memory)?;
+    } else if used.is_empty() || !(memory.was_ready() || layout.credential(OPERATOR).exists()) {
         found(layout, &addresses)?;
-    } else if !used.iter().any(|part| matches!(part, Part::Meta(_))) {
+    } else if metas == 0 || (memory.was_ready() && 2 * metas < addresses.len()) {
         let what = format!("{} has devices, but its metadata is gone", layout.dir().display());
         return Err(Failure::new(Kind::Refused, what)
-            .hint("Nothing was changed. Bring back the directories meta-N, or choose another directory with --dir."));
+            .hint("Nothing was changed. `cairn dev --recover` makes the metadata anew from the devices."));
     }
     let path = layout.credential(OPERATOR);
     let mut operator = Credential::load(&path)?;

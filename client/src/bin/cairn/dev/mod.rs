@@ -14,6 +14,7 @@ mod memory;
 mod parts;
 mod probe;
 mod ready;
+mod recover;
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -69,7 +70,7 @@ pub(crate) fn run(global: &Global, args: &Dev) -> Result<(), Failure> {
         say!("a port of {part} was taken by another process: it has another one now");
     }
     memory.store(&layout.state())?;
-    let meta = client_of(&credentials::prepare(&layout, &memory)?);
+    let meta = client_of(&credentials::prepare(&layout, &memory, args.recover)?);
     if memory.was_ready() && args.device_size.is_some() {
         say!("--device-size is for new devices only; those that exist stay as they are");
     }
@@ -197,6 +198,7 @@ impl Cluster<'_> {
             metas: self.memory.counts().0,
             nodes: self.memory.counts().1,
             is_new: !self.memory.was_ready(),
+            is_recovered: self.args.recover,
             volumes: &self.args.volumes,
             rebuild_after: self.args.rebuild_after,
             progress: &progress,

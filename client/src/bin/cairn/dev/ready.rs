@@ -47,7 +47,7 @@ impl Progress {
         self.dead.borrow_mut().insert(part);
     }
 
-    fn wait_for(&self, what: impl Into<String>) {
+    pub(super) fn wait_for(&self, what: impl Into<String>) {
         *self.waiting_for.borrow_mut() = what.into();
     }
 
@@ -84,6 +84,8 @@ pub(crate) struct Start<'a> {
     pub(crate) nodes: u32,
     /// Whether the cluster was never started before.
     pub(crate) is_new: bool,
+    /// Whether its metadata was just made anew.
+    pub(crate) is_recovered: bool,
     pub(crate) volumes: &'a [VolumeSpec],
     pub(crate) rebuild_after: Option<Span>,
     pub(crate) progress: &'a Progress,
@@ -102,6 +104,7 @@ impl Start<'_> {
             self.persist("set rebuild-after", || self.meta.change_settings(change), |_| ())
                 .await?;
         }
+        super::recover::finish(self.layout, &self.meta, self.nodes, self.progress).await;
         let (existing, missing) = self.look_for_volumes().await?;
         let made = missing.iter().map(|spec| spec.name.clone());
         let all: BTreeSet<String> = existing.iter().cloned().chain(made).collect();
@@ -122,7 +125,9 @@ impl Start<'_> {
         self.progress.wait_for("the metadata servers to choose a leader");
         loop {
             match self.meta.status().await {
-                Ok(status) if status.leader_id != 0 && (!self.is_new || self.have_joined(&status)) => {
+                Ok(status)
+                    if status.leader_id != 0 && (!(self.is_new || self.is_recovered) || self.have_joined(&status)) =>
+                {
                     say!("metadata is up, meta-{} leads ({})", status.leader_id, self.elapsed());
                     return;
                 }

@@ -70,6 +70,7 @@ fn meta_config(
         join: (args.join || section.join).then(|| credential.meta.clone()),
         credential,
         audit_log: args.audit_log.clone().or(section.audit_log),
+        backup_to: args.backup_to.clone().or(section.backup_to),
         metrics_listen: settings.http_port()?,
     })
 }

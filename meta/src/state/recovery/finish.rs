@@ -1,0 +1,322 @@
+//! The operator's decisions: found volumes are served again, or discarded.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use cairn_proto::control::Code;
+use cairn_proto::ids::*;
+use cairn_proto::limits::VOLUME_NAME_BYTES_MAX;
+use cairn_proto::replication::{GroupConfig, Origin};
+
+use super::{Found, NO_NODE, NO_RUN};
+use crate::limits::{RECOVERY_STEP, STALE_MAX};
+use crate::state::codec::record;
+use crate::state::events::{Event, EventKind};
+use crate::state::guests::Guests;
+use crate::state::model::{Device, DeviceState, Group, Move, State, Volume};
+use crate::state::{Outcome, Refusal};
+
+record! {
+    /// Ends a recovery, and serves all volumes that are whole.
+    pub struct FinishRecovery {
+        /// Devices that are not waited for. They must be switched off.
+        pub lost: Vec<DeviceUuid>,
+        /// Volumes that are served although writes may be missing.
+        pub accept_loss: Vec<VolumeId>,
+    }
+}
+
+record! {
+    /// Serves a volume that was not whole when the recovery ended.
+    pub struct AdoptVolume {
+        /// The volume.
+        pub volume: VolumeId,
+        /// Devices that are not waited for. They must be switched off.
+        pub lost: Vec<DeviceUuid>,
+        /// Whether it is served although writes may be missing.
+        pub accept_loss: bool,
+    }
+}
+
+record! {
+    /// Deletes a volume that is not served. Of a served volume it gives up the copies that may be newer.
+    pub struct DiscardFound {
+        /// The volume.
+        pub volume: VolumeId,
+    }
+}
+
+impl State {
+    /// The devices that `finish`, or the adoption of some volume, waits for (M8).
+    pub fn missing_devices(&self) -> BTreeSet<DeviceId> {
+        let registered = self.devices.keys().copied().filter(|_| self.is_recovering());
+        self.missing_of(self.found().values().flat_map(Found::named).chain(registered))
+    }
+
+    fn missing_of(&self, devices: impl Iterator<Item = DeviceId>) -> BTreeSet<DeviceId> {
+        devices
+            .filter(|id| self.wants_found(id) && !self.recovery.lost.contains(id) && !self.is_gone(id))
+            .collect()
+    }
+
+    /// Whether the device was removed, or formatted anew.
+    fn is_gone(&self, id: &DeviceId) -> bool {
+        match self.devices.get(id) {
+            Some(device) => matches!(device.state, DeviceState::Replaced | DeviceState::Removed),
+            None => self
+                .devices_with(id.uuid)
+                .any(|(other, _)| self.recovery.heard.contains(other)),
+        }
+    }
+
+    pub(in crate::state) fn finish_recovery(
+        &mut self,
+        time_ms: u64,
+        command: &FinishRecovery,
+    ) -> Result<Outcome, Refusal> {
+        if !self.is_recovering() {
+            let words = "no recovery is under way: `cairn volume adopt` serves a volume that was left out";
+            return Err(Refusal::new(Code::NotRecovering, words));
+        }
+        if self.devices.is_empty() && self.recovery.source_ms == 0 {
+            let words = "no device has reported yet: start the nodes, and see that they reach this server";
+            return Err(Refusal::new(Code::NotEnoughDevices, words));
+        }
+        let missing = self.missing_devices();
+        self.check_given_up(&missing, &command.lost)?;
+        for id in &command.accept_loss {
+            self.plan(*id, true)?;
+        }
+        self.recovery.is_on = false;
+        self.give_up(time_ms, missing);
+        let owners = self.owners_of_names();
+        for id in Vec::from_iter(self.found().keys().copied()) {
+            if let Ok(groups) = self.plan(id, command.accept_loss.contains(&id)) {
+                self.serve(time_ms, id, groups, &owners);
+            }
+        }
+        let (served, left) = (self.volumes.len(), self.found().len());
+        let message = format!("the recovery is finished; volumes served: {served}, not served: {left}");
+        self.note(Event::new(time_ms, EventKind::RecoveryFinished, message));
+        Ok(Outcome::Done)
+    }
+
+    pub(in crate::state) fn adopt_volume(&mut self, time_ms: u64, command: &AdoptVolume) -> Result<Outcome, Refusal> {
+        self.check_not_recovering()?;
+        let id = command.volume;
+        if !self.volumes.contains_key(&id) {
+            let missing = self.missing_of(self.found().get(&id).into_iter().flat_map(Found::named));
+            self.check_given_up(&missing, &command.lost)?;
+            let groups = self.plan(id, command.accept_loss)?;
+            self.give_up(time_ms, missing);
+            self.serve(time_ms, id, groups, &self.owners_of_names());
+            let name = &self.volumes[&id].name;
+            let message = format!("volume `{name}` is served again");
+            self.note(Event::new(time_ms, EventKind::VolumeAdopted, message).of_volume(id, name));
+        }
+        Ok(Outcome::Volume(id, self.volumes[&id].clone()))
+    }
+
+    pub(in crate::state) fn discard_found(&mut self, time_ms: u64, command: &DiscardFound) -> Result<Outcome, Refusal> {
+        self.check_not_recovering()?;
+        let id = command.volume;
+        let (name, what) = match (self.recovery.found.remove(&id), self.recovery.newer.remove(&id)) {
+            (Some(found), _) => (found.record.map(|volume| volume.name), "all copies"),
+            (None, Some(_)) => (
+                self.volumes.get(&id).map(|volume| volume.name.clone()),
+                "the late copies",
+            ),
+            (None, None) => return Err(not_listed(id)),
+        };
+        self.deletions += 1;
+        let event = Event::new(
+            time_ms,
+            EventKind::FoundDiscarded,
+            format!("{what} of volume {id} were discarded"),
+        );
+        self.note(event.of_volume(id, &name.unwrap_or_default()));
+        Ok(Outcome::Done)
+    }
+
+    fn check_given_up(&self, missing: &BTreeSet<DeviceId>, lost: &[DeviceUuid]) -> Result<(), Refusal> {
+        let mut awaited = missing.iter().filter(|id| !lost.contains(&id.uuid));
+        let Some(first) = awaited.next() else { return Ok(()) };
+        let others = match awaited.count() {
+            0 => "has".to_string(),
+            count => format!("and {count} more have"),
+        };
+        let words = format!(
+            "{} {others} not reported: start the node, or switch the device off and say --lost {}",
+            self.device_words(first),
+            first.uuid
+        );
+        Err(Refusal::new(Code::NotEnoughDevices, words))
+    }
+
+    /// The devices count as failed, so their copies are made elsewhere at once. They may register again.
+    fn give_up(&mut self, time_ms: u64, devices: BTreeSet<DeviceId>) {
+        for id in devices {
+            self.recovery.lost.insert(id);
+            let device = self.devices.entry(id).or_insert_with(unheard_device);
+            (device.state, device.trouble) = (DeviceState::Failed, "given up in a recovery".to_string());
+            let message = format!("{} was given up", self.device_words(&id));
+            self.note_device(Event::new(time_ms, EventKind::DeviceFailed, message), id);
+        }
+    }
+
+    /// The groups with which the volume would be served.
+    fn plan(&self, id: VolumeId, accept_loss: bool) -> Result<Vec<Group>, Refusal> {
+        let found = self.found().get(&id).ok_or_else(|| not_listed(id))?;
+        let known = found
+            .record
+            .as_ref()
+            .zip(found.configs(&self.recovery.heard, accept_loss));
+        let groups =
+            known.and_then(|(volume, all)| all.into_iter().map(|config| self.raised(volume, config)).collect());
+        groups.ok_or_else(|| {
+            let way = if accept_loss {
+                "`cairn meta recover discard`"
+            } else {
+                "--accept-loss"
+            };
+            let words = format!("too few devices show a copy of volume {id}: bring the others back, or use {way}");
+            Refusal::new(Code::NotEnoughDevices, words)
+        })
+    }
+
+    /// The first configuration of the new incarnation (M5). `None` if no group of this volume can be like that.
+    fn raised(&self, volume: &Volume, old: GroupConfig) -> Option<Group> {
+        let sorted = |list: &[DeviceId]| Vec::from_iter(BTreeSet::from_iter(list.iter().copied()));
+        let in_sync = sorted(&old.in_sync);
+        // A joiner that comes late may have a newer copy, so meta must be asked before it is filled.
+        let mut joining = sorted(&old.joining);
+        joining.retain(|device| !self.wants_found(device));
+        let mut stale = Vec::new();
+        for device in old.stale.iter().chain(&old.joining) {
+            if ![&in_sync, &joining, &stale].iter().any(|list| list.contains(device)) && stale.len() < STALE_MAX {
+                stale.push(*device);
+            }
+        }
+        let is_filled = |device: &DeviceId| joining.contains(device) || stale.contains(device);
+        let has_taken = |device: &DeviceId| in_sync.len() > volume.replicas.into() && in_sync.contains(device);
+        let moving = old
+            .moving
+            .filter(|it| in_sync.contains(&it.from) && (is_filled(&it.to) || has_taken(&it.to)));
+        let group = Group {
+            epoch: Epoch(old.epoch.0 + u64::from(RECOVERY_STEP)),
+            origin: Origin {
+                incarnation: self.incarnation,
+                found: if old.origin.is_recovered() {
+                    old.origin.found
+                } else {
+                    old.epoch
+                },
+                loss_accepted: old.origin.loss_accepted,
+            },
+            rescue: if in_sync.len() < volume.write_quorum.into() {
+                sorted(&old.rescue)
+            } else {
+                Vec::new()
+            },
+            rebuilding: Vec::from_iter(moving.map(|it| it.to).filter(is_filled)),
+            moving: moving.map(|it| Move {
+                from: it.from,
+                to: it.to,
+            }),
+            in_sync,
+            joining,
+            stale,
+        };
+        (group.in_sync.len() + group.joining.len() + group.stale.len() >= volume.replicas.into()).then_some(group)
+    }
+
+    /// A name belongs to the newest volume that has it: the older ones were deleted after the backup.
+    fn owners_of_names(&self) -> BTreeMap<String, VolumeId> {
+        self.found()
+            .iter()
+            .filter_map(|(id, found)| Some((found.name()?.to_string(), *id)))
+            .collect()
+    }
+
+    /// The name itself if it is free, else `NAME-ID` (M6).
+    fn free_name(&self, id: VolumeId, name: &str, owners: &BTreeMap<String, VolumeId>) -> String {
+        let suffixes = [String::new(), format!("-{id}")]
+            .into_iter()
+            .chain((2u64..).map(|n| format!("-{id}-{n}")));
+        let mut names = suffixes.map(|end| format!("{name:.*}{end}", VOLUME_NAME_BYTES_MAX - end.len()));
+        let is_free = |name: &String| !self.names.contains_key(name) && owners.get(name).is_none_or(|own| *own == id);
+        names.find(is_free).expect("there are more suffixes than volumes")
+    }
+
+    fn serve(&mut self, time_ms: u64, id: VolumeId, groups: Vec<Group>, owners: &BTreeMap<String, VolumeId>) {
+        let found = self.recovery.found.remove(&id).expect("the volume has a plan");
+        let old = found.record.expect("the volume has a plan");
+        let revision = Revision(found.revision.0.saturating_add(RECOVERY_STEP));
+        let highest = found.generation.get().max(old.generation_floor);
+        let is_revoked = |name: &str| !name.is_empty() && !self.principals.contains_key(name);
+        let holder_revoked = found
+            .holder
+            .as_ref()
+            .is_some_and(|holder| is_revoked(&holder.principal));
+        let volume = Volume {
+            name: self.free_name(id, &old.name, owners),
+            revision,
+            revision_needed: revision,
+            generation: found.generation,
+            generation_floor: highest.saturating_add(self.recovery.generation_step),
+            unclaimed: found.holder.is_none(),
+            holder: found.holder.filter(|_| !holder_revoked),
+            holder_revoked,
+            copies_equal: false,
+            // For rule D4 a recovery is a grant to a guest. An incarnation has 53 bits.
+            guests: Guests {
+                turn: GuestTurn(self.incarnation.0 << 11),
+                ..old.guests.bare().restored()
+            },
+            ..old
+        };
+        self.names.insert(volume.name.clone(), id);
+        self.volumes.insert(id, volume);
+        for (mut group, index) in groups.into_iter().zip((0..).map(GroupIndex)) {
+            for device in group.named() {
+                self.devices.entry(*device).or_insert_with(unheard_device);
+            }
+            if let Some(known) = found.groups.get(&index) {
+                group.epoch = group.epoch.max(Epoch(known.epoch.0 + u64::from(RECOVERY_STEP)));
+                // These copies came too late for an earlier recovery.
+                let newer = known
+                    .copies
+                    .iter()
+                    .filter(|(_, shown)| shown.may_be_newer_than(&known.config.origin));
+                for (device, _) in newer.filter(|(device, _)| !group.has(device)) {
+                    self.keep_newer(time_ms, id, *device);
+                }
+            }
+            self.put_group(GroupId { volume: id, index }, group);
+        }
+        self.releases += 1;
+        self.deletions += 1;
+    }
+}
+
+/// The record of a device of which only the id is known.
+fn unheard_device() -> Device {
+    Device {
+        node: NO_NODE,
+        principal: String::new(),
+        addresses: Vec::new(),
+        capacity_bytes: 0,
+        used_bytes: 0,
+        state: DeviceState::Replaced,
+        commit_seq: CommitSeq(0),
+        forgot: false,
+        trouble: String::new(),
+        silent: true,
+        run: NO_RUN,
+        life: Default::default(),
+    }
+}
+
+fn not_listed(id: VolumeId) -> Refusal {
+    let words = format!("volume {id} needs no decision: `cairn meta recover status` lists those that do");
+    Refusal::new(Code::InvalidArgument, words)
+}

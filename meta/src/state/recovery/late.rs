@@ -1,0 +1,88 @@
+//! Devices and holders that report when their volume is served again already.
+
+use cairn_proto::found::FoundVolume;
+use cairn_proto::ids::*;
+use cairn_proto::replication::GroupConfig;
+
+use super::Shown;
+use crate::limits::{LATE_GENERATIONS_MAX, RECOVERY_STEP};
+use crate::state::events::{Event, EventKind};
+use crate::state::model::{Group, Holder, State, Volume};
+
+impl State {
+    pub(super) fn note_late_copy(&mut self, time_ms: u64, device: DeviceId, report: &FoundVolume) {
+        self.outnumber(report);
+        let volume = report.volume;
+        let is_newer = |(index, config): &(GroupIndex, GroupConfig)| {
+            let group = self.groups.get(&GroupId { volume, index: *index });
+            group.is_some_and(|group| !group.has(&device) && Shown::of(config).may_be_newer_than(&group.origin))
+        };
+        if report.groups.iter().any(is_newer) {
+            self.keep_newer(time_ms, volume, device);
+        }
+    }
+
+    pub(super) fn keep_newer(&mut self, time_ms: u64, id: VolumeId, device: DeviceId) {
+        if self.recovery.newer.entry(id).or_default().insert(device) {
+            let (words, name) = (self.device_words(&device), &self.volumes[&id].name);
+            let message = format!("{words} may have a newer copy of volume `{name}` than the one that is served");
+            self.note_device(
+                Event::new(time_ms, EventKind::NewerCopy, message).of_volume(id, name),
+                device,
+            );
+        }
+    }
+
+    /// The holder may know a size or a key that no device has yet, and its guest goes on with them.
+    pub(super) fn note_late_holder(&mut self, holder: Holder, report: &FoundVolume) {
+        self.outnumber(report);
+        let volume = self.volumes.get_mut(&report.volume).expect("the volume is served");
+        (volume.generation, volume.holder, volume.unclaimed) = (report.sealed, Some(holder), false);
+        let Some(told) = report.descriptor.as_ref().and_then(Volume::described) else {
+            return;
+        };
+        volume.size_bytes = volume.size_bytes.max(told.size_bytes);
+        if let Some((key, told)) = volume.key.as_mut().filter(|key| !key.is_drawn()).zip(told.key) {
+            *key = told;
+        }
+        volume.revision = volume.revision.max(told.revision);
+        volume.revise_at_once();
+        self.reindex_volume(report.volume);
+    }
+
+    /// Raises the next grant and the epochs above those of an earlier recovery, which this one did not see.
+    fn outnumber(&mut self, report: &FoundVolume) {
+        let volume = self.volumes.get_mut(&report.volume).expect("the volume is served");
+        // The bound keeps a broken-into node from using up the generations of a volume.
+        let sealed = report.sealed.get();
+        let end = volume.generation.get() + LATE_GENERATIONS_MAX;
+        let floor = &mut volume.generation_floor;
+        if *floor > 0 && report.sealed > volume.generation && (*floor..end).contains(&sealed) {
+            *floor = sealed + self.recovery.generation_step;
+        }
+        let now = self.incarnation;
+        for (index, config) in report
+            .groups
+            .iter()
+            .filter(|(_, config)| config.origin.incarnation < now)
+        {
+            let id = GroupId {
+                volume: report.volume,
+                index: *index,
+            };
+            let behind = self
+                .groups
+                .get(&id)
+                .filter(|group| group.origin.is_recovered() && group.epoch <= config.epoch);
+            if let Some(group) = behind.cloned() {
+                self.put_group(
+                    id,
+                    Group {
+                        epoch: Epoch(config.epoch.0 + u64::from(RECOVERY_STEP)),
+                        ..group
+                    },
+                );
+            }
+        }
+    }
+}

@@ -1,0 +1,351 @@
+//! The rules of recovery, one story each.
+
+use cairn_proto::found::FoundVolume;
+use cairn_proto::keys::{Fingerprint, SecretKey};
+use cairn_proto::limits::*;
+use cairn_trust::{Claims, Role};
+
+use super::*;
+use crate::state::command::{Attach, DeleteVolume, Detach, GrowVolume};
+use crate::state::model::VolumeKey;
+use crate::state::tests::{Fixture, GIB, attach, by_name, create, device, node, registration};
+
+const V: VolumeId = VolumeId(1);
+const GROUP: GroupId = GroupId {
+    volume: V,
+    index: GroupIndex(0),
+};
+
+/// Volume `v` on devices 1 to 3, attached once. Device 4 is empty.
+fn cluster() -> Fixture {
+    let mut old = Fixture::new(3);
+    old.apply(create("v", GIB)).unwrap();
+    old.apply(attach("v", 1, false)).unwrap();
+    old.apply(node("n4", [""; 3], vec![registration(device(4))])).unwrap();
+    old
+}
+
+fn restart(second: u64) -> Restart {
+    Restart {
+        cluster: ClusterId([9; 16]),
+        incarnation: ClusterIncarnation::at(second, 77),
+        members: BTreeMap::new(),
+        time_ms: second * 1000,
+        source_ms: 0,
+        planted: Planted::Nothing,
+    }
+}
+
+fn recovered(from: &State, second: u64) -> Fixture {
+    Fixture(from.clone().recover(restart(second)).unwrap())
+}
+
+fn finish(lost: &[u8], accept_loss: &[VolumeId]) -> FinishRecovery {
+    FinishRecovery {
+        lost: lost.iter().map(|number| device(*number).uuid).collect(),
+        accept_loss: accept_loss.to_vec(),
+    }
+}
+
+fn holding(client: u8, volume: &FoundVolume) -> NoteHolding {
+    NoteHolding {
+        client: ClientId([client; 16]),
+        address: String::new(),
+        repair_worker: false,
+        volume: volume.clone(),
+    }
+}
+
+impl Fixture {
+    /// What a member of the volume's groups holds now.
+    fn replica(&self, volume: VolumeId) -> FoundVolume {
+        FoundVolume {
+            volume,
+            sealed: self.0.volumes[&volume].generation,
+            descriptor: self.0.descriptor(volume, &SecretKey::from_seed(&[1; 32])),
+            groups: self
+                .0
+                .groups_of(volume)
+                .map(|(index, group)| (index, group.config()))
+                .collect(),
+        }
+    }
+
+    fn hear(&mut self, devices: &[u8], volumes: &[&FoundVolume]) {
+        for number in devices {
+            let (device, volumes) = (device(*number), volumes.iter().copied().cloned().collect());
+            self.apply(node(&format!("n{number}"), [""; 3], vec![registration(device)]))
+                .unwrap();
+            self.apply(NoteFound {
+                device,
+                incarnation: self.0.incarnation,
+                volumes,
+                last: true,
+            })
+            .unwrap();
+        }
+        assert_eq!(State::decode(&self.0.encode()).as_ref(), Ok(&self.0));
+    }
+
+    fn grow(&mut self, size_bytes: u64) {
+        self.apply(GrowVolume {
+            volume: by_name("v"),
+            size_bytes,
+        })
+        .unwrap();
+    }
+
+    fn sight(&self) -> Sight {
+        self.0.found()[&V].sight(&self.0.recovery.heard)
+    }
+}
+
+#[test]
+fn the_newest_of_everything_counts_in_any_order_and_all_numbers_rise() {
+    let mut old = cluster();
+    let (backup, early) = (old.0.clone(), old.replica(V));
+    old.grow(2 * GIB);
+    old.apply(attach("v", 2, true)).unwrap();
+    old.configure(2, 1, &[1, 2], &[]).unwrap();
+    let late = old.replica(V);
+    for (from, order) in [(&backup, [1, 2, 3]), (&State::default(), [3, 2, 1])] {
+        let mut new = recovered(from, 10);
+        new.hear(&[4], &[]);
+        for number in order {
+            new.hear(&[number], &[if number == 3 { &early } else { &late }]);
+        }
+        assert_eq!(new.refused(create("w", GIB)), Code::Recovering);
+        assert_eq!(new.refused(attach("v", 3, true)), Code::Recovering);
+        assert_eq!(new.configure(2, 2, &[1, 2], &[3]).unwrap_err().code, Code::Recovering);
+        new.apply(finish(&[], &[])).unwrap();
+        new.apply(attach("v", 3, false)).unwrap();
+        new.apply(create("w", GIB)).unwrap();
+        let (volume, group) = (&new.0.volumes[&V], &new.0.groups[&GROUP]);
+        assert_eq!(
+            (volume.size_bytes, volume.generation.get()),
+            (2 * GIB, 2 + GENERATION_STEP + 77)
+        );
+        assert_eq!((group.epoch, group.in_sync.len()), (Epoch(1002), 2));
+        assert!(new.0.names["w"].0 > new.0.incarnation.0);
+    }
+}
+
+#[test]
+fn another_cluster_or_a_clock_that_is_behind_is_refused() {
+    let old = recovered(&cluster().0, 10).0;
+    let refused = |restart| old.clone().recover(restart).unwrap_err().code;
+    assert_eq!(refused(restart(9)), Code::InvalidArgument);
+    assert_eq!(
+        refused(Restart {
+            source_ms: 12_000,
+            ..restart(11)
+        }),
+        Code::InvalidArgument
+    );
+    assert_eq!(
+        refused(Restart {
+            cluster: ClusterId([1; 16]),
+            ..restart(11)
+        }),
+        Code::ForeignCluster
+    );
+}
+
+#[test]
+fn an_unknown_volume_survives_two_recoveries_and_is_adopted_when_all_members_are_heard() {
+    let (replica, mut new) = (cluster().replica(V), Fixture(State::default()));
+    for second in [10, 20] {
+        new = recovered(&new.0, second);
+        assert_eq!(new.refused(finish(&[], &[])), Code::NotEnoughDevices);
+        new.hear(&[4, 5, 6], &[]);
+        new.apply(finish(&[], &[])).unwrap();
+        assert!(!new.0.is_deleted(V));
+        assert_eq!(new.0.find(&Selector::Id(V)).unwrap_err().code, Code::Recovering);
+    }
+    new.apply(create("v", GIB)).unwrap();
+    let adopt = AdoptVolume {
+        volume: V,
+        lost: vec![],
+        accept_loss: false,
+    };
+    new.hear(&[1, 2], &[&replica]);
+    assert_eq!(new.refused(adopt.clone()), Code::NotEnoughDevices);
+    new.hear(&[3], &[&replica]);
+    new.apply(adopt).unwrap();
+    new.apply(DeleteVolume {
+        volume: by_name("v-1"),
+        force: false,
+    })
+    .unwrap();
+    new.hear(&[7], &[&replica]);
+    assert!(new.0.is_deleted(V));
+}
+
+#[test]
+fn members_without_a_copy_do_not_count() {
+    let old = cluster();
+    let (replica, mut new) = (old.replica(V), recovered(&old.0, 10));
+    new.hear(&[1, 2, 3, 4], &[]);
+    new.apply(finish(&[], &[])).unwrap();
+    assert_eq!(new.sight(), Sight::NotSeen);
+    assert_eq!(new.refused(create("v", GIB)), Code::Recovering);
+    new.apply(DiscardFound { volume: V }).unwrap();
+    assert!(new.0.is_deleted(V));
+
+    let mut new = recovered(&old.0, 10);
+    new.hear(&[1, 2], &[&replica]);
+    assert_eq!(new.sight(), Sight::Whole);
+    new.hear(
+        &[3],
+        &[&FoundVolume {
+            groups: vec![],
+            ..replica
+        }],
+    );
+    assert_eq!(
+        new.sight(),
+        Sight::Short,
+        "device 3 has dropped its copy, so the group went on elsewhere"
+    );
+}
+
+#[test]
+fn after_an_accepted_loss_a_late_copy_is_not_filled_until_the_operator_discards_it() {
+    let (replica, mut new) = (cluster().replica(V), recovered(&State::default(), 10));
+    new.hear(&[1], &[&replica]);
+    assert_eq!(new.refused(finish(&[2], &[V])), Code::NotEnoughDevices);
+    new.apply(finish(&[2, 3], &[V])).unwrap();
+    new.apply(attach("v", 2, false)).unwrap();
+    let generation = new.0.volumes[&V].generation.get();
+    new.hear(&[2], &[&replica]);
+    assert_eq!(
+        new.configure(generation, 1001, &[1], &[2]),
+        Ok(Some(Code::InvalidConfiguration))
+    );
+    new.apply(DiscardFound { volume: V }).unwrap();
+    assert_eq!(new.configure(generation, 1001, &[1], &[2]), Ok(None));
+}
+
+#[test]
+fn a_late_copy_with_a_higher_epoch_is_not_dropped_also_after_a_second_recovery() {
+    let mut old = cluster();
+    let (early, mut first) = (old.replica(V), recovered(&State::default(), 10));
+    old.configure(1, 1, &[1, 2, 3], &[4]).unwrap();
+    first.hear(&[1, 2, 3], &[&early]);
+    first.apply(finish(&[], &[])).unwrap();
+    let may_drop = |new: &Fixture, number| new.0.is_unnamed(GROUP, &device(number), Epoch(2));
+    assert!(!may_drop(&first, 5), "it has not reported");
+    let mut second = recovered(&State::default(), 20);
+    second.hear(&[1, 2, 3], &[&first.replica(V)]);
+    for new in [&mut first, &mut second] {
+        new.hear(&[4], &[&old.replica(V)]);
+        new.hear(&[5], &[&early]);
+    }
+    second.apply(finish(&[], &[])).unwrap();
+    assert!([first, second].iter().all(|new| !may_drop(new, 4) && may_drop(new, 5)));
+}
+
+#[test]
+fn a_living_holder_stays_even_if_it_reports_after_the_end() {
+    let mut old = cluster();
+    let former = old.replica(V);
+    old.apply(attach("v", 2, true)).unwrap();
+    let (replica, mut new) = (old.replica(V), recovered(&State::default(), 10));
+    old.grow(2 * GIB);
+    new.apply(holding(1, &former)).unwrap();
+    new.hear(&[1, 2, 3], &[&replica]);
+    new.apply(finish(&[], &[])).unwrap();
+    assert_eq!(
+        new.refused(Attach {
+            repair_worker: true,
+            ..attach("v", 9, false)
+        }),
+        Code::Recovering
+    );
+    assert_eq!(new.refused(holding(1, &former)), Code::StaleGeneration);
+    for _ in 0..2 {
+        new.apply(holding(2, &old.replica(V))).unwrap();
+    }
+    assert_eq!(new.0.volumes[&V].size_bytes, 2 * GIB);
+    assert_eq!(new.refused(holding(3, &replica)), Code::StaleGeneration);
+    assert_eq!(new.configure(2, 1001, &[1, 2], &[]), Ok(None));
+}
+
+#[test]
+fn a_name_goes_to_the_newest_volume_even_if_that_is_not_served() {
+    let mut old = Fixture::new(3);
+    old.apply(create("v", GIB)).unwrap();
+    let mut new = recovered(&old.0, 10);
+    old.apply(DeleteVolume {
+        volume: by_name("v"),
+        force: false,
+    })
+    .unwrap();
+    old.apply(create("v", GIB)).unwrap();
+    old.apply(attach("v", 1, false)).unwrap();
+    new.hear(&[1], &[&old.replica(VolumeId(2))]);
+    new.hear(&[2, 3], &[]);
+    new.apply(finish(&[], &[])).unwrap();
+    assert_eq!(new.0.volumes[&V].name, "v-1");
+    assert_eq!(new.refused(attach("v", 1, false)), Code::Recovering);
+}
+
+#[test]
+fn copies_are_not_equal_until_they_know_the_size() {
+    let mut old = cluster();
+    for is_told in [false, true] {
+        old.apply(attach("v", 1, false)).unwrap();
+        let (generation, revision) = (old.0.volumes[&V].generation, old.0.volumes[&V].revision);
+        old.grow(2 * GIB);
+        old.apply(Detach {
+            volume: by_name("v"),
+            generation,
+            copies_equal: true,
+            revision,
+        })
+        .unwrap();
+        assert_eq!(old.0.volumes[&V].copies_equal, is_told);
+    }
+    old.grow(3 * GIB);
+    assert!(!old.0.volumes[&V].copies_equal);
+}
+
+#[test]
+fn the_largest_record_comes_back_from_its_descriptor() {
+    let mut old = cluster();
+    let volume = old.0.volumes.get_mut(&V).unwrap();
+    (volume.name, volume.tenant) = (
+        "n".repeat(VOLUME_NAME_BYTES_MAX),
+        "t".repeat(crate::limits::TENANT_BYTES_MAX),
+    );
+    let lost = Vec::from_iter((1..=LOST_GUESTS_MAX as u8).map(|name| GuestName([name; 16])));
+    volume.guests = crate::state::guests::Guests::of_names(false, Some(GuestName([255; 16])), &lost);
+    volume.key = Some(VolumeKey {
+        kek: "k".repeat(KEK_NAME_BYTES_MAX),
+        wrapped: vec![7; WRAPPED_KEY_BYTES_MAX],
+    });
+    let mut new = recovered(&State::default(), 10);
+    new.hear(&[1, 2, 3], &[&old.replica(V)]);
+    new.apply(finish(&[], &[])).unwrap();
+    let (old, new) = (&old.0.volumes[&V], &new.0.volumes[&V]);
+    assert!(old.guests.bare() == new.guests.bare() && old.guests.turn < new.guests.turn);
+    assert_eq!((&old.name, &old.tenant, &old.key), (&new.name, &new.tenant, &new.key));
+}
+
+#[test]
+fn only_keys_that_are_not_revoked_return_and_only_until_the_end() {
+    let mut new = recovered(
+        &State {
+            revoked: vec![Fingerprint([1; 32])],
+            ..State::default()
+        },
+        10,
+    );
+    let calls = |key| ReadmitPrincipal::of(Fingerprint([key; 32]), Claims::new(&format!("p{key}"), &[Role::Node]));
+    new.apply(calls(1)).unwrap();
+    new.apply(calls(2)).unwrap();
+    new.hear(&[1], &[]);
+    new.apply(finish(&[], &[])).unwrap();
+    new.apply(calls(3)).unwrap();
+    assert_eq!(Vec::from_iter(new.0.principals.keys()), ["p2"]);
+}

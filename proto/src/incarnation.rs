@@ -1,0 +1,139 @@
+//! Incarnation cards: which metadata servers speak for the cluster now (rule M1).
+//!
+//! The wire form, little-endian: incarnation `u64`, number of addresses `u32`, and each address after its length `u32`.
+//! Then comes the root's signature over `cairn-incarnation-1`, the cluster's id and these.
+
+use crate::codec::{DecodeError, Put, Reader};
+use crate::ids::{ClusterId, ClusterIncarnation};
+use crate::keys::{Roots, SecretKey, Signature};
+use crate::limits::{ADDRESS_BYTES_MAX, META_ADDRESSES_MAX};
+
+/// Bytes of a card on the wire at the most.
+pub const INCARNATION_CARD_BYTES_MAX: usize = 12 + META_ADDRESSES_MAX * (4 + ADDRESS_BYTES_MAX) + 64;
+
+/// The low bits of an incarnation, which are drawn at random.
+const RANDOM_BITS: u32 = 20;
+
+impl ClusterIncarnation {
+    /// The incarnation that begins at this Unix time in seconds. It is below 2⁵³, so JSON keeps it exact.
+    pub fn at(unix_s: u64, random: u32) -> ClusterIncarnation {
+        ClusterIncarnation(unix_s << RANDOM_BITS | u64::from(random) & ((1 << RANDOM_BITS) - 1))
+    }
+
+    /// When it began, as Unix time in seconds.
+    pub fn unix_s(self) -> u64 {
+        self.0 >> RANDOM_BITS
+    }
+}
+
+/// An incarnation with the root's signature. Without it a broken-into node could stop all metadata servers.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct IncarnationCard {
+    incarnation: ClusterIncarnation,
+    addresses: Vec<String>,
+    signature: Signature,
+}
+
+impl IncarnationCard {
+    /// Signs a card with the cluster's root. Addresses beyond the bounds are left out.
+    pub fn sign(
+        root: &SecretKey,
+        cluster: ClusterId,
+        incarnation: ClusterIncarnation,
+        addresses: &[String],
+    ) -> IncarnationCard {
+        let fitting = addresses.iter().filter(|address| address.len() <= ADDRESS_BYTES_MAX);
+        let mut card = IncarnationCard {
+            incarnation,
+            addresses: fitting.take(META_ADDRESSES_MAX).cloned().collect(),
+            signature: Signature([0; 64]),
+        };
+        card.signature = root.sign(&card.signed_bytes(cluster));
+        card
+    }
+
+    /// The incarnation.
+    pub fn incarnation(&self) -> ClusterIncarnation {
+        self.incarnation
+    }
+
+    /// `host:port` of its metadata servers when the card was signed.
+    pub fn addresses(&self) -> &[String] {
+        &self.addresses
+    }
+
+    /// Whether a root of this cluster signed the card.
+    pub fn is_valid(&self, roots: &Roots, cluster: ClusterId) -> bool {
+        roots.have_signed(&self.signed_bytes(cluster), &self.signature)
+    }
+
+    /// Appends its wire form.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        self.encode_claims(out);
+        out.put_bytes(&self.signature.0);
+    }
+
+    /// Its wire form.
+    pub fn to_bytes(&self) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        self.encode(&mut bytes);
+        bytes
+    }
+
+    /// Reads its wire form, and does not verify the signature.
+    pub fn decode(reader: &mut Reader<'_>) -> Result<IncarnationCard, DecodeError> {
+        let incarnation = ClusterIncarnation(reader.u64()?);
+        let addresses = (0..reader.count("addresses", META_ADDRESSES_MAX)?).map(|_| {
+            let length = reader.count("address", ADDRESS_BYTES_MAX)?;
+            String::from_utf8(reader.bytes(length)?.to_vec()).map_err(|_| DecodeError::Invalid("address"))
+        });
+        Ok(IncarnationCard {
+            incarnation,
+            addresses: addresses.collect::<Result<_, _>>()?,
+            signature: Signature(reader.array()?),
+        })
+    }
+
+    /// As [`decode`](Self::decode), for a field that may be empty. `None` if it holds no card.
+    pub fn from_bytes(bytes: &[u8]) -> Option<IncarnationCard> {
+        IncarnationCard::decode(&mut Reader::new(bytes)).ok()
+    }
+
+    fn signed_bytes(&self, cluster: ClusterId) -> Vec<u8> {
+        let mut bytes = [&b"cairn-incarnation-1"[..], &cluster.0].concat();
+        self.encode_claims(&mut bytes);
+        bytes
+    }
+
+    fn encode_claims(&self, out: &mut Vec<u8>) {
+        out.put_u64(self.incarnation.0);
+        out.put_u32(self.addresses.len() as u32);
+        for address in &self.addresses {
+            out.put_u32(address.len() as u32);
+            out.put_bytes(address.as_bytes());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_later_second_wins_and_the_signature_covers_every_byte() {
+        let incarnation = ClusterIncarnation::at(1 << 32, u32::MAX);
+        assert!(incarnation < ClusterIncarnation::at((1 << 32) + 1, 0) && incarnation.0 < 1 << 53);
+        let (root, cluster) = (SecretKey::from_seed(&[1; 32]), ClusterId([2; 16]));
+        let is_valid = |card: IncarnationCard| card.is_valid(&root.public().into(), cluster);
+        let bytes = IncarnationCard::sign(&root, cluster, incarnation, &["a:1".into()]).to_bytes();
+        assert!(IncarnationCard::from_bytes(&bytes).is_some_and(is_valid));
+        for at in 0..bytes.len() {
+            let mut changed = bytes.clone();
+            changed[at] ^= 1;
+            assert!(
+                !IncarnationCard::from_bytes(&changed).is_some_and(is_valid),
+                "byte {at}"
+            );
+        }
+    }
+}

@@ -86,6 +86,10 @@ pub const NODE_SILENCE_MS: u64 = 5000;
 pub const MEMBER_SILENCE_MS: u64 = 3000;
 /// How long a metadata server may take to answer where it says that it is, before it is added.
 pub const MEMBER_ANSWER_MS: u64 = 1000;
+/// How often a member that knows no leader asks the listed addresses who is there, in milliseconds.
+pub const SEARCH_INTERVAL_MS: u64 = 5000;
+/// Addresses that it asks, and other members whose address it remembers.
+pub const PLACES_MAX: usize = 4 * META_MEMBERS_MAX;
 /// Entries of the log that a member may lack and still be counted on when another one is removed.
 pub const READY_ENTRIES: u64 = 1024;
 /// How often changes of usage are written to the log at the most.

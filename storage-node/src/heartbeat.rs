@@ -93,6 +93,11 @@ impl Reporter {
         }
     }
 
+    /// The next report registers the node again, because a device may have another port.
+    pub(crate) fn register_anew(&mut self) {
+        self.registered = None;
+    }
+
     /// How long to wait before the next report.
     pub(crate) fn interval(&self) -> Duration {
         self.interval

@@ -5,6 +5,7 @@ pub(crate) mod device;
 mod error;
 pub mod format;
 mod late;
+mod reload;
 
 use std::future::Future;
 use std::net::SocketAddr;
@@ -16,6 +17,7 @@ use cairn_wire::metrics::{MetricsServer, serve_metrics};
 use device::{Device, Phase};
 pub use error::NodeError;
 use late::Prepared;
+pub use reload::check_change;
 use tokio::sync::{mpsc, watch};
 
 use crate::config::{DEVICES_MAX, NodeConfig};
@@ -46,6 +48,7 @@ pub struct Node {
     /// Where devices come that could not be used at the start or not be opened, or have failed.
     late: mpsc::Receiver<Device>,
     found: mpsc::Sender<Device>,
+    changes: reload::Changes,
     metrics: Option<MetricsServer>,
     repair_tasks: watch::Sender<RepairTasks>,
 }
@@ -66,7 +69,7 @@ impl Node {
     /// No device can be used, one is a copy of another, an address is taken, or the configuration makes no sense.
     pub async fn start(config: NodeConfig) -> Result<Node, NodeError> {
         check(&config)?;
-        let metrics = match config.metrics_listen {
+        let metrics = match config.metrics_listen.clone() {
             Some(port) => Some(
                 serve_metrics(port, config.meta.identity())
                     .await
@@ -83,6 +86,7 @@ impl Node {
             devices,
             late,
             found,
+            changes: reload::Changes::default(),
             metrics,
             repair_tasks: watch::Sender::new(RepairTasks::default()),
         })
@@ -124,6 +128,9 @@ impl Node {
     async fn serve(&mut self, reporter: &mut Reporter) -> NodeError {
         loop {
             self.take_in_late();
+            if self.reload() {
+                reporter.register_anew();
+            }
             for device in self.devices.iter_mut().filter(|device| device.is_formatted()) {
                 device.start(&self.config, None);
             }

@@ -30,5 +30,6 @@ mod programs;
 mod rebuild;
 mod recording;
 mod refusals;
+mod reload;
 mod stand_in;
 mod support;

@@ -86,8 +86,8 @@ pub struct MetaClient {
 
 struct Shared {
     identity: Identity,
-    /// The addresses that the client began with. They are tried last: one may join after the members were told.
-    first: Vec<String>,
+    /// The addresses that the operator has listed. They are tried last: one may join after the members were told.
+    first: Mutex<Vec<String>>,
     endpoints: Mutex<Vec<String>>,
     state: Mutex<State>,
 }
@@ -125,7 +125,7 @@ impl MetaClient {
         MetaClient {
             shared: Arc::new(Shared {
                 identity,
-                first: endpoints.clone(),
+                first: Mutex::new(endpoints.clone()),
                 endpoints: Mutex::new(endpoints),
                 state: Mutex::default(),
             }),
@@ -152,6 +152,17 @@ impl MetaClient {
     /// The addresses it tries.
     pub fn endpoints(&self) -> Vec<String> {
         lock(&self.shared.endpoints).clone()
+    }
+
+    /// The addresses that the operator has listed.
+    pub fn listed(&self) -> Vec<String> {
+        lock(&self.shared.first).clone()
+    }
+
+    /// The operator has listed other addresses. They stay in use, whatever members the servers name later.
+    pub fn set_listed(&self, addresses: Vec<String>) {
+        lock(&self.shared.first).clone_from(&addresses);
+        self.set_endpoints(addresses);
     }
 
     /// From now on these are the members, as a heartbeat or a status said. An empty list changes nothing.
@@ -425,8 +436,7 @@ impl MetaClient {
         let mut queue = self.endpoints();
         let card = self.incarnation();
         for other in self
-            .shared
-            .first
+            .listed()
             .iter()
             .chain(card.iter().flat_map(IncarnationCard::addresses))
         {

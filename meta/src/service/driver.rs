@@ -109,6 +109,8 @@ pub(super) enum Event {
     Look(Look),
     /// A member can't be reached.
     Unreachable(u64),
+    /// A member answers at this address.
+    Found(u64, String),
     /// Another member says that this one has no place in the cluster.
     Rejected(Refusal),
     /// Somebody else should lead.
@@ -375,6 +377,7 @@ impl Driver {
             }
             Event::Look(look) => look(&mut self.world()),
             Event::Unreachable(id) => self.node.report_unreachable(id),
+            Event::Found(id, address) => self.transport.learn(id, &address),
             Event::HandOver => self.node.hand_over(),
             Event::Rejected(refusal) => return Some(End::Rejected(refusal)),
             Event::Stop => return Some(End::Stopped),

@@ -18,6 +18,7 @@ mod members;
 mod nodes;
 mod principals;
 mod recovery;
+mod search;
 mod soft;
 mod succession;
 #[cfg(test)]
@@ -138,18 +139,23 @@ impl From<LogError> for MetaError {
     }
 }
 
-/// Runs a metadata server until `shutdown` completes.
+/// Runs a metadata server until `shutdown` completes. While nobody leads, it searches the other members at the
+/// addresses that `listed` was given.
 ///
 /// # Errors
 /// It could not start, or had to stop: [`MetaError`] says why in words.
-pub async fn run(config: MetaConfig, shutdown: impl Future<Output = ()> + Send) -> Result<(), MetaError> {
+pub async fn run(
+    config: MetaConfig,
+    listed: MetaClient,
+    shutdown: impl Future<Output = ()> + Send,
+) -> Result<(), MetaError> {
     let listener = TcpListener::bind(config.listen)
         .await
         .map_err(|error| MetaError::Listen(config.listen, error))?;
-    run_on(listener, config, shutdown).await
+    boxed(listener, config, listed, Box::pin(shutdown)).await
 }
 
-/// As [`run`], on a socket that listens already.
+/// As [`run`], on a socket that listens already, and with the addresses of the credential.
 ///
 /// # Errors
 /// As [`run`].
@@ -158,15 +164,26 @@ pub async fn run_on(
     config: MetaConfig,
     shutdown: impl Future<Output = ()> + Send,
 ) -> Result<(), MetaError> {
-    boxed(listener, config, Box::pin(shutdown)).await
+    let listed = MetaClient::of(&config.credential);
+    boxed(listener, config, listed, Box::pin(shutdown)).await
 }
 
 #[inline(never)]
-fn boxed(listener: TcpListener, config: MetaConfig, shutdown: Boxed<'_, ()>) -> Boxed<'_, Result<(), MetaError>> {
-    Box::pin(run_until(listener, config, shutdown))
+fn boxed(
+    listener: TcpListener,
+    config: MetaConfig,
+    listed: MetaClient,
+    shutdown: Boxed<'_, ()>,
+) -> Boxed<'_, Result<(), MetaError>> {
+    Box::pin(run_until(listener, config, listed, shutdown))
 }
 
-async fn run_until(listener: TcpListener, config: MetaConfig, shutdown: Boxed<'_, ()>) -> Result<(), MetaError> {
+async fn run_until(
+    listener: TcpListener,
+    config: MetaConfig,
+    listed: MetaClient,
+    shutdown: Boxed<'_, ()>,
+) -> Result<(), MetaError> {
     check(&config)?;
     let credential = &config.credential;
     let (Some(authority), Some(own)) = (credential.authority(), credential.self_made(Role::Meta)) else {
@@ -176,7 +193,7 @@ async fn run_until(listener: TcpListener, config: MetaConfig, shutdown: Boxed<'_
         )));
     };
     let identity = cairn_trust::Identity::new(&own);
-    let _metrics = match config.metrics_listen {
+    let _metrics = match config.metrics_listen.clone() {
         Some(port) => Some(serve_metrics(port, &identity).await.map_err(MetaError::Metrics)?),
         None => None,
     };
@@ -214,6 +231,7 @@ async fn run_until(listener: TcpListener, config: MetaConfig, shutdown: Boxed<'_
     let thread = thread.map_err(|error| MetaError::Service(format!("can't start a thread: {error}")))?;
     let (backups, mut tasks) = (Arc::new(Backups::new(&config, id)), tokio::task::JoinSet::new());
     tasks.spawn(backups.clone().keep(handle.clone()));
+    tasks.spawn(search::run(listed, myself.identity.clone(), handle.clone()));
     match join_at {
         Some(others) => tasks.spawn(join(others, myself.clone(), handle.clone())),
         None => tasks.spawn(greet(credential.meta.clone(), myself.clone(), handle.clone())),

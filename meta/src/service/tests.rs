@@ -687,7 +687,9 @@ async fn what_cannot_start_says_why() {
     found(dir.path(), taken);
     let words = |result: Result<(), MetaError>| result.unwrap_err().to_string();
     let forever = std::future::pending::<()>;
-    let error = words(run(config(dir.path(), 1, taken), forever()).await);
+    let second = config(dir.path(), 1, taken);
+    let listed = MetaClient::of(&second.credential);
+    let error = words(run(second, listed, forever()).await);
     assert!(
         error.contains("can't listen on") && error.contains("another address"),
         "{error}"

@@ -17,6 +17,7 @@ use tonic::Status;
 use tonic::transport::Endpoint;
 
 use super::driver::{Event, Handle, Myself};
+use super::search::Places;
 use super::succession::Succession;
 use crate::client::{Connector, card_in, code_of, show_card};
 use crate::limits::{META_MEMBERS_MAX, OUTGOING_BYTES_MAX, OUTGOING_MAX, PIECE_BYTES_MAX};
@@ -47,8 +48,7 @@ pub(super) struct Transport {
     handle: Handle,
     myself: Myself,
     peers: BTreeMap<u64, Peer>,
-    /// Where members said that they are, for those that the state does not know yet.
-    learned: BTreeMap<u64, String>,
+    places: Places,
 }
 
 impl Transport {
@@ -60,7 +60,7 @@ impl Transport {
             handle,
             myself,
             peers: BTreeMap::new(),
-            learned: BTreeMap::new(),
+            places: Places::default(),
         }
     }
 
@@ -68,21 +68,16 @@ impl Transport {
         &self.handle.succession
     }
 
-    /// A member said where it is.
+    /// A member said where it is, or has answered there.
     pub(super) fn learn(&mut self, id: u64, address: &str) {
-        if self.learned.len() <= META_MEMBERS_MAX * 2 && self.learned.get(&id).is_none_or(|known| known != address) {
-            self.learned.insert(id, address.to_string());
-        }
+        self.places.heard(id, address);
     }
 
     pub(super) fn send(&mut self, to: u64, address: Option<&str>, cluster: Option<ClusterId>, message: Vec<u8>) {
         if self.succession().is_superseded() {
             return;
         }
-        let Some(address) = address
-            .or(self.learned.get(&to).map(String::as_str))
-            .map(str::to_string)
-        else {
+        let Some(address) = self.places.address(to, address) else {
             return;
         };
         if self.peers.get(&to).is_none_or(|peer| peer.address != address) {

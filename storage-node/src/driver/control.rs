@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use rustix::event::{EventfdFlags, eventfd};
 use tokio::sync::oneshot;
 
-use crate::host::{HeldReplica, HostStatus, PeerId};
+use crate::host::{BackgroundConfig, HeldReplica, HostStatus, PeerId};
 
 /// What a device's thread is told.
 pub(super) enum Control {
@@ -20,6 +20,8 @@ pub(super) enum Control {
     Reached(PeerId, io::Result<TcpStream>),
     /// Verify all that the device holds.
     Scrub,
+    /// Go on with these rates.
+    Background(BackgroundConfig),
     /// Say how the device is.
     Status(oneshot::Sender<HostStatus>),
     /// Say which groups it holds.

@@ -343,6 +343,7 @@ impl Serving {
             match message {
                 Control::Drop(replicas) => self.host.handle(self.now, HostEvent::Drop { replicas }),
                 Control::Reached(peer, result) => self.reached(peer, result),
+                Control::Background(config) => self.host.handle(self.now, HostEvent::Background(config)),
                 Control::Scrub => self.host.handle(self.now, HostEvent::Scrub),
                 // Whoever asked may have given up meanwhile.
                 Control::Status(reply) => drop(reply.send(self.status())),

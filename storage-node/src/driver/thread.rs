@@ -145,6 +145,11 @@ impl DeviceThread {
         self.control.push(Control::Scrub)
     }
 
+    /// Changes the rates of scrub and compaction, and the time between two scrubs.
+    pub fn set_background(&self, config: BackgroundConfig) {
+        self.control.push_always(Control::Background(config));
+    }
+
     /// Has it end by a bug.
     #[cfg(test)]
     pub(crate) fn panic(&self) {

@@ -133,6 +133,8 @@ pub enum HostEvent {
     },
     /// An operator wants all that the device holds to be verified: a pass of the scrub begins, unless one is under way.
     Scrub,
+    /// The operator has changed the background work. The host keeps its wall clock.
+    Background(super::BackgroundConfig),
 }
 
 /// A replica that is here.

@@ -197,6 +197,18 @@ impl Background {
         background
     }
 
+    /// Takes other rates. A pass that is under way goes on where it is, or rests there at a rate of zero.
+    pub(super) fn reconfigure(&mut self, now: Time, config: BackgroundConfig) {
+        let wall_clock = self.config.wall_clock;
+        let old = std::mem::replace(&mut self.config, BackgroundConfig { wall_clock, ..config });
+        self.compaction.rate = config.move_rate;
+        // A pass that the operator has asked for may have a rate that the configuration lacks.
+        if (old.scrub_rate, old.scrub_interval) != (config.scrub_rate, config.scrub_interval) {
+            self.scrub.rate = config.scrub_rate;
+            self.plan_pass(now);
+        }
+    }
+
     /// Seconds since 1970; zero if that is not known.
     fn wall(&self, now: Time) -> u64 {
         let since = now.saturating_since(self.started);

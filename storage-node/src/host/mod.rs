@@ -169,6 +169,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             HostEvent::PeerEnded { peer } => self.peer_ended(peer),
             HostEvent::Disk(done) => self.store.disk_done(now, done),
             HostEvent::Drop { replicas } => self.drop_replicas(replicas),
+            HostEvent::Background(config) => self.background.reconfigure(now, config),
             HostEvent::Scrub => self.background.want_scrub(now),
         }
     }

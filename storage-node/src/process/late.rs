@@ -92,6 +92,19 @@ pub(super) async fn prepare_each(
     Ok(Prepared { devices, late, found })
 }
 
+/// Opens devices of a running node, by their places. One that can't be used is tried again.
+pub(super) fn open_now(config: &NodeConfig, places: &[usize], found: &mpsc::Sender<Device>) {
+    let mut attempts = Attempts::new();
+    for &index in places {
+        let config = config.clone();
+        attempts.spawn_blocking(move || {
+            let device = Device::prepare(&config, index, PREDECESSOR_BOUND);
+            (index, device.map(|device| Device { failures: 1, ..device }))
+        });
+    }
+    tokio::spawn(wait_for(config.clone(), attempts, found.clone()));
+}
+
 /// Whether other devices can be served all the same. One that is in use is no exception: the system may have taken a
 /// disk for another purpose, or given its name to another one.
 fn is_of_one_device(error: &NodeError) -> bool {

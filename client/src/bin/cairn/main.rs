@@ -39,10 +39,10 @@ pub(crate) const VERSION: &str = if cairn_client::planted::BUILT_IN {
 };
 
 fn main() -> ExitCode {
-    // Usage errors end here, with code 2.
-    let cli = Cli::parse();
+    // Usage errors end here, with code 2. A server needs its flags again at each SIGHUP.
+    let cli: &'static Cli = Box::leak(Box::new(Cli::parse()));
     hide_memory();
-    match run(&cli) {
+    match run(cli) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             if cli.global.json {
@@ -63,7 +63,7 @@ fn hide_memory() {
     }
 }
 
-fn run(cli: &Cli) -> Result<(), Failure> {
+fn run(cli: &'static Cli) -> Result<(), Failure> {
     let global = &cli.global;
     match &cli.command {
         Command::Volume(command) => commands::volume::run(global, command),

@@ -14,3 +14,5 @@ pub(super) const TOKEN_CHARS_MAX: usize = 1024;
 pub(super) const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// One refusal is logged in this time. The others are only counted.
 pub(super) const REFUSAL_LOG_PERIOD: Duration = Duration::from_secs(10);
+/// The pause before a port that is in use is tried again.
+pub(super) const BIND_PAUSE: Duration = Duration::from_secs(1);

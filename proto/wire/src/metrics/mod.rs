@@ -80,17 +80,44 @@ impl Drop for MetricsServer {
 /// Records the metrics of this process and serves them at `/metrics`. TLS shows the newest key of `identity`. May be
 /// called again for another address: the recorder is shared. Must be called within a tokio runtime.
 ///
+/// A port that is in use is tried again until it is free: no guest should lose its disk for that.
+///
 /// # Errors
-/// The address can't be listened on, or the process records its metrics elsewhere.
+/// The address can't be listened on for another reason, or the process records its metrics elsewhere.
 pub async fn serve_metrics(port: HttpPort, identity: &Identity) -> Result<MetricsServer, MetricsError> {
     let (registry, listen) = (recorder()?, port.address);
     let failed = |error| MetricsError::Listen(listen, error);
-    let listener = TcpListener::bind(listen).await.map_err(failed)?;
-    let local_addr = listener.local_addr().map_err(failed)?;
-    let scheme = if port.has_tls() { "https" } else { "http" };
-    tracing::info!("serving metrics on {scheme}://{local_addr}/metrics");
-    let task = tokio::spawn(http::serve(listener, port, identity.clone(), registry));
+    let (listener, local_addr) = match TcpListener::bind(listen).await {
+        Ok(listener) => {
+            let local_addr = listener.local_addr().map_err(failed)?;
+            (Some(listener), local_addr)
+        }
+        Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => {
+            tracing::warn!("{}; the process goes on, and tries the port again", failed(error));
+            (None, listen)
+        }
+        Err(error) => return Err(failed(error)),
+    };
+    let identity = identity.clone();
+    let task = tokio::spawn(async move {
+        let listener = match listener {
+            Some(listener) => listener,
+            None => bind_when_free(listen).await,
+        };
+        let scheme = if port.has_tls() { "https" } else { "http" };
+        tracing::info!("serving metrics on {scheme}://{local_addr}/metrics");
+        http::serve(listener, port, identity, registry).await;
+    });
     Ok(MetricsServer { local_addr, task })
+}
+
+async fn bind_when_free(address: SocketAddr) -> TcpListener {
+    loop {
+        tokio::time::sleep(limits::BIND_PAUSE).await;
+        if let Ok(listener) = TcpListener::bind(address).await {
+            return listener;
+        }
+    }
 }
 
 fn recorder() -> Result<Registry, MetricsError> {
@@ -160,7 +187,6 @@ mod tests {
         let answer = ask(server.local_addr(), REQUEST).await;
         assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
         assert!(answer.contains("cairn_metrics_test_total 3"), "{answer}");
-        let again = serve(server.local_addr()).await;
-        assert!(matches!(again, Err(MetricsError::Listen(..))), "a port is taken once");
+        assert!(serve(server.local_addr()).await.is_ok(), "it waits for the port");
     }
 }

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use cairn_trust::secret_file::{self, SecretError};
 use ring::digest::{SHA256, digest};
@@ -11,11 +12,12 @@ use super::limits::{TOKEN_CHARS_MAX, TOKEN_CHARS_MIN};
 
 const MAKE_TOKEN: &str = "make one with `(umask 077; head -c 24 /dev/urandom | base64 > FILE)`";
 
-/// Where a process serves HTTP, and to whom. An address that is not loopback always has TLS and a token.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+/// Where a process serves HTTP, and to whom. An address that is not loopback always has TLS and a token. Clones
+/// share the token.
+#[derive(Clone, Debug)]
 pub struct HttpPort {
     pub(super) address: SocketAddr,
-    token: Option<TokenHash>,
+    token: Arc<Mutex<Option<TokenHash>>>,
 }
 
 /// The SHA-256 of a token. The time that it takes to compare two hashes tells nothing about the token.
@@ -91,7 +93,10 @@ impl HttpPort {
     /// The address is not loopback and there is no token file, or the file is open to others or has no token.
     pub fn new(address: SocketAddr, token_file: Option<&Path>) -> Result<HttpPort, SecretError> {
         let token = token_file.map(TokenHash::read).transpose()?;
-        let port = HttpPort { address, token };
+        let port = HttpPort {
+            address,
+            token: Arc::new(Mutex::new(token)),
+        };
         if port.has_tls() && token.is_none() {
             return Err(SecretError::Refused {
                 what: format!("metrics on {address} need a token, because other hosts reach that address"),
@@ -99,6 +104,20 @@ impl HttpPort {
             });
         }
         Ok(port)
+    }
+
+    /// From now on this port and its clones want the token of `other`.
+    ///
+    /// # Panics
+    /// The ports have different addresses: only that of `other` may be one that needs no token.
+    pub fn take_token(&self, other: &HttpPort) {
+        assert_eq!(self.address, other.address);
+        let token = *other.token();
+        *self.token() = token;
+    }
+
+    fn token(&self) -> MutexGuard<'_, Option<TokenHash>> {
+        self.token.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn has_tls(&self) -> bool {
@@ -114,7 +133,8 @@ impl HttpPort {
         }
         let shown = header(head, "authorization").and_then(|value| value.split_once(' '));
         let shown = shown.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
-        if self.token.is_some() && self.token != shown.map(|(_, token)| TokenHash::of(token.trim().as_bytes())) {
+        let wanted = *self.token();
+        if wanted.is_some() && wanted != shown.map(|(_, token)| TokenHash::of(token.trim().as_bytes())) {
             return Err(Refusal::WrongToken);
         }
         match head.strip_prefix("GET /metrics") {
@@ -150,7 +170,7 @@ mod tests {
     fn judge(address: &str, token: Option<&str>, headers: &str) -> Result<(), Refusal> {
         let port = HttpPort {
             address: address.parse().unwrap(),
-            token: token.map(|token| TokenHash::of(token.as_bytes())),
+            token: Arc::new(Mutex::new(token.map(|token| TokenHash::of(token.as_bytes())))),
         };
         port.judge(&format!("GET /metrics HTTP/1.1\r\n{headers}\r\n\r\n"))
     }

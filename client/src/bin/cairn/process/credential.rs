@@ -5,11 +5,9 @@ use std::path::Path;
 
 use cairn_meta::client::MetaClient;
 use cairn_trust::{Credential, Role};
-use tokio::signal::unix::{SignalKind, signal};
 
 use crate::context::Found;
 use crate::failure::{Failure, Kind};
-use crate::limits::CREDENTIAL_INTERVAL;
 
 /// The client of a process that needs one of these roles.
 pub(super) fn client(found: &Found, roles: &[Role], doing: &str) -> Result<MetaClient, Failure> {
@@ -28,34 +26,11 @@ pub(super) fn client(found: &Found, roles: &[Role], doing: &str) -> Result<MetaC
     )))
 }
 
-/// Reads the file on SIGHUP and every few seconds, until the runtime ends.
+/// Keeps a client and its credential file in step. It reads the file on SIGHUP and every few seconds.
 ///
 /// *Why not only on SIGHUP:* 1. A node and an export share a file. 2. The operator rotates it, and signals only the
 /// node. 3. An hour later the old key is revoked, and the export's guests get errors.
-pub(super) fn follow(found: Found, client: MetaClient) {
-    let mut hangup = signal(SignalKind::hangup()).expect("the process listens for this signal already");
-    let mut follower = Follower {
-        told: client.endpoints(),
-        found,
-        client,
-        complaint: None,
-    };
-    tokio::spawn(async move {
-        loop {
-            if tokio::time::timeout(CREDENTIAL_INTERVAL, hangup.recv()).await.is_ok() {
-                tracing::info!("SIGHUP received, reading the credential");
-                follower.complaint = None;
-            }
-            // A disk that hangs must not hold up heartbeats.
-            let Ok(next) = tokio::task::spawn_blocking(move || follower.step()).await else {
-                return;
-            };
-            follower = next;
-        }
-    });
-}
-
-struct Follower {
+pub(super) struct Follower {
     /// As the file was read last.
     found: Found,
     client: MetaClient,
@@ -66,12 +41,45 @@ struct Follower {
 }
 
 impl Follower {
-    fn step(mut self) -> Follower {
+    pub(super) fn new(found: Found, client: MetaClient) -> Follower {
+        Follower {
+            told: client.endpoints(),
+            found,
+            client,
+            complaint: None,
+        }
+    }
+
+    /// The file.
+    pub(super) fn path(&self) -> &Path {
+        &self.found.path
+    }
+
+    /// Takes the addresses that flags, configuration and file give now.
+    pub(super) fn reconfigure(&mut self, found: Found) {
+        self.complaint = None;
+        if found.credential.cluster == self.client.identity().cluster() {
+            self.take_addresses(&found.credential);
+            self.found = found;
+        }
+    }
+
+    /// Gives the client the addresses that the operator has changed.
+    fn take_addresses(&mut self, credential: &Credential) {
+        if credential.meta != self.found.credential.meta && !credential.meta.is_empty() {
+            tracing::info!("the metadata servers are listed at {}", credential.meta.join(", "));
+            self.client.set_listed(credential.meta.clone());
+            self.told.clone_from(&credential.meta);
+        }
+    }
+
+    /// Reads the file once. It may block.
+    pub(super) fn step(&mut self) {
         let complaint = self.read().err();
         if let Some(words) = complaint.as_ref().filter(|_| complaint != self.complaint) {
             tracing::warn!("{words}; the process goes on with what it has");
         }
-        Follower { complaint, ..self }
+        self.complaint = complaint;
     }
 
     fn read(&mut self) -> Result<(), String> {
@@ -83,6 +91,7 @@ impl Follower {
         if !self.found.has_own_addresses || file.cluster != identity.cluster() {
             return Ok(());
         }
+        self.take_addresses(&file);
         let members = self.client.endpoints();
         let is_news = std::mem::replace(&mut self.told, members.clone()) != members;
         if is_news && file.meta != members {
@@ -94,9 +103,6 @@ impl Follower {
                     file.meta
                 )
             })?;
-        } else if file.meta != self.found.credential.meta {
-            self.client.set_endpoints(file.meta.clone());
-            self.told = self.client.endpoints();
         }
         self.found.credential = file;
         Ok(())

@@ -10,20 +10,30 @@ use cairn_meta::client::MetaClient;
 use cairn_trust::Role;
 use cairn_wire::metrics::{HttpPort, serve_metrics};
 
+use super::reload::Reloader;
 use super::{Settings, Shutdown, credential, shutdown_requested};
 use crate::args::{Export, Global, Socket};
 use crate::context::{self, named_config};
 use crate::failure::{Failure, Kind};
 
-pub(crate) fn run(global: &Global, args: &Export) -> Result<(), Failure> {
+pub(crate) fn run(global: &'static Global, args: &'static Export) -> Result<(), Failure> {
     let config = named_config(global)?;
     let settings = Settings::new(global.log.as_deref(), &args.process, &config.process);
     let export = export_config(args, &config, &settings)?;
     let found = context::credential(global, &config)?;
     let meta = credential::client(&found, &[Role::Hypervisor, Role::Operator], "export volumes")?;
     let metrics = settings.http_port()?;
+    let reloader = Reloader {
+        global,
+        flags: &args.process,
+        started: config,
+        section: "export",
+        http: metrics.clone(),
+        credential: credential::Follower::new(found, meta.clone()),
+        part: Box::new(move |config, settings| export_config(args, config, settings).map(drop)),
+    };
     super::run("export", &settings, |shutdown| {
-        credential::follow(found, meta.clone());
+        reloader.spawn();
         serve(meta, export, metrics, shutdown)
     })
 }

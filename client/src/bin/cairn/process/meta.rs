@@ -6,25 +6,37 @@ use cairn_meta::config::MetaConfig;
 use cairn_trust::Credential;
 use cairn_wire::metrics::MetricsError;
 
+use super::reload::Reloader;
 use super::{Settings, credential, required};
 use crate::args::{Global, Meta};
 use crate::context::{self, named_config};
 use crate::failure::{Failure, Kind};
 
-pub(crate) fn run(global: &Global, args: &Meta) -> Result<(), Failure> {
+pub(crate) fn run(global: &'static Global, args: &'static Meta) -> Result<(), Failure> {
     let config = named_config(global)?;
     let settings = Settings::new(global.log.as_deref(), &args.process, &config.process);
     let found = context::credential(global, &config)?;
     let meta = meta_config(found.credential.clone(), args, &config, &settings)?;
     use_small_pages();
+    let (own, has_own_addresses) = (found.credential.clone(), found.has_own_addresses);
+    let client = context::client_of(&own);
+    let reloader = Reloader {
+        global,
+        flags: &args.process,
+        started: config,
+        section: "meta",
+        http: meta.metrics_listen.clone(),
+        credential: credential::Follower::new(found, client.clone()),
+        part: Box::new(move |config, settings| meta_config(own.clone(), args, config, settings).map(drop)),
+    };
     super::run("meta", &settings, |shutdown| async move {
+        reloader.spawn();
         // Commands on this host use the same file, so it must list all servers.
-        if found.has_own_addresses {
-            let client = context::client_of(&found.credential);
-            credential::follow(found, client.clone());
+        if has_own_addresses {
+            let client = client.clone();
             tokio::spawn(async move { client.attend().await });
         }
-        cairn_meta::run(meta, super::shutdown_requested(shutdown))
+        cairn_meta::run(meta, client, super::shutdown_requested(shutdown))
             .await
             .map_err(failure)
     })

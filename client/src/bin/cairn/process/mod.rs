@@ -11,6 +11,7 @@ pub(crate) mod meta;
 pub(crate) mod node;
 mod parent;
 mod pid_file;
+mod reload;
 mod signals;
 
 use std::future::Future;

@@ -10,34 +10,55 @@ use cairn_proto::ids::{Generation, VolumeId};
 use cairn_proto::units::ByteSize;
 use cairn_storage_node::config::{DeviceConfig, FailureDomain, NodeConfig, NodeLimits};
 use cairn_storage_node::host::BackgroundConfig;
-use cairn_storage_node::process::{Node, NodeError, RepairTasks};
+use cairn_storage_node::process::{Node, NodeError, RepairTasks, check_change};
 use cairn_trust::Role;
 use cairn_wire::metrics::MetricsError;
 use tokio::sync::watch;
 
+use super::reload::Reloader;
 use super::{Settings, Shutdown, credential, host_name, required};
 use crate::args::{self, Global};
 use crate::context::{self, named_config};
 use crate::failure::{Failure, Kind};
 use crate::limits::{RATE_MIN, SCRUB_INTERVAL_DAYS_MAX};
 
-pub(crate) fn run(global: &Global, args: &args::Node) -> Result<(), Failure> {
+pub(crate) fn run(global: &'static Global, args: &'static args::Node) -> Result<(), Failure> {
     let config = named_config(global)?;
     let settings = Settings::new(global.log.as_deref(), &args.process, &config.process);
     let found = context::credential(global, &config)?;
     let meta = credential::client(&found, &[Role::Node], "serve devices")?;
     let node = node_config(meta.clone(), args, &config, &settings)?;
+    let (tell, changes) = watch::channel(node.clone());
+    let reloader = Reloader {
+        global,
+        flags: &args.process,
+        started: config,
+        section: "node",
+        http: node.metrics_listen.clone(),
+        credential: credential::Follower::new(found, meta.clone()),
+        part: Box::new(move |config, settings| {
+            let new = node_config(meta.clone(), args, config, settings)?;
+            check_change(&tell.borrow(), &new).map_err(|error| failure(&error))?;
+            tell.send_replace(new);
+            Ok(())
+        }),
+    };
     super::run("node", &settings, |shutdown| {
-        credential::follow(found, meta);
-        serve(node, shutdown)
+        reloader.spawn();
+        serve(node, changes, shutdown)
     })
 }
 
 /// Serves the devices, and repairs what meta says. What serves data does not depend on the latter.
-async fn serve(mut config: NodeConfig, shutdown: Shutdown) -> Result<(), Failure> {
+async fn serve(
+    mut config: NodeConfig,
+    changes: watch::Receiver<NodeConfig>,
+    shutdown: Shutdown,
+) -> Result<(), Failure> {
     config.limits.store.planted = planted::chosen();
     let (meta, name) = (config.meta.clone(), config.name.clone());
-    let node = Node::start(config).await.map_err(|error| failure(&error))?;
+    let mut node = Node::start(config).await.map_err(|error| failure(&error))?;
+    node.follow(changes);
     let mut repair_tasks = node.repair_tasks();
     let (tell, tasks) = watch::channel(Tasks::default());
     let tell_all = async move {

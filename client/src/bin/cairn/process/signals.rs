@@ -24,7 +24,7 @@ impl StopSignals {
         })
     }
 
-    /// Waits for SIGINT or SIGTERM. A server takes SIGHUP as the request to read its credential again.
+    /// Waits for SIGINT or SIGTERM. A server takes SIGHUP as the request to read its configuration again.
     pub(crate) async fn next_but_hangup(&mut self) -> &'static str {
         tokio::select! {
             _ = self.interrupt.recv() => "SIGINT",

@@ -1,0 +1,126 @@
+//! What changes while a node runs: which devices it has, and the rates of their background work.
+//!
+//! A device keeps its place in [`NodeConfig::devices`], and so its port, for as long as the operator wants it. A new
+//! device takes the first vacant place.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use tokio::sync::{mpsc, watch};
+
+use super::device::{Device, Phase};
+use super::{Node, NodeError, check, late};
+use crate::config::{DEVICES_MAX, DeviceConfig, NodeConfig};
+
+/// Where a node hears of changes.
+#[derive(Debug, Default)]
+pub(super) struct Changes {
+    wanted: Option<watch::Receiver<NodeConfig>>,
+    /// The places of devices that were taken out.
+    vacant: BTreeSet<usize>,
+}
+
+/// Checks that `new` may follow `old` in [`Node::follow`]. It may block on the file system.
+///
+/// # Errors
+/// No node could start with it, or a new device does not exist: a misspelt path must not take a good device out.
+pub fn check_change(old: &NodeConfig, new: &NodeConfig) -> Result<(), NodeError> {
+    check(new)?;
+    for (index, device) in new.devices.iter().enumerate() {
+        let path = &device.path;
+        let refuse = |why| Err(NodeError::Config(format!("the device {} {why}", path.display())));
+        if find(&new.devices[..index], path).is_some() {
+            return refuse("is listed twice: take one entry out");
+        }
+        let can_be_made = || device.create_size.is_some() && path.parent().is_some_and(Path::exists);
+        if find(&old.devices, path).is_none() && !path.exists() && !can_be_made() {
+            return refuse("does not exist: correct its path");
+        }
+    }
+    Ok(())
+}
+
+fn find<'a>(devices: &'a [DeviceConfig], path: &Path) -> Option<&'a DeviceConfig> {
+    devices.iter().find(|device| device.path == path)
+}
+
+impl Node {
+    /// The node takes `devices` and `background` from each configuration that is sent here, with its next heartbeat.
+    /// The sender calls [`check_change`] first.
+    pub fn follow(&mut self, wanted: watch::Receiver<NodeConfig>) {
+        self.changes.wanted = Some(wanted);
+    }
+
+    /// Applies the newest configuration. Returns whether the list of devices has changed.
+    pub(super) fn reload(&mut self) -> bool {
+        let wanted = self.changes.wanted.as_mut().map(watch::Receiver::borrow_and_update);
+        let Some(wanted) = wanted.filter(watch::Ref::has_changed).map(|wanted| wanted.clone()) else {
+            return false;
+        };
+        if std::mem::replace(&mut self.config.background, wanted.background) != wanted.background {
+            for device in &self.devices {
+                if let Phase::Running(thread) | Phase::Opening(thread, _) = &device.phase {
+                    thread.set_background(wanted.background);
+                }
+            }
+        }
+        let has_lost = self.take_out(&wanted.devices);
+        let has_gained = self.put_in(&wanted.devices);
+        if has_lost || has_gained {
+            self.look_for_missing();
+        }
+        has_lost || has_gained
+    }
+
+    /// The places that have a device.
+    fn places(&self) -> Vec<usize> {
+        (0..self.config.devices.len())
+            .filter(|place| !self.changes.vacant.contains(place))
+            .collect()
+    }
+
+    fn take_out(&mut self, wanted: &[DeviceConfig]) -> bool {
+        let vacant = self.changes.vacant.len();
+        for place in self.places() {
+            let own = &self.config.devices[place];
+            let path = own.path.display();
+            match find(wanted, &own.path) {
+                Some(device) if device.volatile_cache == own.volatile_cache => {}
+                Some(_) => tracing::warn!(%path, "a restart is needed for: write_cache"),
+                None => {
+                    tracing::warn!(%path, "the device is taken out: copies that it still has count as away");
+                    // Its thread ends what is in flight, and closes the device.
+                    self.devices.retain(|device| device.index != place);
+                    self.changes.vacant.insert(place);
+                }
+            }
+        }
+        self.changes.vacant.len() > vacant
+    }
+
+    fn put_in(&mut self, wanted: &[DeviceConfig]) -> bool {
+        let own: Vec<DeviceConfig> = self
+            .places()
+            .iter()
+            .map(|place| self.config.devices[*place].clone())
+            .collect();
+        for device in wanted.iter().filter(|device| find(&own, &device.path).is_none()) {
+            tracing::info!(path = %device.path.display(), "the device is added");
+            match self.changes.vacant.pop_first() {
+                Some(place) => self.config.devices[place] = device.clone(),
+                None => self.config.devices.push(device.clone()),
+            }
+        }
+        self.places().len() > own.len()
+    }
+
+    /// Starts all searches for devices anew. The old ones end with their channel, so none of them brings a device that
+    /// was taken out.
+    fn look_for_missing(&mut self) {
+        (self.found, self.late) = mpsc::channel(DEVICES_MAX);
+        let is_at = |device: &Device, place| device.index == place && !matches!(device.phase, Phase::Ended(None));
+        let mut missing = self.places();
+        missing.retain(|place| !self.devices.iter().any(|device| is_at(device, *place)));
+        late::open_now(&self.config, &missing, &self.found);
+    }
+}

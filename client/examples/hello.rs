@@ -20,7 +20,7 @@ pub(crate) async fn hello(credential: &str, name: &str) -> Result<String, Box<dy
     let client = Client::start(&Credential::load(credential)?, "hello").await?;
     let volume = client.open(name).await?;
 
-    // Offsets and lengths are multiples of 512 bytes.
+    // Offsets and lengths are in bytes.
     let mut block = b"Hello, volume!".to_vec();
     block.resize(4096, 0);
     volume.write(0, block.into()).await?; // Durable on a majority of the copies from here on.

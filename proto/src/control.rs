@@ -63,7 +63,7 @@ codes! {
     InvalidArgument = "invalid-argument" / InvalidArgument,
     /// A volume's name has other characters than allowed, or too many.
     InvalidName = "invalid-name" / InvalidArgument,
-    /// A size is zero, no multiple of 4096, too large, or smaller than now.
+    /// A size is zero, no multiple of 512, too large, or smaller than now.
     InvalidSize = "invalid-size" / InvalidArgument,
     /// Another volume or principal has the name.
     NameTaken = "name-taken" / AlreadyExists,

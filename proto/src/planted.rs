@@ -93,6 +93,8 @@ planted! {
     AnswerUnverified = ("answer-unverified", "coordinator"),
     /// A block that one member can't read counts as lost, whatever the others have.
     LostTooEarly = ("lost-too-early", "coordinator"),
+    /// Blocks that were found blank count as blank after a write too.
+    BlankAfterWrite = ("blank-after-write", "coordinator"),
     /// Members are told that they hold what they may not have yet.
     StableTooEarly = ("stable-too-early", "coordinator"),
     /// Members that were ignored while a device was to stand in for them are never listened to again.

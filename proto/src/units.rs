@@ -2,6 +2,10 @@
 
 use std::fmt;
 
+mod parse;
+
+pub use parse::{ParseByteSizeError, nearest_sizes};
+
 use crate::ids::ChunkIndex;
 use crate::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, CHUNK_BYTES};
 
@@ -82,7 +86,8 @@ impl fmt::Display for BlockRange {
     }
 }
 
-/// A number of bytes as people write and read it: `512M`, `10GiB`, `1T`, `4096`. All units are powers of 1024.
+/// A number of bytes as people write and read it: `512M`, `1Gi`, `1.5GiB`, `4096`, `1e9`. All units are powers of
+/// 1024. Reading never rounds.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct ByteSize(pub u64);
 
@@ -107,43 +112,6 @@ impl fmt::Display for ByteSize {
             }
         }
         write!(f, "{} B", self.0)
-    }
-}
-
-/// The text is not a size.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct ParseByteSizeError(String);
-
-impl fmt::Display for ParseByteSizeError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "`{}` is not a size: write a whole number and a unit of 1024, as 512M, 10GiB or 1T",
-            self.0
-        )
-    }
-}
-
-impl std::error::Error for ParseByteSizeError {}
-
-impl std::str::FromStr for ByteSize {
-    type Err = ParseByteSizeError;
-
-    fn from_str(text: &str) -> Result<ByteSize, ParseByteSizeError> {
-        let error = || ParseByteSizeError(text.to_string());
-        let text = text.trim();
-        let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-        let number: u64 = text[..digits].parse().map_err(|_| error())?;
-        let shift = match text[digits..].trim().to_ascii_lowercase().as_str() {
-            "" | "b" => 0,
-            "k" | "kb" | "kib" => 10,
-            "m" | "mb" | "mib" => 20,
-            "g" | "gb" | "gib" => 30,
-            "t" | "tb" | "tib" => 40,
-            "p" | "pb" | "pib" => 50,
-            _ => return Err(error()),
-        };
-        number.checked_mul(1 << shift).map(ByteSize).ok_or_else(error)
     }
 }
 
@@ -181,12 +149,42 @@ mod tests {
             ("10GiB", 10 << 30),
             ("1 TiB", 1 << 40),
             ("0", 0),
+            ("1Gi", 1 << 30),
+            ("1.5GiB", 3 << 29),
+            ("+.5Ki", 512),
+            ("1.50000000000000000000000000000000000000000k", 1536),
+            ("1Ei", 1 << 60),
+            ("1E", 1 << 60),
+            ("1E9", 1_000_000_000),
+            ("1.28e+5", 128_000),
+            ("5120e-1", 512),
+            ("18446744073709551615", u64::MAX),
         ] {
             assert_eq!(text.parse(), Ok(ByteSize(bytes)), "{text}");
         }
-        for text in ["", "G", "-1", "1.5G", "1X", "99999999999P", "18446744073709551616"] {
+        for text in [
+            "",
+            "G",
+            "-1",
+            ".",
+            "1.2.3G",
+            "1,5G",
+            "1i",
+            "1ib",
+            "1é",
+            "1e99",
+            "1e3G",
+            "16Ei",
+            "0.5",
+            "1X",
+            "99999999999P",
+            "18446744073709551616",
+        ] {
             assert!(text.parse::<ByteSize>().is_err(), "{text}");
         }
+        let inexact = "1.1Gi".parse::<ByteSize>().unwrap_err().to_string();
+        assert!(inexact.ends_with("1181115904 or 1181116416"), "{inexact}");
+        assert_eq!(nearest_sizes(100), "512");
         assert_eq!(ByteSize(10 << 30).to_string(), "10 GiB");
         assert_eq!(ByteSize(1536).to_string(), "1.5 KiB");
     }

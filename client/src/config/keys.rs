@@ -1,6 +1,7 @@
 //! `[keys.NAME]` and `kek_dir`: where the key-encryption keys of encrypted volumes are.
 
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 
 use serde::{Deserialize, Serialize};
 
@@ -31,12 +32,17 @@ impl KeySection {
 
 impl Config {
     /// Its key-encryption keys. The file that it was loaded from is read anew for each of them, so a running export
-    /// finds a new key.
+    /// finds a new key. While the file has an error, what it said last counts.
     pub fn keks(&self) -> Keks {
-        let config = self.clone();
-        Keks::new(move |name| match &config.path {
-            Some(path) => Config::load(path).map_err(|error| error.to_string())?.kek(name),
-            None => config.kek(name),
+        let (path, last) = (self.path.clone(), Mutex::new(self.clone()));
+        Keks::new(move |name| {
+            let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);
+            match path.as_deref().map(Config::load) {
+                Some(Ok(config)) => *last = config,
+                Some(Err(error)) => return last.kek(name).ok().flatten().map(Some).ok_or_else(|| error.to_string()),
+                None => {}
+            }
+            last.kek(name)
         })
     }
 

@@ -1,6 +1,7 @@
 //! NBD connections.
 
 mod admission;
+pub(super) mod waiting;
 
 use std::fmt;
 use std::io;

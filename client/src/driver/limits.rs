@@ -83,9 +83,11 @@ pub const ADDRESSES_MAX: usize = 8;
 pub const META_QUEUE_MAX: usize = 256;
 /// Questions to the metadata servers at a time, of each kind.
 pub const META_CONCURRENCY_MAX: usize = 32;
-/// How long a client waits for the description of an export.
+/// The pause before meta is asked again for NBD clients that wait.
+pub const DESCRIBE_PAUSE: Duration = Duration::from_secs(1);
+/// How long one question for the description of an export may take.
 pub const DESCRIBE_DEADLINE: Duration = Duration::from_secs(5);
-/// How long it waits when an older description would do.
+/// How long it may take when an older description would do.
 pub const DESCRIBE_AGAIN_DEADLINE: Duration = Duration::from_millis(500);
 
 /// Operations of one volume handle of the library at a time; more wait for a permit.

@@ -17,7 +17,9 @@ use cairn_proto::quorum::Quorums;
 use cairn_proto::units::ByteSize;
 use tokio::sync::{Semaphore, mpsc};
 
-use super::limits::{ADDRESSES_MAX, ATTACH_TRIES, META_CONCURRENCY_MAX, META_QUEUE_MAX, REPORTED_MEMBERS_MAX};
+use super::limits::{
+    ADDRESSES_MAX, ATTACH_TRIES, DESCRIBE_DEADLINE, META_CONCURRENCY_MAX, META_QUEUE_MAX, REPORTED_MEMBERS_MAX,
+};
 use super::mailbox::{Command, Mailbox};
 use super::unlock::Unlocker;
 use crate::core::api::{
@@ -102,12 +104,13 @@ pub(super) enum Job {
 /// Questions of different patience wait apart from each other. Without a metadata server those of the core take as long
 /// as a call may, and there are several for each volume; a device that is back is to be found all the same, and a
 /// volume that is open to be served to new connections. A silent key service must delay only the volumes that need it.
-const LANES: usize = 4;
+const LANES: usize = 5;
 
 impl Job {
     fn lane(&self) -> usize {
         match self {
             Job::Resolve { .. } => 0,
+            Job::Describe { deadline, .. } if *deadline < DESCRIBE_DEADLINE => 4,
             Job::Describe { .. } => 1,
             Job::Catalogue { .. } | Job::Core(..) | Job::Report(_) => 2,
             Job::Unlock { .. } => 3,
@@ -123,8 +126,8 @@ pub(super) type Jobs = [mpsc::Receiver<Job>; LANES];
 
 /// A bounded way for questions.
 pub(super) fn lanes() -> (Asked, Jobs) {
-    let [a, b, c, d] = [(); LANES].map(|()| mpsc::channel(META_QUEUE_MAX));
-    (Asked([a.0, b.0, c.0, d.0]), [a.1, b.1, c.1, d.1])
+    let [a, b, c, d, e] = [(); LANES].map(|()| mpsc::channel(META_QUEUE_MAX));
+    (Asked([a.0, b.0, c.0, d.0, e.0]), [a.1, b.1, c.1, d.1, e.1])
 }
 
 impl Asked {

@@ -487,7 +487,7 @@ fn many_requests_in_flight_are_answered_in_the_volumes_order() {
 }
 
 #[test]
-fn unknown_exports_and_sleeping_metadata_servers_are_said_so() {
+fn an_unknown_export_is_refused_and_an_open_one_needs_no_metadata_server() {
     let world = World::start();
     let try_go = |export: &str| {
         let stream = Box::new(UnixStream::connect(world.socket()).unwrap());
@@ -495,20 +495,10 @@ fn unknown_exports_and_sleeping_metadata_servers_are_said_so() {
     };
     assert!(try_go("none").unwrap_err().contains("no such volume"));
     assert!(try_go("").unwrap_err().contains("no such volume"));
-    world.change(|shared| shared.meta_down = true);
-    assert!(
-        try_go("disk")
-            .unwrap_err()
-            .contains("metadata servers can't be reached: they sleep")
-    );
-
-    // One that is open is served all the same.
-    world.change(|shared| shared.meta_down = false);
     let _open = world.client();
     world.wait_told("open disk");
     world.change(|shared| shared.meta_down = true);
     try_go("disk").unwrap();
-    assert!(try_go("other").is_err());
 }
 
 #[test]

@@ -17,6 +17,7 @@ use tokio::sync::oneshot;
 use super::Core;
 use super::access::Access;
 use super::devices::Device;
+use super::guests::waiting::Waiting;
 use super::guests::{Guest, Strangers};
 use super::keyring::Keyring;
 use super::limits::{DEADLINE_CHECK, DRAIN_DEADLINE, EVENTS_MAX, RELEASE_DEADLINE, REPAIRING_MAX, ROUNDS_MAX};
@@ -141,6 +142,7 @@ pub(super) struct Driver<C> {
     pub(super) guest_bytes: u64,
     pub(super) guests: usize,
     pub(super) strangers: Strangers,
+    pub(super) waiting: Waiting,
     pub(super) serial: u64,
     mailbox: Arc<Mailbox>,
     asked: Asked,
@@ -189,6 +191,7 @@ impl<C: Core> Driver<C> {
             busy_poll: BusyPoll::up_to(busy_poll),
             guest_bytes: 0,
             guests: 0,
+            waiting: Waiting::default(),
             strangers: Strangers::default(),
             serial: 0,
             mailbox,
@@ -331,6 +334,11 @@ impl<C: Core> Driver<C> {
     }
 
     fn accept(&mut self, key: usize, listener: Listener) {
+        if self.keeps_queued(listener.place()) {
+            self.stalled.insert(key);
+            self.sources[key] = Some(Source::Listener(listener));
+            return;
+        }
         let mut more = true;
         for _ in 0..ROUNDS_MAX {
             match listener.accept() {
@@ -446,6 +454,10 @@ impl<C: Core> Driver<C> {
             } if matches!(volume.encryption, Encryption::Locked(_)) && self.may_open(ticket, &volume) => {
                 self.unlock(ticket, volume);
             }
+            Command::Described {
+                ticket,
+                answer: Err(OpenError::Unreachable(why)),
+            } if self.keeps_waiting(ticket, &why) => {}
             Command::Described { ticket, answer } => match self.asks.try_remove(ticket) {
                 Some(Asker::Guest { key, serial, name }) => self.guest_described(key, serial, &name, answer),
                 Some(Asker::Library { name, reply }) => self.library_described(&name, answer, reply),
@@ -652,6 +664,7 @@ impl<C: Core> Driver<C> {
             }
         }
         self.expel_distrusted_guests();
+        self.ask_for_waiting();
         self.metrics.publish();
         self.metrics.in_flight.set(self.pending.len() as f64);
         self.metrics.guests.set(self.guests as f64);

@@ -124,7 +124,8 @@ impl Volumes {
         }
     }
 
-    fn known(&self, name: &str) -> Option<&VolumeDescription> {
+    /// The open volume of this name.
+    pub(super) fn known(&self, name: &str) -> Option<&VolumeDescription> {
         let mut entries = self.by_id.values().map(|key| &self.entries[*key].description);
         entries.find(|description| description.name == name)
     }

@@ -78,7 +78,7 @@ pub enum CloseReason {
     },
     /// The client set handshake flags that do not exist.
     BadClientFlags(u32),
-    /// An option or payload is too long to be skipped.
+    /// An option is too long to be skipped.
     TooLong {
         /// Which.
         what: &'static str,
@@ -539,9 +539,9 @@ impl Handshake {
         let reply = match refusal {
             Refusal::Shutdown => option_reply::ERR_SHUTDOWN,
             Refusal::TlsRequired => option_reply::ERR_TLS_REQD,
-            Refusal::Denied(_) => option_reply::ERR_POLICY,
-            // "The requested export is not available": the words tell the two cases apart.
-            Refusal::Unknown | Refusal::Unavailable(_) => option_reply::ERR_UNKNOWN,
+            Refusal::Denied(_) | Refusal::Unavailable(_) => option_reply::ERR_POLICY,
+            // libnbd drops the words, and says that the server has no export of this name.
+            Refusal::Unknown => option_reply::ERR_UNKNOWN,
         };
         self.reply(option, reply, refusal.to_string().as_bytes());
     }

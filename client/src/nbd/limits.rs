@@ -1,6 +1,6 @@
 //! Every bound of the NBD server.
 
-use cairn_proto::limits::{BLOCK_BYTES, SECTOR_BYTES, VOLUME_NAME_BYTES_MAX};
+use cairn_proto::limits::{BLOCK_BYTES, VOLUME_NAME_BYTES_MAX};
 
 use crate::volume::api::OP_BYTES_MAX;
 
@@ -16,13 +16,11 @@ pub const STRING_BYTES_MAX: usize = 4096;
 pub const LISTED_EXPORTS_MAX: usize = 16384;
 
 /// The smallest unit that can be addressed, in bytes.
-pub const BLOCK_BYTES_MIN: u32 = SECTOR_BYTES as u32;
+pub const BLOCK_BYTES_MIN: u32 = 1;
 /// The smallest unit that needs no read-modify-write, in bytes.
 pub const BLOCK_BYTES_PREFERRED: u32 = BLOCK_BYTES as u32;
 /// Bytes of one read or write.
 pub const PAYLOAD_BYTES_MAX: u32 = OP_BYTES_MAX;
-/// Bytes of a refused write that are read and dropped. A longer one ends the connection.
-pub const DRAIN_BYTES_MAX: u32 = 64 << 20;
 /// How far a block status for a single extent looks ahead at least, in bytes.
 pub const STATUS_WINDOW_BYTES_MIN: u32 = 256 << 10;
 /// How far it looks ahead at the most.
@@ -41,6 +39,6 @@ pub const READ_AHEAD_BYTES: usize = 16 << 10;
 const _: () = assert!(OPTION_BYTES_MAX < OPTION_SKIP_BYTES_MAX);
 const _: () = assert!(OPTION_BYTES_MAX as usize >= 2 * STRING_BYTES_MAX);
 const _: () = assert!(VOLUME_NAME_BYTES_MAX <= STRING_BYTES_MAX);
-const _: () = assert!(PAYLOAD_BYTES_MAX >= 1 << 20 && PAYLOAD_BYTES_MAX <= DRAIN_BYTES_MAX);
+const _: () = assert!(PAYLOAD_BYTES_MAX >= 1 << 20);
 const _: () = assert!(BYTES_IN_FLIGHT_MAX >= PAYLOAD_BYTES_MAX as u64);
 const _: () = assert!(READ_AHEAD_BYTES >= super::wire::REQUEST_BYTES);

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::handshake::{ExportInfo, Negotiated};
-use super::limits::{BLOCK_BYTES_MIN, BLOCK_BYTES_PREFERRED, PAYLOAD_BYTES_MAX};
+use super::limits::{BLOCK_BYTES_PREFERRED, PAYLOAD_BYTES_MAX};
 use super::wire::{Errno, REQUEST_BYTES, command, command_flag};
 use crate::volume::api::VolumeOp;
 
@@ -137,10 +137,6 @@ impl RequestHeader {
     }
 
     fn check_place(&self, export: ExportInfo) -> Result<(), Refused> {
-        let sector = u64::from(BLOCK_BYTES_MIN);
-        if !self.offset.is_multiple_of(sector) || !u64::from(self.length).is_multiple_of(sector) {
-            return Err(refused(Errno::Invalid, "offset and length must be multiples of 512"));
-        }
         if self
             .offset
             .checked_add(self.length.into())

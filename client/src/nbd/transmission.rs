@@ -7,11 +7,11 @@ use slab::Slab;
 
 use super::handshake::{CloseReason, Negotiated};
 use super::limits::{
-    BYTES_IN_FLIGHT_MAX, DRAIN_BYTES_MAX, PAYLOAD_BYTES_MAX, QUEUED_PIECES_MAX, READ_AHEAD_BYTES,
-    REQUESTS_IN_FLIGHT_MAX, STATUS_WINDOW_BYTES_MAX, STATUS_WINDOW_BYTES_MIN,
+    BYTES_IN_FLIGHT_MAX, PAYLOAD_BYTES_MAX, QUEUED_PIECES_MAX, READ_AHEAD_BYTES, REQUESTS_IN_FLIGHT_MAX,
+    STATUS_WINDOW_BYTES_MAX, STATUS_WINDOW_BYTES_MIN,
 };
 use super::reply::{Replier, ReplyShape};
-use super::request::RequestHeader;
+use super::request::{Refused, RequestHeader};
 use super::wire::{REQUEST_BYTES, REQUEST_MAGIC, command, command_flag};
 use crate::volume::api::{StatusExtent, VolumeError, VolumeOp, VolumeReply};
 
@@ -62,9 +62,12 @@ enum State {
         data: BlockBuf,
         filled: usize,
     },
-    /// The payload of a refused write is dropped. Nothing is read ahead meanwhile.
+    /// The payload of a refused write is dropped. The error follows it, because libnbd ends a connection that answers
+    /// a request which is still being sent.
     Drain {
         remaining: usize,
+        cookie: u64,
+        refused: Refused,
     },
     Ended,
 }
@@ -259,19 +262,13 @@ impl Transmission {
         } else {
             0
         };
-        if payload > DRAIN_BYTES_MAX {
-            return Some(self.end(CloseReason::TooLong {
-                what: "a write",
-                length: payload,
-            }));
-        }
         let shape = self.shape(&header);
         match header.plan(&self.negotiated) {
             Err(refused) => {
-                self.replier
-                    .error(&mut self.outbox, shape.cookie(), refused.errno, refused.words);
                 self.state = State::Drain {
                     remaining: payload as usize,
+                    cookie: shape.cookie(),
+                    refused,
                 };
                 self.drain();
                 None
@@ -296,13 +293,20 @@ impl Transmission {
     /// Drops what has come of a refused payload. That needs no room, so it is done as it comes, and not when the next
     /// input is taken: back-pressure may put that off, and what is read meanwhile would fill the read-ahead.
     fn drain(&mut self) {
-        let State::Drain { remaining } = &mut self.state else {
+        let State::Drain {
+            remaining,
+            cookie,
+            refused,
+        } = &mut self.state
+        else {
             return;
         };
         let count = self.ahead.filled().len().min(*remaining);
         self.ahead.take(count);
         *remaining -= count;
         if *remaining == 0 {
+            self.replier
+                .error(&mut self.outbox, *cookie, refused.errno, refused.words);
             self.state = State::Header;
         }
     }

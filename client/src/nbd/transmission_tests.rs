@@ -240,8 +240,8 @@ fn bad_requests_get_their_error_and_the_next_request_is_understood() {
             Invalid,
         ),
         ("flush with a place", 0, command::FLUSH, 512, 0, Invalid),
-        ("unaligned offset", 0, command::READ, 1, 512, Invalid),
-        ("unaligned length", 0, command::WRITE, 0, 100, Invalid),
+        ("one byte too far", 0, command::READ, SIZE - 511, 512, Invalid),
+        ("one byte too far", 0, command::WRITE, SIZE - 99, 100, NoSpace),
         ("past the end", 0, command::READ, SIZE, 512, Invalid),
         ("past the end", 0, command::TRIM, SIZE - 512, 1024, Invalid),
         ("past the end", 0, command::WRITE, SIZE, 512, NoSpace),
@@ -273,7 +273,7 @@ fn bad_requests_get_their_error_and_the_next_request_is_understood() {
             command::WRITE_ZEROES,
             100,
             4096,
-            Invalid,
+            NotSupported,
         ),
     ];
     for structured in [true, false] {
@@ -389,7 +389,7 @@ fn payloads_land_aligned_and_large_ones_without_a_copy() {
 }
 
 #[test]
-fn a_stranger_and_an_endless_payload_end_the_connection() {
+fn a_stranger_ends_the_connection_and_a_huge_payload_takes_no_memory() {
     let mut t = start(true, TransmissionLimits::default());
     let inputs = feed(&mut t, &mut &[0x5a; 28][..], usize::MAX);
     assert!(
@@ -398,10 +398,7 @@ fn a_stranger_and_an_endless_payload_end_the_connection() {
     );
     let mut t = start(true, TransmissionLimits::default());
     let inputs = feed(&mut t, &mut &request(0, command::WRITE, 0, 0, u32::MAX)[..], usize::MAX);
-    assert!(
-        matches!(inputs[..], [Input::End(CloseReason::TooLong { length: u32::MAX, .. })]),
-        "{inputs:?}"
-    );
+    assert!(inputs.is_empty() && t.held_bytes() == 0, "{inputs:?}");
     assert!(written(&mut t).is_empty());
 }
 
@@ -410,11 +407,14 @@ fn a_refused_payload_goes_by_although_no_input_is_taken() {
     let mut t = start(false, TransmissionLimits::default());
     let header = request(0, command::WRITE, 1, SIZE, 1 << 20);
     assert!(feed(&mut t, &mut &header[..], usize::MAX).is_empty());
-    assert_eq!(errno(&written(&mut t)), Errno::NoSpace as u32);
     let flush = request(0, command::FLUSH, 2, 0, 0);
     let rest = [&vec![7; 1 << 20][..], &flush].concat();
     let mut input = &rest[..];
     while !input.is_empty() {
+        assert!(
+            input.len() <= flush.len() || t.outbox().is_empty(),
+            "the error waits for the payload"
+        );
         let (payload, ahead) = t.read_target().expect("what is dropped needs no room");
         assert!(
             payload.is_empty() && !ahead.is_empty(),
@@ -426,6 +426,7 @@ fn a_refused_payload_goes_by_although_no_input_is_taken() {
         input.advance(count);
         t.received(count);
     }
+    assert_eq!(errno(&written(&mut t)), Errno::NoSpace as u32);
     assert!(t.read_target().is_none(), "the next request waits to be taken");
     assert!(matches!(
         t.next_input(),

@@ -8,7 +8,7 @@ use bytes::Bytes;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct OpId(pub u64);
 
-/// One operation on a volume. Offsets and lengths are in bytes, multiples of 512, within the volume; anything else is
+/// One operation on a volume. Offsets and lengths are in bytes, within the volume; anything else is
 /// answered with [`VolumeError::Invalid`]. Reads and writes are at most [`OP_BYTES_MAX`]; the others at most the
 /// volume.
 #[derive(Clone, Debug)]
@@ -42,7 +42,7 @@ pub enum VolumeOp {
         offset: u64,
         /// How much.
         length: u64,
-        /// Whether space may be given back (else blocks stay recorded as zero).
+        /// Whether space may be given back (else blocks that had data stay recorded as zero).
         may_discard: bool,
     },
     /// Tell data from holes.
@@ -84,7 +84,7 @@ pub const STATUS_EXTENTS_MAX: usize = 1024;
 /// Why an operation was not done. Nothing else ever ends one: while a quorum is out of reach it waits.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum VolumeError {
-    /// It is outside the volume, or not a multiple of a sector.
+    /// It is outside the volume, or too long.
     Invalid(&'static str),
     /// The devices of its group are full.
     NoSpace,

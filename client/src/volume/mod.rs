@@ -2,7 +2,7 @@
 //!
 //! Each operation of an export is split into pieces. A piece lies in one chunk and fits one message. Pieces that
 //! overlap run one after the other. A piece that writes a part of a block reads the block first, and writes all of it
-//! (rule 15).
+//! (rule 15). A piece of zeroes first asks whether its blocks are blank, and then writes nothing (rule 54).
 //!
 //! Reading order: [`api`] (the seam to exports), `piece` (splitting), `order` (overlaps), this file, [`crypt`].
 
@@ -20,7 +20,7 @@ use cairn_proto::block::Content;
 use cairn_proto::buffer::BlockBuf;
 use cairn_proto::checksum::range_checksums;
 use cairn_proto::ids::VolumeId;
-use cairn_proto::limits::{BLOCK_BYTES, CHUNK_BYTES, SECTOR_BYTES};
+use cairn_proto::limits::{BLOCK_BYTES, CHUNK_BYTES};
 use cairn_proto::replication::{OpError, OpToken, Operation, Outcome, ReadOutcome};
 use cairn_proto::units::BlockRange;
 use slab::Slab;
@@ -281,10 +281,6 @@ impl VolumeLayer {
             | VolumeOp::BlockStatus { offset, length } => (*offset, *length),
         };
         let moves_data = matches!(request, VolumeOp::Read { .. } | VolumeOp::Write { .. });
-        let sector = SECTOR_BYTES as u64;
-        if !offset.is_multiple_of(sector) || !length.is_multiple_of(sector) {
-            return Err(VolumeError::Invalid("offset and length must be multiples of 512 bytes"));
-        }
         if offset.checked_add(length).is_none_or(|end| end > self.size) {
             return Err(VolumeError::Invalid("it goes past the end of the volume"));
         }
@@ -456,8 +452,7 @@ impl VolumeLayer {
                 let bytes = merge(piece, None);
                 self.write_of(range, bytes)
             }
-            Work::Zero => Operation::Zero { range },
-            Work::Discard => Operation::Discard { range },
+            Work::Zero | Work::Discard => Operation::Blank { range },
             Work::Read | Work::Status => unreachable!("not a write"),
         };
         self.start(Part::Whole(key), operation);
@@ -507,7 +502,16 @@ impl VolumeLayer {
         let piece = &self.pieces[key.0];
         let op = self.ops.get_mut(piece.op.0).expect("an operation outlives its pieces");
         match outcome {
-            Outcome::Written => {}
+            Outcome::Written | Outcome::Blank(true) => {}
+            Outcome::Blank(false) => {
+                let range = piece.span.blocks();
+                let operation = match op.work {
+                    Work::Zero => Operation::Zero { range },
+                    Work::Discard => Operation::Discard { range },
+                    _ => unreachable!("only zeroes ask whether {range} is blank"),
+                };
+                return self.start(Part::Whole(key), operation);
+            }
             Outcome::Read(read) => op.read[piece.index] = trimmed(piece.span, &read),
             Outcome::Status(runs) => op.status[piece.index] = runs,
         }

@@ -82,6 +82,9 @@ impl Blocks {
                 });
                 Outcome::Written
             }
+            Operation::Blank { .. } => {
+                Outcome::Blank(Blocks::numbers(range).all(|number| !matches!(self.held.get(&number), Some(Some(_)))))
+            }
             Operation::Status { .. } => {
                 let data = Blocks::numbers(range).map(|number| matches!(self.held.get(&number), Some(Some(_))));
                 let data: Vec<bool> = data.collect();
@@ -162,7 +165,7 @@ fn what_lies_outside_is_refused_with_words() {
             length: 512,
         },
         VolumeOp::Read {
-            offset: 100,
+            offset: SIZE - 511,
             length: 512,
         },
         VolumeOp::Discard {
@@ -289,7 +292,8 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
     #[test]
     fn the_bytes_are_those_of_the_operations_one_after_the_other(
-        ops in prop::collection::vec((0u8..4, 0u64..64, 1u64..40, any::<u8>()), 1..24),
+        ops in prop::collection::vec((0u8..4, 0usize..64 * 512, 1usize..40 * 512, any::<u8>()), 1..24),
+        unit in prop::sample::select(&[1, 512, 4096][..]),
         order in prop::collection::vec(0usize..16, 1..8),
         // An encrypted volume gets its key after so many operations.
         key_after in prop::option::of(0u64..8),
@@ -303,8 +307,8 @@ proptest! {
             bench.layer.encryption = Encryption::Locked(stored.into());
         }
         let mut model = vec![0u8; 128 * 512];
-        for ((kind, sector, sectors, fill), op) in ops.into_iter().zip(0..) {
-            let (at, length) = (sector as usize * 512, sectors as usize * 512);
+        for ((kind, at, length, fill), op) in ops.into_iter().zip(0..) {
+            let (at, length) = (at / unit * unit, length.next_multiple_of(unit));
             let offset = base + at as u64;
             let request = match kind {
                 0 => VolumeOp::Discard { offset, length: length as u64 },
@@ -330,8 +334,8 @@ proptest! {
         prop_assert!(bench.replies.values().all(|reply| matches!(reply, Ok(VolumeReply::Done))));
         prop_assert!(bench.layer.order.is_empty());
         prop_assert_eq!(bench.layer.operations(), 0);
-        let read = bench.read(base + 512, 127 * 512);
-        prop_assert_eq!(&read[..], &model[512..]);
+        let read = bench.read(base + 37, 127 * 512);
+        prop_assert_eq!(&read[..], &model[37..][..127 * 512]);
         for (plain, number) in model.as_chunks().0.iter().zip(base / BLOCK_BYTES as u64..) {
             let mut expected = *plain;
             if key_after.is_some() {

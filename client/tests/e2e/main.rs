@@ -13,6 +13,7 @@ mod cli;
 mod damage;
 mod dev;
 mod doors;
+mod edges;
 mod encrypt;
 mod example;
 mod export;

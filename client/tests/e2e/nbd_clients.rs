@@ -196,7 +196,7 @@ fn shake_hands(socket: &mut UnixStream) -> std::io::Result<Option<(Negotiated, V
 }
 
 /// The Python that has libnbd's module: the system's own, whatever else stands first in the path.
-fn python_with_libnbd() -> Option<&'static str> {
+pub(crate) fn python_with_libnbd() -> Option<&'static str> {
     let has = |python: &&str| {
         let output = Command::new(python).args(["-c", "import nbd"]).output();
         output.is_ok_and(|output| output.status.success())
@@ -254,7 +254,7 @@ fn nbdinfo_sees_the_export_as_it_is() {
         "\"can_fast_zero\": true",
         "\"can_df\": true",
         "\"can_multi_conn\": true",
-        "\"block_size_minimum\": 512",
+        "\"block_size_minimum\": 1,",
         "\"block_size_preferred\": 4096",
         "\"block_size_maximum\": 33554432",
         "\"base:allocation\"",
@@ -384,9 +384,9 @@ one = []
 h.block_status(size - 8192, 8192, lambda context, offset, entries, error: one.extend(entries), nbd.CMD_FLAG_REQ_ONE)
 assert one == [4096, 0], one
 fails(errno.EINVAL, lambda: h.pread(512, size))
-fails(errno.EINVAL, lambda: h.pread(10, 0))
+assert h.pread(10, 8187) == bytes(5) + b"x" * 5
 fails(errno.ENOSPC, lambda: h.pwrite(b"x" * 512, size))
-fails(errno.EINVAL, lambda: h.pwrite(b"x" * 100, 0))
+fails(errno.ENOSPC, lambda: h.pwrite(b"x" * 100, size - 99))
 fails(errno.ENOTSUP, lambda: h.zero(1024, 512, nbd.CMD_FLAG_FAST_ZERO))
 h.zero(1024, 512)
 h.zero(4096, 8192, nbd.CMD_FLAG_FAST_ZERO | nbd.CMD_FLAG_NO_HOLE)

@@ -108,6 +108,12 @@ fn sighup_changes_what_can_change_and_ends_nothing() {
         .iter()
         .for_each(|part| takes_a_log_a_filter_and_a_token(&dev, part));
     region.check(&mut guest);
+
+    // An export looks into its file for each encrypted volume. An error there must not take its keys away.
+    run(&mut dev.cairn(&["volume", "create", "secret", "1M", "--encrypt"])).expect_success();
+    fs::write(config_file(&dev, "export"), "no TOML").unwrap();
+    hang_up(&dev, "export", REFUSED);
+    Nbd::connect(&dev.socket(), "secret").unwrap().write(0, &[1; 512]);
 }
 
 /// From here on the part opens its log file itself.

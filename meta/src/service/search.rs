@@ -31,6 +31,10 @@ pub(super) async fn run(listed: MetaClient, identity: Identity, handle: Handle) 
 async fn ask(address: String, identity: Identity, handle: Handle) {
     let cluster = identity.cluster();
     let client = MetaClient::new(Vec::new(), identity).with_deadline(Duration::from_millis(MEMBER_ANSWER_MS));
+    // A server from before a recovery may have the id of a member. It refuses whoever shows this card.
+    if let Some(card) = handle.succession.card() {
+        client.hear_of(card);
+    }
     // A server with an empty directory names no cluster, and may claim the id of a member.
     if let Ok(status) = client.status_of(&address).await
         && status.cluster_id == cluster.0

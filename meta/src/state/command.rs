@@ -146,7 +146,7 @@ record! {
         pub name: String,
         /// Its tenant; empty for none.
         pub tenant: String,
-        /// A multiple of 4096.
+        /// A multiple of 512.
         pub size_bytes: u64,
         /// `R`.
         pub replicas: u8,

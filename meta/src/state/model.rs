@@ -93,7 +93,7 @@ record! {
         pub name: String,
         /// Fixed at creation; empty for none.
         pub tenant: String,
-        /// A multiple of 4096.
+        /// A multiple of 512.
         pub size_bytes: u64,
         /// Fixed at creation.
         pub group_count: GroupCount,

@@ -4,10 +4,10 @@ use cairn_proto::checksum::ChecksumAlgorithm;
 use cairn_proto::control::Code;
 use cairn_proto::ids::*;
 use cairn_proto::limits::{
-    BLOCK_BYTES, BYTES_PER_GROUP, GROUPS_PER_VOLUME_MAX, REPLICAS_MAX, VOLUME_BYTES_MAX, VOLUME_NAME_BYTES_MAX,
+    BYTES_PER_GROUP, GROUPS_PER_VOLUME_MAX, REPLICAS_MAX, SECTOR_BYTES, VOLUME_BYTES_MAX, VOLUME_NAME_BYTES_MAX,
 };
 use cairn_proto::replication::Origin;
-use cairn_proto::units::ByteSize;
+use cairn_proto::units::{ByteSize, nearest_sizes};
 
 use crate::limits::{TENANT_BYTES_MAX, TEXT_BYTES_MAX, VOLUMES_MAX};
 use crate::state::command::{Attach, CreateVolume, DeleteVolume, Detach, GrowVolume, NoteProbe, Selector};
@@ -38,8 +38,11 @@ pub(super) fn check_size(size_bytes: u64) -> Result<(), Refusal> {
     if size_bytes > VOLUME_BYTES_MAX {
         return refuse("the largest volume has 256 TiB");
     }
-    if !size_bytes.is_multiple_of(BLOCK_BYTES as u64) {
-        return refuse("give a multiple of 4096 bytes");
+    if !size_bytes.is_multiple_of(SECTOR_BYTES as u64) {
+        return refuse(&format!(
+            "give a multiple of 512, such as {}",
+            nearest_sizes(size_bytes)
+        ));
     }
     Ok(())
 }
@@ -189,10 +192,8 @@ impl State {
             return Err(Refusal::new(
                 Code::InvalidSize,
                 format!(
-                    "volume `{}` has {} and can't become smaller ({}): volumes only grow",
-                    volume.name,
-                    ByteSize(volume.size_bytes),
-                    ByteSize(command.size_bytes)
+                    "volume `{}` has {} bytes and can't become smaller ({} bytes): volumes only grow",
+                    volume.name, volume.size_bytes, command.size_bytes
                 ),
             ));
         }

@@ -231,7 +231,7 @@ pub struct Volume {
     /// 1 to 128 of letters, digits, `-`, `_`, `.`; the first is a letter or a digit.
     #[prost(string, tag = "2")]
     pub name: ::prost::alloc::string::String,
-    /// A multiple of 4096.
+    /// A multiple of 512.
     #[prost(uint64, tag = "3")]
     pub size_bytes: u64,
     /// Fixed at creation: 1 to 32.
@@ -880,7 +880,7 @@ pub struct CreateVolumeRequest {
     /// See Volume.name.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// A multiple of 4096, above 0, at most 256 TiB.
+    /// A multiple of 512, above 0, at most 256 TiB.
     #[prost(uint64, tag = "2")]
     pub size_bytes: u64,
     /// 0 means 3; else 1 to 5.
@@ -949,7 +949,7 @@ pub struct ListVolumesResponse {
 pub struct GrowVolumeRequest {
     #[prost(message, optional, tag = "1")]
     pub volume: ::core::option::Option<VolumeSelector>,
-    /// A multiple of 4096, not below the size now, at most 256 TiB.
+    /// A multiple of 512, not below the size now, at most 256 TiB.
     #[prost(uint64, tag = "2")]
     pub size_bytes: u64,
 }

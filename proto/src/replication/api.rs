@@ -52,6 +52,11 @@ pub enum Operation {
         /// Where.
         range: BlockRange,
     },
+    /// Tell whether the blocks read as zeroes already (rule 54).
+    Blank {
+        /// Where.
+        range: BlockRange,
+    },
     /// Tell which blocks hold data; at most 16,384 blocks.
     Status {
         /// Where.
@@ -67,13 +72,17 @@ impl Operation {
             | Operation::Write { range, .. }
             | Operation::Zero { range }
             | Operation::Discard { range }
+            | Operation::Blank { range }
             | Operation::Status { range } => *range,
         }
     }
 
     /// Whether it changes nothing.
     pub fn is_read(&self) -> bool {
-        matches!(self, Operation::Read { .. } | Operation::Status { .. })
+        matches!(
+            self,
+            Operation::Read { .. } | Operation::Blank { .. } | Operation::Status { .. }
+        )
     }
 }
 
@@ -84,6 +93,8 @@ pub enum Outcome {
     Written,
     /// What was read.
     Read(ReadOutcome),
+    /// Whether all blocks read as zeroes. False also if that is not known.
+    Blank(bool),
     /// Runs that cover the range in order: how many blocks, and whether they hold data. Blocks of unknown state count
     /// as data.
     Status(Vec<(u32, bool)>),

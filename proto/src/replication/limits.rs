@@ -124,6 +124,12 @@ pub(super) const SLOTS_MAX: usize = 32;
 
 const _: () = assert!(MEMBERS_MAX <= SLOTS_MAX);
 
+/// Further chunks of a group that one question covers while a client zeroes chunk after chunk (rule 54).
+pub(super) const BLANK_AHEAD_CHUNKS: u32 = 16;
+
+/// Runs of earlier zeroes that still count as blank. More are written over, which makes the device's index smaller.
+pub(super) const BLANK_RUNS_MAX: usize = 32;
+
 /// Pairs of devices that an attachment remembers as unable to connect.
 pub(super) const CUT_PAIRS_MAX: usize = 256;
 
@@ -172,6 +178,7 @@ planted! {
     unvouched_read: StaleReadAfterTakeOver,
     answer_unverified: AnswerUnverified,
     lost_too_early: LostTooEarly,
+    blank_after_write: BlankAfterWrite,
     stable_too_early: StableTooEarly,
     returned_ignored: ReturnedIgnored,
 }

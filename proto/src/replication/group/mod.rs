@@ -8,10 +8,11 @@
 //! - `seal`: when members are compared, and when the group is served; `compare`: what they get to be equal
 //! - `write`: when a write is acknowledged (`acknowledge`); `undo`: when it fails
 //! - `read`: which member is read, and when no copy can be read (`read_out_of_members`); `vouch`: whether the result
-//!   may be returned
+//!   may be returned; `blank`: whether zeroes must be written
 //! - `copy`: what is copied to a member, and from where
 //! - `health`, `stand_in`: which members are wanted; `change`: when meta is asked for them
 
+mod blank;
 mod change;
 mod compare;
 mod copy;

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
+use super::blank::Finding;
 use super::compare::Comparison;
 use super::read::ReadState;
 use super::write::WriteState;
@@ -82,6 +83,8 @@ pub(super) struct Io {
     pub(super) reads: Numbered<ReadState>,
     /// Reads that have their result and wait until enough members vouch for it.
     pub(super) held_reads: BTreeSet<u64>,
+    /// What was found blank last (rule 54).
+    pub(super) blank: Option<Finding>,
     /// Whether some read has no member to ask.
     pub(super) reads_wait: bool,
     /// Whether the group stops serving, to compare its members again.

@@ -1,6 +1,7 @@
 //! Reads (rules 16 and 17). The fastest member that holds the newest acknowledged version of every block is asked, and
 //! another one too if the answer is late. What comes is verified. Whether it may be returned is decided in `vouch`.
 
+use super::blank::Check;
 use super::copy::damage::blocks_of;
 use super::write::block_of;
 use super::{Ask, Group, Mask, Slot};
@@ -46,6 +47,8 @@ pub(super) struct ReadState {
     parts: BTreeMap<Slot, Vec<bool>>,
     /// For a status: what each member that was asked has listed so far. The first complete list is the answer.
     status: Option<BTreeMap<Slot, StatusSoFar>>,
+    /// For the question whether the blocks are blank.
+    pub(super) blank: Option<Check>,
     pub(super) result: Option<Result<Outcome, OpError>>,
 }
 
@@ -126,6 +129,7 @@ impl Group {
             good: None,
             parts: BTreeMap::new(),
             status,
+            blank: matches!(operation, Operation::Blank { .. }).then(|| Check::new(self.next_seq)),
             result: None,
         };
         self.io.reads.insert(read, state);
@@ -138,6 +142,9 @@ impl Group {
         let Some(state) = self.io.reads.get(&read) else { return };
         if state.result.is_some() {
             return;
+        }
+        if state.blank.is_some() {
+            return self.ask_blank(cx, read);
         }
         let is_lost = state.status.is_none() && self.lost.intersects(layer, state.range);
         if is_lost && (!self.may_find_lost() || cx.limits.lost_too_early()) {
@@ -232,7 +239,7 @@ impl Group {
 
     /// The member to ask: the fastest. But long reads of the same part of a volume go to the same member, unless it is
     /// much slower. So sequential reads use all devices, and each device finds what it has compacted for them.
-    fn best_reader(&self, cx: &Context, candidates: Mask, range: BlockRange) -> Option<Slot> {
+    pub(super) fn best_reader(&self, cx: &Context, candidates: Mask, range: BlockRange) -> Option<Slot> {
         let expected_ns = |slot: Slot| {
             let member = &cx.members[self.replicas[slot].member];
             member.latency.expected_ns()
@@ -303,9 +310,12 @@ impl Group {
     /// Puts all reads back into the queue of operations, even if members were asked for them.
     pub(super) fn queue_reads(&mut self) {
         self.io.held_reads.clear();
+        // The comparison that follows may raise the base.
+        self.io.blank = None;
         for state in std::mem::take(&mut self.io.reads).into_values() {
             let range = state.range;
             let operation = match state.status {
+                None if state.blank.is_some() => Operation::Blank { range },
                 None => Operation::Read { range },
                 Some(_) => Operation::Status { range },
             };
@@ -353,7 +363,7 @@ impl Group {
         if !may_find_lost && self.lost.intersects(layer, state.range) {
             return self.ask_read(cx, read);
         }
-        if answer.blocks.len() != state.range.count() as usize {
+        if state.blank.is_some() || answer.blocks.len() != state.range.count() as usize {
             return self.read_failed(cx, read, slot, ReadFailure::Later);
         }
         let mut bad = bad_blocks(volume, state.range, &answer);
@@ -454,6 +464,9 @@ impl Group {
         if state.result.is_some() {
             return;
         }
+        if state.blank.is_some() {
+            return self.blank_listed(cx, read, slot, page);
+        }
         let range = state.range;
         let Some(status) = state.status.as_mut().and_then(|lists| lists.get_mut(&slot)) else {
             return;
@@ -503,6 +516,9 @@ impl Group {
         };
         state.asked.remove(slot);
         state.parts.remove(&slot);
+        if state.blank.is_some() && state.result.is_none() {
+            return self.end_blank(cx, read, false);
+        }
         match failure {
             ReadFailure::Lost => {}
             ReadFailure::Later => state.tried.insert(slot),
@@ -548,7 +564,7 @@ impl Group {
         assert!(cx.fenced.is_none(), "nothing is read after a newer attachment was seen");
         self.io.held_reads.remove(&read);
         let state = self.io.reads.remove(&read).expect("it was there");
-        if state.status.is_none() {
+        if state.status.is_none() && state.blank.is_none() {
             cx.note_guest(true, state.range.count(), state.submitted_at);
         }
         cx.done(state.op, state.result.expect("checked above"));

@@ -215,7 +215,8 @@ impl World {
     fn done(&mut self, h: usize, op: OpToken, result: Result<Outcome, OpError>) {
         let op = self.holders[h].in_flight.remove(&op).expect("an operation ends once");
         let blocks = (0..op.range.count()).map(|i| op.range.volume_block(i));
-        if result.is_ok() {
+        // No guest hears of "not blank": a write follows.
+        if result.is_ok() && result != Ok(Outcome::Blank(false)) {
             let group = GroupCount::new(GROUPS).unwrap().group_of(op.range.chunk());
             self.history.completed(group.0, h, self.step);
         }
@@ -246,6 +247,11 @@ impl World {
                 "read"
             }
             (Ok(Outcome::Written), None) => "discarded",
+            (Ok(Outcome::Blank(true)), None) => {
+                blocks.for_each(|block| self.history.read(block, 0, op.invoked, self.step));
+                "blank"
+            }
+            (Ok(Outcome::Blank(false)), None) => "not blank",
             (Ok(Outcome::Status(runs)), None) => {
                 assert_eq!(runs.iter().map(|(count, _)| count).sum::<u32>(), op.range.count());
                 self.last_status.clone_from(runs);
@@ -355,7 +361,7 @@ impl World {
         self.submit_unseen(h, range, Operation::Status { range });
     }
 
-    fn submit_unseen(&mut self, h: usize, range: BlockRange, operation: Operation) {
+    pub(super) fn submit_unseen(&mut self, h: usize, range: BlockRange, operation: Operation) {
         let op = OpToken(self.next_op);
         self.next_op += 1;
         let (invoked, value) = (self.step, None);

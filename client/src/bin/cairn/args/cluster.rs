@@ -41,7 +41,7 @@ pub(crate) enum VolumeCommand {
 pub(crate) struct CreateVolume {
     /// Its name: letters, digits, `-`, `_` and `.`, up to 128
     pub(crate) name: String,
-    /// Its size, as 10GiB or 512M (powers of 1024; a multiple of 4096 bytes)
+    /// Its size, as 512M, 10Gi or 1.5TiB (powers of 1024; a multiple of 512 bytes)
     pub(crate) size: ByteSize,
     /// Whose volume it is, for good [default: the only tenant of the credential, else none]
     #[arg(long, value_name = "NAME")]

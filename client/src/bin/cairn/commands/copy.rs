@@ -12,7 +12,7 @@ use cairn_client::volume::api::VolumeError;
 use cairn_client::{Client, Volume};
 use cairn_meta::client::MetaClient;
 use cairn_proto::control::v1;
-use cairn_proto::limits::BLOCK_BYTES;
+use cairn_proto::limits::SECTOR_BYTES;
 use cairn_proto::units::ByteSize;
 use serde::Serialize;
 use tokio::task::JoinSet;
@@ -67,7 +67,7 @@ impl Copier<'_> {
     async fn copy(&self, client: &Client) -> Result<Copied, Failure> {
         let source = client.open_read_only(&self.args.source).await.map_err(not_opened)?;
         // The first operation attaches the source, if it is free.
-        bounded(&source, source.block_status(0, BLOCK_BYTES as u64)).await?;
+        bounded(&source, source.block_status(0, SECTOR_BYTES as u64)).await?;
         let before = self.source().await?;
         if before.holder.as_ref().is_none_or(|holder| holder.address != self.words) {
             return Err(self.in_use("another client"));

@@ -19,8 +19,8 @@ const REPLY_ACK: u32 = 1;
 const REPLY_ERROR: u32 = 1 << 31;
 const COMMAND_READ: u16 = 0;
 const COMMAND_DISCONNECT: u16 = 2;
-/// What is read: the first block.
-const READ_BYTES: u32 = 4096;
+/// What is read: the first sector, which every volume has.
+const READ_BYTES: u32 = 512;
 /// Bytes of an answer in the handshake at the most.
 const ANSWER_BYTES_MAX: u32 = 64 << 10;
 

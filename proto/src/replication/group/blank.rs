@@ -1,0 +1,147 @@
+//! Whether blocks are *blank*: they read as zeroes, so zeroes need not be written over them (rule 54).
+//!
+//! The answer *yes* is a read, and keeps the rules of reads. The answer *no* only causes a write, which is always
+//! right. So every doubt and every failure ends in *no* at once, and zeroes still replace what nobody can read.
+
+use std::ops::Range;
+
+use super::{Ask, Group, Mask, Slot};
+use crate::block::{Content, Cursor};
+use crate::frame::Class;
+use crate::ids::{ChunkIndex, Layer, Version};
+use crate::limits::BLOCKS_PER_CHUNK;
+use crate::message::{Collect, Collected, Message};
+use crate::replication::api::Outcome;
+use crate::replication::attachment::Timer;
+use crate::replication::attachment::context::Context;
+use crate::replication::limits::{BLANK_AHEAD_CHUNKS, BLANK_RUNS_MAX};
+use crate::units::BlockRange;
+
+/// Only in this layer an absent block reads as zeroes.
+const LAYER: Layer = Layer(0);
+
+/// What a read has that asks whether its blocks are blank.
+#[derive(Clone, Copy)]
+pub(super) struct Check {
+    /// The group's next write number when the read began.
+    next_seq: u64,
+    /// Members that were asked for the following chunks too.
+    ahead: Mask,
+}
+
+impl Check {
+    pub(super) fn new(next_seq: u64) -> Check {
+        Check {
+            next_seq,
+            ahead: Mask::NONE,
+        }
+    }
+}
+
+/// The blocks of a group that were found blank last.
+pub(super) struct Finding {
+    blocks: Range<Cursor>,
+    /// The finding holds until a write takes this number.
+    next_seq: u64,
+}
+
+impl Group {
+    /// Answers from the last finding, or asks one more member.
+    pub(super) fn ask_blank(&mut self, cx: &mut Context, read: u64) {
+        let (range, asked) = (self.io.reads[&read].range, self.io.reads[&read].asked);
+        let holders = self.holders(LAYER, range);
+        let is_sure = self.is_write_quorum(&cx.settings, holders) && !self.lost.intersects(LAYER, range);
+        if !is_sure || cx.settings.layer != LAYER {
+            return self.end_blank(cx, read, false);
+        }
+        let (from, behind) = (start_of(LAYER, range), Cursor::behind(LAYER, &range));
+        let holds = |finding: &&Finding| finding.next_seq == self.next_seq || cx.limits.blank_after_write();
+        let finding = self.io.blank.as_ref().filter(holds);
+        if finding.is_some_and(|finding| finding.blocks.start <= from && behind <= finding.blocks.end) {
+            return self.end_blank(cx, read, true);
+        }
+        let Some(slot) = self.best_reader(cx, holders.minus(asked), range) else {
+            // A whole quorum was asked. A write would wait for one of these members too.
+            return;
+        };
+        // Looking ahead pays only for a client that sweeps over the volume.
+        let is_sweep = finding.is_some() && range.end() == BLOCKS_PER_CHUNK;
+        let knows_all = self.io.writes.is_empty() && self.replicas[slot].is_complete() && self.lost.is_empty();
+        let member = &cx.members[self.member_at(slot)];
+        let hedge_at = cx.now + member.latency.hedge_after(&cx.limits);
+        let state = self.io.reads.get_mut(&read).expect("it was there");
+        let check = state.blank.as_mut().expect("the caller looked");
+        if is_sweep && knows_all {
+            check.ahead.insert(slot);
+        }
+        let list = Collect {
+            holder: cx.holder,
+            group: self.index,
+            from,
+            to: list_end(cx, range, check.ahead.contains(slot)),
+            above: Version::ZERO,
+        };
+        state.asked.insert(slot);
+        (state.asked_at, state.hedge_at) = (cx.now, Some(hedge_at));
+        cx.timers.set_if_earlier(Timer::Hedge(self.index), hedge_at);
+        self.send(
+            cx,
+            Mask::one(slot),
+            Class::Guest,
+            Message::Collect(list),
+            Ask::Read { read },
+        );
+    }
+
+    /// A member has sent the first page of its list.
+    pub(super) fn blank_listed(&mut self, cx: &mut Context, read: u64, slot: Slot, page: &Collected) {
+        let state = &self.io.reads[&read];
+        let (range, Check { next_seq, ahead }) = (state.range, state.blank.expect("the caller looked"));
+        let end = blank_until(page, list_end(cx, range, ahead.contains(slot)));
+        let is_blank = Cursor::behind(LAYER, &range) <= end;
+        if is_blank {
+            let blocks = start_of(LAYER, range)..end;
+            self.io.blank = Some(Finding { blocks, next_seq });
+        }
+        self.end_blank(cx, read, is_blank);
+    }
+
+    /// Gives the answer. Only *yes* waits until members vouch for it.
+    pub(super) fn end_blank(&mut self, cx: &mut Context, read: u64, is_blank: bool) {
+        let result = Ok(Outcome::Blank(is_blank));
+        if is_blank {
+            self.io.reads.get_mut(&read).expect("the caller has it").result = Some(result);
+            return self.finish_read(cx, read);
+        }
+        let state = self.io.reads.remove(&read).expect("the caller has it");
+        cx.done(state.op, result);
+    }
+}
+
+fn start_of(layer: Layer, range: BlockRange) -> Cursor {
+    Cursor {
+        chunk: range.chunk(),
+        layer,
+        block: range.start(),
+    }
+}
+
+/// Up to where a member is asked.
+fn list_end(cx: &Context, range: BlockRange, looks_ahead: bool) -> Cursor {
+    if !looks_ahead {
+        return Cursor::behind(LAYER, &range);
+    }
+    let chunks = BLANK_AHEAD_CHUNKS * u32::from(cx.settings.groups.get());
+    Cursor::behind(LAYER, &BlockRange::whole(ChunkIndex(range.chunk().0 + chunks)))
+}
+
+/// The first place that a page does not show to be blank.
+fn blank_until(page: &Collected, asked_until: Cursor) -> Cursor {
+    let others = page.runs.iter().enumerate().filter(|(count, run)| {
+        *count >= BLANK_RUNS_MAX || !matches!(run.state.content, Content::Absent | Content::Zero)
+    });
+    others
+        .map(|(_, run)| start_of(run.layer, run.range))
+        .chain(page.next)
+        .fold(asked_until, Cursor::min)
+}

@@ -1,0 +1,91 @@
+//! Sizes from text. The arithmetic is exact: a size is never rounded.
+
+use std::fmt;
+
+use super::ByteSize;
+use crate::limits::SECTOR_BYTES;
+
+/// The text is not a size.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ParseByteSizeError {
+    text: String,
+    /// If it is a number with a fraction of a byte: its whole bytes.
+    whole_bytes: Option<u64>,
+}
+
+impl fmt::Display for ParseByteSizeError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let text = &self.text;
+        match self.whole_bytes {
+            Some(bytes) => write!(
+                f,
+                "`{text}` is no whole number of bytes: write {}",
+                nearest_sizes(bytes)
+            ),
+            None => write!(
+                f,
+                "`{text}` is not a size: write a number and a unit of 1024, as 512M, 10Gi or 1.5TiB"
+            ),
+        }
+    }
+}
+
+impl std::error::Error for ParseByteSizeError {}
+
+/// The multiples of 512 on both sides of a size that does not fit, as "512 or 1024". Zero is left out.
+pub fn nearest_sizes(bytes: u64) -> String {
+    let sector = SECTOR_BYTES as u128;
+    match u128::from(bytes) / sector * sector {
+        0 => sector.to_string(),
+        below => format!("{below} or {}", below + sector),
+    }
+}
+
+impl std::str::FromStr for ByteSize {
+    type Err = ParseByteSizeError;
+
+    fn from_str(text: &str) -> Result<ByteSize, ParseByteSizeError> {
+        let error = |whole_bytes| ParseByteSizeError {
+            text: text.to_string(),
+            whole_bytes,
+        };
+        let (numerator, denominator) = fraction(&text.trim().to_ascii_lowercase()).ok_or_else(|| error(None))?;
+        let bytes = u64::try_from(numerator / denominator).map_err(|_| error(None))?;
+        match numerator % denominator {
+            0 => Ok(ByteSize(bytes)),
+            _ => Err(error(Some(bytes))),
+        }
+    }
+}
+
+/// The bytes that a text in lower case means, as numerator and denominator.
+fn fraction(text: &str) -> Option<(u128, u128)> {
+    let text = text.strip_prefix('+').unwrap_or(text);
+    let (number, suffix) = text.split_at(
+        text.find(|c: char| !c.is_ascii_digit() && c != '.')
+            .unwrap_or(text.len()),
+    );
+    let (whole, decimals) = number.split_once('.').unwrap_or((number, ""));
+    let decimals = decimals.trim_end_matches('0');
+    let digits: u128 = format!("{whole}{decimals}").parse().ok()?;
+    let (unit, exponent) = match suffix.strip_prefix('e').map(str::parse::<i32>) {
+        Some(Ok(exponent)) => (1, exponent),
+        _ => (unit(suffix.trim_start())?, 0),
+    };
+    let exponent = exponent.checked_sub(decimals.len().try_into().ok()?)?;
+    let (scaled, power) = (digits.checked_mul(unit)?, 10u128.checked_pow(exponent.unsigned_abs())?);
+    Some(if exponent < 0 {
+        (scaled, power)
+    } else {
+        (scaled.checked_mul(power)?, 1)
+    })
+}
+
+/// The bytes of a unit such as `g`, `gi`, `gb` or `gib`.
+fn unit(name: &str) -> Option<u128> {
+    match name.strip_suffix('b').unwrap_or(name).as_bytes() {
+        [] => Some(1),
+        [prefix] | [prefix, b'i'] => Some(1024 << (10 * b"kmgtpe".iter().position(|known| known == prefix)?)),
+        _ => None,
+    }
+}

@@ -17,6 +17,7 @@ pub mod cost;
 pub mod library;
 pub mod matrix;
 pub mod meta;
+pub mod neighbours;
 pub mod path;
 pub mod rebuild;
 pub mod report;

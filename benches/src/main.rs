@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use cairn_benches::matrix::{self, MatrixOptions};
 use cairn_benches::meta::{self, MetaOptions};
+use cairn_benches::neighbours::{self, NeighboursOptions};
 use cairn_benches::path::{self, PathOptions};
 use cairn_benches::rebuild::{self, RebuildOptions};
 use cairn_benches::scale::{self, ScaleOptions};
@@ -34,6 +35,8 @@ enum Benches {
     Scale(ScaleArguments),
     /// What metadata servers compute in a large cluster. Example: cargo run --release -p cairn-benches -- meta
     Meta(MetaOptions),
+    /// How guests and copies share a device. Example: cargo run --release -p cairn-benches -- neighbours
+    Neighbours(NeighboursOptions),
     /// The longest I/O when something fails. Example: cargo run --release -p cairn-benches -- stall
     Stall(StallArguments),
     /// What guests feel of a rebuild. Example: cargo run --release -p cairn-benches -- rebuild --size 2G
@@ -271,6 +274,7 @@ fn main() -> ExitCode {
             cairn: arguments.cluster.cairn,
         }),
         Benches::Meta(options) => meta::run(&options),
+        Benches::Neighbours(options) => neighbours::run(&options),
         Benches::Stall(arguments) => stall::run(&StallOptions {
             runtime_s: arguments.runtime,
             only: arguments.only,

@@ -134,7 +134,7 @@ pub fn round(setup: &Setup, number: u32, out: &mut Outcome) -> Result<(), String
 }
 
 /// A file that was written in full.
-pub(super) fn prepare(path: &Path, size: ByteSize) -> Result<BareDevice, String> {
+pub(crate) fn prepare(path: &Path, size: ByteSize) -> Result<BareDevice, String> {
     let place = DevicePath {
         path: path.to_path_buf(),
         create_size: Some(size),

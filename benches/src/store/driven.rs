@@ -75,8 +75,12 @@ impl<D: Disk> Driven<D> {
     /// # Errors
     /// The store refused, in words.
     pub fn create_replica(&mut self) -> Result<(), String> {
+        self.create_replica_of(GROUP)
+    }
+
+    pub(crate) fn create_replica_of(&mut self, group: GroupId) -> Result<(), String> {
         let create = StoreRequest::CreateReplica {
-            group: GROUP,
+            group,
             role: 1,
             epoch: Epoch(1),
         };
@@ -223,13 +227,13 @@ pub(crate) fn now() -> Time {
     Time::from_nanos(elapsed.as_nanos() as u64)
 }
 
-fn range(block: u64, blocks: u32) -> BlockRange {
+pub(crate) fn range(block: u64, blocks: u32) -> BlockRange {
     let chunk = ChunkIndex((block / u64::from(BLOCKS_PER_CHUNK)) as u32);
     let start = (block % u64::from(BLOCKS_PER_CHUNK)) as u32;
     BlockRange::new(chunk, start, blocks).expect("operations divide chunks")
 }
 
-fn version(seq: u64) -> Version {
+pub(crate) fn version(seq: u64) -> Version {
     let generation = Generation::new(1).expect("not zero");
     Version::new(generation, Seq::new(seq).expect("a bench writes less than 2^40 times"))
 }

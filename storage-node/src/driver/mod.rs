@@ -11,6 +11,7 @@ mod format;
 mod gate;
 mod limits;
 mod listeners;
+mod medium;
 mod meters;
 mod open;
 mod reach;

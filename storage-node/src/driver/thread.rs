@@ -222,6 +222,7 @@ fn run(config: ThreadConfig, control: &Arc<ControlQueue>, opened: oneshot::Sende
     tracing::info!(device = %identity.device, commit = %recovered, "opened");
     let mut host_config = HostConfig::new(identity.cluster, config.node.roots().clone(), identity.device);
     host_config.limits = config.host;
+    host_config.limits.medium = super::medium::medium_of(&file);
     host_config.planted = planted;
     host_config.background = BackgroundConfig {
         wall_clock: clock::since_1970(),

@@ -29,6 +29,8 @@ pub struct HostLimits {
     pub store_requests: usize,
     /// Bytes of data, read or written, that the store works on at the same time. One request may pass it.
     pub store_bytes: u64,
+    /// Decides what a request costs. The driver detects it.
+    pub medium: Medium,
     /// Fetches of its holders that wait for other devices.
     pub fetches: usize,
     /// Reads on the way from one other device for one holder.
@@ -62,6 +64,7 @@ impl Default for HostLimits {
             request_bytes_in_flight: REQUEST_BYTES_IN_FLIGHT_MAX,
             store_requests: 512,
             store_bytes: STORE_BYTES,
+            medium: Medium::Flash,
             fetches: 1024,
             fetches_per_peer: 8,
             fetch_bytes: 16 << 20,
@@ -92,12 +95,63 @@ pub const VERIFIED_MAX: usize = 64;
 /// How often connections are looked through for silent ones.
 pub const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Blocks that a queue of guest requests may pass to the store when its turn comes.
-pub const GUEST_QUANTUM_BLOCKS: u32 = 1024;
+/// The kind of a device, as far as sharing it is concerned.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Medium {
+    /// Flash, and all that is not known to seek.
+    Flash,
+    /// A disk that seeks.
+    HardDisk,
+}
+
+impl Medium {
+    /// An estimate of the device's time for a request, in blocks: its data, and a base for the request itself.
+    pub fn cost(self, blocks: u32) -> u64 {
+        let base = match self {
+            Medium::Flash => 8,
+            Medium::HardDisk => 256,
+        };
+        base + u64::from(blocks.min(FRAME_BLOCKS_MAX))
+    }
+
+    /// The lowest depth, in requests.
+    pub(super) fn depth_min(self) -> usize {
+        match self {
+            Medium::Flash => 32,
+            Medium::HardDisk => 8,
+        }
+    }
+
+    /// A guest is loud if its open requests cost this much.
+    pub(super) fn loud_cost(self) -> u64 {
+        self.cost(1) * self.depth_min() as u64 / 2
+    }
+}
+
+/// Parts of a saturated device that guests get.
+pub const GUEST_SHARE: u64 = 16;
 /// The same for copies between replicas.
-pub const REPAIR_QUANTUM_BLOCKS: u32 = 256;
-/// The same for verification.
-pub const SCRUB_QUANTUM_BLOCKS: u32 = 64;
+pub const REPAIR_SHARE: u64 = 4;
+/// The same for scrub and compaction.
+pub const SCRUB_SHARE: u64 = 1;
+/// How long copies wait for the next requests of busy guests that were just answered.
+pub const GUEST_TURNAROUND: Duration = Duration::from_millis(2);
+/// How long a guest counts as present after its last request.
+pub const GUEST_KEPT: Duration = Duration::from_secs(1);
+/// How often the depth is set anew.
+pub const DEPTH_INTERVAL: Duration = Duration::from_millis(100);
+/// Requests by which the depth grows in an interval.
+pub const DEPTH_STEP: usize = 8;
+/// Bytes that each request of the depth stands for.
+pub const DEPTH_BYTES_PER_REQUEST: u64 = 32 << 10;
+/// A service time up to this never lowers the depth.
+pub const SERVICE_TIME_GOOD: Duration = Duration::from_micros(500);
+/// Service times of one kind and interval that are kept.
+pub const SERVICE_SAMPLES_MAX: usize = 512;
+/// How long the lowest service time is remembered.
+pub const BASELINE_KEPT: Duration = Duration::from_secs(60);
+/// Requests for which an empty queue's memory is kept, at the most.
+pub const SPARE_REQUESTS_MAX: usize = 256;
 
 /// Bytes a second that the scrub verifies at the most, unless told otherwise.
 pub const SCRUB_RATE_DEFAULT: u64 = 16 << 20;
@@ -144,5 +198,5 @@ const _: () = assert!(
     STEP_BLOCKS_MIN >= 2 * SCRUB_MAP_PAGES_MAX as u64,
     "the free-space map is read at the rate of the scrub"
 );
-const _: () = assert!(GUEST_QUANTUM_BLOCKS >= FRAME_BLOCKS_MAX, "a turn passes any request");
+const _: () = assert!(GUEST_SHARE.is_multiple_of(REPAIR_SHARE) && GUEST_SHARE.is_multiple_of(SCRUB_SHARE));
 const _: () = assert!(FRAME_DATA_BYTES_MAX as u64 <= REQUEST_BYTES_IN_FLIGHT_MAX);

@@ -10,8 +10,8 @@ mod damage;
 mod data;
 mod fetch;
 pub mod limits;
-mod queue;
 mod reply;
+mod schedule;
 mod seals;
 mod session;
 mod store;
@@ -33,7 +33,7 @@ use cairn_proto::units::BlockRange;
 use compact_read::FoundOnce;
 use fetch::Fetches;
 use limits::{SCRUB_STEP_BLOCKS, SWEEP_INTERVAL};
-use queue::Queues;
+use schedule::{Job, Permit, Scheduler};
 use seals::Seals;
 use session::Connection;
 pub use session::Peer;
@@ -97,8 +97,8 @@ struct Working {
     task: Task,
     /// When it was given to the store.
     since: Time,
-    /// Bytes that it counts for in the store's window; zero for what passes by the window.
-    window: Option<u64>,
+    /// `None` for what skips the queues.
+    permit: Option<Permit>,
 }
 
 /// One device with its store and its peers.
@@ -109,11 +109,9 @@ pub struct DeviceHost<S = Store> {
     connections: BTreeMap<ConnId, Connection>,
     keys: access::Keys,
     seals: Seals,
-    queues: Queues<Queued>,
+    queues: Scheduler<Queued>,
     fetches: Fetches,
     working: Map<Ticket, Working>,
-    /// Requests and bytes of `working` that count for the store's window.
-    window: (usize, u64),
     background: Background,
     found_once: FoundOnce,
     /// The highest stable watermark that a holder has told, by group.
@@ -135,6 +133,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         let background = Background::new(now, config.background, store.scrub_state());
         DeviceHost {
             background,
+            queues: Scheduler::new(now, &config.limits),
             found_once: FoundOnce::default(),
             stables: store.stables().collect(),
             config,
@@ -143,10 +142,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
             connections: BTreeMap::new(),
             keys: access::Keys::default(),
             seals: Seals::default(),
-            queues: Queues::new(),
             fetches: Fetches::default(),
             working: Map::default(),
-            window: (0, 0),
             actions: VecDeque::new(),
             next_ticket: 0,
             next_sweep: now,
@@ -215,7 +212,12 @@ impl<S: ReplicaStore> DeviceHost<S> {
         let sweep = (!self.connections.is_empty()).then_some(self.next_sweep);
         let background = self.background.wake();
         let (damage, fetch) = (self.damage_wake(), self.fetch_wake());
-        let own = [self.store.poll_timeout(), self.seals.wake(), sweep];
+        let own = [
+            self.store.poll_timeout(),
+            self.seals.wake(),
+            self.queues.wake(self.now),
+            sweep,
+        ];
         own.into_iter().chain([background, damage, fetch]).flatten().min()
     }
 
@@ -496,7 +498,6 @@ impl<S: ReplicaStore> DeviceHost<S> {
 
     /// Gives the store what it has room for.
     fn pump(&mut self) {
-        let limits = self.config.limits;
         let is_quiet = self.queues.len() == 0;
         while let Some((chore, work)) = self.background.poll(self.now, is_quiet) {
             let queued = Queued {
@@ -507,34 +508,22 @@ impl<S: ReplicaStore> DeviceHost<S> {
             let key = (background::queue_of(chore), Class::Scrub);
             self.queues.push(key, SCRUB_STEP_BLOCKS, queued);
         }
-        while self.window.0 < limits.store_requests && self.window.1 < limits.store_bytes {
+        loop {
             let connections = &self.connections;
             let congested = |queued: &Queued| {
                 let conn = queued.request.and_then(|request| connections.get(&request.conn));
                 conn.is_some_and(|connection| connection.congested)
             };
-            let Some(queued) = self.queues.next(congested) else {
+            let Some((queued, permit)) = self.queues.next(self.now, congested) else {
                 return;
             };
-            let bytes = match queued.task {
-                Task::Read { range, .. } => range.bytes() as u64,
-                Task::Chore(_) => u64::from(SCRUB_STEP_BLOCKS) * cairn_proto::limits::BLOCK_BYTES as u64,
-                _ => match &queued.work {
-                    // Also of what was fetched, which did not come with its request.
-                    StoreRequest::Copy { bytes, .. } => bytes.len() as u64,
-                    _ => queued.request.map_or(0, |request| request.bytes),
-                },
-            };
-            self.window.0 += 1;
-            self.window.1 += bytes;
             let is_guest = queued.request.is_some_and(|request| request.class == Class::Guest);
-            let is_write = matches!(queued.task, Task::Write { .. } | Task::Copy);
-            self.background.note_request(self.now, is_guest, is_write);
-            self.submit(queued.request, queued.task, Some(bytes), queued.work);
+            self.background.note_request(self.now, is_guest, queued.is_write());
+            self.submit(queued.request, queued.task, Some(permit), queued.work);
         }
     }
 
-    fn submit(&mut self, request: Option<Request>, task: Task, window: Option<u64>, work: StoreRequest) {
+    fn submit(&mut self, request: Option<Request>, task: Task, permit: Option<Permit>, work: StoreRequest) {
         let ticket = Ticket(self.next_ticket);
         self.next_ticket += 1;
         if let Some(request) = request.filter(|_| task.changes_the_volume()) {
@@ -545,10 +534,28 @@ impl<S: ReplicaStore> DeviceHost<S> {
             request,
             task,
             since,
-            window,
+            permit,
         };
         self.working.insert(ticket, working);
         self.store.submit(self.now, ticket, work);
+    }
+}
+
+impl Job for Queued {
+    fn bytes(&self) -> u64 {
+        match self.task {
+            Task::Read { range, .. } => range.bytes() as u64,
+            Task::Chore(_) => u64::from(SCRUB_STEP_BLOCKS) * cairn_proto::limits::BLOCK_BYTES as u64,
+            _ => match &self.work {
+                // Also of what was fetched, which did not come with its request.
+                StoreRequest::Copy { bytes, .. } => bytes.len() as u64,
+                _ => self.request.map_or(0, |request| request.bytes),
+            },
+        }
+    }
+
+    fn is_write(&self) -> bool {
+        matches!(self.task, Task::Write { .. } | Task::Copy)
     }
 }
 

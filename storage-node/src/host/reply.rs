@@ -15,9 +15,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
             .working
             .remove(&ticket)
             .expect("the store answers what it was asked");
-        if let Some(bytes) = working.window {
-            self.window.0 -= 1;
-            self.window.1 -= bytes;
+        if let Some(permit) = working.permit {
+            self.queues.ended(self.now, permit);
         }
         match working.task {
             Task::Seal(holder) => return self.seal_stored(holder, reply),

@@ -272,8 +272,8 @@ fn guests_come_before_the_scrub_when_the_store_has_no_room_for_all() {
             world.pass(1);
         }
     }
-    assert!(steps >= 1, "the scrub does not starve");
-    assert!(steps <= 4, "{steps} steps of the scrub, {reads} reads");
+    // The reads cost 18,000. A sixteenth of that is 4.3 steps.
+    assert!((4..=5).contains(&steps), "{steps} steps of the scrub, {reads} reads");
 }
 
 #[test]

@@ -1,0 +1,322 @@
+//! How one device is shared: the real host and store on a file, with senders in the same thread instead of a network.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use cairn_chaos::rng::Rng;
+use cairn_proto::capability::{ClusterKey, Grant, Rights};
+use cairn_proto::checksum::range_checksums;
+use cairn_proto::frame::Class;
+use cairn_proto::ids::*;
+use cairn_proto::keys::Fingerprint;
+use cairn_proto::message::*;
+use cairn_proto::time::Time;
+use cairn_proto::units::ByteSize;
+use cairn_storage_node::driver::BareDevice;
+use cairn_storage_node::host::limits::Medium;
+use cairn_storage_node::host::{ConnId, DeviceHost, HostAction, HostConfig, HostEvent};
+use cairn_storage_node::store::StoreLimits;
+
+use crate::store::cases::prepare;
+use crate::store::content::Content;
+use crate::store::disk::Disk;
+use crate::store::driven::{Driven, format_params, now, range, version};
+use crate::store::stats::Latencies;
+
+const KEY: ClusterKey = ClusterKey([3; 32]);
+/// Volumes that are copied. One more is the guest's.
+const COPIED: usize = 100;
+/// Blocks that a guest uses of its volume.
+const GUEST_BLOCKS: u64 = 8192;
+/// The depth needs a second to adapt.
+const WARM_UP: Duration = Duration::from_millis(1500);
+/// How long the device may give no answer.
+const PATIENCE: Duration = Duration::from_secs(30);
+/// The least share of a busy guest beside copies, in percent.
+const SHARE_MIN: f64 = 75.0;
+
+/// What to measure.
+#[derive(clap::Args, Debug)]
+pub struct NeighboursOptions {
+    /// Seconds per case.
+    #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..=3600))]
+    pub runtime: u64,
+    /// Where the file of 512 MiB lies; the device under it is what is measured.
+    #[arg(long)]
+    pub dir: Option<PathBuf>,
+}
+
+/// What the sender of one volume keeps in flight.
+#[derive(Clone, Copy)]
+struct Load {
+    class: Class,
+    write: bool,
+    blocks: u32,
+    depth: usize,
+}
+
+const fn writes(blocks: u32, depth: usize) -> Load {
+    Load {
+        class: Class::Guest,
+        write: true,
+        blocks,
+        depth,
+    }
+}
+
+const QUIET: Load = Load {
+    write: false,
+    ..writes(1, 1)
+};
+const HEAVY: Load = writes(16, 128);
+/// For the device a copy is a write of the class repair.
+const COPIES: (&str, &[Load]) = (
+    "copies of 100 volumes",
+    &[Load {
+        class: Class::Repair,
+        ..writes(256, 1)
+    }; COPIED],
+);
+const ALONE: (&str, &[Load]) = ("nobody", &[]);
+
+/// Prints a table.
+///
+/// # Errors
+/// A busy guest gets less than its share beside copies, or the device fails.
+pub fn run(options: &NeighboursOptions) -> Result<(), String> {
+    let default_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/bench");
+    let dir = options.dir.clone().unwrap_or(default_dir);
+    let made = std::fs::create_dir_all(&dir).and_then(|()| tempfile::tempdir_in(&dir));
+    let dir = made.map_err(|error| format!("{}: {error}", dir.display()))?;
+    let mut device = Device::start(&dir.path().join("device"))?;
+    let cases = [
+        (
+            "reads 4 KiB × 1",
+            QUIET,
+            &[ALONE, ("writes 64 KiB × 128", &[HEAVY]), COPIES][..],
+        ),
+        (
+            "writes 4 KiB × 64",
+            writes(1, 64),
+            &[ALONE, COPIES, ("writes 1 MiB × 16", &[writes(256, 16)])],
+        ),
+        ("writes 64 KiB × 128", HEAVY, &[ALONE, COPIES]),
+        ("writes 1 MiB × 8", writes(256, 8), &[ALONE, COPIES]),
+    ];
+    println!("| guest | beside | I/O a second | of alone | p99, µs | share of the cost | others, MiB/s |");
+    println!("|---|---|---:|---:|---:|---:|---:|");
+    let mut is_met = true;
+    for (name, guest, neighbours) in cases {
+        let mut alone = None;
+        for (beside, others) in neighbours {
+            let [own, rest] = device.measure(&[&[guest], *others].concat(), Duration::from_secs(options.runtime))?;
+            let rate = own.latencies.count() as f64 / options.runtime as f64;
+            let kept = 100.0 * rate / *alone.get_or_insert(rate);
+            let [p99] = own.latencies.quantiles_us([0.99]);
+            let share = 100.0 * own.cost as f64 / (own.cost + rest.cost) as f64;
+            let mib = rest.blocks / 256 / options.runtime;
+            println!("| {name} | {beside} | {rate:.0} | {kept:.0} % | {p99:.0} | {share:.0} % | {mib} |");
+            if *beside == COPIES.0 && guest.depth > 1 {
+                is_met &= share >= SHARE_MIN && rest.cost > 0;
+            }
+        }
+    }
+    device.disk.settle()?;
+    is_met
+        .then_some(())
+        .ok_or_else(|| format!("a busy guest got less than {SHARE_MIN} % beside copies, or these got nothing"))
+}
+
+/// Answered requests.
+#[derive(Default)]
+struct Tally {
+    latencies: Latencies,
+    cost: u64,
+    blocks: u64,
+}
+
+/// Sender `n` has connection `n` and volume `n + 1`.
+struct Device {
+    host: DeviceHost,
+    disk: BareDevice,
+    content: Content,
+    rng: Rng,
+    sent: u64,
+    /// When each request without an answer was sent.
+    open: BTreeMap<Correlation, Time>,
+}
+
+fn holder(sender: usize) -> Holder {
+    Holder {
+        volume: VolumeId(sender as u64 + 1),
+        generation: version(1).generation(),
+    }
+}
+
+impl Device {
+    fn start(path: &Path) -> Result<Device, String> {
+        let mut disk = prepare(path, ByteSize(512 << 20))?;
+        let identity = disk.format(format_params()).map_err(|error| error.to_string())?;
+        let store = disk.open(StoreLimits::default()).map_err(|error| error.to_string())?;
+        let mut driven = Driven::new(disk, store);
+        (0..=COPIED).try_for_each(|sender| driven.create_replica_of(holder(sender).group(GroupIndex(0))))?;
+        let config = HostConfig::new(identity.cluster, KEY.root().public().into(), identity.device);
+        let mut device = Device {
+            host: DeviceHost::new(now(), config, driven.store),
+            disk: driven.disk,
+            content: Content::new(),
+            rng: Rng::new(1),
+            sent: 0,
+            open: BTreeMap::new(),
+        };
+        for sender in 0..=COPIED {
+            device.attach(sender, identity.cluster, identity.device)?;
+        }
+        for block in (0..GUEST_BLOCKS).step_by(256) {
+            device.request_at(0, writes(256, 1), block);
+            device.answers()?;
+        }
+        Ok(device)
+    }
+
+    fn attach(&mut self, sender: usize, cluster: ClusterId, device: DeviceId) -> Result<(), String> {
+        let conn = ConnId(sender as u64);
+        self.host.handle(now(), HostEvent::Connected { conn, remote: None });
+        let hello = Hello {
+            version_min: Hello::VERSION,
+            version_max: Hello::VERSION,
+            purpose: Purpose::Guest,
+            features: 0,
+            cluster,
+            device,
+            recovered: CommitSeq(0),
+            commit: CommitSeq(0),
+            client: ClientId([sender as u8 + 1; 16]),
+            limits: PeerLimits::default(),
+            capability: None,
+        };
+        let Holder { volume, generation } = holder(sender);
+        let capability =
+            Grant::of_any_size(volume, generation, Rights::Write, Fingerprint([0; 32])).sign(&KEY.root(), cluster);
+        for message in [Message::Hello(hello), Message::Seal(Seal { capability })] {
+            self.send(sender, Class::Guest, message);
+            self.answers()?;
+        }
+        Ok(())
+    }
+
+    /// Runs the loads. Returns what the first one got, and what the others got together.
+    fn measure(&mut self, loads: &[Load], runtime: Duration) -> Result<[Tally; 2], String> {
+        for (sender, load) in loads.iter().enumerate() {
+            (0..load.depth).for_each(|_| self.request(sender, *load));
+        }
+        let begin = now() + WARM_UP;
+        let (end, mut tallies) = (begin + runtime, <[Tally; 2]>::default());
+        while !self.open.is_empty() {
+            let (answers, at) = (self.answers()?, now());
+            for (sender, sent) in answers.into_iter().filter(|_| at < end) {
+                let (load, tally) = (loads[sender], &mut tallies[sender.min(1)]);
+                if at >= begin {
+                    tally.latencies.add(at.saturating_since(sent));
+                    tally.cost += Medium::Flash.cost(load.blocks);
+                    tally.blocks += u64::from(load.blocks);
+                }
+                self.request(sender, load);
+            }
+        }
+        Ok(tallies)
+    }
+
+    fn request(&mut self, sender: usize, load: Load) {
+        let blocks = u64::from(load.blocks);
+        let places = if load.class == Class::Guest {
+            GUEST_BLOCKS / blocks
+        } else {
+            1
+        };
+        let block = self.rng.below(places) * blocks;
+        self.request_at(sender, load, block);
+    }
+
+    fn request_at(&mut self, sender: usize, load: Load, block: u64) {
+        let (holder, group, layer, range) = (holder(sender), GroupIndex(0), Layer(0), range(block, load.blocks));
+        let message = if load.write {
+            let bytes = self.content.next(load.blocks);
+            let checksums = range_checksums(holder.volume, range, &bytes);
+            let data = WriteData::Data { bytes, checksums };
+            Message::Write(Write {
+                holder,
+                group,
+                layer,
+                range,
+                version: version(self.sent),
+                stable: Version::ZERO,
+                data,
+            })
+        } else {
+            Message::Read(Read {
+                holder,
+                group,
+                layer,
+                range,
+            })
+        };
+        self.send(sender, load.class, message);
+    }
+
+    fn send(&mut self, sender: usize, class: Class, message: Message) {
+        self.sent += 1;
+        let (at, conn) = (now(), ConnId(sender as u64));
+        let envelope = Envelope {
+            class,
+            ..Envelope::new(Correlation(self.sent), message)
+        };
+        self.open.insert(envelope.correlation, at);
+        self.host.handle(at, HostEvent::Frame { conn, envelope });
+    }
+
+    /// Waits for at least one answer. Returns the sender of each request, and when it was sent.
+    fn answers(&mut self) -> Result<Vec<(usize, Time)>, String> {
+        let (mut answers, deadline) = (Vec::new(), now() + PATIENCE);
+        while now() < deadline {
+            while let Some(action) = self.host.poll_action() {
+                match action {
+                    HostAction::Disk(op) => self.disk.submit(op),
+                    HostAction::Send { conn, envelope } if !matches!(envelope.message, Message::Failed(_)) => {
+                        answers.extend(
+                            self.open
+                                .remove(&envelope.correlation)
+                                .map(|sent| (conn.0 as usize, sent)),
+                        );
+                    }
+                    other => return Err(format!("the device says {other:?}")),
+                }
+            }
+            if !answers.is_empty() {
+                // The disk begins its next work while the senders make their requests.
+                Disk::wait(&mut self.disk, Duration::ZERO)?;
+                return Ok(answers);
+            }
+            let wake = self.host.poll_timeout().map_or(deadline, |at| at.min(deadline));
+            if !self.complete() {
+                Disk::wait(&mut self.disk, wake.saturating_since(now()))?;
+                self.complete();
+            }
+            if wake <= now() {
+                self.host.handle_timeout(now());
+            }
+        }
+        Err(format!("the device gave no answer for {PATIENCE:?}"))
+    }
+
+    /// Tells the host what the disk has done. Returns whether there was anything.
+    fn complete(&mut self) -> bool {
+        let (at, mut any) = (now(), false);
+        while let Some(done) = self.disk.completion() {
+            self.host.handle(at, HostEvent::Disk(done));
+            any = true;
+        }
+        any
+    }
+}

@@ -1,0 +1,42 @@
+//! Tells hard disks from flash.
+
+use std::os::fd::AsFd;
+
+use crate::host::limits::Medium;
+
+/// A block device is a hard disk if it reports its revolutions per minute. All else counts as flash, files too.
+/// `queue/rotational` is of no use here: most virtual disks set it, whatever is behind them.
+pub(super) fn medium_of(file: impl AsFd) -> Medium {
+    let page = rustix::fs::fstat(file).ok().and_then(|stat| {
+        let (major, minor) = (rustix::fs::major(stat.st_rdev), rustix::fs::minor(stat.st_rdev));
+        let read = |disk: &str| std::fs::read(format!("/sys/dev/block/{major}:{minor}/{disk}/device/vpd_pgb1")).ok();
+        // The directory of a partition is inside that of its disk.
+        read(".").or_else(|| read(".."))
+    });
+    parse(&page.unwrap_or_default())
+}
+
+/// Reads MEDIUM ROTATION RATE of the SCSI page "Block Device Characteristics" (SBC-3). 0 is unknown, and 1 is flash.
+fn parse(page: &[u8]) -> Medium {
+    match page {
+        [_, 0xb1, _, _, high, low, ..] if (0x401..0xffff).contains(&u16::from_be_bytes([*high, *low])) => {
+            Medium::HardDisk
+        }
+        _ => Medium::Flash,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_disk_that_names_its_speed_is_a_hard_disk() {
+        let of_rate = |rate: u16| parse(&[[0, 0xb1], [0, 0x3c], rate.to_be_bytes()].concat());
+        assert_eq!(
+            [0, 1, 7200].map(of_rate),
+            [Medium::Flash, Medium::Flash, Medium::HardDisk]
+        );
+        assert_eq!(medium_of(tempfile::tempfile().unwrap()), Medium::Flash);
+    }
+}

@@ -1,0 +1,172 @@
+//! How many requests of loud guests, and of each other class, the store may have.
+//!
+//! A low depth costs throughput, because fewer writes share a commit. So it shrinks only while that can help some guest.
+//! Service times alone are no reason: they also rise with a lone guest's own load, and with the noise of a virtual disk.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use cairn_proto::frame::Class;
+use cairn_proto::ids::VolumeId;
+use cairn_proto::time::Time;
+
+use super::{Permit, QueueKey};
+use crate::host::limits::{
+    BASELINE_KEPT, DEPTH_INTERVAL, DEPTH_STEP, GUEST_KEPT, Medium, SERVICE_SAMPLES_MAX, SERVICE_TIME_GOOD,
+};
+
+/// The depth, and the measurements that it follows.
+pub(super) struct Depth {
+    medium: Medium,
+    max: usize,
+    depth: usize,
+    interval_end: Time,
+    /// The volumes that had a guest's request in the store within [`GUEST_KEPT`].
+    guests: BTreeMap<VolumeId, Guest>,
+    /// Whether the store got a copy in this interval.
+    has_copies: bool,
+    /// Of quiet guests' reads and writes.
+    quiet: [ServiceTimes; 2],
+    /// Of loud guests' reads and writes.
+    loud: [ServiceTimes; 2],
+}
+
+#[derive(Default)]
+struct Guest {
+    /// The cost of its requests in the store.
+    in_store: u64,
+    /// The highest cost that it had waiting and in the store: in this interval, and in the one before.
+    peaks: [u64; 2],
+    last_request: Time,
+}
+
+#[derive(Default)]
+struct ServiceTimes {
+    /// The last ones of this interval.
+    samples: Vec<Duration>,
+    count: usize,
+    /// The lowest p90 that no lower depth could have improved, and when it was measured.
+    baseline: Option<(Duration, Time)>,
+}
+
+impl Depth {
+    pub(super) fn new(now: Time, medium: Medium, max: usize) -> Depth {
+        Depth {
+            medium,
+            max,
+            depth: max,
+            interval_end: now + DEPTH_INTERVAL,
+            guests: BTreeMap::new(),
+            has_copies: false,
+            quiet: Default::default(),
+            loud: Default::default(),
+        }
+    }
+
+    /// The depth in requests; `None` while only the store's own bounds count.
+    pub(super) fn limit(&self) -> Option<usize> {
+        (self.depth < self.max).then_some(self.depth)
+    }
+
+    pub(super) fn is_loud(&self, volume: VolumeId) -> bool {
+        self.guests
+            .get(&volume)
+            .is_some_and(|guest| guest.peak() >= self.medium.loud_cost())
+    }
+
+    /// The store gets a request, and `backlog` waits behind it. Returns whether it counts for the depth.
+    pub(super) fn began(&mut self, now: Time, (volume, class): QueueKey, cost: u64, backlog: u64) -> bool {
+        if class != Class::Guest {
+            self.has_copies |= class == Class::Repair;
+            return true;
+        }
+        let guest = self.guests.entry(volume).or_default();
+        guest.in_store += cost;
+        guest.peaks[0] = guest.peaks[0].max(guest.in_store + backlog);
+        guest.last_request = now;
+        guest.peak() >= self.medium.loud_cost()
+    }
+
+    pub(super) fn guest_ended(&mut self, now: Time, permit: &Permit) {
+        let guest = self
+            .guests
+            .get_mut(&permit.key.0)
+            .expect("a guest is kept while the store has a request of it");
+        guest.in_store -= permit.size.cost;
+        let times = match guest.peak() >= self.medium.loud_cost() {
+            true => &mut self.loud,
+            false => &mut self.quiet,
+        };
+        times[usize::from(permit.is_write)].add(now.saturating_since(permit.since));
+    }
+
+    /// Sets the depth anew if an interval is over.
+    pub(super) fn advance(&mut self, now: Time) {
+        if now < self.interval_end {
+            return;
+        }
+        self.interval_end = now + DEPTH_INTERVAL;
+        self.guests
+            .retain(|_, guest| guest.in_store > 0 || now < guest.last_request + GUEST_KEPT);
+        let peaks = self.guests.values().map(Guest::peak);
+        let loud = peaks.filter(|peak| *peak >= self.medium.loud_cost());
+        let loud_count = loud.clone().count();
+        let is_crowded = std::mem::take(&mut self.has_copies) || loud_count > 0;
+        let helps_quiet = is_crowded && loud_count < self.guests.len();
+        // Loud guests of a similar size share the device evenly at any depth.
+        let helps_loud = loud.clone().min().map(|least| least * 2) < loud.max();
+
+        let min = self.medium.depth_min().min(self.max);
+        let mut suffers = false;
+        for times in &mut self.quiet {
+            suffers |= times.end_interval(now, self.depth == min || !is_crowded) && helps_quiet;
+        }
+        for times in &mut self.loud {
+            suffers |= times.end_interval(now, self.depth == min) && helps_loud;
+        }
+        self.depth = if suffers {
+            (self.depth * 3 / 4).max(min)
+        } else if helps_quiet || helps_loud {
+            (self.depth + DEPTH_STEP).min(self.max)
+        } else {
+            self.max
+        };
+        for guest in self.guests.values_mut() {
+            guest.peaks = [guest.in_store, guest.peaks[0]];
+        }
+    }
+}
+
+impl Guest {
+    fn peak(&self) -> u64 {
+        self.peaks[0].max(self.peaks[1])
+    }
+}
+
+impl ServiceTimes {
+    fn add(&mut self, time: Duration) {
+        match self.samples.get_mut(self.count % SERVICE_SAMPLES_MAX) {
+            Some(oldest) => *oldest = time,
+            None => self.samples.push(time),
+        }
+        self.count += 1;
+    }
+
+    /// Returns whether the interval's p90 was too long.
+    ///
+    /// Only a best case sets the baseline, and without a baseline the depth shrinks until there is one. Otherwise: 1. A
+    /// heavy writer runs for a minute. 2. The lowest p90 of that minute is a bad one. 3. It counts as normal.
+    fn end_interval(&mut self, now: Time, is_best_case: bool) -> bool {
+        if std::mem::take(&mut self.count) == 0 {
+            return false;
+        }
+        let rank = self.samples.len() * 9 / 10;
+        let p90 = *self.samples.select_nth_unstable(rank).1;
+        self.samples.clear();
+        self.baseline.take_if(|(_, at)| now >= *at + BASELINE_KEPT);
+        if is_best_case && self.baseline.is_none_or(|(lowest, _)| p90 <= lowest) {
+            self.baseline = Some((p90, now));
+        }
+        p90 > SERVICE_TIME_GOOD && self.baseline.is_none_or(|(lowest, _)| p90 > lowest * 2)
+    }
+}

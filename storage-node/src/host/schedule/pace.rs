@@ -1,0 +1,73 @@
+//! Holds copies to their share while guests keep the device busy.
+//!
+//! Turns alone don't do that. 1. A guest has 64 small writes in the store, and sends more only when these end. 2. Its
+//! queue is empty, so copies get every turn, and fill the store with 16 MiB. 3. The guest's next writes wait behind them.
+
+use cairn_proto::frame::Class;
+use cairn_proto::limits::FRAME_BLOCKS_MAX;
+use cairn_proto::time::Time;
+
+use super::Size;
+use crate::host::limits::{DEPTH_INTERVAL, GUEST_SHARE, GUEST_TURNAROUND, Medium, REPAIR_SHARE};
+
+/// Guests' requests earn credit, and copies spend it.
+pub(super) struct Pace {
+    medium: Medium,
+    /// The cost of guests' requests in the store.
+    guests: u64,
+    /// When a request of busy guests ended last.
+    was_busy: Option<Time>,
+    /// In units of guests' cost. Credit and debt are at most the price of the largest copy.
+    credit: i64,
+}
+
+impl Pace {
+    pub(super) fn new(medium: Medium) -> Pace {
+        Pace {
+            medium,
+            guests: 0,
+            was_busy: None,
+            credit: 0,
+        }
+    }
+
+    /// Whether the store may get another copy beside those that it has.
+    pub(super) fn allows_repair(&self, now: Time, in_store: Size) -> bool {
+        // Guests that were busy a moment ago are likely to return.
+        let are_gone = self.was_busy.is_none_or(|at| now >= at + DEPTH_INTERVAL);
+        let is_pause = !self.is_busy() && self.wake(now).is_none();
+        self.credit > 0 || (is_pause && (are_gone || in_store.is_below(self.medium.depth_min())))
+    }
+
+    /// Until when copies wait for the next requests of guests.
+    pub(super) fn wake(&self, now: Time) -> Option<Time> {
+        self.was_busy
+            .map(|at| at + GUEST_TURNAROUND)
+            .filter(|until| *until > now)
+    }
+
+    pub(super) fn began(&mut self, class: Class, cost: u64) {
+        let price = |cost: u64| (cost * GUEST_SHARE / REPAIR_SHARE) as i64;
+        let bound = price(self.medium.cost(FRAME_BLOCKS_MAX));
+        match class {
+            Class::Guest => {
+                self.guests += cost;
+                self.credit = (self.credit + cost as i64).min(bound);
+            }
+            Class::Repair => self.credit = (self.credit - price(cost)).max(-bound),
+            // Scrub and compaction have rates of their own.
+            Class::Scrub => {}
+        }
+    }
+
+    pub(super) fn guest_ended(&mut self, now: Time, cost: u64) {
+        if self.is_busy() {
+            self.was_busy = Some(now);
+        }
+        self.guests -= cost;
+    }
+
+    fn is_busy(&self) -> bool {
+        self.guests >= self.medium.loud_cost()
+    }
+}

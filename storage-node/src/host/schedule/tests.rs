@@ -1,0 +1,275 @@
+//! The scheduler before a modelled device, in simulated time.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use super::*;
+use crate::testing::Prng;
+
+#[derive(Clone, Copy, Debug)]
+struct Write {
+    /// The position of its sender, which is also its volume.
+    sender: usize,
+    blocks: u32,
+    sent: Time,
+}
+
+impl Job for Write {
+    fn bytes(&self) -> u64 {
+        u64::from(self.blocks) * 4096
+    }
+
+    fn is_write(&self) -> bool {
+        true
+    }
+}
+
+/// Sends a new request for each answer.
+struct Sender {
+    class: Class,
+    stopped: bool,
+    /// The cost of its answered requests.
+    served: u64,
+    longest: Duration,
+}
+
+/// The device commits all that it has at once. That takes 200 µs, and 2 µs for each unit of cost.
+struct Rig {
+    scheduler: Scheduler<Write>,
+    now: Time,
+    senders: Vec<Sender>,
+    on_the_way: VecDeque<Write>,
+    accepted: Vec<(Write, Permit)>,
+    commit: Option<(Time, Vec<(Write, Permit)>)>,
+    /// Makes a commit up to 20 times slower.
+    noise: Option<Prng>,
+    /// Whether a request had to wait in the scheduler.
+    has_held: bool,
+}
+
+impl Rig {
+    fn new() -> Rig {
+        Rig::with(HostLimits::default())
+    }
+
+    fn with(limits: HostLimits) -> Rig {
+        Rig {
+            scheduler: Scheduler::new(Time::ZERO, &limits),
+            now: Time::ZERO,
+            senders: vec![],
+            on_the_way: VecDeque::new(),
+            accepted: vec![],
+            commit: None,
+            noise: None,
+            has_held: false,
+        }
+    }
+
+    fn add(&mut self, class: Class, blocks: u32, depth: usize) -> &mut Rig {
+        let (sender, sent) = (self.senders.len(), self.now);
+        self.senders.push(Sender {
+            class,
+            stopped: false,
+            served: 0,
+            longest: Duration::ZERO,
+        });
+        (0..depth).for_each(|_| self.push(Write { sender, blocks, sent }));
+        self
+    }
+
+    fn add_copies(&mut self) -> &mut Rig {
+        (0..100).fold(self, |rig, _| rig.add(Class::Repair, 256, 2))
+    }
+
+    fn push(&mut self, write: Write) {
+        let key = (VolumeId(write.sender as u64), self.senders[write.sender].class);
+        self.scheduler.push(key, write.blocks, write);
+    }
+
+    /// Measures anew for so many milliseconds.
+    fn run(&mut self, ms: u64) -> &mut Rig {
+        self.has_held = false;
+        for sender in &mut self.senders {
+            (sender.served, sender.longest) = (0, Duration::ZERO);
+        }
+        let end = self.now + Duration::from_millis(ms);
+        while self.now < end {
+            self.step();
+        }
+        self
+    }
+
+    fn step(&mut self) {
+        self.accepted
+            .extend(std::iter::from_fn(|| self.scheduler.next(self.now, |_| false)));
+        self.has_held |= self.scheduler.len() > 0;
+        if self.commit.is_none() && !self.accepted.is_empty() {
+            let cost: u64 = self.accepted.iter().map(|(_, permit)| permit.size.cost).sum();
+            let factor = self.noise.as_mut().map_or(1, |noise| 1 + noise.next_u64() % 20);
+            let end = self.now + Duration::from_micros((200 + 2 * cost) * factor);
+            self.commit = Some((end, std::mem::take(&mut self.accepted)));
+        }
+        let times = [
+            self.commit.as_ref().map(|(end, _)| *end),
+            self.on_the_way.front().map(|write| write.sent),
+            self.scheduler.wake(self.now),
+        ];
+        let now = times.into_iter().flatten().min().expect("the scheduler is not stuck");
+        self.now = now;
+        for (write, permit) in self.commit.take_if(|(end, _)| *end == now).unwrap_or_default().1 {
+            self.scheduler.ended(now, permit);
+            let sender = &mut self.senders[write.sender];
+            sender.served += permit.size.cost;
+            sender.longest = sender.longest.max(now.saturating_since(write.sent));
+            let sent = now + Duration::from_micros(100);
+            self.on_the_way
+                .extend((!sender.stopped).then_some(Write { sent, ..write }));
+        }
+        while let Some(write) = self.on_the_way.front().copied().filter(|write| write.sent == now) {
+            self.on_the_way.pop_front();
+            self.push(write);
+        }
+    }
+
+    fn served(&self) -> u64 {
+        self.senders.iter().map(|sender| sender.served).sum()
+    }
+
+    fn percent(&self, sender: usize) -> u64 {
+        (self.senders[sender].served * 100 + self.served() / 2) / self.served()
+    }
+}
+
+fn one_at_a_time(medium: Medium) -> Rig {
+    Rig::with(HostLimits {
+        store_requests: 1,
+        medium,
+        ..HostLimits::default()
+    })
+}
+
+#[test]
+fn classes_take_turns_before_volumes() {
+    let mut rig = one_at_a_time(Medium::Flash);
+    rig.add(Class::Guest, 16, 4)
+        .add(Class::Scrub, 256, 2)
+        .add_copies()
+        .run(5000);
+    assert_eq!((rig.percent(0), rig.percent(1)), (76, 5));
+    assert!(rig.senders.iter().all(|sender| sender.served > 0));
+}
+
+#[test]
+fn large_and_small_requests_get_equal_time() {
+    for (medium, small_per_large) in [(Medium::Flash, 264.0 / 9.0), (Medium::HardDisk, 512.0 / 257.0)] {
+        let mut rig = one_at_a_time(medium);
+        rig.add(Class::Guest, 1, 4).add(Class::Guest, 256, 4).run(2000);
+        let requests = |sender: usize, blocks| (rig.senders[sender].served / medium.cost(blocks)) as f64;
+        let ratio = requests(0, 1) / requests(1, 256);
+        assert!((ratio / small_per_large - 1.0).abs() < 0.02, "{medium:?}: {ratio}");
+    }
+}
+
+#[test]
+fn a_busy_guest_keeps_three_quarters_beside_copies_of_100_volumes() {
+    for (blocks, depth) in [(1, 16), (1, 64), (1, 1024), (16, 128), (256, 1), (256, 8)] {
+        let alone = Rig::new().add(Class::Guest, blocks, depth).run(1000).served();
+        let mut rig = Rig::new();
+        rig.add(Class::Guest, blocks, depth).add_copies().run(200).run(1000);
+        let (share, kept) = (rig.percent(0), rig.senders[0].served * 100 / alone);
+        assert!(
+            (75..=81).contains(&share) && kept >= 75,
+            "{blocks} × {depth}: {share} %, {kept} % of its rate"
+        );
+    }
+}
+
+#[test]
+fn copies_get_what_guests_leave() {
+    let alone = Rig::new().add_copies().run(1000).served();
+    let mut rig = Rig::new();
+    rig.add(Class::Guest, 1, 64).add_copies().run(500);
+    rig.senders[0].stopped = true;
+    assert!(rig.run(200).run(1000).served() * 100 >= alone * 98);
+    rig.add(Class::Guest, 1, 1).run(2000).run(1000);
+    assert!((rig.served() - rig.senders[101].served) * 100 >= alone * 70);
+}
+
+#[test]
+fn a_lone_guest_is_never_held_back_however_noisy_the_disk_is() {
+    for (blocks, depth) in [(1, 64), (1, 500), (256, 8)] {
+        let mut rig = Rig::new();
+        // Its own quiet start gives a baseline that the load then misses by far.
+        rig.add(Class::Guest, 1, 1).run(550);
+        rig.noise = Some(Prng::new(1));
+        (0..depth).for_each(|_| {
+            rig.push(Write {
+                sender: 0,
+                blocks,
+                sent: rig.now,
+            })
+        });
+        assert!(!rig.run(10_000).has_held, "{blocks} × {depth}");
+    }
+}
+
+#[test]
+fn loud_guests_are_held_back_only_if_they_are_unequal() {
+    assert!(
+        !Rig::new()
+            .add(Class::Guest, 16, 64)
+            .add(Class::Guest, 16, 64)
+            .run(3000)
+            .has_held
+    );
+    let share = Rig::new()
+        .add(Class::Guest, 1, 64)
+        .add(Class::Guest, 256, 15)
+        .run(2000)
+        .run(2000)
+        .percent(0);
+    // It is not half: the small guest misses every second commit while its answers are on their way.
+    assert!((25..=55).contains(&share), "{share} %, and 13 % at full depth");
+}
+
+#[test]
+fn a_quiet_guest_waits_little_beside_a_heavy_writer_who_then_gets_its_depth_back() {
+    let mut rig = Rig::new();
+    let alone = rig.add(Class::Guest, 16, 250).run(1000).served();
+    rig.add(Class::Guest, 1, 1).run(100);
+    assert!(rig.senders[1].longest > Duration::from_millis(10));
+    // The baseline expires within this time.
+    rig.run(1500).run(70_000);
+    assert!(
+        rig.senders[1].longest < Duration::from_millis(5),
+        "{:?}",
+        rig.senders[1].longest
+    );
+    assert!(rig.senders[0].served / 70 * 100 >= alone * 80);
+    rig.senders[1].stopped = true;
+    assert!(!rig.run(1300).run(500).has_held);
+}
+
+#[test]
+fn a_blocked_queue_is_passed_over_and_keeps_its_order() {
+    let mut scheduler = Scheduler::new(Time::ZERO, &HostLimits::default());
+    let key = |sender: usize| (VolumeId(sender as u64), Class::Guest);
+    for (sender, blocks) in [(0, 1), (0, 2), (0, 16_384), (1, 4), (1, 5)] {
+        scheduler.push(
+            key(sender),
+            blocks,
+            Write {
+                sender,
+                blocks,
+                sent: Time::ZERO,
+            },
+        );
+    }
+    let all_but = |scheduler: &mut Scheduler<Write>, sender| -> Vec<u32> {
+        std::iter::from_fn(|| Some(scheduler.next(Time::ZERO, |write| write.sender == sender)?.0.blocks)).collect()
+    };
+    assert_eq!(all_but(&mut scheduler, 0), [4, 5]);
+    assert_eq!(scheduler.take(|it| it == key(0), |write| write.blocks == 2).len(), 1);
+    assert_eq!(all_but(&mut scheduler, 1), [1, 16_384]);
+    assert_eq!(scheduler.len(), 0);
+}

@@ -71,6 +71,16 @@ planted! {
     FetchAckedEarly = ("fetch-acked-early", "host"),
     /// A capability is accepted from any key.
     FingerprintIgnored = ("fingerprint-not-compared", "host"),
+    /// A device takes a new configuration or descriptor of an older incarnation.
+    OldConfigTaken = ("old-configuration-taken", "host"),
+    /// A device takes a new generation from a capability of an older incarnation.
+    OldCapabilityTaken = ("old-capability-taken", "host"),
+    /// A node gives up its devices when servers of another cluster answer.
+    NodesObeyEmptyServer = ("nodes-obey-empty-server", "node"),
+    /// Members hear of a configuration only when they connect, and their answers count all the same.
+    AnswerWithoutConfig = ("answer-without-config", "coordinator"),
+    /// Members get a changed descriptor only when they connect.
+    WriteBeforeDescribe = ("write-before-describe", "coordinator"),
     /// A write is acknowledged when one copy is durable.
     AckAtOneCopy = ("ack-at-one-copy", "coordinator"),
     /// Members are read that are known to lack blocks of the range.

@@ -1,5 +1,7 @@
 //! What a node tells meta: who it is, how its devices are, and what they hold.
 
+mod recovery;
+
 use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::time::Duration;
@@ -8,9 +10,10 @@ use cairn_meta::client::{ClientError, MetaClient};
 use cairn_meta::limits::{DAMAGED_VOLUMES_MAX, HELD_VOLUMES_MAX};
 use cairn_proto::control::Code;
 use cairn_proto::control::v1;
-use cairn_proto::ids::{DeviceId, Epoch, Generation, GroupId, GroupIndex, VolumeId};
+use cairn_proto::ids::{ClusterIncarnation, DeviceId, Epoch, Generation, GroupId, GroupIndex, VolumeId};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::message::Holder;
+use cairn_proto::planted::Planted;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -56,6 +59,9 @@ pub(crate) struct Reporter {
     repair_tasks: watch::Sender<RepairTasks>,
     /// Whether the last call failed: said once.
     silent: bool,
+    /// Whether servers of another cluster answered the last call.
+    is_wrong_cluster: bool,
+    planted: Planted,
 }
 
 impl Reporter {
@@ -76,6 +82,8 @@ impl Reporter {
             disks: Disks::default(),
             held_until: None,
             silent: false,
+            is_wrong_cluster: false,
+            planted: config.limits.store.planted,
         }
     }
 
@@ -114,12 +122,14 @@ impl Reporter {
             return;
         }
         ask(devices).await;
+        self.spread_incarnation(devices);
         let known = self.registered.as_ref().is_some_and(|(_, known)| *known == served);
         let outcome = if known {
             self.heartbeat(devices).await
         } else {
             self.register(devices).await
         };
+        self.note_cluster(outcome.as_ref().err(), devices);
         match outcome {
             Ok(()) if self.silent => {
                 self.silent = false;
@@ -179,6 +189,7 @@ impl Reporter {
                 feature_level: FEATURE_LEVEL,
             })
             .await?;
+        self.check_answer(&answer.incarnation, devices)?;
         tracing::info!(
             node = self.name,
             id = answer.node_id,
@@ -230,6 +241,7 @@ impl Reporter {
                 damaged: damaged(devices),
             })
             .await?;
+        let incarnation = self.check_answer(&answer.incarnation, devices)?;
         self.meta.set_endpoints(answer.members);
         self.set_interval(answer.heartbeat_interval_ms);
         self.tell_repair_tasks(node_id, &answer.repair_tasks);
@@ -241,10 +253,14 @@ impl Reporter {
                 thread.scrub();
             }
         }
-        for wanted in answer.send_inventory {
-            let is_wanted = |device: &&Device| id_of(device).map(v1::DeviceId::from).as_ref() == Some(&wanted);
-            if let Some(device) = devices.iter().find(is_wanted) {
-                self.inventory(node_id, device, wanted).await?;
+        for device in devices.iter().filter(|device| recovery::follows(device, incarnation)) {
+            let Some(id) = id_of(device).map(v1::DeviceId::from) else {
+                continue;
+            };
+            if answer.send_found.contains(&id) {
+                self.report_found(node_id, device, incarnation).await?;
+            } else if answer.send_inventory.contains(&id) {
+                self.inventory(node_id, device, id, incarnation).await?;
             }
         }
         Ok(())
@@ -263,7 +279,13 @@ impl Reporter {
     }
 
     /// Tells what a device holds, and drops what meta says that nobody needs.
-    async fn inventory(&self, node_id: u64, device: &Device, id: v1::DeviceId) -> Result<(), ClientError> {
+    async fn inventory(
+        &self,
+        node_id: u64,
+        device: &Device,
+        id: v1::DeviceId,
+        incarnation: ClusterIncarnation,
+    ) -> Result<(), ClientError> {
         let (Phase::Running(thread), Some(status)) = (&device.phase, &device.last_status) else {
             return Ok(());
         };
@@ -295,7 +317,7 @@ impl Reporter {
             let drop: Vec<HeldReplica> = answer.drop.iter().filter_map(held_of).collect();
             if !drop.is_empty() {
                 tracing::info!(path = %device.path.display(), replicas = drop.len(), "dropping what nobody needs");
-                thread.drop_replicas(drop);
+                thread.drop_replicas(incarnation, drop);
             }
         }
         Ok(())
@@ -479,6 +501,7 @@ mod tests {
             commit: CommitSeq(1),
             failed: None,
             inventory_digest: 0,
+            incarnation: None,
             peers: 1,
             strangers: 0,
             requests: 0,

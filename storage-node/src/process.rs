@@ -1,5 +1,5 @@
 //! The process of a storage node: it opens its devices, serves each on a thread of its own, and tells meta about them.
-//! What serves data needs no meta once its devices are formatted.
+//! What serves data needs no meta.
 
 pub(crate) mod device;
 mod error;
@@ -12,7 +12,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use cairn_meta::client::MetaClient;
-use cairn_proto::ids::{ClusterId, Generation, VolumeId};
+use cairn_proto::ids::{Generation, VolumeId};
 use cairn_wire::metrics::{MetricsServer, serve_metrics};
 use device::{Device, Phase};
 pub use error::NodeError;
@@ -23,8 +23,8 @@ use tokio::sync::{mpsc, watch};
 use crate::config::{DEVICES_MAX, NodeConfig};
 use crate::heartbeat::Reporter;
 
-/// How often meta is asked for the cluster's id while a device waits to be formatted.
-const CLUSTER_ID_PAUSE: Duration = Duration::from_millis(200);
+/// How often the node looks at a device that is being opened.
+const OPENING_PAUSE: Duration = Duration::from_millis(200);
 /// How long one call of meta may take.
 const CALL_DEADLINE: Duration = Duration::from_secs(5);
 /// How long the threads may take to end.
@@ -131,10 +131,10 @@ impl Node {
             if self.reload() {
                 reporter.register_anew();
             }
-            for device in self.devices.iter_mut().filter(|device| device.is_formatted()) {
-                device.start(&self.config, None);
+
+            for device in &mut self.devices {
+                device.start(&self.config);
             }
-            self.format_blank().await;
             for device in &mut self.devices {
                 device.look().await;
             }
@@ -144,12 +144,8 @@ impl Node {
             }
             self.set_aside_failed();
             reporter.report(&mut self.devices).await;
-            let pause = if self
-                .devices
-                .iter()
-                .any(|device| device.is_blank() || device.is_opening())
-            {
-                CLUSTER_ID_PAUSE
+            let pause = if self.devices.iter().any(Device::is_opening) {
+                OPENING_PAUSE
             } else {
                 reporter.interval()
             };
@@ -180,33 +176,10 @@ impl Node {
         }
     }
 
-    /// Devices that could not be opened are tried again while the others are served.
+    /// Devices that could not be opened, or that meta has refused, are tried again while the others are served.
     fn set_aside_failed(&mut self) {
         for device in self.devices.extract_if(.., |device| device.has_failed_to_open()) {
             late::open_again(&self.config, &device, &self.found);
-        }
-    }
-
-    /// A device with nothing on it is formatted as soon as meta says for which cluster.
-    async fn format_blank(&mut self) {
-        if !self.devices.iter().any(Device::is_blank) {
-            return;
-        }
-        let Some(cluster) = self.cluster_id().await else {
-            return;
-        };
-        for device in self.devices.iter_mut().filter(|device| device.is_blank()) {
-            device.start(&self.config, Some(cluster));
-        }
-    }
-
-    async fn cluster_id(&self) -> Option<ClusterId> {
-        match self.meta.status().await {
-            Ok(status) => <[u8; 16]>::try_from(status.cluster_id.as_slice()).ok().map(ClusterId),
-            Err(error) => {
-                tracing::debug!(%error, "waiting for the cluster's id to format a device");
-                None
-            }
         }
     }
 

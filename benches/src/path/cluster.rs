@@ -5,14 +5,17 @@ use std::collections::{BTreeMap, VecDeque};
 use cairn_chaos::sim::wire;
 use cairn_client::core::ClientCore;
 use cairn_client::core::api::{
-    Action, ConnId, CoreConfig, DeviceEntry, Event, Grant, GroupConfig, MetaAnswer, MetaQuestion, MetaReply,
+    Action, ConnId, CoreConfig, Described, DeviceEntry, Event, Grant, GroupConfig, MetaAnswer, MetaQuestion, MetaReply,
     MetaRequest, VolumeDescription, VolumeHandle,
 };
 use cairn_client::core::limits::CoreLimits;
 use cairn_client::volume::api::{OpId, VolumeOp};
 use cairn_proto::capability::{self, ClusterKey, Rights};
 use cairn_proto::checksum::ChecksumAlgorithm;
-use cairn_proto::ids::{ClientId, ClusterId, DeviceId, DeviceUuid, Epoch, Generation, GroupCount, Incarnation, Layer};
+use cairn_proto::descriptor::Descriptor;
+use cairn_proto::ids::{
+    ClientId, ClusterId, DeviceId, DeviceUuid, Epoch, Generation, GroupCount, Incarnation, Layer, Revision,
+};
 use cairn_proto::keys::Fingerprint;
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::message::Envelope;
@@ -141,7 +144,11 @@ impl Cluster {
                 }
                 Action::Meta(request) => self.meta.push_back(request),
                 Action::Disconnect { .. } => self.failed = Some("a node was given up".to_string()),
-                Action::Closed { .. } | Action::Report(_) | Action::Notice { .. } | Action::DeviceNotice { .. } => {}
+                Action::Closed { .. }
+                | Action::Report(_)
+                | Action::Incarnation(_)
+                | Action::Notice { .. }
+                | Action::DeviceNotice { .. } => {}
             }
         }
         while let Some(request) = self.meta.pop_front() {
@@ -245,6 +252,16 @@ fn meta_says(request: &MetaRequest) -> MetaReply {
     match &request.question {
         MetaQuestion::Attach | MetaQuestion::AttachFree | MetaQuestion::Renew | MetaQuestion::AttachForRepair => {
             MetaReply::Attached {
+                described: Described {
+                    descriptor: Descriptor::sign(
+                        &KEY.root(),
+                        CLUSTER,
+                        request.id,
+                        (Default::default(), Revision(1)),
+                        &[],
+                    ),
+                    size: ByteSize(cairn_proto::limits::VOLUME_BYTES_MAX),
+                },
                 grant: Grant {
                     generation,
                     capability: capability::Grant::of_any_size(
@@ -260,7 +277,9 @@ fn meta_says(request: &MetaRequest) -> MetaReply {
             }
         }
         MetaQuestion::Detach { .. } => MetaReply::Detached,
-        MetaQuestion::Refresh | MetaQuestion::Probe | MetaQuestion::Configure { .. } => unreachable!("nothing changes"),
+        MetaQuestion::Refresh | MetaQuestion::Holding(_) | MetaQuestion::Probe | MetaQuestion::Configure { .. } => {
+            unreachable!("nothing changes")
+        }
     }
 }
 

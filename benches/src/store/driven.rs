@@ -83,6 +83,7 @@ impl<D: Disk> Driven<D> {
             group,
             role: 1,
             epoch: Epoch(1),
+            config: Default::default(),
         };
         self.alone(create).map(|_| ())
     }

@@ -10,6 +10,7 @@ use cairn_proto::frame::FrameHeader;
 use cairn_proto::ids::*;
 use cairn_proto::limits::{BLOCK_BYTES, FRAME_HEADER_BYTES};
 use cairn_proto::message::*;
+use cairn_proto::replication::GroupConfig;
 use cairn_proto::units::{BlockRange, ByteSize};
 
 use super::Target;
@@ -108,8 +109,16 @@ fn frames() -> Vec<Vec<u8>> {
             holder,
             group,
             role: ReplicaRole::InSync,
-            epoch: Epoch(1),
+            config: Box::new(GroupConfig {
+                in_sync: vec![DeviceId::default()],
+                ..GroupConfig::default()
+            }),
         }),
+        Message::Describe(Describe {
+            holder,
+            descriptor: super::trust::descriptor().into(),
+        }),
+        Message::Incarnation(super::trust::incarnation().into()),
         Message::Joined(Joined {
             holder,
             group,

@@ -5,7 +5,9 @@ use std::sync::LazyLock;
 use cairn_proto::capability::{Capability, Grant, Rights};
 use cairn_proto::card::DeviceCard;
 use cairn_proto::codec::Reader;
-use cairn_proto::ids::{ClusterId, DeviceId, Generation, VolumeId};
+use cairn_proto::descriptor::Descriptor;
+use cairn_proto::ids::{ClusterId, ClusterIncarnation, DeviceId, Generation, Revision, VolumeId};
+use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::keys::{ClusterKey, Fingerprint, SecretKey};
 use cairn_trust::tls::{Expect, client_config, server_config};
 use cairn_trust::{Authority, Claims, Credential, Identity, Role};
@@ -92,6 +94,25 @@ pub(super) fn capability() -> Capability {
 pub(super) fn card() -> DeviceCard {
     let keys = [Fingerprint([5; 32]), Fingerprint([6; 32])];
     DeviceCard::sign(&KEY.root(), CLUSTER, DeviceId::default(), &keys, "127.0.0.1:7700")
+}
+
+pub(super) fn descriptor() -> Descriptor {
+    Descriptor::sign(
+        &KEY.root(),
+        CLUSTER,
+        VolumeId(7),
+        (Default::default(), Revision(2)),
+        b"vm1",
+    )
+}
+
+pub(super) fn incarnation() -> IncarnationCard {
+    IncarnationCard::sign(
+        &KEY.root(),
+        CLUSTER,
+        ClusterIncarnation(5),
+        &["127.0.0.1:7401".to_string()],
+    )
 }
 
 fn encoded(encode: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {

@@ -41,6 +41,11 @@ const HIDDEN: &[Planted] = &[
     Planted::FetchIgnoresGeneration,
     Planted::MoveUnchecked,
     Planted::FlushNothingElse,
+    Planted::OldConfigTaken,
+    Planted::OldCapabilityTaken,
+    Planted::NodesObeyEmptyServer,
+    Planted::AnswerWithoutConfig,
+    Planted::WriteBeforeDescribe,
 ];
 
 /// A seed that has shown the bug, where not every few seeds do: it is tried first.

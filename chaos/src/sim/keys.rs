@@ -10,6 +10,7 @@ use std::sync::Arc;
 use cairn_meta::state::model::Volume;
 use cairn_proto::capability::{Capability, Grant, Rights};
 use cairn_proto::card::DeviceCard;
+use cairn_proto::descriptor::Descriptor;
 use cairn_proto::ids::{ClientId, ClusterId, CommitSeq, DeviceId, VolumeId};
 use cairn_proto::keys::{ClusterKey, Fingerprint, Roots, SecretKey};
 use cairn_proto::message::{Hello, Holder, Message, PeerLimits, Purpose, Release, Seal, features};
@@ -28,6 +29,7 @@ pub struct Signer {
     /// Whether capabilities name the volume's size, so that a holder needs a new one when the volume grows.
     is_exact: bool,
     capabilities: RefCell<BTreeMap<VolumeId, Capability>>,
+    descriptors: RefCell<BTreeMap<VolumeId, Descriptor>>,
     cards: RefCell<BTreeMap<(DeviceId, Process), Arc<DeviceCard>>>,
 }
 
@@ -39,6 +41,7 @@ impl Signer {
             cluster,
             is_exact: Rng::stream(seed, "chunks").chance(1, 2),
             capabilities: RefCell::default(),
+            descriptors: RefCell::default(),
             cards: RefCell::default(),
         }
     }
@@ -59,6 +62,15 @@ impl Signer {
             signed.insert(id, grant.sign(&self.root, self.cluster));
         }
         signed[&id]
+    }
+
+    /// The descriptor of a volume.
+    pub fn descriptor(&self, id: VolumeId, volume: &Volume) -> Descriptor {
+        let mut signed = self.descriptors.borrow_mut();
+        if signed.get(&id).is_none_or(|last| last.revision() != volume.revision) {
+            signed.insert(id, volume.descriptor(id, &self.root, self.cluster, Default::default()));
+        }
+        signed[&id].clone()
     }
 
     /// The card of a device. `None` if no node has the address.

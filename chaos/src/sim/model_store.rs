@@ -15,7 +15,7 @@ use cairn_proto::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK};
 use cairn_proto::time::Time;
 use cairn_proto::units::BlockRange;
 use cairn_storage_node::host::{HeldReplica, Membership, ReplicaStore};
-use cairn_storage_node::store::api::{DamagedBlock, ScrubState, WriteContent};
+use cairn_storage_node::store::api::{DamagedBlock, Note, ScrubState, Subject, WriteContent};
 use cairn_storage_node::store::{StoreAction, StoreError, StoreReply, StoreRequest, Ticket};
 
 use crate::rng::Rng;
@@ -31,6 +31,7 @@ const LANES: usize = 2;
 pub struct Kept {
     seals: BTreeMap<VolumeId, Generation>,
     replicas: BTreeMap<GroupId, Membership>,
+    notes: BTreeMap<Subject, Note>,
     blocks: BTreeMap<Place, (BlockState, Bytes)>,
     commit: u64,
     /// It has no room for new data.
@@ -145,16 +146,19 @@ impl Kept {
             StoreRequest::ForgetSeal { volume } => {
                 if self.replicas.keys().all(|group| group.volume != volume) {
                     self.seals.remove(&volume);
+                    self.notes.remove(&Subject::Volume(volume));
                 }
             }
-            StoreRequest::CreateReplica { group, role, epoch } => {
-                let held = self.replicas.get(&group);
-                if held.is_none_or(|held| held.epoch <= epoch) {
-                    self.replicas.insert(group, Membership { role, epoch });
-                }
-            }
+            StoreRequest::CreateReplica {
+                group,
+                role,
+                epoch,
+                config,
+            } => self.join(group, Membership { role, epoch }, config),
+            StoreRequest::KeepNote { subject, note } => self.keep(subject, note),
             StoreRequest::DropReplica { group, .. } => {
                 self.replicas.remove(&group);
+                self.notes.remove(&Subject::Group(group));
                 self.blocks.retain(|place, _| place.0 != group);
             }
             StoreRequest::Write {
@@ -238,6 +242,20 @@ impl Kept {
             | StoreRequest::CompactRead { .. } => {
                 unreachable!("they change nothing")
             }
+        }
+    }
+
+    fn join(&mut self, group: GroupId, new: Membership, config: Note) {
+        let held = self.notes.get(&Subject::Group(group)).zip(self.replicas.get(&group));
+        if held.is_none_or(|(note, held)| (note.incarnation, held.epoch) <= (config.incarnation, new.epoch)) {
+            self.replicas.insert(group, new);
+            self.notes.insert(Subject::Group(group), config);
+        }
+    }
+
+    fn keep(&mut self, subject: Subject, note: Note) {
+        if self.notes.get(&subject).is_none_or(|held| !note.is_older_than(held)) {
+            self.notes.insert(subject, note);
         }
     }
 
@@ -441,6 +459,10 @@ impl ReplicaStore for ModelStore {
             epoch: membership.epoch,
         };
         kept.replicas.iter().map(held).collect()
+    }
+
+    fn note(&self, subject: Subject) -> Option<Note> {
+        self.kept.borrow().notes.get(&subject).cloned()
     }
 
     fn recovered(&self) -> CommitSeq {

@@ -7,7 +7,10 @@ use cairn_crypt::VolumeKey;
 use cairn_proto::capability::Capability;
 use cairn_proto::card::DeviceCard;
 use cairn_proto::checksum::ChecksumAlgorithm;
-use cairn_proto::ids::{ClientId, ClusterId, DeviceId, Generation, GroupCount, Layer, VolumeId};
+use cairn_proto::descriptor::Descriptor;
+use cairn_proto::found::FoundVolume;
+use cairn_proto::ids::{ClientId, ClusterId, DeviceId, Generation, GroupCount, Layer, Revision, VolumeId};
+use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::keys::Fingerprint;
 use cairn_proto::message::{Envelope, Purpose};
 use cairn_proto::quorum::Quorums;
@@ -128,6 +131,9 @@ pub enum Event {
     Rotated(Fingerprint),
     /// The cluster refuses the client's newest key, for this reason. All open volumes end with an error.
     Revoked(String),
+    /// The cluster has this incarnation. The driver has verified the card. It comes before the answer of meta that
+    /// brought it.
+    Incarnation(IncarnationCard),
 }
 
 /// What the core wants done, in this order.
@@ -172,6 +178,8 @@ pub enum Action {
     },
     /// Ask meta.
     Meta(MetaRequest),
+    /// A device has shown a higher incarnation. If the card is valid: follow it, and answer with [`Event::Incarnation`].
+    Incarnation(IncarnationCard),
     /// A volume is closed, every one of its operations replied to.
     Closed {
         /// Which one.
@@ -222,7 +230,11 @@ pub enum MetaQuestion {
         generation: Generation,
         /// Whether every in-sync copy of every group holds all that was written. Else somebody must make them equal.
         copies_equal: bool,
+        /// The revision of the descriptor that all in-sync members have; zero if that is not known.
+        revision: Revision,
     },
+    /// This client holds the volume. Answered with [`MetaReply::Noted`], or [`MetaError::Superseded`].
+    Holding(Box<Holding>),
     /// Where are the volume's devices now, and how are its groups? Answered as meta is after the question.
     Refresh,
     /// The right to write the volume, if no guest has it: else [`MetaError::Superseded`].
@@ -238,6 +250,26 @@ pub enum MetaQuestion {
         /// Each of another group.
         changes: Vec<ConfigChange>,
     },
+}
+
+/// What a holder tells metadata servers that recover (rule 66).
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Holding {
+    /// Proves the grant.
+    pub capability: Capability,
+    /// Whether the holder is a repair worker.
+    pub is_repair_worker: bool,
+    /// The descriptor and the committed configurations.
+    pub volume: FoundVolume,
+}
+
+/// A volume's descriptor, and the size that stands in it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Described {
+    /// What devices keep. Only meta reads it.
+    pub descriptor: Descriptor,
+    /// Writes beyond it wait for another descriptor.
+    pub size: ByteSize,
 }
 
 /// An answer of meta.
@@ -268,6 +300,8 @@ pub enum MetaReply {
     Attached {
         /// The right.
         grant: Grant,
+        /// The volume at the grant or later. Of an encrypted volume it has the key that the holder writes with.
+        described: Described,
         /// The configuration of each group, in order of the group index.
         groups: Vec<GroupConfig>,
         /// Where the devices are.
@@ -275,12 +309,16 @@ pub enum MetaReply {
     },
     /// The attachment is recorded as released.
     Detached,
+    /// The recovery knows the holder.
+    Noted,
     /// Where the devices are now.
     Refreshed {
         /// The volume's size now.
         size: ByteSize,
         /// The right to write under the last generation, if this client is the holder.
         capability: Option<Capability>,
+        /// The descriptor with that size, if this client is the holder.
+        descriptor: Option<Descriptor>,
         /// The last generation that was granted.
         generation: Generation,
         /// The configuration of each group, in order of the group index.
@@ -312,6 +350,10 @@ pub struct HeldVolume {
 pub enum MetaError {
     /// No metadata server answered, or no leader was found: the core asks again later.
     Unreachable(String),
+    /// The metadata is being recovered: a holder reports, and the core asks again later.
+    Recovering(String),
+    /// Meta does not know the client's key. A recovery may have lost it, so the core asks again unless it is revoked.
+    UnknownKey(String),
     /// A newer generation than that of the question was granted.
     Superseded(Generation),
     /// The volume does not exist, or no more.
@@ -329,7 +371,9 @@ impl fmt::Display for MetaError {
             MetaError::Superseded(generation) => {
                 write!(f, "generation {generation} has taken the volume over")
             }
-            MetaError::KeyUnavailable(why) => f.write_str(why),
+            MetaError::Recovering(why) | MetaError::UnknownKey(why) | MetaError::KeyUnavailable(why) => {
+                f.write_str(why)
+            }
             MetaError::NotFound(why) | MetaError::Refused(why) => write!(f, "refused by the metadata servers: {why}"),
         }
     }
@@ -359,6 +403,10 @@ pub struct Advice {
     pub give_way: bool,
     /// Some group has a newer configuration than was reported.
     pub look: bool,
+    /// The metadata is being recovered, or the recovery has not heard of this holder.
+    pub recovering: bool,
+    /// The revision of the volume's descriptor.
+    pub revision: Revision,
 }
 
 /// A device and where it is.

@@ -2,16 +2,19 @@
 
 use std::collections::VecDeque;
 
-use cairn_proto::ids::DeviceId;
+use cairn_proto::ids::{DeviceId, Revision};
 use cairn_proto::planted::Planted;
 use cairn_proto::replication::{self, Coordinator, MetaAsk, MetaTold, OpToken, Operation, Renewal};
+use cairn_proto::units::ByteSize;
 
 use super::api::{
-    Action, DeviceEntry, Grant, GroupConfig, MetaAnswer, MetaError, MetaQuestion, MetaReply, MetaRequest,
+    Action, Described, DeviceEntry, Grant, GroupConfig, MetaAnswer, MetaError, MetaQuestion, MetaReply, MetaRequest,
     MetaRequestId, Notice, VolumeHandle,
 };
 use super::backoff::Backoff;
+use super::keys::Capabilities;
 use super::phase::{Asker, Asking, Attachment, Phase};
+use super::recovery::Reported;
 use super::volume::{Closing, ClosingStep};
 use super::{ClientCore, Device};
 use crate::volume::api::VolumeError;
@@ -73,11 +76,12 @@ impl ClientCore {
             return;
         };
         self.touched.insert(handle);
+        let result = self.believe(answer.result);
         match asker {
-            Asker::Attach => self.attach_answered(handle, answer.result),
-            Asker::Refresh => self.refreshed(handle, answer.result),
-            Asker::Coordinator => self.told_coordinator(handle, answer.result),
-            Asker::Probe => self.told_probe(handle, answer.result),
+            Asker::Attach => self.attach_answered(handle, result),
+            Asker::Refresh => self.refreshed(handle, result),
+            Asker::Coordinator => self.told_coordinator(handle, result),
+            Asker::Probe => self.told_probe(handle, result),
             // Whatever the answer is: the members are released, and the next grant does not depend on it.
             Asker::Detach => self.closed(handle),
         }
@@ -89,15 +93,20 @@ impl ClientCore {
             unreachable!("the answer is to a question for the attachment")
         };
         match result {
-            Ok(MetaReply::Attached { grant, groups, devices }) => {
+            Ok(MetaReply::Attached {
+                grant,
+                described,
+                groups,
+                devices,
+            }) => {
                 let held = std::mem::take(&mut asking.held);
-                self.attached(handle, (grant, groups, devices), held);
+                self.attached(handle, (grant, described, groups, devices), held);
             }
             Err(MetaError::Refused(why) | MetaError::NotFound(why) | MetaError::KeyUnavailable(why)) => {
                 self.refused(handle, why)
             }
             Err(MetaError::Superseded(seen)) => self.notice(handle, Notice::Fenced { seen }),
-            Err(MetaError::Unreachable(_)) | Ok(_) => {
+            Err(MetaError::Unreachable(_) | MetaError::Recovering(_) | MetaError::UnknownKey(_)) | Ok(_) => {
                 asking.retry_at = asking.backoff.next(self.now, &self.config.limits);
             }
         }
@@ -113,19 +122,22 @@ impl ClientCore {
     pub(super) fn attached(
         &mut self,
         handle: VolumeHandle,
-        (grant, groups, entries): (Grant, Vec<GroupConfig>, Vec<DeviceEntry>),
+        (grant, described, groups, entries): (Grant, Described, Vec<GroupConfig>, Vec<DeviceEntry>),
         held: VecDeque<(OpToken, Operation)>,
     ) {
         let now = self.now;
         let settings = self.volumes[&handle].settings();
-        let coordinator = match Coordinator::new(settings, grant, groups, self.config.limits.replication) {
+        let mut coordinator = match Coordinator::new(settings, grant, groups, self.config.limits.replication) {
             Ok(coordinator) => coordinator,
             Err(why) => {
                 let why = format!("what the metadata servers say of it can't be used: {why}");
                 return self.refused(handle, why);
             }
         };
-        let mut attachment = Box::new(Attachment::new(now, coordinator, grant.capability));
+        coordinator.handle(now, replication::Event::Descriptor(Box::new(described.descriptor)));
+        let size = ByteSize(self.volumes[&handle].layer.size());
+        let capabilities = Capabilities::new(grant.capability, described.size, size);
+        let mut attachment = Box::new(Attachment::new(now, coordinator, capabilities));
         for device in &attachment.devices {
             let device = self.devices.entry(*device).or_insert_with(|| Device::new(*device, now));
             // The volume waits for it: try to connect now.
@@ -159,22 +171,35 @@ impl ClientCore {
                 devices,
                 generation,
                 capability,
+                descriptor,
                 ..
             }) => {
+                attachment.refresh.reported = Reported::NotAsked;
                 volume.layer.grow(size.0);
                 for answer in attachment.doubts.resolve() {
                     attachment.coordinator.handle(now, answer);
                 }
                 self.take_addresses(devices);
                 self.connect_due();
-                self.regranted(handle, generation, capability);
+                let described = descriptor.map(|descriptor| Described { descriptor, size });
+                self.regranted(handle, generation, capability, described);
                 self.renew(handle);
             }
+            Ok(MetaReply::Noted) => {
+                let refresh = &mut attachment.refresh;
+                (refresh.reported, refresh.is_wanted, refresh.asked_at) = (Reported::At(now), true, None);
+            }
+            Err(MetaError::Recovering(_)) => attachment.meta_recovers(now),
+            Err(MetaError::Superseded(seen)) => self.notice(handle, Notice::Fenced { seen }),
             // If no device has dropped its replica, the volume was not deleted: meta may have been restored from an old
             // backup, and the volume is served on.
             Err(MetaError::NotFound(why)) if attachment.doubts.are_open() => self.refused(handle, why),
             Err(MetaError::Unreachable(_)) => attachment.refresh.is_wanted = true,
             other => {
+                if attachment.refresh.reported == Reported::Due {
+                    // Meta has refused the report. That must not keep the holder from asking for its groups.
+                    attachment.refresh.reported = Reported::At(now);
+                }
                 attachment.refresh.is_wanted |= attachment.doubts.are_open() || attachment.wants_renewal;
                 if self.want_capability(handle)
                     && let Err(MetaError::NotFound(why)) = other
@@ -202,7 +227,7 @@ impl ClientCore {
             return;
         }
         let can_renew = match attachment.coordinator.renewal() {
-            Some(Renewal::MembersReturned) => true,
+            Some(Renewal::MembersReturned | Renewal::Recovered) => true,
             Some(Renewal::NumbersEnd) => attachment.can_renew_at_once(),
             None => {
                 attachment.wants_renewal = false;
@@ -245,6 +270,7 @@ impl ClientCore {
     fn told_coordinator(&mut self, handle: VolumeHandle, result: Result<MetaReply, MetaError>) {
         let now = self.now;
         let mut entries = Vec::new();
+        let is_recovering = matches!(result, Err(MetaError::Recovering(_)));
         let told = match result {
             Ok(MetaReply::Refreshed {
                 generation,
@@ -261,8 +287,11 @@ impl ClientCore {
             Ok(_) | Err(_) => MetaTold::Unreachable,
         };
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
-        if let Some(coordinator) = volume.coordinator() {
-            coordinator.handle(now, replication::Event::Meta(told));
+        if let Some(attachment) = volume.attachment() {
+            if is_recovering {
+                attachment.meta_recovers(now);
+            }
+            attachment.coordinator.handle(now, replication::Event::Meta(told));
         }
         self.take_addresses(entries);
         self.connect_due();
@@ -339,7 +368,11 @@ impl ClientCore {
     }
 
     fn ask_refresh(&mut self, handle: VolumeHandle) {
-        let request = self.ask_meta(handle, MetaQuestion::Refresh);
+        let volume = &self.volumes[&handle];
+        let Phase::Attached(attachment) = &volume.phase else {
+            return;
+        };
+        let request = self.ask_meta(handle, attachment.refresh_question(volume.is_repair));
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
         if let Some(attachment) = volume.attachment() {
             attachment.refresh.request = Some(request);
@@ -407,11 +440,17 @@ impl ClientCore {
         let generation = attachment.coordinator.generation();
         let copies_equal =
             attachment.has_equal_copies() || self.config.limits.replication.planted.is(Planted::SettledUnseen);
+        let revision = if copies_equal {
+            attachment.revision()
+        } else {
+            Revision(0)
+        };
         let request = self.ask_meta(
             handle,
             MetaQuestion::Detach {
                 generation,
                 copies_equal,
+                revision,
             },
         );
         self.enter(handle, Phase::Detaching { request });

@@ -11,12 +11,13 @@ use std::collections::VecDeque;
 use cairn_proto::capability::Capability;
 use cairn_proto::ids::{DeviceId, Generation};
 use cairn_proto::keys::Fingerprint;
+use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::replication::{self, OpToken, Operation};
 use cairn_proto::time::Time;
-use cairn_proto::units::ByteSize;
+use cairn_proto::units::{BlockRange, ByteSize};
 
 use super::ClientCore;
-use super::api::{MemberRole, Notice, VolumeHandle};
+use super::api::{Described, MemberRole, Notice, VolumeHandle};
 use super::limits::{OWN_KEYS_MAX, ROTATION_PATIENCE, ROTATION_TICK};
 use super::phase::{Attachment, Phase};
 
@@ -24,19 +25,30 @@ use super::phase::{Attachment, Phase};
 pub(super) struct Capabilities {
     /// One for each key, the newest first. Never empty.
     by_key: VecDeque<Capability>,
-    /// Writes beyond the chunks of the newest one. The permits of the volume's layer bound their number.
+    /// The volume's size in the descriptor, and as guests see it.
+    described: ByteSize,
+    size: ByteSize,
+    /// Writes beyond the newest one or the descriptor. The permits of the volume's layer bound their number.
     waiting: Vec<(OpToken, Operation)>,
 }
 
 impl Capabilities {
-    pub(super) fn new(first: Capability) -> Capabilities {
+    pub(super) fn new(first: Capability, described: ByteSize, size: ByteSize) -> Capabilities {
         Capabilities {
             by_key: [first].into(),
+            described,
+            size,
             waiting: Vec::new(),
         }
     }
 
-    fn newest(&self) -> &Capability {
+    /// Whether a write must wait for a larger capability (rule 50) or descriptor (rule 63).
+    fn is_beyond(&self, range: BlockRange) -> bool {
+        let end = || (range.volume_block(0) + u64::from(range.count())) * BLOCK_BYTES as u64;
+        range.chunk().0 >= self.newest().chunks || (self.size > self.described && end() > self.described.0)
+    }
+
+    pub(super) fn newest(&self) -> &Capability {
         &self.by_key[0]
     }
 
@@ -51,6 +63,8 @@ impl Capabilities {
 pub(super) struct Rotation {
     /// The newest key. `None` while the client has its first one.
     key: Option<Fingerprint>,
+    /// Whether the cluster refuses the newest key for good.
+    pub(super) is_revoked: bool,
     /// When to take the next step. `None` when everything uses the newest key.
     pub(super) tick_at: Option<Time>,
     /// The device whose connection was replaced last, and until when the next one waits for it.
@@ -66,7 +80,7 @@ impl Rotation {
 impl Attachment {
     /// Gives an operation to the coordinator. A write that devices would refuse waits for a larger capability.
     pub(super) fn submit(&mut self, now: Time, op: OpToken, operation: Operation) {
-        let is_beyond = operation.range().chunk().0 >= self.capabilities.newest().chunks;
+        let is_beyond = self.capabilities.is_beyond(operation.range());
         if is_beyond && !matches!(operation, Operation::Read { .. } | Operation::Status { .. }) {
             return self.capabilities.waiting.push((op, operation));
         }
@@ -75,11 +89,21 @@ impl Attachment {
     }
 
     fn take_capability(&mut self, now: Time, capability: Capability) {
+        if capability.incarnation != self.capabilities.newest().incarnation {
+            // A recovery has changed all configurations.
+            self.coordinator.handle(now, replication::Event::Look);
+        }
         let by_key = &mut self.capabilities.by_key;
         by_key.retain(|known| known.key != capability.key);
         by_key.truncate(OWN_KEYS_MAX - 1);
         by_key.push_front(capability);
         self.coordinator.handle(now, replication::Event::Capability(capability));
+    }
+
+    fn take_descriptor(&mut self, now: Time, described: Described) {
+        self.capabilities.described = described.size;
+        self.coordinator
+            .handle(now, replication::Event::Descriptor(Box::new(described.descriptor)));
         for (op, operation) in std::mem::take(&mut self.capabilities.waiting) {
             self.submit(now, op, operation);
         }
@@ -97,6 +121,7 @@ impl ClientCore {
     /// The client has a new key.
     pub(super) fn rotated(&mut self, key: Fingerprint) {
         (self.rotation.key, self.rotation.tick_at) = (Some(key), Some(self.now));
+        self.rotation.is_revoked = false;
         for handle in self.volumes.keys().copied().collect::<Vec<_>>() {
             self.want_capability(handle);
         }
@@ -104,6 +129,7 @@ impl ClientCore {
 
     /// The cluster refuses the client's key. No operation can succeed any more, so none waits.
     pub(super) fn revoked(&mut self, why: &str) {
+        self.rotation.is_revoked = true;
         for handle in self.volumes.keys().copied().collect::<Vec<_>>() {
             if !self.is_over(handle) {
                 self.refused(handle, why.to_string());
@@ -116,22 +142,30 @@ impl ClientCore {
         let Some(volume) = self.volumes.get_mut(&handle) else {
             return false;
         };
-        let chunks = ByteSize(volume.layer.size()).chunks();
+        let size = ByteSize(volume.layer.size());
         let Some(attachment) = volume.attachment() else {
             return false;
         };
+        attachment.capabilities.size = size;
         let newest = attachment.capabilities.newest();
         let has_old_key = self.rotation.is_old(newest.key);
         if has_old_key {
             self.rotation.tick_at.get_or_insert(self.now);
         }
-        let is_wanted = has_old_key || u64::from(newest.chunks) < chunks;
+        let is_wanted =
+            has_old_key || u64::from(newest.chunks) < size.chunks() || attachment.capabilities.described < size;
         attachment.refresh.is_wanted |= is_wanted;
         is_wanted
     }
 
-    /// Meta has named the volume's last generation. It adds a capability if this client is the holder.
-    pub(super) fn regranted(&mut self, handle: VolumeHandle, seen: Generation, capability: Option<Capability>) {
+    /// Meta has named the volume's last generation. It adds a capability and a descriptor if this client is the holder.
+    pub(super) fn regranted(
+        &mut self,
+        handle: VolumeHandle,
+        seen: Generation,
+        capability: Option<Capability>,
+        described: Option<Described>,
+    ) {
         let Some(attachment) = self.volumes.get_mut(&handle).and_then(|volume| volume.attachment()) else {
             return;
         };
@@ -139,6 +173,9 @@ impl ClientCore {
         let capability = capability.filter(|capability| capability.generation == ours);
         if let Some(changed) = capability.filter(|capability| capability != attachment.capabilities.newest()) {
             attachment.take_capability(self.now, changed);
+        }
+        if let Some(described) = described.filter(|_| capability.is_some()) {
+            attachment.take_descriptor(self.now, described);
         }
         if !self.want_capability(handle) || capability.is_some() {
             return;

@@ -90,3 +90,6 @@ pub const OWN_KEYS_MAX: usize = 4;
 pub const ROTATION_TICK: Duration = Duration::from_millis(50);
 /// How long a rotation waits for a device to catch up, before it replaces the next connection.
 pub const ROTATION_PATIENCE: Duration = Duration::from_secs(2);
+
+/// How often a holder reports again while a recovery lasts. Another recovery may have begun unnoticed.
+pub const HOLDING_INTERVAL: Duration = Duration::from_secs(20);

@@ -87,6 +87,7 @@ impl ClientCore {
             (Link::Connecting { .. }, Message::Failed(failed)) => {
                 self.not_there(id, &format!("it refused the connection: {failed}"), true);
             }
+            (Link::Up { .. }, Message::Incarnation(shown)) => self.card_shown(&shown.card),
             (Link::Up { .. }, Message::Damaged(damaged)) => self.damaged(id, damaged.clone()),
             (Link::Up { .. }, message) if !message.is_request() && !matches!(message, Message::Hello(_)) => {
                 self.answer(id, envelope);
@@ -107,6 +108,8 @@ impl ClientCore {
         for event in device.greetings() {
             self.tell_volumes(id, &event);
         }
+        // The seals follow when the volumes run.
+        self.show_card(vec![conn]);
     }
 
     /// An answer came in.

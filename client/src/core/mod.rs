@@ -2,7 +2,7 @@
 //!
 //! Reading order: [`api`] (the seam to the driver), this file (where events go), `attachment` (what is asked of meta),
 //! `link` (connections), `probe` and `probing` (reads beside another holder), `pace` (of copies), `volume` and `device`
-//! (state), `keys` (capabilities and rotation).
+//! (state), `keys` (capabilities and rotation), `recovery` (lost metadata).
 
 pub mod api;
 mod attachment;
@@ -16,6 +16,7 @@ pub mod pace;
 mod phase;
 mod probe;
 mod probing;
+mod recovery;
 mod report;
 mod volume;
 
@@ -25,6 +26,7 @@ use std::iter;
 use cairn_proto::collections::Todo;
 use cairn_proto::frame::Class;
 use cairn_proto::ids::{Correlation, DeviceId};
+use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::message::Message;
 use cairn_proto::replication::{self, OpToken, Operation};
 use cairn_proto::time::Time;
@@ -57,6 +59,8 @@ pub struct ClientCore {
     actions: VecDeque<Action>,
     pacing: Pacing,
     rotation: keys::Rotation,
+    /// The highest incarnation of the cluster that the client has heard of.
+    card: Option<IncarnationCard>,
 }
 
 impl ClientCore {
@@ -65,6 +69,7 @@ impl ClientCore {
         ClientCore {
             pacing: Pacing::new(config.limits.pace),
             rotation: keys::Rotation::default(),
+            card: None,
             config,
             now: Time::ZERO,
             volumes: BTreeMap::new(),
@@ -104,6 +109,7 @@ impl ClientCore {
                 }
                 self.want_capability(volume);
             }
+            Event::Incarnation(card) => self.hear_of(card),
             Event::Rotated(key) => self.rotated(key),
             Event::Revoked(why) => self.revoked(&why),
             Event::Unlocked { volume: handle, key } => {

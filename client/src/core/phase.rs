@@ -3,8 +3,7 @@
 
 use std::collections::VecDeque;
 
-use cairn_proto::capability::Capability;
-use cairn_proto::ids::DeviceId;
+use cairn_proto::ids::{DeviceId, Revision};
 use cairn_proto::replication::{self, Coordinator, OpToken, Operation};
 use cairn_proto::time::Time;
 
@@ -14,6 +13,7 @@ use super::doubt::{Doubts, Verdict};
 use super::keys::Capabilities;
 use super::limits::CoreLimits;
 use super::probe::Probe;
+use super::recovery::Reported;
 
 /// How far the attachment of a volume is.
 pub(super) enum Phase {
@@ -78,6 +78,7 @@ pub(super) struct Refresh {
     pub(super) is_wanted: bool,
     /// When it was asked last.
     pub(super) asked_at: Option<Time>,
+    pub(super) reported: Reported,
 }
 
 /// What meta is told of the attachment.
@@ -133,11 +134,11 @@ impl Phase {
 
 impl Attachment {
     /// One whose coordinator has just been made.
-    pub(super) fn new(now: Time, coordinator: Coordinator, capability: Capability) -> Attachment {
+    pub(super) fn new(now: Time, coordinator: Coordinator, capabilities: Capabilities) -> Attachment {
         Attachment {
             devices: coordinator.devices().collect(),
             coordinator,
-            capabilities: Capabilities::new(capability),
+            capabilities,
             asked: None,
             refresh: Refresh::default(),
             doubts: Doubts::default(),
@@ -148,6 +149,14 @@ impl Attachment {
                 whole_since: None,
             },
         }
+    }
+
+    /// The revision of the descriptor that members get.
+    pub(super) fn revision(&self) -> Revision {
+        self.coordinator
+            .descriptor()
+            .map(|it| it.revision())
+            .unwrap_or_default()
     }
 
     /// A device has answered the coordinator.

@@ -113,15 +113,26 @@ impl ClientCore {
         let Some(probe) = self.probe(handle) else { return };
         match result {
             Ok(MetaReply::Probed(held)) => probe.told(now, held),
-            Ok(MetaReply::Attached { grant, groups, devices }) => {
+            Ok(MetaReply::Attached {
+                grant,
+                described,
+                groups,
+                devices,
+            }) => {
                 let held = self.stop_probing(handle);
-                self.attached(handle, (grant, groups, devices), held);
+                self.attached(handle, (grant, described, groups, devices), held);
             }
             // Asking for the attachment ends all operations with the reason of the refusal.
             Err(MetaError::NotFound(_) | MetaError::Refused(_)) => self.attach_instead(handle),
             Err(MetaError::KeyUnavailable(why)) => self.refused(handle, why),
             // The probe asks again later.
-            Ok(_) | Err(MetaError::Unreachable(_) | MetaError::Superseded(_)) => probe.not_told(),
+            Ok(_)
+            | Err(
+                MetaError::Unreachable(_)
+                | MetaError::Recovering(_)
+                | MetaError::UnknownKey(_)
+                | MetaError::Superseded(_),
+            ) => probe.not_told(),
         }
     }
 

@@ -70,6 +70,12 @@ impl ClientCore {
                 if volume.description.id != advice.id {
                     continue;
                 }
+                if let Some(attachment) = volume.attachment() {
+                    attachment.refresh.is_wanted |= advice.revision > attachment.revision();
+                    if advice.recovering {
+                        attachment.meta_recovers(now);
+                    }
+                }
                 if advice.give_way && volume.is_repair {
                     give_way.push(*handle);
                 } else if let Some(coordinator) = volume.coordinator().filter(|_| advice.look) {

@@ -5,6 +5,7 @@ mod encrypted;
 mod keys;
 mod lost;
 mod probes;
+mod recovery;
 mod renewal;
 mod repair;
 
@@ -43,6 +44,8 @@ struct Node {
     dropped: bool,
     /// It was started again, and nobody has sealed it since.
     unsealed: bool,
+    /// The name of a message that it refuses as outdated.
+    refuses: &'static str,
 }
 
 struct Bench {
@@ -72,6 +75,7 @@ struct Bench {
     /// What meta's capabilities name.
     key: Fingerprint,
     chunks: u32,
+    metadata: recovery::Metadata,
     /// The client's key on each connection.
     keys: BTreeMap<ConnId, Fingerprint>,
 }
@@ -144,6 +148,7 @@ impl Bench {
             rival: false,
             key: Fingerprint([0; 32]),
             chunks: 32,
+            metadata: Default::default(),
             keys: BTreeMap::new(),
         };
         bench.tell(Event::OpenVolume {
@@ -190,6 +195,7 @@ impl Bench {
                     let now = self.now;
                     self.reports.extend(reports.into_iter().map(|report| (now, report)));
                 }
+                Action::Incarnation(card) => self.core.handle(self.now, Event::Incarnation(card)),
                 Action::Closed { .. } => self.closed = true,
                 Action::Notice { notice, .. } => self.words.push(notice.to_string()),
                 Action::DeviceNotice { words, .. } => self.words.push(words),
@@ -201,11 +207,16 @@ impl Bench {
         let generation = Generation::new(self.generation).unwrap();
         let mut grant = capability::Grant::of_any_size(volume, generation, rights, self.key);
         grant.chunks = self.chunks;
+        grant.incarnation = self.configs[0].origin.incarnation;
         grant.sign(&ClusterKey([0; 32]).root(), CLUSTER)
     }
 
     fn meta(&mut self, request: &MetaRequest) {
         self.asked.push(request.question.clone());
+        if let Some(error) = self.metadata.refusal(&request.question) {
+            let (request, result) = (request.request, Err(error));
+            return self.core.handle(self.now, Event::Meta(MetaAnswer { request, result }));
+        }
         if request.question == MetaQuestion::AttachFree && std::mem::take(&mut self.rival) {
             self.taken_by_another();
         }
@@ -226,15 +237,18 @@ impl Bench {
                 let generation = Generation::new(self.generation).unwrap();
                 let capability = self.capability(request.id, Rights::Write);
                 MetaReply::Attached {
+                    described: self.metadata.described(),
                     grant: Grant { generation, capability },
                     groups: self.configs.clone(),
                     devices: devices.collect(),
                 }
             }
+            MetaQuestion::Holding(_) => MetaReply::Noted,
             MetaQuestion::Detach { .. } => MetaReply::Detached,
             MetaQuestion::Refresh => MetaReply::Refreshed {
                 capability: (!self.holder).then(|| self.capability(request.id, Rights::Write)),
-                size: ByteSize(2 << 30),
+                size: self.metadata.size,
+                descriptor: (!self.holder).then(|| self.metadata.described().descriptor),
                 generation: Generation::new(self.generation).unwrap(),
                 groups: self.configs.clone(),
                 devices: devices.collect(),
@@ -275,7 +289,7 @@ impl Bench {
         if let Message::Seal(seal) = &envelope.message {
             assert_eq!(seal.capability.key, self.keys[&conn]);
         }
-        if node.mute {
+        if node.mute || matches!(envelope.message, Message::Incarnation(_)) {
             return;
         }
         let answer = Envelope {
@@ -330,6 +344,10 @@ impl Bench {
 
 fn configure(configs: &mut [GroupConfig], change: &ConfigChange) -> ChangeOutcome {
     let now = &mut configs[usize::from(change.group.0)];
+    if change.epoch.0 + 500 < now.epoch.0 {
+        let (config, words) = (now.clone(), "it was recovered".to_string());
+        return ChangeOutcome::Refused { config, words };
+    }
     assert_eq!(change.epoch, now.epoch);
     let members: Vec<DeviceId> = change.in_sync.iter().chain(&change.joining).copied().collect();
     let named = now.stale.iter().chain(&now.in_sync).chain(&now.joining);
@@ -339,6 +357,7 @@ fn configure(configs: &mut [GroupConfig], change: &ConfigChange) -> ChangeOutcom
     let is_open = |moving: &Move| in_sync.contains(&moving.from) && !in_sync.contains(&moving.to);
     *now = GroupConfig {
         epoch: Epoch(now.epoch.0 + 1),
+        origin: now.origin,
         moving: now.moving.filter(is_open),
         in_sync,
         joining: change.joining.clone(),
@@ -358,6 +377,8 @@ impl Node {
                 limits: self.limits,
                 ..hello.clone()
             }),
+            _ if message.name() == self.refuses => Message::Failed(Failed::new(FailureKind::Outdated, "not now")),
+            Message::Describe(_) => Message::Described(Empty),
             Message::Ping(_) => Message::Pong(Empty),
             Message::Seal(seal) if seal.capability.generation >= self.seal => {
                 self.seal = seal.capability.generation;

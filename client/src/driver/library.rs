@@ -97,6 +97,7 @@ pub(crate) async fn start_client<C: Core>(
         words,
         node_id,
         keys,
+        is_wrong_cluster: Arc::default(),
     };
     answer_jobs(&meta, identity, questions.jobs, &questions.mailbox);
     let mut ended = running.ended.clone();

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use cairn_crypt::VolumeKey;
 use cairn_proto::ids::{Generation, VolumeId};
+use cairn_proto::incarnation::IncarnationCard;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::meta::OpenError;
@@ -107,6 +108,8 @@ pub(super) enum Command {
     Leave { user: UserId, reply: oneshot::Sender<()> },
     /// An answer to [`Job::Report`](super::meta::Job::Report).
     Advice(Vec<Advice>),
+    /// The cluster has this incarnation. The card is verified.
+    Incarnation(IncarnationCard),
     /// Repair a volume; answered when that has ended.
     Repair {
         description: VolumeDescription,

@@ -1,8 +1,11 @@
 //! Questions to the metadata servers, asked on the tokio runtime and answered through the mailbox.
 
+mod recovery;
+
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use cairn_meta::client::{ClientError, MetaClient};
@@ -11,7 +14,8 @@ use cairn_proto::card::DeviceCard;
 use cairn_proto::checksum::ChecksumAlgorithm;
 use cairn_proto::codec::Reader;
 use cairn_proto::control::{Code, v1};
-use cairn_proto::ids::{ClientId, ClusterId, DeviceId, Generation, GroupCount, Layer, VolumeId};
+use cairn_proto::ids::{ClientId, ClusterId, DeviceId, Generation, GroupCount, Layer, Revision, VolumeId};
+use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::keys::Fingerprint;
 use cairn_proto::quorum::Quorums;
 use cairn_proto::units::ByteSize;
@@ -23,8 +27,8 @@ use super::limits::{
 use super::mailbox::{Command, Mailbox};
 use super::unlock::Unlocker;
 use crate::core::api::{
-    Advice, AttachmentReport, ChangeOutcome, ConfigChange, ConnId, DeviceEntry, Grant, GroupConfig, GroupStatus,
-    HeldVolume, MemberRole, MemberStatus, MetaAnswer, MetaError, MetaQuestion, MetaReply, MetaRequest,
+    Advice, AttachmentReport, ChangeOutcome, ConfigChange, ConnId, Described, DeviceEntry, Grant, GroupConfig,
+    GroupStatus, HeldVolume, MemberRole, MemberStatus, MetaAnswer, MetaError, MetaQuestion, MetaReply, MetaRequest,
     VolumeDescription,
 };
 use crate::keys::Keks;
@@ -72,10 +76,10 @@ impl std::error::Error for OpenError {}
 impl From<MetaError> for OpenError {
     fn from(error: MetaError) -> OpenError {
         match error {
-            MetaError::Unreachable(why) => OpenError::Unreachable(why),
+            MetaError::Recovering(why) | MetaError::Unreachable(why) => OpenError::Unreachable(why),
             MetaError::KeyUnavailable(why) => OpenError::KeyUnavailable(why),
             MetaError::Superseded(_) => OpenError::Refused(error.to_string()),
-            MetaError::NotFound(why) | MetaError::Refused(why) => OpenError::Refused(why),
+            MetaError::NotFound(why) | MetaError::UnknownKey(why) | MetaError::Refused(why) => OpenError::Refused(why),
         }
     }
 }
@@ -97,6 +101,8 @@ pub(super) enum Job {
     Core(MetaRequest, Option<Arc<Draft>>),
     /// Where is a device whose addresses are names? Not meta's business, but as slow.
     Resolve { conn: ConnId, addresses: Vec<String> },
+    /// A device has shown this incarnation: ask its servers from now on.
+    Follow(IncarnationCard),
     /// Tell how volumes are.
     Report(Vec<AttachmentReport>),
 }
@@ -109,8 +115,8 @@ const LANES: usize = 5;
 impl Job {
     fn lane(&self) -> usize {
         match self {
-            Job::Resolve { .. } => 0,
             Job::Describe { deadline, .. } if *deadline < DESCRIBE_DEADLINE => 4,
+            Job::Follow(_) | Job::Resolve { .. } => 0,
             Job::Describe { .. } => 1,
             Job::Catalogue { .. } | Job::Core(..) | Job::Report(_) => 2,
             Job::Unlock { .. } => 3,
@@ -152,6 +158,8 @@ pub(super) struct Identity {
     /// Of repair workers: the node that they run on; else 0.
     pub(super) node_id: u64,
     pub(super) keys: Keks,
+    /// Whether servers of another cluster answered the last report.
+    pub(super) is_wrong_cluster: Arc<AtomicBool>,
 }
 
 /// Has jobs answered on the tokio runtime until the driver's thread has gone.
@@ -175,7 +183,14 @@ async fn answer_lane(
         };
         let (client, identity, mailbox) = (client.clone(), identity.clone(), mailbox.clone());
         tokio::spawn(async move {
-            mailbox.send(answer(client, &identity, job).await);
+            let command = answer(client.clone(), &identity, job).await;
+            if let Some(card) = client
+                .incarnation()
+                .filter(|_| !matches!(command, Command::Resolved { .. }))
+            {
+                mailbox.send(Command::Incarnation(card));
+            }
+            mailbox.send(command);
             drop(permit);
         });
     }
@@ -207,6 +222,14 @@ async fn answer(client: MetaClient, identity: &Identity, job: Job) -> Command {
                 (Some(draft), Ok(reply)) => unlocker.key_for(asked.id, draft, reply).await,
                 _ => Ok(None),
             };
+            let (result, key) = match (result, key) {
+                (Ok(reply), Ok(Some(key))) => match recovery::describe_key(&client, identity, asked.id, reply).await {
+                    Ok(reply) => (Ok(reply), Ok(Some(key))),
+                    // The volume keeps its draft: a recovery may lose a key that no device has.
+                    Err(error) => (Err(error), Ok(None)),
+                },
+                other => other,
+            };
             let request = asked.request;
             let answer = |result| MetaAnswer { request, result };
             match key {
@@ -215,7 +238,11 @@ async fn answer(client: MetaClient, identity: &Identity, job: Job) -> Command {
                 Err(error) => Command::Meta(answer(Err(error))),
             }
         }
-        Job::Report(reports) => Command::Advice(report(&client, identity.node_id, &reports).await),
+        Job::Follow(card) => {
+            client.hear_of(card.clone());
+            Command::Incarnation(card)
+        }
+        Job::Report(reports) => Command::Advice(report(&client, identity, &reports).await),
         Job::Resolve { conn, addresses } => Command::Resolved {
             conn,
             addresses: resolve(&addresses).await,
@@ -224,12 +251,16 @@ async fn answer(client: MetaClient, identity: &Identity, job: Job) -> Command {
 }
 
 /// Tells meta how volumes are. Without an answer there is no advice: it is told again soon.
-async fn report(client: &MetaClient, node_id: u64, reports: &[AttachmentReport]) -> Vec<Advice> {
-    let reports = reports.iter().map(|report| wire_report(node_id, report)).collect();
-    match client
+async fn report(client: &MetaClient, identity: &Identity, reports: &[AttachmentReport]) -> Vec<Advice> {
+    let reports = reports
+        .iter()
+        .map(|report| wire_report(identity.node_id, report))
+        .collect();
+    let answer = client
         .report_attachments(v1::ReportAttachmentsRequest { reports })
-        .await
-    {
+        .await;
+    recovery::note_cluster(identity, answer.as_ref().err());
+    match answer {
         Ok(answer) => {
             // Those that it was started with may all be gone by and by.
             client.set_endpoints(answer.members);
@@ -247,6 +278,8 @@ fn advice(advice: &v1::AttachmentAdvice) -> Advice {
         id: VolumeId(advice.volume_id),
         give_way: advice.give_way,
         look: !advice.look.is_empty(),
+        recovering: advice.recovering,
+        revision: Revision(advice.revision),
     }
 }
 
@@ -342,39 +375,22 @@ async fn ask(client: &MetaClient, identity: &Identity, request: &MetaRequest) ->
         MetaQuestion::Detach {
             generation,
             copies_equal,
+            revision,
         } => {
             let (generation, copies_equal) = (generation.get(), *copies_equal);
             client
                 .detach(v1::DetachRequest {
-                    revision: Default::default(),
                     volume,
                     generation,
                     copies_equal,
+                    revision: revision.0,
                 })
                 .await
                 .map_err(failed)?;
             Ok(MetaReply::Detached)
         }
-        MetaQuestion::Refresh => {
-            let response = client
-                .get_groups(v1::GetGroupsRequest {
-                    client_id: identity.client.0.to_vec(),
-                    volume,
-                    ..Default::default()
-                })
-                .await
-                .map_err(failed)?;
-            let volume = response.volume.unwrap_or_default();
-            Ok(MetaReply::Refreshed {
-                capability: (!response.capability.is_empty())
-                    .then(|| capability(&response.capability))
-                    .transpose()?,
-                size: ByteSize(volume.size_bytes),
-                generation: Generation::new(volume.generation).ok_or_else(|| nonsense("generation"))?,
-                groups: group_configs(response.groups)?,
-                devices: devices(&response.devices)?,
-            })
-        }
+        MetaQuestion::Refresh => refresh(client, identity, request.id).await,
+        MetaQuestion::Holding(holding) => recovery::report_holding(client, identity, holding).await,
         MetaQuestion::Probe => {
             let request = v1::GetGroupsRequest {
                 volume,
@@ -386,6 +402,32 @@ async fn ask(client: &MetaClient, identity: &Identity, request: &MetaRequest) ->
         }
         MetaQuestion::Configure { generation, changes } => configure(client, volume, *generation, changes).await,
     }
+}
+
+async fn refresh(client: &MetaClient, identity: &Identity, id: VolumeId) -> Result<MetaReply, MetaError> {
+    let volume = crate::keys::by_id(id);
+    let response = client
+        .get_groups(v1::GetGroupsRequest {
+            client_id: identity.client.0.to_vec(),
+            volume,
+            ..Default::default()
+        })
+        .await
+        .map_err(failed)?;
+    let volume = response.volume.unwrap_or_default();
+    recovery::follow(client, &response.incarnation);
+    Ok(MetaReply::Refreshed {
+        descriptor: (!response.descriptor.is_empty())
+            .then(|| recovery::descriptor(&response.descriptor))
+            .transpose()?,
+        capability: (!response.capability.is_empty())
+            .then(|| capability(&response.capability))
+            .transpose()?,
+        size: ByteSize(volume.size_bytes),
+        generation: Generation::new(volume.generation).ok_or_else(|| nonsense("generation"))?,
+        groups: group_configs(response.groups)?,
+        devices: devices(&response.devices)?,
+    })
 }
 
 /// Asks for a grant, by force: the last holder may have died, and a migration's target takes over from a living one.
@@ -417,7 +459,10 @@ async fn attach(
             guest_turn: None,
         };
         match client.attach(request).await {
-            Ok(response) => return attached(identity, response),
+            Ok(response) => {
+                recovery::follow(client, &response.incarnation);
+                return attached(identity, response);
+            }
             // Somebody else was faster, or an earlier question of this client was granted after all.
             Err(error) if error.code == Code::StaleGeneration => {}
             Err(error) => return Err(failed(error)),
@@ -498,12 +543,14 @@ async fn configure(
 
 fn attached(identity: &Identity, response: v1::AttachResponse) -> Result<MetaReply, MetaError> {
     if response.cluster_id != identity.cluster.0 {
-        return Err(MetaError::Refused(
-            "the metadata servers belong to another cluster by now: start the client again".to_string(),
-        ));
+        return Err(MetaError::Unreachable("they belong to another cluster".to_string()));
     }
     let generation = Generation::new(response.generation).ok_or_else(|| nonsense("generation"))?;
     Ok(MetaReply::Attached {
+        described: Described {
+            descriptor: recovery::descriptor(&response.descriptor)?,
+            size: ByteSize(response.volume.as_ref().ok_or_else(|| nonsense("volume"))?.size_bytes),
+        },
         grant: Grant {
             generation,
             capability: capability(&response.capability)?,
@@ -602,7 +649,9 @@ pub(super) fn failed(error: ClientError) -> MetaError {
             MetaError::Unreachable(error.message)
         }
         // Somebody else answers at an address. That says nothing about the volume.
-        Code::Impostor | Code::ForeignCluster => MetaError::Unreachable(error.message),
+        Code::Superseded | Code::Impostor | Code::ForeignCluster => MetaError::Unreachable(error.message),
+        Code::Recovering => MetaError::Recovering(error.message),
+        Code::Unauthenticated => MetaError::UnknownKey(error.message),
         Code::VolumeNotFound => MetaError::NotFound(error.message),
         _ => MetaError::Refused(error.message),
     }

@@ -125,6 +125,7 @@ impl Core for TestCore {
                 told
             }
             Event::Rotated(_) => "rotated".to_string(),
+            Event::Incarnation(_) => "incarnation".to_string(),
             Event::Revoked(_) => "revoked".to_string(),
             Event::Unlocked { .. } => "unlocked".to_string(),
             Event::Grown { size, .. } => format!("grown {}", size.0),
@@ -306,7 +307,7 @@ fn play_meta(mut jobs: mpsc::Receiver<Job>, mailbox: &Mailbox, shared: &Mutex<Sh
                 conn,
                 addresses: Vec::new(),
             },
-            Job::Core(..) | Job::Report(_) | Job::Unlock { .. } => continue,
+            Job::Core(..) | Job::Report(_) | Job::Follow(_) | Job::Unlock { .. } => continue,
         };
         mailbox.send(command);
     }

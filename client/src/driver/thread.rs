@@ -407,6 +407,13 @@ impl<C: Core> Driver<C> {
             }
             // When the channel is full it is told again soon.
             Action::Report(reports) => drop(self.ask(Job::Report(reports))),
+            Action::Incarnation(card) => {
+                let identity = &self.keyring.identity;
+                if card.is_valid(identity.roots(), identity.cluster()) {
+                    // When the channel is full, another device or meta shows the card again.
+                    drop(self.ask(Job::Follow(card)));
+                }
+            }
             Action::Closed { volume } => self.volume_closed(volume),
             Action::Notice { volume, notice } => self.notice(volume, &notice),
             Action::DeviceNotice { device, words } => tracing::info!(%device, "{words}"),
@@ -491,6 +498,7 @@ impl<C: Core> Driver<C> {
                 }
                 _ => waiter.tell(Err(VolumeError::Shutdown)),
             },
+            Command::Incarnation(card) => self.core.handle(self.now, Event::Incarnation(card)),
             Command::Advice(advice) => self.core.handle(self.now, Event::Advice(advice)),
             Command::Repair { description, reply } => self.repair(description, reply),
             Command::Leave { user, reply } => self.leave_with_reply(User::Library(user), reply),

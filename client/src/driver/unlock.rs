@@ -118,10 +118,10 @@ impl Unlocker<'_> {
     /// Ends a grant that the core never hears of. If that fails, meta treats this client like a holder that has died.
     async fn give_back(&self, id: VolumeId, generation: Generation) {
         let request = v1::DetachRequest {
-            revision: Default::default(),
             volume: by_id(id),
             generation: generation.get(),
             copies_equal: false,
+            revision: 0,
         };
         let _ = self.meta.detach(request).await;
     }

@@ -34,3 +34,4 @@ mod refusals;
 mod reload;
 mod stand_in;
 mod support;
+mod wrong_cluster;

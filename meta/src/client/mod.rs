@@ -374,7 +374,10 @@ impl MetaClient {
                             queue.push(leader);
                         }
                         only_strangers &= error.is_about_access();
-                        last_error = error;
+                        // A server of another cluster says more than one that is down.
+                        if error.code != Code::Unreachable || !last_error.is_about_access() {
+                            last_error = error;
+                        }
                     }
                     Attempt::Unknown(error) => {
                         self.forget_leader(&address);

@@ -98,7 +98,7 @@ impl State {
         if device.cluster.is_some_and(|cluster| Some(cluster) != self.cluster) {
             return Err(Refusal::new(
                 Code::ForeignDevice,
-                format!("device {id} belongs to another cluster: format it anew to use it here, which erases it"),
+                format!("device {id} belongs to another cluster: if the metadata was lost, see `cairn meta recover`"),
             ));
         }
         self.check_owner(node, device)?;
@@ -202,8 +202,8 @@ impl State {
             return Err(Refusal::new(
                 Code::DeviceSuperseded,
                 format!(
-                    "device {id} was formatted anew or taken out since: this is an old copy of it; format it anew to \
-                     use it, which erases it"
+                    "device {id} was formatted anew or taken out since: this is an old copy of it; take it out of \
+                     the node's configuration"
                 ),
             ));
         }

@@ -48,10 +48,13 @@ pub enum FailureKind {
     /// To a fetch: it was not done, and that says nothing about whether others can be: the other device refused, has
     /// damaged blocks there, or too much is being fetched.
     NotFetched = 16,
+    /// The request rests on the word of metadata servers that a recovery has replaced (rules 61 and 62). The sender's
+    /// attachment goes on.
+    Outdated = 17,
 }
 
 impl FailureKind {
-    const ALL: [FailureKind; 16] = [
+    const ALL: [FailureKind; 17] = [
         FailureKind::Fenced,
         FailureKind::NotSealed,
         FailureKind::NoReplica,
@@ -68,6 +71,7 @@ impl FailureKind {
         FailureKind::Starting,
         FailureKind::PeerUnreachable,
         FailureKind::NotFetched,
+        FailureKind::Outdated,
     ];
 }
 

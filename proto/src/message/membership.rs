@@ -5,7 +5,8 @@ use bytes::Bytes;
 use super::{Holder, get_group_index, no_data};
 use crate::capability::Capability;
 use crate::codec::{DecodeError, Put, Reader};
-use crate::ids::{Epoch, GroupIndex, Version};
+use crate::ids::{GroupIndex, Version};
+use crate::replication::GroupConfig;
 
 /// Make the generation of a capability durable; refuse every lower one from then on (rule 3). Answered only when every
 /// read grant given to an older holder has run out (rule 8).
@@ -72,7 +73,7 @@ impl ReplicaRole {
 }
 
 /// Be a member of a group. Creates the replica if it is not there: nothing else does (rule 4).
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Join {
     /// Who asks.
     pub holder: Holder,
@@ -80,8 +81,8 @@ pub struct Join {
     pub group: GroupIndex,
     /// As what.
     pub role: ReplicaRole,
-    /// The configuration that says so.
-    pub epoch: Epoch,
+    /// The configuration that says so. The device keeps it (rule 64).
+    pub config: Box<GroupConfig>,
 }
 
 impl Join {
@@ -91,7 +92,7 @@ impl Join {
         out.put_bytes(&[0; 3]);
         out.put_u8(self.role as u8);
         out.put_bytes(&[0; 7]);
-        out.put_u64(self.epoch.0);
+        self.config.encode(out);
         Vec::new()
     }
 
@@ -105,7 +106,7 @@ impl Join {
             holder,
             group,
             role,
-            epoch: Epoch(reader.u64()?),
+            config: Box::new(GroupConfig::decode(reader)?),
         })
     }
 }

@@ -9,6 +9,7 @@ mod fetch;
 mod hello;
 mod membership;
 mod read;
+mod recovery;
 mod write;
 
 use bytes::Bytes;
@@ -22,6 +23,7 @@ pub use fetch::Fetch;
 pub use hello::{Hello, PeerLimits, Purpose, features};
 pub use membership::{Confirm, Join, Joined, Release, ReplicaRole, Seal, Sealed};
 pub use read::{Read, ReadAnswer};
+pub use recovery::{Describe, ShownIncarnation};
 pub use write::{Durable, Write, WriteData};
 
 use crate::codec::{DecodeError, Put, Reader};
@@ -91,6 +93,8 @@ messages! {
     Ping(Empty) = 0x02,
     /// Yes.
     Pong(Empty) = 0x03,
+    /// The cluster has this incarnation. Either side may say so after the hellos, and nobody answers.
+    Incarnation(ShownIncarnation) = 0x04,
     /// Make a generation durable, and refuse every lower one from then on.
     Seal(Seal) = 0x10,
     /// The generation is durable.
@@ -107,6 +111,10 @@ messages! {
     Release(Release) = 0x16,
     /// The grants have ended.
     Released(Release) = 0x17,
+    /// Keep the volume's descriptor.
+    Describe(Describe) = 0x18,
+    /// The descriptor is durable, or a newer one is.
+    Described(Empty) = 0x19,
     /// Write a range under one version.
     Write(Write) = 0x20,
     /// A write or copy is durable, or what superseded it is.
@@ -151,10 +159,11 @@ impl Message {
     pub fn is_request(&self) -> bool {
         use Message as M;
         match self {
-            M::Ping(_) | M::Seal(_) | M::Join(_) | M::Confirm(_) | M::Release(_) => true,
+            M::Ping(_) | M::Seal(_) | M::Describe(_) | M::Join(_) | M::Confirm(_) | M::Release(_) => true,
             M::Write(_) | M::Copy(_) | M::CopyHole(_) | M::Fetch(_) | M::Read(_) | M::Collect(_) => true,
             M::Hello(_) | M::Pong(_) | M::Sealed(_) | M::Joined(_) | M::Confirmed(_) | M::Released(_) => false,
             M::Durable(_) | M::ReadAnswer(_) | M::Collected(_) | M::Damaged(_) | M::Failed(_) => false,
+            M::Incarnation(_) | M::Described(_) => false,
         }
     }
 

@@ -7,9 +7,12 @@ use crate::block::{BlockState, Content, Cursor, Run};
 use crate::capability::{Capability, ClusterKey, Grant, Rights};
 use crate::card::DeviceCard;
 use crate::checksum::Checksum;
+use crate::descriptor::Descriptor;
 use crate::ids::*;
+use crate::incarnation::IncarnationCard;
 use crate::keys::Fingerprint;
 use crate::limits::{BLOCKS_PER_CHUNK, COLLECT_RUNS_MAX, DAMAGED_RUNS_MAX, GROUPS_PER_VOLUME_MAX};
+use crate::replication::GroupConfig;
 
 fn holder() -> impl Strategy<Value = Holder> {
     (any::<u64>(), 1..=Generation::MAX.get()).prop_map(|(volume, g)| Holder {
@@ -271,6 +274,7 @@ fn failed() -> impl Strategy<Value = Message> {
         Just(FailureKind::Starting),
         Just(FailureKind::PeerUnreachable),
         Just(FailureKind::NotFetched),
+        Just(FailureKind::Outdated),
         Just(FailureKind::NoSpace)
     ];
     (kind, ".{0,700}").prop_map(|(kind, words)| Message::Failed(Failed::new(kind, words)))
@@ -278,14 +282,18 @@ fn failed() -> impl Strategy<Value = Message> {
 
 fn membership() -> impl Strategy<Value = Message> {
     let role = prop_oneof![Just(ReplicaRole::InSync), Just(ReplicaRole::Joining)];
-    (holder(), group(), role, any::<(u64, bool)>(), version(), 0..6u8).prop_map(
+    (holder(), group(), role, any::<(u64, bool)>(), version(), 0..9u8).prop_map(
         |(holder, group, role, (epoch, created), stable, which)| match which {
             0 => Message::Sealed(Sealed { holder }),
             1 => Message::Join(Join {
                 holder,
                 group,
                 role,
-                epoch: Epoch(epoch),
+                config: Box::new(GroupConfig {
+                    epoch: Epoch(epoch),
+                    in_sync: vec![DeviceId::default()],
+                    ..GroupConfig::default()
+                }),
             }),
             2 => Message::Joined(Joined {
                 holder,
@@ -295,6 +303,25 @@ fn membership() -> impl Strategy<Value = Message> {
             }),
             3 => Message::Confirm(Confirm { holder }),
             4 => Message::Confirmed(Confirm { holder }),
+            5 => {
+                let (root, body) = (ClusterKey([1; 32]).root(), epoch.to_le_bytes());
+                let descriptor = Descriptor::sign(
+                    &root,
+                    ClusterId::default(),
+                    holder.volume,
+                    (Default::default(), Revision(3)),
+                    &body,
+                )
+                .into();
+                Message::Describe(Describe { holder, descriptor })
+            }
+            6 => Message::Described(Empty),
+            7 => {
+                let (root, incarnation) = (ClusterKey([1; 32]).root(), ClusterIncarnation(epoch));
+                Message::Incarnation(
+                    IncarnationCard::sign(&root, ClusterId::default(), incarnation, &["a:1".into()]).into(),
+                )
+            }
             _ => Message::Release(Release { holder }),
         },
     )

@@ -11,6 +11,7 @@ use crate::block::BlockState;
 use crate::capability::Capability;
 use crate::card::DeviceCard;
 use crate::checksum::Checksum;
+use crate::descriptor::Descriptor;
 use crate::frame::Class;
 use crate::ids::{CommitSeq, DeviceId, Epoch, Generation, GroupIndex, Layer, Version};
 use crate::message::Message;
@@ -136,6 +137,8 @@ pub enum Event {
     },
     /// Meta has granted another capability for the same generation. Connected devices get it before any later request.
     Capability(Capability),
+    /// The volume's descriptor, or a changed one. From now on only members that have it count (rule 63).
+    Descriptor(Box<Descriptor>),
     /// The card of a connected device, and whether the device can fetch (rules 41 to 44). Without this event copies
     /// to and from the device go through the coordinator.
     Located {
@@ -238,6 +241,8 @@ pub enum Renewal {
     /// A group is not served, and members that this attachment ignores are back: guests wait for the next one (rule
     /// 47).
     MembersReturned,
+    /// A recovery has given a group other in-sync members: guests wait for the next attachment (rule 66).
+    Recovered,
 }
 
 /// A question to meta.
@@ -360,7 +365,7 @@ pub struct MemberStatus {
     pub connected: bool,
     /// Whether it is sealed and has joined the group.
     pub joined: bool,
-    /// Whether it holds everything that the others hold.
+    /// Whether it holds everything that the others hold, with the current configuration and descriptor.
     pub complete: bool,
     /// How many blocks it lacks, at most.
     pub lacking_blocks: u64,

@@ -181,4 +181,6 @@ planted! {
     blank_after_write: BlankAfterWrite,
     stable_too_early: StableTooEarly,
     returned_ignored: ReturnedIgnored,
+    answer_without_config: AnswerWithoutConfig,
+    write_before_describe: WriteBeforeDescribe,
 }

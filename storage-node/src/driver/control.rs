@@ -7,6 +7,9 @@ use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use cairn_proto::found::FoundVolume;
+use cairn_proto::ids::ClusterIncarnation;
+use cairn_proto::incarnation::IncarnationCard;
 use rustix::event::{EventfdFlags, eventfd};
 use tokio::sync::oneshot;
 
@@ -14,8 +17,12 @@ use crate::host::{BackgroundConfig, HeldReplica, HostStatus, PeerId};
 
 /// What a device's thread is told.
 pub(super) enum Control {
-    /// Forget these groups: their volumes are deleted for good.
-    Drop(Vec<HeldReplica>),
+    /// Forget these groups: the metadata servers of this incarnation don't need them.
+    Drop(ClusterIncarnation, Vec<HeldReplica>),
+    /// Follow this incarnation.
+    Incarnation(IncarnationCard),
+    /// Say what a recovery with this incarnation needs.
+    Found(ClusterIncarnation, oneshot::Sender<Option<Vec<FoundVolume>>>),
     /// A connection to another device stands, or can't be made.
     Reached(PeerId, io::Result<TcpStream>),
     /// Verify all that the device holds.

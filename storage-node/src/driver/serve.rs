@@ -341,7 +341,11 @@ impl Serving {
     fn hear_control(&mut self) {
         while let Some(message) = self.control.pop() {
             match message {
-                Control::Drop(replicas) => self.host.handle(self.now, HostEvent::Drop { replicas }),
+                Control::Incarnation(card) => self.host.handle(self.now, HostEvent::Incarnation(card)),
+                Control::Found(incarnation, reply) => drop(reply.send(self.host.found(incarnation))),
+                // A client has told of a recovery meanwhile, which may need these replicas (rule 60).
+                Control::Drop(incarnation, _) if incarnation != self.host.incarnation() => {}
+                Control::Drop(_, replicas) => self.host.handle(self.now, HostEvent::Drop { replicas }),
                 Control::Reached(peer, result) => self.reached(peer, result),
                 Control::Background(config) => self.host.handle(self.now, HostEvent::Background(config)),
                 Control::Scrub => self.host.handle(self.now, HostEvent::Scrub),

@@ -7,7 +7,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use cairn_proto::disk::DiskError;
-use cairn_proto::ids::{CommitSeq, DeviceUuid};
+use cairn_proto::found::FoundVolume;
+use cairn_proto::ids::{ClusterIncarnation, CommitSeq, DeviceUuid};
+use cairn_proto::incarnation::IncarnationCard;
 use cairn_wire::clock;
 use tokio::sync::oneshot;
 
@@ -135,9 +137,21 @@ impl DeviceThread {
         answer.await.ok()
     }
 
-    /// Nobody needs these replicas, as they were reported. False when the thread is stuck.
-    pub fn drop_replicas(&self, replicas: Vec<HeldReplica>) -> bool {
-        self.control.push(Control::Drop(replicas))
+    /// Has it make an incarnation durable. False when the thread is stuck.
+    pub fn follow(&self, card: IncarnationCard) -> bool {
+        self.control.push(Control::Incarnation(card))
+    }
+
+    /// See [`DeviceHost::found`]. Also `None` when its thread has ended or is stuck.
+    pub async fn found(&self, incarnation: ClusterIncarnation) -> Option<Vec<FoundVolume>> {
+        let (reply, answer) = oneshot::channel();
+        self.control.push(Control::Found(incarnation, reply)).then_some(())?;
+        answer.await.ok()?
+    }
+
+    /// This incarnation does not need these replicas, as they were reported. False when the thread is stuck.
+    pub fn drop_replicas(&self, incarnation: ClusterIncarnation, replicas: Vec<HeldReplica>) -> bool {
+        self.control.push(Control::Drop(incarnation, replicas))
     }
 
     /// Begin to verify all that it holds, unless that is under way. False when the thread is stuck.

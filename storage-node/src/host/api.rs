@@ -10,6 +10,7 @@ use cairn_proto::card::DeviceCard;
 use cairn_proto::disk::{DiskDone, DiskOp};
 use cairn_proto::frame::FrameError;
 use cairn_proto::ids::{ClusterId, CommitSeq, DeviceId, Epoch, GroupId, GroupIndex, VolumeId};
+use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::keys::{Fingerprint, RevokedKeys, Roots};
 use cairn_proto::message::{Envelope, Holder};
 use cairn_proto::planted::Planted;
@@ -131,6 +132,8 @@ pub enum HostEvent {
         /// Which, as they were reported.
         replicas: Vec<HeldReplica>,
     },
+    /// The highest incarnation that the node knows. The node repeats it until [`HostStatus::incarnation`] shows it.
+    Incarnation(IncarnationCard),
     /// An operator wants all that the device holds to be verified: a pass of the scrub begins, unless one is under way.
     Scrub,
     /// The operator has changed the background work. The host keeps its wall clock.
@@ -249,6 +252,8 @@ pub struct HostStatus {
     pub failed: Option<String>,
     /// Any function of the set of groups that it holds: it changes with the set.
     pub inventory_digest: u64,
+    /// The incarnation of the cluster that is durable here.
+    pub incarnation: Option<IncarnationCard>,
     /// Connections that have said hello.
     pub peers: usize,
     /// Connections that have not.

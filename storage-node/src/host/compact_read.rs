@@ -42,7 +42,7 @@ impl FoundOnce {
 
 impl<S: ReplicaStore> DeviceHost<S> {
     /// A read has found this.
-    pub(super) fn found(&mut self, read: &Working, blocks: &[BlockState], bytes: &[Bytes]) {
+    pub(super) fn found_by_read(&mut self, read: &Working, blocks: &[BlockState], bytes: &[Bytes]) {
         // The store answers with a buffer for each piece that the device had to read.
         let is_scattered = bytes.len() * COMPACT_READ_PIECE_BLOCKS as usize > blocks.len();
         if blocks.len() >= COMPACT_READ_BLOCKS_MIN as usize && is_scattered {

@@ -9,6 +9,7 @@ use cairn_proto::planted::Planted;
 use cairn_proto::replica::{Refusal, SealStep};
 
 use super::access::Access;
+use super::recovery::config_note;
 use super::reply::failed;
 use super::session::{Connection, Proof};
 use super::{CloseReason, ConnId, DeviceHost, HostAction, Membership, ReplicaStore, Request, Task};
@@ -94,7 +95,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
     pub(super) fn seal(&mut self, request: &Request, seal: &Seal) {
         let (capability, limits) = (&seal.capability, self.config.limits);
         let (volume, generation) = (capability.volume, capability.generation);
-        let access = match self.judge(request.conn, capability, Access::Probe) {
+        let access = self.judge(request.conn, capability, Access::Probe);
+        let access = match access.and_then(|access| self.check_generation(request.conn, capability).map(|()| access)) {
             Ok(access) => access,
             Err(failed) => return self.answer(request, Message::Failed(failed)),
         };
@@ -179,31 +181,37 @@ impl<S: ReplicaStore> DeviceHost<S> {
 
     pub(super) fn join(&mut self, request: &Request, join: &Join) {
         let (holder, role) = (join.holder, join.role as u8);
-        if let Err(failed) = self.authorize(request, Access::Write) {
-            return self.answer(request, Message::Failed(failed));
-        }
         let group = holder.group(join.group);
+        let order = match self.check_config(request, group, &join.config) {
+            Ok(order) => order,
+            Err(failed) => return self.answer(request, Message::Failed(failed)),
+        };
         self.give_up_fetches_of(group);
         let underway = self
             .working
             .values()
             .any(|working| matches!(working.task, Task::Join { group: other, .. } if other == group));
         let held = self.store.membership(group);
-        let is_known = |held: Membership| join.epoch < held.epoch || (join.epoch, role) == (held.epoch, held.role);
+        let is_known = |held: Membership| order.is_lt() || (order.is_eq() && role == held.role);
         if held.is_some_and(is_known) && !underway {
             return self.joined(request, group, false);
         }
         // Who was ejected and can't be compared any more begins anew: nothing that it holds is relied on, and a later
         // configuration says so.
-        let spoilt = held.filter(|held| join.role == ReplicaRole::Joining && join.epoch > held.epoch);
+        let spoilt = held.filter(|_| join.role == ReplicaRole::Joining && order.is_gt());
         let spoilt = spoilt.filter(|_| !underway && self.store.is_index_lost(group));
         if let Some(Membership { epoch, .. }) = spoilt {
             self.submit(None, Task::Drop, None, StoreRequest::DropReplica { group, epoch });
         }
         // Also of one that is being made, for another connection: its asker may never hear of it.
         let created = held.is_none() || spoilt.is_some();
-        let epoch = join.epoch;
-        let create = StoreRequest::CreateReplica { group, role, epoch };
+        let (epoch, config) = (join.config.epoch, config_note(&join.config));
+        let create = StoreRequest::CreateReplica {
+            group,
+            role,
+            epoch,
+            config,
+        };
         let task = Task::Join { group, created };
         self.submit(Some(*request), task, None, create);
     }

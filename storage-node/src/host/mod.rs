@@ -10,6 +10,7 @@ mod damage;
 mod data;
 mod fetch;
 pub mod limits;
+mod recovery;
 mod reply;
 mod schedule;
 mod seals;
@@ -70,6 +71,8 @@ struct Queued {
 #[derive(Clone, Copy, Debug)]
 enum Task {
     Seal(Holder),
+    Card,
+    Describe,
     Drop,
     Join {
         group: GroupId,
@@ -108,6 +111,7 @@ pub struct DeviceHost<S = Store> {
     rules: ReplicaRules,
     connections: BTreeMap<ConnId, Connection>,
     keys: access::Keys,
+    cards: recovery::Cards,
     seals: Seals,
     queues: Scheduler<Queued>,
     fetches: Fetches,
@@ -134,6 +138,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         DeviceHost {
             background,
             queues: Scheduler::new(now, &config.limits),
+            cards: recovery::Cards::new(&config, &store),
             found_once: FoundOnce::default(),
             stables: store.stables().collect(),
             config,
@@ -167,6 +172,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             HostEvent::Disk(done) => self.store.disk_done(now, done),
             HostEvent::Drop { replicas } => self.drop_replicas(replicas),
             HostEvent::Background(config) => self.background.reconfigure(now, config),
+            HostEvent::Incarnation(card) => drop(self.hear_of(card)),
             HostEvent::Scrub => self.background.want_scrub(now),
         }
     }
@@ -247,6 +253,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             commit: self.store.commit(),
             failed: self.store.failed().map(|error| error.to_string()),
             inventory_digest: digest(&self.store.replicas()),
+            incarnation: self.cards.durable.clone(),
             peers,
             strangers: self.connections.len() - peers,
             requests: self.requests(),
@@ -409,6 +416,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             (Message::Hello(_), false) => self.hello(conn, envelope),
             (Message::Hello(_), true) => self.close(conn, CloseReason::Unexpected("a second hello")),
             (_, false) => self.close(conn, CloseReason::Unexpected("a message before its hello")),
+            (Message::Incarnation(shown), true) => self.card_shown(conn, (*shown.card).clone()),
             (message, true) if !message.is_request() => {
                 let name = message.name();
                 self.close(conn, CloseReason::Unexpected(name));
@@ -455,6 +463,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         match envelope.message {
             Message::Ping(_) => self.answer(&request, Message::Pong(Empty)),
             Message::Seal(seal) => self.seal(&request, &seal),
+            Message::Describe(describe) => self.describe(&request, &describe),
             Message::Join(join) => self.join(&request, &join),
             Message::Confirm(confirm) => self.confirm(&request, &confirm),
             Message::Release(release) => self.release(&request, &release),
@@ -563,8 +572,8 @@ impl Task {
     /// Whether a higher generation's seal must wait until it has ended.
     fn changes_the_volume(self) -> bool {
         match self {
-            Task::Join { .. } | Task::Write { .. } | Task::Copy => true,
-            Task::Seal(_) | Task::Drop | Task::Read { .. } | Task::Collect | Task::Chore(_) => false,
+            Task::Describe | Task::Join { .. } | Task::Write { .. } | Task::Copy => true,
+            Task::Card | Task::Seal(_) | Task::Drop | Task::Read { .. } | Task::Collect | Task::Chore(_) => false,
         }
     }
 }
@@ -576,6 +585,7 @@ fn holder_of(message: &Message) -> Holder {
             volume: seal.capability.volume,
             generation: seal.capability.generation,
         },
+        Message::Describe(describe) => describe.holder,
         Message::Join(join) => join.holder,
         Message::Confirm(confirm) => confirm.holder,
         Message::Release(release) => release.holder,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use cairn_proto::ids::VolumeId;
-use cairn_proto::message::{Collected, Durable, Failed, FailureKind, Holder, Message, ReadAnswer};
+use cairn_proto::message::{Collected, Durable, Empty, Failed, FailureKind, Holder, Message, ReadAnswer};
 use cairn_proto::replica::Refusal;
 
 use super::{DeviceHost, HeldReplica, ReplicaStore, Request, Task, Working};
@@ -20,6 +20,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
         match working.task {
             Task::Seal(holder) => return self.seal_stored(holder, reply),
+            Task::Card => return self.card_stored(&reply),
             Task::Chore(chore) => {
                 self.background.replied(self.now, chore, reply);
                 let store = &self.store;
@@ -31,7 +32,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             return;
         };
         if let StoreReply::Read { blocks, bytes } = &reply {
-            self.found(&working, blocks, bytes);
+            self.found_by_read(&working, blocks, bytes);
         }
         let message = match reply {
             StoreReply::Failed(error) => Some(Message::Failed(failed(error))),
@@ -99,6 +100,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
                 self.joined(request, group, created);
                 None
             }
+            Task::Describe => Some(Message::Described(Empty)),
             Task::Write { group, stable } => {
                 let known = self.stables.entry(group).or_default();
                 if stable > *known {
@@ -143,7 +145,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
                 self.submit(None, Task::Drop, None, StoreRequest::ForgetSeal { volume });
                 continue;
             }
-            if self.store.membership(group).is_some_and(|held| held.epoch <= epoch) {
+            if self.store.membership(group).is_some_and(|held| held.epoch == epoch) {
                 self.stables.remove(&group);
                 self.submit(None, Task::Drop, None, StoreRequest::DropReplica { group, epoch });
             }

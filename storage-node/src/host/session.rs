@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use cairn_proto::capability::Capability;
-use cairn_proto::ids::{ClientId, Generation, VolumeId};
+use cairn_proto::ids::{ClientId, ClusterIncarnation, Generation, VolumeId};
 use cairn_proto::keys::Fingerprint;
 use cairn_proto::message::{Hello, Holder, Purpose};
 use cairn_proto::time::Time;
@@ -30,6 +30,8 @@ pub(super) struct Connection {
     pub(super) refused: u32,
     /// Its answers do not get out as fast as they are made: its requests wait.
     pub(super) congested: bool,
+    /// The highest incarnation that a client has shown, or was told since.
+    pub(super) incarnation: Option<ClusterIncarnation>,
     /// Capabilities that it has shown, the latest of each volume.
     proofs: BTreeMap<VolumeId, Proof>,
 }
@@ -52,6 +54,8 @@ pub(super) struct Proof {
     pub(super) access: Access,
     /// Chunks that may be written.
     pub(super) chunks: u32,
+    /// The incarnation that granted it.
+    pub(super) incarnation: ClusterIncarnation,
     /// The key that the capability names.
     key: Fingerprint,
     /// Whether the holder has said that it is done.
@@ -69,6 +73,7 @@ impl Connection {
             bytes: 0,
             refused: 0,
             congested: false,
+            incarnation: None,
             proofs: BTreeMap::new(),
         }
     }
@@ -123,6 +128,7 @@ impl Connection {
             generation,
             access,
             chunks: capability.chunks,
+            incarnation: capability.incarnation,
             key: capability.key,
             released: false,
         };

@@ -9,7 +9,7 @@ use cairn_proto::units::BlockRange;
 
 use super::DeviceHost;
 use super::api::HeldReplica;
-use crate::store::api::{DamagedBlock, ScrubState};
+use crate::store::api::{DamagedBlock, Note, ScrubState, Subject};
 use crate::store::{ReplicaInfo, Store, StoreAction, StoreRequest, StoreState, Ticket};
 
 /// What a configuration made of a replica.
@@ -39,6 +39,8 @@ pub trait ReplicaStore {
     fn membership(&self, group: GroupId) -> Option<Membership>;
     /// The replicas that are here, in order of their groups.
     fn replicas(&self) -> Vec<HeldReplica>;
+    /// The durable note about a subject.
+    fn note(&self, subject: Subject) -> Option<Note>;
     /// The commit sequence as it was recovered.
     fn recovered(&self) -> CommitSeq;
     /// The commit sequence now.
@@ -124,6 +126,10 @@ impl ReplicaStore for Store {
             epoch: replica.epoch,
         };
         Store::replicas(self).map(held).collect()
+    }
+
+    fn note(&self, subject: Subject) -> Option<Note> {
+        Store::note(self, subject).cloned()
     }
 
     fn recovered(&self) -> CommitSeq {

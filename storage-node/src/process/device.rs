@@ -27,7 +27,7 @@ const PREDECESSOR_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How far a device is.
 pub(crate) enum Phase {
-    /// Nothing is on it, and it is not known yet for which cluster it is to be formatted.
+    /// Nothing is on it, and its thread has not been started.
     Blank(DeviceFile, TcpListener),
     /// It was formatted before, and its thread has not been started.
     Formatted(DeviceFile, TcpListener),
@@ -117,8 +117,13 @@ impl Device {
             path: path.clone(),
             error,
         };
+        let expected = config.meta.identity().cluster();
         let (phase, identity) = match found {
             Probe::Blank | Probe::Unfinished => (Phase::Blank(file, listener), None),
+            Probe::Cairn(superblock) if superblock.identity.cluster != expected => {
+                let found = superblock.identity.cluster;
+                return Err(store_error(OpenError::OtherCluster { expected, found }));
+            }
             Probe::Cairn(superblock) => (Phase::Formatted(file, listener), Some(superblock.identity)),
             Probe::Foreign { words } => return Err(store_error(OpenError::Foreign { words })),
             Probe::Truncated { expected, found } => return Err(store_error(OpenError::Truncated { expected, found })),
@@ -156,14 +161,6 @@ impl Device {
         })
     }
 
-    pub(super) fn is_blank(&self) -> bool {
-        matches!(self.phase, Phase::Blank(..))
-    }
-
-    pub(super) fn is_formatted(&self) -> bool {
-        matches!(self.phase, Phase::Formatted(..))
-    }
-
     pub(crate) fn is_running(&self) -> bool {
         matches!(self.phase, Phase::Running(_))
     }
@@ -172,13 +169,12 @@ impl Device {
         matches!(self.phase, Phase::Opening(..))
     }
 
-    /// Whether it has ended, which was nobody's wish, and nobody tries it again yet.
+    /// Whether it has ended, and nobody tries it again yet.
     fn has_failed(&self) -> bool {
-        let failed = |error: &NodeError| !matches!(error, NodeError::Refused { .. });
-        matches!(&self.phase, Phase::Ended(Some(error)) if failed(error))
+        matches!(&self.phase, Phase::Ended(Some(_)))
     }
 
-    /// Whether it has ended before it was served.
+    /// Whether it has ended before it was served, or meta has refused it.
     pub(super) fn has_failed_to_open(&self) -> bool {
         self.opened.is_none() && self.has_failed()
     }
@@ -197,20 +193,17 @@ impl Device {
         matches!(error, Some(DriverError::Failed(_)))
     }
 
-    /// Starts its thread. A blank device is formatted for the cluster.
-    pub(super) fn start(&mut self, config: &NodeConfig, cluster: Option<ClusterId>) {
+    /// Starts its thread, if it has had none. A blank device is formatted for the cluster of the node's credential.
+    pub(super) fn start(&mut self, config: &NodeConfig) {
         self.phase = match std::mem::replace(&mut self.phase, Phase::Ended(None)) {
-            Phase::Blank(file, listener) => {
-                match cluster.ok_or(None).and_then(|cluster| fresh(cluster).map_err(Some)) {
-                    Ok(params) => {
-                        let (device, incarnation) = (params.device, params.incarnation);
-                        tracing::info!(path = %self.path.display(), %device, %incarnation, cluster = %params.cluster, "formatting");
-                        start_thread(config, self.failures, (file, listener), Some(params), None)
-                    }
-                    Err(None) => Phase::Blank(file, listener),
-                    Err(Some(error)) => Phase::Ended(Some(error)),
+            Phase::Blank(file, listener) => match fresh(config.meta.identity().cluster()) {
+                Ok(params) => {
+                    let (device, incarnation) = (params.device, params.incarnation);
+                    tracing::info!(path = %self.path.display(), %device, %incarnation, cluster = %params.cluster, "formatting");
+                    start_thread(config, self.failures, (file, listener), Some(params), None)
                 }
-            }
+                Err(error) => Phase::Ended(Some(error)),
+            },
             Phase::Formatted(file, listener) => {
                 let expect = self.identity.map(|identity| identity.device.uuid);
                 start_thread(config, self.failures, (file, listener), None, expect)
@@ -274,7 +267,7 @@ impl Device {
         self.phase = Phase::Ended(Some(error));
     }
 
-    /// Meta does not let it be served: it may be served elsewhere, or is of another cluster.
+    /// Meta does not let it be served: it may be served elsewhere. The node tries it again later.
     pub(crate) fn refuse(&mut self, words: String) {
         let path = self.path.clone();
         let error = NodeError::Refused { path, words };
@@ -332,7 +325,7 @@ pub(crate) fn random<const N: usize>() -> Result<[u8; N], NodeError> {
     Ok(bytes)
 }
 
-/// Devices of one node are distinct, and of one cluster.
+/// Devices of one node are distinct.
 pub(super) fn check_together(devices: &[Device]) -> Result<(), NodeError> {
     let formatted = devices
         .iter()
@@ -347,12 +340,6 @@ pub(super) fn check_together(devices: &[Device]) -> Result<(), NodeError> {
                     identity.device.uuid
                 )));
             }
-            if identity.cluster != other_identity.cluster {
-                return Err(NodeError::Together(format!(
-                    "{one} belongs to cluster {}, {two} to {}: check which disks belong into this node",
-                    other_identity.cluster, identity.cluster
-                )));
-            }
         }
         seen.push((device, identity));
     }
@@ -363,7 +350,9 @@ pub(super) fn check_together(devices: &[Device]) -> Result<(), NodeError> {
 /// often.
 pub(super) fn nothing_left(devices: &mut [Device]) -> Option<NodeError> {
     let is_over = |device: &Device| match device.phase {
-        Phase::Ended(Some(_)) => device.failures == 0 || !device.has_failed(),
+        // Meta's word never ends a node.
+        Phase::Ended(Some(NodeError::Refused { .. })) => false,
+        Phase::Ended(Some(_)) => device.failures == 0,
         _ => false,
     };
     if !devices.iter().all(is_over) {

@@ -47,7 +47,7 @@ pub enum NodeError {
         /// Why.
         error: DriverError,
     },
-    /// Meta does not let the device be served, and no other is left.
+    /// Meta does not let the device be served. The node logs this and goes on.
     Refused {
         /// Which one.
         path: PathBuf,

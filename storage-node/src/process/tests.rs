@@ -26,6 +26,7 @@ use cairn_proto::frame::FrameHeader;
 use cairn_proto::ids::*;
 use cairn_proto::limits::{BLOCK_BYTES, FRAME_HEADER_BYTES};
 use cairn_proto::message::*;
+use cairn_proto::replication::GroupConfig;
 use cairn_proto::units::{BlockRange, ByteSize};
 use cairn_trust::rustls::{ClientConnection, StreamOwned};
 use cairn_trust::tls::{Expect, client_config, server_name};
@@ -187,9 +188,26 @@ impl Whom {
     }
 
     fn capability(&self, generation: u32) -> Capability {
-        let generation = holder(generation).generation;
-        Grant::of_any_size(VOLUME, generation, Rights::Write, HOST.key().fingerprint).sign(&KEY.root(), self.cluster)
+        self.capability_of(holder(generation))
     }
+
+    fn capability_of(&self, holder: Holder) -> Capability {
+        let mut grant = Grant::of_any_size(holder.volume, holder.generation, Rights::Write, HOST.key().fingerprint);
+        grant.incarnation = LATEST;
+        grant.sign(&KEY.root(), self.cluster)
+    }
+}
+
+/// No device finds this incarnation outdated.
+const LATEST: ClusterIncarnation = ClusterIncarnation(u64::MAX);
+
+fn first_config() -> Box<GroupConfig> {
+    let mut config = GroupConfig {
+        epoch: Epoch(1),
+        ..GroupConfig::default()
+    };
+    config.origin.incarnation = LATEST;
+    Box::new(config)
 }
 
 fn holder(generation: u32) -> Holder {
@@ -320,7 +338,7 @@ impl Client {
             holder: holder(generation),
             group: GroupIndex(0),
             role: ReplicaRole::InSync,
-            epoch: Epoch(1),
+            config: first_config(),
         }));
         assert!(matches!(joined, Message::Joined(_)), "{joined:?}");
         self

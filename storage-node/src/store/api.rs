@@ -9,6 +9,7 @@ use cairn_proto::disk::{DiskError, DiskOp};
 use cairn_proto::ids::{ChunkIndex, CommitSeq, Epoch, Generation, GroupId, Layer, Version, VolumeId};
 use cairn_proto::units::BlockRange;
 
+pub use crate::store::format::note::{Note, Subject};
 pub use crate::store::format::scrub_state::{ScrubCursor, ScrubState};
 pub use crate::store::upkeep::scrub::{DamagedBlock, DamagedMetadata, MetadataKind};
 pub use crate::store::upkeep::window::Why;
@@ -43,7 +44,7 @@ pub enum StoreRequest {
         /// The generation.
         generation: Generation,
     },
-    /// Forget the highest generation seen of a volume, if no replica of it is here: it was deleted for good.
+    /// Forget the highest generation seen of a deleted volume, and its note, if no replica of it is here.
     ForgetSeal {
         /// Which volume.
         volume: VolumeId,
@@ -56,6 +57,15 @@ pub enum StoreRequest {
         role: u8,
         /// The configuration that says so. What an older one says changes nothing.
         epoch: Epoch,
+        /// That configuration, as the group's note. Its incarnation is compared before the epoch.
+        config: Note,
+    },
+    /// Keep a note about the cluster or a sealed volume, unless a newer one is held.
+    KeepNote {
+        /// What it is about.
+        subject: Subject,
+        /// The note.
+        note: Note,
     },
     /// Forget a group's replica. It is gone when this is durable; its space is given back in the background, and a new
     /// replica of the group is refused until then. Seals stay. Nothing is done if a later configuration has named it

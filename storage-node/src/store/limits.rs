@@ -10,6 +10,8 @@ use crate::store::index::chunk::PAGE_MEMORY;
 
 /// Blocks of data in one write, copy or read at the most.
 pub const REQUEST_BLOCKS_MAX: u32 = FRAME_BLOCKS_MAX;
+/// Bytes of a note at the most: with its heads it fits one block of a checkpoint's root.
+pub const NOTE_BYTES_MAX: usize = 3968;
 /// Entries of an index page.
 pub const PAGE_ENTRIES: u32 = 256;
 /// Damaged blocks that a store remembers it has found at the most. Beyond it forgets them all: the next read of one

@@ -22,7 +22,7 @@ use cairn_proto::ids::{CommitSeq, Generation, GroupId, Layer, Version, VolumeId}
 use cairn_proto::time::Time;
 use cairn_proto::units::BlockRange;
 
-pub use api::{StoreAction, StoreError, StoreReply, StoreRequest, Ticket};
+pub use api::{Note, StoreAction, StoreError, StoreReply, StoreRequest, Subject, Ticket};
 pub use format::formatter::Formatter;
 pub use format::scrub_state::{ScrubCursor, ScrubState};
 pub use format::superblock::{self, Identity, Probe, Superblock, probe};
@@ -269,6 +269,11 @@ impl Store {
     pub fn replica_of(&self, group: GroupId) -> Option<ReplicaInfo> {
         let replica = self.engine()?.cx.index.replicas().get(&group)?;
         Some(info(group, replica))
+    }
+
+    /// The durable note about a subject.
+    pub fn note(&self, subject: Subject) -> Option<&Note> {
+        self.engine()?.cx.index.notes().get(subject)
     }
 
     /// The layers of a group's replica that have data, in order, and their blocks of data. Durable ones only.

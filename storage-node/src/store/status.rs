@@ -115,7 +115,8 @@ impl fmt::Display for OpenError {
             ),
             OpenError::OtherCluster { expected, found } => write!(
                 f,
-                "the device belongs to cluster {found}, this is {expected}: check which disk stands at this path"
+                "the device belongs to cluster {found}, the credential to {expected}: check which disk stands at this \
+                 path; if the metadata was lost, use the old credential and `cairn meta recover`"
             ),
             OpenError::OtherDevice { expected, found } => write!(
                 f,

@@ -5,8 +5,8 @@ use std::rc::Rc;
 
 use cairn_client::core::ClientCore;
 use cairn_client::core::api::{
-    Action, AttachmentPhase, ChangeOutcome, ConfigChange, ConnId, CoreConfig, DeviceEntry, Event, Grant, MetaAnswer,
-    MetaError, MetaQuestion, MetaReply, MetaRequest, VolumeDescription, VolumeHandle,
+    Action, AttachmentPhase, ChangeOutcome, ConfigChange, ConnId, CoreConfig, Described, DeviceEntry, Event, Grant,
+    MetaAnswer, MetaError, MetaQuestion, MetaReply, MetaRequest, VolumeDescription, VolumeHandle,
 };
 use cairn_client::volume::api::{OpId, VolumeOp};
 use cairn_meta::state::command::{Attach, Command, ConfigureGroups, Detach, GroupChange, Selector};
@@ -224,6 +224,7 @@ impl ClientActor {
                     let call = self.call(ctx, Request::Report(self.node, reports));
                     self.reporting.insert(call);
                 }
+                Action::Incarnation(card) => self.core.handle(ctx.now, Event::Incarnation(card)),
                 Action::Closed { volume } => ctx.out.push(Output::Closed(volume)),
                 Action::Notice { volume, notice } => ctx.note(format_args!("{volume:?}: {notice}")),
                 Action::DeviceNotice { device, words } => ctx.note(format_args!("{device}: {words}")),
@@ -255,12 +256,14 @@ impl ClientActor {
             MetaQuestion::Detach {
                 generation,
                 copies_equal,
+                revision,
             } => Request::Command(Command::Detach(Detach {
-                revision: Default::default(),
                 volume,
                 generation: *generation,
                 copies_equal: *copies_equal,
+                revision: *revision,
             })),
+            MetaQuestion::Holding(_) => unreachable!("no metadata server of the simulator recovers"),
             MetaQuestion::Refresh | MetaQuestion::Probe => Request::Volume(request.id),
             MetaQuestion::Configure { generation, changes } => {
                 Request::Command(Command::ConfigureGroups(ConfigureGroups {
@@ -405,6 +408,10 @@ impl ClientActor {
                 ctx.out.push(Output::Attached(request.volume, generation));
                 let capability = self.signer.capability(request.id, &volume, ctx.me);
                 Ok(MetaReply::Attached {
+                    described: Described {
+                        descriptor: self.signer.descriptor(request.id, &volume),
+                        size: ByteSize(volume.size_bytes),
+                    },
                     grant: Grant { generation, capability },
                     groups: groups.into_iter().map(group_config).collect(),
                     devices: entries(&self.signer, &devices),
@@ -418,6 +425,7 @@ impl ClientActor {
             )),
             Some(Answer::Done { .. }) => Ok(MetaReply::Detached),
             Some(Answer::Volume(Some(placed))) => Ok(MetaReply::Refreshed {
+                descriptor: Some(self.signer.descriptor(request.id, &placed.volume)),
                 capability: (placed.volume.holder.as_ref())
                     .filter(|holder| holder.client == self.client)
                     .map(|_| self.signer.capability(request.id, &placed.volume, ctx.me)),

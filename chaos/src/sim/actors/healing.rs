@@ -162,6 +162,12 @@ impl Healing {
             id: volume,
             give_way: repair_worker.is_some_and(|node| !is_last || !self.view.is_repaired_by(volume, node)),
             look: newer,
+            recovering: false,
+            revision: state
+                .volumes()
+                .get(&volume)
+                .map(|known| known.revision)
+                .unwrap_or_default(),
         }
     }
 

@@ -56,6 +56,8 @@ fn nobody_asks_where_a_device_is_that_no_group_names_any_more() {
         _ => VolumeId(100 + u64::from(number)),
     });
     let advice = |id| Advice {
+        recovering: false,
+        revision: Revision(0),
         id,
         give_way: false,
         look: true,

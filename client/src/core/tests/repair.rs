@@ -68,6 +68,8 @@ fn a_newer_configuration_is_asked_for_when_meta_says_that_there_is_one() {
     bench.configs[1].in_sync = vec![device(1), device(2)];
     bench.configs[1].stale = vec![device(4)];
     let advice = |look| Advice {
+        recovering: false,
+        revision: Revision(0),
         id: VolumeId(5),
         give_way: true,
         look,
@@ -149,6 +151,8 @@ fn a_repair_worker_gives_way_when_it_is_told_to_and_ends_quietly_when_it_is_fenc
     bench.pass(seconds(30));
     assert!(!bench.closed, "there is nobody to fill, and it waits for one");
     bench.tell(Event::Advice(vec![Advice {
+        recovering: false,
+        revision: Revision(0),
         id: VolumeId(5),
         give_way: true,
         look: false,

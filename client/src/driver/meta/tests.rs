@@ -4,6 +4,7 @@ use super::*;
 use cairn_proto::ids::Epoch;
 
 use cairn_proto::capability::{self, ClusterKey, Rights};
+use cairn_proto::descriptor::Descriptor;
 
 fn volume() -> v1::Volume {
     v1::Volume {
@@ -79,6 +80,7 @@ fn a_grant_is_taken_over_in_the_order_of_its_groups() {
         words: String::new(),
         node_id: 0,
         keys: Keks::default(),
+        is_wrong_cluster: Arc::default(),
     };
     let generation = Generation::new(5).unwrap();
     let key = ClusterKey([3; 32]);
@@ -97,8 +99,6 @@ fn a_grant_is_taken_over_in_the_order_of_its_groups() {
         ..Default::default()
     };
     let response = v1::AttachResponse {
-        descriptor: Default::default(),
-        incarnation: Default::default(),
         volume: Some(volume()),
         generation: 5,
         capability,
@@ -110,9 +110,21 @@ fn a_grant_is_taken_over_in_the_order_of_its_groups() {
         }],
         cluster_id: vec![9; 16],
         feature_level: 1,
+        incarnation: Vec::new(),
+        descriptor: Descriptor::sign(
+            &key.root(),
+            identity.cluster,
+            VolumeId(7),
+            (Default::default(), Revision(1)),
+            &[],
+        )
+        .to_bytes(),
     };
     let reply = attached(&identity, response.clone()).unwrap();
-    let MetaReply::Attached { grant, groups, devices } = reply else {
+    let MetaReply::Attached {
+        grant, groups, devices, ..
+    } = reply
+    else {
         panic!("{reply:?}")
     };
     assert!(grant.generation == generation && grant.capability.is_valid(&key.root().public().into(), identity.cluster));
@@ -151,6 +163,7 @@ fn names_are_looked_up_while_the_metadata_servers_keep_everybody_waiting() {
         words: String::new(),
         node_id: 0,
         keys: Keks::default(),
+        is_wrong_cluster: Arc::default(),
     };
     let poll = mio::Poll::new().unwrap();
     let waker = mio::Waker::new(poll.registry(), mio::Token(0)).unwrap();
@@ -195,6 +208,8 @@ fn what_may_pass_is_unreachable_and_what_stays_is_refused() {
         Code::Busy,
         Code::NotReady,
         Code::Internal,
+        Code::Superseded,
+        Code::ForeignCluster,
     ] {
         assert_eq!(failed(error(code)), MetaError::Unreachable("so".to_string()));
     }

@@ -72,6 +72,11 @@ impl Context {
         self.fenced.is_none() && self.release == Release::No
     }
 
+    /// Whether members may get descriptors and configurations. Operations need that until the last one has ended.
+    pub(crate) fn may_inform(&self) -> bool {
+        self.fenced.is_none() && matches!(self.release, Release::No | Release::Draining)
+    }
+
     /// Adds an entry to the log.
     pub(crate) fn notice(&mut self, notice: Notice) {
         self.actions.push_back(Action::Notice(notice));

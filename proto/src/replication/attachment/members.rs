@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::context::Context;
+use super::describe::Describing;
 use super::requests::{DeviceAsk, Purpose};
 use super::{Coordinator, Timer};
 use crate::capability::Capability;
@@ -109,6 +110,7 @@ pub(crate) struct Member {
     pub(crate) refused: bool,
     /// Whether our generation is durable on it, as it said on the current connection.
     pub(crate) sealed: bool,
+    pub(crate) describing: Describing,
     /// The highest commit sequence that was seen of it.
     pub(crate) commit: CommitSeq,
     /// The commit sequence that it recovered at its start, by its last hello.
@@ -141,6 +143,7 @@ impl Member {
             since: now,
             refused: false,
             sealed: false,
+            describing: Describing::Due,
             commit: CommitSeq(0),
             recovered: None,
             grant_until: Time::ZERO,
@@ -351,6 +354,7 @@ impl Coordinator {
             return;
         }
         self.cx.members[m].sealed = true;
+        self.describe(m);
         for (group, slot) in self.groups_of(m) {
             self.groups[group].member_sealed(&mut self.cx, slot);
         }
@@ -360,7 +364,7 @@ impl Coordinator {
     /// Asks a device again for what it refused.
     pub(super) fn retry_member(&mut self, m: MemberId) {
         let member = &self.cx.members[m];
-        if !member.connected || self.cx.release.has_begun() {
+        if !member.connected || !self.cx.may_inform() {
             return;
         }
         if !member.sealed {
@@ -370,6 +374,12 @@ impl Coordinator {
             }
             return;
         }
+        self.join_groups(m);
+    }
+
+    /// Sends a sealed device what it lacks: first the descriptor, then the configurations of its groups.
+    pub(super) fn join_groups(&mut self, m: MemberId) {
+        self.describe(m);
         for (group, slot) in self.groups_of(m) {
             self.groups[group].join(&mut self.cx, slot);
         }
@@ -423,6 +433,7 @@ impl Coordinator {
     /// A device can't be used until it is sealed and joined again.
     pub(super) fn unjoin(&mut self, m: MemberId) {
         self.cx.members[m].sealed = false;
+        self.cx.members[m].describing = Describing::Due;
         for (group, slot) in self.groups_of(m) {
             self.groups[group].member_unjoined(slot);
         }

@@ -9,6 +9,7 @@
 //! 5. The driver takes what is to be done from [`Coordinator::poll_action`].
 
 pub(crate) mod context;
+pub(crate) mod describe;
 pub(crate) mod members;
 mod meta;
 pub(crate) mod pace;
@@ -21,6 +22,7 @@ use super::api::{Action, Event, GroupStatus, Notice, OpError, OpToken, Operation
 use super::config::{Grant, GroupConfig, VolumeSettings};
 use super::group::Group;
 use super::limits::ReplicationLimits;
+use crate::descriptor::Descriptor;
 use crate::ids::{DeviceId, Generation, GroupIndex};
 use crate::table::{Key, Table};
 use crate::time::Time;
@@ -31,6 +33,7 @@ use crate::time::Time;
 pub struct Coordinator {
     cx: Context,
     groups: Table<GroupIndex, Group>,
+    descriptor: Option<Box<Descriptor>>,
     /// What meta was asked.
     questions: Questions,
     /// The group whose invariants were checked last in turn.
@@ -87,6 +90,7 @@ impl Coordinator {
         let mut coordinator = Coordinator {
             cx: Context::new(settings, grant, limits),
             groups: Table::default(),
+            descriptor: None,
             questions: Questions::default(),
             checked: GroupIndex(0),
         };
@@ -159,6 +163,7 @@ impl Coordinator {
                 can_fetch,
             } => self.located(device, card, can_fetch),
             Event::Capability(capability) => self.show_capability(capability),
+            Event::Descriptor(descriptor) => self.take_descriptor(descriptor),
             Event::Look => self.cx.meta.is_wanted = true,
             Event::Pace(pace) => self.set_pace(pace),
             Event::Meta(told) => self.meta_told(told),

@@ -3,6 +3,7 @@
 use std::collections::hash_map::Entry;
 
 use super::Coordinator;
+use super::describe::Describing;
 use super::members::MemberId;
 use crate::collections::Map;
 use crate::ids::{DeviceId, Generation, GroupIndex};
@@ -25,6 +26,8 @@ pub(crate) enum Purpose {
 pub(crate) enum DeviceAsk {
     /// To make our generation durable.
     Seal,
+    /// To keep the volume's descriptor.
+    Describe,
     /// Whether it is still at our generation.
     Confirm,
     /// To forget this attachment.
@@ -176,6 +179,7 @@ impl Coordinator {
             (Purpose::Device(_, DeviceAsk::Seal), Message::Sealed(sealed)) if sealed.holder == self.cx.holder => {
                 self.sealed(m);
             }
+            (Purpose::Device(_, DeviceAsk::Describe), Message::Described(_)) => self.described(m),
             (Purpose::Device(_, DeviceAsk::Confirm), Message::Confirmed(_)) => self.cx.members[m].confirming = None,
             (Purpose::Device(_, DeviceAsk::Release), Message::Released(_)) => {}
             (purpose, message) => {
@@ -241,7 +245,8 @@ impl Coordinator {
                 }
                 self.cx.arm_member(m);
             }
-            FailureKind::Starting | FailureKind::TooManyInFlight => {
+            // `Outdated` passes when the recovered metadata servers have answered.
+            FailureKind::Starting | FailureKind::TooManyInFlight | FailureKind::Outdated => {
                 self.request_lost(m, slot, purpose, ReadFailure::Later);
                 self.cx.arm_member(m);
             }
@@ -260,6 +265,10 @@ impl Coordinator {
     fn request_lost(&mut self, m: MemberId, slot: Slot, purpose: Purpose, failure: ReadFailure) {
         match purpose {
             Purpose::Device(_, DeviceAsk::Seal) => self.cx.arm_member(m),
+            Purpose::Device(_, DeviceAsk::Describe) => {
+                self.cx.members[m].describing = Describing::Due;
+                self.cx.arm_member(m);
+            }
             Purpose::Device(_, DeviceAsk::Confirm) => self.cx.members[m].confirming = None,
             Purpose::Device(_, DeviceAsk::Release) => {}
             Purpose::Group(group, ask) => self.groups[group].request_lost(&mut self.cx, slot, ask, failure),

@@ -44,7 +44,7 @@ impl Group {
     /// Decides anew whether another configuration is wanted.
     pub(super) fn reconsider(&mut self, cx: &mut Context) {
         let settled = self.change.is_some_and(|change| change.step != Step::Wanted);
-        if !cx.is_active() || settled || cx.now < self.change_paused {
+        if !cx.is_active() || settled || self.awaits_renewal || cx.now < self.change_paused {
             return;
         }
         let wish = self.wish(cx);
@@ -106,16 +106,18 @@ impl Group {
         let Some(change) = self.change.filter(|change| change.step == Step::Wanted) else {
             return false;
         };
+        // A recovery finds each configuration through members that have the one before (rule 64).
+        let informed = self.informed.and(change.in_sync).len();
         if change.in_sync == self.in_sync {
-            return true;
+            return informed > 0;
         }
-        if !self.is_left_alive(cx, change) {
+        let needed = cx.settings.quorums.propose(change.in_sync.len());
+        if informed < needed || !self.is_left_alive(cx, change) {
             return false;
         }
         if !self.finders(cx).minus(change.in_sync).is_empty() {
             return false;
         }
-        let needed = cx.settings.quorums.propose(change.in_sync.len());
         if self.phase.is_comparing() {
             let stands_in = self.level(cx).is_some_and(|level| {
                 let joiners = change.in_sync.minus(self.in_sync);
@@ -203,7 +205,7 @@ impl Group {
 
     /// Meta has told the configuration.
     pub(crate) fn config_told(&mut self, cx: &mut Context, config: GroupConfig) {
-        if config.epoch > self.config.epoch && config.problem().is_none() {
+        if self.is_replaced_by(&config) {
             self.adopt(cx, config);
         }
     }
@@ -226,7 +228,7 @@ impl Group {
                     words,
                 };
                 cx.notice(notice);
-                if config.epoch > self.config.epoch && config.problem().is_none() {
+                if self.is_replaced_by(&config) {
                     return self.adopt(cx, config);
                 }
                 self.change = None;
@@ -239,6 +241,9 @@ impl Group {
 
     /// A configuration is committed, and counts from now on.
     fn adopt(&mut self, cx: &mut Context, config: GroupConfig) {
+        if !self.can_adopt(cx, &config) {
+            return self.await_renewal(cx);
+        }
         for device in config.named() {
             self.place_device(cx, device, &config);
         }
@@ -255,6 +260,10 @@ impl Group {
         let (was_in_sync, was_writers) = (self.in_sync, self.writers());
         self.change = None;
         self.config = config;
+        if !cx.limits.answer_without_config() {
+            // First of all: a member that leaves may end writes and reads.
+            self.forget_informed();
+        }
         self.set_members(cx, in_sync, joining);
         self.ignored = self.ignored.and(in_sync);
         let writers = self.writers();
@@ -268,6 +277,9 @@ impl Group {
             let replica = &mut self.replicas[slot];
             replica.role = Role::InSync;
             replica.health.admitted_at = Some(cx.now);
+        }
+        for slot in writers.iter() {
+            self.join(cx, slot);
         }
         self.tell_config(cx);
         if let Some(reconcile) = self.phase.comparison()
@@ -396,11 +408,10 @@ impl Group {
                 write.owed.insert(slot);
             }
         }
-        self.join(cx, slot);
     }
 
     /// The quorums have changed: open writes and reads may end, or need other members.
-    fn requorum(&mut self, cx: &mut Context) {
+    pub(super) fn requorum(&mut self, cx: &mut Context) {
         if !self.phase.is_serving() || cx.fenced.is_some() {
             return;
         }

@@ -24,6 +24,7 @@ impl Group {
             let replica = &self.replicas[slot];
             let health = &replica.health;
             !replica.joined
+                || !self.informed.contains(slot)
                 || !replica.is_complete()
                 || replica.behind
                 || replica.lag_ops > 0
@@ -61,7 +62,8 @@ impl Group {
 
     fn is_troubled(&self, cx: &Context, slot: Slot) -> bool {
         let replica = &self.replicas[slot];
-        !replica.joined || replica.behind || self.is_refusing(cx, slot) || self.is_slow(cx, slot)
+        let counts = replica.joined && self.informed.contains(slot);
+        !counts || replica.behind || self.is_refusing(cx, slot) || self.is_slow(cx, slot)
     }
 
     /// Whether a member has just refused to list its blocks, or to give or take a copy.

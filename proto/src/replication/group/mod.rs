@@ -9,6 +9,7 @@
 //! - `write`: when a write is acknowledged (`acknowledge`); `undo`: when it fails
 //! - `read`: which member is read, and when no copy can be read (`read_out_of_members`); `vouch`: whether the result
 //!   may be returned; `blank`: whether zeroes must be written
+//! - `inform`: whose answers count
 //! - `copy`: what is copied to a member, and from where
 //! - `health`, `stand_in`: which members are wanted; `change`: when meta is asked for them
 
@@ -18,6 +19,7 @@ mod compare;
 mod copy;
 mod dirty;
 mod health;
+mod inform;
 mod listing;
 mod mask;
 mod phase;
@@ -65,6 +67,12 @@ pub(crate) struct Group {
     /// In-sync members whose answers we ignore until they are ejected. A joiner was resynced without them, so their
     /// newer blocks could be overwritten (rule 34).
     ignored: Mask,
+    /// Members that have `config` and the current descriptor durably (rules 63 and 64).
+    informed: Mask,
+    /// Members that are informed when they answer their open join.
+    informing: Mask,
+    /// Whether a recovery has made a configuration that only another attachment can serve (rule 66).
+    awaits_renewal: bool,
     change: Option<Change>,
     /// No change is wanted until then, because meta refused one.
     change_paused: Time,
@@ -98,6 +106,9 @@ impl Group {
             in_sync: Mask::NONE,
             joining: Mask::NONE,
             ignored: Mask::NONE,
+            informed: Mask::NONE,
+            informing: Mask::NONE,
+            awaits_renewal: false,
             change: None,
             change_paused: Time::ZERO,
             phase: Phase::Sealing,
@@ -137,6 +148,9 @@ impl Group {
 
     /// Whether, and why, another attachment should follow this one.
     pub(crate) fn renewal(&self, cx: &Context) -> Option<Renewal> {
+        if self.awaits_renewal {
+            return Some(Renewal::Recovered);
+        }
         if !self.returned(cx).is_empty() {
             return Some(Renewal::MembersReturned);
         }
@@ -244,9 +258,9 @@ impl Group {
         self.is_quorum(mask, |members| settings.quorums.write(members))
     }
 
-    /// Whether a read for which these members vouch may be returned (rule 17).
+    /// Whether a read for which these members vouch may be returned (rules 17 and 64).
     fn is_confirm_quorum(&self, settings: &VolumeSettings, mask: Mask) -> bool {
-        self.is_quorum(mask, |members| settings.quorums.confirm(members))
+        self.is_quorum(mask.and(self.informed), |members| settings.quorums.confirm(members))
     }
 
     fn slots(&self, mut pick: impl FnMut(&Replica) -> bool) -> Mask {

@@ -7,6 +7,7 @@ use crate::message::{Join, Joined, Message, ReplicaRole};
 use crate::replication::api::Notice;
 use crate::replication::attachment::Timer;
 use crate::replication::attachment::context::Context;
+use crate::replication::attachment::describe::Describing;
 use crate::time::Time;
 
 impl Group {
@@ -16,7 +17,7 @@ impl Group {
         self.update_phase(cx);
     }
 
-    /// Asks a member to join the group, if its device is sealed.
+    /// Asks a member to join the group, if its device is sealed and has the descriptor. One join is open at a time.
     pub(crate) fn join(&mut self, cx: &mut Context, slot: Slot) {
         let replica = &self.replicas[slot];
         let role = match replica.role {
@@ -24,14 +25,17 @@ impl Group {
             Role::Joining => ReplicaRole::Joining,
             Role::Out => return,
         };
-        if replica.joined || !cx.members[replica.member].sealed || self.is_asked(cx, slot) {
+        let is_needed = !replica.joined || !self.informed.contains(slot);
+        let is_possible = cx.members[replica.member].describing == Describing::Done && cx.may_inform();
+        if !is_needed || !is_possible || self.awaits_renewal || self.is_asked(cx, slot) {
             return;
         }
+        self.informing.insert(slot);
         let join = Message::Join(Join {
             holder: cx.holder,
             group: self.index,
             role,
-            epoch: self.config.epoch,
+            config: Box::new(self.config.clone()),
         });
         self.send(cx, Mask::one(slot), Class::Guest, join, Ask::Join);
     }
@@ -48,19 +52,34 @@ impl Group {
         if matches!(self.phase, Phase::Fenced) || replica.role == Role::Out {
             return;
         }
+        if replica.joined {
+            return self.member_joined_again(cx, slot, answer);
+        }
         (replica.joined, replica.behind, replica.skipped) = (true, false, None);
         replica.stable = answer.stable;
+        self.join_answered(cx, slot);
         if self.phase.is_serving() {
             if answer.created {
                 self.replicas[slot].distrust();
                 self.tell_behind(cx, slot);
             }
-            self.send_open_writes(cx);
-            self.ask_idle_reads(cx);
+            self.requorum(cx);
         }
         self.touch(cx);
         self.take_late(cx, slot);
         self.update_phase(cx);
+    }
+
+    /// A member that had joined has taken another configuration. It may have replaced a spoilt copy by an empty one.
+    fn member_joined_again(&mut self, cx: &mut Context, slot: Slot, answer: &Joined) {
+        if answer.created {
+            self.replicas[slot].stable = answer.stable;
+            self.member_forgot(cx, slot);
+            self.reconcile_lost(cx);
+        }
+        self.join_answered(cx, slot);
+        self.requorum(cx);
+        self.touch(cx);
     }
 
     /// A member can be compared now. If the others are equal, and only wait for its ejection, it need not be ejected

@@ -89,7 +89,10 @@ impl Group {
     /// Whether a joiner is equal to the members that it was compared with.
     pub(super) fn is_equal_joiner(&self, cx: &Context, slot: Slot) -> bool {
         let replica = &self.replicas[slot];
-        replica.role == Role::Joining && replica.is_complete() && self.is_at_hand(cx, slot)
+        replica.role == Role::Joining
+            && replica.is_complete()
+            && self.is_at_hand(cx, slot)
+            && self.informed.contains(slot)
     }
 
     /// The `I′` and `J′` of the next step towards a device that stands in.

@@ -42,7 +42,10 @@ impl Group {
             },
             connected: member.connected,
             joined: replica.joined,
-            complete: self.phase.is_serving() && replica.role != Role::Out && replica.is_complete(),
+            complete: self.phase.is_serving()
+                && replica.role != Role::Out
+                && replica.is_complete()
+                && self.informed.contains(slot),
             lacking_blocks: replica.dirty.blocks() + copying,
             copied_blocks: replica.copied_blocks,
             comparing: replica.stale,

@@ -146,7 +146,7 @@ impl Group {
         let joined = self.joined();
         let behind = self.slots(|replica| replica.behind);
         let mut to = write.owed.and(joined).minus(behind);
-        if !self.is_write_quorum(&cx.settings, to.or(write.pending).or(write.durable)) {
+        if !self.is_write_quorum(&cx.settings, to.or(write.pending).or(write.durable).and(self.informed)) {
             to = write.owed.and(joined);
         }
         if to.is_empty() {
@@ -267,7 +267,7 @@ impl Group {
         }
     }
 
-    /// Whether a write that these members have durably is to be acknowledged (rule 12).
+    /// Whether a write that these members have durably is to be acknowledged (rules 12 and 64).
     fn is_durable(&self, cx: &Context, durable: Mask) -> bool {
         if cx.limits.ack_at_one_copy() {
             return !durable.is_empty();
@@ -275,7 +275,7 @@ impl Group {
         if cx.limits.joiner_counted() {
             return durable.len() >= cx.settings.quorums.write(self.in_sync.len());
         }
-        self.is_write_quorum(&cx.settings, durable)
+        self.is_write_quorum(&cx.settings, durable.and(self.informed))
     }
 
     /// A quorum has a write durably: every write that succeeds is acknowledged here (rule 12).

@@ -50,7 +50,8 @@ fn who_was_ejected_and_is_back_stands_in_for_a_member_that_is_lost() {
     world.submit(h, range(1, 1), false);
     world.submit(h, range(0, 1), true);
     world.run_until("served", |world| world.is_idle(h));
-    assert!(in_sync(&world, &[0, 2]), "{:?}", world.meta.configs);
+    assert_eq!(world.meta.configs[0].in_sync, [0, 2].map(|d| world.devices[d].id));
+    world.run_until("the other group follows", |world| in_sync(world, &[0, 2]));
     world.history.check().unwrap();
     world.restart(1);
     world.connect(h, 1);

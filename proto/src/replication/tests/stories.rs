@@ -395,6 +395,8 @@ fn what_a_member_answered_before_it_left_counts_for_nothing_when_it_joins_again(
     // Out of the group it need not keep anything.
     world.devices[2].blocks.clear();
     world.run_until("it joins", |world| world.meta.configs[0].joining.len() == 1);
+    // The members get the new configuration (rule 64).
+    while (0..2).any(|d| world.deliver_to(0, d) || world.deliver_back(0, d)) {}
     world.give_answers(0, 2, late);
     let joiner = |world: &World| {
         world.status(0)[0]

@@ -4,5 +4,6 @@ mod compact_read;
 mod damage;
 mod fencing;
 mod fetch;
+mod recovery;
 mod sessions;
 mod support;

@@ -390,7 +390,7 @@ fn a_replica_that_was_named_again_meanwhile_is_not_dropped() {
     let conn = world.take(1);
     assert_eq!(world.host.inventory(), [held()]);
     let rejoin = Message::Join(Join {
-        epoch: Epoch(2),
+        config: config_of(2),
         ..join_of(1)
     });
     world.send(conn, rejoin);
@@ -415,10 +415,9 @@ fn a_replica_whose_index_is_lost_begins_anew_when_it_joins_again() {
     let conn = world.take(1);
     world.host.store.index_lost = true;
     let named = |role, epoch| {
-        let epoch = Epoch(epoch);
         Message::Join(Join {
             role,
-            epoch,
+            config: config_of(epoch),
             ..join_of(1)
         })
     };

@@ -8,12 +8,13 @@ use cairn_proto::disk::{DiskDone, DiskError};
 use cairn_proto::ids::*;
 use cairn_proto::keys::Fingerprint;
 use cairn_proto::message::*;
+use cairn_proto::replication::GroupConfig;
 use cairn_proto::time::Time;
 use cairn_proto::units::BlockRange;
 
 use crate::host::*;
 use crate::store::api::{
-    BlockState, DamagedBlock, ScrubState, StoreAction, StoreError, StoreReply, StoreRequest, Ticket,
+    BlockState, DamagedBlock, Note, ScrubState, StoreAction, StoreError, StoreReply, StoreRequest, Subject, Ticket,
 };
 
 pub(super) const CLUSTER: ClusterId = ClusterId([3; 16]);
@@ -30,6 +31,7 @@ pub(super) struct HeldStore {
     pub(super) asked: BTreeMap<Ticket, StoreRequest>,
     pub(super) seals: BTreeMap<VolumeId, Generation>,
     pub(super) replicas: BTreeMap<GroupId, Membership>,
+    pub(super) notes: BTreeMap<Subject, Note>,
     pub(super) commit: u64,
     pub(super) failed: Option<DiskError>,
     pub(super) scrub: ScrubState,
@@ -65,6 +67,9 @@ impl ReplicaStore for HeldStore {
             epoch: membership.epoch,
         };
         self.replicas.iter().map(held).collect()
+    }
+    fn note(&self, subject: Subject) -> Option<Note> {
+        self.notes.get(&subject).cloned()
     }
     fn recovered(&self) -> CommitSeq {
         CommitSeq(1)
@@ -125,7 +130,14 @@ impl HeldStore {
                         *sealed = generation.max(*sealed);
                     }
                     StoreRequest::ForgetSeal { volume } => drop(self.seals.remove(&volume)),
-                    StoreRequest::CreateReplica { group, role, epoch } => {
+                    StoreRequest::KeepNote { subject, note } => drop(self.notes.insert(subject, note)),
+                    StoreRequest::CreateReplica {
+                        group,
+                        role,
+                        epoch,
+                        config,
+                    } => {
+                        self.notes.insert(Subject::Group(group), config);
                         self.replicas.insert(group, Membership { role, epoch });
                     }
                     StoreRequest::DropReplica { group, .. } => {
@@ -230,8 +242,16 @@ pub(super) fn join_of(generation: u32) -> Join {
         holder: holder(generation),
         group: GroupIndex(0),
         role: ReplicaRole::InSync,
-        epoch: Epoch(1),
+        config: config_of(1),
     }
+}
+
+pub(super) fn config_of(epoch: u64) -> Box<GroupConfig> {
+    Box::new(GroupConfig {
+        epoch: Epoch(epoch),
+        in_sync: vec![DEVICE],
+        ..GroupConfig::default()
+    })
 }
 
 pub(super) fn confirm(generation: u32) -> Message {

@@ -112,3 +112,17 @@ async fn a_device_whose_thread_has_ended_by_a_bug_is_opened_anew_at_its_port() {
     node.stop().await;
     meta.running.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_outlasts_the_refusal_of_its_only_device_and_tries_it_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let meta = Meta::start(dir.path()).await;
+    let mut config = config(dir.path(), &meta.address);
+    config.limits.retry_interval = Duration::from_millis(50);
+    let mut node = Node::start(config).await.unwrap();
+    serve_until(&mut node, |_| true).await;
+    node.devices[0].refuse("it is served elsewhere".to_string());
+    serve_until(&mut node, |device| device.failures == 1).await;
+    node.stop().await;
+    meta.running.stop().await;
+}

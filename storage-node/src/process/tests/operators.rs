@@ -109,8 +109,7 @@ async fn the_space_of_a_deleted_volume_comes_back() {
 
     let mut client = Client::connect(address);
     assert!(matches!(client.hello(whom), Message::Hello(_)));
-    let capability = Grant::of_any_size(holder.volume, holder.generation, Rights::Write, HOST.key().fingerprint)
-        .sign(&KEY.root(), whom.cluster);
+    let capability = whom.capability_of(holder);
     assert!(matches!(
         client.ask(Message::Seal(Seal { capability })),
         Message::Sealed(_)
@@ -119,7 +118,7 @@ async fn the_space_of_a_deleted_volume_comes_back() {
         holder,
         group: GroupIndex(0),
         role: ReplicaRole::InSync,
-        epoch: Epoch(1),
+        config: first_config(),
     });
     assert!(matches!(client.ask(join), Message::Joined(joined) if joined.created));
     let selector = v1::VolumeSelector {

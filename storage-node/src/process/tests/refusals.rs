@@ -75,16 +75,17 @@ async fn a_device_of_another_cluster_is_not_served() {
 
     let other = tempfile::tempdir().unwrap();
     let meta = Meta::start_of(ClusterId([6; 16]), other.path()).await;
-    let node = Node::start(NodeConfig {
+    let error = refusal(NodeConfig {
         meta: meta.client(),
         ..config(dir.path(), &meta.address)
     })
     .await
-    .unwrap();
-    let outcome = tokio::time::timeout(Duration::from_secs(30), node.run(std::future::pending())).await;
-    let error = outcome.expect("it ends").unwrap_err();
-    assert!(matches!(error, NodeError::Refused { .. }), "{error}");
-    assert!(error.to_string().contains("another cluster"), "{error}");
+    .to_string();
+    assert!(
+        error.contains("belongs to cluster") && error.contains("cairn meta recover"),
+        "{error}"
+    );
+    assert!(!error.contains("format"), "{error}");
     meta.running.stop().await;
 }
 

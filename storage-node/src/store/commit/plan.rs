@@ -5,22 +5,25 @@ use std::ops::Range;
 use bytes::Bytes;
 use cairn_proto::block::{Apply, BlockState, Content};
 use cairn_proto::checksum::Checksum;
-use cairn_proto::ids::{Epoch, Generation, GroupId, Version, VolumeId};
+use cairn_proto::ids::{Epoch, Generation, GroupId, Layer, Version, VolumeId};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::time::Time;
 use cairn_proto::units::BlockRange;
 
 use crate::store::Few;
-use crate::store::api::{StoreError, StoreRequest, Ticket, WriteContent};
+use crate::store::api::{Note, StoreError, StoreRequest, Subject, Ticket, WriteContent};
 use crate::store::commit::checkpoint::Checkpoints;
 use crate::store::context::Context;
+use crate::store::format::directory::{growth_blocks_max, note_bytes_max};
 use crate::store::format::entry::{Entry, Hole, Uniform};
 use crate::store::format::record::{Record, Target, body_capacity};
 use crate::store::index::chunk::{Chunk, ChunkKey, Page};
 use crate::store::index::load::For;
 use crate::store::index::pending_delete::PendingDelete;
 use crate::store::index::{Replica, Unknown, entries_of, pages_of, places_of};
-use crate::store::limits::{BATCH_BLOCKS_MAX, PAGE_ENTRIES, PAGES_PER_CHUNK, REQUEST_BLOCKS_MAX, StoreLimits};
+use crate::store::limits::{
+    BATCH_BLOCKS_MAX, NOTE_BYTES_MAX, PAGE_ENTRIES, PAGES_PER_CHUNK, REQUEST_BLOCKS_MAX, StoreLimits,
+};
 use crate::store::upkeep::reclaim::Reclaim;
 
 /// A request that waits.
@@ -101,6 +104,10 @@ pub(crate) struct Plan {
     pages: u32,
     /// Whether it makes members of a group equal, which may have to be before anybody can use it.
     is_repair: bool,
+    /// Bytes by which its note makes a checkpoint's root grow at the most.
+    root_bytes: usize,
+    /// Whether it is the first note about a volume or group.
+    is_new_subject: bool,
 }
 
 enum Change {
@@ -117,6 +124,7 @@ pub(crate) struct Building {
     pub(crate) blocks: u32,
     pub(crate) bytes_max: usize,
     pub(crate) pages: u64,
+    root_bytes: usize,
     /// What its requests change, in order: chunk, first block, end.
     ranges: Vec<(ChunkKey, u32, u32)>,
     /// Groups whose replica is made or dropped by this batch.
@@ -204,6 +212,11 @@ pub(crate) fn check_request(request: &StoreRequest) -> Result<(), StoreError> {
             }
             Ok(())
         }
+        StoreRequest::CreateReplica { config: note, .. } | StoreRequest::KeepNote { note, .. }
+            if note.bytes.len() > NOTE_BYTES_MAX =>
+        {
+            Err(StoreError::Invalid("a note is too long"))
+        }
         StoreRequest::CopyHole { block, .. } if !block.content.is_hole() => {
             Err(StoreError::Invalid("only a hole is copied run-length"))
         }
@@ -262,7 +275,13 @@ impl Planner<'_> {
             {
                 Verdict::Wait
             }
-            StoreRequest::CreateReplica { group, role, epoch } => self.plan_replica(*group, *role, *epoch),
+            StoreRequest::CreateReplica {
+                group,
+                role,
+                epoch,
+                config,
+            } => self.plan_replica(*group, *role, *epoch, config),
+            StoreRequest::KeepNote { subject, note } => self.plan_note(*subject, note),
             StoreRequest::DropReplica { group, epoch } => {
                 let held = self.cx.index.replicas().get(group);
                 if held.is_none_or(|replica| replica.epoch > *epoch) {
@@ -270,20 +289,7 @@ impl Planner<'_> {
                 }
                 Verdict::Take(Plan::of(Record::DropReplica { group: *group }))
             }
-            StoreRequest::DeleteLayer { group, layer } => {
-                let (group, layer) = (*group, *layer);
-                let deleted = PendingDelete {
-                    group,
-                    layer: Some(layer),
-                };
-                if !self.cx.index.has_replica(group) {
-                    return Verdict::Answer(Err(StoreError::NoReplica));
-                }
-                if self.cx.index.pending_deletes().contains(&deleted) {
-                    return Verdict::Answer(Ok(()));
-                }
-                Verdict::Take(Plan::of(Record::DeleteLayer { group, layer }))
-            }
+            StoreRequest::DeleteLayer { group, layer } => self.plan_delete(*group, *layer),
             StoreRequest::RaiseFloor {
                 group, layer, chunk, ..
             } => self.plan_blocks(
@@ -309,8 +315,54 @@ impl Planner<'_> {
         }
     }
 
-    fn plan_replica(&mut self, group: GroupId, role: u8, epoch: Epoch) -> Verdict {
-        let is_known = |replica: &Replica| epoch < replica.epoch || (epoch, role) == (replica.epoch, replica.role);
+    fn plan_delete(&self, group: GroupId, layer: Layer) -> Verdict {
+        let deleted = PendingDelete {
+            group,
+            layer: Some(layer),
+        };
+        if !self.cx.index.has_replica(group) {
+            return Verdict::Answer(Err(StoreError::NoReplica));
+        }
+        if self.cx.index.pending_deletes().contains(&deleted) {
+            return Verdict::Answer(Ok(()));
+        }
+        Verdict::Take(Plan::of(Record::DeleteLayer { group, layer }))
+    }
+
+    fn plan_note(&self, subject: Subject, note: &Note) -> Verdict {
+        if !self.cx.index.takes_note(subject, note) {
+            return Verdict::Answer(Ok(()));
+        }
+        self.take_noted(
+            Record::Note {
+                subject,
+                note: note.clone(),
+            },
+            subject,
+            note,
+        )
+    }
+
+    /// Takes a record that carries this note.
+    fn take_noted(&self, record: Record, subject: Subject, note: &Note) -> Verdict {
+        let held = self.cx.index.notes().get(subject);
+        Verdict::Take(Plan {
+            root_bytes: note_bytes_max(note).saturating_sub(held.map_or(0, note_bytes_max)),
+            is_new_subject: held.is_none() && subject != Subject::Cluster,
+            ..Plan::of(record)
+        })
+    }
+
+    fn plan_replica(&mut self, group: GroupId, role: u8, epoch: Epoch, config: &Note) -> Verdict {
+        let subject = Subject::Group(group);
+        let incarnation = self.cx.index.notes().get(subject).map(|held| held.incarnation);
+        let is_known = |replica: &Replica| {
+            let (new, held) = (
+                (config.incarnation, epoch),
+                (incarnation.unwrap_or_default(), replica.epoch),
+            );
+            new < held || (new, role) == (held, replica.role)
+        };
         if self.cx.index.replicas().get(&group).is_some_and(is_known) {
             return Verdict::Answer(Ok(()));
         }
@@ -321,7 +373,13 @@ impl Planner<'_> {
             let stuck = self.reclaim.retry(dropped);
             return Verdict::Answer(Err(stuck.map_or(StoreError::Reclaiming, StoreError::Unreadable)));
         }
-        Verdict::Take(Plan::of(Record::Replica { group, role, epoch }))
+        let record = Record::Replica {
+            group,
+            role,
+            epoch,
+            config: config.clone(),
+        };
+        self.take_noted(record, subject, config)
     }
 
     fn plan_blocks(&mut self, building: &Building, request: &StoreRequest, at: Target) -> Verdict {
@@ -464,7 +522,8 @@ impl Planner<'_> {
         let batch = u64::from(building.blocks + plan.blocks) + pages_for(record_bytes) as u64;
         let spared = plan.spares(self.cx.limits.overwrite_reserve_blocks);
         let reserve = self.checkpoints.reserve(&self.cx.index, &self.cx.space);
-        let keep = reserve + building.pages + u64::from(plan.pages) + spared;
+        let root = growth_blocks_max(building.root_bytes + plan.root_bytes);
+        let keep = reserve + root + building.pages + u64::from(plan.pages) + spared;
         let space = &mut self.cx.space;
         if space.free() >= keep + batch {
             return Ok(true);
@@ -548,6 +607,8 @@ fn plan_runs(
         new_pages,
         pages: (range.end() - 1) / PAGE_ENTRIES - range.start() / PAGE_ENTRIES + 1 + LEAVES_PER_CHANGE,
         is_repair: false,
+        root_bytes: 0,
+        is_new_subject: false,
     })
 }
 
@@ -572,18 +633,22 @@ impl Plan {
             new_pages: 0,
             pages: 0,
             is_repair: false,
+            root_bytes: 0,
+            is_new_subject: false,
         }
     }
 
     /// What it must leave of the reserve for overwrites. A hole that ends within a page that was all one hole makes an
     /// index page of it, for good: discards alone could use up the reserve, and nothing could be overwritten any more.
     /// Repair copies may use as much: until members are equal their group is not served, and nobody could free
-    /// anything.
+    /// anything. Notes about new volumes and groups leave a quarter, so that the notes of the others can still change.
     fn spares(&self, reserve: u64) -> u64 {
         if self.blocks > self.gives_back && !self.is_repair {
             reserve
         } else if self.blocks + self.new_pages > self.gives_back {
             reserve / 2
+        } else if self.is_new_subject {
+            reserve / 4
         } else {
             0
         }
@@ -600,6 +665,7 @@ impl Building {
     pub(crate) fn take(&mut self, queued: Queued, plan: Plan) {
         self.requests.push((queued.ticket, queued.since));
         self.blocks += plan.blocks;
+        self.root_bytes += plan.root_bytes;
         self.bytes_max += plan.bytes_max;
         self.pages += u64::from(plan.pages);
         match &queued.request {

@@ -11,6 +11,7 @@ use cairn_proto::limits::BLOCK_BYTES;
 
 use super::crc;
 use crate::store::format::entry::check_place;
+use crate::store::format::note::{Note, Subject};
 use crate::store::format::record::{PENDING_DELETE_BYTES, get_group, put_group};
 use crate::store::format::scrub_state::ScrubState;
 use crate::store::index::chunk::{ChunkKey, Home, KEY_BYTES};
@@ -19,6 +20,7 @@ use crate::store::index::leaf::LeafState;
 use crate::store::index::pending_delete::PendingDelete;
 use crate::store::index::recent::{Changed, Known, Recent};
 use crate::store::index::{Index, Replica};
+use crate::store::limits::NOTE_BYTES_MAX;
 use crate::store::space::map::{MapHome, MapPage};
 
 const MAGIC: [u8; 8] = *b"CAIRNDIR";
@@ -34,6 +36,8 @@ const HEAD_BYTES: usize = 4;
 pub(crate) enum DirectoryEntry {
     Seal(VolumeId, Generation),
     Replica(GroupId, Replica),
+    /// It follows the seal or replica that it is about.
+    Note(Subject, Note),
     /// A leaf, under the lowest key that it may have; `None` is an empty one.
     Leaf(ChunkKey, Option<LeafState>),
     MapPage(MapPage, MapHome),
@@ -72,6 +76,12 @@ impl DirectoryWriter {
                 out.put_bytes(&[0; 3]);
                 out.put_u64(replica.epoch.0);
                 out.put_u64(replica.blocks);
+            });
+        }
+        for (subject, note) in index.notes().iter() {
+            self.add(11, |out| {
+                subject.encode(out);
+                note.encode(out);
             });
         }
         for ((group, layer), blocks) in index.layers() {
@@ -305,6 +315,7 @@ fn decode_entry(reader: &mut Reader<'_>, end: u32) -> Result<DirectoryEntry, Dec
         8 => DirectoryEntry::Orphans,
         9 => DirectoryEntry::Known(get_group(&mut body)?, Known::decode(&mut body)?),
         10 => DirectoryEntry::Changed(ChunkKey::decode(&mut body)?, Changed::decode(&mut body)?),
+        11 => DirectoryEntry::Note(Subject::decode(&mut body)?, Note::decode(&mut body)?),
         5 => DirectoryEntry::Scrub(ScrubState::decode(&mut body)?),
         _ => return Err(DecodeError::Invalid("entry type")),
     };
@@ -315,7 +326,8 @@ fn decode_entry(reader: &mut Reader<'_>, end: u32) -> Result<DirectoryEntry, Dec
 /// Blocks that the directory of an index takes at the most.
 pub(crate) fn blocks_max(index: &Index, map_pages: usize) -> u64 {
     let bytes = index.seals().len() * 16
-        + index.replicas().len() * 28
+        + index.replicas().len() * 36
+        + index.notes().root_bytes()
         + index.layers().len() * 28
         + index.pending_deletes().len() * (HEAD_BYTES + PENDING_DELETE_BYTES)
         + index.leaves().len() * LEAF_ENTRY_BYTES
@@ -328,6 +340,18 @@ pub(crate) fn blocks_max(index: &Index, map_pages: usize) -> u64 {
     (bytes / used + 1) as u64
 }
 
+/// Bytes that a note takes in it at the most. The block before the note may leave as much unused as the note is long.
+pub(crate) fn note_bytes_max(note: &Note) -> usize {
+    2 * (HEAD_BYTES + Subject::BYTES + note.encoded_bytes())
+}
+
+/// Blocks that so many more bytes in the root cost at the most: in the two checkpoints, and in the reserve for two more.
+pub(crate) fn growth_blocks_max(bytes: usize) -> u64 {
+    4 * bytes.div_ceil(PAYLOAD_BYTES - ENTRY_BYTES_MAX) as u64
+}
+
+const _: () = assert!(HEAD_BYTES + Subject::BYTES + Note::HEAD_BYTES + NOTE_BYTES_MAX <= PAYLOAD_BYTES);
+
 /// Blocks that the latest changes of these groups take in it at the most.
 pub(crate) fn recent_blocks_max(recent: &Recent, groups: &[GroupId]) -> u64 {
     let of = |group: &GroupId| KNOWN_ENTRY_BYTES + recent.known(*group).1.count() * CHANGED_ENTRY_BYTES;
@@ -339,7 +363,7 @@ const KNOWN_ENTRY_BYTES: usize = HEAD_BYTES + 12 + Known::BYTES;
 const CHANGED_ENTRY_BYTES: usize = HEAD_BYTES + KEY_BYTES + Changed::BYTES;
 const LEAF_ENTRY_BYTES: usize = HEAD_BYTES + KEY_BYTES + 12;
 const MAP_ENTRY_BYTES: usize = HEAD_BYTES + 16;
-/// The largest entry.
+/// The largest entry, notes aside.
 const ENTRY_BYTES_MAX: usize = LEAF_ENTRY_BYTES;
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ pub(crate) mod directory;
 pub(crate) mod entry;
 pub(crate) mod fill;
 pub(crate) mod formatter;
+pub(crate) mod note;
 pub(crate) mod record;
 pub(crate) mod scrub_state;
 pub mod superblock;

@@ -4,12 +4,13 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use cairn_proto::block::Apply;
-use cairn_proto::ids::{Generation, Version};
+use cairn_proto::ids::{Generation, Version, VolumeId};
 use cairn_proto::limits::BLOCKS_PER_CHUNK;
 use cairn_proto::planted::Planted;
 use cairn_proto::units::BlockRange;
 
 use crate::store::format::entry::{Entry, Hole, Uniform};
+use crate::store::format::note::Subject;
 use crate::store::format::record::{Record, Target};
 use crate::store::index::chunk::{Chunk, ChunkKey, Page, PageKey, Resident, slot_of};
 use crate::store::index::freeze::Frozen;
@@ -64,12 +65,15 @@ impl Index {
             Record::ResyncHole { at, hole, generation } => {
                 self.punch(at, *hole, Apply::Resync(*generation), effects);
             }
-            Record::Seal { volume, generation } if *generation == Generation::NONE => drop(self.seals.remove(volume)),
-            Record::Seal { volume, generation } => {
-                let held = self.seals.entry(*volume).or_default();
-                *held = (*held).max(*generation);
-            }
-            Record::Replica { group, role, epoch } => {
+            Record::Seal { volume, generation } => self.seal(*volume, *generation),
+            Record::Note { subject, note } => drop(self.keep_note(*subject, note)),
+            Record::Replica {
+                group,
+                role,
+                epoch,
+                config,
+            } => {
+                self.notes.put(Subject::Group(*group), config.clone());
                 let replica = self.replicas.entry(*group).or_default();
                 (replica.role, replica.epoch) = (*role, *epoch);
             }
@@ -111,6 +115,17 @@ impl Index {
         }
     }
 
+    /// Raises a volume's seal. [`Generation::NONE`] forgets the seal and the volume's note.
+    fn seal(&mut self, volume: VolumeId, generation: Generation) {
+        if generation == Generation::NONE {
+            self.seals.remove(&volume);
+            self.notes.remove(Subject::Volume(volume));
+        } else {
+            let held = self.seals.entry(volume).or_default();
+            *held = (*held).max(generation);
+        }
+    }
+
     /// Notes where a record puts blocks, and up to which version.
     fn note_recent(&mut self, record: &Record) {
         match record {
@@ -141,6 +156,7 @@ impl Index {
             }
             Record::Seal { .. }
             | Record::Replica { .. }
+            | Record::Note { .. }
             | Record::DeleteLayer { .. }
             | Record::Reclaim { .. }
             | Record::Reclaimed { .. }

@@ -9,6 +9,7 @@ mod damage;
 pub(crate) mod freeze;
 pub(crate) mod leaf;
 pub(crate) mod load;
+mod notes;
 mod page_table;
 pub(crate) mod pending_delete;
 pub(crate) mod recent;
@@ -79,6 +80,7 @@ impl Effects {
 pub(crate) struct Index {
     seals: BTreeMap<VolumeId, Generation>,
     replicas: BTreeMap<GroupId, Replica>,
+    notes: notes::Notes,
     /// Replicas dropped since the device was opened.
     drops: u64,
     /// Blocks of data by layer, where there are any.
@@ -191,6 +193,7 @@ impl Record {
             Record::Reclaim { key, first, last } => Some((*key, *first..=*last)),
             Record::Seal { .. }
             | Record::Replica { .. }
+            | Record::Note { .. }
             | Record::DropReplica { .. }
             | Record::DeleteLayer { .. }
             | Record::Reclaimed { .. }
@@ -205,6 +208,7 @@ impl Index {
         Index {
             seals: BTreeMap::new(),
             replicas: BTreeMap::new(),
+            notes: notes::Notes::default(),
             layers: BTreeMap::new(),
             pending_deletes: BTreeSet::new(),
             has_orphans: false,
@@ -233,6 +237,7 @@ impl Index {
         match entry {
             DirectoryEntry::Seal(volume, generation) => self.seals.insert(volume, generation).is_none(),
             DirectoryEntry::Replica(group, replica) => self.replicas.insert(group, replica).is_none(),
+            DirectoryEntry::Note(subject, note) => self.keep_note(subject, &note),
             DirectoryEntry::Leaf(key, state) => {
                 self.list_leaf(key, Leaf::listed(state));
                 true

@@ -5,6 +5,7 @@ use std::ops::Bound;
 use cairn_proto::ids::{GroupId, GroupIndex, Layer, VolumeId};
 
 use crate::store::format::entry::Uniform;
+use crate::store::format::note::Subject;
 use crate::store::index::chunk::{ChunkKey, Home};
 use crate::store::index::leaf::{Leaf, LeafState};
 use crate::store::index::{Effects, Index, Unknown, unknown_page};
@@ -83,6 +84,7 @@ impl Index {
     /// A replica is gone: nobody sees it any more.
     pub(crate) fn drop_replica(&mut self, group: GroupId) {
         if self.replicas.remove(&group).is_some() {
+            self.notes.remove(Subject::Group(group));
             let layers = (group, Layer(0))..=(group, Layer(u32::MAX));
             let layers: Vec<_> = self.layers.range(layers).map(|(key, _)| *key).collect();
             layers.iter().for_each(|key| {

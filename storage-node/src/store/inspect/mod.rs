@@ -154,6 +154,7 @@ fn open(reader: &mut dyn BlockReader, geometry: DiskGeometry) -> Result<Box<Engi
 
 fn contents(engine: &Engine, replicas: Vec<ReplicaSummary>, verified: Option<Verified>) -> Contents {
     let checkpoint_commit = engine.checkpoints.covered();
+    let notes = engine.cx.index.notes().iter();
     Contents {
         log: LogSummary {
             checkpoint_commit,
@@ -171,6 +172,7 @@ fn contents(engine: &Engine, replicas: Vec<ReplicaSummary>, verified: Option<Ver
             .iter()
             .map(|(volume, at)| (*volume, *at))
             .collect(),
+        notes: notes.map(|(subject, note)| (*subject, note.clone())).collect(),
         replicas,
         verified,
     }

@@ -1,11 +1,13 @@
 //! What an inspection finds.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use cairn_proto::disk::{DeviceBlock, DiskGeometry};
 use cairn_proto::ids::{ChunkIndex, Epoch, Generation, GroupId, Layer, Version, VolumeId};
 use cairn_proto::limits::BLOCKS_PER_CHUNK;
 
+use crate::store::format::note::{Note, Subject};
 use crate::store::format::scrub_state::ScrubState;
 use crate::store::format::superblock::{Identity, Probe, Superblock};
 use crate::store::status::{OpenError, Space};
@@ -90,6 +92,8 @@ pub struct Contents {
     pub scrub: Option<ScrubState>,
     /// The highest generation sealed, per volume.
     pub seals: Vec<(VolumeId, Generation)>,
+    /// The incarnation card, the descriptors and the configurations, as the host wrote them down.
+    pub notes: BTreeMap<Subject, Note>,
     /// The replicas, in order of the groups; only those of the volume that was asked for.
     pub replicas: Vec<ReplicaSummary>,
     /// How far the verification came; `None` if none was asked for.

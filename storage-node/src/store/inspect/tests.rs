@@ -362,6 +362,7 @@ fn spread() -> Rig {
         group,
         role: 2,
         epoch: Epoch(1),
+        config: Default::default(),
     });
     for seq in 1..=120 {
         let StoreRequest::Write {

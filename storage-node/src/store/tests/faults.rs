@@ -473,6 +473,7 @@ fn an_index_page_that_can_not_be_read_for_good_is_lost_and_named() {
         group: GROUP,
         role,
         epoch,
+        config: Default::default(),
     };
     for request in [drop, create] {
         let reply = rig.call(request);

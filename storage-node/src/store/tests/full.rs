@@ -12,7 +12,7 @@ use crate::store::limits::MAP_PAGE_BLOCKS;
 use crate::store::{Inner, StoreLimits, StoreState};
 
 /// Writes from a block on until the device is full; returns the first block that did not fit.
-fn fill(rig: &mut Rig, from: u32, seq: u64) -> u32 {
+pub(super) fn fill(rig: &mut Rig, from: u32, seq: u64) -> u32 {
     for block in from.. {
         match rig.write(block / 16384, block % 16384, 1, seq) {
             StoreReply::Durable { .. } => {}

@@ -58,6 +58,7 @@ fn two_replicas(blocks: u64) -> Rig {
         group: OTHER,
         role: 1,
         epoch: Epoch(1),
+        config: Default::default(),
     });
     for page in 0..24 {
         for group in [GROUP, OTHER] {
@@ -104,6 +105,7 @@ fn a_new_replica_is_refused_until_the_space_of_the_old_one_is_given_back_and_has
         group: GROUP,
         role: 2,
         epoch: Epoch(1),
+        config: Default::default(),
     };
     let early = rig.submit(create.clone());
     while !rig.replies.contains_key(&early) {
@@ -226,6 +228,7 @@ fn a_page_that_can_not_be_read_does_not_stop_a_drop() {
         group: GROUP,
         role: 1,
         epoch: Epoch(1),
+        config: Default::default(),
     };
     assert!((0..2).any(|_| is_durable(&rig.call(create.clone()))));
     assert!(rig.store.replica_of(GROUP).is_some());
@@ -251,6 +254,7 @@ fn a_leaf_that_can_not_be_read_holds_up_no_other_drop() {
         group,
         role: 1,
         epoch: Epoch(2),
+        config: Default::default(),
     };
     rig.submit(drop(GROUP));
     rig.submit(drop(OTHER));

@@ -13,6 +13,7 @@ mod full;
 mod index;
 mod layers;
 mod model;
+mod notes;
 mod opening;
 mod property;
 mod regions;

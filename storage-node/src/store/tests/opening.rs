@@ -63,6 +63,7 @@ fn a_leaf_that_takes_over_the_range_of_another_is_read_when_it_is_needed() {
             group,
             role: 1,
             epoch: Epoch(1),
+            config: Default::default(),
         });
         for chunk in 0..20 {
             rig.call(at(group, chunk, 1));
@@ -87,6 +88,7 @@ fn a_leaf_that_takes_over_the_range_of_another_is_read_when_it_is_needed() {
             group: other,
             role: 2,
             epoch: Epoch(1),
+            config: Default::default(),
         },
         at(other, 0, 9),
         at(other, 19, 9),

@@ -23,6 +23,7 @@ impl Rig {
             group: GROUP,
             role: 1,
             epoch: Epoch(1),
+            config: Default::default(),
         });
         assert!(matches!(reply, StoreReply::Durable { .. }), "{reply:?}");
     }

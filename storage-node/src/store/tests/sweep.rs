@@ -74,6 +74,7 @@ fn device() -> MemoryDevice {
                 group,
                 role: 1,
                 epoch: Epoch(1),
+                config: Default::default(),
             },
         );
         for chunk in 0..CHUNKS {

@@ -215,6 +215,7 @@ impl CrashRun {
             group: GROUP,
             role: 1,
             epoch: Epoch(1),
+            config: Default::default(),
         };
         learned.submit(&mut rig, create);
         let mut left = self.requests;

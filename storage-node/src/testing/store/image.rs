@@ -84,6 +84,7 @@ impl Image {
             group: GROUP,
             role: 1,
             epoch: Epoch(1),
+            config: Default::default(),
         });
         let mut workload = Workload::new(300, 32);
         for _ in 0..prng.between(20, 120) {

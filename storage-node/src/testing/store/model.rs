@@ -1,5 +1,7 @@
 //! What a store must hold, kept as plainly as can be.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use cairn_proto::block::{Apply, BlockState, Content, Cursor};
 use cairn_proto::ids::{Epoch, Layer, Version};
@@ -9,7 +11,7 @@ use cairn_proto::units::BlockRange;
 use super::blocks::Blocks;
 use super::content::{GROUP, content};
 use super::rig::Rig;
-use crate::store::api::{StoreReply, StoreRequest, WriteContent};
+use crate::store::api::{Note, StoreReply, StoreRequest, Subject, WriteContent};
 
 /// What a group's replica holds.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -18,6 +20,8 @@ pub struct Model {
     pub replica: Option<(Epoch, u8)>,
     /// The highest generation sealed; zero if none.
     pub seal: u32,
+    /// The notes about the cluster, the volume and the group.
+    pub notes: BTreeMap<Subject, Note>,
     /// All blocks but those never written. The checksum stands for the content.
     pub blocks: Blocks,
 }
@@ -27,26 +31,18 @@ impl Model {
     pub const NOTHING: Model = Model {
         replica: None,
         seal: 0,
+        notes: BTreeMap::new(),
         blocks: Blocks::NONE,
     };
 
     /// Does what a request asks for, as the store must if it answers that it is durable.
     pub fn apply(&mut self, request: &StoreRequest) {
         match request {
-            StoreRequest::Seal { volume, .. } if *volume != GROUP.volume => {}
-            StoreRequest::Seal { generation, .. } => self.seal = self.seal.max(generation.get()),
-            StoreRequest::ForgetSeal { volume } if *volume == GROUP.volume && self.replica.is_none() => self.seal = 0,
-            StoreRequest::ForgetSeal { .. } => {}
-            StoreRequest::CreateReplica { role, epoch, .. } => {
-                if self.replica.is_none_or(|(held, _)| held <= *epoch) {
-                    self.replica = Some((*epoch, *role));
-                }
-            }
-            StoreRequest::DropReplica { epoch, .. } if self.replica.is_some_and(|(held, _)| held > *epoch) => {}
-            StoreRequest::DropReplica { .. } => {
-                self.replica = None;
-                self.blocks.clear();
-            }
+            StoreRequest::Seal { .. }
+            | StoreRequest::ForgetSeal { .. }
+            | StoreRequest::CreateReplica { .. }
+            | StoreRequest::KeepNote { .. }
+            | StoreRequest::DropReplica { .. } => self.apply_to_root(request),
             StoreRequest::Write {
                 layer,
                 range,
@@ -103,6 +99,50 @@ impl Model {
         }
     }
 
+    /// Does what changes seals, replicas and notes.
+    fn apply_to_root(&mut self, request: &StoreRequest) {
+        match request {
+            StoreRequest::Seal { volume, generation } if *volume == GROUP.volume => {
+                self.seal = self.seal.max(generation.get())
+            }
+            StoreRequest::ForgetSeal { volume } if *volume == GROUP.volume && self.replica.is_none() => {
+                self.seal = 0;
+                self.notes.remove(&Subject::Volume(*volume));
+            }
+            StoreRequest::CreateReplica {
+                role, epoch, config, ..
+            } => {
+                let subject = Subject::Group(GROUP);
+                let incarnation = self
+                    .notes
+                    .get(&subject)
+                    .map(|held| held.incarnation)
+                    .unwrap_or_default();
+                let is_new = |(held, held_role)| {
+                    let (held, new) = ((incarnation, held), (config.incarnation, *epoch));
+                    held < new || (held == new && held_role != *role)
+                };
+                if self.replica.is_none_or(is_new) {
+                    self.replica = Some((*epoch, *role));
+                    self.notes.insert(subject, config.clone());
+                    self.notes.retain(|_, note| !note.bytes.is_empty());
+                }
+            }
+            StoreRequest::KeepNote { subject, note } => {
+                let is_here = *subject == Subject::Cluster || self.seal > 0;
+                if is_here && self.notes.get(subject).is_none_or(|held| !note.is_older_than(held)) {
+                    self.notes.insert(*subject, note.clone());
+                }
+            }
+            StoreRequest::DropReplica { epoch, .. } if self.replica.is_none_or(|(held, _)| held <= *epoch) => {
+                self.replica = None;
+                self.notes.remove(&Subject::Group(GROUP));
+                self.blocks.clear();
+            }
+            _ => {}
+        }
+    }
+
     fn set(&mut self, layer: Layer, range: BlockRange, content: Content, version: Version, apply: Apply) {
         let new = |held: BlockState| {
             let new = BlockState { content, version };
@@ -119,9 +159,14 @@ impl Model {
     /// What a store holds, by its own account; blocks that it finds damaged are `Damaged`. Fails if it returns content
     /// that is not what it says.
     pub fn observe(rig: &mut Rig) -> Result<Model, String> {
+        let subjects = [Subject::Cluster, Subject::Volume(GROUP.volume), Subject::Group(GROUP)];
         let mut model = Model {
             replica: rig.store.replica_of(GROUP).map(|replica| (replica.epoch, replica.role)),
             seal: rig.store.seal_of(GROUP.volume).get(),
+            notes: subjects
+                .iter()
+                .filter_map(|subject| Some((*subject, rig.store.note(*subject)?.clone())))
+                .collect(),
             blocks: Blocks::NONE,
         };
         if model.replica.is_none() {
@@ -210,6 +255,9 @@ pub fn difference(expected: &Model, found: &Model) -> String {
     if (expected.replica, expected.seal) != (found.replica, found.seal) {
         let (e, f) = ((expected.replica, expected.seal), (found.replica, found.seal));
         return format!("replica and seal are {f:?}, expected {e:?}");
+    }
+    if expected.notes != found.notes {
+        return format!("notes are {:?}, expected {:?}", found.notes, expected.notes);
     }
     expected
         .blocks

@@ -4,11 +4,12 @@ use bytes::BytesMut;
 use cairn_proto::block::{Apply, Content};
 use cairn_proto::buffer::align;
 use cairn_proto::checksum::block_checksum;
-use cairn_proto::ids::{Epoch, Generation, Layer, Seq, Version, VolumeId};
+use cairn_proto::ids::{ClusterIncarnation, Epoch, Generation, Layer, Revision, Seq, Version, VolumeId};
 use cairn_proto::units::BlockRange;
 
 use super::content::{GROUP, content, data, range, write};
-use crate::store::api::{BlockState, StoreRequest, WriteContent};
+use crate::store::api::{BlockState, Note, StoreRequest, Subject, WriteContent};
+use crate::store::limits::NOTE_BYTES_MAX;
 use crate::testing::Prng;
 
 /// A source of requests to [`GROUP`].
@@ -78,6 +79,15 @@ impl Workload {
                     generation: Generation::new(self.generation).expect("small numbers"),
                 }
             }
+            19 if !self.seq.is_multiple_of(4) => StoreRequest::KeepNote {
+                // A seal that is under way may come before the note or after it.
+                subject: if alone {
+                    Subject::Volume(GROUP.volume)
+                } else {
+                    Subject::Cluster
+                },
+                note: self.note(),
+            },
             19 => StoreRequest::Seal {
                 volume: VolumeId(99),
                 generation: Generation::new(self.generation).expect("small numbers"),
@@ -105,7 +115,17 @@ impl Workload {
                 group: GROUP,
                 role: prng.between(1, 2) as u8,
                 epoch: Epoch(prng.between(1, 3)),
+                config: self.note(),
             },
+        }
+    }
+
+    /// A note of any length. Most are newer than those before, and no two are equally new.
+    fn note(&self) -> Note {
+        Note {
+            incarnation: ClusterIncarnation(self.seq / 16 + self.seq % 2),
+            revision: Revision(self.seq as u32),
+            bytes: vec![self.seq as u8; 1 + self.seq as usize * 997 % NOTE_BYTES_MAX].into(),
         }
     }
 

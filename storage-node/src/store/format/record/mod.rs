@@ -39,6 +39,7 @@ pub(crate) use reclaim::PENDING_DELETE_BYTES;
 
 use crate::store::Few;
 use crate::store::format::entry::{Entry, Uniform, check_place};
+use crate::store::format::note::{Note, Subject};
 use crate::store::format::scrub_state::ScrubState;
 use crate::store::index::chunk::ChunkKey;
 use crate::store::index::pending_delete::PendingDelete;
@@ -109,7 +110,14 @@ pub(crate) enum Record {
     /// The highest generation seen of a volume.
     Seal { volume: VolumeId, generation: Generation },
     /// A group has a replica here, with this role since this epoch.
-    Replica { group: GroupId, role: u8, epoch: Epoch },
+    Replica {
+        group: GroupId,
+        role: u8,
+        epoch: Epoch,
+        config: Note,
+    },
+    /// A note of the host. Applies unless its subject has a newer one, or is gone.
+    Note { subject: Subject, note: Note },
     /// A group has no replica here any more.
     DropReplica { group: GroupId },
     /// Blocks that are elsewhere now, where they are still where they were.
@@ -154,6 +162,7 @@ impl Record {
             Record::Reclaim { .. } => 13,
             Record::Reclaimed { .. } => 14,
             Record::ResyncHole { .. } => 15,
+            Record::Note { .. } => 16,
         }
     }
 
@@ -166,7 +175,9 @@ impl Record {
                 Record::ResyncHole { .. } => write::RESYNC_HOLE_BYTES,
                 Record::Copy { entries, .. } => copy::bytes(entries.len()),
                 Record::Seal { .. } => seal::BYTES,
-                Record::Replica { .. } | Record::DropReplica { .. } => replica::BYTES,
+                Record::Replica { config, .. } => replica::BYTES + config.encoded_bytes(),
+                Record::Note { note, .. } => Subject::BYTES + note.encoded_bytes(),
+                Record::DropReplica { .. } => replica::BYTES,
                 Record::Move { moves, .. } => moved::bytes(moves.len()),
                 Record::DeleteLayer { .. } => layer::DELETE_BYTES,
                 Record::Marker { .. } => marker::BYTES,
@@ -204,7 +215,19 @@ impl Record {
             Record::ResyncHole { at, hole, generation } => write::encode_resync_hole(out, at, *hole, *generation),
             Record::Copy { at, entries } => copy::encode(out, at, entries),
             Record::Seal { volume, generation } => seal::encode(out, *volume, *generation),
-            Record::Replica { group, role, epoch } => replica::encode(out, *group, *role, *epoch),
+            Record::Replica {
+                group,
+                role,
+                epoch,
+                config,
+            } => {
+                replica::encode(out, *group, *role, *epoch);
+                config.encode(out);
+            }
+            Record::Note { subject, note } => {
+                subject.encode(out);
+                note.encode(out);
+            }
             Record::DropReplica { group } => replica::encode(out, *group, 0, Epoch(0)),
             Record::Move { at, moves } => moved::encode(out, at, moves),
             Record::DeleteLayer { group, layer } => layer::encode_delete(out, *group, *layer),
@@ -234,7 +257,15 @@ impl Record {
             3 => write::decode_hole(&mut body).map(|(at, version)| Record::Discard { at, version }),
             4 => copy::decode(&mut body, end),
             5 => seal::decode(&mut body),
-            6 => replica::decode(&mut body).map(|(group, role, epoch)| Record::Replica { group, role, epoch }),
+            6 => {
+                let (group, role, epoch) = replica::decode(&mut body)?;
+                Note::decode(&mut body).map(|config| Record::Replica {
+                    group,
+                    role,
+                    epoch,
+                    config,
+                })
+            }
             7 => match replica::decode(&mut body)? {
                 (group, 0, Epoch(0)) => Ok(Record::DropReplica { group }),
                 _ => Err(DecodeError::Invalid("role or epoch")),
@@ -247,6 +278,10 @@ impl Record {
             13 => reclaim::decode_reclaim(&mut body),
             14 => PendingDelete::decode(&mut body).map(|pending| Record::Reclaimed { pending }),
             15 => write::decode_resync_hole(&mut body),
+            16 => Ok(Record::Note {
+                subject: Subject::decode(&mut body)?,
+                note: Note::decode(&mut body)?,
+            }),
             _ => Err(DecodeError::Invalid("record type")),
         }?;
         body.finish()?;

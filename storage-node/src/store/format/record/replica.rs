@@ -5,7 +5,7 @@ use cairn_proto::ids::{Epoch, GroupId};
 
 use super::{get_group, put_group};
 
-/// Group, role, three zero bytes, epoch. Role and epoch are zero in type 7.
+/// Group, role, three zero bytes, epoch. Role and epoch are zero in type 7. In type 6 a note follows.
 pub(crate) const BYTES: usize = 24;
 
 pub(crate) fn encode(out: &mut impl Put, group: GroupId, role: u8, epoch: Epoch) {

@@ -1,7 +1,7 @@
 //! Every record comes back as it was written; nothing that is not one is taken for one.
 
 use cairn_proto::block::Cursor;
-use cairn_proto::ids::{DeviceUuid, Incarnation};
+use cairn_proto::ids::{ClusterIncarnation, DeviceUuid, Incarnation, Revision};
 use cairn_proto::limits::BLOCK_BYTES;
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -9,6 +9,7 @@ use proptest::prelude::*;
 use super::header::{HEADER_BYTES, Peek};
 use super::*;
 use crate::store::format::entry::{Hole, Uniform};
+use crate::store::format::note::{Note, Subject};
 use crate::store::format::scrub_state::{ScrubCursor, ScrubState};
 use cairn_proto::ids::DeviceId;
 
@@ -147,6 +148,14 @@ fn scrub() -> impl Strategy<Value = Record> {
     })
 }
 
+fn note() -> impl Strategy<Value = Note> {
+    any::<(u64, u32, Vec<u8>)>().prop_map(|(incarnation, revision, bytes)| Note {
+        incarnation: ClusterIncarnation(incarnation),
+        revision: Revision(revision),
+        bytes: bytes.into(),
+    })
+}
+
 fn record() -> impl Strategy<Value = Record> {
     prop_oneof![
         data(),
@@ -155,11 +164,16 @@ fn record() -> impl Strategy<Value = Record> {
         hole(),
         resync_hole(),
         scrub(),
+        (group(), 0..3usize, note()).prop_map(|(group, kind, note)| Record::Note {
+            subject: [Subject::Cluster, Subject::Volume(group.volume), Subject::Group(group)][kind],
+            note
+        }),
         (any::<u64>(), 0..1u32 << 24).prop_map(|(volume, generation)| Record::Seal {
             volume: VolumeId(volume),
             generation: Generation::new(generation).unwrap(),
         }),
-        (group(), any::<u8>(), any::<u64>()).prop_map(|(group, role, epoch)| Record::Replica {
+        (group(), any::<u8>(), any::<u64>(), note()).prop_map(|(group, role, epoch, config)| Record::Replica {
+            config,
             group,
             role,
             epoch: Epoch(epoch)

@@ -2,12 +2,15 @@
 
 use std::collections::BTreeMap;
 
+use cairn_proto::ids::{DeviceId, Generation, VolumeId};
+use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::message::ReplicaRole;
+use cairn_proto::replication::GroupConfig;
 use cairn_storage_node::driver::DeviceReader;
 use cairn_storage_node::store::inspect::{
     CheckpointContent, CheckpointSlot, Contents, Damage, Inspection, LogSummary, ReplicaSummary, SuperblockCopy,
 };
-use cairn_storage_node::store::{OpenError, Probe, ScrubState, superblock};
+use cairn_storage_node::store::{OpenError, Probe, ScrubState, Subject, superblock};
 use serde::Serialize;
 
 use super::inspect::bytes;
@@ -22,6 +25,7 @@ pub(super) struct Record {
     pub(super) state: &'static str,
     pub(super) message: Option<String>,
     pub(super) cluster_id: Option<String>,
+    pub(super) cluster_incarnation: Option<u64>,
     pub(super) uuid: Option<String>,
     /// As text: programs that know only floating-point numbers would round it.
     pub(super) incarnation: Option<String>,
@@ -106,6 +110,7 @@ pub(super) struct ScrubRecord {
 pub(super) struct SealRecord {
     pub(super) volume_id: u64,
     pub(super) generation: u32,
+    pub(super) descriptor_revision: Option<u32>,
 }
 
 #[derive(Serialize, Clone, Debug)]
@@ -121,10 +126,21 @@ pub(super) struct ReplicaRecord {
     pub(super) role: String,
     /// The configuration of the group that last named it.
     pub(super) epoch: u64,
+    pub(super) configuration: Option<ConfigRecord>,
     pub(super) data_bytes: u64,
     /// Runs of data per chunk that has data; 1 at best. `null` without data.
     pub(super) extents_per_chunk: Option<f64>,
     pub(super) layers: Vec<LayerRecord>,
+}
+
+/// Devices are named by their UUIDs.
+#[derive(Serialize, Clone, Debug)]
+pub(super) struct ConfigRecord {
+    cluster_incarnation: u64,
+    in_sync: Vec<String>,
+    joining: Vec<String>,
+    stale: Vec<String>,
+    rescue: Vec<String>,
 }
 
 #[derive(Serialize, Clone, Debug)]
@@ -168,7 +184,11 @@ impl Record {
         };
         let bits = |bits: u64| format!("{bits:#x}");
         let contents = found.contents.as_ref().ok();
-        let replicas: Vec<ReplicaRecord> = contents.iter().flat_map(|found| &found.replicas).map(replica).collect();
+        let replicas: Vec<ReplicaRecord> = contents
+            .iter()
+            .flat_map(|all| all.replicas.iter().map(|found| replica(found, all)))
+            .collect();
+        let card = contents.and_then(|all| all.notes.get(&Subject::Cluster)?.read(IncarnationCard::decode));
         Record {
             path: args.path.display().to_string(),
             kind: if device.is_block_device() {
@@ -181,6 +201,7 @@ impl Record {
             state: state(found),
             message: found.contents.as_ref().err().map(ToString::to_string),
             cluster_id: found.identity.map(|identity| identity.cluster.to_string()),
+            cluster_incarnation: card.map(|card| card.incarnation().0),
             uuid: found.identity.map(|identity| identity.device.uuid.to_string()),
             incarnation: found.identity.map(|identity| identity.device.incarnation.to_string()),
             format: found.identity.map(|_| superblock::FORMAT),
@@ -194,7 +215,10 @@ impl Record {
             log: contents.map(|found| log(&found.log)),
             space: contents.map(space),
             scrub: contents.and_then(|found| found.scrub).map(|state| scrub(&state)),
-            seals: contents.into_iter().flat_map(|found| &found.seals).map(seal).collect(),
+            seals: contents
+                .iter()
+                .flat_map(|all| all.seals.iter().map(|found| seal(found, all)))
+                .collect(),
             volumes: volumes(&replicas),
             replicas,
             verified: contents
@@ -293,14 +317,27 @@ fn scrub(state: &ScrubState) -> ScrubRecord {
     }
 }
 
-fn seal((volume, generation): &(cairn_proto::ids::VolumeId, cairn_proto::ids::Generation)) -> SealRecord {
+fn seal((volume, generation): &(VolumeId, Generation), all: &Contents) -> SealRecord {
     SealRecord {
         volume_id: volume.0,
         generation: generation.get(),
+        descriptor_revision: all.notes.get(&Subject::Volume(*volume)).map(|note| note.revision.0),
     }
 }
 
-fn replica(found: &ReplicaSummary) -> ReplicaRecord {
+fn configuration(found: &ReplicaSummary, all: &Contents) -> Option<ConfigRecord> {
+    let config = all.notes.get(&Subject::Group(found.group))?.read(GroupConfig::decode)?;
+    let uuids = |devices: &[DeviceId]| devices.iter().map(|device| device.uuid.to_string()).collect();
+    Some(ConfigRecord {
+        cluster_incarnation: config.origin.incarnation.0,
+        in_sync: uuids(&config.in_sync),
+        joining: uuids(&config.joining),
+        stale: uuids(&config.stale),
+        rescue: uuids(&config.rescue),
+    })
+}
+
+fn replica(found: &ReplicaSummary, all: &Contents) -> ReplicaRecord {
     let layers = found.layers.iter().map(|layer| LayerRecord {
         layer: layer.layer.0,
         chunks: layer.chunks,
@@ -324,6 +361,7 @@ fn replica(found: &ReplicaSummary) -> ReplicaRecord {
             None => found.role.to_string(),
         },
         epoch: found.epoch.0,
+        configuration: configuration(found, all),
         data_bytes: bytes(found.blocks_counted),
         extents_per_chunk: (chunks > 0).then(|| (extents as f64 / chunks as f64 * 100.0).round() / 100.0),
         layers,

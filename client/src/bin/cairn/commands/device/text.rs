@@ -49,7 +49,13 @@ fn head(record: &Record) -> String {
         table.row(["incarnation".to_string(), incarnation.clone()]);
     }
     if let Some(cluster) = &record.cluster_id {
-        table.row(["cluster".to_string(), cluster.clone()]);
+        let incarnation = record
+            .cluster_incarnation
+            .map(|number| format!(", incarnation {number}"));
+        table.row([
+            "cluster".to_string(),
+            cluster.clone() + &incarnation.unwrap_or_default(),
+        ]);
     }
     if let (Some(format), Some(features)) = (record.format, &record.features) {
         let words = format!(
@@ -146,9 +152,12 @@ fn checkpoint(slot: &CheckpointRecord) -> String {
 fn contents(record: &Record) -> String {
     let mut text = String::new();
     if !record.seals.is_empty() {
-        let mut table = Table::new(&["SEALED VOLUME", "GENERATION"]).right(&[0, 1]);
+        let mut table = Table::new(&["SEALED VOLUME", "GENERATION", "DESCRIPTOR"]).right(&[0, 1, 2]);
         for seal in record.seals.iter().take(SEAL_LINES_MAX) {
-            table.row([seal.volume_id.to_string(), seal.generation.to_string()]);
+            let revision = seal
+                .descriptor_revision
+                .map_or("-".to_string(), |revision| revision.to_string());
+            table.row([seal.volume_id.to_string(), seal.generation.to_string(), revision]);
         }
         text.push_str(&format!("\n{}", table.render()));
         if record.seals.len() > SEAL_LINES_MAX {

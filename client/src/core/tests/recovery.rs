@@ -1,0 +1,251 @@
+//! What members must have before their answers count, and how a holder outlasts a recovery.
+
+use cairn_proto::descriptor::Descriptor;
+use cairn_proto::planted::{BUILT_IN, Planted};
+
+use super::*;
+
+const NEW: ClusterIncarnation = ClusterIncarnation(5);
+const A_WHILE: Duration = Duration::from_secs(5);
+
+/// What the bench's meta knows of the volume.
+pub(super) struct Metadata {
+    pub(super) size: ByteSize,
+    revision: u32,
+    /// The answer to everything but a holder's report.
+    error: Option<MetaError>,
+    /// A holder's report finds a higher grant.
+    is_taken: bool,
+}
+
+impl Default for Metadata {
+    fn default() -> Metadata {
+        Metadata {
+            size: ByteSize(2 << 30),
+            revision: 1,
+            error: None,
+            is_taken: false,
+        }
+    }
+}
+
+impl Metadata {
+    pub(super) fn described(&self) -> Described {
+        let root = ClusterKey([0; 32]).root();
+        let descriptor = Descriptor::sign(
+            &root,
+            CLUSTER,
+            description().id,
+            (Default::default(), Revision(self.revision)),
+            &[],
+        );
+        Described {
+            descriptor,
+            size: self.size,
+        }
+    }
+
+    pub(super) fn refusal(&self, question: &MetaQuestion) -> Option<MetaError> {
+        match question {
+            MetaQuestion::Holding(_) => self.is_taken.then_some(MetaError::Superseded(Generation::MAX)),
+            _ => self.error.clone(),
+        }
+    }
+}
+
+impl Bench {
+    fn with_bug(planted: Planted) -> Bench {
+        let mut limits = CoreLimits::DEFAULT;
+        limits.replication.planted = planted;
+        let mut bench = Bench::with(limits);
+        bench.metadata.size = description().size;
+        bench.write(1, 0);
+        bench
+    }
+
+    fn refuse_on(&mut self, numbers: &[u8], message: &'static str) {
+        for number in numbers {
+            self.nodes.get_mut(&device(*number)).unwrap().refuses = message;
+        }
+    }
+
+    /// Whether an operation has ended. It must not fail.
+    fn has_done(&self, op: u64) -> bool {
+        self.replies
+            .get(&OpId(op))
+            .map(|reply| reply.as_ref().unwrap())
+            .is_some()
+    }
+
+    /// A device shows the new incarnation.
+    fn show_recovery(&mut self) {
+        let card = IncarnationCard::sign(&ClusterKey([0; 32]).root(), CLUSTER, NEW, &[]);
+        let conn = *self.conns.keys().next().unwrap();
+        let envelope = Envelope::new(Correlation(0), Message::Incarnation(card.into()));
+        self.tell(Event::Frame { conn, envelope });
+        self.pass(A_WHILE);
+    }
+
+    fn begin_recovery(&mut self) {
+        self.metadata.error = Some(MetaError::Recovering(String::new()));
+        self.show_recovery();
+    }
+
+    fn finish_recovery(&mut self) {
+        for config in &mut self.configs {
+            (config.origin.incarnation, config.epoch) = (NEW, Epoch(config.epoch.0 + 1000));
+        }
+        (self.metadata.error, self.metadata.revision) = (None, self.metadata.revision + 1000);
+        self.pass(A_WHILE);
+    }
+
+    fn advise(&mut self) {
+        let (id, revision) = (description().id, Revision(self.metadata.revision));
+        self.tell(Event::Advice(vec![Advice {
+            id,
+            give_way: false,
+            look: true,
+            recovering: false,
+            revision,
+        }]));
+    }
+}
+
+#[test]
+fn no_copy_is_made_without_a_descriptor() {
+    let mut bench = Bench::new();
+    bench.refuse_on(&[1, 2, 3], "Describe");
+    bench.write(1, 0);
+    bench.pass(A_WHILE);
+    assert!(!bench.sent.contains_key("Join"));
+    bench.refuse_on(&[1, 2, 3], "");
+    bench.pass(A_WHILE);
+    assert!(bench.has_done(1));
+}
+
+#[test]
+fn answers_count_only_from_members_that_have_the_configuration() {
+    for (planted, is_early) in [(Planted::Nothing, false), (Planted::AnswerWithoutConfig, BUILT_IN)] {
+        let mut bench = Bench::with_bug(planted);
+        bench.refuse_on(&[2, 3], "Join");
+        bench.configs[0].epoch = Epoch(2);
+        bench.advise();
+        bench.write(2, 0);
+        bench.read(3, 4096);
+        bench.pass(A_WHILE);
+        assert_eq!([bench.has_done(2), bench.has_done(3)], [is_early; 2]);
+        bench.refuse_on(&[2], "");
+        bench.pass(A_WHILE);
+        assert!(bench.has_done(2) && bench.has_done(3));
+    }
+}
+
+#[test]
+fn a_write_to_what_has_grown_waits_until_a_quorum_has_the_new_size() {
+    for (planted, is_early) in [(Planted::Nothing, false), (Planted::WriteBeforeDescribe, BUILT_IN)] {
+        let mut bench = Bench::with_bug(planted);
+        // The capability is large enough already.
+        let size = ByteSize((1 << 30) + 4096);
+        (bench.metadata.size, bench.metadata.revision, bench.meta_down) = (size, 2, true);
+        bench.tell(Event::Grown { volume: V, size });
+        bench.write(2, 1 << 30);
+        bench.write(3, (1 << 30) - 4096);
+        assert!(!bench.has_done(2) && bench.has_done(3));
+        bench.refuse_on(&[2, 3], "Describe");
+        bench.meta_down = false;
+        bench.pass(A_WHILE);
+        assert_eq!(bench.has_done(2), is_early);
+        bench.refuse_on(&[2], "");
+        bench.pass(A_WHILE);
+        assert!(bench.has_done(2));
+    }
+}
+
+#[test]
+fn a_holder_names_only_a_revision_that_all_members_have() {
+    for (refused, expected) in [("", 2), ("Describe", 0)] {
+        let mut bench = Bench::with_bug(Planted::Nothing);
+        bench.refuse_on(&[3], refused);
+        bench.metadata.revision = 2;
+        bench.advise();
+        bench.pass(A_WHILE);
+        bench.tell(Event::CloseVolume { volume: V });
+        bench.pass(A_WHILE);
+        assert!(matches!(bench.asked.last(), Some(MetaQuestion::Detach { revision, .. }) if revision.0 == expected));
+    }
+}
+
+#[test]
+fn a_holder_reports_once_and_keeps_its_generation() {
+    let mut bench = Bench::with_bug(Planted::Nothing);
+    bench.begin_recovery();
+    assert_eq!(bench.sent["Incarnation"], 3);
+    let reports: Vec<_> = bench
+        .asked
+        .iter()
+        .filter(|it| matches!(it, MetaQuestion::Holding(_)))
+        .collect();
+    let [MetaQuestion::Holding(holding)] = reports[..] else {
+        panic!("{reports:?}")
+    };
+    assert!(
+        holding
+            .volume
+            .groups
+            .iter()
+            .map(|(_, config)| config)
+            .eq(&bench.configs)
+    );
+    assert_eq!(holding.volume.descriptor, Some(bench.metadata.described().descriptor));
+    bench.write(2, 0);
+    assert!(bench.has_done(2));
+    bench.finish_recovery();
+    bench.write(3, 0);
+    assert!(bench.has_done(3));
+    assert_eq!(
+        (bench.generation, bench.sent["Seal"], bench.sent["Describe"]),
+        (1, 6, 6)
+    );
+    assert_eq!(bench.core.status(V).unwrap().groups[1].epoch, Epoch(1001));
+    bench.lose(device(1));
+    bench.pass(A_WHILE);
+    assert_eq!(bench.sent["Incarnation"], 4);
+}
+
+#[test]
+fn other_members_after_a_recovery_take_another_attachment_and_no_error() {
+    let mut bench = Bench::new();
+    bench.configs[0].in_sync.pop();
+    bench.write(1, 0);
+    bench.begin_recovery();
+    bench.configs[0].in_sync.push(device(3));
+    bench.finish_recovery();
+    bench.write(2, 0);
+    assert!(bench.has_done(2) && bench.asked.contains(&MetaQuestion::Renew));
+    assert_eq!(bench.generation, 2);
+}
+
+#[test]
+fn only_the_new_servers_can_fence_a_holder_that_knows_of_them() {
+    let mut bench = Bench::with_bug(Planted::Nothing);
+    bench.generation = 2;
+    bench.show_recovery();
+    bench.advise();
+    assert!(!bench.core.is_over(V));
+    bench.metadata.is_taken = true;
+    bench.begin_recovery();
+    assert!(bench.core.is_over(V));
+}
+
+#[test]
+fn an_attachment_waits_for_servers_that_recover_or_lack_the_key() {
+    for error in [MetaError::Recovering, MetaError::UnknownKey] {
+        let mut bench = Bench::new();
+        bench.metadata.error = Some(error(String::new()));
+        bench.write(1, 0);
+        bench.pass(A_WHILE);
+        assert!(!bench.has_done(1));
+        bench.finish_recovery();
+        assert!(bench.has_done(1));
+    }
+}

@@ -1,0 +1,89 @@
+//! Descriptors, incarnations and the holder's report on their way between the core and the metadata servers.
+
+use std::sync::atomic::Ordering;
+
+use cairn_meta::client::{ClientError, MetaClient};
+use cairn_proto::codec::Reader;
+use cairn_proto::control::{Code, v1};
+use cairn_proto::descriptor::Descriptor;
+use cairn_proto::ids::VolumeId;
+use cairn_proto::incarnation::IncarnationCard;
+
+use super::{Identity, failed, nonsense, refresh};
+use crate::core::api::{Described, Holding, MetaError, MetaReply};
+
+/// Follows the incarnation of an answer.
+pub(super) fn follow(client: &MetaClient, card: &[u8]) {
+    if let Some(card) = IncarnationCard::from_bytes(card) {
+        client.hear_of(card);
+    }
+}
+
+pub(super) fn descriptor(bytes: &[u8]) -> Result<Descriptor, MetaError> {
+    Descriptor::decode(&mut Reader::new(bytes)).map_err(|_| nonsense("descriptor"))
+}
+
+/// Tells recovering servers that this client holds a volume.
+pub(super) async fn report_holding(
+    client: &MetaClient,
+    identity: &Identity,
+    holding: &Holding,
+) -> Result<MetaReply, MetaError> {
+    let mut capability = Vec::new();
+    holding.capability.encode(&mut capability);
+    let request = v1::HoldingRequest {
+        capability,
+        client_id: identity.client.0.to_vec(),
+        address: identity.words.clone(),
+        repair_worker: holding.is_repair_worker,
+        volume: Some((&holding.volume).into()),
+    };
+    let ours = holding.capability.generation;
+    match client.report_holding(request).await {
+        Ok(_) => Ok(MetaReply::Noted),
+        Err(error) if error.code == Code::StaleGeneration => Err(MetaError::Superseded(ours.next().unwrap_or(ours))),
+        Err(error) => Err(failed(error)),
+    }
+}
+
+/// Gives a grant the descriptor that has the key which its holder has just stored (rule 63).
+pub(super) async fn describe_key(
+    client: &MetaClient,
+    identity: &Identity,
+    id: VolumeId,
+    mut reply: MetaReply,
+) -> Result<MetaReply, MetaError> {
+    let MetaReply::Attached { grant, described, .. } = &mut reply else {
+        return Ok(reply);
+    };
+    *described = match refresh(client, identity, id).await? {
+        MetaReply::Refreshed {
+            descriptor: Some(descriptor),
+            size,
+            generation,
+            ..
+        } if generation == grant.generation => Described { descriptor, size },
+        MetaReply::Refreshed {
+            descriptor: None,
+            generation,
+            ..
+        } => return Err(MetaError::Superseded(generation)),
+        // A late question of this client was granted too. The core asks again.
+        _ => {
+            return Err(MetaError::Unreachable(
+                "the volume has changed while its key was stored".to_string(),
+            ));
+        }
+    };
+    Ok(reply)
+}
+
+/// Notes whether servers of another cluster, or with another root, have answered a report.
+pub(super) fn note_cluster(identity: &Identity, error: Option<&ClientError>) {
+    let wrong = error.filter(|error| matches!(error.code, Code::ForeignCluster | Code::Impostor));
+    metrics::gauge!("cairn_client_wrong_cluster").set(u8::from(wrong.is_some()));
+    let was_wrong = identity.is_wrong_cluster.swap(wrong.is_some(), Ordering::Relaxed);
+    if let Some(error) = wrong.filter(|_| !was_wrong) {
+        tracing::error!("wrong-cluster: {error}. Guests go on. If the metadata was lost: `cairn meta recover`");
+    }
+}

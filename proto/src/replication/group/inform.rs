@@ -1,0 +1,50 @@
+//! Members that have the committed configuration and the current descriptor are *informed*. Only their answers count
+//! (rules 63 and 64). This file also decides what follows from a recovered configuration (rule 66).
+
+use super::{Group, Mask, Slot, Step};
+use crate::replication::api::Action;
+use crate::replication::attachment::context::Context;
+use crate::replication::config::GroupConfig;
+
+impl Group {
+    /// The committed configuration.
+    pub(crate) fn config(&self) -> &GroupConfig {
+        &self.config
+    }
+
+    /// The configuration or the descriptor has changed: no member counts until it has joined again.
+    pub(crate) fn forget_informed(&mut self) {
+        (self.informed, self.informing) = (Mask::NONE, Mask::NONE);
+    }
+
+    /// A member has answered a join. If that is out of date by now, the member gets another one.
+    pub(super) fn join_answered(&mut self, cx: &mut Context, slot: Slot) {
+        if self.informing.remove(slot) {
+            self.informed.insert(slot);
+        } else {
+            self.join(cx, slot);
+        }
+    }
+
+    /// Whether a configuration that meta has told replaces the committed one.
+    pub(super) fn is_replaced_by(&self, config: &GroupConfig) -> bool {
+        config.age() > self.config.age() && config.problem().is_none()
+    }
+
+    /// Whether this attachment can go on under a newer configuration. It knows what the members of `I` have, and those
+    /// of an `I′` that it has asked for. A recovery may name any others.
+    pub(super) fn can_adopt(&self, cx: &Context, config: &GroupConfig) -> bool {
+        let in_sync = self.slots(|replica| config.in_sync.contains(&cx.members[replica.member].device));
+        let asked = self.change.filter(|change| change.step != Step::Wanted);
+        let is_own = in_sync == self.in_sync || asked.is_some_and(|change| change.in_sync == in_sync);
+        let is_recovered = config.origin.incarnation != self.config.origin.incarnation;
+        !self.awaits_renewal && (!is_recovered || (is_own && in_sync.len() == config.in_sync.len()))
+    }
+
+    /// From now on no answer counts. The next attachment compares the members, and repeats the open operations.
+    pub(super) fn await_renewal(&mut self, cx: &mut Context) {
+        (self.awaits_renewal, self.change) = (true, None);
+        self.forget_informed();
+        cx.actions.push_back(Action::Renew);
+    }
+}

@@ -1,0 +1,163 @@
+//! A node believes its devices (rules 60 and 65): it follows the highest incarnation, tells recovering servers what the
+//! devices hold, and outlasts servers of another cluster.
+
+use std::time::Duration;
+
+use cairn_meta::client::ClientError;
+use cairn_proto::control::{Code, v1};
+use cairn_proto::found::FoundVolume;
+use cairn_proto::ids::ClusterIncarnation;
+use cairn_proto::incarnation::IncarnationCard;
+use cairn_proto::planted::Planted;
+use prost::Message as _;
+use tokio::time::timeout;
+
+use super::{INTERVAL, Reporter};
+use crate::process::device::{Device, Phase};
+
+/// How often servers of another cluster are asked again.
+const WRONG_CLUSTER_PAUSE: Duration = Duration::from_secs(5);
+/// Volumes on one page of a report to a recovery.
+const FOUND_VOLUMES_MAX: usize = 256;
+/// Bytes of the volumes on one page. Meta takes requests of 256 KiB.
+const FOUND_PAGE_BYTES_MAX: usize = 240 << 10;
+
+impl Reporter {
+    /// Brings the highest incarnation to the client of meta and to all devices.
+    pub(super) fn spread_incarnation(&self, devices: &[Device]) {
+        for card in devices.iter().filter_map(durable_card) {
+            self.meta.hear_of(card.clone());
+        }
+        let Some(card) = self.meta.incarnation() else { return };
+        for device in devices.iter().filter(|device| !follows(device, card.incarnation())) {
+            if let Phase::Running(thread) = &device.phase {
+                // A thread that is stuck is told again with the next heartbeat.
+                thread.follow(card.clone());
+            }
+        }
+    }
+
+    /// Takes the card of an answer. Fails if a recovery has replaced the servers: their answer must not be obeyed.
+    pub(super) fn check_answer(&self, card: &[u8], devices: &[Device]) -> Result<ClusterIncarnation, ClientError> {
+        let card = IncarnationCard::from_bytes(card);
+        let theirs = card.as_ref().map(IncarnationCard::incarnation);
+        if let Some(card) = card {
+            self.meta.hear_of(card);
+        }
+        self.spread_incarnation(devices);
+        let highest = self.meta.incarnation().map(|card| card.incarnation());
+        theirs.filter(|_| theirs == highest).ok_or_else(|| ClientError {
+            code: Code::Superseded,
+            message: "a recovery has replaced the metadata server that answered: stop it".to_string(),
+            outcome_unknown: false,
+        })
+    }
+
+    /// Tells what a device holds. If the device is not ready for that, meta asks again with the next heartbeat.
+    pub(super) async fn report_found(
+        &self,
+        node_id: u64,
+        device: &Device,
+        incarnation: ClusterIncarnation,
+    ) -> Result<(), ClientError> {
+        let Phase::Running(thread) = &device.phase else {
+            return Ok(());
+        };
+        let Ok(Some(found)) = timeout(INTERVAL, thread.found(incarnation)).await else {
+            return Ok(());
+        };
+        let mut pages = pages(&found).into_iter().peekable();
+        while let Some(volumes) = pages.next() {
+            let request = v1::FoundRequest {
+                node_id,
+                run_id: self.run.to_vec(),
+                device: super::id_of(device).map(Into::into),
+                incarnation: incarnation.0,
+                volumes,
+                last: pages.peek().is_none(),
+            };
+            self.meta.report_found(request).await?;
+        }
+        tracing::info!(path = %device.path.display(), volumes = found.len(), "told the recovery what the device holds");
+        Ok(())
+    }
+
+    /// Notes whether servers of another cluster, or with another root, have answered the last call.
+    pub(super) fn note_cluster(&mut self, error: Option<&ClientError>, devices: &mut [Device]) {
+        let wrong = error.filter(|error| matches!(error.code, Code::ForeignCluster | Code::Impostor));
+        let was_wrong = std::mem::replace(&mut self.is_wrong_cluster, wrong.is_some());
+        metrics::gauge!("cairn_node_wrong_cluster").set(u8::from(wrong.is_some()));
+        let Some(error) = wrong else { return };
+        (self.interval, self.silent) = (WRONG_CLUSTER_PAUSE, true);
+        if !was_wrong {
+            tracing::error!(
+                node = self.name,
+                "wrong-cluster: {error}. The devices are of cluster {}, and are still served. If the metadata was \
+                 lost: `cairn meta recover`",
+                self.meta.identity().cluster()
+            );
+        }
+        if self.planted.is(Planted::NodesObeyEmptyServer) {
+            devices.iter_mut().for_each(|device| device.refuse(error.to_string()));
+        }
+    }
+}
+
+fn durable_card(device: &Device) -> Option<&IncarnationCard> {
+    device.last_status.as_ref()?.incarnation.as_ref()
+}
+
+/// Whether this incarnation is durable on a device.
+pub(super) fn follows(device: &Device, incarnation: ClusterIncarnation) -> bool {
+    durable_card(device).is_some_and(|card| card.incarnation() == incarnation)
+}
+
+/// Cuts a list into pages that meta takes. An empty list has one page.
+fn pages(found: &[FoundVolume]) -> Vec<Vec<v1::FoundVolume>> {
+    let (mut pages, mut page, mut bytes) = (Vec::new(), Vec::new(), 0);
+    for volume in found.iter().map(v1::FoundVolume::from) {
+        if page.len() == FOUND_VOLUMES_MAX || bytes + volume.encoded_len() > FOUND_PAGE_BYTES_MAX {
+            pages.push(std::mem::take(&mut page));
+            bytes = 0;
+        }
+        bytes += volume.encoded_len();
+        page.push(volume);
+    }
+    pages.push(page);
+    pages
+}
+
+#[cfg(test)]
+mod tests {
+    use cairn_proto::ids::{DeviceId, Generation, GroupIndex, VolumeId};
+    use cairn_proto::replication::GroupConfig;
+
+    use super::*;
+
+    #[test]
+    fn pages_have_all_volumes_and_fit_a_request() {
+        assert_eq!(pages(&[]), [[]]);
+        let config = GroupConfig {
+            in_sync: vec![DeviceId::default(); 3],
+            ..GroupConfig::default()
+        };
+        for groups in [0, 32] {
+            let volume = |id| FoundVolume {
+                volume: VolumeId(id),
+                sealed: Generation::NONE,
+                descriptor: None,
+                groups: (0..groups).map(|index| (GroupIndex(index), config.clone())).collect(),
+            };
+            let found: Vec<_> = (0..300).map(volume).collect();
+            let pages = pages(&found);
+            assert!(pages.concat().into_iter().eq(found.iter().map(v1::FoundVolume::from)));
+            for volumes in pages {
+                let request = v1::FoundRequest {
+                    volumes,
+                    ..Default::default()
+                };
+                assert!(request.volumes.len() <= 256 && request.encoded_len() < 255 << 10);
+            }
+        }
+    }
+}

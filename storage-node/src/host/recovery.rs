@@ -1,0 +1,266 @@
+//! What a device keeps for a recovery of the metadata, and what it refuses after one (rules 60 to 65).
+
+use std::cmp::Ordering;
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use cairn_proto::capability::Capability;
+use cairn_proto::descriptor::Descriptor;
+use cairn_proto::found::FoundVolume;
+use cairn_proto::ids::{ClusterIncarnation, Correlation, GroupId, VolumeId};
+use cairn_proto::incarnation::{INCARNATION_CARD_BYTES_MAX, IncarnationCard};
+use cairn_proto::limits::DESCRIPTOR_BYTES_MAX;
+use cairn_proto::message::{Describe, Empty, Envelope, Failed, FailureKind, Message};
+use cairn_proto::planted::Planted;
+use cairn_proto::replication::GroupConfig;
+
+use super::access::{Access, unauthorized};
+use super::{CloseReason, ConnId, DeviceHost, HostAction, HostConfig, ReplicaStore, Request, Task};
+use crate::store::limits::NOTE_BYTES_MAX;
+use crate::store::{Note, StoreReply, StoreRequest, Subject, Ticket};
+
+const _: () = assert!(GroupConfig::BYTES_MAX <= NOTE_BYTES_MAX);
+const _: () = assert!(INCARNATION_CARD_BYTES_MAX <= NOTE_BYTES_MAX && DESCRIPTOR_BYTES_MAX <= NOTE_BYTES_MAX);
+
+/// The incarnation cards of a device. All have a valid signature.
+pub(super) struct Cards {
+    /// The highest one. Refusals follow it at once.
+    heard: Option<IncarnationCard>,
+    /// The first request to the store after that card was heard.
+    heard_at: Ticket,
+    /// The one that the store is making durable. Only one is under way, so none overtakes another.
+    storing: Option<IncarnationCard>,
+    pub(super) durable: Option<IncarnationCard>,
+}
+
+impl Cards {
+    /// The card of a former root counts for nothing: whoever stole that root could sign any number.
+    pub(super) fn new(config: &HostConfig, store: &impl ReplicaStore) -> Cards {
+        let stored = store
+            .note(Subject::Cluster)
+            .and_then(|note| note.read(IncarnationCard::decode));
+        let durable = stored.filter(|card| card.is_valid(&config.roots, config.cluster));
+        Cards {
+            heard: durable.clone(),
+            heard_at: Ticket(0),
+            storing: None,
+            durable,
+        }
+    }
+}
+
+impl<S: ReplicaStore> DeviceHost<S> {
+    /// The highest incarnation of the cluster that the device has heard of; zero if none.
+    pub fn incarnation(&self) -> ClusterIncarnation {
+        self.cards
+            .heard
+            .as_ref()
+            .map(IncarnationCard::incarnation)
+            .unwrap_or_default()
+    }
+
+    /// What the device holds, in order of the volumes, for the metadata servers of this incarnation (rule 65).
+    ///
+    /// `None` until the incarnation is durable here, and the store has ended all that was accepted before. So no older
+    /// incarnation adds to the list later.
+    pub fn found(&self, incarnation: ClusterIncarnation) -> Option<Vec<FoundVolume>> {
+        let cards = &self.cards;
+        let is_listed = |task: Task| matches!(task, Task::Seal(_) | Task::Describe | Task::Join { .. } | Task::Drop);
+        let is_changing = self
+            .working
+            .iter()
+            .any(|(ticket, it)| *ticket < cards.heard_at && is_listed(it.task));
+        if self.incarnation() != incarnation || cards.durable != cards.heard || is_changing {
+            return None;
+        }
+        let mut volumes = BTreeMap::new();
+        for GroupId { volume, index } in self.inventory().into_iter().map(|held| held.group) {
+            let found = volumes.entry(volume).or_insert_with(|| self.found_volume(volume));
+            let note = self.store.note(Subject::Group(GroupId { volume, index }));
+            found
+                .groups
+                .extend(note.and_then(|note| Some((index, note.read(GroupConfig::decode)?))));
+        }
+        Some(volumes.into_values().collect())
+    }
+
+    fn found_volume(&self, volume: VolumeId) -> FoundVolume {
+        let note = self.store.note(Subject::Volume(volume));
+        FoundVolume {
+            volume,
+            sealed: self.rules.seen(volume),
+            descriptor: note.and_then(|note| note.read(Descriptor::decode)),
+            groups: Vec::new(),
+        }
+    }
+
+    /// Follows a higher incarnation, and tells the clients (rule 60). False if its card is forged.
+    pub(super) fn hear_of(&mut self, card: IncarnationCard) -> bool {
+        if card.incarnation() > self.incarnation() {
+            if !card.is_valid(&self.config.roots, self.config.cluster) {
+                return false;
+            }
+            (self.cards.heard, self.cards.heard_at) = (Some(card), Ticket(self.next_ticket));
+            for conn in self.connections.keys().copied().collect::<Vec<_>>() {
+                self.tell_incarnation(conn);
+            }
+        }
+        self.store_card();
+        true
+    }
+
+    fn store_card(&mut self) {
+        let cards = &mut self.cards;
+        let is_due = cards.storing.is_none() && cards.heard != cards.durable;
+        let Some(card) = cards.heard.as_ref().filter(|_| is_due) else {
+            return;
+        };
+        let note = Note {
+            bytes: encoded(|out| card.encode(out)),
+            ..Note::default()
+        };
+        cards.storing = Some(card.clone());
+        let subject = Subject::Cluster;
+        self.submit(None, Task::Card, None, StoreRequest::KeepNote { subject, note });
+    }
+
+    /// After a failure the card is stored when it is shown again.
+    pub(super) fn card_stored(&mut self, reply: &StoreReply) {
+        let stored = self.cards.storing.take();
+        if matches!(reply, StoreReply::Durable { .. }) {
+            self.cards.durable = stored;
+            self.store_card();
+        }
+    }
+
+    /// A client has sent its card.
+    pub(super) fn card_shown(&mut self, conn: ConnId, card: IncarnationCard) {
+        self.peer_knows(conn, card.incarnation());
+        if !self.hear_of(card) {
+            self.close(conn, CloseReason::Unexpected("a forged incarnation"));
+        }
+    }
+
+    fn peer_knows(&mut self, conn: ConnId, incarnation: ClusterIncarnation) {
+        if let Some(connection) = self.connections.get_mut(&conn).filter(|it| it.is_guest()) {
+            connection.incarnation = connection.incarnation.max(Some(incarnation));
+            self.tell_incarnation(conn);
+        }
+    }
+
+    /// Sends the card to a client that is known to have an older one.
+    fn tell_incarnation(&mut self, conn: ConnId) {
+        let known = self.connections.get_mut(&conn).and_then(|it| it.incarnation.as_mut());
+        if let (Some(known), Some(card)) = (known, &self.cards.heard)
+            && *known < card.incarnation()
+        {
+            *known = card.incarnation();
+            let envelope = Envelope::new(Correlation(0), Message::Incarnation(card.clone().into()));
+            self.actions.push_back(HostAction::Send { conn, envelope });
+        }
+    }
+
+    /// Refuses a new generation that replaced servers have granted (rule 62).
+    pub(super) fn check_generation(&mut self, conn: ConnId, shown: &Capability) -> Result<(), Failed> {
+        self.peer_knows(conn, shown.incarnation);
+        if shown.generation <= self.rules.seen(shown.volume) || self.config.planted.is(Planted::OldCapabilityTaken) {
+            return Ok(());
+        }
+        check_incarnation("grant", shown.incarnation, self.incarnation())
+    }
+
+    /// Refuses a new configuration or descriptor of replaced servers (rule 61).
+    fn check_news(&self, what: &str, of: ClusterIncarnation) -> Result<(), Failed> {
+        if self.config.planted.is(Planted::OldConfigTaken) {
+            return Ok(());
+        }
+        check_incarnation(what, of, self.incarnation())
+    }
+
+    /// Checks the configuration of a join, and compares it with that of the replica. Without a replica it is greater.
+    pub(super) fn check_config(
+        &self,
+        request: &Request,
+        group: GroupId,
+        config: &GroupConfig,
+    ) -> Result<Ordering, Failed> {
+        let granted = self.authorize(request, Access::Write)?.incarnation;
+        let of = config.origin.incarnation;
+        if of > granted.max(self.incarnation()) {
+            // Nobody signs a configuration. One with an invented incarnation would shut out all later ones.
+            let words = format!("nobody has shown that incarnation {of} exists: send its card first");
+            return Err(Failed::new(FailureKind::Outdated, words));
+        }
+        let held_of = self.store.note(Subject::Group(group)).unwrap_or_default().incarnation;
+        check_incarnation("configuration", of, held_of)?;
+        let held = self.store.membership(group).map(|held| (held_of, held.epoch));
+        let order = Some(config.age()).cmp(&held);
+        if order.is_gt() {
+            self.check_news("configuration", of)?;
+        }
+        Ok(order)
+    }
+
+    /// Keeps a volume's descriptor (rule 63).
+    pub(super) fn describe(&mut self, request: &Request, describe: &Describe) {
+        let subject = Subject::Volume(request.holder.volume);
+        match self.check_descriptor(request, &describe.descriptor) {
+            Ok(Some(note)) => self.submit(
+                Some(*request),
+                Task::Describe,
+                None,
+                StoreRequest::KeepNote { subject, note },
+            ),
+            Ok(None) => self.answer(request, Message::Described(Empty)),
+            Err(failed) => self.answer(request, Message::Failed(failed)),
+        }
+    }
+
+    /// The note to keep; `None` if the device has this revision or a newer one.
+    fn check_descriptor(&self, request: &Request, descriptor: &Descriptor) -> Result<Option<Note>, Failed> {
+        let volume = request.holder.volume;
+        self.authorize(request, Access::Write)?;
+        let (incarnation, revision) = descriptor.age();
+        let note = Note {
+            incarnation,
+            revision,
+            bytes: encoded(|out| descriptor.encode(out)),
+        };
+        if self
+            .store
+            .note(Subject::Volume(volume))
+            .is_some_and(|held| !held.is_older_than(&note))
+        {
+            return Ok(None);
+        }
+        self.check_news("descriptor", note.incarnation)?;
+        if descriptor.volume() != volume || !descriptor.is_valid(&self.config.roots, self.config.cluster) {
+            let words = format!("this cluster did not sign that descriptor for volume {volume}: attach it anew");
+            return Err(unauthorized(words));
+        }
+        Ok(Some(note))
+    }
+}
+
+/// A configuration as the store keeps it.
+pub(super) fn config_note(config: &GroupConfig) -> Note {
+    Note {
+        incarnation: config.origin.incarnation,
+        bytes: encoded(|out| config.encode(out)),
+        ..Note::default()
+    }
+}
+
+fn check_incarnation(what: &str, of: ClusterIncarnation, known: ClusterIncarnation) -> Result<(), Failed> {
+    if of >= known {
+        return Ok(());
+    }
+    let words = format!("the {what} is of incarnation {of}, the cluster has {known}: ask its new metadata servers");
+    Err(Failed::new(FailureKind::Outdated, words))
+}
+
+fn encoded(encode: impl FnOnce(&mut Vec<u8>)) -> Bytes {
+    let mut out = Vec::new();
+    encode(&mut out);
+    out.into_boxed_slice().into()
+}

@@ -5,6 +5,8 @@
     reason = "how long a search takes is shown to people, and nothing depends on it"
 )]
 
+mod recovery;
+
 use std::io::{IsTerminal as _, Write as _};
 use std::ops::ControlFlow;
 use std::process::ExitCode;
@@ -57,9 +59,13 @@ pub(crate) struct ModelArgs {
 pub(crate) fn run(args: &ModelArgs) -> ExitCode {
     if args.list {
         list();
+        recovery::list();
         return ExitCode::SUCCESS;
     }
     if let Some(name) = &args.without {
+        if let Some(is_found) = recovery::without(args, name) {
+            return crate::exit_code(is_found);
+        }
         let Some(rule) = Rule::named(name) else {
             eprintln!("there is no rule `{name}`: `chaos model --list` names them");
             return ExitCode::from(2);
@@ -72,7 +78,8 @@ pub(crate) fn run(args: &ModelArgs) -> ExitCode {
         None if args.deep => DEEP.iter().collect(),
         None => SCOPES.iter().collect(),
     };
-    if chosen.is_empty() {
+    let has_recovery = args.scope.as_ref().is_none_or(|name| name == recovery::SCOPE);
+    if chosen.is_empty() && !has_recovery {
         eprintln!("there is no such scope: `chaos model --list` names them");
         return ExitCode::from(2);
     }
@@ -94,10 +101,13 @@ pub(crate) fn run(args: &ModelArgs) -> ExitCode {
         good &= kept;
         canaries = found;
     }
+    let recovery = has_recovery.then(|| recovery::check(args));
+    good &= recovery.as_ref().is_none_or(|(kept, _)| *kept);
+    let recovery = recovery.map(|(_, found)| found);
     if args.json {
         println!(
             "{}",
-            json!({ "kept": good, "scopes": result, "walks": walks, "canaries": canaries })
+            json!({ "kept": good, "scopes": result, "walks": walks, "canaries": canaries, "recovery": recovery })
         );
     }
     if good { ExitCode::SUCCESS } else { ExitCode::FAILURE }

@@ -22,6 +22,7 @@ pub mod device;
 pub mod fingerprint;
 pub mod message;
 pub mod promises;
+pub mod recovery;
 pub mod rules;
 pub mod scope;
 pub mod script;

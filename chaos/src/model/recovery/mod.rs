@@ -1,0 +1,66 @@
+//! Recovery of lost metadata as an executable model.
+//!
+//! The world has six devices, two clients, and up to three volumes of one or two groups. A group has one block. Each
+//! recovery makes a new cluster of metadata servers, and the old clusters may return beside it.
+//!
+//! Reading order: `world` (who knows what), [`step`] (what can happen), then what `device`, `holder`, `meta` and
+//! `recover` do. `promises` judges them. [`rules`] has each rule with a story that ends badly without it. [`walk`]
+//! changes and combines these stories at random.
+//!
+//! Replication is simplified: a message arrives at once or never. The model beside this one covers late messages.
+
+mod device;
+mod holder;
+mod meta;
+mod promises;
+mod recover;
+pub mod rules;
+pub mod step;
+pub mod walk;
+mod world;
+
+use rules::Rule;
+use step::Step;
+use world::World;
+
+/// Plays a story with all rules, or without one. Then everything heals, and each volume must be served.
+///
+/// # Errors
+/// The first promise that is broken, in words.
+pub fn play(story: &[Step], without: Option<Rule>) -> Result<(), String> {
+    World::new(without).play(story)
+}
+
+/// Plays a story as [`play`] does. Returns each step with its effects, and at the end the broken promise, if any.
+pub fn tell(story: &[Step], without: Option<Rule>) -> Vec<String> {
+    let mut world = World::new(without);
+    world.lines = Some(Vec::new());
+    let broken = world.play(story).err().map(|words| format!("BROKEN: {words}"));
+    world.lines.into_iter().flatten().chain(broken).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_story_ends_well_with_all_rules_and_badly_without_its_own() {
+        for &rule in Rule::ALL {
+            let story = rule.story();
+            assert!(play(&story, None).is_ok(), "{:#?}", tell(&story, None));
+            assert!(play(&story, Some(rule)).is_err(), "{} is not needed", rule.name());
+            assert_eq!(Rule::named(rule.name()), Some(rule));
+        }
+    }
+
+    #[test]
+    fn random_walks_keep_all_promises() {
+        let broken = walk::search(1..3000, None).map(|(seed, story)| (seed, tell(&story, None)));
+        assert_eq!(broken, None);
+    }
+
+    #[test]
+    fn random_walks_notice_a_missing_rule() {
+        assert!(walk::search(1..3000, Some(Rule::OldJoin)).is_some());
+    }
+}

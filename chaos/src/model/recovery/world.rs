@@ -1,0 +1,347 @@
+//! What devices, clients and metadata servers know.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::ops::{BitAnd, BitOr, Sub};
+
+use super::promises::Onlooker;
+use super::rules::Rule;
+
+pub(super) const DEVICES: usize = 6;
+pub(super) const CLIENTS: usize = 2;
+pub(super) const VOLUMES_MAX: usize = 3;
+pub(super) const CLUSTERS_MAX: usize = 4;
+/// `W`.
+pub(super) const WRITE_QUORUM: usize = 2;
+
+pub(super) type Incarnation = u64;
+pub(super) type Generation = u64;
+pub(super) type VolumeId = u64;
+
+/// A set of devices. They are called a to f.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub(super) struct Devices(pub(super) u8);
+
+impl Devices {
+    pub(super) const NONE: Devices = Devices(0);
+    pub(super) const ALL: Devices = Devices((1 << DEVICES) - 1);
+
+    pub(super) fn one(device: usize) -> Devices {
+        Devices(1 << device)
+    }
+
+    pub(super) fn add(&mut self, device: usize) {
+        self.0 |= 1 << device;
+    }
+
+    pub(super) fn has(self, device: usize) -> bool {
+        self.covers(Devices::one(device))
+    }
+
+    pub(super) fn covers(self, other: Devices) -> bool {
+        (other - self).is_empty()
+    }
+
+    pub(super) fn len(self) -> usize {
+        self.0.count_ones() as usize
+    }
+
+    pub(super) fn is_empty(self) -> bool {
+        self.0 == 0
+    }
+
+    pub(super) fn iter(self) -> impl Iterator<Item = usize> {
+        (0..DEVICES).filter(move |device| self.has(*device))
+    }
+
+    pub(super) fn filter(self, mut keep: impl FnMut(usize) -> bool) -> Devices {
+        Devices(self.iter().map(|device| u8::from(keep(device)) << device).sum())
+    }
+}
+
+impl BitAnd for Devices {
+    type Output = Devices;
+    fn bitand(self, other: Devices) -> Devices {
+        Devices(self.0 & other.0)
+    }
+}
+
+impl BitOr for Devices {
+    type Output = Devices;
+    fn bitor(self, other: Devices) -> Devices {
+        Devices(self.0 | other.0)
+    }
+}
+
+impl Sub for Devices {
+    type Output = Devices;
+    fn sub(self, other: Devices) -> Devices {
+        Devices(self.0 & !other.0)
+    }
+}
+
+impl fmt::Display for Devices {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let names: String = self.iter().map(|device| char::from(b'a' + device as u8)).collect();
+        f.write_str(if names.is_empty() { "-" } else { &names })
+    }
+}
+
+/// The configuration of a group.
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+pub(super) struct Config {
+    pub(super) incarnation: Incarnation,
+    pub(super) epoch: u64,
+    pub(super) in_sync: Devices,
+    pub(super) joining: Devices,
+    pub(super) rescue: Devices,
+    /// The epoch that the first recovery found.
+    pub(super) found: Option<u64>,
+    pub(super) loss_accepted: bool,
+}
+
+impl Config {
+    pub(super) fn members(&self) -> Devices {
+        self.in_sync | self.joining
+    }
+
+    pub(super) fn named(&self) -> Devices {
+        self.members() | self.rescue
+    }
+
+    /// Whether `S(I)` in-sync members are among these devices.
+    pub(super) fn is_sealed_by(&self, devices: Devices) -> bool {
+        (self.in_sync - devices).len() < WRITE_QUORUM.min(self.in_sync.len())
+    }
+
+    /// Whether `C(I)` in-sync members are among these devices.
+    pub(super) fn has_quorum(&self, devices: Devices) -> bool {
+        (self.in_sync & devices).len() >= WRITE_QUORUM.min(self.in_sync.len())
+    }
+}
+
+impl fmt::Display for Config {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "epoch {}, I = {}, J = {}", self.epoch, self.in_sync, self.joining)
+    }
+}
+
+/// What meta signs about a volume.
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+pub(super) struct Descriptor {
+    pub(super) incarnation: Incarnation,
+    pub(super) revision: u64,
+    /// The volume that the operator means. Unlike ids and names, the onlooker never gives this number out twice.
+    pub(super) volume: usize,
+    pub(super) name: u64,
+    pub(super) size: u64,
+    /// Drawn by the first holder.
+    pub(super) key: Option<usize>,
+    pub(super) groups: usize,
+    pub(super) copies: usize,
+    /// Whether the volume may go on with a single copy.
+    pub(super) single: bool,
+}
+
+/// The content of a group. The number of a write stands for its data; 0 stands for zeroes.
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+pub(super) struct Block {
+    pub(super) version: (Generation, u64),
+    pub(super) write: usize,
+}
+
+/// A copy of a group on a device.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Replica {
+    pub(super) config: Config,
+    pub(super) block: Block,
+}
+
+/// What a device has of a volume. It is also one page of the device's listing.
+#[derive(Clone, Default)]
+pub(super) struct Held {
+    pub(super) sealed: Generation,
+    pub(super) descriptor: Option<Descriptor>,
+    pub(super) copies: BTreeMap<usize, Replica>,
+}
+
+/// A node with one device.
+#[derive(Default)]
+pub(super) struct Device {
+    pub(super) is_off: bool,
+    pub(super) incarnation: Incarnation,
+    pub(super) volumes: BTreeMap<VolumeId, Held>,
+    pub(super) memory: Memory,
+    /// The incarnation that has given this device up.
+    pub(super) given_up_by: Incarnation,
+}
+
+/// What a node forgets when it loses its power.
+#[derive(Default)]
+pub(super) struct Memory {
+    pub(super) incarnation: Incarnation,
+    pub(super) node_id: Option<u64>,
+    /// The cluster that has asked for a listing, and the pages that are not sent yet.
+    pub(super) listing: Option<(usize, BTreeMap<VolumeId, Held>)>,
+    /// Copies that meta calls unneeded, as they were when the node asked; and the incarnation that says so.
+    pub(super) unneeded: Vec<(VolumeId, usize, Config, Incarnation)>,
+}
+
+/// What a holder knows of a group.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Coordinated {
+    pub(super) config: Config,
+    /// A change whose outcome is unknown, and the cluster that was asked.
+    pub(super) proposed: Option<(Config, usize)>,
+    /// Members that have answered a join of any epoch.
+    pub(super) joined: Devices,
+    /// Members that have `config`.
+    pub(super) told: Devices,
+    /// Members that have `newest`.
+    pub(super) complete: Devices,
+    pub(super) newest: Block,
+    pub(super) is_served: bool,
+    /// Whether the guest waits for the acknowledgement of `newest`.
+    pub(super) is_writing: bool,
+}
+
+/// The right to write a volume, and what its holder knows.
+#[derive(Clone)]
+pub(super) struct Attachment {
+    pub(super) id: VolumeId,
+    /// Tells this attachment from all others, as a client's id does.
+    pub(super) number: usize,
+    pub(super) generation: Generation,
+    /// The incarnation in its capability.
+    pub(super) incarnation: Incarnation,
+    pub(super) descriptor: Descriptor,
+    /// Devices that have `descriptor`.
+    pub(super) described: Devices,
+    pub(super) groups: Vec<Coordinated>,
+    pub(super) writes: u64,
+}
+
+/// A client process.
+#[derive(Default)]
+pub(super) struct Client {
+    pub(super) incarnation: Incarnation,
+    pub(super) cut_off_from: Devices,
+    pub(super) attachment: Option<Attachment>,
+}
+
+/// What meta knows of a group.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Group {
+    pub(super) config: Config,
+    /// Devices that have shown a copy since the last recovery began.
+    pub(super) shown: Devices,
+    /// The incarnation and the epoch of each of these copies.
+    pub(super) ages: [(Incarnation, u64); DEVICES],
+    /// Devices with a copy that may be newer than the recovered one.
+    pub(super) newer: Devices,
+}
+
+/// What meta knows of a volume.
+#[derive(Clone, Default)]
+pub(super) struct Volume {
+    pub(super) descriptor: Option<Descriptor>,
+    pub(super) groups: BTreeMap<usize, Group>,
+    pub(super) generation: Generation,
+    pub(super) next_generation: Generation,
+    /// Devices that have listed the volume, with or without copies.
+    pub(super) sealed_on: Devices,
+    /// The number of the attachment that has `generation`.
+    pub(super) holder: Option<usize>,
+    /// Whether this incarnation has granted the volume.
+    pub(super) is_granted: bool,
+    pub(super) is_settled: bool,
+    /// False from the start of a recovery until `finish` or `adopt`.
+    pub(super) is_served: bool,
+}
+
+/// The state machine of meta.
+#[derive(Clone, Default)]
+pub(super) struct State {
+    pub(super) volumes: BTreeMap<VolumeId, Volume>,
+    pub(super) last_volume: VolumeId,
+    /// Ids that lost metadata may have given out.
+    pub(super) unknown: Vec<std::ops::RangeInclusive<VolumeId>>,
+    pub(super) deleted: BTreeSet<VolumeId>,
+    /// The device of each node id.
+    pub(super) nodes: BTreeMap<u64, usize>,
+    pub(super) last_node: u64,
+    /// The nodes whose keys are listed.
+    pub(super) principals: Devices,
+    /// Whether a key is listed that the lost metadata had revoked.
+    pub(super) lists_thief: bool,
+    pub(super) is_recovering: bool,
+    /// Devices whose whole listing has come.
+    pub(super) heard: Devices,
+}
+
+/// The metadata servers of one incarnation.
+#[derive(Default)]
+pub(super) struct Cluster {
+    pub(super) incarnation: Incarnation,
+    pub(super) state: State,
+    /// What a server that was cut off from the others knows to be committed.
+    pub(super) survivor: Option<State>,
+    /// A deletion that only the log of that server has. The others have committed other entries in its place.
+    pub(super) uncommitted: Option<VolumeId>,
+    pub(super) is_off: bool,
+    pub(super) is_superseded: bool,
+}
+
+/// Everything.
+#[derive(Default)]
+pub(super) struct World {
+    without: Option<Rule>,
+    pub(super) devices: [Device; DEVICES],
+    pub(super) clients: [Client; CLIENTS],
+    pub(super) clusters: Vec<Cluster>,
+    pub(super) backup: Option<State>,
+    pub(super) attachments: usize,
+    pub(super) onlooker: Onlooker,
+    /// The story so far, if somebody wants to read it.
+    pub(super) lines: Option<Vec<String>>,
+}
+
+impl World {
+    /// A cluster that was just founded.
+    pub(super) fn new(without: Option<Rule>) -> World {
+        let mut founded = Cluster::default();
+        (founded.incarnation, founded.state.principals) = (1, Devices::ALL);
+        World {
+            without,
+            clusters: vec![founded],
+            ..World::default()
+        }
+    }
+
+    pub(super) fn obeys(&self, rule: Rule) -> bool {
+        self.without != Some(rule)
+    }
+
+    /// Orders configurations by their epoch, and descriptors by their revision. The higher rank is newer.
+    pub(super) fn rank(&self, incarnation: Incarnation, number: u64) -> (u64, u64) {
+        match self.obeys(Rule::IncarnationFirst) {
+            true => (incarnation, number),
+            false => (number, incarnation),
+        }
+    }
+
+    pub(super) fn is_newer_config(&self, new: &Config, known: &Config) -> bool {
+        self.rank(new.incarnation, new.epoch) > self.rank(known.incarnation, known.epoch)
+    }
+
+    pub(super) fn is_newer_descriptor(&self, new: &Descriptor, known: Option<Descriptor>) -> bool {
+        known
+            .is_none_or(|known| self.rank(new.incarnation, new.revision) > self.rank(known.incarnation, known.revision))
+    }
+
+    pub(super) fn note(&mut self, words: fmt::Arguments<'_>) {
+        if let Some(lines) = &mut self.lines {
+            lines.push(format!("    {words}"));
+        }
+    }
+}

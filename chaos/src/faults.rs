@@ -87,6 +87,7 @@ pub const CATALOGUE: &[Fault] = &[
         NOTHING,
     )
     .live(),
+fault("process", "meta-lost", "all metadata is lost; other servers take its place", Injected::Yes, "new attachments wait, no error").live(),
     fault(
         "process",
         "kill-node",

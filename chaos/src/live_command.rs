@@ -102,6 +102,8 @@ enum Story {
     Random,
     /// Encrypted volumes get new key-encryption keys under load, twice or until the minutes are over
     Rekey,
+    /// All metadata is lost under load, and comes back from a survivor, an old backup, and nothing
+    Recover,
     /// Cuts of the power of everything
     Power,
     /// What operators do, at random, against a model
@@ -281,6 +283,7 @@ pub(crate) fn run(args: &LiveArgs) -> ExitCode {
         scenario: match args.scenario {
             Story::Faults | Story::Operators => Scenario::Faults,
             Story::Random => Scenario::Random,
+            Story::Recover => Scenario::Recover,
             Story::Rekey => Scenario::Rekey,
             Story::Power => Scenario::Power(args.cuts),
             Story::Garbage => Scenario::Garbage,

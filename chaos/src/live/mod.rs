@@ -25,6 +25,7 @@ pub mod nbd;
 pub mod operators;
 pub mod planted;
 pub mod process;
+mod recover;
 mod rekey;
 pub mod report;
 pub mod run;

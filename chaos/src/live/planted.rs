@@ -52,6 +52,11 @@ pub const HUNTS: &[Hunt] = &[
         faults: &["corrupt-node"],
         shows_as: &[FailureKind::Data],
     },
+    Hunt {
+        bug: Planted::NodesObeyEmptyServer,
+        faults: &["empty-meta"],
+        shows_as: &[FailureKind::Died, FailureKind::Stall],
+    },
 ];
 
 impl Hunt {

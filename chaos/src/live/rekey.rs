@@ -78,7 +78,8 @@ pub(super) fn add_kek(dir: &Path, round: u32) -> Result<(), Failure> {
     whole_file::write(&config(dir), 0o600, &format!("version = 1\n{sections}")).map_err(failed)
 }
 
-fn name(round: u32) -> String {
+/// The name of the KEK of a round.
+pub(super) fn name(round: u32) -> String {
     format!("kek-{round}")
 }
 

@@ -359,6 +359,17 @@ impl Run {
         }
     }
 
+    /// One more connection puts load on a volume of this run. Its regions are checked from now on.
+    pub(super) fn add_guest(&mut self, disk: Disk) {
+        let known = self.disks.iter_mut().find(|(known, _)| known.volume == disk.volume);
+        let (known, export) = known.expect("the run has created the volume");
+        known.regions.retain(|region| !disk.regions.contains(region));
+        known.regions.extend(&disk.regions);
+        let (ledger, place) = (Arc::clone(&self.ledger), Arc::clone(&self.places[export]));
+        self.guests
+            .push(Guest::start(disk, ledger, place, Rng::new(self.rng.word())));
+    }
+
     /// The exports that the guests use who are there all the time.
     pub fn exports(&self) -> Vec<Part> {
         let used = |export: &&u8| self.guests.iter().any(|guest| guest.is_at(&self.places[export]));
@@ -540,8 +551,13 @@ impl Run {
 
     /// Every guest is answered something that it asks from now on.
     pub fn wait_answers(&mut self) -> Result<(), Failure> {
+        self.wait_answers_within(IO_BOUND)
+    }
+
+    /// The same with another bound.
+    pub(super) fn wait_answers_within(&mut self, bound: Duration) -> Result<(), Failure> {
         let before: Vec<u64> = self.guests.iter().map(Guest::done).collect();
-        let end = Instant::now() + IO_BOUND;
+        let end = Instant::now() + bound;
         loop {
             self.watch()?;
             let waiting: Vec<&str> = self
@@ -556,7 +572,7 @@ impl Run {
                 return Ok(());
             }
             if Instant::now() >= end {
-                let words = format!("guests of {} have had no answer for {IO_BOUND:?}", waiting.join(", "));
+                let words = format!("guests of {} have had no answer for {bound:?}", waiting.join(", "));
                 return Err(Failure::new(FailureKind::Stall, words));
             }
             std::thread::sleep(WATCH_INTERVAL / 5);

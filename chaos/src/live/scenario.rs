@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use super::foreign;
+use super::recover;
 use super::rekey;
 use super::report::{Failure, FailureKind, Table};
 use super::run::{Run, RunOptions};
@@ -20,6 +21,7 @@ const GARBAGE_SPAN: Duration = Duration::from_secs(180);
 const LONG: &[&str] = &[
     "freeze-node-60s",
     "restart-without-meta",
+    "empty-meta",
     "node-gone",
     "node-back",
     "node-lost",
@@ -37,6 +39,8 @@ pub enum Scenario {
     Random,
     /// Encrypted volumes get a new key-encryption key again and again.
     Rekey,
+    /// All metadata is lost and recovered again and again.
+    Recover,
     /// So many cuts of the power of everything.
     Power(u64),
     /// Strangers at every socket, for as long as the plan says.
@@ -113,7 +117,7 @@ pub fn chosen(only: &[String]) -> Result<Vec<&'static Fault>, String> {
 
 /// Runs it. When it fails everything is kept in the directory of the cluster.
 pub fn run(mut options: RunOptions, plan: &Plan) -> Outcome {
-    if plan.scenario == Scenario::Rekey {
+    if matches!(plan.scenario, Scenario::Rekey | Scenario::Recover) {
         rekey::prepare(&mut options);
     }
     let begun = Instant::now();
@@ -187,6 +191,7 @@ fn play(run: &mut Run, plan: &Plan, begun: Instant, first_io: &mut Vec<Duration>
             run.step("garbage", Some(steps::PAUSE_MAX), |run| foreign::strangers(run, span))
                 .map(drop)
         }
+        Scenario::Recover => recover::play(run, is_over),
         Scenario::Rekey => rekey::play(run, is_over),
         Scenario::Power(cuts) => {
             for _ in 0..cuts {

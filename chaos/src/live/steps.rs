@@ -119,6 +119,7 @@ const FAULTS: &[Fault] = &[
     fault("kill-meta-leader", "kill-meta", Some(PAUSE_MAX), kill_meta_leader),
     fault("kill-meta-follower", "kill-meta", Some(PAUSE_MAX), kill_meta_follower),
     fault("kill-all-metas", "kill-meta", Some(PAUSE_MAX), kill_all_metas),
+    fault("empty-meta", "meta-lost", Some(PAUSE_MAX), super::recover::empty_meta),
     fault("kill-export", "kill-client", WAITS, kill_export),
     fault("kill-all", "kill-all", WAITS, kill_all),
     fault("kill-two-nodes", "kill-node", WAITS, kill_two_nodes),

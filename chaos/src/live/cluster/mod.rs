@@ -4,6 +4,7 @@
 //! Processes end with the thread that started them, however it ends.
 
 mod credentials;
+mod recovery;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

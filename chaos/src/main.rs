@@ -85,6 +85,9 @@ enum Command {
         /// All volumes have so many copies, whatever a seed chooses
         #[arg(long, value_parser = clap::value_parser!(u8).range(1..=5))]
         copies: Option<u8>,
+        /// Each seed loses all metadata, and recovers it
+        #[arg(long)]
+        recover: bool,
         /// With a planted bug, in a build with the feature `canary`; prints the trace
         #[arg(long, value_name = "BUG", value_parser = Planted::named)]
         planted: Option<Planted>,
@@ -197,6 +200,7 @@ fn main() -> ExitCode {
             threads,
             store,
             copies,
+            recover,
             planted,
             json,
             trace,
@@ -205,7 +209,7 @@ fn main() -> ExitCode {
                 return trace_planted(seed, planted);
             }
             let store = store.map(StoreKind::from);
-            let given = Given { store, copies };
+            let given = Given { store, copies, recover };
             if trace {
                 return trace_one(seed, given);
             }
@@ -278,7 +282,7 @@ fn sim(seeds: Seeds, given: Given, json: bool) -> ExitCode {
         }
     });
     if json {
-        println!("{}", as_json(&totals));
+        println!("{}", as_json(&totals, given));
     } else {
         for report in &totals.failed {
             explain(report, given);
@@ -304,6 +308,11 @@ fn explain(report: &Report, given: Given) {
             report.seed
         );
     }
+    println!("  replay: {}\n", replay(report.seed, given));
+}
+
+/// The command that runs a seed again.
+fn replay(seed: u64, given: Given) -> String {
     let copies = given.copies.map(|copies| format!(" --copies {copies}"));
     let copies = copies.unwrap_or_default();
     let store = match given.store {
@@ -311,8 +320,8 @@ fn explain(report: &Report, given: Given) {
         Some(StoreKind::Production) => " --store production",
         Some(StoreKind::Model) => " --store model",
     };
-    println!("  replay: chaos sim --seed {}{store}{copies} --trace", report.seed);
-    println!();
+    let recover = if given.recover { " --recover" } else { "" };
+    format!("chaos sim --seed {seed}{store}{copies}{recover} --trace")
 }
 
 fn print_verdict(report: &Report) {
@@ -372,7 +381,7 @@ fn print_totals(totals: &Totals) {
     );
 }
 
-fn as_json(totals: &Totals) -> serde_json::Value {
+fn as_json(totals: &Totals, given: Given) -> serde_json::Value {
     let failed: Vec<serde_json::Value> = totals
         .failed
         .iter()
@@ -383,7 +392,7 @@ fn as_json(totals: &Totals) -> serde_json::Value {
                 "promise": broken.promise,
                 "words": broken.words,
                 "at_ns": broken.at.as_nanos(),
-                "replay": format!("chaos sim --seed {} --trace", report.seed),
+                "replay": replay(report.seed, given),
             }))
         })
         .collect();

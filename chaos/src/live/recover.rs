@@ -84,6 +84,9 @@ fn lose_and_recover(run: &mut Run, round: usize, source: Source) -> Result<(), F
         ));
     }
     run.start_all(absent.as_slice())?;
+    if round > 0 {
+        discard_late_copies(run)?;
+    }
     replace_peers(run, round)
 }
 
@@ -122,14 +125,34 @@ fn begin(run: &mut Run, round: usize, source: &[&str]) -> Result<(), Failure> {
     run.start(FIRST)
 }
 
-/// Waits for all running nodes, and gives up the absent one.
-fn finish(run: &mut Run, absent: Option<Part>) -> Result<(), Failure> {
-    let running = run.cluster.nodes().filter(|node| Some(*node) != absent).count();
+/// What `recover status` says once all running nodes have reported.
+fn status(run: &mut Run) -> Result<Value, Failure> {
+    let running = run.cluster.nodes().filter(|node| run.cluster.is_running(*node)).count();
     let mut status = Value::Null;
     load_until(run, "all running nodes have reported", |run| {
         status = run.cluster.ask(&["meta", "recover", "status"]).json;
         status["nodes_heard"].as_array().map(Vec::len) == Some(running)
     })?;
+    Ok(status)
+}
+
+/// Meta compares a late copy with what the first recovery found. After a later one it asks the operator about each.
+fn discard_late_copies(run: &mut Run) -> Result<(), Failure> {
+    let status = status(run)?;
+    for volume in status["volumes"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter(|volume| volume["state"] == "newer-copy")
+    {
+        command(run, &["meta", "recover", "discard", &volume["id"].to_string(), "--yes"])?;
+    }
+    Ok(())
+}
+
+/// Ends the recovery, and gives up the absent node.
+fn finish(run: &mut Run, absent: Option<Part>) -> Result<(), Failure> {
+    let status = status(run)?;
     let missing = status["missing_devices"].as_array().into_iter().flatten();
     let missing: Vec<&str> = missing.filter_map(|device| device["uuid"].as_str()).collect();
     if missing.len() != absent.iter().len() {

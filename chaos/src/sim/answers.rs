@@ -42,7 +42,12 @@ impl World {
             guest: Guest::new(number, rng),
             generation: None,
             done: 0,
-            told_bytes: self.options.volumes[volume].bytes,
+            // A recovery may have lost the size that guests know.
+            told_bytes: if self.options.recoveries > 0 {
+                0
+            } else {
+                self.options.volumes[volume].bytes
+            },
             after: None,
             seal_probed: None,
         });
@@ -205,6 +210,9 @@ impl World {
                 if !plan.is_flush() {
                     self.probe_seal(index as usize, generation)?;
                 }
+                if self.options.recoveries > 0 {
+                    self.check_findable(index as usize, number)?;
+                }
                 if plan.kind == OpKind::Write && self.probe_rng.permille(self.options.probe_permille) {
                     self.probe(number, of_volume)?;
                 }
@@ -238,6 +246,9 @@ impl World {
         let volume = session.volume;
         let session_generation = session.generation;
         match error {
+            _ if self.options.recoveries > 0 && self.busy && !self.options.has_faults() => {
+                Err(self.broken("living guests outlast a recovery", format!("session {index}: {error}")))
+            }
             VolumeError::Fenced => {
                 let mut of_volume = self.sessions.iter().filter(|other| other.volume == volume);
                 let id = self.volumes[volume].created.id;
@@ -265,7 +276,11 @@ impl World {
             Actor::Meta(meta) => Some(meta.state().volumes().get(&id)?.generation),
             _ => None,
         };
-        self.slots.values().filter_map(of_meta).max()
+        self.slots
+            .values()
+            .filter_map(of_meta)
+            .chain(self.recoveries.seen.last_granted(id))
+            .max()
     }
 
     pub(super) fn client(&self, client: u8) -> Option<&ClientActor> {

@@ -13,6 +13,8 @@ const ATTEMPT: Duration = Duration::from_millis(700);
 const DEADLINE: Duration = Duration::from_secs(8);
 /// The pause after a member that can't help.
 const PAUSE: Duration = Duration::from_millis(40);
+/// The pause while the metadata is being recovered.
+const LONG_PAUSE: Duration = Duration::from_millis(400);
 
 /// Attempts of one call are told apart by the low bits of the number that travels, so that the answer to one that was
 /// given up is not taken for that to a later one.
@@ -85,7 +87,12 @@ impl Caller {
                 pending.due = now + PAUSE;
                 None
             }
-            Answer::Unknown => {
+            Answer::Later => {
+                pending.paused = true;
+                pending.due = now + LONG_PAUSE;
+                None
+            }
+            Answer::Unknown | Answer::Superseded => {
                 pending.paused = true;
                 pending.due = now + PAUSE;
                 None

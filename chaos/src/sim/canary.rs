@@ -41,9 +41,15 @@ const HIDDEN: &[Planted] = &[
     Planted::FetchIgnoresGeneration,
     Planted::MoveUnchecked,
     Planted::FlushNothingElse,
+    Planted::NodesObeyEmptyServer,
+];
+
+/// Bugs that show only where all metadata is lost.
+const OF_RECOVERY: &[Planted] = &[
+    Planted::IdsNotRaised,
+    Planted::GenerationsNotRaised,
     Planted::OldConfigTaken,
     Planted::OldCapabilityTaken,
-    Planted::NodesObeyEmptyServer,
     Planted::AnswerWithoutConfig,
     Planted::WriteBeforeDescribe,
 ];
@@ -72,7 +78,9 @@ pub fn options_of(planted: Planted, seed: u64) -> Options {
         planted,
         ..Options::of_seed(seed)
     };
-    if !matches!(planted, Planted::LeftLost | Planted::ReturnedIgnored) {
+    if OF_RECOVERY.contains(&planted) {
+        options.lose_metadata();
+    } else if !matches!(planted, Planted::LeftLost | Planted::ReturnedIgnored) {
         options.set_copies(3);
     }
     options

@@ -113,7 +113,7 @@ impl World {
     }
 
     /// Lets time pass.
-    fn pass(&mut self, span: Duration) -> Result<(), Broken> {
+    pub(super) fn pass(&mut self, span: Duration) -> Result<(), Broken> {
         let end = self.now() + span;
         self.run_until(span, |_| false)?;
         self.schedule.advance_to(end);
@@ -316,10 +316,12 @@ impl World {
     }
 
     pub(super) fn meta_states(&self) -> impl Iterator<Item = (u64, &cairn_meta::state::State)> + '_ {
-        self.slots.values().filter_map(|slot| match slot.actor.as_ref()? {
-            Actor::Meta(meta) => Some((meta.applied(), meta.state())),
-            _ => None,
-        })
+        self.slots
+            .range(..Process::OldMeta(0))
+            .filter_map(|(_, slot)| match slot.actor.as_ref()? {
+                Actor::Meta(meta) => Some((meta.applied(), meta.state())),
+                _ => None,
+            })
     }
 
     fn metas_differ(&self) -> Option<String> {

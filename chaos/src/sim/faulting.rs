@@ -96,7 +96,7 @@ impl World {
         self.faulting.active = true;
         let now = self.now();
         self.schedule.at(now, Event::Nemesis(Strike::Keep));
-        if self.faulting.weights.iter().any(|weight| *weight > 0) {
+        if self.options.has_faults() {
             self.schedule.at(now, Event::Nemesis(Strike::Next));
         }
     }
@@ -144,7 +144,7 @@ impl World {
             Strike::Next => {
                 let weights = self.faulting.weights;
                 let kind = FaultKind::ALL[self.faulting.rng.weighted(&weights)];
-                if !self.must_wait(kind) {
+                if !self.must_wait(kind) && !self.recoveries.is_calm {
                     self.inject(kind)?;
                 }
                 let pause = self.faulting.rng.spread(self.faulting.interval);
@@ -205,7 +205,7 @@ impl World {
         self.faulting.rng.spread(self.faulting.span)
     }
 
-    fn inject(&mut self, kind: FaultKind) -> Result<(), Broken> {
+    pub(super) fn inject(&mut self, kind: FaultKind) -> Result<(), Broken> {
         let now = self.now();
         self.trace
             .event(now, &[51, kind as u64], format_args!("fault: {}", kind.name()));
@@ -375,7 +375,7 @@ impl World {
         let alive = self.slots.iter().filter(|(_, slot)| slot.actor.is_some());
         alive
             .map(|(process, _)| *process)
-            .filter(|process| *process != Process::Operator && of(process))
+            .filter(|process| !matches!(process, Process::Operator | Process::OldMeta(_)) && of(process))
             .collect()
     }
 
@@ -583,7 +583,7 @@ impl World {
         failed
     }
 
-    fn open_sessions(&self) -> Vec<usize> {
+    pub(super) fn open_sessions(&self) -> Vec<usize> {
         let open = self.sessions.iter().enumerate();
         open.filter(|(_, session)| session.phase == SessionPhase::Open)
             .map(|(i, _)| i)

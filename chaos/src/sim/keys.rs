@@ -11,7 +11,8 @@ use cairn_meta::state::model::Volume;
 use cairn_proto::capability::{Capability, Grant, Rights};
 use cairn_proto::card::DeviceCard;
 use cairn_proto::descriptor::Descriptor;
-use cairn_proto::ids::{ClientId, ClusterId, CommitSeq, DeviceId, VolumeId};
+use cairn_proto::ids::{ClientId, ClusterId, ClusterIncarnation, CommitSeq, DeviceId, VolumeId};
+use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::keys::{ClusterKey, Fingerprint, Roots, SecretKey};
 use cairn_proto::message::{Hello, Holder, Message, PeerLimits, Purpose, Release, Seal, features};
 use cairn_proto::units::ByteSize;
@@ -52,8 +53,9 @@ impl Signer {
     }
 
     /// The right of a process to write a volume under its last generation.
-    pub fn capability(&self, id: VolumeId, volume: &Volume, holder: Process) -> Capability {
+    pub fn capability(&self, id: VolumeId, volume: &Volume, holder: Process, of: ClusterIncarnation) -> Capability {
         let mut grant = Grant::of_any_size(id, volume.generation, Rights::Write, remote(holder).key);
+        grant.incarnation = of;
         if self.is_exact {
             grant.chunks = ByteSize(volume.size_bytes).chunks() as u32;
         }
@@ -65,12 +67,17 @@ impl Signer {
     }
 
     /// The descriptor of a volume.
-    pub fn descriptor(&self, id: VolumeId, volume: &Volume) -> Descriptor {
+    pub fn descriptor(&self, id: VolumeId, volume: &Volume, of: ClusterIncarnation) -> Descriptor {
         let mut signed = self.descriptors.borrow_mut();
-        if signed.get(&id).is_none_or(|last| last.revision() != volume.revision) {
-            signed.insert(id, volume.descriptor(id, &self.root, self.cluster, Default::default()));
+        if signed.get(&id).is_none_or(|last| last.age() != (of, volume.revision)) {
+            signed.insert(id, volume.descriptor(id, &self.root, self.cluster, of));
         }
         signed[&id].clone()
+    }
+
+    /// The card of a recovered cluster.
+    pub fn incarnation(&self, incarnation: ClusterIncarnation) -> IncarnationCard {
+        IncarnationCard::sign(&self.root, self.cluster, incarnation, &[])
     }
 
     /// The card of a device. `None` if no node has the address.

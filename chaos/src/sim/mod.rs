@@ -23,6 +23,7 @@ mod operations;
 pub mod options;
 mod probe;
 pub mod process;
+mod recovery;
 mod room;
 pub mod run;
 pub mod schedule;

@@ -1,13 +1,17 @@
 //! What travels outside the data plane: Raft messages between metadata servers, and the control plane's questions and
 //! answers in the terms of the state machine. (The gRPC service that turns calls into these is not simulated.)
 
+use std::rc::Rc;
+
 use bytes::Bytes;
 use cairn_client::core::api::{Advice, AttachmentReport};
 use cairn_client::repair_worker::Task;
 use cairn_meta::state::command::{Command, DeviceReport};
 use cairn_meta::state::model::{Device, Group, Volume};
 use cairn_meta::state::{Outcome, Refusal};
+use cairn_proto::control::Code;
 use cairn_proto::ids::{ClusterId, DeviceId, NodeId, VolumeId};
+use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::message::Holder;
 use cairn_storage_node::host::HeldReplica;
 
@@ -17,6 +21,8 @@ use cairn_storage_node::host::HeldReplica;
 pub enum Msg {
     /// Raft, as bytes.
     Raft(Bytes),
+    /// Another message, with the highest incarnation that its sender knows.
+    WithCard(Rc<IncarnationCard>, Box<Msg>),
     /// A question to a metadata server.
     Call {
         /// Pairs the answer with it; unique for its sender.
@@ -85,6 +91,12 @@ pub enum Answer {
     Volumes(Vec<(VolumeId, Volume)>),
     /// A heartbeat was heard.
     Heard,
+    /// The same, and a recovery wants to know what the device holds.
+    SendFound,
+    /// A recovery has replaced this server.
+    Superseded,
+    /// The caller is to ask again after a while.
+    Later,
     /// Those of the replicas that are to be dropped.
     Unneeded(Vec<HeldReplica>),
     /// What holders should know.
@@ -128,6 +140,14 @@ impl Request {
 }
 
 impl Answer {
+    /// For a caller that simply waits for the end of a recovery.
+    pub fn or_later(self) -> Answer {
+        match self {
+            Answer::Refused(refusal) if refusal.code == Code::Recovering => Answer::Later,
+            other => other,
+        }
+    }
+
     /// In a word.
     pub fn name(&self) -> &'static str {
         match self {
@@ -135,6 +155,9 @@ impl Answer {
             Answer::Volume(_) => "Volume",
             Answer::Volumes(_) => "Volumes",
             Answer::Heard => "Heard",
+            Answer::SendFound => "SendFound",
+            Answer::Superseded => "Superseded",
+            Answer::Later => "Later",
             Answer::Unneeded(_) => "Unneeded",
             Answer::Advice(_) => "Advice",
             Answer::RepairTasks(..) => "RepairTasks",

@@ -19,6 +19,9 @@ const OPERATIONS_PERMILLE: u32 = 250;
 /// Seeds in which devices are full now and then, of those in which any node may be at fault and none is lost.
 const FULL_PERMILLE: u32 = 250;
 
+/// Seeds that lose all metadata, of those in which any node may be at fault and none is lost.
+const RECOVERY_PERMILLE: u32 = 120;
+
 /// Blocks of volumes whose devices may be full: so many that some are always written for the first time.
 pub(super) const UNWRITTEN: (u64, u64) = (1000, 2000);
 
@@ -141,6 +144,8 @@ pub struct Options {
     /// a log whose end is rotten is taken for one that was cut off, so the device would forget what it has
     /// acknowledged.
     pub rot: bool,
+    /// How often all metadata is lost and recovered.
+    pub recoveries: u8,
     /// A planted bug.
     pub planted: Planted,
 }
@@ -191,6 +196,7 @@ impl Options {
             rebuild_after: Duration::from_secs(*rng.pick(&[1, 6, 10, 600])),
             ending: *rng.pick(&[Ending::Held, Ending::Held, Ending::Released, Ending::Abandoned]),
             rot,
+            recoveries: 0,
             planted: Planted::Nothing,
         };
         if split {
@@ -228,6 +234,34 @@ impl Options {
         for volume in &mut self.volumes {
             volume.set_copies(copies);
             volume.min_copies_one &= !self.loss;
+        }
+    }
+
+    /// Whether any faults are drawn.
+    pub(super) fn has_faults(&self) -> bool {
+        self.faults.weights.iter().any(|weight| *weight > 0)
+    }
+
+    /// Whether this is one of the ordinary seeds that lose their metadata.
+    pub(super) fn draws_recovery(&self) -> bool {
+        !self.lonely && !self.rot && !self.loss && Rng::stream(self.seed, "meta-lost").permille(RECOVERY_PERMILLE)
+    }
+
+    /// All metadata is lost one to three times. Any node may be absent then, so no device is full, lies, or is lost for
+    /// good. Some seeds have no other fault: there no guest may get any error.
+    pub fn lose_metadata(&mut self) {
+        let rng = &mut Rng::stream(self.seed, "recovery-options");
+        self.recoveries = *rng.pick(&[1, 1, 1, 1, 2, 2, 3]);
+        let calm = rng.permille(200);
+        if calm || self.lonely || self.rot || self.loss {
+            self.faults = faults(rng, calm);
+        }
+        (self.lonely, self.rot, self.loss, self.race, self.racks) = (false, false, false, false, 0);
+        self.faults.weights[FaultKind::Full as usize] = 0;
+        self.faulty = self.faulty.min(Duration::from_secs(8));
+        self.volumes.truncate(2);
+        for volume in &mut self.volumes {
+            volume.regions.retain(|region| *region != UNWRITTEN);
         }
     }
 
@@ -510,6 +544,9 @@ impl fmt::Display for Options {
         )?;
         for volume in &self.volumes {
             writeln!(f, "  {volume:?}")?;
+        }
+        if self.recoveries > 0 {
+            writeln!(f, "  losses of all metadata: {}", self.recoveries)?;
         }
         writeln!(f, "  {:?}", self.network)?;
         writeln!(f, "  {:?}", self.disk)?;

@@ -7,6 +7,8 @@ use std::fmt;
 pub enum Process {
     /// A metadata server.
     Meta(u8),
+    /// A metadata server that the last recovery has replaced.
+    OldMeta(u8),
     /// A storage node with its device.
     Node(u8),
     /// A client with its volumes.
@@ -25,6 +27,7 @@ impl Process {
             Process::Meta(i) => u64::from(i),
             Process::Node(i) => 0x100 | u64::from(i),
             Process::Client(i) => 0x200 | u64::from(i),
+            Process::OldMeta(i) => 0x500 | u64::from(i),
             Process::Operator => 0x300,
             Process::RepairWorker(i) => 0x400 | u64::from(i),
         }
@@ -35,6 +38,7 @@ impl fmt::Display for Process {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Process::Meta(i) => write!(f, "meta-{i}"),
+            Process::OldMeta(i) => write!(f, "old-meta-{i}"),
             Process::Node(i) => write!(f, "node-{i}"),
             Process::Client(i) => write!(f, "client-{i}"),
             Process::RepairWorker(i) => write!(f, "repair-worker-{i}"),

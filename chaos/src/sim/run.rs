@@ -122,6 +122,8 @@ pub struct Given {
     pub store: Option<StoreKind>,
     /// The copies of all volumes.
     pub copies: Option<u8>,
+    /// Whether all metadata is lost.
+    pub recover: bool,
 }
 
 /// Runs a seed. The trace is given back with as much text as was asked for.
@@ -132,6 +134,9 @@ pub fn run_seed(seed: u64, keep: Keep) -> (Report, Trace) {
 /// Runs a seed that does not choose everything by itself.
 pub fn run_seed_with(seed: u64, given: Given, keep: Keep) -> (Report, Trace) {
     let mut options = Options::of_seed(seed);
+    if given.recover || options.draws_recovery() {
+        options.lose_metadata();
+    }
     if let Some(store) = given.store {
         options.model_store = store == StoreKind::Model;
     }
@@ -276,6 +281,9 @@ impl World {
     fn load(&mut self) -> Result<(), Broken> {
         self.busy = true;
         self.begin_faults();
+        if self.options.recoveries > 0 {
+            return self.load_with_recoveries();
+        }
         let span = self.options.faulty;
         let ops_max = self.options.ops_max as usize;
         self.run_until(span, |world| world.history.ops().len() >= ops_max)?;
@@ -285,7 +293,9 @@ impl World {
     /// Every operation ends, and every volume that is being opened or closed is.
     pub(super) fn complete(&mut self) -> Result<(), Broken> {
         let unfinished = |world: &World| {
-            let ended = |(process, slot): (&Process, &Slot)| slot.actor.is_none() && !world.losses.holds(*process);
+            let ended = |(process, slot): (&Process, &Slot)| {
+                slot.actor.is_none() && !world.losses.holds(*process) && !matches!(process, Process::OldMeta(_))
+            };
             if world.slots.iter().any(ended) {
                 return true;
             }

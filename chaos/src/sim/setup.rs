@@ -9,12 +9,15 @@ use cairn_client::core::api::CoreConfig;
 use cairn_client::core::limits::CoreLimits;
 use cairn_meta::heal::HealSettings;
 use cairn_meta::log::memory::MemoryLogStore;
-use cairn_meta::raft::bootstrap;
+use cairn_meta::raft::{bootstrap, bootstrap_with};
 use cairn_meta::state::model::{Member, Spread};
+use cairn_meta::state::recovery::Restart;
+use cairn_meta::state::{Refusal, State};
 use cairn_proto::capability::ClusterKey;
 use cairn_proto::checksum::ChecksumAlgorithm;
 use cairn_proto::disk::DiskGeometry;
-use cairn_proto::ids::{ClientId, ClusterId, DeviceId, DeviceUuid, Incarnation};
+use cairn_proto::ids::{ClientId, ClusterId, ClusterIncarnation, DeviceId, DeviceUuid, Incarnation};
+use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::planted::Planted;
 use cairn_proto::time::Time;
 use cairn_storage_node::host::limits::HostLimits;
@@ -54,7 +57,7 @@ pub(super) struct Setup {
     devices: Vec<DeviceId>,
     /// How many devices there ever were.
     devices_made: u8,
-    logs: BTreeMap<u8, MemoryLogStore>,
+    logs: BTreeMap<Process, MemoryLogStore>,
     /// One per node, where nodes run on the model of a store.
     models: Vec<Rc<RefCell<Kept>>>,
     /// Nodes whose devices have no room for new data.
@@ -69,7 +72,7 @@ impl Setup {
         let members: BTreeMap<u64, Member> = (1..=u64::from(options.metas)).map(|id| (id, member(id))).collect();
         let first = bootstrap(members);
         let logs = (0..options.metas)
-            .map(|i| (i, MemoryLogStore::new(first.clone())))
+            .map(|i| (Process::Meta(i), MemoryLogStore::new(first.clone())))
             .collect();
         let mut bytes = || std::array::from_fn(|_| rng.word() as u8);
         let (cluster, key) = (ClusterId(bytes()), bytes());
@@ -242,14 +245,14 @@ impl Setup {
     /// A process that has just started.
     pub(super) fn actor(&mut self, process: Process, run: u32, disks: &[Disk], now: Time) -> Actor {
         match process {
-            Process::Meta(index) => Actor::Meta(Box::new(MetaActor::new(MetaSetup {
+            Process::Meta(index) | Process::OldMeta(index) => Actor::Meta(Box::new(MetaActor::new(MetaSetup {
                 index,
                 run,
                 cluster: self.cluster,
                 snapshots: self.meta_snapshots,
                 flush: self.meta_flush,
                 heal: self.heal,
-                log: self.logs.remove(&index).expect("its earlier run gave the log back"),
+                log: self.logs.remove(&process).expect("its earlier run gave the log back"),
                 rng: Rng::stream(self.seed, &format!("meta-{index}-{run}")),
                 planted: self.planted,
             }))),
@@ -307,15 +310,41 @@ impl Setup {
         }
     }
 
+    /// Gives the logs of the metadata servers to the old servers, and makes new logs from `source`. No server may run.
+    pub(super) fn recover(
+        &mut self,
+        source: State,
+        incarnation: ClusterIncarnation,
+        time_ms: u64,
+    ) -> Result<IncarnationCard, Refusal> {
+        let restart = Restart {
+            cluster: self.cluster,
+            incarnation,
+            members: (1..=u64::from(self.metas)).map(|id| (id, member(id))).collect(),
+            time_ms,
+            source_ms: source.cluster().map_or(0, |_| time_ms),
+            planted: self.planted,
+        };
+        let first = bootstrap_with(&source.recover(restart)?);
+        for index in 0..self.metas {
+            let old = self
+                .logs
+                .insert(Process::Meta(index), MemoryLogStore::new(first.clone()));
+            self.logs
+                .insert(Process::OldMeta(index), old.expect("the server does not run"));
+        }
+        Ok(self.signer.incarnation(incarnation))
+    }
+
     /// A metadata server has ended. With the power, what was not flushed may be lost; what was written may stay.
     pub(super) fn meta_stopped(&mut self, process: Process, actor: Actor, rng: &mut Rng) {
-        let (Process::Meta(index), Actor::Meta(actor)) = (process, actor) else {
+        let Actor::Meta(actor) = actor else {
             return;
         };
         let mut log = actor.into_log();
         let kept = rng.index(log.unflushed() + 1);
         log.crash(kept);
-        self.logs.insert(index, log);
+        self.logs.insert(process, log);
     }
 }
 

@@ -11,6 +11,7 @@ use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::time::Time;
 
 use super::actors::client::Wish;
+use super::actors::following::Following;
 use super::actors::operator::Created;
 use super::actors::{Actor, Ctx, Input, Output};
 use super::clock::Clock;
@@ -70,6 +71,7 @@ pub(super) enum Event {
 pub(super) struct Slot {
     pub(super) actor: Option<Actor>,
     pub(super) clock: Clock,
+    pub(super) following: Following,
     /// How many faults freeze it.
     pub(super) frozen: u32,
     inbox: VecDeque<Input>,
@@ -127,6 +129,7 @@ pub struct World {
     pub(super) history: History,
     pub(super) faulting: super::faulting::Faulting,
     pub(super) losses: super::loss::Losses,
+    pub(super) recoveries: super::recovery::Recoveries,
     pub(super) rng: Rng,
     pub(super) probe_rng: Rng,
     pub(super) probes: u64,
@@ -160,6 +163,7 @@ impl World {
             history: History::default(),
             faulting: super::faulting::Faulting::new(&options),
             losses: super::loss::Losses::new(&options),
+            recoveries: super::recovery::Recoveries::new(&options),
             rng: Rng::stream(seed, "world"),
             probe_rng: Rng::stream(seed, "probes"),
             probes: 0,
@@ -253,16 +257,7 @@ impl World {
                 );
             }
             Delivery::Message { from, message } => {
-                let digest = match message {
-                    Msg::Raft(bytes) => crc32fast::hash(bytes).into(),
-                    Msg::Call { id, .. } => mix(*id),
-                    Msg::Answer { id, .. } => mix(mix(*id)),
-                };
-                let words = match message {
-                    Msg::Raft(bytes) => format!("Raft of {} bytes", bytes.len()),
-                    Msg::Call { request, .. } => format!("call {}", request.name()),
-                    Msg::Answer { answer, .. } => format!("answer {}", answer.name()),
-                };
+                let (digest, words) = summary(message);
                 let numbers = [2, to.number(), from.number(), digest];
                 self.trace
                     .event(now, &numbers, format_args!("{to} gets {words} from {from}"));
@@ -308,6 +303,7 @@ impl World {
             world,
             now: slot.clock.local(world),
             me: process,
+            following: &mut slot.following,
             net: &mut self.net,
             out: &mut out,
             trace: &mut self.trace,
@@ -320,6 +316,9 @@ impl World {
             slot.timer_at = Some(at);
             let run = slot.run;
             self.schedule.at(at, Event::Timer { process, run });
+        }
+        if self.options.recoveries > 0 {
+            self.watch_meta(process)?;
         }
         for output in out.drain(..) {
             self.output(process, output)?;
@@ -387,6 +386,7 @@ impl World {
             Output::SetUp(created) => {
                 self.set_up = true;
                 self.volumes = created.into_iter().map(|created| VolumeState { created }).collect();
+                self.check_new_id()?;
             }
             Output::Grown(id, bytes) => self.grown(id, bytes),
             Output::Unusable(words) => {
@@ -562,6 +562,7 @@ impl World {
         let actor = self.setup.actor(process, run, &self.disks, clock.local(now));
         let slot = Slot {
             actor: Some(actor),
+            following: self.recoveries.following(process),
             clock,
             frozen,
             inbox: VecDeque::new(),
@@ -599,7 +600,7 @@ impl World {
             Process::Node(node) if power_too => self.disks[usize::from(node)].power_cut(),
             Process::Node(node) => self.disks[usize::from(node)].process_killed(),
             Process::Client(client) => self.client_died(client),
-            Process::Meta(_) => self.setup.meta_stopped(process, actor, &mut self.rng),
+            Process::Meta(_) | Process::OldMeta(_) => self.setup.meta_stopped(process, actor, &mut self.rng),
             Process::Operator | Process::RepairWorker(_) => {}
         }
         self.collect_network();
@@ -626,5 +627,15 @@ impl World {
             self.run_actor(process, |_, _| ())?;
         }
         Ok(())
+    }
+}
+
+/// A message as the trace has it: a digest, and words.
+fn summary(message: &Msg) -> (u64, String) {
+    match message {
+        Msg::Raft(bytes) => (crc32fast::hash(bytes).into(), format!("Raft of {} bytes", bytes.len())),
+        Msg::Call { id, request } => (mix(*id), format!("call {}", request.name())),
+        Msg::Answer { id, answer } => (mix(mix(*id)), format!("answer {}", answer.name())),
+        Msg::WithCard(_, message) => summary(message),
     }
 }

@@ -2,7 +2,7 @@
 
 use cairn_chaos::sim::nemesis::FaultKind;
 use cairn_chaos::sim::options::Options;
-use cairn_chaos::sim::run::{Report, run, run_seed};
+use cairn_chaos::sim::run::{Given, Report, run, run_seed, run_seed_with};
 use cairn_chaos::sim::trace::{Keep, first_difference};
 
 /// Seeds of which each run of the tests simulates all. A larger number of other seeds runs in `.ci/run`.
@@ -51,28 +51,28 @@ fn an_attachment_that_follows_its_own_breaks_no_promise() {
     // that was moved as damaged as it was, and a write called before the first that ended with an error under the
     // second.
     for seed in [604, 20642, 20495, 5_003_049] {
-        assert_kept(&run_seed(seed, Keep::Hash).0);
+        assert_kept(&run(Options::of_seed(seed), Keep::Hash).0);
     }
 }
 
 #[test]
 fn a_read_ends_though_the_device_that_was_to_stand_in_for_a_member_is_full() {
-    assert_kept(&run_seed(5_006_639, Keep::Hash).0);
+    assert_kept(&run(Options::of_seed(5_006_639), Keep::Hash).0);
 }
 
 #[test]
 fn a_copy_that_rots_before_the_write_is_acknowledged_is_no_lost_write() {
-    assert_kept(&run_seed(31_009_885, Keep::Hash).0);
+    assert_kept(&run(Options::of_seed(31_009_885), Keep::Hash).0);
 }
 
 #[test]
 fn a_new_disk_gets_the_copy_of_the_dead_one_that_it_replaces() {
-    assert_kept(&run_seed(20_001_353, Keep::Hash).0);
+    assert_kept(&run(Options::of_seed(20_001_353), Keep::Hash).0);
 }
 
 #[test]
 fn a_volume_with_a_block_that_is_damaged_on_all_copies_is_settled() {
-    assert_kept(&run_seed(20_003_254, Keep::Hash).0);
+    assert_kept(&run(Options::of_seed(20_003_254), Keep::Hash).0);
 }
 
 #[test]
@@ -111,4 +111,37 @@ fn seeds_differ_in_what_they_choose() {
         })
         .collect();
     assert_eq!(chosen.len(), 50);
+}
+
+fn recover(seed: u64) -> Report {
+    let given = Given {
+        recover: true,
+        ..Given::default()
+    };
+    let (report, _) = run_seed_with(seed, given, Keep::Hash);
+    assert!(
+        report.broken.is_none(),
+        "chaos sim --recover --seed {seed}: {:?}",
+        report.broken
+    );
+    report
+}
+
+#[test]
+fn lost_metadata_comes_back_in_each_way_and_the_same_twice() {
+    let reports: Vec<Report> = SEEDS.map(recover).collect();
+    for name in [
+        "recover-nothing",
+        "recover-backup",
+        "recover-survivor",
+        "old-servers-return",
+        "finish-with-lost",
+        "adopt",
+    ] {
+        assert!(
+            reports.iter().any(|report| report.stats.faults.contains_key(name)),
+            "no seed has {name}"
+        );
+    }
+    assert_eq!(recover(SEEDS.start).hash, reports[0].hash);
 }

@@ -255,7 +255,8 @@ impl World {
             heard
         };
         let config = &group.config;
-        let is_outdated = !(shown | group.shown).covers(config.in_sync & volume.sealed_on) && self.obeys(Rule::MissingCopy);
+        let is_outdated =
+            !(shown | group.shown).covers(config.in_sync & volume.sealed_on) && self.obeys(Rule::MissingCopy);
         let needs_all = volume.descriptor.is_some_and(|descriptor| descriptor.single);
         config.is_sealed_by(shown) && !is_outdated && (!needs_all || shown.covers(config.in_sync | config.rescue))
     }

@@ -11,6 +11,7 @@ use cairn_client::core::api::{
 use cairn_client::volume::api::{OpId, VolumeOp};
 use cairn_meta::state::command::{Attach, Command, ConfigureGroups, Detach, GroupChange, Selector};
 use cairn_meta::state::model::{Device, Group, Volume};
+use cairn_meta::state::recovery::NoteHolding;
 use cairn_meta::state::{Outcome, Refusal};
 use cairn_proto::control::Code;
 use cairn_proto::ids::{ClientId, DeviceId, GroupIndex, NodeId, VolumeId};
@@ -23,6 +24,7 @@ use crate::sim::caller::{Caller, Ended};
 use crate::sim::keys::Signer;
 use crate::sim::msg::{Answer, Msg, Placed, Request};
 use crate::sim::network::{Delivery, Link, Side};
+use crate::sim::process::Process;
 use crate::sim::wire;
 
 /// What is wanted of a client.
@@ -110,8 +112,17 @@ impl ClientActor {
             Input::Guest(wish) => self.wish(ctx, wish),
             Input::Net(Delivery::Message {
                 message: Msg::Answer { id, answer },
-                ..
+                from,
             }) => {
+                if let Some(card) = ctx.following.card.as_deref() {
+                    self.core.handle(ctx.now, Event::Incarnation(card.clone()));
+                }
+                let answer = match answer {
+                    _ if !self.opening.contains_key(&Caller::number(id)) => answer,
+                    // Replaced servers know no newer volume. Whoever starts the guest tries again.
+                    Answer::Volume(None) if matches!(from, Process::OldMeta(_)) => Answer::Later,
+                    _ => answer.or_later(),
+                };
                 if let Some(ended) = self.caller.answered(ctx.now, id, answer) {
                     self.call_ended(ctx, ended);
                 }
@@ -224,7 +235,10 @@ impl ClientActor {
                     let call = self.call(ctx, Request::Report(self.node, reports));
                     self.reporting.insert(call);
                 }
-                Action::Incarnation(card) => self.core.handle(ctx.now, Event::Incarnation(card)),
+                Action::Incarnation(card) => {
+                    ctx.following.hear_of(&card);
+                    self.core.handle(ctx.now, Event::Incarnation(card));
+                }
                 Action::Closed { volume } => ctx.out.push(Output::Closed(volume)),
                 Action::Notice { volume, notice } => ctx.note(format_args!("{volume:?}: {notice}")),
                 Action::DeviceNotice { device, words } => ctx.note(format_args!("{device}: {words}")),
@@ -263,7 +277,12 @@ impl ClientActor {
                 copies_equal: *copies_equal,
                 revision: *revision,
             })),
-            MetaQuestion::Holding(_) => unreachable!("no metadata server of the simulator recovers"),
+            MetaQuestion::Holding(holding) => Request::Command(Command::NoteHolding(NoteHolding {
+                client: self.client,
+                address: ctx.me.to_string(),
+                repair_worker: holding.is_repair_worker,
+                volume: holding.volume.clone(),
+            })),
             MetaQuestion::Refresh | MetaQuestion::Probe => Request::Volume(request.id),
             MetaQuestion::Configure { generation, changes } => {
                 Request::Command(Command::ConfigureGroups(ConfigureGroups {
@@ -398,6 +417,13 @@ impl ClientActor {
         request: &MetaRequest,
         answer: Option<Answer>,
     ) -> Result<MetaReply, MetaError> {
+        if let Some(reply) = answer
+            .as_ref()
+            .and_then(|answer| recovery_reply(&request.question, answer))
+        {
+            return reply;
+        }
+        let of = ctx.following.sender;
         match answer {
             Some(Answer::Done {
                 outcome: Outcome::Attached { volume, groups, .. },
@@ -406,10 +432,10 @@ impl ClientActor {
             }) => {
                 let generation = volume.generation;
                 ctx.out.push(Output::Attached(request.volume, generation));
-                let capability = self.signer.capability(request.id, &volume, ctx.me);
+                let capability = self.signer.capability(request.id, &volume, ctx.me, of);
                 Ok(MetaReply::Attached {
                     described: Described {
-                        descriptor: self.signer.descriptor(request.id, &volume),
+                        descriptor: self.signer.descriptor(request.id, &volume, of),
                         size: ByteSize(volume.size_bytes),
                     },
                     grant: Grant { generation, capability },
@@ -425,10 +451,10 @@ impl ClientActor {
             )),
             Some(Answer::Done { .. }) => Ok(MetaReply::Detached),
             Some(Answer::Volume(Some(placed))) => Ok(MetaReply::Refreshed {
-                descriptor: Some(self.signer.descriptor(request.id, &placed.volume)),
+                descriptor: Some(self.signer.descriptor(request.id, &placed.volume, of)),
                 capability: (placed.volume.holder.as_ref())
                     .filter(|holder| holder.client == self.client)
-                    .map(|_| self.signer.capability(request.id, &placed.volume, ctx.me)),
+                    .map(|_| self.signer.capability(request.id, &placed.volume, ctx.me, of)),
                 size: ByteSize(placed.volume.size_bytes),
                 generation: placed.volume.generation,
                 devices: entries(&self.signer, &placed.devices),
@@ -452,6 +478,23 @@ impl ClientActor {
             None => Err(MetaError::Unreachable("nobody answered".to_string())),
         }
     }
+}
+
+/// What the core is told of an answer that is about a recovery; `None` for all others.
+fn recovery_reply(question: &MetaQuestion, answer: &Answer) -> Option<Result<MetaReply, MetaError>> {
+    Some(match (question, answer) {
+        (_, Answer::Refused(refusal)) if refusal.code == Code::Recovering => {
+            Err(MetaError::Recovering(refusal.message.clone()))
+        }
+        (MetaQuestion::Refresh, Answer::Volume(Some(placed))) if placed.volume.unclaimed => {
+            Err(MetaError::Recovering("the holder has not reported".to_string()))
+        }
+        (MetaQuestion::Holding(_), Answer::Done { .. }) => Ok(MetaReply::Noted),
+        (MetaQuestion::Holding(holding), Answer::Refused(refusal)) if refusal.code == Code::StaleGeneration => {
+            Err(MetaError::Superseded(holding.capability.generation.next()?))
+        }
+        _ => return None,
+    })
 }
 
 fn guest_of(volume: &Volume) -> Option<ClientId> {

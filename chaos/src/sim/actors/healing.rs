@@ -142,13 +142,26 @@ impl Healing {
         let held = heartbeat.held.iter().map(|held| (held.volume, held.generation));
         let damaged = heartbeat.damaged.iter().copied();
         self.view.heard_volumes(node, held, damaged, state, now);
-        Answer::Heard
+        if state.wants_found(&id) {
+            Answer::SendFound
+        } else {
+            Answer::Heard
+        }
     }
 
     fn report(&mut self, state: &State, now: Time, node: Option<NodeId>, report: &AttachmentReport) -> Advice {
         let repair_worker = node.filter(|_| report.is_repair_worker);
         let said = describe(report, repair_worker);
         let volume = report.id;
+        if state.awaits_holder(volume, report.generation) {
+            return Advice {
+                id: volume,
+                give_way: false,
+                look: false,
+                recovering: true,
+                revision: Default::default(),
+            };
+        }
         let newer = said.groups.iter().any(|(index, group)| {
             let known = state.groups().get(&GroupId { volume, index: *index });
             known.is_some_and(|known| known.epoch > group.epoch)

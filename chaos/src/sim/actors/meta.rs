@@ -8,7 +8,7 @@ use std::time::Duration;
 use cairn_meta::heal::HealSettings;
 use cairn_meta::log::memory::MemoryLogStore;
 use cairn_meta::raft::{self, MetaAction, MetaNode, NodeConfig, Ticket};
-use cairn_meta::state::command::{Command, InitCluster};
+use cairn_meta::state::command::{Command, InitCluster, Selector};
 use cairn_meta::state::model::{Device, Group, State};
 use cairn_meta::state::{FEATURE_LEVEL, Outcome};
 use cairn_proto::control::Code;
@@ -65,6 +65,8 @@ pub struct MetaActor {
     asked: BTreeMap<Ticket, Asked>,
     next_ticket: u64,
     founding: bool,
+    /// Whether it has heard of a later incarnation. Then it only says so.
+    is_superseded: bool,
     healing: Healing,
 }
 
@@ -85,6 +87,7 @@ impl MetaActor {
             asked: BTreeMap::new(),
             next_ticket: 0,
             founding: false,
+            is_superseded: false,
             healing,
         }
     }
@@ -110,6 +113,21 @@ impl MetaActor {
     }
 
     pub(super) fn handle(&mut self, ctx: &mut Ctx<'_>, input: Input) {
+        let own = self.state().incarnation();
+        self.is_superseded = ctx.following.incarnation() > own;
+        match input {
+            Input::Net(Delivery::Message {
+                from,
+                message: Msg::Call { id, .. },
+            }) if self.is_superseded => {
+                let answer = Answer::Superseded;
+                return ctx.send(from, Msg::Answer { id, answer });
+            }
+            Input::Net(Delivery::Message {
+                message: Msg::Raft(_), ..
+            }) if self.is_superseded || ctx.following.sender != own => return,
+            _ => {}
+        }
         self.waiting.push_back(input);
         if self.writing_until.is_none_or(|until| until <= ctx.now) {
             self.go_on(ctx);
@@ -128,6 +146,7 @@ impl MetaActor {
 
     pub(super) fn timeout(&self) -> Option<Time> {
         match self.writing_until {
+            _ if self.is_superseded => None,
             // A tick that is due meanwhile comes late.
             Some(until) => Some(until),
             None => earliest(self.node.poll_timeout(), self.node.leads().then(|| self.healing.due())),
@@ -187,7 +206,7 @@ impl MetaActor {
                     && let Some(answer) = self.healing.heard(self.node.state(), ctx.now, &request)
                 {
                     let msg = Msg::Answer { id, answer };
-                    return ctx.net.message(ctx.world, (ctx.me, from), msg, false);
+                    return ctx.send(from, msg);
                 }
                 let ticket = self.ticket();
                 match &request {
@@ -199,7 +218,7 @@ impl MetaActor {
                 }
                 self.asked.insert(ticket, Asked { from, id, request });
             }
-            Msg::Answer { .. } => {}
+            Msg::Answer { .. } | Msg::WithCard(..) => {}
         }
     }
 
@@ -251,8 +270,7 @@ impl MetaActor {
         match action {
             MetaAction::Send { to, message } => {
                 let to = Process::Meta(u8::try_from(to - 1).expect("few members"));
-                ctx.net
-                    .message(ctx.world, (ctx.me, to), Msg::Raft(message.into()), true);
+                ctx.send(to, Msg::Raft(message.into()));
             }
             MetaAction::Answer(ticket, answer) => {
                 if self.healing.ended(ticket) {
@@ -267,7 +285,7 @@ impl MetaActor {
                     .keep(self.node.state(), ctx.now, &asked.request, &mut answer);
                 self.healing.answered(self.node.state(), &answer, ctx.now);
                 let msg = Msg::Answer { id: asked.id, answer };
-                ctx.net.message(ctx.world, (ctx.me, asked.from), msg, false);
+                ctx.send(asked.from, msg);
             }
             MetaAction::Leader { id, term } => {
                 self.healing.reset(ctx.now);
@@ -303,11 +321,17 @@ impl MetaActor {
 }
 
 /// Unix time as this process sees it: any fixed origin will do.
-fn unix_ms(now: Time) -> u64 {
+pub(crate) fn unix_ms(now: Time) -> u64 {
     1_700_000_000_000 + now.as_nanos() / 1_000_000
 }
 
 fn look(state: &State, request: &Request) -> Answer {
+    if let Request::Volume(id) = request
+        && let Err(refusal) = state.find(&Selector::Id(*id))
+        && refusal.code == Code::Recovering
+    {
+        return Answer::Refused(refusal);
+    }
     match request {
         Request::Volume(id) => Answer::Volume(state.volumes().get(id).map(|volume| {
             let groups: Vec<Group> = state.groups_of(*id).map(|(_, group)| group.clone()).collect();

@@ -2,6 +2,7 @@
 //! component's interface stands in its file here and nowhere else.
 
 pub mod client;
+pub mod following;
 pub mod healing;
 pub mod meta;
 pub mod node;
@@ -27,6 +28,8 @@ pub struct Ctx<'a> {
     pub now: Time,
     /// Who it is.
     pub me: Process,
+    /// Which metadata servers it follows.
+    pub following: &'a mut following::Following,
     /// The network.
     pub net: &'a mut Network<Msg>,
     /// What else it wants.
@@ -39,8 +42,7 @@ impl Ctx<'_> {
     /// Sends messages to metadata servers.
     pub fn send_calls(&mut self, calls: Vec<(u8, Msg)>) {
         for (member, msg) in calls {
-            self.net
-                .message(self.world, (self.me, Process::Meta(member)), msg, false);
+            self.send(Process::Meta(member), msg);
         }
     }
 
@@ -126,6 +128,7 @@ impl Actor {
 
     /// Something happens to it.
     pub fn handle(&mut self, ctx: &mut Ctx<'_>, input: Input) {
+        let input = ctx.following.receive(input);
         match self {
             Actor::Client(actor) => actor.handle(ctx, input),
             Actor::RepairWorker(actor) => actor.handle(ctx, input),

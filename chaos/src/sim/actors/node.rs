@@ -7,10 +7,13 @@ use std::time::Duration;
 use cairn_meta::limits::NODE_HEARTBEAT_MS;
 use cairn_meta::state::command::{Command, DeviceRegistration, DeviceReport, RegisterNode};
 use cairn_meta::state::model::FailureDomain;
+use cairn_meta::state::recovery::NoteFound;
 use cairn_meta::state::{FEATURE_LEVEL, Outcome};
 use cairn_proto::capability::Capability;
+use cairn_proto::control::Code;
 use cairn_proto::disk::{DiskDone, DiskGeometry};
-use cairn_proto::ids::{ClusterId, Correlation, DeviceId, NodeId};
+use cairn_proto::found::FoundVolume;
+use cairn_proto::ids::{ClusterId, ClusterIncarnation, Correlation, DeviceId, NodeId};
 use cairn_proto::keys::Roots;
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::message::{Envelope, FailureKind, Message};
@@ -82,6 +85,7 @@ trait Host {
     fn poll_timeout(&self) -> Option<Time>;
     fn status(&self) -> HostStatus;
     fn inventory(&self) -> Vec<HeldReplica>;
+    fn listing(&self) -> Option<(ClusterIncarnation, Vec<FoundVolume>)>;
 }
 
 impl<S: ReplicaStore> Host for DeviceHost<S> {
@@ -103,6 +107,9 @@ impl<S: ReplicaStore> Host for DeviceHost<S> {
     fn inventory(&self) -> Vec<HeldReplica> {
         DeviceHost::inventory(self)
     }
+    fn listing(&self) -> Option<(ClusterIncarnation, Vec<FoundVolume>)> {
+        Some((self.incarnation(), self.found(self.incarnation())?))
+    }
 }
 
 /// A storage node process.
@@ -118,6 +125,8 @@ pub struct NodeActor {
     /// When it speaks to meta next.
     beat_at: Option<Time>,
     beats: u64,
+    /// The call with a page of its listing, the listing's incarnation, and the volumes that are not sent yet.
+    reporting: Option<(u64, ClusterIncarnation, Vec<FoundVolume>)>,
     /// How often a thief has tried a capability here.
     thefts: u64,
 }
@@ -143,6 +152,7 @@ impl NodeActor {
             registered: None,
             beat_at: None,
             beats: 0,
+            reporting: None,
             thefts: 0,
             setup,
         }
@@ -152,6 +162,14 @@ impl NodeActor {
     pub fn status(&self) -> Option<HostStatus> {
         match &self.stage {
             Stage::Serving(host) => Some(host.status()),
+            _ => None,
+        }
+    }
+
+    /// The incarnation of its device, and what the device holds; `None` while it can't be listed.
+    pub fn listing(&self) -> Option<(ClusterIncarnation, Vec<FoundVolume>)> {
+        match &self.stage {
+            Stage::Serving(host) => host.listing(),
             _ => None,
         }
     }
@@ -405,6 +423,7 @@ impl NodeActor {
     }
 
     fn register(&mut self, ctx: &mut Ctx<'_>) {
+        self.spread_incarnation(ctx);
         let Some(status) = self.status() else { return };
         let (capacity_bytes, used_bytes) = self.space(&status);
         let setup = &self.setup;
@@ -451,6 +470,8 @@ impl NodeActor {
         let mut run = [0; 16];
         run[..4].copy_from_slice(&self.setup.run.to_le_bytes());
         run[4] = self.setup.index;
+        // Zeroes mean that a node has not registered since a recovery.
+        run[5] = 1;
         run
     }
 
@@ -488,7 +509,39 @@ impl NodeActor {
         ctx.send_calls(calls);
     }
 
-    fn call_ended(&mut self, ctx: &mut Ctx<'_>, (_, answer): Ended) {
+    /// The process and its device follow the higher of their incarnations.
+    fn spread_incarnation(&mut self, ctx: &mut Ctx<'_>) {
+        let Stage::Serving(host) = &mut self.stage else { return };
+        host.status().incarnation.inspect(|card| ctx.following.hear_of(card));
+        if let Some(card) = ctx.following.card.as_deref() {
+            host.handle(ctx.now, HostEvent::Incarnation(card.clone()));
+        }
+    }
+
+    /// Sends the next page of a listing. A page has one volume, so that faults strike between pages.
+    fn send_page(&mut self, ctx: &mut Ctx<'_>, incarnation: ClusterIncarnation, mut rest: Vec<FoundVolume>) {
+        let page = NoteFound {
+            device: self.setup.device,
+            incarnation,
+            volumes: Vec::from_iter(rest.pop()),
+            last: rest.is_empty(),
+        };
+        let mut calls = Vec::new();
+        let call = self.caller.call(ctx.now, Request::Command(page.into()), &mut calls);
+        ctx.send_calls(calls);
+        self.reporting = Some((call, incarnation, rest));
+    }
+
+    fn call_ended(&mut self, ctx: &mut Ctx<'_>, (call, answer): Ended) {
+        self.spread_incarnation(ctx);
+        let sender = ctx.following.sender;
+        let answer = answer.filter(|_| sender == ctx.following.incarnation());
+        if let Some((_, incarnation, rest)) = self.reporting.take_if(|(open, ..)| *open == call) {
+            if matches!(answer, Some(Answer::Done { .. })) && !rest.is_empty() {
+                self.send_page(ctx, incarnation, rest);
+            }
+            return;
+        }
         let again = Some(ctx.now + Duration::from_millis(NODE_HEARTBEAT_MS.into()));
         match answer {
             Some(Answer::Done {
@@ -501,6 +554,12 @@ impl NodeActor {
                 self.registered = (!is_refused).then_some(node);
                 self.beat_at = again;
             }
+            Some(Answer::SendFound) if self.reporting.is_none() => {
+                if let Some((of, volumes)) = self.listing().filter(|(of, _)| *of == sender) {
+                    self.send_page(ctx, of, volumes);
+                }
+                self.beat_at = again;
+            }
             Some(Answer::Unneeded(replicas)) => {
                 if let Stage::Serving(host) = &mut self.stage
                     && !replicas.is_empty()
@@ -509,7 +568,9 @@ impl NodeActor {
                     host.handle(ctx.now, HostEvent::Drop { replicas });
                 }
             }
-            Some(Answer::Refused(refusal)) if self.registered.is_some() => {
+            Some(Answer::Refused(refusal))
+                if self.registered.is_some() || matches!(refusal.code, Code::NodeNotFound | Code::NodeSuperseded) =>
+            {
                 ctx.note(format_args!("is refused: {refusal}"));
                 self.registered = None;
                 self.beat_at = again;

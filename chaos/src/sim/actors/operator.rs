@@ -91,7 +91,7 @@ impl OperatorActor {
                 message: Msg::Answer { id, answer },
                 ..
             }) => {
-                if let Some(ended) = self.caller.answered(ctx.now, id, answer) {
+                if let Some(ended) = self.caller.answered(ctx.now, id, answer.or_later()) {
                     self.ended(ctx, ended);
                 }
             }
@@ -163,6 +163,10 @@ impl OperatorActor {
     fn drained(&mut self, ctx: &mut Ctx<'_>, (node, asked): (NodeId, bool), answer: Option<Answer>) {
         let wanted = self.drains.get(&node).copied();
         match answer {
+            // A recovery has given the node another id.
+            Some(Answer::Refused(refusal)) if refusal.code == Code::NodeNotFound && ctx.following.card.is_some() => {
+                self.drains.remove(&node);
+            }
             Some(Answer::Refused(refusal)) if refusal.code != Code::NotEnoughDevices => {
                 let words = format!("node {node} can't be drained ({asked}): {refusal}");
                 ctx.out.push(Output::Broken(words));

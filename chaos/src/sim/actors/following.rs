@@ -1,0 +1,74 @@
+//! Which metadata servers a process follows. In production `MetaClient` and the service's `Succession` do this.
+//!
+//! Each message carries the highest card that its sender knows. The first incarnation of a world has no card.
+
+use std::rc::Rc;
+
+use cairn_proto::ids::ClusterIncarnation;
+use cairn_proto::incarnation::IncarnationCard;
+
+use super::{Ctx, Input};
+use crate::sim::msg::{Answer, Msg};
+use crate::sim::network::Delivery;
+use crate::sim::process::Process;
+
+/// What a process knows of incarnations, until it ends.
+#[derive(Default)]
+pub struct Following {
+    /// The highest card that it has heard of.
+    pub card: Option<Rc<IncarnationCard>>,
+    /// The incarnation that came with the last message.
+    pub sender: ClusterIncarnation,
+    /// Whether its messages go to the servers that a recovery has replaced.
+    pub is_misled: bool,
+}
+
+impl Following {
+    /// The number on its card.
+    pub fn incarnation(&self) -> ClusterIncarnation {
+        self.card.as_ref().map(|card| card.incarnation()).unwrap_or_default()
+    }
+
+    /// Keeps the higher card.
+    pub fn hear_of(&mut self, card: &IncarnationCard) {
+        if card.incarnation() > self.incarnation() {
+            self.card = Some(card.clone().into());
+        }
+    }
+
+    /// Takes the card off a message.
+    pub(super) fn receive(&mut self, input: Input) -> Input {
+        let Input::Net(Delivery::Message { from, mut message }) = input else {
+            return input;
+        };
+        self.sender = ClusterIncarnation::default();
+        if let Msg::WithCard(card, inner) = message {
+            self.hear_of(&card);
+            (self.sender, message) = (card.incarnation(), *inner);
+        }
+        self.is_misled &= !matches!(
+            message,
+            Msg::Answer {
+                answer: Answer::Superseded,
+                ..
+            }
+        );
+        Input::Net(Delivery::Message { from, message })
+    }
+}
+
+impl Ctx<'_> {
+    /// Sends a message of the control plane. Only those of Raft may arrive twice.
+    pub fn send(&mut self, to: Process, message: Msg) {
+        let to = match to {
+            Process::Meta(index) if self.following.is_misled => Process::OldMeta(index),
+            other => other,
+        };
+        let may_double = matches!(message, Msg::Raft(_));
+        let message = match &self.following.card {
+            Some(card) => Msg::WithCard(card.clone(), message.into()),
+            None => message,
+        };
+        self.net.message(self.world, (self.me, to), message, may_double);
+    }
+}

@@ -1,0 +1,258 @@
+//! What must be true around a recovery, beside all that every seed checks.
+//!
+//! A broken rule loses data only if the metadata is lost at one short moment. So these checks look at what each
+//! recovery rests on: what devices hold when a write is acknowledged, and after they were listed.
+
+use std::collections::BTreeMap;
+
+use cairn_meta::state::State;
+use cairn_meta::state::model::Volume;
+use cairn_proto::found::FoundVolume;
+use cairn_proto::ids::{ClientId, ClusterIncarnation, DeviceId, Epoch, Generation, GroupId, Revision, VolumeId};
+use cairn_proto::limits::SECTOR_BYTES;
+
+use crate::checker::history::{Broken, End, Op, OpKind, OpNumber};
+use crate::sim::actors::Actor;
+use crate::sim::process::Process;
+use crate::sim::world::World;
+
+/// An in-sync set, and how many of its members acknowledge a write.
+type Writers = (Vec<DeviceId>, usize);
+
+/// What the metadata servers of all incarnations have committed.
+#[derive(Default)]
+pub(in crate::sim) struct Seen {
+    applied: BTreeMap<ClusterIncarnation, u64>,
+    /// The client of each grant, and the last incarnation that has called it the holder.
+    grants: BTreeMap<(VolumeId, Generation), (ClientId, ClusterIncarnation)>,
+    sizes: BTreeMap<(VolumeId, (ClusterIncarnation, Revision)), u64>,
+    writers: BTreeMap<(GroupId, (ClusterIncarnation, Epoch)), Writers>,
+    /// The first listing of each node for the current incarnation.
+    pub(super) listings: BTreeMap<u8, Vec<FoundVolume>>,
+}
+
+impl Seen {
+    /// Notes the state of a metadata server. Fails if it has granted a generation for the second time.
+    fn note(&mut self, applied: u64, state: &State) -> Result<(), String> {
+        let incarnation = state.incarnation();
+        if self.applied.get(&incarnation) >= Some(&applied) {
+            return Ok(());
+        }
+        self.applied.insert(incarnation, applied);
+        for (id, group) in state.groups().iter() {
+            let quorum = state.volumes()[&id.volume].quorums().write(group.in_sync.len());
+            self.writers
+                .insert((*id, (incarnation, group.epoch)), (group.in_sync.clone(), quorum));
+        }
+        for (id, volume) in state.volumes() {
+            self.sizes
+                .insert((*id, (incarnation, volume.revision)), volume.size_bytes);
+            let Some(holder) = &volume.holder else { continue };
+            let (client, last) = self
+                .grants
+                .entry((*id, holder.generation))
+                .or_insert((holder.client, incarnation));
+            *last = incarnation.max(*last);
+            if *client != holder.client {
+                return Err(format!(
+                    "two clients have got generation {} of volume {id}",
+                    holder.generation
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// How many configurations were committed.
+    pub(super) fn configurations(&self) -> usize {
+        self.writers.len()
+    }
+
+    /// The highest generation of a volume that any incarnation has granted.
+    pub(in crate::sim) fn last_granted(&self, id: VolumeId) -> Option<Generation> {
+        self.grants
+            .keys()
+            .filter(|grant| grant.0 == id)
+            .map(|grant| grant.1)
+            .max()
+    }
+
+    /// Whether absent devices alone may have acknowledged writes, one of them after an admission that nobody who was
+    /// heard knows of. No recovery can notice that, so the operator must not give these devices up.
+    pub(super) fn is_double_loss(&self, state: &State) -> bool {
+        self.writers.iter().any(|((id, age), (in_sync, quorum))| {
+            let found = state
+                .found()
+                .get(&id.volume)
+                .and_then(|found| found.groups.get(&id.index));
+            let absent: Vec<&DeviceId> = in_sync.iter().filter(|device| state.wants_found(device)).collect();
+            found.is_some_and(|found| {
+                let is_unknown = absent.iter().any(|device| !found.config.in_sync.contains(device));
+                *age > found.config.age() && absent.len() >= *quorum && is_unknown
+            })
+        })
+    }
+
+    /// What a device has taken from an older incarnation since it was listed.
+    fn outdated_news(
+        &self,
+        listed: Option<&FoundVolume>,
+        now: &FoundVolume,
+        current: ClusterIncarnation,
+    ) -> Option<&'static str> {
+        let is_old_grant = self
+            .grants
+            .get(&(now.volume, now.sealed))
+            .is_some_and(|(_, last)| *last < current);
+        let is_old_descriptor = now.descriptor.as_ref().is_some_and(|it| it.age().0 < current);
+        let mut old_groups = now
+            .groups
+            .iter()
+            .filter(|(_, config)| config.origin.incarnation < current);
+        if is_old_grant && listed.is_none_or(|listed| listed.sealed < now.sealed) {
+            Some("generation")
+        } else if is_old_descriptor && listed.is_none_or(|listed| listed.descriptor != now.descriptor) {
+            Some("descriptor")
+        } else {
+            old_groups
+                .any(|group| listed.is_none_or(|listed| !listed.groups.contains(group)))
+                .then_some("configuration")
+        }
+    }
+}
+
+/// The size that a volume needs for an operation.
+fn end_bytes(op: &Op) -> u64 {
+    (op.sector + op.sectors) * SECTOR_BYTES as u64
+}
+
+impl World {
+    /// A process has acted. If it is a metadata server, its state is noted.
+    pub(in crate::sim) fn watch_meta(&mut self, process: Process) -> Result<(), Broken> {
+        let Some(Actor::Meta(meta)) = &self.slots[&process].actor else {
+            return Ok(());
+        };
+        let noted = self.recoveries.seen.note(meta.applied(), meta.state());
+        noted.map_err(|words| self.broken("no generation is granted twice", words))
+    }
+
+    /// The newest volume has an id of its own.
+    pub(in crate::sim) fn check_new_id(&self) -> Result<(), Broken> {
+        match self.volumes.split_last() {
+            Some((new, older)) if older.iter().any(|old| old.created.id == new.created.id) => Err(self.broken(
+                "no volume id is used twice",
+                format!("two volumes have the id {}", new.created.id),
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    /// What a running node would list now, and for which incarnation.
+    fn listing(&self, node: u8) -> Option<(ClusterIncarnation, Vec<FoundVolume>)> {
+        match self.slots.get(&Process::Node(node))?.actor.as_ref()? {
+            Actor::Node(actor) => actor.listing(),
+            _ => None,
+        }
+    }
+
+    pub(super) fn check_listings(&mut self) -> Result<(), Broken> {
+        let current = self.recoveries.incarnation();
+        for node in 0..self.options.nodes {
+            let Some((_, volumes)) = self.listing(node).filter(|(of, _)| *of == current) else {
+                continue;
+            };
+            self.recoveries
+                .seen
+                .listings
+                .entry(node)
+                .or_insert_with(|| volumes.clone());
+            let seen = &self.recoveries.seen;
+            for now in &volumes {
+                let listed = seen.listings[&node].iter().find(|listed| listed.volume == now.volume);
+                if let Some(what) = seen.outdated_news(listed, now, current) {
+                    let words = format!("node-{node} has taken a {what}: it listed {listed:?}, and has {now:?}");
+                    return Err(self.broken("a listed device obeys no older incarnation", words));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// A write of one block was just acknowledged: a quorum has its configuration, and a size that covers it. A node
+    /// that can't be asked counts as one that has them.
+    pub(in crate::sim) fn check_findable(&self, session: usize, number: OpNumber) -> Result<(), Broken> {
+        let (session, op) = (&self.sessions[session], self.history.op(number));
+        if op.kind != OpKind::Write || op.blocks().count() != 1 {
+            return Ok(());
+        }
+        let index = self.group_at(session.volume, op.blocks().start).index;
+        let status = self
+            .client(session.client)
+            .and_then(|client| client.status(session.handle));
+        let Some(group) = status
+            .into_iter()
+            .flat_map(|it| it.groups)
+            .find(|group| group.group == index)
+        else {
+            return Ok(());
+        };
+        let shows = |found: &FoundVolume| {
+            let sizes = &self.recoveries.seen.sizes;
+            let size = found.descriptor.as_ref().map(|it| sizes.get(&(op.volume, it.age())));
+            found.volume == op.volume
+                && size.is_some_and(|size| size.is_none_or(|bytes| *bytes >= end_bytes(op)))
+                && found
+                    .groups
+                    .iter()
+                    .any(|(of, config)| *of == index && config.epoch >= group.epoch)
+        };
+        let nodes =
+            (0..self.options.nodes).filter(|node| self.listing(*node).is_none_or(|(_, all)| all.iter().any(shows)));
+        let (count, volume) = (nodes.count(), &self.volumes[session.volume].created.volume);
+        if count
+            >= if volume.min_copies_one {
+                1
+            } else {
+                volume.write_quorum.into()
+            }
+        {
+            return Ok(());
+        }
+        let words = format!(
+            "only {count} devices have epoch {} and the size for this: {op}",
+            group.epoch
+        );
+        Err(self.broken("a recovery would find what is acknowledged", words))
+    }
+
+    /// Each served volume has its name and its settings, and room for all acknowledged writes.
+    pub(super) fn check_records(&self) -> Result<(), Broken> {
+        let lasting = |it: &Volume| {
+            (
+                it.name.clone(),
+                it.replicas,
+                it.quorums(),
+                it.group_count,
+                it.layer,
+                it.checksum,
+            )
+        };
+        for created in self.volumes.iter().map(|volume| &volume.created) {
+            let Some(served) = self.newest_state().and_then(|state| state.volumes().get(&created.id)) else {
+                continue;
+            };
+            let writes = self
+                .history
+                .ops()
+                .iter()
+                .filter(|op| op.volume == created.id && op.kind == OpKind::Write);
+            let acknowledged = writes.filter(|op| matches!(op.ended, Some((.., End::Done(_)))));
+            let needed = acknowledged.map(end_bytes).fold(created.volume.size_bytes, u64::max);
+            if lasting(served) != lasting(&created.volume) || served.size_bytes < needed {
+                let words = format!("{created:?} needs {needed} bytes, and came back as {served:?}");
+                return Err(self.broken("a recovered volume has its name and size", words));
+            }
+        }
+        Ok(())
+    }
+}

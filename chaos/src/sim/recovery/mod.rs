@@ -1,0 +1,454 @@
+//! Seeds in which all metadata is lost under load, beside the seed's other faults.
+//!
+//! One round: a backup; volumes are made and grown; some nodes lose their power; the metadata is lost and recovered;
+//! the old servers may return; the operator finishes; volumes are made and grown; the nodes return; the operator adopts.
+//! `checks` has the promises that only these seeds need. No loss of data is ever excused.
+
+mod checks;
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+use cairn_meta::state::State;
+use cairn_meta::state::command::Command;
+use cairn_meta::state::recovery::{AdoptVolume, DiscardFound, FinishRecovery, Sight};
+use cairn_proto::ids::{ClusterIncarnation, VolumeId};
+use cairn_proto::incarnation::IncarnationCard;
+
+use super::actors::following::Following;
+use super::actors::meta::unix_ms;
+use super::actors::{Input, operator};
+use super::msg::{Msg, Request};
+use super::nemesis::FaultKind;
+use super::network::Delivery;
+use super::options::Options;
+use super::process::Process;
+use super::world::World;
+use crate::checker::history::Broken;
+use crate::rng::Rng;
+
+/// How often the operator looks at the cluster.
+const LOOK: Duration = Duration::from_millis(200);
+/// Operations that guests may begin between two looks.
+const OPS_PER_LOOK: u32 = 10;
+/// When the operator has waited for so long, no further fault begins.
+const PATIENCE: Duration = Duration::from_secs(3);
+/// How long the operator waits at the most. A fault that has begun may last for minutes.
+const WAIT_BOUND: Duration = Duration::from_secs(300);
+/// Volumes of a seed at the most.
+const VOLUMES_MAX: usize = 4;
+
+/// The recoveries of a world.
+pub(super) struct Recoveries {
+    rng: Rng,
+    /// The cards of the current metadata servers, and of those before them.
+    cards: [Option<Rc<IncarnationCard>>; 2],
+    /// Processes that call the old servers first.
+    misled: BTreeSet<Process>,
+    backups: Vec<State>,
+    /// Whether no fault may begin.
+    pub(super) is_calm: bool,
+    pub(super) seen: checks::Seen,
+}
+
+impl Recoveries {
+    pub(super) fn new(options: &Options) -> Recoveries {
+        Recoveries {
+            rng: Rng::stream(options.seed, "recoveries"),
+            cards: [None, None],
+            misled: BTreeSet::new(),
+            backups: Vec::new(),
+            is_calm: false,
+            seen: checks::Seen::default(),
+        }
+    }
+
+    /// What a process knows when it starts.
+    pub(super) fn following(&self, process: Process) -> Following {
+        let (card, is_misled) = match process {
+            Process::Meta(_) => (self.cards[0].clone(), false),
+            Process::OldMeta(_) => (self.cards[1].clone(), true),
+            _ => (None, self.misled.contains(&process)),
+        };
+        Following {
+            card,
+            is_misled,
+            ..Following::default()
+        }
+    }
+
+    fn incarnation(&self) -> ClusterIncarnation {
+        self.following(Process::Meta(0)).incarnation()
+    }
+}
+
+impl World {
+    /// The phase with load and faults of such a seed.
+    pub(super) fn load_with_recoveries(&mut self) -> Result<(), Broken> {
+        let mut is_finished = true;
+        for left in (0..self.options.recoveries).rev() {
+            if is_finished {
+                self.work_before_loss()?;
+            }
+            self.lose_metadata()?;
+            // Sometimes the next loss comes in the middle of this recovery.
+            is_finished = left == 0 || self.chance(750);
+            if is_finished {
+                self.finish_recovery()?;
+                self.work_after_finish()?;
+            }
+            self.stop_old_servers();
+            if is_finished {
+                self.adopt_the_rest()?;
+            }
+        }
+        self.work_up_to(1000)
+    }
+
+    fn work_before_loss(&mut self) -> Result<(), Broken> {
+        self.work_up_to(700)?;
+        self.recoveries.backups.extend(self.newest_state().cloned());
+        self.create_and_grow()?;
+        // Devices know nothing of a volume that was never used, so its name would be lost.
+        self.wait_until("each volume is used", |world| {
+            let is_used = |volume| {
+                world
+                    .sessions
+                    .iter()
+                    .any(|it| it.volume == volume && it.seal_probed.is_some())
+            };
+            Ok((0..world.options.volumes.len()).all(is_used))
+        })?;
+        self.work_up_to(1000)?;
+        self.switch_nodes_off();
+        // In the longest time holders eject these nodes, and meta replaces them.
+        let most_ms = *self.recoveries.rng.pick(&[0, 0, 1000, 3000, 12_000]);
+        self.work_up_to(most_ms)?;
+        if most_ms > 0 && self.chance(400) {
+            // The nodes with the oldest configurations return, and others go.
+            let back = self.losses.away.clone();
+            self.switch_nodes_off();
+            back.into_iter().for_each(|node| self.come_back(node));
+        }
+        self.stir()?;
+        if self.chance(400) {
+            // The loss comes right after a configuration is committed, before the members have it.
+            let before = self.recoveries.seen.configurations();
+            self.collect_network();
+            self.run_until(PATIENCE, |world| world.recoveries.seen.configurations() > before)?;
+            return Ok(());
+        }
+        self.work_up_to(20)
+    }
+
+    /// Makes it likely that a grant, a size or a configuration is on its way.
+    fn stir(&mut self) -> Result<(), Broken> {
+        for kind in [FaultKind::Grow, FaultKind::TakeOver, FaultKind::KillClient] {
+            if self.chance(350) && (kind == FaultKind::Grow || self.options.has_faults()) {
+                self.inject(kind)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn create_and_grow(&mut self) -> Result<(), Broken> {
+        let count = self.options.volumes.len();
+        if self.chance(600) && count < VOLUMES_MAX && count == self.volumes.len() {
+            let mut volume = self.options.volumes[0].clone();
+            volume.set_copies(volume.copies.min(self.present_nodes().len() as u8));
+            self.options.volumes.push(volume.clone());
+            self.deliver(
+                Process::Operator,
+                Input::Operator(operator::Wish::Create(vec![volume], Vec::new())),
+            )?;
+        }
+        self.inject(FaultKind::Grow)
+    }
+
+    fn present_nodes(&self) -> Vec<u8> {
+        (0..self.options.nodes)
+            .filter(|node| !self.losses.holds(Process::Node(*node)))
+            .collect()
+    }
+
+    /// None, one, any, or all that have the newest volume. At least one node stays.
+    fn switch_nodes_off(&mut self) {
+        let present = self.present_nodes();
+        let mut absent: Vec<u8> = match self.recoveries.rng.below(6) {
+            0 | 1 => Vec::new(),
+            2 | 3 => vec![*self.recoveries.rng.pick(&present)],
+            4 => present.iter().copied().filter(|_| self.chance(400)).collect(),
+            _ => self
+                .in_sync_nodes(self.group_at(self.volumes.len() - 1, 0))
+                .unwrap_or_default(),
+        };
+        absent.retain(|node| present.contains(node));
+        absent.truncate(present.len() - 1);
+        for node in absent {
+            self.kill(Process::Node(node), true);
+            self.losses.away.insert(node);
+        }
+    }
+
+    fn switch_nodes_on(&mut self) {
+        self.losses
+            .away
+            .clone()
+            .into_iter()
+            .for_each(|node| self.come_back(node));
+    }
+
+    /// The state that a recovery begins with. The survivor is the server that has applied the least.
+    fn choose_source(&mut self) -> State {
+        let survivor = self
+            .meta_states()
+            .min_by_key(|(applied, _)| *applied)
+            .map(|(_, state)| state.clone());
+        let Recoveries { rng, backups, .. } = &mut self.recoveries;
+        let (name, state) = match (rng.below(3), survivor) {
+            (0, Some(state)) => ("recover-survivor", state),
+            (1, _) if !backups.is_empty() => ("recover-backup", rng.pick(backups).clone()),
+            _ => ("recover-nothing", State::default()),
+        };
+        self.count(name);
+        state
+    }
+
+    fn lose_metadata(&mut self) -> Result<(), Broken> {
+        let (source, metas) = (self.choose_source(), 0..self.options.metas);
+        metas.clone().for_each(|index| self.kill(Process::Meta(index), true));
+        let time_ms = unix_ms(self.now());
+        let second = (time_ms / 1000).max(self.recoveries.incarnation().unix_s() + 1);
+        let incarnation = ClusterIncarnation::at(second, self.recoveries.rng.word() as u32);
+        let card = self.setup.recover(source, incarnation, time_ms);
+        let card = card.map_err(|refusal| self.broken("lost metadata is recovered", refusal.message))?;
+        self.recoveries.cards = [Some(card.into()), self.recoveries.cards[0].take()];
+        self.recoveries.seen.listings.clear();
+        if self.chance(400) {
+            self.start_old_servers()?;
+        }
+        self.work_up_to(1000)?;
+        metas
+            .into_iter()
+            .try_for_each(|index| self.start(Process::Meta(index)))?;
+        self.work_up_to(2500)?;
+        // Nodes ask all addresses sooner or later. Clients may go on with the old servers.
+        self.mislead(|world, process| {
+            !matches!(process, Process::Node(_)) && world.recoveries.misled.contains(&process)
+        });
+        Ok(())
+    }
+
+    fn start_old_servers(&mut self) -> Result<(), Broken> {
+        self.count("old-servers-return");
+        (0..self.options.metas).try_for_each(|index| self.start(Process::OldMeta(index)))?;
+        let others = *self.recoveries.rng.pick(&[0, 0, 400]);
+        self.mislead(|world, process| {
+            world.chance(if matches!(process, Process::Client(_)) {
+                700
+            } else {
+                others
+            })
+        });
+        Ok(())
+    }
+
+    fn stop_old_servers(&mut self) {
+        (0..self.options.metas).for_each(|index| self.kill(Process::OldMeta(index), true));
+        self.mislead(|_, _| false);
+    }
+
+    fn mislead(&mut self, mut chosen: impl FnMut(&mut World, Process) -> bool) {
+        let callers = self
+            .processes()
+            .into_iter()
+            .filter(|process| !matches!(process, Process::Meta(_)));
+        self.recoveries.misled = callers.clone().filter(|process| chosen(self, *process)).collect();
+        for process in callers {
+            if let Some(slot) = self.slots.get_mut(&process) {
+                slot.following.is_misled = self.recoveries.misled.contains(&process);
+            }
+        }
+    }
+
+    /// The state of the metadata servers, once all nodes that have power have reported.
+    fn state_with_all_reports(&self) -> Option<&State> {
+        let has_all = |state: &&State| {
+            self.present_nodes()
+                .iter()
+                .all(|node| !state.wants_found(&self.setup.device(*node)))
+        };
+        self.newest_state().filter(has_all)
+    }
+
+    fn finish_recovery(&mut self) -> Result<(), Broken> {
+        self.stir()?;
+        self.wait_until("the recovery is finished", |world| {
+            let Some(state) = world.state_with_all_reports() else {
+                return Ok(false);
+            };
+            if !state.is_recovering() {
+                return Ok(true);
+            }
+            if world.recoveries.seen.is_double_loss(state) {
+                world.count("nodes-called-back");
+                world.switch_nodes_on();
+                return Ok(false);
+            }
+            let lost = world
+                .losses
+                .away
+                .iter()
+                .map(|node| world.setup.device(*node).uuid)
+                .collect();
+            world.command(
+                FinishRecovery {
+                    lost,
+                    accept_loss: Vec::new(),
+                }
+                .into(),
+            )?;
+            Ok(false)
+        })?;
+        if !self.losses.away.is_empty() {
+            self.count("finish-with-lost");
+        }
+        self.check_and_grow_again()
+    }
+
+    fn work_after_finish(&mut self) -> Result<(), Broken> {
+        if self.chance(200) {
+            self.start_old_servers()?;
+        }
+        self.create_and_grow()?;
+        self.stir()?;
+        self.work_up_to(2500)
+    }
+
+    /// All nodes return. The operator adopts each volume, and discards the late copies.
+    fn adopt_the_rest(&mut self) -> Result<(), Broken> {
+        self.switch_nodes_on();
+        self.wait_until("all volumes are served", |world| {
+            let Some(state) = world.state_with_all_reports().cloned() else {
+                return Ok(false);
+            };
+            for (&volume, found) in state.found() {
+                // A member may never have had a copy. All devices are there, so accepting the loss must lose nothing.
+                let accept_loss = found.sight(&state.recovery().heard) != Sight::Whole;
+                world.count(if accept_loss { "adopt-short" } else { "adopt" });
+                world.command(
+                    AdoptVolume {
+                        volume,
+                        lost: Vec::new(),
+                        accept_loss,
+                    }
+                    .into(),
+                )?;
+            }
+            for &volume in state.recovery().newer.keys() {
+                world.command(DiscardFound { volume }.into())?;
+            }
+            let served = world
+                .volumes
+                .iter()
+                .filter(|it| state.volumes().contains_key(&it.created.id));
+            Ok(served.count() == world.options.volumes.len() && state.recovery().newer.is_empty())
+        })?;
+        self.check_and_grow_again()
+    }
+
+    /// A size that no guest has used may be lost. Guests know it all the same, so the operator sets it again.
+    fn check_and_grow_again(&mut self) -> Result<(), Broken> {
+        self.check_records()?;
+        for index in 0..self.volumes.len() {
+            let (id, bytes) = (self.volumes[index].created.id, self.options.volumes[index].bytes);
+            if self.served_bytes(id).is_some_and(|served| served < bytes) {
+                self.deliver(Process::Operator, Input::Operator(operator::Wish::Grow(id, bytes)))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn served_bytes(&self, id: VolumeId) -> Option<u64> {
+        Some(self.newest_state()?.volumes().get(&id)?.size_bytes)
+    }
+
+    fn newest_state(&self) -> Option<&State> {
+        Some(self.meta_states().max_by_key(|(applied, _)| *applied)?.1)
+    }
+
+    /// Gives a command to all metadata servers. It passes no network, so it can't arrive in a later recovery.
+    fn command(&mut self, command: Command) -> Result<(), Broken> {
+        self.note(format_args!("the operator says {command:?}"));
+        let (from, message) = (
+            Process::Operator,
+            Msg::Call {
+                id: 0,
+                request: Request::Command(command),
+            },
+        );
+        let input = Input::Net(Delivery::Message { from, message });
+        (0..self.options.metas).try_for_each(|index| self.deliver(Process::Meta(index), input.clone()))
+    }
+
+    fn wait_until(
+        &mut self,
+        what: &str,
+        mut is_so: impl FnMut(&mut World) -> Result<bool, Broken>,
+    ) -> Result<(), Broken> {
+        let began = self.now();
+        while !is_so(self)? {
+            let waited = self.now().saturating_since(began);
+            if waited > WAIT_BOUND {
+                let words = format!(
+                    "it is never true that {what}: {:?}",
+                    self.newest_state().map(State::recovery)
+                );
+                return Err(self.broken("lost metadata is recovered", words));
+            }
+            self.recoveries.is_calm = waited > PATIENCE;
+            self.work(LOOK)?;
+        }
+        self.recoveries.is_calm = false;
+        self.note(format_args!("{what}"));
+        Ok(())
+    }
+
+    fn work_up_to(&mut self, most_ms: u64) -> Result<(), Broken> {
+        let end = self.now() + self.recoveries.rng.span(Duration::ZERO, Duration::from_millis(most_ms));
+        while self.now() < end {
+            self.work(end.saturating_since(self.now()).min(LOOK))?;
+        }
+        Ok(())
+    }
+
+    /// Lets guests begin a few more operations, each guest at a moment of its own.
+    fn work(&mut self, span: Duration) -> Result<(), Broken> {
+        self.options.ops_max = self.history.ops().len() as u32 + OPS_PER_LOOK;
+        for index in self.open_sessions() {
+            let (client, volume) = (self.sessions[index].client, self.sessions[index].handle);
+            let at = self.now() + self.recoveries.rng.span(Duration::ZERO, span);
+            self.schedule.at(
+                at,
+                super::world::Event::Guest {
+                    client,
+                    volume,
+                    session: index as u32,
+                },
+            );
+        }
+        self.collect_network();
+        self.pass(span)?;
+        self.check_listings()
+    }
+
+    fn chance(&mut self, permille: u32) -> bool {
+        self.recoveries.rng.permille(permille)
+    }
+
+    fn count(&mut self, name: &'static str) {
+        self.note(format_args!("recovery: {name}"));
+        *self.faulting.counts.entry(name).or_default() += 1;
+    }
+}

@@ -115,6 +115,8 @@ codes! {
     NotReady = "not-ready" / Unavailable,
     /// The metadata is being recovered, or the volume is not served again yet. The volume may well exist.
     Recovering = "recovering" / Unavailable,
+    /// The metadata is older than what the devices hold.
+    MetadataBehind = "metadata-behind" / FailedPrecondition,
     /// No recovery is under way.
     NotRecovering = "not-recovering" / FailedPrecondition,
     /// The cluster was recovered without this metadata server.

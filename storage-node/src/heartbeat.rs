@@ -175,6 +175,7 @@ impl Reporter {
                 capacity_bytes: bytes(status.capacity_blocks),
                 used_bytes: bytes(status.used_blocks),
                 commit_seq: status.commit.0,
+                last_volume_id: status.last_volume.0,
                 cluster_id: opened.identity.cluster.0.to_vec(),
             });
         }
@@ -376,6 +377,7 @@ fn report_of(device: &Device, disks: &Disks) -> Option<v1::DeviceHeartbeat> {
         capacity_bytes: bytes(status.capacity_blocks),
         used_bytes: bytes(status.used_blocks),
         commit_seq: status.commit.0,
+        last_volume_id: status.last_volume.0,
         inventory_digest: status.inventory_digest,
         failed: status.failed.is_some(),
         trouble: status.failed.clone().unwrap_or_default(),

@@ -30,6 +30,7 @@ mod power;
 mod programs;
 mod rebuild;
 mod recording;
+mod recover;
 mod refusals;
 mod reload;
 mod stand_in;

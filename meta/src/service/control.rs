@@ -8,7 +8,7 @@ use cairn_proto::card::DeviceCard;
 use cairn_proto::control::v1::control_server::Control;
 use cairn_proto::control::v1::*;
 use cairn_proto::control::{Code, v1};
-use cairn_proto::ids::{DeviceId, Epoch, GroupId, GroupIndex, GuestTurn, NodeId, Revision, VolumeId};
+use cairn_proto::ids::{DeviceId, Epoch, GroupIndex, GuestTurn, NodeId, Revision, VolumeId};
 use cairn_proto::keys::Fingerprint;
 use cairn_proto::limits::CHUNK_BYTES;
 use cairn_trust::Authority;
@@ -18,9 +18,9 @@ use super::backups::Backups;
 use super::call::{Call, Calls, refuse};
 use super::convert::*;
 use super::driver::{World, unix_ms};
+use super::holders::{advise, give_causes};
 use super::{convert, explain, health, life, principals, recovery};
 use crate::backup::Backup;
-use crate::heal::AttachmentReport;
 use crate::limits::{
     ATTACHMENT_REPORTS_MAX, CHANGES_MAX, DEVICES_PER_NODE_MAX, PAGE_MAX, PIECE_BYTES_MAX, TEXT_BYTES_MAX,
 };
@@ -143,6 +143,7 @@ impl Control for ControlService {
             } else {
                 request.write_quorum
             };
+            recovery::check_not_behind(world)?;
             Ok(command::CreateVolume {
                 name: request.name,
                 tenant: match &access.tenants[..] {
@@ -727,71 +728,6 @@ impl Control for ControlService {
             members: call.look(|world, _| Ok(convert::addresses(world))).await?,
             root_certificate: self.authority.root_certificate().0,
         }))
-    }
-}
-
-/// What the holder of a volume should know.
-fn advise(world: &World<'_>, access: &Access, volume: VolumeId, report: &AttachmentReport) -> AttachmentAdvice {
-    if world.state.awaits_holder(volume, report.generation) {
-        return AttachmentAdvice {
-            volume_id: volume.0,
-            generation: report.generation.get(),
-            recovering: true,
-            ..AttachmentAdvice::default()
-        };
-    }
-    let known = world
-        .state
-        .volumes()
-        .get(&volume)
-        .filter(|_| world.reaches(access, Rpc::ReportAttachments, volume));
-    let is_last = known.is_some_and(|known| known.generation == report.generation);
-    let is_wanted = |node| world.soft.heal.is_repaired_by(volume, node);
-    // The holder must know a node's new key before it has to connect again: meta may be down then.
-    let is_rotating = |device: &DeviceId| {
-        let owner = world.state.principals.get(&world.state.devices()[device].principal);
-        owner.is_some_and(|owner| owner.old_key.is_some())
-    };
-    let newer = |index: &GroupIndex, epoch: Epoch| {
-        let group = world.state.groups().get(&GroupId { volume, index: *index });
-        known.is_some() && group.is_some_and(|group| group.epoch > epoch || group.named().any(is_rotating))
-    };
-    let look = report.groups.iter().filter(|(index, group)| newer(index, group.epoch));
-    AttachmentAdvice {
-        volume_id: volume.0,
-        give_way: report.repair_worker.is_some_and(|node| !is_last || !is_wanted(node)),
-        look: look.map(|(index, _)| index.0.into()).collect(),
-        generation: known.map_or(0, |known| known.generation.get()),
-        revision: known.map_or(0, |known| known.revision.0),
-        recovering: false,
-    }
-}
-
-/// Says of ejections why they are, as far as the leader knows, where the client has not.
-fn give_causes(world: &World<'_>, configure: &mut command::ConfigureGroups) {
-    let Ok((volume, _)) = world.state.find(&configure.volume) else {
-        return;
-    };
-    for change in configure.changes.iter_mut().filter(|change| change.cause.is_empty()) {
-        let id = GroupId {
-            volume,
-            index: change.index,
-        };
-        let Some(group) = world.state.groups().get(&id) else {
-            continue;
-        };
-        let ejected = group.in_sync.iter().find(|device| !change.in_sync.contains(device));
-        change.cause = match ejected {
-            None => continue,
-            Some(device) if world.state.is_shut_out(&world.state.devices()[device]) => {
-                "its credential was revoked".to_string()
-            }
-            Some(device) if world.soft.report(device).is_some_and(|report| report.failed) => {
-                "it can't acknowledge writes".to_string()
-            }
-            Some(device) if !world.soft.is_served(device, world.now) => "it is not heard of".to_string(),
-            Some(_) => "its client finds it cut off, slow or behind".to_string(),
-        };
     }
 }
 

@@ -20,6 +20,7 @@ pub(super) fn stop(
     access: &Access,
     request: &ExplainStopRequest,
 ) -> Result<ExplainStopResponse, Refusal> {
+    world.state.check_not_recovering()?;
     let state = world.state;
     let nodes: BTreeSet<NodeId> = request.node_ids.iter().map(|id| NodeId(*id)).collect();
     nodes.iter().try_for_each(|id| state.node(*id).map(drop))?;

@@ -144,7 +144,7 @@ fn problems(world: &World<'_>, totals: &Totals, unwell: &[VolumeCondition]) -> V
     if !world.leads {
         return problems;
     }
-    super::recovery::problems(world.state, &mut say);
+    super::recovery::problems(world, &mut say);
     for member in convert::members(world)
         .iter()
         .filter(|member| !member.seems_alive && !world.is_member_unknown(member.id))

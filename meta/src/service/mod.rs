@@ -11,6 +11,7 @@ mod explain;
 mod founding;
 mod gate;
 mod health;
+mod holders;
 mod key_use;
 mod known;
 mod life;

@@ -11,10 +11,10 @@ use cairn_proto::limits::FOUND_PAGE_MAX;
 use tonic::{Request, Response, Status};
 
 use super::call::{Calls, refuse};
-use super::convert;
 use super::convert::*;
 use super::driver::World;
 use super::soft::Looked;
+use super::{convert, recovery};
 use crate::limits::{
     ADDRESSES_MAX, DAMAGED_VOLUMES_MAX, DEVICES_PER_NODE_MAX, HELD_VOLUMES_MAX, INVENTORY_PAGE_MAX, NODE_HEARTBEAT_MS,
 };
@@ -136,6 +136,13 @@ impl Nodes for NodesService {
                 let Outcome::Registered { node, devices } = outcome else {
                     unreachable!("not the outcome of a registration: {outcome:?}")
                 };
+                for (device, told) in devices
+                    .iter()
+                    .zip(&request.devices)
+                    .filter(|(device, _)| device.refusal.is_none())
+                {
+                    recovery::heard_last_volume(world, device.id, told.last_volume_id);
+                }
                 let served = devices.iter().filter(|device| device.refusal.is_none());
                 let served: BTreeSet<DeviceId> = served.map(|device| device.id).collect();
                 let (state, now) = (world.state, world.now);
@@ -208,6 +215,7 @@ impl Nodes for NodesService {
                     send_inventory.push(id.into());
                 }
                 world.soft.disks.heard(world.state, id, device.hardware.as_ref());
+                recovery::heard_last_volume(world, id, device.last_volume_id);
                 send_found.extend(world.state.wants_found(&id).then(|| id.into()));
                 world.soft.heard_write_cache(&id, device.write_cache());
                 if world.soft.heard_scrub(&id, device.scrub) {
@@ -250,7 +258,7 @@ impl Nodes for NodesService {
             return Err(refuse(invalid(format!("a page has at most {FOUND_PAGE_MAX} volumes"))));
         }
         let (node, run) = (NodeId(request.node_id), run_id(&request.run_id).map_err(refuse)?);
-        let volumes = request.volumes.iter().map(super::recovery::found_volume);
+        let volumes = request.volumes.iter().map(recovery::found_volume);
         let found = command::NoteFound {
             device: device_id(request.device.as_ref()).map_err(refuse)?,
             incarnation: ClusterIncarnation(request.incarnation),

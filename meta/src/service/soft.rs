@@ -62,6 +62,8 @@ pub(super) struct SeenMember {
 
 #[derive(Debug, Default)]
 pub(super) struct Soft {
+    /// Devices with a volume that this metadata has not created.
+    pub(super) ahead: std::collections::BTreeSet<DeviceId>,
     /// What healing decides by.
     pub(super) heal: View,
     pub(super) disks: Disks,
@@ -78,6 +80,7 @@ impl Soft {
         self.heal.reset(now);
         self.keys = KeyUse::default();
         self.devices.clear();
+        self.ahead.clear();
         self.disks = Disks::default();
         self.wanted_scrubs.clear();
     }

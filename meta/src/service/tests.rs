@@ -124,6 +124,7 @@ impl Cluster {
 
 fn device(number: u8) -> RegisterDevice {
     RegisterDevice {
+        last_volume_id: 0,
         id: Some(DeviceId {
             uuid: vec![number; 16],
             incarnation: 1,

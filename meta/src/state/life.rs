@@ -151,6 +151,7 @@ impl State {
 
     pub(super) fn remove_node(&mut self, time_ms: u64, command: &RemoveNode) -> Result<Outcome, Refusal> {
         let (id, name) = (command.node, self.node(command.node)?.name.clone());
+        self.check_keeps_nothing(|device| self.devices.get(device).is_some_and(|device| device.node == id))?;
         check_empty(self.copies_on(id).count(), &format!("node drain {name}"))?;
         for device in self.devices.values_mut().filter(|device| device.node == id) {
             device.retire(DeviceState::Removed, time_ms);
@@ -166,6 +167,7 @@ impl State {
         if self.device(&id)?.state == DeviceState::Removed {
             return Ok(Outcome::Done);
         }
+        self.check_keeps_nothing(|device| *device == id)?;
         // Its earlier formats go with it.
         let goes = |other: &DeviceId, device: &Device| *other == id || !device.is_in_use();
         let formats = self.devices_with(id.uuid).filter(|(other, device)| goes(other, device));
@@ -212,6 +214,7 @@ impl State {
     /// # Errors
     /// `would-stop`.
     pub fn check_may_stop(&self, node: NodeId, is_sound: impl Fn(GroupId, &DeviceId) -> bool) -> Result<(), Refusal> {
+        self.check_not_recovering()?;
         let stopped = Outage::new(self, |device| self.devices[device].node == node, is_sound).stopped;
         let Some(first) = stopped.first() else { return Ok(()) };
         let others = match stopped.len() - 1 {

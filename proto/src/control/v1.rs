@@ -5299,6 +5299,9 @@ pub struct RegisterDevice {
     /// 16 bytes: the cluster that the device was formatted for or has joined; empty for none yet.
     #[prost(bytes = "vec", tag = "6")]
     pub cluster_id: ::prost::alloc::vec::Vec<u8>,
+    /// The highest id of a volume that it has a replica of. It shows that the metadata is an old copy.
+    #[prost(fixed64, tag = "60")]
+    pub last_volume_id: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RegisterNodeResponse {
@@ -5402,6 +5405,9 @@ pub struct DeviceHeartbeat {
     /// How its verification is.
     #[prost(message, optional, tag = "9")]
     pub scrub: ::core::option::Option<DeviceScrub>,
+    /// The highest id of a volume that it has a replica of. It shows that the metadata is an old copy.
+    #[prost(fixed64, tag = "60")]
+    pub last_volume_id: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct HeartbeatResponse {

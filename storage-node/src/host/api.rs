@@ -254,6 +254,8 @@ pub struct HostStatus {
     pub inventory_digest: u64,
     /// The incarnation of the cluster that is durable here.
     pub incarnation: Option<IncarnationCard>,
+    /// The highest id of a volume that it has a replica of; 0 for none.
+    pub last_volume: cairn_proto::ids::VolumeId,
     /// Connections that have said hello.
     pub peers: usize,
     /// Connections that have not.

@@ -247,13 +247,15 @@ impl<S: ReplicaStore> DeviceHost<S> {
     /// How the device is.
     pub fn status(&self) -> HostStatus {
         let peers = self.connections.values().filter(|c| c.peer.is_some()).count();
+        let replicas = self.store.replicas();
         HostStatus {
             capacity_blocks: self.store.capacity_blocks(),
             used_blocks: self.store.used_blocks(),
             commit: self.store.commit(),
             failed: self.store.failed().map(|error| error.to_string()),
-            inventory_digest: digest(&self.store.replicas()),
             incarnation: self.cards.durable.clone(),
+            inventory_digest: digest(&replicas),
+            last_volume: replicas.iter().map(|held| held.group.volume).max().unwrap_or_default(),
             peers,
             strangers: self.connections.len() - peers,
             requests: self.requests(),

@@ -148,6 +148,7 @@ fn kind_of(code: Code) -> Kind {
         | Code::HoldsCopies
         | Code::WouldStop
         | Code::Recovering
+        | Code::MetadataBehind
         | Code::NotRecovering
         | Code::Superseded
         | Code::TooMany

@@ -98,6 +98,7 @@ impl Cluster {
             .unwrap();
         for n in 1..=count {
             let device = v1::RegisterDevice {
+                last_volume_id: 0,
                 id: Some(v1::DeviceId {
                     uuid: vec![n; 16],
                     incarnation: 1,

@@ -278,7 +278,11 @@ impl State {
         self.volumes.insert(id, volume);
         for (mut group, index) in groups.into_iter().zip((0..).map(GroupIndex)) {
             for device in group.named() {
-                self.devices.entry(*device).or_insert_with(unheard_device);
+                self.devices.entry(*device).or_insert_with(|| {
+                    let mut gone = unheard_device();
+                    gone.retire(DeviceState::Replaced, time_ms);
+                    gone
+                });
             }
             if let Some(known) = found.groups.get(&index) {
                 group.epoch = group.epoch.max(Epoch(known.epoch.0 + u64::from(RECOVERY_STEP)));
@@ -306,7 +310,7 @@ fn unheard_device() -> Device {
         addresses: Vec::new(),
         capacity_bytes: 0,
         used_bytes: 0,
-        state: DeviceState::Replaced,
+        state: DeviceState::Failed,
         commit_seq: CommitSeq(0),
         forgot: false,
         trouble: String::new(),

@@ -203,7 +203,10 @@ impl State {
 
     /// Whether a volume that is not served may exist all the same (M3).
     pub(super) fn is_undecided(&self, id: VolumeId) -> bool {
-        self.is_recovering() || self.found().contains_key(&id) || self.recovery.unknown.contains(id)
+        self.is_recovering()
+            || self.found().contains_key(&id)
+            || self.recovery.unknown.contains(id)
+            || id.0 > self.last_volume
     }
 
     /// Whether the device's copy of a recovered group may be neither dropped nor filled (M5).
@@ -223,6 +226,21 @@ impl State {
         }
     }
 
+    /// Refuses to remove devices that have copies which the operator has not decided about.
+    pub(super) fn check_keeps_nothing(&self, goes: impl Fn(&DeviceId) -> bool) -> Result<(), Refusal> {
+        self.check_not_recovering()?;
+        let found = self.found().values().flat_map(|found| found.groups.values());
+        let mut kept = found
+            .flat_map(|group| group.copies.keys())
+            .chain(self.recovery.newer.values().flatten());
+        let words = "it has copies that the recovery has kept: see `cairn meta recover status`";
+        if kept.any(goes) {
+            Err(Refusal::new(Code::HoldsCopies, words))
+        } else {
+            Ok(())
+        }
+    }
+
     /// The refusal for a volume that is not served. `volume-not-found` ends a guest's I/O, so it must be certain.
     pub(super) fn not_served(&self, selector: &Selector) -> Refusal {
         let may_exist = match selector {
@@ -232,7 +250,9 @@ impl State {
         self.check_not_recovering().err().unwrap_or_else(|| match may_exist {
             true => Refusal::new(
                 Code::Recovering,
-                format!("volume {selector} is not served since the recovery: see `cairn meta recover status`"),
+                format!(
+                    "volume {selector} may exist, and is not served: see `cairn status` and `cairn meta recover status`"
+                ),
             ),
             false => not_found(selector),
         })

@@ -5,7 +5,7 @@ use std::fs;
 use cairn_meta::Founding;
 use cairn_meta::backup::Backup;
 use cairn_meta::client::MetaClient;
-use cairn_proto::control::v1;
+use cairn_proto::control::{Code, v1};
 use cairn_trust::Credential;
 
 use super::credentials::{OPERATOR, PRINCIPALS};
@@ -50,6 +50,13 @@ pub(super) fn begin(layout: &Layout, memory: &Memory) -> Result<(), Failure> {
         say!("moved the old {part} to {}", aside.display());
     }
     founding.store(&layout.data(Part::Meta(1))).map_err(failure)
+}
+
+/// Refuses to go on with an old copy of the metadata. Call it when the nodes have registered.
+pub(super) async fn check_not_behind(meta: &MetaClient) -> Result<(), Failure> {
+    let mut problems = meta.status().await.into_iter().flat_map(|status| status.problems);
+    let behind = problems.find(|problem| problem.code == Code::MetadataBehind.as_str());
+    behind.map_or(Ok(()), |problem| Err(Failure::new(Kind::Refused, problem.message)))
 }
 
 /// Finishes the recovery, if one is under way, once all nodes have reported. It never gives a device up.

@@ -1,0 +1,199 @@
+//! The metadata is lost, or is an old copy. The commands of `guide/recover.md` bring the volumes back.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use cairn_chaos::live::dev::{Dev, DevOptions};
+use cairn_chaos::live::wait::wait_until;
+use serde_json::{Value, json};
+
+use crate::support::nbd::Nbd;
+use crate::support::{Ran, cairn, run, start_with};
+
+const BOUND: Duration = Duration::from_secs(60);
+const MIB: u64 = 1 << 20;
+
+fn options(args: &[&str]) -> DevOptions {
+    DevOptions::new(cairn()).volumes(&["demo:64M"]).args(args)
+}
+
+fn attempt(dev: &Dev, line: &str) -> Ran {
+    run(dev.cairn(&["--json"]).args(line.split(' ')).current_dir(dev.path()))
+}
+
+#[track_caller]
+fn ask(dev: &Dev, line: &str) -> Value {
+    serde_json::from_str(&attempt(dev, line).expect_success().out).unwrap()
+}
+
+#[track_caller]
+fn refused(dev: &Dev, line: &str, words: &str) {
+    let ran = attempt(dev, line);
+    assert!(!ran.status.success() && ran.err.contains(words), "{ran:?}");
+}
+
+#[track_caller]
+fn wait_for(dev: &Dev, line: &str, is_there: impl Fn(&Value) -> bool) {
+    let says = || serde_json::from_str(&attempt(dev, line).out).is_ok_and(|said| is_there(&said));
+    assert!(wait_until(BOUND, says), "{:?}", attempt(dev, line));
+}
+
+fn wait_heard(dev: &Dev, nodes: usize) {
+    wait_for(dev, "meta recover status", |said| {
+        said["nodes_heard"].as_array().unwrap().len() == nodes
+    });
+}
+
+fn disk(dev: &Dev, volume: &str) -> Nbd {
+    Nbd::connect(&dev.socket(), volume).unwrap()
+}
+
+fn copy(from: &Path, to: &Path) {
+    run(Command::new("cp").arg("-a").args([from, to])).expect_success();
+}
+
+/// The only metadata server loses its directory, and starts on the one that `cairn meta recover` makes.
+fn recover(dev: &mut Dev, args: &str) {
+    let line = dev.kill("meta-1");
+    fs::remove_dir_all(dev.path().join("meta-1")).unwrap();
+    let mut command = Command::new(cairn());
+    command
+        .args(["meta", "recover", "--config", "conf/meta-1.toml"])
+        .args(args.split_whitespace());
+    run(command.current_dir(dev.path())).expect_success();
+    dev.restart("meta-1", &line);
+}
+
+#[test]
+fn dev_refuses_to_start_without_its_metadata_and_recovers_names_sizes_and_keys() {
+    let dev = start_with(options(&[]));
+    ask(&dev, "volume create secret 8M --encrypt");
+    disk(&dev, "secret").write(0, &[1; 4096]);
+    ask(&dev, "volume grow demo 65M");
+    disk(&dev, "demo").write(64 * MIB, &[2; 4096]);
+    let dir = dev.kill_all();
+    for id in 1..=3 {
+        fs::remove_dir_all(dir.path().join(format!("meta-{id}"))).unwrap();
+    }
+    let plain = run(Command::new(cairn()).args(["dev", "--dir"]).arg(dir.path()));
+    assert!(
+        plain.status.code() == Some(6) && plain.err.contains("cairn dev --recover"),
+        "{plain:?}"
+    );
+
+    let dev = Dev::start(options(&["--recover"]), dir).unwrap();
+    ask(&dev, "volume create new 8M");
+    let dev = Dev::start(options(&[]), dev.kill_all()).unwrap();
+    for (volume, size, at, byte) in [("secret", 8, 0, 1), ("demo", 65, 64, 2), ("new", 8, 0, 0)] {
+        let mut disk = disk(&dev, volume);
+        assert_eq!(
+            (disk.size, disk.read(at * MIB, 4096)),
+            (size * MIB, vec![byte; 4096]),
+            "{volume}"
+        );
+    }
+    wait_for(&dev, "status", |said| said["problems"] == json!([]));
+}
+
+#[test]
+fn yesterdays_metadata_gives_no_new_volume_the_data_of_another() {
+    let mut dev = start_with(options(&["--metas", "1"]));
+    let (live, yesterday) = (dev.path().join("meta-1"), dev.path().join("yesterday"));
+    let line = dev.kill("meta-1");
+    copy(&live, &yesterday);
+    dev.restart("meta-1", &line);
+    wait_for(&dev, "status", |said| said["problems"] == json!([]));
+    ask(&dev, "volume create today 8M");
+    let mut guest = disk(&dev, "today");
+    guest.write(0, &[7; 4096]);
+
+    dev.kill("meta-1");
+    fs::remove_dir_all(&live).unwrap();
+    copy(&yesterday, &live);
+    dev.restart("meta-1", &line);
+    wait_for(&dev, "status", |said| {
+        said["problems"].to_string().contains("metadata-behind")
+    });
+    refused(&dev, "volume create next 8M", "cairn meta recover");
+
+    recover(&mut dev, "--from-dir yesterday");
+    wait_heard(&dev, 3);
+    refused(&dev, "node remove node-1 --yes", "being recovered");
+    ask(&dev, "meta recover finish");
+    ask(&dev, "volume create next 8M");
+    assert_eq!(disk(&dev, "next").read(0, 4096), [0; 4096]);
+    guest.write(4096, &[7; 4096]);
+    assert_eq!(guest.read(0, 8192), [7; 8192]);
+}
+
+#[test]
+fn volumes_on_lost_devices_wait_for_the_operator() {
+    let mut dev = start_with(options(&["--metas", "1"]));
+    for volume in ["other", "gone"] {
+        ask(&dev, &format!("volume create {volume} 8M"));
+    }
+    for volume in ["demo", "other", "gone"] {
+        disk(&dev, volume).write(0, &[3; 4096]);
+    }
+    wait_for(&dev, "volume list", |said| {
+        said["volumes"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .all(|it| it["holder"].is_null())
+    });
+    refused(&dev, "meta backup operator.cairn", "no backup");
+    assert_eq!(ask(&dev, "meta backup safe")["volumes"], 3);
+    let away = ["node-2", "node-3"].map(|node| (node, dev.kill(node)));
+    recover(&mut dev, "--backup safe");
+    wait_heard(&dev, 1);
+    refused(&dev, "meta recover finish", "--lost");
+    let status = ask(&dev, "meta recover status");
+    let [a, b] = [0, 1].map(|at| &status["missing_devices"][at]["uuid"].as_str().unwrap()[..8]);
+    let finish = format!("meta recover finish --lost {a} --lost {b} --accept-loss other");
+    refused(&dev, &finish, "newer content of: demo, other, gone");
+    assert_eq!(ask(&dev, &format!("{finish} --yes"))["volumes"][0]["state"], "short");
+    assert_eq!(ask(&dev, "volume list")["not_served"], json!([1, 3]));
+    refused(&dev, "volume adopt demo", "--accept-loss");
+
+    for (node, line) in &away {
+        dev.restart(node, line);
+    }
+    wait_heard(&dev, 3);
+    ask(&dev, "volume adopt demo");
+    assert_eq!(
+        ask(&dev, "meta recover discard gone --yes")["volumes"][0]["state"],
+        "newer-copy"
+    );
+    ask(&dev, "meta recover discard other --yes");
+    let _guests = ["demo", "other"].map(|volume| {
+        let mut disk = disk(&dev, volume);
+        disk.write(4096, &[3; 4096]);
+        assert_eq!(disk.read(0, 8192), [3; 8192]);
+        disk
+    });
+    wait_for(&dev, "status", |said| said["problems"] == json!([]));
+}
+
+#[test]
+fn the_volumes_outlive_the_cluster_key() {
+    let mut dev = start_with(options(&["--metas", "1"]));
+    disk(&dev, "demo").write(0, &[4; 4096]);
+    let cluster = ask(&dev, "status")["cluster_id"].as_str().unwrap().to_string();
+    let hosts = ["node-1", "node-2", "node-3", "export"].map(|part| (part, dev.kill(part)));
+    for name in ["operator", "node", "export"] {
+        fs::remove_file(dev.path().join(format!("{name}.cairn"))).unwrap();
+    }
+    recover(&mut dev, &format!("--new-key --cluster {cluster}"));
+    wait_heard(&dev, 0);
+    ask(&dev, "access create node --role node --out node.cairn");
+    ask(&dev, "access create export --role hypervisor --out export.cairn");
+    for (part, line) in &hosts {
+        dev.restart(part, line);
+    }
+    wait_heard(&dev, 3);
+    ask(&dev, "meta recover finish");
+    assert_eq!(disk(&dev, "demo").read(0, 4096), [4; 4096]);
+}

@@ -498,6 +498,7 @@ mod tests {
         let volume = VolumeId(7);
         let generation = Generation::new(1).unwrap();
         HostStatus {
+            last_volume: VolumeId(0),
             capacity_blocks: 10,
             used_blocks: 1,
             commit: CommitSeq(1),

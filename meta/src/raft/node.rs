@@ -338,6 +338,19 @@ impl<L: LogStore> MetaNode<L> {
         }
     }
 
+    /// In its first second the member with the lowest id asks for votes without waiting, so a cluster that starts has a
+    /// leader at once. These are pre-votes: members that hear a leader ignore them.
+    pub fn campaign_early(&mut self) {
+        self.finish_ready();
+        let raft = &self.raw.raft;
+        let is_first = self.state.members().keys().next() == Some(&self.config.id);
+        let is_waiting = raft.leader_id == 0 && raft.state != StateRole::Candidate;
+        if is_first && is_waiting && !self.failed && self.ticks < crate::limits::ELECTION_TICKS as u64 {
+            // If Raft refuses, the usual timeout follows.
+            let _ = self.raw.campaign();
+        }
+    }
+
     /// The transport could not reach another member.
     pub fn report_unreachable(&mut self, id: u64) {
         self.finish_ready();

@@ -565,6 +565,7 @@ impl Driver {
             return;
         }
         self.housekept = now;
+        self.node.campaign_early();
         self.gauge();
         if now.saturating_since(self.gauged) >= Duration::from_millis(CONDITION_INTERVAL_MS) {
             self.gauged = now;

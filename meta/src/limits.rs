@@ -183,6 +183,10 @@ pub const RECOVERY_STEP: u32 = 1000;
 pub const GENERATION_STEP: u32 = 1 << 16;
 /// How far a late seal may lie above the last grant, and still be believed: four unseen recoveries.
 pub const LATE_GENERATIONS_MAX: u32 = 8 * GENERATION_STEP;
+/// The same for the epoch of a late configuration.
+pub const LATE_EPOCHS_MAX: u64 = 1 << 20;
+/// For how long after its start a server grants a volume only when devices have confirmed its state.
+pub const START_DOUBT_MS: u64 = 60_000;
 /// The highest epoch that a report may name, so that no later one overflows.
 pub const EPOCH_MAX: u64 = 1 << 62;
 /// Copies of one group that a recovery remembers; the oldest go first.

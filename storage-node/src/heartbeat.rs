@@ -127,7 +127,11 @@ impl Reporter {
         let outcome = if known {
             self.heartbeat(devices).await
         } else {
-            self.register(devices).await
+            // A metadata server that has just started grants nothing until it has the inventories.
+            match self.register(devices).await {
+                Ok(()) if self.registered.is_some() => self.heartbeat(devices).await,
+                other => other,
+            }
         };
         self.note_cluster(outcome.as_ref().err(), devices);
         match outcome {
@@ -293,6 +297,14 @@ impl Reporter {
         let Ok(Some(replicas)) = timeout(INTERVAL, thread.inventory()).await else {
             return Ok(());
         };
+        let Ok(Some(volumes)) = timeout(INTERVAL, thread.found(incarnation)).await else {
+            return Ok(());
+        };
+        let sealed = |id| {
+            volumes
+                .binary_search_by_key(&id, |found| found.volume)
+                .map_or(0, |at| volumes[at].sealed.get())
+        };
         // Of a set that has changed since the digest was told: the next heartbeat's differs, and meta asks again.
         let digest = status.inventory_digest;
         let pages = replicas.len().div_ceil(INVENTORY_PAGE).max(1);
@@ -302,6 +314,7 @@ impl Reporter {
                 volume_id: held.group.volume.0,
                 index: u32::from(held.group.index.0),
                 epoch: held.epoch.0,
+                sealed: sealed(held.group.volume),
             });
             let answer = self
                 .meta

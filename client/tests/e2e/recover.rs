@@ -129,6 +129,27 @@ fn yesterdays_metadata_gives_no_new_volume_the_data_of_another() {
 }
 
 #[test]
+fn an_old_copy_of_the_metadata_grants_no_generation_again() {
+    let dir = start_with(options(&["--metas", "1"])).kill_all();
+    let (live, old) = (dir.path().join("meta-1"), dir.path().join("old"));
+    copy(&live, &old);
+    let dev = Dev::start(options(&[]), dir).unwrap();
+    disk(&dev, "demo").write(0, &[2; 8192]);
+    let dir = dev.kill_all();
+    fs::remove_dir_all(&live).unwrap();
+    fs::rename(&old, &live).unwrap();
+    let plain = run(Command::new(cairn()).args(["dev", "--dir"]).arg(dir.path()));
+    assert!(
+        plain.status.code() == Some(6) && plain.err.contains("knows more than the metadata"),
+        "{plain:?}"
+    );
+    let dev = Dev::start(options(&["--recover"]), dir).unwrap();
+    let mut disk = disk(&dev, "demo");
+    disk.write(0, &[3; 4096]);
+    assert_eq!(disk.read(0, 8192), [[3; 4096], [2; 4096]].concat());
+}
+
+#[test]
 fn volumes_on_lost_devices_wait_for_the_operator() {
     let mut dev = start_with(options(&["--metas", "1"]));
     for volume in ["other", "gone"] {
@@ -150,6 +171,12 @@ fn volumes_on_lost_devices_wait_for_the_operator() {
     recover(&mut dev, "--backup safe");
     wait_heard(&dev, 1);
     refused(&dev, "meta recover finish", "--lost");
+    let drill = "meta recover --dir drill --advertise 127.0.0.1:1 --credential operator.cairn";
+    let drill = run(Command::new(cairn()).args(drill.split(' ')).current_dir(dev.path()));
+    assert!(
+        drill.err.contains("has a leader") && !dev.path().join("drill").exists(),
+        "{drill:?}"
+    );
     let status = ask(&dev, "meta recover status");
     let [a, b] = [0, 1].map(|at| &status["missing_devices"][at]["uuid"].as_str().unwrap()[..8]);
     let finish = format!("meta recover finish --lost {a} --lost {b} --accept-loss other");

@@ -103,7 +103,7 @@ impl Standings {
         let troubled: BTreeSet<&GroupId> = on_unwell.chain(state.groups_not_whole()).collect();
         if state.checks_itself() {
             for (id, volume, group) in state.resolve(state.groups().keys().filter(|id| !troubled.contains(id))) {
-                let is_calm = want(state, volume, group, self).is_none() && !is_actionable(volume, group, self);
+                let is_calm = want(state, id, volume, group, self).is_none() && !is_actionable(volume, group, self);
                 assert!(is_calm, "healing overlooks group {id}: {group:?}");
             }
         }
@@ -146,7 +146,7 @@ enum Want {
 }
 
 /// The next change that a group needs, if any. One at a time, since each changes the epoch.
-fn want(state: &State, volume: &Volume, group: &Group, standings: &Standings) -> Option<Want> {
+fn want(state: &State, id: GroupId, volume: &Volume, group: &Group, standings: &Standings) -> Option<Want> {
     let is_idle = group.joining.is_empty() && group.stale.is_empty() && group.moving.is_none();
     if let Some(lost) = kept_though_lost(volume, group, standings).filter(|_| is_idle) {
         return Some(Want::Move(lost));
@@ -159,6 +159,7 @@ fn want(state: &State, volume: &Volume, group: &Group, standings: &Standings) ->
     let is_lost = |device: &DeviceId| {
         standings.is_lost(device)
             || state.is_draining(device)
+            || (state.may_be_newer(id, device) && !state.wants_found(device))
             || (group.is_placeholder(device) && standings.of(device) == Standing::Away)
     };
     let lost: Vec<DeviceId> = others.clone().filter(|device| is_lost(device)).copied().collect();
@@ -189,7 +190,7 @@ fn replacements(state: &State, view: &View, standings: &Standings, now: Time) ->
     let mut wanted: Vec<(usize, GroupId, &Volume, &Group, Want)> = Vec::new();
     let mut filling: BTreeMap<DeviceId, usize> = BTreeMap::new();
     for (id, volume, group) in state.resolve(standings.troubled(state)) {
-        let want = want(state, volume, group, standings);
+        let want = want(state, id, volume, group, standings);
         if want.is_none() && group.rebuilding.is_empty() {
             continue;
         }
@@ -262,6 +263,9 @@ fn replacements(state: &State, view: &View, standings: &Standings, now: Time) ->
 }
 
 fn why_lost(state: &State, view: &View, standings: &Standings, group: &Group, device: &DeviceId, now: Time) -> String {
+    if state.keeps_newer_copy(device) {
+        return "it keeps a copy that may be newer".to_string();
+    }
     if group.is_placeholder(device) {
         return "it was absent when the volume was created".to_string();
     }

@@ -46,9 +46,13 @@ impl Backups {
     pub(super) async fn keep(self: Arc<Backups>, handle: Handle) {
         loop {
             tokio::time::sleep(Duration::from_secs(BACKUP_CHECK_S)).await;
-            // A server that is cut off would give an old state today's time.
+            // A server that is superseded, behind or cut off would give an old state today's time.
+            if handle.succession.is_superseded() {
+                return;
+            }
             let state = handle.look(|world| {
-                let is_current = world.status.leader != 0 && world.state.cluster().is_some();
+                let is_current =
+                    world.status.leader != 0 && world.state.cluster().is_some() && world.check_not_behind().is_ok();
                 Ok((is_current && !world.state.is_recovering()).then(|| Backup::encode(world.state, unix_ms())))
             });
             let Ok(Some(bytes)) = state.await else { continue };
@@ -90,7 +94,8 @@ impl Backups {
         let path = |time_s| dir.join(format!("{}{time_s}{SUFFIX}", self.prefix));
         whole_file::write_bytes(&path(now_s), 0o600, bytes)?;
         let mut periods = BTreeSet::new();
-        for time_s in self.times(dir).into_iter().rev() {
+        // The oldest backup of a period stays: it may be the last one before a disaster.
+        for time_s in self.times(dir).into_iter().filter(|time_s| *time_s != now_s) {
             let age_s = now_s.saturating_sub(time_s);
             let period_s = if age_s < BACKUPS_KEPT_S.0 {
                 BACKUP_INTERVAL_S

@@ -143,7 +143,7 @@ impl Control for ControlService {
             } else {
                 request.write_quorum
             };
-            recovery::check_not_behind(world)?;
+            world.check_ids_are_new()?;
             Ok(command::CreateVolume {
                 name: request.name,
                 tenant: match &access.tenants[..] {
@@ -288,6 +288,7 @@ impl Control for ControlService {
         let answer = call.propose(
             move |world, _| {
                 let (volume, known) = world.state.find(&attach.volume)?;
+                world.check_grant_is_new(volume)?;
                 if known.unclaimed && !attach.force && world.soft.heal.is_held(volume, world.now) {
                     return Err(holder_unknown());
                 }

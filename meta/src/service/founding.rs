@@ -101,6 +101,7 @@ impl Founding {
     pub fn forget_principals(&mut self) {
         self.state.principals.clear();
         self.state.revoked.clear();
+        self.state.recovery.has_new_root = true;
     }
 
     /// Lists the owner of a credential in a recovered cluster, unless it is listed or revoked.

@@ -70,7 +70,9 @@ impl KeyUse {
             let open = state
                 .principals
                 .iter()
-                .filter(|(_, known)| known.old_key.is_some() && known.is_key_used);
+                .filter(|(_, known)| known.old_key.is_some() && known.is_key_used)
+                // A recovery does not know which of two keys is the newer one.
+                .filter(|(name, _)| !state.recovery().returned.contains(*name));
             let open = open.map(|(name, known)| (name.clone(), known.key));
             self.finishing = open
                 .map(|id| (id.clone(), self.finishing.get(&id).copied().unwrap_or(now)))

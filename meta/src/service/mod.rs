@@ -2,6 +2,7 @@
 
 mod audit;
 mod backups;
+mod behind;
 mod call;
 mod control;
 mod convert;

@@ -141,7 +141,10 @@ impl Nodes for NodesService {
                     .zip(&request.devices)
                     .filter(|(device, _)| device.refusal.is_none())
                 {
-                    recovery::heard_last_volume(world, device.id, told.last_volume_id);
+                    world
+                        .soft
+                        .evidence
+                        .heard_last_volume(world.state, device.id, told.last_volume_id);
                 }
                 let served = devices.iter().filter(|device| device.refusal.is_none());
                 let served: BTreeSet<DeviceId> = served.map(|device| device.id).collect();
@@ -215,7 +218,10 @@ impl Nodes for NodesService {
                     send_inventory.push(id.into());
                 }
                 world.soft.disks.heard(world.state, id, device.hardware.as_ref());
-                recovery::heard_last_volume(world, id, device.last_volume_id);
+                world
+                    .soft
+                    .evidence
+                    .heard_last_volume(world.state, id, device.last_volume_id);
                 send_found.extend(world.state.wants_found(&id).then(|| id.into()));
                 world.soft.heard_write_cache(&id, device.write_cache());
                 if world.soft.heard_scrub(&id, device.scrub) {
@@ -259,12 +265,22 @@ impl Nodes for NodesService {
         }
         let (node, run) = (NodeId(request.node_id), run_id(&request.run_id).map_err(refuse)?);
         let volumes = request.volumes.iter().map(recovery::found_volume);
-        let found = command::NoteFound {
+        let mut found = command::NoteFound {
             device: device_id(request.device.as_ref()).map_err(refuse)?,
             incarnation: ClusterIncarnation(request.incarnation),
             volumes: volumes.collect::<Result<_, _>>().map_err(refuse)?,
             last: request.last,
         };
+        // A recovery believes the nodes, but only while it lasts, or if the root that has signed is lost.
+        let is_believed = call.look(|world, _| Ok(world.state.is_recovering() || world.state.recovery().has_new_root));
+        if !is_believed.await? {
+            let own = self.calls.identity();
+            for volume in &mut found.volumes {
+                volume
+                    .descriptor
+                    .take_if(|told| !told.is_valid(own.roots(), own.cluster()));
+            }
+        }
         let make = move |world: &mut World<'_>, access: &Access| {
             check_node(world, access, node, run)?;
             check_own(world, access, node, &found.device).map(|()| found.into())
@@ -288,6 +304,7 @@ impl Nodes for NodesService {
         let answer = call.read(move |world, access| {
             check_node(world, access, NodeId(request.node_id), run)?;
             check_own(world, access, NodeId(request.node_id), &device)?;
+            world.soft.evidence.heard_inventory(world.state, device, &request);
             let looked = Looked::at(request.inventory_digest, world.state);
             world
                 .soft

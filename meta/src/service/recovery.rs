@@ -176,39 +176,25 @@ fn undecided(state: &State) -> Vec<RecoveredVolume> {
         .collect()
 }
 
-pub(super) fn heard_last_volume(world: &mut World<'_>, device: DeviceId, id: u64) {
-    match id > world.state.last_volume {
-        true => world.soft.ahead.insert(device),
-        false => world.soft.ahead.remove(&device),
-    };
-}
-
-/// Refuses if this server runs on an old copy of its directory. The next volume would get a used id, and its data.
-pub(super) fn check_not_behind(world: &World<'_>) -> Result<(), Refusal> {
-    let state = world.state;
-    let counts = |id: &&DeviceId| {
-        state
-            .devices()
-            .get(id)
-            .is_some_and(|it| it.is_in_use() && !state.is_shut_out(it))
-    };
-    let Some(device) = world.soft.ahead.iter().find(counts) else {
-        return Ok(());
-    };
-    let words = format!(
-        "device {device} has a volume that this metadata does not know, so the metadata is an old copy: stop the \
-         metadata servers, and run `cairn meta recover --from-dir` (or `cairn dev --recover`)"
-    );
-    Err(Refusal::new(Code::MetadataBehind, words))
-}
-
 /// What `cairn status` says of a recovery.
 pub(super) fn problems(world: &World<'_>, say: &mut impl FnMut(&str, String)) {
     let state = world.state;
-    if let Err(refusal) = state.check_not_recovering().and_then(|()| check_not_behind(world)) {
+    if let Err(refusal) = state.check_not_recovering().and_then(|()| world.check_not_behind()) {
         return say(refusal.code.as_str(), refusal.message);
     }
+    let unclaimed = state
+        .volumes()
+        .iter()
+        .take_while(|_| state.recovery().has_begun)
+        .filter(|(_, volume)| volume.unclaimed);
     for (code, count, what) in [
+        (
+            "holder-unknown",
+            unclaimed
+                .filter(|(id, _)| world.soft.heal.is_held(**id, world.now))
+                .count(),
+            "whose client has not reported since the recovery, and may need a new credential",
+        ),
         (
             "volumes-not-served",
             state.found().len(),

@@ -9,6 +9,7 @@ use cairn_proto::control::v1::{DeviceScrub, WriteCache};
 use cairn_proto::ids::{DeviceId, NodeId};
 use cairn_proto::time::Time;
 
+use super::behind::Evidence;
 use super::disks::Disks;
 use super::key_use::KeyUse;
 use crate::heal::View;
@@ -62,8 +63,7 @@ pub(super) struct SeenMember {
 
 #[derive(Debug, Default)]
 pub(super) struct Soft {
-    /// Devices with a volume that this metadata has not created.
-    pub(super) ahead: std::collections::BTreeSet<DeviceId>,
+    pub(super) evidence: Evidence,
     /// What healing decides by.
     pub(super) heal: View,
     pub(super) disks: Disks,
@@ -80,7 +80,7 @@ impl Soft {
         self.heal.reset(now);
         self.keys = KeyUse::default();
         self.devices.clear();
-        self.ahead.clear();
+        self.evidence = Evidence::default();
         self.disks = Disks::default();
         self.wanted_scrubs.clear();
     }

@@ -334,11 +334,13 @@ async fn inventory_of_a_deleted_volume(client: &MetaClient, node_id: u64, volume
         device: device(1).id,
         groups: vec![
             HeldGroup {
+                sealed: 0,
                 volume_id,
                 index: 0,
                 epoch: 1,
             },
             HeldGroup {
+                sealed: 0,
                 volume_id: 999,
                 index: 0,
                 epoch: 1,
@@ -388,6 +390,7 @@ async fn inventory_of_a_deleted_volume(client: &MetaClient, node_id: u64, volume
     assert_eq!(
         drop,
         [HeldGroup {
+            sealed: 0,
             volume_id,
             index: 0,
             epoch: 1

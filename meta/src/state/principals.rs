@@ -216,6 +216,7 @@ impl State {
             old => (known.key, old),
         };
         self.revoked.extend(dropped);
+        self.recovery.returned.remove(name);
         let lifetime_ms = lifetime_ms.or(known.expires_ms.map(|end| end.saturating_sub(known.created_ms)));
         let principal = Principal {
             profile: known.profile,
@@ -283,6 +284,7 @@ impl State {
             self.check_dispensable(name, silent)?;
         }
         self.principals.remove(name);
+        self.recovery.returned.remove(name);
         self.revoked.extend(principal.keys());
         let mut held = 0;
         for volume in self.volumes.values_mut() {

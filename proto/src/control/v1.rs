@@ -5448,6 +5448,9 @@ pub struct HeldGroup {
     /// Of the configuration that named it last. A drop is of the replica as it was reported: not done if a later one has.
     #[prost(fixed64, tag = "3")]
     pub epoch: u64,
+    /// The highest generation of the volume that the device has seen.
+    #[prost(uint32, tag = "60")]
+    pub sealed: u32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct InventoryRequest {

@@ -35,6 +35,8 @@ pub(crate) const KILL_BOUND: Duration = Duration::from_secs(5);
 pub(crate) const START_BOUND: Duration = Duration::from_secs(60);
 /// How often `cairn dev` looks whether what it waits for has come.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How long `meta recover` waits for each old server to say that it still leads.
+pub(crate) const RECOVERY_ASK_DEADLINE: Duration = Duration::from_secs(2);
 /// The pause between two looks at a recovery.
 pub(crate) const RECOVERY_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The pause before a process that died is started again: the first, and the longest.

@@ -54,7 +54,8 @@ impl<'a> Spares<'a> {
             }
         }
         let spare = |(id, device): (&DeviceId, &Device)| {
-            let candidate = Candidate::new(state, id, device, is_silent(id)).filter(Candidate::is_good)?;
+            let candidate = Candidate::new(state, id, device, is_silent(id) || state.keeps_newer_copy(id))
+                .filter(Candidate::is_good)?;
             let taken_bytes = device.used_bytes.saturating_add(expected.get(id).copied().unwrap_or(0));
             Some(Spare {
                 candidate,

@@ -5,7 +5,7 @@ use cairn_proto::ids::*;
 use cairn_proto::replication::GroupConfig;
 
 use super::Shown;
-use crate::limits::{LATE_GENERATIONS_MAX, RECOVERY_STEP};
+use crate::limits::{LATE_EPOCHS_MAX, LATE_GENERATIONS_MAX, RECOVERY_STEP};
 use crate::state::events::{Event, EventKind};
 use crate::state::model::{Group, Holder, State, Volume};
 
@@ -53,7 +53,7 @@ impl State {
     /// Raises the next grant and the epochs above those of an earlier recovery, which this one did not see.
     fn outnumber(&mut self, report: &FoundVolume) {
         let volume = self.volumes.get_mut(&report.volume).expect("the volume is served");
-        // The bound keeps a broken-into node from using up the generations of a volume.
+        // The bounds keep a broken-into node from using up the generations and epochs of a volume.
         let sealed = report.sealed.get();
         let end = volume.generation.get() + LATE_GENERATIONS_MAX;
         let floor = &mut volume.generation_floor;
@@ -70,10 +70,10 @@ impl State {
                 volume: report.volume,
                 index: *index,
             };
-            let behind = self
-                .groups
-                .get(&id)
-                .filter(|group| group.origin.is_recovered() && group.epoch <= config.epoch);
+            let behind = self.groups.get(&id).filter(|group| {
+                group.origin.is_recovered()
+                    && (group.epoch.0..group.epoch.0 + LATE_EPOCHS_MAX).contains(&config.epoch.0)
+            });
             if let Some(group) = behind.cloned() {
                 self.put_group(
                     id,

@@ -50,6 +50,8 @@ record! {
         pub has_begun: bool,
         /// Whether the last recovery is not finished.
         pub is_on: bool,
+        /// Whether the cluster key was ever lost, so that old signatures prove nothing.
+        pub has_new_root: bool,
         /// See [`Restart::source_ms`].
         pub source_ms: u64,
         /// How far the next grant of each volume lies above its highest known generation (M4).
@@ -214,6 +216,11 @@ impl State {
         let is_recovered = self.groups.get(&id).is_some_and(|group| group.origin.is_recovered());
         let listed = self.recovery.newer.get(&id.volume);
         is_recovered && (self.wants_found(device) || listed.is_some_and(|devices| devices.contains(device)))
+    }
+
+    /// Whether the device keeps a newer copy of some volume. It is no spare until the operator has decided.
+    pub(crate) fn keeps_newer_copy(&self, device: &DeviceId) -> bool {
+        self.recovery.newer.values().any(|devices| devices.contains(device))
     }
 
     /// # Errors

@@ -227,6 +227,23 @@ fn after_an_accepted_loss_a_late_copy_is_not_filled_until_the_operator_discards_
 }
 
 #[test]
+fn a_spare_takes_the_place_of_a_device_that_keeps_a_newer_copy() {
+    let (replica, mut new) = (cluster().replica(V), recovered(&State::default(), 10));
+    new.hear(&[1], &[&replica]);
+    new.apply(finish(&[2, 3], &[V])).unwrap();
+    new.hear(&[2, 3], &[&replica]);
+    new.hear(&[4, 5], &[]);
+    let (mut view, now) = (crate::heal::View::default(), cairn_proto::time::Time::ZERO);
+    (1..=5).for_each(|number| view.heard_device(device(number), now));
+    for _ in 0..3 {
+        for command in crate::heal::decide(&new.0, &mut view, now, &Default::default()) {
+            new.apply(command).unwrap();
+        }
+    }
+    assert_eq!(new.0.groups[&GROUP].rebuilding, [device(4), device(5)]);
+}
+
+#[test]
 fn a_late_copy_with_a_higher_epoch_is_not_dropped_also_after_a_second_recovery() {
     let mut old = cluster();
     let (early, mut first) = (old.replica(V), recovered(&State::default(), 10));

@@ -46,6 +46,9 @@ pub(crate) struct RecoverMeta {
     /// needs a new credential
     #[arg(long)]
     pub(crate) new_key: bool,
+    /// Even if the old metadata servers still have a leader
+    #[arg(long)]
+    pub(crate) force: bool,
     /// With --new-key: the cluster's id, as `cairn node inspect` shows it [default: that of the backup]
     #[arg(long, value_name = "ID", requires = "new_key")]
     pub(crate) cluster: Option<ClusterId>,

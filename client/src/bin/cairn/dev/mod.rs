@@ -207,11 +207,13 @@ impl Cluster<'_> {
         let up = start.bring_up();
         let bound = tokio::time::sleep(START_BOUND);
         let mut patience = tokio::time::interval_at(tokio::time::Instant::now() + PATIENCE_INTERVAL, PATIENCE_INTERVAL);
-        tokio::pin!(up, bound);
+        let behind = recover::found_behind(self.meta.clone());
+        tokio::pin!(up, bound, behind);
         let (mut said, mut gave_up) = (String::new(), false);
         loop {
             tokio::select! {
                 volumes = &mut up => return volumes.map(Some),
+                failure = &mut behind => return Err(failure),
                 ended = self.parts.next_end() => self.mourn(&ended, Some(&progress))?,
                 () = next_restart(&self.restarts) => self.restart()?,
                 signal = self.signals.next() => {

@@ -104,7 +104,6 @@ impl Start<'_> {
             self.persist("set rebuild-after", || self.meta.change_settings(change), |_| ())
                 .await?;
         }
-        super::recover::check_not_behind(&self.meta).await?;
         super::recover::finish(self.layout, &self.meta, self.nodes, self.progress).await;
         let (existing, missing) = self.look_for_volumes().await?;
         let made = missing.iter().map(|spec| spec.name.clone());

@@ -52,11 +52,15 @@ pub(super) fn begin(layout: &Layout, memory: &Memory) -> Result<(), Failure> {
     founding.store(&layout.data(Part::Meta(1))).map_err(failure)
 }
 
-/// Refuses to go on with an old copy of the metadata. Call it when the nodes have registered.
-pub(super) async fn check_not_behind(meta: &MetaClient) -> Result<(), Failure> {
-    let mut problems = meta.status().await.into_iter().flat_map(|status| status.problems);
-    let behind = problems.find(|problem| problem.code == Code::MetadataBehind.as_str());
-    behind.map_or(Ok(()), |problem| Err(Failure::new(Kind::Refused, problem.message)))
+/// Ends only if the metadata turns out to be an old copy.
+pub(super) async fn found_behind(meta: MetaClient) -> Failure {
+    loop {
+        tokio::time::sleep(RECOVERY_POLL_INTERVAL).await;
+        let mut problems = meta.status().await.into_iter().flat_map(|status| status.problems);
+        if let Some(problem) = problems.find(|problem| problem.code == Code::MetadataBehind.as_str()) {
+            return Failure::new(Kind::Refused, problem.message);
+        }
+    }
 }
 
 /// Finishes the recovery, if one is under way, once all nodes have reported. It never gives a device up.

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use cairn_meta::Founding;
 use cairn_meta::backup::Backup;
 use cairn_proto::keys::ClusterKey;
-use cairn_trust::{Role, random, whole_file};
+use cairn_trust::{Credential, Role, random, whole_file};
 use serde_json::json;
 
 use crate::args::{BackupMeta, Global, RecoverMeta};
@@ -13,6 +13,7 @@ use crate::commands::meta::Server;
 use crate::commands::{block_on, utc};
 use crate::context::{self, Found, credential_path, meta_client, named_config};
 use crate::failure::{Failure, Kind};
+use crate::limits::RECOVERY_ASK_DEADLINE;
 use crate::output::{self, count};
 use crate::process::meta::failure;
 
@@ -55,7 +56,7 @@ pub(super) fn run(global: &Global, args: &RecoverMeta) -> Result<(), Failure> {
             "give each host a new credential under its old name (`cairn access create`), and restart its processes",
         ),
         false => (
-            with_old_key(&server, old, context::credential(global, &config)?)?,
+            with_old_key(args, &server, old, context::credential(global, &config)?)?,
             "if the address is new, add it to `meta` in the credential file of each host",
         ),
     };
@@ -78,12 +79,34 @@ pub(super) fn run(global: &Global, args: &RecoverMeta) -> Result<(), Failure> {
     )
 }
 
-fn with_old_key(server: &Server, old: Backup, found: Found) -> Result<PathBuf, Failure> {
+/// The new server would stop the running ones for good.
+fn check_nobody_leads(credential: &Credential) -> Result<(), Failure> {
+    let status = block_on(
+        context::client_of(credential)
+            .with_deadline(RECOVERY_ASK_DEADLINE)
+            .status(),
+    );
+    match status.ok().filter(|status| status.leader_id == status.member_id) {
+        Some(status) => Err(Failure::new(
+            Kind::Refused,
+            format!("the cluster has a leader at {}", status.leader_address),
+        )
+        .hint(
+            "A recovery stops these servers for good. Stop them first if that is meant. Practise on another cluster.",
+        )),
+        None => Ok(()),
+    }
+}
+
+fn with_old_key(args: &RecoverMeta, server: &Server, old: Backup, found: Found) -> Result<PathBuf, Failure> {
     let Found {
         path,
         mut credential,
         has_own_addresses,
     } = found;
+    if !args.force {
+        check_nobody_leads(&credential)?;
+    }
     let key = credential.cluster_key.clone().ok_or_else(|| {
         Failure::new(
             Kind::Denied,

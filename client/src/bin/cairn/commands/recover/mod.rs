@@ -107,7 +107,10 @@ async fn discard(meta: &MetaClient, args: &DiscardFound) -> Result<Report, Failu
     } else {
         "all data"
     };
-    confirm(&format!("Erase {what} of volume {} for good?", args.volume), args.yes)?;
+    confirm(
+        &format!("Erase {what} of volume {} for good?", report.volume_words(volume_id)),
+        args.yes,
+    )?;
     let answer = meta.discard_found(v1::DiscardFoundRequest { volume_id }).await;
     answer
         .map(Report::from)

@@ -67,11 +67,32 @@ impl From<v1::Recovery> for Report {
 }
 
 impl Report {
-    /// The volume with this id, or else the only one with this name.
+    /// The only volume with this id or name. An id may be of a volume beyond the list.
     pub(super) fn volume_id(&self, text: &str) -> Result<u64, Failure> {
-        let named = self.volumes.iter().filter(|volume| volume.name == text);
-        text.parse()
-            .or_else(|_| only(named.map(|volume| volume.id), "volume", text))
+        let named = self
+            .volumes
+            .iter()
+            .filter(|volume| volume.name == text)
+            .map(|volume| volume.id);
+        let is_cut = self.volume_count > self.volumes.len() as u64;
+        let id = text
+            .parse()
+            .ok()
+            .filter(|id| is_cut || self.volumes.iter().any(|volume| volume.id == *id));
+        let sure = text.strip_prefix("id:").and_then(|id| id.parse().ok());
+        only(
+            named.filter(|named| Some(*named) != id).chain(id).chain(sure),
+            "volume",
+            text,
+        )
+    }
+
+    /// A volume in the words of a question.
+    pub(super) fn volume_words(&self, id: u64) -> String {
+        let known = self.volumes.iter().find(|volume| volume.id == id);
+        known.map_or(id.to_string(), |volume| {
+            format!("`{}` (id {id}, {})", volume.name, ByteSize(volume.size_bytes))
+        })
     }
 
     /// The device with this UUID, or else the only missing one whose UUID starts so.
@@ -131,10 +152,7 @@ impl Report {
         }
         if !self.principals_returned.is_empty() {
             let names = listed(&self.principals_returned);
-            head.row([
-                "credentials",
-                &format!("listed again: {names}; revoke those that were revoked before"),
-            ]);
+            head.row(["credentials", &format!("listed again: {names}")]);
         }
         if self.volumes.is_empty() {
             return format!("{}\n{}", head.render(), self.advice());
@@ -172,7 +190,7 @@ impl Report {
         } else {
             self.risk()
         };
-        format!("{risk}{next}\n")
+        format!("{risk}Keys that were revoked after the old metadata work again: check `cairn access list`.\n{next}\n")
     }
 }
 
@@ -190,5 +208,5 @@ fn only<T>(mut found: impl Iterator<Item = T>, what: &str, text: &str) -> Result
         (None, _) => Failure::new(Kind::NotFound, format!("the recovery knows no {what} `{text}`")),
         _ => Failure::usage(format!("`{text}` means more than one {what}")),
     };
-    Err(failure.hint("`cairn meta recover status` shows the ids."))
+    Err(failure.hint("`cairn meta recover status` shows the ids. Write `id:7` if a volume is named 7."))
 }

@@ -35,4 +35,5 @@ mod refusals;
 mod reload;
 mod stand_in;
 mod support;
+mod week;
 mod wrong_cluster;

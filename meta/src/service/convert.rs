@@ -391,8 +391,7 @@ pub(super) fn to_node(id: NodeId, node: &Node, world: &World<'_>, devices: Vec<v
 
 /// Where all members are reached.
 pub(super) fn addresses(world: &World<'_>) -> Vec<String> {
-    let members = world.state.members().values();
-    members.map(|member| member.address.clone()).collect()
+    world.soft.addresses(world.state, world.status.id, world.now)
 }
 
 pub(super) fn members(world: &World<'_>) -> Vec<v1::Member> {

@@ -300,6 +300,7 @@ impl Driver {
         audit: Option<AuditLog>,
     ) -> Driver {
         Driver {
+            soft: Soft::new(myself.address.clone()),
             myself,
             node,
             events,
@@ -307,7 +308,6 @@ impl Driver {
             rejections,
             audit,
             revoked_told: 0,
-            soft: Soft::default(),
             origin: Instant::now(),
             last_ticket: 0,
             proposals: BTreeMap::new(),

@@ -16,6 +16,7 @@ use crate::heal::View;
 use crate::limits::{MEMBER_SILENCE_MS, RELEASE_INTERVAL_MS, REPORT_INTERVAL_MS, REPORTS_MAX};
 use crate::state::Refusal;
 use crate::state::command::DeviceReport;
+use crate::state::devices::is_address;
 use crate::state::model::{DeviceState, State};
 
 /// What was heard of a device.
@@ -72,9 +73,42 @@ pub(super) struct Soft {
     /// Devices that an operator wants to be verified, with the pass that they were at, until they begin.
     wanted_scrubs: BTreeMap<DeviceId, u64>,
     pub(super) members: BTreeMap<u64, SeenMember>,
+    /// Where this server is reached.
+    own_address: String,
 }
 
 impl Soft {
+    pub(super) fn new(own_address: String) -> Soft {
+        Soft {
+            own_address,
+            ..Soft::default()
+        }
+    }
+
+    /// Where all members are reached. What a member says of itself goes before the state.
+    ///
+    /// *Why:* 1. All servers get new addresses. 2. The new leader answers a node before it has corrected the state.
+    /// 3. The node writes the old addresses back into its credential file, and commands on its host reach nobody.
+    pub(super) fn addresses(&self, state: &State, own_id: u64, now: Time) -> Vec<String> {
+        let said = |id: u64| match id == own_id {
+            true => Some(&self.own_address),
+            false => self
+                .members
+                .get(&id)
+                .filter(|_| self.is_member_alive(id, now))
+                .map(|seen| &seen.address),
+        };
+        let members = state.members().iter();
+        members
+            .map(|(id, member)| {
+                said(*id)
+                    .filter(|said| is_address(said))
+                    .unwrap_or(&member.address)
+                    .clone()
+            })
+            .collect()
+    }
+
     /// This member has just become the leader, or has ceased to be.
     pub(super) fn reset(&mut self, now: Time) {
         self.heal.reset(now);
@@ -304,6 +338,29 @@ mod tests {
             failed: false,
             trouble: String::new(),
         }
+    }
+
+    #[test]
+    fn new_addresses_are_told_before_the_state_has_them() {
+        let member = |id| {
+            (
+                id,
+                crate::state::model::Member {
+                    address: format!("old:{id}"),
+                    directory: id,
+                },
+            )
+        };
+        let (state, mut soft) = (State::new([1, 2, 3].map(member).into()), Soft::new("new:1".into()));
+        soft.members.insert(
+            2,
+            SeenMember {
+                address: "new:2".into(),
+                directory: 2,
+                heard: at(1),
+            },
+        );
+        assert_eq!(soft.addresses(&state, 1, at(2)), ["new:1", "new:2", "old:3"]);
     }
 
     #[test]

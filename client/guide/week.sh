@@ -15,7 +15,7 @@ unset CAIRN_CONFIG
 
 declare -A pids
 trap 'kill -KILL "${pids[@]}" 2>/dev/null || true; wait 2>/dev/null' EXIT
-trap 'echo "failed at line $LINENO; the logs are in $PWD" >&2' ERR
+trap 'echo "this step has failed; the logs are in $PWD" >&2' ERR
 
 day() { printf '\n== %s (after %s s)\n' "$1" $SECONDS; }
 cairn() { echo "\$ cairn $*" >&2; "$CAIRN" "$@"; }

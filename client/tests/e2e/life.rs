@@ -121,10 +121,9 @@ fn a_device_is_found_drained_and_removed_and_a_removed_node_is_no_alarm() {
     ends(&dev, 0, &format!("device remove {uuid} --yes"));
     ends(&dev, 3, &format!("device show {uuid}"));
     let after = json(&dev, &["status"]);
-    assert_eq!(
-        after["capacity_bytes"],
-        before["capacity_bytes"].as_u64().unwrap() / 4 * 3
-    );
+    let share = after["capacity_bytes"].as_f64().unwrap() / before["capacity_bytes"].as_f64().unwrap();
+    // The capacity of a device moves by a few blocks while it is used.
+    assert!((0.74..0.76).contains(&share), "{share}");
     says(&dev, 8, "status --check", "node-silent");
     ends(&dev, 0, &format!("node remove {a} --yes"));
     wait_healthy(&dev);

@@ -111,6 +111,8 @@ struct Piece {
 enum Part {
     /// The piece itself.
     Whole(PieceKey),
+    /// The question whether its blocks are blank.
+    Blank(PieceKey),
     /// The read of one of its partial blocks.
     Before(PieceKey, BlockRange),
 }
@@ -223,7 +225,7 @@ impl VolumeLayer {
             && let Ok(Outcome::Read(read)) = &mut result
         {
             let range = match part {
-                Part::Whole(piece) => self.pieces[piece.0].span.blocks(),
+                Part::Whole(piece) | Part::Blank(piece) => self.pieces[piece.0].span.blocks(),
                 Part::Before(_, block) => block,
             };
             result = self.encryption.decrypt(range, read).and(result);
@@ -232,7 +234,9 @@ impl VolumeLayer {
             (Part::Whole(piece), Ok(outcome)) => self.piece_done(piece, outcome),
             (Part::Before(piece, block), Ok(Outcome::Read(read))) => self.before_read(piece, block, &read),
             (Part::Before(..), Ok(outcome)) => panic!("a read ended as {outcome:?}"),
-            (Part::Whole(piece), Err(error)) => self.end_piece(piece, Some(error)),
+            (Part::Blank(piece), Ok(Outcome::Blank(true))) => self.end_piece(piece, None),
+            (Part::Blank(piece), Ok(_)) => self.read_partial_blocks(piece),
+            (Part::Whole(piece) | Part::Blank(piece), Err(error)) => self.end_piece(piece, Some(error)),
             (Part::Before(piece, _), Err(error)) => self.before_failed(piece, error),
         }
         self.pump();
@@ -245,6 +249,7 @@ impl VolumeLayer {
         for (_, part) in std::mem::take(&mut self.parts) {
             match part {
                 Part::Whole(piece) => self.ask_piece(piece),
+                Part::Blank(piece) => self.start_piece(piece),
                 Part::Before(_, range) => self.start(part, Operation::Read { range }),
             }
         }
@@ -398,11 +403,24 @@ impl VolumeLayer {
 
     /// Starts a piece whose blocks no other piece holds.
     fn start_piece(&mut self, key: PieceKey) {
+        let piece = &self.pieces[key.0];
+        match &self.ops[piece.op.0].work {
+            Work::Read | Work::Status => self.ask_piece(key),
+            Work::Write(_) => self.read_partial_blocks(key),
+            // Parts of blocks too: most zeroes of `qemu-img convert` begin and end within a block.
+            Work::Zero | Work::Discard => self.start(
+                Part::Blank(key),
+                Operation::Blank {
+                    range: piece.span.blocks(),
+                },
+            ),
+        }
+    }
+
+    /// Reads the blocks that a piece writes in part. Its write follows.
+    fn read_partial_blocks(&mut self, key: PieceKey) {
         let piece = self.pieces.get_mut(key.0).expect("a piece whose turn it is");
-        let partial = match &self.ops[piece.op.0].work {
-            Work::Read | Work::Status => Vec::new(),
-            Work::Write(_) | Work::Zero | Work::Discard => piece.span.partial_blocks(),
-        };
+        let partial = piece.span.partial_blocks();
         if partial.is_empty() {
             return self.ask_piece(key);
         }
@@ -452,7 +470,8 @@ impl VolumeLayer {
                 let bytes = merge(piece, None);
                 self.write_of(range, bytes)
             }
-            Work::Zero | Work::Discard => Operation::Blank { range },
+            Work::Zero => Operation::Zero { range },
+            Work::Discard => Operation::Discard { range },
             Work::Read | Work::Status => unreachable!("not a write"),
         };
         self.start(Part::Whole(key), operation);
@@ -502,16 +521,8 @@ impl VolumeLayer {
         let piece = &self.pieces[key.0];
         let op = self.ops.get_mut(piece.op.0).expect("an operation outlives its pieces");
         match outcome {
-            Outcome::Written | Outcome::Blank(true) => {}
-            Outcome::Blank(false) => {
-                let range = piece.span.blocks();
-                let operation = match op.work {
-                    Work::Zero => Operation::Zero { range },
-                    Work::Discard => Operation::Discard { range },
-                    _ => unreachable!("only zeroes ask whether {range} is blank"),
-                };
-                return self.start(Part::Whole(key), operation);
-            }
+            Outcome::Written => {}
+            Outcome::Blank(_) => panic!("a piece ended as {outcome:?}"),
             Outcome::Read(read) => op.read[piece.index] = trimmed(piece.span, &read),
             Outcome::Status(runs) => op.status[piece.index] = runs,
         }

@@ -215,6 +215,28 @@ fn a_discard_of_everything_is_one_operation_per_chunk_and_few_at_a_time() {
 }
 
 #[test]
+fn zeroes_over_blank_blocks_neither_read_nor_write_even_at_their_ragged_ends() {
+    let mut bench = Bench::new(VolumeLimits::DEFAULT);
+    bench.submit(
+        1,
+        VolumeOp::WriteZeroes {
+            offset: 512,
+            length: 32 << 20,
+            may_discard: false,
+        },
+    );
+    assert!(
+        bench
+            .blocks
+            .started
+            .iter()
+            .all(|(_, asked)| matches!(asked, Operation::Blank { .. }))
+    );
+    bench.end_some(3);
+    assert!(bench.replies[&OpId(1)].is_ok() && bench.blocks.held.is_empty());
+}
+
+#[test]
 fn permits_are_given_in_order_and_one_operation_always_goes() {
     let limits = VolumeLimits {
         op_bytes_max: 8192,

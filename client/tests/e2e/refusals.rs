@@ -156,8 +156,8 @@ fn a_foreign_a_truncated_and_a_damaged_device_are_refused_and_left_as_they_are()
 #[test]
 fn a_port_that_is_taken_is_named() {
     let mut dev = start(&["demo:64M"]);
-    let node = dev.pid("node-1");
-    let address = process::listening(node)[0];
+    let config = cairn_client::config::Config::load(&dev.path().join("conf/node-1.toml")).unwrap();
+    let address = config.node.unwrap().listen.unwrap();
     let line = dev.kill("node-1");
     // The kernel may still be busy with what the dead process had in flight.
     let taken = wait_for(BOUND, || TcpListener::bind(address).ok()).expect("the port of a dead process becomes free");

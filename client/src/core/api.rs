@@ -178,7 +178,7 @@ pub enum Action {
     },
     /// Ask meta.
     Meta(MetaRequest),
-    /// A device has shown a higher incarnation. If the card is valid: follow it, and answer with [`Event::Incarnation`].
+    /// A device has shown a higher incarnation. If its card is valid, follow it and give [`Event::Incarnation`].
     Incarnation(IncarnationCard),
     /// A volume is closed, every one of its operations replied to.
     Closed {

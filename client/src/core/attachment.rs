@@ -8,8 +8,8 @@ use cairn_proto::replication::{self, Coordinator, MetaAsk, MetaTold, OpToken, Op
 use cairn_proto::units::ByteSize;
 
 use super::api::{
-    Action, Described, DeviceEntry, Grant, GroupConfig, MetaAnswer, MetaError, MetaQuestion, MetaReply, MetaRequest,
-    MetaRequestId, Notice, VolumeHandle,
+    Action, Described, DeviceEntry, Grant, GroupConfig, Holding, MetaAnswer, MetaError, MetaQuestion, MetaReply,
+    MetaRequest, MetaRequestId, Notice, VolumeHandle,
 };
 use super::backoff::Backoff;
 use super::keys::Capabilities;
@@ -54,16 +54,23 @@ impl ClientCore {
             true => MetaQuestion::AttachForRepair,
             false => MetaQuestion::Attach,
         };
-        self.ask_attach_with(handle, question, held);
+        self.ask_attach_with(handle, question, held, None);
     }
 
-    fn ask_attach_with(&mut self, handle: VolumeHandle, question: MetaQuestion, held: VecDeque<(OpToken, Operation)>) {
+    fn ask_attach_with(
+        &mut self,
+        handle: VolumeHandle,
+        question: MetaQuestion,
+        held: VecDeque<(OpToken, Operation)>,
+        former: Option<Box<Holding>>,
+    ) {
         let request = Some(self.ask_meta(handle, question.clone()));
         let asking = Asking {
             question,
             request,
             retry_at: self.now,
             backoff: Backoff::default(),
+            former,
             held,
         };
         self.enter(handle, Phase::Asking(asking));
@@ -105,7 +112,12 @@ impl ClientCore {
             Err(MetaError::Refused(why) | MetaError::NotFound(why) | MetaError::KeyUnavailable(why)) => {
                 self.refused(handle, why)
             }
-            Err(MetaError::Superseded(seen)) => self.notice(handle, Notice::Fenced { seen }),
+            Err(MetaError::Superseded(seen)) => match asking.former.take() {
+                // Meta refuses the report too, unless it had only forgotten the holder (rule 66).
+                Some(former) => (asking.question, asking.retry_at) = (MetaQuestion::Holding(former), self.now),
+                None => self.notice(handle, Notice::Fenced { seen }),
+            },
+            Ok(MetaReply::Noted) => (asking.question, asking.retry_at) = (MetaQuestion::Renew, self.now),
             Err(MetaError::Unreachable(_) | MetaError::Recovering(_) | MetaError::UnknownKey(_)) | Ok(_) => {
                 asking.retry_at = asking.backoff.next(self.now, &self.config.limits);
             }
@@ -238,8 +250,9 @@ impl ClientCore {
             attachment.refresh.is_wanted = true;
             return;
         }
+        let former = (question == MetaQuestion::Renew).then(|| attachment.holding(false));
         self.leave_attachment(handle);
-        self.ask_attach_with(handle, question, VecDeque::new());
+        self.ask_attach_with(handle, question, VecDeque::new(), former);
     }
 
     /// Ends the attachment, but not its operations: the volume's layer starts them once more in the next phase.

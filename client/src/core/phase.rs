@@ -7,7 +7,7 @@ use cairn_proto::ids::{DeviceId, Revision};
 use cairn_proto::replication::{self, Coordinator, OpToken, Operation};
 use cairn_proto::time::Time;
 
-use super::api::{GroupPhase, GroupStatus, MemberRole, MemberStatus, MetaQuestion, MetaRequestId};
+use super::api::{GroupPhase, GroupStatus, Holding, MemberRole, MemberStatus, MetaQuestion, MetaRequestId};
 use super::backoff::Backoff;
 use super::doubt::{Doubts, Verdict};
 use super::keys::Capabilities;
@@ -50,6 +50,8 @@ pub(super) struct Asking {
     pub(super) request: Option<MetaRequestId>,
     pub(super) retry_at: Time,
     pub(super) backoff: Backoff,
+    /// Of a renewal: the attachment before. A recovery may forget the holder between the two.
+    pub(super) former: Option<Box<Holding>>,
     /// Operations that wait for the attachment. The permits of the volume's layer bound their number.
     pub(super) held: VecDeque<(OpToken, Operation)>,
 }

@@ -44,11 +44,15 @@ impl Attachment {
         if self.refresh.reported != Reported::Due {
             return MetaQuestion::Refresh;
         }
-        MetaQuestion::Holding(Box::new(Holding {
+        MetaQuestion::Holding(self.holding(is_repair_worker))
+    }
+
+    pub(super) fn holding(&self, is_repair_worker: bool) -> Box<Holding> {
+        Box::new(Holding {
             capability: *self.capabilities.newest(),
             is_repair_worker,
             volume: self.coordinator.holding(),
-        }))
+        })
     }
 }
 

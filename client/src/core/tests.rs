@@ -213,7 +213,7 @@ impl Bench {
 
     fn meta(&mut self, request: &MetaRequest) {
         self.asked.push(request.question.clone());
-        if let Some(error) = self.metadata.refusal(&request.question) {
+        if let Some(error) = self.metadata.refusal(&request.question, self.holder) {
             let (request, result) = (request.request, Err(error));
             return self.core.handle(self.now, Event::Meta(MetaAnswer { request, result }));
         }

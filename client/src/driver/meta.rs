@@ -217,7 +217,7 @@ async fn answer(client: MetaClient, identity: &Identity, job: Job) -> Command {
             answer: catalogue(&client).await,
         },
         Job::Core(asked, draft) => {
-            let result = ask(&client, identity, &asked).await;
+            let result = ask(&client, identity, &asked, draft.is_some()).await;
             let key = match (draft, &result) {
                 (Some(draft), Ok(reply)) => unlocker.key_for(asked.id, draft, reply).await,
                 _ => Ok(None),
@@ -365,12 +365,17 @@ async fn catalogue(client: &MetaClient) -> Result<Vec<(String, VolumeId)>, MetaE
     }
 }
 
-async fn ask(client: &MetaClient, identity: &Identity, request: &MetaRequest) -> Result<MetaReply, MetaError> {
+async fn ask(
+    client: &MetaClient,
+    identity: &Identity,
+    request: &MetaRequest,
+    has_draft: bool,
+) -> Result<MetaReply, MetaError> {
     let by = Some(v1::volume_selector::By::Id(request.id.0));
     let volume = Some(v1::VolumeSelector { by });
     match &request.question {
         MetaQuestion::Attach | MetaQuestion::AttachFree | MetaQuestion::Renew | MetaQuestion::AttachForRepair => {
-            attach(client, identity, volume, &request.question).await
+            attach(client, identity, volume, &request.question, has_draft).await
         }
         MetaQuestion::Detach {
             generation,
@@ -440,6 +445,7 @@ async fn attach(
     identity: &Identity,
     volume: Option<v1::VolumeSelector>,
     question: &MetaQuestion,
+    has_draft: bool,
 ) -> Result<MetaReply, MetaError> {
     let repair_worker = *question == MetaQuestion::AttachForRepair;
     for _ in 0..ATTACH_TRIES {
@@ -448,6 +454,9 @@ async fn attach(
         if !question.may_attach(identity.client, guest_of(&seen)) {
             let generation = Generation::new(seen.generation).ok_or_else(|| nonsense("generation"))?;
             return Err(MetaError::Superseded(generation));
+        }
+        if !has_draft && !repair_worker {
+            recovery::check_key(&seen)?;
         }
         let request = v1::AttachRequest {
             volume: volume.clone(),

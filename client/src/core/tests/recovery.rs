@@ -14,8 +14,8 @@ pub(super) struct Metadata {
     revision: u32,
     /// The answer to everything but a holder's report.
     error: Option<MetaError>,
-    /// A holder's report finds a higher grant.
-    is_taken: bool,
+    /// A renewal finds no holder until that has reported.
+    is_unclaimed: bool,
 }
 
 impl Default for Metadata {
@@ -24,7 +24,7 @@ impl Default for Metadata {
             size: ByteSize(2 << 30),
             revision: 1,
             error: None,
-            is_taken: false,
+            is_unclaimed: false,
         }
     }
 }
@@ -45,9 +45,13 @@ impl Metadata {
         }
     }
 
-    pub(super) fn refusal(&self, question: &MetaQuestion) -> Option<MetaError> {
+    pub(super) fn refusal(&mut self, question: &MetaQuestion, is_taken: bool) -> Option<MetaError> {
         match question {
-            MetaQuestion::Holding(_) => self.is_taken.then_some(MetaError::Superseded(Generation::MAX)),
+            MetaQuestion::Holding(_) => {
+                self.is_unclaimed = false;
+                is_taken.then_some(MetaError::Superseded(Generation::MAX))
+            }
+            MetaQuestion::Renew if self.is_unclaimed => Some(MetaError::Superseded(Generation::MAX)),
             _ => self.error.clone(),
         }
     }
@@ -214,15 +218,18 @@ fn a_holder_reports_once_and_keeps_its_generation() {
 
 #[test]
 fn other_members_after_a_recovery_take_another_attachment_and_no_error() {
-    let mut bench = Bench::new();
-    bench.configs[0].in_sync.pop();
-    bench.write(1, 0);
-    bench.begin_recovery();
-    bench.configs[0].in_sync.push(device(3));
-    bench.finish_recovery();
-    bench.write(2, 0);
-    assert!(bench.has_done(2) && bench.asked.contains(&MetaQuestion::Renew));
-    assert_eq!(bench.generation, 2);
+    for is_recovered_again in [false, true] {
+        let mut bench = Bench::new();
+        bench.configs[0].in_sync.pop();
+        bench.write(1, 0);
+        bench.begin_recovery();
+        bench.configs[0].in_sync.push(device(3));
+        bench.metadata.is_unclaimed = is_recovered_again;
+        bench.finish_recovery();
+        bench.write(2, 0);
+        assert!(bench.has_done(2) && bench.asked.contains(&MetaQuestion::Renew));
+        assert_eq!(bench.generation, 2);
+    }
 }
 
 #[test]
@@ -232,7 +239,7 @@ fn only_the_new_servers_can_fence_a_holder_that_knows_of_them() {
     bench.show_recovery();
     bench.advise();
     assert!(!bench.core.is_over(V));
-    bench.metadata.is_taken = true;
+    bench.holder = true;
     bench.begin_recovery();
     assert!(bench.core.is_over(V));
 }

@@ -78,6 +78,19 @@ pub(super) async fn describe_key(
     Ok(reply)
 }
 
+/// Refuses a volume whose key this client has and meta lacks. Else: 1. The first holder stores a key, and dies before a
+/// device has it. 2. This client opens the volume. 3. A recovery loses the key. 4. The guest writes with it.
+pub(super) fn check_key(volume: &v1::Volume) -> Result<(), MetaError> {
+    if volume.key.as_ref().is_none_or(|key| !key.wrapped.is_empty()) {
+        return Ok(());
+    }
+    let words = format!(
+        "volume `{}` has no key since a recovery: close it and open it again",
+        volume.name
+    );
+    Err(MetaError::KeyUnavailable(words))
+}
+
 /// Notes whether servers of another cluster, or with another root, have answered a report.
 pub(super) fn note_cluster(identity: &Identity, error: Option<&ClientError>) {
     let wrong = error.filter(|error| matches!(error.code, Code::ForeignCluster | Code::Impostor));

@@ -221,3 +221,16 @@ fn what_may_pass_is_unreachable_and_what_stays_is_refused() {
         MetaError::NotFound("so".to_string())
     );
 }
+
+#[test]
+fn nothing_is_written_with_a_key_that_a_recovery_has_lost() {
+    let mut volume = volume();
+    assert_eq!(recovery::check_key(&volume), Ok(()));
+    volume.key = Some(Default::default());
+    assert!(matches!(
+        recovery::check_key(&volume),
+        Err(MetaError::KeyUnavailable(_))
+    ));
+    volume.key.as_mut().unwrap().wrapped = vec![1];
+    assert_eq!(recovery::check_key(&volume), Ok(()));
+}

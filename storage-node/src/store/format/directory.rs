@@ -345,7 +345,7 @@ pub(crate) fn note_bytes_max(note: &Note) -> usize {
     2 * (HEAD_BYTES + Subject::BYTES + note.encoded_bytes())
 }
 
-/// Blocks that so many more bytes in the root cost at the most: in the two checkpoints, and in the reserve for two more.
+/// Blocks that so many more bytes in the root cost at the most: in two checkpoints, and in the reserve for two more.
 pub(crate) fn growth_blocks_max(bytes: usize) -> u64 {
     4 * bytes.div_ceil(PAYLOAD_BYTES - ENTRY_BYTES_MAX) as u64
 }

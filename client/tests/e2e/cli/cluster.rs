@@ -217,7 +217,7 @@ fn wrong_names_and_sizes_are_refused_with_code_2() {
     for (name, size, words) in [
         ("demo", "0", "0 bytes"),
         ("demo", "257T", "256 TiB"),
-        ("demo", "1000", "4096"),
+        ("demo", "1000", "512 or 1024"),
         ("a b", "1G", "`a b`"),
         ("", "1G", "name"),
     ] {

@@ -23,8 +23,9 @@ impl View {
         if !state.is_unnamed(id, device, last) {
             return state.is_deleted(id.volume);
         }
+        let are_told = self.members_are_told(state, id);
         if !self.may_have_lost(state, id, now) {
-            return true;
+            return are_told;
         }
         let has_room = self.late.len() < LATE_COPIES_MAX;
         let since = match self.late.entry((id, *device)) {
@@ -32,7 +33,24 @@ impl View {
             Entry::Vacant(free) if has_room => *free.insert(Some(now)),
             Entry::Vacant(_) => None,
         };
-        since.is_none_or(|since| now.saturating_since(since) >= Duration::from_millis(LATE_KEPT_MS))
+        are_told && since.is_none_or(|since| now.saturating_since(since) >= Duration::from_millis(LATE_KEPT_MS))
+    }
+
+    /// Whether a write quorum is known to have the group's configuration. Until then no copy may go:
+    /// 1. `v` is on a and c. The move from c to d is committed, and the holder dies before it tells the members.
+    /// 2. c drops its copy. All metadata is lost, and the recovery finds {a, b, c}.
+    /// 3. The next holder hears b and the empty c: `v` is gone.
+    fn members_are_told(&self, state: &State, id: GroupId) -> bool {
+        let (volume, group) = (&state.volumes()[&id.volume], &state.groups()[&id]);
+        let reported = self
+            .attachment(id.volume)
+            .and_then(|report| report.groups.get(&id.index));
+        let members = reported
+            .filter(|it| it.epoch == group.epoch)
+            .into_iter()
+            .flat_map(|it| &it.members);
+        let told = members.filter(|(device, progress)| progress.complete && group.in_sync.contains(device));
+        (volume.holder.is_none() && volume.copies_equal) || told.count() >= usize::from(volume.write_quorum)
     }
 
     /// Whether blocks of the group may be damaged on all members. That can't be ruled out when a node has named as many

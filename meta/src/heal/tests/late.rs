@@ -30,7 +30,43 @@ fn damage(story: &mut Story, is_there: bool) {
     story.view.heard_volumes(NodeId(1), [], damaged, state, now);
 }
 
+/// The holder says that so many members have the configuration of this epoch.
+fn tell(story: &mut Story, epoch: Epoch, count: usize) {
+    let progress = Progress {
+        connected: true,
+        complete: true,
+        ..Progress::default()
+    };
+    let members = story
+        .group()
+        .in_sync
+        .iter()
+        .take(count)
+        .map(|device| (*device, progress))
+        .collect();
+    let report = AttachmentReport {
+        generation: story.fixture.0.volumes()[&FIRST.volume].generation,
+        repair_worker: None,
+        groups: [(
+            FIRST.index,
+            GroupReport {
+                epoch,
+                phase: GroupPhase::Serving,
+                members,
+            },
+        )]
+        .into(),
+        damaged_blocks: 0,
+        repaired_blocks: 0,
+    };
+    story
+        .view
+        .heard_attachment(FIRST.volume, report, &story.fixture.0, story.now);
+}
+
 fn drops(story: &mut Story, number: u8) -> bool {
+    let epoch = story.group().epoch;
+    tell(story, epoch, 3);
     let last = Epoch(story.group().epoch.0 - 1);
     let (state, now) = (&story.fixture.0, story.now);
     story.view.is_unneeded(state, FIRST, &device(number), last, now)
@@ -83,4 +119,20 @@ fn a_new_leader_keeps_what_may_be_needed_until_it_has_heard_of_damage() {
     assert!(!drops(&mut story, 3));
     story.pass_with(None, 1);
     assert!(drops(&mut story, 3), "all say that they have no damage");
+}
+
+#[test]
+fn a_replaced_copy_stays_until_a_quorum_has_the_configuration_without_it() {
+    let mut story = with_one_back();
+    let current = story.group().epoch;
+    let last = Epoch(current.0 - 1);
+    for (epoch, count, may_go) in [(last, 3, false), (current, 1, false), (current, 2, true)] {
+        tell(&mut story, epoch, count);
+        assert_eq!(
+            story
+                .view
+                .is_unneeded(&story.fixture.0, FIRST, &device(3), last, story.now),
+            may_go
+        );
+    }
 }

@@ -95,6 +95,9 @@ struct Shared {
 #[derive(Default)]
 struct State {
     leader: Option<String>,
+    /// The address for which the last call that ran out of time had none left. Later calls begin there: else a few
+    /// silent servers would use up each call, and hide those behind them.
+    untried: Option<String>,
     incarnation: Option<IncarnationCard>,
     channels: BTreeMap<String, (Fingerprint, Channel)>,
 }
@@ -351,6 +354,7 @@ impl MetaClient {
             while let Some(address) = queue.pop() {
                 let left = end.saturating_duration_since(Instant::now());
                 if left.is_zero() {
+                    lock(&self.shared.state).untried = Some(address);
                     return Err(ClientError {
                         outcome_unknown: unknown,
                         ..last_error
@@ -382,7 +386,9 @@ impl MetaClient {
                     Attempt::Unknown(error) => {
                         self.forget_leader(&address);
                         (unknown, only_strangers) = (true, false);
-                        last_error = error;
+                        if !repeat || !last_error.is_about_access() {
+                            last_error = error;
+                        }
                         if !repeat {
                             return Err(ClientError {
                                 outcome_unknown: true,
@@ -447,6 +453,9 @@ impl MetaClient {
                 queue.push(other.clone());
             }
         }
+        let untried = lock(&self.shared.state).untried.clone();
+        let first = queue.iter().position(|address| Some(address) == untried.as_ref());
+        queue.rotate_left(first.unwrap_or(0));
         queue.reverse();
         if let Some(leader) = lock(&self.shared.state).leader.clone() {
             queue.retain(|address| *address != leader);
@@ -683,5 +692,33 @@ mod tests {
         let error = client.create_volume(CreateVolumeRequest::default()).await.unwrap_err();
         assert_eq!((error.code, error.outcome_unknown), (Code::Timeout, true));
         assert!(error.to_string().contains("look before you ask again"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn silent_servers_hide_neither_a_later_address_nor_that_it_is_of_another_cluster() {
+        let mut listeners = Vec::new();
+        for _ in 0..3 {
+            listeners.push(TcpListener::bind("127.0.0.1:0").await.unwrap());
+        }
+        let addresses = listeners
+            .iter()
+            .map(|it| it.local_addr().unwrap().to_string())
+            .collect();
+        let stranger = listeners.remove(1);
+        tokio::spawn(async move {
+            let other = Authority::new(Default::default(), &cairn_proto::keys::ClusterKey([2; 32]));
+            let identity = Identity::new(&other.issue(&Claims::new("b", &[Role::Operator]), &[]));
+            let acceptor = TlsAcceptor::from(Arc::new(tls::server_config(&identity.key())));
+            loop {
+                drop(acceptor.accept(stranger.accept().await.unwrap().0).await);
+            }
+        });
+        let client = client_of(addresses).with_deadline(Duration::from_millis(1500));
+        for code in [Code::Timeout, Code::Impostor] {
+            assert_eq!(
+                client.list_nodes(ListNodesRequest::default()).await.unwrap_err().code,
+                code
+            );
+        }
     }
 }

@@ -56,7 +56,7 @@ impl Row {
             format!("{kind}, {seconds:.0} s")
         };
         format!(
-            "| {:<20} | {:<11} | {:<34} | {:<18} | {:<18} |",
+            "| {:<23} | {:<11} | {:<34} | {:<18} | {:<18} |",
             self.hunt.bug.name(),
             self.hunt.bug.component(),
             self.hunt.faults.join(", "),
@@ -90,10 +90,10 @@ pub(crate) fn run(args: &PlantedArgs) -> ExitCode {
         }
     }
     println!(
-        "| {:<20} | {:<11} | {:<34} | {:<18} | {:<18} |",
+        "| {:<23} | {:<11} | {:<34} | {:<18} | {:<18} |",
         "bug", "component", "faults", "found as, after", "without it, for"
     );
-    println!("|{:-<22}|{:-<13}|{:-<36}|{:-<20}|{:-<20}|", "", "", "", "", "");
+    println!("|{:-<25}|{:-<13}|{:-<36}|{:-<20}|{:-<20}|", "", "", "", "", "");
     for row in &rows {
         println!("{}", row.line());
     }

@@ -1,6 +1,6 @@
 //! The scenario `recover`: all metadata is lost under load, and comes back in each of the three ways.
 //!
-//! Each round takes a backup, makes an encrypted volume, grows the newest one of before, and kills all metadata servers.
+//! Each round takes a backup, grows a volume, makes an encrypted one, and kills all metadata servers.
 //! One server is recovered. Its two peers then return with their old directories, and must stop serving. Guests must
 //! see no error, and each volume must have its id, name, size, key and content.
 
@@ -84,7 +84,7 @@ fn lose_and_recover(run: &mut Run, round: usize, source: Source) -> Result<(), F
         ));
     }
     run.start_all(absent.as_slice())?;
-    if round > 0 {
+    if round > 0 && absent.is_some() {
         discard_late_copies(run)?;
     }
     replace_peers(run, round)
@@ -207,6 +207,7 @@ fn is_set(run: &Run, part: Part, gauge: &str) -> bool {
     scrape::sum(&run.cluster.metrics(part), gauge, "") > 0.0
 }
 
+/// Waits for a condition. All guests must be answered meanwhile.
 fn load_until(run: &mut Run, what: &str, mut is_so: impl FnMut(&Run) -> bool) -> Result<(), Failure> {
     let end = Instant::now() + WELL_BOUND;
     while !is_so(run) {
@@ -217,6 +218,7 @@ fn load_until(run: &mut Run, what: &str, mut is_so: impl FnMut(&Run) -> bool) ->
             ));
         }
         run.load(LOOK_INTERVAL)?;
+        run.wait_answers_within(PAUSE_MAX)?;
     }
     run.timeline.note(what);
     Ok(())

@@ -1,8 +1,8 @@
 //! Seeds in which all metadata is lost under load, beside the seed's other faults.
 //!
 //! One round: a backup; volumes are made and grown; some nodes lose their power; the metadata is lost and recovered;
-//! the old servers may return; the operator finishes; volumes are made and grown; the nodes return; the operator adopts.
-//! `checks` has the promises that only these seeds need. No loss of data is ever excused.
+//! the old servers may return; the operator finishes; volumes are made and grown; the nodes return; the operator
+//! adopts. `checks` has the promises that only these seeds need. No loss of data is ever excused.
 
 mod checks;
 

@@ -108,7 +108,7 @@ rm disk-2
 check 8 node-silent
 start_node 2
 guest_works
-eventually check 8 "5 of 6 devices alive.*groups-degraded"
+eventually check 8 "5 of 6 devices alive.*device-silent.*groups-degraded"
 cairn device show "$dead"
 cairn device drain "$dead" --yes
 eventually check 0 "holds nothing"

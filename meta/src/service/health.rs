@@ -216,6 +216,16 @@ fn device_problem(world: &World<'_>, id: &DeviceId, device: &Device) -> Option<(
             ),
         ));
     }
+    // A silent node has a problem of its own. An operator who drains the device knows of it.
+    let is_expected =
+        !found.draining && !world.state.is_in_maintenance(id) && world.soft.is_alive(device.node, world.now);
+    if device.silent && is_expected && !world.soft.is_served(id, world.now) {
+        let words = format!(
+            "node `{node}` does not serve device {id} ({}): bring the disk back, or run `cairn device remove {}`",
+            device.life.hardware.path, id.uuid
+        );
+        return Some(("device-silent", words));
+    }
     // What a device said before it fell silent is of no use: it may be gone for good, with its damage.
     let scrub = found.scrub.filter(|_| found.seems_alive);
     if let Some(scrub) = scrub.filter(|scrub| scrub.damaged_blocks + scrub.damaged_metadata > 0) {
@@ -245,7 +255,7 @@ fn device_problem(world: &World<'_>, id: &DeviceId, device: &Device) -> Option<(
     None
 }
 
-fn is_full(device: &cairn_proto::control::v1::Device) -> bool {
+pub(super) fn is_full(device: &cairn_proto::control::v1::Device) -> bool {
     device.used_bytes / FULL_PERCENT >= (device.capacity_bytes / 100).max(1)
 }
 
@@ -297,8 +307,8 @@ fn volume_problems(world: &World<'_>, totals: &Totals, unwell: &[VolumeCondition
         say(
             "groups-degraded",
             format!(
-                "{degraded} groups of volumes have fewer whole copies within reach than they should, {filling} of them get one \
-                 more just now: see to the nodes above; what is gone for {} s is rebuilt elsewhere",
+                "{degraded} groups of volumes have fewer whole copies within reach than they should, {filling} of them \
+                 get one more just now: see to the nodes above; what is gone for {} s is rebuilt elsewhere",
                 after.as_secs()
             ),
         );

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use cairn_proto::ids::{DeviceId, GroupId, NodeId, VolumeId};
 
+use super::convert::to_device;
 use super::driver::World;
+use super::health::is_full;
 use crate::limits::FIRST_REPORTS_MS;
 
 impl World<'_> {
@@ -42,7 +44,13 @@ impl World<'_> {
 
     pub(super) fn is_volume_unknown(&self, id: VolumeId) -> bool {
         let mut members = self.state.groups_of(id).flat_map(|(_, group)| &group.in_sync);
-        members.any(|device| self.is_device_unknown(device)) || (self.awaits_reports() && self.is_holder_unknown(id))
+        members.any(|device| self.is_device_unknown(device)) || self.is_unchecked(id)
+    }
+
+    /// Whether the copies of a volume may differ, and no holder tells this leader what they lack.
+    fn is_unchecked(&self, id: VolumeId) -> bool {
+        let unequal = self.state.volumes().get(&id).filter(|volume| !volume.copies_equal);
+        unequal.is_some_and(|volume| volume.holder.is_none() || self.is_holder_unknown(id))
     }
 
     /// Whether this leader hears the device.
@@ -51,9 +59,12 @@ impl World<'_> {
     }
 
     /// Whether a copy is heard, takes writes, and lacks nothing.
+    ///
+    /// An unchecked copy counts if its device has room: the next holder fills it from the other copies of its seal.
     pub(super) fn is_sound(&self, group: GroupId, device: &DeviceId) -> bool {
         let has_failed = self.soft.report(device).is_some_and(|report| report.failed);
-        self.hears(device) && !has_failed && !self.soft.heal.lacks(self.state, group, device)
+        let may_be_stuck = self.is_unchecked(group.volume) && to_device(device, self, 0).as_ref().is_some_and(is_full);
+        self.hears(device) && !has_failed && !may_be_stuck && !self.soft.heal.lacks(self.state, group, device)
     }
 
     fn awaits_reports(&self) -> bool {

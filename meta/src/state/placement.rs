@@ -239,7 +239,8 @@ impl<'a> Placer<'a> {
         let words = match all < replicas.into() {
             true => format!(
                 "a volume with {replicas} copies needs {replicas} usable devices on distinct {places}, and there are \
-                 {all}: add or start storage nodes, or ask for fewer copies"
+                 {all}: add or start storage nodes, or ask for fewer copies; a device that is drained, or has \
+                 forgotten data, is not usable"
             ),
             false => format!(
                 "a volume with {replicas} copies needs {write_quorum} working devices on distinct {places} to be \

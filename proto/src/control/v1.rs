@@ -1536,7 +1536,7 @@ pub struct VolumeHealth {
     /// How many of them were repaired.
     #[prost(uint64, tag = "11")]
     pub repaired_blocks: u64,
-    /// A new leader has not heard all its devices, or its holder, yet. Only from `GetGroups`.
+    /// A device was not heard yet, or the copies may differ and no holder has reported. Only from `GetGroups`.
     #[prost(bool, tag = "100")]
     pub not_known_yet: bool,
     /// A device with a copy is at least 90 % full. Only from `GetGroups`.

@@ -617,6 +617,8 @@ impl Cluster {
         let listed = said.json["problems"].as_array().cloned().unwrap_or_default();
         let mut words: Vec<String> = listed
             .iter()
+            // A wiped disk stays silent for good. The count below finds a node that serves no device.
+            .filter(|problem| problem["code"] != "device-silent")
             .map(|problem| format!("{}: {}", problem["code"].as_str().unwrap_or("?"), problem["message"]))
             .collect();
         let members = said.json["members"].as_array().map_or(0, Vec::len);

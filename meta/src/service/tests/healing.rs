@@ -296,3 +296,41 @@ async fn what_a_run_sent_before_its_goodbye_does_not_revive_it() {
     assert_eq!(problems(&client).await, Vec::<String>::new());
     cluster.stop(1).await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unchecked_copies_are_not_called_equal_and_count_only_where_they_can_be_filled() {
+    let mut cluster = Cluster::start(1).await;
+    let client = cluster.client();
+    for number in 1..=3 {
+        client.register_node(registration(number)).await.unwrap();
+    }
+    client.create_volume(create("a")).await.unwrap();
+    client.attach(attach("a", 1, false)).await.unwrap();
+    client
+        .detach(DetachRequest {
+            volume: by_name("a"),
+            generation: 1,
+            ..Default::default()
+        })
+        .await
+        .unwrap();
+    let shown = client.get_groups(GetGroupsRequest {
+        volume: by_name("a"),
+        health: true,
+        ..Default::default()
+    });
+    assert!(shown.await.unwrap().health.unwrap().not_known_yet);
+    for full in [0, 1] {
+        let mut third = registration(3);
+        third.devices[0].used_bytes = full * third.devices[0].capacity_bytes;
+        for node in [registration(2), third] {
+            client.register_node(node).await.unwrap();
+        }
+        let told = client.explain_stop(ExplainStopRequest {
+            node_ids: vec![1],
+            ..Default::default()
+        });
+        assert_eq!(told.await.unwrap().stopped.unwrap().count, full);
+    }
+    cluster.stop(1).await.unwrap();
+}

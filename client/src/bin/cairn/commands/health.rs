@@ -221,7 +221,7 @@ pub(crate) fn words(health: &HealthRecord) -> String {
         parts.push("damage that is not repaired yet".to_string());
     }
     if health.not_known_yet {
-        parts.push("not known yet: a new leader has not heard everybody".to_string());
+        parts.push("not known yet: the leader has no report on all its copies".to_string());
     }
     if health.device_full {
         parts.push("a device is full, or nearly: new data may be refused".to_string());

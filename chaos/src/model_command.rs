@@ -5,6 +5,7 @@
     reason = "how long a search takes is shown to people, and nothing depends on it"
 )]
 
+mod guests;
 mod recovery;
 
 use std::io::{IsTerminal as _, Write as _};
@@ -59,11 +60,12 @@ pub(crate) struct ModelArgs {
 pub(crate) fn run(args: &ModelArgs) -> ExitCode {
     if args.list {
         list();
+        guests::list();
         recovery::list();
         return ExitCode::SUCCESS;
     }
     if let Some(name) = &args.without {
-        if let Some(is_found) = recovery::without(args, name) {
+        if let Some(is_found) = recovery::without(args, name).or_else(|| guests::without(args, name)) {
             return crate::exit_code(is_found);
         }
         let Some(rule) = Rule::named(name) else {
@@ -78,8 +80,9 @@ pub(crate) fn run(args: &ModelArgs) -> ExitCode {
         None if args.deep => DEEP.iter().collect(),
         None => SCOPES.iter().collect(),
     };
+    let has_guests = args.scope.as_ref().is_none_or(|name| name == guests::SCOPE);
     let has_recovery = args.scope.as_ref().is_none_or(|name| name == recovery::SCOPE);
-    if chosen.is_empty() && !has_recovery {
+    if chosen.is_empty() && !has_recovery && !has_guests {
         eprintln!("there is no such scope: `chaos model --list` names them");
         return ExitCode::from(2);
     }
@@ -101,13 +104,18 @@ pub(crate) fn run(args: &ModelArgs) -> ExitCode {
         good &= kept;
         canaries = found;
     }
+    let (is_kept, guests) = has_guests.then(|| guests::check(args)).unzip();
+    good &= is_kept != Some(false);
     let recovery = has_recovery.then(|| recovery::check(args));
     good &= recovery.as_ref().is_none_or(|(kept, _)| *kept);
     let recovery = recovery.map(|(_, found)| found);
     if args.json {
         println!(
             "{}",
-            json!({ "kept": good, "scopes": result, "walks": walks, "canaries": canaries, "recovery": recovery })
+            json!({
+                "kept": good, "scopes": result, "walks": walks, "canaries": canaries,
+                "recovery": recovery, "guests": guests,
+            })
         );
     }
     if good { ExitCode::SUCCESS } else { ExitCode::FAILURE }

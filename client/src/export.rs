@@ -94,6 +94,7 @@ impl ExportServer {
             read_only: config.read_only,
             keys: config.keys,
             node_id: 0,
+            program: Default::default(),
             busy_poll: config.busy_poll,
         };
         let running = start_client(meta, config.words, settings, listeners, ClientCore::new).await;

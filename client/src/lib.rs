@@ -6,6 +6,7 @@ pub mod config;
 pub mod core;
 pub mod driver;
 pub mod export;
+pub mod gate;
 pub mod keys;
 pub mod nbd;
 pub mod planted;

@@ -111,6 +111,10 @@ planted! {
     ReturnedIgnored = ("returned-ignored", "coordinator"),
     /// Who gives a volume back says that all its copies are equal, whether they are or not.
     SettledUnseen = ("settled-unseen", "client"),
+    /// A guest gets a new name whenever its export restarts.
+    NameOfRun = ("name-of-run", "client"),
+    /// Each end of a connection counts as the guest's goodbye.
+    ReleaseIsGoodbye = ("release-is-goodbye", "client"),
     /// A volume that was given back with unequal copies, or whose holder has died, gets no repair worker.
     LeftUnsettled = ("left-unsettled", "meta"),
     /// Copies that stand too close to each other stay there.

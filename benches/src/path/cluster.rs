@@ -85,6 +85,8 @@ impl Cluster {
             },
             layer: Layer(0),
             checksum: ChecksumAlgorithm::Crc32,
+            turn: Default::default(),
+            guest: None,
             encryption: Default::default(),
         };
         let open = Event::OpenVolume {
@@ -142,6 +144,7 @@ impl Cluster {
                     let place = (0..COPIES).position(|node| device(node) == wanted);
                     self.connect(conn, place.expect("only these were named"));
                 }
+                Action::Guest(..) => unreachable!("no guest has arrived"),
                 Action::Meta(request) => self.meta.push_back(request),
                 Action::Disconnect { .. } => self.failed = Some("a node was given up".to_string()),
                 Action::Closed { .. }
@@ -277,7 +280,11 @@ fn meta_says(request: &MetaRequest) -> MetaReply {
             }
         }
         MetaQuestion::Detach { .. } => MetaReply::Detached,
-        MetaQuestion::Refresh | MetaQuestion::Holding(_) | MetaQuestion::Probe | MetaQuestion::Configure { .. } => {
+        MetaQuestion::AttachFor(_)
+        | MetaQuestion::Refresh
+        | MetaQuestion::Holding(_)
+        | MetaQuestion::Probe
+        | MetaQuestion::Configure { .. } => {
             unreachable!("nothing changes")
         }
     }

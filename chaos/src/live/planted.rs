@@ -38,6 +38,11 @@ pub const HUNTS: &[Hunt] = &[
         shows_as: &[FailureKind::Data],
     },
     Hunt {
+        bug: Planted::NameOfRun,
+        faults: &["zombie"],
+        shows_as: &[FailureKind::Data],
+    },
+    Hunt {
         bug: Planted::SkipReconcile,
         faults: &["take-over-again", "kill-all", "power-cut"],
         shows_as: &[FailureKind::Data],

@@ -4,12 +4,15 @@
 //!
 //! The checker's rule "one writer at a time" finds an acknowledgement, its order of attachments finds content that
 //! comes up late, and a read of an older attachment must fit the one history of the volume like any other.
+//!
+//! At last the first export restarts. Its guest connects again, and must get nothing (rule D1).
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use super::cluster::Part;
 use super::guest::{Disk, Guest, Place};
+use super::nbd::{Command, Connection};
 use super::report::{Failure, FailureKind};
 use super::run::{IO_BOUND, Run, VolumeOptions};
 use super::wait::wait_until;
@@ -55,11 +58,16 @@ fn fight(run: &mut Run, is_frozen: bool) -> Result<(), Failure> {
     run.cluster.start(old)?;
     let session = run.next_session();
     let seed = run.rng.word();
+    // All guests are threads of this process, so the old one needs an ID to have a name of its own.
+    let old_disk = Disk {
+        name: format!("{NAME}:{session}"),
+        ..disk.clone()
+    };
     let place = Arc::new(Mutex::new(Place::new(run.cluster.socket(OLD), session)));
     let guest = |once: bool, place: &Arc<Mutex<Place>>, k: u64| {
         let start = if once { Guest::start_once } else { Guest::start };
         start(
-            disk.clone(),
+            old_disk.clone(),
             Arc::clone(&run.ledger),
             Arc::clone(place),
             Rng::new(seed + k),
@@ -106,14 +114,42 @@ fn fight(run: &mut Run, is_frozen: bool) -> Result<(), Failure> {
         );
         return Err(Failure::new(FailureKind::Data, words));
     }
-    for guests in [old_guests, new_guests] {
+    for guests in [&old_guests, &new_guests] {
         guests.iter().for_each(Guest::pause);
         if !wait_until(IO_BOUND, || guests.iter().all(Guest::is_idle)) {
             let words = format!("operations on volume {NAME} did not end within {IO_BOUND:?}");
             return Err(Failure::new(FailureKind::Stall, words));
         }
     }
+    // The old guests are still connected, so they have said no goodbye.
     run.kill(&[old]);
+    come_back(run, &old_disk.name)
+}
+
+/// Starts the old export again. The guest that has lost the disk must get errors there.
+fn come_back(run: &mut Run, export_name: &str) -> Result<(), Failure> {
+    const EIO: u32 = 5;
+    run.cluster.start(Part::Export(OLD))?;
+    let stall = |error| {
+        Failure::new(
+            FailureKind::Stall,
+            format!("the restarted export does not answer: {error}"),
+        )
+    };
+    let mut opened = Err(std::io::ErrorKind::TimedOut.into());
+    wait_until(IO_BOUND, || {
+        opened = Connection::open(&run.cluster.socket(OLD), export_name);
+        opened.is_ok()
+    });
+    let mut zombie = opened.map_err(stall)?;
+    for command in [Command::Read, Command::Trim] {
+        if zombie.ask_plainly(command, 4096, 4096, &[], IO_BOUND).map_err(stall)? != Err(EIO) {
+            let words =
+                format!("a guest that had lost volume {NAME} got no EIO for {command:?} after its export restarted");
+            return Err(Failure::new(FailureKind::Data, words));
+        }
+    }
+    run.kill(&[Part::Export(OLD)]);
     Ok(())
 }
 

@@ -20,6 +20,7 @@ pub mod canary;
 pub mod coordinator;
 pub mod device;
 pub mod fingerprint;
+pub mod guests;
 pub mod message;
 pub mod promises;
 pub mod recovery;

@@ -60,6 +60,7 @@ impl World {
             &numbers,
             format_args!("client-{client} opens volume {id} as {handle:?}"),
         );
+        self.name_guest(index)?;
         self.deliver(Process::Client(client), Input::Guest(Wish::Open(handle, id)))?;
         Ok(index)
     }
@@ -208,6 +209,7 @@ impl World {
                 self.history.done(now, number, generation, bytes)?;
                 // A flush is answered at once, also while another attachment follows: what was answered is durable.
                 if !plan.is_flush() {
+                    self.check_guest(index as usize, generation)?;
                     self.probe_seal(index as usize, generation)?;
                 }
                 if self.options.recoveries > 0 {
@@ -262,6 +264,10 @@ impl World {
                     "no error without a cause",
                     format!("session {index} was fenced by nobody"),
                 ))
+            }
+            VolumeError::Lost(_) if self.has_rival(index) => {
+                self.close_fenced(index);
+                Ok(())
             }
             VolumeError::NoSpace if self.faulting.counts.contains_key(FaultKind::Full.name()) => Ok(()),
             VolumeError::Damaged if self.may_be_damaged(number) => Ok(()),

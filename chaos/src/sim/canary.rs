@@ -24,6 +24,7 @@ pub struct Found {
 fn is_about(planted: Planted, options: &Options) -> bool {
     match planted {
         Planted::LostTooEarly => options.rot,
+        Planted::NameOfRun | Planted::ReleaseIsGoodbye => options.names && options.clients > 1,
         // Production's store makes a seal durable after the writes that came before it, whatever its host waits for.
         Planted::WritesOvertakeSeal => options.model_store && options.faults.weights[FaultKind::Split as usize] > 0,
         // A fetch must be under way when the volume is taken over, from somebody who is filling a member.
@@ -64,6 +65,8 @@ fn known_seed(planted: Planted) -> Option<u64> {
         Planted::LostTooEarly => Some(327),
         Planted::ReturnedIgnored => Some(5_006_639),
         Planted::SettledUnseen => Some(35),
+        Planted::NameOfRun => Some(61),
+        Planted::ReleaseIsGoodbye => Some(63),
         Planted::LeftClose => Some(1422),
         Planted::LeftOnDrained => Some(25),
         Planted::LeftLost => Some(27),
@@ -78,6 +81,7 @@ pub fn options_of(planted: Planted, seed: u64) -> Options {
         planted,
         ..Options::of_seed(seed)
     };
+    options.names &= matches!(planted, Planted::NameOfRun | Planted::ReleaseIsGoodbye);
     if OF_RECOVERY.contains(&planted) {
         options.lose_metadata();
     } else if !matches!(planted, Planted::LeftLost | Planted::ReturnedIgnored) {

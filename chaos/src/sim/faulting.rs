@@ -673,6 +673,7 @@ impl World {
     }
 
     fn keep_volumes_in_use(&mut self) -> Result<(), Broken> {
+        self.bring_guest_back()?;
         let played = self.faulting.play.as_ref().map(Play::volume);
         for volume in (0..self.volumes.len()).filter(|volume| Some(*volume) != played) {
             let in_use = self.sessions.iter().any(|session| {

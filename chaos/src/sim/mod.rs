@@ -17,6 +17,7 @@ pub mod keys;
 mod loss;
 pub mod model_store;
 pub mod msg;
+pub mod names;
 pub mod nemesis;
 pub mod network;
 mod operations;

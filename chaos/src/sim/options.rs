@@ -146,6 +146,8 @@ pub struct Options {
     pub rot: bool,
     /// How often all metadata is lost and recovered.
     pub recoveries: u8,
+    /// Guests have names, and come back when their clients restart.
+    pub names: bool,
     /// A planted bug.
     pub planted: Planted,
 }
@@ -192,6 +194,7 @@ impl Options {
             lonely,
             loss,
             race: loss && Rng::stream(seed, "race").permille(500),
+            names: !calm && !split && !lonely && Rng::stream(seed, "names").permille(if zombies { 600 } else { 400 }),
             racks: 0,
             rebuild_after: Duration::from_secs(*rng.pick(&[1, 6, 10, 600])),
             ending: *rng.pick(&[Ending::Held, Ending::Held, Ending::Released, Ending::Abandoned]),
@@ -251,6 +254,8 @@ impl Options {
     /// good. Some seeds have no other fault: there no guest may get any error.
     pub fn lose_metadata(&mut self) {
         let rng = &mut Rng::stream(self.seed, "recovery-options");
+        // The last names may not have reached the devices.
+        self.names = false;
         self.recoveries = *rng.pick(&[1, 1, 1, 1, 2, 2, 3]);
         let calm = rng.permille(200);
         if calm || self.lonely || self.rot || self.loss {

@@ -127,6 +127,7 @@ pub struct World {
     /// Which session a handle of a client belongs to.
     pub(super) handles: BTreeMap<(u8, VolumeHandle), usize>,
     pub(super) history: History,
+    pub(super) names: super::names::Names,
     pub(super) faulting: super::faulting::Faulting,
     pub(super) losses: super::loss::Losses,
     pub(super) recoveries: super::recovery::Recoveries,
@@ -161,6 +162,7 @@ impl World {
             sessions: Vec::new(),
             handles: BTreeMap::new(),
             history: History::default(),
+            names: super::names::Names::new(seed),
             faulting: super::faulting::Faulting::new(&options),
             losses: super::loss::Losses::new(&options),
             recoveries: super::recovery::Recoveries::new(&options),

@@ -9,7 +9,8 @@ use cairn_proto::card::DeviceCard;
 use cairn_proto::checksum::ChecksumAlgorithm;
 use cairn_proto::descriptor::Descriptor;
 use cairn_proto::found::FoundVolume;
-use cairn_proto::ids::{ClientId, ClusterId, DeviceId, Generation, GroupCount, Layer, Revision, VolumeId};
+use cairn_proto::guests::Guest;
+use cairn_proto::ids::{ClientId, ClusterId, DeviceId, Generation, GroupCount, GuestTurn, Layer, Revision, VolumeId};
 use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::keys::Fingerprint;
 use cairn_proto::message::{Envelope, Purpose};
@@ -19,6 +20,7 @@ pub use cairn_proto::replication::{
 };
 use cairn_proto::units::ByteSize;
 
+use crate::gate::api::{GuestAction, GuestEvent, SessionId};
 use crate::volume::api::{OpId, VolumeError, VolumeOp, VolumeReply};
 pub use crate::volume::crypt::Encryption;
 
@@ -106,7 +108,22 @@ pub enum Event {
         /// The key that meta has committed.
         key: VolumeKey,
     },
-    /// Do this. Answered with exactly one [`Action::Reply`].
+    /// Something about the guests of a volume. Its sessions must have left before it is closed.
+    Guest(VolumeId, Box<GuestEvent>),
+    /// Do this for a guest, if the volume's [gate](crate::gate) allows it. Answered with exactly one [`Action::Reply`].
+    Request {
+        /// On which volume.
+        volume: VolumeHandle,
+        /// Who asks.
+        session: SessionId,
+        /// What the driver calls it; unique among the operations of the volume without a reply.
+        op: OpId,
+        /// What.
+        request: VolumeOp,
+        /// Whether it is a [`Probe`](Self::Probe).
+        is_probe: bool,
+    },
+    /// Do this in no guest's name, and attach by force. Answered with exactly one [`Action::Reply`].
     Submit {
         /// On which volume.
         volume: VolumeHandle,
@@ -180,6 +197,8 @@ pub enum Action {
     Meta(MetaRequest),
     /// A device has shown a higher incarnation. If its card is valid, follow it and give [`Event::Incarnation`].
     Incarnation(IncarnationCard),
+    /// Do something for the guests of a volume.
+    Guest(VolumeId, Box<GuestAction>),
     /// A volume is closed, every one of its operations replied to.
     Closed {
         /// Which one.
@@ -222,6 +241,8 @@ pub enum MetaQuestion {
     /// Grant the right to write the volume: a new generation each time. The group map of the answer must have been read
     /// at or after the grant's commit (rule 2).
     Attach,
+    /// The same for the guest of this turn: [`MetaError::Superseded`] in any other turn.
+    AttachFor(GuestTurn),
     /// Grant the right to repair the volume, if no guest holds it; else like [`Attach`](Self::Attach).
     AttachForRepair,
     /// The attachment was released in order.
@@ -282,6 +303,14 @@ pub struct MetaAnswer {
 }
 
 impl MetaQuestion {
+    /// The turn in which alone the attachment may be granted.
+    pub fn turn(&self) -> Option<GuestTurn> {
+        match self {
+            MetaQuestion::AttachFor(turn) => Some(*turn),
+            _ => None,
+        }
+    }
+
     /// Whether an attachment may be asked for by `client` while this guest holds the volume. Meta is then asked for the
     /// generation after that guest's, so nobody can come in between.
     pub fn may_attach(&self, client: ClientId, holder: Option<ClientId>) -> bool {
@@ -443,6 +472,10 @@ pub struct VolumeDescription {
     pub checksum: ChecksumAlgorithm,
     /// Whether it is encrypted, and with which key.
     pub encryption: Encryption,
+    /// Grows with each grant to a guest.
+    pub turn: GuestTurn,
+    /// The guest that uses it, or may come back.
+    pub guest: Option<Box<Guest>>,
 }
 
 /// How far a volume's attachment is.

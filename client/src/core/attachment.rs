@@ -17,6 +17,7 @@ use super::phase::{Asker, Asking, Attachment, Phase};
 use super::recovery::Reported;
 use super::volume::{Closing, ClosingStep};
 use super::{ClientCore, Device};
+use crate::gate::Gate;
 use crate::volume::api::VolumeError;
 
 impl ClientCore {
@@ -57,7 +58,7 @@ impl ClientCore {
         self.ask_attach_with(handle, question, held, None);
     }
 
-    fn ask_attach_with(
+    pub(super) fn ask_attach_with(
         &mut self,
         handle: VolumeHandle,
         question: MetaQuestion,
@@ -127,6 +128,7 @@ impl ClientCore {
     /// The volume ends for this reason.
     pub(super) fn refused(&mut self, handle: VolumeHandle, why: String) {
         let error = VolumeError::Gone(why.clone());
+        self.tell_gate(handle, |gate| gate.fail(&error));
         self.end_attachment(handle, Phase::Gone(why), &error);
     }
 
@@ -164,6 +166,7 @@ impl ClientCore {
             attachment.submit(now, op, operation);
         }
         self.enter(handle, Phase::Attached(attachment));
+        self.tell_gate(handle, Gate::attached);
         self.want_capability(handle);
         let notice = Notice::Attached(grant.generation);
         self.actions.push_back(Action::Notice { volume: handle, notice });
@@ -403,6 +406,7 @@ impl ClientCore {
                 by: self.now + self.config.limits.close_timeout,
                 step: ClosingStep::FinishOperations,
             });
+            self.tell_gate(handle, Gate::detached);
             self.touched.insert(handle);
         }
     }
@@ -476,8 +480,8 @@ impl ClientCore {
         volume.layer.close(&VolumeError::Shutdown);
         while self.step(handle) {}
         self.leave(handle, former);
-        self.volumes.remove(&handle);
+        let id = self.volumes.remove(&handle).expect("it was there").description.id;
         self.timers.cancel(handle);
-        self.actions.push_back(Action::Closed { volume: handle });
+        self.report_closed(id, handle);
     }
 }

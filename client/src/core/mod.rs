@@ -2,13 +2,14 @@
 //!
 //! Reading order: [`api`] (the seam to the driver), this file (where events go), `attachment` (what is asked of meta),
 //! `link` (connections), `probe` and `probing` (reads beside another holder), `pace` (of copies), `volume` and `device`
-//! (state), `keys` (capabilities and rotation), `recovery` (lost metadata).
+//! (state), `keys` (capabilities and rotation), `recovery` (lost metadata), `gates` (which guest is served).
 
 pub mod api;
 mod attachment;
 mod backoff;
 mod device;
 mod doubt;
+mod gates;
 mod keys;
 pub mod limits;
 mod link;
@@ -37,6 +38,7 @@ use self::device::{Device, Link, envelope};
 use self::pace::Pacing;
 use self::phase::Phase;
 use self::volume::{Closing, ClosingStep, Volume};
+use crate::gate::Gate;
 use crate::volume::Output;
 use crate::volume::api::{OpId, VolumeError, VolumeOp};
 
@@ -58,6 +60,7 @@ pub struct ClientCore {
     timers: Timers<VolumeHandle>,
     actions: VecDeque<Action>,
     pacing: Pacing,
+    gates: gates::Gates,
     rotation: keys::Rotation,
     /// The highest incarnation of the cluster that the client has heard of.
     card: Option<IncarnationCard>,
@@ -68,6 +71,7 @@ impl ClientCore {
     pub fn new(config: CoreConfig) -> ClientCore {
         ClientCore {
             pacing: Pacing::new(config.limits.pace),
+            gates: gates::Gates::default(),
             rotation: keys::Rotation::default(),
             card: None,
             config,
@@ -90,7 +94,10 @@ impl ClientCore {
         self.advance(now);
         // I/O changes only the timers of volumes that it touches. Other events are rare, so after them all timers are
         // set.
-        let is_io = matches!(event, Event::Frame { .. } | Event::Submit { .. } | Event::Probe { .. });
+        let is_io = matches!(
+            event,
+            Event::Frame { .. } | Event::Submit { .. } | Event::Probe { .. } | Event::Request { .. }
+        );
         match event {
             Event::Connected { conn } => self.greet(conn),
             Event::Disconnected { conn, refused } => self.conn_ended(conn, refused),
@@ -118,6 +125,14 @@ impl ClientCore {
                     self.touched.insert(handle);
                 }
             }
+            Event::Guest(id, event) => self.guest_event(id, *event),
+            Event::Request {
+                volume,
+                session,
+                op,
+                request,
+                is_probe,
+            } => self.request(session, (volume, op, request), is_probe),
             Event::Submit { volume, op, request } => self.submit(volume, op, request, false),
             Event::Probe { volume, op, request } => self.submit(volume, op, request, true),
             Event::Meta(answer) => self.meta_answered(answer),
@@ -142,6 +157,7 @@ impl ClientCore {
         for volume in due {
             self.volume_timeout(volume);
         }
+        self.gates_due();
         self.report_due();
         self.pace_due();
         self.run_touched();
@@ -169,6 +185,7 @@ impl ClientCore {
         });
         devices
             .chain(volumes)
+            .chain(self.gates.timers.next_at())
             .chain(self.pacing.tick_at)
             .chain(self.rotation.tick_at)
             .min()
@@ -228,10 +245,14 @@ impl ClientCore {
 
     /// Passes actions between the parts of each touched volume, until none has any left.
     fn run_touched(&mut self) {
+        self.run_gates();
         while let Some(handle) = self.touched.pop_first() {
-            while self.step(handle) {}
+            while self.step(handle) {
+                self.run_gates();
+            }
             self.check_close(handle);
             self.set_timer(handle);
+            self.run_gates();
         }
     }
 
@@ -255,11 +276,16 @@ impl ClientCore {
         if let Some(output) = volume.layer.poll() {
             match output {
                 Output::Start(token, operation) => self.start(handle, token, operation),
-                Output::Reply(op, result) => self.actions.push_back(Action::Reply {
-                    volume: handle,
-                    op,
-                    result,
-                }),
+                Output::Reply(op, result) => {
+                    if let Some(session) = volume.guest_writes.remove(&op) {
+                        self.gates.written(volume.description.id, session);
+                    }
+                    self.actions.push_back(Action::Reply {
+                        volume: handle,
+                        op,
+                        result,
+                    });
+                }
             }
             return true;
         }
@@ -325,9 +351,12 @@ impl ClientCore {
     fn notice(&mut self, handle: VolumeHandle, notice: Notice) {
         let fenced = matches!(notice, Notice::Fenced { .. });
         self.actions.push_back(Action::Notice { volume: handle, notice });
+        let has_guests = fenced && self.tell_gate(handle, Gate::detached);
         let volume = &self.volumes[&handle];
         if fenced && volume.only_probes && !volume.is_repair {
             self.probe_again(handle);
+        } else if has_guests {
+            self.start_over(handle);
         } else if fenced {
             self.end_attachment(handle, Phase::Fenced, &VolumeError::Fenced);
         }

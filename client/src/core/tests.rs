@@ -100,6 +100,8 @@ fn description() -> VolumeDescription {
         },
         layer: Layer(0),
         checksum: ChecksumAlgorithm::Crc32,
+        turn: Default::default(),
+        guest: None,
         encryption: Default::default(),
     }
 }
@@ -190,6 +192,7 @@ impl Bench {
                 Action::Reply { op, result, .. } => {
                     assert!(self.replies.insert(op, result).is_none(), "replied twice");
                 }
+                Action::Guest(..) => unreachable!("no guest has arrived"),
                 Action::Meta(request) => self.meta(&request),
                 Action::Report(reports) => {
                     let now = self.now;
@@ -232,7 +235,11 @@ impl Bench {
             ..DeviceEntry::default()
         });
         let reply = match &request.question {
-            MetaQuestion::Attach | MetaQuestion::AttachFree | MetaQuestion::Renew | MetaQuestion::AttachForRepair => {
+            MetaQuestion::Attach
+            | MetaQuestion::AttachFor(_)
+            | MetaQuestion::AttachFree
+            | MetaQuestion::Renew
+            | MetaQuestion::AttachForRepair => {
                 self.generation += 1;
                 let generation = Generation::new(self.generation).unwrap();
                 let capability = self.capability(request.id, Rights::Write);

@@ -1,12 +1,15 @@
 //! One open volume: its data path, how far its attachment is, and how far it is closed.
 
+use cairn_proto::collections::Map;
 use cairn_proto::replication::{Coordinator, VolumeSettings};
 use cairn_proto::time::Time;
 
 use super::api::{AttachmentPhase, VolumeDescription, VolumeStatus};
 use super::limits::CoreLimits;
 use super::phase::{Attachment, Phase};
+use crate::gate::api::SessionId;
 use crate::volume::VolumeLayer;
+use crate::volume::api::OpId;
 
 /// An open volume.
 pub(super) struct Volume {
@@ -17,6 +20,8 @@ pub(super) struct Volume {
     pub(super) is_repair: bool,
     /// Whether all operations so far were probes.
     pub(super) only_probes: bool,
+    /// The running writes that have passed the gate.
+    pub(super) guest_writes: Map<OpId, SessionId>,
     /// `None` until it is to be closed.
     pub(super) closing: Option<Closing>,
 }
@@ -52,6 +57,7 @@ impl Volume {
             phase: Phase::Idle,
             is_repair: false,
             only_probes: true,
+            guest_writes: Map::default(),
             closing: None,
         }
     }

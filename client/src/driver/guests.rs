@@ -1,6 +1,7 @@
 //! NBD connections.
 
 mod admission;
+mod naming;
 pub(super) mod waiting;
 
 use std::fmt;
@@ -21,6 +22,7 @@ use super::socket::{Calls, ReadOutcome, Readiness, Stream};
 use super::thread::{Asker, Driver, Phase, Source, token_of};
 use super::volumes::User;
 use crate::core::api::{MetaError, VolumeDescription};
+use crate::gate::api::SessionId;
 use crate::nbd::{
     CloseReason, ExportInfo, Handshake, HandshakeAction, Input, Negotiated, Refusal, RequestToken, Transmission,
     TransmissionLimits,
@@ -49,6 +51,10 @@ pub(super) struct Guest {
     outbox: Outbox,
     /// What the client was last told of; the one it goes on with.
     described: Option<VolumeDescription>,
+    /// The ID in the export name that it asked for last.
+    id: Option<String>,
+    /// Whether its `NBD_CMD_DISC` was read.
+    said_goodbye: bool,
     /// How many more of its reads may only probe, if nothing else comes first.
     probes: u32,
     /// Its share of the bytes that all NBD connections hold.
@@ -63,6 +69,8 @@ enum Over {
     Closed(CloseReason),
     Lost(io::Error),
     Overdue,
+    /// Rule D4.
+    Outdated,
     Shutdown,
     Full(OpenError),
     /// A stranger has met one of its bounds.
@@ -76,6 +84,7 @@ impl fmt::Display for Over {
             Over::Closed(reason) => reason.fmt(f),
             Over::Lost(error) => write!(f, "the connection was lost: {error}"),
             Over::Overdue => write!(f, "the client said nothing for {} s", HANDSHAKE_IDLE.as_secs()),
+            Over::Outdated => f.write_str("a newer connection has got the volume: the client must connect again"),
             Over::Shutdown => f.write_str("this server is shutting down"),
             Over::Full(error) => error.fmt(f),
             Over::Stranger(why) => f.write_str(why),
@@ -181,6 +190,8 @@ impl<C: Core> Driver<C> {
             stage: Stage::Handshake(Box::new(Handshake::with_tls(caller.tls_mode(&self.settings.access)))),
             outbox: Outbox::default(),
             described: None,
+            id: None,
+            said_goodbye: false,
             probes: PROBES_MAX,
             held: 0,
             deadline: self.now + HANDSHAKE_IDLE,
@@ -231,6 +242,8 @@ impl<C: Core> Driver<C> {
             }
             _ => tracing::warn!(export, %from, "an NBD connection was closed: {over}"),
         }
+        let said_goodbye = guest.has_said_goodbye(&mut self.calls);
+        self.depart(User::Guest(key), SessionId(guest.serial), said_goodbye);
         guest.channel.close(&mut self.calls);
         self.strangers.lobby.leave(&key);
         self.sources.remove(key);
@@ -383,6 +396,8 @@ impl<C: Core> Driver<C> {
     }
 
     fn describe_export(&mut self, key: usize, guest: &mut Guest, name: String) {
+        let (name, id) = naming::split_name(&name);
+        guest.id = id;
         let name = match (&self.settings.default_export, name.is_empty()) {
             (Some(default), true) => default.clone(),
             _ => name,
@@ -466,9 +481,11 @@ impl<C: Core> Driver<C> {
         let Some(guest) = self.handshaking(key, serial) else {
             return;
         };
+        let is_single = guest.is_remote() && !read_only;
         let Stage::Handshake(handshake) = &mut guest.stage else {
             return;
         };
+        handshake.set_single(is_single);
         if is_decided && !guest.pass.opens(name, id) {
             let (caller, refusal) = (guest.caller, guest.pass.refusal(name));
             handshake.description(Err(refusal.clone()));
@@ -494,6 +511,7 @@ impl<C: Core> Driver<C> {
             .clone()
             .expect("an export is chosen after it was described");
         self.enter(User::Guest(key), &description).map_err(Over::Full)?;
+        self.introduce(guest, &description);
         let stage = std::mem::replace(&mut guest.stage, Stage::Handshake(Box::default()));
         let Stage::Handshake(handshake) = stage else {
             unreachable!("a transmission starts once")
@@ -537,7 +555,10 @@ impl<C: Core> Driver<C> {
             }
             match transmission.next_input() {
                 None => return,
-                Some(Input::End(reason)) => guest.closing = Some(reason),
+                Some(Input::End(reason)) => {
+                    guest.said_goodbye = reason == CloseReason::Finished;
+                    guest.closing = Some(reason);
+                }
                 Some(Input::Request { token, op }) => {
                     let is_probe = self.settings.read_only || guest.only_probes(&op);
                     self.submit_for_guest(volume, op, is_probe, (key, guest.serial), token);

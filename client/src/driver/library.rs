@@ -8,15 +8,18 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use cairn_meta::client::{ClientError, MetaClient};
 use cairn_proto::control::Code;
-use cairn_proto::ids::ClientId;
+use cairn_proto::ids::{ClientId, GuestName};
 use cairn_proto::units::ByteSize;
 use cairn_trust::Credential;
 use cairn_wire::busy_poll::BUSY_POLL_DEFAULT;
 use tokio::sync::{Semaphore, oneshot};
 
-use super::limits::{LIBRARY_BYTES_MAX, LIBRARY_OPS_MAX, LIBRARY_PERMIT_BYTES, REVOKED_KEYS_DEADLINE};
+use super::limits::{
+    GUEST_ID_SHOWN_MAX, LIBRARY_BYTES_MAX, LIBRARY_OPS_MAX, LIBRARY_PERMIT_BYTES, REVOKED_KEYS_DEADLINE,
+};
 use super::mailbox::{Command, Usage, Waiter};
 use super::meta::{Identity, OpenError, answer_jobs};
+use super::sessions::Program;
 use super::{Core, Died, Ended, Listener, Running, Settings, start};
 use crate::core::ClientCore;
 use crate::core::api::{CoreConfig, VolumeDescription};
@@ -110,7 +113,7 @@ pub(crate) async fn start_client<C: Core>(
     Ok(running)
 }
 
-/// A client of one cluster: a thread that serves any number of volumes.
+/// A client of one cluster: a thread that serves any number of volumes. It is one guest of each of them.
 #[derive(Clone, Debug)]
 pub struct Client {
     running: Arc<Running>,
@@ -131,7 +134,38 @@ impl Client {
     /// # Errors
     /// As [`start`](Self::start).
     pub async fn start_with_keys(credential: &Credential, words: &str, keys: Keks) -> Result<Client, StartError> {
+        let name = GuestName(*cairn_trust::random());
+        Client::start_program(credential, words, keys, Program::Drawn(name)).await
+    }
+
+    /// Like [`start_with_keys`](Self::start_with_keys), for a program that stays the same guest when it restarts. If
+    /// another guest has taken a volume meanwhile, its operations end in [`VolumeError::Lost`]. Each volume stays in
+    /// use until [`Volume::close`]. Only one client at a time may have this name; people see it too.
+    ///
+    /// # Errors
+    /// As [`start`](Self::start).
+    pub async fn start_as(credential: &Credential, name: &str, keys: Keks) -> Result<Client, StartError> {
+        let words: String = name.chars().take(GUEST_ID_SHOWN_MAX).collect();
+        Client::start_program(credential, &words, keys, Program::Named(GuestName::of_id(name))).await
+    }
+
+    /// Like [`start_with_keys`](Self::start_with_keys), for a command that must take no volume from a guest. On a
+    /// volume that is in use, its operations end in [`VolumeError::Gone`].
+    ///
+    /// # Errors
+    /// As [`start`](Self::start).
+    pub async fn start_command(credential: &Credential, words: &str, keys: Keks) -> Result<Client, StartError> {
+        Client::start_program(credential, words, keys, Program::Command).await
+    }
+
+    async fn start_program(
+        credential: &Credential,
+        words: &str,
+        keys: Keks,
+        program: Program,
+    ) -> Result<Client, StartError> {
         let settings = Settings {
+            program,
             keys,
             busy_poll: BUSY_POLL_DEFAULT,
             ..Settings::default()
@@ -297,7 +331,8 @@ impl Volume {
         }
     }
 
-    /// Ends its use: waits for what is in flight, releases the attachment.
+    /// Ends its use: waits for what is in flight, releases the attachment. With its last handle the guest says goodbye:
+    /// it may take the volume again later, so it must forget what it knew of the content.
     pub async fn close(self) {
         // No answer means that the thread has ended, and released the attachment if it could.
         let _ = self.usage.end().await;

@@ -19,6 +19,14 @@ pub const DEADLINE_CHECK: Duration = Duration::from_millis(250);
 
 /// How often an attachment is asked for when the volume's generation has changed since it was read.
 pub const ATTACH_TRIES: u32 = 4;
+/// How long one claim for a guest may take. It is sent again only if the guest is still there.
+pub const CLAIM_DEADLINE: Duration = Duration::from_secs(5);
+/// Processes whose end the export looks for, and marks of readers.
+pub const WATCHED_MAX: usize = 2048;
+/// Watched processes that it looks at in one [`DEADLINE_CHECK`].
+pub const WATCHED_PER_CHECK: usize = 8;
+/// Characters of a guest's ID in logs and events.
+pub const GUEST_ID_SHOWN_MAX: usize = 40;
 
 /// NBD connections at a time. Strangers have places of their own.
 pub const GUESTS_MAX: usize = 256;

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use cairn_crypt::VolumeKey;
+use cairn_proto::guests::Ruling;
 use cairn_proto::ids::{Generation, VolumeId};
 use cairn_proto::incarnation::IncarnationCard;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
@@ -42,8 +43,13 @@ impl Usage {
 
 impl Drop for Usage {
     fn drop(&mut self) {
+        let is_closed = self.waiter.is_some();
         let reply = self.waiter.take().unwrap_or_else(|| oneshot::channel().0);
-        self.mailbox.send(Command::Leave { user: self.user, reply });
+        self.mailbox.send(Command::Leave {
+            user: self.user,
+            is_closed,
+            reply,
+        });
     }
 }
 
@@ -93,6 +99,8 @@ pub(super) enum Command {
     Meta(MetaAnswer),
     /// The same, with the key that the volume needs first.
     MetaWithKey(MetaAnswer, VolumeHandle, VolumeKey),
+    /// An answer to [`Job::Claim`](super::meta::Job::Claim).
+    Ruled(VolumeId, Result<Ruling, MetaError>),
     /// An answer to [`Job::Resolve`](super::meta::Job::Resolve).
     Resolved { conn: ConnId, addresses: Vec<SocketAddr> },
     /// Open a volume for the library.
@@ -105,7 +113,12 @@ pub(super) enum Command {
         waiter: Waiter,
     },
     /// The library closes a volume; answered when its attachment is released.
-    Leave { user: UserId, reply: oneshot::Sender<()> },
+    Leave {
+        user: UserId,
+        /// The program has called `close`.
+        is_closed: bool,
+        reply: oneshot::Sender<()>,
+    },
     /// An answer to [`Job::Report`](super::meta::Job::Report).
     Advice(Vec<Advice>),
     /// The cluster has this incarnation. The card is verified.

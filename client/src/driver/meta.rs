@@ -14,15 +14,18 @@ use cairn_proto::card::DeviceCard;
 use cairn_proto::checksum::ChecksumAlgorithm;
 use cairn_proto::codec::Reader;
 use cairn_proto::control::{Code, v1};
-use cairn_proto::ids::{ClientId, ClusterId, DeviceId, Generation, GroupCount, Layer, Revision, VolumeId};
+use cairn_proto::guests::{Claim, Ruling};
+use cairn_proto::ids::{ClientId, ClusterId, DeviceId, Generation, GroupCount, GuestTurn, Layer, Revision, VolumeId};
 use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::keys::Fingerprint;
+use cairn_proto::limits::GUEST_WORDS_BYTES_MAX;
 use cairn_proto::quorum::Quorums;
 use cairn_proto::units::ByteSize;
 use tokio::sync::{Semaphore, mpsc};
 
 use super::limits::{
-    ADDRESSES_MAX, ATTACH_TRIES, DESCRIBE_DEADLINE, META_CONCURRENCY_MAX, META_QUEUE_MAX, REPORTED_MEMBERS_MAX,
+    ADDRESSES_MAX, ATTACH_TRIES, CLAIM_DEADLINE, DESCRIBE_DEADLINE, META_CONCURRENCY_MAX, META_QUEUE_MAX,
+    REPORTED_MEMBERS_MAX,
 };
 use super::mailbox::{Command, Mailbox};
 use super::unlock::Unlocker;
@@ -99,6 +102,8 @@ pub(super) enum Job {
     Unlock { ticket: usize, volume: VolumeDescription },
     /// For the core, with the draft of an encrypted volume that has no key here yet.
     Core(MetaRequest, Option<Arc<Draft>>),
+    /// Judge a guest of this volume.
+    Claim(VolumeId, Claim),
     /// Where is a device whose addresses are names? Not meta's business, but as slow.
     Resolve { conn: ConnId, addresses: Vec<String> },
     /// A device has shown this incarnation: ask its servers from now on.
@@ -118,7 +123,7 @@ impl Job {
             Job::Describe { deadline, .. } if *deadline < DESCRIBE_DEADLINE => 4,
             Job::Follow(_) | Job::Resolve { .. } => 0,
             Job::Describe { .. } => 1,
-            Job::Catalogue { .. } | Job::Core(..) | Job::Report(_) => 2,
+            Job::Catalogue { .. } | Job::Core(..) | Job::Claim(..) | Job::Report(_) => 2,
             Job::Unlock { .. } => 3,
         }
     }
@@ -243,11 +248,24 @@ async fn answer(client: MetaClient, identity: &Identity, job: Job) -> Command {
             Command::Incarnation(card)
         }
         Job::Report(reports) => Command::Advice(report(&client, identity, &reports).await),
+        Job::Claim(id, asked) => Command::Ruled(id, claim(client, identity, id, asked).await),
         Job::Resolve { conn, addresses } => Command::Resolved {
             conn,
             addresses: resolve(&addresses).await,
         },
     }
+}
+
+async fn claim(client: MetaClient, identity: &Identity, id: VolumeId, mut claim: Claim) -> Result<Ruling, MetaError> {
+    let words = &mut claim.guest.words;
+    *words = format!("{words} at {}", identity.words);
+    while words.len() > GUEST_WORDS_BYTES_MAX {
+        words.pop();
+    }
+    let by = Some(v1::volume_selector::By::Id(id.0));
+    let request = v1::ClaimVolumeRequest::of(Some(v1::VolumeSelector { by }), claim);
+    let response = client.with_deadline(CLAIM_DEADLINE).claim_volume(request).await;
+    response.map_err(failed)?.known().ok_or_else(|| nonsense("verdict"))
 }
 
 /// Tells meta how volumes are. Without an answer there is no advice: it is told again soon.
@@ -374,9 +392,11 @@ async fn ask(
     let by = Some(v1::volume_selector::By::Id(request.id.0));
     let volume = Some(v1::VolumeSelector { by });
     match &request.question {
-        MetaQuestion::Attach | MetaQuestion::AttachFree | MetaQuestion::Renew | MetaQuestion::AttachForRepair => {
-            attach(client, identity, volume, &request.question, has_draft).await
-        }
+        MetaQuestion::Attach
+        | MetaQuestion::AttachFor(_)
+        | MetaQuestion::AttachFree
+        | MetaQuestion::Renew
+        | MetaQuestion::AttachForRepair => attach(client, identity, volume, &request.question, has_draft).await,
         MetaQuestion::Detach {
             generation,
             copies_equal,
@@ -451,8 +471,8 @@ async fn attach(
     for _ in 0..ATTACH_TRIES {
         let seen = client.get_volume(v1::GetVolumeRequest { volume: volume.clone() }).await;
         let seen = seen.map_err(failed)?.volume.unwrap_or_default();
+        let generation = Generation::new(seen.generation).ok_or_else(|| nonsense("generation"))?;
         if !question.may_attach(identity.client, guest_of(&seen)) {
-            let generation = Generation::new(seen.generation).ok_or_else(|| nonsense("generation"))?;
             return Err(MetaError::Superseded(generation));
         }
         if !has_draft && !repair_worker {
@@ -465,7 +485,7 @@ async fn attach(
             force: !repair_worker,
             repair_worker,
             after: Some(seen.generation),
-            guest_turn: None,
+            guest_turn: question.turn().map(|turn| turn.0),
         };
         match client.attach(request).await {
             Ok(response) => {
@@ -474,6 +494,7 @@ async fn attach(
             }
             // Somebody else was faster, or an earlier question of this client was granted after all.
             Err(error) if error.code == Code::StaleGeneration => {}
+            Err(error) if error.code == Code::LostDisk => return Err(MetaError::Superseded(generation)),
             Err(error) => return Err(failed(error)),
         }
     }
@@ -632,6 +653,8 @@ fn description(volume: &v1::Volume) -> Result<VolumeDescription, MetaError> {
             min_copies_one: volume.min_copies_one,
         },
         layer: Layer(volume.layer),
+        turn: GuestTurn(volume.guest_turn),
+        guest: volume.guest.clone().and_then(v1::Guest::known).map(Box::new),
         encryption: match volume.key.clone() {
             Some(key) => Encryption::Locked(Arc::new(key.into())),
             None => Encryption::None,

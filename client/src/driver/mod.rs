@@ -9,6 +9,7 @@
 //! Reading order: `thread` (the loop), `guests` and `devices` (the two kinds of connections), `volumes` (who uses
 //! which), `meta`, `unlock` and `mailbox` (the other threads), [`library`] (the public face).
 //! `access` says which volumes an NBD client may open, and `channel` carries its TLS.
+//! `sessions` and `host` give guests their names.
 
 pub mod library;
 pub mod limits;
@@ -17,11 +18,13 @@ mod access;
 mod channel;
 mod devices;
 mod guests;
+mod host;
 mod keyring;
 mod listen;
 mod mailbox;
 mod meta;
 mod metrics;
+mod sessions;
 mod socket;
 mod thread;
 mod unlock;

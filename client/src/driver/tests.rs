@@ -96,7 +96,7 @@ struct TestCore(Arc<Mutex<Shared>>);
 impl Core for TestCore {
     fn handle(&mut self, _now: Time, event: Event) {
         let mut shared = self.0.lock().unwrap();
-        shared.probes += usize::from(matches!(event, Event::Probe { .. }));
+        shared.probes += usize::from(matches!(event, Event::Request { is_probe: true, .. }));
         let told = match event {
             Event::OpenVolume { volume, description } => {
                 shared.handles.insert(volume, description.id);
@@ -107,7 +107,11 @@ impl Core for TestCore {
                 shared.closing.push(volume);
                 "close".to_string()
             }
-            Event::Submit { volume, op, request } | Event::Probe { volume, op, request } => {
+            Event::Guest(..) => return,
+            Event::Submit { .. } | Event::Probe { .. } => panic!("an operation has gone around the gate"),
+            Event::Request {
+                volume, op, request, ..
+            } => {
                 let told = match &request {
                     VolumeOp::Write { offset, data } => format!("write {offset}+{}", data.len()),
                     VolumeOp::Read { offset, length } => format!("read {offset}+{length}"),
@@ -189,6 +193,8 @@ fn description(name: &str) -> Option<VolumeDescription> {
         },
         layer: Layer(0),
         checksum: ChecksumAlgorithm::Crc32,
+        turn: Default::default(),
+        guest: None,
         encryption: Default::default(),
     })
 }
@@ -307,7 +313,7 @@ fn play_meta(mut jobs: mpsc::Receiver<Job>, mailbox: &Mailbox, shared: &Mutex<Sh
                 conn,
                 addresses: Vec::new(),
             },
-            Job::Core(..) | Job::Report(_) | Job::Follow(_) | Job::Unlock { .. } => continue,
+            Job::Core(..) | Job::Claim(..) | Job::Report(_) | Job::Follow(_) | Job::Unlock { .. } => continue,
         };
         mailbox.send(command);
     }

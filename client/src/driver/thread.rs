@@ -19,15 +19,21 @@ use super::access::Access;
 use super::devices::Device;
 use super::guests::waiting::Waiting;
 use super::guests::{Guest, Strangers};
+use super::host::Host;
 use super::keyring::Keyring;
-use super::limits::{DEADLINE_CHECK, DRAIN_DEADLINE, EVENTS_MAX, RELEASE_DEADLINE, REPAIRING_MAX, ROUNDS_MAX};
+use super::limits::{
+    DEADLINE_CHECK, DRAIN_DEADLINE, EVENTS_MAX, RELEASE_DEADLINE, REPAIRING_MAX, ROUNDS_MAX, WATCHED_MAX,
+    WATCHED_PER_CHECK,
+};
 use super::listen::Listener;
 use super::mailbox::{Command, Mailbox, OpenReply, RepairEnded, Usage, UserId, Waiter};
 use super::meta::{Asked, Job, OpenError};
 use super::metrics::{Kind, Metrics};
+use super::sessions::Program;
 use super::socket::Calls;
 use super::volumes::{User, Volumes};
 use crate::core::api::{Action, ConnId, Event, MetaAnswer, MetaError, Notice, VolumeDescription, VolumeHandle};
+use crate::gate::api::{GuestEvent, SessionId};
 use crate::keys::Keks;
 use crate::nbd::RequestToken;
 use crate::volume::api::{OpId, VolumeError, VolumeOp, VolumeReply};
@@ -49,6 +55,8 @@ pub(crate) struct Settings {
     pub(crate) read_only: bool,
     /// Opens encrypted volumes.
     pub(crate) keys: Keks,
+    /// Who uses the library.
+    pub(crate) program: Program,
     /// Of a repair worker: the node that it runs on; else 0.
     pub(crate) node_id: u64,
     /// How long the thread looks for work before it sleeps, at the most; zero to sleep at once.
@@ -153,6 +161,9 @@ pub(super) struct Driver<C> {
     /// Devices whose connection was lost lately, and when.
     pub(super) lost: BTreeMap<DeviceId, Time>,
     pub(super) keyring: Keyring,
+    pub(super) host: Host,
+    /// Claims in flight. An orderly end waits for them, because they may be goodbyes.
+    pub(super) claims: usize,
 }
 
 impl<C: Core> Driver<C> {
@@ -201,6 +212,8 @@ impl<C: Core> Driver<C> {
             next_check: Time::ZERO,
             lost: BTreeMap::new(),
             keyring: Keyring::new(identity),
+            host: Host::of(&listeners)?,
+            claims: 0,
         };
         for mut listener in listeners {
             let entry = driver.sources.vacant_entry();
@@ -414,6 +427,7 @@ impl<C: Core> Driver<C> {
                     drop(self.ask(Job::Follow(card)));
                 }
             }
+            Action::Guest(volume, action) => self.do_for_gate(volume, *action),
             Action::Closed { volume } => self.volume_closed(volume),
             Action::Notice { volume, notice } => self.notice(volume, &notice),
             Action::DeviceNotice { device, words } => tracing::info!(%device, "{words}"),
@@ -485,6 +499,10 @@ impl<C: Core> Driver<C> {
                 self.core.handle(self.now, Event::Unlocked { volume, key });
                 self.obey(Command::Meta(answer));
             }
+            Command::Ruled(volume, ruling) => {
+                self.claims -= 1;
+                self.tell_gate(volume, GuestEvent::Ruled(ruling));
+            }
             Command::Resolved { conn, addresses } => self.resolved(conn, addresses),
             Command::Open { name, reply } => self.open(name, reply),
             Command::Submit {
@@ -494,14 +512,17 @@ impl<C: Core> Driver<C> {
                 waiter,
             } => match self.volumes.handle_of_user(User::Library(user)) {
                 Some(volume) if self.phase == Phase::Running => {
-                    self.submit(volume, op, is_probe, Origin::Library(waiter))
+                    self.submit(volume, SessionId(user.0), op, is_probe, Origin::Library(waiter))
                 }
                 _ => waiter.tell(Err(VolumeError::Shutdown)),
             },
             Command::Incarnation(card) => self.core.handle(self.now, Event::Incarnation(card)),
             Command::Advice(advice) => self.core.handle(self.now, Event::Advice(advice)),
             Command::Repair { description, reply } => self.repair(description, reply),
-            Command::Leave { user, reply } => self.leave_with_reply(User::Library(user), reply),
+            Command::Leave { user, is_closed, reply } => {
+                self.program_leaves(user, is_closed);
+                self.leave_with_reply(User::Library(user), reply);
+            }
             Command::Shutdown => self.shut_down(),
         }
     }
@@ -514,10 +535,16 @@ impl<C: Core> Driver<C> {
         (key, serial): (usize, u64),
         token: RequestToken,
     ) {
-        self.submit(volume, op, is_probe, Origin::Guest { key, serial, token });
+        self.submit(
+            volume,
+            SessionId(serial),
+            op,
+            is_probe,
+            Origin::Guest { key, serial, token },
+        );
     }
 
-    fn submit(&mut self, volume: VolumeHandle, request: VolumeOp, is_probe: bool, origin: Origin) {
+    fn submit(&mut self, volume: VolumeHandle, session: SessionId, request: VolumeOp, is_probe: bool, origin: Origin) {
         let (kind, bytes) = Kind::of(&request);
         let since = self.now;
         let op = OpId(self.pending.insert(Pending {
@@ -526,9 +553,12 @@ impl<C: Core> Driver<C> {
             bytes,
             since,
         }) as u64);
-        let event = match is_probe {
-            true => Event::Probe { volume, op, request },
-            false => Event::Submit { volume, op, request },
+        let event = Event::Request {
+            volume,
+            session,
+            op,
+            request,
+            is_probe,
         };
         self.core.handle(self.now, event);
     }
@@ -603,6 +633,7 @@ impl<C: Core> Driver<C> {
         let user = UserId(self.serial);
         match self.enter(User::Library(user), &description) {
             Ok(()) => {
+                self.program_arrives(user, &description);
                 let usage = Usage::new(user, self.mailbox.clone());
                 self.volumes.when_open(usage, reply, description);
             }
@@ -654,6 +685,7 @@ impl<C: Core> Driver<C> {
 
     fn check_deadlines(&mut self) {
         self.follow_identity();
+        self.look_at_processes(WATCHED_PER_CHECK);
         self.ready.extend(std::mem::take(&mut self.stalled));
         let keys: Vec<usize> = self.sources.iter().map(|(key, _)| key).collect();
         for key in keys {
@@ -686,6 +718,7 @@ impl<C: Core> Driver<C> {
             return;
         }
         self.phase = Phase::Draining(self.now + DRAIN_DEADLINE);
+        self.look_at_processes(WATCHED_MAX);
         for key in self.keys_of(|source| matches!(source, Source::Listener(_))) {
             self.sources.remove(key);
         }
@@ -722,6 +755,9 @@ impl<C: Core> Driver<C> {
             self.phase = Phase::Releasing(deadline + RELEASE_DEADLINE);
             self.settle();
             for user in self.volumes.users() {
+                if let User::Library(user) = user {
+                    self.program_leaves(user, false);
+                }
                 self.leave(user);
             }
             let repairing: Vec<VolumeHandle> = self.repairing.keys().copied().collect();
@@ -734,7 +770,8 @@ impl<C: Core> Driver<C> {
             Phase::Releasing(deadline) => {
                 let unreleased = self.volumes.len() + self.repairing.len();
                 let unfinished = self.unfinished;
-                (unreleased == 0 || self.now >= deadline).then_some(Ended { unfinished, unreleased })
+                ((unreleased == 0 && self.claims == 0) || self.now >= deadline)
+                    .then_some(Ended { unfinished, unreleased })
             }
             Phase::Running | Phase::Draining(_) => None,
         }

@@ -79,6 +79,16 @@ impl Volumes {
         entry.map_or("(closed)", |entry| &entry.description.name)
     }
 
+    pub(super) fn name_of_id(&self, id: VolumeId) -> &str {
+        self.by_id
+            .get(&id)
+            .map_or("(closed)", |key| &self.entries[*key].description.name)
+    }
+
+    pub(super) fn id_of_user(&self, user: User) -> Option<VolumeId> {
+        Some(self.entries[*self.by_user.get(&user)?].description.id)
+    }
+
     /// The key of an open, encrypted volume.
     pub(super) fn key_of(&self, id: VolumeId) -> Option<VolumeKey> {
         match &self.entries[*self.by_id.get(&id)?].description.encryption {

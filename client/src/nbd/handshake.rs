@@ -160,6 +160,8 @@ struct Question {
 /// One connection's handshake.
 #[derive(Debug)]
 pub struct Handshake {
+    /// Whether the client must not use several connections at once.
+    is_single: bool,
     state: State,
     inbox: Vec<u8>,
     actions: VecDeque<HandshakeAction>,
@@ -193,6 +195,7 @@ impl Handshake {
         greeting.put_u64(IHAVEOPT);
         greeting.put_u16(handshake_flag::FIXED_NEWSTYLE | handshake_flag::NO_ZEROES);
         Handshake {
+            is_single: false,
             state: State::ClientFlags,
             inbox: Vec::new(),
             actions: VecDeque::from([HandshakeAction::Send(greeting)]),
@@ -511,10 +514,16 @@ impl Handshake {
         self.send(out);
     }
 
+    /// Says whether the export that is described next allows only one connection for each client.
+    pub fn set_single(&mut self, is_single: bool) {
+        self.is_single = is_single;
+    }
+
     fn transmission_flags(&self, export: ExportInfo) -> u16 {
         use export_flag::*;
         // An answered write is durable, and every connection reads it: that is what CAN_MULTI_CONN promises.
-        let mut flags = HAS_FLAGS | SEND_FLUSH | SEND_FUA | CAN_MULTI_CONN;
+        let mut flags = HAS_FLAGS | SEND_FLUSH | SEND_FUA;
+        flags |= if self.is_single { 0 } else { CAN_MULTI_CONN };
         flags |= if export.read_only {
             READ_ONLY
         } else {

@@ -104,7 +104,7 @@ fn errno(error: &VolumeError) -> Errno {
         VolumeError::NoSpace => Errno::NoSpace,
         // Not the error of a shutdown: after that the client may connect again, and take the volume from its new
         // holder.
-        VolumeError::Fenced | VolumeError::Gone(_) | VolumeError::Damaged => Errno::Io,
+        VolumeError::Fenced | VolumeError::Lost(_) | VolumeError::Gone(_) | VolumeError::Damaged => Errno::Io,
         VolumeError::Shutdown => Errno::Shutdown,
     }
 }

@@ -90,6 +90,8 @@ pub enum VolumeError {
     NoSpace,
     /// A newer attachment has taken the volume over; every operation from now on ends like this.
     Fenced,
+    /// The disk belongs to another guest, for this reason (`lost-disk`).
+    Lost(String),
     /// The volume was deleted, or the client was refused it.
     Gone(String),
     /// No copy can read the newest version of a block (rule 37).
@@ -103,7 +105,8 @@ impl fmt::Display for VolumeError {
         match self {
             VolumeError::Invalid(what) => write!(f, "invalid request: {what}"),
             VolumeError::NoSpace => f.write_str("the devices that hold this part of the volume are full: add devices"),
-            VolumeError::Fenced => f.write_str("another client has taken the volume over; attach again to use it here"),
+            VolumeError::Fenced => f.write_str("another client has taken the volume over: `cairn events` tells which"),
+            VolumeError::Lost(why) => write!(f, "this guest may not use the disk: {why}; stop it, or start it anew"),
             VolumeError::Gone(why) => write!(f, "the volume can't be used: {why}"),
             VolumeError::Damaged => f.write_str("every copy of the block is damaged"),
             VolumeError::Shutdown => f.write_str("the client is shutting down"),

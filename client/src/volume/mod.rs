@@ -272,6 +272,21 @@ impl VolumeLayer {
         }
     }
 
+    /// Serves operations again after [`close`](Self::close).
+    pub fn reopen(&mut self) {
+        self.closed = None;
+    }
+
+    /// Whether an operation reaches the disk: it is valid, and covers some bytes.
+    pub fn has_work(&self, request: &VolumeOp) -> bool {
+        match request {
+            VolumeOp::Flush | VolumeOp::Read { length: 0, .. } => false,
+            VolumeOp::Discard { length: 0, .. } | VolumeOp::WriteZeroes { length: 0, .. } => false,
+            VolumeOp::Write { data, .. } if data.is_empty() => false,
+            _ => self.check(request).is_ok(),
+        }
+    }
+
     fn reply(&mut self, id: OpId, result: Result<VolumeReply, VolumeError>) {
         self.output.push_back(Output::Reply(id, result));
     }

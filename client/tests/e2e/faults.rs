@@ -59,6 +59,7 @@ fn fio_verifies_all_it_wrote_while_a_node_and_the_meta_leader_die() {
         "--bs=16k",
         "--iodepth=1",
         "--numjobs=2",
+        "--thread",
         "--offset_increment=32M",
         "--size=32M",
     ];

@@ -26,6 +26,7 @@ mod memory;
 mod migrate;
 mod missing_copy;
 mod nbd_clients;
+mod one_guest;
 mod power;
 mod programs;
 mod rebuild;

@@ -37,6 +37,14 @@ while true; do
 done
 "#;
 
+/// The same VM, started a second time. It reads until the first one has written, then tries to write.
+const TWIN: &str = r#"
+look() { must dd if=/dev/vda of=/tmp/$1 bs=1M count=1 iflag=direct; }
+look before
+until look now; ! cmp -s /tmp/before /tmp/now; do sleep 0.2; done
+dd if=/dev/zero of=/dev/vda bs=1M count=1 oflag=direct 2>&1 | while read -r line; do say "dd $line"; done
+"#;
+
 /// QEMU's way to take commands.
 struct Monitor(BufReader<UnixStream>);
 
@@ -94,16 +102,26 @@ struct Vm {
 
 impl Vm {
     fn start(guest: &Guest, export: &Export, certificate: &Path, awaits_another: bool) -> Vm {
+        let drive = qemu_disk(export.port(), "demo") + ",file.tls-hostname=cairn";
+        Vm::on(
+            guest,
+            &drive,
+            &["-object", &qemu_credentials(certificate)],
+            awaits_another,
+        )
+    }
+
+    fn on(guest: &Guest, drive: &str, more: &[&str], awaits_another: bool) -> Vm {
         let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| dir.path().join(name).display().to_string();
         let monitor = format!("unix:{},server=on,wait=off", path("monitor"));
         let incoming = format!("unix:{}", path("incoming"));
-        let credentials = qemu_credentials(certificate);
-        let mut args = vec!["-qmp", &monitor, "-object", &credentials];
+        let mut args = vec!["-qmp", &monitor];
+        args.extend(more);
         if awaits_another {
             args.extend(["-incoming", &incoming]);
         }
-        let drive = qemu_disk(export.port(), "demo") + ",file.tls-hostname=cairn,file.reconnect-delay=600";
+        let drive = format!("{drive},file.reconnect-delay=600");
         let machine = guest.boot_with(&drive, WORK, &[], dir.path(), &args);
         let monitor = Monitor::connect(dir.path());
         Vm { machine, monitor, dir }
@@ -182,6 +200,49 @@ fn a_guest_moves_to_another_tls_export_while_it_runs() {
     assert!(target.round() > last, "it goes on where it was");
     drop(source);
     target.expect_work();
+}
+
+#[test]
+fn neither_a_twin_nor_the_source_of_a_migration_gets_the_disk() {
+    let Some(guest) = Guest::new() else { return };
+    let _turn = heavy();
+    let mut dev = start(&["demo:64M"]);
+    let socket = dev.path().join("there.sock");
+    let _there = Export::start(dev.cairn(&["export", "--nbd-unix"]).arg(&socket));
+    let [here, there] = [dev.socket(), socket].map(|socket| {
+        format!(
+            "driver=raw,file.driver=nbd,file.path={},file.export=demo",
+            socket.display()
+        )
+    });
+    let mut first = Vm::on(&guest, &here, &[], false);
+    first.expect_work();
+    let twin = guest.run(&dev.uri("demo"), TWIN, &[], BOUND).expect_success();
+    let said = twin.said_after("dd ").join("\n");
+    assert!(said.contains("Input/output error"), "{said}");
+    first.expect_work();
+    assert_eq!(taken_over(&dev), 0);
+
+    let moved = |source: &mut Vm, drive: &str| {
+        let mut target = Vm::on(&guest, drive, &[], true);
+        source.migrate_to(&target, 1 << 30);
+        source.monitor.wait_status("query-migrate", "completed");
+        target.expect_work();
+        target.expect_work();
+        target
+    };
+    let mut second = moved(&mut first, &here);
+    let mut third = moved(&mut second, &there);
+    let line = dev.kill("export");
+    dev.restart("export", &line);
+    for mut zombie in [first, second] {
+        zombie.monitor.run("cont", json!({}));
+        let has_errors = wait_until(BOUND, || zombie.machine.console().contains("I/O error"));
+        assert!(has_errors, "{}", zombie.machine.console());
+    }
+    third.expect_work();
+    third.expect_work();
+    assert_eq!(taken_over(&dev), 2);
 }
 
 #[test]

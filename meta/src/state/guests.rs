@@ -282,6 +282,14 @@ impl State {
             return Err(Refusal::new(Code::InvalidArgument, words));
         }
         let (id, volume) = self.find_mut(&command.volume)?;
+        // A ruling would tell this export that it holds nothing, and end its guest.
+        if claim.holds && volume.unclaimed && !claim.want.is_goodbye() {
+            let words = format!(
+                "the holder of volume `{}` has not reported since the recovery: try again",
+                volume.name
+            );
+            return Err(Refusal::new(Code::Recovering, words));
+        }
         if claim.want == Want::Unused {
             volume.check_no_holder(Some(claim.run))?;
             volume.check_no_guest("")?;

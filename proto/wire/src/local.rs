@@ -88,6 +88,12 @@ pub fn peer_user(socket: impl AsFd) -> io::Result<u32> {
     Ok(getsockopt(&socket, PeerCredentials)?.uid())
 }
 
+/// The process that connected the other end of a Unix socket; `None` if it is outside this pid namespace.
+pub fn peer_process(socket: impl AsFd) -> Option<u32> {
+    let process = getsockopt(&socket, PeerCredentials).ok()?.pid();
+    u32::try_from(process).ok().filter(|process| *process != 0)
+}
+
 #[cfg(test)]
 mod tests {
     use std::net::TcpListener;

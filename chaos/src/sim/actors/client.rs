@@ -1,5 +1,7 @@
 //! A client: production's core, with a driver that keeps its connections, asks meta, and opens volumes.
 
+mod guests;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
@@ -23,6 +25,7 @@ use super::{Ctx, Input, Output, earliest, node_at};
 use crate::sim::caller::{Caller, Ended};
 use crate::sim::keys::Signer;
 use crate::sim::msg::{Answer, Msg, Placed, Request};
+use crate::sim::names::Named;
 use crate::sim::network::{Delivery, Link, Side};
 use crate::sim::process::Process;
 use crate::sim::wire;
@@ -32,6 +35,8 @@ use crate::sim::wire;
 pub enum Wish {
     /// Serve a volume.
     Open(VolumeHandle, VolumeId),
+    /// The volume that is opened under this handle is for this guest.
+    Name(VolumeHandle, Named),
     /// Repair a volume.
     Repair(VolumeHandle, VolumeId),
     /// Stop serving it.
@@ -80,6 +85,7 @@ pub struct ClientActor {
     opening: BTreeMap<u64, (VolumeHandle, VolumeId, bool)>,
     /// Reports that meta has not answered.
     reporting: BTreeSet<u64>,
+    guests: guests::Guests,
     /// Of a repair worker: the node that it runs on, when meta has said what that is called.
     node: Option<NodeId>,
 }
@@ -98,6 +104,7 @@ impl ClientActor {
             attaching: BTreeMap::new(),
             opening: BTreeMap::new(),
             reporting: BTreeSet::new(),
+            guests: guests::Guests::default(),
             node: None,
         }
     }
@@ -157,12 +164,13 @@ impl ClientActor {
                 let call = self.call(ctx, Request::Volume(id));
                 self.opening.insert(call, (handle, id, is_repair));
             }
-            Wish::Close(volume) => self.core.handle(ctx.now, Event::CloseVolume { volume }),
+            Wish::Name(volume, guest) => self.guests.named.extend([(volume, guest)]),
+            Wish::Close(volume) => self.close(ctx, volume),
             Wish::Grown(volume, bytes) => {
                 let size = ByteSize(bytes);
                 self.core.handle(ctx.now, Event::Grown { volume, size });
             }
-            Wish::Submit(volume, op, request) => self.core.handle(ctx.now, Event::Submit { volume, op, request }),
+            Wish::Submit(volume, op, request) => self.submit(ctx, volume, op, request),
         }
     }
 
@@ -231,6 +239,7 @@ impl ClientActor {
                     });
                 }
                 Action::Meta(request) => self.ask(ctx, request),
+                Action::Guest(id, action) => self.do_for_gate(ctx, id, *action),
                 Action::Report(reports) => {
                     let call = self.call(ctx, Request::Report(self.node, reports));
                     self.reporting.insert(call);
@@ -264,7 +273,11 @@ impl ClientActor {
     fn ask(&mut self, ctx: &mut Ctx<'_>, request: MetaRequest) {
         let volume = Selector::Id(request.id);
         let question = match &request.question {
-            MetaQuestion::Attach | MetaQuestion::AttachFree | MetaQuestion::Renew | MetaQuestion::AttachForRepair => {
+            MetaQuestion::Attach
+            | MetaQuestion::AttachFor(_)
+            | MetaQuestion::AttachFree
+            | MetaQuestion::Renew
+            | MetaQuestion::AttachForRepair => {
                 return self.look_to_attach(ctx, request, ATTACH_TRIES);
             }
             MetaQuestion::Detach {
@@ -330,7 +343,7 @@ impl ClientActor {
                     repair_worker,
                     displace: None,
                     after: Some(placed.volume.generation),
-                    turn: None,
+                    turn: request.question.turn(),
                 };
                 let call = self.call(ctx, Request::Command(Command::Attach(attach)));
                 let attaching = Attaching {
@@ -373,6 +386,9 @@ impl ClientActor {
         if let Some((handle, id, is_repair)) = self.opening.remove(&call) {
             return self.described(ctx, (handle, id, is_repair), answer);
         }
+        if let Some(id) = self.guests.claims.remove(&call) {
+            return self.ruled(ctx, id, answer);
+        }
         if self.reporting.remove(&call) {
             if let Some(Answer::Advice(advice)) = answer {
                 self.core.handle(ctx.now, Event::Advice(advice));
@@ -403,6 +419,7 @@ impl ClientActor {
                     false => Event::OpenVolume { volume, description },
                 };
                 self.core.handle(ctx.now, event);
+                self.arrive(ctx, volume, placed.volume.guests.turn);
                 ctx.out.push(Output::Opened(volume));
             }
             Some(Answer::Volume(None)) => ctx.out.push(Output::Broken(format!("volume {id} is unknown to meta"))),
@@ -465,6 +482,7 @@ impl ClientActor {
                 Ok(MetaReply::Detached)
             }
             Some(Answer::Refused(refusal)) => match (&request.question, refusal.code) {
+                (_, Code::LostDisk) => Err(MetaError::Superseded(Default::default())),
                 (MetaQuestion::Configure { generation, .. }, Code::StaleGeneration) => {
                     Err(MetaError::Superseded(generation.next().unwrap_or(*generation)))
                 }
@@ -583,6 +601,8 @@ fn describe_volume(placed: &Placed) -> VolumeDescription {
         quorums: placed.volume.quorums(),
         layer: *layer,
         checksum: *checksum,
+        turn: placed.volume.guests.turn,
+        guest: None,
         encryption: Default::default(),
     }
 }

@@ -151,7 +151,7 @@ impl<C: Core> Driver<C> {
         Ok(())
     }
 
-    fn all_guests(&self) -> impl Iterator<Item = (usize, &Guest)> {
+    pub(super) fn all_guests(&self) -> impl Iterator<Item = (usize, &Guest)> {
         self.sources.iter().filter_map(|(key, source)| match source {
             Some(Source::Guest(guest)) => Some((key, &**guest)),
             _ => None,

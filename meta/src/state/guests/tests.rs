@@ -172,6 +172,15 @@ fn a_released_volume_is_in_use_until_its_guest_says_goodbye() {
     assert_eq!(story.refusal(delete()), None);
 }
 
+#[test]
+fn the_claim_of_a_holder_waits_until_a_recovery_has_heard_of_it() {
+    let mut story = Story::new();
+    story.fixture.0.find_mut(&by_name("v")).unwrap().1.unclaimed = true;
+    let mut reader = story.claim(1, 2, Want::Beside);
+    reader.claim.holds = true;
+    assert_eq!(story.refusal(reader), Some(Code::Recovering));
+}
+
 /// What one claim may do to the record.
 fn check_rules(before: &Guests, claim: &Claim, holds: bool, verdict: &Verdict, after: &Guests) {
     let name = claim.guest.name;

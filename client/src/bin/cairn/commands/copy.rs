@@ -41,7 +41,7 @@ pub(super) async fn run(global: &Global, meta: &MetaClient, args: &CopyVolume) -
     let words = format!("cairn volume copy on {} (process {})", host_name(), std::process::id());
     let copier = Copier { meta, args, words };
     copier.wait_until_free().await?;
-    let client = Client::start_with_keys(&credential, &copier.words, config.keks()).await;
+    let client = Client::start_command(&credential, &copier.words, config.keks()).await;
     let client = client.map_err(|error| Failure::new(Kind::Unreachable, error.to_string()))?;
     let copied = copier.copy(&client).await;
     // All that was written is durable. This only releases the volumes.

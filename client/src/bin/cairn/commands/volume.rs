@@ -21,7 +21,7 @@ use crate::args::{
 };
 use crate::context::{command_config, meta_client};
 use crate::failure::Failure;
-use crate::limits::LIST_PAGE;
+use crate::limits::{IN_USE_PATIENCE, LIST_PAGE, POLL_INTERVAL};
 use crate::output::{self, Table, confirm};
 
 pub(crate) fn run(global: &Global, command: &VolumeCommand) -> Result<(), Failure> {
@@ -470,7 +470,7 @@ async fn set(global: &Global, meta: &MetaClient, args: &SetVolume) -> Result<(),
         shared: args.shared,
         force: args.force,
     };
-    let answer = meta.set_volume(request).await;
+    let answer = patiently(async || meta.set_volume(request.clone()).await).await;
     let answer = answer.map_err(|error| failed(meta, format!("change volume `{}`", args.name), &error))?;
     let volume = VolumeRecord::from(present(answer.volume)?);
     let now = if volume.shared { "shared" } else { "for one guest" };
@@ -516,7 +516,7 @@ async fn delete(global: &Global, meta: &MetaClient, args: &DeleteVolume) -> Resu
         }),
         force: args.force,
     };
-    let answer = meta.delete_volume(request).await;
+    let answer = patiently(async || meta.delete_volume(request.clone()).await).await;
     let answer = answer.map_err(|error| failed(meta, doing(), &error))?;
     let volume = VolumeRecord::from(present(answer.volume)?);
     output::show(global.json, &volume, || {
@@ -528,6 +528,18 @@ async fn delete(global: &Global, meta: &MetaClient, args: &DeleteVolume) -> Resu
         };
         format!("deleted volume {}\n{rest}\n", volume.name)
     })
+}
+
+/// Repeats a call for a moment while the volume is in use: its guest's goodbye may be on the way.
+async fn patiently<T>(call: impl AsyncFn() -> Result<T, ClientError>) -> Result<T, ClientError> {
+    let began = std::time::Instant::now();
+    loop {
+        match call().await {
+            Err(error) if error.code == Code::VolumeAttached && began.elapsed() < IN_USE_PATIENCE => {}
+            answer => return answer,
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
 }
 
 pub(super) fn failed(meta: &MetaClient, doing: String, error: &ClientError) -> Failure {

@@ -1,0 +1,378 @@
+//! The exports of the model around their gates, and meta around its record.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::time::Duration;
+
+use cairn_client::core::api::MetaError;
+use cairn_client::gate::Gate;
+use cairn_client::gate::api::{Arrival, Door, Effect, GuestAction, GuestEvent, Need, SessionId};
+use cairn_meta::state::guests::Guests;
+use cairn_proto::guests::{Claim, Guest, Ruling, Verdict, Want};
+use cairn_proto::ids::{ClaimNumber, ClientId, ExportId, Generation, GuestName, GuestTurn};
+
+use super::Rule;
+use super::vms::{Connection, Request, name_of, vm_of};
+use super::world::World;
+
+/// Steps in which an export must come to rest.
+const SETTLE_STEPS_MAX: usize = 500;
+
+/// One run of an export.
+pub(super) struct Export {
+    pub(super) run: ClientId,
+    gate: Gate<Request>,
+    attachment: Option<Generation>,
+    attaching: Option<GuestTurn>,
+    claim: Option<Claim>,
+    ruling: Option<Ruling>,
+    /// Operations on their way to the devices.
+    running: Vec<(SessionId, Need, Request)>,
+    watched: BTreeSet<GuestName>,
+    marks: BTreeSet<GuestName>,
+}
+
+impl Export {
+    pub(super) fn new(run: ClientId) -> Export {
+        Export {
+            run,
+            gate: Gate::new(run, ClaimNumber(0)),
+            attachment: None,
+            attaching: None,
+            claim: None,
+            ruling: None,
+            running: Vec::new(),
+            watched: BTreeSet::new(),
+            marks: BTreeSet::new(),
+        }
+    }
+}
+
+impl World {
+    fn open_at(&self, export: usize) -> impl Iterator<Item = usize> {
+        (0..self.connections.len())
+            .filter(move |at| self.connections[*at].is_open && self.connections[*at].export == export)
+    }
+
+    pub(super) fn connect(&mut self, vm: usize) -> usize {
+        let (export, name, connection) = (self.vms[vm].export, name_of(vm), self.connections.len());
+        let holds = self.holder == Some(self.exports[export].run) && self.record.name() == Some(name);
+        let inherits = self.is_tcp && holds && self.lacks(Rule::OwnGrant);
+        let replaced: Vec<usize> = self
+            .open_at(export)
+            .filter(|at| inherits && self.connections[*at].vm == vm)
+            .collect();
+        self.connections.push(Connection {
+            vm,
+            export,
+            inbox: VecDeque::new(),
+            is_open: true,
+            is_answered: false,
+        });
+        self.say(format_args!("G{vm} makes connection {connection} to E{export}"));
+        let arrival = Arrival {
+            guest: Guest {
+                name,
+                export: ExportId([export as u8 + 1; 16]),
+                process: (!self.is_tcp).then_some(vm as u32),
+                words: String::new(),
+            },
+            door: if self.is_tcp && !inherits {
+                Door::Remote
+            } else {
+                Door::Local
+            },
+            turn: self.record.turn,
+            is_marked: self.exports[export].marks.contains(&name),
+        };
+        let known = self
+            .record
+            .named()
+            .filter(|known| known.export == arrival.guest.export && !self.is_tcp);
+        self.exports[export].watched.extend(known.map(|known| known.name));
+        self.tell(export, GuestEvent::Arrived(SessionId(connection as u64), arrival));
+        replaced.into_iter().for_each(|old| self.close(old, false));
+        connection
+    }
+
+    /// The end of the last connection releases the volume.
+    pub(super) fn close(&mut self, connection: usize, said_goodbye: bool) {
+        let (export, session) = (self.connections[connection].export, SessionId(connection as u64));
+        self.connections[connection].is_open = false;
+        self.tell(export, GuestEvent::Left { session, said_goodbye });
+        if self.open_at(export).next().is_none() {
+            while !self.exports[export].running.is_empty() {
+                self.land(export, 0);
+            }
+            self.holder.take_if(|holder| *holder == self.exports[export].run);
+            self.detach(export);
+        }
+    }
+
+    pub(super) fn read(&mut self, export: usize, pick: usize) {
+        let busy: Vec<usize> = self
+            .open_at(export)
+            .filter(|at| !self.connections[*at].inbox.is_empty())
+            .collect();
+        let Some(&at) = busy.get(pick % busy.len().max(1)) else {
+            return;
+        };
+        let request = self.connections[at].inbox.pop_front().expect("it is not empty");
+        self.say(format_args!("E{export} reads connection {at}"));
+        let is_hidden = self.lacks(Rule::Stale) && self.record.name() == Some(name_of(self.connections[at].vm));
+        let need = if request.write.is_some() && !is_hidden {
+            Need::Write
+        } else {
+            Need::Read
+        };
+        let (state, session) = (&mut self.exports[export], SessionId(at as u64));
+        if let Some(request) = state.gate.submit(self.now, session, need, request) {
+            self.start(export, session, need, request);
+        }
+        self.obey(export);
+    }
+
+    fn start(&mut self, export: usize, session: SessionId, need: Need, request: Request) {
+        self.exports[export].running.push((session, need, request));
+        for (.., running) in self.exports[export].running.clone() {
+            if running.write.is_some() {
+                self.excuse_all_but(self.connections[running.connection].vm);
+            }
+        }
+    }
+
+    /// An operation reaches the devices. They refuse an old generation.
+    pub(super) fn land(&mut self, export: usize, pick: usize) {
+        let state = &self.exports[export];
+        if state.running.is_empty() {
+            return;
+        }
+        if state.attachment != Some(self.generation) {
+            self.say(format_args!("E{export} is fenced"));
+            return self.detach(export);
+        }
+        self.end_operation(export, pick % state.running.len(), true);
+        self.obey(export);
+    }
+
+    fn end_operation(&mut self, export: usize, index: usize, is_done: bool) {
+        let (session, need, request) = self.exports[export].running.remove(index);
+        self.answer(request, is_done);
+        if need == Need::Write {
+            self.exports[export].gate.written(session);
+        }
+    }
+
+    fn detach(&mut self, export: usize) {
+        self.exports[export].gate.detached();
+        self.end_attachment(export);
+        self.obey(export);
+    }
+
+    fn end_attachment(&mut self, export: usize) {
+        (self.exports[export].attachment, self.exports[export].attaching) = (None, None);
+        self.excuse_readers(export);
+        while !self.exports[export].running.is_empty() {
+            self.end_operation(export, 0, false);
+        }
+    }
+
+    fn excuse_readers(&mut self, export: usize) {
+        for vm in self.vms.iter_mut().filter(|vm| vm.export == export) {
+            vm.is_excused |= vm.is_reader;
+        }
+    }
+
+    pub(super) fn ask_meta(&mut self, export: usize) {
+        let state = &mut self.exports[export];
+        if let Some(claim) = state.claim.take() {
+            self.exports[export].ruling = Some(self.judge(claim));
+        } else if let Some(ruling) = state.ruling.take() {
+            self.say(format_args!("E{export} hears the ruling"));
+            self.tell(export, GuestEvent::Ruled(Ok(ruling)));
+        } else if let Some(turn) = state.attaching.take() {
+            if turn != self.record.turn && !self.lacks(Rule::Turn) {
+                return self.detach(export);
+            }
+            self.attach(export);
+            self.exports[export].gate.attached();
+            self.obey(export);
+        }
+    }
+
+    fn attach(&mut self, export: usize) {
+        self.generation = self.generation.next().expect("a walk is short");
+        (self.holder, self.exports[export].attachment) = (Some(self.exports[export].run), Some(self.generation));
+        self.say(format_args!("E{export} attaches the volume"));
+    }
+
+    fn judge(&mut self, mut claim: Claim) -> Ruling {
+        let (vm, want) = (vm_of(claim.guest.name), claim.want);
+        self.falsify(&mut claim);
+        let is_neighbour = self
+            .record
+            .named()
+            .is_some_and(|first| first.export == claim.guest.export);
+        let held = (self.holder == Some(claim.run)).then_some(self.generation);
+        let ruling = self.record.judge(1, &claim, held);
+        let verdict = match ruling.verdict {
+            Verdict::Granted => {
+                if !(self.vms[vm].is_tool && is_neighbour) {
+                    self.excuse_all_but(vm);
+                }
+                "granted"
+            }
+            Verdict::Beside => {
+                self.vms[vm].is_reader = true;
+                "beside"
+            }
+            Verdict::Lost(_) => "lost",
+            Verdict::Nothing => "no right",
+        };
+        self.say(format_args!("meta judges {want:?} of G{vm}: {verdict}"));
+        ruling
+    }
+
+    fn falsify(&mut self, claim: &mut Claim) {
+        if self.lacks(Rule::Refuse) {
+            self.record.lost.retain(|loser| loser.is_beside);
+        } else if self.lacks(Rule::Note) {
+            self.record.lost.retain(|loser| !loser.is_beside);
+        } else if self.lacks(Rule::Memory) {
+            self.record.lost.drain(..self.record.lost.len().saturating_sub(1));
+        } else if self.lacks(Rule::Goodbye) && claim.want == Want::Goodbye {
+            claim.want = Want::Look;
+        } else if self.lacks(Rule::First) && claim.want == Want::Read {
+            claim.want = Want::Take;
+        } else if self.lacks(Rule::Age) && self.is_tcp && self.exports.iter().any(|export| export.run == claim.run) {
+            claim.turn = self.record.turn;
+        }
+    }
+
+    pub(super) fn forget(&mut self, vm: usize) {
+        self.record.guest.take_if(|owner| owner.guest.name == name_of(vm));
+        self.record.lost.retain(|loser| loser.name != name_of(vm));
+    }
+
+    pub(super) fn time_out(&mut self, export: usize) {
+        let state = &mut self.exports[export];
+        if state.gate.is_asking() {
+            (self.late, state.ruling) = (state.claim.take().or(self.late.take()), None);
+            self.say(format_args!("E{export} gets no answer from meta"));
+            self.tell(export, GuestEvent::Ruled(Err(MetaError::Unreachable(String::new()))));
+        }
+    }
+
+    /// A late claim may note a reader that no export knows. That guest's next attempt fails.
+    pub(super) fn late_claim(&mut self) {
+        let Some(claim) = self.late.take() else { return };
+        self.say(format_args!("an old claim reaches meta"));
+        let vm = vm_of(claim.guest.name);
+        let verdict = self.judge(claim).verdict;
+        self.vms[vm].is_excused |= matches!(verdict, Verdict::Beside | Verdict::Lost(_));
+    }
+
+    pub(super) fn tick(&mut self, export: usize) {
+        self.now += Duration::from_secs(1);
+        self.exports[export].gate.handle_timeout(self.now);
+        self.obey(export);
+        let watched = std::mem::take(&mut self.exports[export].watched).into_iter();
+        let (ended, alive) = watched.partition(|name| self.vms[vm_of(*name)].is_dead);
+        self.exports[export].watched = alive;
+        for name in ended {
+            self.tell(export, GuestEvent::Ended(name));
+        }
+    }
+
+    /// The export does all that it can.
+    pub(super) fn settle(&mut self, export: usize) {
+        self.tick(export);
+        for _ in 0..SETTLE_STEPS_MAX {
+            self.read(export, 0);
+            self.ask_meta(export);
+            self.land(export, 0);
+            let state = &self.exports[export];
+            let is_busy = state.gate.is_asking() || state.attaching.is_some() || !state.running.is_empty();
+            if !is_busy && self.open_at(export).all(|at| self.connections[at].inbox.is_empty()) {
+                return;
+            }
+        }
+        self.harm
+            .get_or_insert(format!("STALL: E{export} does not come to rest"));
+    }
+
+    pub(super) fn restart(&mut self, export: usize, is_orderly: bool) {
+        let how = if is_orderly { "stops in order" } else { "is killed" };
+        self.say(format_args!("E{export} {how}, and starts again"));
+        for at in self.open_at(export).collect::<Vec<_>>() {
+            self.connections[at].is_open = false;
+            if is_orderly && self.lacks(Rule::Release) {
+                self.forget(self.connections[at].vm);
+            }
+        }
+        self.excuse_readers(export);
+        let mut run = self.exports[export].run;
+        self.holder.take_if(|holder| is_orderly && *holder == run);
+        run.0[0] += 1;
+        let former = std::mem::replace(&mut self.exports[export], Export::new(run));
+        self.late = former.claim.or(self.late.take());
+        if !self.lacks(Rule::Mark) {
+            self.exports[export].marks = former.marks;
+        }
+    }
+
+    /// A probe attaches a volume that nobody holds.
+    pub(super) fn probe(&mut self, export: usize) {
+        let state = &self.exports[export];
+        if self.holder.is_some() || state.attachment.is_some() || state.attaching.is_some() {
+            return;
+        }
+        self.say(format_args!("a probe comes to E{export}"));
+        self.attach(export);
+        if self.lacks(Rule::Probe) {
+            let name = Vec::from_iter(self.record.guest.take().map(|owner| owner.guest.name));
+            self.record.lost.extend(Guests::of_names(false, None, &name).lost);
+        }
+    }
+
+    fn tell(&mut self, export: usize, event: GuestEvent) {
+        self.exports[export].gate.handle(self.now, event);
+        self.obey(export);
+    }
+
+    /// Like the core, does all effects before the driver's part.
+    fn obey(&mut self, export: usize) {
+        let mut actions = Vec::new();
+        while let Some(effect) = self.exports[export].gate.poll_effect() {
+            let state = &mut self.exports[export];
+            match effect {
+                Effect::Start(session, need, request) => self.start(export, session, need, request),
+                Effect::Fail(request, _) => self.answer(request, false),
+                Effect::Attach { held, .. } if held.is_some() && held == state.attachment => state.gate.attached(),
+                Effect::Attach { turn, .. } => (state.attachment, state.attaching) = (None, Some(turn)),
+                Effect::Fence => self.end_attachment(export),
+                Effect::Driver(action) => actions.push(action),
+            }
+        }
+        for action in actions {
+            let state = &mut self.exports[export];
+            match action {
+                GuestAction::Claim(claim) => assert_eq!(state.claim.replace(claim), None),
+                GuestAction::Close(SessionId(connection)) => {
+                    self.say(format_args!("E{export} closes connection {connection}"));
+                    self.close(connection as usize, false);
+                }
+                GuestAction::Watch(name, _) => state.watched.extend([name]),
+                GuestAction::Mark(name, vm) => {
+                    state.marks.insert(name);
+                    self.vms[vm as usize].is_reader = true;
+                    self.say(format_args!(
+                        "E{export} waits no longer for meta, and marks G{vm} as a reader"
+                    ));
+                    self.tell(export, GuestEvent::Marked(name));
+                }
+                GuestAction::Unmark(name) => state.marks.retain(|marked| *marked != name),
+                GuestAction::Warn(_) => {}
+            }
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! One disk, one guest (`proto/RULES.md`, D1 to D5): VMs and tools on two exports of one volume.
+//!
+//! The model runs production's gate and production's record of guests. Around them it plays the guests (`vms`), the
+//! exports and meta (`exports`). Guests connect again, die, are unplugged, change paths and migrate. Exports stop and
+//! die. Claims get lost and come late. Whoever takes no step is frozen. Fencing by generation is taken for granted.
+//!
+//! Two things must not happen:
+//! - *damage:* a write lands that does not know of another guest's write, or a late duplicate lands on a later write;
+//! - *a needless error:* a VM gets an error although no other guest has had the disk.
+//!
+//! To leave a rule out, the model falsifies what gate and record hear.
+
+mod exports;
+mod vms;
+mod world;
+
+use self::world::{Act, World};
+use crate::rng::Rng;
+
+/// Steps of one walk.
+const STEPS: usize = 150;
+
+macro_rules! rules {
+    ($($rule:ident = $name:literal, $left_out:literal;)*) => {
+        /// A part of a rule that can be left out.
+        #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+        pub enum Rule {
+            $(#[doc = concat!("Without it ", $left_out, ".")] $rule,)*
+        }
+
+        /// Each rule, its name, and what happens without it.
+        pub const RULES: &[(Rule, &str, &str)] = &[$((Rule::$rule, $name, $left_out),)*];
+    };
+}
+
+rules! {
+    Refuse = "D1", "a guest that has lost the disk is not refused";
+    Memory = "D1-memory", "meta remembers one loser";
+    Turn = "D1-turn", "an attachment is granted although another guest has claimed since";
+    Goodbye = "D2", "no goodbye counts";
+    Release = "D2-release", "the orderly end of an export counts as a goodbye";
+    Last = "D2-last", "the end of one of several connections counts as a goodbye";
+    Probe = "D3", "a probe takes the disk from its guest";
+    Age = "D4", "no connection is too old";
+    OwnGrant = "D4-own", "a new connection uses the grant of the one that it replaces";
+    Stale = "D5", "a reader may write whatever the first guest has written";
+    First = "D5-first", "the first reader after a restart takes the disk";
+    Note = "D5-note", "meta does not know who reads beside";
+    Mark = "D5-mark", "a reader that meta does not know leaves no mark";
+}
+
+/// A walk that did harm.
+#[derive(Clone, Debug)]
+pub struct Found {
+    /// Its seed.
+    pub seed: u64,
+    /// What happened, without the steps that the harm does not need. The last line is the harm.
+    pub story: Vec<String>,
+}
+
+/// Takes a random walk for each seed, until one does harm. In every third seed the guests use TCP.
+pub fn search(seeds: std::ops::Range<u64>, without: Option<Rule>) -> Option<Found> {
+    seeds.into_iter().find_map(|seed| {
+        let rng = &mut Rng::stream(seed, "guests");
+        let mut acts = Act::draw(rng, STEPS);
+        let play = |acts: &[Act], tells| World::new(seed % 3 == 0, without, tells).play(acts);
+        play(&acts, false)?;
+        for _ in 0..2 {
+            for at in (0..acts.len()).rev() {
+                let act = acts.remove(at);
+                if play(&acts, false).is_none() {
+                    acts.insert(at, act);
+                }
+            }
+        }
+        play(&acts, true).map(|story| Found { seed, story })
+    })
+}

@@ -1,0 +1,235 @@
+//! The guests of the model, and the judge of their answers.
+
+use std::collections::VecDeque;
+
+use cairn_proto::ids::GuestName;
+
+use super::Rule;
+use super::world::World;
+
+const VMS_MAX: usize = 6;
+/// Connections that a guest may need for one request, when nothing else happens.
+const ATTEMPTS_MAX: usize = 4;
+
+/// A process, or over TCP an ID.
+#[derive(Default)]
+pub(super) struct Vm {
+    pub(super) export: usize,
+    /// It only reads.
+    pub(super) is_tool: bool,
+    pub(super) is_dead: bool,
+    /// An error would be right.
+    pub(super) is_excused: bool,
+    /// It reads beside another guest, so it depends on the export's attachment.
+    pub(super) is_reader: bool,
+    memory: Option<usize>,
+    open: Option<Request>,
+    connection: Option<usize>,
+}
+
+/// What a mounted file system knows of the disk.
+#[derive(Default)]
+pub(super) struct Memory {
+    /// Somebody else has written since.
+    is_outdated: bool,
+    /// The number of its last write that has landed.
+    landed: u32,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Request {
+    number: u32,
+    pub(super) connection: usize,
+    /// The memory that a write follows from; `None` for a read.
+    pub(super) write: Option<usize>,
+}
+
+pub(super) struct Connection {
+    pub(super) vm: usize,
+    pub(super) export: usize,
+    pub(super) inbox: VecDeque<Request>,
+    pub(super) is_open: bool,
+    pub(super) is_answered: bool,
+}
+
+pub(super) fn name_of(vm: usize) -> GuestName {
+    GuestName([vm as u8 + 1; 16])
+}
+
+pub(super) fn vm_of(name: GuestName) -> usize {
+    usize::from(name.0[0]) - 1
+}
+
+impl World {
+    pub(super) fn start_vm(&mut self, export: usize, is_tool: bool) {
+        let vm = self.vms.len();
+        if vm < VMS_MAX {
+            self.vms.push(Vm {
+                export,
+                is_tool,
+                ..Vm::default()
+            });
+            let kind = if is_tool { "a tool that reads" } else { "a VM" };
+            self.say(format_args!("G{vm}, {kind}, starts at E{export}"));
+        }
+    }
+
+    fn connection_of(&self, vm: usize) -> Option<usize> {
+        self.vms[vm].connection.filter(|at| self.connections[*at].is_open)
+    }
+
+    /// Sends the next request, or repeats the open one over a new connection. A guest reads before it writes.
+    pub(super) fn send(&mut self, vm: usize, writes: bool) {
+        let connection = self.connection_of(vm).unwrap_or_else(|| self.connect(vm));
+        let guest = &mut self.vms[vm];
+        self.requests += 1;
+        let request = match guest.open {
+            Some(open) if open.connection == connection => return,
+            Some(open) => Request { connection, ..open },
+            None => Request {
+                number: self.requests,
+                connection,
+                write: guest.memory.filter(|_| writes && !guest.is_tool),
+            },
+        };
+        (guest.open, guest.connection) = (Some(request), Some(connection));
+        self.connections[connection].inbox.push_back(request);
+        let (kind, number) = (if request.write.is_some() { "write" } else { "read" }, request.number);
+        self.say(format_args!("G{vm} sends {kind} {number} over connection {connection}"));
+    }
+
+    /// Lets the open request of a guest come to its end.
+    pub(super) fn finish(&mut self, vm: usize) {
+        for _ in 0..=ATTEMPTS_MAX {
+            if self.vms[vm].open.is_none() {
+                return;
+            }
+            self.send(vm, false);
+            self.settle(self.vms[vm].export);
+        }
+        self.harm.get_or_insert(format!("STALL: G{vm} gets no answer"));
+    }
+
+    /// What a dead host has sent over TCP may still arrive.
+    pub(super) fn kill_vm(&mut self, vm: usize) {
+        self.say(format_args!("G{vm} is killed"));
+        (self.vms[vm].is_dead, self.vms[vm].open) = (true, None);
+        if let Some(connection) = self.connection_of(vm).filter(|_| !self.is_tcp) {
+            self.close(connection, false);
+        }
+    }
+
+    /// Unmounts the disk and says goodbye. If that is sure to reach meta, the guest may use the disk again.
+    pub(super) fn unplug(&mut self, vm: usize, waits: bool) {
+        let Some(connection) = self.connection_of(vm).filter(|_| self.vms[vm].open.is_none()) else {
+            return;
+        };
+        self.say(format_args!("G{vm} unmounts the disk, and says goodbye"));
+        let export = self.vms[vm].export;
+        let run = self.exports[export].run;
+        let is_at_other_run = self
+            .record
+            .lost
+            .iter()
+            .any(|loser| loser.name == name_of(vm) && loser.last.run != run);
+        self.close(connection, true);
+        if waits {
+            self.settle(export);
+        }
+        let is_heard = waits && self.connections[connection].is_answered && !is_at_other_run;
+        (self.vms[vm].memory, self.vms[vm].is_excused, self.vms[vm].is_reader) = (None, !is_heard, false);
+    }
+
+    /// Opens a second connection, and closes it in order.
+    pub(super) fn visit(&mut self, vm: usize) {
+        let connection = self.connect(vm);
+        self.say(format_args!("G{vm} closes connection {connection} in order"));
+        self.close(connection, true);
+        if self.lacks(Rule::Last) {
+            self.forget(vm);
+        }
+    }
+
+    /// The old connection stays open at its export.
+    pub(super) fn change_path(&mut self, vm: usize, export: usize) {
+        self.say(format_args!("G{vm} gives up its connection, and turns to E{export}"));
+        (self.vms[vm].export, self.vms[vm].connection) = (export, None);
+    }
+
+    /// The platform moves only the guest that has the disk, and lets nobody else use it meanwhile. The source may wake
+    /// up later.
+    pub(super) fn migrate(&mut self, source: usize, export: usize, writes: bool) {
+        let target = self.vms.len();
+        let Some(memory) = self.vms[source]
+            .memory
+            .filter(|_| target < VMS_MAX && !self.vms[source].is_tool)
+        else {
+            return;
+        };
+        self.finish(source);
+        (0..2).for_each(|export| self.settle(export));
+        if self.record.name() != Some(name_of(source)) || self.memories[memory].is_outdated {
+            return;
+        }
+        self.say(format_args!(
+            "G{source} stops, and G{target} runs with its memory at E{export}"
+        ));
+        self.vms.push(Vm {
+            export,
+            memory: Some(self.memories.len()),
+            ..Vm::default()
+        });
+        self.memories.push(Memory::default());
+        self.send(target, writes);
+        self.finish(target);
+    }
+
+    /// A guest has got the disk, or has written to it.
+    pub(super) fn excuse_all_but(&mut self, vm: usize) {
+        for (other, guest) in self.vms.iter_mut().enumerate() {
+            guest.is_excused |= other != vm;
+        }
+    }
+
+    /// A request has reached the disk, or has failed.
+    pub(super) fn answer(&mut self, request: Request, is_done: bool) {
+        let (vm, number) = (self.connections[request.connection].vm, request.number);
+        self.say(format_args!(
+            "request {number} of G{vm} {}",
+            if is_done { "is done" } else { "fails" }
+        ));
+        if let Some(memory) = request.write.filter(|_| is_done) {
+            self.write(vm, memory, number);
+        }
+        if self.connection_of(vm) != Some(request.connection) || self.vms[vm].open != Some(request) {
+            return;
+        }
+        self.connections[request.connection].is_answered = true;
+        let minds_errors = self.minds_errors();
+        let guest = &mut self.vms[vm];
+        guest.open = None;
+        if !is_done && minds_errors && !guest.is_excused && !guest.is_tool {
+            self.harm
+                .get_or_insert(format!("NEEDLESS ERROR: no other guest has had the disk of G{vm}"));
+        } else if is_done && guest.memory.is_none() {
+            guest.memory = Some(self.memories.len());
+            self.memories.push(Memory::default());
+        }
+    }
+
+    fn write(&mut self, vm: usize, memory: usize, number: u32) {
+        let known = &mut self.memories[memory];
+        if known.is_outdated {
+            self.harm
+                .get_or_insert(format!("DAMAGE: G{vm} does not know what another guest has written"));
+        } else if number < known.landed {
+            self.harm
+                .get_or_insert(format!("DAMAGE: a late duplicate of G{vm} lands on a later write"));
+        }
+        known.landed = number;
+        for (other, known) in self.memories.iter_mut().enumerate() {
+            known.is_outdated |= other != memory;
+        }
+        self.excuse_all_but(vm);
+    }
+}

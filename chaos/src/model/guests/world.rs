@@ -1,0 +1,195 @@
+//! The state of the model, and its steps.
+
+use std::fmt;
+
+use cairn_meta::state::guests::Guests;
+use cairn_proto::guests::Claim;
+use cairn_proto::ids::{ClientId, Generation};
+use cairn_proto::time::Time;
+
+use super::Rule;
+use super::exports::Export;
+use super::vms::{Connection, Memory, Vm};
+use crate::rng::Rng;
+
+/// What can happen.
+#[derive(Clone, Copy, Debug)]
+enum Kind {
+    StartVm,
+    /// A guest sends its next request.
+    Send,
+    /// The same, and its export does all that follows.
+    Work,
+    /// The same while meta is silent.
+    WorkAlone,
+    KillVm,
+    Unplug,
+    /// A guest opens and closes a second connection, or over TCP changes its path.
+    Connect,
+    Migrate,
+    /// An export reads one request.
+    Read,
+    /// A claim, a ruling or an attachment gets one step further.
+    Meta,
+    /// A claim gets no answer. It may still reach meta.
+    Timeout,
+    LateClaim,
+    Land,
+    Tick,
+    Settle,
+    Restart,
+    Probe,
+}
+
+const KINDS: [(Kind, u32); 17] = [
+    (Kind::StartVm, 2),
+    (Kind::Send, 10),
+    (Kind::Work, 10),
+    (Kind::WorkAlone, 6),
+    (Kind::KillVm, 1),
+    (Kind::Unplug, 2),
+    (Kind::Connect, 3),
+    (Kind::Migrate, 1),
+    (Kind::Read, 10),
+    (Kind::Meta, 12),
+    (Kind::Timeout, 2),
+    (Kind::LateClaim, 1),
+    (Kind::Land, 6),
+    (Kind::Tick, 4),
+    (Kind::Settle, 2),
+    (Kind::Restart, 2),
+    (Kind::Probe, 1),
+];
+
+/// A step. It fits every state, so that others can be taken out of a walk.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Act {
+    kind: Kind,
+    export: usize,
+    pick: usize,
+    coin: bool,
+}
+
+impl Act {
+    /// Each walk has its own mix of steps. Some stay at one export.
+    pub(super) fn draw(rng: &mut Rng, count: usize) -> Vec<Act> {
+        let weights = KINDS.map(|(_, weight)| weight * rng.pick(&[1, 3, 6]));
+        let exports = *rng.pick(&[1, 2, 2]);
+        let act = |at| Act {
+            kind: if at == 0 {
+                Kind::StartVm
+            } else {
+                KINDS[rng.weighted(&weights)].0
+            },
+            export: rng.index(exports),
+            pick: rng.index(840),
+            coin: rng.permille(500),
+        };
+        (0..count).map(act).collect()
+    }
+}
+
+#[derive(Default)]
+pub(super) struct World {
+    pub(super) is_tcp: bool,
+    without: Option<Rule>,
+    pub(super) now: Time,
+    /// Meta's state.
+    pub(super) record: Guests,
+    pub(super) generation: Generation,
+    pub(super) holder: Option<ClientId>,
+    /// A claim whose sender has given up.
+    pub(super) late: Option<Claim>,
+    pub(super) exports: Vec<Export>,
+    pub(super) vms: Vec<Vm>,
+    pub(super) connections: Vec<Connection>,
+    pub(super) memories: Vec<Memory>,
+    pub(super) requests: u32,
+    pub(super) harm: Option<String>,
+    story: Option<Vec<String>>,
+}
+
+impl World {
+    pub(super) fn new(is_tcp: bool, without: Option<Rule>, tells: bool) -> World {
+        World {
+            is_tcp,
+            without,
+            exports: vec![Export::new(ClientId([1; 16])), Export::new(ClientId([2; 16]))],
+            story: tells.then(Vec::new),
+            ..World::default()
+        }
+    }
+
+    /// The story, if the steps do harm or leave a request without an answer.
+    pub(super) fn play(mut self, acts: &[Act]) -> Option<Vec<String>> {
+        for act in acts {
+            if self.harm.is_none() {
+                self.act(*act);
+            }
+        }
+        for vm in 0..self.vms.len() {
+            if self.harm.is_none() {
+                self.finish(vm);
+            }
+        }
+        let harm = self.harm?;
+        Some(self.story.into_iter().flatten().chain([harm]).collect())
+    }
+
+    fn act(
+        &mut self,
+        Act {
+            kind,
+            export,
+            pick,
+            coin,
+        }: Act,
+    ) {
+        let vm = pick % self.vms.len().max(1);
+        match kind {
+            Kind::StartVm => self.start_vm(export, !self.is_tcp && pick % 4 == 0),
+            Kind::Read => self.read(export, pick),
+            Kind::Meta => self.ask_meta(export),
+            Kind::Timeout => self.time_out(export),
+            Kind::LateClaim => self.late_claim(),
+            Kind::Land => self.land(export, pick),
+            Kind::Tick => self.tick(export),
+            Kind::Settle => self.settle(export),
+            Kind::Restart => self.restart(export, coin),
+            Kind::Probe => self.probe(export),
+            _ if self.vms.get(vm).is_none_or(|vm| vm.is_dead) => {}
+            Kind::Send => self.send(vm, coin),
+            Kind::Work => {
+                self.send(vm, coin);
+                self.finish(vm);
+            }
+            Kind::WorkAlone => {
+                let export = self.vms[vm].export;
+                self.send(vm, coin);
+                self.read(export, pick);
+                self.tick(export);
+                self.land(export, pick);
+            }
+            Kind::KillVm => self.kill_vm(vm),
+            Kind::Unplug | Kind::Connect if self.is_tcp => self.change_path(vm, export),
+            Kind::Unplug => self.unplug(vm, coin),
+            Kind::Connect => self.visit(vm),
+            Kind::Migrate => self.migrate(vm, export, coin),
+        }
+    }
+
+    pub(super) fn lacks(&self, rule: Rule) -> bool {
+        self.without == Some(rule)
+    }
+
+    /// Without a rule that is there for safety, only damage counts.
+    pub(super) fn minds_errors(&self) -> bool {
+        matches!(self.without, None | Some(Rule::Goodbye | Rule::Probe | Rule::First))
+    }
+
+    pub(super) fn say(&mut self, what: fmt::Arguments<'_>) {
+        if let Some(story) = self.story.as_mut().filter(|_| self.harm.is_none()) {
+            story.push(what.to_string());
+        }
+    }
+}

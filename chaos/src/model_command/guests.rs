@@ -1,0 +1,63 @@
+//! The part of `chaos model` about "one disk, one guest".
+
+use cairn_chaos::model::guests::{Found, RULES, Rule, search};
+use serde_json::{Value, json};
+
+use super::ModelArgs;
+
+/// The name of this model for `--scope`.
+pub(super) const SCOPE: &str = "guests";
+/// Walks in which a missing rule must show.
+const HUNT_WALKS: u64 = 100_000;
+/// A walk is long, so this model takes one for so many that `--walks` asks for.
+const WALKS_DIVISOR: u64 = 5;
+
+pub(super) fn list() {
+    println!("rules of the scope `{SCOPE}`:");
+    for (_, name, left_out) in RULES {
+        println!("  {name:<16} {left_out}");
+    }
+}
+
+fn hunt(args: &ModelArgs, rule: Rule) -> Option<Found> {
+    search(args.seed..args.seed.saturating_add(HUNT_WALKS), Some(rule))
+}
+
+/// Tells what goes wrong without a rule. Returns whether something does; `None` if this model has no such rule.
+pub(super) fn without(args: &ModelArgs, name: &str) -> Option<bool> {
+    let (rule, _, left_out) = RULES.iter().find(|(_, known, _)| *known == name)?;
+    let story = hunt(args, *rule).map(|found| found.story);
+    match &story {
+        _ if args.json => println!(
+            "{}",
+            json!({ "without": name, "found": story.is_some(), "story": story })
+        ),
+        Some(story) => println!("if {left_out}:\n  {}", story.join("\n  ")),
+        None => println!("if {left_out}: nothing goes wrong in {HUNT_WALKS} walks"),
+    }
+    Some(story.is_some())
+}
+
+/// Takes random walks with all rules, then without each one. Returns whether all is as it must be.
+pub(super) fn check(args: &ModelArgs) -> (bool, Value) {
+    let walks = args.walks.div_ceil(WALKS_DIVISOR);
+    let broken = search(args.seed..args.seed.saturating_add(walks), None);
+    let mut lines = vec![format!("{SCOPE}: {walks} walks from seed {}", args.seed)];
+    lines.extend(
+        broken
+            .iter()
+            .map(|found| format!("walk {}:\n    {}", found.seed, found.story.join("\n    "))),
+    );
+    let mut unproven: Vec<&str> = Vec::new();
+    for (rule, name, _) in RULES {
+        let harm = hunt(args, *rule).and_then(|found| Some(format!("walk {}: {}", found.seed, found.story.last()?)));
+        unproven.extend(harm.is_none().then_some(*name));
+        lines.push(format!("without {name:<11} {}", harm.as_deref().unwrap_or("NOT SHOWN")));
+    }
+    if !args.json {
+        println!("{}", lines.join("\n  "));
+    }
+    let broken_seed = broken.map(|found| found.seed);
+    let value = json!({ "rules": RULES.len(), "unproven": unproven, "walks": walks, "broken_seed": broken_seed });
+    (unproven.is_empty() && broken_seed.is_none(), value)
+}

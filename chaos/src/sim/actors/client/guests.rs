@@ -1,0 +1,94 @@
+//! The guests of a simulated client. In seeds without names their operations go around the gate.
+
+use std::collections::BTreeMap;
+
+use cairn_client::core::api::{Event, MetaError, VolumeHandle};
+use cairn_client::gate::api::{Arrival, Door, GuestAction, GuestEvent, SessionId};
+use cairn_client::volume::api::{OpId, VolumeOp};
+use cairn_meta::state::Outcome;
+use cairn_meta::state::command::{ClaimVolume, Selector};
+use cairn_proto::guests::Guest;
+use cairn_proto::ids::{GuestName, GuestTurn, VolumeId};
+
+use super::{ClientActor, Ctx};
+use crate::sim::msg::{Answer, Request};
+use crate::sim::names::Named;
+
+#[derive(Default)]
+pub(super) struct Guests {
+    pub(super) named: BTreeMap<VolumeHandle, Named>,
+    /// Claims in flight, by call.
+    pub(super) claims: BTreeMap<u64, VolumeId>,
+}
+
+impl ClientActor {
+    pub(super) fn arrive(&mut self, ctx: &mut Ctx<'_>, volume: VolumeHandle, turn: GuestTurn) {
+        let Some(named) = self.guests.named.get(&volume).copied() else {
+            return;
+        };
+        let words = format!("guest-{}", named.first_session);
+        let guest = Guest {
+            name: GuestName::of_id(&words),
+            words,
+            ..Guest::default()
+        };
+        let arrival = Arrival {
+            guest,
+            door: Door::Direct,
+            turn,
+            is_marked: false,
+        };
+        self.tell_gate(
+            ctx,
+            named.volume,
+            GuestEvent::Arrived(SessionId(volume.0.into()), arrival),
+        );
+    }
+
+    pub(super) fn submit(&mut self, ctx: &mut Ctx<'_>, volume: VolumeHandle, op: OpId, request: VolumeOp) {
+        let event = match self.guests.named.contains_key(&volume) {
+            true => Event::Request {
+                volume,
+                session: SessionId(volume.0.into()),
+                op,
+                request,
+                is_probe: false,
+            },
+            false => Event::Submit { volume, op, request },
+        };
+        self.core.handle(ctx.now, event);
+    }
+
+    pub(super) fn close(&mut self, ctx: &mut Ctx<'_>, volume: VolumeHandle) {
+        if let Some(named) = self.guests.named.remove(&volume) {
+            let (session, said_goodbye) = (SessionId(volume.0.into()), !named.comes_back);
+            self.tell_gate(ctx, named.volume, GuestEvent::Left { session, said_goodbye });
+        }
+        self.core.handle(ctx.now, Event::CloseVolume { volume });
+    }
+
+    pub(super) fn do_for_gate(&mut self, ctx: &mut Ctx<'_>, id: VolumeId, action: GuestAction) {
+        ctx.note(format_args!("volume {id}: {action:?}"));
+        if let GuestAction::Claim(claim) = action {
+            let volume = Selector::Id(id);
+            let call = self.call(ctx, Request::Command(ClaimVolume { volume, claim }.into()));
+            self.guests.claims.insert(call, id);
+        }
+    }
+
+    pub(super) fn ruled(&mut self, ctx: &mut Ctx<'_>, id: VolumeId, answer: Option<Answer>) {
+        let result = match answer {
+            Some(Answer::Done {
+                outcome: Outcome::Ruled(ruling),
+                ..
+            }) => Ok(ruling),
+            Some(Answer::Refused(refusal)) => Err(MetaError::Refused(refusal.message)),
+            _ => Err(MetaError::Unreachable("nobody answered".to_string())),
+        };
+        self.tell_gate(ctx, id, GuestEvent::Ruled(result));
+    }
+
+    fn tell_gate(&mut self, ctx: &mut Ctx<'_>, id: VolumeId, event: GuestEvent) {
+        self.core.handle(ctx.now, Event::Guest(id, Box::new(event)));
+    }
+}

@@ -1,0 +1,202 @@
+//! Connects the [gates](crate::gate) of volumes with their attachments.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use cairn_proto::guests::Verdict;
+use cairn_proto::ids::{ClaimNumber, Generation, GuestName, GuestTurn, VolumeId};
+use cairn_proto::planted::Planted;
+use cairn_proto::timers::Timers;
+
+use super::ClientCore;
+use super::api::{Action, MetaQuestion, VolumeHandle};
+use super::phase::Phase;
+use crate::gate::Gate;
+use crate::gate::api::{Effect, GuestEvent, Need, SessionId};
+use crate::volume::api::{OpId, VolumeError, VolumeOp};
+
+type Request = (VolumeHandle, OpId, VolumeOp);
+
+/// The gates of all volumes. A gate outlives its open volume until meta has heard the last goodbye.
+#[derive(Default)]
+pub(super) struct Gates {
+    by_id: BTreeMap<VolumeId, Entry>,
+    /// Gates that may have something to do.
+    touched: BTreeSet<VolumeId>,
+    pub(super) timers: Timers<VolumeId>,
+    /// Above the claims of all gates that were dropped.
+    next_claim: ClaimNumber,
+}
+
+struct Entry {
+    gate: Gate<Request>,
+    /// The open volume that guests use.
+    handle: Option<VolumeHandle>,
+    /// Closed volumes that are not reported yet, so that a process does not end before its goodbye is sent.
+    closed: Vec<VolumeHandle>,
+}
+
+impl Gates {
+    /// A guest's write has ended.
+    pub(super) fn written(&mut self, id: VolumeId, session: SessionId) {
+        let entry = self.by_id.get_mut(&id).expect("a gate outlives its writes");
+        if entry.gate.written(session) {
+            self.touched.insert(id);
+        }
+    }
+}
+
+impl ClientCore {
+    pub(super) fn guest_event(&mut self, id: VolumeId, mut event: GuestEvent) {
+        let planted = self.config.limits.replication.planted;
+        match &mut event {
+            GuestEvent::Arrived(_, arrival) if planted.is(Planted::NameOfRun) => {
+                arrival.guest.name = GuestName::of_id(&format!("{} {}", arrival.guest.name, self.config.client));
+            }
+            GuestEvent::Left { said_goodbye, .. } => *said_goodbye |= planted.is(Planted::ReleaseIsGoodbye),
+            _ => {}
+        }
+        let entry = self.gates.by_id.entry(id).or_insert_with(|| Entry {
+            gate: Gate::new(self.config.client, self.gates.next_claim),
+            handle: None,
+            closed: Vec::new(),
+        });
+        // The names are part of the descriptor, which the devices keep for a recovery.
+        if let GuestEvent::Ruled(Ok(ruling)) = &event
+            && matches!(ruling.verdict, Verdict::Granted | Verdict::Beside)
+            && let Some(attachment) = entry
+                .handle
+                .and_then(|handle| self.volumes.get_mut(&handle)?.attachment())
+        {
+            attachment.refresh.is_wanted = true;
+        }
+        entry.gate.handle(self.now, event);
+        self.gates.touched.insert(id);
+    }
+
+    /// Takes a guest's operation.
+    pub(super) fn request(&mut self, session: SessionId, (handle, op, request): Request, is_probe: bool) {
+        let volume = self.volumes.get(&handle);
+        let Some(volume) = volume.filter(|volume| volume.closing.is_none() && !matches!(volume.phase, Phase::Gone(_)))
+        else {
+            // It ends with the volume's error.
+            return self.submit(handle, op, request, is_probe);
+        };
+        // An operation that is invalid or empty must not take the disk.
+        let need = match volume.layer.has_work(&request) {
+            true => Need::of(&request, is_probe),
+            false => Need::Nothing,
+        };
+        let id = volume.description.id;
+        let entry = self
+            .gates
+            .by_id
+            .get_mut(&id)
+            .expect("a session arrives before it submits");
+        entry.handle = Some(handle);
+        match entry.gate.submit(self.now, session, need, (handle, op, request)) {
+            Some(request) => self.start_request(session, need, request),
+            None => self.gates.touched.extend([id]),
+        }
+    }
+
+    fn start_request(&mut self, session: SessionId, need: Need, (handle, op, request): Request) {
+        if need == Need::Write {
+            let volume = self.volumes.get_mut(&handle).expect("the volume of a session is open");
+            volume.guest_writes.insert(op, session);
+        }
+        self.submit(handle, op, request, need == Need::Nothing);
+    }
+
+    /// Tells the gate something, if guests use this volume. Returns whether they do.
+    pub(super) fn tell_gate(&mut self, handle: VolumeHandle, tell: impl FnOnce(&mut Gate<Request>)) -> bool {
+        let id = self.volumes[&handle].description.id;
+        let Some(entry) = self
+            .gates
+            .by_id
+            .get_mut(&id)
+            .filter(|entry| entry.handle == Some(handle))
+        else {
+            return false;
+        };
+        tell(&mut entry.gate);
+        self.gates.touched.insert(id);
+        true
+    }
+
+    /// Reports a closed volume, once the claim in flight has ended.
+    pub(super) fn report_closed(&mut self, id: VolumeId, volume: VolumeHandle) {
+        match self.gates.by_id.get_mut(&id).filter(|entry| entry.gate.is_asking()) {
+            Some(entry) => entry.closed.push(volume),
+            None => self.actions.push_back(Action::Closed { volume }),
+        }
+    }
+
+    pub(super) fn gates_due(&mut self) {
+        while let Some(id) = self.gates.timers.pop_due(self.now) {
+            let now = self.now;
+            self.entry(id).gate.handle_timeout(now);
+            self.gates.touched.insert(id);
+        }
+    }
+
+    /// Does what the touched gates want.
+    pub(super) fn run_gates(&mut self) {
+        while let Some(id) = self.gates.touched.pop_first() {
+            while let Some(effect) = self.entry(id).gate.poll_effect() {
+                self.do_for_gate(id, effect);
+            }
+            let gates = &mut self.gates;
+            gates.touched.remove(&id);
+            let entry = gates.by_id.get_mut(&id).expect("a touched gate exists");
+            gates.timers.update(id, entry.gate.poll_timeout());
+            if !entry.gate.is_asking() {
+                self.actions
+                    .extend(entry.closed.drain(..).map(|volume| Action::Closed { volume }));
+            }
+            if let Some(next_claim) = entry.gate.finished() {
+                gates.next_claim = gates.next_claim.max(next_claim);
+                gates.by_id.remove(&id);
+            }
+        }
+    }
+
+    fn do_for_gate(&mut self, id: VolumeId, effect: Effect<Request>) {
+        let handle = self.entry(id).handle;
+        let handle = || handle.expect("a guest has submitted an operation");
+        match effect {
+            Effect::Start(session, need, request) => self.start_request(session, need, request),
+            Effect::Fail((volume, op, _), error) => self.actions.push_back(Action::Reply {
+                volume,
+                op,
+                result: Err(error),
+            }),
+            Effect::Attach { turn, held } => self.attach_for_guest(handle(), turn, held),
+            Effect::Fence => self.start_over(handle()),
+            Effect::Driver(action) => self.actions.push_back(Action::Guest(id, Box::new(action))),
+        }
+    }
+
+    fn attach_for_guest(&mut self, handle: VolumeHandle, turn: GuestTurn, held: Option<Generation>) {
+        match &self.volumes[&handle].phase {
+            Phase::Attached(attachment) if Some(attachment.coordinator.generation()) == held => {
+                self.tell_gate(handle, Gate::attached);
+            }
+            _ => {
+                self.leave_attachment(handle);
+                self.ask_attach_with(handle, MetaQuestion::AttachFor(turn), VecDeque::new(), None);
+            }
+        }
+    }
+
+    /// Another client holds the volume. Running operations fail, and the volume stays open for the next guest.
+    pub(super) fn start_over(&mut self, handle: VolumeHandle) {
+        self.end_attachment(handle, Phase::Idle, &VolumeError::Fenced);
+        let volume = self.volumes.get_mut(&handle).expect("the caller has it");
+        volume.layer.reopen();
+        volume.only_probes = true;
+    }
+
+    fn entry(&mut self, id: VolumeId) -> &mut Entry {
+        self.gates.by_id.get_mut(&id).expect("the caller has it")
+    }
+}

@@ -1,0 +1,98 @@
+//! The name of an NBD client, and its goodbye.
+
+use cairn_proto::guests;
+use cairn_proto::ids::GuestName;
+
+use super::{Caller, Guest, Over, Stage};
+use crate::core::api::VolumeDescription;
+use crate::driver::Core;
+use crate::driver::limits::{GUEST_ID_SHOWN_MAX, ROUNDS_MAX};
+use crate::driver::socket::Calls;
+use crate::driver::thread::Driver;
+use crate::gate::api::{Door, SessionId};
+use crate::nbd::{CloseReason, Input};
+
+/// Splits the export name `VOLUME:ID`. An empty ID stays a part of the volume's name, so the client is refused:
+/// a script with an unset variable must not run its VM without a name.
+pub(super) fn split_name(export: &str) -> (String, Option<String>) {
+    match export.split_once(':') {
+        Some((volume, id)) if !id.is_empty() => (volume.to_string(), Some(id.to_string())),
+        _ => (export.to_string(), None),
+    }
+}
+
+impl Guest {
+    /// Whether each connection of this client claims the volume for itself (D4).
+    pub(super) fn is_remote(&self) -> bool {
+        self.id.is_some() && matches!(self.caller, Caller::Tcp(_))
+    }
+
+    /// Whether the client has sent `NBD_CMD_DISC`. Most clients close right behind it, so it may still be unread.
+    /// Requests in front of it are dropped: call this only when the connection ends.
+    pub(super) fn has_said_goodbye(&mut self, calls: &mut Calls) -> bool {
+        let Stage::Transmission(transmission) = &mut self.stage else {
+            return false;
+        };
+        for _ in 0..ROUNDS_MAX {
+            while let Some(input) = transmission.next_input() {
+                self.said_goodbye |= matches!(input, Input::End(CloseReason::Finished));
+            }
+            let Some((payload, ahead)) = transmission.read_target() else {
+                break;
+            };
+            match self.channel.read_into(payload, ahead, calls) {
+                Ok(outcome) if outcome.count() > 0 => transmission.received(outcome.count()),
+                _ => break,
+            }
+        }
+        self.said_goodbye
+    }
+}
+
+impl<C: Core> Driver<C> {
+    /// Tells the volume's gate who has connected.
+    pub(super) fn introduce(&mut self, guest: &Guest, volume: &VolumeDescription) {
+        let process = match guest.caller {
+            Caller::User(_) => cairn_wire::local::peer_process(&guest.channel.stream),
+            Caller::Tcp(_) => None,
+        };
+        let seen = process.and_then(|process| Some((process, self.host.name_of(process)?)));
+        let (name, process, words, door) = match (&guest.id, seen) {
+            (Some(id), _) => {
+                let shown: String = id.escape_debug().take(GUEST_ID_SHOWN_MAX).collect();
+                let door = if guest.is_remote() { Door::Remote } else { Door::Local };
+                (GuestName::of_id(id), None, format!("guest `{shown}`"), door)
+            }
+            (None, Some((process, (name, program)))) => (
+                name,
+                Some(process),
+                format!("{program} (process {process})"),
+                Door::Local,
+            ),
+            (None, None) => (
+                GuestName::NONE,
+                None,
+                format!("a guest without a name ({})", guest.caller),
+                Door::Direct,
+            ),
+        };
+        if name == GuestName::NONE && !self.settings.read_only {
+            let name = &volume.name;
+            tracing::warn!("{words} has connected, and can take back a disk that it has lost: let it open `{name}:ID`");
+        }
+        let named = guests::Guest {
+            name,
+            process,
+            words,
+            ..Default::default()
+        };
+        self.arrive(SessionId(guest.serial), volume, named, door);
+    }
+
+    pub(in crate::driver) fn close_outdated(&mut self, session: SessionId) {
+        let found = self.all_guests().find(|(_, guest)| guest.serial == session.0);
+        if let Some((key, _)) = found {
+            self.expel(key, &Over::Outdated);
+        }
+    }
+}

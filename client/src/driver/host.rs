@@ -1,0 +1,232 @@
+//! Guests that are processes of this host: their names, their ends, and their marks.
+//!
+//! A *mark* is an empty file `SOCKET.readers/VOLUME.PROCESS.NAME`. It says that this process reads beside another guest,
+//! and that meta does not know it (D5). It needs no flush: the process does not outlive the host.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::fs;
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+use cairn_proto::ids::{ExportId, GuestName, VolumeId};
+use rustix::process::{Pid, geteuid, test_kill_process};
+
+use super::limits::WATCHED_MAX;
+use super::listen::{Listen, Listener};
+
+/// A process as the guest of a volume.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) struct LocalGuest {
+    pub(super) volume: VolumeId,
+    pub(super) name: GuestName,
+    pub(super) process: u32,
+}
+
+/// What an export knows of its host. Without a Unix socket or without `/proc` it names no process.
+#[derive(Default)]
+pub(super) struct Host {
+    boot_id: Option<String>,
+    pub(super) export: ExportId,
+    marks_dir: PathBuf,
+    marks: BTreeSet<LocalGuest>,
+    /// Processes whose end is a goodbye, in the order in which they are looked at.
+    watched: VecDeque<LocalGuest>,
+}
+
+/// The parts of `/proc/PID/stat` that matter here.
+#[derive(PartialEq, Eq, Debug)]
+struct Stat {
+    program: String,
+    start_ticks: u64,
+    /// All its threads have ended, and its parent has not collected it yet.
+    is_defunct: bool,
+}
+
+impl Stat {
+    fn of(process: u32) -> Option<Stat> {
+        Stat::parse(&String::from_utf8_lossy(
+            &fs::read(format!("/proc/{process}/stat")).ok()?,
+        ))
+    }
+
+    fn parse(text: &str) -> Option<Stat> {
+        // The program's name may contain anything.
+        let (program, rest) = text.split_once('(')?.1.rsplit_once(')')?;
+        let field = |number: usize| rest.split_whitespace().nth(number - 3);
+        Some(Stat {
+            program: program.escape_debug().to_string(),
+            start_ticks: field(22)?.parse().ok()?,
+            is_defunct: matches!((field(3)?, field(20)?), ("Z" | "X", "0" | "1")),
+        })
+    }
+}
+
+impl LocalGuest {
+    fn file_name(self) -> String {
+        format!("{}.{}.{}", self.volume, self.process, self.name)
+    }
+
+    fn parse(file_name: &str) -> Option<LocalGuest> {
+        let mut parts = file_name.split('.');
+        Some(LocalGuest {
+            volume: VolumeId(parts.next()?.parse().ok()?),
+            process: parts.next()?.parse().ok()?,
+            name: parts.next()?.parse().ok()?,
+        })
+    }
+}
+
+impl Host {
+    /// An export is known by its first Unix socket.
+    pub(super) fn of(listeners: &[Listener]) -> io::Result<Host> {
+        let socket = listeners.iter().find_map(|listener| match listener.place() {
+            Listen::Unix(path) => Some(path.as_path()),
+            Listen::Tcp(_) => None,
+        });
+        socket.map_or_else(|| Ok(Host::default()), Host::new)
+    }
+
+    /// Reads the marks of the export's earlier runs.
+    fn new(socket: &Path) -> io::Result<Host> {
+        let mut path = fs::canonicalize(socket)
+            .unwrap_or_else(|_| socket.to_path_buf())
+            .into_os_string();
+        let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok();
+        let export = match &boot_id {
+            Some(boot_id) => ExportId::of_socket(boot_id, path.as_bytes()),
+            None => ExportId(*cairn_trust::random()),
+        };
+        path.push(".readers");
+        let mut host = Host {
+            boot_id,
+            export,
+            marks_dir: path.into(),
+            ..Host::default()
+        };
+        if host.check_marks_dir().is_ok() {
+            for entry in fs::read_dir(&host.marks_dir)? {
+                host.marks
+                    .extend(entry?.file_name().to_str().and_then(LocalGuest::parse));
+            }
+        }
+        host.watched.extend(&host.marks);
+        Ok(host)
+    }
+
+    /// The name of a process and that of its program, if the export can see the process.
+    pub(super) fn name_of(&self, process: u32) -> Option<(GuestName, String)> {
+        let (boot_id, stat) = (self.boot_id.as_ref()?, Stat::of(process)?);
+        Some((GuestName::of_process(boot_id, process, stat.start_ticks), stat.program))
+    }
+
+    /// Whether the process has ended for sure. A process that is only hidden has not.
+    fn has_ended(&self, guest: LocalGuest) -> bool {
+        match (&self.boot_id, Stat::of(guest.process)) {
+            (Some(boot_id), Some(stat)) => {
+                stat.is_defunct || GuestName::of_process(boot_id, guest.process, stat.start_ticks) != guest.name
+            }
+            _ => {
+                let process = i32::try_from(guest.process).ok().and_then(Pid::from_raw);
+                process.is_some_and(|process| test_kill_process(process) == Err(rustix::io::Errno::SRCH))
+            }
+        }
+    }
+
+    /// Looks at this process first in [`ended`](Self::ended).
+    pub(super) fn watch(&mut self, guest: LocalGuest) {
+        self.watched.retain(|other| *other != guest);
+        self.watched.push_front(guest);
+        self.watched.truncate(WATCHED_MAX);
+    }
+
+    /// Looks at the next `count` watched processes. Returns those that have ended, and forgets them.
+    pub(super) fn ended(&mut self, count: usize) -> Vec<LocalGuest> {
+        let next: Vec<LocalGuest> = self.watched.drain(..count.min(self.watched.len())).collect();
+        let (ended, alive): (Vec<_>, Vec<_>) = next.into_iter().partition(|guest| self.has_ended(*guest));
+        self.watched.extend(alive);
+        ended.iter().for_each(|guest| self.unmark(guest.volume, guest.name));
+        ended
+    }
+
+    pub(super) fn mark_of(&self, volume: VolumeId, name: GuestName) -> Option<LocalGuest> {
+        self.marks
+            .iter()
+            .copied()
+            .find(|mark| (mark.volume, mark.name) == (volume, name))
+    }
+
+    pub(super) fn mark(&mut self, guest: LocalGuest) -> io::Result<()> {
+        if self.marks.len() >= WATCHED_MAX {
+            return Err(io::Error::other(format!("there are {WATCHED_MAX} marks already")));
+        }
+        fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&self.marks_dir)?;
+        self.check_marks_dir()?;
+        fs::write(self.marks_dir.join(guest.file_name()), [])?;
+        self.marks.insert(guest);
+        Ok(())
+    }
+
+    pub(super) fn unmark(&mut self, volume: VolumeId, name: GuestName) {
+        let Some(mark) = self.mark_of(volume, name) else { return };
+        self.marks.remove(&mark);
+        let path = self.marks_dir.join(mark.file_name());
+        if let Err(error) = fs::remove_file(&path) {
+            tracing::warn!(%error, "can't remove {}: remove it before the export restarts", path.display());
+        }
+    }
+
+    /// The socket may lie in a directory that other users can write.
+    fn check_marks_dir(&self) -> io::Result<()> {
+        let found = fs::symlink_metadata(&self.marks_dir)?;
+        match found.is_dir() && found.uid() == geteuid().as_raw() {
+            true => Ok(()),
+            false => Err(io::Error::other(format!(
+                "{} is no directory of this user",
+                self.marks_dir.display()
+            ))),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_program_cannot_forge_its_state_with_its_name() {
+        let stat = |state: &str, threads: u32| {
+            Stat::parse(&format!("7 (a) Z (b) {state} {}{threads} 0 99 0", "0 ".repeat(16))).unwrap()
+        };
+        assert_eq!(
+            stat("S", 1),
+            Stat {
+                program: "a) Z (b".into(),
+                start_ticks: 99,
+                is_defunct: false
+            }
+        );
+        assert!(stat("Z", 1).is_defunct && !stat("Z", 2).is_defunct);
+    }
+
+    #[test]
+    fn a_mark_outlives_the_export_but_not_its_process() {
+        let dir = tempfile::tempdir().unwrap();
+        let start = || Host::new(&dir.path().join("sock")).unwrap();
+        let mut child = std::process::Command::new("sleep").arg("600").spawn().unwrap();
+        let (volume, process) = (VolumeId(3), child.id());
+        let name = start().name_of(process).unwrap().0;
+        let guest = LocalGuest { volume, name, process };
+        start().mark(guest).unwrap();
+        let mut host = start();
+        let before = (host.ended(9), host.mark_of(volume, name));
+        child.kill().unwrap();
+        child.wait().unwrap();
+        assert_eq!(before, (vec![], Some(guest)));
+        assert_eq!((host.ended(9), start().mark_of(volume, name)), (vec![guest], None));
+    }
+}

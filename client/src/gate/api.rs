@@ -1,0 +1,117 @@
+//! What a [`Gate`](super::Gate) is told, and what it wants done.
+
+use cairn_proto::guests::{Claim, Guest, Ruling};
+use cairn_proto::ids::{Generation, GuestName, GuestTurn};
+
+use crate::core::api::MetaError;
+use crate::volume::api::{VolumeError, VolumeOp};
+
+/// One connection of a guest, or one volume handle of the library. Later sessions have higher numbers.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct SessionId(pub u64);
+
+/// How a session gets the disk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Door {
+    /// A named guest on a Unix socket. It may read beside another guest (D5).
+    Local,
+    /// A named guest over TCP. Each connection claims for itself (D4).
+    Remote,
+    /// The library, or a guest without a name. Its first operation takes the disk.
+    Direct,
+    /// A command that writes. It takes only a disk that is not in use (D3).
+    Command,
+}
+
+/// A new session.
+#[derive(Clone, Debug)]
+pub struct Arrival {
+    /// Whose it is.
+    pub guest: Guest,
+    /// How it gets the disk.
+    pub door: Door,
+    /// A turn that meta named before the guest could send a request.
+    pub turn: GuestTurn,
+    /// Whether the guest has a mark: see [`GuestAction::Mark`].
+    pub is_marked: bool,
+}
+
+/// What an operation needs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Need {
+    /// Nothing: it is a probe or a flush.
+    Nothing,
+    /// The right to read.
+    Read,
+    /// The disk.
+    Write,
+}
+
+impl Need {
+    /// What this operation needs.
+    pub fn of(op: &VolumeOp, is_probe: bool) -> Need {
+        match op {
+            VolumeOp::Write { .. } | VolumeOp::Discard { .. } | VolumeOp::WriteZeroes { .. } => Need::Write,
+            VolumeOp::Read { .. } | VolumeOp::BlockStatus { .. } if !is_probe => Need::Read,
+            _ => Need::Nothing,
+        }
+    }
+}
+
+/// What the driver tells about the guests of a volume.
+#[derive(Clone, Debug)]
+pub enum GuestEvent {
+    /// A session begins.
+    Arrived(SessionId, Arrival),
+    /// A session has ended.
+    Left {
+        /// Which one.
+        session: SessionId,
+        /// Whether the guest ended it on purpose (D2).
+        said_goodbye: bool,
+    },
+    /// The process of this name has ended.
+    Ended(GuestName),
+    /// The answer to [`GuestAction::Claim`].
+    Ruled(Result<Ruling, MetaError>),
+    /// [`GuestAction::Mark`] has succeeded.
+    Marked(GuestName),
+}
+
+/// What the driver is to do for the guests of a volume.
+#[derive(Clone, Debug)]
+pub enum GuestAction {
+    /// Ask meta, and answer with exactly one [`GuestEvent::Ruled`]. A volume has one claim in flight at a time.
+    Claim(Claim),
+    /// Close this connection without an answer (D4).
+    Close(SessionId),
+    /// Tell when this process has ended.
+    Watch(GuestName, u32),
+    /// Meta is silent. Leave word for the export's next run that this process reads beside another guest.
+    Mark(GuestName, u32),
+    /// Remove that mark.
+    Unmark(GuestName),
+    /// Log a warning.
+    Warn(String),
+}
+
+/// What the gate wants done, in this order. `T` is the caller's operation.
+#[derive(Clone, Debug)]
+pub enum Effect<T> {
+    /// Start the operation. Tell [`Gate::written`](super::Gate::written) when one with [`Need::Write`] has ended.
+    Start(SessionId, Need, T),
+    /// End the operation with this error.
+    Fail(T, VolumeError),
+    /// Get an attachment. Then tell [`Gate::attached`](super::Gate::attached), or
+    /// [`Gate::detached`](super::Gate::detached) if meta refuses it.
+    Attach {
+        /// Meta must grant it in this turn only.
+        turn: GuestTurn,
+        /// An attachment of this generation will do.
+        held: Option<Generation>,
+    },
+    /// End the attachment: meta knows another holder.
+    Fence,
+    /// For the driver.
+    Driver(GuestAction),
+}

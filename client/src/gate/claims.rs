@@ -1,0 +1,241 @@
+//! What the gate asks of meta, and what it does with the rulings.
+
+use cairn_proto::guests::{Claim, Guest, Ruling, Verdict, Want};
+use cairn_proto::ids::{ClaimNumber, GuestName};
+use cairn_proto::time::Time;
+
+use super::api::{Door, Effect, GuestAction, Need, SessionId};
+use super::limits::CLAIM_PAUSE;
+use super::{Gate, Link, Session, Stage, Standing};
+use crate::core::api::MetaError;
+use crate::volume::api::VolumeError;
+
+/// A claim without a ruling.
+pub(super) struct Pending {
+    claim: Claim,
+    /// Who needs it; `None` for a goodbye.
+    session: Option<SessionId>,
+    /// A reader takes the disk, so the owner's writes wait. *Why:* 1. The reader's claim is on its way. 2. The owner
+    /// writes. 3. Meta gives the disk to a guest whose reads are out of date.
+    pauses_owner: bool,
+    /// `None` while the claim is in flight.
+    pub(super) retry_at: Option<Time>,
+    has_failed: bool,
+}
+
+impl<T> Gate<T> {
+    /// Whether a claim is in flight.
+    pub fn is_asking(&self) -> bool {
+        self.pending.as_ref().is_some_and(|pending| pending.retry_at.is_none())
+    }
+
+    pub(super) fn is_paused(&self) -> bool {
+        self.pending.as_ref().is_some_and(|pending| pending.pauses_owner)
+    }
+
+    /// Whether meta may be giving the disk to this guest just now.
+    pub(super) fn is_taking(&self, name: GuestName) -> bool {
+        let claim = self.pending.as_ref().map(|pending| &pending.claim);
+        claim.is_some_and(|claim| claim.guest.name == name && matches!(claim.want, Want::Take | Want::Read))
+    }
+
+    /// Sends the next claim. Goodbyes come first: their guests may be back already.
+    pub(super) fn claim(&mut self, has_just_looked: bool) {
+        if self.pending.is_some() {
+            return;
+        }
+        if let Some((name, want)) = self.goodbyes.pop_front() {
+            return self.send(
+                Guest {
+                    name,
+                    ..Guest::default()
+                },
+                want,
+                None,
+            );
+        }
+        // A grant would end the turn in which the attachment is asked for.
+        if self.link == Link::Attaching {
+            return;
+        }
+        let mut sessions = self.sessions.iter();
+        let Some((id, want)) = sessions.find_map(|(id, session)| Some((*id, self.want_of(session)?))) else {
+            return;
+        };
+        let guest = self.sessions[&id].arrival.guest.clone();
+        // While meta is away, a second writer must leave the owner alone.
+        let looks_first = want == Want::Take && self.has_other_owner(guest.name) && !has_just_looked;
+        self.send(guest, if looks_first { Want::Look } else { want }, Some(id));
+    }
+
+    fn want_of(&self, session: &Session<T>) -> Option<Want> {
+        if session.stage != Stage::Fresh || self.is_entitled(session) {
+            return None;
+        }
+        let name = session.arrival.guest.name;
+        let (known, need) = (&self.guests[&name], session.waiting.front().map(|(need, _)| *need));
+        match (known.standing, need, session.arrival.door) {
+            (Standing::Spoiled, ..) | (Standing::None, None, _) => None,
+            (Standing::None, _, Door::Command) => Some(Want::Unused),
+            (Standing::None, Some(Need::Read), Door::Local) if self.owner.is_some() => Some(Want::Beside),
+            (Standing::None, Some(Need::Read), Door::Local) => Some(Want::Read),
+            (Standing::None, ..) => Some(Want::Take),
+            (_, Some(Need::Write), _) if !self.is_stale(name) => Some(Want::Take),
+            _ if known.is_marked => Some(Want::Beside),
+            // The first guest has left. As a reader, this one would not outlive a restart of the export.
+            (_, _, Door::Local) if self.is_vacant && self.owner.is_none() && !self.is_stale(name) => Some(Want::Read),
+            _ => None,
+        }
+    }
+
+    fn send(&mut self, guest: Guest, want: Want, session: Option<SessionId>) {
+        let number = self.next_claim;
+        self.next_claim = ClaimNumber(number.0 + 1);
+        let arrival = session.map(|id| &self.sessions[&id].arrival);
+        let remote = arrival.filter(|arrival| arrival.door == Door::Remote && !self.is_shared);
+        let known = self.guests.get(&guest.name);
+        let has_read = known.is_some_and(|known| matches!(known.standing, Standing::Reading(_)));
+        let claim = Claim {
+            run: self.run,
+            number,
+            guest,
+            want,
+            turn: remote.map_or(self.turn, |arrival| arrival.turn),
+            holds: self.link == Link::Attached,
+            known_since: known.map_or(number, |known| known.since),
+        };
+        self.tell(GuestAction::Claim(claim.clone()));
+        let pauses_owner = want == Want::Take && has_read;
+        self.pending = Some(Pending {
+            claim,
+            session,
+            pauses_owner,
+            retry_at: None,
+            has_failed: false,
+        });
+    }
+
+    pub(super) fn retry(&mut self, now: Time) {
+        if let Some(pending) = &mut self.pending
+            && pending.retry_at.take_if(|at| *at <= now).is_some()
+        {
+            self.effects
+                .push_back(Effect::Driver(GuestAction::Claim(pending.claim.clone())));
+        }
+    }
+
+    /// Nothing is asked again for a session that has gone: its guest may be at work elsewhere.
+    pub(super) fn abandon_claim(&mut self) {
+        let is_needless = |pending: &Pending| pending.session.is_some() && self.claimant(pending).is_none();
+        if !self.is_asking() && self.pending.as_ref().is_some_and(is_needless) {
+            let pending = self.pending.take().expect("it was just seen");
+            self.give_up(&pending);
+        }
+    }
+
+    /// Meta may have granted the claim, or may still do so. If it was a reader's, the owner must ask who has the disk.
+    fn give_up(&mut self, pending: &Pending) {
+        if pending.pauses_owner {
+            self.owner = None;
+            self.restage(|_, _| Some(Stage::Fresh));
+        }
+    }
+
+    /// The session of a claim, if it can still use the ruling.
+    fn claimant(&self, pending: &Pending) -> Option<SessionId> {
+        pending.session.filter(|id| {
+            self.sessions
+                .get(id)
+                .is_some_and(|session| session.stage == Stage::Fresh)
+        })
+    }
+
+    pub(super) fn ruled(&mut self, now: Time, result: Result<Ruling, MetaError>) {
+        let mut pending = self.pending.take().expect("a ruling answers a claim");
+        match result {
+            Ok(ruling) => {
+                (self.turn, self.is_vacant) = (ruling.turn, ruling.is_vacant);
+                if !pending.claim.want.is_goodbye() {
+                    self.obey(&pending, ruling);
+                }
+                self.serve();
+                self.claim(pending.claim.want == Want::Look);
+            }
+            Err(error @ (MetaError::Refused(_) | MetaError::NotFound(_))) => {
+                let refused = Stage::Refused(VolumeError::Gone(error.to_string()));
+                self.restage(|id, _| (Some(id) == pending.session).then(|| refused.clone()));
+                self.give_up(&pending);
+            }
+            Err(error) => {
+                let is_first = !std::mem::replace(&mut pending.has_failed, true);
+                if pending.session.is_some() && is_first {
+                    let words = &pending.claim.guest.words;
+                    self.tell(GuestAction::Warn(format!("{words} can't get the disk yet: {error}")));
+                }
+                pending.retry_at = Some(now + if is_first { CLAIM_PAUSE.0 } else { CLAIM_PAUSE.1 });
+                self.pending = Some(pending);
+            }
+        }
+    }
+
+    fn obey(&mut self, pending: &Pending, ruling: Ruling) {
+        let (claim, name) = (&pending.claim, pending.claim.guest.name);
+        let was_shared = std::mem::replace(&mut self.is_shared, ruling.is_shared);
+        if self.link == Link::Attached && ruling.held.is_none() {
+            self.effects.push_back(Effect::Fence);
+            self.lose_link();
+        }
+        if ruling.verdict == Verdict::Granted
+            && let Some(former) = self.owner.take_if(|owner| *owner != name)
+        {
+            self.refuse(former, format!("it lost the disk to {}", claim.guest.words));
+        }
+        let Some(id) = self.claimant(pending) else { return };
+        let session = &self.sessions[&id];
+        // D4. The claim for a volume that seemed shared did not name the connection's own turn.
+        let is_remote = session.arrival.door == Door::Remote && !ruling.is_shared;
+        let is_old = was_shared || (ruling.verdict == Verdict::Nothing && ruling.turn != session.arrival.turn);
+        if is_remote && is_old {
+            return self.restage(|other, _| (other == id).then_some(Stage::Closed));
+        }
+        let is_needless = self.link == Link::Free && session.waiting.is_empty();
+        match ruling.verdict {
+            Verdict::Nothing => return,
+            Verdict::Lost(why) => {
+                self.tell(GuestAction::Warn(format!("{} is refused: {why}", claim.guest.words)));
+                self.unmark(name);
+                return self.refuse(name, why);
+            }
+            _ if is_needless || self.guests[&name].standing == Standing::Spoiled => return,
+            Verdict::Beside if self.guests[&name].standing == Standing::None => {
+                self.known(name).standing = Standing::Beside
+            }
+            Verdict::Beside => {}
+            Verdict::Granted if self.is_stale(name) => return,
+            Verdict::Granted => {
+                self.owner = (!ruling.is_shared).then_some(name);
+                self.known(name).standing = Standing::None;
+                self.session(id).stage = Stage::Granted;
+                self.close_former(name, id);
+            }
+        }
+        self.unmark(name);
+        if self.link == Link::Free {
+            self.link = Link::Attaching;
+            self.effects.push_back(Effect::Attach {
+                turn: ruling.turn,
+                held: ruling.held,
+            });
+        }
+    }
+
+    /// The present sessions of this guest get errors for good. Meta judges its later ones.
+    fn refuse(&mut self, name: GuestName, why: String) {
+        let refused = Stage::Refused(VolumeError::Lost(why));
+        self.restage(|_, session| (session.arrival.guest.name == name).then(|| refused.clone()));
+        self.owner.take_if(|owner| *owner == name);
+        if let Some(known) = self.guests.get_mut(&name) {
+            known.standing = Standing::None;
+        }
+    }
+}

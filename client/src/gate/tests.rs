@@ -1,0 +1,185 @@
+//! What the model in `cairn-chaos` does not judge: who waits, shared volumes, and guests without a name.
+
+use cairn_meta::state::guests::Guests;
+use cairn_proto::guests::{Claim, Guest};
+use cairn_proto::ids::Generation;
+
+use super::*;
+use crate::core::api::MetaError;
+
+/// A gate and meta's record. Operations are numbers, and end as soon as they start.
+struct Bench {
+    gate: Gate<u32>,
+    meta: Guests,
+    claim: Option<Claim>,
+    started: Vec<u32>,
+    failed: Vec<u32>,
+    closed: Vec<u64>,
+}
+
+impl Bench {
+    /// Sessions from 0 on, each with a name and a door.
+    fn new(shared: bool, sessions: &[(u8, Door)]) -> Bench {
+        let gate = Gate::new(ClientId([1; 16]), ClaimNumber(0));
+        let meta = Guests::of_names(shared, None, &[]);
+        let mut bench = Bench {
+            gate,
+            meta,
+            claim: None,
+            started: vec![],
+            failed: vec![],
+            closed: vec![],
+        };
+        for (&(name, door), id) in sessions.iter().zip(0..) {
+            bench.arrive(id, name, door);
+        }
+        bench
+    }
+
+    fn arrive(&mut self, id: u64, name: u8, door: Door) {
+        let guest = Guest {
+            name: GuestName([name; 16]),
+            ..Guest::default()
+        };
+        self.tell(GuestEvent::Arrived(
+            SessionId(id),
+            Arrival {
+                guest,
+                door,
+                turn: self.meta.turn,
+                is_marked: false,
+            },
+        ));
+    }
+
+    fn tell(&mut self, event: GuestEvent) {
+        self.gate.handle(Time::ZERO, event);
+        self.obey();
+    }
+
+    fn submit(&mut self, id: u64, need: Need, op: u32) -> &mut Bench {
+        let at_once = self.gate.submit(Time::ZERO, SessionId(id), need, op);
+        self.gate
+            .effects
+            .extend(at_once.map(|op| Effect::Start(SessionId(id), need, op)));
+        self.obey();
+        self
+    }
+
+    /// Meta answers the claim in flight.
+    fn rule(&mut self) -> &mut Bench {
+        let ruling = self.meta.judge(1, &self.claim.take().unwrap(), Generation::new(1));
+        self.tell(GuestEvent::Ruled(Ok(ruling)));
+        self
+    }
+
+    fn obey(&mut self) {
+        while let Some(effect) = self.gate.poll_effect() {
+            match effect {
+                Effect::Start(id, need, op) => {
+                    self.started.push(op);
+                    if need == Need::Write {
+                        self.gate.written(id);
+                    }
+                }
+                Effect::Fail(op, _) => self.failed.push(op),
+                Effect::Attach { .. } => self.gate.attached(),
+                Effect::Driver(GuestAction::Claim(claim)) => self.claim = Some(claim),
+                Effect::Driver(GuestAction::Close(id)) => self.closed.push(id.0),
+                Effect::Driver(_) | Effect::Fence => {}
+            }
+        }
+    }
+}
+
+#[test]
+fn the_owner_waits_for_a_readers_claim_only_if_meta_has_just_answered() {
+    for is_meta_up in [false, true] {
+        let mut bench = Bench::new(false, &[(1, Door::Local), (2, Door::Local)]);
+        bench
+            .submit(0, Need::Write, 1)
+            .rule()
+            .submit(1, Need::Read, 2)
+            .rule()
+            .submit(1, Need::Write, 3);
+        if is_meta_up {
+            bench.rule();
+        }
+        bench.submit(0, Need::Write, 4).rule();
+        let (winner, loser) = if is_meta_up { (3, 4) } else { (4, 3) };
+        assert_eq!((bench.started, bench.failed), (vec![1, 2, winner], vec![loser]));
+    }
+}
+
+#[test]
+fn a_reader_becomes_the_guest_when_the_first_one_has_left() {
+    let mut bench = Bench::new(false, &[(1, Door::Local), (2, Door::Local)]);
+    bench.submit(0, Need::Write, 1).rule().submit(1, Need::Read, 2).rule();
+    bench.tell(GuestEvent::Left {
+        session: SessionId(0),
+        said_goodbye: true,
+    });
+    bench.rule().rule();
+    assert_eq!(
+        (bench.meta.name(), bench.meta.lost_names()),
+        (Some(GuestName([2; 16])), vec![])
+    );
+}
+
+#[test]
+fn only_the_goodbye_is_asked_again_for_a_guest_that_has_left() {
+    let mut bench = Bench::new(false, &[(1, Door::Local)]);
+    bench.submit(0, Need::Write, 1);
+    bench.tell(GuestEvent::Left {
+        session: SessionId(0),
+        said_goodbye: true,
+    });
+    for _ in 0..2 {
+        bench.claim = None;
+        bench.tell(GuestEvent::Ruled(Err(MetaError::Unreachable(String::new()))));
+        bench.gate.handle_timeout(Time::MAX);
+        bench.obey();
+        assert_eq!(
+            (bench.claim.as_ref().unwrap().want, bench.gate.finished()),
+            (Want::Goodbye, None)
+        );
+    }
+    assert!(bench.rule().gate.finished().is_some());
+    assert_eq!(bench.failed, [1]);
+}
+
+#[test]
+fn on_a_shared_volume_all_write_and_a_new_connection_ends_the_older_ones() {
+    let mut bench = Bench::new(
+        true,
+        &[
+            (1, Door::Remote),
+            (2, Door::Remote),
+            (3, Door::Local),
+            (1, Door::Remote),
+        ],
+    );
+    bench.submit(0, Need::Write, 1).rule();
+    for (session, op) in [(1, 2), (2, 3), (0, 4), (3, 5), (0, 6), (1, 7)] {
+        bench.submit(session, Need::Write, op);
+    }
+    assert_eq!(
+        (bench.started, bench.closed, bench.claim),
+        (vec![1, 2, 3, 4, 5, 7], vec![0], None)
+    );
+}
+
+#[test]
+fn connections_without_a_name_are_one_guest_and_a_new_one_takes_the_disk_back() {
+    let mut bench = Bench::new(false, &[(0, Door::Direct), (0, Door::Direct), (1, Door::Local)]);
+    bench.submit(0, Need::Write, 1).rule().submit(1, Need::Write, 2);
+    bench
+        .submit(2, Need::Write, 3)
+        .rule()
+        .rule()
+        .submit(0, Need::Nothing, 4)
+        .submit(1, Need::Read, 5);
+    bench.arrive(3, 0, Door::Direct);
+    bench.submit(3, Need::Read, 6).rule().rule().submit(2, Need::Read, 7);
+    assert_eq!((bench.started, bench.failed), (vec![1, 2, 3, 6], vec![4, 5, 7]));
+}

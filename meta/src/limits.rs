@@ -39,7 +39,7 @@ pub const SELF_CHECK_RECORDS_MAX: usize = 1024;
 
 /// Bytes of one encoded command at the most.
 pub const COMMAND_BYTES_MAX: usize = 512 << 10;
-/// Bytes of an encoded state at the most. Lost guests take up to 112 MiB of them.
+/// Bytes of an encoded state at the most. Lost guests take up to 120 MiB of them.
 pub const STATE_BYTES_MAX: usize = 448 << 20;
 /// Bytes of one Raft message at the most: a snapshot and its frame.
 pub const RAFT_MESSAGE_BYTES_MAX: usize = STATE_BYTES_MAX + (1 << 20);

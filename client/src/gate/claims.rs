@@ -152,6 +152,15 @@ impl<T> Gate<T> {
 
     pub(super) fn ruled(&mut self, now: Time, result: Result<Ruling, MetaError>) {
         let mut pending = self.pending.take().expect("a ruling answers a claim");
+        // Servers that were restored from an old copy know nothing of this attachment. That must not end it.
+        let result = result.and_then(|ruling| {
+            match self.link == Link::Attached && ruling.held.is_none() && ruling.turn < self.turn {
+                true => Err(MetaError::Unreachable(
+                    "their state is older than this attachment".to_string(),
+                )),
+                false => Ok(ruling),
+            }
+        });
         match result {
             Ok(ruling) => {
                 (self.turn, self.is_vacant) = (ruling.turn, ruling.is_vacant);

@@ -237,10 +237,12 @@ impl<T> Gate<T> {
         (is_idle && self.orphans == 0 && self.link == Link::Free).then_some(self.next_claim)
     }
 
-    fn arrived(&mut self, id: SessionId, arrival: Arrival) {
+    fn arrived(&mut self, id: SessionId, mut arrival: Arrival) {
         if arrival.turn > self.turn {
             (self.turn, self.is_vacant) = (arrival.turn, false);
         }
+        // If meta was slow, the description is an old one.
+        arrival.turn = self.turn;
         self.guests.entry(arrival.guest.name).or_insert(Known {
             standing: if arrival.is_marked {
                 Standing::Spoiled

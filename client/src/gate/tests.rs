@@ -183,3 +183,17 @@ fn connections_without_a_name_are_one_guest_and_a_new_one_takes_the_disk_back() 
     bench.submit(3, Need::Read, 6).rule().rule().submit(2, Need::Read, 7);
     assert_eq!((bench.started, bench.failed), (vec![1, 2, 3, 6], vec![4, 5, 7]));
 }
+
+#[test]
+fn old_knowledge_neither_closes_a_connection_nor_ends_the_owner() {
+    let mut bench = Bench::new(false, &[(1, Door::Remote), (2, Door::Local)]);
+    bench.submit(0, Need::Write, 1).rule();
+    let present = std::mem::take(&mut bench.meta);
+    bench.arrive(2, 1, Door::Remote);
+    let mut old = std::mem::replace(&mut bench.meta, present);
+    bench.submit(2, Need::Write, 2).rule().submit(1, Need::Read, 3);
+    let ruling = old.judge(1, &bench.claim.take().unwrap(), None);
+    bench.tell(GuestEvent::Ruled(Ok(ruling)));
+    bench.submit(2, Need::Write, 4);
+    assert_eq!((bench.started, bench.closed), (vec![1, 2, 4], vec![0]));
+}

@@ -82,6 +82,9 @@ record! {
         pub last: LastClaim,
         /// It reads beside another guest. Only that run knows whether it may still write (D5).
         pub is_beside: bool,
+        /// It began to read in this turn, while its export served no guest. Nobody writes until the next turn, so until
+        /// then any run may serve it.
+        pub quiet_turn: Option<GuestTurn>,
         /// Who took or had the disk, for people.
         pub to: String,
         /// When, as Unix time of the proposer in milliseconds; 0 if not known.
@@ -129,7 +132,7 @@ impl Guests {
             ..Guests::default()
         };
         for name in lost {
-            guests.lose(*name, last, false, "another guest", 0);
+            guests.lose(*name, last, "another guest", 0);
         }
         guests
     }
@@ -188,14 +191,13 @@ impl Guests {
             }
             loser.is_beside &= is_same_run && loser.last.number >= claim.known_since;
             loser.last = last;
-            if !loser.is_beside {
+            if !loser.is_beside && loser.quiet_turn != Some(self.turn) {
                 return Verdict::Lost(loser.words(time_ms));
             }
         }
         let is_neighbour = |first: &Guest| first.name != name && first.export == claim.guest.export;
         if claim.want == Want::Beside || (claim.want == Want::Read && self.named().is_some_and(is_neighbour)) {
-            let first = self.named().map_or("another guest", |first| &first.words).to_string();
-            self.lose(name, last, true, &first, time_ms);
+            self.note_reader(time_ms, claim);
             return Verdict::Beside;
         }
         self.lost.retain(|loser| loser.name != name);
@@ -206,10 +208,23 @@ impl Guests {
         Verdict::Granted
     }
 
+    /// D5: puts the name into `lost`, unless it is there.
+    fn note_reader(&mut self, time_ms: u64, claim: &Claim) {
+        let name = claim.guest.name;
+        if self.lost.iter().any(|loser| loser.name == name) {
+            return;
+        }
+        let first = self.named().map_or("another guest", |first| &first.words).to_string();
+        let quiet_turn = (claim.want == Want::Read).then_some(self.turn);
+        if let Some(reader) = self.lose(name, LastClaim::of(claim), &first, time_ms) {
+            (reader.is_beside, reader.quiet_turn) = (true, quiet_turn);
+        }
+    }
+
     /// D1: moves the guest's name to `lost`.
     fn take_disk(&mut self, by: &str, time_ms: u64) {
         if let Some(owner) = self.guest.take() {
-            self.lose(owner.guest.name, owner.last, false, by, time_ms);
+            self.lose(owner.guest.name, owner.last, by, time_ms);
         }
         self.next_turn();
     }
@@ -218,22 +233,27 @@ impl Guests {
         self.turn = GuestTurn(self.turn.0.wrapping_add(1));
     }
 
-    fn lose(&mut self, name: GuestName, last: LastClaim, is_beside: bool, to: &str, time_ms: u64) {
+    fn lose(&mut self, name: GuestName, last: LastClaim, to: &str, time_ms: u64) -> Option<&mut Loser> {
         if name == GuestName::NONE {
-            return;
+            return None;
         }
         self.guest.take_if(|owner| owner.guest.name == name);
         self.lost.retain(|loser| loser.name != name);
         if self.lost.len() >= LOST_GUESTS_MAX {
-            self.lost.remove(0);
+            // Many readers must not push out a guest that has had the disk.
+            let reader = self.lost.iter().position(|loser| loser.is_beside);
+            let are_many = self.lost.iter().filter(|loser| loser.is_beside).count() >= LOST_GUESTS_MAX / 2;
+            self.lost.remove(reader.filter(|_| are_many).unwrap_or(0));
         }
         self.lost.push(Loser {
             name,
             last,
-            is_beside,
+            is_beside: false,
+            quiet_turn: None,
             to: to.to_string(),
             time_ms,
         });
+        self.lost.last_mut()
     }
 }
 
@@ -316,9 +336,10 @@ impl State {
 
     pub(super) fn set_volume(&mut self, time_ms: u64, command: &SetVolume) -> Result<Outcome, Refusal> {
         let (id, volume) = self.find_mut(&command.volume)?;
-        let Some(shared) = command.shared.filter(|shared| *shared != volume.guests.shared) else {
+        let shared = command.shared.unwrap_or(volume.guests.shared);
+        if shared == volume.guests.shared && !(command.force && volume.guests.named().is_some()) {
             return Ok(Outcome::Volume(id, volume.clone()));
-        };
+        }
         // Force does not help here: a holder would go on under the old setting.
         volume.check_no_holder(None)?;
         if !command.force {

@@ -181,6 +181,49 @@ fn the_claim_of_a_holder_waits_until_a_recovery_has_heard_of_it() {
     assert_eq!(story.refusal(reader), Some(Code::Recovering));
 }
 
+#[test]
+fn a_reader_outlives_its_export_until_somebody_may_have_written() {
+    let mut story = Story::new();
+    story.ask(1, 1, Want::Take);
+    for run in [1, 3] {
+        assert_eq!(story.ask(run, 2, Want::Read), Verdict::Beside);
+    }
+    story.ask(3, 1, Want::Take);
+    assert!(matches!(story.ask(3, 2, Want::Take), Verdict::Lost(_)));
+}
+
+#[test]
+fn readers_push_out_no_zombie_and_take_nothing_after_a_recovery() {
+    let mut story = Story::new();
+    for guest in 1..=70 {
+        story.ask(1, guest, if guest <= 2 { Want::Take } else { Want::Beside });
+    }
+    assert!(matches!(story.ask(1, 1, Want::Take), Verdict::Lost(_)));
+    let mut recovered = Guests {
+        turn: story.guests().turn,
+        ..story.guests().bare().restored()
+    };
+    assert_eq!(
+        recovered.judge(1, &story.claim(3, 99, Want::Read).claim, None).verdict,
+        Verdict::Beside
+    );
+}
+
+#[test]
+fn force_takes_the_disk_also_when_no_setting_changes() {
+    let mut story = Story::new();
+    story.ask(1, 1, Want::Take);
+    assert_eq!(
+        story.refusal(SetVolume {
+            volume: by_name("v"),
+            shared: Some(false),
+            force: true
+        }),
+        None
+    );
+    assert_eq!(story.guests().lost_names(), [GuestName([1; 16])]);
+}
+
 /// What one claim may do to the record.
 fn check_rules(before: &Guests, claim: &Claim, holds: bool, verdict: &Verdict, after: &Guests) {
     let name = claim.guest.name;
@@ -200,6 +243,7 @@ fn check_rules(before: &Guests, claim: &Claim, holds: bool, verdict: &Verdict, a
     }
     if let Some(loser) = before.lost.iter().find(|loser| loser.name == name) {
         let is_known = loser.is_beside && loser.last.run == claim.run && loser.last.number >= claim.known_since;
+        let is_known = is_known || loser.quiet_turn == Some(before.turn);
         assert!(
             is_known || matches!(verdict, Verdict::Lost(_) | Verdict::Nothing),
             "D1, D5"

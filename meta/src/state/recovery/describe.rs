@@ -2,7 +2,7 @@
 
 use cairn_proto::codec::Reader;
 use cairn_proto::descriptor::Descriptor;
-use cairn_proto::ids::{ClusterId, ClusterIncarnation, Generation, GuestName, Revision, VolumeId};
+use cairn_proto::ids::{ClusterId, ClusterIncarnation, ExportId, Generation, GuestName, Revision, VolumeId};
 use cairn_proto::keys::SecretKey;
 use cairn_proto::limits::VOLUME_NAME_BYTES_MAX;
 
@@ -20,14 +20,22 @@ record! {
         pub shared: bool,
         /// The guest that has the disk.
         pub name: Option<GuestName>,
+        /// Its export. Without it, a reader there would take the disk (D5).
+        pub export: ExportId,
+        /// Its process id there.
+        pub process: Option<u32>,
         /// The guests that have lost it.
         pub lost: Vec<GuestName>,
     }
 }
 
 impl BareGuests {
-    pub(super) fn restored(&self) -> Guests {
-        Guests::of_names(self.shared, self.name, &self.lost)
+    pub(crate) fn restored(&self) -> Guests {
+        let mut guests = Guests::of_names(self.shared, self.name, &self.lost);
+        if let Some(owner) = &mut guests.guest {
+            (owner.guest.export, owner.guest.process) = (self.export, self.process);
+        }
+        guests
     }
 }
 
@@ -36,6 +44,8 @@ impl Guests {
         BareGuests {
             shared: self.shared,
             name: self.name(),
+            export: self.named().map(|guest| guest.export).unwrap_or_default(),
+            process: self.named().and_then(|guest| guest.process),
             lost: self.lost_names(),
         }
     }

@@ -166,6 +166,7 @@ impl ClientCore {
         capability: Option<Capability>,
         described: Option<Described>,
     ) {
+        let incarnation = self.incarnation();
         let Some(attachment) = self.volumes.get_mut(&handle).and_then(|volume| volume.attachment()) else {
             return;
         };
@@ -176,6 +177,10 @@ impl ClientCore {
         }
         if let Some(described) = described.filter(|_| capability.is_some()) {
             attachment.take_descriptor(self.now, described);
+        }
+        // The recovered servers know another holder. Its generation may be lower, so no device would ever say so.
+        if capability.is_none() && attachment.capabilities.newest().incarnation < incarnation {
+            return self.notice(handle, Notice::Fenced { seen });
         }
         if !self.want_capability(handle) || capability.is_some() {
             return;

@@ -58,7 +58,7 @@ impl Attachment {
 
 impl ClientCore {
     /// The highest incarnation that the client has heard of; zero if none.
-    fn incarnation(&self) -> ClusterIncarnation {
+    pub(super) fn incarnation(&self) -> ClusterIncarnation {
         self.card.as_ref().map(IncarnationCard::incarnation).unwrap_or_default()
     }
 

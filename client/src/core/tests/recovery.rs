@@ -256,3 +256,15 @@ fn an_attachment_waits_for_servers_that_recover_or_lack_the_key() {
         assert!(bench.has_done(1));
     }
 }
+
+#[test]
+fn a_grant_of_replaced_servers_ends_if_the_recovered_holder_has_a_lower_generation() {
+    let mut bench = Bench::new();
+    bench.generation = 7;
+    bench.write(1, 0);
+    bench.begin_recovery();
+    assert!(!bench.core.is_over(V));
+    (bench.generation, bench.holder) = (3, true);
+    bench.finish_recovery();
+    assert!(bench.core.is_over(V));
+}

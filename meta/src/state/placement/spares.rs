@@ -204,7 +204,8 @@ impl<'a> Vacancy<'a> {
             named: now.named().copied().collect(),
             others,
             taken,
-            need: copy_bytes(state, volume, without),
+            // An only copy is as large as what its own device holds.
+            need: copy_bytes(state, volume, if without.in_sync.is_empty() { now } else { without }),
         }
     }
 

@@ -256,6 +256,7 @@ impl World {
                 let id = self.volumes[volume].created.id;
                 if of_volume.any(|other| other.generation > session_generation)
                     || self.last_granted(id) > session_generation
+                    || self.recoveries.seen.is_outlived(id, session_generation)
                 {
                     self.close_fenced(index);
                     return Ok(());

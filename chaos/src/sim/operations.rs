@@ -14,7 +14,7 @@ use super::world::World;
 use crate::checker::history::Broken;
 
 /// Nodes that are to be empty at the same time, at the most.
-const DRAINING_MAX: usize = 2;
+pub(super) const DRAINING_MAX: usize = 2;
 
 /// After this time at the most an operator thinks better of it, if ever.
 const UNDRAIN_AFTER: Duration = Duration::from_secs(12);

@@ -2,7 +2,7 @@
 
 use cairn_chaos::sim::nemesis::FaultKind;
 use cairn_chaos::sim::options::Options;
-use cairn_chaos::sim::run::{Given, Report, run, run_seed, run_seed_with};
+use cairn_chaos::sim::run::{Given, Report, StoreKind, run, run_seed, run_seed_with};
 use cairn_chaos::sim::trace::{Keep, first_difference};
 
 /// Seeds of which each run of the tests simulates all. A larger number of other seeds runs in `.ci/run`.
@@ -116,12 +116,13 @@ fn seeds_differ_in_what_they_choose() {
 fn recover(seed: u64) -> Report {
     let given = Given {
         recover: true,
+        store: Some(StoreKind::Model),
         ..Given::default()
     };
     let (report, _) = run_seed_with(seed, given, Keep::Hash);
     assert!(
         report.broken.is_none(),
-        "chaos sim --recover --seed {seed}: {:?}",
+        "chaos sim --recover --store model --seed {seed}: {:?}",
         report.broken
     );
     report
@@ -144,4 +145,15 @@ fn lost_metadata_comes_back_in_each_way_and_the_same_twice() {
         );
     }
     assert_eq!(recover(SEEDS.start).hash, reports[0].hash);
+}
+
+#[test]
+fn a_grant_of_replaced_servers_ends_though_the_recovered_holder_has_a_lower_generation() {
+    recover(117);
+    recover(199);
+}
+
+#[test]
+fn the_only_copy_of_a_thin_volume_leaves_a_node_that_was_drained_during_a_recovery() {
+    recover(259);
 }

@@ -173,7 +173,12 @@ impl World {
     /// A holder calls, and reports its volume if meta has forgotten it. Returns false if its attachment is over.
     pub(super) fn note_holding(&mut self, cluster: usize, attachment: &Attachment) -> bool {
         let known = self.clusters[cluster].state.volumes.get(&attachment.id);
-        if let Some(volume) = known.filter(|volume| volume.is_granted || volume.holder == Some(attachment.number)) {
+        if let Some(volume) = known.filter(|volume| {
+            volume.is_granted
+                || volume
+                    .holder
+                    .is_some_and(|holder| volume.is_served || holder == attachment.number)
+        }) {
             return volume.holder == Some(attachment.number);
         }
         let copies = attachment.groups.iter().map(|group| Replica {

@@ -77,6 +77,12 @@ impl Seen {
             .max()
     }
 
+    /// Whether an incarnation that never took this grant over has had another holder.
+    pub(in crate::sim) fn is_outlived(&self, id: VolumeId, generation: Option<Generation>) -> bool {
+        let own = generation.and_then(|generation| self.grants.get(&(id, generation)));
+        own.is_some_and(|(_, last)| self.grants.iter().any(|(grant, (_, of))| grant.0 == id && of > last))
+    }
+
     /// Whether absent devices alone may have acknowledged writes, one of them after an admission that nobody who was
     /// heard knows of. No recovery can notice that, so the operator must not give these devices up.
     pub(super) fn is_double_loss(&self, state: &State) -> bool {

@@ -22,6 +22,7 @@ use super::actors::{Input, operator};
 use super::msg::{Msg, Request};
 use super::nemesis::FaultKind;
 use super::network::Delivery;
+use super::operations::DRAINING_MAX;
 use super::options::Options;
 use super::process::Process;
 use super::world::World;
@@ -36,6 +37,8 @@ const OPS_PER_LOOK: u32 = 10;
 const PATIENCE: Duration = Duration::from_secs(3);
 /// How long the operator waits at the most. A fault that has begun may last for minutes.
 const WAIT_BOUND: Duration = Duration::from_secs(300);
+/// When a new volume has found no place for so long, the operator ends all drains.
+const UNDRAIN_AFTER: Duration = Duration::from_secs(20);
 /// Volumes of a seed at the most.
 const VOLUMES_MAX: usize = 4;
 
@@ -156,7 +159,12 @@ impl World {
         let count = self.options.volumes.len();
         if self.chance(600) && count < VOLUMES_MAX && count == self.volumes.len() {
             let mut volume = self.options.volumes[0].clone();
-            volume.set_copies(volume.copies.min(self.present_nodes().len() as u8));
+            let may_drain = self.options.faults.weights[FaultKind::Drain as usize] > 0;
+            let places = self
+                .present_nodes()
+                .len()
+                .saturating_sub(if may_drain { DRAINING_MAX } else { 0 });
+            volume.set_copies(volume.copies.min(places.max(1) as u8));
             self.options.volumes.push(volume.clone());
             self.deliver(
                 Process::Operator,
@@ -164,6 +172,19 @@ impl World {
             )?;
         }
         self.inject(FaultKind::Grow)
+    }
+
+    /// Drains that were asked for at the same time may leave too few nodes for a new volume.
+    fn make_room(&mut self) -> Result<(), Broken> {
+        let state = self
+            .newest_state()
+            .filter(|_| self.volumes.len() < self.options.volumes.len());
+        let nodes = state.into_iter().flat_map(State::nodes);
+        let draining: Vec<_> = nodes
+            .filter(|(_, node)| node.draining.is_some())
+            .map(|(id, _)| *id)
+            .collect();
+        draining.into_iter().try_for_each(|node| self.drain(node, false))
     }
 
     fn present_nodes(&self) -> Vec<u8> {
@@ -408,6 +429,9 @@ impl World {
                 return Err(self.broken("lost metadata is recovered", words));
             }
             self.recoveries.is_calm = waited > PATIENCE;
+            if waited > UNDRAIN_AFTER {
+                self.make_room()?;
+            }
             self.work(LOOK)?;
         }
         self.recoveries.is_calm = false;

@@ -144,7 +144,9 @@ impl Group {
             cx.timers.set(Timer::Patience(self.index), until);
             return;
         }
-        if cx.limits.skip_reconcile() && missing.is_empty() {
+        // The planted bug spares a comparison that stalled copies have asked for: they would ask again without end.
+        let is_clean = |slot| self.replicas[slot].dirty.is_empty();
+        if cx.limits.skip_reconcile() && missing.is_empty() && self.in_sync.iter().all(is_clean) {
             self.serve(cx);
         } else {
             self.start_reconcile(cx, present);

@@ -423,7 +423,8 @@ fn core_limits(options: &Options, rng: &mut Rng) -> CoreLimits {
     // No run is so long that write numbers come to their end: in some seeds that is taken to be near.
     let mut rng = Rng::stream(options.seed, "renewals");
     if rng.permille(300) {
-        limits.replication.renew_after = rng.within(3, 150);
+        // An attachment must outlast the writes that it repeats at its start, else it ends before any of them does.
+        limits.replication.renew_after = rng.within(3, 150).max(9);
     }
     limits.replication.planted = options.planted;
     limits

@@ -137,8 +137,10 @@ impl World {
                 index,
             };
             let known = self.meta_states().filter_map(|(_, state)| state.groups().get(&id));
-            let newest = known.max_by_key(|group| group.epoch);
-            newest.is_some_and(|group| match &group.in_sync[..] {
+            let newest = known.max_by_key(|group| group.epoch).map(|group| &group.in_sync);
+            // While the metadata is lost, no server knows the group.
+            let newest = newest.or_else(|| self.recoveries.seen.last_in_sync(id));
+            newest.is_some_and(|in_sync| match &in_sync[..] {
                 [only] => self.setup.node_of(only).is_none_or(is_bad),
                 _ => false,
             })

@@ -157,3 +157,8 @@ fn a_grant_of_replaced_servers_ends_though_the_recovered_holder_has_a_lower_gene
 fn the_only_copy_of_a_thin_volume_leaves_a_node_that_was_drained_during_a_recovery() {
     recover(259);
 }
+
+#[test]
+fn a_single_copy_may_fail_a_read_also_while_the_metadata_is_lost() {
+    recover(41_000_357);
+}

@@ -68,6 +68,14 @@ impl Seen {
         self.writers.len()
     }
 
+    /// The in-sync set of a group in the newest configuration that any incarnation has committed.
+    pub(in crate::sim) fn last_in_sync(&self, id: GroupId) -> Option<&Vec<DeviceId>> {
+        self.writers
+            .iter()
+            .rfind(|(key, _)| key.0 == id)
+            .map(|(_, (in_sync, _))| in_sync)
+    }
+
     /// The highest generation of a volume that any incarnation has granted.
     pub(in crate::sim) fn last_granted(&self, id: VolumeId) -> Option<Generation> {
         self.grants

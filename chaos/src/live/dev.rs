@@ -339,6 +339,12 @@ impl Dev {
         let pid = self.pid(part);
         let line = CommandLine::of(pid).unwrap_or_else(|| panic!("{part}, process {pid}, does not run"));
         process::kill(pid);
+        // The first thread is a zombie while others still wait for the disk. They keep the ports and the locks.
+        let threads = || std::fs::read_dir(format!("/proc/{pid}/task")).map_or(0, Iterator::count);
+        assert!(
+            wait_until(READY_BOUND, || threads() <= 1),
+            "threads of {part} do not end"
+        );
         self.restarted.remove(part);
         line
     }

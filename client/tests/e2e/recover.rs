@@ -205,6 +205,26 @@ fn volumes_on_lost_devices_wait_for_the_operator() {
 }
 
 #[test]
+fn a_drained_node_is_not_called_empty_while_it_has_copies_that_a_recovery_keeps() {
+    let mut dev = start_with(options(&["--metas", "1"]));
+    for node in ["node-2", "node-3"] {
+        dev.kill(node);
+    }
+    recover(&mut dev, "");
+    wait_heard(&dev, 1);
+    let status = ask(&dev, "meta recover status");
+    let [a, b] = [0, 1].map(|at| status["missing_devices"][at]["uuid"].as_str().unwrap());
+    ask(&dev, &format!("meta recover finish --lost {a} --lost {b} --yes"));
+    ask(&dev, "node drain node-1 --yes");
+    assert_eq!(ask(&dev, "status")["drains"][0]["copies_left"], 1);
+
+    ask(&dev, "meta backup safe");
+    recover(&mut dev, "--backup safe");
+    wait_heard(&dev, 1);
+    assert_eq!(ask(&dev, "status")["drains"], json!([]));
+}
+
+#[test]
 fn the_volumes_outlive_the_cluster_key() {
     let mut dev = start_with(options(&["--metas", "1"]));
     disk(&dev, "demo").write(0, &[4; 4096]);

@@ -83,6 +83,10 @@ pub(super) fn status(world: &World<'_>, access: &Access) -> StatusResponse {
 
 /// How far nodes and devices are emptied.
 fn drains(world: &World<'_>) -> Vec<Drain> {
+    if world.state.is_recovering() {
+        // No group is served, so each node would seem empty.
+        return Vec::new();
+    }
     let (state, mut conditions) = (world.state, conditions(world));
     let draining = state
         .nodes()
@@ -112,6 +116,10 @@ fn drains(world: &World<'_>) -> Vec<Drain> {
             let volume = &state.volumes()[&group_id.volume];
             drain.copies_without_place += u64::from(waits && !conditions.has_spare(volume, group, &device));
         }
+        let is_here = |device: &&DeviceId| {
+            only.is_none_or(|only| only == **device) && state.device(device).is_ok_and(|device| device.node == id)
+        };
+        drain.copies_left += state.kept_copies().filter(is_here).count() as u64;
         drain
     };
     draining.chain(devices).map(drain).collect()

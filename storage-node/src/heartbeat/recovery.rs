@@ -8,6 +8,7 @@ use cairn_proto::control::{Code, v1};
 use cairn_proto::found::FoundVolume;
 use cairn_proto::ids::ClusterIncarnation;
 use cairn_proto::incarnation::IncarnationCard;
+use cairn_proto::limits::FOUND_PAGE_MAX;
 use cairn_proto::planted::Planted;
 use prost::Message as _;
 use tokio::time::timeout;
@@ -17,8 +18,6 @@ use crate::process::device::{Device, Phase};
 
 /// How often servers of another cluster are asked again.
 const WRONG_CLUSTER_PAUSE: Duration = Duration::from_secs(5);
-/// Volumes on one page of a report to a recovery.
-const FOUND_VOLUMES_MAX: usize = 256;
 /// Bytes of the volumes on one page. Meta takes requests of 256 KiB.
 const FOUND_PAGE_BYTES_MAX: usize = 240 << 10;
 
@@ -116,7 +115,7 @@ pub(super) fn follows(device: &Device, incarnation: ClusterIncarnation) -> bool 
 fn pages(found: &[FoundVolume]) -> Vec<Vec<v1::FoundVolume>> {
     let (mut pages, mut page, mut bytes) = (Vec::new(), Vec::new(), 0);
     for volume in found.iter().map(v1::FoundVolume::from) {
-        if page.len() == FOUND_VOLUMES_MAX || bytes + volume.encoded_len() > FOUND_PAGE_BYTES_MAX {
+        if page.len() == FOUND_PAGE_MAX || bytes + volume.encoded_len() > FOUND_PAGE_BYTES_MAX {
             pages.push(std::mem::take(&mut page));
             bytes = 0;
         }

@@ -17,7 +17,6 @@ use cairn_meta::state::recovery::NoteHolding;
 use cairn_meta::state::{Outcome, Refusal};
 use cairn_proto::control::Code;
 use cairn_proto::ids::{ClientId, DeviceId, GroupIndex, NodeId, VolumeId};
-use cairn_proto::replication::{GroupConfig, Move};
 use cairn_proto::time::Time;
 use cairn_proto::units::ByteSize;
 
@@ -456,7 +455,7 @@ impl ClientActor {
                         size: ByteSize(volume.size_bytes),
                     },
                     grant: Grant { generation, capability },
-                    groups: groups.into_iter().map(group_config).collect(),
+                    groups: groups.iter().map(Group::config).collect(),
                     devices: entries(&self.signer, &devices),
                 })
             }
@@ -475,7 +474,7 @@ impl ClientActor {
                 size: ByteSize(placed.volume.size_bytes),
                 generation: placed.volume.generation,
                 devices: entries(&self.signer, &placed.devices),
-                groups: placed.groups.into_iter().map(group_config).collect(),
+                groups: placed.groups.iter().map(Group::config).collect(),
             }),
             Some(Answer::Refused(refusal)) if matches!(request.question, MetaQuestion::Detach { .. }) => {
                 ctx.note(format_args!("detach: {refusal}"));
@@ -546,21 +545,6 @@ fn entries(signer: &Signer, devices: &[(DeviceId, Device)]) -> Vec<DeviceEntry> 
     devices.iter().map(entry).collect()
 }
 
-fn group_config(group: Group) -> GroupConfig {
-    GroupConfig {
-        epoch: group.epoch,
-        origin: group.origin,
-        in_sync: group.in_sync,
-        joining: group.joining,
-        stale: group.stale,
-        rescue: group.rescue,
-        moving: group.moving.map(|moving| Move {
-            from: moving.from,
-            to: moving.to,
-        }),
-    }
-}
-
 fn group_change(change: &ConfigChange) -> GroupChange {
     GroupChange {
         cause: String::new(),
@@ -572,7 +556,7 @@ fn group_change(change: &ConfigChange) -> GroupChange {
 }
 
 fn change_outcome((_, group, refusal): (GroupIndex, Group, Option<Refusal>)) -> ChangeOutcome {
-    let config = group_config(group);
+    let config = group.config();
     match refusal {
         None => ChangeOutcome::Committed(config),
         Some(refusal) => ChangeOutcome::Refused {

@@ -424,7 +424,7 @@ impl World {
             if waited > WAIT_BOUND {
                 let words = format!(
                     "it is never true that {what}: {:?}",
-                    self.newest_state().map(State::recovery)
+                    self.newest_state().map(|state| (state.recovery(), state.devices()))
                 );
                 return Err(self.broken("lost metadata is recovered", words));
             }

@@ -233,15 +233,19 @@ impl State {
         }
     }
 
+    /// The device of each copy that waits for the operator's decision. No drain moves these copies.
+    pub(crate) fn kept_copies(&self) -> impl Iterator<Item = &DeviceId> {
+        let found = self.found().values().flat_map(|found| found.groups.values());
+        found
+            .flat_map(|group| group.copies.keys())
+            .chain(self.recovery.newer.values().flatten())
+    }
+
     /// Refuses to remove devices that have copies which the operator has not decided about.
     pub(super) fn check_keeps_nothing(&self, goes: impl Fn(&DeviceId) -> bool) -> Result<(), Refusal> {
         self.check_not_recovering()?;
-        let found = self.found().values().flat_map(|found| found.groups.values());
-        let mut kept = found
-            .flat_map(|group| group.copies.keys())
-            .chain(self.recovery.newer.values().flatten());
         let words = "it has copies that the recovery has kept: see `cairn meta recover status`";
-        if kept.any(goes) {
+        if self.kept_copies().any(goes) {
             Err(Refusal::new(Code::HoldsCopies, words))
         } else {
             Ok(())

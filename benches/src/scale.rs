@@ -2,7 +2,6 @@
 //! instead of one, and on a volume a hundred times as large.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -16,7 +15,7 @@ use cairn_proto::units::ByteSize;
 use crate::cost::Cpu;
 use crate::rebuild::hold_of;
 use crate::store::stats::Spread;
-use crate::targets::{build_cairn, roles_of};
+use crate::targets::{build_cairn, check_room, roles_of};
 
 /// The volume that is measured.
 const VOLUME: &str = "bench";
@@ -26,8 +25,6 @@ const LARGER: u64 = 100;
 const COPIES: u64 = 3;
 /// Overwrites take new space before they give the old back: a device has twice the size of its volume.
 const TWICE: u64 = 2;
-/// What is left of the disk for the smaller clusters, logs and others.
-const SPARE: ByteSize = ByteSize(4 << 30);
 /// So many of them are attached all the time: an export serves 256 connections.
 const ATTACHED: usize = 200;
 /// How long an idle cluster is left alone before it is looked at.
@@ -74,7 +71,7 @@ pub fn run(options: &ScaleOptions) -> Result<(), String> {
     let default_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/bench");
     let dir = options.dir.clone().unwrap_or(default_dir);
     if !options.idle_only {
-        check_room(&dir, options.size)?;
+        check_room(&dir, ByteSize(options.size.0.saturating_mul(LARGER * COPIES * TWICE)))?;
     }
     let one = Grown::start("1 volume", &cairn, &dir, options.size, 1)?;
     one.idle(options.runtime_s.max(10));
@@ -146,23 +143,6 @@ fn line(mine: &[Cost], base: &[Cost]) -> String {
         Spread::of(mine.iter().zip(base).map(|(mine, base)| mine.all_us() / base.all_us())).to_string(),
         ["export", "nodes", "metas"].map(role).join(", "),
     )
-}
-
-/// Refuses to begin what would fill the disk: whoever else uses it would be lost too.
-fn check_room(dir: &Path, size: ByteSize) -> Result<(), String> {
-    let words = |error: std::io::Error| format!("{}: {error}", dir.display());
-    fs::create_dir_all(dir).map_err(words)?;
-    let found = rustix::fs::statvfs(dir).map_err(|error| words(error.into()))?;
-    let free = ByteSize(found.f_bavail.saturating_mul(found.f_frsize));
-    let needed = ByteSize(size.0.saturating_mul(LARGER * COPIES * TWICE).saturating_add(SPARE.0));
-    if free < needed {
-        return Err(format!(
-            "{} has {free} free, and the large volume of {} may take {needed}: choose another --dir, or a smaller --size",
-            dir.display(),
-            ByteSize(size.0.saturating_mul(LARGER)),
-        ));
-    }
-    Ok(())
 }
 
 impl Grown {

@@ -19,6 +19,8 @@ use crate::library::Library;
 
 /// How long a server may take to listen.
 const LISTEN_BOUND: Duration = Duration::from_secs(20);
+/// What a bench leaves free on its disk.
+const SPARE: ByteSize = ByteSize(1 << 30);
 /// The volume that is measured.
 pub const VOLUME: &str = "bench";
 
@@ -168,10 +170,27 @@ pub fn bring_up(kind: Kind, dir: &Path, size: ByteSize, cairn: &Path) -> Result<
 
 /// The size of each device of a cluster for a volume of this size. Ceph's are larger still, by the room that an OSD wants for itself.
 pub fn device_size(volume: ByteSize) -> ByteSize {
-    ByteSize((volume.0 * 8).max(1 << 30))
+    ByteSize((volume.0 * 8).max(256 << 20))
+}
+
+/// Refuses a bench whose files would fill the disk under `dir`. It would measure full devices.
+pub fn check_room(dir: &Path, files: ByteSize) -> Result<(), String> {
+    let words = |error: std::io::Error| format!("{}: {error}", dir.display());
+    fs::create_dir_all(dir).map_err(words)?;
+    let found = rustix::fs::statvfs(dir).map_err(|error| words(error.into()))?;
+    let free = ByteSize(found.f_bavail.saturating_mul(found.f_frsize));
+    let needed = ByteSize(files.0.saturating_add(SPARE.0));
+    if free < needed {
+        let dir = dir.display();
+        return Err(format!(
+            "{dir} has {free} free, and the bench needs {needed}: choose another --dir, or a smaller --size"
+        ));
+    }
+    Ok(())
 }
 
 fn bring_up_cairn(kind: Kind, dir: &Path, size: ByteSize, cairn: &Path) -> Result<Up, String> {
+    check_room(dir, ByteSize(device_size(size).0 * 3))?;
     let options = DevOptions::new(cairn)
         .local_tls(kind == Kind::CairnTls)
         .volumes(&[&format!("{VOLUME}:{}", size.0)])

@@ -18,6 +18,7 @@ mod encrypt;
 mod example;
 mod export;
 mod faults;
+mod full_file_system;
 mod guest;
 mod impostor;
 mod life;

@@ -102,5 +102,10 @@ impl Default for DriverLimits {
     }
 }
 
+/// Bytes that a device file leaves free in its file system, for metadata servers and logs.
+pub(super) const FILE_SYSTEM_RESERVE_BYTES: u64 = 256 << 20;
+/// Blocks in which a device file looks for its former room, if only that reserve is free.
+pub(super) const ROOM_STEP_BLOCKS: u64 = 64;
+
 const _: () = assert!(STAGE_BYTES_PEER >= FRAME_HEADER_BYTES + FRAME_CONTROL_BYTES_MAX);
 const _: () = assert!(FRAME_DATA_BYTES_MAX <= 4 << 20);

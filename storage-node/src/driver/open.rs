@@ -10,7 +10,7 @@ use cairn_wire::clock;
 
 use super::control::ControlQueue;
 use super::ring::{Completion, Ring};
-use super::room::promise;
+use super::room::promise_at_opening;
 use super::thread::DriverError;
 use crate::store::{FormatParams, Formatter, Identity, OpenExpectation, Store, StoreAction, StoreLimits, StoreState};
 
@@ -64,7 +64,7 @@ pub(super) fn open(
             }
         }
         if let Some(wanted) = store.room_wanted(clock::now()) {
-            store.set_room(clock::now(), promise(file, wanted));
+            store.set_room(clock::now(), promise_at_opening(file, wanted));
             continue;
         }
         match store.state() {

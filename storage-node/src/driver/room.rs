@@ -1,13 +1,17 @@
 //! Room for a device that is a file: its file system promises it before the store gives it out. A call takes some 100
 //! µs.
+//!
+//! A device leaves [`FILE_SYSTEM_RESERVE_BYTES`] free. *Why:* 1. A guest overwrites a small volume again and again, and
+//! the file grows. 2. The file takes the last block. 3. A metadata server on that file system ends. 4. No guest starts.
 
 use std::ops::Range;
 use std::os::fd::OwnedFd;
 
 use cairn_proto::limits::BLOCK_BYTES;
-use rustix::fs::{FallocateFlags, fallocate};
+use rustix::fs::{FallocateFlags, fallocate, fstat, fstatvfs};
 use rustix::io::Errno;
 
+use super::limits::{FILE_SYSTEM_RESERVE_BYTES, ROOM_STEP_BLOCKS};
 use super::serve::Serving;
 
 impl Serving {
@@ -19,17 +23,42 @@ impl Serving {
         if self.host.set_room(self.now, promise(&self.file, wanted)) {
             tracing::warn!(
                 device = %self.device,
-                "the file system of the device has no room for more of it: the device is full until there is some; make room there"
+                "the file system of the device is nearly full, so the device takes no new data: make room there"
             );
         }
         true
     }
 }
 
-/// Has the file system promise room for these blocks of a file. Returns the block up to which it does, at most one
-/// beyond the last. Where it can promise nothing, that is taken for a yes: there is no way to know before something is
-/// written.
-pub(super) fn promise(file: &OwnedFd, wanted: Range<u64>) -> u64 {
+/// Has the file system promise room for these blocks of a file, outside its reserve. Returns the first block without
+/// room.
+fn promise(file: &OwnedFd, wanted: Range<u64>) -> u64 {
+    // Some file systems don't tell their size.
+    let known = fstatvfs(file).ok().filter(|found| found.f_blocks > 0);
+    let free = known.map_or(u64::MAX, |found| found.f_bavail.saturating_mul(found.f_frsize));
+    match free.saturating_sub(FILE_SYSTEM_RESERVE_BYTES) / BLOCK_BYTES as u64 {
+        0 => wanted.start,
+        spare => allocate(file, wanted.start..wanted.end.min(wanted.start + spare)),
+    }
+}
+
+/// Like [`promise`], but also finds the room that an earlier run was promised. That costs one step of the reserve.
+pub(super) fn promise_at_opening(file: &OwnedFd, wanted: Range<u64>) -> u64 {
+    let taken = || fstat(file).map(|found| found.st_blocks);
+    let mut end = promise(file, wanted.clone());
+    let before = taken();
+    while end < wanted.end && taken() == before {
+        let step = wanted.end.min(end + ROOM_STEP_BLOCKS);
+        end = allocate(file, end..step);
+        if end < step {
+            break;
+        }
+    }
+    end
+}
+
+/// Returns the first block without room. A file system that can't promise anything counts as having room.
+fn allocate(file: &OwnedFd, wanted: Range<u64>) -> u64 {
     promise_by(wanted, |blocks| {
         let bytes = |blocks: u64| blocks * BLOCK_BYTES as u64;
         fallocate(

@@ -14,7 +14,6 @@ use cairn_proto::message::*;
 use cairn_proto::time::Time;
 use cairn_proto::units::ByteSize;
 use cairn_storage_node::driver::BareDevice;
-use cairn_storage_node::host::limits::Medium;
 use cairn_storage_node::host::{ConnId, DeviceHost, HostAction, HostConfig, HostEvent};
 use cairn_storage_node::store::StoreLimits;
 
@@ -22,7 +21,7 @@ use crate::store::cases::prepare;
 use crate::store::content::Content;
 use crate::store::disk::Disk;
 use crate::store::driven::{Driven, format_params, now, range, version};
-use crate::store::stats::Latencies;
+use crate::store::stats::{Latencies, Spread};
 
 const KEY: ClusterKey = ClusterKey([3; 32]);
 /// Volumes that are copied. One more is the guest's.
@@ -33,15 +32,18 @@ const GUEST_BLOCKS: u64 = 8192;
 const WARM_UP: Duration = Duration::from_millis(1500);
 /// How long the device may give no answer.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// The least share of a busy guest beside copies, in percent.
+/// What a busy guest must keep of its rate beside copies, in percent.
 const SHARE_MIN: f64 = 75.0;
 
 /// What to measure.
 #[derive(clap::Args, Debug)]
 pub struct NeighboursOptions {
     /// Seconds per case.
-    #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..=3600))]
+    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..=3600))]
     pub runtime: u64,
+    /// How often each case is measured. The table has the medians.
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..))]
+    pub rounds: u16,
     /// Where the file of 512 MiB lies; the device under it is what is measured.
     #[arg(long)]
     pub dir: Option<PathBuf>,
@@ -104,21 +106,29 @@ pub fn run(options: &NeighboursOptions) -> Result<(), String> {
         ("writes 64 KiB × 128", HEAVY, &[ALONE, COPIES]),
         ("writes 1 MiB × 8", writes(256, 8), &[ALONE, COPIES]),
     ];
-    println!("| guest | beside | I/O a second | of alone | p99, µs | share of the cost | others, MiB/s |");
-    println!("|---|---|---:|---:|---:|---:|---:|");
-    let mut is_met = true;
+    println!("| guest | beside | I/O a second | % of alone | p99, µs | others, MiB/s |");
+    println!("|---|---|---:|---:|---:|---:|");
+    let (mut is_met, runtime) = (true, Duration::from_secs(options.runtime));
     for (name, guest, neighbours) in cases {
-        let mut alone = None;
-        for (beside, others) in neighbours {
-            let [own, rest] = device.measure(&[&[guest], *others].concat(), Duration::from_secs(options.runtime))?;
-            let rate = own.latencies.count() as f64 / options.runtime as f64;
-            let kept = 100.0 * rate / *alone.get_or_insert(rate);
-            let [p99] = own.latencies.quantiles_us([0.99]);
-            let share = 100.0 * own.cost as f64 / (own.cost + rest.cost) as f64;
-            let mib = rest.blocks / 256 / options.runtime;
-            println!("| {name} | {beside} | {rate:.0} | {kept:.0} % | {p99:.0} | {share:.0} % | {mib} |");
+        // For each round and neighbour: the guest's rate, its p99, and the others' rate.
+        let mut rounds = vec![Vec::new(); options.rounds.into()];
+        for round in &mut rounds {
+            for (_, others) in neighbours {
+                let [own, rest] = device.measure(&[&[guest], *others].concat(), runtime)?;
+                let ([p99], seconds) = (own.latencies.quantiles_us([0.99]), runtime.as_secs_f64());
+                round.push([
+                    own.latencies.count() as f64 / seconds,
+                    p99,
+                    rest.blocks as f64 / 256.0 / seconds,
+                ]);
+            }
+        }
+        for (at, (beside, _)) in neighbours.iter().enumerate() {
+            let [rate, p99, mib] = [0, 1, 2].map(|it| Spread::of(rounds.iter().map(|round| round[at][it])).median);
+            let kept = Spread::of(rounds.iter().map(|round| 100.0 * round[at][0] / round[0][0]));
+            println!("| {name} | {beside} | {rate:.0} | {kept} | {p99:.0} | {mib:.0} |");
             if *beside == COPIES.0 && guest.depth > 1 {
-                is_met &= share >= SHARE_MIN && rest.cost > 0;
+                is_met &= kept.median >= SHARE_MIN && mib > 0.0;
             }
         }
     }
@@ -132,7 +142,6 @@ pub fn run(options: &NeighboursOptions) -> Result<(), String> {
 #[derive(Default)]
 struct Tally {
     latencies: Latencies,
-    cost: u64,
     blocks: u64,
 }
 
@@ -219,7 +228,6 @@ impl Device {
                 let (load, tally) = (loads[sender], &mut tallies[sender.min(1)]);
                 if at >= begin {
                     tally.latencies.add(at.saturating_since(sent));
-                    tally.cost += Medium::Flash.cost(load.blocks);
                     tally.blocks += u64::from(load.blocks);
                 }
                 self.request(sender, load);

@@ -170,7 +170,7 @@ impl<T: Job> Scheduler<T> {
         lane.finish = self.clock + size.cost * lane.stride;
         self.waiting -= 1;
         self.in_store += size;
-        self.pace.began(lane.class, size.cost);
+        self.pace.began(lane.class, size.cost, next.item.is_write());
         let is_limited = self.depth.began(now, key, size.cost, next.backlog);
         if is_limited {
             lane.limited += size;

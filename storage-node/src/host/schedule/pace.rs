@@ -46,13 +46,15 @@ impl Pace {
             .filter(|until| *until > now)
     }
 
-    pub(super) fn began(&mut self, class: Class, cost: u64) {
+    pub(super) fn began(&mut self, class: Class, cost: u64, is_write: bool) {
         let price = |cost: u64| (cost * GUEST_SHARE / REPAIR_SHARE) as i64;
         let bound = price(self.medium.cost(FRAME_BLOCKS_MAX));
         match class {
             Class::Guest => {
                 self.guests += cost;
-                self.credit = (self.credit + cost as i64).min(bound);
+                // The writes of a busy guest share their commits, so each takes little more time than its blocks.
+                let earned = if is_write { cost - self.medium.cost(0) + 1 } else { cost };
+                self.credit = (self.credit + earned as i64).min(bound);
             }
             Class::Repair => self.credit = (self.credit - price(cost)).max(-bound),
             // Scrub and compaction have rates of their own.

@@ -45,6 +45,8 @@ struct Rig {
     noise: Option<Prng>,
     /// Whether a request had to wait in the scheduler.
     has_held: bool,
+    /// Whether a write takes the time of its blocks plus 1, as measured in the real store.
+    shares_base: bool,
 }
 
 impl Rig {
@@ -62,6 +64,7 @@ impl Rig {
             commit: None,
             noise: None,
             has_held: false,
+            shares_base: false,
         }
     }
 
@@ -104,7 +107,11 @@ impl Rig {
             .extend(std::iter::from_fn(|| self.scheduler.next(self.now, |_| false)));
         self.has_held |= self.scheduler.len() > 0;
         if self.commit.is_none() && !self.accepted.is_empty() {
-            let cost: u64 = self.accepted.iter().map(|(_, permit)| permit.size.cost).sum();
+            let cost_of = |(write, permit): &(Write, Permit)| match self.shares_base {
+                true => u64::from(write.blocks) + 1,
+                false => permit.size.cost,
+            };
+            let cost: u64 = self.accepted.iter().map(cost_of).sum();
             let factor = self.noise.as_mut().map_or(1, |noise| 1 + noise.next_u64() % 20);
             let end = self.now + Duration::from_micros((200 + 2 * cost) * factor);
             self.commit = Some((end, std::mem::take(&mut self.accepted)));
@@ -173,10 +180,16 @@ fn large_and_small_requests_get_equal_time() {
 #[test]
 fn a_busy_guest_keeps_three_quarters_beside_copies_of_100_volumes() {
     for (blocks, depth) in [(1, 16), (1, 64), (1, 1024), (16, 128), (256, 1), (256, 8)] {
-        let alone = Rig::new().add(Class::Guest, blocks, depth).run(1000).served();
         let mut rig = Rig::new();
+        rig.shares_base = true;
+        let alone = rig.add(Class::Guest, blocks, depth).run(1000).served();
+        let mut rig = Rig::new();
+        rig.shares_base = true;
         rig.add(Class::Guest, blocks, depth).add_copies().run(200).run(1000);
-        let (share, kept) = (rig.percent(0), rig.senders[0].served * 100 / alone);
+        let own = rig.senders[0].served;
+        let time = |cost: u64, blocks: u32| cost / Medium::Flash.cost(blocks) * u64::from(blocks + 1);
+        let share = time(own, blocks) * 100 / (time(own, blocks) + time(rig.served() - own, 256));
+        let kept = own * 100 / alone;
         assert!(
             (75..=81).contains(&share) && kept >= 75,
             "{blocks} × {depth}: {share} %, {kept} % of its rate"

@@ -31,7 +31,10 @@ impl ClientCore {
     /// Closes the connections that only this phase of the volume used. The volume is in another one by now.
     fn leave(&mut self, handle: VolumeHandle, former: Phase) {
         match former {
-            Phase::Attached(attachment) => self.leave_devices(handle, &attachment.devices),
+            Phase::Attached(attachment) => {
+                self.leave_devices(handle, &attachment.devices);
+                self.release_ruling(handle, false);
+            }
             Phase::Probing(_) => self.close_probes(|volume, _| volume == handle),
             _ => {}
         }
@@ -87,7 +90,17 @@ impl ClientCore {
         let result = self.believe(answer.result);
         match asker {
             Asker::Attach => self.attach_answered(handle, result),
-            Asker::Refresh => self.refreshed(handle, result),
+            Asker::Refresh => {
+                let is_described = matches!(
+                    result,
+                    Ok(MetaReply::Refreshed {
+                        descriptor: Some(_),
+                        ..
+                    })
+                );
+                self.refreshed(handle, result);
+                self.release_ruling(handle, is_described);
+            }
             Asker::Coordinator => self.told_coordinator(handle, result),
             Asker::Probe => self.told_probe(handle, result),
             // Whatever the answer is: the members are released, and the next grant does not depend on it.

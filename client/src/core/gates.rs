@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use cairn_proto::guests::Verdict;
+use cairn_proto::guests::{Ruling, Verdict};
 use cairn_proto::ids::{ClaimNumber, Generation, GuestName, GuestTurn, VolumeId};
 use cairn_proto::planted::Planted;
 use cairn_proto::timers::Timers;
 
 use super::ClientCore;
-use super::api::{Action, MetaQuestion, VolumeHandle};
+use super::api::{Action, MetaError, MetaQuestion, VolumeHandle};
 use super::phase::Phase;
 use crate::gate::Gate;
 use crate::gate::api::{Effect, GuestEvent, Need, SessionId};
@@ -33,6 +33,8 @@ struct Entry {
     handle: Option<VolumeHandle>,
     /// Closed volumes that are not reported yet, so that a process does not end before its goodbye is sent.
     closed: Vec<VolumeHandle>,
+    /// A ruling that waits until this attached volume has a descriptor with its names.
+    undescribed: Option<(VolumeHandle, Ruling)>,
 }
 
 impl Gates {
@@ -59,18 +61,38 @@ impl ClientCore {
             gate: Gate::new(self.config.client, self.gates.next_claim),
             handle: None,
             closed: Vec::new(),
+            undescribed: None,
         });
-        // The names are part of the descriptor, which the devices keep for a recovery.
+        // The descriptor has the names, and comes first (rule 63). *Why:* 1. B takes the disk from A, and writes. 2. The
+        // metadata is lost. 3. The devices still name A, so A gets the disk back.
         if let GuestEvent::Ruled(Ok(ruling)) = &event
             && matches!(ruling.verdict, Verdict::Granted | Verdict::Beside)
-            && let Some(attachment) = entry
-                .handle
-                .and_then(|handle| self.volumes.get_mut(&handle)?.attachment())
+            && let Some(handle) = entry.handle.filter(|_| ruling.held.is_some())
+            && let Some(attachment) = self.volumes.get_mut(&handle).and_then(|volume| volume.attachment())
         {
-            attachment.refresh.is_wanted = true;
+            // An open question may have reached meta before the claim.
+            let refresh = &mut attachment.refresh;
+            (refresh.request, refresh.is_wanted, refresh.asked_at) = (None, true, None);
+            entry.undescribed = Some((handle, ruling.clone()));
+            return;
         }
         entry.gate.handle(self.now, event);
         self.gates.touched.insert(id);
+    }
+
+    /// Passes on the ruling that waits for this volume's descriptor. Without the descriptor the gate claims again.
+    pub(super) fn release_ruling(&mut self, handle: VolumeHandle, is_described: bool) {
+        let id = self.volumes[&handle].description.id;
+        if let Some(entry) = self.gates.by_id.get_mut(&id)
+            && let Some((_, ruling)) = entry.undescribed.take_if(|(waiting, _)| *waiting == handle)
+        {
+            let missing = || MetaError::Unreachable("the volume's descriptor has not come".to_string());
+            entry.gate.handle(
+                self.now,
+                GuestEvent::Ruled(is_described.then_some(ruling).ok_or_else(missing)),
+            );
+            self.gates.touched.insert(id);
+        }
     }
 
     /// Takes a guest's operation.

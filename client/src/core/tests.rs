@@ -192,7 +192,7 @@ impl Bench {
                 Action::Reply { op, result, .. } => {
                     assert!(self.replies.insert(op, result).is_none(), "replied twice");
                 }
-                Action::Guest(..) => unreachable!("no guest has arrived"),
+                Action::Guest(_, action) => self.words.push(format!("{action:?}")),
                 Action::Meta(request) => self.meta(&request),
                 Action::Report(reports) => {
                     let now = self.now;

@@ -1,9 +1,11 @@
 //! What members must have before their answers count, and how a holder outlasts a recovery.
 
 use cairn_proto::descriptor::Descriptor;
+use cairn_proto::guests::{Guest, Ruling, Verdict};
 use cairn_proto::planted::{BUILT_IN, Planted};
 
 use super::*;
+use crate::gate::api::{Arrival, Door, GuestEvent, SessionId};
 
 const NEW: ClusterIncarnation = ClusterIncarnation(5);
 const A_WHILE: Duration = Duration::from_secs(5);
@@ -267,4 +269,60 @@ fn a_grant_of_replaced_servers_ends_if_the_recovered_holder_has_a_lower_generati
     (bench.generation, bench.holder) = (3, true);
     bench.finish_recovery();
     assert!(bench.core.is_over(V));
+}
+
+#[test]
+fn a_guest_under_a_running_attachment_writes_only_when_the_devices_have_its_name() {
+    let mut bench = Bench::new();
+    bench.write(1, 0);
+    let tell = |bench: &mut Bench, event| {
+        bench.tell(Event::Guest(description().id, Box::new(event)));
+        bench.pass(A_WHILE);
+    };
+    let (session, turn) = (SessionId(1), GuestTurn(1));
+    let guest = Guest {
+        name: GuestName::of_id("b"),
+        ..Guest::default()
+    };
+    tell(
+        &mut bench,
+        GuestEvent::Arrived(
+            session,
+            Arrival {
+                guest,
+                door: Door::Local,
+                turn,
+                is_marked: false,
+            },
+        ),
+    );
+    let request = VolumeOp::Write {
+        offset: 0,
+        data: vec![2; BLOCK_BYTES].into(),
+    };
+    bench.tell(Event::Request {
+        volume: V,
+        session,
+        op: OpId(2),
+        request,
+        is_probe: false,
+    });
+    let granted = GuestEvent::Ruled(Ok(Ruling {
+        verdict: Verdict::Granted,
+        turn,
+        held: Generation::new(1),
+        is_shared: false,
+        is_vacant: false,
+    }));
+    (bench.metadata.revision, bench.meta_down) = (2, true);
+    tell(&mut bench, granted.clone());
+    assert!(!bench.has_done(2), "meta failed right after the claim");
+
+    bench.meta_down = false;
+    bench.refuse_on(&[1, 2, 3], "Describe");
+    tell(&mut bench, granted);
+    assert!(!bench.has_done(2));
+    bench.refuse_on(&[1, 2, 3], "");
+    bench.pass(A_WHILE);
+    assert!(bench.has_done(2));
 }

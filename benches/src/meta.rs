@@ -156,6 +156,7 @@ impl Cluster {
                     commit_seq: CommitSeq(0),
                     cluster: None,
                     displace: false,
+                    confirms_forgot: false,
                 }
             };
             self.apply(RegisterNode {

@@ -51,6 +51,8 @@ pub(crate) struct Reporter {
     run: [u8; 16],
     /// As registered, and with which devices.
     registered: Option<(u64, Vec<DeviceId>)>,
+    /// The devices of which meta has said that they lost commits. The next registration confirms that.
+    forgetful: Vec<DeviceId>,
     interval: Duration,
     disks: Disks,
     /// The last attachment that was named as held: the next heartbeat goes on behind it.
@@ -78,6 +80,7 @@ impl Reporter {
             // Without randomness it would not have come this far.
             run: random().unwrap_or([1; 16]),
             registered: None,
+            forgetful: Vec::new(),
             interval: INTERVAL,
             disks: Disks::default(),
             held_until: None,
@@ -179,6 +182,7 @@ impl Reporter {
                 capacity_bytes: bytes(status.capacity_blocks),
                 used_bytes: bytes(status.used_blocks),
                 commit_seq: status.commit.0,
+                confirms_forgot: self.forgetful.contains(&opened.identity.device),
                 last_volume_id: status.last_volume.0,
                 cluster_id: opened.identity.cluster.0.to_vec(),
             });
@@ -201,6 +205,7 @@ impl Reporter {
             devices = asked.len(),
             "registered"
         );
+        let confirmed = self.forgetful.len();
         for outcome in answer.devices {
             let Some(device) = devices.iter_mut().find(|device| {
                 outcome
@@ -212,7 +217,8 @@ impl Reporter {
             };
             if !outcome.code.is_empty() {
                 device.refuse(outcome.message);
-            } else if outcome.forgot {
+            } else if let Some(id) = id_of(device).filter(|id| outcome.forgot && !self.forgetful.contains(id)) {
+                self.forgetful.push(id);
                 tracing::error!(
                     path = %device.path.display(),
                     "the device has forgotten writes that it had acknowledged: its disk, or its cache, is not reliable"
@@ -220,7 +226,7 @@ impl Reporter {
             }
         }
         asked.retain(|id| devices.iter().filter_map(id_of).any(|served| served == *id));
-        self.registered = Some((answer.node_id, asked));
+        self.registered = (self.forgetful.len() == confirmed).then_some((answer.node_id, asked));
         self.set_interval(answer.heartbeat_interval_ms);
         Ok(())
     }

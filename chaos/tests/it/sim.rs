@@ -162,3 +162,10 @@ fn the_only_copy_of_a_thin_volume_leaves_a_node_that_was_drained_during_a_recove
 fn a_single_copy_may_fail_a_read_also_while_the_metadata_is_lost() {
     recover(41_000_357);
 }
+
+#[test]
+fn a_late_registration_of_an_earlier_run_marks_no_healthy_device() {
+    for seed in [41_003_499, 41_007_281, 41_007_362, 41_008_060, 41_008_298] {
+        recover(seed);
+    }
+}

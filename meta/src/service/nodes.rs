@@ -79,6 +79,7 @@ fn registration(device: &RegisterDevice) -> Result<DeviceRegistration, Refusal> 
         commit_seq: CommitSeq(device.commit_seq),
         cluster: cluster_id(&device.cluster_id)?,
         displace: false,
+        confirms_forgot: device.confirms_forgot,
     })
 }
 

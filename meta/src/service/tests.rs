@@ -125,6 +125,7 @@ impl Cluster {
 fn device(number: u8) -> RegisterDevice {
     RegisterDevice {
         last_volume_id: 0,
+        confirms_forgot: false,
         id: Some(DeviceId {
             uuid: vec![number; 16],
             incarnation: 1,

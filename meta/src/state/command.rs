@@ -92,6 +92,8 @@ record! {
         pub cluster: Option<ClusterId>,
         /// The proposer holds the node that it was registered from for dead, so it may be taken over.
         pub displace: bool,
+        /// Meta has told this run that the device is behind. So the run is no earlier one, and the device has lost data.
+        pub confirms_forgot: bool,
     }
 }
 

@@ -120,13 +120,18 @@ impl State {
         }
         // A run opens a device once, so what the same run says with a lower sequence is an earlier message that comes late.
         let run = self.nodes[&node].run;
-        let forgot_now = known.is_some_and(|known| known.run != run && device.commit_seq < known.commit_seq);
+        let known_before = known.filter(|known| known.run != run);
+        // This may be a late message of a run that has ended. Only a living run can confirm.
+        if !device.confirms_forgot && known_before.is_some_and(|known| device.commit_seq < known.commit_seq) {
+            return Ok(true);
+        }
+        let forgot_now = device.confirms_forgot && known_before.is_some();
         let forgot = forgot_now || known.is_some_and(|known| known.forgot);
         let commit_seq = known.map_or(device.commit_seq, |known| known.commit_seq.max(device.commit_seq));
         let trouble = match known {
             Some(known) if forgot_now => format!(
-                "it came back with commit sequence {}, after {} was durable: it has lost data",
-                device.commit_seq, known.commit_seq
+                "it came back without commit {}, which was durable: it has lost data",
+                known.commit_seq
             ),
             Some(known) if known.forgot => known.trouble.clone(),
             _ => String::new(),

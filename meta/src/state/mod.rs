@@ -112,7 +112,7 @@ pub struct DeviceOutcome {
     pub id: DeviceId,
     /// Why it was refused, if it was.
     pub refusal: Option<Refusal>,
-    /// It says a lower commit sequence than it did before.
+    /// It says a lower commit sequence than it did before. It is registered only once its node has confirmed that.
     pub forgot: bool,
 }
 

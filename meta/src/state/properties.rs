@@ -49,6 +49,7 @@ fn any_registration() -> impl Strategy<Value = DeviceRegistration> {
             capacity_bytes,
             commit_seq: CommitSeq(seq),
             displace,
+            confirms_forgot: seq % 7 == 1,
             cluster: cluster.map(ClusterId).filter(|_| seq == 0),
             ..registration(id)
         })

@@ -30,6 +30,7 @@ pub(crate) fn registration(id: DeviceId) -> DeviceRegistration {
         commit_seq: CommitSeq(0),
         cluster: None,
         displace: false,
+        confirms_forgot: false,
     }
 }
 
@@ -513,7 +514,16 @@ fn a_device_that_says_less_than_it_did_has_forgotten_something() {
     );
     assert!(!fixture.0.devices()[&device(1)].forgot);
     assert!(!fixture.registered(started(2, 50))[0].forgot);
-    assert!(fixture.registered(started(3, 49))[0].forgot);
+    let before = fixture.0.devices().clone();
+    assert!(fixture.registered(started(1, 0))[0].forgot);
+    assert_eq!(*fixture.0.devices(), before, "run 1 has ended, and confirms nothing");
+    for _lost_answer in 0..2 {
+        assert!(fixture.registered(started(3, 49))[0].forgot);
+    }
+    // The device has caught up meanwhile, with other commits.
+    let mut confirmed = started(3, 50);
+    confirmed.devices[0].confirms_forgot = true;
+    assert!(fixture.registered(confirmed)[0].forgot);
     assert_eq!(
         fixture.0.devices()[&device(1)].commit_seq,
         CommitSeq(50),

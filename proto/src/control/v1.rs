@@ -5302,6 +5302,9 @@ pub struct RegisterDevice {
     /// The highest id of a volume that it has a replica of. It shows that the metadata is an old copy.
     #[prost(fixed64, tag = "60")]
     pub last_volume_id: u64,
+    /// This run got an outcome with `forgot` for the device.
+    #[prost(bool, tag = "7")]
+    pub confirms_forgot: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RegisterNodeResponse {
@@ -5333,7 +5336,7 @@ pub struct DeviceOutcome {
     /// For people.
     #[prost(string, tag = "3")]
     pub message: ::prost::alloc::string::String,
-    /// The device says a lower commit sequence than it did before: it has forgotten something.
+    /// The device says a lower commit sequence than it did before. The node must register again with `confirms_forgot`.
     #[prost(bool, tag = "4")]
     pub forgot: bool,
 }

@@ -122,6 +122,8 @@ pub struct NodeActor {
     caller: Caller,
     /// As meta calls it.
     registered: Option<NodeId>,
+    /// Whether meta has told this run that its device lost commits.
+    confirms_forgot: bool,
     /// When it speaks to meta next.
     beat_at: Option<Time>,
     beats: u64,
@@ -150,6 +152,7 @@ impl NodeActor {
             peers: BTreeMap::new(),
             links: BTreeMap::new(),
             registered: None,
+            confirms_forgot: false,
             beat_at: None,
             beats: 0,
             reporting: None,
@@ -436,6 +439,7 @@ impl NodeActor {
             commit_seq: status.commit,
             cluster: Some(setup.cluster),
             displace: false,
+            confirms_forgot: self.confirms_forgot,
         };
         let command = RegisterNode {
             domain: FailureDomain {
@@ -551,7 +555,9 @@ impl NodeActor {
                 ctx.note(format_args!("is registered as {node}: {devices:?}"));
                 // A device that another node serves still, as far as meta knows: later.
                 let is_refused = devices.iter().any(|device| device.refusal.is_some());
-                self.registered = (!is_refused).then_some(node);
+                let must_confirm = !self.confirms_forgot && devices.iter().any(|device| device.forgot);
+                self.confirms_forgot |= must_confirm;
+                self.registered = (!is_refused && !must_confirm).then_some(node);
                 self.beat_at = again;
             }
             Some(Answer::SendFound) if self.reporting.is_none() => {

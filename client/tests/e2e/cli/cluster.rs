@@ -99,6 +99,7 @@ impl Cluster {
         for n in 1..=count {
             let device = v1::RegisterDevice {
                 last_volume_id: 0,
+                confirms_forgot: false,
                 id: Some(v1::DeviceId {
                     uuid: vec![n; 16],
                     incarnation: 1,

@@ -253,6 +253,7 @@ impl Device {
                 version: version(self.sent),
                 stable: Version::ZERO,
                 data,
+                puts_back: false,
             })
         } else {
             Message::Read(Read {
@@ -260,6 +261,7 @@ impl Device {
                 group,
                 layer,
                 range,
+                blocks: Blocks::Shown,
             })
         };
         self.send(sender, load.class, message);

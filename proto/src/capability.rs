@@ -3,8 +3,8 @@
 //! | offset | size | field, little-endian |
 //! |---:|---:|---|
 //! | 0 | 8 | volume |
-//! | 8 | 4 | generation |
-//! | 12 | 4 | rights, then three zero bytes |
+//! | 8 | 4 | generation; with right 4 the layer |
+//! | 12 | 4 | rights (1 probe, 2 write, 4 read a snapshot), then three zero bytes |
 //! | 16 | 4 | chunks |
 //! | 20 | 4 | floor |
 //! | 24 | 32 | fingerprint |
@@ -14,7 +14,7 @@
 use std::ops::Deref;
 
 use crate::codec::{DecodeError, Put, Reader};
-use crate::ids::{ClusterId, ClusterIncarnation, Generation, VolumeId};
+use crate::ids::{ClusterId, ClusterIncarnation, Generation, Layer, VolumeId};
 pub use crate::keys::ClusterKey;
 use crate::keys::{Fingerprint, Roots, SecretKey, Signature};
 use crate::limits::{CHUNK_BYTES, VOLUME_BYTES_MAX};
@@ -24,12 +24,13 @@ pub const CAPABILITY_BYTES: usize = 128;
 
 /// What the holder of a capability may do.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-#[repr(u8)]
 pub enum Rights {
     /// Probe: seal this generation, `Read` and `Confirm`.
-    Read = 1,
+    Read,
     /// Read, write and coordinate.
-    Write = 2,
+    Write,
+    /// Read and list the snapshot of this layer. The grant's generation is [`Generation::NONE`].
+    Snapshot(Layer),
 }
 
 /// What a capability says.
@@ -66,7 +67,10 @@ impl Grant {
     }
 
     /// Signs the grant with the cluster's root.
-    pub fn sign(self, root: &SecretKey, cluster: ClusterId) -> Capability {
+    pub fn sign(mut self, root: &SecretKey, cluster: ClusterId) -> Capability {
+        if let Rights::Snapshot(_) = self.rights {
+            self.generation = Generation::NONE;
+        }
         Capability {
             signature: root.sign(&self.signed_bytes(cluster)),
             grant: self,
@@ -81,8 +85,13 @@ impl Grant {
 
     fn encode(&self, out: &mut Vec<u8>) {
         out.put_u64(self.volume.0);
-        out.put_u32(self.generation.get());
-        out.put_u32(self.rights as u32);
+        let (number, right) = match self.rights {
+            Rights::Read => (self.generation.get(), 1),
+            Rights::Write => (self.generation.get(), 2),
+            Rights::Snapshot(layer) => (layer.0, 4),
+        };
+        out.put_u32(number);
+        out.put_u32(right);
         out.put_u32(self.chunks);
         out.put_u32(self.floor);
         out.put_bytes(&self.key.0);
@@ -119,14 +128,17 @@ impl Capability {
 
     /// Reads its wire form, and does not verify the signature.
     pub fn decode(reader: &mut Reader<'_>) -> Result<Capability, DecodeError> {
+        let (volume, number) = (VolumeId(reader.u64()?), reader.u32()?);
+        let (generation, rights) = match reader.u32()? {
+            1 => (number, Rights::Read),
+            2 => (number, Rights::Write),
+            4 => (0, Rights::Snapshot(Layer(number))),
+            _ => return Err(DecodeError::Invalid("rights")),
+        };
         let grant = Grant {
-            volume: VolumeId(reader.u64()?),
-            generation: Generation::new(reader.u32()?).ok_or(DecodeError::Invalid("generation"))?,
-            rights: match reader.u32()? {
-                1 => Rights::Read,
-                2 => Rights::Write,
-                _ => return Err(DecodeError::Invalid("rights")),
-            },
+            volume,
+            generation: Generation::new(generation).ok_or(DecodeError::Invalid("generation"))?,
+            rights,
             chunks: reader.u32()?,
             floor: reader.u32()?,
             key: Fingerprint(reader.array()?),

@@ -117,6 +117,14 @@ number! {
     Layer(u32)
 }
 number! {
+    /// Counts the changes that meta has made to a volume's table of views.
+    TableRevision(u32)
+}
+number! {
+    /// Counts the tables that one holder sends. A device that keeps no table has number 0.
+    TableNumber(u32)
+}
+number! {
     /// A 64 MiB chunk of a volume.
     ChunkIndex(u32)
 }
@@ -131,6 +139,11 @@ number! {
 number! {
     /// Pairs an answer with its request on one connection.
     Correlation(u64)
+}
+
+impl Layer {
+    /// In a read or a list: the head, as the device knows it. No view has this number.
+    pub const HEAD: Layer = Layer(u32::MAX);
 }
 
 /// The number of a grant of the right to write a volume. Only grows; granted through Raft. At most 2²⁴ − 1.
@@ -198,6 +211,15 @@ pub struct Version(u64);
 impl Version {
     /// Older than every write: the version of what was never written.
     pub const ZERO: Version = Version(0);
+    /// The version of a block that flattening has copied from a clone's origin. It is older than every write.
+    pub const OF_ORIGIN: Version = Version(1);
+    /// The cut of the head.
+    pub const MAX: Version = Version(u64::MAX);
+
+    /// The cut behind all writes of a generation.
+    pub fn end_of(generation: Generation) -> Version {
+        Version::new(generation, Seq::MAX)
+    }
 
     /// Packs the two.
     pub fn new(generation: Generation, seq: Seq) -> Version {

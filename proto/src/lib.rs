@@ -28,3 +28,4 @@ pub mod table;
 pub mod time;
 pub mod timers;
 pub mod units;
+pub mod views;

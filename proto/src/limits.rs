@@ -38,6 +38,15 @@ pub const META_ADDRESSES_MAX: usize = 7;
 /// Volumes in one page of a device's report to a recovered cluster at the most.
 pub const FOUND_PAGE_MAX: usize = 256;
 
+/// Snapshots and marks of one volume at the most.
+pub const SNAPSHOTS_PER_VOLUME_MAX: usize = 256;
+/// Views of a table at the most: the snapshots, as many hidden ones, one that is not committed, and the head.
+pub const VIEWS_MAX: usize = 2 * SNAPSHOTS_PER_VOLUME_MAX + 2;
+/// Spans of a table at the most.
+pub const SPANS_MAX: usize = 1024;
+/// A table in which so many spans belong to no view takes no rollback. That leaves room for snapshots.
+pub const DEAD_SPANS_MAX: usize = (SPANS_MAX - VIEWS_MAX) / 2;
+
 /// Bits of a version that hold the write number; the others hold the generation.
 pub const SEQ_BITS: u32 = 40;
 

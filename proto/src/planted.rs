@@ -127,6 +127,38 @@ planted! {
     IdsNotRaised = ("ids-not-raised", "meta"),
     /// After a recovery, the next grant follows the highest known one.
     GenerationsNotRaised = ("generations-not-raised", "meta"),
+    /// A block that goes into a view does not go into its descendants (rule V1).
+    RepairSkipsDescendants = ("repair-skips-descendants", "store"),
+    /// An overwritten block is freed although a snapshot shows it (rule V2).
+    SharedBlockFreed = ("shared-block-freed", "store"),
+    /// A page changes before the pages of deleted views are removed (rule V5).
+    ChangeBeforeRemove = ("change-before-remove", "store"),
+    /// A device goes back to an older table (rule V8).
+    OlderTableTaken = ("older-table-taken", "host"),
+    /// A device takes lists and copies whatever table they name (rule V16).
+    CopyAcrossMerge = ("copy-across-merge", "host"),
+    /// A device reads a snapshot by the cut of its own table, not by the reader's.
+    ReadWithoutCut = ("read-without-cut", "host"),
+    /// Writes above a cut reach a device before the table, and it takes them (rule V8).
+    LateTable = ("late-table", "coordinator"),
+    /// A holder is ready for a snapshot while writes below the cut are open (rule V9).
+    EarlyProposal = ("early-proposal", "coordinator"),
+    /// A member is read although it lacks the block in an older layer (rule V12).
+    HoldersOfOneLayer = ("holders-of-one-layer", "coordinator"),
+    /// Writes above the cut are acknowledged before all volumes have closed their heads.
+    AckBeforeAllClosed = ("ack-before-all-closed", "coordinator"),
+    /// A discard on a clone leaves the block absent, so the origin shows again.
+    CloneDiscardsAsAbsence = ("clone-discards-as-absence", "client"),
+    /// A clone's origin ends before each member has all its blocks.
+    OriginEndedEarly = ("origin-ended-early", "client"),
+    /// A layer number is given out twice (rule V11).
+    ReusedNumber = ("reused-number", "meta"),
+    /// Holders are told to go on before all volumes have closed their heads.
+    GoOnEarly = ("go-on-early", "meta"),
+    /// A snapshot of a volume without a holder is committed although its copies may differ.
+    SnapshotUnsettled = ("snapshot-unsettled", "meta"),
+    /// A volume whose devices lack its table gets no repair worker.
+    LeftUntold = ("left-untold", "meta"),
 }
 
 impl Planted {

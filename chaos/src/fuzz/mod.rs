@@ -7,6 +7,7 @@ mod mutate;
 mod store;
 mod targets;
 mod trust;
+mod views;
 mod wrapped_key;
 
 use std::fmt;

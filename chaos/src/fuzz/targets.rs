@@ -25,6 +25,7 @@ pub(super) const TARGETS: &[Target] = &[
         mend: mend_frame,
         run: run_frame,
     },
+    super::views::TARGET,
     Target {
         name: "nbd-handshake",
         what: "what an NBD client says before transmission",
@@ -88,6 +89,7 @@ fn frames() -> Vec<Vec<u8>> {
             version,
             stable: Version::ZERO,
             data,
+            puts_back: false,
         })
     };
     let messages = [
@@ -140,6 +142,7 @@ fn frames() -> Vec<Vec<u8>> {
             source: CopySource::Resync,
             blocks: vec![data, zero],
             bytes: blocks(1),
+            table: TableNumber(0),
         }),
         Message::CopyHole(CopyHole {
             holder,
@@ -148,6 +151,7 @@ fn frames() -> Vec<Vec<u8>> {
             range,
             source: CopySource::Repair,
             state: zero,
+            table: TableNumber(0),
         }),
         Message::Fetch(Fetch {
             holder,
@@ -159,12 +163,14 @@ fn frames() -> Vec<Vec<u8>> {
             recovered: CommitSeq(1),
             commit: CommitSeq(2),
             capability: capability.into(),
+            table: TableNumber(0),
         }),
         Message::Read(Read {
             holder,
             group,
             layer,
             range,
+            blocks: Blocks::Shown,
         }),
         Message::ReadAnswer(ReadAnswer {
             blocks: vec![zero, data],
@@ -177,6 +183,7 @@ fn frames() -> Vec<Vec<u8>> {
             from: Cursor::default(),
             to: Cursor::END,
             above: version,
+            blocks: Blocks::Born(TableNumber(0)),
         }),
         Message::Collected(Collected {
             runs: vec![
@@ -201,7 +208,11 @@ fn frames() -> Vec<Vec<u8>> {
         let frame = Envelope::new(Correlation(1), message).encode();
         [&frame.head[..], &frame.data.concat()].concat()
     };
-    messages.into_iter().map(frame).collect()
+    messages
+        .into_iter()
+        .chain(super::views::messages(holder, range))
+        .map(frame)
+        .collect()
 }
 
 /// The length of the control part that a frame's header claims, if that much is there.

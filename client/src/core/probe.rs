@@ -9,7 +9,7 @@ use cairn_proto::capability::Capability;
 use cairn_proto::checksum::block_checksum;
 use cairn_proto::ids::{DeviceId, VolumeId};
 use cairn_proto::limits::BLOCK_BYTES;
-use cairn_proto::message::{FailureKind, Holder, Message, Read, ReadAnswer, Seal};
+use cairn_proto::message::{Blocks, FailureKind, Holder, Message, Read, ReadAnswer, Seal};
 use cairn_proto::replication::{OpError, OpToken, Operation, Outcome, ReadOutcome, VolumeSettings};
 use cairn_proto::time::Time;
 
@@ -388,6 +388,7 @@ impl Probe {
                 group,
                 layer: self.settings.layer,
                 range,
+                blocks: Blocks::Shown,
             };
             for device in members {
                 let Some(peer) = self.peers.get_mut(device) else {

@@ -595,6 +595,7 @@ fn write(blocks: u32) -> Message {
         version: Version::new(generation, Seq::new(1).unwrap()),
         stable: Version::ZERO,
         data: WriteData::Data { bytes, checksums },
+        puts_back: false,
     })
 }
 

@@ -7,6 +7,7 @@ use cairn_proto::found::FoundVolume;
 use cairn_proto::ids::*;
 use cairn_proto::keys::Fingerprint;
 use cairn_proto::replication::{GroupConfig, Origin};
+use cairn_proto::views::StampedTable;
 use cairn_trust::Roles;
 
 use crate::limits::COMMAND_BYTES_MAX;
@@ -82,13 +83,14 @@ macro_rules! as_on_the_wire {
     };
 }
 
-as_on_the_wire! { Descriptor GroupConfig Origin }
+as_on_the_wire! { Descriptor GroupConfig Origin StampedTable }
 
 impl Code for FoundVolume {
     fn encode(&self, out: &mut Vec<u8>) {
         (self.volume, self.sealed).encode(out);
         self.descriptor.encode(out);
         self.groups.encode(out);
+        self.table.encode(out);
     }
 
     fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
@@ -98,6 +100,7 @@ impl Code for FoundVolume {
             sealed,
             descriptor,
             groups,
+            table: Code::decode(reader)?,
         })
     }
 }

@@ -9,6 +9,7 @@ use crate::found::FoundVolume;
 use crate::ids::*;
 use crate::limits::{MEMBERS_MAX, STALE_MAX};
 use crate::replication::{GroupConfig, GroupPhase, Move, Origin};
+use crate::views::StampedTable;
 
 /// A device's UUID has so many bytes, not 16.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -97,7 +98,12 @@ impl v1::GroupConfig {
 
 impl From<&FoundVolume> for v1::FoundVolume {
     fn from(found: &FoundVolume) -> v1::FoundVolume {
+        let mut table = Vec::new();
+        if let Some(stamped) = &found.table {
+            stamped.encode(&mut table);
+        }
         v1::FoundVolume {
+            table,
             volume_id: found.volume.0,
             sealed: found.sealed.get(),
             descriptor: found.descriptor.as_ref().map(Descriptor::to_bytes).unwrap_or_default(),
@@ -124,6 +130,10 @@ impl TryFrom<&v1::FoundVolume> for FoundVolume {
             descriptor: match &found.descriptor[..] {
                 [] => None,
                 bytes => Some(Descriptor::decode(&mut Reader::new(bytes))?),
+            },
+            table: match &found.table[..] {
+                [] => None,
+                bytes => Some(StampedTable::decode(&mut Reader::new(bytes))?),
             },
             groups: found.groups.iter().map(group).collect::<Result<_, _>>()?,
         })

@@ -736,6 +736,9 @@ pub struct FoundVolume {
     /// At most 32.
     #[prost(message, repeated, tag = "4")]
     pub groups: ::prost::alloc::vec::Vec<GroupConfig>,
+    /// The table of views with its stamp; empty for none.
+    #[prost(bytes = "vec", tag = "200")]
+    pub table: ::prost::alloc::vec::Vec<u8>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct FoundRequest {

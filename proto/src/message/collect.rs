@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::{Holder, get_group_index, no_data};
+use super::{Blocks, Holder, get_group_index, no_data};
 use crate::block::{Cursor, Run};
 use crate::codec::{DecodeError, Put, Reader};
 use crate::ids::{CommitSeq, GroupIndex, Version};
@@ -21,6 +21,8 @@ pub struct Collect {
     pub to: Cursor,
     /// Only versions above this one.
     pub above: Version,
+    /// `Born` lists all views, each with its own blocks. `Shown` lists only the view that the layer of `from` names.
+    pub blocks: Blocks,
 }
 
 impl Collect {
@@ -31,6 +33,7 @@ impl Collect {
         out.put_u64(self.above.to_bits());
         self.from.encode(out);
         self.to.encode(out);
+        self.blocks.encode(out);
         Vec::new()
     }
 
@@ -45,6 +48,7 @@ impl Collect {
             from: Cursor::decode(reader)?,
             to: Cursor::decode(reader)?,
             above,
+            blocks: Blocks::decode(reader)?,
         })
     }
 }

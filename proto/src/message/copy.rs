@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::{Holder, check_blocks_bounded, data_of_blocks, get_place, put_place};
 use crate::block::{Apply, BlockState, Content};
 use crate::codec::{DecodeError, Put, Reader};
-use crate::ids::{GroupIndex, Layer};
+use crate::ids::{GroupIndex, Layer, TableNumber};
 use crate::units::BlockRange;
 
 /// Why a copy is sent, and so when it applies.
@@ -32,6 +32,8 @@ pub struct Copy {
     pub range: BlockRange,
     /// Why.
     pub source: CopySource,
+    /// The number of the holder's table. A device with another one refuses (rule V16).
+    pub table: TableNumber,
     /// What each block is to become. `Damaged` says that nobody can read this version any more.
     pub blocks: Vec<BlockState>,
     /// The content of the blocks that are `Data`, in order.
@@ -47,10 +49,10 @@ impl CopySource {
         }
     }
 
-    /// The source `u8`, seven zero bytes.
+    /// The source `u8`, three zero bytes.
     pub(super) fn encode(self, out: &mut Vec<u8>) {
         out.put_u8(self as u8);
-        out.put_bytes(&[0; 7]);
+        out.put_bytes(&[0; 3]);
     }
 
     pub(super) fn decode(reader: &mut Reader<'_>) -> Result<CopySource, DecodeError> {
@@ -59,7 +61,7 @@ impl CopySource {
             2 => CopySource::Resync,
             _ => return Err(DecodeError::Invalid("copy source")),
         };
-        reader.zeroes(7)?;
+        reader.zeroes(3)?;
         Ok(source)
     }
 }
@@ -80,6 +82,7 @@ impl Copy {
         self.holder.encode(out);
         put_place(out, self.group, self.layer, self.range);
         self.source.encode(out);
+        out.put_u32(self.table.0);
         self.blocks.iter().for_each(|block| block.encode(out));
         if self.bytes.is_empty() {
             Vec::new()
@@ -92,6 +95,7 @@ impl Copy {
         let holder = Holder::decode(reader)?;
         let (group, layer, range) = get_place(reader)?;
         let source = CopySource::decode(reader)?;
+        let table = TableNumber(reader.u32()?);
         check_blocks_bounded(range)?;
         let blocks = (0..range.count())
             .map(|_| BlockState::decode(reader))
@@ -109,6 +113,7 @@ impl Copy {
             layer,
             range,
             source,
+            table,
             blocks,
             bytes: data,
         })

@@ -5,8 +5,8 @@ use bytes::Bytes;
 
 use super::{CopySource, Holder, get_place, no_data, put_place};
 use crate::block::{Apply, BlockState, Content};
-use crate::codec::{DecodeError, Reader};
-use crate::ids::{GroupIndex, Layer};
+use crate::codec::{DecodeError, Put, Reader};
+use crate::ids::{GroupIndex, Layer, TableNumber};
 use crate::units::BlockRange;
 
 /// Make a range the hole that it is on another replica. Each block is decided on its own, as in a [`Copy`](super::Copy).
@@ -22,6 +22,8 @@ pub struct CopyHole {
     pub range: BlockRange,
     /// Why.
     pub source: CopySource,
+    /// The number of the holder's table. A device with another one refuses (rule V16).
+    pub table: TableNumber,
     /// What every block of it is to become: `Absent` or `Zero`, with the version of the hole; zero where nothing was ever
     /// written.
     pub state: BlockState,
@@ -38,6 +40,7 @@ impl CopyHole {
         self.holder.encode(out);
         put_place(out, self.group, self.layer, self.range);
         self.source.encode(out);
+        out.put_u32(self.table.0);
         self.state.encode(out);
         Vec::new()
     }
@@ -47,6 +50,7 @@ impl CopyHole {
         let holder = Holder::decode(reader)?;
         let (group, layer, range) = get_place(reader)?;
         let source = CopySource::decode(reader)?;
+        let table = TableNumber(reader.u32()?);
         let state = BlockState::decode(reader)?;
         match state.content {
             Content::Absent | Content::Zero => Ok(CopyHole {
@@ -55,6 +59,7 @@ impl CopyHole {
                 layer,
                 range,
                 source,
+                table,
                 state,
             }),
             Content::Data(_) | Content::Damaged => Err(DecodeError::Invalid("block kind")),

@@ -51,10 +51,14 @@ pub enum FailureKind {
     /// The request rests on the word of metadata servers that a recovery has replaced (rules 61 and 62). The sender's
     /// attachment goes on.
     Outdated = 17,
+    /// The request does not fit the device's table of views (rules V8 and V16). Send the table, then ask again.
+    OtherTable = 18,
+    /// The device does not know this snapshot, or its copy is not known to have all of it. Ask another member.
+    NotWhole = 19,
 }
 
 impl FailureKind {
-    const ALL: [FailureKind; 17] = [
+    const ALL: [FailureKind; 19] = [
         FailureKind::Fenced,
         FailureKind::NotSealed,
         FailureKind::NoReplica,
@@ -72,6 +76,8 @@ impl FailureKind {
         FailureKind::PeerUnreachable,
         FailureKind::NotFetched,
         FailureKind::Outdated,
+        FailureKind::OtherTable,
+        FailureKind::NotWhole,
     ];
 }
 

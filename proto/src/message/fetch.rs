@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{Copy, CopySource, Holder, ReadAnswer, check_blocks_bounded, get_place, no_data, put_place};
+use super::{Blocks, Copy, CopySource, Holder, Read, ReadAnswer, check_blocks_bounded, get_place, no_data, put_place};
 use crate::block::Content;
 use crate::buffer::joined;
 use crate::capability::Capability;
 use crate::card::DeviceCard;
 use crate::codec::{DecodeError, Put, Reader};
-use crate::ids::{CommitSeq, GroupIndex, Layer};
+use crate::ids::{CommitSeq, GroupIndex, Layer, TableNumber};
 use crate::units::BlockRange;
 
 /// Read blocks from another device, and write them as it has them.
@@ -27,6 +27,8 @@ pub struct Fetch {
     pub range: BlockRange,
     /// Why, and so when it applies.
     pub why: CopySource,
+    /// The number of the holder's table. A device with another one refuses (rule V16).
+    pub table: TableNumber,
     /// The device that has the blocks, and how to reach it.
     pub from: Arc<DeviceCard>,
     /// The commit sequence that device has recovered at its start, as its hello has told the coordinator: it names the
@@ -39,6 +41,17 @@ pub struct Fetch {
 }
 
 impl Fetch {
+    /// What the other device is asked.
+    pub fn read(&self) -> Read {
+        Read {
+            holder: self.holder,
+            group: self.group,
+            layer: self.layer,
+            range: self.range,
+            blocks: Blocks::Born(self.table),
+        }
+    }
+
     /// The copy that it comes to, with what the other device has answered. Block checksums are not looked at here.
     ///
     /// # Errors
@@ -63,6 +76,7 @@ impl Fetch {
             layer: self.layer,
             range: self.range,
             source: self.why,
+            table: self.table,
             blocks: answer.blocks,
             bytes: joined(answer.bytes),
         })
@@ -72,6 +86,7 @@ impl Fetch {
         self.holder.encode(out);
         put_place(out, self.group, self.layer, self.range);
         self.why.encode(out);
+        out.put_u32(self.table.0);
         out.put_u64(self.recovered.0);
         out.put_u64(self.commit.0);
         self.capability.encode(out);
@@ -85,6 +100,7 @@ impl Fetch {
         let (group, layer, range) = get_place(reader)?;
         check_blocks_bounded(range)?;
         let why = CopySource::decode(reader)?;
+        let table = TableNumber(reader.u32()?);
         let (recovered, commit) = (CommitSeq(reader.u64()?), CommitSeq(reader.u64()?));
         let capability = Box::new(Capability::decode(reader)?);
         let from = Arc::new(DeviceCard::decode(reader)?);
@@ -94,6 +110,7 @@ impl Fetch {
             layer,
             range,
             why,
+            table,
             from,
             recovered,
             commit,

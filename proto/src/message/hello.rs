@@ -29,6 +29,8 @@ pub enum Purpose {
     Repair = 1,
     /// Verification in the background.
     Scrub = 2,
+    /// Reads and lists of snapshots.
+    Snapshot = 3,
 }
 
 /// What a peer takes at the most on this connection.
@@ -127,6 +129,7 @@ impl Hello {
             0 => Purpose::Guest,
             1 => Purpose::Repair,
             2 => Purpose::Scrub,
+            3 => Purpose::Snapshot,
             _ => return Err(DecodeError::Invalid("purpose")),
         };
         let with_capability = reader.bool("capability")?;

@@ -10,6 +10,8 @@ mod hello;
 mod membership;
 mod read;
 mod recovery;
+mod snapshot;
+mod views;
 mod write;
 
 use bytes::Bytes;
@@ -24,6 +26,8 @@ pub use hello::{Hello, PeerLimits, Purpose, features};
 pub use membership::{Confirm, Join, Joined, Release, ReplicaRole, Seal, Sealed};
 pub use read::{Read, ReadAnswer};
 pub use recovery::{Describe, ShownIncarnation};
+pub use snapshot::{CollectSnapshot, ReadSnapshot};
+pub use views::{Blocks, Viewed, Views};
 pub use write::{Durable, Write, WriteData};
 
 use crate::codec::{DecodeError, Put, Reader};
@@ -115,6 +119,10 @@ messages! {
     Describe(Describe) = 0x18,
     /// The descriptor is durable, or a newer one is.
     Described(Empty) = 0x19,
+    /// Work with this table of views.
+    Views(Views) = 0x1a,
+    /// The table is durable.
+    Viewed(Viewed) = 0x1b,
     /// Write a range under one version.
     Write(Write) = 0x20,
     /// A write or copy is durable, or what superseded it is.
@@ -135,6 +143,10 @@ messages! {
     Damaged(Damaged) = 0x28,
     /// Read blocks from another device, and write them as it has them.
     Fetch(Fetch) = 0x29,
+    /// Read a range of a snapshot.
+    ReadSnapshot(ReadSnapshot) = 0x2a,
+    /// List the versions that a snapshot shows.
+    CollectSnapshot(CollectSnapshot) = 0x2b,
     /// A request was not done, and why.
     Failed(Failed) = 0x3f,
 }
@@ -161,9 +173,10 @@ impl Message {
         match self {
             M::Ping(_) | M::Seal(_) | M::Describe(_) | M::Join(_) | M::Confirm(_) | M::Release(_) => true,
             M::Write(_) | M::Copy(_) | M::CopyHole(_) | M::Fetch(_) | M::Read(_) | M::Collect(_) => true,
+            M::Views(_) | M::ReadSnapshot(_) | M::CollectSnapshot(_) => true,
             M::Hello(_) | M::Pong(_) | M::Sealed(_) | M::Joined(_) | M::Confirmed(_) | M::Released(_) => false,
             M::Durable(_) | M::ReadAnswer(_) | M::Collected(_) | M::Damaged(_) | M::Failed(_) => false,
-            M::Incarnation(_) | M::Described(_) => false,
+            M::Incarnation(_) | M::Described(_) | M::Viewed(_) => false,
         }
     }
 
@@ -173,7 +186,8 @@ impl Message {
         match self {
             Message::Write(write) => 56 + write.checksums().len() * 4,
             Message::Durable(_) => 24,
-            Message::Read(_) => 32,
+            Message::Read(_) => 40,
+            Message::ReadSnapshot(_) => 156,
             Message::ReadAnswer(answer) => 24 + answer.blocks.len() * 16,
             _ => 128,
         }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::{Holder, check_blocks_bounded, data_of_blocks, get_place, no_data, put_place};
+use super::{Blocks, Holder, check_blocks_bounded, data_of_blocks, get_place, no_data, put_place};
 use crate::block::{BlockState, Content};
 use crate::codec::{DecodeError, Put, Reader};
 use crate::ids::{CommitSeq, GroupIndex, Layer};
@@ -16,16 +16,19 @@ pub struct Read {
     pub holder: Holder,
     /// From which group.
     pub group: GroupIndex,
-    /// From which layer.
+    /// From which view. [`Layer::HEAD`] names the head.
     pub layer: Layer,
     /// Where.
     pub range: BlockRange,
+    /// Whether inherited blocks count.
+    pub blocks: Blocks,
 }
 
 impl Read {
     pub(super) fn encode(&self, out: &mut Vec<u8>) -> Vec<Bytes> {
         self.holder.encode(out);
         put_place(out, self.group, self.layer, self.range);
+        self.blocks.encode(out);
         Vec::new()
     }
 
@@ -39,6 +42,7 @@ impl Read {
             group,
             layer,
             range,
+            blocks: Blocks::decode(reader)?,
         })
     }
 }

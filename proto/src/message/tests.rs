@@ -13,6 +13,7 @@ use crate::incarnation::IncarnationCard;
 use crate::keys::Fingerprint;
 use crate::limits::{BLOCKS_PER_CHUNK, COLLECT_RUNS_MAX, DAMAGED_RUNS_MAX, GROUPS_PER_VOLUME_MAX};
 use crate::replication::GroupConfig;
+use crate::views::ViewTable;
 
 fn holder() -> impl Strategy<Value = Holder> {
     (any::<u64>(), 1..=Generation::MAX.get()).prop_map(|(volume, g)| Holder {
@@ -78,7 +79,12 @@ fn capability() -> impl Strategy<Value = Capability> {
 
 fn hello() -> impl Strategy<Value = Message> {
     let ids = (any::<[u8; 16]>(), any::<[u8; 16]>(), any::<[u8; 16]>(), any::<u64>());
-    let purpose = prop_oneof![Just(Purpose::Guest), Just(Purpose::Repair), Just(Purpose::Scrub)];
+    let purpose = prop_oneof![
+        Just(Purpose::Guest),
+        Just(Purpose::Repair),
+        Just(Purpose::Scrub),
+        Just(Purpose::Snapshot)
+    ];
     (
         ids,
         (1..9u16, 0..9u16),
@@ -140,6 +146,7 @@ fn write() -> impl Strategy<Value = Message> {
             version,
             stable,
             data,
+            puts_back: seq % 2 == 0,
         })
     })
 }
@@ -165,6 +172,7 @@ fn copy() -> impl Strategy<Value = Message> {
                 source,
                 blocks: states,
                 bytes,
+                table: TableNumber(!layer),
             })
         })
 }
@@ -181,6 +189,7 @@ fn copy_hole() -> impl Strategy<Value = Message> {
             range,
             source,
             state: BlockState { content, version },
+            table: TableNumber(!layer),
         })
     })
 }
@@ -218,6 +227,7 @@ fn fetch() -> impl Strategy<Value = Message> {
                 recovered: CommitSeq(recovered),
                 commit: CommitSeq(commit),
                 capability: capability.into(),
+                table: TableNumber(!layer),
             })
         },
     )
@@ -275,6 +285,8 @@ fn failed() -> impl Strategy<Value = Message> {
         Just(FailureKind::PeerUnreachable),
         Just(FailureKind::NotFetched),
         Just(FailureKind::Outdated),
+        Just(FailureKind::OtherTable),
+        Just(FailureKind::NotWhole),
         Just(FailureKind::NoSpace)
     ];
     (kind, ".{0,700}").prop_map(|(kind, words)| Message::Failed(Failed::new(kind, words)))
@@ -327,6 +339,51 @@ fn membership() -> impl Strategy<Value = Message> {
     )
 }
 
+fn of_views() -> impl Strategy<Value = Message> {
+    (holder(), group(), range(256), cursor(), version(), 0..8u32).prop_map(
+        |(holder, group, range, from, cut, which)| {
+            let layer = from.layer;
+            let grant = Grant::of_any_size(
+                holder.volume,
+                Generation::NONE,
+                Rights::Snapshot(layer),
+                Fingerprint([0; 32]),
+            );
+            let capability = Box::new(grant.sign(&ClusterKey([1; 32]).root(), ClusterId::default()));
+            match which % 4 {
+                0 => Message::Views(Views {
+                    holder,
+                    number: TableNumber(from.block),
+                    table: ViewTable::first().close_head(layer, cut).unwrap_or_default(),
+                    whole: vec![(group, cut)],
+                    wants_checkpoint: which < 4,
+                }),
+                1 => Message::Viewed(Viewed {
+                    holder,
+                    pages_left: which < 4,
+                    commit: CommitSeq(9),
+                    checkpointed: CommitSeq(7),
+                }),
+                2 => Message::ReadSnapshot(ReadSnapshot {
+                    capability,
+                    cut,
+                    group,
+                    layer,
+                    range,
+                }),
+                _ => Message::CollectSnapshot(CollectSnapshot {
+                    capability,
+                    cut,
+                    group,
+                    above: Version::OF_ORIGIN,
+                    from,
+                    to: Cursor::END,
+                }),
+            }
+        },
+    )
+}
+
 fn other() -> impl Strategy<Value = Message> {
     let read = (holder(), group(), any::<u32>(), range(256)).prop_map(|(holder, group, layer, range)| {
         Message::Read(Read {
@@ -334,6 +391,7 @@ fn other() -> impl Strategy<Value = Message> {
             group,
             layer: Layer(layer),
             range,
+            blocks: Blocks::Shown,
         })
     });
     let collect = (holder(), group(), cursor(), cursor(), version()).prop_map(|(holder, group, from, to, above)| {
@@ -343,6 +401,7 @@ fn other() -> impl Strategy<Value = Message> {
             from,
             to,
             above,
+            blocks: Blocks::Born(TableNumber(from.block)),
         })
     });
     let durable = any::<(u64, u32, u32, u32)>().prop_map(|(commit, queue_us, write_us, flush_us)| {
@@ -376,6 +435,7 @@ fn envelope() -> impl Strategy<Value = Envelope> {
         collected(),
         failed(),
         membership(),
+        of_views(),
         other()
     ];
     let class = prop_oneof![Just(Class::Guest), Just(Class::Repair), Just(Class::Scrub)];
@@ -478,6 +538,7 @@ fn the_largest_messages_fit_the_frame() {
         source: CopySource::Repair,
         blocks: vec![state; FRAME_BLOCKS_MAX as usize],
         bytes: blocks(FRAME_BLOCKS_MAX as usize),
+        table: TableNumber(0),
     };
     let hole = CopyHole {
         holder,
@@ -486,6 +547,7 @@ fn the_largest_messages_fit_the_frame() {
         range: BlockRange::whole(ChunkIndex(u32::MAX)),
         source: CopySource::Resync,
         state: BlockState::ABSENT,
+        table: TableNumber(0),
     };
     let runs = vec![
         Run {
@@ -560,6 +622,7 @@ fn the_layout_on_the_wire_is_final() {
             bytes: blocks(1),
             checksums: vec![Checksum(0xdead_beef)],
         },
+        puts_back: false,
     };
     let envelope = Envelope {
         correlation: Correlation(0x1122),
@@ -590,6 +653,7 @@ fn the_layout_of_a_copied_hole_is_final_and_it_is_a_hole() {
             content: Content::Zero,
             version: Version::new(holder.generation, Seq::new(5).unwrap()),
         },
+        table: TableNumber(0),
     };
     let mut control = Vec::new();
     assert!(hole.encode(&mut control).is_empty());
@@ -649,6 +713,7 @@ fn the_layout_of_a_fetch_is_final_and_its_address_is_bounded() {
         capability: Grant::of_any_size(holder.volume, holder.generation, Rights::Write, Fingerprint([0; 32]))
             .sign(&key.root(), ClusterId([2; 16]))
             .into(),
+        table: TableNumber(0),
     };
     let mut control = Vec::new();
     assert!(fetch.encode(&mut control).is_empty());

@@ -43,6 +43,8 @@ pub struct Write {
     pub stable: Version,
     /// What.
     pub data: WriteData,
+    /// Whether it puts back what a refused write has replaced. A full device then takes the space from its reserve.
+    pub puts_back: bool,
 }
 
 impl Write {
@@ -65,7 +67,8 @@ impl Write {
             WriteData::Discard => (3, Vec::new()),
         };
         out.put_u8(kind);
-        out.put_bytes(&[0; 7]);
+        out.put_u8(self.puts_back.into());
+        out.put_bytes(&[0; 6]);
         if let WriteData::Data { bytes, checksums } = &self.data {
             assert_eq!(bytes.len(), self.range.bytes(), "content of {}", self.range);
             assert_eq!(
@@ -87,7 +90,8 @@ impl Write {
             return Err(DecodeError::Invalid("version"));
         }
         let kind = reader.u8()?;
-        reader.zeroes(7)?;
+        let puts_back = reader.bool("puts back")?;
+        reader.zeroes(6)?;
         let data = match kind {
             1 => {
                 check_blocks_bounded(range)?;
@@ -109,6 +113,7 @@ impl Write {
             version,
             stable,
             data,
+            puts_back,
         })
     }
 }

@@ -168,6 +168,7 @@ mod tests {
             version: Version::new(generation, Seq::new(1).unwrap()),
             stable: Version::ZERO,
             data: WriteData::Data { bytes, checksums },
+            puts_back: false,
         })
     }
 

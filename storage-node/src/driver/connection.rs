@@ -400,6 +400,7 @@ mod tests {
             version: Version::new(holder.generation, Seq::new(correlation).unwrap()),
             stable: Version::ZERO,
             data,
+            puts_back: false,
         };
         Envelope {
             class: Class::Repair,

@@ -146,6 +146,7 @@ mod tests {
                 sealed: Generation::NONE,
                 descriptor: None,
                 groups: (0..groups).map(|index| (GroupIndex(index), config.clone())).collect(),
+                table: None,
             };
             let found: Vec<_> = (0..300).map(volume).collect();
             let pages = pages(&found);

@@ -40,6 +40,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         let remote = self.connections[&conn].remote;
         let other = remote.filter(|remote| remote.key != shown.key && !config.planted.is(Planted::FingerprintIgnored));
         let access = match (other, shown.rights) {
+            (_, Rights::Snapshot(_)) => None,
             (None, Rights::Write) => Some(Access::Write),
             (None, Rights::Read) => Some(Access::Probe),
             (Some(other), _) => other.is_node.then_some(Access::Read),

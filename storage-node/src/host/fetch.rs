@@ -11,7 +11,7 @@ use cairn_proto::card::DeviceCard;
 use cairn_proto::frame::Class;
 use cairn_proto::ids::{ClientId, CommitSeq, Correlation, DeviceId, GroupId, VolumeId};
 use cairn_proto::message::{
-    Envelope, Failed, FailureKind, Fetch, Hello, Holder, Message, PeerLimits, Purpose, Read, ReadAnswer, features,
+    Envelope, Failed, FailureKind, Fetch, Hello, Holder, Message, PeerLimits, Purpose, ReadAnswer, features,
 };
 use cairn_proto::planted::Planted;
 use cairn_proto::time::Time;
@@ -321,12 +321,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
                 fetches.next_correlation += 1;
                 let correlation = Correlation(fetches.next_correlation);
                 fetches.reading += bytes;
-                let read = Read {
-                    holder: pending.fetch.holder,
-                    group: pending.fetch.group,
-                    layer: pending.fetch.layer,
-                    range: pending.fetch.range,
-                };
+                let read = pending.fetch.read();
                 let sent = Sent {
                     deadline: pending.deadline,
                     pending: Some(pending),

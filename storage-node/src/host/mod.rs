@@ -475,6 +475,9 @@ impl<S: ReplicaStore> DeviceHost<S> {
             Message::Read(read) => self.read(&request, &read),
             Message::Collect(collect) => self.collect(&request, &collect),
             Message::Fetch(fetch) => self.fetch(&request, fetch),
+            Message::Views(_) | Message::ReadSnapshot(_) | Message::CollectSnapshot(_) => {
+                self.fail(&request, FailureKind::Invalid, "this device keeps no views")
+            }
             other => unreachable!("{} is no request", other.name()),
         }
     }

@@ -91,6 +91,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             sealed: self.rules.seen(volume),
             descriptor: note.and_then(|note| note.read(Descriptor::decode)),
             groups: Vec::new(),
+            table: None,
         }
     }
 

@@ -361,6 +361,7 @@ impl Client {
             group: GroupIndex(0),
             layer: Layer(0),
             range,
+            blocks: Blocks::Shown,
         }));
         let Message::ReadAnswer(answer) = answer else {
             panic!("{answer:?}")
@@ -386,6 +387,7 @@ fn write(generation: u32, seq: u64, range: BlockRange, fill: u8) -> Message {
         version: Version::new(holder(generation).generation, Seq::new(seq).unwrap()),
         stable: Version::ZERO,
         data: WriteData::Data { bytes, checksums },
+        puts_back: false,
     })
 }
 

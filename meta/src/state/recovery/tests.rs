@@ -68,6 +68,7 @@ impl Fixture {
                 .groups_of(volume)
                 .map(|(index, group)| (index, group.config()))
                 .collect(),
+            table: None,
         }
     }
 

@@ -37,6 +37,7 @@ impl Coordinator {
                 .iter()
                 .map(|(g, group)| (g, group.config().clone()))
                 .collect(),
+            table: None,
         }
     }
 

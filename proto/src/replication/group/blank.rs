@@ -10,7 +10,7 @@ use crate::block::{Content, Cursor};
 use crate::frame::Class;
 use crate::ids::{ChunkIndex, Layer, Version};
 use crate::limits::BLOCKS_PER_CHUNK;
-use crate::message::{Collect, Collected, Message};
+use crate::message::{Blocks, Collect, Collected, Message};
 use crate::replication::api::Outcome;
 use crate::replication::attachment::Timer;
 use crate::replication::attachment::context::Context;
@@ -80,6 +80,7 @@ impl Group {
             from,
             to: list_end(cx, range, check.ahead.contains(slot)),
             above: Version::ZERO,
+            blocks: Blocks::Shown,
         };
         state.asked.insert(slot);
         (state.asked_at, state.hedge_at) = (cx.now, Some(hedge_at));

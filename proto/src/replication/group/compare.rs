@@ -9,8 +9,8 @@ use super::replica::Skipped;
 use super::{Ask, Group, Mask, Phase, Replica, Slot, Step};
 use crate::block::{BlockState, Content, Cursor};
 use crate::frame::Class;
-use crate::ids::Version;
-use crate::message::{Collect, Collected, Message};
+use crate::ids::{TableNumber, Version};
+use crate::message::{Blocks, Collect, Collected, Message};
 use crate::replication::api::Notice;
 use crate::replication::attachment::Timer;
 use crate::replication::attachment::context::Context;
@@ -220,6 +220,7 @@ impl Group {
             from,
             to,
             above,
+            blocks: Blocks::Born(TableNumber(0)),
         });
         self.send(cx, Mask::one(slot), Class::Guest, collect, ask);
     }

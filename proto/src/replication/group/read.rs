@@ -18,7 +18,7 @@ use crate::checksum::block_checksum;
 use crate::frame::Class;
 use crate::ids::VolumeId;
 use crate::limits::BLOCK_BYTES;
-use crate::message::{Collect, Collected, Message, Read, ReadAnswer};
+use crate::message::{Blocks, Collect, Collected, Message, Read, ReadAnswer};
 use crate::table::Key;
 use crate::time::Time;
 use crate::units::BlockRange;
@@ -211,6 +211,7 @@ impl Group {
                 group: index,
                 layer,
                 range,
+                blocks: Blocks::Shown,
             }),
             Some(lists) => Message::Collect(Collect {
                 holder,
@@ -218,6 +219,7 @@ impl Group {
                 from: lists.entry(slot).or_insert_with(|| StatusSoFar::new(range, layer)).from,
                 to: Cursor::behind(layer, &range),
                 above: crate::ids::Version::ZERO,
+                blocks: Blocks::Shown,
             }),
         };
         self.send(cx, Mask::one(slot), Class::Guest, message, Ask::Read { read });

@@ -13,7 +13,7 @@ use crate::buffer::BlockBuf;
 use crate::checksum::Checksum;
 use crate::frame::Class;
 use crate::limits::BLOCK_BYTES;
-use crate::message::{Message, Read, ReadAnswer, WriteData};
+use crate::message::{Blocks, Message, Read, ReadAnswer, WriteData};
 use crate::replication::api::{Notice, OpError};
 use crate::replication::attachment::Timer;
 use crate::replication::attachment::context::Context;
@@ -90,6 +90,7 @@ impl Group {
             group: self.index,
             layer,
             range,
+            blocks: Blocks::Shown,
         });
         self.io.writes.get_mut(&seq).expect("it was there").undo = Some(Undo::Reading);
         let what = Ask::UndoRead { seq };

@@ -114,6 +114,7 @@ impl Group {
             version: Version::new(generation, number),
             stable: Version::ZERO,
             data,
+            puts_back: false,
         };
         let state = WriteState {
             waiter,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::model::Answer;
 use super::world::World;
-use crate::message::{Copy, Failed, FailureKind, Fetch, Message, Read};
+use crate::message::{Blocks, Copy, Failed, FailureKind, Fetch, Message, Read};
 use crate::replication::RequestId;
 use crate::time::Time;
 
@@ -37,6 +37,7 @@ impl World {
             group: fetch.group,
             layer: fetch.layer,
             range: fetch.range,
+            blocks: Blocks::Born(crate::ids::TableNumber(0)),
         });
         match self.devices[at].handle(now, &read) {
             Answer::Now(Message::ReadAnswer(answer), _) if self.devices[at].recovered == fetch.recovered.0 => {

@@ -51,6 +51,7 @@ fn changes(chunk: u32) -> [Message; 4] {
             source,
             blocks,
             bytes,
+            table: TableNumber(0),
         }),
         Message::CopyHole(CopyHole {
             holder,
@@ -59,6 +60,7 @@ fn changes(chunk: u32) -> [Message; 4] {
             range,
             source,
             state,
+            table: TableNumber(0),
         }),
         Message::Fetch(Fetch {
             range,

@@ -81,6 +81,7 @@ fn every_request_of_a_lower_generation_is_refused() {
         from: Default::default(),
         to: cairn_proto::block::Cursor::END,
         above: Version::ZERO,
+        blocks: Blocks::Born(TableNumber(0)),
     });
     let copy = Message::Copy(Copy {
         holder: holder(1),
@@ -90,6 +91,7 @@ fn every_request_of_a_lower_generation_is_refused() {
         source: CopySource::Resync,
         blocks: vec![cairn_proto::block::BlockState::ABSENT],
         bytes: Default::default(),
+        table: TableNumber(0),
     });
     let write = write(1, 1, WriteData::Zero);
     for message in [read(1), write, join(1), confirm(1), seal(1), collect, copy] {

@@ -38,6 +38,7 @@ pub(super) fn fetch_of(generation: u32, start: u32) -> Fetch {
         recovered: CommitSeq(40),
         commit: CommitSeq(50),
         capability: capability(generation).into(),
+        table: TableNumber(0),
     }
 }
 

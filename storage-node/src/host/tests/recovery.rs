@@ -128,6 +128,7 @@ fn the_list_waits_for_the_incarnation_and_for_a_join_that_came_before_it() {
         sealed: holder(1).generation,
         descriptor: None,
         groups,
+        table: None,
     };
     assert_eq!(world.host.found(NEW), Some(vec![found]));
 

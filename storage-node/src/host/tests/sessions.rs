@@ -278,6 +278,7 @@ fn a_block_that_is_not_what_its_checksum_says_is_not_stored() {
             state(Content::Data(checksums[1])),
         ],
         bytes,
+        table: TableNumber(0),
     });
     assert_eq!(kind(world.ask(conn, copy)), Some(FailureKind::ChecksumMismatch));
     assert!(world.host.store.asked.is_empty());

@@ -221,6 +221,7 @@ pub(super) fn write(generation: u32, seq: u64, data: WriteData) -> Message {
         version: Version::new(holder.generation, Seq::new(seq).unwrap()),
         stable: Version::ZERO,
         data,
+        puts_back: false,
     })
 }
 
@@ -230,6 +231,7 @@ pub(super) fn read(generation: u32) -> Message {
         group: GroupIndex(0),
         layer: Layer(0),
         range: range(5, 1),
+        blocks: Blocks::Shown,
     })
 }
 

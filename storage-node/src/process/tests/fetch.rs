@@ -69,6 +69,7 @@ impl Pair {
             recovered,
             commit: recovered,
             capability: self.whom[0].capability(1).into(),
+            table: cairn_proto::ids::TableNumber(0),
         }
     }
 

@@ -158,6 +158,7 @@ async fn who_is_slow_on_purpose_is_cut_off() {
             group: GroupIndex(0),
             layer: Layer(0),
             range: range(i % 8 * 256, 256),
+            blocks: cairn_proto::message::Blocks::Shown,
         }));
     }
     let ping = Envelope::new(Correlation(999), Message::Ping(Empty)).encode().head;
@@ -237,6 +238,7 @@ async fn many_requests_at_once_are_all_answered_and_counted() {
                 bytes: bytes.clone(),
                 checksums: range_checksums(VOLUME, at, &bytes),
             },
+            puts_back: false,
         };
         let frame = Envelope::new(Correlation(1000 + seq), Message::Write(write)).encode();
         writer.write_all(&frame.head).unwrap();

@@ -93,6 +93,7 @@ impl Group {
             },
             to: Cursor::behind(layer, &range),
             above: Version::ZERO,
+            blocks: crate::message::Blocks::Born(crate::ids::TableNumber(0)),
         };
         let job = self.add_job(target, Job::new(layer, range, source));
         let replica = &mut self.replicas[target];
@@ -144,6 +145,7 @@ impl Group {
                 range: hole,
                 source: self.copy_source(cx, target),
                 state,
+                table: crate::ids::TableNumber(0),
             });
             let what = Ask::CopyWrite { target, job };
             self.send(cx, Mask::one(target), Class::Repair, copy, what);

@@ -12,8 +12,8 @@ pub(super) mod resync;
 use crate::block::Content;
 use crate::buffer::joined;
 use crate::frame::Class;
-use crate::ids::{ChunkIndex, Layer};
-use crate::message::{Copy, CopySource, Message, Read, ReadAnswer};
+use crate::ids::{ChunkIndex, Layer, TableNumber};
+use crate::message::{Blocks, Copy, CopySource, Message, Read, ReadAnswer};
 use crate::replication::api::Notice;
 use crate::replication::attachment::context::Context;
 use crate::replication::group::copy::job::Job;
@@ -171,6 +171,7 @@ impl Group {
             group: self.index,
             layer: state.layer,
             range: state.range,
+            blocks: Blocks::Born(TableNumber(0)),
         });
         let what = Ask::CopyRead { target, job };
         self.send(cx, Mask::one(source), Class::Repair, read, what);
@@ -209,6 +210,7 @@ impl Group {
             source: self.copy_source(cx, target),
             blocks: answer.blocks,
             bytes: joined(answer.bytes),
+            table: TableNumber(0),
         });
         let what = Ask::CopyWrite { target, job };
         self.send(cx, Mask::one(target), Class::Repair, copy, what);

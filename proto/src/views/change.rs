@@ -1,0 +1,213 @@
+//! The changes of a table. Those of meta raise the revision; those of a holder keep it.
+
+use std::fmt;
+
+use super::{Kept, Span, View, ViewTable, position};
+use crate::ids::{Layer, TableRevision, Version};
+use crate::limits::{DEAD_SPANS_MAX, SPANS_MAX, VIEWS_MAX};
+
+/// Why a table was not changed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum TableError {
+    /// The layer is no snapshot of the table.
+    NoSnapshot(Layer),
+    /// The number for the new head is not above that of the head, or it is [`Layer::HEAD`].
+    StaleNumber(Layer),
+    /// The cut is below an earlier one, or it is zero or [`Version::MAX`].
+    BadCut(Version),
+    /// The table would have too many views or spans, or its revisions are used up.
+    TooMany,
+}
+
+impl ViewTable {
+    /// A holder closes the head at `cut`, and opens the head `number`. The closed view is not kept yet.
+    ///
+    /// # Errors
+    /// The number or the cut does not follow those of the table, or the table is full.
+    pub fn close_head(&self, number: Layer, cut: Version) -> Result<ViewTable, TableError> {
+        Ok(self
+            .draft()
+            .open(number, cut, self.head(), Kept::No)?
+            .finish(self.revision()))
+    }
+
+    /// The table as it was before [`close_head`](Self::close_head). Without an uncommitted view nothing changes.
+    pub fn give_up(&self) -> ViewTable {
+        let Some(closed) = self.uncommitted() else {
+            return self.clone();
+        };
+        let mut draft = self.draft();
+        draft.views.retain(|view| view.layer < closed.layer);
+        draft.views.push(View::head(closed.layer, closed.parent));
+        draft.spans.retain(|span| span.last_layer < closed.layer);
+        draft.spans.push(Span::of_head(closed.layer));
+        draft.finish(self.revision())
+    }
+
+    /// Meta commits the head as a snapshot at `cut`, and opens the head `number` (rule V11).
+    ///
+    /// # Errors
+    /// As [`close_head`](Self::close_head).
+    pub fn snapshot(&self, number: Layer, cut: Version) -> Result<ViewTable, TableError> {
+        self.revise(self.draft().open(number, cut, self.head(), Kept::Yes)?)
+    }
+
+    /// Meta commits the head as a snapshot at `cut`, and opens the head `number` as a child of the snapshot `to`.
+    ///
+    /// # Errors
+    /// As [`close_head`](Self::close_head); or `to` is no snapshot, or the table has too many dead spans.
+    pub fn roll_back(&self, to: Layer, number: Layer, cut: Version) -> Result<ViewTable, TableError> {
+        self.find_snapshot(to)?;
+        if self.dead_spans() >= DEAD_SPANS_MAX {
+            return Err(TableError::TooMany);
+        }
+        self.revise(self.draft().open(number, cut, to, Kept::Yes)?)
+    }
+
+    /// Meta deletes a snapshot. With several children it stays, hidden, until only one is left (rule V4).
+    ///
+    /// # Errors
+    /// The layer is no snapshot.
+    pub fn delete(&self, snapshot: Layer) -> Result<ViewTable, TableError> {
+        let mut draft = self.draft();
+        draft.views[self.find_snapshot(snapshot)?].kept = Kept::No;
+        let mut next = Some(snapshot);
+        while let Some(view) = next {
+            next = draft.remove_if_unused(view);
+        }
+        self.revise(draft)
+    }
+
+    /// Meta notes whether a snapshot has clones. The revision stays if the table says so already.
+    ///
+    /// # Errors
+    /// The layer is no snapshot.
+    pub fn set_cloned(&self, snapshot: Layer, has_clones: bool) -> Result<ViewTable, TableError> {
+        let mut draft = self.draft();
+        draft.views[self.find_snapshot(snapshot)?].kept = if has_clones { Kept::WithClones } else { Kept::Yes };
+        if draft.views == self.views() {
+            Ok(self.clone())
+        } else {
+            self.revise(draft)
+        }
+    }
+
+    /// Whether [`close_spans`](Self::close_spans) closes any. It does only while the head is the only view.
+    ///
+    /// With other views, an ejected copy could not give way, because nobody compares inherited blocks:
+    ///
+    /// 1. Device c is ejected, with a page of a line that is then deleted.
+    /// 2. The line's span goes to a view `v`, and c joins again.
+    /// 3. On c, `v` reads that page. It inherits from another line, and the children of `v` do not inherit from it.
+    pub fn can_close_spans(&self) -> bool {
+        self.views().len() == 1 && self.dead_spans() > 0
+    }
+
+    /// Meta gives the dead spans to the head, if it [can](Self::can_close_spans) (rule V15). Else nothing changes.
+    ///
+    /// # Errors
+    /// The revisions are used up.
+    pub fn close_spans(&self) -> Result<ViewTable, TableError> {
+        if !self.can_close_spans() {
+            return Ok(self.clone());
+        }
+        let mut draft = self.draft();
+        draft.spans.retain(|span| span.view.is_some());
+        self.revise(draft)
+    }
+
+    /// The same table under another revision, for a recovery of the metadata.
+    pub fn with_revision(&self, revision: TableRevision) -> ViewTable {
+        self.draft().finish(revision)
+    }
+
+    fn find_snapshot(&self, layer: Layer) -> Result<usize, TableError> {
+        let is_snapshot = |at: &usize| layer != self.head() && self.views()[*at].kept != Kept::No;
+        position(self.views(), layer)
+            .filter(is_snapshot)
+            .ok_or(TableError::NoSnapshot(layer))
+    }
+
+    fn draft(&self) -> Draft {
+        Draft {
+            views: self.views().to_vec(),
+            spans: self.spans().to_vec(),
+        }
+    }
+
+    fn revise(&self, draft: Draft) -> Result<ViewTable, TableError> {
+        let next = self.revision().0.checked_add(1).ok_or(TableError::TooMany)?;
+        Ok(draft.finish(TableRevision(next)))
+    }
+}
+
+/// A table that is being changed.
+struct Draft {
+    views: Vec<View>,
+    spans: Vec<Span>,
+}
+
+impl Draft {
+    fn open(mut self, number: Layer, cut: Version, parent: Layer, kept: Kept) -> Result<Draft, TableError> {
+        if self.views.len() >= VIEWS_MAX || self.spans.len() >= SPANS_MAX {
+            return Err(TableError::TooMany);
+        }
+        let head = self.views.pop().expect("a table has a head");
+        self.spans.pop();
+        if number <= head.layer || number == Layer::HEAD {
+            return Err(TableError::StaleNumber(number));
+        }
+        if cut < self.spans.last().map_or(Version::OF_ORIGIN, |span| span.last_version) || cut == Version::MAX {
+            return Err(TableError::BadCut(cut));
+        }
+        let closed = Span {
+            last_layer: Layer(number.0 - 1),
+            last_version: cut,
+            view: Some(head.layer),
+        };
+        self.views
+            .extend([View { cut, kept, ..head }, View::head(number, Some(parent))]);
+        self.spans.extend([closed, Span::of_head(number)]);
+        Ok(self)
+    }
+
+    /// Removes a view that is not kept and has at most one child. Returns its parent if it was removed.
+    fn remove_if_unused(&mut self, layer: Layer) -> Option<Layer> {
+        let at = position(&self.views, layer)?;
+        let View { parent, kept, .. } = self.views[at];
+        let mut children = self.views.iter_mut().filter(|view| view.parent == Some(layer));
+        let heir = children.next();
+        if kept != Kept::No || children.next().is_some() {
+            return None;
+        }
+        for span in self.spans.iter_mut().filter(|span| span.view == Some(layer)) {
+            span.view = heir.as_ref().map(|heir| heir.layer);
+        }
+        if let Some(heir) = heir {
+            heir.parent = parent;
+        }
+        self.views.remove(at);
+        parent
+    }
+
+    fn finish(self, revision: TableRevision) -> ViewTable {
+        let runs = self.spans.chunk_by(|one, next| one.view == next.view);
+        let spans = runs.filter_map(|run| run.last().copied()).collect();
+        ViewTable::new(revision, self.views, spans).expect("each change leaves a table well formed")
+    }
+}
+
+impl fmt::Display for TableError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            TableError::NoSnapshot(layer) => write!(f, "layer {layer} is no snapshot of the volume"),
+            TableError::StaleNumber(layer) => write!(f, "layer {layer} can't follow the volume's head"),
+            TableError::BadCut(cut) => write!(f, "the cut {cut} can't follow the volume's last one"),
+            TableError::TooMany => {
+                f.write_str("the volume has too many snapshots or rollbacks: delete its snapshots, or copy it")
+            }
+        }
+    }
+}
+
+impl std::error::Error for TableError {}

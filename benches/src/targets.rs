@@ -204,11 +204,11 @@ fn bring_up_cairn(kind: Kind, dir: &Path, size: ByteSize, cairn: &Path) -> Resul
 fn encrypt(cluster: &Dev, size: ByteSize) -> Result<(), String> {
     let size = size.0.to_string();
     for args in [
-        ["volume", "delete", VOLUME, "--yes", "--force"],
-        ["volume", "create", VOLUME, &size, "--encrypt"],
+        ["volume", "delete", VOLUME, "--yes", "--force", "--now"].as_slice(),
+        &["volume", "create", VOLUME, &size, "--encrypt"],
     ] {
         let ran = cluster
-            .cairn(&args)
+            .cairn(args)
             .output()
             .map_err(|error| format!("cairn can't be run: {error}"))?;
         if !ran.status.success() {

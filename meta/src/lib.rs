@@ -17,6 +17,8 @@ pub mod raft;
 mod service;
 #[cfg(feature = "server")]
 pub mod state;
+#[cfg(feature = "server")]
+pub mod upkeep;
 
 #[cfg(feature = "server")]
 pub use service::{Founding, MetaError, run, run_on};

@@ -37,10 +37,35 @@ pub const PLACEMENT_SAMPLE: usize = 64;
 /// Groups and devices up to which a build with debug assertions checks the whole state after each command.
 pub const SELF_CHECK_RECORDS_MAX: usize = 1024;
 
+/// A page of volumes ends when it has this many bytes.
+pub const PAGE_BYTES_MAX: usize = 2 << 20;
+/// Replicas, and views, in one report of usage at the most.
+pub const USAGE_PAGE_MAX: usize = 4096;
+/// Labels of a volume at the most.
+pub const LABELS_MAX: usize = 32;
+/// Bytes of a label's key at the most.
+pub const LABEL_KEY_BYTES_MAX: usize = 64;
+/// Bytes of a volume's description at the most.
+pub const DESCRIPTION_BYTES_MAX: usize = 1024;
+/// Schedules that stand on one volume at the most.
+pub const VOLUME_SCHEDULES_MAX: usize = 8;
+/// Schedules that stand on labels at the most.
+pub const LABEL_SCHEDULES_MAX: usize = 64;
+/// Bytes of a schedule's name at the most.
+pub const SCHEDULE_NAME_BYTES_MAX: usize = 32;
+/// The intervals that a schedule may have. The names of its snapshots tell minutes apart.
+pub const SCHEDULE_EVERY_MS: std::ops::RangeInclusive<u64> = 60_000..=366 * 86_400_000;
+/// Snapshots that a schedule keeps at the most.
+pub const SCHEDULE_KEEP_MAX: u32 = 200;
+/// How long a volume stays in the trash unless told otherwise.
+pub const TRASH_KEEP_MS: u64 = 86_400_000;
+/// The longest stay in the trash that can be set.
+pub const TRASH_KEEP_MS_MAX: u64 = 366 * 86_400_000;
+
 /// Bytes of one encoded command at the most.
 pub const COMMAND_BYTES_MAX: usize = 512 << 10;
-/// Bytes of an encoded state at the most. Lost guests take up to 120 MiB of them.
-pub const STATE_BYTES_MAX: usize = 448 << 20;
+/// Bytes of an encoded state at the most. Lost guests take up to 120 MiB of them, and so do labels.
+pub const STATE_BYTES_MAX: usize = 576 << 20;
 /// Bytes of one Raft message at the most: a snapshot and its frame.
 pub const RAFT_MESSAGE_BYTES_MAX: usize = STATE_BYTES_MAX + (1 << 20);
 /// Bytes of the entries of one append message, as Raft counts them. One entry may be larger.

@@ -516,7 +516,7 @@ impl World {
 
     fn delete(&mut self, volume: u64) -> Result<(), Failure> {
         let name = name(volume);
-        let said = self.ask(&["volume", "delete", &name, "--yes"], &[REFUSED])?;
+        let said = self.ask(&["volume", "delete", &name, "--yes", "--now"], &[REFUSED])?;
         match (said.code, self.volumes.remove(&volume)) {
             (Some(0), Some(_)) | (Some(NOT_FOUND), None) => Ok(()),
             (code, known) => {

@@ -140,6 +140,15 @@ impl Volumes {
         entries.find(|description| description.name == name)
     }
 
+    /// Follows renames. Otherwise a guest that connects while meta is away could get the former owner of its name.
+    fn learn_name(&mut self, fresh: &VolumeDescription) {
+        for (_, Entry { description, .. }) in &mut self.entries {
+            if description.name == fresh.name && description.id != fresh.id {
+                description.name.push_str(" (former)");
+            }
+        }
+    }
+
     /// Whether one more user of this volume is possible.
     pub(super) fn has_room(&self, id: VolumeId) -> bool {
         self.by_id.contains_key(&id) || self.entries.len() < VOLUMES_MAX
@@ -160,6 +169,7 @@ impl Volumes {
         if !self.has_room(id) {
             return Err(OpenError::TooMany);
         }
+        self.learn_name(description);
         let mut events = Vec::new();
         let key = match self.by_id.get(&id) {
             Some(key) => *key,

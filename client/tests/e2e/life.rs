@@ -194,6 +194,6 @@ fn a_copy_on_a_full_device_is_not_in_sync() {
     );
     says(&dev, 0, "volume show demo", "fewer copies");
     says(&dev, 0, "volume show filler", "a device is full");
-    ends(&dev, 0, "volume delete filler --force --yes");
+    ends(&dev, 0, "volume delete filler --now --force --yes");
     wait_healthy(&dev);
 }

@@ -82,12 +82,20 @@ fn wrong_volumes_are_refused_with_words() {
 
 #[test]
 fn the_holder_of_a_volume_that_is_deleted_by_force_gets_errors() {
-    let dev = start(&["demo:64M", "other:64M"]);
-    let mut nbd = Nbd::connect(&dev.socket(), "demo").unwrap();
+    let dev = start(&["demo:64M", "trashed:64M", "other:64M"]);
+    delete_under_a_guest(&dev, "demo", &["--now"]);
+    delete_under_a_guest(&dev, "trashed", &[]);
+    Nbd::connect(&dev.socket(), "other").unwrap().write(0, &[9; 4096]);
+    running(&dev);
+}
+
+fn delete_under_a_guest(dev: &Dev, name: &str, flags: &[&str]) {
+    let mut nbd = Nbd::connect(&dev.socket(), name).unwrap();
     nbd.write(0, &[7; 4096]);
-    let in_use = run(&mut dev.cairn(&["volume", "delete", "demo", "--yes"]));
+    let mut delete = dev.cairn(&["volume", "delete", name, "--yes"]);
+    let in_use = run(delete.args(flags));
     assert!(!in_use.status.success(), "{in_use:?}");
-    run(&mut dev.cairn(&["volume", "delete", "demo", "--yes", "--force"])).expect_success();
+    run(delete.arg("--force")).expect_success();
     // It is there until the devices have heard of it, and then it is not.
     let ended = wait_until(BOUND, || match nbd.try_read(0, 4096).unwrap() {
         Ok(data) => {
@@ -98,8 +106,6 @@ fn the_holder_of_a_volume_that_is_deleted_by_force_gets_errors() {
     });
     assert!(ended, "it is still served");
     assert!(nbd.try_write(0, &[8; 4096]).unwrap().is_err());
-    Nbd::connect(&dev.socket(), "other").unwrap().write(0, &[9; 4096]);
-    running(&dev);
 }
 
 /// A node of a stopped cluster, started by itself with what the test did to its device.

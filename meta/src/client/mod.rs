@@ -202,6 +202,20 @@ calls! {
     grow_volume(GrowVolumeRequest) -> GrowVolumeResponse, "Control/GrowVolume", true;
     /// Changes the settings of a volume.
     set_volume(SetVolumeRequest) -> SetVolumeResponse, "Control/SetVolume", true;
+    /// Changes the name or the notes of a volume. Select it by id: the call may be sent twice.
+    update_volume(UpdateVolumeRequest) -> Volume, "Control/UpdateVolume", true;
+    /// Puts a volume into the trash. Select it by id: the call may be sent twice.
+    trash_volume(DeleteVolumeRequest) -> Volume, "Control/TrashVolume", true;
+    /// Takes a volume out of the trash.
+    restore_volume(RestoreVolumeRequest) -> Volume, "Control/RestoreVolume", true;
+    /// Deletes a volume that is in the trash.
+    purge_volume(GetVolumeRequest) -> Volume, "Control/PurgeVolume", false;
+    /// Changes the schedules that stand on labels.
+    change_schedules(ChangeSchedulesRequest) -> LabelSchedules, "Control/ChangeSchedules", true;
+    /// A page of the trash, by id.
+    list_trash(ListTrashRequest) -> ListTrashResponse, "Control/ListTrash", true;
+    /// The schedules that stand on labels.
+    list_schedules(ListSchedulesRequest) -> LabelSchedules, "Control/ListSchedules", true;
     /// Has a guest of a volume judged, or tells its goodbye.
     claim_volume(ClaimVolumeRequest) -> ClaimVolumeResponse, "Control/ClaimVolume", true;
     /// Deletes a volume.
@@ -264,6 +278,8 @@ calls! {
     heartbeat(HeartbeatRequest) -> HeartbeatResponse, "Nodes/Heartbeat", true;
     /// A page of what a device holds.
     report_inventory(InventoryRequest) -> InventoryResponse, "Nodes/ReportInventory", true;
+    /// A page of how much data the replicas of a device have.
+    report_usage(UsageRequest) -> UsageResponse, "Nodes/ReportUsage", true;
     /// A page of what a device holds, for a recovered cluster.
     report_found(FoundRequest) -> FoundResponse, "Nodes/ReportFound", true;
     /// Tells a recovered cluster that the caller holds a volume.

@@ -19,11 +19,9 @@ use super::call::{Call, Calls, refuse};
 use super::convert::*;
 use super::driver::{World, unix_ms};
 use super::holders::{advise, give_causes};
-use super::{convert, explain, health, life, principals, recovery};
+use super::{catalog, convert, explain, health, life, principals, recovery};
 use crate::backup::Backup;
-use crate::limits::{
-    ATTACHMENT_REPORTS_MAX, CHANGES_MAX, DEVICES_PER_NODE_MAX, PAGE_MAX, PIECE_BYTES_MAX, TEXT_BYTES_MAX,
-};
+use crate::limits::{ATTACHMENT_REPORTS_MAX, CHANGES_MAX, DEVICES_PER_NODE_MAX, PIECE_BYTES_MAX, TEXT_BYTES_MAX};
 use crate::state::access::{Access, Rpc};
 use crate::state::command::{self, Command, Selector};
 use crate::state::recovery::holder_unknown;
@@ -42,7 +40,7 @@ fn small(number: u32, what: &str) -> Result<u8, Refusal> {
     u8::try_from(number).map_err(|_| invalid(format!("{number} is too large for the {what}")))
 }
 
-fn volume_of(outcome: Outcome) -> v1::Volume {
+pub(super) fn volume_of(outcome: Outcome) -> v1::Volume {
     match outcome {
         Outcome::Volume(id, volume) => to_volume(id, &volume),
         other => unreachable!("not the outcome of a command on a volume: {other:?}"),
@@ -60,7 +58,7 @@ fn group_counts(world: &World<'_>) -> BTreeMap<DeviceId, u64> {
     counts
 }
 
-async fn change_volume(call: &Call, command: impl Into<Command>) -> Result<v1::Volume, Status> {
+pub(super) async fn change_volume(call: &Call, command: impl Into<Command>) -> Result<v1::Volume, Status> {
     let command = command.into();
     call.propose(|_, _| Ok(command), |outcome, _| volume_of(outcome)).await
 }
@@ -177,14 +175,14 @@ impl Control for ControlService {
         let (mut call, request) = self.calls.begin(Rpc::GetVolume, request)?;
         let selector = call.about(request.volume)?;
         let read = call.read(move |world, _| {
-            let (id, volume) = world.state.find(&selector)?;
+            let id = world.state.find(&selector)?.0;
             let groups = world
                 .state
                 .groups_of(id)
                 .map(|(index, group)| to_group(index, group))
                 .collect();
             Ok(GetVolumeResponse {
-                volume: Some(to_volume(id, volume)),
+                volume: Some(catalog::with_usage(world, id)),
                 groups,
             })
         });
@@ -193,32 +191,42 @@ impl Control for ControlService {
 
     async fn list_volumes(&self, request: Request<ListVolumesRequest>) -> Answered<ListVolumesResponse> {
         let (call, request) = self.calls.begin(Rpc::ListVolumes, request)?;
-        let read = call.read(move |world, access| {
-            world.state.check_not_recovering()?;
-            let limit = page(request.limit);
-            let after = (std::ops::Bound::Excluded(request.after), std::ops::Bound::Unbounded);
-            let ids = world.state.names().range(after).map(|(_, id)| *id);
-            let mut ids = ids.filter(|id| world.reaches(access, Rpc::ListVolumes, *id));
-            let volumes = ids
-                .by_ref()
-                .take(limit)
-                .map(|id| to_volume(id, &world.state.volumes()[&id]))
-                .collect();
-            let more = ids.next().is_some();
-            let found = world.state.found().iter().filter(|(_, found)| {
-                let tenant = found.record.as_ref().map_or("", |volume| &volume.tenant);
-                !more && access.reaches(Rpc::ListVolumes, tenant, false)
-            });
-            let not_served = found
-                .take(PAGE_MAX)
-                .map(|(id, found)| recovery::to_found(world.state, *id, found));
-            Ok(ListVolumesResponse {
-                volumes,
-                more,
-                not_served: not_served.collect(),
-            })
-        });
-        read.await.map(Response::new)
+        catalog::list_volumes(call, request).await.map(Response::new)
+    }
+
+    async fn update_volume(&self, request: Request<UpdateVolumeRequest>) -> Answered<Volume> {
+        let (call, request) = self.calls.begin(Rpc::UpdateVolume, request)?;
+        catalog::update(call, request).await.map(Response::new)
+    }
+
+    async fn trash_volume(&self, request: Request<DeleteVolumeRequest>) -> Answered<Volume> {
+        let (call, request) = self.calls.begin(Rpc::TrashVolume, request)?;
+        catalog::trash(call, request).await.map(Response::new)
+    }
+
+    async fn restore_volume(&self, request: Request<RestoreVolumeRequest>) -> Answered<Volume> {
+        let (call, request) = self.calls.begin(Rpc::RestoreVolume, request)?;
+        catalog::restore(call, request).await.map(Response::new)
+    }
+
+    async fn purge_volume(&self, request: Request<GetVolumeRequest>) -> Answered<Volume> {
+        let (call, request) = self.calls.begin(Rpc::PurgeVolume, request)?;
+        catalog::purge(call, request).await.map(Response::new)
+    }
+
+    async fn change_schedules(&self, request: Request<ChangeSchedulesRequest>) -> Answered<LabelSchedules> {
+        let (call, request) = self.calls.begin(Rpc::ChangeSchedules, request)?;
+        catalog::change_schedules(call, request).await.map(Response::new)
+    }
+
+    async fn list_trash(&self, request: Request<ListTrashRequest>) -> Answered<ListTrashResponse> {
+        let (call, request) = self.calls.begin(Rpc::ListTrash, request)?;
+        catalog::list_trash(call, request).await.map(Response::new)
+    }
+
+    async fn list_schedules(&self, request: Request<ListSchedulesRequest>) -> Answered<LabelSchedules> {
+        let (call, _) = self.calls.begin(Rpc::ListSchedules, request)?;
+        catalog::list_schedules(call).await.map(Response::new)
     }
 
     async fn grow_volume(&self, request: Request<GrowVolumeRequest>) -> Answered<GrowVolumeResponse> {
@@ -373,10 +381,12 @@ impl Control for ControlService {
                 .as_ref()
                 .is_some_and(|holder| holder.client.0[..] == request.client_id);
             let write = (is_asker && world.holds(access, id)).then(|| grant(world, id, volume, Rights::Write, key));
-            let may_probe =
-                request.probe && volume.holder.is_some() && access.reaches(Rpc::Attach, &volume.tenant, false);
+            let may_probe = request.probe
+                && volume.trash.is_none()
+                && volume.holder.is_some()
+                && access.reaches(Rpc::Attach, &volume.tenant, false);
             let probe = may_probe.then(|| grant(world, id, volume, Rights::Read, key));
-            let (record, volume) = (volume.clone(), Some(to_volume(id, volume)));
+            let (record, volume) = (volume.clone(), Some(catalog::with_usage(world, id)));
             let groups = world
                 .state
                 .groups_of(id)

@@ -6,6 +6,7 @@ use cairn_proto::control::{Code, v1};
 use cairn_proto::ids::*;
 use cairn_proto::limits::GROUPS_PER_VOLUME_MAX;
 
+use super::catalog::{to_label, to_schedule};
 use super::driver::World;
 use crate::heal::condition::{GroupCondition, Repair, RepairState, VolumeCondition};
 use crate::heal::{AttachmentReport, GroupReport, Progress};
@@ -175,6 +176,13 @@ pub(super) fn to_volume(id: VolumeId, volume: &Volume) -> v1::Volume {
         id: id.0,
         name: volume.name.clone(),
         tenant: volume.tenant.clone(),
+        labels: volume.notes.labels.iter().map(to_label).collect(),
+        description: volume.notes.description.clone(),
+        public: volume.public,
+        schedules: volume.notes.schedules.iter().map(to_schedule).collect(),
+        trashed_unix_ms: volume.trash.map(|stay| stay.since_ms),
+        purge_unix_ms: volume.trash.and_then(|stay| stay.until_ms),
+        used_bytes: None,
         size_bytes: volume.size_bytes,
         group_count: volume.group_count.get().into(),
         replicas: volume.replicas.into(),

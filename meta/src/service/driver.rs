@@ -619,6 +619,9 @@ impl Driver {
         if let Some(expire) = state.due_expiry(unix_ms()) {
             return Some(expire.into());
         }
+        if let Some(purge) = crate::upkeep::due_purge(state, unix_ms()) {
+            return Some(purge.into());
+        }
         let devices = self.soft.due_reports(state, now);
         match devices.is_empty() {
             true => self.soft.keys.due(state, now).or_else(|| self.soft.disks.due()),

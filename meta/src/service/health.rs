@@ -40,10 +40,11 @@ pub(super) fn status(world: &World<'_>, access: &Access) -> StatusResponse {
         commit_index: world.status.commit,
         applied_index: world.status.applied,
         feature_level: state.feature_level(),
-        volumes: state.volumes().len() as u64,
+        volumes: state.names().len() as u64,
         nodes: state.nodes().len() as u64,
         not_known_yet: world.is_anything_unknown(),
         rebuild_after_ms: state.settings().rebuild_after_ms,
+        trash_keep_ms: state.settings().trash_keep_ms,
         maintenance: in_maintenance.map(|(id, _)| life::maintenance_of(state, *id)).collect(),
         version: env!("CARGO_PKG_VERSION").to_string(),
         ..StatusResponse::default()

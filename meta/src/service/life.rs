@@ -84,11 +84,13 @@ pub(super) fn maintenance_of(state: &State, id: NodeId) -> Maintenance {
 pub(super) async fn change_settings(call: Call, request: Settings) -> Result<Settings, Status> {
     let change = command::ChangeSettings {
         rebuild_after_ms: request.rebuild_after_ms,
+        trash_keep_ms: request.trash_keep_ms,
     };
     let answer = call.propose(
         |_, _| Ok(change.into()),
         |_, world| Settings {
             rebuild_after_ms: Some(world.state.settings().rebuild_after_ms),
+            trash_keep_ms: Some(world.state.settings().trash_keep_ms),
         },
     );
     answer.await

@@ -4,6 +4,7 @@ mod audit;
 mod backups;
 mod behind;
 mod call;
+mod catalog;
 mod control;
 mod convert;
 mod disks;

@@ -14,7 +14,7 @@ use super::call::{Calls, refuse};
 use super::convert::*;
 use super::driver::World;
 use super::soft::Looked;
-use super::{convert, recovery};
+use super::{catalog, convert, recovery};
 use crate::limits::{
     ADDRESSES_MAX, DAMAGED_VOLUMES_MAX, DEVICES_PER_NODE_MAX, HELD_VOLUMES_MAX, INVENTORY_PAGE_MAX, NODE_HEARTBEAT_MS,
 };
@@ -202,7 +202,7 @@ impl Nodes for NodesService {
                 return Ok(HeartbeatResponse::default());
             }
             world.soft.heard_node(node, world.now);
-            let mut send_inventory = Vec::new();
+            let (mut send_inventory, mut send_usage) = (Vec::new(), Vec::new());
             let (mut scrub, mut send_found) = (Vec::new(), Vec::new());
             for device in &request.devices {
                 let report = device_report(device)?;
@@ -222,6 +222,7 @@ impl Nodes for NodesService {
                     .soft
                     .evidence
                     .heard_last_volume(world.state, id, device.last_volume_id);
+                send_usage.extend((!world.soft.usage.knows(&id)).then(|| id.into()));
                 send_found.extend(world.state.wants_found(&id).then(|| id.into()));
                 world.soft.heard_write_cache(&id, device.write_cache());
                 if world.soft.heard_scrub(&id, device.scrub) {
@@ -243,6 +244,7 @@ impl Nodes for NodesService {
             Ok(HeartbeatResponse {
                 incarnation,
                 send_found,
+                send_usage,
                 heartbeat_interval_ms: NODE_HEARTBEAT_MS,
                 send_inventory,
                 locate: world
@@ -254,6 +256,17 @@ impl Nodes for NodesService {
                 feature_level: world.state.feature_level(),
                 repair_tasks: world.soft.heal.tasks_of(node).into_iter().map(task).collect(),
             })
+        });
+        answer.await.map(Response::new)
+    }
+
+    async fn report_usage(&self, request: Request<UsageRequest>) -> Result<Response<UsageResponse>, Status> {
+        let (call, request) = self.calls.begin(Rpc::ReportUsage, request)?;
+        let answer = call.look(move |world, access| {
+            let (node, device) = (NodeId(request.node_id), device_id(request.device.as_ref())?);
+            check_node(world, access, node, run_id(&request.run_id)?)?;
+            check_own(world, access, node, &device)?;
+            catalog::heard_usage(world, device, &request).map(|()| UsageResponse {})
         });
         answer.await.map(Response::new)
     }

@@ -18,6 +18,7 @@ use crate::state::Refusal;
 use crate::state::command::DeviceReport;
 use crate::state::devices::is_address;
 use crate::state::model::{DeviceState, State};
+use crate::upkeep::Usage;
 
 /// What was heard of a device.
 #[derive(Clone, Debug)]
@@ -68,6 +69,7 @@ pub(super) struct Soft {
     /// What healing decides by.
     pub(super) heal: View,
     pub(super) disks: Disks,
+    pub(super) usage: Usage,
     pub(super) keys: KeyUse,
     devices: BTreeMap<DeviceId, SoftDevice>,
     /// Devices that an operator wants to be verified, with the pass that they were at, until they begin.
@@ -116,6 +118,7 @@ impl Soft {
         self.devices.clear();
         self.evidence = Evidence::default();
         self.disks = Disks::default();
+        self.usage = Usage::default();
         self.wanted_scrubs.clear();
     }
 

@@ -81,6 +81,13 @@ table! {
     CreateVolume:      All      No       No         Own         No     No   No   "create volumes";
     GrowVolume:        All      No       No         Own         No     No   No   "grow volumes";
     SetVolume:         All      No       No         Own         No     No   No   "change volumes";
+    UpdateVolume:      All      No       No         Own         No     No   No   "change volumes";
+    TrashVolume:       All      No       No         Own         No     No   No   "delete volumes";
+    RestoreVolume:     All      No       No         Own         No     No   No   "restore volumes";
+    PurgeVolume:       All      No       No         Own         No     No   No   "purge the trash";
+    ListTrash:         All      Own      No         Own         No     No   No   "list the trash";
+    ListSchedules:     All      All      No         All         All    No   No   "list schedules";
+    ChangeSchedules:   All      No       No         No          No     No   No   "change the schedules of labels";
     RekeyVolume:       All      No       No         Own         No     No   No   "rekey volumes";
     DeleteVolume:      All      No       No         Own         No     No   No   "delete volumes";
     DrainNode:         All      No       No         No          No     No   No   "drain nodes";
@@ -102,6 +109,7 @@ table! {
     RegisterNode:      No       No       No         No          No     All  No   "serve devices";
     Heartbeat:         No       No       No         No          No     All  No   "send heartbeats";
     ReportInventory:   No       No       No         No          No     All  No   "report inventories";
+    ReportUsage:       No       No       No         No          No     All  No   "report usage";
     ReportFound:       No       No       No         No          No     All  No   "report what devices hold";
     ReportHolding:     All      No       Own        No          No     Task No   "hold volumes";
     GetIncarnation:    All      All      All        All         All    All  All  "ask for the incarnation";
@@ -268,6 +276,11 @@ impl State {
             }
             Command::GrowVolume(grow) => on(Rpc::GrowVolume, &grow.volume, false),
             Command::SetVolume(set) => on(Rpc::SetVolume, &set.volume, false),
+            Command::UpdateVolume(update) => on(Rpc::UpdateVolume, &update.volume, false),
+            Command::TrashVolume(trash) => on(Rpc::TrashVolume, &trash.volume, false),
+            Command::RestoreVolume(restore) => on(Rpc::RestoreVolume, &restore.volume, false),
+            Command::PurgeVolume(purge) => on(Rpc::PurgeVolume, &purge.volume, false),
+            Command::ChangeSchedules(_) => access.check(Rpc::ChangeSchedules),
             Command::ClaimVolume(claim) => on(Rpc::ClaimVolume, &claim.volume, false),
             Command::DeleteVolume(delete) => on(Rpc::DeleteVolume, &delete.volume, false),
             Command::RekeyVolume(rekey) => on(Rpc::RekeyVolume, &rekey.volume, false),

@@ -9,6 +9,7 @@ use cairn_proto::ids::*;
 
 use crate::limits::COMMAND_BYTES_MAX;
 use crate::state::access::Caller;
+pub use crate::state::catalog::{ChangeSchedules, UpdateVolume};
 use crate::state::codec::{Code, record};
 pub use crate::state::guests::{ClaimVolume, SetVolume};
 pub use crate::state::life::{DrainDevice, Expire, NoteHardware, RemoveDevice, RemoveNode, SetMaintenance};
@@ -18,6 +19,7 @@ pub use crate::state::principals::{
 };
 pub use crate::state::recovery::{AdoptVolume, DiscardFound, FinishRecovery, NoteFound, NoteHolding, ReadmitPrincipal};
 pub use crate::state::settings::ChangeSettings;
+pub use crate::state::trash::{PurgeVolume, RestoreVolume, TrashVolume};
 
 /// The format of every command so far.
 pub const COMMAND_FORMAT: u8 = 1;
@@ -447,6 +449,16 @@ commands! {
     ClaimVolume = 90,
     /// Changes the settings of a volume.
     SetVolume = 91,
+    /// Changes the name or the notes of a volume.
+    UpdateVolume = 170,
+    /// Puts a volume into the trash.
+    TrashVolume = 171,
+    /// Takes a volume out of the trash.
+    RestoreVolume = 172,
+    /// Deletes a volume that is in the trash.
+    PurgeVolume = 173,
+    /// Changes the schedules that stand on labels.
+    ChangeSchedules = 174,
     /// Changes configurations of groups.
     ConfigureGroups = 9,
     /// Raises what all members understand.

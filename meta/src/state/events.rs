@@ -21,6 +21,12 @@ numbered! {
         VolumeGrown = 2,
         /// A setting of a volume was changed.
         VolumeSet = 90,
+        /// A volume has another name.
+        VolumeRenamed = 170,
+        /// A volume was put into the trash.
+        VolumeTrashed = 171,
+        /// A volume was taken out of the trash.
+        VolumeRestored = 172,
         /// A volume was deleted.
         VolumeDeleted = 3,
         /// A client holds a volume.
@@ -123,6 +129,9 @@ impl EventKind {
             EventKind::VolumeCreated => "volume-created",
             EventKind::VolumeGrown => "volume-grown",
             EventKind::VolumeSet => "volume-set",
+            EventKind::VolumeRenamed => "volume-renamed",
+            EventKind::VolumeTrashed => "volume-trashed",
+            EventKind::VolumeRestored => "volume-restored",
             EventKind::VolumeDeleted => "volume-deleted",
             EventKind::VolumeKeySet => "volume-key-set",
             EventKind::VolumeRekeyed => "volume-rekeyed",

@@ -222,7 +222,7 @@ impl Guests {
     }
 
     /// D1: moves the guest's name to `lost`.
-    fn take_disk(&mut self, by: &str, time_ms: u64) {
+    pub(super) fn take_disk(&mut self, by: &str, time_ms: u64) {
         if let Some(owner) = self.guest.take() {
             self.lose(owner.guest.name, owner.last, by, time_ms);
         }
@@ -300,6 +300,9 @@ impl State {
         if claim.guest.words.len() > GUEST_WORDS_BYTES_MAX {
             let words = format!("an export may say at most {GUEST_WORDS_BYTES_MAX} bytes of a guest");
             return Err(Refusal::new(Code::InvalidArgument, words));
+        }
+        if !claim.want.is_goodbye() {
+            self.find_live(&command.volume)?;
         }
         let (id, volume) = self.find_mut(&command.volume)?;
         // A ruling would tell this export that it holds nothing, and end its guest.

@@ -108,6 +108,7 @@ impl State {
         self.names = self
             .volumes
             .iter()
+            .filter(|(_, volume)| volume.trash.is_none())
             .map(|(id, volume)| (volume.name.clone(), *id))
             .collect();
         self.groups.index = Index::of(self);

@@ -6,6 +6,7 @@
 pub mod access;
 #[cfg(test)]
 pub(crate) mod access_tests;
+pub mod catalog;
 pub(crate) mod codec;
 pub mod command;
 pub(crate) mod devices;
@@ -32,6 +33,7 @@ pub mod snapshot;
 pub mod stop;
 #[cfg(test)]
 pub(crate) mod tests;
+pub mod trash;
 mod volume_keys;
 mod volumes;
 
@@ -139,6 +141,11 @@ impl State {
             Command::CreateVolume(command) => self.create_volume(time_ms, command),
             Command::GrowVolume(command) => self.grow_volume(time_ms, command),
             Command::SetVolume(command) => self.set_volume(time_ms, command),
+            Command::UpdateVolume(command) => self.update_volume(time_ms, command),
+            Command::TrashVolume(command) => self.trash_volume(time_ms, command),
+            Command::RestoreVolume(command) => self.restore_volume(time_ms, command),
+            Command::PurgeVolume(command) => self.purge_volume(time_ms, command),
+            Command::ChangeSchedules(command) => self.change_schedules(time_ms, command),
             Command::ClaimVolume(command) => self.claim_volume(time_ms, by, command),
             Command::DeleteVolume(command) => self.delete_volume(time_ms, command),
             Command::Attach(command) => self.attach(time_ms, by, command),
@@ -211,12 +218,13 @@ impl State {
     /// What must hold between any two commands; the error says what does not.
     pub fn check_invariants(&self) -> Result<(), String> {
         let fail = |what: String| Err(what);
-        if self.names.len() != self.volumes.len() {
-            return fail(format!("{} names for {} volumes", self.names.len(), self.volumes.len()));
+        let named = self.volumes.values().filter(|volume| volume.trash.is_none()).count();
+        if self.names.len() != named {
+            return fail(format!("{} names for {named} volumes", self.names.len()));
         }
         let mut groups = 0;
         for (id, volume) in &self.volumes {
-            if self.names.get(&volume.name) != Some(id)
+            if (volume.trash.is_none() && self.names.get(&volume.name) != Some(id))
                 || id.0 == 0
                 || id.0 > self.last_volume
                 || self.is_undecided(*id)

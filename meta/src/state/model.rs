@@ -9,6 +9,7 @@ use cairn_proto::keys::Fingerprint;
 use cairn_proto::quorum::Quorums;
 use cairn_proto::replication::{self, GroupConfig, Origin};
 
+use crate::state::catalog::Notes;
 use crate::state::codec::{Code, numbered, record};
 use crate::state::events::Event;
 use crate::state::guests::Guests;
@@ -17,6 +18,7 @@ use crate::state::life::DeviceLife;
 use crate::state::principals::Principal;
 use crate::state::recovery::Recovery;
 use crate::state::settings::Settings;
+use crate::state::trash::Trashed;
 
 record! {
     /// Where a device stands, from the outside in; the device itself is the innermost level. Empty is not told apart.
@@ -89,10 +91,16 @@ record! {
 record! {
     /// A volume.
     pub struct Volume {
-        /// Unique among the volumes there are.
+        /// Unique among the volumes outside the trash.
         pub name: String,
         /// Fixed at creation; empty for none.
         pub tenant: String,
+        /// Whether all tenants may read and clone its snapshots.
+        pub public: bool,
+        /// Labels, description and schedules.
+        pub notes: Notes,
+        /// `None` outside the trash.
+        pub trash: Option<Trashed>,
         /// A multiple of 512.
         pub size_bytes: u64,
         /// Fixed at creation.
@@ -130,7 +138,7 @@ record! {
         /// All in-sync copies were equal when the last attachment ended, or there never was one. False from each grant
         /// on until it is given back in order, with nothing lacking.
         pub copies_equal: bool,
-        /// The principal of the last grant was revoked, so a newer generation must be sealed soon.
+        /// The last grant or its principal was revoked, so a newer generation must be sealed soon.
         pub holder_revoked: bool,
     }
 }
@@ -355,7 +363,7 @@ impl State {
         self.former_members.contains(&id)
     }
 
-    /// The volumes by name.
+    /// The volumes outside the trash, by name.
     pub fn names(&self) -> &BTreeMap<String, VolumeId> {
         &self.names
     }

@@ -1,8 +1,11 @@
 //! Settings of the cluster. They are in the state, so every leader has the same ones.
 
+use std::collections::BTreeMap;
+
 use cairn_proto::control::Code;
 
-use crate::limits::{REBUILD_AFTER_MS, REBUILD_AFTER_MS_MAX};
+use crate::limits::{REBUILD_AFTER_MS, REBUILD_AFTER_MS_MAX, TRASH_KEEP_MS, TRASH_KEEP_MS_MAX};
+use crate::state::catalog::LabelSchedule;
 use crate::state::codec::record;
 use crate::state::events::{Event, EventKind};
 use crate::state::{Outcome, Refusal, State};
@@ -12,6 +15,10 @@ record! {
     pub struct Settings {
         /// How long a device may be silent before its copies are rebuilt elsewhere.
         pub rebuild_after_ms: u64,
+        /// How long a volume stays in the trash.
+        pub trash_keep_ms: u64,
+        /// The schedules that stand on labels, by name.
+        pub schedules: BTreeMap<String, LabelSchedule>,
     }
 }
 
@@ -19,6 +26,8 @@ impl Default for Settings {
     fn default() -> Settings {
         Settings {
             rebuild_after_ms: REBUILD_AFTER_MS.0,
+            trash_keep_ms: TRASH_KEEP_MS,
+            schedules: BTreeMap::new(),
         }
     }
 }
@@ -28,6 +37,8 @@ record! {
     pub struct ChangeSettings {
         /// See [`Settings::rebuild_after_ms`].
         pub rebuild_after_ms: Option<u64>,
+        /// See [`Settings::trash_keep_ms`].
+        pub trash_keep_ms: Option<u64>,
     }
 }
 
@@ -38,22 +49,40 @@ impl State {
     }
 
     pub(super) fn change_settings(&mut self, time_ms: u64, command: &ChangeSettings) -> Result<Outcome, Refusal> {
-        let before = self.settings.rebuild_after_ms;
-        let Some(after) = command.rebuild_after_ms.filter(|after| *after != before) else {
-            return Ok(Outcome::Done);
-        };
-        if !(REBUILD_AFTER_MS.1..=REBUILD_AFTER_MS_MAX).contains(&after) {
-            let (least, most) = (REBUILD_AFTER_MS.1 / 1000, REBUILD_AFTER_MS_MAX / 86_400_000);
-            let words = format!("rebuild-after can't be {after} ms: give {least} s to {most} days");
-            return Err(Refusal::new(Code::InvalidArgument, words));
+        let (mut new, mut messages) = (self.settings.clone(), Vec::new());
+        for (name, setting, wanted, allowed) in [
+            (
+                "rebuild-after",
+                &mut new.rebuild_after_ms,
+                command.rebuild_after_ms,
+                REBUILD_AFTER_MS.1..=REBUILD_AFTER_MS_MAX,
+            ),
+            (
+                "trash-keep",
+                &mut new.trash_keep_ms,
+                command.trash_keep_ms,
+                0..=TRASH_KEEP_MS_MAX,
+            ),
+        ] {
+            let Some(after) = wanted.filter(|after| after != setting) else {
+                continue;
+            };
+            if !allowed.contains(&after) {
+                let (least, most) = (allowed.start() / 1000, allowed.end() / 86_400_000);
+                let words = format!("{name} can't be {after} ms: give {least} s to {most} days");
+                return Err(Refusal::new(Code::InvalidArgument, words));
+            }
+            messages.push(format!(
+                "{name} was changed from {} s to {} s",
+                *setting / 1000,
+                after / 1000
+            ));
+            *setting = after;
         }
-        self.settings.rebuild_after_ms = after;
-        let message = format!(
-            "rebuild-after was changed from {} s to {} s",
-            before / 1000,
-            after / 1000
-        );
-        self.note(Event::new(time_ms, EventKind::SettingChanged, message));
+        self.settings = new;
+        for message in messages {
+            self.note(Event::new(time_ms, EventKind::SettingChanged, message));
+        }
         Ok(Outcome::Done)
     }
 }

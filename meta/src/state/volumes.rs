@@ -47,6 +47,16 @@ pub(super) fn check_size(size_bytes: u64) -> Result<(), Refusal> {
     Ok(())
 }
 
+/// A size as a command line takes it, without rounding.
+fn exact(bytes: u64) -> String {
+    let short = ByteSize(bytes).to_string().replace(' ', "");
+    if short.parse().ok() == Some(ByteSize(bytes)) {
+        short
+    } else {
+        bytes.to_string()
+    }
+}
+
 pub(super) fn not_found(selector: &Selector) -> Refusal {
     let words = format!("there is no volume {selector}: see which there are with `cairn volume list`");
     Refusal::new(Code::VolumeNotFound, words)
@@ -102,20 +112,13 @@ impl State {
         check_size(command.size_bytes)?;
         check_copies(command.replicas, command.write_quorum)?;
         let key = command.kek.as_deref().map(VolumeKey::undrawn).transpose()?;
-        if let Some(id) = self.names.get(name) {
-            return Err(Refusal::new(
-                Code::NameTaken,
-                format!("there is a volume `{name}` already (id {id}): choose another name, or delete that one first"),
-            ));
-        }
-        let absence = self.not_served(&Selector::Name(name.clone()));
-        if absence.code != Code::VolumeNotFound {
-            return Err(absence);
-        }
+        self.check_name_is_free(name)?;
         if self.volumes.len() >= VOLUMES_MAX {
             return Err(Refusal::new(
                 Code::TooMany,
-                format!("the cluster has {VOLUMES_MAX} volumes, and that is the limit: delete some first"),
+                format!(
+                    "the cluster has {VOLUMES_MAX} volumes, and that is the limit: delete some, and purge the trash"
+                ),
             ));
         }
         let group_count = group_count(command.size_bytes);
@@ -125,6 +128,9 @@ impl State {
         let volume = Volume {
             name: name.clone(),
             tenant: command.tenant.clone(),
+            public: false,
+            notes: Default::default(),
+            trash: None,
             size_bytes: command.size_bytes,
             group_count,
             replicas: command.replicas,
@@ -187,13 +193,17 @@ impl State {
 
     pub(super) fn grow_volume(&mut self, time_ms: u64, command: &GrowVolume) -> Result<Outcome, Refusal> {
         check_size(command.size_bytes)?;
+        self.find_live(&command.volume)?;
         let (id, volume) = self.find_mut(&command.volume)?;
         if command.size_bytes < volume.size_bytes {
             return Err(Refusal::new(
                 Code::InvalidSize,
                 format!(
-                    "volume `{}` has {} bytes and can't become smaller ({} bytes): volumes only grow",
-                    volume.name, volume.size_bytes, command.size_bytes
+                    "volume `{0}` has {1} and can't become smaller, as its end may hold data. Make its file system \
+                     smaller, then: cairn volume copy {0} NEW --size {2}",
+                    volume.name,
+                    ByteSize(volume.size_bytes),
+                    exact(command.size_bytes)
                 ),
             ));
         }
@@ -211,11 +221,12 @@ impl State {
         Ok(Outcome::Volume(id, volume))
     }
 
-    pub(super) fn delete_volume(&mut self, time_ms: u64, command: &DeleteVolume) -> Result<Outcome, Refusal> {
-        let (id, volume) = self.find(&command.volume)?;
+    /// Whether a volume that exists may be deleted, or put into the trash.
+    pub(crate) fn check_may_delete(&self, id: VolumeId, force: bool) -> Result<(), Refusal> {
+        let volume = &self.volumes[&id];
         // A repair worker gives way to an operator as it does to a guest: it learns that from the answer to its next
         // report.
-        let in_the_way = |holder: &&Holder| !command.force && !holder.repair_worker;
+        let in_the_way = |holder: &&Holder| !force && !holder.repair_worker;
         if let Some(holder) = volume.holder.as_ref().filter(in_the_way) {
             return Err(Refusal::new(
                 Code::VolumeAttached,
@@ -226,12 +237,20 @@ impl State {
                 ),
             ));
         }
-        if !command.force {
+        if !force {
             volume.check_no_guest(", or force the deletion")?;
         }
+        Ok(())
+    }
+
+    pub(super) fn delete_volume(&mut self, time_ms: u64, command: &DeleteVolume) -> Result<Outcome, Refusal> {
+        let id = self.find(&command.volume)?.0;
+        self.check_may_delete(id, command.force)?;
         self.remove_groups(id);
         let volume = self.volumes.remove(&id).expect("it was just found");
-        self.names.remove(&volume.name);
+        if volume.trash.is_none() {
+            self.names.remove(&volume.name);
+        }
         self.recovery.newer.remove(&id);
         self.deletions += 1;
         let message = format!("volume `{}` was deleted", volume.name);
@@ -252,6 +271,9 @@ impl State {
                 Code::InvalidArgument,
                 format!("a client may say at most {TEXT_BYTES_MAX} bytes of itself"),
             ));
+        }
+        if !command.repair_worker {
+            self.find_live(&command.volume)?;
         }
         let (id, volume) = self.find_mut(&command.volume)?;
         volume.check_turn(command.turn)?;

@@ -206,6 +206,29 @@ pub struct Holder {
     #[prost(string, tag = "20")]
     pub principal: ::prost::alloc::string::String,
 }
+/// A note for programs.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Label {
+    /// 1 to 64 of letters, digits, `-`, `_`, `.`, `/`.
+    #[prost(string, tag = "1")]
+    pub key: ::prost::alloc::string::String,
+    /// At most 256 bytes, without control characters.
+    #[prost(string, tag = "2")]
+    pub value: ::prost::alloc::string::String,
+}
+/// Takes snapshots regularly, and deletes the oldest ones.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Schedule {
+    /// 1 to 32 of letters, digits, `-`, `_`, `.`.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// 1 minute to 366 days.
+    #[prost(uint64, tag = "2")]
+    pub every_ms: u64,
+    /// How many of its snapshots stay: 1 to 200.
+    #[prost(uint32, tag = "3")]
+    pub keep: u32,
+}
 /// One start of a VM or a tool.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Guest {
@@ -223,7 +246,7 @@ pub struct Guest {
     pub words: ::prost::alloc::string::String,
 }
 /// A volume.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Volume {
     /// Never reused.
     #[prost(fixed64, tag = "1")]
@@ -267,6 +290,27 @@ pub struct Volume {
     /// Fixed at creation; empty for none.
     #[prost(string, tag = "20")]
     pub tenant: ::prost::alloc::string::String,
+    /// At most 32, by key.
+    #[prost(message, repeated, tag = "170")]
+    pub labels: ::prost::alloc::vec::Vec<Label>,
+    /// At most 1024 bytes.
+    #[prost(string, tag = "171")]
+    pub description: ::prost::alloc::string::String,
+    /// Whether all tenants may read and clone its snapshots.
+    #[prost(bool, tag = "172")]
+    pub public: bool,
+    /// At most 8, by name.
+    #[prost(message, repeated, tag = "173")]
+    pub schedules: ::prost::alloc::vec::Vec<Schedule>,
+    /// When it was put into the trash; absent if it is not there.
+    #[prost(uint64, optional, tag = "174")]
+    pub trashed_unix_ms: ::core::option::Option<u64>,
+    /// When the trash deletes it. Absent after a recovery of the metadata: it then waits for an operator.
+    #[prost(uint64, optional, tag = "175")]
+    pub purge_unix_ms: ::core::option::Option<u64>,
+    /// The data of one copy, with all snapshots. Only in answers that look at volumes, and once the nodes have reported.
+    #[prost(uint64, optional, tag = "176")]
+    pub used_bytes: ::core::option::Option<u64>,
     /// Whether all guests of one export may write.
     #[prost(bool, tag = "90")]
     pub shared: bool,
@@ -597,6 +641,44 @@ pub struct Notice {
     pub incarnation: ::prost::alloc::vec::Vec<u8>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListTrashRequest {
+    /// Only ids above this one; 0 to begin.
+    #[prost(fixed64, tag = "1")]
+    pub after: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListTrashResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub volumes: ::prost::alloc::vec::Vec<Volume>,
+    /// Whether there are more: ask again after the last id.
+    #[prost(bool, tag = "2")]
+    pub more: bool,
+}
+/// A schedule for all volumes that have a label.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LabelSchedule {
+    #[prost(message, optional, tag = "1")]
+    pub label: ::core::option::Option<Label>,
+    #[prost(message, optional, tag = "2")]
+    pub schedule: ::core::option::Option<Schedule>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ChangeSchedulesRequest {
+    /// Each replaces the schedule of its name. A cluster has at most 64.
+    #[prost(message, repeated, tag = "1")]
+    pub set: ::prost::alloc::vec::Vec<LabelSchedule>,
+    /// Names. An unknown one is no error.
+    #[prost(string, repeated, tag = "2")]
+    pub remove: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListSchedulesRequest {}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LabelSchedules {
+    #[prost(message, repeated, tag = "1")]
+    pub schedules: ::prost::alloc::vec::Vec<LabelSchedule>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RemoveNodeRequest {
     #[prost(fixed64, tag = "1")]
     pub node_id: u64,
@@ -659,6 +741,9 @@ pub struct Settings {
     /// How long a device may be silent before its copies are rebuilt elsewhere: 1 s to 30 days.
     #[prost(uint64, optional, tag = "1")]
     pub rebuild_after_ms: ::core::option::Option<u64>,
+    /// How long a volume stays in the trash: at most 366 days. A change does not affect what is there already.
+    #[prost(uint64, optional, tag = "170")]
+    pub trash_keep_ms: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ExplainStopRequest {
@@ -908,7 +993,7 @@ pub struct CreateVolumeRequest {
     #[prost(bool, tag = "90")]
     pub shared: bool,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CreateVolumeResponse {
     #[prost(message, optional, tag = "1")]
     pub volume: ::core::option::Option<Volume>,
@@ -956,7 +1041,7 @@ pub struct GrowVolumeRequest {
     #[prost(uint64, tag = "2")]
     pub size_bytes: u64,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GrowVolumeResponse {
     #[prost(message, optional, tag = "1")]
     pub volume: ::core::option::Option<Volume>,
@@ -972,10 +1057,43 @@ pub struct SetVolumeRequest {
     #[prost(bool, optional, tag = "3")]
     pub shared: ::core::option::Option<bool>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SetVolumeResponse {
     #[prost(message, optional, tag = "1")]
     pub volume: ::core::option::Option<Volume>,
+}
+/// What is absent stays as it is.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct UpdateVolumeRequest {
+    #[prost(message, optional, tag = "1")]
+    pub volume: ::core::option::Option<VolumeSelector>,
+    #[prost(bool, optional, tag = "2")]
+    pub public: ::core::option::Option<bool>,
+    #[prost(string, optional, tag = "3")]
+    pub name: ::core::option::Option<::prost::alloc::string::String>,
+    #[prost(string, optional, tag = "4")]
+    pub description: ::core::option::Option<::prost::alloc::string::String>,
+    /// Each replaces the label of its key.
+    #[prost(message, repeated, tag = "5")]
+    pub set_labels: ::prost::alloc::vec::Vec<Label>,
+    /// Keys. An unknown one is no error.
+    #[prost(string, repeated, tag = "6")]
+    pub remove_labels: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Each replaces the schedule of its name.
+    #[prost(message, repeated, tag = "7")]
+    pub set_schedules: ::prost::alloc::vec::Vec<Schedule>,
+    /// Names. An unknown one is no error.
+    #[prost(string, repeated, tag = "8")]
+    pub remove_schedules: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RestoreVolumeRequest {
+    /// By id: a volume in the trash has no name.
+    #[prost(message, optional, tag = "1")]
+    pub volume: ::core::option::Option<VolumeSelector>,
+    /// Absent for the name that it had.
+    #[prost(string, optional, tag = "3")]
+    pub name: ::core::option::Option<::prost::alloc::string::String>,
 }
 /// `Claim` in `cairn-proto` explains the fields.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1025,7 +1143,7 @@ pub struct DeleteVolumeRequest {
     #[prost(bool, tag = "2")]
     pub force: bool,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct DeleteVolumeResponse {
     /// What was deleted, as it was.
     #[prost(message, optional, tag = "1")]
@@ -1112,7 +1230,7 @@ pub struct SetVolumeKeyRequest {
     #[prost(message, optional, tag = "3")]
     pub key: ::core::option::Option<VolumeKey>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SetVolumeKeyResponse {
     #[prost(message, optional, tag = "1")]
     pub volume: ::core::option::Option<Volume>,
@@ -1128,7 +1246,7 @@ pub struct RekeyVolumeRequest {
     #[prost(message, optional, tag = "3")]
     pub new: ::core::option::Option<VolumeKey>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RekeyVolumeResponse {
     #[prost(message, optional, tag = "1")]
     pub volume: ::core::option::Option<Volume>,
@@ -1672,6 +1790,9 @@ pub struct StatusResponse {
     /// How long a device may be silent before its copies are rebuilt elsewhere.
     #[prost(uint64, tag = "24")]
     pub rebuild_after_ms: u64,
+    /// How long a volume stays in the trash.
+    #[prost(uint64, tag = "170")]
+    pub trash_keep_ms: u64,
     /// Nodes that are to hold nothing, those that hold nothing already included.
     #[prost(message, repeated, tag = "25")]
     pub drains: ::prost::alloc::vec::Vec<Drain>,
@@ -2064,6 +2185,163 @@ pub mod control_client {
                 .insert(GrpcMethod::new("cairn.control.v1.Control", "SetVolume"));
             self.inner.unary(req, path, codec).await
         }
+        /// Changes name, labels, description or schedules of a volume, also while it is in use. The same again is no error.
+        pub async fn update_volume(
+            &mut self,
+            request: impl tonic::IntoRequest<super::UpdateVolumeRequest>,
+        ) -> std::result::Result<tonic::Response<super::Volume>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cairn.control.v1.Control/UpdateVolume",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cairn.control.v1.Control", "UpdateVolume"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Puts a volume into the trash. Its name is free then, and only its id finds it. The same id again is no error.
+        pub async fn trash_volume(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DeleteVolumeRequest>,
+        ) -> std::result::Result<tonic::Response<super::Volume>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cairn.control.v1.Control/TrashVolume",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cairn.control.v1.Control", "TrashVolume"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Takes a volume out of the trash. The same again is no error.
+        pub async fn restore_volume(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RestoreVolumeRequest>,
+        ) -> std::result::Result<tonic::Response<super::Volume>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cairn.control.v1.Control/RestoreVolume",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cairn.control.v1.Control", "RestoreVolume"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Deletes a volume for good, but only if it is in the trash.
+        pub async fn purge_volume(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetVolumeRequest>,
+        ) -> std::result::Result<tonic::Response<super::Volume>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cairn.control.v1.Control/PurgeVolume",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cairn.control.v1.Control", "PurgeVolume"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// The volumes in the trash, by id.
+        pub async fn list_trash(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListTrashRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListTrashResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cairn.control.v1.Control/ListTrash",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cairn.control.v1.Control", "ListTrash"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Changes the schedules that stand on labels, and answers with all of them.
+        pub async fn change_schedules(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ChangeSchedulesRequest>,
+        ) -> std::result::Result<tonic::Response<super::LabelSchedules>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cairn.control.v1.Control/ChangeSchedules",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cairn.control.v1.Control", "ChangeSchedules"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// The schedules that stand on labels. Each volume lists its own ones.
+        pub async fn list_schedules(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListSchedulesRequest>,
+        ) -> std::result::Result<tonic::Response<super::LabelSchedules>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cairn.control.v1.Control/ListSchedules",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cairn.control.v1.Control", "ListSchedules"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Judges a guest of a volume, or hears its goodbye. Sent twice it takes effect once.
         pub async fn claim_volume(
             &mut self,
@@ -2089,7 +2367,7 @@ pub mod control_client {
                 .insert(GrpcMethod::new("cairn.control.v1.Control", "ClaimVolume"));
             self.inner.unary(req, path, codec).await
         }
-        /// Deletes a volume. Its id is never used again.
+        /// Deletes a volume at once, without the trash. Its id is never used again.
         pub async fn delete_volume(
             &mut self,
             request: impl tonic::IntoRequest<super::DeleteVolumeRequest>,
@@ -3010,6 +3288,44 @@ pub mod control_server {
             tonic::Response<super::SetVolumeResponse>,
             tonic::Status,
         >;
+        /// Changes name, labels, description or schedules of a volume, also while it is in use. The same again is no error.
+        async fn update_volume(
+            &self,
+            request: tonic::Request<super::UpdateVolumeRequest>,
+        ) -> std::result::Result<tonic::Response<super::Volume>, tonic::Status>;
+        /// Puts a volume into the trash. Its name is free then, and only its id finds it. The same id again is no error.
+        async fn trash_volume(
+            &self,
+            request: tonic::Request<super::DeleteVolumeRequest>,
+        ) -> std::result::Result<tonic::Response<super::Volume>, tonic::Status>;
+        /// Takes a volume out of the trash. The same again is no error.
+        async fn restore_volume(
+            &self,
+            request: tonic::Request<super::RestoreVolumeRequest>,
+        ) -> std::result::Result<tonic::Response<super::Volume>, tonic::Status>;
+        /// Deletes a volume for good, but only if it is in the trash.
+        async fn purge_volume(
+            &self,
+            request: tonic::Request<super::GetVolumeRequest>,
+        ) -> std::result::Result<tonic::Response<super::Volume>, tonic::Status>;
+        /// The volumes in the trash, by id.
+        async fn list_trash(
+            &self,
+            request: tonic::Request<super::ListTrashRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListTrashResponse>,
+            tonic::Status,
+        >;
+        /// Changes the schedules that stand on labels, and answers with all of them.
+        async fn change_schedules(
+            &self,
+            request: tonic::Request<super::ChangeSchedulesRequest>,
+        ) -> std::result::Result<tonic::Response<super::LabelSchedules>, tonic::Status>;
+        /// The schedules that stand on labels. Each volume lists its own ones.
+        async fn list_schedules(
+            &self,
+            request: tonic::Request<super::ListSchedulesRequest>,
+        ) -> std::result::Result<tonic::Response<super::LabelSchedules>, tonic::Status>;
         /// Judges a guest of a volume, or hears its goodbye. Sent twice it takes effect once.
         async fn claim_volume(
             &self,
@@ -3018,7 +3334,7 @@ pub mod control_server {
             tonic::Response<super::ClaimVolumeResponse>,
             tonic::Status,
         >;
-        /// Deletes a volume. Its id is never used again.
+        /// Deletes a volume at once, without the trash. Its id is never used again.
         async fn delete_volume(
             &self,
             request: tonic::Request<super::DeleteVolumeRequest>,
@@ -3558,6 +3874,317 @@ pub mod control_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = SetVolumeSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cairn.control.v1.Control/UpdateVolume" => {
+                    #[allow(non_camel_case_types)]
+                    struct UpdateVolumeSvc<T: Control>(pub Arc<T>);
+                    impl<
+                        T: Control,
+                    > tonic::server::UnaryService<super::UpdateVolumeRequest>
+                    for UpdateVolumeSvc<T> {
+                        type Response = super::Volume;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::UpdateVolumeRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::update_volume(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = UpdateVolumeSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cairn.control.v1.Control/TrashVolume" => {
+                    #[allow(non_camel_case_types)]
+                    struct TrashVolumeSvc<T: Control>(pub Arc<T>);
+                    impl<
+                        T: Control,
+                    > tonic::server::UnaryService<super::DeleteVolumeRequest>
+                    for TrashVolumeSvc<T> {
+                        type Response = super::Volume;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::DeleteVolumeRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::trash_volume(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = TrashVolumeSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cairn.control.v1.Control/RestoreVolume" => {
+                    #[allow(non_camel_case_types)]
+                    struct RestoreVolumeSvc<T: Control>(pub Arc<T>);
+                    impl<
+                        T: Control,
+                    > tonic::server::UnaryService<super::RestoreVolumeRequest>
+                    for RestoreVolumeSvc<T> {
+                        type Response = super::Volume;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RestoreVolumeRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::restore_volume(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RestoreVolumeSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cairn.control.v1.Control/PurgeVolume" => {
+                    #[allow(non_camel_case_types)]
+                    struct PurgeVolumeSvc<T: Control>(pub Arc<T>);
+                    impl<T: Control> tonic::server::UnaryService<super::GetVolumeRequest>
+                    for PurgeVolumeSvc<T> {
+                        type Response = super::Volume;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetVolumeRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::purge_volume(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = PurgeVolumeSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cairn.control.v1.Control/ListTrash" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListTrashSvc<T: Control>(pub Arc<T>);
+                    impl<T: Control> tonic::server::UnaryService<super::ListTrashRequest>
+                    for ListTrashSvc<T> {
+                        type Response = super::ListTrashResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListTrashRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::list_trash(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListTrashSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cairn.control.v1.Control/ChangeSchedules" => {
+                    #[allow(non_camel_case_types)]
+                    struct ChangeSchedulesSvc<T: Control>(pub Arc<T>);
+                    impl<
+                        T: Control,
+                    > tonic::server::UnaryService<super::ChangeSchedulesRequest>
+                    for ChangeSchedulesSvc<T> {
+                        type Response = super::LabelSchedules;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ChangeSchedulesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::change_schedules(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ChangeSchedulesSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cairn.control.v1.Control/ListSchedules" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListSchedulesSvc<T: Control>(pub Arc<T>);
+                    impl<
+                        T: Control,
+                    > tonic::server::UnaryService<super::ListSchedulesRequest>
+                    for ListSchedulesSvc<T> {
+                        type Response = super::LabelSchedules;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListSchedulesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::list_schedules(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListSchedulesSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -5264,6 +5891,51 @@ pub mod control_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
+/// A node reports the replicas that have changed, and all of them when `HeartbeatResponse.send_usage` asks for that.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct UsageRequest {
+    #[prost(fixed64, tag = "1")]
+    pub node_id: u64,
+    /// 16 bytes.
+    #[prost(bytes = "vec", tag = "2")]
+    pub run_id: ::prost::alloc::vec::Vec<u8>,
+    #[prost(message, optional, tag = "3")]
+    pub device: ::core::option::Option<DeviceId>,
+    /// At most 4096 replicas and 4096 views in all.
+    #[prost(message, repeated, tag = "4")]
+    pub replicas: ::prost::alloc::vec::Vec<ReplicaUsage>,
+    /// This page begins a report of all replicas.
+    #[prost(bool, tag = "5")]
+    pub first: bool,
+    /// This page ends a report of all replicas.
+    #[prost(bool, tag = "6")]
+    pub last: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReplicaUsage {
+    #[prost(fixed64, tag = "1")]
+    pub volume_id: u64,
+    /// Which group of the volume.
+    #[prost(uint32, tag = "2")]
+    pub index: u32,
+    /// A view without data may be absent.
+    #[prost(message, repeated, tag = "3")]
+    pub views: ::prost::alloc::vec::Vec<ViewUsage>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ViewUsage {
+    /// The number of the view.
+    #[prost(uint32, tag = "1")]
+    pub layer: u32,
+    /// Blocks that were written in this view, and that it shows.
+    #[prost(uint64, tag = "2")]
+    pub new_blocks: u64,
+    /// Blocks that no other view shows.
+    #[prost(uint64, tag = "3")]
+    pub exclusive_blocks: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UsageResponse {}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RegisterNodeRequest {
     /// As the operator names hosts apart; 1 to 128 of letters, digits, `-`, `_`, `.`.
@@ -5439,6 +6111,9 @@ pub struct HeartbeatResponse {
     /// Devices that have not told the recovered cluster what they hold.
     #[prost(message, repeated, tag = "61")]
     pub send_found: ::prost::alloc::vec::Vec<DeviceId>,
+    /// Devices that shall report the usage of all their replicas.
+    #[prost(message, repeated, tag = "170")]
+    pub send_usage: ::prost::alloc::vec::Vec<DeviceId>,
 }
 /// A group that a device holds.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5672,6 +6347,28 @@ pub mod nodes_client {
                 .insert(GrpcMethod::new("cairn.control.v1.Nodes", "ReportFound"));
             self.inner.unary(req, path, codec).await
         }
+        /// How much data the replicas of a device have. Only the leader keeps it.
+        pub async fn report_usage(
+            &mut self,
+            request: impl tonic::IntoRequest<super::UsageRequest>,
+        ) -> std::result::Result<tonic::Response<super::UsageResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cairn.control.v1.Nodes/ReportUsage",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cairn.control.v1.Nodes", "ReportUsage"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -5716,6 +6413,11 @@ pub mod nodes_server {
             &self,
             request: tonic::Request<super::FoundRequest>,
         ) -> std::result::Result<tonic::Response<super::FoundResponse>, tonic::Status>;
+        /// How much data the replicas of a device have. Only the leader keeps it.
+        async fn report_usage(
+            &self,
+            request: tonic::Request<super::UsageRequest>,
+        ) -> std::result::Result<tonic::Response<super::UsageResponse>, tonic::Status>;
     }
     /// What storage nodes tell the metadata servers. Callers need role `node`, and speak only for their own devices.
     #[derive(Debug)]
@@ -5953,6 +6655,49 @@ pub mod nodes_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ReportFoundSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cairn.control.v1.Nodes/ReportUsage" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReportUsageSvc<T: Nodes>(pub Arc<T>);
+                    impl<T: Nodes> tonic::server::UnaryService<super::UsageRequest>
+                    for ReportUsageSvc<T> {
+                        type Response = super::UsageResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::UsageRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Nodes>::report_usage(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReportUsageSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

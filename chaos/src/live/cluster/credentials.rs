@@ -62,7 +62,10 @@ impl Cluster {
     fn found(&self) -> Result<(), Box<dyn Error>> {
         let mut founding = Founding::new(1, &self.reached_at(Part::Meta(1)))?;
         let rebuild_after_ms = Some(self.rebuild_after().as_millis().try_into()?);
-        founding.change_settings(ChangeSettings { rebuild_after_ms })?;
+        founding.change_settings(ChangeSettings {
+            rebuild_after_ms,
+            trash_keep_ms: None,
+        })?;
         for part in self
             .nodes()
             .chain((1..=FIRST_EXPORTS).map(Part::Export))

@@ -142,7 +142,7 @@ fn takes_copies(run: &mut Run, node: Part) -> Result<(), Failure> {
     }
     let takes = run.cluster.holders().contains(&node);
     for name in &made {
-        let said = run.cluster.ask(&["volume", "delete", name, "--yes"]);
+        let said = run.cluster.ask(&["volume", "delete", name, "--yes", "--now"]);
         must("volume delete", said.is_success(), &said.err)?;
     }
     if takes {

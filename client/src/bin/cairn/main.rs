@@ -67,6 +67,7 @@ fn run(cli: &'static Cli) -> Result<(), Failure> {
     let global = &cli.global;
     match &cli.command {
         Command::Volume(command) => commands::volume::run(global, command),
+        Command::Trash(command) => commands::trash::run(global, command),
         Command::Node(args) => match &args.command {
             Some(NodeCommand::Inspect(args)) => commands::device::inspect::run(global, args),
             Some(NodeCommand::Format(args)) => commands::device::format::run(global, args),

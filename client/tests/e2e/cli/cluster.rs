@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output};
 use std::time::{Duration, Instant};
 
+use cairn_chaos::live::wait::wait_until;
 use cairn_client::Credential;
 use cairn_meta::client::MetaClient;
 use cairn_proto::control::v1;
@@ -168,7 +169,7 @@ fn a_volume_lives_from_its_creation_to_its_deletion() {
     assert!(text.contains("`demo`"), "{text}");
     assert_eq!(
         cluster.succeeds(&["volume", "list"]),
-        "NAME   SIZE  COPIES  KEY  USED BY\ndemo  1 GiB       3  -    -\n"
+        "NAME   SIZE  DATA  COPIES  KEY  USED BY\ndemo  1 GiB     ?       3  -    -\n"
     );
     let shown = cluster.succeeds(&["volume", "show", "demo"]);
     for words in [
@@ -190,15 +191,17 @@ fn a_volume_lives_from_its_creation_to_its_deletion() {
         "volume demo has 2 GiB now\n"
     );
     assert_eq!(cluster.json(&["volume", "list"])["volumes"][0]["size_bytes"], 2 * GIB);
-    cluster.fails(&["volume", "grow", "demo", "1GiB"], 2);
+    let text = cluster.fails(&["volume", "grow", "demo", "1GiB"], 2);
+    assert!(text.contains("cairn volume copy demo NEW --size 1GiB"), "{text}");
+    labels_outlast_the_trash_and_a_rename(&cluster);
 
     let text = cluster.fails(&["volume", "delete", "demo"], 6);
     assert!(
-        text.contains("Delete volume demo (2 GiB) and all its data?") && text.contains("--yes"),
+        text.contains("Put volume demo (2 GiB) into the trash?") && text.contains("--yes"),
         "{text}"
     );
     assert_eq!(
-        cluster.succeeds(&["volume", "delete", "demo", "--yes"]),
+        cluster.succeeds(&["volume", "delete", "demo", "--yes", "--now"]),
         "deleted volume demo\nIt was not encrypted: its data stays readable on the devices until it is overwritten.\n"
     );
     for args in [
@@ -209,6 +212,29 @@ fn a_volume_lives_from_its_creation_to_its_deletion() {
         let text = cluster.fails(args, 3);
         assert!(text.contains("there is no volume `demo`"), "{text}");
     }
+}
+
+fn labels_outlast_the_trash_and_a_rename(cluster: &Cluster) {
+    let json = |line: &str| cluster.json(&Vec::from_iter(line.split(' ')));
+    let id = &json("volume set demo --label a=1 --label b=2 --description mine")["id"];
+    json("volume delete demo --yes");
+    json("volume create demo 1G");
+    assert!(cluster.fails(&["trash", "restore", "demo"], 4).contains("--name"));
+    json("volume delete demo --yes");
+    assert!(cluster.fails(&["trash", "purge", "demo", "--yes"], 2).contains("--id"));
+    json(&format!("trash restore --id {id} --name old"));
+    json("volume rename old demo");
+    let volume = json("volume set demo --remove-label a");
+    assert_eq!(volume["labels"], serde_json::json!({ "b": "2" }));
+    assert_eq!(volume["description"], "mine");
+    cluster.fails(&["trash", "purge", "--all"], 6);
+    assert_eq!(json("trash purge --all --yes")["volumes"][0]["size_bytes"], GIB);
+
+    json("setting set trash-keep 0s");
+    cluster.register_nodes(3);
+    json("volume create brief 1G");
+    json("volume delete brief --yes");
+    assert!(wait_until(BOUND, || json("trash list")["volumes"][0].is_null()));
 }
 
 #[test]

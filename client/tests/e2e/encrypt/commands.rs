@@ -43,7 +43,7 @@ pub(super) fn a_copy_has_the_content_and_a_key_of_its_own(dev: &Dev) {
         assert_ne!(first, second);
     }
     assert!(must(dev, "volume show c2").contains("encrypted under the key `default`"));
-    assert!(must(dev, "volume delete c2 --yes").contains("only with the key `default`"));
+    assert!(must(dev, "volume delete c2 --yes --now").contains("only with the key `default`"));
 }
 
 pub(super) fn a_copy_that_fails_leaves_nothing(dev: &Dev) {

@@ -165,7 +165,18 @@ async fn each_role_may_call_what_the_guide_says() {
                 );
                 assert_eq!(seen, expected, "{role} calls {} for {volume}", method.name);
             }
-            if method.name == "DeleteVolume" {
+            if method.name == "UpdateVolume" {
+                // The second field has made volumes public.
+                for (name, _) in VOLUMES {
+                    let private = UpdateVolumeRequest {
+                        volume: by_name(name),
+                        public: Some(false),
+                        ..Default::default()
+                    };
+                    admin.update_volume(private).await.unwrap();
+                }
+            }
+            if matches!(method.name.as_str(), "DeleteVolume" | "TrashVolume") {
                 furnish(&admin).await;
             }
         }

@@ -75,6 +75,7 @@ impl Volume {
         let lasting = Volume {
             generation: Generation::NONE,
             holder: None,
+            notes: Default::default(),
             copies_equal: false,
             holder_revoked: false,
             unclaimed: false,
@@ -91,6 +92,7 @@ impl Volume {
         let (volume, guests) = <(Volume, BareGuests)>::decode(&mut reader).ok()?;
         let volume = Volume {
             guests: guests.restored(),
+            notes: Default::default(),
             ..volume
         };
         let is_sound = reader.finish().is_ok()

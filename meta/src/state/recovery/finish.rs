@@ -13,6 +13,7 @@ use crate::state::codec::record;
 use crate::state::events::{Event, EventKind};
 use crate::state::guests::Guests;
 use crate::state::model::{Device, DeviceState, Group, Move, State, Volume};
+use crate::state::trash::Trashed;
 use crate::state::{Outcome, Refusal};
 
 record! {
@@ -233,6 +234,7 @@ impl State {
     fn owners_of_names(&self) -> BTreeMap<String, VolumeId> {
         self.found()
             .iter()
+            .filter(|(_, found)| found.record.as_ref().is_some_and(|volume| volume.trash.is_none()))
             .filter_map(|(id, found)| Some((found.name()?.to_string(), *id)))
             .collect()
     }
@@ -258,7 +260,11 @@ impl State {
             .as_ref()
             .is_some_and(|holder| is_revoked(&holder.principal));
         let volume = Volume {
-            name: self.free_name(id, &old.name, owners),
+            name: match old.trash {
+                Some(_) => old.name.clone(),
+                None => self.free_name(id, &old.name, owners),
+            },
+            trash: old.trash.map(|stay| Trashed { until_ms: None, ..stay }),
             revision,
             revision_needed: revision,
             generation: found.generation,
@@ -274,7 +280,9 @@ impl State {
             },
             ..old
         };
-        self.names.insert(volume.name.clone(), id);
+        if volume.trash.is_none() {
+            self.names.insert(volume.name.clone(), id);
+        }
         self.volumes.insert(id, volume);
         for (mut group, index) in groups.into_iter().zip((0..).map(GroupIndex)) {
             for device in group.named() {

@@ -121,7 +121,9 @@ impl Found {
                 .as_ref()
                 .is_none_or(|known| (self.described_by, known.revision) < descriptor.age())
             {
-                (self.record, self.described_by) = (Some(record), descriptor.age().0);
+                // A descriptor has no notes. Those of the backup stay.
+                let notes = self.record.take().map(|old| old.notes).unwrap_or_default();
+                (self.record, self.described_by) = (Some(Volume { notes, ..record }), descriptor.age().0);
             }
         }
         for (index, config) in &report.groups {

@@ -8,7 +8,8 @@ use cairn_trust::Role;
 use clap::{Args, Subcommand, ValueEnum};
 
 use super::{
-    AdoptVolume, BackupMeta, CopyVolume, Encrypt, FormatDevice, InspectDevice, RecoverMeta, RekeyVolume, host_port,
+    AdoptVolume, BackupMeta, CopyVolume, Encrypt, FormatDevice, InspectDevice, RecoverMeta, RekeyVolume, RenameVolume,
+    SetVolume, host_port,
 };
 use crate::limits::EVENTS_SHOWN;
 
@@ -23,13 +24,15 @@ pub(crate) enum VolumeCommand {
     Show(ShowVolume),
     /// Make a volume larger
     Grow(GrowVolume),
-    /// Change the settings of a volume that is not in use
+    /// Give a volume another name
+    Rename(RenameVolume),
+    /// Change the labels, description or settings of a volume
     Set(SetVolume),
     /// Make a new volume with the content of another one
     Copy(CopyVolume),
     /// Put an encrypted volume under another key-encryption key
     Rekey(RekeyVolume),
-    /// Delete a volume and all its data
+    /// Put a volume and its snapshots into the trash
     #[command(visible_alias = "rm")]
     Delete(DeleteVolume),
     /// Serve a volume that a recovery of the metadata has left out
@@ -95,26 +98,16 @@ pub(crate) struct GrowVolume {
 }
 
 #[derive(Args, Debug)]
-#[command(after_help = "Example:\n  cairn volume set demo --shared\n  cairn volume set demo --shared=false")]
-pub(crate) struct SetVolume {
-    /// Which
-    pub(crate) name: String,
-    /// Let all guests of one export write at once: only for cluster file systems
-    #[arg(long, required = true, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
-    pub(crate) shared: Option<bool>,
-    /// Take the disk from a guest that has left without a goodbye
-    #[arg(long)]
-    pub(crate) force: bool,
-}
-
-#[derive(Args, Debug)]
-#[command(after_help = "Example:\n  cairn volume delete demo\n  cairn volume delete demo --yes")]
+#[command(after_help = "Example:\n  cairn volume delete demo\n  cairn volume delete demo --now --yes")]
 pub(crate) struct DeleteVolume {
     /// Which
     pub(crate) name: String,
     /// Do not ask. Needed where there is no terminal to ask on
     #[arg(long, short)]
     pub(crate) yes: bool,
+    /// Skip the trash: free the space at once, with no way back
+    #[arg(long)]
+    pub(crate) now: bool,
     /// Even when it is in use; the I/O of its guest fails from then on
     #[arg(long)]
     pub(crate) force: bool,

@@ -120,4 +120,6 @@ pub(crate) enum SettingCommand {
 pub(crate) enum Setting {
     /// How long a device may be silent before its copies are rebuilt elsewhere: 1s to 30d, at first 10m
     RebuildAfter,
+    /// How long a deleted volume stays in the trash
+    TrashKeep,
 }

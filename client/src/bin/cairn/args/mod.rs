@@ -1,6 +1,7 @@
 //! What can be written on the command line.
 
 mod access;
+mod catalog;
 mod cluster;
 mod device;
 mod encrypt;
@@ -13,9 +14,10 @@ use std::path::PathBuf;
 use clap::{Args, Parser, Subcommand};
 
 pub(crate) use access::{AccessCommand, AssignDevice, CreateAccess, Destination, RevokeAccess, RotateAccess};
+pub(crate) use catalog::*;
 pub(crate) use cluster::{
     CreateVolume, DeleteVolume, DrainNode, Events, FirstServer, GrowVolume, InitMeta, MetaCommand, NodeCommand,
-    RemoveMeta, ScrubNode, SetVolume, ShowNode, ShowVolume, SpreadArg, Status, UndrainNode, VolumeCommand,
+    RemoveMeta, ScrubNode, ShowNode, ShowVolume, SpreadArg, Status, UndrainNode, VolumeCommand,
 };
 pub(crate) use device::{FormatDevice, InspectDevice};
 pub(crate) use encrypt::{CopyVolume, DEFAULT_KEK, Encrypt, KeyCommand, RekeyVolume};
@@ -87,6 +89,9 @@ pub(crate) enum Command {
     /// Create, list, show, grow, copy, rekey and delete volumes
     #[command(subcommand)]
     Volume(VolumeCommand),
+    /// List, restore and purge deleted volumes
+    #[command(subcommand)]
+    Trash(TrashCommand),
     Node(Node),
     /// List, show, find, empty and remove the devices of the cluster
     #[command(subcommand)]

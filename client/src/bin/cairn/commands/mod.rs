@@ -16,6 +16,7 @@ pub(crate) mod node;
 pub(crate) mod recover;
 pub(crate) mod setting;
 pub(crate) mod status;
+pub(crate) mod trash;
 pub(crate) mod volume;
 
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -23,6 +24,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use cairn_meta::client::{ClientError, MetaClient};
 use cairn_proto::control::v1;
 use cairn_proto::ids::{DeviceId, DeviceUuid};
+use cairn_proto::units::ByteSize;
 
 use crate::args::Global;
 use crate::context::meta_client;
@@ -97,6 +99,11 @@ fn utc(unix_ms: u64) -> String {
     let year = era * 400 + year + next;
     let (hour, minute, second) = (second / 3600, second / 60 % 60, second % 60);
     format!("{year:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02}Z")
+}
+
+/// A size that the nodes may not have reported yet.
+fn size_if_known(bytes: Option<u64>) -> String {
+    bytes.map_or("?".into(), |bytes| ByteSize(bytes).to_string())
 }
 
 /// `31 %`; of nothing it is nothing.

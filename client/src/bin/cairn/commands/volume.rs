@@ -6,6 +6,8 @@
 //! `meta/src/service/control.rs`, and a change of the state to `meta/src/state/command.rs`. `proto/src/control.rs` says
 //! how the Rust form of the call is generated.
 
+use std::collections::BTreeMap;
+
 use cairn_meta::client::{ClientError, MetaClient};
 use cairn_proto::collections::Map;
 use cairn_proto::control::Code;
@@ -15,9 +17,9 @@ use cairn_proto::units::ByteSize;
 use serde::Serialize;
 
 use super::health::{self, HealthRecord};
-use super::{ago, block_on, device_id, since, uuid_text};
+use super::{ago, block_on, device_id, since, size_if_known, uuid_text};
 use crate::args::{
-    CreateVolume, DeleteVolume, Global, GrowVolume, RekeyVolume, SetVolume, ShowVolume, SpreadArg, VolumeCommand,
+    CreateVolume, Global, GrowVolume, RekeyVolume, RenameVolume, SetVolume, ShowVolume, SpreadArg, VolumeCommand,
 };
 use crate::context::{command_config, meta_client};
 use crate::failure::Failure;
@@ -33,10 +35,12 @@ pub(crate) fn run(global: &Global, command: &VolumeCommand) -> Result<(), Failur
             VolumeCommand::List => list(global, &meta).await,
             VolumeCommand::Show(args) => show(global, &meta, args).await,
             VolumeCommand::Grow(args) => grow(global, &meta, args).await,
+            VolumeCommand::Rename(args) => rename(global, &meta, args).await,
+            VolumeCommand::Set(args) if args.shared.is_some() => share(global, &meta, args).await,
             VolumeCommand::Set(args) => set(global, &meta, args).await,
             VolumeCommand::Copy(args) => super::copy::run(global, &meta, args).await,
             VolumeCommand::Rekey(args) => rekey(global, &meta, args).await,
-            VolumeCommand::Delete(args) => delete(global, &meta, args).await,
+            VolumeCommand::Delete(args) => super::trash::delete(global, &meta, args).await,
         }
     })
 }
@@ -58,6 +62,12 @@ pub(super) struct VolumeRecord {
     shared: bool,
     guest: Option<String>,
     created_unix_ms: u64,
+    used_bytes: Option<u64>,
+    labels: BTreeMap<String, String>,
+    description: String,
+    public: bool,
+    trashed_unix_ms: Option<u64>,
+    purge_unix_ms: Option<u64>,
 }
 
 /// Who may write a volume.
@@ -117,6 +127,16 @@ impl From<v1::Volume> for VolumeRecord {
             shared: volume.shared,
             guest: volume.guest.map(|guest| guest.words),
             created_unix_ms: volume.created_unix_ms,
+            used_bytes: volume.used_bytes,
+            labels: volume
+                .labels
+                .into_iter()
+                .map(|label| (label.key, label.value))
+                .collect(),
+            description: volume.description,
+            public: volume.public,
+            trashed_unix_ms: volume.trashed_unix_ms,
+            purge_unix_ms: volume.purge_unix_ms,
         }
     }
 }
@@ -154,10 +174,27 @@ impl From<SpreadArg> for v1::Spread {
 }
 
 /// A volume by its name.
-fn by_name(name: &str) -> Option<v1::VolumeSelector> {
+pub(super) fn by_name(name: &str) -> Option<v1::VolumeSelector> {
     Some(v1::VolumeSelector {
         by: Some(volume_selector::By::Name(name.to_string())),
     })
+}
+
+/// A volume by its id.
+pub(super) fn by_id(id: u64) -> Option<v1::VolumeSelector> {
+    Some(v1::VolumeSelector {
+        by: Some(volume_selector::By::Id(id)),
+    })
+}
+
+/// The volume of this name. `verb` completes "can't … volume" in the failure.
+pub(super) async fn look_up(meta: &MetaClient, verb: &str, name: &str) -> Result<v1::Volume, Failure> {
+    let answer = meta.get_volume(by_name_request(name)).await;
+    present(
+        answer
+            .map_err(|error| failed(meta, format!("{verb} volume `{name}`"), &error))?
+            .volume,
+    )
 }
 
 /// The volume of an answer, which always has one.
@@ -286,11 +323,12 @@ fn table(volumes: &[VolumeRecord]) -> String {
     if volumes.is_empty() {
         return "there is no volume: `cairn volume create NAME SIZE` makes one\n".to_string();
     }
-    let mut table = Table::new(&["NAME", "SIZE", "COPIES", "KEY", "USED BY"]).right(&[1, 2]);
+    let mut table = Table::new(&["NAME", "SIZE", "DATA", "COPIES", "KEY", "USED BY"]).right(&[1, 2, 3]);
     for volume in volumes {
         table.row([
             volume.name.clone(),
             volume.size(),
+            size_if_known(volume.used_bytes),
             volume.copies.to_string(),
             volume.kek.as_deref().unwrap_or("-").to_string(),
             volume.used_by(),
@@ -364,14 +402,29 @@ fn groups(groups: &[v1::GroupConfig], devices: &[v1::Device]) -> Vec<GroupRecord
     groups.iter().map(group).collect()
 }
 
-fn describe(volume: &VolumeRecord, groups: &[GroupRecord], health: Option<&HealthRecord>) -> String {
+fn facts(volume: &VolumeRecord) -> Table {
     let mut table = Table::pairs();
     table.row(["name", volume.name.as_str()]);
     table.row(["id".to_string(), VolumeId(volume.id).to_string()]);
     if let Some(tenant) = &volume.tenant {
         table.row(["tenant", tenant]);
     }
+    if !volume.description.is_empty() {
+        table.row(["about", &volume.description]);
+    }
+    for (key, value) in &volume.labels {
+        table.row(["label", &format!("{key}={value}")]);
+    }
+    if volume.public {
+        table.row(["public", "all tenants may read and clone its snapshots"]);
+    }
     table.row(["size", &volume.size()]);
+    if let Some(bytes) = volume.used_bytes {
+        table.row([
+            "takes",
+            &format!("{} in each copy, with its snapshots", ByteSize(bytes)),
+        ]);
+    }
     table.row(["data", &volume.encryption()]);
     let single = if volume.allow_single_copy {
         ", goes on with one"
@@ -399,6 +452,11 @@ fn describe(volume: &VolumeRecord, groups: &[GroupRecord], health: Option<&Healt
         None if volume.shared => table.row(["guest", "shared: all guests of one export may write"]),
         None => {}
     }
+    table
+}
+
+fn describe(volume: &VolumeRecord, groups: &[GroupRecord], health: Option<&HealthRecord>) -> String {
+    let mut table = facts(volume);
     if let Some(health) = health {
         table.row(["health".to_string(), health::words(health)]);
     }
@@ -464,7 +522,47 @@ async fn grow(global: &Global, meta: &MetaClient, args: &GrowVolume) -> Result<(
     })
 }
 
+async fn rename(global: &Global, meta: &MetaClient, args: &RenameVolume) -> Result<(), Failure> {
+    let (name, volume) = (&args.name, look_up(meta, "rename", &args.name).await?);
+    if volume.guest.is_some() || volume.holder.is_some_and(|holder| !holder.repair_worker) {
+        let question =
+            format!("Volume {name} is in use, and its guest can't connect again under that name. Rename it?");
+        confirm(&question, args.yes)?;
+    }
+    let request = v1::UpdateVolumeRequest {
+        volume: by_id(volume.id),
+        name: Some(args.new_name.clone()),
+        ..Default::default()
+    };
+    let volume = VolumeRecord::from(update(meta, name, request).await?);
+    output::show(global.json, &volume, || {
+        format!("renamed volume {name} to {}\n", volume.name)
+    })
+}
+
 async fn set(global: &Global, meta: &MetaClient, args: &SetVolume) -> Result<(), Failure> {
+    let request = v1::UpdateVolumeRequest {
+        volume: by_name(&args.name),
+        public: args.public,
+        description: args.description.clone(),
+        set_labels: args.labels.clone(),
+        remove_labels: args.remove_labels.clone(),
+        ..Default::default()
+    };
+    let volume = VolumeRecord::from(update(meta, &args.name, request).await?);
+    output::show(global.json, &volume, || facts(&volume).render())
+}
+
+pub(super) async fn update(
+    meta: &MetaClient,
+    name: &str,
+    request: v1::UpdateVolumeRequest,
+) -> Result<v1::Volume, Failure> {
+    let answer = meta.update_volume(request).await;
+    answer.map_err(|error| failed(meta, format!("change volume `{name}`"), &error))
+}
+
+async fn share(global: &Global, meta: &MetaClient, args: &SetVolume) -> Result<(), Failure> {
     let request = v1::SetVolumeRequest {
         volume: by_name(&args.name),
         shared: args.shared,
@@ -499,39 +597,8 @@ async fn rekey(global: &Global, meta: &MetaClient, args: &RekeyVolume) -> Result
     })
 }
 
-async fn delete(global: &Global, meta: &MetaClient, args: &DeleteVolume) -> Result<(), Failure> {
-    // Looked up first: nobody should confirm what does not exist, and the size may remind of something.
-    let doing = || format!("delete volume `{}`", args.name);
-    let answer = meta.get_volume(by_name_request(&args.name)).await;
-    let volume = present(answer.map_err(|error| failed(meta, doing(), &error))?.volume)?;
-    let size = ByteSize(volume.size_bytes);
-    confirm(
-        &format!("Delete volume {} ({size}) and all its data?", args.name),
-        args.yes,
-    )?;
-    // By id: a volume that took the name in the meantime is not the one that was confirmed.
-    let request = v1::DeleteVolumeRequest {
-        volume: Some(v1::VolumeSelector {
-            by: Some(volume_selector::By::Id(volume.id)),
-        }),
-        force: args.force,
-    };
-    let answer = patiently(async || meta.delete_volume(request.clone()).await).await;
-    let answer = answer.map_err(|error| failed(meta, doing(), &error))?;
-    let volume = VolumeRecord::from(present(answer.volume)?);
-    output::show(global.json, &volume, || {
-        let rest = match &volume.kek {
-            Some(kek) => {
-                format!("Its remains on the devices open only with the key `{kek}`, or one that it had before.")
-            }
-            None => "It was not encrypted: its data stays readable on the devices until it is overwritten.".to_string(),
-        };
-        format!("deleted volume {}\n{rest}\n", volume.name)
-    })
-}
-
 /// Repeats a call for a moment while the volume is in use: its guest's goodbye may be on the way.
-async fn patiently<T>(call: impl AsyncFn() -> Result<T, ClientError>) -> Result<T, ClientError> {
+pub(super) async fn patiently<T>(call: impl AsyncFn() -> Result<T, ClientError>) -> Result<T, ClientError> {
     let began = std::time::Instant::now();
     loop {
         match call().await {
@@ -577,9 +644,9 @@ mod tests {
     fn volumes_are_a_table_for_people() {
         assert_eq!(
             table(&[volume("demo", None), volume("a", Some("export on host-1"))]),
-            "NAME    SIZE  COPIES  KEY  USED BY\n\
-             demo  10 GiB       3  -    -\n\
-             a     10 GiB       3  -    export on host-1\n"
+            "NAME    SIZE  DATA  COPIES  KEY  USED BY\n\
+             demo  10 GiB     ?       3  -    -\n\
+             a     10 GiB     ?       3  -    export on host-1\n"
         );
         assert!(table(&[]).contains("cairn volume create"));
     }
@@ -592,7 +659,9 @@ mod tests {
             "{\"id\":7,\"name\":\"demo\",\"tenant\":null,\"size_bytes\":10737418240,\"copies\":3,\"write_quorum\":2,\
              \"allow_single_copy\":false,\"kek\":null,\"groups\":1,\"generation\":4,\"holder\":{\
              \"client_id\":\"abababab-abab-abab-abab-abababababab\",\"principal\":\"\",\"address\":\"here\",\"generation\":4,\
-             \"since_unix_ms\":1,\"repair_worker\":false},\"shared\":false,\"guest\":null,\"created_unix_ms\":1}"
+             \"since_unix_ms\":1,\"repair_worker\":false},\"shared\":false,\"guest\":null,\"created_unix_ms\":1,\
+             \"used_bytes\":null,\"labels\":{},\"description\":\"\",\"public\":false,\"trashed_unix_ms\":null,\
+             \"purge_unix_ms\":null}"
         );
     }
 

@@ -1,0 +1,305 @@
+//! What people attach to a volume: its name, labels, description and schedules.
+
+use std::collections::BTreeMap;
+
+use cairn_proto::control::Code;
+use cairn_proto::limits::VOLUME_NAME_BYTES_MAX;
+
+use super::codec::record;
+use super::command::Selector;
+use super::events::{Event, EventKind};
+use super::model::{State, Volume};
+use super::principals::check_name;
+use super::{Outcome, Refusal, is_name};
+use crate::limits::{
+    DESCRIPTION_BYTES_MAX, LABEL_KEY_BYTES_MAX, LABEL_SCHEDULES_MAX, LABELS_MAX, SCHEDULE_EVERY_MS, SCHEDULE_KEEP_MAX,
+    SCHEDULE_NAME_BYTES_MAX, TEXT_BYTES_MAX, VOLUME_SCHEDULES_MAX,
+};
+
+/// Changes of a map: a value replaces that of its key, and `None` removes the key.
+pub type Edits<T> = BTreeMap<String, Option<T>>;
+
+record! {
+    /// The part of a volume that is too large for its descriptor. Only a backup of the metadata brings it back.
+    #[derive(Default)]
+    pub struct Notes {
+        /// For programs.
+        pub labels: BTreeMap<String, String>,
+        /// For people.
+        pub description: String,
+        /// By name.
+        pub schedules: BTreeMap<String, Schedule>,
+    }
+}
+
+record! {
+    /// Takes snapshots regularly, and deletes the oldest ones.
+    #[derive(Copy)]
+    pub struct Schedule {
+        /// The time between two snapshots.
+        pub every_ms: u64,
+        /// How many snapshots stay; at least one.
+        pub keep: u32,
+    }
+}
+
+record! {
+    /// A schedule for all volumes that have a label.
+    pub struct LabelSchedule {
+        /// The label's key.
+        pub key: String,
+        /// The label's value.
+        pub value: String,
+        /// What these volumes get.
+        pub schedule: Schedule,
+    }
+}
+
+record! {
+    /// Changes what it names, also while the volume is in use.
+    pub struct UpdateVolume {
+        /// Which volume.
+        pub volume: Selector,
+        /// A name that no other volume has.
+        pub name: Option<String>,
+        /// See [`Volume::public`].
+        pub public: Option<bool>,
+        /// See [`Notes::description`].
+        pub description: Option<String>,
+        /// See [`Notes::labels`].
+        pub labels: Edits<String>,
+        /// See [`Notes::schedules`].
+        pub schedules: Edits<Schedule>,
+    }
+}
+
+record! {
+    /// Changes the schedules that stand on labels.
+    pub struct ChangeSchedules {
+        /// By name.
+        pub schedules: Edits<LabelSchedule>,
+    }
+}
+
+impl State {
+    /// The schedules that stand on labels, by name.
+    pub fn label_schedules(&self) -> &BTreeMap<String, LabelSchedule> {
+        &self.settings.schedules
+    }
+
+    /// The schedules that apply to a volume. Its own one replaces a label's schedule of the same name.
+    pub fn schedules_of<'a>(&'a self, volume: &'a Volume) -> BTreeMap<&'a str, Schedule> {
+        let Notes { labels, schedules, .. } = &volume.notes;
+        let by_label = self
+            .label_schedules()
+            .iter()
+            .filter(|(_, on)| labels.get(&on.key) == Some(&on.value));
+        let all = by_label.map(|(name, on)| (name, &on.schedule)).chain(schedules);
+        all.map(|(name, schedule)| (name.as_str(), *schedule)).collect()
+    }
+
+    /// Refuses a name that a volume has, or may have after a recovery.
+    pub(super) fn check_name_is_free(&self, name: &str) -> Result<(), Refusal> {
+        if let Some(id) = self.names.get(name) {
+            return Err(Refusal::new(
+                Code::NameTaken,
+                format!("there is a volume `{name}` already (id {id}): choose another name, or delete that one first"),
+            ));
+        }
+        match self.not_served(&Selector::Name(name.to_string())) {
+            absence if absence.code == Code::VolumeNotFound => Ok(()),
+            doubt => Err(doubt),
+        }
+    }
+
+    pub(super) fn update_volume(&mut self, time_ms: u64, command: &UpdateVolume) -> Result<Outcome, Refusal> {
+        let (id, old) = self.find_live(&command.volume)?;
+        let mut new = Volume {
+            name: command.name.as_ref().unwrap_or(&old.name).clone(),
+            public: command.public.unwrap_or(old.public),
+            notes: old.notes.updated(command)?,
+            ..old.clone()
+        };
+        let mut events = Vec::new();
+        if new.name != old.name {
+            check_name(&new.name, "volume", VOLUME_NAME_BYTES_MAX)?;
+            self.check_name_is_free(&new.name)?;
+            events.push((EventKind::VolumeRenamed, format!("was renamed to `{}`", new.name)));
+        }
+        if new.public != old.public {
+            let now = if new.public { "public" } else { "private" };
+            events.push((EventKind::VolumeSet, format!("is {now} now")));
+        }
+        if !events.is_empty() {
+            new.revise_at_once();
+        }
+        for (differs, what) in [
+            (new.notes.labels != old.notes.labels, "other labels"),
+            (new.notes.description != old.notes.description, "another description"),
+            (new.notes.schedules != old.notes.schedules, "other schedules"),
+        ] {
+            events.extend(differs.then(|| (EventKind::VolumeSet, format!("has {what} now"))));
+        }
+        let old_name = old.name.clone();
+        self.names.remove(&old_name);
+        self.names.insert(new.name.clone(), id);
+        self.volumes.insert(id, new.clone());
+        for (kind, words) in events {
+            self.note(Event::new(time_ms, kind, format!("volume `{old_name}` {words}")).of_volume(id, &new.name));
+        }
+        Ok(Outcome::Volume(id, new))
+    }
+
+    pub(super) fn change_schedules(&mut self, time_ms: u64, command: &ChangeSchedules) -> Result<Outcome, Refusal> {
+        let new = edited(self.label_schedules(), &command.schedules);
+        check_count(new.len(), LABEL_SCHEDULES_MAX, "schedules on labels")?;
+        for (name, on) in &new {
+            check_label(&on.key, &on.value)?;
+            on.schedule.check(name)?;
+        }
+        let old = std::mem::replace(&mut self.settings.schedules, new);
+        for (name, edit) in command
+            .schedules
+            .iter()
+            .filter(|(name, edit)| old.get(*name) != edit.as_ref())
+        {
+            let message = match edit {
+                Some(on) => format!("schedule `{name}` was set for the label {}={}", on.key, on.value),
+                None => format!("schedule `{name}` was removed"),
+            };
+            self.note(Event::new(time_ms, EventKind::SettingChanged, message));
+        }
+        Ok(Outcome::Done)
+    }
+}
+
+impl Notes {
+    fn updated(&self, command: &UpdateVolume) -> Result<Notes, Refusal> {
+        let new = Notes {
+            labels: edited(&self.labels, &command.labels),
+            description: command.description.as_ref().unwrap_or(&self.description).clone(),
+            schedules: edited(&self.schedules, &command.schedules),
+        };
+        check_labels(&new.labels)?;
+        check_text(&new.description, "a description", DESCRIPTION_BYTES_MAX)?;
+        check_count(new.schedules.len(), VOLUME_SCHEDULES_MAX, "schedules on a volume")?;
+        new.schedules
+            .iter()
+            .try_for_each(|(name, schedule)| schedule.check(name))?;
+        Ok(new)
+    }
+}
+
+impl Schedule {
+    fn check(&self, name: &str) -> Result<(), Refusal> {
+        check_name(name, "schedule", SCHEDULE_NAME_BYTES_MAX)?;
+        if SCHEDULE_EVERY_MS.contains(&self.every_ms) && (1..=SCHEDULE_KEEP_MAX).contains(&self.keep) {
+            return Ok(());
+        }
+        let words =
+            format!("give schedule `{name}` an interval of 1m to 366d, and keep 1 to {SCHEDULE_KEEP_MAX} snapshots");
+        Err(Refusal::new(Code::InvalidArgument, words))
+    }
+}
+
+pub(super) fn check_labels(labels: &BTreeMap<String, String>) -> Result<(), Refusal> {
+    check_count(labels.len(), LABELS_MAX, "labels")?;
+    labels.iter().try_for_each(|(key, value)| check_label(key, value))
+}
+
+fn check_label(key: &str, value: &str) -> Result<(), Refusal> {
+    // Kubernetes writes keys such as `example.com/owner`.
+    if !is_name(&key.replace('/', "."), LABEL_KEY_BYTES_MAX) {
+        return check_name(key, "label", LABEL_KEY_BYTES_MAX);
+    }
+    check_text(value, "the value of a label", TEXT_BYTES_MAX)
+}
+
+/// Control characters would let a tenant write to an operator's terminal.
+fn check_text(text: &str, what: &str, bytes_max: usize) -> Result<(), Refusal> {
+    if text.len() <= bytes_max && !text.contains(char::is_control) {
+        return Ok(());
+    }
+    let words = format!("write {what} in one line of at most {bytes_max} bytes, without control characters");
+    Err(Refusal::new(Code::InvalidArgument, words))
+}
+
+fn check_count(count: usize, max: usize, what: &str) -> Result<(), Refusal> {
+    match count <= max {
+        true => Ok(()),
+        false => Err(Refusal::new(
+            Code::TooMany,
+            format!("at most {max} {what} are allowed: remove some first"),
+        )),
+    }
+}
+
+fn edited<T: Clone>(map: &BTreeMap<String, T>, edits: &Edits<T>) -> BTreeMap<String, T> {
+    let mut map = map.clone();
+    for (key, edit) in edits {
+        match edit {
+            Some(value) => map.insert(key.clone(), value.clone()),
+            None => map.remove(key),
+        };
+    }
+    map
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use cairn_proto::ids::VolumeId;
+
+    use super::*;
+    use crate::state::tests::{Fixture, GIB, attach, by_name, create};
+
+    pub(crate) fn update(name: &str, change: impl FnOnce(&mut UpdateVolume)) -> UpdateVolume {
+        let mut update = UpdateVolume {
+            volume: by_name(name),
+            name: None,
+            public: None,
+            description: None,
+            labels: Edits::new(),
+            schedules: Edits::new(),
+        };
+        change(&mut update);
+        update
+    }
+
+    #[test]
+    fn a_renamed_volume_keeps_its_holder_and_frees_its_name() {
+        let mut fixture = Fixture::new(3);
+        fixture.apply(create("a", GIB)).unwrap();
+        fixture.apply(create("b", GIB)).unwrap();
+        fixture.apply(attach("a", 1, false)).unwrap();
+        let rename = |to: &str| update("a", |it| it.name = Some(to.into()));
+        assert_eq!(fixture.refused(rename("b")), Code::NameTaken);
+        assert_eq!(fixture.refused(rename("a@b")), Code::InvalidName);
+        fixture.apply(rename("c")).unwrap();
+        fixture.apply(create("a", GIB)).unwrap();
+        let (id, volume) = fixture.0.find(&by_name("c")).unwrap();
+        assert!(id == VolumeId(1) && volume.holder.is_some() && volume.revision_needed == volume.revision);
+    }
+
+    #[test]
+    fn notes_are_bounded_and_the_largest_ones_leave_room_in_the_descriptor() {
+        let mut fixture = Fixture::new(3);
+        fixture.apply(create("v", GIB)).unwrap();
+        let label = |key: &str, value: &str| update("v", |it| it.labels = [(key.into(), Some(value.into()))].into());
+        assert_eq!(fixture.refused(label("a b", "")), Code::InvalidName);
+        assert_eq!(fixture.refused(label("a", "\x1b[2J")), Code::InvalidArgument);
+        for number in 0..LABELS_MAX {
+            fixture
+                .apply(label(&format!("a.b/{number}"), &"x".repeat(TEXT_BYTES_MAX)))
+                .unwrap();
+        }
+        assert_eq!(fixture.refused(label("more", "")), Code::TooMany);
+        for (every_ms, keep) in [(0, 1), (60_000, 0)] {
+            let set = update("v", |it| {
+                it.schedules = [("s".into(), Some(Schedule { every_ms, keep }))].into()
+            });
+            assert_eq!(fixture.refused(set), Code::InvalidArgument);
+        }
+        assert!(fixture.0.descriptor(VolumeId(1), &cairn_trust::draw_key()).is_some());
+        assert_eq!(State::decode(&fixture.0.encode()), Ok(fixture.0));
+    }
+}

@@ -1,0 +1,136 @@
+//! How much data volumes and snapshots have, as the nodes have told this leader.
+
+use std::collections::BTreeMap;
+
+use cairn_proto::ids::{DeviceId, GroupId, Layer, VolumeId};
+
+use crate::state::State;
+
+/// The data of one view, in one copy.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct ViewBytes {
+    /// What was written in the view. The sum over all views is all data.
+    pub new: u64,
+    /// What no other view shows: deleting the view frees this much.
+    pub exclusive: u64,
+}
+
+impl std::iter::Sum for ViewBytes {
+    fn sum<I: Iterator<Item = ViewBytes>>(all: I) -> ViewBytes {
+        all.fold(ViewBytes::default(), |sum, view| ViewBytes {
+            new: sum.new.saturating_add(view.new),
+            exclusive: sum.exclusive.saturating_add(view.exclusive),
+        })
+    }
+}
+
+/// For each group, the last report of an in-sync copy.
+#[derive(Debug, Default)]
+pub struct Usage {
+    groups: BTreeMap<GroupId, Vec<(Layer, ViewBytes)>>,
+    /// The devices that have begun a report of all replicas, and whether they have ended it.
+    devices: BTreeMap<DeviceId, bool>,
+    /// [`State::deletions`] when deleted volumes were last forgotten.
+    deletions: u64,
+}
+
+impl Usage {
+    /// Notes a replica's views. A copy that is not in sync does not count.
+    pub fn heard(&mut self, state: &State, device: &DeviceId, id: GroupId, views: Vec<(Layer, ViewBytes)>) {
+        if std::mem::replace(&mut self.deletions, state.deletions()) != state.deletions() {
+            self.groups.retain(|id, _| state.volumes().contains_key(&id.volume));
+        }
+        if state
+            .groups()
+            .get(&id)
+            .is_some_and(|group| group.in_sync.contains(device))
+        {
+            self.groups.insert(id, views);
+        }
+    }
+
+    /// Notes that a page begins or ends a report of all replicas. The begin may have gone to another leader.
+    pub fn heard_page(&mut self, device: DeviceId, first: bool, last: bool) {
+        if first {
+            self.devices.entry(device).or_default();
+        }
+        self.devices.entry(device).and_modify(|ended| *ended |= last);
+    }
+
+    /// Whether the device has reported all its replicas.
+    pub fn knows(&self, device: &DeviceId) -> bool {
+        self.devices.get(device) == Some(&true)
+    }
+
+    /// The bytes of a volume with all its snapshots; `None` while a group is not reported.
+    pub fn of_volume(&self, state: &State, volume: VolumeId) -> Option<u64> {
+        Some(self.sum(state, volume, None, None)?.new)
+    }
+
+    /// The bytes of one view; `None` while a group is not reported.
+    pub fn of_view(&self, state: &State, volume: VolumeId, view: Layer) -> Option<ViewBytes> {
+        self.sum(state, volume, Some(view), None)
+    }
+
+    /// Adds up one view or all of them, over the groups on one device or over all groups.
+    pub(super) fn sum(
+        &self,
+        state: &State,
+        volume: VolumeId,
+        view: Option<Layer>,
+        on: Option<&DeviceId>,
+    ) -> Option<ViewBytes> {
+        let groups = state
+            .groups_of(volume)
+            .filter(|(_, group)| on.is_none_or(|device| group.has(device)));
+        groups
+            .map(|(index, group)| match self.groups.get(&GroupId { volume, index }) {
+                Some(views) => {
+                    let meant = views.iter().filter(|(layer, _)| view.is_none_or(|view| view == *layer));
+                    Some(meant.map(|(_, bytes)| *bytes).sum())
+                }
+                None => group
+                    .in_sync
+                    .iter()
+                    .any(|device| self.knows(device))
+                    .then(ViewBytes::default),
+            })
+            .sum()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cairn_proto::ids::GroupIndex;
+
+    use super::*;
+    use crate::state::tests::{Fixture, GIB, create, device};
+
+    #[test]
+    fn one_copy_in_sync_counts_and_silence_is_not_zero() {
+        let (mut fixture, mut usage, volume) = (Fixture::new(3), Usage::default(), VolumeId(1));
+        fixture.apply(create("v", GIB)).unwrap();
+        let state = &fixture.0;
+        usage.heard_page(device(1), false, true);
+        assert_eq!(usage.of_volume(state, volume), None);
+        usage.heard_page(device(1), true, true);
+        assert_eq!(usage.of_volume(state, volume), Some(0));
+        for (number, new) in [(1, 5), (2, 5), (9, 70)] {
+            let views = [0, 1].map(|layer| (Layer(layer), ViewBytes { new, exclusive: 2 }));
+            usage.heard(
+                state,
+                &device(number),
+                GroupId {
+                    volume,
+                    index: GroupIndex(0),
+                },
+                views.into(),
+            );
+        }
+        assert_eq!(usage.of_volume(state, volume), Some(10));
+        assert_eq!(
+            usage.of_view(state, volume, Layer(1)),
+            Some(ViewBytes { new: 5, exclusive: 2 })
+        );
+    }
+}

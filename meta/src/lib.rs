@@ -5,6 +5,8 @@
 pub mod backup;
 pub mod client;
 #[cfg(feature = "server")]
+pub mod conductor;
+#[cfg(feature = "server")]
 pub mod config;
 #[cfg(feature = "server")]
 pub mod heal;

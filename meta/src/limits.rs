@@ -277,6 +277,50 @@ pub const REFUSED_CALLERS_MAX: usize = 1024;
 /// How often the leader sends a notice on `Attend` at the least.
 pub const ATTEND_INTERVAL_MS: u64 = 1000;
 
+/// Snapshots and marks of one cluster at the most.
+pub const SNAPSHOTS_MAX: usize = 50_000;
+/// Bytes of all keys and values of a snapshot's labels at the most.
+pub const SNAPSHOT_LABEL_BYTES_MAX: usize = 512;
+/// How much of each device of a volume must be free for a new snapshot.
+pub const SNAPSHOT_FREE_PERCENT_MIN: u64 = 5;
+/// Volumes in one request for snapshots, or in one rollback, at the most.
+pub const VOLUMES_AT_ONCE_MAX: usize = 64;
+/// Snapshots in one deletion at the most.
+pub const DELETIONS_AT_ONCE_MAX: usize = 256;
+/// Origins of one clone at the most.
+pub const ORIGINS_MAX: usize = 16;
+/// Clones that a refusal names at the most.
+pub const CLONES_NAMED_MAX: usize = 10;
+/// How long the state that a rollback has undone is kept.
+pub const UNDONE_KEPT_MS: u64 = 86_400_000;
+/// Requests for snapshots and rollbacks that the leader works on at the most: in all, and of one caller.
+pub const WISHES_MAX: (usize, usize) = (1024, 128);
+/// How long one call waits for such a request.
+pub const WISH_WAIT_MS: u64 = 3000;
+/// How long the leader works on such a request after the last call.
+pub const WISH_KEPT_MS: u64 = 10_000;
+/// How long holders hold back in each attempt at one instant. Later attempts allow for slow hosts.
+pub const HOLD_BACK_MS: [u64; 4] = [20, 60, 200, 600];
+/// After how long a task without an answer is sent again.
+pub const TASK_REPEAT_MS: u64 = 200;
+/// How often a task is sent that needs no answer.
+pub const REFRESHES: u8 = 3;
+/// Tasks that wait for one process at the most, and answers in one call.
+pub const TASKS_QUEUED_MAX: usize = 1024;
+/// Tasks in one notice at the most.
+pub const NOTICE_TASKS_MAX: usize = 64;
+/// How long a rollback or a deletion waits for a guest or a reader that is just leaving.
+pub const RELEASE_GRACE_MS: u64 = 2000;
+/// How long a volume is first in the queue for repair workers after somebody has waited for it.
+pub const HOLDER_WANTED_MS: u64 = 10_000;
+/// After this long without a report the snapshots of a process count as closed.
+pub const READER_SILENCE_MS: u64 = 15_000;
+/// Open snapshots that the leader remembers at the most: in all, and of one process.
+pub const OPEN_SNAPSHOTS_MAX: (usize, usize) = (65_536, 4096);
+
+const _: () = assert!(RELEASE_GRACE_MS < WISH_WAIT_MS && WISH_WAIT_MS < REQUEST_TIMEOUT_MS);
+const _: () =
+    assert!(NOTICE_TASKS_MAX * cairn_proto::views::ViewTable::BYTES_MAX < crate::client::MESSAGE_BYTES_MAX / 2);
 const _: () = assert!(REPLICAS_MAX <= MEMBERS_MAX);
 const _: () = assert!(COMMAND_BYTES_MAX as u64 <= UNCOMMITTED_BYTES_MAX);
 const _: () = assert!(

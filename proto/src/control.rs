@@ -15,6 +15,7 @@ pub mod v1 {
 
 mod convert;
 mod guests;
+mod tasks;
 
 pub use convert::UuidLength;
 
@@ -81,6 +82,26 @@ codes! {
     StaleGeneration = "stale-generation" / FailedPrecondition,
     /// The group has another configuration by now.
     StaleEpoch = "stale-epoch" / FailedPrecondition,
+    /// A newer layer number was given out.
+    StaleNumber = "stale-number" / FailedPrecondition,
+    /// The volume has another table by now.
+    StaleTable = "stale-table" / FailedPrecondition,
+    /// There is no such snapshot.
+    SnapshotNotFound = "snapshot-not-found" / NotFound,
+    /// Somebody reads the snapshot.
+    SnapshotInUse = "snapshot-in-use" / FailedPrecondition,
+    /// A clone needs the snapshot.
+    HasClones = "has-clones" / FailedPrecondition,
+    /// The clone would have too many origins.
+    TooDeep = "too-deep" / FailedPrecondition,
+    /// A device of the volume is nearly full.
+    NoSpace = "no-space" / ResourceExhausted,
+    /// The holders of the volumes did not close their heads in time.
+    NotAtOneInstant = "not-at-one-instant" / Aborted,
+    /// A group of the volume waits for its copies.
+    GroupWaits = "group-waits" / FailedPrecondition,
+    /// The mark is on another line, so a full backup is due. The client finds that.
+    MarkUnusable = "mark-unusable" / FailedPrecondition,
     /// The volume has another key or wrapping by now.
     StaleKey = "stale-key" / FailedPrecondition,
     /// The client lacks the KEK of an encrypted volume, or has a wrong one. Metadata servers never say this.

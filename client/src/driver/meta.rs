@@ -304,6 +304,7 @@ fn advice(advice: &v1::AttachmentAdvice) -> Advice {
 fn wire_report(node_id: u64, report: &AttachmentReport) -> v1::AttachmentReport {
     let sum = |count: fn(&GroupStatus) -> u64| report.groups.iter().map(count).sum();
     v1::AttachmentReport {
+        flattened_bytes: 0,
         volume_id: report.id.0,
         generation: report.generation.get(),
         repair_worker: report.is_repair_worker,
@@ -405,6 +406,7 @@ async fn ask(
             let (generation, copies_equal) = (generation.get(), *copies_equal);
             client
                 .detach(v1::DetachRequest {
+                    told_revision: None,
                     volume,
                     generation,
                     copies_equal,

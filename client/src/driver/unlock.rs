@@ -118,6 +118,7 @@ impl Unlocker<'_> {
     /// Ends a grant that the core never hears of. If that fails, meta treats this client like a holder that has died.
     async fn give_back(&self, id: VolumeId, generation: Generation) {
         let request = v1::DetachRequest {
+            told_revision: None,
             volume: by_id(id),
             generation: generation.get(),
             copies_equal: false,

@@ -1,4 +1,4 @@
-//! `Attend`: the stream on which the leader tells a process of revoked keys, and where the metadata servers are.
+//! `Attend`: the stream on which the leader tells a process of tasks, revoked keys and the metadata servers.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -6,8 +6,11 @@ use std::time::Duration;
 use cairn_proto::control::Code;
 use cairn_proto::control::v1::AttendRequest;
 use cairn_proto::control::v1::control_client::ControlClient;
+use cairn_proto::ids::ClientId;
 use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::keys::Fingerprint;
+use cairn_proto::tasks::Task;
+use tokio::sync::mpsc;
 
 use super::{Boxed, ClientError, MetaClient, PAUSES, lock};
 use crate::limits::ATTEND_INTERVAL_MS;
@@ -19,15 +22,27 @@ impl MetaClient {
     /// Keeps the revoked keys of this client's identity up to date, and its list of servers. It never ends: drop it.
     #[inline(never)]
     pub fn attend(&self) -> Boxed<'_, Infallible> {
-        Box::pin(self.keep_listening())
+        Box::pin(self.keep_listening(Vec::new(), None))
     }
 
-    async fn keep_listening(&self) -> Infallible {
+    /// As [`attend`](Self::attend), and passes on the tasks for the volumes that this process holds.
+    #[inline(never)]
+    pub fn attend_as(&self, client: ClientId, tasks: mpsc::Sender<Vec<Task>>) -> Boxed<'_, Infallible> {
+        Box::pin(self.keep_listening(client.0.to_vec(), Some(tasks)))
+    }
+
+    async fn keep_listening(&self, client_id: Vec<u8>, tasks: Option<mpsc::Sender<Vec<Task>>>) -> Infallible {
         let mut key = self.identity().watch_key();
-        let (mut known, mut logged) = (AttendRequest::default(), None);
+        let (mut known, mut logged) = (
+            AttendRequest {
+                client_id,
+                ..AttendRequest::default()
+            },
+            None,
+        );
         loop {
             let ended = tokio::select! {
-                (ended, ()) = async { tokio::join!(self.listen(&mut known), self.survey()) } => ended,
+                (ended, ()) = async { tokio::join!(self.listen(&mut known, tasks.as_ref()), self.survey()) } => ended,
                 // The next stream shows the new key, which tells meta that the key is in use.
                 _ = key.changed() => continue,
             };
@@ -42,9 +57,13 @@ impl MetaClient {
     }
 
     /// Follows one stream to its end. The error says why none could be opened.
-    async fn listen(&self, known: &mut AttendRequest) -> Result<(), ClientError> {
+    async fn listen(
+        &self,
+        known: &mut AttendRequest,
+        tasks: Option<&mpsc::Sender<Vec<Task>>>,
+    ) -> Result<(), ClientError> {
         let open = |channel, request| async move { ControlClient::new(channel).attend(request).await };
-        let mut stream = self.call(true, *known, open).await?;
+        let mut stream = self.call(true, known.clone(), open).await?;
         let leader = lock(&self.shared.state).leader.clone().unwrap_or_default();
         loop {
             match tokio::time::timeout(SILENCE_MAX, stream.message()).await {
@@ -67,6 +86,10 @@ impl MetaClient {
                         return Ok(());
                     }
                     self.set_endpoints(notice.members);
+                    if let Some(tasks) = tasks.filter(|_| !notice.tasks.is_empty()) {
+                        // The leader repeats a task that finds no room. A task of a later version is left out.
+                        let _ = tasks.try_send(notice.tasks.iter().filter_map(|task| task.try_into().ok()).collect());
+                    }
                 }
                 Ok(_) => return Ok(()),
                 Err(_) => {

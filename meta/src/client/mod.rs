@@ -5,6 +5,7 @@ mod backup;
 mod connector;
 mod encoded;
 mod incarnation;
+mod snapshots;
 
 use std::collections::BTreeMap;
 use std::error::Error as _;
@@ -232,6 +233,30 @@ calls! {
     get_groups(GetGroupsRequest) -> GetGroupsResponse, "Control/GetGroups", true;
     /// Changes configurations of groups. When it ends without an answer the outcome is unknown.
     configure_groups(ConfigureGroupsRequest) -> ConfigureGroupsResponse, "Control/ConfigureGroups", true;
+    /// Takes snapshots of one instant. It waits for up to 3 s, and may have to be repeated.
+    create_snapshots(CreateSnapshotsRequest) -> CreateSnapshotsResponse, "Control/CreateSnapshots", true;
+    /// Deletes snapshots or marks: all or none.
+    delete_snapshots(DeleteSnapshotsRequest) -> DeleteSnapshotsResponse, "Control/DeleteSnapshots", false;
+    /// A page of the snapshots and marks.
+    list_snapshots(ListSnapshotsRequest) -> ListSnapshotsResponse, "Control/ListSnapshots", true;
+    /// Rolls volumes back to snapshots. It waits for up to 3 s, and may have to be repeated.
+    roll_back(RollBackRequest) -> RollBackResponse, "Control/RollBack", true;
+    /// Creates a volume from a snapshot. The same again is no error, until a guest has held the clone.
+    clone_volume(CloneVolumeRequest) -> CreateVolumeResponse, "Control/CloneVolume", true;
+    /// Has the origin of a clone copied in the background, and says how far that is.
+    flatten_volume(FlattenVolumeRequest) -> FlattenVolumeResponse, "Control/FlattenVolume", true;
+    /// Where a snapshot and its origins are, with the rights to read them.
+    open_snapshot(OpenSnapshotRequest) -> OpenSnapshotResponse, "Control/OpenSnapshot", true;
+    /// Which snapshots a process has open: at each change, and every 2 s while there is one.
+    report_reading(ReportReadingRequest) -> ReportReadingResponse, "Control/ReportReading", true;
+    /// Answers the tasks that came on `Attend`.
+    answer_task(AnswerTaskRequest) -> AnswerTaskResponse, "Control/AnswerTask", true;
+    /// Makes sure that an attempt at a snapshot is either committed already, or never will be.
+    end_attempt(EndAttemptRequest) -> VolumeViews, "Control/EndAttempt", true;
+    /// Says that no copy has pages of deleted lines any more.
+    close_spans(CloseSpansRequest) -> VolumeViews, "Control/CloseSpans", true;
+    /// Says that each copy of a clone has all of its origin.
+    end_origin(EndOriginRequest) -> Volume, "Control/EndOrigin", true;
     /// A page of the nodes.
     list_nodes(ListNodesRequest) -> ListNodesResponse, "Control/ListNodes", true;
     /// A page of the devices.

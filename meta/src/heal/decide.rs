@@ -12,6 +12,7 @@ use cairn_proto::planted::Planted;
 use cairn_proto::time::Time;
 
 use super::absence::notes;
+use super::chores::FLATTENING;
 use super::moves::moves;
 use super::view::{Task, View};
 use crate::limits::{
@@ -306,6 +307,7 @@ fn is_actionable(volume: &Volume, group: &Group, standings: &Standings) -> bool 
 fn assign(state: &State, view: &mut View, standings: &Standings, now: Time) {
     let mut needy = needy(state, view, standings, now);
     view.paused.retain(|volume, _| needy.contains_key(volume));
+    view.chores.add_to(&mut needy, state, standings, now);
     needy.retain(|volume, _| may_be_repaired(state, view, *volume, now));
     end_tasks(view, &needy, now);
     renew_tasks(state, view, now);
@@ -315,18 +317,22 @@ fn assign(state: &State, view: &mut View, standings: &Standings, now: Time) {
     }
     let is_free = |volume: &VolumeId, view: &View| {
         let paused = view.paused.get(volume).is_some_and(|(until, _)| *until > now);
-        !paused && !view.tasks.contains_key(volume) && may_be_repaired(state, view, *volume, now)
+        (!paused || view.chores.is_wanted(volume))
+            && !view.tasks.contains_key(volume)
+            && may_be_repaired(state, view, *volume, now)
     };
     let mut order: Vec<(usize, VolumeId)> = needy.into_iter().map(|(volume, copies)| (copies, volume)).collect();
     order.sort_unstable();
-    for (_, volume) in order {
+    for (rank, volume) in order {
         if !is_free(&volume, view) {
             continue;
         }
         // A node that already repairs the volume, perhaps for an earlier leader, goes on.
         let at_work = view.attachment(volume).and_then(|report| report.repair_worker);
         let mut able = able_nodes(state, view, standings, volume, now);
-        able.retain(|node| load.get(node).copied().unwrap_or(0) < REPAIRS_PER_NODE_MAX || at_work == Some(*node));
+        // Flattening takes long, and must leave a place for repairs.
+        let places = if rank == FLATTENING { 1 } else { REPAIRS_PER_NODE_MAX };
+        able.retain(|node| load.get(node).copied().unwrap_or(0) < places || at_work == Some(*node));
         let best = |node: &NodeId| (at_work != Some(*node), load.get(node).copied().unwrap_or(0), *node);
         let Some(node) = able.into_iter().min_by_key(best) else {
             continue;
@@ -408,7 +414,7 @@ fn end_tasks(view: &mut View, needy: &BTreeMap<VolumeId, usize>, now: Time) {
     let mut stuck = Vec::new();
     for (volume, task) in &view.tasks {
         let (moved, compares) = view.progress(*volume).unwrap_or((task.since, false));
-        let still = now.saturating_since(moved.max(task.since));
+        let still = now.saturating_since(moved.max(task.since).max(view.chores.moved(volume)));
         let bound = if compares { REPAIR_STUCK_MS.1 } else { REPAIR_STUCK_MS.0 };
         if needy.contains_key(volume) && still >= ms(bound) {
             stuck.push(*volume);
@@ -418,6 +424,7 @@ fn end_tasks(view: &mut View, needy: &BTreeMap<VolumeId, usize>, now: Time) {
         let before = view.paused.get(&volume).map_or(Duration::ZERO, |(_, pause)| *pause);
         let pause = (before * 2).clamp(ms(REPAIR_PAUSE_MS.0), ms(REPAIR_PAUSE_MS.1));
         view.paused.insert(volume, (now + pause, pause));
+        view.chores.rest(volume, now);
         view.tasks.remove(&volume);
     }
     let alive: BTreeSet<NodeId> = view
@@ -448,7 +455,7 @@ fn renew_tasks(state: &State, view: &mut View, now: Time) {
             (task.generation_seen, task.over) = (known.generation, None);
         } else if known.generation.get() == own {
             let over = *task.over.get_or_insert(now);
-            if now.saturating_since(over) >= ms(UNEQUAL_COPIES_PAUSE_MS) {
+            if now.saturating_since(over) >= ms(UNEQUAL_COPIES_PAUSE_MS) || view.chores.is_wanted(volume) {
                 (task.generation_seen, task.since, task.over) = (known.generation, now, None);
             }
         }

@@ -1,6 +1,7 @@
 //! Healing without an operator: what the leader proposes and whom it asks, from the state and what it has heard. Pure.
 
 mod absence;
+mod chores;
 pub mod condition;
 mod cursor;
 pub mod decide;

@@ -111,6 +111,7 @@ impl Story {
     fn detach(&mut self, copies_equal: bool) {
         let generation = self.fixture.0.volumes()[&VolumeId(1)].generation;
         let detach = Detach {
+            told: None,
             revision: Default::default(),
             volume: by_name("v"),
             generation,
@@ -589,6 +590,7 @@ fn a_guest_that_comes_and_goes_between_two_looks_leaves_the_volume_to_its_repair
     story
         .fixture
         .apply(Detach {
+            told: None,
             revision: Default::default(),
             volume: Selector::Id(VolumeId(1)),
             generation,
@@ -602,6 +604,7 @@ fn a_guest_that_comes_and_goes_between_two_looks_leaves_the_volume_to_its_repair
     story
         .fixture
         .apply(Detach {
+            told: None,
             revision: Default::default(),
             volume: Selector::Id(VolumeId(1)),
             generation,

@@ -10,6 +10,7 @@ use cairn_proto::planted::Planted;
 use cairn_proto::replication::GroupPhase;
 use cairn_proto::time::Time;
 
+use super::chores::Chores;
 use super::cursor::Cursor;
 use crate::limits::{
     ATTACHMENTS_HEARD_MAX, DAMAGED_VOLUMES_MAX, HELD_VOLUMES_MAX, HOLDER_SILENCE_MS, NODE_SILENCE_MS, RATE_SAMPLE_MS,
@@ -141,6 +142,7 @@ pub struct View {
     pub(crate) tasks: BTreeMap<VolumeId, Task>,
     /// Volumes whose repair made no progress: when it may be tried again, and how long it had to wait.
     pub(crate) paused: BTreeMap<VolumeId, (Time, Duration)>,
+    pub(super) chores: Chores,
     /// A planted bug.
     pub planted: Planted,
 }
@@ -423,8 +425,13 @@ impl View {
     ///   leader has heard nobody.
     /// - For a minute it has sent no report, and no node has named its generation as that of a living connection.
     /// - It can't be at work out of hearing (`is_out_of_hearing`).
+    ///
+    /// A living client may be displaced only if a forced rollback has taken the disk from its guest.
     pub fn displaceable(&self, volume: VolumeId, state: &State, now: Time) -> Option<Generation> {
         let known = state.volumes().get(&volume)?;
+        if known.is_evicted() {
+            return Some(known.generation);
+        }
         let is_repair_worker = !known.unclaimed && known.holder.as_ref()?.repair_worker;
         let generation = known.generation;
         let granted = self.grants.get(&volume).filter(|seen| seen.0 == generation)?.1;

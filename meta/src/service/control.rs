@@ -8,7 +8,7 @@ use cairn_proto::card::DeviceCard;
 use cairn_proto::control::v1::control_server::Control;
 use cairn_proto::control::v1::*;
 use cairn_proto::control::{Code, v1};
-use cairn_proto::ids::{DeviceId, Epoch, GroupIndex, GuestTurn, NodeId, Revision, VolumeId};
+use cairn_proto::ids::{DeviceId, Epoch, GroupIndex, GuestTurn, NodeId, Revision, TableRevision, VolumeId};
 use cairn_proto::keys::Fingerprint;
 use cairn_proto::limits::CHUNK_BYTES;
 use cairn_trust::Authority;
@@ -17,15 +17,17 @@ use tonic::{Request, Response, Status};
 use super::backups::Backups;
 use super::call::{Call, Calls, refuse};
 use super::convert::*;
+use super::creation::{created, creation};
 use super::driver::{World, unix_ms};
+use super::events::list_events;
 use super::holders::{advise, give_causes};
-use super::{catalog, convert, explain, health, life, principals, recovery};
+use super::{catalog, convert, explain, health, life, principals, recovery, snapshots, sources, tasks};
 use crate::backup::Backup;
 use crate::limits::{ATTACHMENT_REPORTS_MAX, CHANGES_MAX, DEVICES_PER_NODE_MAX, PIECE_BYTES_MAX, TEXT_BYTES_MAX};
-use crate::state::access::{Access, Rpc};
+use crate::state::access::Rpc;
 use crate::state::command::{self, Command, Selector};
 use crate::state::recovery::holder_unknown;
-use crate::state::{Outcome, Refusal, events, model};
+use crate::state::{Outcome, Refusal, model};
 
 pub(super) struct ControlService {
     pub(super) calls: Calls,
@@ -34,11 +36,6 @@ pub(super) struct ControlService {
 }
 
 type Answered<T> = Result<Response<T>, Status>;
-
-/// A small number of a request that must fit where it goes.
-fn small(number: u32, what: &str) -> Result<u8, Refusal> {
-    u8::try_from(number).map_err(|_| invalid(format!("{number} is too large for the {what}")))
-}
 
 pub(super) fn volume_of(outcome: Outcome) -> v1::Volume {
     match outcome {
@@ -64,8 +61,14 @@ pub(super) async fn change_volume(call: &Call, command: impl Into<Command>) -> R
 }
 
 /// A right to a volume under its last generation, for one key.
-fn grant(world: &World<'_>, id: VolumeId, volume: &model::Volume, rights: Rights, key: Fingerprint) -> Grant {
-    let chunks = volume.size_bytes.div_ceil(CHUNK_BYTES);
+pub(super) fn grant(
+    world: &World<'_>,
+    id: VolumeId,
+    volume: &model::Volume,
+    rights: Rights,
+    key: Fingerprint,
+) -> Grant {
+    let chunks = volume.extent_bytes().div_ceil(CHUNK_BYTES);
     Grant {
         volume: id,
         generation: volume.generation,
@@ -79,7 +82,7 @@ fn grant(world: &World<'_>, id: VolumeId, volume: &model::Volume, rights: Rights
 
 /// Signatures are made here, so that they do not hold up the driver's thread.
 impl ControlService {
-    fn capability(&self, grant: Option<Grant>) -> Vec<u8> {
+    pub(super) fn capability(&self, grant: Option<Grant>) -> Vec<u8> {
         let mut bytes = Vec::new();
         if let Some(grant) = grant {
             grant
@@ -134,39 +137,9 @@ async fn note_probe(call: &Call, id: VolumeId) -> Result<(), Status> {
 impl Control for ControlService {
     async fn create_volume(&self, request: Request<CreateVolumeRequest>) -> Answered<CreateVolumeResponse> {
         let (call, request) = self.calls.begin(Rpc::CreateVolume, request)?;
-        let make = |request: CreateVolumeRequest, world: &World<'_>, access: &Access| {
-            let replicas = if request.replicas == 0 { 3 } else { request.replicas };
-            let quorum = if request.write_quorum == 0 {
-                replicas / 2 + 1
-            } else {
-                request.write_quorum
-            };
-            world.check_ids_are_new()?;
-            Ok(command::CreateVolume {
-                name: request.name,
-                tenant: match &access.tenants[..] {
-                    [only] if request.tenant.is_empty() => only.clone(),
-                    _ => request.tenant,
-                },
-                size_bytes: request.size_bytes,
-                replicas: small(replicas, "number of copies")?,
-                write_quorum: small(quorum, "write quorum")?,
-                min_copies_one: request.min_copies_one,
-                kek: request.kek,
-                spread: spread(request.spread)?,
-                shared: request.shared,
-                silent: world.soft.known_silent(world.state, world.now)?,
-            })
-        };
         let answer = call.propose(
-            move |world, access| make(request, world, access).map(Command::from),
-            |outcome, world| {
-                let volume = volume_of(outcome);
-                CreateVolumeResponse {
-                    copies_missing: world.state.copies_missing(VolumeId(volume.id)) as u32,
-                    volume: Some(volume),
-                }
-            },
+            move |world, access| creation(request, world, access).map(Command::from),
+            created,
         );
         Ok(Response::new(answer.await?))
     }
@@ -320,6 +293,7 @@ impl Control for ControlService {
                     devices: devices_of(groups.iter(), world),
                     cluster_id: cluster.0.to_vec(),
                     feature_level: world.state.feature_level(),
+                    views: Some((&volume.views()).into()),
                     ..AttachResponse::default()
                 };
                 (answer, grant(world, id, &volume, Rights::Write, key), volume)
@@ -340,6 +314,7 @@ impl Control for ControlService {
             generation: generation(request.generation).map_err(refuse)?,
             copies_equal: request.copies_equal,
             revision: Revision(request.revision),
+            told: request.told_revision.map(TableRevision),
         };
         let answer = call.propose(|_, _| Ok(detach.into()), |_, _| DetachResponse {});
         answer.await.map(Response::new)
@@ -399,6 +374,7 @@ impl Control for ControlService {
                 devices,
                 // Clients ask all the time while a device is away, and need no more than where the copies are.
                 health: request.health.then(|| health::volume(world, id)).flatten(),
+                views: Some((&record.views()).into()),
                 ..GetGroupsResponse::default()
             };
             Ok((answer, write, probe, record))
@@ -462,6 +438,66 @@ impl Control for ControlService {
             },
         );
         answer.await.map(Response::new)
+    }
+
+    async fn create_snapshots(&self, request: Request<CreateSnapshotsRequest>) -> Answered<CreateSnapshotsResponse> {
+        let (call, request) = self.calls.begin(Rpc::CreateSnapshots, request)?;
+        snapshots::create(call, request).await.map(Response::new)
+    }
+
+    async fn delete_snapshots(&self, request: Request<DeleteSnapshotsRequest>) -> Answered<DeleteSnapshotsResponse> {
+        let (call, request) = self.calls.begin(Rpc::DeleteSnapshots, request)?;
+        snapshots::delete(call, request).await.map(Response::new)
+    }
+
+    async fn list_snapshots(&self, request: Request<ListSnapshotsRequest>) -> Answered<ListSnapshotsResponse> {
+        let (call, request) = self.calls.begin(Rpc::ListSnapshots, request)?;
+        snapshots::list(call, request).await.map(Response::new)
+    }
+
+    async fn roll_back(&self, request: Request<RollBackRequest>) -> Answered<RollBackResponse> {
+        let (call, request) = self.calls.begin(Rpc::RollBack, request)?;
+        snapshots::roll_back(call, request).await.map(Response::new)
+    }
+
+    async fn clone_volume(&self, request: Request<CloneVolumeRequest>) -> Answered<CreateVolumeResponse> {
+        let (call, request) = self.calls.begin(Rpc::CloneVolume, request)?;
+        sources::clone(call, request).await.map(Response::new)
+    }
+
+    async fn flatten_volume(&self, request: Request<FlattenVolumeRequest>) -> Answered<FlattenVolumeResponse> {
+        let (call, request) = self.calls.begin(Rpc::FlattenVolume, request)?;
+        sources::flatten(call, request).await.map(Response::new)
+    }
+
+    async fn open_snapshot(&self, request: Request<OpenSnapshotRequest>) -> Answered<OpenSnapshotResponse> {
+        let (call, request) = self.calls.begin(Rpc::OpenSnapshot, request)?;
+        sources::open(self, call, request).await.map(Response::new)
+    }
+
+    async fn report_reading(&self, request: Request<ReportReadingRequest>) -> Answered<ReportReadingResponse> {
+        let (call, request) = self.calls.begin(Rpc::ReportReading, request)?;
+        sources::report_reading(call, request).await.map(Response::new)
+    }
+
+    async fn answer_task(&self, request: Request<AnswerTaskRequest>) -> Answered<AnswerTaskResponse> {
+        let (call, request) = self.calls.begin(Rpc::AnswerTask, request)?;
+        tasks::answer(call, request).await.map(Response::new)
+    }
+
+    async fn end_attempt(&self, request: Request<EndAttemptRequest>) -> Answered<VolumeViews> {
+        let (call, request) = self.calls.begin(Rpc::EndAttempt, request)?;
+        tasks::end_attempt(call, request).await.map(Response::new)
+    }
+
+    async fn close_spans(&self, request: Request<CloseSpansRequest>) -> Answered<VolumeViews> {
+        let (call, request) = self.calls.begin(Rpc::CloseSpans, request)?;
+        tasks::close_spans(call, request).await.map(Response::new)
+    }
+
+    async fn end_origin(&self, request: Request<EndOriginRequest>) -> Answered<Volume> {
+        let (call, request) = self.calls.begin(Rpc::EndOrigin, request)?;
+        sources::end_origin(call, request).await.map(Response::new)
     }
 
     async fn list_nodes(&self, request: Request<ListNodesRequest>) -> Answered<ListNodesResponse> {
@@ -610,13 +646,17 @@ impl Control for ControlService {
         let reports = reports.map_err(refuse)?;
         let answer = call.look(move |world, access| {
             world.check_leads()?;
-            let advice = reports.into_iter().map(|(volume, report)| {
-                if world.holds(access, volume) {
-                    let heal = &mut world.soft.heal;
-                    heal.heard_attachment(volume, report.clone(), world.state, world.now);
-                }
-                advise(world, access, volume, &report)
-            });
+            let advice = reports
+                .into_iter()
+                .zip(request.reports)
+                .map(|((volume, report), told)| {
+                    if world.holds(access, volume) {
+                        let heal = &mut world.soft.heal;
+                        heal.heard_flatten(volume, told.flattened_bytes, world.now);
+                        heal.heard_attachment(volume, report.clone(), world.state, world.now);
+                    }
+                    advise(world, access, volume, &report)
+                });
             Ok(ReportAttachmentsResponse {
                 advice: advice.collect(),
                 members: convert::addresses(world),
@@ -739,39 +779,5 @@ impl Control for ControlService {
             members: call.look(|world, _| Ok(convert::addresses(world))).await?,
             root_certificate: self.authority.root_certificate().0,
         }))
-    }
-}
-
-fn list_events(world: &World<'_>, access: &Access, request: &ListEventsRequest) -> ListEventsResponse {
-    let limit = page(request.limit);
-    let of_volume = |event: &events::Event| request.volume.is_empty() || event.name == request.volume;
-    let of_caller = |event: &events::Event| {
-        // The owner of the cluster key calls as `NAME@cluster-key`.
-        let is_meant = |name: &str| name == request.by || name.split('@').next() == Some(&request.by);
-        request.by.is_empty() || event.by.as_ref().is_some_and(|by| is_meant(&by.name))
-    };
-    let sees_cluster = access.check(Rpc::ListNodes).is_ok();
-    let is_visible = |event: &events::Event| match event.volume {
-        Some(id) => access.reaches(Rpc::ListEvents, &event.tenant, world.repairs(access, id)),
-        None => sees_cluster,
-    };
-    let state = world.state;
-    let mut found = state
-        .events_after(request.after)
-        .filter(|(_, event)| of_volume(event) && of_caller(event) && is_visible(event));
-    let (events, more) = if request.newest {
-        let mut events: Vec<Event> = found.rev().take(limit).map(|(id, event)| to_event(id, event)).collect();
-        events.reverse();
-        (events, false)
-    } else {
-        let page = found.by_ref().take(limit);
-        let events = page.map(|(id, event)| to_event(id, event)).collect();
-        (events, found.next().is_some())
-    };
-    ListEventsResponse {
-        events,
-        more,
-        first_id: state.events().next().map_or(0, |(id, _)| id),
-        last_id: state.last_event(),
     }
 }

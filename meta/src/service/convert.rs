@@ -194,6 +194,8 @@ pub(super) fn to_volume(id: VolumeId, volume: &Volume) -> v1::Volume {
             .clone()
             .map(|model::VolumeKey { kek, wrapped }| v1::VolumeKey { kek, wrapped }),
         layer: volume.layer.0,
+        origin: volume.history.origin.map(v1::CloneOrigin::from),
+        flatten: volume.history.flatten,
         generation: volume.generation.get(),
         holder: volume.holder.as_ref().map(holder),
         shared: volume.guests.shared,

@@ -17,6 +17,7 @@ use super::health;
 use super::soft::{SeenMember, Soft};
 use super::succession::Succession;
 use super::transport::Transport;
+use crate::conductor::{Action, Proposal};
 use crate::heal;
 use crate::limits::{CONDITION_INTERVAL_MS, EVENTS_MAX, HEAL_INTERVAL_MS, REQUEST_TIMEOUT_MS};
 use crate::log::sled::SledLogStore;
@@ -283,6 +284,8 @@ pub(super) struct Driver {
     gauged: Time,
     /// What healing has proposed and is not answered yet.
     healing: BTreeSet<Ticket>,
+    /// The same for the conductor.
+    conducted: BTreeMap<Ticket, Proposal>,
     /// How long turns took in which there was something to do.
     drive_seconds: Seconds,
     /// How long proposals took.
@@ -317,6 +320,7 @@ impl Driver {
             healed: Time::ZERO,
             gauged: Time::ZERO,
             healing: BTreeSet::new(),
+            conducted: BTreeMap::new(),
             drive_seconds: Seconds::new("cairn_meta_drive_seconds", Vec::new()),
             proposal_seconds: Seconds::new("cairn_meta_proposal_seconds", Vec::new()),
         }
@@ -352,7 +356,7 @@ impl Driver {
             }
             self.node.tick(self.now());
             self.housekeep();
-            if let Err(error) = self.pump() {
+            if let Err(error) = self.work() {
                 return End::Failed(error);
             }
             if self.node.is_removed() {
@@ -466,6 +470,41 @@ impl Driver {
         }
     }
 
+    /// Lets the conductor and the node work until both wait. The conductor is first: no task should wait for a flush.
+    fn work(&mut self) -> Result<(), NodeError> {
+        self.conduct();
+        self.pump()?;
+        while self.conduct() {
+            self.pump()?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether the conductor has proposed something.
+    fn conduct(&mut self) -> bool {
+        if !self.node.leads() {
+            return false;
+        }
+        let (now, before) = (self.now(), self.last_ticket);
+        for action in self.soft.conductor.step(self.node.state(), &mut self.soft.heal, now) {
+            match action {
+                Action::Propose { proposal, by, command } => {
+                    metrics::counter!("cairn_meta_proposals_total", "command" => command.tag().1).increment(1);
+                    let (ticket, time_ms) = (self.ticket(), unix_ms());
+                    self.conducted.insert(ticket, proposal);
+                    self.node.propose_logged(ticket, Logged { time_ms, by, command });
+                }
+                Action::Tell {
+                    client,
+                    principal,
+                    task,
+                } => self.soft.listeners.tell(principal, client, task),
+                Action::Ended(id) => drop(self.soft.listeners.callers.remove(&id)),
+            }
+        }
+        self.last_ticket > before
+    }
+
     fn pump(&mut self) -> Result<(), NodeError> {
         let started = Instant::now();
         let mut worked = false;
@@ -511,6 +550,7 @@ impl Driver {
                 MetaAction::Leader { id, term } => {
                     let now = self.now();
                     self.soft.reset(now);
+                    self.soft.conductor.reset(self.node.state());
                     metrics::counter!("cairn_meta_leader_changes_total").increment(1);
                     tracing::info!(
                         leader = id,
@@ -527,6 +567,14 @@ impl Driver {
         if self.housekeeping == Some(ticket) {
             self.housekeeping = None;
             return;
+        }
+        if let Some(proposal) = self.conducted.remove(&ticket) {
+            let outcome = match answer {
+                Answer::Applied(result) => *result,
+                Answer::Refused(refusal) | Answer::Unknown(refusal) => Err(refusal),
+                Answer::Readable => unreachable!("a command is no read"),
+            };
+            return self.soft.conductor.applied(proposal, outcome);
         }
         if self.healing.remove(&ticket) {
             match answer {

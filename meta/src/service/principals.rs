@@ -1,4 +1,4 @@
-//! The calls about credentials, and the stream that tells processes of revoked keys.
+//! The calls about credentials, and the stream that tells processes of revoked keys and tasks.
 
 use std::ops::Bound;
 use std::time::Duration;
@@ -9,13 +9,14 @@ use cairn_proto::ids::DeviceUuid;
 use cairn_proto::keys::PublicKey;
 use cairn_trust::{Authority, Role, Roles};
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use super::call::{Call, Calls, refuse};
 use super::convert::{self, invalid, page};
 use super::driver::World;
-use crate::limits::{ATTEND_INTERVAL_MS, PAGE_MAX};
+use crate::limits::{ATTEND_INTERVAL_MS, NOTICE_TASKS_MAX, PAGE_MAX, TASKS_QUEUED_MAX};
 use crate::state::access::Access;
 use crate::state::command::{self, Command, Selector};
 use crate::state::principals::{Principal, Profile};
@@ -201,26 +202,48 @@ pub(super) async fn assign_device(call: Call, request: AssignDeviceRequest) -> R
 /// The stream of `Attend`.
 pub(super) type Notices = ReceiverStream<Result<Notice, Status>>;
 
-/// Sends the revoked keys that the caller lacks, then each new one at once. A notice each second shows that this member
-/// still leads.
+/// Sends the revoked keys that the caller lacks, then each new one and each task at once. A notice each second shows
+/// that this member still leads.
 pub(super) async fn attend(calls: Calls, call: Call, request: AttendRequest) -> Result<Notices, Status> {
     let mut revoked = calls.identity().watch_revoked();
     let is_same_list = request.incarnation == calls.succession().incarnation().0;
     let mut next = Ok(notice(&calls, &call, if is_same_list { request.revoked_count } else { 0 }).await?);
+    let (stream, mut tasks) = mpsc::channel(TASKS_QUEUED_MAX);
+    if !request.client_id.is_empty() {
+        let listed = call.look(move |world, access| {
+            world
+                .soft
+                .listeners
+                .attend(access.name.clone(), convert::client_id(&request.client_id)?, stream);
+            Ok(())
+        });
+        listed.await?;
+    }
     let (sender, notices) = mpsc::channel(1);
     tokio::spawn(async move {
+        let mut looked = Instant::now();
         loop {
-            let sent = next.as_ref().ok().map(|notice| (notice.revoked_count, notice.more));
-            let (Ok(()), Some((count, more))) = (sender.send(next).await, sent) else {
+            let sent = next.as_ref().ok().map(|notice| Notice {
+                revoked: Vec::new(),
+                ..notice.clone()
+            });
+            let (Ok(()), Some(last)) = (sender.send(next).await, sent) else {
                 return;
             };
-            let pause = Duration::from_millis(if more { 0 } else { ATTEND_INTERVAL_MS });
-            tokio::select! {
-                _ = tokio::time::timeout(pause, revoked.changed()) => {}
+            let due = looked + Duration::from_millis(if last.more { 0 } else { ATTEND_INTERVAL_MS });
+            let mut batch = Vec::new();
+            next = tokio::select! {
+                // Holders may be holding back, so tasks do not wait for another look at the state.
+                1.. = tasks.recv_many(&mut batch, NOTICE_TASKS_MAX) => {
+                    Ok(Notice { tasks: batch.iter().map(v1::Task::from).collect(), ..last })
+                }
+                _ = tokio::time::timeout_at(due, revoked.changed()) => {
+                    looked = Instant::now();
+                    notice(&calls, &call, last.revoked_count).await
+                }
                 () = sender.closed() => return,
                 () = calls.stopping() => return,
-            }
-            next = notice(&calls, &call, count).await;
+            };
         }
     });
     Ok(ReceiverStream::new(notices))
@@ -239,6 +262,7 @@ async fn notice(calls: &Calls, call: &Call, known: u32) -> Result<Notice, Status
             revoked: all[start..end].iter().map(|key| key.0.to_vec()).collect(),
             revoked_count: end as u32,
             more: end < all.len(),
+            tasks: Vec::new(),
             members: convert::addresses(world),
         })
     });

@@ -12,6 +12,9 @@ use cairn_proto::time::Time;
 use super::behind::Evidence;
 use super::disks::Disks;
 use super::key_use::KeyUse;
+use super::readers::Readers;
+use super::tasks::Listeners;
+use crate::conductor::Conductor;
 use crate::heal::View;
 use crate::limits::{MEMBER_SILENCE_MS, RELEASE_INTERVAL_MS, REPORT_INTERVAL_MS, REPORTS_MAX};
 use crate::state::Refusal;
@@ -68,6 +71,9 @@ pub(super) struct Soft {
     pub(super) evidence: Evidence,
     /// What healing decides by.
     pub(super) heal: View,
+    pub(super) conductor: Conductor,
+    pub(super) listeners: Listeners,
+    pub(super) readers: Readers,
     pub(super) disks: Disks,
     pub(super) usage: Usage,
     pub(super) keys: KeyUse,
@@ -120,6 +126,7 @@ impl Soft {
         self.disks = Disks::default();
         self.usage = Usage::default();
         self.wanted_scrubs.clear();
+        self.listeners.callers.clear();
     }
 
     pub(super) fn heard_node(&mut self, node: NodeId, now: Time) {

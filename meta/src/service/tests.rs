@@ -274,6 +274,7 @@ async fn a_single_server_does_all_that_clients_and_nodes_ask() {
 
     client
         .detach(DetachRequest {
+            told_revision: None,
             revision: Default::default(),
             volume: by_name("a"),
             generation: 2,

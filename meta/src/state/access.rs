@@ -10,7 +10,8 @@ use cairn_proto::keys::Fingerprint;
 use cairn_trust::{Distrust, Role, Roles};
 
 use crate::state::codec::record;
-use crate::state::command::{Command, Selector};
+use crate::state::command::{Command, CreateVolume, DeleteSnapshots, EvictGuests, Selector};
+use crate::state::model::Volume;
 use crate::state::volumes::not_found;
 use crate::state::{Refusal, State};
 
@@ -90,6 +91,18 @@ table! {
     ChangeSchedules:   All      No       No         No          No     No   No   "change the schedules of labels";
     RekeyVolume:       All      No       No         Own         No     No   No   "rekey volumes";
     DeleteVolume:      All      No       No         Own         No     No   No   "delete volumes";
+    CreateSnapshots:   All      No       No         Own         Own    No   No   "take snapshots";
+    DeleteSnapshots:   All      No       No         Own         Own    No   No   "delete snapshots";
+    ListSnapshots:     All      Own      Own        Own         Own    Task No   "list snapshots";
+    RollBack:          All      No       No         Own         No     No   No   "roll volumes back";
+    CloneVolume:       All      No       No         Own         No     No   No   "clone snapshots";
+    FlattenVolume:     All      No       No         Own         No     No   No   "flatten clones";
+    OpenSnapshot:      All      No       Own        No          Own    Task No   "read snapshots";
+    ReportReading:     All      No       Own        No          Own    No   No   "read snapshots";
+    AnswerTask:        All      No       Own        No          No     Task No   "answer tasks";
+    EndAttempt:        All      No       Own        No          No     Task No   "act for holders";
+    CloseSpans:        All      No       Own        No          No     Task No   "act for holders";
+    EndOrigin:         All      No       Own        No          No     Task No   "act for holders";
     DrainNode:         All      No       No         No          No     No   No   "drain nodes";
     DrainDevice:       All      No       No         No          No     No   No   "drain devices";
     RemoveNode:        All      No       No         No          No     No   No   "remove nodes";
@@ -167,6 +180,12 @@ impl Access {
         })
     }
 
+    /// As [`reaches`](Self::reaches). All tenants may list, read and clone the snapshots of a public volume.
+    pub fn reaches_volume(&self, rpc: Rpc, volume: &Volume, repairs: bool) -> bool {
+        let is_open = volume.public && matches!(rpc, Rpc::ListSnapshots | Rpc::OpenSnapshot | Rpc::CloneVolume);
+        self.reaches(rpc, &volume.tenant, repairs) || (is_open && self.scopes(rpc).any(|scope| scope == Scope::Own))
+    }
+
     /// Checks a call about one volume.
     ///
     /// # Errors
@@ -180,10 +199,31 @@ impl Access {
     ) -> Result<(), Refusal> {
         self.check(rpc)?;
         let (id, volume) = state.find(selector)?;
-        match self.reaches(rpc, &volume.tenant, repairs(id)) {
+        match self.reaches_volume(rpc, volume, repairs(id)) {
             true => Ok(()),
             false => Err(not_found(selector)),
         }
+    }
+
+    fn check_creation(&self, create: &CreateVolume) -> Result<(), Refusal> {
+        self.check(Rpc::CreateVolume)?;
+        let own = self.tenants.join(" or ");
+        match self.reaches(Rpc::CreateVolume, &create.tenant, false) {
+            true => Ok(()),
+            false => Err(self.denied(&format!("create volumes of other tenants: say --tenant {own}"))),
+        }
+    }
+
+    /// Role `backup` deletes only the snapshots that its principal has taken.
+    fn check_deletion(&self, state: &State, delete: &DeleteSnapshots) -> Result<(), Refusal> {
+        for (id, layer) in &delete.snapshots {
+            self.check_volume(state, Rpc::DeleteSnapshots, &Selector::Id(*id), |_| false)?;
+            let snapshot = state.volumes[id].history.snapshots.get(layer);
+            if snapshot.is_some_and(|it| it.creator != self.name) && self.check(Rpc::DeleteVolume).is_err() {
+                return Err(self.denied("delete the snapshots of others: use a credential with role provisioner"));
+            }
+        }
+        Ok(())
     }
 
     fn denied(&self, doing: &str) -> Refusal {
@@ -254,6 +294,7 @@ impl State {
     pub fn authorize(&self, caller: &Caller, time_ms: u64, command: &Command) -> Result<(), Refusal> {
         let access = self.access(caller, time_ms)?;
         let on = |rpc, volume, repairs| access.check_volume(self, rpc, volume, |_| repairs);
+        let by_id = |rpc, id| access.check_volume(self, rpc, &Selector::Id(id), |_| false);
         let as_holder = |rpc, volume, generation| {
             on(rpc, volume, true)?;
             self.check_holder(&access, rpc, volume, generation)
@@ -266,14 +307,23 @@ impl State {
             }
         };
         match command {
-            Command::CreateVolume(create) => {
-                access.check(Rpc::CreateVolume)?;
-                let own = access.tenants.join(" or ");
-                match access.reaches(Rpc::CreateVolume, &create.tenant, false) {
-                    true => Ok(()),
-                    false => Err(access.denied(&format!("create volumes of other tenants: say --tenant {own}"))),
-                }
+            Command::CreateVolume(create) => access.check_creation(create),
+            Command::CloneVolume(clone) => {
+                by_id(Rpc::CloneVolume, clone.source.0).and(access.check_creation(&clone.volume))
             }
+            Command::FlattenVolume(flatten) => on(Rpc::FlattenVolume, &flatten.volume, false),
+            Command::CreateSnapshots(create) => create
+                .snapshots
+                .iter()
+                .try_for_each(|new| by_id(Rpc::CreateSnapshots, new.volume)),
+            Command::DeleteSnapshots(delete) => access.check_deletion(self, delete),
+            Command::RollBack(rollback) | Command::EvictGuests(EvictGuests { rollback }) => rollback
+                .targets
+                .iter()
+                .try_for_each(|it| by_id(Rpc::RollBack, it.volume)),
+            Command::EndAttempt(end) => as_holder(Rpc::EndAttempt, &end.volume, end.generation),
+            Command::CloseSpans(close) => as_holder(Rpc::CloseSpans, &close.volume, close.generation),
+            Command::EndOrigin(end) => as_holder(Rpc::EndOrigin, &end.volume, end.generation),
             Command::GrowVolume(grow) => on(Rpc::GrowVolume, &grow.volume, false),
             Command::SetVolume(set) => on(Rpc::SetVolume, &set.volume, false),
             Command::UpdateVolume(update) => on(Rpc::UpdateVolume, &update.volume, false),
@@ -323,6 +373,7 @@ impl State {
             | Command::NoteHardware(_)
             | Command::Expire(_)
             | Command::MoveMember(_)
+            | Command::NumberLayers(_)
             | Command::NoteKeyUsed(_) => Err(access.denied("do the work of the leader")),
         }
     }

@@ -112,6 +112,7 @@ fn only_the_holders_principal_acts_under_its_grant() {
     apply(state, A, attach("v", 1, false)).unwrap();
     let generation = Generation::new(1).unwrap();
     let detach = Detach {
+        told: None,
         revision: Default::default(),
         volume: by_name("v"),
         generation,

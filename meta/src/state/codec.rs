@@ -7,10 +7,12 @@ use cairn_proto::found::FoundVolume;
 use cairn_proto::ids::*;
 use cairn_proto::keys::Fingerprint;
 use cairn_proto::replication::{GroupConfig, Origin};
-use cairn_proto::views::StampedTable;
+use cairn_proto::tasks::CloneOrigin;
+use cairn_proto::views::{StampedTable, ViewTable};
 use cairn_trust::Roles;
 
 use crate::limits::COMMAND_BYTES_MAX;
+use crate::state::history::RequestId;
 
 /// A value with one explicit encoding.
 pub(crate) trait Code: Sized {
@@ -66,7 +68,7 @@ macro_rules! newtypes {
 }
 
 newtypes! { ClusterId DeviceUuid ClientId VolumeId GroupIndex Incarnation Epoch Layer NodeId CommitSeq Fingerprint Roles }
-newtypes! { ClusterIncarnation Revision }
+newtypes! { ClusterIncarnation Revision TableRevision RequestId }
 
 /// Types that have a wire form already.
 macro_rules! as_on_the_wire {
@@ -83,7 +85,7 @@ macro_rules! as_on_the_wire {
     };
 }
 
-as_on_the_wire! { Descriptor GroupConfig Origin StampedTable }
+as_on_the_wire! { ViewTable Descriptor GroupConfig Origin StampedTable }
 
 impl Code for FoundVolume {
     fn encode(&self, out: &mut Vec<u8>) {
@@ -160,6 +162,16 @@ impl Code for Generation {
 
     fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         Generation::new(reader.u32()?).ok_or(DecodeError::Invalid("generation"))
+    }
+}
+
+impl Code for Version {
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.put_u64(self.to_bits());
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        reader.u64().map(Version::from_bits)
     }
 }
 
@@ -315,4 +327,21 @@ macro_rules! numbered {
     };
 }
 
-pub(crate) use {numbered, record};
+/// Encodes records of another crate like those of `record!`.
+macro_rules! fields {
+    ($($name:ident { $($field:ident)* })*) => {
+        $(impl $crate::state::codec::Code for $name {
+            fn encode(&self, out: &mut Vec<u8>) {
+                $($crate::state::codec::Code::encode(&self.$field, out);)*
+            }
+
+            fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+                Ok($name { $($field: $crate::state::codec::Code::decode(reader)?,)* })
+            }
+        })*
+    };
+}
+
+fields! { CloneOrigin { volume layer cut size_bytes } }
+
+pub(crate) use {fields, numbered, record};

@@ -12,6 +12,10 @@ use crate::state::access::Caller;
 pub use crate::state::catalog::{ChangeSchedules, UpdateVolume};
 use crate::state::codec::{Code, record};
 pub use crate::state::guests::{ClaimVolume, SetVolume};
+pub use crate::state::history::{
+    CloneVolume, CloseSpans, CreateSnapshots, DeleteSnapshots, EndAttempt, EndOrigin, EvictGuests, FlattenVolume,
+    NumberLayers, RollBack,
+};
 pub use crate::state::life::{DrainDevice, Expire, NoteHardware, RemoveDevice, RemoveNode, SetMaintenance};
 use crate::state::model::{FailureDomain, Spread, VolumeKey};
 pub use crate::state::principals::{
@@ -223,6 +227,8 @@ record! {
         pub copies_equal: bool,
         /// Of the descriptor that all in-sync members have.
         pub revision: Revision,
+        /// The table for which [`History::told`](super::history::History::told) holds, if any.
+        pub told: Option<TableRevision>,
     }
 }
 
@@ -523,6 +529,26 @@ commands! {
     AdoptVolume = 64,
     /// Gives up copies that a recovery has kept.
     DiscardFound = 65,
+    /// Gives out layer numbers.
+    NumberLayers = 140,
+    /// Ends an attempt at a snapshot.
+    EndAttempt = 141,
+    /// Commits snapshots of one instant.
+    CreateSnapshots = 142,
+    /// Deletes snapshots and marks.
+    DeleteSnapshots = 143,
+    /// Gives the layers of deleted lines to a view again.
+    CloseSpans = 144,
+    /// Takes disks from their guests, for a forced rollback.
+    EvictGuests = 145,
+    /// Rolls volumes back.
+    RollBack = 146,
+    /// Creates a volume from a snapshot.
+    CloneVolume = 147,
+    /// Has the origin of a clone copied.
+    FlattenVolume = 148,
+    /// Makes a clone a volume like any other.
+    EndOrigin = 149,
 }
 
 /// Why bytes are no command.

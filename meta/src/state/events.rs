@@ -119,6 +119,18 @@ numbered! {
         NewerCopy = 63,
         /// An operator has given up copies that a recovery had kept.
         FoundDiscarded = 64,
+        /// A snapshot was taken.
+        SnapshotTaken = 140,
+        /// A snapshot or a mark was deleted, or a snapshot was hidden.
+        SnapshotDeleted = 141,
+        /// A volume was rolled back.
+        RolledBack = 142,
+        /// A new volume is a clone.
+        VolumeCloned = 143,
+        /// The origin of a clone is being copied.
+        FlattenBegan = 144,
+        /// A clone needs its origin no more.
+        Flattened = 145,
     }
 }
 
@@ -140,6 +152,12 @@ impl EventKind {
             EventKind::RotationFinished => "rotation-finished",
             EventKind::PrincipalRevoked => "credential-revoked",
             EventKind::DeviceAssigned => "device-assigned",
+            EventKind::SnapshotTaken => "snapshot-taken",
+            EventKind::SnapshotDeleted => "snapshot-deleted",
+            EventKind::RolledBack => "rolled-back",
+            EventKind::VolumeCloned => "volume-cloned",
+            EventKind::FlattenBegan => "flatten-began",
+            EventKind::Flattened => "flattened",
             EventKind::Probed => "probed",
             EventKind::Attached => "attached",
             EventKind::TakenOver => "taken-over",

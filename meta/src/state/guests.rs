@@ -9,7 +9,7 @@ use cairn_proto::guests::{Claim, Guest, Ruling, Verdict, Want};
 use cairn_proto::ids::{ClaimNumber, ClientId, Generation, GuestName, GuestTurn};
 use cairn_proto::limits::{GUEST_WORDS_BYTES_MAX, LOST_GUESTS_MAX};
 
-use super::codec::{self, record};
+use super::codec::{self, fields, record};
 use super::command::Selector;
 use super::events::{Event, EventKind};
 use super::model::{State, Volume};
@@ -276,7 +276,7 @@ impl Volume {
         }
     }
 
-    fn in_use(&self, by: &str, advice: &str) -> Refusal {
+    pub(super) fn in_use(&self, by: &str, advice: &str) -> Refusal {
         let words = format!("volume `{}` is in use by {by}: stop its guest first{advice}", self.name);
         Refusal::new(Code::VolumeAttached, words)
     }
@@ -357,21 +357,6 @@ impl State {
         self.note(Event::new(time_ms, EventKind::VolumeSet, message).of_volume(id, &volume.name));
         Ok(Outcome::Volume(id, volume))
     }
-}
-
-/// Encodes records of another crate like those of `record!`.
-macro_rules! fields {
-    ($($name:ident { $($field:ident)* })*) => {
-        $(impl codec::Code for $name {
-            fn encode(&self, out: &mut Vec<u8>) {
-                $(codec::Code::encode(&self.$field, out);)*
-            }
-
-            fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
-                Ok($name { $($field: codec::Code::decode(reader)?,)* })
-            }
-        })*
-    };
 }
 
 fields! {

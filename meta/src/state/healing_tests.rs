@@ -291,6 +291,7 @@ fn what_happens_to_a_volume_is_told_with_its_cause() {
     };
     fixture.apply(repair).unwrap();
     let detach = Detach {
+        told: None,
         revision: Default::default(),
         volume: by_name("v"),
         generation: Generation::new(3).unwrap(),

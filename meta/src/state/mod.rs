@@ -17,6 +17,7 @@ pub mod guests;
 mod healing;
 #[cfg(test)]
 mod healing_tests;
+pub mod history;
 mod index;
 pub mod life;
 #[cfg(test)]
@@ -37,6 +38,7 @@ pub mod trash;
 mod volume_keys;
 mod volumes;
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use cairn_proto::control::Code;
@@ -83,6 +85,8 @@ pub enum Outcome {
     Done,
     /// The volume as it is now, or as it was when it was deleted.
     Volume(VolumeId, Volume),
+    /// The layer numbers that were given out.
+    Numbered(BTreeMap<VolumeId, Layer>),
     /// The answer to a claim.
     Ruled(cairn_proto::guests::Ruling),
     /// The principal as it is now, or as it was when it was revoked.
@@ -133,7 +137,19 @@ impl State {
         }
         let by = logged.by.as_ref().map_or("", |caller| &caller.name);
         let first_event = self.last_event + 1;
-        let outcome = match &logged.command {
+        let outcome = self.dispatch(time_ms, by, &logged.command);
+        for (_, event) in self.events.range_mut(first_event..) {
+            event.by.clone_from(&logged.by);
+        }
+        if self.checks_itself() {
+            assert_eq!(self.check_invariants(), Ok(()), "after {:?}", logged.command);
+            assert!(self.is_indexed(), "the index is wrong after {:?}", logged.command);
+        }
+        outcome
+    }
+
+    fn dispatch(&mut self, time_ms: u64, by: &str, command: &Command) -> Result<Outcome, Refusal> {
+        match command {
             Command::InitCluster(command) => self.init_cluster(command),
             Command::RaiseFeatureLevel(command) => self.raise_feature_level(command),
             Command::RegisterNode(command) => self.register_node(time_ms, by, command),
@@ -180,15 +196,17 @@ impl State {
             Command::RevokePrincipal(command) => self.revoke_principal(time_ms, command),
             Command::AssignDevice(command) => self.assign_device(time_ms, command),
             Command::NoteProbe(command) => self.note_probe(time_ms, by, command),
-        };
-        for (_, event) in self.events.range_mut(first_event..) {
-            event.by.clone_from(&logged.by);
+            Command::NumberLayers(command) => self.number_layers(command),
+            Command::EndAttempt(command) => self.end_attempt(command),
+            Command::CreateSnapshots(command) => self.create_snapshots(time_ms, by, command),
+            Command::DeleteSnapshots(command) => self.delete_snapshots(time_ms, command),
+            Command::CloseSpans(command) => self.close_spans(command),
+            Command::EvictGuests(command) => self.evict_guests(time_ms, command),
+            Command::RollBack(command) => self.roll_back(time_ms, by, command),
+            Command::CloneVolume(command) => self.clone_volume(time_ms, command),
+            Command::FlattenVolume(command) => self.flatten_volume(time_ms, command),
+            Command::EndOrigin(command) => self.end_origin(time_ms, command),
         }
-        if self.checks_itself() {
-            assert_eq!(self.check_invariants(), Ok(()), "after {:?}", logged.command);
-            assert!(self.is_indexed(), "the index is wrong after {:?}", logged.command);
-        }
-        outcome
     }
 
     fn init_cluster(&mut self, command: &InitCluster) -> Result<Outcome, Refusal> {
@@ -247,6 +265,7 @@ impl State {
             if count != usize::from(volume.group_count.get()) {
                 return fail(format!("volume {id} has {count} of {:?} groups", volume.group_count));
             }
+            self.check_history(*id, volume)?;
             groups += count;
         }
         if groups != self.groups.len() {

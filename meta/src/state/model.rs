@@ -13,6 +13,7 @@ use crate::state::catalog::Notes;
 use crate::state::codec::{Code, numbered, record};
 use crate::state::events::Event;
 use crate::state::guests::Guests;
+use crate::state::history::History;
 use crate::state::index::Groups;
 use crate::state::life::DeviceLife;
 use crate::state::principals::Principal;
@@ -117,8 +118,10 @@ record! {
         pub spread: Spread,
         /// `None` for a volume without encryption.
         pub key: Option<VolumeKey>,
-        /// What new writes are stored under.
+        /// The head of its table.
         pub layer: Layer,
+        /// Its snapshots, and its origin.
+        pub history: History,
         /// Of its descriptor.
         pub revision: Revision,
         /// The revision of the last change of name, size or key. The copies are not equal until they have it.

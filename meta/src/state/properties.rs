@@ -158,6 +158,7 @@ fn any_command() -> impl Strategy<Value = Command> {
         }),
         (any_selector(), any_generation(), any::<bool>()).prop_map(|(volume, generation, copies_equal)| {
             Detach {
+                told: None,
                 revision: Default::default(),
                 volume,
                 generation,

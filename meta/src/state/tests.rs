@@ -295,6 +295,7 @@ fn generations_only_grow_and_the_last_holder_alone_counts() {
     assert_eq!(fixture.refused(attach("v", 2, false)), ErrorCode::VolumeAttached);
     assert_eq!(granted(fixture.apply(attach("v", 2, true)).unwrap()), 3);
     let detach = |generation| Detach {
+        told: None,
         revision: Default::default(),
         volume: by_name("v"),
         generation: Generation::new(generation).unwrap(),

@@ -140,6 +140,7 @@ impl State {
             key,
             spread: command.spread,
             layer: Layer(0),
+            history: Default::default(),
             revision: Revision(1),
             revision_needed: Revision(0),
             generation_floor: 0,
@@ -224,6 +225,7 @@ impl State {
     /// Whether a volume that exists may be deleted, or put into the trash.
     pub(crate) fn check_may_delete(&self, id: VolumeId, force: bool) -> Result<(), Refusal> {
         let volume = &self.volumes[&id];
+        self.check_not_cloned(volume, force || volume.trash.is_some())?;
         // A repair worker gives way to an operator as it does to a guest: it learns that from the answer to its next
         // report.
         let in_the_way = |holder: &&Holder| !force && !holder.repair_worker;
@@ -262,6 +264,9 @@ impl State {
         let mut event = Event::new(time_ms, EventKind::VolumeDeleted, message).because(cause);
         event.tenant.clone_from(&volume.tenant);
         self.note(event.of_volume(id, &volume.name));
+        if let Some(origin) = &volume.history.origin {
+            self.release_origin(time_ms, id, origin);
+        }
         Ok(Outcome::Volume(id, volume))
     }
 
@@ -323,6 +328,7 @@ impl State {
             })?;
         (volume.generation, volume.unclaimed) = (generation, false);
         (volume.copies_equal, volume.holder_revoked) = (false, false);
+        volume.history.granted(generation, command.repair_worker);
         let former = volume.holder.replace(Holder {
             client: command.client,
             principal: by.to_string(),
@@ -362,6 +368,7 @@ impl State {
             // A holder from before a recovery may speak of other members.
             let is_current = command.generation.get() >= volume.generation_floor;
             volume.copies_equal = command.copies_equal && is_current && command.revision >= volume.revision_needed;
+            volume.history.told = is_current && command.told == Some(volume.history.table.revision());
             let name = volume.name.clone();
             let (kind, message) = match holder.repair_worker {
                 true => (

@@ -245,6 +245,36 @@ pub struct Guest {
     #[prost(string, tag = "4")]
     pub words: ::prost::alloc::string::String,
 }
+/// A volume, by id or by name.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VolumeSelector {
+    #[prost(oneof = "volume_selector::By", tags = "1, 2")]
+    pub by: ::core::option::Option<volume_selector::By>,
+}
+/// Nested message and enum types in `VolumeSelector`.
+pub mod volume_selector {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum By {
+        /// Its id.
+        #[prost(fixed64, tag = "1")]
+        Id(u64),
+        /// Its name.
+        #[prost(string, tag = "2")]
+        Name(::prost::alloc::string::String),
+    }
+}
+/// The snapshot from which a clone reads what it has not written.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CloneOrigin {
+    #[prost(fixed64, tag = "1")]
+    pub volume_id: u64,
+    #[prost(uint32, tag = "2")]
+    pub layer: u32,
+    #[prost(fixed64, tag = "3")]
+    pub cut: u64,
+    #[prost(uint64, tag = "4")]
+    pub size_bytes: u64,
+}
 /// A volume.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Volume {
@@ -320,6 +350,12 @@ pub struct Volume {
     /// The guest that uses the volume or may come back, if it has a name.
     #[prost(message, optional, tag = "92")]
     pub guest: ::core::option::Option<Guest>,
+    /// Present for a clone, until it is flattened.
+    #[prost(message, optional, tag = "140")]
+    pub origin: ::core::option::Option<CloneOrigin>,
+    /// Whether its holders shall copy the origin.
+    #[prost(bool, tag = "141")]
+    pub flatten: bool,
 }
 /// The key of an encrypted volume, wrapped under a key-encryption key (KEK) that only clients have.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -472,6 +508,344 @@ impl WriteCache {
         }
     }
 }
+/// A snapshot, or the mark that a deleted snapshot has left.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Snapshot {
+    /// 16 bytes.
+    #[prost(bytes = "vec", tag = "1")]
+    pub id: ::prost::alloc::vec::Vec<u8>,
+    #[prost(fixed64, tag = "2")]
+    pub volume_id: u64,
+    #[prost(string, tag = "3")]
+    pub volume: ::prost::alloc::string::String,
+    /// Like the name of a volume. It is unique among the snapshots and marks of its volume.
+    #[prost(string, tag = "4")]
+    pub name: ::prost::alloc::string::String,
+    /// Never used again in its volume.
+    #[prost(uint32, tag = "5")]
+    pub layer: u32,
+    #[prost(fixed64, tag = "6")]
+    pub cut: u64,
+    #[prost(uint64, tag = "7")]
+    pub size_bytes: u64,
+    #[prost(uint64, tag = "8")]
+    pub taken_unix_ms: u64,
+    /// Clones that still read it. Those in the trash count.
+    #[prost(uint32, tag = "9")]
+    pub clones: u32,
+    /// 16 bytes that the snapshots of one instant share; empty for a snapshot that was taken alone.
+    #[prost(bytes = "vec", tag = "10")]
+    pub group_id: ::prost::alloc::vec::Vec<u8>,
+    /// The schedule that made it; empty for none.
+    #[prost(string, tag = "11")]
+    pub schedule: ::prost::alloc::string::String,
+    #[prost(uint64, optional, tag = "12")]
+    pub expires_unix_ms: ::core::option::Option<u64>,
+    #[prost(message, repeated, tag = "13")]
+    pub labels: ::prost::alloc::vec::Vec<Label>,
+    /// The principal that took it; empty for the leader.
+    #[prost(string, tag = "14")]
+    pub creator: ::prost::alloc::string::String,
+    /// Its data is gone. Only changes since it can be listed.
+    #[prost(bool, tag = "15")]
+    pub mark: bool,
+    /// The view that has its layer now. Changes since it can be listed for this view and its descendants.
+    /// Absent for a mark on a deleted line.
+    #[prost(uint32, optional, tag = "16")]
+    pub view: ::core::option::Option<u32>,
+    /// It is deleted after its last clone, and its name is free.
+    #[prost(bool, tag = "17")]
+    pub hidden: bool,
+    /// It had clones before a recovery of the metadata, and is deleted only by force.
+    #[prost(bool, tag = "18")]
+    pub may_have_clones: bool,
+}
+/// A snapshot or a mark.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SnapshotSelector {
+    #[prost(message, optional, tag = "1")]
+    pub volume: ::core::option::Option<VolumeSelector>,
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// If it is present, the name does not count.
+    #[prost(uint32, optional, tag = "3")]
+    pub layer: ::core::option::Option<u32>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CreateSnapshotsRequest {
+    /// Volumes and new names: 1 to 64, each of another volume.
+    #[prost(message, repeated, tag = "1")]
+    pub snapshots: ::prost::alloc::vec::Vec<SnapshotSelector>,
+    /// 16 random bytes, the same in each repetition. If it is empty, the volumes and names stand for it.
+    #[prost(bytes = "vec", tag = "2")]
+    pub id: ::prost::alloc::vec::Vec<u8>,
+    /// At most 512 bytes in all.
+    #[prost(message, repeated, tag = "3")]
+    pub labels: ::prost::alloc::vec::Vec<Label>,
+    /// The leader deletes the snapshots after so long. Absent for never.
+    #[prost(uint64, optional, tag = "4")]
+    pub lifetime_ms: ::core::option::Option<u64>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CreateSnapshotsResponse {
+    /// In the order of the request; empty while `waits_for` is not.
+    #[prost(message, repeated, tag = "1")]
+    pub snapshots: ::prost::alloc::vec::Vec<Snapshot>,
+    /// What the leader waits for, in words. Call again at once: it gives up 10 s after the last call.
+    #[prost(string, tag = "2")]
+    pub waits_for: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct DeleteSnapshotsRequest {
+    /// 1 to 256 snapshots or marks. One that is named by its layer may be gone already.
+    #[prost(message, repeated, tag = "1")]
+    pub snapshots: ::prost::alloc::vec::Vec<SnapshotSelector>,
+    /// Leaves a mark of each snapshot.
+    #[prost(bool, tag = "2")]
+    pub keep_mark: bool,
+    /// Hides a snapshot that has clones, and deletes it after the last one. Not with `keep_mark`.
+    #[prost(bool, tag = "3")]
+    pub when_unused: bool,
+    /// Even if somebody reads it, or a recovery may have missed a clone. Known clones still prevent the deletion.
+    #[prost(bool, tag = "4")]
+    pub force: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct DeleteSnapshotsResponse {
+    /// As they were. One with clones is only hidden.
+    #[prost(message, repeated, tag = "1")]
+    pub snapshots: ::prost::alloc::vec::Vec<Snapshot>,
+}
+/// A snapshot by numbers that are never used again.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SnapshotKey {
+    #[prost(fixed64, tag = "1")]
+    pub volume_id: u64,
+    #[prost(uint32, tag = "2")]
+    pub layer: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListSnapshotsRequest {
+    /// Absent for all volumes outside the trash.
+    #[prost(message, optional, tag = "1")]
+    pub volume: ::core::option::Option<VolumeSelector>,
+    /// Absent to begin.
+    #[prost(message, optional, tag = "2")]
+    pub after: ::core::option::Option<SnapshotKey>,
+    /// At most 1000; 0 means that.
+    #[prost(uint32, tag = "3")]
+    pub limit: u32,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListSnapshotsResponse {
+    /// By the volume's id, then the oldest first. With marks and hidden snapshots.
+    #[prost(message, repeated, tag = "1")]
+    pub snapshots: ::prost::alloc::vec::Vec<Snapshot>,
+    /// Whether there are more: ask again after the last one.
+    #[prost(bool, tag = "2")]
+    pub more: bool,
+}
+/// One volume of a rollback. The numbers keep a late request from undoing later work.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RollBackTarget {
+    #[prost(message, optional, tag = "1")]
+    pub snapshot: ::core::option::Option<SnapshotSelector>,
+    /// `Volume.generation` as the caller has read it. Refused if a guest has attached the volume since.
+    #[prost(uint32, tag = "2")]
+    pub generation: u32,
+    /// `Volume.layer` as the caller has read it. Refused if the volume was rolled back since.
+    #[prost(uint32, tag = "3")]
+    pub head: u32,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RollBackRequest {
+    /// 1 to 64, each of another volume.
+    #[prost(message, repeated, tag = "1")]
+    pub targets: ::prost::alloc::vec::Vec<RollBackTarget>,
+    /// 16 random bytes, the same in each repetition.
+    #[prost(bytes = "vec", tag = "2")]
+    pub id: ::prost::alloc::vec::Vec<u8>,
+    /// Takes the volumes from their guests.
+    #[prost(bool, tag = "3")]
+    pub force: bool,
+    /// Keeps no snapshot of the undone state.
+    #[prost(bool, tag = "4")]
+    pub discard_undone: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RollBackResponse {
+    /// In the order of the request; empty while `waits_for` is not.
+    #[prost(message, repeated, tag = "1")]
+    pub volumes: ::prost::alloc::vec::Vec<Volume>,
+    /// The snapshots of the undone states.
+    #[prost(message, repeated, tag = "2")]
+    pub undone: ::prost::alloc::vec::Vec<Snapshot>,
+    /// As in CreateSnapshotsResponse.
+    #[prost(string, tag = "3")]
+    pub waits_for: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FlattenVolumeRequest {
+    #[prost(message, optional, tag = "1")]
+    pub volume: ::core::option::Option<VolumeSelector>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FlattenVolumeResponse {
+    /// It has no origin when all is copied.
+    #[prost(message, optional, tag = "1")]
+    pub volume: ::core::option::Option<Volume>,
+    /// As its holder has reported last.
+    #[prost(uint64, tag = "2")]
+    pub flattened_bytes: u64,
+}
+/// All that a client needs to read one snapshot.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SnapshotSource {
+    /// With its wrapped key and its own origin; without holder, guest and labels.
+    #[prost(message, optional, tag = "1")]
+    pub volume: ::core::option::Option<Volume>,
+    #[prost(uint32, tag = "2")]
+    pub layer: u32,
+    #[prost(fixed64, tag = "3")]
+    pub cut: u64,
+    #[prost(uint64, tag = "4")]
+    pub size_bytes: u64,
+    #[prost(message, repeated, tag = "5")]
+    pub groups: ::prost::alloc::vec::Vec<GroupConfig>,
+    /// Every device that a group names.
+    #[prost(message, repeated, tag = "6")]
+    pub devices: ::prost::alloc::vec::Vec<Device>,
+    /// The right to read this snapshot, for the caller's key.
+    #[prost(bytes = "vec", tag = "7")]
+    pub capability: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OpenSnapshotRequest {
+    /// Without name and layer it asks only for the origins of the volume.
+    #[prost(message, optional, tag = "1")]
+    pub snapshot: ::core::option::Option<SnapshotSelector>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct OpenSnapshotResponse {
+    #[prost(message, optional, tag = "1")]
+    pub snapshot: ::core::option::Option<Snapshot>,
+    /// The snapshot itself, then the origins of its volume, the nearest first. If the last volume has an origin, a
+    /// recovery of the metadata has not found that one. Reads that need it must fail.
+    #[prost(message, repeated, tag = "2")]
+    pub sources: ::prost::alloc::vec::Vec<SnapshotSource>,
+    /// Of its volume.
+    #[prost(bytes = "vec", tag = "3")]
+    pub table: ::prost::alloc::vec::Vec<u8>,
+    /// The signed card of the cluster's incarnation.
+    #[prost(bytes = "vec", tag = "4")]
+    pub incarnation: ::prost::alloc::vec::Vec<u8>,
+    /// As in SnapshotSource.
+    #[prost(message, optional, tag = "5")]
+    pub volume: ::core::option::Option<Volume>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReportReadingRequest {
+    /// As in AttachRequest.
+    #[prost(bytes = "vec", tag = "1")]
+    pub client_id: ::prost::alloc::vec::Vec<u8>,
+    #[prost(string, tag = "2")]
+    pub address: ::prost::alloc::string::String,
+    /// All snapshots that the process has open, without origins; at most 4096.
+    #[prost(message, repeated, tag = "3")]
+    pub open: ::prost::alloc::vec::Vec<SnapshotKey>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReportReadingResponse {}
+/// `VolumeViews` in `cairn-proto` explains the fields.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VolumeViews {
+    #[prost(bytes = "vec", tag = "1")]
+    pub table: ::prost::alloc::vec::Vec<u8>,
+    #[prost(uint32, tag = "2")]
+    pub last_number: u32,
+    #[prost(uint64, tag = "3")]
+    pub extent_bytes: u64,
+}
+/// `Task` in `cairn-proto` explains the fields.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Task {
+    #[prost(fixed64, tag = "1")]
+    pub volume_id: u64,
+    #[prost(uint32, tag = "2")]
+    pub generation: u32,
+    #[prost(uint32, tag = "3")]
+    pub revision: u32,
+    #[prost(message, optional, tag = "4")]
+    pub views: ::core::option::Option<VolumeViews>,
+    /// `refresh`, `prepare`, `close`, `go-on` or `settle`.
+    #[prost(string, tag = "5")]
+    pub step: ::prost::alloc::string::String,
+    /// With `close`.
+    #[prost(uint32, optional, tag = "6")]
+    pub hold_ms: ::core::option::Option<u32>,
+}
+/// `TaskAnswer` in `cairn-proto` explains the fields.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TaskAnswer {
+    #[prost(fixed64, tag = "1")]
+    pub volume_id: u64,
+    #[prost(uint32, tag = "2")]
+    pub generation: u32,
+    #[prost(uint32, tag = "3")]
+    pub number: u32,
+    /// `prepared`, `closed`, `ready`, `let-go` or `given-up`.
+    #[prost(string, tag = "4")]
+    pub reply: ::prost::alloc::string::String,
+    /// With `ready`.
+    #[prost(fixed64, tag = "5")]
+    pub cut: u64,
+    #[prost(uint64, tag = "6")]
+    pub size_bytes: u64,
+    /// With `given-up`.
+    #[prost(uint32, optional, tag = "7")]
+    pub group: ::core::option::Option<u32>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AnswerTaskRequest {
+    /// At most 1024.
+    #[prost(message, repeated, tag = "1")]
+    pub answers: ::prost::alloc::vec::Vec<TaskAnswer>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AnswerTaskResponse {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EndAttemptRequest {
+    #[prost(message, optional, tag = "1")]
+    pub volume: ::core::option::Option<VolumeSelector>,
+    /// The caller's grant.
+    #[prost(uint32, tag = "2")]
+    pub generation: u32,
+    /// Of the attempt.
+    #[prost(uint32, tag = "3")]
+    pub number: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CloseSpansRequest {
+    #[prost(message, optional, tag = "1")]
+    pub volume: ::core::option::Option<VolumeSelector>,
+    /// The caller's grant.
+    #[prost(uint32, tag = "2")]
+    pub generation: u32,
+    /// Of the table under which no copy has pages left to remove.
+    #[prost(uint32, tag = "3")]
+    pub table_revision: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EndOriginRequest {
+    #[prost(message, optional, tag = "1")]
+    pub volume: ::core::option::Option<VolumeSelector>,
+    /// The caller's grant.
+    #[prost(uint32, tag = "2")]
+    pub generation: u32,
+    /// Of all groups, in order.
+    #[prost(fixed64, repeated, tag = "3")]
+    pub epochs: ::prost::alloc::vec::Vec<u64>,
+}
 /// The owner of a credential.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Principal {
@@ -612,7 +986,7 @@ pub struct AssignDeviceRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AssignDeviceResponse {}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AttendRequest {
     /// As in the last notice; 0 to begin.
     #[prost(uint32, tag = "1")]
@@ -620,9 +994,12 @@ pub struct AttendRequest {
     /// Of the last notice. Another incarnation has another list, and sends all of it.
     #[prost(fixed64, tag = "60")]
     pub incarnation: u64,
+    /// As in AttachRequest, if the process wants the tasks for its volumes; else empty.
+    #[prost(bytes = "vec", tag = "140")]
+    pub client_id: ::prost::alloc::vec::Vec<u8>,
 }
 /// What the leader tells a process. A notice comes at least every second.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Notice {
     /// Fingerprints that follow those sent before; at most 1000. The list only grows.
     #[prost(bytes = "vec", repeated, tag = "1")]
@@ -639,6 +1016,9 @@ pub struct Notice {
     /// The signed card of the cluster's incarnation.
     #[prost(bytes = "vec", tag = "60")]
     pub incarnation: ::prost::alloc::vec::Vec<u8>,
+    /// At most 64.
+    #[prost(message, repeated, tag = "140")]
+    pub tasks: ::prost::alloc::vec::Vec<Task>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListTrashRequest {
@@ -945,24 +1325,6 @@ pub struct DiscardFoundRequest {
     #[prost(fixed64, tag = "1")]
     pub volume_id: u64,
 }
-/// A volume, by id or by name.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct VolumeSelector {
-    #[prost(oneof = "volume_selector::By", tags = "1, 2")]
-    pub by: ::core::option::Option<volume_selector::By>,
-}
-/// Nested message and enum types in `VolumeSelector`.
-pub mod volume_selector {
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
-    pub enum By {
-        /// Its id.
-        #[prost(fixed64, tag = "1")]
-        Id(u64),
-        /// Its name.
-        #[prost(string, tag = "2")]
-        Name(::prost::alloc::string::String),
-    }
-}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CreateVolumeRequest {
     /// See Volume.name.
@@ -1000,6 +1362,14 @@ pub struct CreateVolumeResponse {
     /// Copies that have no place now, because devices are absent. They are made as soon as there is one.
     #[prost(uint32, tag = "120")]
     pub copies_missing: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CloneVolumeRequest {
+    #[prost(message, optional, tag = "1")]
+    pub source: ::core::option::Option<SnapshotSelector>,
+    /// Size, copies, spread and KEK are those of the source unless they are given. So is a tenant of the caller.
+    #[prost(message, optional, tag = "2")]
+    pub volume: ::core::option::Option<CreateVolumeRequest>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetVolumeRequest {
@@ -1202,6 +1572,9 @@ pub struct AttachResponse {
     /// For the holder: the volume's signed descriptor, which it brings to the devices.
     #[prost(bytes = "vec", tag = "61")]
     pub descriptor: ::prost::alloc::vec::Vec<u8>,
+    /// As of the grant's commit.
+    #[prost(message, optional, tag = "140")]
+    pub views: ::core::option::Option<VolumeViews>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DetachRequest {
@@ -1216,6 +1589,9 @@ pub struct DetachRequest {
     /// Of the descriptor that all in-sync members have.
     #[prost(uint32, tag = "60")]
     pub revision: u32,
+    /// Of the table, if each in-sync copy has it, is whole up to each cut, and has no pages left to remove.
+    #[prost(uint32, optional, tag = "140")]
+    pub told_revision: ::core::option::Option<u32>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DetachResponse {}
@@ -1289,6 +1665,9 @@ pub struct GetGroupsResponse {
     /// For the holder: the volume's signed descriptor, which it brings to the devices.
     #[prost(bytes = "vec", tag = "61")]
     pub descriptor: ::prost::alloc::vec::Vec<u8>,
+    /// The holder takes them only while the volume's generation is its own.
+    #[prost(message, optional, tag = "140")]
+    pub views: ::core::option::Option<VolumeViews>,
 }
 /// A change of one group.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1484,6 +1863,9 @@ pub struct AttachmentReport {
     /// Of a repair worker: the node that it runs on; else 0.
     #[prost(fixed64, tag = "7")]
     pub node_id: u64,
+    /// How much of a clone is flattened.
+    #[prost(uint64, tag = "140")]
+    pub flattened_bytes: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReportAttachmentsRequest {
@@ -2536,6 +2918,297 @@ pub mod control_client {
                 .insert(GrpcMethod::new("cairn.control.v1.Control", "ConfigureGroups"));
             self.inner.unary(req, path, codec).await
         }
+        /// Takes snapshots of one instant. It waits for up to 3 s, and may have to be repeated.
+        pub async fn create_snapshots(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CreateSnapshotsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CreateSnapshotsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cairn.control.v1.Control/CreateSnapshots",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cairn.control.v1.Control", "CreateSnapshots"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Deletes snapshots or marks: all or none.
+        pub async fn delete_snapshots(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DeleteSnapshotsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DeleteSnapshotsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cairn.control.v1.Control/DeleteSnapshots",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cairn.control.v1.Control", "DeleteSnapshots"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// A page of the snapshots and marks.
+        pub async fn list_snapshots(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListSnapshotsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListSnapshotsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cairn.control.v1.Control/ListSnapshots",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cairn.control.v1.Control", "ListSnapshots"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Rolls volumes back to snapshots. It waits for up to 3 s, and may have to be repeated.
+        pub async fn roll_back(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RollBackRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RollBackResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cairn.control.v1.Control/RollBack",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cairn.control.v1.Control", "RollBack"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Creates a volume from a snapshot. The same again is no error, until a guest has held the clone.
+        pub async fn clone_volume(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CloneVolumeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CreateVolumeResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cairn.control.v1.Control/CloneVolume",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cairn.control.v1.Control", "CloneVolume"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Has the origin of a clone copied in the background, and says how far that is.
+        pub async fn flatten_volume(
+            &mut self,
+            request: impl tonic::IntoRequest<super::FlattenVolumeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::FlattenVolumeResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cairn.control.v1.Control/FlattenVolume",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cairn.control.v1.Control", "FlattenVolume"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Where a snapshot and its origins are, with the rights to read them.
+        pub async fn open_snapshot(
+            &mut self,
+            request: impl tonic::IntoRequest<super::OpenSnapshotRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::OpenSnapshotResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cairn.control.v1.Control/OpenSnapshot",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cairn.control.v1.Control", "OpenSnapshot"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Which snapshots a process has open: at each change, and every 2 s while there is one.
+        pub async fn report_reading(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReportReadingRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReportReadingResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cairn.control.v1.Control/ReportReading",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cairn.control.v1.Control", "ReportReading"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Answers the tasks that came on `Attend`.
+        pub async fn answer_task(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AnswerTaskRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AnswerTaskResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cairn.control.v1.Control/AnswerTask",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cairn.control.v1.Control", "AnswerTask"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Makes sure that an attempt at a snapshot is either committed already, or never will be.
+        pub async fn end_attempt(
+            &mut self,
+            request: impl tonic::IntoRequest<super::EndAttemptRequest>,
+        ) -> std::result::Result<tonic::Response<super::VolumeViews>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cairn.control.v1.Control/EndAttempt",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cairn.control.v1.Control", "EndAttempt"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Says that no copy has pages of deleted lines any more.
+        pub async fn close_spans(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CloseSpansRequest>,
+        ) -> std::result::Result<tonic::Response<super::VolumeViews>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cairn.control.v1.Control/CloseSpans",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cairn.control.v1.Control", "CloseSpans"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Says that each copy of a clone has all of its origin.
+        pub async fn end_origin(
+            &mut self,
+            request: impl tonic::IntoRequest<super::EndOriginRequest>,
+        ) -> std::result::Result<tonic::Response<super::Volume>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/cairn.control.v1.Control/EndOrigin",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("cairn.control.v1.Control", "EndOrigin"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Nodes with their devices.
         pub async fn list_nodes(
             &mut self,
@@ -3384,6 +4057,93 @@ pub mod control_server {
             tonic::Response<super::ConfigureGroupsResponse>,
             tonic::Status,
         >;
+        /// Takes snapshots of one instant. It waits for up to 3 s, and may have to be repeated.
+        async fn create_snapshots(
+            &self,
+            request: tonic::Request<super::CreateSnapshotsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CreateSnapshotsResponse>,
+            tonic::Status,
+        >;
+        /// Deletes snapshots or marks: all or none.
+        async fn delete_snapshots(
+            &self,
+            request: tonic::Request<super::DeleteSnapshotsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DeleteSnapshotsResponse>,
+            tonic::Status,
+        >;
+        /// A page of the snapshots and marks.
+        async fn list_snapshots(
+            &self,
+            request: tonic::Request<super::ListSnapshotsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListSnapshotsResponse>,
+            tonic::Status,
+        >;
+        /// Rolls volumes back to snapshots. It waits for up to 3 s, and may have to be repeated.
+        async fn roll_back(
+            &self,
+            request: tonic::Request<super::RollBackRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RollBackResponse>,
+            tonic::Status,
+        >;
+        /// Creates a volume from a snapshot. The same again is no error, until a guest has held the clone.
+        async fn clone_volume(
+            &self,
+            request: tonic::Request<super::CloneVolumeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CreateVolumeResponse>,
+            tonic::Status,
+        >;
+        /// Has the origin of a clone copied in the background, and says how far that is.
+        async fn flatten_volume(
+            &self,
+            request: tonic::Request<super::FlattenVolumeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::FlattenVolumeResponse>,
+            tonic::Status,
+        >;
+        /// Where a snapshot and its origins are, with the rights to read them.
+        async fn open_snapshot(
+            &self,
+            request: tonic::Request<super::OpenSnapshotRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::OpenSnapshotResponse>,
+            tonic::Status,
+        >;
+        /// Which snapshots a process has open: at each change, and every 2 s while there is one.
+        async fn report_reading(
+            &self,
+            request: tonic::Request<super::ReportReadingRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReportReadingResponse>,
+            tonic::Status,
+        >;
+        /// Answers the tasks that came on `Attend`.
+        async fn answer_task(
+            &self,
+            request: tonic::Request<super::AnswerTaskRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AnswerTaskResponse>,
+            tonic::Status,
+        >;
+        /// Makes sure that an attempt at a snapshot is either committed already, or never will be.
+        async fn end_attempt(
+            &self,
+            request: tonic::Request<super::EndAttemptRequest>,
+        ) -> std::result::Result<tonic::Response<super::VolumeViews>, tonic::Status>;
+        /// Says that no copy has pages of deleted lines any more.
+        async fn close_spans(
+            &self,
+            request: tonic::Request<super::CloseSpansRequest>,
+        ) -> std::result::Result<tonic::Response<super::VolumeViews>, tonic::Status>;
+        /// Says that each copy of a clone has all of its origin.
+        async fn end_origin(
+            &self,
+            request: tonic::Request<super::EndOriginRequest>,
+        ) -> std::result::Result<tonic::Response<super::Volume>, tonic::Status>;
         /// Nodes with their devices.
         async fn list_nodes(
             &self,
@@ -4539,6 +5299,542 @@ pub mod control_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ConfigureGroupsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cairn.control.v1.Control/CreateSnapshots" => {
+                    #[allow(non_camel_case_types)]
+                    struct CreateSnapshotsSvc<T: Control>(pub Arc<T>);
+                    impl<
+                        T: Control,
+                    > tonic::server::UnaryService<super::CreateSnapshotsRequest>
+                    for CreateSnapshotsSvc<T> {
+                        type Response = super::CreateSnapshotsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CreateSnapshotsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::create_snapshots(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CreateSnapshotsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cairn.control.v1.Control/DeleteSnapshots" => {
+                    #[allow(non_camel_case_types)]
+                    struct DeleteSnapshotsSvc<T: Control>(pub Arc<T>);
+                    impl<
+                        T: Control,
+                    > tonic::server::UnaryService<super::DeleteSnapshotsRequest>
+                    for DeleteSnapshotsSvc<T> {
+                        type Response = super::DeleteSnapshotsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::DeleteSnapshotsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::delete_snapshots(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = DeleteSnapshotsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cairn.control.v1.Control/ListSnapshots" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListSnapshotsSvc<T: Control>(pub Arc<T>);
+                    impl<
+                        T: Control,
+                    > tonic::server::UnaryService<super::ListSnapshotsRequest>
+                    for ListSnapshotsSvc<T> {
+                        type Response = super::ListSnapshotsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListSnapshotsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::list_snapshots(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListSnapshotsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cairn.control.v1.Control/RollBack" => {
+                    #[allow(non_camel_case_types)]
+                    struct RollBackSvc<T: Control>(pub Arc<T>);
+                    impl<T: Control> tonic::server::UnaryService<super::RollBackRequest>
+                    for RollBackSvc<T> {
+                        type Response = super::RollBackResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RollBackRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::roll_back(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RollBackSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cairn.control.v1.Control/CloneVolume" => {
+                    #[allow(non_camel_case_types)]
+                    struct CloneVolumeSvc<T: Control>(pub Arc<T>);
+                    impl<
+                        T: Control,
+                    > tonic::server::UnaryService<super::CloneVolumeRequest>
+                    for CloneVolumeSvc<T> {
+                        type Response = super::CreateVolumeResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CloneVolumeRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::clone_volume(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CloneVolumeSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cairn.control.v1.Control/FlattenVolume" => {
+                    #[allow(non_camel_case_types)]
+                    struct FlattenVolumeSvc<T: Control>(pub Arc<T>);
+                    impl<
+                        T: Control,
+                    > tonic::server::UnaryService<super::FlattenVolumeRequest>
+                    for FlattenVolumeSvc<T> {
+                        type Response = super::FlattenVolumeResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::FlattenVolumeRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::flatten_volume(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = FlattenVolumeSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cairn.control.v1.Control/OpenSnapshot" => {
+                    #[allow(non_camel_case_types)]
+                    struct OpenSnapshotSvc<T: Control>(pub Arc<T>);
+                    impl<
+                        T: Control,
+                    > tonic::server::UnaryService<super::OpenSnapshotRequest>
+                    for OpenSnapshotSvc<T> {
+                        type Response = super::OpenSnapshotResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::OpenSnapshotRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::open_snapshot(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = OpenSnapshotSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cairn.control.v1.Control/ReportReading" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReportReadingSvc<T: Control>(pub Arc<T>);
+                    impl<
+                        T: Control,
+                    > tonic::server::UnaryService<super::ReportReadingRequest>
+                    for ReportReadingSvc<T> {
+                        type Response = super::ReportReadingResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReportReadingRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::report_reading(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReportReadingSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cairn.control.v1.Control/AnswerTask" => {
+                    #[allow(non_camel_case_types)]
+                    struct AnswerTaskSvc<T: Control>(pub Arc<T>);
+                    impl<
+                        T: Control,
+                    > tonic::server::UnaryService<super::AnswerTaskRequest>
+                    for AnswerTaskSvc<T> {
+                        type Response = super::AnswerTaskResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::AnswerTaskRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::answer_task(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AnswerTaskSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cairn.control.v1.Control/EndAttempt" => {
+                    #[allow(non_camel_case_types)]
+                    struct EndAttemptSvc<T: Control>(pub Arc<T>);
+                    impl<
+                        T: Control,
+                    > tonic::server::UnaryService<super::EndAttemptRequest>
+                    for EndAttemptSvc<T> {
+                        type Response = super::VolumeViews;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::EndAttemptRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::end_attempt(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = EndAttemptSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cairn.control.v1.Control/CloseSpans" => {
+                    #[allow(non_camel_case_types)]
+                    struct CloseSpansSvc<T: Control>(pub Arc<T>);
+                    impl<
+                        T: Control,
+                    > tonic::server::UnaryService<super::CloseSpansRequest>
+                    for CloseSpansSvc<T> {
+                        type Response = super::VolumeViews;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CloseSpansRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::close_spans(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CloseSpansSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/cairn.control.v1.Control/EndOrigin" => {
+                    #[allow(non_camel_case_types)]
+                    struct EndOriginSvc<T: Control>(pub Arc<T>);
+                    impl<T: Control> tonic::server::UnaryService<super::EndOriginRequest>
+                    for EndOriginSvc<T> {
+                        type Response = super::Volume;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::EndOriginRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::end_origin(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = EndOriginSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -284,6 +284,7 @@ impl ClientActor {
                 copies_equal,
                 revision,
             } => Request::Command(Command::Detach(Detach {
+                told: None,
                 volume,
                 generation: *generation,
                 copies_equal: *copies_equal,

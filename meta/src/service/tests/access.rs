@@ -138,6 +138,7 @@ async fn each_role_may_call_what_the_guide_says() {
                             &channel,
                             method,
                             DetachRequest {
+                                told_revision: None,
                                 revision: Default::default(),
                                 volume: by_name(volume),
                                 generation,
@@ -378,4 +379,167 @@ async fn more_callers_than_one_address_has_places_are_all_answered() {
     for answer in calls.join_all().await {
         answer.unwrap();
     }
+}
+
+fn at(volume: &str, name: &str) -> SnapshotSelector {
+    SnapshotSelector {
+        volume: by_name(volume),
+        name: name.into(),
+        layer: None,
+    }
+}
+
+async fn take(client: &MetaClient, volume: &str, name: &str) -> Result<Snapshot, ClientError> {
+    let request = CreateSnapshotsRequest {
+        snapshots: vec![at(volume, name)],
+        ..Default::default()
+    };
+    Ok(client
+        .take_snapshots(request, Duration::from_secs(60))
+        .await?
+        .snapshots
+        .remove(0))
+}
+
+fn opening(volume: &str, name: &str) -> OpenSnapshotRequest {
+    OpenSnapshotRequest {
+        snapshot: Some(at(volume, name)),
+    }
+}
+
+fn deletion(volume: &str, name: &str, force: bool) -> DeleteSnapshotsRequest {
+    DeleteSnapshotsRequest {
+        snapshots: vec![at(volume, name)],
+        force,
+        ..Default::default()
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn other_tenants_only_read_and_clone_the_snapshots_of_a_public_volume() {
+    let cluster = Cluster::start(1).await;
+    let admin = cluster.client();
+    furnish(&admin).await;
+    let (tenant, backup) = (
+        with_role(&admin, Role::Provisioner).await,
+        with_role(&admin, Role::Backup).await,
+    );
+    let golden = take(&admin, "foreign", "v1").await.unwrap();
+    assert_eq!(take(&admin, "foreign", "v1").await.unwrap(), golden);
+    let clone = CloneVolumeRequest {
+        source: Some(at("foreign", "v1")),
+        volume: Some(create("vm")),
+    };
+    let targets = vec![RollBackTarget {
+        snapshot: Some(at("foreign", "v1")),
+        ..Default::default()
+    }];
+    let rollback = RollBackRequest {
+        targets,
+        id: vec![1; 16],
+        ..Default::default()
+    };
+    for public in [true, false] {
+        furnish(&admin).await;
+        admin
+            .update_volume(UpdateVolumeRequest {
+                volume: by_name("foreign"),
+                public: Some(public),
+                ..Default::default()
+            })
+            .await
+            .unwrap();
+        assert_eq!(tenant.clone_volume(clone.clone()).await.is_ok(), public);
+        assert_eq!(backup.open_snapshot(opening("foreign", "v1")).await.is_ok(), public);
+        assert_eq!(tenant.all_snapshots(None).await.unwrap().len(), usize::from(public));
+        assert_eq!(code(take(&tenant, "foreign", "x").await), Code::VolumeNotFound);
+        assert_eq!(code(tenant.roll_back(rollback.clone()).await), Code::VolumeNotFound);
+        assert_eq!(
+            code(tenant.delete_snapshots(deletion("foreign", "v1", true)).await),
+            Code::VolumeNotFound
+        );
+    }
+    // The clone still reads its origin.
+    let origins = backup.open_snapshot(opening("vm", "")).await.unwrap().sources;
+    let granted = Capability::decode(&mut Reader::new(&origins[0].capability)).unwrap();
+    assert_eq!(
+        (granted.volume.0, granted.rights),
+        (golden.volume_id, Rights::Snapshot(Default::default()))
+    );
+    assert_eq!(
+        admin
+            .roll_back_and_wait(rollback, Duration::from_secs(60))
+            .await
+            .unwrap()
+            .undone
+            .len(),
+        1
+    );
+
+    take(&tenant, "own", "theirs").await.unwrap();
+    let Snapshot { volume_id, layer, .. } = take(&backup, "own", "mine").await.unwrap();
+    assert_eq!(
+        code(backup.delete_snapshots(deletion("own", "theirs", true)).await),
+        Code::Denied
+    );
+    let reading = |open| {
+        backup.report_reading(ReportReadingRequest {
+            client_id: vec![1; 16],
+            address: "here".into(),
+            open,
+        })
+    };
+    reading(vec![SnapshotKey { volume_id, layer }]).await.unwrap();
+    assert_eq!(
+        code(backup.delete_snapshots(deletion("own", "mine", false)).await),
+        Code::SnapshotInUse
+    );
+    reading(vec![]).await.unwrap();
+    backup.delete_snapshots(deletion("own", "mine", false)).await.unwrap();
+    assert_eq!(
+        code(backup.open_snapshot(opening("own", "mine")).await),
+        Code::SnapshotNotFound
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_the_holder_gets_a_task_and_only_its_answer_counts() {
+    let cluster = Cluster::start(1).await;
+    let admin = cluster.client();
+    furnish(&admin).await;
+    let holder = with_role(&admin, Role::Hypervisor).await;
+    holder.attach(attach("own", 1, false)).await.unwrap();
+    let [mut tasks, mut stolen] = [holder.clone(), admin.clone()].map(|client| {
+        let (sender, tasks) = mpsc::channel(8);
+        tokio::spawn(async move { client.attend_as(cairn_proto::ids::ClientId([1; 16]), sender).await });
+        tasks
+    });
+    let cut = (1 << 40) + 9;
+    let answering = tokio::time::timeout(Duration::from_secs(60), async {
+        let task = tasks.recv().await.unwrap().remove(0);
+        for (client, cut) in [(&admin, cut + 1), (&holder, cut)] {
+            let ready = TaskAnswer {
+                volume_id: task.volume.0,
+                generation: 1,
+                number: task.views.last_number.0,
+                reply: "ready".into(),
+                cut,
+                ..Default::default()
+            };
+            client
+                .answer_task(AnswerTaskRequest { answers: vec![ready] })
+                .await
+                .unwrap();
+        }
+        while tasks
+            .recv()
+            .await
+            .unwrap()
+            .iter()
+            .all(|task| task.views.table.is_first())
+        {}
+    });
+    let (taken, answered) = tokio::join!(take(&admin, "own", "s"), answering);
+    assert_eq!((taken.unwrap().cut, answered), (cut, Ok(())));
+    assert!(stolen.try_recv().is_err());
 }

@@ -80,6 +80,7 @@ impl Volume {
             holder_revoked: false,
             unclaimed: false,
             guests: Guests::default(),
+            history: self.history.lasting(),
             ..self.clone()
         };
         (lasting, self.guests.bare()).encode(&mut body);
@@ -101,6 +102,7 @@ impl Volume {
             && volume.revision == descriptor.revision()
             && volume.key.as_ref().is_none_or(|key| key.check().is_ok())
             && check_size(volume.size_bytes).is_ok()
+            && check_size(volume.extent_bytes()).is_ok()
             && check_copies(volume.replicas, volume.write_quorum).is_ok();
         is_sound.then_some(volume)
     }

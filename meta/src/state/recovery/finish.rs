@@ -95,6 +95,7 @@ impl State {
                 self.serve(time_ms, id, groups, &owners);
             }
         }
+        self.link_clones();
         let (served, left) = (self.volumes.len(), self.found().len());
         let message = format!("the recovery is finished; volumes served: {served}, not served: {left}");
         self.note(Event::new(time_ms, EventKind::RecoveryFinished, message));
@@ -110,6 +111,7 @@ impl State {
             let groups = self.plan(id, command.accept_loss)?;
             self.give_up(time_ms, missing);
             self.serve(time_ms, id, groups, &self.owners_of_names());
+            self.link_clones();
             let name = &self.volumes[&id].name;
             let message = format!("volume `{name}` is served again");
             self.note(Event::new(time_ms, EventKind::VolumeAdopted, message).of_volume(id, name));
@@ -120,6 +122,7 @@ impl State {
     pub(in crate::state) fn discard_found(&mut self, time_ms: u64, command: &DiscardFound) -> Result<Outcome, Refusal> {
         self.check_not_recovering()?;
         let id = command.volume;
+        self.check_is_no_origin(id)?;
         let (name, what) = match (self.recovery.found.remove(&id), self.recovery.newer.remove(&id)) {
             (Some(found), _) => (found.record.map(|volume| volume.name), "all copies"),
             (None, Some(_)) => (
@@ -259,7 +262,7 @@ impl State {
             .holder
             .as_ref()
             .is_some_and(|holder| is_revoked(&holder.principal));
-        let volume = Volume {
+        let mut volume = Volume {
             name: match old.trash {
                 Some(_) => old.name.clone(),
                 None => self.free_name(id, &old.name, owners),
@@ -280,6 +283,7 @@ impl State {
             },
             ..old
         };
+        self.restore_history(time_ms, id, &mut volume, found.history);
         if volume.trash.is_none() {
             self.names.insert(volume.name.clone(), id);
         }

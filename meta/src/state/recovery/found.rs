@@ -8,6 +8,7 @@ use cairn_proto::ids::*;
 use cairn_proto::limits::REPLICAS_MAX;
 use cairn_proto::replication::{GroupConfig, Origin};
 
+use super::FoundHistory;
 use crate::limits::FOUND_COPIES_MAX;
 use crate::state::codec::record;
 use crate::state::model::{Holder, Volume};
@@ -28,6 +29,8 @@ record! {
         pub generation: Generation,
         /// The client that has reported with that generation.
         pub holder: Option<Holder>,
+        /// Its table and its snapshots.
+        pub history: FoundHistory,
         /// The groups of which a configuration is known.
         pub groups: BTreeMap<GroupIndex, FoundGroup>,
     }
@@ -112,6 +115,9 @@ impl Found {
             (self.generation, self.holder) = (report.sealed, None);
         }
         self.sealed_on.extend(device);
+        if let Some(shown) = &report.table {
+            self.history.learn(shown);
+        }
         if let Some(descriptor) = &report.descriptor
             && let Some(record) = Volume::described(descriptor)
         {

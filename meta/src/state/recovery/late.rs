@@ -38,6 +38,7 @@ impl State {
         self.outnumber(report);
         let volume = self.volumes.get_mut(&report.volume).expect("the volume is served");
         (volume.generation, volume.holder, volume.unclaimed) = (report.sealed, Some(holder), false);
+        volume.history.guest_generation = report.sealed;
         let Some(told) = report.descriptor.as_ref().and_then(Volume::described) else {
             return;
         };

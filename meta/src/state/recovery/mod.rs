@@ -11,6 +11,7 @@
 mod describe;
 mod finish;
 mod found;
+mod history;
 mod late;
 mod report;
 #[cfg(test)]
@@ -26,6 +27,7 @@ use cairn_proto::planted::Planted;
 pub use describe::BareGuests;
 pub use finish::{AdoptVolume, DiscardFound, FinishRecovery};
 pub use found::{Found, FoundGroup, Shown, Sight};
+pub use history::FoundHistory;
 pub use report::{NoteFound, NoteHolding, ReadmitPrincipal};
 use unknown::UnknownIds;
 
@@ -147,11 +149,12 @@ impl State {
             (found.holder, found.sealed_on) = (None, BTreeSet::new());
             found.groups.values_mut().for_each(|group| group.copies.clear());
         }
-        for (id, volume) in std::mem::take(&mut self.volumes) {
+        for (id, mut volume) in std::mem::take(&mut self.volumes) {
             let mut found = Found {
                 generation: volume.generation,
                 described_by: self.incarnation,
                 revision: volume.revision,
+                history: FoundHistory::take(&mut volume),
                 record: Some(volume),
                 ..Found::default()
             };

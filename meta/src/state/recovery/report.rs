@@ -149,6 +149,9 @@ impl State {
         let holds = if let Some(volume) = self.volumes.get(&id) {
             if volume.unclaimed && generation >= volume.generation {
                 self.note_late_holder(holder, &command.volume);
+                if let Some(shown) = &command.volume.table {
+                    self.note_late_table(time_ms, id, &shown.table);
+                }
             }
             self.volumes[&id].holder.as_ref().is_some_and(is_same)
         } else if let Some(found) = self.found_mut(id) {

@@ -3,10 +3,12 @@
 use cairn_proto::found::FoundVolume;
 use cairn_proto::keys::{Fingerprint, SecretKey};
 use cairn_proto::limits::*;
+use cairn_proto::views::{StampedTable, TableStamp};
 use cairn_trust::{Claims, Role};
 
 use super::*;
-use crate::state::command::{Attach, DeleteVolume, Detach, GrowVolume};
+use crate::state::command::{Attach, DeleteSnapshots, DeleteVolume, Detach, GrowVolume};
+use crate::state::history::tests::{clone, delete};
 use crate::state::model::VolumeKey;
 use crate::state::tests::{Fixture, GIB, attach, by_name, create, device, node, registration};
 
@@ -316,6 +318,7 @@ fn copies_are_not_equal_until_they_know_the_size() {
         let (generation, revision) = (old.0.volumes[&V].generation, old.0.volumes[&V].revision);
         old.grow(2 * GIB);
         old.apply(Detach {
+            told: None,
             volume: by_name("v"),
             generation,
             copies_equal: true,
@@ -366,4 +369,78 @@ fn only_keys_that_are_not_revoked_return_and_only_until_the_end() {
     new.apply(finish(&[], &[])).unwrap();
     new.apply(calls(3)).unwrap();
     assert_eq!(Vec::from_iter(new.0.principals.keys()), ["p2"]);
+}
+
+/// What a member holds when it was told the table.
+fn told(old: &Fixture, id: VolumeId) -> FoundVolume {
+    let volume = &old.0.volumes[&id];
+    let stamp = TableStamp {
+        generation: volume.generation,
+        ..TableStamp::default()
+    };
+    FoundVolume {
+        table: Some(StampedTable {
+            stamp,
+            table: volume.history.table.clone(),
+        }),
+        ..old.replica(id)
+    }
+}
+
+#[test]
+fn snapshots_and_origins_come_back_and_no_layer_number_is_used_again() {
+    let mut old = Fixture::with_volume();
+    old.apply(attach("v", 1, false)).unwrap();
+    let [deleted, _] = ["a", "b"].map(|name| old.take(V, name));
+    let (backup, early) = (old.0.clone(), told(&old, V));
+    let cloned = old.take(V, "c");
+    old.apply(delete(deleted)).unwrap();
+    old.apply(clone(V, cloned, "w")).unwrap();
+    old.apply(attach("w", 1, false)).unwrap();
+    let (mut late, w) = (told(&old, V), told(&old, VolumeId(2)));
+    let table = &mut late.table.as_mut().unwrap().table;
+    *table = table.close_head(Layer(9), Version::end_of(late.sealed)).unwrap();
+    for (from, name) in [(&backup, "b"), (&State::default(), "recovered-1")] {
+        let mut new = recovered(from, 10);
+        new.hear(&[1, 2], &[&late, &w]);
+        new.hear(&[3], &[&early]);
+        new.apply(finish(&[], &[])).unwrap();
+        assert_eq!(new.snapshot_names(), [name, "recovered-2"]);
+        assert_eq!(new.0.origins_of(w.volume), old.0.origins_of(w.volume));
+        assert!(new.history().last_number.0 > 9 + GENERATION_STEP && new.history().is_untold());
+        assert_eq!(new.refused(delete(Layer(1))), Code::Recovering);
+
+        new.apply(attach("v", 2, false)).unwrap();
+        let forced = DeleteSnapshots {
+            force: true,
+            ..delete(cloned)
+        };
+        assert_eq!(new.refused(forced.clone()), Code::HasClones);
+        new.apply(DeleteVolume {
+            volume: by_name("w"),
+            force: false,
+        })
+        .unwrap();
+        assert_eq!(new.refused(delete(cloned)), Code::HasClones);
+        new.apply(forced).unwrap();
+    }
+}
+
+#[test]
+fn a_clone_or_a_late_holder_proves_a_commit_that_no_device_has_heard_of() {
+    let mut old = Fixture::with_volume();
+    old.apply(attach("v", 1, false)).unwrap();
+    let (mut open, layer) = (told(&old, V), old.take(V, "a"));
+    let table = &mut open.table.as_mut().unwrap().table;
+    *table = table.close_head(Layer(1), old.history().snapshots[&layer].cut).unwrap();
+    old.apply(clone(V, layer, "w")).unwrap();
+    for volumes in [&[&open][..], &[&open, &told(&old, VolumeId(2))]] {
+        let mut new = recovered(&State::default(), 10);
+        new.hear(&[1, 2, 3], volumes);
+        new.apply(finish(&[], &[])).unwrap();
+        assert_eq!(new.snapshot_names().len(), volumes.len() - 1);
+        new.apply(holding(1, &told(&old, V))).unwrap();
+        assert_eq!(new.snapshot_names(), ["recovered-0"]);
+        assert!(new.history().table.revision() > old.history().table.revision());
+    }
 }

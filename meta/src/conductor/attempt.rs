@@ -1,0 +1,238 @@
+//! One attempt at snapshots of one instant. It fails as soon as one of its volumes is granted or released.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use cairn_proto::ids::{Generation, GroupIndex, Layer, VolumeId};
+use cairn_proto::planted::Planted;
+use cairn_proto::tasks::{Reply, Step, TaskAnswer};
+use cairn_proto::time::Time;
+
+use super::Turn;
+use crate::state::State;
+use crate::state::command::{EndAttempt, NumberLayers, Selector};
+use crate::state::history::{Closed, NewSnapshot};
+
+#[derive(Debug)]
+pub(super) struct Attempt {
+    parts: Vec<Part>,
+    phase: Phase,
+    /// When those are told again who have not answered.
+    repeat_at: Time,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Phase {
+    /// Holders that will hold back show that they are there. Else the others would wait for a dead one in vain.
+    Preparing,
+    Closing,
+    GoingOn,
+}
+
+/// One volume, as it was when the attempt began.
+#[derive(Debug)]
+struct Part {
+    volume: VolumeId,
+    name: String,
+    generation: Generation,
+    is_held: bool,
+    size_bytes: u64,
+    hold: Option<Duration>,
+    number: Option<Layer>,
+    /// The furthest answer of its holder.
+    reply: Option<Reply>,
+}
+
+/// What an attempt needs next.
+pub(super) enum Next {
+    Wait,
+    Number(NumberLayers),
+    Commit(Vec<NewSnapshot>),
+    /// A holder has changed or has given up.
+    StartOver,
+    /// A holder has stopped holding back before it was told to.
+    LetGo,
+    GroupWaits(VolumeId, GroupIndex),
+}
+
+impl Attempt {
+    /// Each volume must be held or at rest.
+    pub(super) fn new(state: &State, names: &[(VolumeId, String)], hold: Duration) -> Attempt {
+        // Only guests write. With a single one, its cut is the instant.
+        let guests = names
+            .iter()
+            .filter(|(id, _)| state.volumes()[id].is_held_for_guest())
+            .count();
+        let part = |(id, name): &(VolumeId, String)| {
+            let volume = &state.volumes()[id];
+            Part {
+                volume: *id,
+                name: name.clone(),
+                generation: volume.generation,
+                is_held: volume.holder.is_some(),
+                size_bytes: volume.size_bytes,
+                hold: (guests > 1 && volume.is_held_for_guest()).then_some(hold),
+                number: None,
+                reply: None,
+            }
+        };
+        Attempt {
+            parts: names.iter().map(part).collect(),
+            phase: Phase::Preparing,
+            repeat_at: Time::ZERO,
+        }
+    }
+
+    pub(super) fn volumes(&self) -> impl Iterator<Item = VolumeId> {
+        self.parts.iter().map(|part| part.volume)
+    }
+
+    /// A volume whose holder has not answered yet.
+    pub(super) fn awaited(&self) -> Option<VolumeId> {
+        self.parts
+            .iter()
+            .find(|part| part.step(self.phase).is_some())
+            .map(|part| part.volume)
+    }
+
+    pub(super) fn numbered(&mut self, numbers: &BTreeMap<VolumeId, Layer>) {
+        for part in &mut self.parts {
+            part.number = numbers.get(&part.volume).copied();
+        }
+        (self.phase, self.repeat_at) = (Phase::Closing, Time::ZERO);
+    }
+
+    pub(super) fn heard(&mut self, answer: &TaskAnswer) {
+        let answers_prepare = matches!(answer.reply, Reply::Prepared | Reply::GivenUp { group: Some(_) });
+        let is_meant = |part: &&mut Part| {
+            (part.volume, part.generation) == (answer.volume, answer.generation)
+                && part.number.map_or(answers_prepare, |number| number == answer.number)
+        };
+        if let Some(part) = self.parts.iter_mut().find(is_meant)
+            && part.reply.map(rank) < Some(rank(answer.reply))
+        {
+            part.reply = Some(answer.reply);
+        }
+    }
+
+    pub(super) fn step(&mut self, turn: &mut Turn<'_>) -> Next {
+        if let Some(failure) = self.parts.iter().find_map(|part| part.failure(turn.state)) {
+            return failure;
+        }
+        if self.phase == Phase::Preparing && self.awaited().is_none() {
+            let held = self.parts.iter().filter(|part| part.is_held);
+            let volumes = Vec::from_iter(held.map(|part| (part.volume, part.generation)));
+            match reused_numbers(turn, &volumes) {
+                Some(numbers) => self.numbered(&numbers),
+                None if volumes.is_empty() => self.phase = Phase::Closing,
+                None => return Next::Number(NumberLayers { volumes }),
+            }
+        }
+        let has_closed = |part: &Part| part.hold.is_none() || part.step(Phase::Closing).is_none();
+        if self.phase == Phase::Closing && self.parts.iter().all(has_closed) {
+            (self.phase, self.repeat_at) = (Phase::GoingOn, Time::ZERO);
+        }
+        if self.phase == Phase::GoingOn && self.awaited().is_none() {
+            return Next::Commit(self.parts.iter().map(Part::snapshot).collect());
+        }
+        if self.repeat_at <= turn.now {
+            self.repeat_at = turn.next_repetition();
+            for part in &self.parts {
+                if let Some(step) = part.step(self.phase) {
+                    turn.tell(part.volume, step);
+                    // A repair worker comes only if the holder counts as dead.
+                    turn.view.want_holder(part.volume, turn.now);
+                }
+            }
+        }
+        Next::Wait
+    }
+
+    /// Lets the holders give up now, and not only when their patience ends.
+    pub(super) fn end(self, turn: &mut Turn<'_>) {
+        for part in self.parts {
+            if let Some(number) = part.number.filter(|_| part.is_current(turn.state)) {
+                turn.propose(
+                    None,
+                    EndAttempt {
+                        volume: Selector::Id(part.volume),
+                        generation: part.generation,
+                        number,
+                    },
+                );
+            }
+        }
+    }
+}
+
+impl Part {
+    /// What its holder has still to do in this phase.
+    fn step(&self, phase: Phase) -> Option<Step> {
+        match (phase, self.reply) {
+            _ if !self.is_held => None,
+            (Phase::Preparing, None) if self.hold.is_some() => Some(Step::Prepare),
+            (Phase::Preparing, _) | (_, Some(Reply::Ready { .. })) | (Phase::Closing, Some(Reply::Closed)) => None,
+            (Phase::GoingOn, _) if self.hold.is_some() => Some(Step::GoOn),
+            _ => Some(Step::Close { hold: self.hold }),
+        }
+    }
+
+    fn is_current(&self, state: &State) -> bool {
+        state.volumes().get(&self.volume).is_some_and(|volume| {
+            (volume.generation, volume.holder.is_some()) == (self.generation, self.is_held)
+                && self.number.is_none_or(|number| number == volume.history.last_number)
+        })
+    }
+
+    fn failure(&self, state: &State) -> Option<Next> {
+        match self.reply {
+            _ if !self.is_current(state) => Some(Next::StartOver),
+            Some(Reply::LetGo) => Some(Next::LetGo),
+            Some(Reply::GivenUp { group }) => {
+                Some(group.map_or(Next::StartOver, |group| Next::GroupWaits(self.volume, group)))
+            }
+            _ => None,
+        }
+    }
+
+    fn snapshot(&self) -> NewSnapshot {
+        let closed = match (self.number, self.reply) {
+            // The holder may not have heard yet that the volume has grown before the request.
+            (Some(number), Some(Reply::Ready { cut, size_bytes })) => Some(Closed {
+                number,
+                cut,
+                size_bytes: size_bytes.max(self.size_bytes),
+            }),
+            _ => None,
+        };
+        assert_eq!(closed.is_some(), self.is_held, "{self:?} is not ready");
+        NewSnapshot {
+            volume: self.volume,
+            name: self.name.clone(),
+            generation: self.generation,
+            closed,
+        }
+    }
+}
+
+/// Answers may overtake each other.
+fn rank(reply: Reply) -> u8 {
+    match reply {
+        Reply::Prepared => 0,
+        Reply::Closed => 1,
+        Reply::Ready { .. } => 2,
+        Reply::LetGo | Reply::GivenUp { .. } => 3,
+    }
+}
+
+/// A planted bug: the number of an attempt that was not committed is used again.
+fn reused_numbers(turn: &Turn<'_>, held: &[(VolumeId, Generation)]) -> Option<BTreeMap<VolumeId, Layer>> {
+    let unused = |(id, _): &(VolumeId, Generation)| {
+        let volume = &turn.state.volumes()[id];
+        (volume.history.last_number > volume.layer).then_some((*id, volume.history.last_number))
+    };
+    turn.view
+        .planted
+        .is(Planted::ReusedNumber)
+        .then(|| held.iter().map(unused).collect())?
+}

@@ -1,0 +1,221 @@
+//! The work on one wish, through all its attempts. A job has at most one proposal under way.
+
+use std::time::Duration;
+
+use cairn_proto::control::Code;
+use cairn_proto::ids::VolumeId;
+use cairn_proto::tasks::{Step, TaskAnswer};
+use cairn_proto::time::Time;
+
+use super::attempt::{Attempt, Next};
+use super::{Action, Progress, Proposal, Turn, Wish};
+use crate::limits::{HOLD_BACK_MS, RELEASE_GRACE_MS};
+use crate::state::access::Caller;
+use crate::state::command::{CreateSnapshots, EvictGuests, RollBack};
+use crate::state::{Outcome, Refusal, State};
+
+#[derive(Debug)]
+pub(super) struct Job {
+    pub(super) wish: Wish,
+    pub(super) by: Option<Caller>,
+    /// When the caller has asked last.
+    pub(super) asked: Time,
+    /// The proposal under way.
+    pub(super) proposal: Option<Proposal>,
+    /// Its outcome, until the next step.
+    pub(super) outcome: Option<Result<Outcome, Refusal>>,
+    /// Whether that proposal fulfils the wish.
+    commits: bool,
+    began: Time,
+    /// Without an attempt: when to look at the volumes again.
+    due: Time,
+    attempt: Option<Attempt>,
+    /// How many attempts have failed because a holder let go.
+    missed_instants: usize,
+    /// A volume that must come to rest, or get a holder.
+    awaited: Option<VolumeId>,
+    end: Option<Result<(), Refusal>>,
+}
+
+impl Job {
+    pub(super) fn new(wish: Wish, by: Option<Caller>, now: Time) -> Job {
+        Job {
+            wish,
+            by,
+            asked: now,
+            proposal: None,
+            outcome: None,
+            commits: false,
+            began: now,
+            due: now,
+            attempt: None,
+            missed_instants: 0,
+            awaited: None,
+            end: None,
+        }
+    }
+
+    pub(super) fn is_over(&self) -> bool {
+        self.end.is_some()
+    }
+
+    pub(super) fn attempted(&self) -> impl Iterator<Item = VolumeId> {
+        self.attempt.iter().flat_map(Attempt::volumes)
+    }
+
+    pub(super) fn progress(&self, state: &State) -> Progress {
+        if let Some(end) = self.end.clone() {
+            return end.map_or_else(Progress::Refused, |()| Progress::Done);
+        }
+        let awaited = self.attempt.as_ref().map_or(self.awaited, Attempt::awaited);
+        let Some(volume) = awaited.and_then(|id| state.volumes().get(&id)) else {
+            return Progress::Waiting("its turn".to_string());
+        };
+        Progress::Waiting(match volume.holder.as_ref().filter(|_| !volume.is_evicted()) {
+            Some(holder) => format!("{}, which holds volume `{}`", holder.address, volume.name),
+            None => format!(
+                "a repair worker that makes the copies of volume `{}` equal",
+                volume.name
+            ),
+        })
+    }
+
+    pub(super) fn heard(&mut self, answer: &TaskAnswer) {
+        if let Some(attempt) = &mut self.attempt {
+            attempt.heard(answer);
+        }
+    }
+
+    pub(super) fn step(&mut self, turn: &mut Turn<'_>) {
+        if self.is_over() || self.proposal.is_some() {
+            return;
+        }
+        match self.advance(turn) {
+            Ok(false) => return,
+            Ok(true) => (self.attempt, self.end) = (None, Some(Ok(()))),
+            Err(refusal) => self.end = Some(Err(refusal)),
+        }
+        self.stop(turn);
+    }
+
+    pub(super) fn stop(&mut self, turn: &mut Turn<'_>) {
+        self.end_attempt(turn);
+        turn.actions.push(Action::Ended(self.wish.id()));
+    }
+
+    fn end_attempt(&mut self, turn: &mut Turn<'_>) {
+        self.due = turn.next_repetition();
+        if let Some(attempt) = self.attempt.take() {
+            attempt.end(turn);
+        }
+    }
+
+    /// Returns whether the wish is fulfilled.
+    fn advance(&mut self, turn: &mut Turn<'_>) -> Result<bool, Refusal> {
+        match (self.outcome.take(), std::mem::take(&mut self.commits)) {
+            (Some(Ok(_)), true) => return Ok(true),
+            (Some(Ok(Outcome::Numbered(numbers))), _) => self.attempt.iter_mut().for_each(|it| it.numbered(&numbers)),
+            (Some(Err(refusal)), _) if is_final(refusal.code) => return Err(refusal),
+            (Some(Err(_)), _) => self.end_attempt(turn),
+            (Some(Ok(_)) | None, _) => {}
+        }
+        if self.attempt.is_none() && self.due <= turn.now {
+            // A proposal whose outcome was not known may have been committed.
+            if self.wish.is_done(turn.state) {
+                return Ok(true);
+            }
+            (self.due, self.awaited) = (turn.next_repetition(), None);
+            match self.wish.clone() {
+                Wish::Snapshots { names, details } => {
+                    turn.state.check_snapshots(&names, &details)?;
+                    self.begin_attempt(turn, &names);
+                }
+                Wish::RollBack(rollback) => self.roll_back(turn, rollback)?,
+            }
+        }
+        self.continue_attempt(turn).map(|()| false)
+    }
+
+    fn begin_attempt(&mut self, turn: &mut Turn<'_>, names: &[(VolumeId, String)]) {
+        for (id, _) in names {
+            let volume = &turn.state.volumes()[id];
+            if volume.holder.is_none() && !volume.is_at_rest() {
+                turn.view.want_holder(*id, turn.now);
+                self.awaited = Some(*id);
+            }
+        }
+        if self.awaited.is_none() && names.iter().all(|(id, _)| !turn.busy.contains(id)) {
+            let hold = Duration::from_millis(HOLD_BACK_MS[self.missed_instants]);
+            self.attempt = Some(Attempt::new(turn.state, names, hold));
+            turn.busy.extend(self.attempted());
+        }
+    }
+
+    fn continue_attempt(&mut self, turn: &mut Turn<'_>) -> Result<(), Refusal> {
+        let (Some(attempt), Wish::Snapshots { details, .. }) = (&mut self.attempt, &self.wish) else {
+            return Ok(());
+        };
+        match attempt.step(turn) {
+            Next::Wait => {}
+            Next::Number(command) => self.proposal = Some(turn.propose(None, command)),
+            Next::Commit(snapshots) => {
+                let command = CreateSnapshots {
+                    snapshots,
+                    details: details.clone(),
+                };
+                (self.proposal, self.commits) = (Some(turn.propose(self.by.clone(), command)), true);
+            }
+            Next::StartOver => self.end_attempt(turn),
+            Next::LetGo if self.missed_instants + 1 < HOLD_BACK_MS.len() => {
+                self.missed_instants += 1;
+                self.end_attempt(turn);
+            }
+            Next::LetGo => {
+                let words = "the holders of the volumes answer too slowly for snapshots of one instant: try again, or \
+                             take them one by one";
+                return Err(Refusal::new(Code::NotAtOneInstant, words));
+            }
+            Next::GroupWaits(id, group) => {
+                let name = &turn.state.volumes()[&id].name;
+                let words = format!("group {group} of volume `{name}` waits for its copies: see `cairn status`");
+                return Err(Refusal::new(Code::GroupWaits, words));
+            }
+        }
+        Ok(())
+    }
+
+    fn roll_back(&mut self, turn: &mut Turn<'_>, rollback: RollBack) -> Result<(), Refusal> {
+        let is_early = turn.now.saturating_since(self.began) < Duration::from_millis(RELEASE_GRACE_MS);
+        match turn.state.check_rollback(&rollback) {
+            Err(refusal) if refusal.code == Code::VolumeAttached && is_early => return Ok(()),
+            checked => checked?,
+        }
+        let mut evicts = false;
+        for id in rollback.targets.iter().map(|target| target.volume) {
+            let volume = &turn.state.volumes()[&id];
+            if volume.is_at_rest() {
+                continue;
+            }
+            self.awaited = Some(id);
+            turn.view.want_holder(id, turn.now);
+            match volume.is_held_for_guest() {
+                true => evicts |= !volume.is_evicted(),
+                false => turn.tell(id, Step::Settle),
+            }
+        }
+        if evicts {
+            self.proposal = Some(turn.propose(self.by.clone(), EvictGuests { rollback }));
+        } else if self.awaited.is_none() {
+            (self.proposal, self.commits) = (Some(turn.propose(self.by.clone(), rollback)), true);
+        }
+        Ok(())
+    }
+}
+
+/// Whether a refused proposal ends the job. After any other refusal the job looks at the state again.
+fn is_final(code: Code) -> bool {
+    matches!(
+        code,
+        Code::Denied | Code::Unauthenticated | Code::VolumeNotFound | Code::InvalidArgument | Code::InvalidSize
+    )
+}

@@ -1,0 +1,115 @@
+//! Work for repair workers that is no repair: telling devices a table, flattening, and holding a volume for a snapshot.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use cairn_proto::ids::VolumeId;
+use cairn_proto::time::Time;
+
+use super::decide::{Standings, copies_within_reach};
+use super::view::View;
+use crate::limits::{HOLDER_WANTED_MS, REPAIR_PAUSE_MS};
+use crate::state::model::{State, Volume};
+
+/// Ranks in the queue for repair workers. Repairs rank between the first two, by the copies that they have.
+const URGENT: usize = 0;
+const TELLING: usize = usize::MAX - 1;
+pub(super) const FLATTENING: usize = usize::MAX;
+
+/// What the leader remembers for this work.
+#[derive(Debug, Default)]
+pub(super) struct Chores {
+    /// Until when somebody waits for the volume to get a holder.
+    wanted: BTreeMap<VolumeId, Time>,
+    /// Until when the volume is left alone, because its last repair worker made no progress.
+    resting: BTreeMap<VolumeId, Time>,
+    /// How many bytes of a clone are flattened, and when that has changed last.
+    flattened: BTreeMap<VolumeId, (u64, Time)>,
+}
+
+impl Chores {
+    pub(super) fn is_wanted(&self, volume: &VolumeId) -> bool {
+        self.wanted.contains_key(volume)
+    }
+
+    pub(super) fn rest(&mut self, volume: VolumeId, now: Time) {
+        self.resting
+            .insert(volume, now + Duration::from_millis(REPAIR_PAUSE_MS.0));
+    }
+
+    pub(super) fn moved(&self, volume: &VolumeId) -> Time {
+        self.flattened.get(volume).map_or(Time::ZERO, |(_, moved)| *moved)
+    }
+
+    /// Adds the volumes that need a holder, with their ranks.
+    pub(super) fn add_to(
+        &mut self,
+        needy: &mut BTreeMap<VolumeId, usize>,
+        state: &State,
+        standings: &Standings,
+        now: Time,
+    ) {
+        self.wanted.retain(|_, until| *until > now);
+        self.resting.retain(|_, until| *until > now);
+        self.flattened
+            .retain(|id, _| state.volumes().get(id).is_some_and(|volume| volume.history.flatten));
+        for (id, volume) in state.volumes() {
+            let Some(rank) = self.rank(id, volume) else { continue };
+            // A repair worker ejects a member that is away. Only somebody who waits is worth that.
+            let is_possible = state.groups_of(*id).all(|(_, group)| match rank {
+                URGENT => copies_within_reach(volume, group, standings).is_some(),
+                _ => group.in_sync.iter().all(|device| standings.is_well(device)),
+            });
+            if is_possible {
+                let known = needy.entry(*id).or_insert(rank);
+                *known = rank.min(*known);
+            }
+        }
+    }
+
+    fn rank(&self, id: &VolumeId, volume: &Volume) -> Option<usize> {
+        let is_untold = volume.history.is_untold();
+        if volume.is_evicted() || (self.is_wanted(id) && (is_untold || !volume.copies_equal)) {
+            Some(URGENT)
+        } else if !volume.is_at_rest() || self.resting.contains_key(id) {
+            // Copies that may differ call a repair worker anyway.
+            None
+        } else if volume.history.flatten && volume.key.is_none() {
+            Some(FLATTENING)
+        } else {
+            is_untold.then_some(TELLING)
+        }
+    }
+}
+
+impl View {
+    /// Somebody waits until the volume has a living holder.
+    pub(crate) fn want_holder(&mut self, volume: VolumeId, now: Time) {
+        self.chores
+            .wanted
+            .insert(volume, now + Duration::from_millis(HOLDER_WANTED_MS));
+    }
+
+    /// Somebody wants to read a snapshot of the volume. Reads wait until a holder has told a member that it is whole.
+    pub fn heard_reader(&mut self, state: &State, volume: VolumeId, now: Time) {
+        if state
+            .volumes()
+            .get(&volume)
+            .is_some_and(|known| known.history.is_untold())
+        {
+            self.want_holder(volume, now);
+        }
+    }
+
+    /// The holder of a clone has reported how many bytes it has flattened.
+    pub fn heard_flatten(&mut self, volume: VolumeId, bytes: u64, now: Time) {
+        if self.flattened_bytes(volume) != bytes {
+            self.chores.flattened.insert(volume, (bytes, now));
+        }
+    }
+
+    /// How many bytes of a clone are flattened, as far as this leader has heard.
+    pub fn flattened_bytes(&self, volume: VolumeId) -> u64 {
+        self.chores.flattened.get(&volume).map_or(0, |(bytes, _)| *bytes)
+    }
+}

@@ -1,0 +1,253 @@
+//! Clones: volumes that read from a snapshot of another volume what they have not written.
+
+use cairn_proto::control::Code;
+use cairn_proto::ids::{Epoch, Generation, Layer, VolumeId};
+use cairn_proto::tasks::CloneOrigin;
+use cairn_proto::units::ByteSize;
+
+use super::{Kind, Snapshot};
+use crate::limits::{CLONES_NAMED_MAX, ORIGINS_MAX};
+use crate::state::codec::record;
+use crate::state::command::{CreateVolume, Selector};
+use crate::state::events::EventKind;
+use crate::state::model::{State, Volume};
+use crate::state::{Outcome, Refusal};
+
+record! {
+    /// Creates a volume with an origin. The same again is no error.
+    pub struct CloneVolume {
+        /// The snapshot.
+        pub source: (VolumeId, Layer),
+        /// The new volume. The clone of an encrypted volume is encrypted too, by default under the same KEK.
+        pub volume: CreateVolume,
+    }
+}
+
+record! {
+    /// Asks the holders of a clone to copy its origin. A volume without an origin is no error.
+    pub struct FlattenVolume {
+        /// The clone.
+        pub volume: Selector,
+    }
+}
+
+record! {
+    /// Each copy of a clone has all of its origin. The same again is no error.
+    pub struct EndOrigin {
+        /// The clone.
+        pub volume: Selector,
+        /// The grant of its holder.
+        pub generation: Generation,
+        /// Of the configurations whose members the holder has checked, in the order of the groups.
+        pub epochs: Vec<Epoch>,
+    }
+}
+
+impl State {
+    /// The origin of a volume, that one's origin, and so on. The list ends before one that a recovery has not found.
+    pub fn origins_of(&self, id: VolumeId) -> Vec<CloneOrigin> {
+        let of = |id: VolumeId| {
+            self.volumes
+                .get(&id)?
+                .history
+                .origin
+                .filter(|origin| self.source_of(origin).is_some())
+        };
+        std::iter::successors(of(id), |origin| of(origin.volume))
+            .take(ORIGINS_MAX)
+            .collect()
+    }
+
+    /// The snapshot that an origin names.
+    pub fn source_of(&self, origin: &CloneOrigin) -> Option<&Snapshot> {
+        let snapshot = self.volumes.get(&origin.volume)?.history.snapshots.get(&origin.layer);
+        snapshot.filter(|snapshot| snapshot.cut == origin.cut && snapshot.kind != Kind::Mark)
+    }
+
+    pub(in crate::state) fn clone_volume(&mut self, time_ms: u64, command: &CloneVolume) -> Result<Outcome, Refusal> {
+        let (mut create, (volume, layer)) = (command.volume.clone(), command.source);
+        let (_, source) = self.find_live(&Selector::Id(volume))?;
+        let Snapshot {
+            name, cut, size_bytes, ..
+        } = source.snapshot(layer)?;
+        let origin = CloneOrigin {
+            volume,
+            layer,
+            cut: *cut,
+            size_bytes: *size_bytes,
+        };
+        let name = format!("{}@{name}", source.name);
+        create.kek = create.kek.or_else(|| Some(source.key.as_ref()?.kek.clone()));
+        if let Some(id) = self
+            .names
+            .get(&create.name)
+            .filter(|id| self.volumes[*id].is_clone_like(origin, &create))
+        {
+            return Ok(self.outcome_of(*id));
+        }
+        if create.size_bytes < origin.size_bytes {
+            let words = format!(
+                "`{name}` has {}: give its clone at least that size",
+                ByteSize(origin.size_bytes)
+            );
+            return Err(Refusal::new(Code::InvalidSize, words));
+        }
+        if self.origins_of(volume).len() >= ORIGINS_MAX {
+            let words = format!(
+                "a clone has at most {ORIGINS_MAX} origins: run `cairn volume flatten {}` first",
+                source.name
+            );
+            return Err(Refusal::new(Code::TooDeep, words));
+        }
+        self.create_volume(time_ms, &create)?;
+        let id = self.names[&create.name];
+        self.volumes.get_mut(&id).expect("it was just created").history.origin = Some(origin);
+        self.change_source(&origin, |source| source.clones.extend([id]));
+        self.note_of(
+            id,
+            time_ms,
+            EventKind::VolumeCloned,
+            format!("volume `{}` is a clone of `{name}`", create.name),
+        );
+        Ok(self.outcome_of(id))
+    }
+
+    pub(in crate::state) fn flatten_volume(
+        &mut self,
+        time_ms: u64,
+        command: &FlattenVolume,
+    ) -> Result<Outcome, Refusal> {
+        let (id, volume) = self.find_mut(&command.volume)?;
+        if volume.history.origin.is_some() && !volume.history.flatten {
+            volume.history.flatten = true;
+            volume.revise();
+            let message = format!("volume `{}` gets its own copy of its origin", volume.name);
+            self.note_of(id, time_ms, EventKind::FlattenBegan, message);
+        }
+        Ok(self.outcome_of(id))
+    }
+
+    pub(in crate::state) fn end_origin(&mut self, time_ms: u64, command: &EndOrigin) -> Result<Outcome, Refusal> {
+        let (id, volume) = self.held_mut(&command.volume, command.generation)?;
+        let (Some(origin), name) = (volume.history.origin, volume.name.clone()) else {
+            return Ok(self.outcome_of(id));
+        };
+        if !self.groups_of(id).map(|(_, group)| &group.epoch).eq(&command.epochs) {
+            return Err(Refusal::new(
+                Code::StaleEpoch,
+                format!("a group of volume `{name}` has changed: check its members again"),
+            ));
+        }
+        let (_, volume) = self.find_mut(&command.volume)?;
+        (volume.history.origin, volume.history.flatten) = (None, false);
+        volume.revise_at_once();
+        self.note_of(
+            id,
+            time_ms,
+            EventKind::Flattened,
+            format!("volume `{name}` needs its origin no more"),
+        );
+        self.release_origin(time_ms, id, &origin);
+        Ok(self.outcome_of(id))
+    }
+
+    /// Changes what a snapshot knows of its clones, and notes in the table whether it has any.
+    pub(in crate::state) fn change_source(&mut self, origin: &CloneOrigin, change: impl FnOnce(&mut Snapshot)) {
+        if self.source_of(origin).is_none() {
+            return;
+        }
+        let volume = self.volumes.get_mut(&origin.volume).expect("it has the snapshot");
+        let snapshot = volume
+            .history
+            .snapshots
+            .get_mut(&origin.layer)
+            .expect("it was just found");
+        change(snapshot);
+        // It fails only when the revisions are used up. The list of clones protects the snapshot all the same.
+        if let Ok(table) = volume.history.table.set_cloned(origin.layer, snapshot.is_cloned()) {
+            volume.set_table(table);
+        }
+    }
+
+    /// A clone was deleted or flattened. A hidden snapshot goes with its last clone.
+    pub(in crate::state) fn release_origin(&mut self, time_ms: u64, clone: VolumeId, origin: &CloneOrigin) {
+        self.change_source(origin, |source| {
+            source.clones.remove(&clone);
+        });
+        if self
+            .source_of(origin)
+            .is_some_and(|source| source.kind == Kind::Hidden && !source.is_cloned())
+            && let Some(volume) = self.volumes.get_mut(&origin.volume)
+            && let Ok(table) = volume.history.table.delete(origin.layer)
+            && let Some(snapshot) = volume.history.snapshots.remove(&origin.layer)
+        {
+            volume.set_table(table);
+            let message = format!(
+                "snapshot `{}@{}` was deleted after its last clone",
+                volume.name, snapshot.name
+            );
+            self.note_of(origin.volume, time_ms, EventKind::SnapshotDeleted, message);
+        }
+    }
+
+    /// Refuses to delete a volume that a clone may need.
+    pub(in crate::state) fn check_not_cloned(&self, volume: &Volume, force: bool) -> Result<(), Refusal> {
+        volume.history.snapshots.values().try_for_each(|snapshot| {
+            self.check_no_clones(volume, snapshot, "")?;
+            volume.check_clones_known(snapshot, force)
+        })
+    }
+
+    /// The refusal names no volume of another tenant.
+    pub(super) fn check_no_clones(&self, volume: &Volume, snapshot: &Snapshot, advice: &str) -> Result<(), Refusal> {
+        if snapshot.clones.is_empty() {
+            return Ok(());
+        }
+        let own = snapshot
+            .clones
+            .iter()
+            .map(|id| &self.volumes[id])
+            .filter(|clone| clone.tenant == volume.tenant);
+        let say = |clone: &Volume| {
+            format!(
+                "`{}`{}",
+                clone.name,
+                if clone.trash.is_some() { " in the trash" } else { "" }
+            )
+        };
+        let mut names: Vec<String> = own.take(CLONES_NAMED_MAX).map(say).collect();
+        match snapshot.clones.len() - names.len() {
+            0 => {}
+            count if names.is_empty() => names.push(format!("{count} of other tenants")),
+            count => names.push(format!("and {count} more")),
+        }
+        let words = format!(
+            "snapshot `{}@{}` has clones ({}): flatten them, or delete and purge them{advice}",
+            volume.name,
+            snapshot.name,
+            names.join(", ")
+        );
+        Err(Refusal::new(Code::HasClones, words))
+    }
+}
+
+impl Volume {
+    pub(super) fn check_clones_known(&self, snapshot: &Snapshot, force: bool) -> Result<(), Refusal> {
+        if force || !snapshot.may_have_clones {
+            return Ok(());
+        }
+        let words = format!(
+            "snapshot `{}@{}` had clones before the metadata was recovered: check that no volume is missing, and say \
+             --force",
+            self.name, snapshot.name
+        );
+        Err(Refusal::new(Code::HasClones, words))
+    }
+
+    /// Whether the same request may have made this volume. Once a guest has held it, it is no fresh clone any more.
+    fn is_clone_like(&self, origin: CloneOrigin, create: &CreateVolume) -> bool {
+        (self.history.origin, self.history.guest_generation) == (Some(origin), Generation::NONE)
+            && (&self.tenant, self.size_bytes, self.replicas) == (&create.tenant, create.size_bytes, create.replicas)
+            && self.key.as_ref().map(|key| &key.kek) == create.kek.as_ref()
+    }
+}

@@ -1,0 +1,145 @@
+//! Snapshots are deleted, hidden or turned into marks.
+
+use std::collections::BTreeMap;
+
+use cairn_proto::control::Code;
+use cairn_proto::ids::{Generation, Layer, TableRevision, VolumeId};
+
+use super::{Kind, Snapshot};
+use crate::limits::DELETIONS_AT_ONCE_MAX;
+use crate::state::codec::record;
+use crate::state::command::Selector;
+use crate::state::events::{Event, EventKind};
+use crate::state::model::{State, Volume};
+use crate::state::{Outcome, Refusal};
+
+record! {
+    /// Deletes snapshots and marks: all or none. One that is gone already is no error.
+    #[derive(Default)]
+    pub struct DeleteSnapshots {
+        /// Which ones.
+        pub snapshots: Vec<(VolumeId, Layer)>,
+        /// Leaves a mark of each.
+        pub keep_mark: bool,
+        /// Hides those that have clones.
+        pub when_unused: bool,
+        /// Even if a recovery may have missed a clone.
+        pub force: bool,
+        /// Why, for people; may be empty.
+        pub cause: String,
+    }
+}
+
+record! {
+    /// Gives the layers of deleted lines to a view again (rule V15).
+    pub struct CloseSpans {
+        /// The volume.
+        pub volume: Selector,
+        /// The grant of its holder.
+        pub generation: Generation,
+        /// Of the table under which no copy has pages left to remove.
+        pub table_revision: TableRevision,
+    }
+}
+
+impl State {
+    pub(in crate::state) fn delete_snapshots(
+        &mut self,
+        time_ms: u64,
+        command: &DeleteSnapshots,
+    ) -> Result<Outcome, Refusal> {
+        if !(1..=DELETIONS_AT_ONCE_MAX).contains(&command.snapshots.len()) {
+            return Err(Refusal::new(
+                Code::InvalidArgument,
+                format!("name 1 to {DELETIONS_AT_ONCE_MAX} snapshots"),
+            ));
+        }
+        if command.keep_mark && command.when_unused {
+            return Err(Refusal::new(
+                Code::InvalidArgument,
+                "say either --keep-mark or --when-unused",
+            ));
+        }
+        let (mut changed, mut events) = (BTreeMap::new(), Vec::new());
+        for (id, layer) in &command.snapshots {
+            let (_, known) = self.find(&Selector::Id(*id))?;
+            let volume = changed.entry(*id).or_insert_with(|| known.clone());
+            let Some(snapshot) = volume.history.snapshots.get(layer).cloned() else {
+                continue;
+            };
+            let name = format!("{}@{}", volume.name, snapshot.name);
+            if let Some(fate) = self.delete_one(volume, *layer, snapshot, command)? {
+                let event = Event::new(time_ms, EventKind::SnapshotDeleted, format!("snapshot `{name}` {fate}"));
+                events.push(event.of_volume(*id, &volume.name).because(&command.cause));
+            }
+        }
+        self.volumes.extend(changed);
+        events.into_iter().for_each(|event| self.note(event));
+        Ok(Outcome::Done)
+    }
+
+    /// Changes a copy of the volume's record. Returns words for the event, if anything has changed.
+    fn delete_one(
+        &self,
+        volume: &mut Volume,
+        layer: Layer,
+        mut snapshot: Snapshot,
+        command: &DeleteSnapshots,
+    ) -> Result<Option<&'static str>, Refusal> {
+        match snapshot.kind {
+            Kind::Hidden => return Ok(None),
+            Kind::Mark if command.keep_mark => return Ok(None),
+            Kind::Mark => return Ok(volume.history.snapshots.remove(&layer).map(|_| "has no mark any more")),
+            Kind::Kept => {}
+        }
+        // A holder from before the recovery may still bring a newer table, which would replace this one.
+        if volume.unclaimed {
+            let words = format!(
+                "nobody has held volume `{}` since the recovery of the metadata: try again in two minutes",
+                volume.name
+            );
+            return Err(Refusal::new(Code::Recovering, words));
+        }
+        if !command.when_unused {
+            self.check_no_clones(volume, &snapshot, ", or say --when-unused")?;
+        }
+        volume.check_clones_known(&snapshot, command.force)?;
+        (snapshot.may_have_clones, snapshot.expires_ms) = (false, None);
+        if snapshot.is_cloned() {
+            volume.history.snapshots.insert(
+                layer,
+                Snapshot {
+                    kind: Kind::Hidden,
+                    ..snapshot
+                },
+            );
+            return Ok(Some("is hidden, and will be deleted after its last clone"));
+        }
+        match command.keep_mark {
+            true => volume.history.snapshots.insert(
+                layer,
+                Snapshot {
+                    kind: Kind::Mark,
+                    ..snapshot
+                },
+            ),
+            false => volume.history.snapshots.remove(&layer),
+        };
+        volume.set_table(volume.history.table.delete(layer)?);
+        Ok(Some(if command.keep_mark {
+            "was deleted, and its mark stays"
+        } else {
+            "was deleted"
+        }))
+    }
+
+    pub(in crate::state) fn close_spans(&mut self, command: &CloseSpans) -> Result<Outcome, Refusal> {
+        let (id, volume) = self.held_mut(&command.volume, command.generation)?;
+        if volume.history.table.revision() != command.table_revision {
+            let words = format!("the table of volume `{}` has changed: look at it again", volume.name);
+            return Err(Refusal::new(Code::StaleTable, words));
+        }
+        volume.set_table(volume.history.table.close_spans()?);
+        Ok(self.outcome_of(id))
+    }
+}

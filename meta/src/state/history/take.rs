@@ -1,0 +1,287 @@
+//! Layer numbers, and the commit of snapshots (rules V10, V11 and V17).
+
+use std::collections::BTreeMap;
+
+use cairn_proto::control::Code;
+use cairn_proto::ids::{DeviceId, Generation, Layer, Version, VolumeId};
+use cairn_proto::limits::{SNAPSHOTS_PER_VOLUME_MAX, VOLUME_NAME_BYTES_MAX};
+
+use super::{Kind, RequestId, Snapshot, check_distinct};
+use crate::limits::{SNAPSHOT_FREE_PERCENT_MIN, SNAPSHOT_LABEL_BYTES_MAX, SNAPSHOTS_MAX};
+use crate::state::catalog::check_labels;
+use crate::state::codec::record;
+use crate::state::command::Selector;
+use crate::state::events::EventKind;
+use crate::state::model::{State, Volume};
+use crate::state::principals::check_name;
+use crate::state::volumes::check_size;
+use crate::state::{Outcome, Refusal};
+
+record! {
+    /// Gives out the next layer number of each volume. That ends all earlier attempts.
+    pub struct NumberLayers {
+        /// Each with the grant of the holder that gets the number.
+        pub volumes: Vec<(VolumeId, Generation)>,
+    }
+}
+
+record! {
+    /// Makes sure that an attempt is either committed already, or never will be (rule V17).
+    pub struct EndAttempt {
+        /// The volume.
+        pub volume: Selector,
+        /// The grant of its holder.
+        pub generation: Generation,
+        /// The number of the attempt.
+        pub number: Layer,
+    }
+}
+
+record! {
+    /// What the snapshots of one request share.
+    #[derive(Default)]
+    pub struct Details {
+        /// The request.
+        pub id: RequestId,
+        /// Notes for programs.
+        pub labels: BTreeMap<String, String>,
+        /// After how many milliseconds the leader deletes them.
+        pub lifetime_ms: Option<u64>,
+        /// The schedule that asks; empty for none.
+        pub schedule: String,
+    }
+}
+
+record! {
+    /// How a head was closed.
+    #[derive(Copy)]
+    pub struct Closed {
+        /// The number of the new head.
+        pub number: Layer,
+        /// The cut.
+        pub cut: Version,
+        /// The size of the volume at the cut.
+        pub size_bytes: u64,
+    }
+}
+
+record! {
+    /// One snapshot of a request.
+    pub struct NewSnapshot {
+        /// The volume.
+        pub volume: VolumeId,
+        /// The snapshot's name.
+        pub name: String,
+        /// The volume's last grant when the attempt began.
+        pub generation: Generation,
+        /// What its holder has answered; `None` for a volume at rest.
+        pub closed: Option<Closed>,
+    }
+}
+
+record! {
+    /// Commits snapshots of one instant: all or none.
+    pub struct CreateSnapshots {
+        /// Each of another volume.
+        pub snapshots: Vec<NewSnapshot>,
+        /// What they share.
+        pub details: Details,
+    }
+}
+
+impl State {
+    pub(in crate::state) fn number_layers(&mut self, command: &NumberLayers) -> Result<Outcome, Refusal> {
+        check_distinct(command.volumes.iter().map(|(id, _)| *id))?;
+        let mut numbers = BTreeMap::new();
+        for (id, generation) in &command.volumes {
+            numbers.insert(
+                *id,
+                self.held_mut(&Selector::Id(*id), *generation)?
+                    .1
+                    .history
+                    .next_number()?,
+            );
+        }
+        for (id, number) in &numbers {
+            self.volumes.get_mut(id).expect("it was just found").history.last_number = *number;
+        }
+        Ok(Outcome::Numbered(numbers))
+    }
+
+    pub(in crate::state) fn end_attempt(&mut self, command: &EndAttempt) -> Result<Outcome, Refusal> {
+        let (id, volume) = self.held_mut(&command.volume, command.generation)?;
+        if volume.history.last_number == command.number && volume.layer != command.number {
+            volume.history.last_number = volume.history.next_number()?;
+        }
+        Ok(self.outcome_of(id))
+    }
+
+    /// Whether this request has made these snapshots already.
+    pub(crate) fn has_taken(&self, names: &[(VolumeId, String)], request: RequestId) -> bool {
+        let exists = |(id, name): &(VolumeId, String)| {
+            let found = self.volumes.get(id).and_then(|volume| volume.history.named(name));
+            found.is_some_and(|(_, snapshot)| snapshot.request == request && snapshot.kind == Kind::Kept)
+        };
+        !names.is_empty() && names.iter().all(exists)
+    }
+
+    /// Checks all that does not depend on holders, so that no holder closes its head in vain.
+    pub(crate) fn check_snapshots(&self, names: &[(VolumeId, String)], details: &Details) -> Result<(), Refusal> {
+        check_distinct(names.iter().map(|(id, _)| *id))?;
+        check_labels(&details.labels)?;
+        if details
+            .labels
+            .iter()
+            .map(|(key, value)| key.len() + value.len())
+            .sum::<usize>()
+            > SNAPSHOT_LABEL_BYTES_MAX
+        {
+            let words = format!("the labels of a snapshot have at most {SNAPSHOT_LABEL_BYTES_MAX} bytes in all");
+            return Err(Refusal::new(Code::InvalidArgument, words));
+        }
+        for (id, name) in names {
+            check_name(name, "snapshot", VOLUME_NAME_BYTES_MAX)?;
+            let (_, volume) = self.find_live(&Selector::Id(*id))?;
+            if let Some((_, other)) = volume.history.named(name) {
+                let what = if other.kind == Kind::Mark { "mark" } else { "snapshot" };
+                let words = format!(
+                    "there is a {what} `{}@{name}` already: choose another name, or delete that one first",
+                    volume.name
+                );
+                return Err(Refusal::new(Code::NameTaken, words));
+            }
+            volume.check_snapshot_count()?;
+            volume
+                .history
+                .table
+                .snapshot(volume.history.next_number()?, Version::end_of(volume.generation))?;
+            self.check_space(*id)?;
+        }
+        self.check_snapshot_count(names.len())
+    }
+
+    pub(super) fn check_snapshot_count(&self, more: usize) -> Result<(), Refusal> {
+        let count: usize = self.volumes.values().map(|volume| volume.history.snapshots.len()).sum();
+        if count + more <= SNAPSHOTS_MAX {
+            return Ok(());
+        }
+        Err(Refusal::new(
+            Code::TooMany,
+            format!("a cluster has at most {SNAPSHOTS_MAX} snapshots and marks: delete some first"),
+        ))
+    }
+
+    /// After a snapshot each overwrite takes new space, which a full device refuses.
+    fn check_space(&self, id: VolumeId) -> Result<(), Refusal> {
+        let is_full = |id: &&DeviceId| {
+            let device = &self.devices[*id];
+            let free = device.capacity_bytes.saturating_sub(device.used_bytes);
+            free < device.capacity_bytes / 100 * SNAPSHOT_FREE_PERCENT_MIN
+        };
+        let Some(full) = self.groups_of(id).flat_map(|(_, group)| &group.in_sync).find(is_full) else {
+            return Ok(());
+        };
+        let words = format!(
+            "{} has a copy of volume `{}`, and less than {SNAPSHOT_FREE_PERCENT_MIN} % free: delete snapshots or \
+             volumes first",
+            self.device_words(full),
+            self.volumes[&id].name
+        );
+        Err(Refusal::new(Code::NoSpace, words))
+    }
+
+    pub(in crate::state) fn create_snapshots(
+        &mut self,
+        time_ms: u64,
+        by: &str,
+        command: &CreateSnapshots,
+    ) -> Result<Outcome, Refusal> {
+        let CreateSnapshots { snapshots, details } = command;
+        let names = Vec::from_iter(snapshots.iter().map(|new| (new.volume, new.name.clone())));
+        if self.has_taken(&names, details.id) {
+            return Ok(Outcome::Done);
+        }
+        self.check_snapshots(&names, details)?;
+        let mut changed = Vec::new();
+        for (new, position) in snapshots.iter().zip(0..) {
+            let mut volume = self.volumes[&new.volume].clone();
+            let Closed {
+                number,
+                cut,
+                size_bytes,
+            } = volume.closed(new)?;
+            let snapshot = Snapshot {
+                request: details.id,
+                position: (snapshots.len() > 1).then_some(position),
+                expires_ms: details.lifetime_ms.map(|ms| time_ms.saturating_add(ms)),
+                schedule: details.schedule.clone(),
+                labels: details.labels.clone(),
+                creator: by.to_string(),
+                ..Snapshot::new(new.name.clone(), volume.layer, cut, size_bytes, time_ms)
+            };
+            volume.history.snapshots.insert(volume.layer, snapshot);
+            volume.set_table(volume.history.table.snapshot(number, cut)?);
+            changed.push((new.volume, volume));
+        }
+        self.volumes.extend(changed);
+        for (id, name) in names {
+            let message = format!("snapshot `{}@{name}` was taken", self.volumes[&id].name);
+            self.note_of(id, time_ms, EventKind::SnapshotTaken, message);
+        }
+        Ok(Outcome::Done)
+    }
+}
+
+impl Volume {
+    pub(super) fn check_snapshot_count(&self) -> Result<(), Refusal> {
+        if self.history.snapshots.len() < SNAPSHOTS_PER_VOLUME_MAX {
+            return Ok(());
+        }
+        let words = format!(
+            "volume `{}` has {SNAPSHOTS_PER_VOLUME_MAX} snapshots and marks, which is the limit: delete some first",
+            self.name
+        );
+        Err(Refusal::new(Code::TooMany, words))
+    }
+
+    /// Closes the head behind all of the last generation.
+    ///
+    /// *Why only at rest:* 1. Write w reaches a alone, and its holder dies. 2. The snapshot is committed, and a reader
+    /// finds w on a. 3. A repair worker hears b and c, and ejects a. 4. The snapshot has lost w.
+    pub(super) fn closed_at_rest(&self) -> Result<Closed, Refusal> {
+        if !self.is_at_rest() {
+            return Err(self.not_at_rest());
+        }
+        Ok(Closed {
+            number: self.history.next_number()?,
+            cut: Version::end_of(self.generation),
+            size_bytes: self.size_bytes,
+        })
+    }
+
+    fn closed(&self, new: &NewSnapshot) -> Result<Closed, Refusal> {
+        let closed = match new.closed {
+            Some(closed) => closed,
+            None if new.generation == self.generation => return self.closed_at_rest(),
+            None => return Err(self.not_at_rest()),
+        };
+        self.check_held_under(new.generation)?;
+        if closed.number != self.history.last_number {
+            let words = format!(
+                "attempt {} at a snapshot of `{}` has ended: try again",
+                closed.number, self.name
+            );
+            return Err(Refusal::new(Code::StaleNumber, words));
+        }
+        check_size(closed.size_bytes)?;
+        // With a cut in a later generation, the next holder would write into the snapshot.
+        if closed.cut.generation() != self.generation || closed.size_bytes > self.size_bytes {
+            let words = format!(
+                "the holder of `{}` names an impossible cut or size: see its log",
+                self.name
+            );
+            return Err(Refusal::new(Code::InvalidArgument, words));
+        }
+        Ok(closed)
+    }
+}

@@ -1,0 +1,187 @@
+//! Snapshots and clones after a recovery. Tables come from the devices, origins from descriptors, and the names of
+//! snapshots from a backup.
+
+use std::collections::BTreeMap;
+
+use cairn_proto::control::Code;
+use cairn_proto::ids::{Generation, Layer, TableRevision, VolumeId};
+use cairn_proto::views::{Kept, StampedTable, View, ViewTable};
+
+use crate::limits::RECOVERY_STEP;
+use crate::state::Refusal;
+use crate::state::codec::record;
+use crate::state::history::{History, Kind, RequestId, Snapshot};
+use crate::state::model::{State, Volume};
+
+record! {
+    /// What is known of the snapshots of a volume that is not served.
+    #[derive(Default)]
+    pub struct FoundHistory {
+        /// The newest table. It may have a view that was never committed.
+        pub table: ViewTable,
+        /// The generation under which that table was valid.
+        pub generation: Generation,
+        /// The highest layer number that anybody has shown.
+        pub last_number: Layer,
+        /// The snapshots and marks of the backup.
+        pub snapshots: BTreeMap<Layer, Snapshot>,
+    }
+}
+
+impl FoundHistory {
+    /// Moves table and snapshots out of a record. A newer descriptor may replace the record, and has neither.
+    pub(super) fn take(volume: &mut Volume) -> FoundHistory {
+        FoundHistory {
+            table: std::mem::take(&mut volume.history.table),
+            generation: volume.generation,
+            last_number: volume.history.last_number,
+            snapshots: std::mem::take(&mut volume.history.snapshots),
+        }
+    }
+
+    pub(super) fn learn(&mut self, shown: &StampedTable) {
+        let age = |generation: Generation, table: &ViewTable| (generation, table.revision(), table.head());
+        self.last_number = self.last_number.max(shown.table.head());
+        if age(shown.stamp.generation, &shown.table) > age(self.generation, &self.table) {
+            (self.generation, self.table) = (shown.stamp.generation, shown.table.clone());
+        }
+    }
+}
+
+impl History {
+    /// What a descriptor keeps.
+    pub(super) fn lasting(&self) -> History {
+        History {
+            origin: self.origin,
+            flatten: self.flatten,
+            largest_bytes: self.largest_bytes,
+            ..History::default()
+        }
+    }
+}
+
+impl State {
+    /// Gives a volume its snapshots back. [`link_clones`](Self::link_clones) must follow.
+    pub(super) fn restore_history(&self, time_ms: u64, id: VolumeId, volume: &mut Volume, found: FoundHistory) {
+        let table = self.committed(id, &found.table);
+        // The descriptor and the table may be from different sides of a rollback. The larger size cuts nothing off.
+        if volume.layer != table.head() {
+            volume.size_bytes = volume.extent_bytes();
+        }
+        // Rule V11: a device that was not heard may have pages under higher numbers.
+        let last_number = found
+            .last_number
+            .max(volume.layer)
+            .0
+            .saturating_add(self.recovery.generation_step);
+        volume.layer = table.head();
+        volume.history = History {
+            last_number: Layer(last_number),
+            guest_generation: volume.generation,
+            found_revision: table.revision(),
+            snapshots: surviving(found.snapshots, &table),
+            ..volume.history.lasting()
+        };
+        for view in table
+            .views()
+            .iter()
+            .filter(|view| view.kept != Kept::No && view.layer != table.head())
+        {
+            let name = volume.history.free_name(&format!("recovered-{}", view.layer));
+            let nameless = Snapshot {
+                request: RequestId(((u128::from(id.0) << 64) | u128::from(view.layer.0)).to_be_bytes()),
+                ..Snapshot::new(name, view.layer, view.cut, volume.extent_bytes(), time_ms)
+            };
+            let snapshot = volume.history.snapshots.entry(view.layer).or_insert(nameless);
+            snapshot.clones.clear();
+            snapshot.may_have_clones = view.kept == Kept::WithClones;
+        }
+        if !table.is_first() {
+            volume.history.table = table.with_revision(TableRevision(table.revision().0.saturating_add(RECOVERY_STEP)));
+        }
+    }
+
+    /// The table without a view that was not committed. A clone of that view proves that it was committed after all.
+    fn committed(&self, id: VolumeId, table: &ViewTable) -> ViewTable {
+        let is_cloned = |view: &&View| {
+            let all = self
+                .found()
+                .values()
+                .filter_map(|found| found.record.as_ref())
+                .chain(self.volumes.values());
+            all.filter_map(|clone| clone.history.origin)
+                .any(|it| (it.volume, it.layer, it.cut) == (id, view.layer, view.cut))
+        };
+        let (before, proven) = (table.give_up(), table.uncommitted().filter(is_cloned));
+        proven
+            .and_then(|view| before.snapshot(table.head(), view.cut).ok())
+            .unwrap_or(before)
+    }
+
+    /// A holder reports after the recovery, and may know a table that no device had yet.
+    pub(super) fn note_late_table(&mut self, time_ms: u64, id: VolumeId, table: &ViewTable) {
+        let mut volume = self.volumes[&id].clone();
+        if table.revision() > volume.history.found_revision {
+            let mut found = FoundHistory::take(&mut volume);
+            (found.table, found.last_number) = (table.clone(), found.last_number.max(table.head()));
+            self.restore_history(time_ms, id, &mut volume, found);
+            volume.revise();
+            self.volumes.insert(id, volume);
+            self.reindex_volume(id);
+            self.link_clones();
+        }
+    }
+
+    /// Tells the snapshots which clones they have. Volumes are served again in any order.
+    pub(super) fn link_clones(&mut self) {
+        let served = self
+            .volumes
+            .iter()
+            .filter_map(|(id, volume)| Some((Some(*id), volume.history.origin?)));
+        let found = self
+            .found()
+            .values()
+            .filter_map(|found| Some((None, found.record.as_ref()?.history.origin?)));
+        for (clone, origin) in Vec::from_iter(served.chain(found)) {
+            self.change_source(&origin, |source| {
+                source.clones.extend(clone);
+                source.may_have_clones |= clone.is_none();
+            });
+        }
+    }
+
+    /// Refuses to discard a found volume that a served clone needs.
+    pub(super) fn check_is_no_origin(&self, id: VolumeId) -> Result<(), Refusal> {
+        let is_clone = |volume: &&Volume| volume.history.origin.is_some_and(|origin| origin.volume == id);
+        match self
+            .volumes
+            .values()
+            .find(is_clone)
+            .filter(|_| self.found().contains_key(&id))
+        {
+            Some(clone) => {
+                let words = format!(
+                    "`{}` is a clone of volume {id}: adopt that volume, or delete the clone first",
+                    clone.name
+                );
+                Err(Refusal::new(Code::HasClones, words))
+            }
+            None => Ok(()),
+        }
+    }
+}
+
+/// The records of a backup that are still true. A hidden snapshot gets a new one: only an operator may delete it now.
+fn surviving(mut snapshots: BTreeMap<Layer, Snapshot>, table: &ViewTable) -> BTreeMap<Layer, Snapshot> {
+    snapshots.retain(|layer, snapshot| {
+        // If the view of a mark is gone, nobody knows whether it had an heir.
+        snapshot.view = snapshot.view.filter(|view| table.view_of_layer(*layer) == Some(*view));
+        let view = table.view(*layer).filter(|view| view.kept != Kept::No);
+        match snapshot.kind {
+            Kind::Kept => view.is_some_and(|view| view.cut == snapshot.cut),
+            Kind::Hidden => false,
+            Kind::Mark => view.is_none() && *layer < table.head(),
+        }
+    });
+    snapshots
+}

@@ -59,7 +59,10 @@ pub struct Proposal(u64);
 
 /// What the leader shall do.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[expect(clippy::large_enum_variant, reason = "actions are carried out at once, and never stored")]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "actions are carried out at once, and never stored"
+)]
 pub enum Action {
     /// Propose a command, and pass its outcome to [`Conductor::applied`].
     Propose {

@@ -133,7 +133,11 @@ async fn each_role_may_call_what_the_guide_says() {
                     "Attach" => send(&channel, method, attach(volume, 1, true)).await,
                     _ if method.has_volume => {
                         // The second field is a generation where the call has one. This one was never granted.
-                        let generation = if method.name == "RekeyVolume" { 0 } else { 99 };
+                        let generation = if matches!(method.name.as_str(), "RekeyVolume" | "ListSnapshots") {
+                            0
+                        } else {
+                            99
+                        };
                         send(
                             &channel,
                             method,

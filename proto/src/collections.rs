@@ -109,6 +109,13 @@ impl<T> Numbered<T> {
         self.entries.push_back((number, value));
     }
 
+    /// Adds a value whose number may be below others. Panics if the number is there.
+    pub fn insert_between(&mut self, number: u64, value: T) {
+        assert!(self.place(&number).is_none(), "{number} is there already");
+        let place = self.entries.partition_point(|(other, _)| *other < number);
+        self.entries.insert(place, (number, value));
+    }
+
     /// The value under a number.
     pub fn get(&self, number: &u64) -> Option<&T> {
         self.place(number).map(|place| &self.entries[place].1)

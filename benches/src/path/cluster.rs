@@ -149,6 +149,7 @@ impl Cluster {
                 Action::Disconnect { .. } => self.failed = Some("a node was given up".to_string()),
                 Action::Closed { .. }
                 | Action::Report(_)
+                | Action::Answer(_)
                 | Action::Incarnation(_)
                 | Action::Notice { .. }
                 | Action::DeviceNotice { .. } => {}
@@ -255,6 +256,7 @@ fn meta_says(request: &MetaRequest) -> MetaReply {
     match &request.question {
         MetaQuestion::Attach | MetaQuestion::AttachFree | MetaQuestion::Renew | MetaQuestion::AttachForRepair => {
             MetaReply::Attached {
+                lineage: Default::default(),
                 described: Described {
                     descriptor: Descriptor::sign(
                         &KEY.root(),
@@ -283,6 +285,7 @@ fn meta_says(request: &MetaRequest) -> MetaReply {
         MetaQuestion::AttachFor(_)
         | MetaQuestion::Refresh
         | MetaQuestion::Holding(_)
+        | MetaQuestion::Amend { .. }
         | MetaQuestion::Probe
         | MetaQuestion::Configure { .. } => {
             unreachable!("nothing changes")

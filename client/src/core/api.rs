@@ -10,14 +10,18 @@ use cairn_proto::checksum::ChecksumAlgorithm;
 use cairn_proto::descriptor::Descriptor;
 use cairn_proto::found::FoundVolume;
 use cairn_proto::guests::Guest;
-use cairn_proto::ids::{ClientId, ClusterId, DeviceId, Generation, GroupCount, GuestTurn, Layer, Revision, VolumeId};
+use cairn_proto::ids::{
+    ClientId, ClusterId, DeviceId, Generation, GroupCount, GuestTurn, Layer, Revision, TableRevision, VolumeId,
+};
 use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::keys::Fingerprint;
 use cairn_proto::message::{Envelope, Purpose};
 use cairn_proto::quorum::Quorums;
 pub use cairn_proto::replication::{
-    ChangeOutcome, ConfigChange, Grant, GroupConfig, GroupPhase, GroupStatus, MemberRole, MemberStatus, Move, Notice,
+    Amendment, ChangeOutcome, ConfigChange, Grant, GroupConfig, GroupPhase, GroupStatus, Lineage, MemberRole,
+    MemberStatus, Move, Notice,
 };
+use cairn_proto::tasks::{Task, TaskAnswer};
 use cairn_proto::units::ByteSize;
 
 use crate::gate::api::{GuestAction, GuestEvent, SessionId};
@@ -88,6 +92,8 @@ pub enum Event {
     },
     /// What meta says to an [`Action::Report`].
     Advice(Vec<Advice>),
+    /// What the leader wants of the holder of a volume. Tasks may be lost, late or repeated.
+    Task(Task),
     /// Stop serving a volume: what was submitted is finished, the attachment is released, then [`Action::Closed`].
     CloseVolume {
         /// Which one.
@@ -206,6 +212,8 @@ pub enum Action {
     },
     /// Tell meta how volumes are: at most 64 of them. It is answered with [`Event::Advice`], or not at all.
     Report(Vec<AttachmentReport>),
+    /// Answer an [`Event::Task`] without delay. The answer may be lost.
+    Answer(TaskAnswer),
     /// Something that a log should have.
     Notice {
         /// About which volume.
@@ -253,6 +261,15 @@ pub enum MetaQuestion {
         copies_equal: bool,
         /// The revision of the descriptor that all in-sync members have; zero if that is not known.
         revision: Revision,
+        /// The table that every in-sync copy has, if each is whole up to every cut and has no pages left to remove.
+        told: Option<TableRevision>,
+    },
+    /// Commit a change of the volume's lineage. Done or refused, it is answered like a later [`Refresh`](Self::Refresh).
+    Amend {
+        /// The grant under which it is asked.
+        generation: Generation,
+        /// What.
+        amendment: Amendment,
     },
     /// This client holds the volume. Answered with [`MetaReply::Noted`], or [`MetaError::Superseded`].
     Holding(Box<Holding>),
@@ -331,6 +348,8 @@ pub enum MetaReply {
         grant: Grant,
         /// The volume at the grant or later. Of an encrypted volume it has the key that the holder writes with.
         described: Described,
+        /// Its views and its origin, at the grant or later.
+        lineage: Box<Lineage>,
         /// The configuration of each group, in order of the group index.
         groups: Vec<GroupConfig>,
         /// Where the devices are.
@@ -348,6 +367,8 @@ pub enum MetaReply {
         capability: Option<Capability>,
         /// The descriptor with that size, if this client is the holder.
         descriptor: Option<Descriptor>,
+        /// The volume's views and its origin.
+        lineage: Box<Lineage>,
         /// The last generation that was granted.
         generation: Generation,
         /// The configuration of each group, in order of the group index.
@@ -419,6 +440,8 @@ pub struct AttachmentReport {
     pub generation: Generation,
     /// Whether it is a repair worker's.
     pub is_repair_worker: bool,
+    /// How far the flattening of a clone is.
+    pub flattened_bytes: u64,
     /// All of its groups.
     pub groups: Vec<GroupStatus>,
 }

@@ -8,8 +8,8 @@ use cairn_proto::replication::{self, Coordinator, MetaAsk, MetaTold, OpToken, Op
 use cairn_proto::units::ByteSize;
 
 use super::api::{
-    Action, Described, DeviceEntry, Grant, GroupConfig, Holding, MetaAnswer, MetaError, MetaQuestion, MetaReply,
-    MetaRequest, MetaRequestId, Notice, VolumeHandle,
+    Action, Described, DeviceEntry, Grant, GroupConfig, Holding, Lineage, MetaAnswer, MetaError, MetaQuestion,
+    MetaReply, MetaRequest, MetaRequestId, Notice, VolumeHandle,
 };
 use super::backoff::Backoff;
 use super::keys::Capabilities;
@@ -117,11 +117,12 @@ impl ClientCore {
             Ok(MetaReply::Attached {
                 grant,
                 described,
+                lineage,
                 groups,
                 devices,
             }) => {
                 let held = std::mem::take(&mut asking.held);
-                self.attached(handle, (grant, described, groups, devices), held);
+                self.attached(handle, (grant, described, *lineage, groups, devices), held);
             }
             Err(MetaError::Refused(why) | MetaError::NotFound(why) | MetaError::KeyUnavailable(why)) => {
                 self.refused(handle, why)
@@ -149,13 +150,18 @@ impl ClientCore {
     pub(super) fn attached(
         &mut self,
         handle: VolumeHandle,
-        (grant, described, groups, entries): (Grant, Described, Vec<GroupConfig>, Vec<DeviceEntry>),
+        (grant, described, lineage, groups, entries): (Grant, Described, Lineage, Vec<GroupConfig>, Vec<DeviceEntry>),
         held: VecDeque<(OpToken, Operation)>,
     ) {
         let now = self.now;
-        let settings = self.volumes[&handle].settings();
+        let volume = self.volumes.get_mut(&handle).expect("the caller has it");
+        // Meta knows of the size that this client has seen. So if the volume is smaller now, it was rolled back.
+        if lineage.views.extent_bytes >= volume.layer.size() {
+            volume.layer.shrink(described.size.0);
+        }
+        let (settings, lineage) = (volume.settings(), volume.feasible(lineage));
         let mut coordinator = match Coordinator::new(settings, grant, groups, self.config.limits.replication) {
-            Ok(coordinator) => coordinator,
+            Ok(coordinator) => coordinator.with_lineage(lineage),
             Err(why) => {
                 let why = format!("what the metadata servers say of it can't be used: {why}");
                 return self.refused(handle, why);
@@ -200,7 +206,8 @@ impl ClientCore {
                 generation,
                 capability,
                 descriptor,
-                ..
+                groups,
+                lineage,
             }) => {
                 attachment.refresh.reported = Reported::NotAsked;
                 volume.layer.grow(size.0);
@@ -211,6 +218,7 @@ impl ClientCore {
                 self.connect_due();
                 let described = descriptor.map(|descriptor| Described { descriptor, size });
                 self.regranted(handle, generation, capability, described);
+                self.take_lineage(handle, generation, &groups, *lineage);
                 self.renew(handle);
             }
             Ok(MetaReply::Noted) => {
@@ -288,6 +296,7 @@ impl ClientCore {
         let generation = coordinator.generation();
         let question = match ask {
             MetaAsk::Look => MetaQuestion::Refresh,
+            MetaAsk::Amend(amendment) => MetaQuestion::Amend { generation, amendment },
             MetaAsk::Change(changes) => MetaQuestion::Configure { generation, changes },
         };
         let request = self.ask_meta(handle, question);
@@ -305,8 +314,10 @@ impl ClientCore {
                 generation,
                 groups,
                 devices,
+                lineage,
                 ..
             }) => {
+                self.take_lineage(handle, generation, &groups, *lineage);
                 entries = devices;
                 MetaTold::Looked { generation, groups }
             }
@@ -468,6 +479,7 @@ impl ClientCore {
             return;
         };
         let generation = attachment.coordinator.generation();
+        let told = attachment.coordinator.told();
         let copies_equal =
             attachment.has_equal_copies() || self.config.limits.replication.planted.is(Planted::SettledUnseen);
         let revision = if copies_equal {
@@ -481,6 +493,7 @@ impl ClientCore {
                 generation,
                 copies_equal,
                 revision,
+                told,
             },
         );
         self.enter(handle, Phase::Detaching { request });

@@ -26,7 +26,7 @@ pub(super) struct Capabilities {
     /// One for each key, the newest first. Never empty.
     by_key: VecDeque<Capability>,
     /// The volume's size in the descriptor, and as guests see it.
-    described: ByteSize,
+    pub(super) described: ByteSize,
     size: ByteSize,
     /// Writes beyond the newest one or the descriptor. The permits of the volume's layer bound their number.
     waiting: Vec<(OpToken, Operation)>,

@@ -2,7 +2,8 @@
 //!
 //! Reading order: [`api`] (the seam to the driver), this file (where events go), `attachment` (what is asked of meta),
 //! `link` (connections), `probe` and `probing` (reads beside another holder), `pace` (of copies), `volume` and `device`
-//! (state), `keys` (capabilities and rotation), `recovery` (lost metadata), `gates` (which guest is served).
+//! (state), `keys` (capabilities and rotation), `recovery` (lost metadata), `gates` (which guest is served),
+//! `tasks` (snapshots of a held volume).
 
 pub mod api;
 mod attachment;
@@ -19,6 +20,7 @@ mod probe;
 mod probing;
 mod recovery;
 mod report;
+mod tasks;
 mod volume;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -109,6 +111,7 @@ impl ClientCore {
             }
             Event::RepairVolume { volume, description } => self.repair_volume(volume, description),
             Event::Advice(advice) => self.advised(&advice),
+            Event::Task(task) => self.take_task(&task),
             Event::CloseVolume { volume } => self.close(volume),
             Event::Grown { volume, size } => {
                 if let Some(volume) = self.volumes.get_mut(&volume) {
@@ -250,6 +253,7 @@ impl ClientCore {
             while self.step(handle) {
                 self.run_gates();
             }
+            self.check_settled(handle);
             self.check_close(handle);
             self.set_timer(handle);
             self.run_gates();
@@ -322,6 +326,8 @@ impl ClientCore {
             replication::Action::Notice(notice) => self.notice(handle, notice),
             replication::Action::Released => self.released(handle),
             replication::Action::Meta(ask) => self.ask_for_coordinator(handle, ask),
+            replication::Action::Answer(answer) => self.actions.push_back(Action::Answer(answer)),
+            replication::Action::ReadOrigin { read, range } => self.read_origin(handle, read, range),
             replication::Action::Devices => self.more_devices(handle),
             replication::Action::Copying => self.copying(handle),
             // The answer to the refresh starts the renewal.

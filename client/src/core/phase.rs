@@ -69,6 +69,8 @@ pub(super) struct Attachment {
     pub(super) doubts: Doubts,
     /// Whether the coordinator has asked for another attachment to follow this one.
     pub(super) wants_renewal: bool,
+    /// Whether a rollback waits until this repair worker has released the volume.
+    pub(super) settles: bool,
     pub(super) reporting: Reporting,
 }
 
@@ -145,6 +147,7 @@ impl Attachment {
             refresh: Refresh::default(),
             doubts: Doubts::default(),
             wants_renewal: false,
+            settles: false,
             reporting: Reporting {
                 next_at: now,
                 last_at: None,
@@ -204,11 +207,12 @@ impl Attachment {
     }
 
     /// Whether the copies become [equal](Self::has_equal_copies) within moments without help: all groups are served,
-    /// all in-sync members are within reach, and the missing answers are on their way.
+    /// all in-sync members are within reach, and the missing answers are on their way. The same for the last table.
     pub(super) fn awaits_equal_copies(&self) -> bool {
         let status = self.coordinator.status();
         let is_up = |group: &GroupStatus| is_served(group) && in_sync(group).all(|member| member.joined);
-        !status.iter().all(has_equal_copies) && status.iter().all(is_up)
+        let is_done = status.iter().all(has_equal_copies) && self.coordinator.told().is_some();
+        !is_done && status.iter().all(is_up)
     }
 }
 

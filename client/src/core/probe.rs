@@ -7,7 +7,7 @@ use bytes::Bytes;
 use cairn_proto::block::{BlockState, Content};
 use cairn_proto::capability::Capability;
 use cairn_proto::checksum::block_checksum;
-use cairn_proto::ids::{DeviceId, VolumeId};
+use cairn_proto::ids::{DeviceId, Layer, VolumeId};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::message::{Blocks, FailureKind, Holder, Message, Read, ReadAnswer, Seal};
 use cairn_proto::replication::{OpError, OpToken, Operation, Outcome, ReadOutcome, VolumeSettings};
@@ -386,7 +386,7 @@ impl Probe {
                     generation: held.generation,
                 },
                 group,
-                layer: self.settings.layer,
+                layer: Layer::HEAD,
                 range,
                 blocks: Blocks::Shown,
             };

@@ -116,11 +116,12 @@ impl ClientCore {
             Ok(MetaReply::Attached {
                 grant,
                 described,
+                lineage,
                 groups,
                 devices,
             }) => {
                 let held = self.stop_probing(handle);
-                self.attached(handle, (grant, described, groups, devices), held);
+                self.attached(handle, (grant, described, *lineage, groups, devices), held);
             }
             // Asking for the attachment ends all operations with the reason of the refusal.
             Err(MetaError::NotFound(_) | MetaError::Refused(_)) => self.attach_instead(handle),

@@ -33,14 +33,15 @@ impl ClientCore {
                 continue;
             }
             let is_whole = attachment.is_whole(volume.description.replicas);
+            let has_chores = attachment.coordinator.has_chores();
             let reporting = &mut attachment.reporting;
             reporting.next_at = now + limits.report_interval;
             reporting.whole_since = reporting.whole_since.filter(|_| is_whole).or(is_whole.then_some(now));
             let whole_for = reporting.whole_since.map(|since| now.saturating_since(since));
-            if volume.is_repair && whole_for.is_some_and(|span| span >= limits.repair_whole_for) {
+            if volume.is_repair && whole_for.is_some_and(|span| span >= limits.repair_whole_for) && !has_chores {
                 repaired.push(*handle);
             }
-            let is_recent = |at| is_whole && now.saturating_since(at) < limits.report_interval_whole;
+            let is_recent = |at| is_whole && !has_chores && now.saturating_since(at) < limits.report_interval_whole;
             // A volume that has just become whole is reported at once.
             if reporting.last_at.is_some_and(is_recent) && whole_for.is_some_and(|span| !span.is_zero()) {
                 continue;
@@ -50,6 +51,7 @@ impl ClientCore {
                 id: volume.description.id,
                 generation: attachment.coordinator.generation(),
                 is_repair_worker: volume.is_repair,
+                flattened_bytes: attachment.coordinator.flattened_bytes(),
                 groups: attachment.coordinator.status(),
             });
         }

@@ -8,6 +8,7 @@ mod probes;
 mod recovery;
 mod renewal;
 mod repair;
+mod tasks;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -75,6 +76,8 @@ struct Bench {
     /// What meta's capabilities name.
     key: Fingerprint,
     chunks: u32,
+    lineage: Lineage,
+    answers: Vec<cairn_proto::tasks::Reply>,
     metadata: recovery::Metadata,
     /// The client's key on each connection.
     keys: BTreeMap<ConnId, Fingerprint>,
@@ -150,6 +153,8 @@ impl Bench {
             rival: false,
             key: Fingerprint([0; 32]),
             chunks: 32,
+            lineage: Lineage::default(),
+            answers: Vec::new(),
             metadata: Default::default(),
             keys: BTreeMap::new(),
         };
@@ -199,6 +204,7 @@ impl Bench {
                     self.reports.extend(reports.into_iter().map(|report| (now, report)));
                 }
                 Action::Incarnation(card) => self.core.handle(self.now, Event::Incarnation(card)),
+                Action::Answer(answer) => self.answers.push(answer.reply),
                 Action::Closed { .. } => self.closed = true,
                 Action::Notice { notice, .. } => self.words.push(notice.to_string()),
                 Action::DeviceNotice { words, .. } => self.words.push(words),
@@ -244,6 +250,7 @@ impl Bench {
                 let generation = Generation::new(self.generation).unwrap();
                 let capability = self.capability(request.id, Rights::Write);
                 MetaReply::Attached {
+                    lineage: self.lineage.clone().into(),
                     described: self.metadata.described(),
                     grant: Grant { generation, capability },
                     groups: self.configs.clone(),
@@ -252,7 +259,8 @@ impl Bench {
             }
             MetaQuestion::Holding(_) => MetaReply::Noted,
             MetaQuestion::Detach { .. } => MetaReply::Detached,
-            MetaQuestion::Refresh => MetaReply::Refreshed {
+            MetaQuestion::Refresh | MetaQuestion::Amend { .. } => MetaReply::Refreshed {
+                lineage: self.lineage.clone().into(),
                 capability: (!self.holder).then(|| self.capability(request.id, Rights::Write)),
                 size: self.metadata.size,
                 descriptor: (!self.holder).then(|| self.metadata.described().descriptor),
@@ -386,6 +394,12 @@ impl Node {
             }),
             _ if message.name() == self.refuses => Message::Failed(Failed::new(FailureKind::Outdated, "not now")),
             Message::Describe(_) => Message::Described(Empty),
+            Message::Views(views) => Message::Viewed(Viewed {
+                holder: views.holder,
+                pages_left: false,
+                commit: CommitSeq(0),
+                checkpointed: CommitSeq(0),
+            }),
             Message::Ping(_) => Message::Pong(Empty),
             Message::Seal(seal) if seal.capability.generation >= self.seal => {
                 self.seal = seal.capability.generation;

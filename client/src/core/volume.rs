@@ -68,7 +68,6 @@ impl Volume {
             groups: self.description.groups,
             replicas: self.description.replicas,
             quorums: self.description.quorums,
-            layer: self.description.layer,
         }
     }
 

@@ -18,7 +18,7 @@ use super::limits::{
     GUEST_ID_SHOWN_MAX, LIBRARY_BYTES_MAX, LIBRARY_OPS_MAX, LIBRARY_PERMIT_BYTES, REVOKED_KEYS_DEADLINE,
 };
 use super::mailbox::{Command, Usage, Waiter};
-use super::meta::{Identity, OpenError, answer_jobs};
+use super::meta::{Identity, OpenError, answer_jobs, attend};
 use super::sessions::Program;
 use super::{Core, Died, Ended, Listener, Running, Settings, start};
 use crate::core::ClientCore;
@@ -103,11 +103,11 @@ pub(crate) async fn start_client<C: Core>(
         is_wrong_cluster: Arc::default(),
     };
     answer_jobs(&meta, identity, questions.jobs, &questions.mailbox);
-    let mut ended = running.ended.clone();
+    let (mut ended, mailbox) = (running.ended.clone(), questions.mailbox);
     tokio::spawn(async move {
         tokio::select! {
             _ = ended.wait_for(Option::is_some) => {}
-            never = meta.attend() => match never {},
+            () = attend(&meta, client, &mailbox) => {}
         }
     });
     Ok(running)

@@ -115,3 +115,8 @@ const _: () = assert!(DRAIN_DEADLINE.as_millis() > CoreLimits::DEFAULT.silence_t
 const _: () = assert!(GUEST_BYTES_MAX >= PAYLOAD_BYTES_MAX as u64);
 const _: () = assert!(LIBRARY_BYTES_MAX >= PAYLOAD_BYTES_MAX as usize);
 const _: () = assert!(DESCRIBE_AGAIN_DEADLINE.as_millis() < DESCRIBE_DEADLINE.as_millis());
+
+/// How long the answer to a task may take. The leader repeats a task that has no answer.
+pub const ANSWER_DEADLINE: Duration = Duration::from_secs(2);
+/// Batches of tasks that wait for the driver's thread.
+pub const TASK_BATCHES_MAX: usize = 64;

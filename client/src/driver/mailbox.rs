@@ -9,6 +9,7 @@ use cairn_crypt::VolumeKey;
 use cairn_proto::guests::Ruling;
 use cairn_proto::ids::{Generation, VolumeId};
 use cairn_proto::incarnation::IncarnationCard;
+use cairn_proto::tasks::Task;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::meta::OpenError;
@@ -121,6 +122,10 @@ pub(super) enum Command {
     },
     /// An answer to [`Job::Report`](super::meta::Job::Report).
     Advice(Vec<Advice>),
+    /// Tasks of the leader. The next ones come when the sender is dropped.
+    Tasks(Vec<Task>, oneshot::Sender<()>),
+    /// A [`Job::Answer`](super::meta::Job::Answer) has ended.
+    Answered,
     /// The cluster has this incarnation. The card is verified.
     Incarnation(IncarnationCard),
     /// Repair a volume; answered when that has ended.

@@ -1,6 +1,7 @@
 //! Questions to the metadata servers, asked on the tokio runtime and answered through the mailbox.
 
 mod recovery;
+mod tasks;
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -20,9 +21,11 @@ use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::keys::Fingerprint;
 use cairn_proto::limits::GUEST_WORDS_BYTES_MAX;
 use cairn_proto::quorum::Quorums;
+use cairn_proto::tasks::TaskAnswer;
 use cairn_proto::units::ByteSize;
 use tokio::sync::{Semaphore, mpsc};
 
+pub(super) use self::tasks::attend;
 use super::limits::{
     ADDRESSES_MAX, ATTACH_TRIES, CLAIM_DEADLINE, DESCRIBE_DEADLINE, META_CONCURRENCY_MAX, META_QUEUE_MAX,
     REPORTED_MEMBERS_MAX,
@@ -110,6 +113,8 @@ pub(super) enum Job {
     Follow(IncarnationCard),
     /// Tell how volumes are.
     Report(Vec<AttachmentReport>),
+    /// Answer a task of the leader.
+    Answer(TaskAnswer),
 }
 
 /// Questions of different patience wait apart from each other. Without a metadata server those of the core take as long
@@ -121,6 +126,8 @@ impl Job {
     fn lane(&self) -> usize {
         match self {
             Job::Describe { deadline, .. } if *deadline < DESCRIBE_DEADLINE => 4,
+            // Guests may wait for it, so it stands behind no patient question.
+            Job::Answer(_) => 4,
             Job::Follow(_) | Job::Resolve { .. } => 0,
             Job::Describe { .. } => 1,
             Job::Catalogue { .. } | Job::Core(..) | Job::Claim(..) | Job::Report(_) => 2,
@@ -248,6 +255,7 @@ async fn answer(client: MetaClient, identity: &Identity, job: Job) -> Command {
             Command::Incarnation(card)
         }
         Job::Report(reports) => Command::Advice(report(&client, identity, &reports).await),
+        Job::Answer(answer) => tasks::answer(client, answer).await,
         Job::Claim(id, asked) => Command::Ruled(id, claim(client, identity, id, asked).await),
         Job::Resolve { conn, addresses } => Command::Resolved {
             conn,
@@ -304,11 +312,11 @@ fn advice(advice: &v1::AttachmentAdvice) -> Advice {
 fn wire_report(node_id: u64, report: &AttachmentReport) -> v1::AttachmentReport {
     let sum = |count: fn(&GroupStatus) -> u64| report.groups.iter().map(count).sum();
     v1::AttachmentReport {
-        flattened_bytes: 0,
         volume_id: report.id.0,
         generation: report.generation.get(),
         repair_worker: report.is_repair_worker,
         groups: report.groups.iter().map(wire_group).collect(),
+        flattened_bytes: report.flattened_bytes,
         damaged_blocks: sum(|group| group.damage_found),
         repaired_blocks: sum(|group| group.damage_repaired),
         node_id: if report.is_repair_worker { node_id } else { 0 },
@@ -402,19 +410,24 @@ async fn ask(
             generation,
             copies_equal,
             revision,
+            told,
         } => {
             let (generation, copies_equal) = (generation.get(), *copies_equal);
             client
                 .detach(v1::DetachRequest {
-                    told_revision: None,
                     volume,
                     generation,
                     copies_equal,
                     revision: revision.0,
+                    told_revision: told.map(|told| told.0),
                 })
                 .await
                 .map_err(failed)?;
             Ok(MetaReply::Detached)
+        }
+        MetaQuestion::Amend { generation, amendment } => {
+            tasks::amend(client, volume, *generation, amendment).await?;
+            refresh(client, identity, request.id).await
         }
         MetaQuestion::Refresh => refresh(client, identity, request.id).await,
         MetaQuestion::Holding(holding) => recovery::report_holding(client, identity, holding).await,
@@ -444,6 +457,7 @@ async fn refresh(client: &MetaClient, identity: &Identity, id: VolumeId) -> Resu
     let volume = response.volume.unwrap_or_default();
     recovery::follow(client, &response.incarnation);
     Ok(MetaReply::Refreshed {
+        lineage: tasks::lineage(&volume, response.views)?.into(),
         descriptor: (!response.descriptor.is_empty())
             .then(|| recovery::descriptor(&response.descriptor))
             .transpose()?,
@@ -578,10 +592,12 @@ fn attached(identity: &Identity, response: v1::AttachResponse) -> Result<MetaRep
         return Err(MetaError::Unreachable("they belong to another cluster".to_string()));
     }
     let generation = Generation::new(response.generation).ok_or_else(|| nonsense("generation"))?;
+    let volume = response.volume.ok_or_else(|| nonsense("volume"))?;
     Ok(MetaReply::Attached {
+        lineage: tasks::lineage(&volume, response.views)?.into(),
         described: Described {
             descriptor: recovery::descriptor(&response.descriptor)?,
-            size: ByteSize(response.volume.as_ref().ok_or_else(|| nonsense("volume"))?.size_bytes),
+            size: ByteSize(volume.size_bytes),
         },
         grant: Grant {
             generation,

@@ -135,6 +135,7 @@ impl Core for TestCore {
             Event::Grown { size, .. } => format!("grown {}", size.0),
             Event::Meta(answer) => format!("meta {}", answer.request.0),
             Event::RepairVolume { description, .. } => format!("repair {}", description.name),
+            Event::Task(task) => format!("task for {}", task.volume),
             Event::Advice(advice) => format!("advice on {}", advice.len()),
         };
         shared.told.push(told);
@@ -313,7 +314,9 @@ fn play_meta(mut jobs: mpsc::Receiver<Job>, mailbox: &Mailbox, shared: &Mutex<Sh
                 conn,
                 addresses: Vec::new(),
             },
-            Job::Core(..) | Job::Claim(..) | Job::Report(_) | Job::Follow(_) | Job::Unlock { .. } => continue,
+            Job::Core(..) | Job::Claim(..) | Job::Report(_) | Job::Answer(_) | Job::Follow(_) | Job::Unlock { .. } => {
+                continue;
+            }
         };
         mailbox.send(command);
     }

@@ -420,6 +420,8 @@ impl<C: Core> Driver<C> {
             }
             // When the channel is full it is told again soon.
             Action::Report(reports) => drop(self.ask(Job::Report(reports))),
+            // When the channel is full, the leader repeats its task.
+            Action::Answer(answer) => drop(self.ask(Job::Answer(answer))),
             Action::Incarnation(card) => {
                 let identity = &self.keyring.identity;
                 if card.is_valid(identity.roots(), identity.cluster()) {
@@ -518,6 +520,10 @@ impl<C: Core> Driver<C> {
             },
             Command::Incarnation(card) => self.core.handle(self.now, Event::Incarnation(card)),
             Command::Advice(advice) => self.core.handle(self.now, Event::Advice(advice)),
+            Command::Tasks(tasks, _taken) => tasks
+                .into_iter()
+                .for_each(|task| self.core.handle(self.now, Event::Task(task))),
+            Command::Answered => {}
             Command::Repair { description, reply } => self.repair(description, reply),
             Command::Leave { user, is_closed, reply } => {
                 self.program_leaves(user, is_closed);

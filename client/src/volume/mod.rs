@@ -143,6 +143,11 @@ impl VolumeLayer {
         self.size = self.size.max(size);
     }
 
+    /// The volume was rolled back. A larger size is ignored.
+    pub fn shrink(&mut self, size: u64) {
+        self.size = self.size.min(size);
+    }
+
     /// The size of the volume in bytes.
     pub fn size(&self) -> u64 {
         self.size

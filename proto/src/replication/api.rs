@@ -7,15 +7,17 @@ use bytes::Bytes;
 
 use super::attachment::pace::Pace;
 use super::config::GroupConfig;
+use super::lineage::{Amendment, Lineage, OriginBlocks, OriginRead};
 use crate::block::BlockState;
 use crate::capability::Capability;
 use crate::card::DeviceCard;
 use crate::checksum::Checksum;
 use crate::descriptor::Descriptor;
 use crate::frame::Class;
-use crate::ids::{CommitSeq, DeviceId, Epoch, Generation, GroupIndex, Layer, Version};
+use crate::ids::{ClusterIncarnation, CommitSeq, DeviceId, Epoch, Generation, GroupIndex, Layer, Version};
 use crate::message::Message;
-use crate::units::BlockRange;
+use crate::tasks::{Task, TaskAnswer};
+use crate::units::{BlockRange, ByteSize};
 
 /// Pairs an answer with its request. Chosen by the coordinator, never reused by it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -139,6 +141,17 @@ pub enum Event {
     Capability(Capability),
     /// The volume's descriptor, or a changed one. From now on only members that have it count (rule 63).
     Descriptor(Box<Descriptor>),
+    /// What this incarnation of meta has said while the attachment was the volume's last one.
+    Lineage(ClusterIncarnation, Lineage),
+    /// The leader wants something. The size is the volume's, as its descriptor has it.
+    Task(Task, ByteSize),
+    /// The answer to [`Action::ReadOrigin`].
+    Origin {
+        /// To which question.
+        read: OriginRead,
+        /// `None` if the origin can't be read now. The coordinator asks again later.
+        blocks: Option<OriginBlocks>,
+    },
     /// The card of a connected device, and whether the device can fetch (rules 41 to 44). Without this event copies
     /// to and from the device go through the coordinator.
     Located {
@@ -212,6 +225,15 @@ pub enum Action {
     },
     /// Ask meta. Answered with exactly one [`Event::Meta`]; the next question is asked only after that.
     Meta(MetaAsk),
+    /// Answer a task of the leader. The answer may be lost.
+    Answer(TaskAnswer),
+    /// Read the origin of this clone. Answered with exactly one [`Event::Origin`].
+    ReadOrigin {
+        /// Pairs the answer with it.
+        read: OriginRead,
+        /// Where; up to a whole chunk, within the origin's size.
+        range: BlockRange,
+    },
     /// Connections to more devices are needed: see [`devices`](super::Coordinator::devices).
     Devices,
     /// Copies to members of served groups have begun: set their pace until
@@ -241,7 +263,7 @@ pub enum Renewal {
     /// A group is not served, and members that this attachment ignores are back: guests wait for the next one (rule
     /// 47).
     MembersReturned,
-    /// A recovery has given a group other in-sync members: guests wait for the next attachment (rule 66).
+    /// A recovery has given a group other in-sync members or views: guests wait for the next attachment (rule 66).
     Recovered,
 }
 
@@ -252,6 +274,8 @@ pub enum MetaAsk {
     Look,
     /// Commit these changes. Asking again for the same is harmless.
     Change(Vec<ConfigChange>),
+    /// Commit this. Done or refused, it is answered like a later [`Look`](Self::Look), behind an [`Event::Lineage`].
+    Amend(Amendment),
 }
 
 /// A change of the configuration of one group (rule 18).

@@ -161,8 +161,6 @@ pub struct VolumeSettings {
     pub replicas: u8,
     /// How many copies its groups need for what.
     pub quorums: Quorums,
-    /// The layer that is written.
-    pub layer: Layer,
 }
 
 /// The right to write a volume, as meta granted it.

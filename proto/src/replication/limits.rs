@@ -76,6 +76,8 @@ pub struct ReplicationLimits {
     pub renew_after: u64,
     /// The most writes that one group takes; further ones fail.
     pub writes_max: u64,
+    /// How long an attempt to take a snapshot waits: for the groups, for the writes below its cut, and for its commit.
+    pub attempt_patience: Duration,
     /// A planted bug.
     pub planted: Planted,
 }
@@ -115,6 +117,7 @@ impl ReplicationLimits {
         meta_fresh: Duration::from_secs(1),
         renew_after: Seq::MAX.get() / 2,
         writes_max: Seq::MAX.get() - (1 << 24),
+        attempt_patience: Duration::from_secs(10),
         planted: Planted::Nothing,
     };
 }
@@ -135,6 +138,20 @@ pub(super) const CUT_PAIRS_MAX: usize = 256;
 
 /// Chunks whose lost blocks are noted one by one. A further chunk counts as lost as a whole.
 pub(super) const LOST_CHUNKS_EXACT_MAX: usize = 4096;
+
+/// Deleted views whose lost blocks are remembered with their cut.
+pub(super) const BURIED_MAX: usize = 256;
+
+/// The first pause before devices get their marks, or are asked whether pages are left. It doubles, ...
+pub(super) const VIEWS_PAUSE_MIN: Duration = Duration::from_millis(2);
+/// ... up to this.
+pub(super) const VIEWS_PAUSE_MAX: Duration = Duration::from_secs(2);
+
+/// Tables that a device may leave unanswered before it counts as away.
+pub(super) const VIEWS_OPEN_MAX: usize = 512;
+
+/// The longest time for which acknowledgements are held back, whatever the leader asks.
+pub(super) const HOLD_MAX: Duration = Duration::from_secs(2);
 
 /// Damaged blocks of one member of a group that are noted, so that each is counted once.
 pub(super) const DAMAGE_NOTED_MAX: usize = 4096;
@@ -183,4 +200,10 @@ planted! {
     returned_ignored: ReturnedIgnored,
     answer_without_config: AnswerWithoutConfig,
     write_before_describe: WriteBeforeDescribe,
+    reused_number: ReusedNumber,
+    late_table: LateTable,
+    early_proposal: EarlyProposal,
+    holders_of_one_layer: HoldersOfOneLayer,
+    ack_before_all_closed: AckBeforeAllClosed,
+    origin_ended_early: OriginEndedEarly,
 }

@@ -8,6 +8,7 @@ mod attachment;
 pub mod config;
 mod group;
 pub mod limits;
+mod lineage;
 
 pub use api::{
     Action, ChangeOutcome, ConfigChange, Event, GroupPhase, GroupStatus, MemberRole, MemberStatus, MetaAsk, MetaTold,
@@ -17,6 +18,7 @@ pub use attachment::Coordinator;
 pub use attachment::pace::{GuestLoad, Pace, SMALL_BLOCKS_MAX, Tally};
 pub use config::{Grant, GroupConfig, Move, Origin, VolumeSettings};
 pub use limits::ReplicationLimits;
+pub use lineage::{Amendment, Lineage, OriginBlocks, OriginRead};
 
 #[cfg(test)]
 mod tests;

@@ -247,6 +247,7 @@ impl ClientActor {
                     ctx.following.hear_of(&card);
                     self.core.handle(ctx.now, Event::Incarnation(card));
                 }
+                Action::Answer(answer) => ctx.note(format_args!("{answer:?}")),
                 Action::Closed { volume } => ctx.out.push(Output::Closed(volume)),
                 Action::Notice { volume, notice } => ctx.note(format_args!("{volume:?}: {notice}")),
                 Action::DeviceNotice { device, words } => ctx.note(format_args!("{device}: {words}")),
@@ -283,8 +284,9 @@ impl ClientActor {
                 generation,
                 copies_equal,
                 revision,
+                told,
             } => Request::Command(Command::Detach(Detach {
-                told: None,
+                told: *told,
                 volume,
                 generation: *generation,
                 copies_equal: *copies_equal,
@@ -296,7 +298,7 @@ impl ClientActor {
                 repair_worker: holding.is_repair_worker,
                 volume: holding.volume.clone(),
             })),
-            MetaQuestion::Refresh | MetaQuestion::Probe => Request::Volume(request.id),
+            MetaQuestion::Refresh | MetaQuestion::Probe | MetaQuestion::Amend { .. } => Request::Volume(request.id),
             MetaQuestion::Configure { generation, changes } => {
                 Request::Command(Command::ConfigureGroups(ConfigureGroups {
                     volume,
@@ -451,6 +453,7 @@ impl ClientActor {
                 ctx.out.push(Output::Attached(request.volume, generation));
                 let capability = self.signer.capability(request.id, &volume, ctx.me, of);
                 Ok(MetaReply::Attached {
+                    lineage: Default::default(),
                     described: Described {
                         descriptor: self.signer.descriptor(request.id, &volume, of),
                         size: ByteSize(volume.size_bytes),
@@ -468,6 +471,7 @@ impl ClientActor {
             )),
             Some(Answer::Done { .. }) => Ok(MetaReply::Detached),
             Some(Answer::Volume(Some(placed))) => Ok(MetaReply::Refreshed {
+                lineage: Default::default(),
                 descriptor: Some(self.signer.descriptor(request.id, &placed.volume, of)),
                 capability: (placed.volume.holder.as_ref())
                     .filter(|holder| holder.client == self.client)

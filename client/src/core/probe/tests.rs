@@ -1,7 +1,7 @@
 //! A probe beside a holder that writes, changes configurations and is taken over from, with answers in any order.
 
 use cairn_proto::capability::{ClusterKey, Grant, Rights};
-use cairn_proto::ids::{ClusterId, DeviceUuid, Epoch, Generation, GroupCount, Incarnation, Layer, Version};
+use cairn_proto::ids::{ClusterId, DeviceUuid, Epoch, Generation, GroupCount, Incarnation, Version};
 use cairn_proto::keys::Fingerprint;
 use cairn_proto::message::{Empty, Failed};
 use cairn_proto::quorum::Quorums;
@@ -80,7 +80,6 @@ impl World {
                 write_quorum: QUORUM as u8,
                 min_copies_one: false,
             },
-            layer: Layer(0),
         };
         let device = Device {
             sealed: 1,

@@ -53,16 +53,23 @@ pub(super) async fn describe_key(
     id: VolumeId,
     mut reply: MetaReply,
 ) -> Result<MetaReply, MetaError> {
-    let MetaReply::Attached { grant, described, .. } = &mut reply else {
+    let MetaReply::Attached {
+        grant,
+        described,
+        lineage,
+        ..
+    } = &mut reply
+    else {
         return Ok(reply);
     };
-    *described = match refresh(client, identity, id).await? {
+    (*described, *lineage) = match refresh(client, identity, id).await? {
         MetaReply::Refreshed {
             descriptor: Some(descriptor),
             size,
+            lineage,
             generation,
             ..
-        } if generation == grant.generation => Described { descriptor, size },
+        } if generation == grant.generation => (Described { descriptor, size }, lineage),
         MetaReply::Refreshed {
             descriptor: None,
             generation,

@@ -111,6 +111,7 @@ fn a_grant_is_taken_over_in_the_order_of_its_groups() {
         }],
         cluster_id: vec![9; 16],
         feature_level: 1,
+        views: Some(Default::default()),
         incarnation: Vec::new(),
         descriptor: Descriptor::sign(
             &key.root(),

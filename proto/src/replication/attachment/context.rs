@@ -8,6 +8,7 @@ use super::meta::MetaContact;
 use super::pace::CopyPace;
 use super::release::Release;
 use super::requests::{Purpose, Requests};
+use super::views::ViewState;
 use crate::collections::Todo;
 use crate::frame::Class;
 use crate::ids::{Generation, GroupIndex};
@@ -41,6 +42,9 @@ pub(crate) struct Context {
     pub(crate) release: Release,
     pub(crate) meta: MetaContact,
     pub(crate) pace: CopyPace,
+    pub(crate) views: ViewState,
+    /// While other volumes close their heads: writes that are durable, and whose guest must not know it yet.
+    pub(crate) held_back: Option<Vec<OpToken>>,
 }
 
 impl Context {
@@ -64,6 +68,8 @@ impl Context {
             release: Release::No,
             meta: MetaContact::default(),
             pace: CopyPace::default(),
+            views: ViewState::default(),
+            held_back: None,
         }
     }
 
@@ -84,7 +90,10 @@ impl Context {
 
     /// An operation has ended.
     pub(crate) fn done(&mut self, op: OpToken, result: Result<Outcome, OpError>) {
-        self.actions.push_back(Action::Done { op, result });
+        match (&mut self.held_back, &result) {
+            (Some(held), Ok(Outcome::Written)) => held.push(op),
+            _ => self.actions.push_back(Action::Done { op, result }),
+        }
     }
 
     /// Sends one message to these devices. `to` has their slots, as in `Sent::to`.

@@ -5,7 +5,9 @@ use super::members::MemberId;
 use super::requests::DeviceAsk;
 use crate::descriptor::Descriptor;
 use crate::found::FoundVolume;
+use crate::ids::TableNumber;
 use crate::message::{Describe, Message};
+use crate::views::{StampedTable, TableStamp};
 
 /// How far a device is with the current descriptor, on the current connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -28,6 +30,11 @@ impl Coordinator {
 
     /// What the holder knows of its volume, for metadata servers that recover (rule 66).
     pub fn holding(&self) -> FoundVolume {
+        let views = &self.cx.views;
+        let stamp = TableStamp {
+            generation: self.cx.holder.generation,
+            number: views.number,
+        };
         FoundVolume {
             volume: self.cx.holder.volume,
             sealed: self.cx.holder.generation,
@@ -37,7 +44,10 @@ impl Coordinator {
                 .iter()
                 .map(|(g, group)| (g, group.config().clone()))
                 .collect(),
-            table: None,
+            table: (views.number > TableNumber(0)).then(|| StampedTable {
+                stamp,
+                table: views.table.clone(),
+            }),
         }
     }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 use super::context::Context;
 use super::describe::Describing;
 use super::requests::{DeviceAsk, Purpose};
+use super::views::Viewing;
 use super::{Coordinator, Timer};
 use crate::capability::Capability;
 use crate::card::DeviceCard;
@@ -111,6 +112,7 @@ pub(crate) struct Member {
     /// Whether our generation is durable on it, as it said on the current connection.
     pub(crate) sealed: bool,
     pub(crate) describing: Describing,
+    pub(crate) viewing: Viewing,
     /// The highest commit sequence that was seen of it.
     pub(crate) commit: CommitSeq,
     /// The commit sequence that it recovered at its start, by its last hello.
@@ -144,6 +146,7 @@ impl Member {
             refused: false,
             sealed: false,
             describing: Describing::Due,
+            viewing: Viewing::default(),
             commit: CommitSeq(0),
             recovered: None,
             grant_until: Time::ZERO,
@@ -354,6 +357,7 @@ impl Coordinator {
             return;
         }
         self.cx.members[m].sealed = true;
+        self.bring_table(m);
         self.describe(m);
         for (group, slot) in self.groups_of(m) {
             self.groups[group].member_sealed(&mut self.cx, slot);
@@ -377,8 +381,9 @@ impl Coordinator {
         self.join_groups(m);
     }
 
-    /// Sends a sealed device what it lacks: first the descriptor, then the configurations of its groups.
+    /// Sends a sealed device what it lacks: first the table and the descriptor, then the configurations of its groups.
     pub(super) fn join_groups(&mut self, m: MemberId) {
+        self.bring_table(m);
         self.describe(m);
         for (group, slot) in self.groups_of(m) {
             self.groups[group].join(&mut self.cx, slot);
@@ -434,6 +439,7 @@ impl Coordinator {
     pub(super) fn unjoin(&mut self, m: MemberId) {
         self.cx.members[m].sealed = false;
         self.cx.members[m].describing = Describing::Due;
+        self.cx.members[m].viewing.forget();
         for (group, slot) in self.groups_of(m) {
             self.groups[group].member_unjoined(slot);
         }

@@ -46,7 +46,11 @@ impl Coordinator {
     /// Asks meta the next question, if one is wanted and none is open.
     pub(super) fn ask_meta(&mut self) {
         let is_idle = self.questions.open.is_none() && self.cx.is_active();
-        let wants = || self.cx.meta.is_wanted || self.groups.values().any(|group| group.is_changing());
+        let wants = || {
+            self.cx.meta.is_wanted
+                || self.cx.views.amendment.is_some()
+                || self.groups.values().any(|group| group.is_changing())
+        };
         if !is_idle || self.cx.now < self.questions.retry_at || !wants() {
             return;
         }
@@ -60,6 +64,9 @@ impl Coordinator {
             let changes = asked.iter().map(|g| self.groups[*g].propose(&self.cx)).collect();
             self.questions.open = Some(Question::Change(asked));
             self.cx.actions.push_back(Action::Meta(MetaAsk::Change(changes)));
+        } else if let Some(amendment) = self.cx.views.amendment.take() {
+            self.questions.open = Some(Question::Look);
+            self.cx.actions.push_back(Action::Meta(MetaAsk::Amend(amendment)));
         } else if std::mem::take(&mut self.cx.meta.is_wanted) {
             self.questions.open = Some(Question::Look);
             self.cx.actions.push_back(Action::Meta(MetaAsk::Look));

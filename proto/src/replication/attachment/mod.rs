@@ -8,6 +8,7 @@
 //! 4. `follow_up` continues copies in groups that have changed, and asks meta for all groups together.
 //! 5. The driver takes what is to be done from [`Coordinator::poll_action`].
 
+mod attempt;
 pub(crate) mod context;
 pub(crate) mod describe;
 pub(crate) mod members;
@@ -15,7 +16,9 @@ mod meta;
 pub(crate) mod pace;
 mod release;
 pub(crate) mod requests;
+mod views;
 
+use self::attempt::Attempts;
 use self::context::Context;
 use self::meta::Questions;
 use super::api::{Action, Event, GroupStatus, Notice, OpError, OpToken, Operation, Renewal};
@@ -36,6 +39,7 @@ pub struct Coordinator {
     descriptor: Option<Box<Descriptor>>,
     /// What meta was asked.
     questions: Questions,
+    attempts: Attempts,
     /// The group whose invariants were checked last in turn.
     checked: GroupIndex,
 }
@@ -57,6 +61,10 @@ pub(crate) enum Timer {
     Meta,
     /// Copies that had to wait may begin.
     Pace,
+    /// Devices get their marks, and are asked whether pages are left.
+    Views,
+    /// An attempt to take a snapshot has waited long enough.
+    Attempt,
 }
 
 impl Key for GroupIndex {
@@ -92,6 +100,7 @@ impl Coordinator {
             groups: Table::default(),
             descriptor: None,
             questions: Questions::default(),
+            attempts: Attempts::default(),
             checked: GroupIndex(0),
         };
         for (config, index) in groups.into_iter().zip(0..) {
@@ -164,6 +173,9 @@ impl Coordinator {
             } => self.located(device, card, can_fetch),
             Event::Capability(capability) => self.show_capability(capability),
             Event::Descriptor(descriptor) => self.take_descriptor(descriptor),
+            Event::Lineage(incarnation, lineage) => self.take_lineage(incarnation, lineage),
+            Event::Task(task, size) => self.take_task(task, size),
+            Event::Origin { read, blocks } => self.groups[read.group].origin_read(&mut self.cx, read, blocks),
             Event::Look => self.cx.meta.is_wanted = true,
             Event::Pace(pace) => self.set_pace(pace),
             Event::Meta(told) => self.meta_told(told),
@@ -184,6 +196,8 @@ impl Coordinator {
                 Timer::Patience(g) => self.groups[g].patience_over(&mut self.cx),
                 Timer::Health => self.look_at_members(),
                 Timer::Meta => {}
+                Timer::Views => self.look_at_views(),
+                Timer::Attempt => self.attempt_timeout(),
                 Timer::Pace => self.pace_changed(),
             }
         }
@@ -211,6 +225,7 @@ impl Coordinator {
         while let Some(g) = self.cx.touched.pop_first() {
             self.groups[g].catch_up(&mut self.cx);
         }
+        self.check_ready();
         self.ask_meta();
         if std::mem::take(&mut self.cx.members.have_changed) {
             self.cx.actions.push_back(Action::Devices);
@@ -265,6 +280,7 @@ impl Coordinator {
         if self.cx.fenced.is_some() || self.cx.limits.ignore_fenced() {
             return;
         }
+        self.let_go();
         self.cx.fenced = Some(seen);
         self.cx.notice(Notice::Fenced { seen });
         self.cx.requests.clear();

@@ -30,6 +30,7 @@ impl Coordinator {
     /// The volume is to be given back.
     pub(super) fn start_release(&mut self) {
         if self.cx.release == Release::No {
+            self.abandon_attempt();
             self.cx.release = Release::Draining;
         }
     }

@@ -6,7 +6,7 @@ use super::Coordinator;
 use super::describe::Describing;
 use super::members::MemberId;
 use crate::collections::Map;
-use crate::ids::{DeviceId, Generation, GroupIndex};
+use crate::ids::{DeviceId, Generation, GroupIndex, TableNumber};
 use crate::message::{Failed, FailureKind, Message};
 use crate::replication::api::RequestId;
 use crate::replication::group::{Ask, Mask, ReadFailure, Slot};
@@ -28,6 +28,8 @@ pub(crate) enum DeviceAsk {
     Seal,
     /// To keep the volume's descriptor.
     Describe,
+    /// To work with the table of this number.
+    Views(TableNumber),
     /// Whether it is still at our generation.
     Confirm,
     /// To forget this attachment.
@@ -180,6 +182,7 @@ impl Coordinator {
                 self.sealed(m);
             }
             (Purpose::Device(_, DeviceAsk::Describe), Message::Described(_)) => self.described(m),
+            (Purpose::Device(_, DeviceAsk::Views(number)), Message::Viewed(viewed)) => self.viewed(m, number, viewed),
             (Purpose::Device(_, DeviceAsk::Confirm), Message::Confirmed(_)) => self.cx.members[m].confirming = None,
             (Purpose::Device(_, DeviceAsk::Release), Message::Released(_)) => {}
             (purpose, message) => {
@@ -245,6 +248,12 @@ impl Coordinator {
                 }
                 self.cx.arm_member(m);
             }
+            FailureKind::OtherTable => match (purpose, self.has_other_table(m)) {
+                (Purpose::Group(group, ask), true) => {
+                    self.groups[group].request_refused(&mut self.cx, slot, ask, failed)
+                }
+                _ => self.request_lost(m, slot, purpose, ReadFailure::Later),
+            },
             // `Outdated` passes when the recovered metadata servers have answered.
             FailureKind::Starting | FailureKind::TooManyInFlight | FailureKind::Outdated => {
                 self.request_lost(m, slot, purpose, ReadFailure::Later);
@@ -270,6 +279,7 @@ impl Coordinator {
                 self.cx.arm_member(m);
             }
             Purpose::Device(_, DeviceAsk::Confirm) => self.cx.members[m].confirming = None,
+            Purpose::Device(_, DeviceAsk::Views(number)) => self.views_lost(m, number),
             Purpose::Device(_, DeviceAsk::Release) => {}
             Purpose::Group(group, ask) => self.groups[group].request_lost(&mut self.cx, slot, ask, failure),
         }

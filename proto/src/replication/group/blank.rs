@@ -17,7 +17,7 @@ use crate::replication::attachment::context::Context;
 use crate::replication::limits::{BLANK_AHEAD_CHUNKS, BLANK_RUNS_MAX};
 use crate::units::BlockRange;
 
-/// Only in this layer an absent block reads as zeroes.
+/// The layer of all cursors in this file. It stands for the head, whose number may change during a question.
 const LAYER: Layer = Layer(0);
 
 /// What a read has that asks whether its blocks are blank.
@@ -49,9 +49,10 @@ impl Group {
     /// Answers from the last finding, or asks one more member.
     pub(super) fn ask_blank(&mut self, cx: &mut Context, read: u64) {
         let (range, asked) = (self.io.reads[&read].range, self.io.reads[&read].asked);
-        let holders = self.holders(LAYER, range);
-        let is_sure = self.is_write_quorum(&cx.settings, holders) && !self.lost.intersects(LAYER, range);
-        if !is_sure || cx.settings.layer != LAYER {
+        let holders = self.head_holders(cx, range);
+        let is_sure = self.is_write_quorum(&cx.settings, holders) && !self.lost.touches(range);
+        // An absent block of a clone shows the origin.
+        if !is_sure || cx.origin_blocks() > 0 {
             return self.end_blank(cx, read, false);
         }
         let (from, behind) = (start_of(LAYER, range), Cursor::behind(LAYER, &range));
@@ -77,8 +78,8 @@ impl Group {
         let list = Collect {
             holder: cx.holder,
             group: self.index,
-            from,
-            to: list_end(cx, range, check.ahead.contains(slot)),
+            from: start_of(cx.head(), range),
+            to: list_end(cx, cx.head(), range, check.ahead.contains(slot)),
             above: Version::ZERO,
             blocks: Blocks::Shown,
         };
@@ -98,7 +99,7 @@ impl Group {
     pub(super) fn blank_listed(&mut self, cx: &mut Context, read: u64, slot: Slot, page: &Collected) {
         let state = &self.io.reads[&read];
         let (range, Check { next_seq, ahead }) = (state.range, state.blank.expect("the caller looked"));
-        let end = blank_until(page, list_end(cx, range, ahead.contains(slot)));
+        let end = blank_until(page, list_end(cx, LAYER, range, ahead.contains(slot)));
         let is_blank = Cursor::behind(LAYER, &range) <= end;
         if is_blank {
             let blocks = start_of(LAYER, range)..end;
@@ -128,12 +129,12 @@ fn start_of(layer: Layer, range: BlockRange) -> Cursor {
 }
 
 /// Up to where a member is asked.
-fn list_end(cx: &Context, range: BlockRange, looks_ahead: bool) -> Cursor {
+fn list_end(cx: &Context, layer: Layer, range: BlockRange, looks_ahead: bool) -> Cursor {
     if !looks_ahead {
-        return Cursor::behind(LAYER, &range);
+        return Cursor::behind(layer, &range);
     }
     let chunks = BLANK_AHEAD_CHUNKS * u32::from(cx.settings.groups.get());
-    Cursor::behind(LAYER, &BlockRange::whole(ChunkIndex(range.chunk().0 + chunks)))
+    Cursor::behind(layer, &BlockRange::whole(ChunkIndex(range.chunk().0 + chunks)))
 }
 
 /// The first place that a page does not show to be blank.
@@ -142,7 +143,7 @@ fn blank_until(page: &Collected, asked_until: Cursor) -> Cursor {
         *count >= BLANK_RUNS_MAX || !matches!(run.state.content, Content::Absent | Content::Zero)
     });
     others
-        .map(|(_, run)| start_of(run.layer, run.range))
-        .chain(page.next)
+        .map(|(_, run)| start_of(LAYER, run.range))
+        .chain(page.next.map(|next| Cursor { layer: LAYER, ..next }))
         .fold(asked_until, Cursor::min)
 }

@@ -200,7 +200,10 @@ impl Group {
 
     /// Meta was asked for the change, and the outcome is unknown.
     pub(crate) fn outcome_unknown(&mut self) {
-        self.change.as_mut().expect("it was asked for").step = Step::Unknown;
+        // A group that awaits the next attachment has dropped its change.
+        if !self.awaits_renewal {
+            self.change.as_mut().expect("it was asked for").step = Step::Unknown;
+        }
     }
 
     /// Meta has told the configuration.

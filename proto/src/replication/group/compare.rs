@@ -6,10 +6,10 @@
 
 use super::listing::{Stream, is_ended, next_segment};
 use super::replica::Skipped;
-use super::{Ask, Group, Mask, Phase, Replica, Slot, Step};
+use super::{Ask, Group, Lost, Mask, Phase, Replica, Slot, Step};
 use crate::block::{BlockState, Content, Cursor};
 use crate::frame::Class;
-use crate::ids::{TableNumber, Version};
+use crate::ids::Version;
 use crate::message::{Blocks, Collect, Collected, Message};
 use crate::replication::api::Notice;
 use crate::replication::attachment::Timer;
@@ -68,7 +68,7 @@ impl Group {
         );
         assert!(self.change.is_none(), "no change is under way when a comparison starts");
         self.io.draining = false;
-        self.lost.clear();
+        self.lost = Lost::new();
         for replica in self.replicas.values_mut() {
             replica.forget_blocks(&cx.limits);
         }
@@ -220,7 +220,7 @@ impl Group {
             from,
             to,
             above,
-            blocks: Blocks::Born(TableNumber(0)),
+            blocks: Blocks::Born(cx.views.number),
         });
         self.send(cx, Mask::one(slot), Class::Guest, collect, ask);
     }

@@ -154,14 +154,48 @@ impl DirtyMap {
         }
     }
 
-    /// Puts a range in, except the blocks that are in `left_out`.
-    pub(super) fn insert_without(&mut self, layer: Layer, range: BlockRange, left_out: &DirtyMap) {
-        for start in range.start()..range.end() {
-            let block = BlockRange::new(range.chunk(), start, 1).expect("within the range");
-            if !left_out.intersects(layer, block) {
-                self.insert(layer, block);
-            }
+    /// Moves the blocks of each layer to another one, or drops them. Exact chunks stay exact.
+    pub(super) fn move_layers(&mut self, to: impl Fn(Layer) -> Option<Layer>) {
+        for ((chunk, layer), blocks) in std::mem::take(&mut self.chunks) {
+            let Some(layer) = to(layer) else { continue };
+            let both = match (blocks, self.chunks.remove(&(chunk, layer))) {
+                (blocks, None) => blocks,
+                (Blocks::Exact(mut bits), Some(Blocks::Exact(more))) => {
+                    bits.words
+                        .iter_mut()
+                        .zip(more.words)
+                        .for_each(|(word, more)| *word |= more);
+                    bits.count = bits.words.iter().map(|word| word.count_ones()).sum();
+                    Blocks::Exact(bits)
+                }
+                _ => Blocks::All,
+            };
+            self.chunks.insert((chunk, layer), both);
         }
+        (self.exact, self.blocks) = self.chunks.values().fold((0, 0), |(exact, sum), blocks| match blocks {
+            Blocks::Exact(bits) => (exact + 1, sum + u64::from(bits.count)),
+            Blocks::All => (exact, sum + u64::from(BLOCKS_PER_CHUNK)),
+        });
+    }
+
+    /// The layers that have blocks, once for each chunk.
+    pub(super) fn layers(&self) -> impl Iterator<Item = Layer> {
+        self.chunks.keys().map(|(_, layer)| *layer)
+    }
+
+    /// The layers that have blocks in this chunk.
+    pub(super) fn layers_of(&self, chunk: ChunkIndex) -> impl Iterator<Item = Layer> {
+        self.chunks
+            .range((chunk, Layer(0))..=(chunk, Layer::HEAD))
+            .map(|((_, layer), _)| *layer)
+    }
+
+    /// Whether one of several layers has a block of the range.
+    pub(super) fn intersects_any(&self, range: BlockRange, is_meant: impl Fn(Layer) -> bool) -> bool {
+        !self.is_empty()
+            && self
+                .layers_of(range.chunk())
+                .any(|layer| self.intersects(layer, range) && is_meant(layer))
     }
 
     /// Takes blocks out. A chunk that is not exact stays whole if there is no room to make it exact.

@@ -34,6 +34,7 @@ impl Group {
         // A member that leaves an open write unanswered may be the one that its quorum waits for.
         let open = !self.io.open_writes.is_empty();
         open || few
+            || self.flatten.is_busy()
             || self.has_surplus(cx)
             || self.config.moving.is_some()
             || !self.joining.is_empty()
@@ -210,7 +211,7 @@ impl Group {
     pub(super) fn may_rejoin(&self, cx: &Context, slot: Slot) -> bool {
         let replica = &self.replicas[slot];
         let member = &cx.members[replica.member];
-        if replica.role != Role::Out || self.writers().contains(slot) || !member.sealed {
+        if replica.role != Role::Out || self.writers().contains(slot) || !member.sealed || cx.views.closes_spans {
             return false;
         }
         if !self.config.stale.contains(&member.device) {
@@ -260,7 +261,10 @@ impl Group {
     /// Only reading is given up: a copy that may still be written stays open (rule 43). Guests' reads are sent to other
     /// members too, and writes need only a quorum.
     pub(crate) fn note_silence(&mut self, cx: &mut Context, ask: Ask, silent: Mask) {
-        let fills = matches!(ask, Ask::Compare { .. } | Ask::Survey { .. } | Ask::CopyRead { .. });
+        let fills = matches!(
+            ask,
+            Ask::Compare { .. } | Ask::Survey { .. } | Ask::CopyRead { .. } | Ask::Holes { .. } | Ask::Fill { .. }
+        );
         // A member that holds up the comparison of all is skipped instead (rule 31).
         if !fills || !self.phase.is_serving() {
             return;

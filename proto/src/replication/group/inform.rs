@@ -21,6 +21,7 @@ impl Group {
     pub(super) fn join_answered(&mut self, cx: &mut Context, slot: Slot) {
         if self.informing.remove(slot) {
             self.informed.insert(slot);
+            cx.look_at_views_soon();
         } else {
             self.join(cx, slot);
         }
@@ -42,7 +43,7 @@ impl Group {
     }
 
     /// From now on no answer counts. The next attachment compares the members, and repeats the open operations.
-    pub(super) fn await_renewal(&mut self, cx: &mut Context) {
+    pub(crate) fn await_renewal(&mut self, cx: &mut Context) {
         (self.awaits_renewal, self.change) = (true, None);
         self.forget_informed();
         cx.actions.push_back(Action::Renew);

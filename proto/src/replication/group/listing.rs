@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use crate::block::{BlockState, Cursor, Run};
-use crate::ids::Layer;
+use crate::ids::{ChunkIndex, Layer};
 use crate::limits::MEMBERS_MAX;
 use crate::message::Collected;
 use crate::units::BlockRange;
@@ -18,9 +18,16 @@ pub(super) struct Stream {
 
 impl Stream {
     pub(super) fn new() -> Stream {
+        Stream::from_chunk(ChunkIndex(0))
+    }
+
+    pub(super) fn from_chunk(chunk: ChunkIndex) -> Stream {
         Stream {
             runs: VecDeque::new(),
-            from: Some(Cursor::default()),
+            from: Some(Cursor {
+                chunk,
+                ..Cursor::default()
+            }),
             asked: false,
         }
     }
@@ -144,7 +151,7 @@ pub(super) fn is_ended(streams: &[Stream]) -> bool {
 mod tests {
     use super::*;
     use crate::block::Content;
-    use crate::ids::{ChunkIndex, Generation, Seq, Version};
+    use crate::ids::{Generation, Seq, Version};
 
     fn run(chunk: u32, start: u32, count: u32, seq: u64) -> Run {
         Run {

@@ -11,6 +11,7 @@
 //!   may be returned; `blank`: whether zeroes must be written
 //! - `inform`: whose answers count
 //! - `copy`: what is copied to a member, and from where
+//! - `views`: what snapshots change; `flatten`: what a clone copies from its origin
 //! - `health`, `stand_in`: which members are wanted; `change`: when meta is asked for them
 
 mod blank;
@@ -18,9 +19,11 @@ mod change;
 mod compare;
 mod copy;
 mod dirty;
+mod flatten;
 mod health;
 mod inform;
 mod listing;
+mod lost;
 mod mask;
 mod phase;
 mod read;
@@ -30,12 +33,17 @@ mod seal;
 mod stand_in;
 mod status;
 mod undo;
+mod views;
 mod vouch;
 mod write;
+
+use std::ops::Range;
 
 use self::change::Change;
 pub(crate) use self::change::Step;
 use self::dirty::DirtyMap;
+use self::flatten::Flatten;
+use self::lost::Lost;
 pub(crate) use self::mask::{Mask, Slot};
 use self::phase::{Io, Opening, Phase};
 pub(crate) use self::read::ReadFailure;
@@ -45,7 +53,6 @@ use self::write::{Waiter, WriteState};
 use super::api::{GroupPhase, OpError, OpToken, Operation, Renewal};
 use super::attachment::context::Context;
 use super::config::{GroupConfig, VolumeSettings};
-use super::limits::LOST_CHUNKS_EXACT_MAX;
 use crate::ids::{DeviceId, GroupIndex, Layer, Version};
 use crate::table::{Key, Table};
 use crate::time::Time;
@@ -78,8 +85,11 @@ pub(crate) struct Group {
     change_paused: Time,
     /// The write number of the next write.
     next_seq: u64,
+    /// Unused write numbers below the last cut. They put back what refused writes of the closed view had replaced.
+    below_cut: Range<u64>,
+    flatten: Flatten,
     /// Blocks whose newest version is damaged on every member that has it (rule 37).
-    lost: DirtyMap,
+    lost: Lost,
     /// Blocks that were found damaged on a member.
     damage_found: u64,
     /// Damaged blocks that were repaired.
@@ -115,7 +125,9 @@ impl Group {
             opening: Opening::default(),
             io: Io::default(),
             next_seq: 1,
-            lost: DirtyMap::new(LOST_CHUNKS_EXACT_MAX),
+            below_cut: 0..0,
+            flatten: Flatten::default(),
+            lost: Lost::new(),
             damage_found: 0,
             damage_repaired: 0,
             stable: Version::ZERO,
@@ -164,7 +176,8 @@ impl Group {
 
     /// Whether members are filled while guests are served.
     pub(crate) fn is_copying(&self) -> bool {
-        self.phase.is_serving() && self.replicas.values().any(|replica| !replica.jobs.is_empty())
+        self.phase.is_serving()
+            && (self.flatten.is_copying() || self.replicas.values().any(|replica| !replica.jobs.is_empty()))
     }
 
     /// Takes an operation. It waits until the group is served.
@@ -195,6 +208,7 @@ impl Group {
     /// The attachment is over, and with it every operation.
     pub(crate) fn end(&mut self, cx: &mut Context, error: OpError) {
         (self.phase, self.change) = (Phase::Fenced, None);
+        self.flatten = Flatten::default();
         for replica in self.replicas.values_mut() {
             replica.jobs.clear();
             replica.compare = None;
@@ -308,13 +322,23 @@ impl Group {
         }
     }
 
-    /// For each block of a range, whether this member holds its newest acknowledged version.
-    fn held(&self, slot: Slot, layer: Layer, range: BlockRange) -> Vec<bool> {
+    /// The same for all that the head shows of the range, also what it inherits (rule V12).
+    fn head_holders(&self, cx: &Context, range: BlockRange) -> Mask {
+        let hold =
+            self.slots(|replica| replica.joined && replica.holds_all(range, |layer| cx.inherits(cx.head(), layer)));
+        hold.and(self.sources()).minus(self.awaited(range))
+    }
+
+    /// For each block of a range, whether this member holds the newest acknowledged version that the head shows.
+    fn held(&self, cx: &Context, slot: Slot, range: BlockRange) -> Vec<bool> {
         let replica = &self.replicas[slot];
         let is_able = replica.joined && !replica.stale && self.sources().contains(slot);
         let mut held = vec![is_able; range.count() as usize];
-        replica.dirty.take_out(layer, range, &mut held);
-        let jobs = replica.jobs.values().filter(|job| job.layer == layer);
+        let is_shown = |layer: &Layer| cx.inherits(cx.head(), *layer);
+        for layer in replica.dirty.layers_of(range.chunk()).filter(is_shown) {
+            replica.dirty.take_out(layer, range, &mut held);
+        }
+        let jobs = replica.jobs.values().filter(|job| is_shown(&job.layer));
         let writes = self.io.writes.values().filter(|write| write.awaited().contains(slot));
         let ranges = jobs.map(|job| job.range).chain(writes.map(|write| write.range));
         for part in ranges.filter_map(|other| other.intersection(&range)) {
@@ -352,11 +376,16 @@ impl Group {
         if replica.lag_ops == 0 {
             return;
         }
-        for write in self.io.writes.values_mut() {
-            if write.acknowledged && write.range.overlaps(&range) && write.pending.remove(slot) {
-                replica.lag_ops -= 1;
-                replica.lag_bytes -= write.bytes;
-                replica.dirty.insert(layer, write.range);
+        // A write that is not awaited any more counts as missed too, with all its blocks.
+        let mut missed = vec![range];
+        while let Some(range) = missed.pop() {
+            for write in self.io.writes.values_mut() {
+                if write.acknowledged && write.range.overlaps(&range) && write.pending.remove(slot) {
+                    replica.lag_ops -= 1;
+                    replica.lag_bytes -= write.bytes;
+                    replica.dirty.insert(write.layer, write.range);
+                    missed.push(write.range);
+                }
             }
         }
         self.io.writes.retain(|write| !write.is_over());

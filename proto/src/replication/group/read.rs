@@ -2,9 +2,9 @@
 //! another one too if the answer is late. What comes is verified. Whether it may be returned is decided in `vouch`.
 
 use super::blank::Check;
-use super::copy::damage::blocks_of;
+use super::copy::damage::{birth_view, blocks_of};
 use super::write::block_of;
-use super::{Ask, Group, Mask, Slot};
+use super::{Ask, Group, Lost, Mask, Slot};
 use crate::replication::api::{OpError, OpToken, Operation, Outcome, ReadOutcome, RequestId};
 use crate::replication::attachment::Timer;
 use crate::replication::attachment::context::Context;
@@ -16,7 +16,7 @@ use bytes::Bytes;
 use crate::block::{BlockState, Content, Cursor};
 use crate::checksum::block_checksum;
 use crate::frame::Class;
-use crate::ids::VolumeId;
+use crate::ids::{Layer, VolumeId};
 use crate::limits::BLOCK_BYTES;
 use crate::message::{Blocks, Collect, Collected, Message, Read, ReadAnswer};
 use crate::table::Key;
@@ -47,9 +47,36 @@ pub(super) struct ReadState {
     parts: BTreeMap<Slot, Vec<bool>>,
     /// For a status: what each member that was asked has listed so far. The first complete list is the answer.
     status: Option<BTreeMap<Slot, StatusSoFar>>,
+    /// Lost blocks that answers have shown to be part of the head, each with the view in which it was born.
+    lost: Vec<(Layer, BlockRange)>,
     /// For the question whether the blocks are blank.
     pub(super) blank: Option<Check>,
     pub(super) result: Option<Result<Outcome, OpError>>,
+}
+
+impl ReadState {
+    /// Whether it is known to need a lost block. Only an answer tells whether the head inherits one.
+    fn is_lost(&self, cx: &Context, lost: &Lost) -> bool {
+        let is_still_lost = |(layer, block): &(Layer, BlockRange)| {
+            cx.views
+                .table
+                .view_of_layer(*layer)
+                .is_some_and(|view| lost.intersects(view, *block))
+        };
+        self.status.is_none() && (lost.is_sure(cx.head(), self.range) || self.lost.iter().any(is_still_lost))
+    }
+
+    /// Notes which blocks of an answer are lost. `part` has those that the member holds, unless it holds all.
+    fn note_lost(&mut self, cx: &Context, lost: &mut Lost, answer: &ReadAnswer, part: Option<&[bool]>) {
+        let blocks = blocks_of(self.range).zip(&answer.blocks).enumerate();
+        for (_, (block, state)) in blocks.filter(|(i, _)| part.is_none_or(|part| part[*i])) {
+            let layer = birth_view(cx, state);
+            lost.saw(layer, block, state.version);
+            if lost.intersects(layer, block) && !self.lost.contains(&(layer, block)) {
+                self.lost.push((layer, block));
+            }
+        }
+    }
 }
 
 /// How often a read is sent again after a wrong checksum before that member counts as tried.
@@ -79,7 +106,7 @@ struct StatusSoFar {
 }
 
 impl StatusSoFar {
-    fn new(range: BlockRange, layer: crate::ids::Layer) -> StatusSoFar {
+    fn new(range: BlockRange, layer: Layer) -> StatusSoFar {
         StatusSoFar {
             from: Cursor {
                 chunk: range.chunk(),
@@ -89,6 +116,12 @@ impl StatusSoFar {
             runs: Vec::new(),
             next: range.start(),
         }
+    }
+
+    /// Where the next page starts. The head may have another number than at the last page.
+    fn ask(&mut self, head: Layer) -> Cursor {
+        self.from.layer = head;
+        self.from
     }
 
     fn push(&mut self, until: u32, data: bool) {
@@ -127,6 +160,7 @@ impl Group {
             asked_at: cx.now,
             hedge_at: None,
             good: None,
+            lost: Vec::new(),
             parts: BTreeMap::new(),
             status,
             blank: matches!(operation, Operation::Blank { .. }).then(|| Check::new(self.next_seq)),
@@ -138,7 +172,6 @@ impl Group {
 
     /// Asks the fastest member that may answer and was not asked yet.
     pub(super) fn ask_read(&mut self, cx: &mut Context, read: u64) {
-        let layer = cx.settings.layer;
         let Some(state) = self.io.reads.get(&read) else { return };
         if state.result.is_some() {
             return;
@@ -146,11 +179,11 @@ impl Group {
         if state.blank.is_some() {
             return self.ask_blank(cx, read);
         }
-        let is_lost = state.status.is_none() && self.lost.intersects(layer, state.range);
+        let is_lost = state.is_lost(cx, &self.lost);
         if is_lost && (!self.may_find_lost() || cx.limits.lost_too_early()) {
             return self.read_out_of_members(cx, read);
         }
-        let mut holders = self.holders(layer, state.range);
+        let mut holders = self.head_holders(cx, state.range);
         if cx.limits.read_from_lagging() {
             let lagging = self.joined().and(self.in_sync).minus(holders);
             holders = if lagging.is_empty() { holders } else { lagging };
@@ -169,10 +202,9 @@ impl Group {
     /// No other member holds all of it. Members that do so together are asked, each for its part: the fastest first,
     /// and no more than needed. A status comes from the member that holds most, and the rest counts as data.
     fn ask_for_parts(&mut self, cx: &mut Context, read: u64) {
-        let layer = cx.settings.layer;
         let state = &self.io.reads[&read];
         let others = self.joined().and(self.sources()).minus(state.tried).minus(state.asked);
-        let with_part = |slot| (slot, self.held(slot, layer, state.range));
+        let with_part = |slot| (slot, self.held(cx, slot, state.range));
         let mut parts: Vec<(Slot, Vec<bool>)> = others.iter().map(with_part).collect();
         let is_enough = if state.status.is_some() {
             parts.sort_by_key(|(_, held)| held.iter().filter(|held| !**held).count());
@@ -201,7 +233,7 @@ impl Group {
 
     /// Sends a read to this member; for a status, the request for the next page of its list.
     fn ask_reader(&mut self, cx: &mut Context, read: u64, slot: Slot) {
-        let layer = cx.settings.layer;
+        let layer = cx.head();
         let (holder, index) = (cx.holder, self.index);
         let state = self.io.reads.get_mut(&read).expect("the caller looked");
         let range = state.range;
@@ -216,7 +248,10 @@ impl Group {
             Some(lists) => Message::Collect(Collect {
                 holder,
                 group: index,
-                from: lists.entry(slot).or_insert_with(|| StatusSoFar::new(range, layer)).from,
+                from: lists
+                    .entry(slot)
+                    .or_insert_with(|| StatusSoFar::new(range, layer))
+                    .ask(layer),
                 to: Cursor::behind(layer, &range),
                 above: crate::ids::Version::ZERO,
                 blocks: Blocks::Shown,
@@ -227,7 +262,7 @@ impl Group {
             let member = &cx.members[self.replicas[slot].member];
             member.latency.hedge_after(&cx.limits)
         };
-        let is_lost = self.lost.intersects(layer, range);
+        let is_lost = self.lost.touches(range);
         let state = self.io.reads.get_mut(&read).expect("it was there");
         state.asked.insert(slot);
         state.asked_at = cx.now;
@@ -279,11 +314,10 @@ impl Group {
     /// No member is left to ask. If all have a damaged block, no good copy exists, and the read fails. If the block is
     /// known to be lost, the read fails at once, unless a member that may have it is missing.
     fn read_out_of_members(&mut self, cx: &mut Context, read: u64) {
-        let layer = cx.settings.layer;
         let all = self.in_sync;
         let state = self.io.reads.get_mut(&read).expect("the caller has it");
         let may_come = all.iter().any(|slot| self.replicas[slot].may_have_lost);
-        let is_lost = state.status.is_none() && self.lost.intersects(layer, state.range) && !may_come;
+        let is_lost = state.is_lost(cx, &self.lost) && !may_come;
         if is_lost || all.minus(state.damaged).is_empty() && state.asked.is_empty() {
             state.result = Some(Err(OpError::Damaged));
             return self.finish_read(cx, read);
@@ -352,7 +386,7 @@ impl Group {
 
     /// A member's answer to a read.
     pub(super) fn read_answered(&mut self, cx: &mut Context, read: u64, slot: Slot, answer: ReadAnswer) {
-        let (volume, layer) = (cx.settings.id, cx.settings.layer);
+        let volume = cx.settings.id;
         let may_find_lost = self.may_find_lost();
         let Some(state) = self.io.reads.get_mut(&read) else {
             return;
@@ -362,7 +396,11 @@ impl Group {
         if state.result.is_some() {
             return;
         }
-        if !may_find_lost && self.lost.intersects(layer, state.range) {
+        let touches_lost = self.lost.touches(state.range);
+        if touches_lost {
+            state.note_lost(cx, &mut self.lost, &answer, part.as_deref());
+        }
+        if !may_find_lost && state.is_lost(cx, &self.lost) {
             return self.ask_read(cx, read);
         }
         if state.blank.is_some() || answer.blocks.len() != state.range.count() as usize {
@@ -385,11 +423,9 @@ impl Group {
         if !bad.is_empty() && bad.iter().all(denied) {
             return self.read_failed(cx, read, slot, ReadFailure::Later);
         }
-        if bad.is_empty() && state.good.is_none() && part.is_none() {
+        if bad.is_empty() && state.good.is_none() && part.is_none() && !touches_lost {
             let (blocks, bytes) = (answer.blocks, answer.bytes);
             state.result = Some(Ok(Outcome::Read(ReadOutcome { blocks, bytes })));
-            let range = state.range;
-            self.found_again(cx, slot, layer, range);
             return self.finish_read(cx, read);
         }
         self.merge(cx, read, slot, answer, &bad, part.as_deref());
@@ -405,11 +441,12 @@ impl Group {
         bad: &[u32],
         part: Option<&[bool]>,
     ) {
-        let (layer, range) = (cx.settings.layer, self.io.reads[&read].range);
+        let range = self.io.reads[&read].range;
         for (i, block) in blocks_of(range).enumerate() {
             if part.is_some_and(|part| !part[i]) {
                 continue;
             }
+            let layer = birth_view(cx, &answer.blocks[i]);
             if !bad.contains(&(i as u32)) {
                 self.found_again(cx, slot, layer, block);
             } else if answer.blocks[i].content == Content::Damaged {
@@ -458,7 +495,6 @@ impl Group {
 
     /// A page of a member's list, for a status.
     pub(super) fn status_answered(&mut self, cx: &mut Context, read: u64, slot: Slot, page: &Collected) {
-        let layer = cx.settings.layer;
         let Some(state) = self.io.reads.get_mut(&read) else {
             return;
         };
@@ -473,7 +509,7 @@ impl Group {
         let Some(status) = state.status.as_mut().and_then(|lists| lists.get_mut(&slot)) else {
             return;
         };
-        let from = status.from;
+        let (from, layer) = (status.from, status.from.layer);
         for run in &page.runs {
             let Some(part) = run.range.intersection(&range).filter(|_| run.layer == layer) else {
                 continue;
@@ -502,9 +538,8 @@ impl Group {
 
     /// The next page comes from the same member: pages of different members don't fit together.
     fn go_on_listing(&mut self, cx: &mut Context, read: u64, slot: Slot) {
-        let (layer, _group) = (cx.settings.layer, &self);
         let state = &self.io.reads[&read];
-        if state.parts.contains_key(&slot) || self.holders(layer, state.range).contains(slot) {
+        if state.parts.contains_key(&slot) || self.head_holders(cx, state.range).contains(slot) {
             self.ask_reader(cx, read, slot);
         } else {
             self.read_failed(cx, read, slot, ReadFailure::Lost);

@@ -33,6 +33,8 @@ pub(super) struct Replica {
     pub(super) joined: bool,
     /// The stable watermark that it named when it joined (rule 30).
     pub(super) stable: Version,
+    /// The highest cut up to which it is known to have every version.
+    pub(super) whole: Version,
     /// Why the comparison at attach goes on without it (rule 31).
     pub(super) skipped: Option<Skipped>,
     /// Its dirty map: blocks of which it may have an older version than the newest acknowledged one (rule 14).
@@ -119,6 +121,7 @@ impl Replica {
             role,
             joined: false,
             stable: Version::ZERO,
+            whole: Version::ZERO,
             skipped: None,
             dirty: DirtyMap::new(limits.lack_chunks_exact_max),
             stale: role == Role::Joining,
@@ -181,6 +184,7 @@ impl Replica {
     pub(super) fn distrust(&mut self) {
         (self.stale, self.resync, self.higher) = (true, true, false);
         self.compare = None;
+        self.whole = Version::ZERO;
         self.copied_blocks = 0;
     }
 
@@ -203,11 +207,16 @@ impl Replica {
 
     /// The same for one range.
     pub(super) fn holds(&self, layer: Layer, range: BlockRange) -> bool {
+        self.holds_all(range, |other| other == layer)
+    }
+
+    /// The same in each of several layers.
+    pub(super) fn holds_all(&self, range: BlockRange, is_meant: impl Fn(Layer) -> bool) -> bool {
         !self.stale
-            && !self.dirty.intersects(layer, range)
+            && !self.dirty.intersects_any(range, &is_meant)
             && !self
                 .jobs
                 .values()
-                .any(|job| job.layer == layer && job.range.overlaps(&range))
+                .any(|job| job.range.overlaps(&range) && is_meant(job.layer))
     }
 }

@@ -34,6 +34,10 @@ pub(crate) enum Ask {
     CopyFetch { target: Slot, job: u64 },
     /// To take a copy.
     CopyWrite { target: Slot, job: u64 },
+    /// Which blocks of the origin it lacks.
+    Holes { id: u64 },
+    /// To take blocks of the origin.
+    Fill { id: u64 },
 }
 
 impl Group {
@@ -72,6 +76,8 @@ impl Group {
             (Ask::CopyRead { target, job }, Message::ReadAnswer(answer)) => self.copy_read(cx, target, job, answer),
             (Ask::CopyFetch { target, job }, Message::Durable(_)) => self.fetch_done(cx, target, job),
             (Ask::CopyWrite { target, job }, Message::Durable(_)) => self.copy_done(cx, target, job),
+            (Ask::Holes { id }, Message::Collected(page)) => self.holes_listed(cx, id, slot, &page),
+            (Ask::Fill { id }, Message::Durable(_)) => self.flatten_answered(cx, id, slot),
             (ask, message) => {
                 cx.refused(m, format!("it answered {ask:?} with {}", message.name()));
                 self.request_lost(cx, slot, ask, ReadFailure::Later);
@@ -89,6 +95,10 @@ impl Group {
                     // Guests wait for the comparison, and can't free space before they are served.
                     self.could_not(cx, slot, ask);
                 }
+                self.request_lost(cx, slot, ask, ReadFailure::Later);
+            }
+            (FailureKind::OtherTable, _) => {
+                self.could_not(cx, slot, ask);
                 self.request_lost(cx, slot, ask, ReadFailure::Later);
             }
             (FailureKind::Unreadable, _) => {
@@ -141,6 +151,7 @@ impl Group {
                     self.reconcile_lost(cx);
                 }
             }
+            Ask::Holes { id } | Ask::Fill { id } => self.flatten_failed(cx, id),
             Ask::Compare { target, id } => self.compare_lost(cx, target, id),
             Ask::Survey { target, job }
             | Ask::CopyRead { target, job }

@@ -3,6 +3,7 @@
 use super::compare::Comparison;
 use super::{Ask, Group, Mask, Opening, Phase, Role, Slot, Step};
 use crate::frame::Class;
+use crate::ids::Version;
 use crate::message::{Join, Joined, Message, ReplicaRole};
 use crate::replication::api::Notice;
 use crate::replication::attachment::Timer;
@@ -51,6 +52,14 @@ impl Group {
         let replica = &mut self.replicas[slot];
         if matches!(self.phase, Phase::Fenced) || replica.role == Role::Out {
             return;
+        }
+        if answer.created {
+            // The mark has gone with the old copy.
+            let marks = &mut cx.members[replica.member].viewing.marks;
+            marks
+                .iter_mut()
+                .filter(|(group, _)| *group == self.index)
+                .for_each(|(_, mark)| *mark = Version::ZERO);
         }
         if replica.joined {
             return self.member_joined_again(cx, slot, answer);
@@ -188,6 +197,7 @@ impl Group {
         );
         self.opening = Opening::default();
         self.phase = Phase::Serving;
+        cx.look_at_views_soon();
         self.io.draining = false;
         self.advance_stable(cx.holder.generation);
         self.tell_phase(cx);

@@ -5,6 +5,9 @@
 //! when the write shows nowhere. Either no member took it, or the old content was written over it again, durable on a
 //! quorum, before anyone could read. DESIGN.md, "Full devices", has the steps.
 
+use bytes::Bytes;
+
+use super::flatten::{covered, of_origin, within_origin};
 use super::read::bad_blocks;
 use super::write::block_of;
 use super::{Ask, Group, Mask, Slot, Waiter};
@@ -17,13 +20,20 @@ use crate::message::{Blocks, Message, Read, ReadAnswer, WriteData};
 use crate::replication::api::{Notice, OpError};
 use crate::replication::attachment::Timer;
 use crate::replication::attachment::context::Context;
+use crate::replication::lineage::{OriginBlocks, OriginRead};
 use crate::units::BlockRange;
+
+/// A run of the old content; `None` where nothing was ever written.
+pub(super) type Part = (BlockRange, Option<WriteData>);
 
 /// How far the old content of a refused write is back in place.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Undo {
     /// The old content is read from a member that refused the write.
     Reading,
+    /// The part at this place was never written in the clone, and is read from the origin. A discard would not do:
+    /// flattening would leave it absent.
+    Origin(OriginRead, usize),
     /// It is written again, as a newer version.
     Writing {
         /// Parts that are not durable yet.
@@ -79,7 +89,7 @@ impl Group {
             .filter(|(_, write)| write.range.overlaps(&range))
             .fold(Mask::NONE, |mask, (_, write)| mask.or(write.awaited()));
         let untouched = write.refused.minus(write.doubtful).minus(awaited).and(self.readable());
-        let holds = self.slots(|replica| replica.joined && replica.holds(layer, range));
+        let holds = self.slots(|replica| replica.joined && replica.holds_all(range, |born| cx.inherits(layer, born)));
         let source = untouched.and(holds).iter().next();
         let Some(source) = source.filter(|_| is_data) else {
             // No member has the old content for sure: the write waits for its quorum.
@@ -114,7 +124,7 @@ impl Group {
             return;
         }
         write.undo = None;
-        let (layer, range) = (write.layer, write.range);
+        let range = write.range;
         let version = write.message.as_ref().expect("it is not acknowledged").version;
         let good = answer.filter(|answer| {
             bad_blocks(volume, range, answer).is_empty()
@@ -122,11 +132,50 @@ impl Group {
                 && answer.blocks.iter().all(|block| block.version < version)
         });
         let Some(answer) = good else { return self.arm_retry(cx) };
-        let parts = parts_of(range, &answer);
-        write.undo = Some(Undo::Writing { left: parts.len() });
-        for (part, data) in parts {
-            self.start_write(cx, Waiter::Undo(seq), layer, part, data);
+        self.put_back(cx, seq, parts_of(range, &answer.blocks, &answer.bytes));
+    }
+
+    /// Writes the old content, or first asks the origin for a part of it.
+    fn put_back(&mut self, cx: &mut Context, seq: u64, parts: Vec<Part>) {
+        let mut unwritten = parts.iter().enumerate().filter(|(_, (_, data))| data.is_none());
+        let wanted = unwritten.find_map(|(place, (range, _))| Some((place, within_origin(cx, *range)?)));
+        let asked = wanted.map(|(place, range)| Undo::Origin(self.read_origin(cx, range), place));
+        let write = self.io.writes.get_mut(&seq).expect("the caller has it");
+        if asked.is_some() {
+            (write.undo, write.old) = (asked, parts);
+            return;
         }
+        write.undo = Some(Undo::Writing { left: parts.len() });
+        let layer = write.layer;
+        for (part, data) in parts {
+            self.start_write(cx, Waiter::Undo(seq), layer, part, data.unwrap_or(WriteData::Discard));
+        }
+    }
+
+    /// The origin has answered. A refused write may have waited for that.
+    pub(super) fn undo_origin_read(&mut self, cx: &mut Context, read: OriginRead, blocks: Option<OriginBlocks>) {
+        let asker = self.io.writes.iter().find_map(|(seq, write)| match write.undo {
+            Some(Undo::Origin(asked, place)) if asked == read => Some((*seq, place)),
+            _ => None,
+        });
+        let Some((seq, place)) = asker else { return };
+        let write = self.io.writes.get_mut(&seq).expect("it was there");
+        let mut parts = std::mem::take(&mut write.old);
+        write.undo = None;
+        let Some(blocks) = blocks else {
+            return self.arm_retry(cx);
+        };
+        let (part, _) = parts.swap_remove(place);
+        let range = covered(part, &blocks);
+        parts.extend(BlockRange::new(part.chunk(), range.end(), part.end() - range.end()).map(|rest| (rest, None)));
+        match blocks {
+            OriginBlocks::Zeroes(_) => parts.push((range, Some(WriteData::Zero))),
+            OriginBlocks::Read(read) => {
+                let blocks: Vec<BlockState> = read.blocks.iter().map(of_origin).collect();
+                parts.extend(parts_of(range, &blocks, &read.bytes));
+            }
+        }
+        self.put_back(cx, seq, parts);
     }
 
     /// A part of the old content is durable on a quorum again.
@@ -190,15 +239,16 @@ impl Group {
 }
 
 /// The blocks of an answer as writes, one for each run of one kind.
-fn parts_of(range: BlockRange, answer: &ReadAnswer) -> Vec<(BlockRange, WriteData)> {
+fn parts_of(range: BlockRange, blocks: &[BlockState], bytes: &[Bytes]) -> Vec<Part> {
     let kind = |block: &BlockState| match block.content {
+        Content::Absent if *block == BlockState::ABSENT => 3,
         Content::Absent => 0,
         Content::Zero => 1,
         Content::Data(_) => 2,
         Content::Damaged => unreachable!("checked before"),
     };
     let (mut parts, mut start, mut data_before) = (Vec::new(), 0, 0);
-    for run in answer.blocks.chunk_by(|a, b| kind(a) == kind(b)) {
+    for run in blocks.chunk_by(|a, b| kind(a) == kind(b)) {
         let count = run.len();
         let part = BlockRange::new(range.chunk(), range.start() + start as u32, count as u32);
         let data = match run[0].content {
@@ -207,7 +257,7 @@ fn parts_of(range: BlockRange, answer: &ReadAnswer) -> Vec<(BlockRange, WriteDat
             _ => {
                 let mut buffer = BlockBuf::zeroed(count);
                 for i in 0..count {
-                    let block = block_of(&answer.bytes, data_before + i).expect("as many as the states say");
+                    let block = block_of(bytes, data_before + i).expect("as many as the states say");
                     buffer[i * BLOCK_BYTES..][..BLOCK_BYTES].copy_from_slice(&block);
                 }
                 data_before += count;
@@ -217,7 +267,10 @@ fn parts_of(range: BlockRange, answer: &ReadAnswer) -> Vec<(BlockRange, WriteDat
                 }
             }
         };
-        parts.push((part.expect("a part of a range"), data));
+        parts.push((
+            part.expect("a part of a range"),
+            Some(data).filter(|_| run[0] != BlockState::ABSENT),
+        ));
         start += count;
     }
     parts

@@ -1,7 +1,7 @@
 //! Writes (rules 12 to 14). A write goes to all members at once, and is acknowledged when a quorum has it durably: see
 //! `acknowledge`. What the other members lack goes into their dirty maps.
 
-use super::undo::Undo;
+use super::undo::{Part, Undo};
 use super::{Ask, Group, Mask, Role, Slot};
 use crate::replication::api::{Action, Notice, OpError, OpToken, Operation, Outcome};
 use crate::replication::attachment::context::Context;
@@ -25,6 +25,7 @@ pub(super) enum Waiter {
 /// A write that some member has not answered.
 pub(super) struct WriteState {
     pub(super) waiter: Waiter,
+    /// Its view in the current table.
     pub(super) layer: Layer,
     pub(super) range: BlockRange,
     pub(super) bytes: u64,
@@ -45,6 +46,8 @@ pub(super) struct WriteState {
     /// Whether a member that may have it has left the group: if it joins again, it may show what no other has.
     pub(super) left_with: bool,
     pub(super) undo: Option<Undo>,
+    /// The old content, while a part of it is read from the origin.
+    pub(super) old: Vec<Part>,
 }
 
 impl WriteState {
@@ -82,7 +85,7 @@ impl Group {
         if self.next_seq > cx.limits.writes_max {
             return cx.done(op, Err(OpError::UsedUp));
         }
-        self.start_write(cx, Waiter::Op(op), cx.settings.layer, range, data);
+        self.start_write(cx, Waiter::Op(op), cx.head(), range, data);
     }
 
     /// Gives a write its version and sends it to all members.
@@ -96,8 +99,15 @@ impl Group {
     ) {
         let generation = cx.holder.generation;
         assert!(self.phase.is_serving(), "writes start in a served group only");
-        let seq = self.next_seq;
-        self.next_seq += 1;
+        let is_in_head = layer == cx.head();
+        let seq = match is_in_head {
+            true => self.next_seq,
+            false => self
+                .below_cut
+                .next()
+                .expect("a cut leaves a number for each open block"),
+        };
+        self.next_seq += u64::from(is_in_head);
         if seq == cx.limits.renew_after {
             cx.actions.push_back(Action::Renew);
         }
@@ -114,7 +124,7 @@ impl Group {
             version: Version::new(generation, number),
             stable: Version::ZERO,
             data,
-            puts_back: false,
+            puts_back: matches!(waiter, Waiter::Undo(_)),
         };
         let state = WriteState {
             waiter,
@@ -131,8 +141,12 @@ impl Group {
             doubtful: Mask::NONE,
             left_with: false,
             undo: None,
+            old: Vec::new(),
         };
-        self.io.writes.insert(seq, state);
+        match is_in_head {
+            true => self.io.writes.insert(seq, state),
+            false => self.io.writes.insert_between(seq, state),
+        }
         self.io.open_writes.push(range);
         self.send_write(cx, seq);
         self.watch(cx);
@@ -160,6 +174,7 @@ impl Group {
         };
         let message = Message::Write(Write {
             stable,
+            layer: cx.views.late_head.unwrap_or(write.layer),
             ..message.clone()
         });
         let bytes = write.bytes;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::model::Answer;
 use super::world::World;
-use crate::message::{Blocks, Copy, Failed, FailureKind, Fetch, Message, Read};
+use crate::message::{Copy, Failed, FailureKind, Fetch, Message};
 use crate::replication::RequestId;
 use crate::time::Time;
 
@@ -32,13 +32,7 @@ impl World {
         let Some(at) = at else {
             return Err(FailureKind::PeerUnreachable);
         };
-        let read = Message::Read(Read {
-            holder: fetch.holder,
-            group: fetch.group,
-            layer: fetch.layer,
-            range: fetch.range,
-            blocks: Blocks::Born(crate::ids::TableNumber(0)),
-        });
+        let read = Message::Read(fetch.read());
         match self.devices[at].handle(now, &read) {
             Answer::Now(Message::ReadAnswer(answer), _) if self.devices[at].recovered == fetch.recovered.0 => {
                 fetch.copy(answer).map_err(|_| FailureKind::NotFetched)

@@ -2,10 +2,11 @@
 
 use crate::ids::*;
 use crate::quorum::Quorums;
-use crate::replication::{ChangeOutcome, ConfigChange, GroupConfig, MetaAsk, MetaTold, Move};
+use crate::replication::{Amendment, ChangeOutcome, ConfigChange, GroupConfig, Lineage, MetaAsk, MetaTold, Move};
 
 pub(super) struct Meta {
     pub(super) generation: Generation,
+    pub(super) lineage: Lineage,
     pub(super) configs: Vec<GroupConfig>,
     /// Who asks is not answered, and nothing is done.
     pub(super) down: bool,
@@ -26,6 +27,7 @@ impl Meta {
             generation: Generation::NONE,
             configs: vec![config; usize::from(groups)],
             down: false,
+            lineage: Lineage::default(),
             quorums: Quorums {
                 write_quorum: 2,
                 min_copies_one: false,
@@ -40,13 +42,32 @@ impl Meta {
     }
 
     pub(super) fn answer(&mut self, generation: Generation, ask: &MetaAsk) -> MetaTold {
+        if let MetaAsk::Amend(amendment) = ask
+            && generation == self.generation
+        {
+            self.amend(amendment);
+        }
         match ask {
-            MetaAsk::Look => MetaTold::Looked {
+            MetaAsk::Look | MetaAsk::Amend(_) => MetaTold::Looked {
                 generation: self.generation,
                 groups: self.configs.clone(),
             },
             MetaAsk::Change(_) if generation != self.generation => MetaTold::Superseded(self.generation),
             MetaAsk::Change(changes) => MetaTold::Changed(changes.iter().map(|change| self.change(change)).collect()),
+        }
+    }
+
+    fn amend(&mut self, amendment: &Amendment) {
+        let views = &mut self.lineage.views;
+        match amendment {
+            Amendment::EndAttempt(number) if *number == views.last_number => views.last_number.0 += 1,
+            Amendment::CloseSpans(revision) if *revision == views.table.revision() => {
+                views.table = views.table.close_spans().unwrap()
+            }
+            Amendment::EndOrigin(epochs) if self.configs.iter().map(|config| &config.epoch).eq(epochs) => {
+                self.lineage.origin_size = None
+            }
+            _ => {}
         }
     }
 

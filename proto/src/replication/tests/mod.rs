@@ -12,6 +12,7 @@ mod model;
 mod random;
 mod readers;
 mod replacement;
+mod snapshots;
 mod stand_in;
 mod stories;
 mod watermark;
@@ -78,6 +79,11 @@ fn run(seed: u64, faults: Faults, limits: ReplicationLimits) -> World {
         world.fault_step();
     }
     world.heal();
+    if faults.snapshots {
+        world.task(crate::tasks::Step::Refresh);
+        world.run_until("told", World::is_told);
+        world.read_snapshots();
+    }
 
     world.check_convergence();
     if let Err(why) = world.history.check() {

@@ -13,6 +13,7 @@ use crate::limits::{BLOCK_BYTES, READ_GRANT_MS};
 use crate::message::*;
 use crate::time::Time;
 use crate::units::BlockRange;
+use crate::views::{TableStamp, ViewTable};
 
 /// Runs in one page: small, so that paging is exercised.
 const PAGE_RUNS: usize = 3;
@@ -32,6 +33,11 @@ pub(super) struct Device {
     pub(super) seal: Generation,
     pub(super) groups: Vec<GroupIndex>,
     pub(super) blocks: BTreeMap<(ChunkIndex, Layer, u32), Held>,
+    pub(super) table: ViewTable,
+    stamp: Option<TableStamp>,
+    pub(super) whole: BTreeMap<GroupIndex, Version>,
+    /// It has pages left to remove, and makes no checkpoint.
+    pub(super) is_lazy: bool,
     pub(super) commit: u64,
     pub(super) recovered: u64,
     /// Blocks that it has listed.
@@ -59,6 +65,10 @@ impl Device {
             seal: Generation::NONE,
             groups: Vec::new(),
             blocks: BTreeMap::new(),
+            table: ViewTable::default(),
+            stamp: None,
+            whole: BTreeMap::new(),
+            is_lazy: false,
             commit: 0,
             recovered: 0,
             listed: Default::default(),
@@ -79,6 +89,7 @@ impl Device {
         let generation = match message {
             Message::Seal(seal) => seal.capability.generation,
             Message::Join(m) => m.holder.generation,
+            Message::Views(m) => m.holder.generation,
             Message::Confirm(m) => m.holder.generation,
             Message::Release(m) => m.holder.generation,
             Message::Write(m) => m.holder.generation,
@@ -127,6 +138,68 @@ impl Device {
         Answer::Now(answer, false)
     }
 
+    /// What a view shows of a block.
+    fn shown(&self, view: Layer, chunk: ChunkIndex, block: u32) -> Option<&Held> {
+        self.table
+            .path(view)
+            .find_map(|layer| self.blocks.get(&(chunk, layer, block)))
+    }
+
+    pub(super) fn in_head(&self, chunk: ChunkIndex, block: u32) -> Option<&Held> {
+        self.shown(self.table.head(), chunk, block)
+    }
+
+    /// Who wrote what a view shows of a block: zero for a hole, `None` if it is damaged.
+    pub(super) fn value(&self, view: Layer, block: BlockRange) -> Option<u64> {
+        assert!(self.table.view(view).is_some(), "{view} is not in {:?}", self.table);
+        match self
+            .shown(view, block.chunk(), block.start())
+            .filter(|held| !held.state.content.is_hole())
+        {
+            None => Some(0),
+            Some(held) if held.state.content == Content::Damaged => None,
+            Some(held) => Some(u64::from_le_bytes(held.bytes[..8].try_into().unwrap())),
+        }
+    }
+
+    fn fits_table(&self, message: &Message) -> bool {
+        let number = self.stamp.unwrap_or_default().number;
+        let has = |blocks, view| {
+            blocks == Blocks::Born(number) || (blocks == Blocks::Shown && self.table.view(view).is_some())
+        };
+        match message {
+            Message::Views(views) => Some(views.stamp()) >= self.stamp,
+            Message::Confirm(_) | Message::Release(_) => true,
+            _ if self.stamp.is_some_and(|stamp| stamp.generation < self.seal) => false,
+            Message::Write(write) => self.table.view_of_version(write.version) == Some(write.layer),
+            Message::Copy(copy) => copy.table == number,
+            Message::CopyHole(hole) => hole.table == number,
+            Message::Read(read) => has(read.blocks, read.layer),
+            Message::Collect(list) => has(list.blocks, list.from.layer),
+            _ => true,
+        }
+    }
+
+    fn take_table(&mut self, views: &Views) -> Message {
+        (self.table, self.stamp) = (views.table.clone(), Some(views.stamp()));
+        // Later layers come later, and replace earlier ones.
+        for ((chunk, layer, block), held) in std::mem::take(&mut self.blocks) {
+            self.blocks
+                .extend(self.table.view_of_layer(layer).map(|view| ((chunk, view, block), held)));
+        }
+        self.whole.extend(views.whole.iter().copied());
+        Message::Viewed(Viewed {
+            holder: views.holder,
+            pages_left: self.is_lazy,
+            commit: CommitSeq(self.commit),
+            checkpointed: CommitSeq(if views.wants_checkpoint && !self.is_lazy {
+                self.commit
+            } else {
+                0
+            }),
+        })
+    }
+
     fn act(&mut self, message: &Message) -> Result<Message, FailureKind> {
         let durable = |commit| {
             Message::Durable(Durable {
@@ -135,6 +208,8 @@ impl Device {
             })
         };
         match message {
+            _ if !self.fits_table(message) => Err(FailureKind::OtherTable),
+            Message::Views(views) => Ok(self.take_table(views)),
             Message::Join(join) => {
                 let created = !self.groups.contains(&join.group);
                 if created {
@@ -193,7 +268,7 @@ impl Device {
         assert!(self.groups.contains(&write.group), "a write came before the join");
         let keys = (write.range.start()..write.range.end()).map(|block| (write.range.chunk(), write.layer, block));
         let keys: Vec<_> = keys.collect();
-        if matches!(write.data, WriteData::Data { .. }) {
+        if matches!(write.data, WriteData::Data { .. }) && !write.puts_back {
             let newer = |key| {
                 self.blocks
                     .get(key)
@@ -258,7 +333,10 @@ impl Device {
     fn read(&self, read: &Read) -> Message {
         let (mut blocks, mut bytes) = (Vec::new(), Vec::new());
         for block in read.range.start()..read.range.end() {
-            let held = self.blocks.get(&(read.range.chunk(), read.layer, block));
+            let held = match read.blocks {
+                Blocks::Shown => self.shown(read.layer, read.range.chunk(), block),
+                Blocks::Born(_) => self.blocks.get(&(read.range.chunk(), read.layer, block)),
+            };
             blocks.push(held.map_or(BlockState::ABSENT, |held| held.state));
             bytes.extend(
                 held.filter(|held| matches!(held.state.content, Content::Data(_)))
@@ -290,7 +368,17 @@ impl Device {
         let from = (collect.from.chunk, collect.from.layer, collect.from.block);
         let mut runs = Vec::new();
         let mut next = None;
-        for ((chunk, layer, block), held) in self.blocks.range(from..) {
+        let shown: BTreeMap<_, _>;
+        let blocks = match collect.blocks {
+            Blocks::Born(_) => &self.blocks,
+            Blocks::Shown => {
+                let show =
+                    |&(chunk, _, block): &_| Some(((chunk, from.1, block), self.shown(from.1, chunk, block)?.clone()));
+                shown = self.blocks.keys().filter_map(show).collect();
+                &shown
+            }
+        };
+        for ((chunk, layer, block), held) in blocks.range(from..) {
             let is_old = held.state.version <= collect.above && held.state.content != Content::Damaged;
             if groups.group_of(*chunk) != collect.group || is_old {
                 continue;

@@ -1,6 +1,7 @@
 //! Holders, devices and the network between them, driven by a seed.
 
 mod faults;
+pub(super) mod snapshots;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -63,6 +64,8 @@ pub(super) struct Faults {
     pub(super) meta: bool,
     /// Devices read from each other what they lack; some can't.
     pub(super) fetch: bool,
+    /// Snapshots are taken, given up and deleted.
+    pub(super) snapshots: bool,
 }
 
 pub(super) struct World {
@@ -81,6 +84,7 @@ pub(super) struct World {
     next_value: u64,
     next_op: u64,
     pub(super) meta: Meta,
+    leader: snapshots::Leader,
     /// Requests to meta without an asker, which may still arrive.
     ghosts: Vec<(Generation, MetaAsk)>,
     /// The newest version of each block that was acknowledged.
@@ -117,6 +121,7 @@ impl World {
             step: 1,
             meta: Meta::new(GROUPS, devices.iter().map(|device| device.id).collect()),
             ghosts: Vec::new(),
+            leader: Default::default(),
             acked: BTreeMap::new(),
             devices,
             holders: Vec::new(),
@@ -153,12 +158,13 @@ impl World {
             groups: GroupCount::new(GROUPS).unwrap(),
             replicas: self.copies,
             quorums: self.meta.quorums,
-            layer: Layer(0),
         };
         let configs = self.meta.configs.clone();
         let grant = Grant { generation, capability };
         self.holders.push(Holder {
-            coordinator: Coordinator::new(settings, grant, configs, self.limits).unwrap(),
+            coordinator: Coordinator::new(settings, grant, configs, self.limits)
+                .unwrap()
+                .with_lineage(self.meta.lineage.clone()),
             links: self.devices.iter().map(|_| Link::default()).collect(),
             in_flight: BTreeMap::new(),
             active: true,
@@ -207,6 +213,8 @@ impl World {
                 Action::Released => self.holders[h].released = true,
                 Action::Meta(ask) => assert!(self.holders[h].ask.replace(ask).is_none(), "one question at a time"),
                 Action::Renew => self.renewals += 1,
+                Action::Answer(answer) => self.leader.answers.push(answer),
+                Action::ReadOrigin { read, range } => self.read_origin(h, read, range),
                 Action::Devices | Action::Copying => {}
             }
         }
@@ -282,7 +290,7 @@ impl World {
         }
         for block in range.start()..range.end() {
             let key = (range.chunk(), Layer(0), block);
-            let held = self.devices.iter().filter_map(|device| device.blocks.get(&key));
+            let held = self.devices.iter().filter_map(|device| device.in_head(key.0, key.2));
             let of_write = held.filter(|held| held.bytes.len() == BLOCK_BYTES && held.bytes == content(value, 1));
             let version = of_write.map(|held| held.state.version).max();
             self.acked.insert(key, version.expect("it is somewhere"));
@@ -290,14 +298,17 @@ impl World {
         self.check_durable();
     }
 
-    fn check_durable(&self) {
+    fn check_durable(&mut self) {
+        // A rollback takes acknowledged writes back.
+        let table = &self.meta.lineage.views.table;
+        let is_shown = |version: Version| table.view_of_version(version).is_some();
+        self.acked.retain(|_, version| is_shown(*version));
         for (key, version) in &self.acked {
             let group = GroupCount::new(GROUPS).unwrap().group_of(key.0);
             let in_sync = &self.meta.configs[usize::from(group.0)].in_sync;
             let has = |device: &&Device| {
                 device
-                    .blocks
-                    .get(key)
+                    .in_head(key.0, key.2)
                     .is_some_and(|held| held.state.version >= *version)
             };
             let members = self.devices.iter().filter(|device| in_sync.contains(&device.id));
@@ -313,7 +324,7 @@ impl World {
     fn is_rotten(&self, range: BlockRange) -> bool {
         (0..range.count()).any(|i| {
             let key = (range.chunk(), Layer(0), range.start() + i);
-            let held = self.devices.iter().filter_map(|device| device.blocks.get(&key));
+            let held = self.devices.iter().filter_map(|device| device.in_head(key.0, key.2));
             let mut damaged = held.filter(|held| held.state.content == Content::Damaged);
             damaged.any(|held| {
                 let value = self.rotten.get(&(key, held.state.version));
@@ -364,7 +375,8 @@ impl World {
     pub(super) fn submit_unseen(&mut self, h: usize, range: BlockRange, operation: Operation) {
         let op = OpToken(self.next_op);
         self.next_op += 1;
-        let (invoked, value) = (self.step, None);
+        self.step += 2;
+        let (invoked, value) = (self.step - 1, None);
         self.holders[h].in_flight.insert(op, InFlight { range, invoked, value });
         self.tell(h, Event::Submit { op, operation });
     }
@@ -566,6 +578,7 @@ impl World {
         let Some(ask) = self.holders[h].ask.take() else {
             return false;
         };
+        self.check_durable();
         let generation = self.holders[h].generation;
         let told = match if self.faults.meta { self.random.below(8) } else { 7 } {
             _ if self.meta.down => MetaTold::Unreachable,
@@ -581,6 +594,9 @@ impl World {
             _ => self.meta.answer(generation, &ask),
         };
         self.check_durable();
+        if matches!(told, MetaTold::Looked { .. }) && generation == self.meta.generation {
+            self.tell(h, Event::Lineage(ClusterIncarnation(0), self.meta.lineage.clone()));
+        }
         self.tell(h, Event::Meta(told));
         true
     }

@@ -9,8 +9,10 @@ use crate::replication::group::{Group, Mask, Role, Slot};
 use crate::replication::limits::DAMAGE_NOTED_MAX;
 use std::collections::BTreeSet;
 
+use crate::block::BlockState;
 use crate::ids::{ChunkIndex, Layer};
 use crate::units::BlockRange;
+use crate::views::ViewTable;
 
 /// Known damaged blocks of one member, so that each is logged and counted once. Their number is bounded: further ones
 /// are copied too, but not counted.
@@ -28,6 +30,11 @@ impl Noted {
     /// Adds a block. False if it is known, or there is no room.
     fn insert(&mut self, layer: Layer, block: BlockRange) -> bool {
         self.blocks.len() < DAMAGE_NOTED_MAX && self.blocks.insert((block.chunk(), layer, block.start()))
+    }
+
+    /// Forgets the blocks of views that are gone. The device names them again if an heir shows them.
+    pub(crate) fn keep_views(&mut self, table: &ViewTable) {
+        self.blocks.retain(|(_, layer, _)| table.view(*layer).is_some());
     }
 
     /// Takes out the blocks of a range, and returns how many there were.
@@ -58,7 +65,10 @@ impl Group {
                 let words = format!("it says that {range} is damaged, which is not of group {}", self.index);
                 return cx.refused(member, words);
             }
-            self.note_damage(cx, slot, *layer, *range);
+            // The device may have had an older table.
+            if let Some(view) = cx.views.table.view_of_layer(*layer) {
+                self.note_damage(cx, slot, view, *range);
+            }
         }
         self.touch(cx);
     }
@@ -162,6 +172,11 @@ impl Group {
             .and(self.in_sync);
         self.in_sync.iter().any(has_damage) && !away.minus(self.given_up(cx)).is_empty()
     }
+}
+
+/// The view in which a block that the head shows was born (rule V7).
+pub(crate) fn birth_view(cx: &Context, block: &BlockState) -> Layer {
+    cx.views.table.view_of_version(block.version).unwrap_or(cx.head())
 }
 
 /// The blocks of a range, one by one.

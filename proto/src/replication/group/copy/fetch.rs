@@ -34,7 +34,7 @@ impl Group {
             recovered,
             commit: source.commit,
             capability: Box::new(cx.grant.capability),
-            table: crate::ids::TableNumber(0),
+            table: cx.views.number,
         });
         let state = self.replicas[target].jobs.get_mut(&job);
         state.expect("it was just there").is_fetch = true;

@@ -93,7 +93,7 @@ impl Group {
             },
             to: Cursor::behind(layer, &range),
             above: Version::ZERO,
-            blocks: crate::message::Blocks::Born(crate::ids::TableNumber(0)),
+            blocks: crate::message::Blocks::Born(cx.views.number),
         };
         let job = self.add_job(target, Job::new(layer, range, source));
         let replica = &mut self.replicas[target];
@@ -145,7 +145,7 @@ impl Group {
                 range: hole,
                 source: self.copy_source(cx, target),
                 state,
-                table: crate::ids::TableNumber(0),
+                table: cx.views.number,
             });
             let what = Ask::CopyWrite { target, job };
             self.send(cx, Mask::one(target), Class::Repair, copy, what);

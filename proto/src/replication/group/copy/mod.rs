@@ -12,7 +12,7 @@ pub(super) mod resync;
 use crate::block::Content;
 use crate::buffer::joined;
 use crate::frame::Class;
-use crate::ids::{ChunkIndex, Layer, TableNumber};
+use crate::ids::{ChunkIndex, Layer};
 use crate::message::{Blocks, Copy, CopySource, Message, Read, ReadAnswer};
 use crate::replication::api::Notice;
 use crate::replication::attachment::context::Context;
@@ -43,6 +43,7 @@ impl Group {
         if self.io.reads_wait {
             self.ask_idle_reads(cx);
         }
+        self.go_on_flatten(cx);
         let found = !self.finders(cx).is_empty();
         self.io.draining |= found;
         match self.phase {
@@ -91,6 +92,7 @@ impl Group {
         if std::mem::take(&mut replica.told_behind) {
             let (group, device) = (self.index, cx.members[replica.member].device);
             cx.notice(Notice::CaughtUp { group, device });
+            cx.look_at_views_soon();
         }
         self.advance_stable(cx.holder.generation);
     }
@@ -171,7 +173,7 @@ impl Group {
             group: self.index,
             layer: state.layer,
             range: state.range,
-            blocks: Blocks::Born(TableNumber(0)),
+            blocks: Blocks::Born(cx.views.number),
         });
         let what = Ask::CopyRead { target, job };
         self.send(cx, Mask::one(source), Class::Repair, read, what);
@@ -186,6 +188,9 @@ impl Group {
         let (layer, range, source) = (state.layer, state.range, state.source);
         if !self.replicas[target].joined || answer.blocks.len() != range.count() as usize {
             return self.copy_lost(cx, target, job);
+        }
+        for (block, state) in damage::blocks_of(range).zip(&answer.blocks) {
+            self.lost.saw(layer, block, state.version);
         }
         let mut bad = bad_blocks(volume, range, &answer);
         // A lost block is copied as damaged (rule 37).
@@ -210,7 +215,7 @@ impl Group {
             source: self.copy_source(cx, target),
             blocks: answer.blocks,
             bytes: joined(answer.bytes),
-            table: TableNumber(0),
+            table: cx.views.number,
         });
         let what = Ask::CopyWrite { target, job };
         self.send(cx, Mask::one(target), Class::Repair, copy, what);

@@ -1,7 +1,8 @@
 //! A member that joins, or has forgotten something, is compared with a complete one (rules 21, 22 and 27).
 
+use super::damage::blocks_of;
 use crate::block::{Content, Cursor};
-use crate::ids::Version;
+use crate::ids::{ChunkIndex, Version};
 use crate::message::Collected;
 use crate::replication::attachment::context::Context;
 use crate::replication::group::listing::{Stream, is_ended, next_segment};
@@ -11,6 +12,8 @@ use crate::replication::group::{Ask, Group, Replica, Slot};
 pub(crate) struct Compare {
     id: u64,
     source: Slot,
+    /// All chunks before this one are compared.
+    chunk: ChunkIndex,
     /// What the source holds, and what the member holds.
     streams: [Stream; 2],
 }
@@ -19,6 +22,12 @@ impl Compare {
     /// The slot of the complete member.
     pub(crate) fn source(&self) -> Slot {
         self.source
+    }
+
+    /// Views have merged, so the lists begin anew (rule V16). Chunks that were equal in each view are still equal.
+    pub(crate) fn repeat_chunk(&mut self, id: u64) {
+        self.id = id;
+        self.streams = [Stream::from_chunk(self.chunk), Stream::from_chunk(self.chunk)];
     }
 }
 
@@ -54,6 +63,7 @@ impl Group {
             self.replicas[target].compare = Some(Compare {
                 id,
                 source,
+                chunk: ChunkIndex(0),
                 streams: [Stream::new(), Stream::new()],
             });
         }
@@ -65,6 +75,8 @@ impl Group {
             && let Some(segment) = next_segment(&mut compare.streams)
         {
             let (source, own) = (segment.states[0], segment.states[1]);
+            compare.chunk = segment.range.chunk();
+            self.lost.saw(segment.layer, segment.range, source.version);
             // A higher version of this generation is a write that came after the source was asked. Any other higher
             // version is a write that nobody was told of, and is replaced (rule 21).
             if source.content == Content::Damaged && self.lost.intersects(segment.layer, segment.range) {
@@ -77,12 +89,13 @@ impl Group {
                 continue;
             }
             let live = own.version.generation() == generation;
-            let higher = own.version > source.version && !live && !by_highest;
+            let higher = own.version > source.version.max(Version::OF_ORIGIN) && !live && !by_highest;
             if higher && self.lost.intersects(segment.layer, segment.range) {
                 // The source has an older version of a lost block, and this one may be the newest. It is kept until all
                 // members are compared.
-                let kept = &self.lost;
-                replica.dirty.insert_without(segment.layer, segment.range, kept);
+                for block in blocks_of(segment.range).filter(|block| !self.lost.intersects(segment.layer, *block)) {
+                    replica.dirty.insert(segment.layer, block);
+                }
                 replica.may_have_lost = true;
             } else if higher && !settled {
                 replica.higher = true;

@@ -12,6 +12,9 @@ impl World {
     /// One step of a run under faults.
     pub(in crate::replication::tests) fn fault_step(&mut self) {
         let faults = self.faults;
+        if faults.snapshots && self.random.one_in(6) {
+            self.snapshot_step();
+        }
         let h = self.random.below(self.holders.len() as u64) as usize;
         let d = self.random.below(self.devices.len() as u64) as usize;
         match self.random.below(200) {
@@ -79,7 +82,7 @@ impl World {
         let key = keys[self.random.below(keys.len() as u64) as usize];
         let was = &self.devices[0].blocks[&key];
         let value = u64::from_le_bytes(was.bytes[..8].try_into().unwrap());
-        self.rotten.insert((key, was.state.version), value);
+        self.rotten.insert(((key.0, Layer(0), key.2), was.state.version), value);
         let held = Held {
             state: BlockState {
                 content: Content::Damaged,

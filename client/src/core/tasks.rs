@@ -1,0 +1,78 @@
+//! Snapshots and origins on their way between meta and the coordinator of a volume.
+
+use cairn_proto::ids::Generation;
+use cairn_proto::replication::{self, OriginRead};
+use cairn_proto::tasks::{Step, Task};
+use cairn_proto::units::BlockRange;
+
+use super::ClientCore;
+use super::api::{Encryption, GroupConfig, Lineage, VolumeHandle};
+use super::volume::Volume;
+
+impl Volume {
+    /// The lineage without what this holder can't do. A repair worker has no keys to flatten an encrypted clone.
+    pub(super) fn feasible(&self, mut lineage: Lineage) -> Lineage {
+        lineage.flattens &= !self.is_repair || self.description.encryption == Encryption::None;
+        lineage
+    }
+}
+
+impl ClientCore {
+    /// Gives a task to the attachment that it names. If there is none yet, the leader repeats the task.
+    pub(super) fn take_task(&mut self, task: &Task) {
+        for (handle, volume) in self
+            .volumes
+            .iter_mut()
+            .filter(|(_, volume)| volume.description.id == task.volume)
+        {
+            let is_repair = volume.is_repair;
+            let Some(attachment) = volume
+                .attachment()
+                .filter(|it| it.coordinator.generation() == task.generation)
+            else {
+                continue;
+            };
+            attachment.refresh.is_wanted |= task.revision > attachment.revision();
+            attachment.settles |= is_repair && task.step == Step::Settle;
+            let event = replication::Event::Task(task.clone(), attachment.capabilities.described);
+            attachment.coordinator.handle(self.now, event);
+            self.touched.insert(*handle);
+        }
+    }
+
+    /// Takes the lineage of an answer that has named this generation and these groups.
+    pub(super) fn take_lineage(
+        &mut self,
+        handle: VolumeHandle,
+        seen: Generation,
+        groups: &[GroupConfig],
+        lineage: Lineage,
+    ) {
+        let Some((volume, group)) = self.volumes.get_mut(&handle).zip(groups.first()) else {
+            return;
+        };
+        let event = replication::Event::Lineage(group.origin.incarnation, volume.feasible(lineage));
+        // A later holder's table may have cuts that this one knows nothing of.
+        if let Some(coordinator) = volume
+            .coordinator()
+            .filter(|coordinator| coordinator.generation() == seen)
+        {
+            coordinator.handle(self.now, event);
+        }
+    }
+
+    /// A repair worker for which a rollback waits releases its volume as soon as the copies are equal.
+    pub(super) fn check_settled(&mut self, handle: VolumeHandle) {
+        let attachment = self.volumes.get_mut(&handle).and_then(Volume::attachment);
+        if attachment.is_some_and(|attachment| attachment.settles && attachment.has_equal_copies()) {
+            self.close(handle);
+        }
+    }
+
+    /// The coordinator needs blocks of the origin. This client can't read origins.
+    pub(super) fn read_origin(&mut self, handle: VolumeHandle, read: OriginRead, _range: BlockRange) {
+        if let Some(coordinator) = self.volumes.get_mut(&handle).and_then(Volume::coordinator) {
+            coordinator.handle(self.now, replication::Event::Origin { read, blocks: None });
+        }
+    }
+}

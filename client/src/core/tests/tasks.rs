@@ -1,0 +1,80 @@
+//! Tasks of the leader, and what a holder says about tables when it releases its volume.
+
+use cairn_proto::tasks::{Reply, Step, Task};
+
+use super::*;
+
+impl Bench {
+    fn task(&mut self, generation: u32, step: Step) {
+        let (generation, views) = (Generation::new(generation).unwrap(), self.lineage.views.clone());
+        self.tell(Event::Task(Task {
+            volume: VolumeId(5),
+            generation,
+            revision: Revision(0),
+            views,
+            step,
+        }));
+    }
+
+    fn commit(&mut self, cut: Version) {
+        let views = &mut self.lineage.views;
+        (views.table, views.last_number) = (views.table.snapshot(Layer(1), cut).unwrap(), Layer(1));
+    }
+
+    fn told(&self) -> Option<TableRevision> {
+        let Some(MetaQuestion::Detach { told, .. }) = self.asked.last() else {
+            panic!("{:?}", self.asked)
+        };
+        *told
+    }
+}
+
+#[test]
+fn a_holder_that_hears_nothing_after_ready_asks_meta_and_tells_the_devices() {
+    for (seconds, told) in [(1, None), (11, Some(TableRevision(1)))] {
+        let mut bench = Bench::new();
+        bench.write(1, 0);
+        bench.lineage.views.last_number = Layer(1);
+        bench.task(2, Step::Close { hold: None });
+        bench.task(1, Step::Close { hold: None });
+        let [Reply::Ready { cut, size_bytes }] = bench.answers[..] else {
+            panic!("{:?}", bench.answers)
+        };
+        assert_eq!(size_bytes, bench.metadata.size.0);
+        bench.commit(cut);
+        bench.pass(Duration::from_secs(seconds));
+        bench.tell(Event::CloseVolume { volume: V });
+        bench.pass(Duration::from_secs(1));
+        assert_eq!(bench.told(), told);
+    }
+}
+
+#[test]
+fn a_repair_worker_stays_until_the_devices_have_the_table_or_a_rollback_waits() {
+    for settles in [false, true] {
+        let mut bench = Bench::new();
+        bench.commit(Version::end_of(Generation::NONE));
+        bench.nodes.get_mut(&device(3)).unwrap().refuses = "Views";
+        bench.tell(Event::RepairVolume {
+            volume: VolumeHandle(2),
+            description: description(),
+        });
+        bench.pass(Duration::from_secs(20));
+        assert!(!bench.closed);
+        match settles {
+            true => bench.task(1, Step::Settle),
+            false => bench.nodes.get_mut(&device(3)).unwrap().refuses = "",
+        }
+        bench.pass(Duration::from_secs(5));
+        assert_eq!(bench.told().is_none(), settles);
+    }
+}
+
+#[test]
+fn a_volume_that_was_rolled_back_while_it_was_open_has_its_former_size() {
+    let mut bench = Bench::new();
+    (bench.metadata.size, bench.lineage.views.extent_bytes) = (ByteSize(1 << 20), 1 << 30);
+    bench.write(1, 0);
+    bench.write(2, 1 << 20);
+    assert!(matches!(bench.replies[&OpId(2)], Err(VolumeError::Invalid(_))));
+}

@@ -1,0 +1,272 @@
+//! An *attempt* to take a snapshot, from the closing of the head to the commit (rules V9, V11 and V17).
+//!
+//! 1. The head is closed when all groups are served. Until then an older holder may still write.
+//! 2. If several volumes take part, acknowledgements are held back until all have closed their heads. That also holds
+//!    back reads of these writes (rule 15).
+//! 3. The holder is ready when each write below the cut has ended. Before that it may give up alone.
+//! 4. After that only meta's views end the attempt.
+
+use std::time::Duration;
+
+use super::{Coordinator, Timer};
+use crate::ids::{GroupIndex, Layer, Seq, Version};
+use crate::replication::api::{Action, Outcome};
+use crate::replication::limits::HOLD_MAX;
+use crate::tasks::{Reply, Step, Task, TaskAnswer};
+use crate::time::Time;
+use crate::units::ByteSize;
+use crate::views::ViewTable;
+
+/// The attempts of an attachment.
+#[derive(Default)]
+pub(super) struct Attempts {
+    open: Option<Attempt>,
+    /// No attempt begins with this number or a lower one. The reply says how it ended.
+    ended: Option<(Layer, Reply)>,
+    /// Since when the task with this number has found a group that is not served.
+    waiting: Option<(Layer, Time)>,
+}
+
+#[derive(Clone, Copy)]
+struct Attempt {
+    /// The layer of the new head.
+    number: Layer,
+    cut: Version,
+    /// Of the volume at the cut.
+    size: ByteSize,
+    stage: Stage,
+    /// When the stage has lasted too long.
+    until: Time,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    /// Acknowledgements are held back.
+    Holding,
+    /// Writes below the cut are open.
+    Writing,
+    /// Meta may commit the snapshot at any moment.
+    Ready,
+}
+
+/// The leader answers this with another attempt.
+const TRY_AGAIN: Reply = Reply::GivenUp { group: None };
+
+impl Attempts {
+    /// An earlier holder may have written in the layers up to this one (rule V11).
+    pub(super) fn forbid(&mut self, number: Layer) {
+        self.ended = Some((number, TRY_AGAIN));
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        self.open.is_some()
+    }
+
+    /// The number of an attempt that has waited too long for its commit.
+    pub(super) fn overdue(&self, now: Time) -> Option<Layer> {
+        let overdue = self
+            .open
+            .filter(|attempt| attempt.stage == Stage::Ready && attempt.until <= now);
+        overdue.map(|attempt| attempt.number)
+    }
+}
+
+impl Coordinator {
+    /// Does what the leader wants. No write has gone beyond `size`.
+    pub(super) fn take_task(&mut self, task: Task, size: ByteSize) {
+        if task.generation != self.cx.holder.generation || !self.cx.is_active() {
+            return;
+        }
+        let number = task.views.last_number;
+        self.take_views(task.views);
+        if number != self.cx.views.lineage.views.last_number {
+            return;
+        }
+        let ended = self.attempts.ended.filter(|(ended, _)| *ended >= number);
+        match (task.step, self.attempts.open, ended) {
+            (Step::Refresh | Step::Settle, ..) => {}
+            (Step::Prepare, ..) => {
+                if self.check_served(number) {
+                    self.answer(number, Reply::Prepared);
+                }
+            }
+            (Step::GoOn, Some(attempt), _) if attempt.stage == Stage::Holding => {
+                self.let_go();
+                self.enter_stage(attempt, Stage::Writing, self.cx.limits.attempt_patience);
+            }
+            (_, Some(attempt), _) => self.tell_stage(attempt),
+            (_, None, Some((_, reply))) => self.answer(number, reply),
+            (Step::GoOn, None, None) => self.give_up(number, TRY_AGAIN),
+            (Step::Close { hold }, None, None) => {
+                if self.check_served(number) {
+                    self.close_head(number, hold, size);
+                }
+            }
+        }
+    }
+
+    /// Whether all groups are served. If not, the leader repeats its task, and hears of the group in the end.
+    fn check_served(&mut self, number: Layer) -> bool {
+        let waiting = self.attempts.waiting.take().filter(|(waits, _)| *waits == number);
+        let Some(group) = self.unready_group(Version::ZERO) else {
+            return true;
+        };
+        let since = waiting.map_or(self.cx.now, |(_, since)| since);
+        if self.cx.now < since + self.cx.limits.attempt_patience {
+            self.attempts.waiting = Some((number, since));
+        } else if !self.attempts.is_open() {
+            self.give_up(number, Reply::GivenUp { group: Some(group) });
+        }
+        false
+    }
+
+    fn unready_group(&self, cut: Version) -> Option<GroupIndex> {
+        self.groups
+            .keys()
+            .find(|g| !self.groups[*g].has_ended_writes(cut.seq()))
+    }
+
+    fn close_head(&mut self, number: Layer, hold: Option<Duration>, size: ByteSize) {
+        let last = self.groups.values().map(|group| group.lowest_cut()).max();
+        let Some(last) = last.filter(|last| *last < self.cx.limits.writes_max).and_then(Seq::new) else {
+            return self.give_up(number, TRY_AGAIN);
+        };
+        let cut = Version::new(self.cx.holder.generation, last);
+        let Ok(table) = self.cx.views.table.close_head(number, cut) else {
+            return self.give_up(number, TRY_AGAIN);
+        };
+        for g in self.groups.keys() {
+            self.groups[g].continue_above(&mut self.cx, last);
+        }
+        self.switch_table(table);
+        let (stage, patience) = match hold {
+            Some(hold) => (Stage::Holding, hold.min(HOLD_MAX)),
+            None => (Stage::Writing, self.cx.limits.attempt_patience),
+        };
+        if stage == Stage::Holding && !self.cx.limits.ack_before_all_closed() {
+            self.cx.held_back = Some(Vec::new());
+        }
+        let until = self.cx.now;
+        self.enter_stage(
+            Attempt {
+                number,
+                cut,
+                size,
+                stage,
+                until,
+            },
+            stage,
+            patience,
+        );
+    }
+
+    fn enter_stage(&mut self, attempt: Attempt, stage: Stage, patience: Duration) {
+        let until = self.cx.now + patience;
+        let attempt = Attempt {
+            stage,
+            until,
+            ..attempt
+        };
+        self.attempts.open = Some(attempt);
+        self.cx.timers.set(Timer::Attempt, until);
+        self.tell_stage(attempt);
+    }
+
+    fn tell_stage(&mut self, attempt: Attempt) {
+        match attempt.stage {
+            Stage::Holding => self.answer(attempt.number, Reply::Closed),
+            Stage::Writing => {}
+            Stage::Ready => self.answer(attempt.number, attempt.ready()),
+        }
+    }
+
+    /// Says `ready` as soon as each write below the cut has ended (rule V9).
+    pub(super) fn check_ready(&mut self) {
+        if let Some(attempt) = self.attempts.open
+            && attempt.stage == Stage::Writing
+            && self.cx.is_active()
+            && (self.unready_group(attempt.cut).is_none() || self.cx.limits.early_proposal())
+        {
+            self.enter_stage(attempt, Stage::Ready, self.cx.limits.attempt_patience);
+            self.cx.look_at_views_soon();
+        }
+    }
+
+    /// A stage has lasted too long.
+    pub(super) fn attempt_timeout(&mut self) {
+        let Some(attempt) = self.attempts.open else { return };
+        match attempt.stage {
+            Stage::Holding => self.give_up(attempt.number, Reply::LetGo),
+            Stage::Writing => {
+                let group = self.unready_group(attempt.cut);
+                self.give_up(attempt.number, Reply::GivenUp { group });
+            }
+            Stage::Ready => self.cx.look_at_views_soon(),
+        }
+    }
+
+    /// The volume is given back: an attempt that is not ready ends.
+    pub(super) fn abandon_attempt(&mut self) {
+        if let Some(attempt) = self.attempts.open.filter(|attempt| attempt.stage != Stage::Ready)
+            && self.cx.fenced.is_none()
+        {
+            self.give_up(attempt.number, TRY_AGAIN);
+        }
+    }
+
+    fn give_up(&mut self, number: Layer, reply: Reply) {
+        let is_ready = self.attempts.open.is_some_and(|attempt| attempt.stage == Stage::Ready);
+        assert!(!is_ready, "attempt {number} may be committed, and is given up");
+        self.end_attempt(number, reply);
+        self.answer(number, reply);
+        self.switch_table(self.cx.views.lineage.views.table.clone());
+    }
+
+    fn end_attempt(&mut self, number: Layer, reply: Reply) {
+        (self.attempts.open, self.attempts.ended) = (None, Some((number, reply)));
+        self.cx.timers.cancel(Timer::Attempt);
+        self.let_go();
+    }
+
+    /// Meta's table, with the view of the open attempt. Ends the attempt if meta has decided about it (rule V17).
+    pub(super) fn table_with_attempt(&mut self) -> ViewTable {
+        let views = self.cx.views.lineage.views.clone();
+        match self.attempts.open {
+            None => {}
+            Some(attempt) if views.table.head() == attempt.number => self.end_attempt(attempt.number, attempt.ready()),
+            Some(attempt) if views.last_number > attempt.number => self.end_attempt(attempt.number, TRY_AGAIN),
+            Some(attempt) => match views.table.close_head(attempt.number, attempt.cut) {
+                Ok(table) => return table,
+                // Meta can't commit it either. The table stays until meta has ended the attempt.
+                Err(_) => return self.cx.views.table.clone(),
+            },
+        }
+        views.table
+    }
+
+    /// Acknowledges the writes that were held back.
+    pub(super) fn let_go(&mut self) {
+        for op in self.cx.held_back.take().unwrap_or_default() {
+            self.cx.done(op, Ok(Outcome::Written));
+        }
+    }
+
+    fn answer(&mut self, number: Layer, reply: Reply) {
+        let (volume, generation) = (self.cx.holder.volume, self.cx.holder.generation);
+        self.cx.actions.push_back(Action::Answer(TaskAnswer {
+            volume,
+            generation,
+            number,
+            reply,
+        }));
+    }
+}
+
+impl Attempt {
+    fn ready(&self) -> Reply {
+        Reply::Ready {
+            cut: self.cut,
+            size_bytes: self.size.0,
+        }
+    }
+}

@@ -1,0 +1,306 @@
+//! Flattening a clone: each block that the oldest view lacks is copied from the origin, as version 1.
+//!
+//! Version 1 is below every write, so a copy needs no lock against the guest. It is also below every watermark, so no
+//! attach compares it. Therefore *each* member lists its own holes and must take each copy. The walk begins anew
+//! whenever a member's content is unknown.
+
+use super::{Ask, DirtyMap, Group, Mask, Slot};
+use crate::block::{BlockState, Content, Cursor};
+use crate::buffer::joined;
+use crate::frame::Class;
+use crate::ids::{ChunkIndex, CommitSeq, Version};
+use crate::limits::{BLOCKS_PER_CHUNK, FRAME_BLOCKS_MAX};
+use crate::message::{Blocks, Collect, Collected, Copy, CopyHole, CopySource, Message};
+use crate::replication::api::Action;
+use crate::replication::attachment::context::Context;
+use crate::replication::lineage::{OriginBlocks, OriginRead};
+use crate::time::Time;
+use crate::units::BlockRange;
+
+/// A group's walk over the blocks of the origin.
+#[derive(Default)]
+pub(super) struct Flatten {
+    /// No member has a hole in so many blocks, counted over the chunks of this group.
+    done: u64,
+    step: Option<Step>,
+    /// No step begins until then, because one has failed.
+    paused: Time,
+    /// At the end of the walk: for each member, a commit that has all the copies.
+    filled: Option<Vec<(Slot, CommitSeq)>>,
+}
+
+/// The filling of the blocks that one list covers.
+struct Step {
+    /// Tells answers to this step from answers to an earlier one.
+    id: u64,
+    range: BlockRange,
+    /// Blocks that some member lacks, and that were not sent yet.
+    holes: DirtyMap,
+    /// Members that have not answered the list, or the last copy.
+    awaited: Mask,
+    /// The open question to the origin.
+    reading: Option<(OriginRead, BlockRange)>,
+}
+
+impl Flatten {
+    /// The answers to the current step don't count.
+    pub(super) fn repeat_step(&mut self) {
+        self.step = None;
+    }
+
+    /// Whether members are at work for the walk.
+    pub(super) fn is_copying(&self) -> bool {
+        self.step.as_ref().is_some_and(|step| !step.awaited.is_empty())
+    }
+
+    pub(super) fn is_busy(&self) -> bool {
+        self.step.is_some()
+    }
+}
+
+impl Group {
+    /// Blocks of the origin that the walk has passed.
+    pub(crate) fn flattened_blocks(&self) -> u64 {
+        let passed = |step: &Step| u64::from(step.range.count()).saturating_sub(step.holes.blocks());
+        let filling = self.flatten.step.as_ref().filter(|step| !step.holes.is_empty());
+        self.flatten.done + filling.map_or(0, passed)
+    }
+
+    /// Whether no member has a hole, and no refused write may still need the origin.
+    pub(crate) fn is_filled(&self) -> bool {
+        self.flatten.filled.is_some()
+            && self.knows_members()
+            && self.io.writes.values().all(|write| write.undo.is_none())
+    }
+
+    /// Members whose copies are not known to be in a checkpoint. A cache that lies may lose them unnoticed.
+    pub(crate) fn without_checkpoint(&self, cx: &Context) -> Mask {
+        let filled = self.flatten.filled.iter().flatten();
+        let safe = filled.filter(|(slot, commit)| cx.members[self.member_at(*slot)].viewing.has_checkpoint(*commit));
+        self.members_to_fill(cx).minus(safe.map(|(slot, _)| *slot).collect())
+    }
+
+    fn knows_members(&self) -> bool {
+        self.phase.is_serving() && self.joining.is_empty() && self.slots(|replica| replica.stale).is_empty()
+    }
+
+    /// Continues the walk.
+    pub(super) fn go_on_flatten(&mut self, cx: &mut Context) {
+        if !cx.flattens() || !cx.is_active() || !self.knows_members() {
+            self.flatten = Flatten::default();
+            return;
+        }
+        // A resync copy may yet turn a block into a hole.
+        let able =
+            self.slots(|replica| replica.joined && !replica.silent && (!replica.resync || replica.is_complete()));
+        if self.flatten.filled.is_some() || !self.in_sync.minus(able).is_empty() {
+            return;
+        }
+        if cx.now < self.flatten.paused {
+            return self.arm_retry(cx);
+        }
+        if let Some(step) = &mut self.flatten.step {
+            if !step.awaited.is_empty() || step.reading.is_some() {
+                return;
+            }
+            let holes = step
+                .holes
+                .run_from(step.range.chunk(), cx.views.table.oldest(), 0, BLOCKS_PER_CHUNK);
+            if let Some(range) = holes.and_then(|(_, run)| run.intersection(&step.range)) {
+                if cx.may_copy(self.index) {
+                    let read = self.read_origin(cx, range);
+                    self.flatten.step.as_mut().expect("it was there").reading = Some((read, range));
+                }
+                return;
+            }
+            self.flatten.done += u64::from(step.range.count());
+            self.flatten.step = None;
+        }
+        self.list_holes(cx);
+    }
+
+    /// Begins the next step, or ends the walk.
+    fn list_holes(&mut self, cx: &mut Context) {
+        let per_chunk = u64::from(BLOCKS_PER_CHUNK);
+        let chunk = self.flatten.done / per_chunk * u64::from(cx.settings.groups.get()) + u64::from(self.index.0);
+        let (chunk, block) = (ChunkIndex(chunk as u32), (self.flatten.done % per_chunk) as u32);
+        let rest = BlockRange::new(chunk, block, BLOCKS_PER_CHUNK - block);
+        let Some(range) = rest.and_then(|rest| within_origin(cx, rest)) else {
+            let commit = |slot| (slot, cx.members[self.member_at(slot)].commit);
+            self.flatten.filled = Some(self.in_sync.iter().map(commit).collect());
+            return cx.look_at_views_soon();
+        };
+        let (id, layer, awaited) = (self.next_job, cx.views.table.oldest(), self.members_to_fill(cx));
+        self.next_job += 1;
+        let list = Collect {
+            holder: cx.holder,
+            group: self.index,
+            from: Cursor { chunk, layer, block },
+            to: Cursor::behind(layer, &range),
+            above: Version::ZERO,
+            blocks: Blocks::Born(cx.views.number),
+        };
+        self.flatten.step = Some(Step {
+            id,
+            range,
+            holes: DirtyMap::new(1),
+            awaited,
+            reading: None,
+        });
+        self.send(cx, awaited, Class::Repair, Message::Collect(list), Ask::Holes { id });
+        self.watch(cx);
+    }
+
+    fn members_to_fill(&self, cx: &Context) -> Mask {
+        match cx.limits.origin_ended_early() {
+            true => self
+                .in_sync
+                .iter()
+                .take(cx.settings.quorums.write(self.in_sync.len()))
+                .collect(),
+            false => self.in_sync,
+        }
+    }
+
+    /// A member has listed what it has. The step ends where the shortest list does.
+    pub(super) fn holes_listed(&mut self, cx: &mut Context, id: u64, slot: Slot, page: &Collected) {
+        let Some(step) = self.flatten.step.as_mut().filter(|step| step.id == id) else {
+            return;
+        };
+        let (layer, chunk, start) = (cx.views.table.oldest(), step.range.chunk(), step.range.start());
+        let between = |start: u32, end: u32| BlockRange::new(chunk, start, end.saturating_sub(start));
+        if let Some(next) = page.next.filter(|next| *next < Cursor::behind(layer, &step.range)) {
+            let Some(listed) = between(start, next.block).filter(|_| (next.chunk, next.layer) == (chunk, layer)) else {
+                return self.flatten_failed(cx, id);
+            };
+            step.range = listed;
+        }
+        // The origin can mend a damaged copy of itself.
+        let is_hole = |state: BlockState| {
+            state.version == Version::ZERO || (state.version == Version::OF_ORIGIN && state.content == Content::Damaged)
+        };
+        let runs = page.runs.iter().filter(|run| run.layer == layer && !is_hole(run.state));
+        let runs = runs.filter_map(|run| run.range.intersection(&step.range));
+        let mut known = start;
+        for (from, to) in runs
+            .map(|run| (run.start(), run.end()))
+            .chain([(step.range.end(), step.range.end())])
+        {
+            if let Some(hole) = between(known, from) {
+                step.holes.insert(layer, hole);
+            }
+            known = known.max(to);
+        }
+        self.flatten_answered(cx, id, slot);
+    }
+
+    /// Asks for blocks of the origin.
+    pub(super) fn read_origin(&mut self, cx: &mut Context, range: BlockRange) -> OriginRead {
+        let read = OriginRead {
+            group: self.index,
+            number: self.next_job,
+        };
+        self.next_job += 1;
+        cx.actions.push_back(Action::ReadOrigin { read, range });
+        read
+    }
+
+    /// Blocks of the origin are there, for the walk or for a refused write.
+    pub(crate) fn origin_read(&mut self, cx: &mut Context, read: OriginRead, blocks: Option<OriginBlocks>) {
+        let to = self.members_to_fill(cx);
+        let can_send = to.minus(self.joined()).is_empty() && cx.is_active();
+        let is_asker = |step: &&mut Step| step.reading.is_some_and(|(asked, _)| asked == read);
+        let Some(step) = self.flatten.step.as_mut().filter(is_asker) else {
+            return self.undo_origin_read(cx, read, blocks);
+        };
+        let (id, (_, asked)) = (step.id, step.reading.take().expect("it has asked"));
+        let Some(blocks) = blocks.filter(|_| can_send) else {
+            return self.flatten_failed(cx, id);
+        };
+        let (range, layer, table) = (covered(asked, &blocks), cx.views.table.oldest(), cx.views.number);
+        step.holes.remove(layer, range);
+        step.awaited = to;
+        let (holder, group, source) = (cx.holder, self.index, CopySource::Repair);
+        let copy = match blocks {
+            OriginBlocks::Zeroes(_) => {
+                cx.note_copy(1);
+                let state = of_origin(&BlockState::ABSENT);
+                Message::CopyHole(CopyHole {
+                    holder,
+                    group,
+                    layer,
+                    range,
+                    source,
+                    state,
+                    table,
+                })
+            }
+            OriginBlocks::Read(read) => {
+                cx.note_copy(range.count());
+                let (blocks, bytes) = (read.blocks.iter().map(of_origin).collect(), joined(read.bytes));
+                Message::Copy(Copy {
+                    holder,
+                    group,
+                    layer,
+                    range,
+                    source,
+                    blocks,
+                    bytes,
+                    table,
+                })
+            }
+        };
+        self.send(cx, to, Class::Repair, copy, Ask::Fill { id });
+    }
+
+    /// A member has answered the list, or has the last copy durably.
+    pub(super) fn flatten_answered(&mut self, cx: &mut Context, id: u64, slot: Slot) {
+        if let Some(step) = self.flatten.step.as_mut().filter(|step| step.id == id) {
+            step.awaited.remove(slot);
+            self.touch(cx);
+        }
+    }
+
+    /// A step has failed. It is repeated after a pause.
+    pub(super) fn flatten_failed(&mut self, cx: &mut Context, id: u64) {
+        if self.flatten.step.take_if(|step| step.id == id).is_some() {
+            self.flatten.paused = cx.now + cx.limits.retry_pause;
+            self.arm_retry(cx);
+        }
+    }
+}
+
+/// The part of a range that the origin has.
+pub(super) fn within_origin(cx: &Context, range: BlockRange) -> Option<BlockRange> {
+    let count = cx
+        .origin_blocks()
+        .saturating_sub(range.volume_block(0))
+        .min(range.count().into());
+    BlockRange::new(range.chunk(), range.start(), count as u32)
+}
+
+/// The part of a range that an answer of the origin covers.
+pub(super) fn covered(asked: BlockRange, blocks: &OriginBlocks) -> BlockRange {
+    let (count, most) = match blocks {
+        OriginBlocks::Zeroes(count) => (*count, asked.count()),
+        OriginBlocks::Read(read) => (read.blocks.len() as u32, asked.count().min(FRAME_BLOCKS_MAX)),
+    };
+    assert!(
+        (1..=most).contains(&count),
+        "the origin answered {asked} with {count} blocks"
+    );
+    BlockRange::new(asked.chunk(), asked.start(), count).expect("a part of the range")
+}
+
+/// A block of the origin as the clone keeps it. An absent block would be read from the origin again.
+pub(super) fn of_origin(block: &BlockState) -> BlockState {
+    let content = if block.content.is_hole() {
+        Content::Zero
+    } else {
+        block.content
+    };
+    BlockState {
+        content,
+        version: Version::OF_ORIGIN,
+    }
+}

@@ -1,0 +1,108 @@
+//! What snapshots mean for a group: cuts, *whole* marks, and views that merge (rules V9, V14 and V16).
+
+use super::{Group, Role, Slot};
+use crate::ids::{Layer, Seq, Version};
+use crate::limits::FRAME_BLOCKS_MAX;
+use crate::replication::api::Action;
+use crate::replication::attachment::context::Context;
+use crate::views::ViewTable;
+
+impl Group {
+    /// The lowest write number at which the head can be closed. It leaves room to put back each open write (rule 40).
+    pub(crate) fn lowest_cut(&self) -> u64 {
+        let blocks = self
+            .io
+            .open_writes
+            .iter()
+            .map(|range| range.count().min(FRAME_BLOCKS_MAX));
+        self.next_seq + blocks.map(u64::from).sum::<u64>()
+    }
+
+    /// The head is closed at this write number.
+    pub(crate) fn continue_above(&mut self, cx: &mut Context, cut: Seq) {
+        self.below_cut = self.next_seq..cut.get() + 1;
+        self.next_seq = self.below_cut.end;
+        if self.below_cut.contains(&cx.limits.renew_after) {
+            cx.actions.push_back(Action::Renew);
+        }
+    }
+
+    /// Whether the group is served, and each write up to this number has ended.
+    pub(crate) fn has_ended_writes(&self, cut: Seq) -> bool {
+        let mut below = self.io.writes.iter().take_while(|(seq, _)| **seq <= cut.get());
+        self.phase.is_serving() && !self.awaits_renewal && below.all(|(_, write)| write.acknowledged)
+    }
+
+    /// The cut up to which a device has every version. `None` leaves the mark that the device has.
+    pub(crate) fn mark(&mut self, cx: &Context, slot: Slot) -> Option<Version> {
+        let replica = &mut self.replicas[slot];
+        if replica.role != Role::InSync || replica.stale {
+            return Some(Version::ZERO);
+        }
+        // An open join may make the copy anew.
+        if !self.phase.is_serving() || !replica.joined || !self.informed.contains(slot) {
+            return None;
+        }
+        let table = &cx.views.table;
+        if replica.whole < table.last_cut() {
+            let writes = self.io.writes.values();
+            let open = writes.filter(|write| !write.acknowledged || write.pending.contains(slot));
+            let copied = replica.jobs.values().map(|job| job.layer);
+            let lacking = open
+                .map(|write| write.layer)
+                .chain(copied)
+                .chain(replica.dirty.layers())
+                .min();
+            let lacking = table
+                .view(lacking.unwrap_or(table.head()))
+                .expect("only views are written")
+                .cut;
+            let cuts = table.views().iter().map(|view| view.cut).filter(|cut| *cut < lacking);
+            replica.whole = cuts.fold(replica.whole, Version::max);
+        }
+        Some(replica.whole).filter(|whole| *whole > Version::ZERO)
+    }
+
+    /// Whether each in-sync member has the table and its last mark durably, and no pages left to remove.
+    pub(crate) fn is_told(&self, cx: &Context) -> bool {
+        self.in_sync.iter().all(|slot| {
+            let viewing = &cx.members[self.member_at(slot)].viewing;
+            let mark = viewing.marks.iter().find(|(group, _)| *group == self.index);
+            viewing.is_tidy() && mark.map_or(Version::ZERO, |(_, mark)| *mark) >= cx.views.table.last_cut()
+        })
+    }
+
+    /// Whether no member has pages left to remove, and no device is about to become a member (rule V15).
+    pub(crate) fn is_tidy(&self, cx: &Context) -> bool {
+        let is_tidy = |slot| cx.members[self.member_at(slot)].viewing.is_tidy();
+        self.phase.is_serving() && !self.awaits_renewal && self.change.is_none() && self.writers().iter().all(is_tidy)
+    }
+
+    /// Views of the `old` table are gone: their heirs get all that is known of them (rule V14). No list and no copy
+    /// under way counts any more (rule V16). This sends nothing, because the new table must go first.
+    pub(crate) fn merge_views(&mut self, cx: &mut Context, old: &ViewTable) {
+        let table = cx.views.table.clone();
+        let heir = |layer: Layer| table.view_of_layer(layer);
+        for write in self.io.writes.values_mut() {
+            write.layer = heir(write.layer).expect("the head descends from each view that this holder wrote in");
+        }
+        self.lost.merge_views(old, &table);
+        for replica in self.replicas.values_mut() {
+            for job in std::mem::take(&mut replica.jobs).into_values() {
+                for run in job.lacking(job.range) {
+                    replica.dirty.put_back(job.layer, run);
+                }
+            }
+            replica.dirty.move_layers(heir);
+            replica.damaged.keep_views(&table);
+            replica.surveyed = None;
+            if let Some(compare) = &mut replica.compare {
+                compare.repeat_chunk(self.next_job);
+                self.next_job += 1;
+            }
+        }
+        self.flatten.repeat_step();
+        self.reconcile_lost(cx);
+        self.touch(cx);
+    }
+}

@@ -1,0 +1,334 @@
+//! Stories of snapshots and clones.
+
+use std::time::Duration;
+
+use super::stories::{attached, range};
+use super::world::snapshots::ORIGIN_VALUE;
+use super::world::{Faults, World};
+use super::{ReplicationLimits, sweep, usual};
+use crate::ids::{GroupIndex, Layer, Version};
+use crate::replication::{Operation, Pace};
+use crate::tasks::{Reply, Step};
+use crate::units::ByteSize;
+
+const HOLD: Duration = Duration::from_millis(20);
+
+fn write(world: &mut World, block: u32) {
+    assert!(world.submit(world.holders.len() - 1, range(block, 1), true));
+    while world.deliver_any() {}
+}
+
+fn read(world: &mut World, block: u32) {
+    let (h, range) = (world.holders.len() - 1, range(block, 1));
+    world.submit_unseen(h, range, Operation::Read { range });
+    world.run_until("read", |world| world.is_idle(h));
+}
+
+fn snapshot(world: &mut World) -> Layer {
+    world.close_head(None);
+    world.run_until("ready", |world| world.reply().is_some());
+    let snapshot = world.commit().unwrap();
+    world.task(Step::Refresh);
+    snapshot
+}
+
+fn wait(world: &mut World, millis: u64) {
+    let until = world.now + Duration::from_millis(millis);
+    world.run_until("time has passed", |world| world.now >= until);
+}
+
+fn attach(world: &mut World) -> usize {
+    let h = world.attach();
+    (0..3).for_each(|d| world.connect(h, d));
+    h
+}
+
+fn values(world: &World, view: Layer, block: u32) -> [Option<u64>; 3] {
+    [0, 1, 2].map(|d| world.devices[d].value(view, range(block, 1)))
+}
+
+#[test]
+fn snapshots_never_change_whatever_fails() {
+    let faults = Faults {
+        disconnects: true,
+        crashes: true,
+        takeovers: true,
+        snapshots: true,
+        ..Faults::default()
+    };
+    sweep(0..8, Faults { meta: true, ..faults }, &["snapshot read", "fenced"]);
+    sweep(0..8, Faults { full: true, ..faults }, &["snapshot read", "no space"]);
+    sweep(0..8, Faults { damage: true, ..faults }, &["snapshot read"]);
+}
+
+#[test]
+fn a_volume_without_snapshots_sends_no_table() {
+    let mut world = attached(usual());
+    write(&mut world, 0);
+    assert!(world.release(0) && world.is_told());
+    assert_eq!(world.arrived.get("Views"), None);
+}
+
+fn the_cut_parts_open_writes_from_later_ones(limits: ReplicationLimits) {
+    let mut world = attached(limits);
+    world.submit(0, range(0, 1), true);
+    world.close_head(None);
+    assert_eq!(world.reply(), None, "a write below the cut is open");
+    while world.deliver_any() {}
+    write(&mut world, 0);
+    let snapshot = world.commit().unwrap();
+    world.task(Step::Refresh);
+    world.run_until("told", World::is_told);
+    assert_eq!(values(&world, snapshot, 0), [Some(2); 3]);
+    assert_eq!(values(&world, Layer(1), 0), [Some(3); 3]);
+}
+
+fn a_member_that_lacks_an_inherited_block_is_neither_read_nor_whole(limits: ReplicationLimits) {
+    let mut world = attached(limits);
+    world.pace(0, Pace::Paused);
+    world.disconnect(0, 0);
+    write(&mut world, 0);
+    snapshot(&mut world);
+    world.connect(0, 0);
+    wait(&mut world, 200);
+    read(&mut world, 0);
+    for range in [range(0, 1), range(1, 1)] {
+        world.submit_unseen(0, range, Operation::Blank { range });
+        world.run_until("answered", |world| world.is_idle(0));
+    }
+    assert_eq!((world.results["not blank"], world.results["blank"]), (1, 1));
+    world.read_snapshots();
+    world.history.check().unwrap();
+    assert!(!world.is_told());
+    world.pace(0, Pace::Free);
+    world.run_until("told", World::is_told);
+}
+
+fn acknowledgements_wait_until_all_volumes_have_closed(limits: ReplicationLimits) {
+    let mut world = attached(limits);
+    for is_in_time in [false, true] {
+        world.close_head(Some(HOLD));
+        write(&mut world, 0);
+        assert_eq!((world.reply(), world.is_idle(0)), (Some(Reply::Closed), false));
+        world.pass(if is_in_time { HOLD / 2 } else { HOLD });
+        assert_eq!(world.is_idle(0), !is_in_time);
+        world.task(Step::GoOn);
+        assert!(world.is_idle(0));
+        assert_eq!(world.commit().is_some(), is_in_time);
+    }
+}
+
+fn clone_of_a_small_origin(limits: ReplicationLimits, flattens: bool) -> World {
+    let mut world = World::new(1, Faults::default(), limits);
+    (world.meta.lineage.origin_size, world.meta.lineage.flattens) = (Some(ByteSize(20 * 4096)), flattens);
+    attach(&mut world);
+    world.pace(0, Pace::Paused);
+    world.run_until("served", |world| world.is_complete(0));
+    world
+}
+
+fn the_origin_ends_when_each_member_has_all_of_it_in_a_checkpoint(limits: ReplicationLimits) {
+    let mut world = clone_of_a_small_origin(limits, true);
+    [1, 5, 7, 9, 11].into_iter().for_each(|block| write(&mut world, block));
+    snapshot(&mut world);
+    write(&mut world, 2);
+    world.devices[2].full = true;
+    world.pace(0, Pace::Free);
+    wait(&mut world, 1000);
+    assert!(world.meta.lineage.origin_size.is_some(), "one member has no room");
+    (world.devices[2].full, world.devices[1].is_lazy) = (false, true);
+    wait(&mut world, 2000);
+    assert!(
+        world.meta.lineage.origin_size.is_some(),
+        "one member makes no checkpoint"
+    );
+    world.devices[1].is_lazy = false;
+    world.run_until("flat", |world| world.meta.lineage.origin_size.is_none());
+    assert!(world.devices.iter().all(|device| device.blocks.len() == 21));
+    for (view, block, value) in [(1, 0, ORIGIN_VALUE), (1, 1, 2), (0, 2, ORIGIN_VALUE), (1, 2, 7)] {
+        assert_eq!(values(&world, Layer(view), block), [Some(value); 3]);
+    }
+}
+
+#[test]
+fn these_stories_hold_and_each_finds_its_planted_bug() {
+    use crate::planted::{BUILT_IN, Planted};
+    let stories: [(fn(ReplicationLimits), Planted); 5] = [
+        (the_cut_parts_open_writes_from_later_ones, Planted::EarlyProposal),
+        (the_cut_parts_open_writes_from_later_ones, Planted::LateTable),
+        (
+            a_member_that_lacks_an_inherited_block_is_neither_read_nor_whole,
+            Planted::HoldersOfOneLayer,
+        ),
+        (
+            acknowledgements_wait_until_all_volumes_have_closed,
+            Planted::AckBeforeAllClosed,
+        ),
+        (
+            the_origin_ends_when_each_member_has_all_of_it_in_a_checkpoint,
+            Planted::OriginEndedEarly,
+        ),
+    ];
+    for (story, planted) in stories {
+        story(usual());
+        let is_found = std::panic::catch_unwind(|| story(ReplicationLimits { planted, ..usual() })).is_err();
+        assert_eq!(is_found, BUILT_IN, "{planted}");
+    }
+}
+
+#[test]
+fn after_ready_only_meta_ends_an_attempt() {
+    for is_committed in [false, true] {
+        let mut world = attached(usual());
+        world.close_head(None);
+        world.meta.down = true;
+        wait(&mut world, 30_000);
+        assert_eq!(world.devices[0].table.head(), Layer(1));
+        if is_committed {
+            world.commit().unwrap();
+        }
+        world.meta.down = false;
+        world.run_until("told", World::is_told);
+        assert_eq!(world.devices[0].table.head(), Layer(is_committed.into()));
+        assert_eq!(world.commit(), None);
+    }
+}
+
+#[test]
+fn an_attempt_without_a_quorum_is_given_up_and_its_writes_go_on() {
+    let mut world = attached(usual());
+    (1..3).for_each(|d| world.disconnect(0, d));
+    write(&mut world, 0);
+    world.close_head(None);
+    write(&mut world, 1);
+    world.run_until("given up", |world| world.reply().is_some());
+    assert_eq!(
+        world.reply(),
+        Some(Reply::GivenUp {
+            group: Some(GroupIndex(0))
+        })
+    );
+    world.heal();
+    assert_eq!(values(&world, Layer(0), 1), [Some(3); 3]);
+}
+
+#[test]
+fn the_attempt_of_a_dead_holder_ends_even_if_meta_has_forgotten_it() {
+    for last_number in [Layer(1), Layer(0)] {
+        let mut world = attached(usual());
+        world.close_head(None);
+        write(&mut world, 0);
+        world.abandon(0);
+        world.meta.lineage.views.last_number = last_number;
+        attach(&mut world);
+        read(&mut world, 0);
+        world.history.check().unwrap();
+        world.task(Step::Close { hold: None });
+        assert_eq!(
+            world.reply(),
+            Some(Reply::GivenUp { group: None }),
+            "the number is used"
+        );
+    }
+}
+
+#[test]
+fn views_that_no_deletion_explains_need_another_attachment() {
+    let mut world = attached(usual());
+    let views = &mut world.meta.lineage.views;
+    views.table = views.table.snapshot(Layer(1), Version::OF_ORIGIN).unwrap();
+    world.task(Step::Refresh);
+    write(&mut world, 0);
+    assert!(world.renewals > 0 && !world.is_idle(0));
+}
+
+#[test]
+fn a_refused_write_is_put_back_below_the_cut_with_the_content_of_the_origin() {
+    let mut world = clone_of_a_small_origin(usual(), false);
+    (1..3).for_each(|d| world.devices[d].full = true);
+    world.submit(0, range(2, 30), true);
+    let snapshot = snapshot(&mut world);
+    world.run_until("told", World::is_told);
+    assert_eq!(world.results["no space"], 1);
+    for (block, value) in [(2, ORIGIN_VALUE), (3, ORIGIN_VALUE), (4, 0), (31, 0)] {
+        assert_eq!(values(&world, snapshot, block), [Some(value); 3]);
+    }
+}
+
+#[test]
+fn a_block_that_is_lost_in_a_snapshot_is_lost_in_the_head_unless_it_was_overwritten() {
+    let mut world = attached(usual());
+    world.may_be_lost = true;
+    (0..2).for_each(|block| write(&mut world, block));
+    let snapshot = snapshot(&mut world);
+    write(&mut world, 1);
+    // The watermark now hides the good version of block 1 from a comparison.
+    write(&mut world, 2);
+    (0..6).for_each(|i| world.rot(i / 2, i as u32 % 2));
+    world.abandon(0);
+    let h = attach(&mut world);
+    world.run_until("served", |world| world.is_complete(h));
+    // While a device joins, no member is asked for a lost block.
+    world.pace(h, Pace::Paused);
+    world.crash(2);
+    write(&mut world, 3);
+    world.run_until("ejected", |world| world.meta.configs[0].in_sync.len() == 2);
+    world.restart(2);
+    world.connect(h, 2);
+    world.run_until("joining", |world| !world.meta.configs[0].joining.is_empty());
+    (0..2).for_each(|block| read(&mut world, block));
+    wait(&mut world, 100);
+    world.delete(snapshot);
+    world.task(Step::Refresh);
+    (0..2).for_each(|block| read(&mut world, block));
+    assert_eq!((world.results["damaged"], world.results["read"]), (2, 2));
+    world.history.check().unwrap();
+}
+
+#[test]
+fn dead_spans_are_closed_when_no_member_has_their_pages() {
+    let mut world = attached(usual());
+    let kept = snapshot(&mut world);
+    write(&mut world, 0);
+    assert!(world.release(0));
+    let views = &mut world.meta.lineage.views;
+    views.last_number = Layer(2);
+    views.table = views
+        .table
+        .roll_back(kept, Layer(2), Version::end_of(world.meta.generation))
+        .unwrap();
+    [kept, Layer(1)].into_iter().for_each(|snapshot| world.delete(snapshot));
+    world.devices[1].is_lazy = true;
+    attach(&mut world);
+    wait(&mut world, 5000);
+    assert_eq!(
+        (world.meta.lineage.views.table.dead_spans(), world.is_told()),
+        (1, false)
+    );
+    world.devices[1].is_lazy = false;
+    world.run_until("closed", |world| {
+        world.devices[1].table.dead_spans() == 0 && world.is_told()
+    });
+}
+
+#[test]
+fn a_late_answer_does_not_vouch_for_a_later_write_that_is_not_awaited_any_more() {
+    let mut world = attached(usual());
+    write(&mut world, 2);
+    world.pace(0, Pace::Paused);
+    world.frozen = Some(0);
+    for start in 0..2 {
+        world.submit(0, range(start, 2), true);
+        while world.deliver_any() {}
+    }
+    // The damage concerns only the second write. Then the first one is answered, and the second one is lost.
+    world.rot(0, 2);
+    world.tell_damage(0, 0);
+    world.frozen = None;
+    assert!(world.deliver_to(0, 0));
+    while world.deliver_back(0, 0) {}
+    world.disconnect(0, 0);
+    world.pace(0, Pace::Free);
+    world.heal();
+    assert_eq!(values(&world, Layer(0), 1), [Some(4); 3]);
+}

@@ -187,7 +187,14 @@ pub(super) fn problems(world: &World<'_>, say: &mut impl FnMut(&str, String)) {
         .iter()
         .take_while(|_| state.recovery().has_begun)
         .filter(|(_, volume)| volume.unclaimed);
+    let recovered = state.volumes().values().take_while(|_| state.recovery().has_begun);
+    let origins = recovered.filter_map(|volume| volume.history.origin);
     for (code, count, what) in [
+        (
+            "origin-missing",
+            origins.filter(|origin| state.source_of(origin).is_none()).count(),
+            "that are clones of a snapshot which the recovery has not brought back",
+        ),
         (
             "holder-unknown",
             unclaimed

@@ -52,6 +52,7 @@ impl History {
     /// What a descriptor keeps.
     pub(super) fn lasting(&self) -> History {
         History {
+            last_number: self.last_number,
             origin: self.origin,
             flatten: self.flatten,
             largest_bytes: self.largest_bytes,
@@ -71,7 +72,7 @@ impl State {
         // Rule V11: a device that was not heard may have pages under higher numbers.
         let last_number = found
             .last_number
-            .max(volume.layer)
+            .max(volume.history.last_number)
             .0
             .saturating_add(self.recovery.generation_step);
         volume.layer = table.head();

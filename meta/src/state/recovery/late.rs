@@ -51,7 +51,7 @@ impl State {
         self.reindex_volume(report.volume);
     }
 
-    /// Raises the next grant and the epochs above those of an earlier recovery, which this one did not see.
+    /// Raises the next grant, layer number and epochs above those of an earlier recovery that this one did not see.
     fn outnumber(&mut self, report: &FoundVolume) {
         let volume = self.volumes.get_mut(&report.volume).expect("the volume is served");
         // The bounds keep a broken-into node from using up the generations and epochs of a volume.
@@ -60,6 +60,14 @@ impl State {
         let floor = &mut volume.generation_floor;
         if *floor > 0 && report.sealed > volume.generation && (*floor..end).contains(&sealed) {
             *floor = sealed + self.recovery.generation_step;
+        }
+        let record = report.descriptor.as_ref().and_then(Volume::described);
+        let head = report.table.as_ref().map(|shown| shown.table.head());
+        let last = &mut volume.history.last_number.0;
+        if let Some(Layer(shown)) = head.max(record.map(|told| told.history.last_number))
+            && (1..LATE_GENERATIONS_MAX).contains(&shown.saturating_sub(*last))
+        {
+            *last = shown.saturating_add(self.recovery.generation_step);
         }
         let now = self.incarnation;
         for (index, config) in report

@@ -1,4 +1,4 @@
-//! Recovery of lost metadata. `proto/RULES.md` has the rules M1 to M9, each with the loss that it prevents.
+//! Recovery of lost metadata. `proto/RULES.md` has the rules M1 to M10, each with the loss that it prevents.
 //!
 //! [`State::recover`] turns every volume into a [`Found`] one. Devices and holders add what they know (`report.rs`).
 //! The operator then has the volumes served again (`finish.rs`). Invariants:

@@ -444,3 +444,21 @@ fn a_clone_or_a_late_holder_proves_a_commit_that_no_device_has_heard_of() {
         assert!(new.history().table.revision() > old.history().table.revision());
     }
 }
+
+#[test]
+fn layer_numbers_rise_above_those_of_an_earlier_recovery() {
+    let original = cluster().replica(V);
+    let serve = |second, replica: &FoundVolume| {
+        let mut new = recovered(&State::default(), second);
+        new.hear(&[1, 2, 3], &[replica]);
+        new.apply(finish(&[], &[])).unwrap();
+        new
+    };
+    let first = serve(10, &original);
+    let second = serve(20, &first.replica(V));
+    assert!(second.history().last_number > first.history().last_number);
+    // Only the holder has heard of these two.
+    let mut third = serve(30, &original);
+    third.apply(holding(1, &second.replica(V))).unwrap();
+    assert!(third.history().last_number > second.history().last_number);
+}

@@ -5,6 +5,7 @@ use std::fmt;
 use std::time::Duration;
 
 use cairn_meta::client::MetaClient;
+use cairn_proto::units::ByteSize;
 
 pub use crate::driver::{Access, Died, Ended, Listen, ListenError, SocketAccess};
 
@@ -26,6 +27,8 @@ pub struct ExportConfig {
     pub default_export: Option<String>,
     /// Whether writes are refused.
     pub read_only: bool,
+    /// Memory for blocks that clones read from their origins; 256 MiB by default.
+    pub snapshot_cache: Option<ByteSize>,
     /// Opens encrypted volumes.
     pub keys: Keks,
     /// What the server says of itself to people who ask who holds a volume; at most 256 bytes.
@@ -93,6 +96,7 @@ impl ExportServer {
             default_export: config.default_export,
             read_only: config.read_only,
             keys: config.keys,
+            snapshot_cache: config.snapshot_cache,
             node_id: 0,
             program: Default::default(),
             busy_poll: config.busy_poll,

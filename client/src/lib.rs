@@ -14,4 +14,4 @@ pub mod repair_worker;
 pub mod volume;
 
 pub use cairn_trust::Credential;
-pub use driver::library::{Client, Volume};
+pub use driver::library::{Changes, Client, Volume};

@@ -85,6 +85,7 @@ impl Cluster {
             },
             layer: Layer(0),
             checksum: ChecksumAlgorithm::Crc32,
+            kind: Default::default(),
             turn: Default::default(),
             guest: None,
             encryption: Default::default(),
@@ -287,6 +288,7 @@ fn meta_says(request: &MetaRequest) -> MetaReply {
         | MetaQuestion::Holding(_)
         | MetaQuestion::Amend { .. }
         | MetaQuestion::Probe
+        | MetaQuestion::Sources { .. }
         | MetaQuestion::Configure { .. } => {
             unreachable!("nothing changes")
         }

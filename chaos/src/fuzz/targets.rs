@@ -299,9 +299,15 @@ fn run_handshake_with(tls: TlsMode, input: &[u8]) {
         while let Some(action) = handshake.poll_action() {
             match action {
                 HandshakeAction::StartTls => may_ask = true,
-                HandshakeAction::ListExports | HandshakeAction::Describe(_) if !may_ask => {
+                HandshakeAction::ListExports | HandshakeAction::ListBitmaps(_) | HandshakeAction::Describe(_)
+                    if !may_ask =>
+                {
                     panic!("{action:?} before TLS")
                 }
+                HandshakeAction::ListBitmaps(_) => handshake.bitmaps(&[cairn_client::nbd::Bitmap {
+                    name: "a".to_string(),
+                    above: Default::default(),
+                }]),
                 HandshakeAction::ListExports => handshake.catalogue(Ok(vec!["demo".to_string()])),
                 HandshakeAction::Describe(name) if name == "demo" => {
                     handshake.description(Ok(ExportInfo {
@@ -360,7 +366,7 @@ fn run_transmission(input: &[u8]) {
         export: "demo".to_string(),
         info: ExportInfo { size, read_only: false },
         structured: true,
-        base_allocation: true,
+        contexts: vec![cairn_client::nbd::Context::Allocation],
     };
     let mut transmission = Transmission::new(negotiated, &[], TransmissionLimits::default());
     let mut rest = input;

@@ -110,6 +110,9 @@ pub struct ExportSection {
     /// Whether writes are refused.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub read_only: bool,
+    /// Memory for blocks that clones read from their origins.
+    #[serde(skip_serializing_if = "Option::is_none", with = "size")]
+    pub snapshot_cache: Option<ByteSize>,
     /// Only these volumes; all of them when empty.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<String>,

@@ -11,7 +11,7 @@ use cairn_proto::descriptor::Descriptor;
 use cairn_proto::found::FoundVolume;
 use cairn_proto::guests::Guest;
 use cairn_proto::ids::{
-    ClientId, ClusterId, DeviceId, Generation, GroupCount, GuestTurn, Layer, Revision, TableRevision, VolumeId,
+    ClientId, ClusterId, DeviceId, Generation, GroupCount, GuestTurn, Layer, Revision, TableRevision, Version, VolumeId,
 };
 use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::keys::Fingerprint;
@@ -281,6 +281,13 @@ pub enum MetaQuestion {
     Renew,
     /// Who holds the volume, how are its groups, and where are its devices? Answered as meta is after the question.
     Probe,
+    /// Which snapshots does this disk read, and where are they? Answered with [`MetaReply::Sources`].
+    Sources {
+        /// The disk, if it is a snapshot of the volume.
+        snapshot: Option<Layer>,
+        /// Whether the keys of encrypted sources must be unwrapped. The core keeps them.
+        with_keys: bool,
+    },
     /// Change configurations of groups. Asking twice for the same is harmless.
     Configure {
         /// The grant under which it is asked.
@@ -378,8 +385,58 @@ pub enum MetaReply {
     },
     /// Who holds the volume; `None` if there is nobody who must not be disturbed.
     Probed(Option<HeldVolume>),
+    /// The snapshots that a disk reads.
+    Sources {
+        /// The disk itself if it is a snapshot, then the origins, the nearest first.
+        chain: Vec<Source>,
+        /// A recovery has lost the next origin. Reads that need it fail.
+        is_cut_off: bool,
+    },
     /// What became of each change, in their order.
     Configured(Vec<ChangeOutcome>),
+}
+
+/// All that is needed to read one snapshot.
+#[derive(Clone, Debug)]
+pub struct Source {
+    /// Its volume.
+    pub volume: VolumeId,
+    /// Its view.
+    pub layer: Layer,
+    /// Its cut.
+    pub cut: Version,
+    /// Its size.
+    pub size: ByteSize,
+    /// Of its volume.
+    pub encryption: Encryption,
+    /// The proof that this client may read it.
+    pub capability: Capability,
+    /// The configuration of each group of its volume, in order of the group index.
+    pub groups: Vec<GroupConfig>,
+    /// Where the devices are.
+    pub devices: Vec<DeviceEntry>,
+}
+
+/// Where the blocks of a disk come from.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum DiskKind {
+    /// A volume without an origin.
+    #[default]
+    Plain,
+    /// A volume that had an origin when it was described.
+    Clone,
+    /// The snapshot with this view. It is only read, and has neither guests nor an attachment.
+    Snapshot(Layer),
+}
+
+impl DiskKind {
+    /// The view, if it is a snapshot.
+    pub fn snapshot(self) -> Option<Layer> {
+        match self {
+            DiskKind::Snapshot(layer) => Some(layer),
+            DiskKind::Plain | DiskKind::Clone => None,
+        }
+    }
 }
 
 /// A volume that another client holds.
@@ -387,6 +444,9 @@ pub enum MetaReply {
 pub struct HeldVolume {
     /// Its grant, the last one.
     pub generation: Generation,
+    /// The head in meta's table. A device reads its own head, which a snapshot may have made newer. It refuses if its
+    /// head is older: it may have missed a rollback.
+    pub head: Layer,
     /// The proof that one may read under it.
     pub capability: Capability,
     /// The configuration of each group, in order of the group index.
@@ -491,6 +551,8 @@ pub struct VolumeDescription {
     pub quorums: Quorums,
     /// The layer that is written.
     pub layer: Layer,
+    /// Whether it is a clone or a snapshot.
+    pub kind: DiskKind,
     /// How its block checksums are computed.
     pub checksum: ChecksumAlgorithm,
     /// Whether it is encrypted, and with which key.

@@ -84,7 +84,7 @@ impl ClientCore {
         let mut volumes = self.volumes.iter_mut();
         let asker = volumes.find_map(|(handle, volume)| Some((*handle, volume.phase.take_request(answer.request)?)));
         let Some((handle, asker)) = asker else {
-            return;
+            return self.sources_answered(answer);
         };
         self.touched.insert(handle);
         let result = self.believe(answer.result);
@@ -283,6 +283,7 @@ impl ClientCore {
     pub(super) fn leave_attachment(&mut self, handle: VolumeHandle) {
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
         volume.layer.repeat();
+        self.reset_resolver(handle);
         self.touched.insert(handle);
         self.enter(handle, Phase::Idle);
     }
@@ -504,6 +505,7 @@ impl ClientCore {
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
         let former = std::mem::replace(&mut volume.phase, Phase::Idle);
         volume.layer.close(&VolumeError::Shutdown);
+        self.drop_resolver(handle);
         while self.step(handle) {}
         self.leave(handle, former);
         let id = self.volumes.remove(&handle).expect("it was there").description.id;

@@ -97,10 +97,13 @@ impl ClientCore {
 
     /// Takes a guest's operation.
     pub(super) fn request(&mut self, session: SessionId, (handle, op, request): Request, is_probe: bool) {
-        let volume = self.volumes.get(&handle);
+        let volume = self
+            .volumes
+            .get(&handle)
+            .filter(|volume| volume.description.kind.snapshot().is_none());
         let Some(volume) = volume.filter(|volume| volume.closing.is_none() && !matches!(volume.phase, Phase::Gone(_)))
         else {
-            // It ends with the volume's error.
+            // It ends with the volume's error, or reads a snapshot, which has no gate.
             return self.submit(handle, op, request, is_probe);
         };
         // An operation that is invalid or empty must not take the disk.

@@ -72,7 +72,7 @@ pub(super) struct Rotation {
 }
 
 impl Rotation {
-    fn is_old(&self, key: Fingerprint) -> bool {
+    pub(super) fn is_old(&self, key: Fingerprint) -> bool {
         self.key.is_some_and(|newest| newest != key)
     }
 }
@@ -81,7 +81,12 @@ impl Attachment {
     /// Gives an operation to the coordinator. A write that devices would refuse waits for a larger capability.
     pub(super) fn submit(&mut self, now: Time, op: OpToken, operation: Operation) {
         let is_beyond = self.capabilities.is_beyond(operation.range());
-        if is_beyond && !matches!(operation, Operation::Read { .. } | Operation::Status { .. }) {
+        if is_beyond
+            && !matches!(
+                operation,
+                Operation::Read { .. } | Operation::Status { .. } | Operation::List { .. }
+            )
+        {
             return self.capabilities.waiting.push((op, operation));
         }
         self.coordinator
@@ -124,6 +129,7 @@ impl ClientCore {
         self.rotation.is_revoked = false;
         for handle in self.volumes.keys().copied().collect::<Vec<_>>() {
             self.want_capability(handle);
+            self.renew_sources(handle);
         }
     }
 

@@ -40,6 +40,8 @@ pub struct CoreLimits {
     pub pace: PaceLimits,
     /// Of each volume's data path.
     pub volume: VolumeLimits,
+    /// Of snapshots and clones.
+    pub snapshots: SnapshotLimits,
     /// Of each attachment.
     pub replication: ReplicationLimits,
 }
@@ -61,6 +63,11 @@ impl CoreLimits {
         repair_whole_for: Duration::from_secs(5),
         pace: PaceLimits::DEFAULT,
         volume: VolumeLimits::DEFAULT,
+        snapshots: SnapshotLimits {
+            cache_bytes: 256 << 20,
+            maps_max: 32 << 10,
+            requests_max: 128,
+        },
         replication: ReplicationLimits::DEFAULT,
     };
 }
@@ -70,6 +77,33 @@ impl Default for CoreLimits {
         CoreLimits::DEFAULT
     }
 }
+
+/// Bounds that all snapshots and clones of a process share.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct SnapshotLimits {
+    /// Bytes of origins that are cached.
+    pub cache_bytes: u64,
+    /// Maps of written blocks that are kept. Each covers a chunk and takes 2 KiB.
+    pub maps_max: usize,
+    /// Unanswered requests at one device; at least 1.
+    pub requests_max: usize,
+}
+
+/// Blocks of an origin that are fetched and cached together: 64 KiB.
+pub const CACHE_UNIT_BLOCKS: u32 = 16;
+/// Maps that one clone fills at a time.
+pub const MAP_FILLS_MAX: usize = 4;
+/// A read of a snapshot that takes longer goes to another member too.
+pub const SNAPSHOT_TICK: Duration = Duration::from_millis(50);
+/// While a snapshot can't be read, its members and meta are asked again after this time.
+pub const SNAPSHOT_PATIENCE: Duration = Duration::from_millis(500);
+/// How long a device may owe an answer about a snapshot before its connection is made anew.
+pub const SNAPSHOT_SILENCE: Duration = Duration::from_secs(10);
+/// How often a snapshot or a clone asks meta where its sources are, while all is well.
+pub const SOURCES_INTERVAL: Duration = Duration::from_secs(60);
+
+const _: () = assert!(cairn_proto::limits::FRAME_BLOCKS_MAX.is_multiple_of(CACHE_UNIT_BLOCKS));
+const _: () = assert!(2 * VolumeLimits::DEFAULT.pieces_max + MAP_FILLS_MAX <= ReplicationLimits::DEFAULT.queued_max);
 
 /// How often a probe tries again what did not work.
 pub const PROBE_INTERVAL: Duration = Duration::from_secs(1);

@@ -68,7 +68,11 @@ impl ClientCore {
     /// A connection is open: sends our hello.
     pub(super) fn greet(&mut self, conn: ConnId) {
         let Some(id) = self.conns.get(&conn).copied() else {
-            return self.greet_for_probe(conn);
+            return if self.snapshots.owns(conn) {
+                self.greet_for_snapshots(conn)
+            } else {
+                self.greet_for_probe(conn)
+            };
         };
         let hello = Message::Hello(self.hello(id));
         self.actions.push_back(Action::Send {
@@ -80,7 +84,11 @@ impl ClientCore {
     /// A frame came in.
     pub(super) fn frame(&mut self, conn: ConnId, envelope: Envelope) {
         let Some(id) = self.conns.get(&conn).copied() else {
-            return self.frame_for_probe(conn, envelope);
+            return if self.snapshots.owns(conn) {
+                self.frame_for_snapshots(conn, envelope)
+            } else {
+                self.frame_for_probe(conn, envelope)
+            };
         };
         match (self.devices[&id].link, &envelope.message) {
             (Link::Connecting { .. }, Message::Hello(theirs)) => self.greeted(id, conn, theirs),
@@ -203,6 +211,7 @@ impl ClientCore {
     /// The driver says that a connection is over.
     pub(super) fn conn_ended(&mut self, conn: ConnId, refused: bool) {
         let Some(id) = self.conns.get(&conn).copied() else {
+            self.snapshots.conn_ended(conn);
             return self.probe_conn_ended(conn);
         };
         if refused {

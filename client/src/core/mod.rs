@@ -4,6 +4,7 @@
 //! `link` (connections), `probe` and `probing` (reads beside another holder), `pace` (of copies), `volume` and `device`
 //! (state), `keys` (capabilities and rotation), `recovery` (lost metadata), `gates` (which guest is served),
 //! `tasks` (snapshots of a held volume).
+//! `snapshot` reads snapshots and the origins of clones.
 
 pub mod api;
 mod attachment;
@@ -20,6 +21,7 @@ mod probe;
 mod probing;
 mod recovery;
 mod report;
+mod snapshot;
 mod tasks;
 mod volume;
 
@@ -53,6 +55,7 @@ pub struct ClientCore {
     conns: BTreeMap<ConnId, DeviceId>,
     /// Connections of probes: each reads one volume from one device.
     probes: BTreeMap<ConnId, (VolumeHandle, DeviceId)>,
+    snapshots: snapshot::Snapshots,
     next_conn: u64,
     next_meta_request: u64,
     next_correlation: u64,
@@ -76,6 +79,7 @@ impl ClientCore {
             gates: gates::Gates::default(),
             rotation: keys::Rotation::default(),
             card: None,
+            snapshots: snapshot::Snapshots::new(&config.limits),
             config,
             now: Time::ZERO,
             volumes: BTreeMap::new(),
@@ -105,7 +109,7 @@ impl ClientCore {
             Event::Disconnected { conn, refused } => self.conn_ended(conn, refused),
             Event::Frame { conn, envelope } => self.frame(conn, envelope),
             Event::OpenVolume { volume, description } => {
-                let opened = Volume::new(description, &self.config.limits);
+                let opened = Volume::new(volume, description, &self.config.limits);
                 let before = self.volumes.insert(volume, opened);
                 assert!(before.is_none(), "{volume:?} is open already");
             }
@@ -160,6 +164,7 @@ impl ClientCore {
         for volume in due {
             self.volume_timeout(volume);
         }
+        self.snapshots.handle_timeout();
         self.gates_due();
         self.report_due();
         self.pace_due();
@@ -189,6 +194,7 @@ impl ClientCore {
         devices
             .chain(volumes)
             .chain(self.gates.timers.next_at())
+            .chain(self.snapshots.timeout())
             .chain(self.pacing.tick_at)
             .chain(self.rotation.tick_at)
             .min()
@@ -222,10 +228,14 @@ impl ClientCore {
     fn advance(&mut self, now: Time) {
         assert!(now >= self.now, "time went back from {:?} to {now:?}", self.now);
         self.now = now;
+        self.snapshots.advance(now);
     }
 
     fn submit(&mut self, handle: VolumeHandle, op: OpId, request: VolumeOp, is_probe: bool) {
         let result = match self.volumes.get_mut(&handle) {
+            Some(volume) if volume.description.kind.snapshot().is_some() && request.writes() => {
+                Err(VolumeError::Invalid("a snapshot can only be read: clone it"))
+            }
             Some(volume) if volume.closing.is_none() => {
                 let before = volume.layer.operations();
                 volume.layer.submit(op, request);
@@ -248,6 +258,13 @@ impl ClientCore {
 
     /// Passes actions between the parts of each touched volume, until none has any left.
     fn run_touched(&mut self) {
+        self.run_volumes();
+        while self.step_snapshots() {
+            self.run_volumes();
+        }
+    }
+
+    fn run_volumes(&mut self) {
         self.run_gates();
         while let Some(handle) = self.touched.pop_first() {
             while self.step(handle) {
@@ -277,8 +294,13 @@ impl ClientCore {
         let Some(volume) = self.volumes.get_mut(&handle) else {
             return false;
         };
+        if let Some(step) = volume.resolver.as_mut().and_then(|resolver| resolver.poll(self.now)) {
+            self.do_for_resolver(handle, step);
+            return true;
+        }
         if let Some(output) = volume.layer.poll() {
             match output {
+                Output::Start(token, operation) if volume.resolver.is_some() => self.resolve(handle, token, operation),
                 Output::Start(token, operation) => self.start(handle, token, operation),
                 Output::Reply(op, result) => {
                     if let Some(session) = volume.guest_writes.remove(&op) {
@@ -322,7 +344,7 @@ impl ClientCore {
                 let envelope = envelope(correlation, class, message);
                 self.send(&to, (handle, request), envelope);
             }
-            replication::Action::Done { op, result } => volume.layer.done(op, result),
+            replication::Action::Done { op, result } => self.done(handle, op, result),
             replication::Action::Notice(notice) => self.notice(handle, notice),
             replication::Action::Released => self.released(handle),
             replication::Action::Meta(ask) => self.ask_for_coordinator(handle, ask),
@@ -380,6 +402,10 @@ impl ClientCore {
             });
         }
         self.touched.insert(handle);
+        match phase {
+            Phase::Idle => self.reset_resolver(handle),
+            _ => self.drop_resolver(handle),
+        }
         self.enter(handle, phase);
     }
 

@@ -7,10 +7,10 @@ use bytes::Bytes;
 use cairn_proto::block::{BlockState, Content};
 use cairn_proto::capability::Capability;
 use cairn_proto::checksum::block_checksum;
-use cairn_proto::ids::{DeviceId, Layer, VolumeId};
+use cairn_proto::ids::{DeviceId, VolumeId};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::message::{Blocks, FailureKind, Holder, Message, Read, ReadAnswer, Seal};
-use cairn_proto::replication::{OpError, OpToken, Operation, Outcome, ReadOutcome, VolumeSettings};
+use cairn_proto::replication::{Listed, OpError, OpToken, Operation, Outcome, ReadOutcome, VolumeSettings};
 use cairn_proto::time::Time;
 
 use super::api::{DeviceEntry, HeldVolume};
@@ -145,6 +145,9 @@ impl Reading {
             // No device is asked for holes. A program that copies the volume finds zeroes there.
             return Ok(Outcome::Status(vec![(range.count(), true)]));
         }
+        if let Operation::List { range, .. } = self.operation {
+            return Ok(Outcome::Listed(vec![(range.count(), Listed::Data)]));
+        }
         let mut read = ReadOutcome {
             blocks: Vec::with_capacity(self.blocks.len()),
             bytes: Vec::with_capacity(self.blocks.len()),
@@ -195,7 +198,7 @@ impl Probe {
 
     /// Takes a read or a block status.
     pub(super) fn submit(&mut self, now: Time, op: OpToken, operation: Operation) {
-        let is_status = matches!(operation, Operation::Status { .. });
+        let is_status = matches!(operation, Operation::Status { .. } | Operation::List { .. });
         assert!(
             is_status || matches!(operation, Operation::Read { .. }),
             "{operation:?} is no probe"
@@ -386,7 +389,7 @@ impl Probe {
                     generation: held.generation,
                 },
                 group,
-                layer: Layer::HEAD,
+                layer: held.head,
                 range,
                 blocks: Blocks::Shown,
             };

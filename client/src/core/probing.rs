@@ -19,13 +19,16 @@ impl ClientCore {
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
         volume.only_probes &= is_probe;
         match (&volume.phase, is_probe) {
+            _ if volume.description.kind.snapshot().is_some() => {}
             (Phase::Idle, true) => {
                 let probe = Probe::new(volume.settings());
                 volume.phase = Phase::Probing(Box::new(Probing { probe, asked: None }));
             }
             (Phase::Probing(_), false) => self.attach_instead(handle),
-            // The key comes with the grant, and the layer starts no write without it.
-            (Phase::Idle, false) if volume.layer.lacks_key() => self.ask_attach(handle, VecDeque::new()),
+            // The key comes with the grant, and the layer starts no write without it. A clone waits for its origins.
+            (Phase::Idle, false) if volume.layer.lacks_key() || volume.resolver.is_some() => {
+                self.ask_attach(handle, VecDeque::new())
+            }
             _ => {}
         }
     }
@@ -61,7 +64,6 @@ impl ClientCore {
     }
 
     pub(super) fn do_for_probe(&mut self, handle: VolumeHandle, action: ProbeAction) {
-        let volume = self.volumes.get_mut(&handle).expect("the caller has it");
         match action {
             ProbeAction::Ask => self.ask_for_probe(handle, MetaQuestion::Probe),
             ProbeAction::Attach => self.ask_for_probe(handle, MetaQuestion::AttachFree),
@@ -95,7 +97,7 @@ impl ClientCore {
                 };
                 self.actions.push_back(Action::Send { to, envelope });
             }
-            ProbeAction::Done(op, result) => volume.layer.done(op, result),
+            ProbeAction::Done(op, result) => self.done(handle, op, result),
         }
     }
 

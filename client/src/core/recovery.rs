@@ -114,6 +114,7 @@ impl ClientCore {
 fn incarnation_of(reply: &MetaReply) -> Option<ClusterIncarnation> {
     let config = match reply {
         MetaReply::Refreshed { groups, .. } => groups.first()?,
+        MetaReply::Sources { chain, .. } => chain.first()?.groups.first()?,
         MetaReply::Probed(held) => held.as_ref()?.groups.first()?,
         MetaReply::Configured(outcomes) => match outcomes.first()? {
             ChangeOutcome::Committed(config) | ChangeOutcome::Refused { config, .. } => config,

@@ -13,7 +13,7 @@ use super::volume::Volume;
 impl ClientCore {
     /// Opens a volume in order to repair it.
     pub(super) fn repair_volume(&mut self, handle: VolumeHandle, description: VolumeDescription) {
-        let mut opened = Volume::new(description, &self.config.limits);
+        let mut opened = Volume::new(handle, description, &self.config.limits);
         opened.is_repair = true;
         let before = self.volumes.insert(handle, opened);
         assert!(before.is_none(), "{handle:?} is open already");

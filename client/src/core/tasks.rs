@@ -1,9 +1,8 @@
 //! Snapshots and origins on their way between meta and the coordinator of a volume.
 
 use cairn_proto::ids::Generation;
-use cairn_proto::replication::{self, OriginRead};
+use cairn_proto::replication;
 use cairn_proto::tasks::{Step, Task};
-use cairn_proto::units::BlockRange;
 
 use super::ClientCore;
 use super::api::{Encryption, GroupConfig, Lineage, VolumeHandle};
@@ -51,6 +50,7 @@ impl ClientCore {
         let Some((volume, group)) = self.volumes.get_mut(&handle).zip(groups.first()) else {
             return;
         };
+        let has_origin = lineage.origin_size.is_some();
         let event = replication::Event::Lineage(group.origin.incarnation, volume.feasible(lineage));
         // A later holder's table may have cuts that this one knows nothing of.
         if let Some(coordinator) = volume
@@ -59,6 +59,9 @@ impl ClientCore {
         {
             coordinator.handle(self.now, event);
         }
+        if !has_origin {
+            self.origin_ended(handle);
+        }
     }
 
     /// A repair worker for which a rollback waits releases its volume as soon as the copies are equal.
@@ -66,13 +69,6 @@ impl ClientCore {
         let attachment = self.volumes.get_mut(&handle).and_then(Volume::attachment);
         if attachment.is_some_and(|attachment| attachment.settles && attachment.has_equal_copies()) {
             self.close(handle);
-        }
-    }
-
-    /// The coordinator needs blocks of the origin. This client can't read origins.
-    pub(super) fn read_origin(&mut self, handle: VolumeHandle, read: OriginRead, _range: BlockRange) {
-        if let Some(coordinator) = self.volumes.get_mut(&handle).and_then(Volume::coordinator) {
-            coordinator.handle(self.now, replication::Event::Origin { read, blocks: None });
         }
     }
 }

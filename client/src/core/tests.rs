@@ -1,5 +1,6 @@
 //! A client against nodes that hold blocks in a map, and a driver that loses connections.
 
+mod clones;
 mod deleted;
 mod encrypted;
 mod keys;
@@ -38,6 +39,7 @@ struct Node {
     cluster: ClusterId,
     seal: Generation,
     blocks: BTreeMap<(ChunkIndex, u32), (BlockState, Bytes)>,
+    images: clones::Images,
     limits: PeerLimits,
     /// Takes requests and does not answer.
     mute: bool,
@@ -76,6 +78,9 @@ struct Bench {
     /// What meta's capabilities name.
     key: Fingerprint,
     chunks: u32,
+    /// The volumes whose snapshots the disk reads, and whether one more is lost.
+    chain: Vec<VolumeId>,
+    is_cut_off: bool,
     lineage: Lineage,
     answers: Vec<cairn_proto::tasks::Reply>,
     metadata: recovery::Metadata,
@@ -103,6 +108,7 @@ fn description() -> VolumeDescription {
         },
         layer: Layer(0),
         checksum: ChecksumAlgorithm::Crc32,
+        kind: Default::default(),
         turn: Default::default(),
         guest: None,
         encryption: Default::default(),
@@ -153,6 +159,8 @@ impl Bench {
             rival: false,
             key: Fingerprint([0; 32]),
             chunks: 32,
+            chain: Vec::new(),
+            is_cut_off: false,
             lineage: Lineage::default(),
             answers: Vec::new(),
             metadata: Default::default(),
@@ -257,6 +265,7 @@ impl Bench {
                     devices: devices.collect(),
                 }
             }
+            MetaQuestion::Sources { .. } => self.sources(&devices.collect::<Vec<_>>()),
             MetaQuestion::Holding(_) => MetaReply::Noted,
             MetaQuestion::Detach { .. } => MetaReply::Detached,
             MetaQuestion::Refresh | MetaQuestion::Amend { .. } => MetaReply::Refreshed {
@@ -271,6 +280,7 @@ impl Bench {
             MetaQuestion::Probe => {
                 let generation = Generation::new(self.generation).unwrap();
                 MetaReply::Probed(self.holder.then(|| HeldVolume {
+                    head: Layer(0),
                     generation,
                     capability: self.capability(request.id, Rights::Read),
                     groups: self.configs.clone(),
@@ -384,6 +394,9 @@ fn configure(configs: &mut [GroupConfig], change: &ConfigChange) -> ChangeOutcom
 
 impl Node {
     fn answer(&mut self, device: DeviceId, message: &Message) -> Message {
+        if let Some(answer) = self.images.answer(message, self.seal) {
+            return answer;
+        }
         let durable = Message::Durable(Durable::default());
         match message {
             Message::Hello(hello) => Message::Hello(Hello {

@@ -4,9 +4,10 @@ use cairn_proto::collections::Map;
 use cairn_proto::replication::{Coordinator, VolumeSettings};
 use cairn_proto::time::Time;
 
-use super::api::{AttachmentPhase, VolumeDescription, VolumeStatus};
+use super::api::{AttachmentPhase, VolumeDescription, VolumeHandle, VolumeStatus};
 use super::limits::CoreLimits;
 use super::phase::{Attachment, Phase};
+use super::snapshot::Resolver;
 use crate::gate::api::SessionId;
 use crate::volume::VolumeLayer;
 use crate::volume::api::OpId;
@@ -15,6 +16,8 @@ use crate::volume::api::OpId;
 pub(super) struct Volume {
     pub(super) description: VolumeDescription,
     pub(super) layer: VolumeLayer,
+    /// Only snapshots and clones have one.
+    pub(super) resolver: Option<Box<Resolver>>,
     pub(super) phase: Phase,
     /// Whether it was opened to be repaired, and not for a guest.
     pub(super) is_repair: bool,
@@ -45,7 +48,7 @@ pub(super) enum ClosingStep {
 }
 
 impl Volume {
-    pub(super) fn new(description: VolumeDescription, limits: &CoreLimits) -> Volume {
+    pub(super) fn new(handle: VolumeHandle, description: VolumeDescription, limits: &CoreLimits) -> Volume {
         Volume {
             layer: VolumeLayer::new(
                 description.id,
@@ -53,6 +56,7 @@ impl Volume {
                 description.encryption.clone(),
                 limits.volume,
             ),
+            resolver: Resolver::of(handle, description.kind, limits.replication.planted),
             description,
             phase: Phase::Idle,
             is_repair: false,
@@ -88,7 +92,13 @@ impl Volume {
             ClosingStep::EqualizeCopies { until } => until.min(closing.by),
             ClosingStep::FinishOperations | ClosingStep::Release => closing.by,
         });
-        self.phase.timeout(limits).into_iter().chain(closing).min()
+        let resolver = self.resolver.as_ref().and_then(|resolver| resolver.timeout());
+        self.phase
+            .timeout(limits)
+            .into_iter()
+            .chain(closing)
+            .chain(resolver)
+            .min()
     }
 
     pub(super) fn status(&self) -> VolumeStatus {

@@ -93,7 +93,9 @@ impl Pass {
         match self {
             Pass::Nothing => false,
             Pass::Everything => true,
-            Pass::User(_, patterns) => patterns.iter().any(|pattern| matches(pattern, name)),
+            Pass::User(_, patterns) => patterns
+                .iter()
+                .any(|pattern| matches(pattern, volume_of(name)) || (pattern.contains('@') && matches(pattern, name))),
             Pass::Certificate(peer) => id.is_some_and(|id| peer.claims.volumes.contains(&id)),
         }
     }
@@ -105,10 +107,15 @@ impl Pass {
             Pass::User(user, _) => format!("user {user} may not open `{name}`: add the volume to [export.users]"),
             _ => format!(
                 "this export wants a certificate, and yours is not for `{name}`: {}",
-                how_to_get(&name)
+                how_to_get(volume_of(&name))
             ),
         })
     }
+}
+
+/// The volume in `VOLUME` or `VOLUME@SNAPSHOT`. Whoever may open a volume may open its snapshots.
+pub(super) fn volume_of(name: &str) -> &str {
+    name.split_once('@').map_or(name, |(volume, _)| volume)
 }
 
 fn how_to_get(volume: &str) -> String {
@@ -145,6 +152,13 @@ mod tests {
         ] {
             assert!(matches(pattern, yes) && !matches(pattern, no), "{pattern}");
         }
+    }
+
+    #[test]
+    fn the_name_of_a_snapshot_does_not_pass_for_that_of_a_volume() {
+        let pass = Pass::User(6, vec!["*-a".to_string(), "db@*".to_string()]);
+        let opens = ["vm-a@x", "db@x", "db", "vm-b@x-a"].map(|name| pass.opens(name, None));
+        assert_eq!(opens, [true, true, false, false]);
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! NBD connections.
 
 mod admission;
+mod bitmaps;
 mod naming;
 pub(super) mod waiting;
 
@@ -14,18 +15,19 @@ use cairn_wire::outbox::Outbox;
 use mio::Interest;
 
 use super::Core;
-use super::access::Pass;
+use super::access::{Pass, volume_of};
 use super::channel::Channel;
 use super::limits::{GUEST_BYTES_MAX, HANDSHAKE_IDLE, PROBE_BYTES_MAX, PROBES_MAX, ROUNDS_MAX};
 use super::meta::{Job, OpenError};
 use super::socket::{Calls, ReadOutcome, Readiness, Stream};
 use super::thread::{Asker, Driver, Phase, Source, token_of};
-use super::volumes::User;
+use super::volumes::{DiskId, User, disk_id};
 use crate::core::api::{MetaError, VolumeDescription};
 use crate::gate::api::SessionId;
+use crate::nbd::limits::LISTED_EXPORTS_MAX;
 use crate::nbd::{
-    CloseReason, ExportInfo, Handshake, HandshakeAction, Input, Negotiated, Refusal, RequestToken, Transmission,
-    TransmissionLimits,
+    CloseReason, Context, ExportInfo, Handshake, HandshakeAction, Input, Negotiated, Refusal, RequestToken,
+    Transmission, TransmissionLimits,
 };
 use crate::volume::api::{VolumeError, VolumeOp, VolumeReply};
 use admission::Caller;
@@ -51,6 +53,8 @@ pub(super) struct Guest {
     outbox: Outbox,
     /// What the client was last told of; the one it goes on with.
     described: Option<VolumeDescription>,
+    /// The disk whose dirty bitmaps it has selected.
+    bitmaps_of: Option<DiskId>,
     /// The ID in the export name that it asked for last.
     id: Option<String>,
     /// Whether its `NBD_CMD_DISC` was read.
@@ -190,6 +194,7 @@ impl<C: Core> Driver<C> {
             stage: Stage::Handshake(Box::new(Handshake::with_tls(caller.tls_mode(&self.settings.access)))),
             outbox: Outbox::default(),
             described: None,
+            bitmaps_of: None,
             id: None,
             said_goodbye: false,
             probes: PROBES_MAX,
@@ -371,6 +376,7 @@ impl<C: Core> Driver<C> {
                 HandshakeAction::StartTls => self.start_tls(key, guest),
                 HandshakeAction::Close(reason) => guest.closing = Some(reason),
                 HandshakeAction::ListExports => self.list_exports(key, guest),
+                HandshakeAction::ListBitmaps(name) => self.list_bitmaps(key, guest, &name),
                 HandshakeAction::Describe(name) => self.describe_export(key, guest, name),
                 HandshakeAction::Transmission(negotiated) => self.start_transmission(key, guest, negotiated)?,
             }
@@ -395,15 +401,23 @@ impl<C: Core> Driver<C> {
         }
     }
 
-    fn describe_export(&mut self, key: usize, guest: &mut Guest, name: String) {
-        let (name, id) = naming::split_name(&name);
-        guest.id = id;
-        let name = match (&self.settings.default_export, name.is_empty()) {
-            (Some(default), true) => default.clone(),
-            _ => name,
-        };
-        let served = self.settings.only.as_ref().is_none_or(|only| only.contains(&name));
-        if served && !name.is_empty() {
+    fn serves(&self, name: &str) -> bool {
+        self.settings
+            .only
+            .as_ref()
+            .is_none_or(|only| only.contains(name) || only.contains(volume_of(name)))
+    }
+
+    /// The volume or snapshot that a client means, if it is served here.
+    fn served_name(&self, export: &str) -> Option<String> {
+        let name = Some(naming::split_name(export).0).filter(|name| !name.is_empty());
+        name.or_else(|| self.settings.default_export.clone())
+            .filter(|name| self.serves(name))
+    }
+
+    fn describe_export(&mut self, key: usize, guest: &mut Guest, export: String) {
+        guest.id = naming::split_name(&export).1;
+        if let Some(name) = self.served_name(&export) {
             let serial = guest.serial;
             return self.describe(
                 Asker::Guest {
@@ -431,9 +445,11 @@ impl<C: Core> Driver<C> {
         &mut self,
         key: usize,
         serial: u64,
-        answer: Result<Vec<(String, VolumeId)>, MetaError>,
+        mut answer: Result<Vec<(String, VolumeId)>, MetaError>,
     ) {
-        let only = self.settings.only.clone();
+        if let Ok(volumes) = &mut answer {
+            volumes.retain(|(name, _)| self.serves(name));
+        }
         let Some(guest) = self.handshaking(key, serial) else {
             return;
         };
@@ -442,8 +458,10 @@ impl<C: Core> Driver<C> {
         };
         handshake.catalogue(match answer {
             Ok(mut volumes) => {
-                volumes.retain(|(name, _)| only.as_ref().is_none_or(|only| only.contains(name)));
                 volumes.retain(|(name, id)| guest.pass.opens(name, Some(*id)));
+                if volumes.len() > LISTED_EXPORTS_MAX {
+                    volumes.retain(|(name, _)| volume_of(name) == name);
+                }
                 Ok(volumes.into_iter().map(|(name, _)| name).collect())
             }
             Err(error) => Err(Refusal::Unavailable(error.to_string())),
@@ -474,10 +492,10 @@ impl<C: Core> Driver<C> {
         let is_decided = matches!(answer, Ok(_) | Err(OpenError::NotFound(_)));
         let id = answer.as_ref().ok().map(|description| description.id);
         let answer = answer.and_then(|description| {
-            let room = self.volumes.has_room(description.id);
+            let room = self.volumes.has_room(disk_id(&description));
             if room { Ok(description) } else { Err(OpenError::TooMany) }
         });
-        let read_only = self.settings.read_only;
+        let read_only = self.settings.read_only || volume_of(name) != name;
         let Some(guest) = self.handshaking(key, serial) else {
             return;
         };
@@ -510,8 +528,18 @@ impl<C: Core> Driver<C> {
             .described
             .clone()
             .expect("an export is chosen after it was described");
+        let has_bitmaps = negotiated
+            .contexts
+            .iter()
+            .any(|context| *context != Context::Allocation);
+        if has_bitmaps && guest.bitmaps_of != Some(disk_id(&description)) {
+            let why = "another disk has got its name since the dirty bitmaps were selected";
+            return Err(Over::Closed(CloseReason::Refused(why.to_string())));
+        }
         self.enter(User::Guest(key), &description).map_err(Over::Full)?;
-        self.introduce(guest, &description);
+        if description.kind.snapshot().is_none() {
+            self.introduce(guest, &description);
+        }
         let stage = std::mem::replace(&mut guest.stage, Stage::Handshake(Box::default()));
         let Stage::Handshake(handshake) = stage else {
             unreachable!("a transmission starts once")
@@ -533,6 +561,14 @@ impl<C: Core> Driver<C> {
             let Stage::Transmission(transmission) = &mut guest.stage else {
                 return;
             };
+            if let Some((token, op)) = transmission.next_follow_up() {
+                let volume = self
+                    .volumes
+                    .handle_of_user(User::Guest(key))
+                    .expect("its request has begun");
+                self.submit_for_guest(volume, op, self.settings.read_only, (key, guest.serial), token);
+                continue;
+            }
             // One at a time, and that one always: what others hold may stay for as long as their volumes can't be
             // served. Not told by the bytes that it holds, as the payload of the very request that is to be let in is
             // among them.

@@ -1,5 +1,7 @@
 //! Volumes for programs: an asynchronous face of the driver.
 
+mod changes;
+
 use std::fmt;
 use std::io;
 use std::sync::Arc;
@@ -14,6 +16,7 @@ use cairn_trust::Credential;
 use cairn_wire::busy_poll::BUSY_POLL_DEFAULT;
 use tokio::sync::{Semaphore, oneshot};
 
+pub use self::changes::Changes;
 use super::limits::{
     GUEST_ID_SHOWN_MAX, LIBRARY_BYTES_MAX, LIBRARY_OPS_MAX, LIBRARY_PERMIT_BYTES, REVOKED_KEYS_DEADLINE,
 };
@@ -87,6 +90,9 @@ pub(crate) async fn start_client<C: Core>(
     let client = ClientId(*cairn_trust::random());
     let mut limits = CoreLimits::default();
     limits.replication.planted = crate::planted::chosen();
+    if let Some(size) = settings.snapshot_cache {
+        limits.snapshots.cache_bytes = size.0;
+    }
     let core = make_core(CoreConfig {
         cluster,
         client,
@@ -190,6 +196,7 @@ impl Client {
     }
 
     /// Opens a volume. Its attachment is taken at the first operation, from whoever has it then.
+    /// `VOLUME@SNAPSHOT` opens a snapshot for reading, which needs no attachment.
     ///
     /// # Errors
     /// There is no such volume, its key-encryption key is missing or wrong, or the metadata servers can't be asked.
@@ -342,11 +349,7 @@ impl Volume {
         if payload > OP_BYTES_MAX as usize {
             return Err(VolumeError::Invalid("more than 32 MiB in one operation"));
         }
-        let only_reads = matches!(
-            op,
-            VolumeOp::Read { .. } | VolumeOp::BlockStatus { .. } | VolumeOp::Flush
-        );
-        if self.is_read_only && !only_reads {
+        if self.is_read_only && op.writes() {
             return Err(VolumeError::Invalid("the volume was opened for reading only"));
         }
         let shutdown = |_| VolumeError::Shutdown;

@@ -120,3 +120,10 @@ const _: () = assert!(DESCRIBE_AGAIN_DEADLINE.as_millis() < DESCRIBE_DEADLINE.as
 pub const ANSWER_DEADLINE: Duration = Duration::from_secs(2);
 /// Batches of tasks that wait for the driver's thread.
 pub const TASK_BATCHES_MAX: usize = 64;
+
+/// How often meta is told which snapshots are open.
+pub const READING_INTERVAL: Duration = Duration::from_secs(2);
+/// How long that report may take. Closing a snapshot waits for it.
+pub const READING_DEADLINE: Duration = Duration::from_secs(2);
+/// How long an NBD client waits for each answer of meta about dirty bitmaps. After that it gets none.
+pub const BITMAPS_DEADLINE: Duration = Duration::from_secs(3);

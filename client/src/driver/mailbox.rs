@@ -13,6 +13,8 @@ use cairn_proto::tasks::Task;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::meta::OpenError;
+use super::meta::snapshots::Bases;
+use super::snapshots::{BasesAsker, BasesQuestion};
 use crate::core::api::{Advice, ConnId, MetaAnswer, MetaError, VolumeDescription, VolumeHandle};
 use crate::volume::api::{VolumeError, VolumeOp, VolumeReply};
 
@@ -104,6 +106,12 @@ pub(super) enum Command {
     Ruled(VolumeId, Result<Ruling, MetaError>),
     /// An answer to [`Job::Resolve`](super::meta::Job::Resolve).
     Resolved { conn: ConnId, addresses: Vec<SocketAddr> },
+    /// The library wants to list changes.
+    AskBases(BasesQuestion),
+    /// An answer to [`Job::Bases`](super::meta::Job::Bases).
+    Bases(BasesAsker, Result<Bases, MetaError>),
+    /// [`Job::Reading`](super::meta::Job::Reading) has ended.
+    ReadingReported,
     /// Open a volume for the library.
     Open { name: String, reply: OpenReply },
     /// An operation of the library.

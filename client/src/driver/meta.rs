@@ -1,6 +1,7 @@
 //! Questions to the metadata servers, asked on the tokio runtime and answered through the mailbox.
 
 mod recovery;
+pub(super) mod snapshots;
 mod tasks;
 
 use std::fmt;
@@ -27,15 +28,16 @@ use tokio::sync::{Semaphore, mpsc};
 
 pub(super) use self::tasks::attend;
 use super::limits::{
-    ADDRESSES_MAX, ATTACH_TRIES, CLAIM_DEADLINE, DESCRIBE_DEADLINE, META_CONCURRENCY_MAX, META_QUEUE_MAX,
-    REPORTED_MEMBERS_MAX,
+    ADDRESSES_MAX, ATTACH_TRIES, BITMAPS_DEADLINE, CLAIM_DEADLINE, DESCRIBE_DEADLINE, META_CONCURRENCY_MAX,
+    META_QUEUE_MAX, REPORTED_MEMBERS_MAX,
 };
 use super::mailbox::{Command, Mailbox};
+use super::snapshots::{BasesAsker, BasesQuestion};
 use super::unlock::Unlocker;
 use crate::core::api::{
-    Advice, AttachmentReport, ChangeOutcome, ConfigChange, ConnId, Described, DeviceEntry, Grant, GroupConfig,
-    GroupStatus, HeldVolume, MemberRole, MemberStatus, MetaAnswer, MetaError, MetaQuestion, MetaReply, MetaRequest,
-    VolumeDescription,
+    Advice, AttachmentReport, ChangeOutcome, ConfigChange, ConnId, Described, DeviceEntry, DiskKind, Grant,
+    GroupConfig, GroupStatus, HeldVolume, MemberRole, MemberStatus, MetaAnswer, MetaError, MetaQuestion, MetaReply,
+    MetaRequest, VolumeDescription,
 };
 use crate::keys::Keks;
 use crate::nbd::limits::LISTED_EXPORTS_MAX;
@@ -44,7 +46,7 @@ use crate::volume::crypt::{Draft, Encryption};
 /// Why a volume can't be opened.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum OpenError {
-    /// There is no volume of that name.
+    /// There is no volume or snapshot of that name.
     NotFound(String),
     /// The metadata servers can't be asked.
     Unreachable(String),
@@ -52,6 +54,8 @@ pub enum OpenError {
     Refused(String),
     /// The volume is encrypted, and its key-encryption key is missing or wrong.
     KeyUnavailable(String),
+    /// Changes can't be listed since this mark, in words. A full backup is due.
+    MarkUnusable(String),
     /// Too many volumes are open in this process.
     TooMany,
     /// The client is shutting down.
@@ -61,6 +65,10 @@ pub enum OpenError {
 impl fmt::Display for OpenError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            OpenError::NotFound(name) if name.contains('@') => write!(
+                f,
+                "there is no snapshot `{name}`: `cairn snapshot list` shows those that exist"
+            ),
             OpenError::NotFound(name) => {
                 write!(
                     f,
@@ -68,7 +76,7 @@ impl fmt::Display for OpenError {
                 )
             }
             OpenError::Unreachable(why) => write!(f, "the metadata servers can't be reached: {why}"),
-            OpenError::Refused(why) | OpenError::KeyUnavailable(why) => f.write_str(why),
+            OpenError::Refused(why) | OpenError::KeyUnavailable(why) | OpenError::MarkUnusable(why) => f.write_str(why),
             OpenError::TooMany => {
                 f.write_str("too many volumes are open in this process: close some, or start another")
             }
@@ -105,6 +113,10 @@ pub(super) enum Job {
     Unlock { ticket: usize, volume: VolumeDescription },
     /// For the core, with the draft of an encrypted volume that has no key here yet.
     Core(MetaRequest, Option<Arc<Draft>>),
+    /// Since which snapshots and marks can a disk list its changes?
+    Bases(BasesQuestion),
+    /// Tell which snapshots are open.
+    Reading(Vec<(VolumeId, Layer)>),
     /// Judge a guest of this volume.
     Claim(VolumeId, Claim),
     /// Where is a device whose addresses are names? Not meta's business, but as slow.
@@ -128,8 +140,8 @@ impl Job {
             Job::Describe { deadline, .. } if *deadline < DESCRIBE_DEADLINE => 4,
             // Guests may wait for it, so it stands behind no patient question.
             Job::Answer(_) => 4,
-            Job::Follow(_) | Job::Resolve { .. } => 0,
-            Job::Describe { .. } => 1,
+            Job::Follow(_) | Job::Reading(_) | Job::Resolve { .. } => 0,
+            Job::Describe { .. } | Job::Bases(_) => 1,
             Job::Catalogue { .. } | Job::Core(..) | Job::Claim(..) | Job::Report(_) => 2,
             Job::Unlock { .. } => 3,
         }
@@ -174,6 +186,17 @@ pub(super) struct Identity {
     pub(super) is_wrong_cluster: Arc<AtomicBool>,
 }
 
+impl Identity {
+    fn unlocker<'a>(&'a self, meta: &'a MetaClient) -> Unlocker<'a> {
+        Unlocker {
+            meta,
+            keys: &self.keys,
+            cluster: self.cluster,
+            client: self.client,
+        }
+    }
+}
+
 /// Has jobs answered on the tokio runtime until the driver's thread has gone.
 pub(super) fn answer_jobs(client: &MetaClient, identity: Identity, jobs: Jobs, mailbox: &Arc<Mailbox>) {
     let identity = Arc::new(identity);
@@ -209,12 +232,7 @@ async fn answer_lane(
 }
 
 async fn answer(client: MetaClient, identity: &Identity, job: Job) -> Command {
-    let unlocker = Unlocker {
-        meta: &client,
-        keys: &identity.keys,
-        cluster: identity.cluster,
-        client: identity.client,
-    };
+    let unlocker = identity.unlocker(&client);
     match job {
         Job::Unlock { ticket, volume } => Command::Described {
             ticket,
@@ -249,6 +267,18 @@ async fn answer(client: MetaClient, identity: &Identity, job: Job) -> Command {
                 Ok(Some(key)) => Command::MetaWithKey(answer(result), asked.volume, key),
                 Err(error) => Command::Meta(answer(Err(error))),
             }
+        }
+        Job::Bases(BasesQuestion { disk, asker }) => {
+            let deadline = if matches!(asker, BasesAsker::Guest { .. }) {
+                BITMAPS_DEADLINE
+            } else {
+                DESCRIBE_DEADLINE
+            };
+            Command::Bases(asker, snapshots::bases(&client.with_deadline(deadline), disk).await)
+        }
+        Job::Reading(open) => {
+            snapshots::report(client, identity, &open).await;
+            Command::ReadingReported
         }
         Job::Follow(card) => {
             client.hear_of(card.clone());
@@ -362,6 +392,9 @@ pub(crate) async fn describe_id(client: &MetaClient, id: VolumeId) -> Result<Vol
 }
 
 async fn describe(client: &MetaClient, name: &str) -> Result<VolumeDescription, OpenError> {
+    if name.contains('@') {
+        return snapshots::describe(client, name).await;
+    }
     let by = v1::volume_selector::By::Name(name.to_string());
     let volume = Some(v1::VolumeSelector { by: Some(by) });
     let response = client.get_volume(v1::GetVolumeRequest { volume }).await;
@@ -387,6 +420,7 @@ async fn catalogue(client: &MetaClient) -> Result<Vec<(String, VolumeId)>, MetaE
                 .map(|volume| (volume.name, VolumeId(volume.id))),
         );
         if !more {
+            names.extend(snapshots::catalogue(client).await?);
             return Ok(names);
         }
     }
@@ -431,6 +465,9 @@ async fn ask(
         }
         MetaQuestion::Refresh => refresh(client, identity, request.id).await,
         MetaQuestion::Holding(holding) => recovery::report_holding(client, identity, holding).await,
+        MetaQuestion::Sources { snapshot, with_keys } => {
+            snapshots::sources(&identity.unlocker(client), (request.id, *snapshot), *with_keys).await
+        }
         MetaQuestion::Probe => {
             let request = v1::GetGroupsRequest {
                 volume,
@@ -527,7 +564,7 @@ fn guest_of(volume: &v1::Volume) -> Option<ClientId> {
 
 /// What there is to look at, if it is another guest's. A repair worker gives way, and needs not be spared.
 fn held(identity: &Identity, response: v1::GetGroupsResponse) -> Result<Option<HeldVolume>, MetaError> {
-    let holder = response.volume.unwrap_or_default().holder;
+    let v1::Volume { holder, layer, .. } = response.volume.unwrap_or_default();
     let is_other = |holder: &v1::Holder| !holder.repair_worker && holder.client_id != identity.client.0;
     let Some(holder) = holder.filter(is_other) else {
         return Ok(None);
@@ -537,6 +574,7 @@ fn held(identity: &Identity, response: v1::GetGroupsResponse) -> Result<Option<H
         return Ok(None);
     }
     Ok(Some(HeldVolume {
+        head: Layer(layer),
         generation: Generation::new(holder.generation).ok_or_else(|| nonsense("generation"))?,
         capability: capability(&response.read_capability)?,
         groups: group_configs(response.groups)?,
@@ -671,6 +709,11 @@ fn description(volume: &v1::Volume) -> Result<VolumeDescription, MetaError> {
             min_copies_one: volume.min_copies_one,
         },
         layer: Layer(volume.layer),
+        kind: if volume.origin.is_some() {
+            DiskKind::Clone
+        } else {
+            DiskKind::Plain
+        },
         turn: GuestTurn(volume.guest_turn),
         guest: volume.guest.clone().and_then(v1::Guest::known).map(Box::new),
         encryption: match volume.key.clone() {
@@ -702,7 +745,7 @@ pub(super) fn failed(error: ClientError) -> MetaError {
         Code::Superseded | Code::Impostor | Code::ForeignCluster => MetaError::Unreachable(error.message),
         Code::Recovering => MetaError::Recovering(error.message),
         Code::Unauthenticated => MetaError::UnknownKey(error.message),
-        Code::VolumeNotFound => MetaError::NotFound(error.message),
+        Code::VolumeNotFound | Code::SnapshotNotFound => MetaError::NotFound(error.message),
         _ => MetaError::Refused(error.message),
     }
 }

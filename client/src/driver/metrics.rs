@@ -40,7 +40,7 @@ impl Kind {
             VolumeOp::Flush => (Kind::Flush, 0),
             VolumeOp::Discard { length, .. } => (Kind::Discard, *length),
             VolumeOp::WriteZeroes { length, .. } => (Kind::WriteZeroes, *length),
-            VolumeOp::BlockStatus { .. } => (Kind::BlockStatus, 0),
+            VolumeOp::BlockStatus { .. } | VolumeOp::Changes { .. } => (Kind::BlockStatus, 0),
         }
     }
 }

@@ -25,6 +25,7 @@ mod mailbox;
 mod meta;
 mod metrics;
 mod sessions;
+mod snapshots;
 mod socket;
 mod thread;
 mod unlock;

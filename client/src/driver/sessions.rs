@@ -45,6 +45,9 @@ impl<C: Core> Driver<C> {
     }
 
     pub(super) fn program_arrives(&mut self, user: UserId, volume: &VolumeDescription) {
+        if volume.kind.snapshot().is_some() {
+            return;
+        }
         let (name, door) = match self.settings.program {
             Program::Command => (GuestName::NONE, Door::Command),
             Program::Drawn(name) | Program::Named(name) => (name, Door::Direct),

@@ -85,7 +85,9 @@ impl Shared {
                 content[range(offset, length)].fill(0);
                 VolumeReply::Done
             }
-            VolumeOp::BlockStatus { length, .. } => VolumeReply::BlockStatus(vec![StatusExtent { length, data: true }]),
+            VolumeOp::BlockStatus { length, .. } | VolumeOp::Changes { length, .. } => {
+                VolumeReply::BlockStatus(vec![StatusExtent { length, data: true }])
+            }
             VolumeOp::Flush => VolumeReply::Done,
         })
     }
@@ -194,6 +196,7 @@ fn description(name: &str) -> Option<VolumeDescription> {
         },
         layer: Layer(0),
         checksum: ChecksumAlgorithm::Crc32,
+        kind: Default::default(),
         turn: Default::default(),
         guest: None,
         encryption: Default::default(),
@@ -314,7 +317,7 @@ fn play_meta(mut jobs: mpsc::Receiver<Job>, mailbox: &Mailbox, shared: &Mutex<Sh
                 conn,
                 addresses: Vec::new(),
             },
-            Job::Core(..) | Job::Claim(..) | Job::Report(_) | Job::Answer(_) | Job::Follow(_) | Job::Unlock { .. } => {
+            _ => {
                 continue;
             }
         };

@@ -1,5 +1,7 @@
 //! The driver's thread: one loop over sockets, commands, deadlines and the core.
 
+mod opening;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::sync::Arc;
@@ -26,10 +28,11 @@ use super::limits::{
     WATCHED_PER_CHECK,
 };
 use super::listen::Listener;
-use super::mailbox::{Command, Mailbox, OpenReply, RepairEnded, Usage, UserId, Waiter};
+use super::mailbox::{Command, Mailbox, OpenReply, RepairEnded, Waiter};
 use super::meta::{Asked, Job, OpenError};
 use super::metrics::{Kind, Metrics};
 use super::sessions::Program;
+use super::snapshots::Reading;
 use super::socket::Calls;
 use super::volumes::{User, Volumes};
 use crate::core::api::{Action, ConnId, Event, MetaAnswer, MetaError, Notice, VolumeDescription, VolumeHandle};
@@ -53,6 +56,8 @@ pub(crate) struct Settings {
     pub(crate) default_export: Option<String>,
     /// Whether writes are refused.
     pub(crate) read_only: bool,
+    /// The size of the cache for origins, if it is not the default.
+    pub(crate) snapshot_cache: Option<cairn_proto::units::ByteSize>,
     /// Opens encrypted volumes.
     pub(crate) keys: Keks,
     /// Who uses the library.
@@ -151,6 +156,7 @@ pub(super) struct Driver<C> {
     pub(super) guests: usize,
     pub(super) strangers: Strangers,
     pub(super) waiting: Waiting,
+    pub(super) reading: Reading,
     pub(super) serial: u64,
     mailbox: Arc<Mailbox>,
     asked: Asked,
@@ -203,6 +209,7 @@ impl<C: Core> Driver<C> {
             guest_bytes: 0,
             guests: 0,
             waiting: Waiting::default(),
+            reading: Reading::default(),
             strangers: Strangers::default(),
             serial: 0,
             mailbox,
@@ -430,6 +437,7 @@ impl<C: Core> Driver<C> {
                 }
             }
             Action::Guest(volume, action) => self.do_for_gate(volume, *action),
+            Action::Closed { volume } if self.volumes.is_snapshot(volume) => self.snapshot_closed(volume),
             Action::Closed { volume } => self.volume_closed(volume),
             Action::Notice { volume, notice } => self.notice(volume, &notice),
             Action::DeviceNotice { device, words } => tracing::info!(%device, "{words}"),
@@ -506,6 +514,9 @@ impl<C: Core> Driver<C> {
                 self.tell_gate(volume, GuestEvent::Ruled(ruling));
             }
             Command::Resolved { conn, addresses } => self.resolved(conn, addresses),
+            Command::AskBases(question) => drop(self.ask(Job::Bases(question))),
+            Command::Bases(asker, answer) => self.bases_answered(asker, answer),
+            Command::ReadingReported => self.reading_reported(),
             Command::Open { name, reply } => self.open(name, reply),
             Command::Submit {
                 user,
@@ -594,59 +605,6 @@ impl<C: Core> Driver<C> {
         }
     }
 
-    fn open(&mut self, name: String, reply: OpenReply) {
-        if self.phase != Phase::Running {
-            let _ = reply.send(Err(OpenError::Shutdown));
-            return;
-        }
-        let asker = Asker::Library {
-            name: name.clone(),
-            reply,
-        };
-        self.describe(asker, name);
-    }
-
-    pub(super) fn describe(&mut self, asker: Asker, name: String) {
-        let ticket = self.asks.insert(asker);
-        let deadline = self.volumes.describe_deadline(&name);
-        if let Err(error) = self.ask(Job::Describe { ticket, name, deadline }) {
-            // Not at once: the connection that asks is out of the table.
-            let answer = Err(error.into());
-            self.mailbox.send(Command::Described { ticket, answer });
-        }
-    }
-
-    /// Adds the key to the description of an encrypted volume. If the volume is open, that needs no KEK.
-    fn unlock(&mut self, ticket: usize, mut volume: VolumeDescription) {
-        let answer = if let Some(key) = self.volumes.key_of(volume.id) {
-            volume.encryption = Encryption::Unlocked(key);
-            Ok(volume)
-        } else if let Err(error) = self.ask(Job::Unlock { ticket, volume }) {
-            Err(error.into())
-        } else {
-            return;
-        };
-        self.obey(Command::Described { ticket, answer });
-    }
-
-    fn library_described(&mut self, name: &str, answer: Result<VolumeDescription, OpenError>, reply: OpenReply) {
-        let description = match self.volumes.or_known(name, answer) {
-            Ok(description) if self.phase == Phase::Running => description,
-            Ok(_) => return drop(reply.send(Err(OpenError::Shutdown))),
-            Err(error) => return drop(reply.send(Err(error))),
-        };
-        self.serial += 1;
-        let user = UserId(self.serial);
-        match self.enter(User::Library(user), &description) {
-            Ok(()) => {
-                self.program_arrives(user, &description);
-                let usage = Usage::new(user, self.mailbox.clone());
-                self.volumes.when_open(usage, reply, description);
-            }
-            Err(error) => drop(reply.send(Err(error))),
-        }
-    }
-
     /// Makes `user` a user of the volume, which is opened for the first.
     pub(super) fn enter(&mut self, user: User, description: &VolumeDescription) -> Result<(), OpenError> {
         let is_over = |volume| self.core.is_over(volume);
@@ -654,6 +612,7 @@ impl<C: Core> Driver<C> {
             self.core.handle(self.now, event);
         }
         self.metrics.volumes.set(self.volumes.len() as f64);
+        self.report_reading();
         Ok(())
     }
 
@@ -673,7 +632,7 @@ impl<C: Core> Driver<C> {
         }
     }
 
-    fn volume_closed(&mut self, volume: VolumeHandle) {
+    pub(super) fn volume_closed(&mut self, volume: VolumeHandle) {
         if let Some(repairing) = self.repairing.remove(&volume) {
             let _ = repairing.reply.send(repairing.ended);
             return;
@@ -711,6 +670,7 @@ impl<C: Core> Driver<C> {
         }
         self.expel_distrusted_guests();
         self.ask_for_waiting();
+        self.report_reading();
         self.metrics.publish();
         self.metrics.in_flight.set(self.pending.len() as f64);
         self.metrics.guests.set(self.guests as f64);

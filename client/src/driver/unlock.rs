@@ -103,7 +103,7 @@ impl Unlocker<'_> {
     }
 
     /// The volume's key, if it has one.
-    async fn committed(&self, volume: &v1::Volume) -> Result<Option<VolumeKey>, MetaError> {
+    pub(super) async fn committed(&self, volume: &v1::Volume) -> Result<Option<VolumeKey>, MetaError> {
         let Some(stored) = volume.key.clone().filter(|key| !key.wrapped.is_empty()) else {
             return Ok(None);
         };

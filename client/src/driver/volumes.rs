@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cairn_crypt::VolumeKey;
-use cairn_proto::ids::VolumeId;
+use cairn_proto::ids::{Layer, VolumeId};
 use slab::Slab;
 use tokio::sync::oneshot;
 
@@ -14,6 +14,13 @@ use super::mailbox::{OpenReply, Usage, UserId};
 use super::meta::OpenError;
 use crate::core::api::{Event, VolumeDescription, VolumeHandle};
 use crate::volume::crypt::{Draft, Encryption};
+
+/// A volume, or one of its snapshots.
+pub(super) type DiskId = (VolumeId, Option<Layer>);
+
+pub(super) fn disk_id(description: &VolumeDescription) -> DiskId {
+    (description.id, description.kind.snapshot())
+}
 
 /// Who uses a volume.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -53,7 +60,7 @@ impl Entry {
 pub(super) struct Volumes {
     entries: Slab<Entry>,
     /// The entry that new users of a volume share.
-    by_id: BTreeMap<VolumeId, usize>,
+    by_id: BTreeMap<DiskId, usize>,
     by_user: BTreeMap<User, usize>,
     last_handle: u32,
 }
@@ -81,16 +88,34 @@ impl Volumes {
 
     pub(super) fn name_of_id(&self, id: VolumeId) -> &str {
         self.by_id
-            .get(&id)
+            .get(&(id, None))
             .map_or("(closed)", |key| &self.entries[*key].description.name)
     }
 
+    /// The volume of which this user is a guest. A snapshot has no guests.
     pub(super) fn id_of_user(&self, user: User) -> Option<VolumeId> {
-        Some(self.entries[*self.by_user.get(&user)?].description.id)
+        let (id, snapshot) = disk_id(&self.entries[*self.by_user.get(&user)?].description);
+        snapshot.is_none().then_some(id)
+    }
+
+    pub(super) fn is_snapshot(&self, handle: VolumeHandle) -> bool {
+        self.entries
+            .iter()
+            .any(|(_, entry)| entry.handle == handle && entry.description.kind.snapshot().is_some())
+    }
+
+    /// The snapshots that have users.
+    pub(super) fn open_snapshots(&self) -> Vec<(VolumeId, Layer)> {
+        let used = self
+            .by_id
+            .iter()
+            .filter(|(_, key)| !self.entries[**key].users.is_empty());
+        used.filter_map(|((id, snapshot), _)| Some((*id, (*snapshot)?)))
+            .collect()
     }
 
     /// The key of an open, encrypted volume.
-    pub(super) fn key_of(&self, id: VolumeId) -> Option<VolumeKey> {
+    pub(super) fn key_of(&self, id: DiskId) -> Option<VolumeKey> {
         match &self.entries[*self.by_id.get(&id)?].description.encryption {
             Encryption::Unlocked(key) => Some(key.clone()),
             _ => None,
@@ -150,7 +175,7 @@ impl Volumes {
     }
 
     /// Whether one more user of this volume is possible.
-    pub(super) fn has_room(&self, id: VolumeId) -> bool {
+    pub(super) fn has_room(&self, id: DiskId) -> bool {
         self.by_id.contains_key(&id) || self.entries.len() < VOLUMES_MAX
     }
 
@@ -161,7 +186,7 @@ impl Volumes {
         description: &VolumeDescription,
         is_over: impl Fn(VolumeHandle) -> bool,
     ) -> Result<Vec<Event>, OpenError> {
-        let id = description.id;
+        let id = disk_id(description);
         let is_dead = |key: &usize| !self.entries[*key].closing && is_over(self.entries[*key].handle);
         if self.by_id.get(&id).is_some_and(is_dead) {
             self.by_id.remove(&id);

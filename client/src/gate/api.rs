@@ -52,7 +52,7 @@ impl Need {
     pub fn of(op: &VolumeOp, is_probe: bool) -> Need {
         match op {
             VolumeOp::Write { .. } | VolumeOp::Discard { .. } | VolumeOp::WriteZeroes { .. } => Need::Write,
-            VolumeOp::Read { .. } | VolumeOp::BlockStatus { .. } if !is_probe => Need::Read,
+            VolumeOp::Read { .. } | VolumeOp::BlockStatus { .. } | VolumeOp::Changes { .. } if !is_probe => Need::Read,
             _ => Need::Nothing,
         }
     }

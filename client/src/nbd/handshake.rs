@@ -4,16 +4,16 @@ use std::collections::VecDeque;
 use std::fmt;
 
 use bytes::{Buf, BufMut};
-use cairn_proto::limits::VOLUME_NAME_BYTES_MAX;
 
+use super::contexts::{Bitmap, Context, ContextQuestion};
 use super::limits::{
-    BLOCK_BYTES_MIN, BLOCK_BYTES_PREFERRED, LISTED_EXPORTS_MAX, OPTION_BYTES_MAX, OPTION_SKIP_BYTES_MAX, OPTIONS_MAX,
-    PAYLOAD_BYTES_MAX,
+    BLOCK_BYTES_MIN, BLOCK_BYTES_PREFERRED, EXPORT_NAME_BYTES_MAX, LISTED_EXPORTS_MAX, OPTION_BYTES_MAX,
+    OPTION_SKIP_BYTES_MAX, OPTIONS_MAX, PAYLOAD_BYTES_MAX,
 };
 use super::options::{InfoRequest, Malformed, MetaContextRequest, whole_string};
 use super::wire::{
-    BASE_ALLOCATION, BASE_ALLOCATION_ID, BASE_WILDCARD, EXPORT_NAME_ZEROES, IHAVEOPT, NBDMAGIC, OPTION_HEADER_BYTES,
-    OPTION_REPLY_MAGIC, export_flag, handshake_flag, info, option, option_reply,
+    EXPORT_NAME_ZEROES, IHAVEOPT, NBDMAGIC, OPTION_HEADER_BYTES, OPTION_REPLY_MAGIC, export_flag, handshake_flag, info,
+    option, option_reply,
 };
 
 /// What a client needs to know of an export before it uses it.
@@ -118,8 +118,8 @@ pub struct Negotiated {
     pub info: ExportInfo,
     /// Whether replies are structured.
     pub structured: bool,
-    /// Whether the context `base:allocation` is selected.
-    pub base_allocation: bool,
+    /// The selected metadata contexts.
+    pub contexts: Vec<Context>,
 }
 
 /// What the driver has to do.
@@ -131,6 +131,8 @@ pub enum HandshakeAction {
     ListExports,
     /// Answer with [`Handshake::description`]. An empty name stands for the default export, if there is one.
     Describe(String),
+    /// Answer with [`Handshake::bitmaps`] for this export.
+    ListBitmaps(String),
     /// Write what was to be sent as it is. All later bytes, in both directions, go through TLS.
     StartTls,
     /// Write what was to be sent, and close.
@@ -145,6 +147,7 @@ enum State {
     Option,
     Skip { option: u32, remaining: u32 },
     AwaitCatalogue,
+    AwaitBitmaps(ContextQuestion),
     AwaitDescription(Question),
     Over,
 }
@@ -172,8 +175,8 @@ pub struct Handshake {
     barred: Option<Refusal>,
     no_zeroes: bool,
     structured: bool,
-    /// The export for which `base:allocation` was selected last.
-    base_allocation: Option<String>,
+    /// The export for which contexts were selected last, and these.
+    selected: Option<(String, Vec<Context>)>,
 }
 
 impl Default for Handshake {
@@ -205,7 +208,7 @@ impl Handshake {
             barred: (tls == TlsMode::Required).then_some(Refusal::TlsRequired),
             no_zeroes: false,
             structured: false,
-            base_allocation: None,
+            selected: None,
         }
     }
 
@@ -290,6 +293,21 @@ impl Handshake {
         self.advance();
     }
 
+    /// Whether the open [`HandshakeAction::ListBitmaps`] is for a selection, and not for a list.
+    pub fn is_selecting(&self) -> bool {
+        matches!(&self.state, State::AwaitBitmaps(question) if question.selects)
+    }
+
+    /// Answers [`HandshakeAction::ListBitmaps`].
+    pub fn bitmaps(&mut self, bitmaps: &[Bitmap]) {
+        let state = std::mem::replace(&mut self.state, State::Option);
+        let State::AwaitBitmaps(question) = state else {
+            panic!("bitmaps were not asked for in {state:?}");
+        };
+        self.send_contexts(question, bitmaps);
+        self.advance();
+    }
+
     /// What arrived after the handshake's last option: the start of the transmission.
     pub fn into_rest(self) -> Vec<u8> {
         self.inbox
@@ -301,7 +319,7 @@ impl Handshake {
                 State::ClientFlags => self.take_client_flags(),
                 State::Option => self.take_option(),
                 State::Skip { option, remaining } => self.skip(option, remaining),
-                State::AwaitCatalogue | State::AwaitDescription(_) | State::Over => false,
+                State::AwaitCatalogue | State::AwaitBitmaps(_) | State::AwaitDescription(_) | State::Over => false,
             };
             if !progress {
                 return;
@@ -392,7 +410,7 @@ impl Handshake {
         }
         match option {
             option::EXPORT_NAME => match whole_string(data) {
-                Ok(name) if name.len() <= VOLUME_NAME_BYTES_MAX => self.describe(option, name, false),
+                Ok(name) if name.len() <= EXPORT_NAME_BYTES_MAX => self.describe(option, name, false),
                 Ok(_) => self.close(CloseReason::Refused(Refusal::Unknown.to_string())),
                 Err(Malformed(words)) => self.close(CloseReason::Refused(words.to_string())),
             },
@@ -401,7 +419,7 @@ impl Handshake {
                 self.close(CloseReason::Finished);
             }
             option::INFO | option::GO => match InfoRequest::parse(data) {
-                Ok(request) if request.name.len() <= VOLUME_NAME_BYTES_MAX => {
+                Ok(request) if request.name.len() <= EXPORT_NAME_BYTES_MAX => {
                     self.describe(option, request.name, request.asks_for(info::NAME));
                 }
                 Ok(_) => self.refuse(option, &Refusal::Unknown),
@@ -443,7 +461,7 @@ impl Handshake {
         }
         // The attacker may also have sent the earlier options.
         self.structured = false;
-        self.base_allocation = None;
+        self.selected = None;
         self.tls_started = true;
         self.barred = None;
         self.reply(option, option_reply::ACK, &[]);
@@ -453,7 +471,7 @@ impl Handshake {
     fn meta_context(&mut self, option: u32, data: &[u8]) {
         let set = option == option::SET_META_CONTEXT;
         if set {
-            self.base_allocation = None;
+            self.selected = None;
         }
         if !self.structured {
             return self.reply(
@@ -466,20 +484,31 @@ impl Handshake {
             Ok(request) => request,
             Err(Malformed(words)) => return self.reply(option, option_reply::ERR_INVALID, words.as_bytes()),
         };
-        let named = request.queries.contains(&BASE_ALLOCATION);
-        let listed = request.queries.is_empty() || request.queries.contains(&BASE_WILDCARD);
-        let mut out = Vec::new();
-        if named || (!set && listed) {
-            let mut context = Vec::with_capacity(4 + BASE_ALLOCATION.len());
-            context.put_u32(if set { BASE_ALLOCATION_ID } else { 0 });
-            context.put_slice(BASE_ALLOCATION.as_bytes());
-            put_reply(&mut out, option, option_reply::META_CONTEXT, &context);
+        let question = ContextQuestion::new(set, &request);
+        if !question.needs_bitmaps() || request.name.len() > EXPORT_NAME_BYTES_MAX {
+            return self.send_contexts(question, &[]);
         }
-        if set && named {
-            self.base_allocation = Some(request.name.to_string());
+        self.actions
+            .push_back(HandshakeAction::ListBitmaps(question.export.clone()));
+        self.state = State::AwaitBitmaps(question);
+    }
+
+    fn send_contexts(&mut self, question: ContextQuestion, bitmaps: &[Bitmap]) {
+        let option = if question.selects {
+            option::SET_META_CONTEXT
+        } else {
+            option::LIST_META_CONTEXT
+        };
+        let (mut out, mut contexts) = (Vec::new(), Vec::new());
+        for (context, data) in question.answer(bitmaps) {
+            put_reply(&mut out, option, option_reply::META_CONTEXT, &data);
+            contexts.push(context);
         }
         put_reply(&mut out, option, option_reply::ACK, &[]);
         self.send(out);
+        if question.selects {
+            self.selected = Some((question.export, contexts));
+        }
     }
 
     fn describe(&mut self, option: u32, export: &str, wants_name: bool) {
@@ -534,13 +563,13 @@ impl Handshake {
 
     fn finish(&mut self, export: String, info: ExportInfo) {
         self.state = State::Over;
-        let base_allocation = self.structured && self.base_allocation.as_deref() == Some(export.as_str());
+        let selected = self.selected.take().filter(|(name, _)| *name == export);
         let structured = self.structured;
         self.actions.push_back(HandshakeAction::Transmission(Negotiated {
             export,
             info,
             structured,
-            base_allocation,
+            contexts: selected.map(|(_, contexts)| contexts).unwrap_or_default(),
         }));
     }
 

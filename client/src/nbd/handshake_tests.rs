@@ -23,6 +23,7 @@ fn run_on(handshake: &mut Handshake, input: &[u8], step: usize) -> (Vec<u8>, Opt
                 HandshakeAction::ListExports => handshake.catalogue(Ok(vec!["disk".to_string(), "other".to_string()])),
                 HandshakeAction::Describe(name) if name == "disk" => handshake.description(Ok(INFO)),
                 HandshakeAction::Describe(_) => handshake.description(Err(Refusal::Unknown)),
+                HandshakeAction::ListBitmaps(_) => handshake.bitmaps(&[]),
                 end => return (sent, Some(end)),
             }
         }
@@ -134,7 +135,7 @@ fn a_modern_client_byte_for_byte() {
             export: "disk".to_string(),
             info: INFO,
             structured: true,
-            base_allocation: true,
+            contexts: vec![Context::Allocation],
         };
         assert_eq!(end, Some(HandshakeAction::Transmission(negotiated)));
     }
@@ -255,7 +256,7 @@ fn a_context_selected_for_another_export_is_not_active() {
     let Some(HandshakeAction::Transmission(negotiated)) = end else {
         panic!("{end:?}")
     };
-    assert!(negotiated.structured && !negotiated.base_allocation);
+    assert!(negotiated.structured && negotiated.contexts.is_empty());
 }
 
 #[test]

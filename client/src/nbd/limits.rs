@@ -12,6 +12,10 @@ pub const OPTION_SKIP_BYTES_MAX: u32 = 1 << 20;
 pub const OPTIONS_MAX: u32 = 4096;
 /// Bytes of a string of the protocol.
 pub const STRING_BYTES_MAX: usize = 4096;
+/// Bytes of an export's name: a volume, `@`, and a snapshot.
+pub const EXPORT_NAME_BYTES_MAX: usize = 2 * VOLUME_NAME_BYTES_MAX + 1;
+/// Metadata contexts that one connection can select.
+pub const CONTEXTS_MAX: usize = 8;
 /// Exports in one answer to `NBD_OPT_LIST`.
 pub const LISTED_EXPORTS_MAX: usize = 16384;
 
@@ -38,7 +42,7 @@ pub const READ_AHEAD_BYTES: usize = 16 << 10;
 
 const _: () = assert!(OPTION_BYTES_MAX < OPTION_SKIP_BYTES_MAX);
 const _: () = assert!(OPTION_BYTES_MAX as usize >= 2 * STRING_BYTES_MAX);
-const _: () = assert!(VOLUME_NAME_BYTES_MAX <= STRING_BYTES_MAX);
+const _: () = assert!(EXPORT_NAME_BYTES_MAX <= STRING_BYTES_MAX);
 const _: () = assert!(PAYLOAD_BYTES_MAX >= 1 << 20);
 const _: () = assert!(BYTES_IN_FLIGHT_MAX >= PAYLOAD_BYTES_MAX as u64);
 const _: () = assert!(READ_AHEAD_BYTES >= super::wire::REQUEST_BYTES);

@@ -1,7 +1,8 @@
 //! The server's side of the Network Block Device protocol, without any I/O: bytes in, questions and bytes out.
 //!
 //! Written from the protocol's own description (`doc/proto.md` of the NBD project): fixed newstyle handshake, simple
-//! and structured replies, the metadata context `base:allocation`. Numbers are big-endian.
+//! and structured replies, the metadata contexts `base:allocation` and `qemu:dirty-bitmap:NAME`.
+//! Numbers are big-endian.
 //!
 //! Reading order: [`handshake`] up to the choice of an export, then [`transmission`], which turns requests into
 //! [`VolumeOp`](crate::volume::api::VolumeOp)s and their results into replies; `options`, `request` and `reply` are the
@@ -9,6 +10,7 @@
 //!
 //! Deliberately absent: oldstyle negotiation, extended headers, `NBD_CMD_CACHE`.
 
+mod contexts;
 pub mod handshake;
 pub mod limits;
 mod options;
@@ -17,5 +19,6 @@ mod request;
 pub mod transmission;
 mod wire;
 
+pub use contexts::{Bitmap, Context};
 pub use handshake::{CloseReason, ExportInfo, Handshake, HandshakeAction, Negotiated, Refusal, TlsMode};
 pub use transmission::{Input, RequestToken, Transmission, TransmissionLimits};

@@ -4,9 +4,8 @@ use bytes::{BufMut, Bytes};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_wire::outbox::Outbox;
 
-use super::wire::{
-    BASE_ALLOCATION_ID, Errno, SIMPLE_REPLY_MAGIC, STATE_HOLE, STATE_ZERO, STRUCTURED_REPLY_MAGIC, chunk,
-};
+use super::contexts::Context;
+use super::wire::{Errno, SIMPLE_REPLY_MAGIC, STRUCTURED_REPLY_MAGIC, chunk};
 use crate::volume::api::{StatusExtent, VolumeError, VolumeReply};
 
 /// What is kept of a request to shape its reply.
@@ -18,22 +17,29 @@ pub(super) enum ReplyShape {
         length: u32,
         whole: bool,
     },
-    BlockStatus {
-        cookie: u64,
-        length: u32,
-        one: bool,
-    },
+    BlockStatus(StatusShape),
     Done {
         cookie: u64,
     },
 }
 
+/// A block status is answered with one chunk for each selected context.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct StatusShape {
+    pub(super) cookie: u64,
+    pub(super) offset: u64,
+    pub(super) length: u32,
+    pub(super) one: bool,
+    /// The index of the context whose chunk comes next.
+    pub(super) context: usize,
+}
+
 impl ReplyShape {
     pub(super) fn cookie(&self) -> u64 {
         match self {
-            ReplyShape::Read { cookie, .. } | ReplyShape::BlockStatus { cookie, .. } | ReplyShape::Done { cookie } => {
-                *cookie
-            }
+            ReplyShape::Read { cookie, .. }
+            | ReplyShape::BlockStatus(StatusShape { cookie, .. })
+            | ReplyShape::Done { cookie } => *cookie,
         }
     }
 }
@@ -67,9 +73,6 @@ impl Replier {
                     put_simple(out, 0, cookie);
                     pieces.into_iter().for_each(|piece| out.push(piece));
                 }
-            }
-            (ReplyShape::BlockStatus { cookie, length, one }, Ok(VolumeReply::BlockStatus(extents))) => {
-                block_status(out, cookie, length, &extents, one);
             }
             (shape, Ok(result)) => panic!("{shape:?} was answered with {result:?}"),
         }
@@ -172,7 +175,14 @@ fn is_zero(bytes: &[u8]) -> bool {
 }
 
 /// Joins neighbours of one kind to one extent, and cuts the last extent at the end of the request.
-fn block_status(out: &mut Outbox, cookie: u64, length: u32, extents: &[StatusExtent], one: bool) {
+pub(super) fn block_status(out: &mut Outbox, shape: StatusShape, contexts: &[Context], extents: &[StatusExtent]) {
+    let StatusShape {
+        cookie,
+        length,
+        one,
+        context,
+        ..
+    } = shape;
     let mut merged: Vec<(u32, bool)> = Vec::new();
     let mut left = length;
     for extent in extents {
@@ -190,14 +200,18 @@ fn block_status(out: &mut Outbox, cookie: u64, length: u32, extents: &[StatusExt
     }
     assert!(!merged.is_empty(), "a block status of {length} bytes without an extent");
     let mut payload = Vec::with_capacity(4 + merged.len() * 8);
-    payload.put_u32(BASE_ALLOCATION_ID);
+    payload.put_u32(context as u32 + 1);
     for (length, data) in merged {
         payload.put_u32(length);
-        payload.put_u32(if data { 0 } else { STATE_HOLE | STATE_ZERO });
+        payload.put_u32(contexts[context].flags(data));
     }
     put_chunk(
         out,
-        chunk::FLAG_DONE,
+        if context + 1 == contexts.len() {
+            chunk::FLAG_DONE
+        } else {
+            0
+        },
         chunk::BLOCK_STATUS,
         cookie,
         payload.len(),

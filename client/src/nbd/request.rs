@@ -123,7 +123,7 @@ impl RequestHeader {
             command::READ if negotiated.structured => command_flag::DF,
             command::READ | command::WRITE | command::FLUSH | command::TRIM => 0,
             command::WRITE_ZEROES => command_flag::NO_HOLE | command_flag::FAST_ZERO,
-            command::BLOCK_STATUS if negotiated.base_allocation => command_flag::REQ_ONE,
+            command::BLOCK_STATUS if !negotiated.contexts.is_empty() => command_flag::REQ_ONE,
             command::BLOCK_STATUS => return Err(refused(Errno::Invalid, "no metadata context was negotiated")),
             _ => return Err(refused(Errno::Invalid, "unknown command")),
         };

@@ -10,7 +10,7 @@ use super::limits::{
     BYTES_IN_FLIGHT_MAX, PAYLOAD_BYTES_MAX, QUEUED_PIECES_MAX, READ_AHEAD_BYTES, REQUESTS_IN_FLIGHT_MAX,
     STATUS_WINDOW_BYTES_MAX, STATUS_WINDOW_BYTES_MIN,
 };
-use super::reply::{Replier, ReplyShape};
+use super::reply::{Replier, ReplyShape, StatusShape, block_status};
 use super::request::{Refused, RequestHeader};
 use super::wire::{REQUEST_BYTES, REQUEST_MAGIC, command, command_flag};
 use crate::volume::api::{StatusExtent, VolumeError, VolumeOp, VolumeReply};
@@ -93,6 +93,8 @@ pub struct Transmission {
     outbox: Outbox,
     /// How far a block status for a single extent looks ahead.
     status_window: u32,
+    /// Block statuses that go on with their next context.
+    follow_ups: Vec<(RequestToken, VolumeOp)>,
 }
 
 impl Transmission {
@@ -111,6 +113,7 @@ impl Transmission {
             replier,
             outbox: Outbox::default(),
             status_window: STATUS_WINDOW_BYTES_MIN,
+            follow_ups: Vec::new(),
         }
     }
 
@@ -187,16 +190,29 @@ impl Transmission {
         }
     }
 
-    /// Queues the reply to a request.
+    /// Queues the reply to a request. Look at [`next_follow_up`](Self::next_follow_up) afterwards.
     pub fn complete(&mut self, token: RequestToken, result: Result<VolumeReply, VolumeError>) {
-        let pending = self.pending.remove(token.0);
-        self.bytes_in_flight -= pending.cost;
-        if let (ReplyShape::BlockStatus { one: true, .. }, Ok(VolumeReply::BlockStatus(extents))) =
-            (pending.shape, &result)
-        {
-            self.learn_window(extents);
+        match (&mut self.pending[token.0].shape, result) {
+            (ReplyShape::BlockStatus(shape), Ok(VolumeReply::BlockStatus(extents))) => {
+                block_status(&mut self.outbox, *shape, &self.negotiated.contexts, &extents);
+                shape.context += 1;
+                if let Some(next) = self.negotiated.contexts.get(shape.context) {
+                    return self
+                        .follow_ups
+                        .push((token, next.op(shape.offset, shape.length.into())));
+                }
+                if shape.one {
+                    self.learn_window(&extents);
+                }
+            }
+            (shape, result) => self.replier.reply(&mut self.outbox, *shape, result),
         }
-        self.replier.reply(&mut self.outbox, pending.shape, result);
+        self.bytes_in_flight -= self.pending.remove(token.0).cost;
+    }
+
+    /// A further operation that a request needs. Its result goes to [`complete`](Self::complete) too.
+    pub fn next_follow_up(&mut self) -> Option<(RequestToken, VolumeOp)> {
+        self.follow_ups.pop()
     }
 
     /// The client sends no more. An incomplete request is dropped.
@@ -313,8 +329,8 @@ impl Transmission {
 
     fn admit(&mut self, header: &RequestHeader, mut op: VolumeOp) -> Input {
         let (shape, cost) = (self.shape(header), cost(header));
-        if let (ReplyShape::BlockStatus { one: true, .. }, VolumeOp::BlockStatus { length, .. }) = (shape, &mut op) {
-            *length = (*length).min(self.status_window.into());
+        if let ReplyShape::BlockStatus(shape) = shape {
+            op = self.negotiated.contexts[0].op(shape.offset, shape.length.into());
         }
         self.bytes_in_flight += cost;
         let token = RequestToken(self.pending.insert(Pending { shape, cost }));
@@ -350,7 +366,14 @@ impl Transmission {
             }
             command::BLOCK_STATUS => {
                 let one = header.has(command_flag::REQ_ONE);
-                ReplyShape::BlockStatus { cookie, length, one }
+                let length = if one { length.min(self.status_window) } else { length };
+                ReplyShape::BlockStatus(StatusShape {
+                    cookie,
+                    offset,
+                    length,
+                    one,
+                    context: 0,
+                })
             }
             _ => ReplyShape::Done { cookie },
         }

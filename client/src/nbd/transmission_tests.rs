@@ -18,7 +18,7 @@ fn start(structured: bool, limits: TransmissionLimits) -> Transmission {
         export: "disk".to_string(),
         info,
         structured,
-        base_allocation: structured,
+        contexts: vec![crate::nbd::Context::Allocation; structured.into()],
     };
     Transmission::new(negotiated, &[], limits)
 }
@@ -359,7 +359,7 @@ fn writes_to_a_read_only_export_are_refused() {
         export: String::new(),
         info,
         structured: false,
-        base_allocation: false,
+        contexts: Vec::new(),
     };
     let mut t = Transmission::new(negotiated, &[], TransmissionLimits::default());
     for kind in [command::WRITE, command::TRIM, command::WRITE_ZEROES] {

@@ -91,9 +91,8 @@ pub(super) mod chunk {
 }
 
 pub(super) const BASE_ALLOCATION: &str = "base:allocation";
-pub(super) const BASE_WILDCARD: &str = "base:";
-/// The identifier under which `base:allocation` is selected.
-pub(super) const BASE_ALLOCATION_ID: u32 = 1;
+pub(super) const DIRTY_BITMAP_PREFIX: &str = "qemu:dirty-bitmap:";
+pub(super) const STATE_DIRTY: u32 = 1;
 pub(super) const STATE_HOLE: u32 = 1 << 0;
 pub(super) const STATE_ZERO: u32 = 1 << 1;
 

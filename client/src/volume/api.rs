@@ -3,6 +3,7 @@
 use std::fmt;
 
 use bytes::Bytes;
+use cairn_proto::ids::Version;
 
 /// Pairs an answer with its request. Chosen by the caller, unique among its requests in flight.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -52,6 +53,25 @@ pub enum VolumeOp {
         /// How much.
         length: u64,
     },
+    /// Tell what was written, zeroed or discarded since a snapshot. Answered like a block status: `data` means changed.
+    Changes {
+        /// From where.
+        offset: u64,
+        /// How much.
+        length: u64,
+        /// The cut of the snapshot. The disk must descend from it.
+        above: Version,
+    },
+}
+
+impl VolumeOp {
+    /// Whether it changes the volume.
+    pub fn writes(&self) -> bool {
+        matches!(
+            self,
+            VolumeOp::Write { .. } | VolumeOp::Discard { .. } | VolumeOp::WriteZeroes { .. }
+        )
+    }
 }
 
 /// Bytes of one read or write at the most: NBD's maximum block size here.

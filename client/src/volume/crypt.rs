@@ -64,7 +64,7 @@ impl Encryption {
     }
 
     /// Turns what was read of a range into what the guest wrote.
-    pub(super) fn decrypt(&self, range: BlockRange, read: &mut ReadOutcome) -> Result<(), OpError> {
+    pub(crate) fn decrypt(&self, range: BlockRange, read: &mut ReadOutcome) -> Result<(), OpError> {
         let states = read.blocks.iter().zip(0..);
         let with_data = states.filter(|(state, _)| matches!(state.content, Content::Data(_)));
         let count = with_data.clone().count();

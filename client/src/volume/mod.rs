@@ -18,10 +18,10 @@ use bytes::Bytes;
 use cairn_crypt::VolumeKey;
 use cairn_proto::block::Content;
 use cairn_proto::buffer::BlockBuf;
-use cairn_proto::checksum::range_checksums;
+use cairn_proto::checksum::{block_checksum, range_checksums};
 use cairn_proto::ids::VolumeId;
 use cairn_proto::limits::{BLOCK_BYTES, CHUNK_BYTES};
-use cairn_proto::replication::{OpError, OpToken, Operation, Outcome, ReadOutcome};
+use cairn_proto::replication::{Listed, OpError, OpToken, Operation, Outcome, ReadOutcome};
 use cairn_proto::units::BlockRange;
 use slab::Slab;
 
@@ -221,20 +221,49 @@ impl VolumeLayer {
     }
 
     /// The coordinator has ended an operation.
-    pub fn done(&mut self, token: OpToken, mut result: Result<Outcome, OpError>) {
+    pub fn done(&mut self, token: OpToken, result: Result<Outcome, OpError>) {
+        self.done_in_plain(token, self.decrypted(token, result));
+    }
+
+    /// Decrypts what an operation has read from this volume's devices.
+    pub(crate) fn decrypted(&self, token: OpToken, mut result: Result<Outcome, OpError>) -> Result<Outcome, OpError> {
+        if !matches!(self.encryption, Encryption::None)
+            && let Ok(Outcome::Read(read)) = &mut result
+            && let Some(part) = self.parts.get(token.0 as usize)
+        {
+            let range = match *part {
+                Part::Whole(piece) | Part::Blank(piece) => self.pieces[piece.0].span.blocks(),
+                Part::Before(_, block) => block,
+            };
+            self.encryption.decrypt(range, read)?;
+        }
+        result
+    }
+
+    /// Turns plain blocks of an origin, from the start of a range, into what this volume's devices store.
+    pub(crate) fn make_own(&self, range: BlockRange, read: &mut ReadOutcome) {
+        let plain = std::mem::take(&mut read.bytes);
+        let mut data = plain
+            .iter()
+            .flat_map(|piece| piece.chunks(BLOCK_BYTES).map(|block| piece.slice_ref(block)));
+        for (state, at) in read.blocks.iter_mut().zip(range.start()..) {
+            if let Content::Data(checksum) = &mut state.content {
+                let block = BlockRange::new(range.chunk(), at, 1).expect("within the range");
+                let stored = self
+                    .encryption
+                    .encrypt(block, data.next().expect("each block with data has its bytes"));
+                *checksum = block_checksum(self.volume, block.volume_block(0), &stored);
+                read.bytes.push(stored);
+            }
+        }
+    }
+
+    /// An operation has ended, and what it has read is decrypted.
+    pub(crate) fn done_in_plain(&mut self, token: OpToken, result: Result<Outcome, OpError>) {
         // A layer that was closed has answered everybody, and knows no parts.
         let Some(part) = self.parts.try_remove(token.0 as usize) else {
             return;
         };
-        if !matches!(self.encryption, Encryption::None)
-            && let Ok(Outcome::Read(read)) = &mut result
-        {
-            let range = match part {
-                Part::Whole(piece) | Part::Blank(piece) => self.pieces[piece.0].span.blocks(),
-                Part::Before(_, block) => block,
-            };
-            result = self.encryption.decrypt(range, read).and(result);
-        }
         match (part, result) {
             (Part::Whole(piece), Ok(outcome)) => self.piece_done(piece, outcome),
             (Part::Before(piece, block), Ok(Outcome::Read(read))) => self.before_read(piece, block, &read),
@@ -303,6 +332,7 @@ impl VolumeLayer {
             VolumeOp::Write { offset, data } => (*offset, data.len() as u64),
             VolumeOp::Discard { offset, length }
             | VolumeOp::WriteZeroes { offset, length, .. }
+            | VolumeOp::Changes { offset, length, .. }
             | VolumeOp::BlockStatus { offset, length } => (*offset, *length),
         };
         let moves_data = matches!(request, VolumeOp::Read { .. } | VolumeOp::Write { .. });
@@ -312,7 +342,7 @@ impl VolumeLayer {
         if moves_data && length > u64::from(OP_BYTES_MAX) {
             return Err(VolumeError::Invalid("more than 32 MiB at once"));
         }
-        if length == 0 && matches!(request, VolumeOp::BlockStatus { .. }) {
+        if length == 0 && matches!(request, VolumeOp::BlockStatus { .. } | VolumeOp::Changes { .. }) {
             return Err(VolumeError::Invalid("the status of no bytes was asked"));
         }
         Ok(())
@@ -337,6 +367,7 @@ impl VolumeLayer {
     }
 
     fn start_op(&mut self, id: OpId, request: VolumeOp, permit_bytes: u64) {
+        let listed_max = |offset| STATUS_CHUNKS_MAX * CHUNK_BYTES - offset % CHUNK_BYTES;
         let (work, start, length) = match request {
             VolumeOp::Read { offset, length } => (Work::Read, offset, u64::from(length)),
             VolumeOp::Write { offset, data } => {
@@ -349,10 +380,9 @@ impl VolumeLayer {
                 length,
                 may_discard,
             } => (if may_discard { Work::Discard } else { Work::Zero }, offset, length),
-            VolumeOp::BlockStatus { offset, length } => {
-                let chunk_start = offset / CHUNK_BYTES * CHUNK_BYTES;
-                let most = chunk_start + STATUS_CHUNKS_MAX * CHUNK_BYTES - offset;
-                (Work::Status, offset, length.min(most))
+            VolumeOp::BlockStatus { offset, length } => (Work::Status, offset, length.min(listed_max(offset))),
+            VolumeOp::Changes { offset, length, above } => {
+                (Work::Changes(above), offset, length.min(listed_max(offset)))
             }
             VolumeOp::Flush => unreachable!("answered at once"),
         };
@@ -403,10 +433,10 @@ impl VolumeLayer {
             op.active += 1;
             match op.work {
                 Work::Read => op.read.push(Vec::new()),
-                Work::Status => op.status.push(Vec::new()),
+                Work::Status | Work::Changes(_) => op.status.push(Vec::new()),
                 Work::Write(_) | Work::Zero | Work::Discard => {}
             }
-            let exclusive = !matches!(op.work, Work::Read | Work::Status);
+            let exclusive = !matches!(op.work, Work::Read | Work::Status | Work::Changes(_));
             let piece = Piece {
                 op: key,
                 index,
@@ -425,7 +455,7 @@ impl VolumeLayer {
     fn start_piece(&mut self, key: PieceKey) {
         let piece = &self.pieces[key.0];
         match &self.ops[piece.op.0].work {
-            Work::Read | Work::Status => self.ask_piece(key),
+            Work::Read | Work::Status | Work::Changes(_) => self.ask_piece(key),
             Work::Write(_) => self.read_partial_blocks(key),
             // Parts of blocks too: most zeroes of `qemu-img convert` begin and end within a block.
             Work::Zero | Work::Discard => self.start(
@@ -456,6 +486,7 @@ impl VolumeLayer {
         let range = piece.span.blocks();
         match &self.ops[piece.op.0].work {
             Work::Read => self.start(Part::Whole(key), Operation::Read { range }),
+            Work::Changes(above) => self.start(Part::Whole(key), Operation::List { range, above: *above }),
             Work::Status => self.start(Part::Whole(key), Operation::Status { range }),
             Work::Write(_) | Work::Zero | Work::Discard => self.write_piece(key),
         }
@@ -492,7 +523,7 @@ impl VolumeLayer {
             }
             Work::Zero => Operation::Zero { range },
             Work::Discard => Operation::Discard { range },
-            Work::Read | Work::Status => unreachable!("not a write"),
+            Work::Read | Work::Status | Work::Changes(_) => unreachable!("not a write"),
         };
         self.start(Part::Whole(key), operation);
     }
@@ -542,8 +573,12 @@ impl VolumeLayer {
         let op = self.ops.get_mut(piece.op.0).expect("an operation outlives its pieces");
         match outcome {
             Outcome::Written => {}
-            Outcome::Blank(_) => panic!("a piece ended as {outcome:?}"),
+            Outcome::Blank(_) | Outcome::Confirmed => panic!("a piece ended as {outcome:?}"),
             Outcome::Read(read) => op.read[piece.index] = trimmed(piece.span, &read),
+            Outcome::Listed(runs) => {
+                let changed = runs.into_iter().map(|(count, kind)| (count, kind != Listed::Nothing));
+                op.status[piece.index] = changed.collect();
+            }
             Outcome::Status(runs) => op.status[piece.index] = runs,
         }
         self.end_piece(key, None);
@@ -578,7 +613,9 @@ impl VolumeLayer {
         let result = match (op.error, &op.work) {
             (Some(error), _) => Err(error),
             (None, Work::Read) => Ok(VolumeReply::Read(op.read.into_iter().flatten().collect())),
-            (None, Work::Status) => Ok(VolumeReply::BlockStatus(extents(op.start, op.end, &op.status))),
+            (None, Work::Status | Work::Changes(_)) => {
+                Ok(VolumeReply::BlockStatus(extents(op.start, op.end, &op.status)))
+            }
             (None, _) => Ok(VolumeReply::Done),
         };
         self.reply(op.id, result);

@@ -1,7 +1,7 @@
 //! Pieces of an operation: what lies in one chunk and fits one message.
 
 use bytes::Bytes;
-use cairn_proto::ids::ChunkIndex;
+use cairn_proto::ids::{ChunkIndex, Version};
 use cairn_proto::limits::{BLOCK_BYTES, CHUNK_BYTES, FRAME_DATA_BYTES_MAX};
 use cairn_proto::units::BlockRange;
 
@@ -14,6 +14,8 @@ pub(super) enum Work {
     Zero,
     Discard,
     Status,
+    /// With the version above which a block counts as changed.
+    Changes(Version),
 }
 
 /// Bytes within one chunk.
@@ -71,7 +73,7 @@ impl Work {
         let block = BLOCK_BYTES as u64;
         let until = match self {
             Work::Read | Work::Write(_) => limit.min(offset / block * block + FRAME_DATA_BYTES_MAX as u64),
-            Work::Status => limit,
+            Work::Status | Work::Changes(_) => limit,
             // Whole blocks go run-length, and what is left at the ends is merged block by block.
             Work::Zero | Work::Discard => {
                 let aligned = offset.next_multiple_of(block);

@@ -85,6 +85,7 @@ impl Blocks {
             Operation::Blank { .. } => {
                 Outcome::Blank(Blocks::numbers(range).all(|number| !matches!(self.held.get(&number), Some(Some(_)))))
             }
+            Operation::List { .. } | Operation::Confirm { .. } => unreachable!("this volume has no snapshots"),
             Operation::Status { .. } => {
                 let data = Blocks::numbers(range).map(|number| matches!(self.held.get(&number), Some(Some(_))));
                 let data: Vec<bool> = data.collect();

@@ -79,6 +79,7 @@ impl MemoryVolume {
     fn run(&mut self, op: VolumeOp) -> Result<VolumeReply, VolumeError> {
         let done = match op {
             VolumeOp::Read { offset, length } => VolumeReply::Read(self.read(offset as usize, length as usize)),
+            VolumeOp::Changes { .. } => unreachable!("this disk has no bitmaps"),
             VolumeOp::BlockStatus { offset, length } => {
                 VolumeReply::BlockStatus(self.status(offset as usize, length as usize))
             }
@@ -171,6 +172,7 @@ fn shake_hands(socket: &mut UnixStream) -> std::io::Result<Option<(Negotiated, V
     loop {
         match handshake.poll_action() {
             Some(HandshakeAction::Send(bytes)) => socket.write_all(&bytes)?,
+            Some(HandshakeAction::ListBitmaps(_)) => handshake.bitmaps(&[]),
             Some(HandshakeAction::ListExports) => handshake.catalogue(Ok(vec!["disk".to_string()])),
             Some(HandshakeAction::Describe(name)) => handshake.description(match name.as_str() {
                 "disk" => Ok(ExportInfo {

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::attachment::pace::Pace;
 use super::config::GroupConfig;
 use super::lineage::{Amendment, Lineage, OriginBlocks, OriginRead};
-use crate::block::BlockState;
+use crate::block::{BlockState, Content};
 use crate::capability::Capability;
 use crate::card::DeviceCard;
 use crate::checksum::Checksum;
@@ -65,6 +65,37 @@ pub enum Operation {
         /// Where.
         range: BlockRange,
     },
+    /// Tell which blocks the head shows with a version above this one; at most 16,384 blocks. It may overlap writes, and
+    /// covers at least those that had ended when it was submitted.
+    List {
+        /// Where.
+        range: BlockRange,
+        /// Zero, or the cut of a snapshot from which the head descends.
+        above: Version,
+    },
+    /// A read without data: it ends when the members of the range's group confirm the holder (rule 17).
+    Confirm {
+        /// Where.
+        range: BlockRange,
+    },
+}
+
+/// What a list says of a block.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Listed {
+    /// It has no version above the one that was named.
+    Nothing,
+    /// It was zeroed or discarded.
+    Hole,
+    /// It has data, or its state is not known.
+    Data,
+}
+
+impl Listed {
+    /// Of a block that a device has listed.
+    pub fn of(content: Content) -> Listed {
+        if content.is_hole() { Listed::Hole } else { Listed::Data }
+    }
 }
 
 impl Operation {
@@ -76,6 +107,8 @@ impl Operation {
             | Operation::Zero { range }
             | Operation::Discard { range }
             | Operation::Blank { range }
+            | Operation::List { range, .. }
+            | Operation::Confirm { range }
             | Operation::Status { range } => *range,
         }
     }
@@ -84,7 +117,11 @@ impl Operation {
     pub fn is_read(&self) -> bool {
         matches!(
             self,
-            Operation::Read { .. } | Operation::Blank { .. } | Operation::Status { .. }
+            Operation::Read { .. }
+                | Operation::Blank { .. }
+                | Operation::Status { .. }
+                | Operation::List { .. }
+                | Operation::Confirm { .. }
         )
     }
 }
@@ -101,6 +138,10 @@ pub enum Outcome {
     /// Runs that cover the range in order: how many blocks, and whether they hold data. Blocks of unknown state count
     /// as data.
     Status(Vec<(u32, bool)>),
+    /// Runs that cover the range of a list in order.
+    Listed(Vec<(u32, Listed)>),
+    /// No newer holder has completed an operation.
+    Confirmed,
 }
 
 /// What was read. Every checksum has been verified.

@@ -11,8 +11,8 @@ pub mod limits;
 mod lineage;
 
 pub use api::{
-    Action, ChangeOutcome, ConfigChange, Event, GroupPhase, GroupStatus, MemberRole, MemberStatus, MetaAsk, MetaTold,
-    Notice, OpError, OpToken, Operation, Outcome, ReadOutcome, Renewal, RequestId,
+    Action, ChangeOutcome, ConfigChange, Event, GroupPhase, GroupStatus, Listed, MemberRole, MemberStatus, MetaAsk,
+    MetaTold, Notice, OpError, OpToken, Operation, Outcome, ReadOutcome, Renewal, RequestId,
 };
 pub use attachment::Coordinator;
 pub use attachment::pace::{GuestLoad, Pace, SMALL_BLOCKS_MAX, Tally};

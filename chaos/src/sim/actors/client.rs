@@ -298,7 +298,9 @@ impl ClientActor {
                 repair_worker: holding.is_repair_worker,
                 volume: holding.volume.clone(),
             })),
-            MetaQuestion::Refresh | MetaQuestion::Probe | MetaQuestion::Amend { .. } => Request::Volume(request.id),
+            MetaQuestion::Refresh | MetaQuestion::Probe | MetaQuestion::Sources { .. } | MetaQuestion::Amend { .. } => {
+                Request::Volume(request.id)
+            }
             MetaQuestion::Configure { generation, changes } => {
                 Request::Command(Command::ConfigureGroups(ConfigureGroups {
                     volume,
@@ -590,6 +592,7 @@ fn describe_volume(placed: &Placed) -> VolumeDescription {
         quorums: placed.volume.quorums(),
         layer: *layer,
         checksum: *checksum,
+        kind: Default::default(),
         turn: placed.volume.guests.turn,
         guest: None,
         encryption: Default::default(),

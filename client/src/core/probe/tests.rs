@@ -166,6 +166,7 @@ impl World {
         let generation = Generation::new(self.generation).unwrap();
         let (key, cluster) = (ClusterKey([0; 32]), ClusterId([0; 16]));
         HeldVolume {
+            head: Default::default(),
             generation,
             capability: Grant::of_any_size(VolumeId(1), generation, Rights::Read, Fingerprint([0; 32]))
                 .sign(&key.root(), cluster),

@@ -99,7 +99,6 @@ fn a_grant_is_taken_over_in_the_order_of_its_groups() {
         ..Default::default()
     };
     let response = v1::AttachResponse {
-        views: None,
         volume: Some(volume()),
         generation: 5,
         capability,

@@ -5,7 +5,7 @@ use super::blank::Check;
 use super::copy::damage::{birth_view, blocks_of};
 use super::write::block_of;
 use super::{Ask, Group, Lost, Mask, Slot};
-use crate::replication::api::{OpError, OpToken, Operation, Outcome, ReadOutcome, RequestId};
+use crate::replication::api::{Listed, OpError, OpToken, Operation, Outcome, ReadOutcome, RequestId};
 use crate::replication::attachment::Timer;
 use crate::replication::attachment::context::Context;
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ use bytes::Bytes;
 use crate::block::{BlockState, Content, Cursor};
 use crate::checksum::block_checksum;
 use crate::frame::Class;
-use crate::ids::{Layer, VolumeId};
+use crate::ids::{Layer, Version, VolumeId};
 use crate::limits::BLOCK_BYTES;
 use crate::message::{Blocks, Collect, Collected, Message, Read, ReadAnswer};
 use crate::table::Key;
@@ -47,6 +47,8 @@ pub(super) struct ReadState {
     parts: BTreeMap<Slot, Vec<bool>>,
     /// For a status: what each member that was asked has listed so far. The first complete list is the answer.
     status: Option<BTreeMap<Slot, StatusSoFar>>,
+    /// For a status that is an [`Operation::List`].
+    above: Option<Version>,
     /// Lost blocks that answers have shown to be part of the head, each with the view in which it was born.
     lost: Vec<(Layer, BlockRange)>,
     /// For the question whether the blocks are blank.
@@ -100,7 +102,7 @@ pub(crate) enum ReadFailure {
 
 struct StatusSoFar {
     from: Cursor,
-    runs: Vec<(u32, bool)>,
+    runs: Vec<(u32, Listed)>,
     /// The first block that is not in `runs`.
     next: u32,
 }
@@ -124,15 +126,15 @@ impl StatusSoFar {
         self.from
     }
 
-    fn push(&mut self, until: u32, data: bool) {
+    fn push(&mut self, until: u32, listed: Listed) {
         let count = until.saturating_sub(self.next);
         if count == 0 {
             return;
         }
         self.next = until;
         match self.runs.last_mut() {
-            Some((last, kind)) if *kind == data => *last += count,
-            _ => self.runs.push((count, data)),
+            Some((last, kind)) if *kind == listed => *last += count,
+            _ => self.runs.push((count, listed)),
         }
     }
 }
@@ -141,11 +143,15 @@ impl Group {
     pub(super) fn start_read(&mut self, cx: &mut Context, op: OpToken, operation: &Operation) {
         let range = operation.range();
         assert!(self.phase.is_serving(), "reads start in a served group only");
+        let above = match operation {
+            Operation::List { above, .. } => Some(*above),
+            _ => None,
+        };
         assert!(
-            !self.is_written(range),
+            above.is_some() || !self.is_written(range),
             "a read of {range} was submitted while a write to it was in flight"
         );
-        let status = matches!(operation, Operation::Status { .. }).then(BTreeMap::new);
+        let status = matches!(operation, Operation::Status { .. } | Operation::List { .. }).then(BTreeMap::new);
         let read = self.io.next_read;
         self.io.next_read += 1;
         let state = ReadState {
@@ -163,10 +169,15 @@ impl Group {
             lost: Vec::new(),
             parts: BTreeMap::new(),
             status,
+            above,
             blank: matches!(operation, Operation::Blank { .. }).then(|| Check::new(self.next_seq)),
-            result: None,
+            result: matches!(operation, Operation::Confirm { .. }).then_some(Ok(Outcome::Confirmed)),
         };
+        let is_known = state.result.is_some();
         self.io.reads.insert(read, state);
+        if is_known {
+            return self.finish_read(cx, read);
+        }
         self.ask_read(cx, read);
     }
 
@@ -253,7 +264,7 @@ impl Group {
                     .or_insert_with(|| StatusSoFar::new(range, layer))
                     .ask(layer),
                 to: Cursor::behind(layer, &range),
-                above: crate::ids::Version::ZERO,
+                above: state.above.unwrap_or_default(),
                 blocks: Blocks::Shown,
             }),
         };
@@ -352,8 +363,11 @@ impl Group {
             let range = state.range;
             let operation = match state.status {
                 None if state.blank.is_some() => Operation::Blank { range },
+                None if state.result == Some(Ok(Outcome::Confirmed)) => Operation::Confirm { range },
                 None => Operation::Read { range },
-                Some(_) => Operation::Status { range },
+                Some(_) => state
+                    .above
+                    .map_or(Operation::Status { range }, |above| Operation::List { range, above }),
             };
             self.io.queued.push_back((state.op, operation));
         }
@@ -514,11 +528,8 @@ impl Group {
             let Some(part) = run.range.intersection(&range).filter(|_| run.layer == layer) else {
                 continue;
             };
-            status.push(part.start(), false);
-            status.push(
-                part.end(),
-                matches!(run.state.content, Content::Data(_) | Content::Damaged),
-            );
+            status.push(part.start(), Listed::Nothing);
+            status.push(part.end(), Listed::of(run.state.content));
         }
         let more = page.next.filter(|next| {
             (next.chunk, next.layer) == (range.chunk(), layer) && next.block < range.end() && *next > from
@@ -527,12 +538,19 @@ impl Group {
             status.from = next;
             return self.go_on_listing(cx, read, slot);
         }
-        status.push(range.end(), false);
+        status.push(range.end(), Listed::Nothing);
         let mut runs = std::mem::take(&mut status.runs);
         if let Some(held) = state.parts.remove(&slot) {
             runs = with_unlisted(&runs, &held);
         }
-        state.result = Some(Ok(Outcome::Status(runs)));
+        state.result = Some(Ok(match state.above {
+            None => Outcome::Status(with_data(&runs)),
+            // The member may have an old version of a lost block. A rollback may have left the line of `above`.
+            Some(above) if self.lost.touches(range) || !is_on_path(cx, above) => {
+                Outcome::Listed(vec![(range.count(), Listed::Data)])
+            }
+            Some(_) => Outcome::Listed(runs),
+        }));
         self.finish_read(cx, read);
     }
 
@@ -601,7 +619,7 @@ impl Group {
         assert!(cx.fenced.is_none(), "nothing is read after a newer attachment was seen");
         self.io.held_reads.remove(&read);
         let state = self.io.reads.remove(&read).expect("it was there");
-        if state.status.is_none() && state.blank.is_none() {
+        if state.status.is_none() && state.blank.is_none() && !matches!(state.result, Some(Ok(Outcome::Confirmed))) {
             cx.note_guest(true, state.range.count(), state.submitted_at);
         }
         cx.done(state.op, state.result.expect("checked above"));
@@ -619,12 +637,31 @@ fn cover(missing: &mut [bool], held: &[bool]) -> bool {
     helps
 }
 
+/// Whether a version belongs to the head, or to a view from which it descends.
+fn is_on_path(cx: &Context, version: Version) -> bool {
+    let table = &cx.views.table;
+    table
+        .view_of_version(version)
+        .is_some_and(|view| table.descends_from(table.head(), view))
+}
+
+/// A list as runs with and without data.
+fn with_data(runs: &[(u32, Listed)]) -> Vec<(u32, bool)> {
+    let alike = runs.chunk_by(|a, b| (a.1 == Listed::Data) == (b.1 == Listed::Data));
+    alike
+        .map(|runs| (runs.iter().map(|run| run.0).sum(), runs[0].1 == Listed::Data))
+        .collect()
+}
+
 /// The list of a member that holds only a part: the rest may not be a hole, so it counts as data.
-fn with_unlisted(runs: &[(u32, bool)], held: &[bool]) -> Vec<(u32, bool)> {
+fn with_unlisted(runs: &[(u32, Listed)], held: &[bool]) -> Vec<(u32, Listed)> {
     let listed = runs
         .iter()
         .flat_map(|(count, data)| std::iter::repeat_n(*data, *count as usize));
-    let data: Vec<bool> = listed.zip(held).map(|(data, held)| data || !held).collect();
+    let data: Vec<Listed> = listed
+        .zip(held)
+        .map(|(kind, held)| if *held { kind } else { Listed::Data })
+        .collect();
     let runs = data.chunk_by(|a, b| a == b);
     runs.map(|run| (run.len() as u32, run[0])).collect()
 }

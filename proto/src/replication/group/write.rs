@@ -76,7 +76,7 @@ impl Group {
             } => (range, WriteData::Data { bytes, checksums }),
             Operation::Zero { range } => (range, WriteData::Zero),
             Operation::Discard { range } => (range, WriteData::Discard),
-            Operation::Read { .. } | Operation::Blank { .. } | Operation::Status { .. } => unreachable!("not a write"),
+            _ => unreachable!("not a write"),
         };
         assert!(
             !self.is_written(range),

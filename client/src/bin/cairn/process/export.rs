@@ -146,6 +146,7 @@ fn export_config(args: &Export, config: &Config, settings: &Settings) -> Result<
         access,
         default_export,
         keys: config.keks(),
+        snapshot_cache: section.snapshot_cache,
         read_only: args.read_only || section.read_only,
         words: format!(
             "cairn export on {} (process {})",

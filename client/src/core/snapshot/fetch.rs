@@ -1,0 +1,482 @@
+//! Reads and lists of one snapshot from the members of its groups.
+//!
+//! A snapshot never changes, and a member answers only if it is whole up to the cut. So any one answer is right, and
+//! the answers of several members fit together. A fetch waits until some member answers.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use cairn_proto::block::{Content, Cursor};
+use cairn_proto::checksum::block_checksum;
+use cairn_proto::frame::Class;
+use cairn_proto::ids::{Correlation, DeviceId, GroupCount, GroupIndex, Layer, Version, VolumeId};
+use cairn_proto::limits::FRAME_BLOCKS_MAX;
+use cairn_proto::message::{CollectSnapshot, Collected, Envelope, FailureKind, Message, ReadAnswer, ReadSnapshot};
+use cairn_proto::replication::Listed;
+use cairn_proto::time::Time;
+use cairn_proto::units::BlockRange;
+
+use super::blocks::{Block, Runs, between, push_run, split};
+use super::peer::{Link, Peer, PeerKey, Sent};
+use crate::core::api::{DeviceEntry, Source};
+use crate::core::backoff::Backoff;
+use crate::core::device::envelope;
+use crate::core::limits::{CoreLimits, SNAPSHOT_PATIENCE, SNAPSHOT_SILENCE, SNAPSHOT_TICK};
+
+/// Names a snapshot.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) struct SourceKey {
+    pub(super) volume: VolumeId,
+    pub(super) layer: Layer,
+    pub(super) cut: Version,
+    /// A flattened snapshot shares nothing with its former self. Otherwise: 1. A block is cached as unwritten.
+    /// 2. Flatten fills it, and the origin ends. 3. The cached block reads as zeroes.
+    pub(super) has_origin: bool,
+}
+
+/// Never used twice.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) struct FetchId(u64);
+
+/// What is fetched.
+pub(super) enum Want {
+    /// Blocks. While a block with one of these indices is damaged, further members are asked.
+    Blocks { needed: Vec<usize> },
+    /// A list of the blocks with a version above this one.
+    List { above: Version },
+}
+
+/// What a fetch has found.
+pub(super) enum Fetched {
+    /// As devices store them. Some may be damaged.
+    Blocks(Vec<Block>),
+    /// What no member can list counts as data.
+    List(Runs),
+}
+
+pub(super) enum FetchAction {
+    Connect(PeerKey, DeviceEntry),
+    Disconnect(PeerKey),
+    Send(PeerKey, Box<Envelope>),
+    Done(FetchId, Fetched),
+    /// No member answers. Meta may know why.
+    Stuck(SourceKey),
+}
+
+struct Fetch {
+    source: SourceKey,
+    /// Of a list: what is left.
+    range: BlockRange,
+    class: Class,
+    want: Want,
+    blocks: Vec<Block>,
+    runs: Runs,
+    /// Members that owe an answer, and when the last one was asked.
+    asked: Vec<PeerKey>,
+    asked_at: Time,
+    /// Members that are not asked again before `retry_at`.
+    tried: Vec<DeviceId>,
+    retry_at: Time,
+    backoff: Backoff,
+    /// Members that can't read what is needed.
+    damaged: BTreeSet<DeviceId>,
+}
+
+/// What an answer means for its fetch.
+enum Verdict {
+    Done,
+    NextPage,
+    Damaged,
+    Useless,
+}
+
+/// The fetches of a process, and their connections.
+pub(super) struct Fetcher {
+    pub(super) now: Time,
+    limits: CoreLimits,
+    /// What meta has said last of each snapshot, and how many disks read it.
+    sources: BTreeMap<SourceKey, (Source, usize)>,
+    /// The permits of the volumes' layers bound their number.
+    fetches: BTreeMap<FetchId, Fetch>,
+    peers: BTreeMap<PeerKey, Peer>,
+    last_number: u64,
+    tick_at: Time,
+    actions: VecDeque<FetchAction>,
+}
+
+impl Fetcher {
+    pub(super) fn new(limits: &CoreLimits) -> Fetcher {
+        Fetcher {
+            now: Time::ZERO,
+            limits: *limits,
+            sources: BTreeMap::new(),
+            fetches: BTreeMap::new(),
+            peers: BTreeMap::new(),
+            last_number: 0,
+            tick_at: Time::ZERO,
+            actions: VecDeque::new(),
+        }
+    }
+
+    pub(super) fn poll_action(&mut self) -> Option<FetchAction> {
+        self.actions.pop_front()
+    }
+
+    pub(super) fn timeout(&self) -> Option<Time> {
+        (!self.fetches.is_empty()).then_some(self.tick_at)
+    }
+
+    /// One more disk reads this snapshot.
+    pub(super) fn acquire(&mut self, key: SourceKey, source: Source) {
+        let users = self.sources.get(&key).map_or(0, |(_, users)| *users);
+        self.sources.insert(key, (source, users + 1));
+    }
+
+    /// One disk fewer reads this snapshot. Returns whether it was the last one: its fetches are dropped then.
+    pub(super) fn release(&mut self, key: SourceKey) -> bool {
+        let (_, users) = self.sources.get_mut(&key).expect("it was acquired");
+        *users -= 1;
+        let is_last = *users == 0;
+        if is_last {
+            self.sources.remove(&key);
+            self.fetches.retain(|_, fetch| fetch.source != key);
+        }
+        let is_unused = |peer: &PeerKey| {
+            let mut sources = self.sources.values();
+            !sources.any(|(it, _)| it.capability.key == peer.own_key && it.entry(peer.device).is_some())
+        };
+        for peer in self.peers.keys().copied().filter(is_unused).collect::<Vec<_>>() {
+            self.lose(peer);
+            self.peers.remove(&peer);
+        }
+        is_last
+    }
+
+    /// Begins a fetch. It ends with one [`FetchAction::Done`], unless it is cancelled.
+    pub(super) fn fetch(&mut self, source: SourceKey, range: BlockRange, class: Class, want: Want) -> FetchId {
+        if self.fetches.is_empty() {
+            self.tick_at = self.now + SNAPSHOT_TICK;
+        }
+        self.last_number += 1;
+        let id = FetchId(self.last_number);
+        let fetch = Fetch {
+            source,
+            range,
+            class,
+            want,
+            blocks: Vec::new(),
+            runs: Runs::new(),
+            asked: Vec::new(),
+            asked_at: self.now,
+            tried: Vec::new(),
+            retry_at: self.now,
+            backoff: Backoff::default(),
+            damaged: BTreeSet::new(),
+        };
+        self.fetches.insert(id, fetch);
+        self.ask(id);
+        id
+    }
+
+    pub(super) fn cancel(&mut self, id: FetchId) {
+        self.fetches.remove(&id);
+    }
+
+    /// Asks one more member. Members take turns by MiB, and those that are late with answers come last.
+    fn ask(&mut self, id: FetchId) {
+        let now = self.now;
+        let Some(fetch) = self.fetches.get_mut(&id) else { return };
+        let (source, _) = &self.sources[&fetch.source];
+        let members = source.members(fetch.range);
+        let turn = (fetch.range.volume_block(0) / u64::from(FRAME_BLOCKS_MAX)) as usize;
+        let mut candidates = Vec::new();
+        for device in (0..members.len()).map(|i| members[(turn + i) % members.len()]) {
+            let key = PeerKey {
+                device,
+                own_key: source.capability.key,
+            };
+            let Some(entry) = source.entry(device) else { continue };
+            let peer = self
+                .peers
+                .entry(key)
+                .or_insert_with(|| Peer::down(now, Backoff::default()));
+            match peer.link {
+                Link::Down { retry_at } if retry_at > now => continue,
+                Link::Down { .. } => {
+                    peer.link = Link::Connecting { since: now };
+                    self.actions.push_back(FetchAction::Connect(key, entry.clone()));
+                }
+                Link::Connecting { .. } | Link::Up { .. } => {}
+            }
+            if !fetch.asked.contains(&key) && !fetch.tried.contains(&device) {
+                candidates.push((
+                    key,
+                    peer.delay(now) >= SNAPSHOT_TICK,
+                    !matches!(peer.link, Link::Up { .. }),
+                ));
+            }
+        }
+        let Some((key, is_late, _)) = candidates
+            .into_iter()
+            .min_by_key(|(_, is_late, is_new)| (*is_new, *is_late))
+        else {
+            return;
+        };
+        // When all members are busy, a second request would only add to their load.
+        if is_late && !fetch.asked.is_empty() && now < fetch.asked_at + SNAPSHOT_PATIENCE {
+            return;
+        }
+        fetch.asked.push(key);
+        fetch.asked_at = now;
+        self.peers.get_mut(&key).expect("it was just seen").queue.push_back(id);
+        self.send_queued(key);
+    }
+
+    fn send_queued(&mut self, key: PeerKey) {
+        let Some(peer) = self.peers.get_mut(&key) else { return };
+        while peer.has_room()
+            && let Some(id) = peer.queue.pop_front()
+        {
+            let Some(fetch) = self.fetches.get(&id) else { continue };
+            self.last_number += 1;
+            let correlation = Correlation(self.last_number);
+            peer.sent.insert(
+                correlation,
+                Sent {
+                    fetch: id,
+                    from: fetch.range.start(),
+                    at: self.now,
+                },
+            );
+            let envelope = envelope(correlation, fetch.class, fetch.request(&self.sources[&fetch.source].0));
+            self.actions.push_back(FetchAction::Send(key, Box::new(envelope)));
+        }
+    }
+
+    /// The device has said hello.
+    pub(super) fn greeted(&mut self, key: PeerKey, requests_max: u32) {
+        if let Some(peer) = self.peers.get_mut(&key) {
+            let requests_max = (requests_max as usize).clamp(1, self.limits.snapshots.requests_max);
+            peer.link = Link::Up { requests_max };
+            peer.backoff.reset();
+        }
+        self.send_queued(key);
+    }
+
+    /// Gives up a connection. Its fetches go to other members.
+    pub(super) fn lose(&mut self, key: PeerKey) {
+        let Some(peer) = self.peers.get_mut(&key) else { return };
+        let down = Peer::down(peer.backoff.next(self.now, &self.limits), peer.backoff);
+        let lost = std::mem::replace(peer, down);
+        self.actions.push_back(FetchAction::Disconnect(key));
+        for id in lost.sent.values().map(|sent| sent.fetch).chain(lost.queue) {
+            if let Some(fetch) = self.fetches.get_mut(&id) {
+                fetch.asked.retain(|other| *other != key);
+                self.ask(id);
+            }
+        }
+    }
+
+    pub(super) fn answered(&mut self, key: PeerKey, correlation: Correlation, message: Message) {
+        let Some(sent) = self.peers.get_mut(&key).and_then(|peer| peer.sent.remove(&correlation)) else {
+            return self.lose(key);
+        };
+        self.send_queued(key);
+        let id = sent.fetch;
+        let Some(fetch) = self
+            .fetches
+            .get_mut(&id)
+            .filter(|fetch| fetch.range.start() == sent.from)
+        else {
+            return;
+        };
+        fetch.asked.retain(|other| *other != key);
+        let is_done = match fetch.take(message) {
+            Verdict::Done => true,
+            Verdict::NextPage => {
+                fetch.asked.clear();
+                fetch.damaged.clear();
+                false
+            }
+            Verdict::Useless => {
+                fetch.tried.push(key.device);
+                false
+            }
+            Verdict::Damaged => {
+                fetch.tried.push(key.device);
+                fetch.damaged.insert(key.device);
+                let members = self.sources[&fetch.source].0.members(fetch.range);
+                let is_lost = members.iter().all(|member| fetch.damaged.contains(member));
+                if is_lost {
+                    push_run(&mut fetch.runs, fetch.range.count(), Listed::Data);
+                }
+                is_lost
+            }
+        };
+        if !is_done {
+            return self.ask(id);
+        }
+        let fetch = self.fetches.remove(&id).expect("it was just seen");
+        let fetched = match fetch.want {
+            Want::Blocks { .. } => Fetched::Blocks(fetch.blocks),
+            Want::List { .. } => Fetched::List(fetch.runs),
+        };
+        self.actions.push_back(FetchAction::Done(id, fetched));
+    }
+
+    /// Gives up silent connections, and asks further members for what takes long.
+    pub(super) fn handle_timeout(&mut self) {
+        let now = self.now;
+        if self.timeout().is_none_or(|at| at > now) {
+            return;
+        }
+        self.tick_at = now + SNAPSHOT_TICK;
+        let silent = self.peers.iter().filter(|(_, peer)| match peer.link {
+            Link::Connecting { .. } => peer.delay(now) >= self.limits.connect_timeout,
+            Link::Down { .. } | Link::Up { .. } => peer.delay(now) >= SNAPSHOT_SILENCE,
+        });
+        for key in silent.map(|(key, _)| *key).collect::<Vec<_>>() {
+            self.lose(key);
+        }
+        let (mut late, mut stuck) = (Vec::new(), BTreeSet::new());
+        for (id, fetch) in self
+            .fetches
+            .iter_mut()
+            .filter(|(_, fetch)| fetch.asked_at + SNAPSHOT_TICK <= now)
+        {
+            if fetch.asked.is_empty() || !fetch.tried.is_empty() || fetch.asked_at + SNAPSHOT_PATIENCE <= now {
+                stuck.insert(fetch.source);
+            }
+            if fetch.retry_at <= now {
+                fetch.tried.clear();
+                fetch.retry_at = fetch.backoff.next_within(now, (SNAPSHOT_TICK, SNAPSHOT_PATIENCE));
+            }
+            late.push(*id);
+        }
+        late.into_iter().for_each(|id| self.ask(id));
+        self.actions.extend(stuck.into_iter().map(FetchAction::Stuck));
+    }
+}
+
+impl Fetch {
+    fn request(&self, source: &Source) -> Message {
+        let (capability, cut, layer, range) = (Box::new(source.capability), source.cut, source.layer, self.range);
+        let group = source.group_of(range);
+        match self.want {
+            Want::Blocks { .. } => Message::ReadSnapshot(ReadSnapshot {
+                capability,
+                cut,
+                group,
+                layer,
+                range,
+            }),
+            Want::List { above } => Message::CollectSnapshot(CollectSnapshot {
+                capability,
+                cut,
+                group,
+                above,
+                from: Cursor {
+                    chunk: range.chunk(),
+                    layer,
+                    block: range.start(),
+                },
+                to: Cursor::behind(layer, &range),
+            }),
+        }
+    }
+
+    fn take(&mut self, message: Message) -> Verdict {
+        let is_list = matches!(self.want, Want::List { .. });
+        match message {
+            Message::Collected(page) if is_list => self.take_page(&page),
+            Message::ReadAnswer(answer) if !is_list => match self.verified(&answer) {
+                Some(blocks) => self.take_blocks(blocks),
+                None => Verdict::Useless,
+            },
+            Message::Failed(failed) if failed.kind == FailureKind::Unreadable => match is_list {
+                true => Verdict::Damaged,
+                false => self.take_blocks(vec![Block::without_data(Content::Damaged); self.range.count() as usize]),
+            },
+            _ => Verdict::Useless,
+        }
+    }
+
+    /// `None` if the answer was spoilt on the way, which is no damage (rule 39).
+    fn verified(&self, answer: &ReadAnswer) -> Option<Vec<Block>> {
+        let blocks = split(&answer.blocks, &answer.bytes);
+        let is_good = |(block, i): (&Block, u32)| match block.state.content {
+            Content::Data(checksum) => {
+                !block.data().is_empty()
+                    && block_checksum(self.source.volume, self.range.volume_block(i), block.data()) == checksum
+            }
+            _ => true,
+        };
+        (blocks.len() == self.range.count() as usize && blocks.iter().zip(0..).all(is_good)).then_some(blocks)
+    }
+
+    fn take_blocks(&mut self, blocks: Vec<Block>) -> Verdict {
+        if self.blocks.is_empty() {
+            self.blocks = blocks;
+        } else {
+            for (known, block) in self.blocks.iter_mut().zip(blocks) {
+                // An older version never stands in for a damaged one. The origin stands in for a copy of flatten.
+                let is_in_origin = self.source.has_origin && known.state.version == Version::OF_ORIGIN;
+                if known.is_damaged() && (block.state.version >= known.state.version || is_in_origin) {
+                    *known = block;
+                }
+            }
+        }
+        match &self.want {
+            Want::Blocks { needed } if needed.iter().any(|i| self.blocks[*i].is_damaged()) => Verdict::Damaged,
+            _ => Verdict::Done,
+        }
+    }
+
+    fn take_page(&mut self, page: &Collected) -> Verdict {
+        let range = self.range;
+        let next = page
+            .next
+            .filter(|next| (next.chunk, next.layer) == (range.chunk(), self.source.layer));
+        let end = next.map_or(range.end(), |next| next.block.min(range.end()));
+        if end <= range.start() {
+            return Verdict::Useless;
+        }
+        let (listed, mut at) = (between(range, range.start(), end), range.start());
+        let parts = page
+            .runs
+            .iter()
+            .filter_map(|run| Some((run.range.intersection(&listed)?, run.state.content)));
+        if !parts.clone().is_sorted_by(|(a, _), (b, _)| a.end() <= b.start()) {
+            return Verdict::Useless;
+        }
+        for (part, content) in parts {
+            push_run(&mut self.runs, part.start() - at, Listed::Nothing);
+            push_run(&mut self.runs, part.count(), Listed::of(content));
+            at = part.end();
+        }
+        push_run(&mut self.runs, end - at, Listed::Nothing);
+        if end == range.end() {
+            return Verdict::Done;
+        }
+        self.range = between(range, end, range.end());
+        Verdict::NextPage
+    }
+}
+
+impl Source {
+    fn group_of(&self, range: BlockRange) -> GroupIndex {
+        let count = u8::try_from(self.groups.len()).ok().and_then(GroupCount::new);
+        count
+            .expect("a source has all groups of its volume")
+            .group_of(range.chunk())
+    }
+
+    fn members(&self, range: BlockRange) -> &[DeviceId] {
+        &self.groups[usize::from(self.group_of(range).0)].in_sync
+    }
+
+    fn entry(&self, device: DeviceId) -> Option<&DeviceEntry> {
+        self.devices
+            .iter()
+            .find(|entry| entry.device == device && !entry.addresses.is_empty())
+    }
+}

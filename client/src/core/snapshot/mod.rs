@@ -1,0 +1,275 @@
+//! Reads of snapshots, and of the origins of clones. DESIGN.md, "Snapshots and clones", has the invariants.
+//!
+//! Reading order: `resolve` (what one open disk reads where), `reader` (chains and the cache, for all disks of the
+//! process), `fetch` (which member is asked), `peer` (one connection), this file (their place in the core).
+
+mod blocks;
+mod fetch;
+mod lru;
+mod peer;
+mod reader;
+mod resolve;
+
+use std::collections::BTreeMap;
+
+use cairn_proto::ids::Correlation;
+use cairn_proto::message::{Envelope, Hello, Message, Purpose};
+use cairn_proto::replication::{self, OpError, OpToken, Operation, OriginBlocks, OriginRead, Outcome};
+use cairn_proto::time::Time;
+use cairn_proto::units::BlockRange;
+
+use self::fetch::{FetchAction, SourceKey};
+use self::peer::PeerKey;
+use self::reader::Reader;
+pub(super) use self::resolve::Resolver;
+use self::resolve::Step;
+use super::ClientCore;
+use super::api::{Action, ConnId, MetaAnswer, MetaError, MetaReply, VolumeHandle};
+use super::limits::CoreLimits;
+use super::phase::Phase;
+
+/// What all snapshots and clones of a process share.
+pub(super) struct Snapshots {
+    reader: Reader,
+    conns: BTreeMap<ConnId, PeerKey>,
+    by_peer: BTreeMap<PeerKey, ConnId>,
+}
+
+impl Snapshots {
+    pub(super) fn new(limits: &CoreLimits) -> Snapshots {
+        Snapshots {
+            reader: Reader::new(limits),
+            conns: BTreeMap::new(),
+            by_peer: BTreeMap::new(),
+        }
+    }
+
+    pub(super) fn owns(&self, conn: ConnId) -> bool {
+        self.conns.contains_key(&conn)
+    }
+
+    pub(super) fn advance(&mut self, now: Time) {
+        self.reader.fetcher.now = now;
+    }
+
+    pub(super) fn timeout(&self) -> Option<Time> {
+        self.reader.fetcher.timeout()
+    }
+
+    pub(super) fn handle_timeout(&mut self) {
+        self.reader.fetcher.handle_timeout();
+    }
+
+    pub(super) fn conn_ended(&mut self, conn: ConnId) {
+        if let Some(peer) = self.conns.remove(&conn) {
+            self.by_peer.remove(&peer);
+            self.reader.fetcher.lose(peer);
+        }
+    }
+}
+
+impl ClientCore {
+    /// Takes an operation of the layer of a snapshot or a clone.
+    pub(super) fn resolve(&mut self, handle: VolumeHandle, token: OpToken, operation: Operation) {
+        let is_attached = matches!(self.volumes[&handle].phase, Phase::Attached(_));
+        self.with_resolver(handle, |it, reader| it.submit(reader, token, operation, is_attached));
+    }
+
+    /// The coordinator or the probe of a volume has ended an operation.
+    pub(super) fn done(&mut self, handle: VolumeHandle, token: OpToken, result: Result<Outcome, OpError>) {
+        let volume = self.volumes.get_mut(&handle).expect("the caller has it");
+        match &mut volume.resolver {
+            None => volume.layer.done(token, result),
+            Some(it) => it.head_done(&mut self.snapshots.reader, token, volume.layer.decrypted(token, result)),
+        }
+    }
+
+    /// The coordinator of a clone wants blocks of the origin.
+    pub(super) fn read_origin(&mut self, handle: VolumeHandle, read: OriginRead, range: BlockRange) {
+        let volume = &self.volumes[&handle];
+        if volume.resolver.is_none() || volume.layer.lacks_key() {
+            return self.give_origin(handle, read, range, None);
+        }
+        self.with_resolver(handle, |it, reader| it.read_origin(reader, read, range));
+    }
+
+    fn give_origin(
+        &mut self,
+        handle: VolumeHandle,
+        read: OriginRead,
+        range: BlockRange,
+        mut blocks: Option<OriginBlocks>,
+    ) {
+        let volume = self.volumes.get_mut(&handle).expect("the caller has it");
+        if let Some(OriginBlocks::Read(plain)) = &mut blocks {
+            volume.layer.make_own(range, plain);
+        }
+        if let Some(coordinator) = volume.coordinator() {
+            coordinator.handle(self.now, replication::Event::Origin { read, blocks });
+        }
+    }
+
+    /// Meta has told the holder that the volume has no origin.
+    pub(super) fn origin_ended(&mut self, handle: VolumeHandle) {
+        self.with_resolver(handle, |it, reader| it.take_sources(reader, Vec::new(), false));
+    }
+
+    /// The volume's layer has dropped its operations, or will start them again.
+    pub(super) fn reset_resolver(&mut self, handle: VolumeHandle) {
+        self.with_resolver(handle, Resolver::reset);
+    }
+
+    /// The volume serves nothing any more.
+    pub(super) fn drop_resolver(&mut self, handle: VolumeHandle) {
+        if let Some(resolver) = self.volumes.get_mut(&handle).and_then(|volume| volume.resolver.take()) {
+            resolver.close(&mut self.snapshots.reader);
+        }
+    }
+
+    /// The volume's capabilities for snapshots name an old key.
+    pub(super) fn renew_sources(&mut self, handle: VolumeHandle) {
+        self.with_resolver(handle, |it, _| it.ask_soon());
+    }
+
+    fn with_resolver(&mut self, handle: VolumeHandle, tell: impl FnOnce(&mut Resolver, &mut Reader)) {
+        if let Some(resolver) = self
+            .volumes
+            .get_mut(&handle)
+            .and_then(|volume| volume.resolver.as_mut())
+        {
+            tell(resolver, &mut self.snapshots.reader);
+            self.touched.insert(handle);
+        }
+    }
+
+    /// Passes on a step of the volume's resolver.
+    pub(super) fn do_for_resolver(&mut self, handle: VolumeHandle, step: Step) {
+        match step {
+            Step::Head(token, operation) => self.start(handle, token, operation),
+            Step::Done(token, result) => {
+                let volume = self.volumes.get_mut(&handle).expect("the caller has it");
+                volume.layer.done_in_plain(token, result);
+            }
+            Step::Origin(read, range, blocks) => self.give_origin(handle, read, range, blocks),
+            Step::Ask(question) => {
+                let request = self.ask_meta(handle, question);
+                self.with_resolver(handle, |it, _| it.asked = Some(request));
+            }
+        }
+    }
+
+    /// Takes an answer of meta that no attachment waits for.
+    pub(super) fn sources_answered(&mut self, answer: MetaAnswer) {
+        let result = self.believe(answer.result);
+        let found = self.volumes.iter_mut().find_map(|(handle, volume)| {
+            let resolver = volume.resolver.as_mut().filter(|it| it.asked == Some(answer.request))?;
+            Some((*handle, resolver, volume.is_repair))
+        });
+        let Some((handle, resolver, is_repair)) = found else {
+            return;
+        };
+        resolver.answered(self.now, result.is_ok());
+        self.touched.insert(handle);
+        match result {
+            Ok(MetaReply::Sources { chain, is_cut_off }) => {
+                if chain.iter().any(|source| self.rotation.is_old(source.capability.key)) {
+                    resolver.ask_soon();
+                }
+                resolver.take_sources(&mut self.snapshots.reader, chain, is_cut_off);
+            }
+            Err(MetaError::NotFound(why) | MetaError::Refused(why) | MetaError::KeyUnavailable(why))
+                if !is_repair && resolver.ends_if_refused() =>
+            {
+                self.refused(handle, why);
+            }
+            _ => {}
+        }
+    }
+
+    /// Passes on what the reader wants. False if there was nothing.
+    pub(super) fn step_snapshots(&mut self) -> bool {
+        if let Some(((handle, ticket), result)) = self.snapshots.reader.poll_result() {
+            self.with_resolver(handle, |it, reader| it.chain_done(reader, ticket, result));
+            return true;
+        }
+        let snapshots = &mut self.snapshots;
+        let Some(action) = snapshots.reader.fetcher.poll_action() else {
+            return false;
+        };
+        match action {
+            FetchAction::Done(id, fetched) => snapshots.reader.fetched(id, fetched),
+            FetchAction::Stuck(source) => self.source_is_stuck(source),
+            FetchAction::Send(peer, envelope) => {
+                if let Some(conn) = snapshots.by_peer.get(&peer) {
+                    self.actions.push_back(Action::Send {
+                        to: vec![*conn],
+                        envelope: *envelope,
+                    });
+                }
+            }
+            FetchAction::Disconnect(peer) => {
+                if let Some(conn) = snapshots.by_peer.remove(&peer) {
+                    snapshots.conns.remove(&conn);
+                    self.actions.push_back(Action::Disconnect { conn });
+                }
+            }
+            FetchAction::Connect(peer, entry) => {
+                let conn = ConnId(self.next_conn);
+                self.next_conn += 1;
+                snapshots.conns.insert(conn, peer);
+                snapshots.by_peer.insert(peer, conn);
+                self.actions.push_back(Action::Connect {
+                    conn,
+                    device: peer.device,
+                    purpose: Purpose::Snapshot,
+                    addresses: entry.addresses,
+                    keys: entry.keys,
+                    own_key: Some(peer.own_key),
+                });
+            }
+        }
+        true
+    }
+
+    /// The snapshot may have moved or be gone. Those who wait for it ask meta, and at least one of its users does.
+    fn source_is_stuck(&mut self, source: SourceKey) {
+        let mut is_first = true;
+        for (handle, volume) in &mut self.volumes {
+            if let Some(resolver) = volume.resolver.as_mut().filter(|it| it.reads(source))
+                && (std::mem::take(&mut is_first) || resolver.waits_for_chain())
+            {
+                resolver.ask_soon();
+                self.touched.insert(*handle);
+            }
+        }
+    }
+
+    pub(super) fn greet_for_snapshots(&mut self, conn: ConnId) {
+        let hello = Hello {
+            purpose: Purpose::Snapshot,
+            ..self.hello(self.snapshots.conns[&conn].device)
+        };
+        let envelope = Envelope::new(Correlation(0), Message::Hello(hello));
+        self.actions.push_back(Action::Send {
+            to: vec![conn],
+            envelope,
+        });
+    }
+
+    pub(super) fn frame_for_snapshots(&mut self, conn: ConnId, envelope: Envelope) {
+        let peer = self.snapshots.conns[&conn];
+        let ours = self.hello(peer.device);
+        let fetcher = &mut self.snapshots.reader.fetcher;
+        match envelope.message {
+            Message::Hello(theirs) => {
+                let is_it = (theirs.cluster, theirs.device) == (ours.cluster, ours.device);
+                match is_it && ours.common_version(&theirs).is_some() {
+                    true => fetcher.greeted(peer, theirs.limits.requests_in_flight),
+                    false => fetcher.lose(peer),
+                }
+            }
+            Message::Incarnation(shown) => self.card_shown(&shown.card),
+            message => fetcher.answered(peer, envelope.correlation, message),
+        }
+    }
+}

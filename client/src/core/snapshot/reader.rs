@@ -1,0 +1,378 @@
+//! Walks a chain of snapshots, and fills in the blocks that are still unwritten. All disks share its cache and maps.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use cairn_proto::block::Content;
+use cairn_proto::frame::Class;
+use cairn_proto::ids::{ChunkIndex, Version};
+use cairn_proto::limits::BLOCK_BYTES;
+use cairn_proto::replication::{Listed, OpError, Outcome};
+use cairn_proto::units::{BlockRange, ByteSize};
+
+use super::blocks::{Block, ChunkMap, Runs, between, join, overlay, split};
+use super::fetch::{FetchId, Fetched, Fetcher, SourceKey, Want};
+use super::lru::Lru;
+use super::resolve::Ticket;
+use crate::core::api::{Encryption, VolumeHandle};
+use crate::core::limits::{CACHE_UNIT_BLOCKS, CoreLimits};
+
+/// The snapshots that a disk reads, the nearest first.
+#[derive(PartialEq, Eq)]
+pub(super) struct Chain {
+    pub(super) levels: Vec<Level>,
+    /// A recovery has lost the next origin.
+    pub(super) is_cut_off: bool,
+}
+
+#[derive(PartialEq, Eq)]
+pub(super) struct Level {
+    pub(super) source: SourceKey,
+    pub(super) size: ByteSize,
+    pub(super) encryption: Encryption,
+}
+
+/// Who waits for a walk.
+pub(super) type Owner = (VolumeHandle, Ticket);
+
+/// What a walk finds out, and what is known of it so far.
+pub(super) enum Goal {
+    /// The plain content. Levels from `cached_from` on are read through the cache.
+    Blocks { blocks: Vec<Block>, cached_from: usize },
+    /// Where there is data.
+    Status(Runs),
+    /// What the first level shows above this version.
+    Changes(Version),
+}
+
+/// Never used twice.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct WalkId(u64);
+
+struct Walk {
+    owner: Owner,
+    chain: Arc<Chain>,
+    range: BlockRange,
+    goal: Goal,
+    /// How many levels were begun.
+    depth: usize,
+    /// Fetches of the last level that have not ended.
+    awaited: usize,
+}
+
+/// A unit of the cache, by its first block.
+type UnitKey = (SourceKey, u64);
+
+/// What a fetch is for.
+#[derive(Clone, Copy)]
+enum Use {
+    Walk(WalkId),
+    Unit,
+    Map,
+}
+
+/// Whose blocks a map names.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Mapped {
+    Head(VolumeHandle),
+    Snapshot(SourceKey),
+}
+
+pub(super) struct Reader {
+    pub(super) fetcher: Fetcher,
+    pub(super) maps: Lru<(Mapped, ChunkIndex), ChunkMap>,
+    /// Blocks as devices store them, so it holds no plaintext of encrypted volumes.
+    cache: Lru<UnitKey, Arc<[Block]>>,
+    walks: BTreeMap<WalkId, Walk>,
+    last_walk: u64,
+    uses: BTreeMap<FetchId, (SourceKey, BlockRange, Use)>,
+    /// The units that are being fetched, and who waits for each.
+    units: BTreeMap<UnitKey, Vec<WalkId>>,
+    /// The snapshots of which a map is being fetched, one for each.
+    mapping: Vec<SourceKey>,
+    results: VecDeque<(Owner, Result<Outcome, OpError>)>,
+}
+
+impl Reader {
+    pub(super) fn new(limits: &CoreLimits) -> Reader {
+        let units = limits.snapshots.cache_bytes / (u64::from(CACHE_UNIT_BLOCKS) * BLOCK_BYTES as u64);
+        Reader {
+            fetcher: Fetcher::new(limits),
+            maps: Lru::new(limits.snapshots.maps_max),
+            cache: Lru::new(units as usize),
+            walks: BTreeMap::new(),
+            last_walk: 0,
+            uses: BTreeMap::new(),
+            units: BTreeMap::new(),
+            mapping: Vec::new(),
+            results: VecDeque::new(),
+        }
+    }
+
+    pub(super) fn poll_result(&mut self) -> Option<(Owner, Result<Outcome, OpError>)> {
+        self.results.pop_front()
+    }
+
+    /// Begins a walk. It ends with one result, unless it is cancelled.
+    pub(super) fn walk(&mut self, owner: Owner, chain: Arc<Chain>, range: BlockRange, goal: Goal) {
+        self.last_walk += 1;
+        self.go_on(
+            WalkId(self.last_walk),
+            Walk {
+                owner,
+                chain,
+                range,
+                goal,
+                depth: 0,
+                awaited: 0,
+            },
+        );
+    }
+
+    /// Drops the walks of a disk.
+    pub(super) fn cancel(&mut self, handle: VolumeHandle) {
+        self.walks.retain(|_, walk| walk.owner.0 != handle);
+        self.results.retain(|(owner, _)| owner.0 != handle);
+        self.units.retain(|_, waiting| {
+            waiting.retain(|walk| self.walks.contains_key(walk));
+            !waiting.is_empty()
+        });
+        self.uses.retain(|id, (source, range, what)| {
+            let is_awaited = match what {
+                Use::Walk(walk) => self.walks.contains_key(walk),
+                Use::Unit => self.units.contains_key(&(*source, range.volume_block(0))),
+                Use::Map => true,
+            };
+            if !is_awaited {
+                self.fetcher.cancel(*id);
+            }
+            is_awaited
+        });
+    }
+
+    /// A disk does not read this chain any more. The cache keeps its blocks for the next clone.
+    pub(super) fn release(&mut self, chain: &Chain) {
+        for level in &chain.levels {
+            if self.fetcher.release(level.source) {
+                self.uses.retain(|_, (source, ..)| *source != level.source);
+                self.mapping.retain(|source| *source != level.source);
+            }
+        }
+    }
+
+    /// Goes down the chain until the walk must wait, or has ended.
+    fn go_on(&mut self, id: WalkId, mut walk: Walk) {
+        while walk.awaited == 0 {
+            if !walk.is_open() || walk.depth == walk.chain.levels.len() {
+                return self.results.push_back((walk.owner, walk.result()));
+            }
+            walk.depth += 1;
+            let Some(range) = walk.clip() else { continue };
+            match walk.goal {
+                Goal::Blocks { cached_from, .. } if walk.depth > cached_from => self.read_units(id, &mut walk, range),
+                Goal::Blocks { .. } => self.read_exactly(id, &mut walk, range),
+                Goal::Status(_) => self.fetch_for(id, &mut walk, range, Want::List { above: Version::ZERO }),
+                Goal::Changes(above) => self.fetch_for(id, &mut walk, range, Want::List { above }),
+            }
+        }
+        self.walks.insert(id, walk);
+    }
+
+    fn fetch(&mut self, source: SourceKey, range: BlockRange, class: Class, want: Want, what: Use) {
+        let id = self.fetcher.fetch(source, range, class, want);
+        self.uses.insert(id, (source, range, what));
+    }
+
+    fn fetch_for(&mut self, id: WalkId, walk: &mut Walk, range: BlockRange, want: Want) {
+        let class = match walk.owner.1 {
+            Ticket::Op(_) => Class::Guest,
+            Ticket::Origin(_) => Class::Repair,
+        };
+        walk.awaited += 1;
+        self.fetch(walk.level().source, range, class, want, Use::Walk(id));
+    }
+
+    fn read_exactly(&mut self, id: WalkId, walk: &mut Walk, range: BlockRange) {
+        let needed = walk.needed(range);
+        if let (Some(&first), Some(&last)) = (needed.first(), needed.last()) {
+            let range = between(range, range.start() + first as u32, range.start() + last as u32 + 1);
+            let needed = needed.iter().map(|i| i - first).collect();
+            self.fetch_for(id, walk, range, Want::Blocks { needed });
+        }
+    }
+
+    fn read_units(&mut self, id: WalkId, walk: &mut Walk, range: BlockRange) {
+        let source = walk.level().source;
+        if source.has_origin && self.is_unwritten(source, range) {
+            return;
+        }
+        for number in range.start() / CACHE_UNIT_BLOCKS..range.end().div_ceil(CACHE_UNIT_BLOCKS) {
+            let unit = between(range, number * CACHE_UNIT_BLOCKS, (number + 1) * CACHE_UNIT_BLOCKS);
+            let key = (source, unit.volume_block(0));
+            if walk.needed(unit).is_empty() {
+                continue;
+            }
+            if let Some(blocks) = self.cache.get(key) {
+                walk.fill(unit, blocks);
+                continue;
+            }
+            walk.awaited += 1;
+            let waiting = self.units.entry(key).or_default();
+            waiting.push(id);
+            if waiting.len() == 1 {
+                // Damage in a part of the unit must not hold up those who need the rest.
+                self.fetch(
+                    source,
+                    unit,
+                    Class::Guest,
+                    Want::Blocks { needed: Vec::new() },
+                    Use::Unit,
+                );
+            }
+        }
+    }
+
+    /// Whether the map shows nothing in the range. A missing map is fetched for later reads.
+    fn is_unwritten(&mut self, source: SourceKey, range: BlockRange) -> bool {
+        if let Some(map) = self.maps.get((Mapped::Snapshot(source), range.chunk())) {
+            return !map.has_any(range);
+        }
+        if !self.mapping.contains(&source) {
+            self.mapping.push(source);
+            let want = Want::List { above: Version::ZERO };
+            self.fetch(source, BlockRange::whole(range.chunk()), Class::Guest, want, Use::Map);
+        }
+        false
+    }
+
+    /// A fetch has ended.
+    pub(super) fn fetched(&mut self, id: FetchId, fetched: Fetched) {
+        let Some((source, range, what)) = self.uses.remove(&id) else {
+            return;
+        };
+        match (what, fetched) {
+            (Use::Walk(id), fetched) => {
+                let mut walk = self.resume(id);
+                match (fetched, &mut walk.goal) {
+                    (Fetched::Blocks(blocks), _) => walk.fill(range, &blocks),
+                    (Fetched::List(lower), Goal::Status(runs)) => *runs = overlay(runs, &lower),
+                    (Fetched::List(runs), _) => return self.results.push_back((walk.owner, Ok(Outcome::Listed(runs)))),
+                }
+                self.go_on(id, walk);
+            }
+            (Use::Unit, Fetched::Blocks(blocks)) => self.unit_fetched(source, range, blocks.into()),
+            (Use::Map, Fetched::List(runs)) => {
+                let mut map = ChunkMap::default();
+                map.add_listed(&runs);
+                self.maps.insert((Mapped::Snapshot(source), range.chunk()), map);
+                self.mapping.retain(|other| *other != source);
+            }
+            (Use::Unit | Use::Map, _) => unreachable!("a fetch finds what it wants"),
+        }
+    }
+
+    fn unit_fetched(&mut self, source: SourceKey, unit: BlockRange, blocks: Arc<[Block]>) {
+        let key = (source, unit.volume_block(0));
+        let is_good = !blocks.iter().any(Block::is_damaged);
+        for id in self.units.remove(&key).unwrap_or_default() {
+            let mut walk = self.resume(id);
+            match is_good {
+                true => walk.fill(unit, &blocks),
+                false => self.read_exactly(id, &mut walk, unit),
+            }
+            self.go_on(id, walk);
+        }
+        if is_good {
+            self.cache.insert(key, blocks);
+        }
+    }
+
+    fn resume(&mut self, id: WalkId) -> Walk {
+        let mut walk = self.walks.remove(&id).expect("a walk outlives its fetches");
+        walk.awaited -= 1;
+        walk
+    }
+}
+
+impl Walk {
+    fn level(&self) -> &Level {
+        &self.chain.levels[self.depth - 1]
+    }
+
+    /// Whether the next level is needed.
+    fn is_open(&self) -> bool {
+        match &self.goal {
+            Goal::Blocks { blocks, .. } => blocks.iter().any(Block::is_unwritten),
+            Goal::Status(runs) => runs.iter().any(|(_, kind)| *kind == Listed::Nothing),
+            Goal::Changes(_) => true,
+        }
+    }
+
+    /// Turns what is open beyond the end of the level into zeroes. Returns the part of the range within the level.
+    fn clip(&mut self) -> Option<BlockRange> {
+        let left = self
+            .level()
+            .size
+            .0
+            .div_ceil(BLOCK_BYTES as u64)
+            .saturating_sub(self.range.volume_block(0));
+        let within = left.min(self.range.count().into()) as u32;
+        match &mut self.goal {
+            Goal::Blocks { blocks, .. } => {
+                let beyond = blocks[within as usize..]
+                    .iter_mut()
+                    .filter(|block| block.is_unwritten());
+                beyond.for_each(|block| *block = Block::without_data(Content::Zero));
+            }
+            Goal::Status(runs) => *runs = overlay(runs, &[(within, Listed::Nothing)]),
+            Goal::Changes(_) => return Some(self.range),
+        }
+        BlockRange::new(self.range.chunk(), self.range.start(), within)
+    }
+
+    /// The indices in `range` of the blocks that are still open.
+    fn needed(&self, range: BlockRange) -> Vec<usize> {
+        let (Goal::Blocks { blocks, .. }, Some(both)) = (&self.goal, range.intersection(&self.range)) else {
+            return Vec::new();
+        };
+        let open = (both.start()..both.end()).filter(|at| blocks[(at - self.range.start()) as usize].is_unwritten());
+        open.map(|at| (at - range.start()) as usize).collect()
+    }
+
+    /// Takes the open blocks from what the level stores in `range`.
+    fn fill(&mut self, range: BlockRange, stored: &[Block]) {
+        let needed = self.needed(range);
+        let encryption = &self.chain.levels[self.depth - 1].encryption;
+        let Goal::Blocks { blocks, .. } = &mut self.goal else {
+            unreachable!("only reads fetch blocks")
+        };
+        for run in needed.chunk_by(|a, b| a + 1 == *b) {
+            let start = range.start() + run[0] as u32;
+            let target = &mut blocks[(start - self.range.start()) as usize..][..run.len()];
+            target.clone_from_slice(&stored[run[0]..][..run.len()]);
+            if *encryption != Encryption::None && !target.iter().any(Block::is_damaged) {
+                let mut read = join(target);
+                match encryption.decrypt(between(range, start, start + run.len() as u32), &mut read) {
+                    Ok(()) => target.clone_from_slice(&split(&read.blocks, &read.bytes)),
+                    Err(_) => target.fill(Block::without_data(Content::Damaged)),
+                }
+            }
+        }
+    }
+
+    fn result(&self) -> Result<Outcome, OpError> {
+        let is_unknown = self.chain.is_cut_off && self.is_open();
+        match &self.goal {
+            Goal::Blocks { blocks, .. } if is_unknown || blocks.iter().any(Block::is_damaged) => Err(OpError::Damaged),
+            Goal::Blocks { blocks, .. } => Ok(Outcome::Read(join(blocks))),
+            Goal::Status(runs) => {
+                let rest = if is_unknown { Listed::Data } else { Listed::Hole };
+                let runs = overlay(runs, &[(self.range.count(), rest)]).into_iter();
+                Ok(Outcome::Status(
+                    runs.map(|(count, kind)| (count, kind == Listed::Data)).collect(),
+                ))
+            }
+            Goal::Changes(_) => unreachable!("the chain of a snapshot begins with the snapshot"),
+        }
+    }
+}

@@ -1,0 +1,357 @@
+//! What one open snapshot or clone reads where. It stands between the volume's layer and its *head*: the coordinator or
+//! the probe. A snapshot has no head.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use cairn_proto::block::{BlockState, Content};
+use cairn_proto::ids::{ChunkIndex, Layer, Version};
+use cairn_proto::limits::{BLOCKS_PER_CHUNK, FRAME_BLOCKS_MAX};
+use cairn_proto::planted::Planted;
+use cairn_proto::replication::{Listed, OpError, OpToken, Operation, OriginBlocks, OriginRead, Outcome};
+use cairn_proto::time::Time;
+use cairn_proto::units::BlockRange;
+
+use super::blocks::{Block, ChunkMap, between, split};
+use super::fetch::SourceKey;
+use super::reader::{Chain, Goal, Level, Mapped, Reader};
+use crate::core::api::{DiskKind, MetaQuestion, MetaRequestId, Source, VolumeHandle};
+use crate::core::limits::{MAP_FILLS_MAX, SNAPSHOT_PATIENCE, SOURCES_INTERVAL};
+
+/// The list for a map has this token plus the chunk's index. The tokens of the layer are small.
+const FILL_TOKENS: u64 = 1 << 62;
+
+/// Whose task it is.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum Ticket {
+    /// The layer's.
+    Op(OpToken),
+    /// The coordinator's, which copies the origin.
+    Origin(OriginRead),
+}
+
+/// What a resolver wants done.
+pub(in crate::core) enum Step {
+    /// Give this to the head.
+    Head(OpToken, Operation),
+    /// Give this to the layer. It is decrypted.
+    Done(OpToken, Result<Outcome, OpError>),
+    /// Give the coordinator these plain blocks from the start of the range.
+    Origin(OriginRead, BlockRange, Option<OriginBlocks>),
+    /// Ask meta, and set [`Resolver::asked`].
+    Ask(MetaQuestion),
+}
+
+/// What a task waits for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    /// Meta has not named the chain yet.
+    Sources,
+    Head,
+    /// The chain has changed since the head was asked, so the task begins anew. Otherwise: 1. The head finds a block
+    /// unwritten. 2. Flatten fills it, and the origin ends. 3. The block reads as zeroes.
+    OutdatedHead,
+    Chain,
+}
+
+pub(in crate::core) struct Resolver {
+    handle: VolumeHandle,
+    snapshot: Option<Layer>,
+    planted: Planted,
+    /// `None` until meta has named it. Writes wait for it too, so a clone that has served anything needs meta no more.
+    chain: Option<Arc<Chain>>,
+    tasks: BTreeMap<Ticket, (Operation, Stage)>,
+    /// Maps whose list is under way, with the writes that have ended since it was asked for.
+    filling: BTreeMap<ChunkIndex, ChunkMap>,
+    /// The question to meta that has no answer yet.
+    pub(super) asked: Option<MetaRequestId>,
+    answered_at: Option<Time>,
+    is_urgent: bool,
+    steps: VecDeque<Step>,
+}
+
+impl Resolver {
+    /// A plain volume has none.
+    pub(in crate::core) fn of(handle: VolumeHandle, kind: DiskKind, planted: Planted) -> Option<Box<Resolver>> {
+        (kind != DiskKind::Plain).then(|| {
+            Box::new(Resolver {
+                handle,
+                snapshot: kind.snapshot(),
+                planted,
+                chain: None,
+                tasks: BTreeMap::new(),
+                filling: BTreeMap::new(),
+                asked: None,
+                answered_at: None,
+                is_urgent: false,
+                steps: VecDeque::new(),
+            })
+        })
+    }
+
+    pub(in crate::core) fn poll(&mut self, now: Time) -> Option<Step> {
+        if self.timeout().is_some_and(|at| at <= now) {
+            let with_keys = self.chain.as_ref().is_none_or(|chain| chain.is_cut_off);
+            return Some(Step::Ask(MetaQuestion::Sources {
+                snapshot: self.snapshot,
+                with_keys,
+            }));
+        }
+        self.steps.pop_front()
+    }
+
+    /// When meta is asked next.
+    pub(in crate::core) fn timeout(&self) -> Option<Time> {
+        if self.asked.is_some() || self.is_flat() || (self.chain.is_none() && self.tasks.is_empty()) {
+            return None;
+        }
+        let pause = if self.is_urgent {
+            SNAPSHOT_PATIENCE
+        } else {
+            SOURCES_INTERVAL
+        };
+        Some(self.answered_at.map_or(Time::ZERO, |at| at + pause))
+    }
+
+    pub(super) fn ask_soon(&mut self) {
+        self.is_urgent = true;
+    }
+
+    /// The question to meta has ended.
+    pub(super) fn answered(&mut self, now: Time, is_ok: bool) {
+        (self.asked, self.answered_at) = (None, Some(now));
+        self.is_urgent = !is_ok && (self.is_urgent || self.chain.is_none());
+    }
+
+    /// A running clone goes on with what it knows. Only its attachment decides when it ends.
+    pub(super) fn ends_if_refused(&self) -> bool {
+        self.snapshot.is_some() || self.chain.is_none()
+    }
+
+    pub(super) fn reads(&self, source: SourceKey) -> bool {
+        self.levels().iter().any(|level| level.source == source)
+    }
+
+    pub(super) fn waits_for_chain(&self) -> bool {
+        self.tasks.values().any(|(_, stage)| *stage == Stage::Chain)
+    }
+
+    fn levels(&self) -> &[Level] {
+        self.chain.as_ref().map_or(&[], |chain| &chain.levels)
+    }
+
+    /// Whether the clone's origin has ended. That is for good.
+    fn is_flat(&self) -> bool {
+        self.chain
+            .as_ref()
+            .is_some_and(|chain| chain.levels.is_empty() && !chain.is_cut_off)
+    }
+
+    /// Takes the chain as meta has it.
+    pub(super) fn take_sources(&mut self, reader: &mut Reader, sources: Vec<Source>, is_cut_off: bool) {
+        // The devices of an origin may still serve it when a recovery has lost it.
+        if self.is_flat() || (is_cut_off && sources.len() < self.levels().len()) {
+            return;
+        }
+        let (count, mut levels) = (sources.len(), Vec::new());
+        for mut source in sources {
+            let has_origin = is_cut_off || levels.len() + 1 < count;
+            let key = SourceKey {
+                volume: source.volume,
+                layer: source.layer,
+                cut: source.cut,
+                has_origin,
+            };
+            let told = std::mem::take(&mut source.encryption);
+            let known = self.levels().iter().find(|level| level.source.volume == key.volume);
+            let encryption = known.map_or(told, |level| level.encryption.clone());
+            levels.push(Level {
+                source: key,
+                size: source.size,
+                encryption,
+            });
+            reader.fetcher.acquire(key, source);
+        }
+        let former = self.chain.replace(Arc::new(Chain { levels, is_cut_off }));
+        if former != self.chain {
+            reader.cancel(self.handle);
+            for (ticket, (operation, stage)) in std::mem::take(&mut self.tasks) {
+                match stage {
+                    Stage::Sources | Stage::Chain => self.begin(reader, ticket, operation, false),
+                    Stage::Head | Stage::OutdatedHead => self.wait(ticket, operation, Stage::OutdatedHead),
+                }
+            }
+        }
+        if let Some(former) = former {
+            reader.release(&former);
+        }
+    }
+
+    /// Drops all tasks. The maps go too: they hold only while this attachment is the only writer.
+    pub(super) fn reset(&mut self, reader: &mut Reader) {
+        reader.cancel(self.handle);
+        reader.maps.retain(|(of, _)| *of != Mapped::Head(self.handle));
+        self.tasks.clear();
+        self.filling.clear();
+        self.steps.clear();
+    }
+
+    pub(super) fn close(mut self, reader: &mut Reader) {
+        self.reset(reader);
+        if let Some(chain) = &self.chain {
+            reader.release(chain);
+        }
+    }
+
+    /// Takes an operation of the layer.
+    pub(super) fn submit(&mut self, reader: &mut Reader, token: OpToken, operation: Operation, is_attached: bool) {
+        self.begin(reader, Ticket::Op(token), operation, is_attached);
+    }
+
+    /// Reads the origin from the start of a range.
+    pub(super) fn read_origin(&mut self, reader: &mut Reader, read: OriginRead, range: BlockRange) {
+        self.begin(reader, Ticket::Origin(read), Operation::Read { range }, false);
+    }
+
+    fn wait(&mut self, ticket: Ticket, operation: Operation, stage: Stage) {
+        let before = self.tasks.insert(ticket, (operation, stage));
+        assert!(before.is_none(), "{ticket:?} is used twice");
+    }
+
+    fn begin(&mut self, reader: &mut Reader, ticket: Ticket, operation: Operation, may_use_map: bool) {
+        let range = operation.range();
+        let token = match ticket {
+            _ if self.chain.is_none() => return self.wait(ticket, operation, Stage::Sources),
+            Ticket::Origin(read) if self.is_flat() => return self.steps.push_back(Step::Origin(read, range, None)),
+            Ticket::Op(token) if self.is_flat() => return self.steps.push_back(Step::Head(token, operation)),
+            Ticket::Op(token) if self.snapshot.is_none() => token,
+            _ => return self.ask_chain(reader, ticket, operation, None),
+        };
+        let for_head = match operation {
+            // The map knows no newer holder, so the members must still confirm this one (rule 17).
+            Operation::Read { .. } if may_use_map && self.is_unwritten(reader, range) => Operation::Confirm { range },
+            Operation::Status { .. } => Operation::List {
+                range,
+                above: Version::ZERO,
+            },
+            Operation::Discard { .. } if !self.planted.is(Planted::CloneDiscardsAsAbsence) => Operation::Zero { range },
+            _ => operation.clone(),
+        };
+        self.wait(ticket, operation, Stage::Head);
+        self.steps.push_back(Step::Head(token, for_head));
+    }
+
+    /// Whether the map shows nothing in the range. A missing map is filled for later reads.
+    fn is_unwritten(&mut self, reader: &mut Reader, range: BlockRange) -> bool {
+        let chunk = range.chunk();
+        if let Some(map) = reader.maps.get((Mapped::Head(self.handle), chunk)) {
+            return !map.has_any(range);
+        }
+        let has_origin = self
+            .levels()
+            .first()
+            .is_some_and(|origin| u64::from(chunk.0) < origin.size.chunks());
+        if has_origin && self.filling.len() < MAP_FILLS_MAX && !self.filling.contains_key(&chunk) {
+            self.filling.insert(chunk, ChunkMap::default());
+            let list = Operation::List {
+                range: BlockRange::whole(chunk),
+                above: Version::ZERO,
+            };
+            self.steps
+                .push_back(Step::Head(OpToken(FILL_TOKENS + u64::from(chunk.0)), list));
+        }
+        false
+    }
+
+    fn map_listed(&mut self, reader: &mut Reader, chunk: ChunkIndex, result: Result<Outcome, OpError>) {
+        let Some(mut map) = self.filling.remove(&chunk) else {
+            return;
+        };
+        match result {
+            Ok(Outcome::Listed(runs)) => map.add_listed(&runs),
+            _ => map.add(0..BLOCKS_PER_CHUNK),
+        }
+        reader.maps.insert((Mapped::Head(self.handle), chunk), map);
+    }
+
+    /// The head has ended an operation. What it has read is decrypted.
+    pub(super) fn head_done(&mut self, reader: &mut Reader, token: OpToken, result: Result<Outcome, OpError>) {
+        if let Some(chunk) = token.0.checked_sub(FILL_TOKENS) {
+            return self.map_listed(reader, ChunkIndex(chunk as u32), result);
+        }
+        let ticket = Ticket::Op(token);
+        let Some((operation, stage)) = self.tasks.remove(&ticket) else {
+            return self.steps.push_back(Step::Done(token, result));
+        };
+        let range = operation.range();
+        // No read of these blocks runs before the write has ended (rule 15).
+        if !operation.is_read() {
+            let map = reader.maps.get((Mapped::Head(self.handle), range.chunk()));
+            if let Some(map) = map.or(self.filling.get_mut(&range.chunk())) {
+                map.add(range.start()..range.end());
+            }
+        }
+        let needs_origin = matches!(operation, Operation::Read { .. } | Operation::Status { .. });
+        match result {
+            Ok(_) if needs_origin && stage == Stage::OutdatedHead => self.begin(reader, ticket, operation, false),
+            Ok(outcome) if needs_origin => self.ask_chain(reader, ticket, operation, Some(outcome)),
+            result => self.steps.push_back(Step::Done(token, result)),
+        }
+    }
+
+    /// Has the chain fill in what the head has not got.
+    fn ask_chain(&mut self, reader: &mut Reader, ticket: Ticket, operation: Operation, head: Option<Outcome>) {
+        let mut range = operation.range();
+        // Backups and flatten read each block once. They would only push out what clones need.
+        let cached_from = match ticket {
+            Ticket::Op(_) => usize::from(self.snapshot.is_some()),
+            Ticket::Origin(_) => usize::MAX,
+        };
+        let goal = match (&operation, head) {
+            (Operation::Read { .. }, Some(Outcome::Read(mut read))) => {
+                if self.planted.is(Planted::CloneDiscardsAsAbsence) {
+                    let discarded = read.blocks.iter_mut().filter(|block| block.content == Content::Absent);
+                    discarded.for_each(|block| *block = BlockState::ABSENT);
+                }
+                Goal::Blocks {
+                    blocks: split(&read.blocks, &read.bytes),
+                    cached_from,
+                }
+            }
+            (Operation::Read { .. }, _) => {
+                range = between(range, range.start(), range.end().min(range.start() + FRAME_BLOCKS_MAX));
+                let blocks = vec![Block::without_data(Content::Absent); range.count() as usize];
+                Goal::Blocks { blocks, cached_from }
+            }
+            (Operation::Status { .. }, Some(Outcome::Listed(runs))) => Goal::Status(runs),
+            (Operation::Status { .. }, _) => Goal::Status(vec![(range.count(), Listed::Nothing)]),
+            (Operation::List { above, .. }, _) => Goal::Changes(*above),
+            _ => unreachable!("a snapshot is only read, not {operation:?}"),
+        };
+        self.wait(ticket, operation, Stage::Chain);
+        let chain = self.chain.clone().expect("tasks wait for the chain");
+        reader.walk((self.handle, ticket), chain, range, goal);
+    }
+
+    /// The reader has ended a walk.
+    pub(super) fn chain_done(&mut self, reader: &mut Reader, ticket: Ticket, result: Result<Outcome, OpError>) {
+        let (operation, _) = self.tasks.remove(&ticket).expect("a task outlives its walk");
+        let (read, range) = match ticket {
+            Ticket::Op(token) => return self.steps.push_back(Step::Done(token, result)),
+            Ticket::Origin(read) => (read, operation.range()),
+        };
+        let blocks = match result {
+            Ok(Outcome::Read(start)) if start.bytes.is_empty() && range.count() > FRAME_BLOCKS_MAX => {
+                // A list tells how far the hole reaches.
+                return self.ask_chain(reader, ticket, Operation::Status { range }, None);
+            }
+            Ok(Outcome::Read(start)) => Some(OriginBlocks::Read(start)),
+            Ok(Outcome::Status(runs)) => {
+                let hole: u32 = runs.iter().take_while(|(_, data)| !data).map(|(count, _)| count).sum();
+                Some(OriginBlocks::Zeroes(hole.max(FRAME_BLOCKS_MAX)))
+            }
+            _ => None,
+        };
+        self.steps.push_back(Step::Origin(read, range, blocks));
+    }
+}

@@ -1,0 +1,320 @@
+//! Snapshots and clones. The volume's origin is a snapshot of `MIDDLE`, which is a clone of `GOLDEN`.
+
+use cairn_proto::block::{Cursor, Run};
+use cairn_proto::checksum::block_checksum;
+use cairn_proto::units::BlockRange;
+
+use super::*;
+
+const OWN: VolumeId = VolumeId(5);
+const MIDDLE: VolumeId = VolumeId(6);
+const GOLDEN: VolumeId = VolumeId(7);
+const ORIGIN_SIZE: ByteSize = ByteSize(1 << 20);
+const BLOCK: u64 = BLOCK_BYTES as u64;
+const DAMAGED: u8 = 255;
+const SECOND: Duration = Duration::from_secs(1);
+
+/// The first chunk of each volume on a node: the version of each block, and the byte that fills it.
+#[derive(Default)]
+pub(super) struct Images(BTreeMap<(VolumeId, u32), (Version, u8)>);
+
+impl Images {
+    /// `None` if the node's usual answer will do.
+    pub(super) fn answer(&mut self, message: &Message, seal: Generation) -> Option<Message> {
+        Some(match message {
+            _ if self.0.is_empty() => return None,
+            Message::ReadSnapshot(read) => self.read(read.capability.volume, read.range),
+            Message::CollectSnapshot(list) => self.list(list.capability.volume, list.from, list.above),
+            Message::Read(read) if read.holder.generation == seal => self.read(OWN, read.range),
+            Message::Collect(list) if list.blocks == Blocks::Shown => self.list(OWN, list.from, list.above),
+            Message::Write(write) => {
+                let byte = match &write.data {
+                    WriteData::Data { bytes, .. } => bytes[0],
+                    WriteData::Zero => 0,
+                    WriteData::Discard => panic!("a clone discards with zeroes"),
+                };
+                self.0.insert((OWN, write.range.start()), (write.version, byte));
+                return None;
+            }
+            _ => return None,
+        })
+    }
+
+    fn state(&self, volume: VolumeId, block: u32) -> BlockState {
+        let Some(&(version, byte)) = self.0.get(&(volume, block)) else {
+            return BlockState::ABSENT;
+        };
+        let content = match byte {
+            0 => Content::Zero,
+            DAMAGED => Content::Damaged,
+            _ => Content::Data(block_checksum(volume, block.into(), &[byte; BLOCK_BYTES])),
+        };
+        BlockState { content, version }
+    }
+
+    fn read(&self, volume: VolumeId, range: BlockRange) -> Message {
+        let held = self
+            .0
+            .range((volume, range.start())..(volume, range.end()))
+            .map(|(_, (_, byte))| *byte);
+        let data = held
+            .filter(|byte| ![0, DAMAGED].contains(byte))
+            .flat_map(|byte| [byte; BLOCK_BYTES]);
+        Message::ReadAnswer(ReadAnswer {
+            blocks: (range.start()..range.end())
+                .map(|block| self.state(volume, block))
+                .collect(),
+            bytes: vec![data.collect()],
+            ..ReadAnswer::default()
+        })
+    }
+
+    /// Two blocks to a page.
+    fn list(&self, volume: VolumeId, from: Cursor, above: Version) -> Message {
+        let held = self.0.range((volume, from.block)..(volume, u32::MAX));
+        let mut blocks = held
+            .filter(|(_, (version, _))| *version > above)
+            .map(|((_, block), _)| *block);
+        let run = |block| Run {
+            layer: from.layer,
+            range: BlockRange::new(from.chunk, block, 1).unwrap(),
+            state: self.state(volume, block),
+        };
+        Message::Collected(Collected {
+            runs: blocks.by_ref().take(2).map(run).collect(),
+            next: blocks.next().map(|block| Cursor { block, ..from }),
+            ..Collected::default()
+        })
+    }
+}
+
+impl Bench {
+    /// Reads as 1, 2, 13, 0, 5, 0 and so on.
+    fn of_kind(kind: DiskKind) -> Bench {
+        let mut bench = Bench::new();
+        bench.chain = vec![MIDDLE, GOLDEN];
+        (0..5).for_each(|block| bench.put(GOLDEN, block, block as u8 + 1));
+        bench.put(MIDDLE, 2, 13);
+        bench.put(MIDDLE, 3, 0);
+        bench.lineage.origin_size = Some(ORIGIN_SIZE);
+        bench.open_as(kind);
+        bench
+    }
+
+    fn open_as(&mut self, kind: DiskKind) {
+        self.tell(Event::CloseVolume { volume: V });
+        assert!(
+            self.conns.is_empty() && self.core.poll_timeout().is_none(),
+            "a closed disk leaves nothing behind"
+        );
+        self.tell(Event::OpenVolume {
+            volume: V,
+            description: VolumeDescription { kind, ..description() },
+        });
+    }
+
+    /// The version is 10 plus the block's number.
+    fn put(&mut self, volume: VolumeId, block: u32, byte: u8) {
+        for node in self.nodes.values_mut() {
+            node.images
+                .0
+                .insert((volume, block), (Version::from_bits(10 + u64::from(block)), byte));
+        }
+    }
+
+    fn node(&mut self, number: u8) -> &mut Node {
+        self.nodes.get_mut(&device(number)).unwrap()
+    }
+
+    pub(super) fn sources(&self, devices: &[DeviceEntry]) -> MetaReply {
+        let source = |volume: &VolumeId| Source {
+            volume: *volume,
+            layer: Layer(0),
+            cut: Version::from_bits(100),
+            size: ORIGIN_SIZE,
+            encryption: Encryption::None,
+            capability: self.capability(*volume, Rights::Snapshot(Layer(0))),
+            groups: self.configs.clone(),
+            devices: devices.to_vec(),
+        };
+        MetaReply::Sources {
+            chain: self.chain.iter().map(source).collect(),
+            is_cut_off: self.is_cut_off,
+        }
+    }
+
+    fn perform(&mut self, request: VolumeOp) -> Result<VolumeReply, VolumeError> {
+        self.tell(Event::Submit {
+            volume: V,
+            op: OpId(0),
+            request,
+        });
+        self.pass(2 * SECOND);
+        self.replies.remove(&OpId(0)).expect("it has ended")
+    }
+
+    /// The first byte of each of these blocks.
+    fn shown(&mut self, first: u64, count: u32) -> Result<Vec<u8>, VolumeError> {
+        match self.perform(VolumeOp::Read {
+            offset: first * BLOCK,
+            length: count * BLOCK as u32,
+        })? {
+            VolumeReply::Read(pieces) => Ok(pieces.concat().into_iter().step_by(BLOCK_BYTES).collect()),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// One sign for each block.
+    fn listed(&mut self, request: VolumeOp) -> String {
+        let Ok(VolumeReply::BlockStatus(extents)) = self.perform(request) else {
+            panic!("no list")
+        };
+        extents
+            .iter()
+            .map(|it| if it.data { "x" } else { "." }.repeat((it.length / BLOCK) as usize))
+            .collect()
+    }
+
+    fn reads_sent(&mut self) -> u64 {
+        let sent = std::mem::take(&mut self.sent);
+        sent.iter()
+            .filter(|(name, _)| name.to_lowercase().starts_with("read"))
+            .map(|(_, count)| count)
+            .sum()
+    }
+}
+
+const SNAPSHOT: DiskKind = DiskKind::Snapshot(Layer(0));
+const STATUS: VolumeOp = VolumeOp::BlockStatus {
+    offset: 0,
+    length: 7 * BLOCK,
+};
+
+#[test]
+fn a_snapshot_is_read_and_listed_without_an_attachment_until_it_is_deleted() {
+    let mut bench = Bench::of_kind(SNAPSHOT);
+    assert_eq!(bench.shown(0, 6).unwrap(), [1, 2, 13, 0, 5, 0]);
+    assert_eq!(bench.listed(STATUS), "xxx.x..");
+    assert_eq!(
+        bench.listed(VolumeOp::Changes {
+            offset: 0,
+            length: 5 * BLOCK,
+            above: Version::from_bits(12)
+        }),
+        "...x."
+    );
+    assert!(matches!(
+        bench.perform(VolumeOp::Discard { offset: 0, length: 1 }),
+        Err(VolumeError::Invalid(_))
+    ));
+    assert_eq!(
+        bench.asked,
+        [MetaQuestion::Sources {
+            snapshot: Some(Layer(0)),
+            with_keys: true
+        }]
+    );
+    bench.unknown = true;
+    bench.nodes.values_mut().for_each(|node| node.images.0.clear());
+    assert!(matches!(bench.shown(2, 1), Err(VolumeError::Gone(_))));
+    assert!(bench.conns.is_empty());
+}
+
+#[test]
+fn a_read_passes_members_that_are_silent_or_refuse_and_waits_if_all_do() {
+    let mut bench = Bench::of_kind(SNAPSHOT);
+    bench.shown(2, 1).unwrap();
+    bench.node(1).mute = true;
+    bench.node(2).images.0.clear();
+    assert_eq!(bench.shown(2, 1).unwrap(), [13]);
+    bench.node(3).images.0.clear();
+    bench.read(1, 2 * BLOCK);
+    bench.pass(30 * SECOND);
+    assert!(bench.replies.is_empty());
+    bench.put(MIDDLE, 2, 13);
+    bench.pass(SECOND);
+    assert!(bench.replies[&OpId(1)].is_ok());
+}
+
+#[test]
+fn only_a_needed_block_that_all_members_have_damaged_fails_a_read() {
+    let mut bench = Bench::of_kind(DiskKind::Clone);
+    bench.put(GOLDEN, 2, DAMAGED);
+    bench.put(GOLDEN, 4, DAMAGED);
+    for (node, block) in [(1, 0), (2, 0), (3, 1)] {
+        bench.node(node).images.0.get_mut(&(GOLDEN, block)).unwrap().1 = DAMAGED;
+    }
+    assert_eq!(bench.shown(0, 4).unwrap(), [1, 2, 13, 0]);
+    assert_eq!(bench.shown(4, 1), Err(VolumeError::Damaged));
+}
+
+#[test]
+fn a_clone_shows_its_writes_over_its_origins_and_needs_meta_only_at_first() {
+    let mut bench = Bench::of_kind(DiskKind::Clone);
+    bench.write(9, 5 * BLOCK);
+    bench.meta_down = true;
+    assert_eq!(bench.shown(0, 7).unwrap(), [1, 2, 13, 0, 5, 9, 0]);
+    bench
+        .perform(VolumeOp::Discard {
+            offset: 0,
+            length: BLOCK,
+        })
+        .unwrap();
+    bench
+        .perform(VolumeOp::Write {
+            offset: BLOCK + 1,
+            data: vec![8].into(),
+        })
+        .unwrap();
+    assert_eq!(
+        bench.shown(0, 2).unwrap(),
+        [0, 2],
+        "the rest of a block comes from the origin"
+    );
+    assert_eq!(bench.listed(STATUS), ".xx.xx.");
+    bench.put(GOLDEN, 256, 7);
+    assert_eq!(
+        bench.shown(255, 2).unwrap(),
+        [0, 0],
+        "nothing beyond the origin's size shows"
+    );
+}
+
+#[test]
+fn maps_and_the_cache_save_reads_but_not_the_confirmation_of_the_holder() {
+    let mut bench = Bench::of_kind(DiskKind::Clone);
+    bench.write(1, 200 * BLOCK);
+    bench.shown(0, 1).unwrap();
+    assert_eq!(bench.reads_sent(), 3);
+    bench.shown(100, 1).unwrap();
+    assert_eq!(bench.reads_sent(), 1, "only the last origin is asked");
+    bench.open_as(DiskKind::Clone);
+    bench.write(2, 200 * BLOCK);
+    bench.shown(2, 1).unwrap();
+    assert_eq!(bench.shown(1, 1).unwrap(), [2]);
+    assert_eq!(bench.reads_sent(), 1, "the next clone finds the origins in the cache");
+    bench.write(3, 0);
+    assert_eq!(bench.shown(0, 1).unwrap(), [3]);
+    assert_eq!(bench.shown(200, 1).unwrap(), [2]);
+    bench.taken_by_another();
+    assert_eq!(bench.shown(1, 1), Err(VolumeError::Fenced));
+}
+
+#[test]
+fn what_was_cached_as_unwritten_does_not_outlive_the_origin() {
+    let mut bench = Bench::of_kind(DiskKind::Clone);
+    assert_eq!(bench.shown(0, 1).unwrap(), [1]);
+    bench.put(MIDDLE, 0, 21);
+    bench.chain.pop();
+    bench.pass(limits::SOURCES_INTERVAL);
+    assert_eq!(bench.shown(0, 1).unwrap(), [21]);
+}
+
+#[test]
+fn what_a_lost_origin_would_show_is_an_error_and_no_hole() {
+    let mut bench = Bench::of_kind(DiskKind::Clone);
+    (bench.chain, bench.is_cut_off) = (vec![MIDDLE], true);
+    assert_eq!(bench.shown(2, 2).unwrap(), [13, 0]);
+    assert_eq!(bench.shown(0, 1), Err(VolumeError::Damaged));
+    assert_eq!(bench.listed(STATUS), "xxx.xxx");
+}

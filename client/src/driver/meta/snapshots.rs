@@ -1,0 +1,169 @@
+//! Questions to meta about snapshots and origins.
+
+use cairn_meta::client::{ClientError, MetaClient};
+use cairn_proto::control::{Code, v1};
+use cairn_proto::ids::{Layer, Version, VolumeId};
+use cairn_proto::units::ByteSize;
+use cairn_proto::views::ViewTable;
+
+use super::{Identity, OpenError, capability, description, devices, failed, group_configs, nonsense, recovery};
+use crate::core::api::{DiskKind, MetaError, MetaReply, Source, VolumeDescription};
+use crate::driver::limits::READING_DEADLINE;
+use crate::driver::unlock::Unlocker;
+use crate::driver::volumes::DiskId;
+use crate::keys::by_id;
+
+/// How the changes since a snapshot or a mark are listed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(in crate::driver) enum Base {
+    /// The disk descends from it. It has this cut.
+    Ancestor(Version),
+    /// It is this snapshot on another line. The lines parted at this cut.
+    OtherLine(Layer, Version),
+    /// It is a mark on another line.
+    Unusable,
+}
+
+/// The snapshots and marks of a disk's volume.
+#[derive(Debug)]
+pub(in crate::driver) struct Bases {
+    pub(in crate::driver) disk: DiskId,
+    /// The volume's name now.
+    pub(in crate::driver) volume: String,
+    pub(in crate::driver) by_name: Vec<(String, Base)>,
+}
+
+/// Selects `VOLUME` or `VOLUME@SNAPSHOT`.
+pub(in crate::driver) fn select_name(disk: &str) -> v1::SnapshotSelector {
+    let (volume, name) = disk.split_once('@').unwrap_or((disk, ""));
+    let by = Some(v1::volume_selector::By::Name(volume.to_string()));
+    v1::SnapshotSelector {
+        volume: Some(v1::VolumeSelector { by }),
+        name: name.to_string(),
+        layer: None,
+    }
+}
+
+pub(in crate::driver) fn select_id((volume, snapshot): DiskId) -> v1::SnapshotSelector {
+    v1::SnapshotSelector {
+        volume: by_id(volume),
+        name: String::new(),
+        layer: snapshot.map(|layer| layer.0),
+    }
+}
+
+async fn open(client: &MetaClient, disk: v1::SnapshotSelector) -> Result<v1::OpenSnapshotResponse, ClientError> {
+    let response = client
+        .open_snapshot(v1::OpenSnapshotRequest { snapshot: Some(disk) })
+        .await?;
+    recovery::follow(client, &response.incarnation);
+    Ok(response)
+}
+
+/// What `VOLUME@SNAPSHOT` is.
+pub(super) async fn describe(client: &MetaClient, name: &str) -> Result<VolumeDescription, OpenError> {
+    let not_found = || OpenError::NotFound(name.to_string());
+    let response = open(client, select_name(name))
+        .await
+        .map_err(|error| match error.code {
+            Code::VolumeNotFound | Code::SnapshotNotFound | Code::InvalidName => not_found(),
+            _ => OpenError::from(failed(error)),
+        })?;
+    let snapshot = response.snapshot.ok_or_else(not_found)?;
+    Ok(VolumeDescription {
+        name: name.to_string(),
+        size: ByteSize(snapshot.size_bytes),
+        kind: DiskKind::Snapshot(Layer(snapshot.layer)),
+        ..description(&response.volume.unwrap_or_default())?
+    })
+}
+
+/// The names of all snapshots that can be opened, with the ids of their volumes.
+pub(super) async fn catalogue(client: &MetaClient) -> Result<Vec<(String, VolumeId)>, MetaError> {
+    let all = client.all_snapshots(None).await.map_err(failed)?;
+    let disks = all.into_iter().filter(|it| !it.mark && !it.hidden);
+    Ok(disks
+        .map(|it| (format!("{}@{}", it.volume, it.name), VolumeId(it.volume_id)))
+        .collect())
+}
+
+/// The snapshots that a disk reads.
+pub(super) async fn sources(unlocker: &Unlocker<'_>, disk: DiskId, with_keys: bool) -> Result<MetaReply, MetaError> {
+    let response = open(unlocker.meta, select_id(disk)).await.map_err(failed)?;
+    let mut is_cut_off = response.volume.ok_or_else(|| nonsense("volume"))?.origin.is_some();
+    if disk.1.is_some() && response.sources.is_empty() {
+        return Err(nonsense("snapshot"));
+    }
+    let mut chain = Vec::new();
+    for source in response.sources {
+        let volume = source.volume.unwrap_or_default();
+        let described = description(&volume)?;
+        if source.groups.len() != usize::from(described.groups.get()) {
+            return Err(nonsense("list of groups"));
+        }
+        let key = if with_keys {
+            unlocker.committed(&volume).await?
+        } else {
+            None
+        };
+        is_cut_off = volume.origin.is_some();
+        chain.push(Source {
+            volume: described.id,
+            layer: Layer(source.layer),
+            cut: Version::from_bits(source.cut),
+            size: ByteSize(source.size_bytes),
+            encryption: key.map_or(described.encryption, crate::core::api::Encryption::Unlocked),
+            capability: capability(&source.capability)?,
+            groups: group_configs(source.groups)?,
+            devices: devices(&source.devices)?,
+        });
+    }
+    Ok(MetaReply::Sources { chain, is_cut_off })
+}
+
+pub(super) async fn bases(client: &MetaClient, disk: v1::SnapshotSelector) -> Result<Bases, MetaError> {
+    let response = open(client, disk).await.map_err(failed)?;
+    let table = ViewTable::from_bytes(&response.table).map_err(|_| nonsense("table"))?;
+    let volume = response.volume.unwrap_or_default();
+    let disk = (VolumeId(volume.id), response.snapshot.map(|it| Layer(it.layer)));
+    let view = disk.1.unwrap_or(table.head());
+    let all = client.all_snapshots(by_id(disk.0)).await.map_err(failed)?;
+    let by_name = all
+        .iter()
+        .filter(|it| !it.hidden)
+        .map(|it| (it.name.clone(), base(&table, view, it)));
+    Ok(Bases {
+        disk,
+        volume: volume.name,
+        by_name: by_name.collect(),
+    })
+}
+
+fn base(table: &ViewTable, view: Layer, since: &v1::Snapshot) -> Base {
+    let parted = since
+        .view
+        .and_then(|its| table.view(table.common_ancestor(view, Layer(its))?));
+    match parted {
+        Some(parted) if since.view == Some(parted.layer.0) => Base::Ancestor(Version::from_bits(since.cut)),
+        Some(parted) if !since.mark && parted.layer != table.head() => Base::OtherLine(Layer(since.layer), parted.cut),
+        _ => Base::Unusable,
+    }
+}
+
+/// Tells meta which snapshots are open. A lost report is followed by the next, or the last one expires.
+pub(super) async fn report(client: MetaClient, identity: &Identity, open: &[(VolumeId, Layer)]) {
+    let request = v1::ReportReadingRequest {
+        client_id: identity.client.0.to_vec(),
+        address: identity.words.clone(),
+        open: open
+            .iter()
+            .map(|(volume, layer)| v1::SnapshotKey {
+                volume_id: volume.0,
+                layer: layer.0,
+            })
+            .collect(),
+    };
+    if let Err(error) = client.with_deadline(READING_DEADLINE).report_reading(request).await {
+        tracing::debug!(%error, "can't tell the metadata servers which snapshots are open");
+    }
+}

@@ -264,7 +264,7 @@ pub enum MetaQuestion {
         /// The table that every in-sync copy has, if each is whole up to every cut and has no pages left to remove.
         told: Option<TableRevision>,
     },
-    /// Commit a change of the volume's lineage. Done or refused, it is answered like a later [`Refresh`](Self::Refresh).
+    /// Commit a change of the lineage. Done or refused, it is answered like a later [`Refresh`](Self::Refresh).
     Amend {
         /// The grant under which it is asked.
         generation: Generation,

@@ -546,6 +546,8 @@ pub enum Notice {
         /// What it said.
         words: String,
     },
+    /// Flattening waits, because the origin can't be read.
+    OriginUnreadable(BlockRange),
     /// A member is full.
     Full {
         /// Which group.
@@ -625,6 +627,10 @@ impl fmt::Display for Notice {
                     "group {group}: the metadata servers refused a change of its members: {words}"
                 )
             }
+            Notice::OriginUnreadable(range) => write!(
+                f,
+                "flattening waits, because the origin can't be read at {range}: see `cairn status`"
+            ),
             Notice::Full { group, device } => {
                 write!(f, "group {group}: {device} is full: add devices or discard data")
             }

@@ -139,6 +139,9 @@ pub(super) const CUT_PAIRS_MAX: usize = 256;
 /// Chunks whose lost blocks are noted one by one. A further chunk counts as lost as a whole.
 pub(super) const LOST_CHUNKS_EXACT_MAX: usize = 4096;
 
+/// For how long after its last refusal a member is expected to be full.
+pub(super) const FULL_REMEMBERED: Duration = Duration::from_secs(300);
+
 /// Deleted views whose lost blocks are remembered with their cut.
 pub(super) const BURIED_MAX: usize = 256;
 

@@ -4,7 +4,7 @@
 //! Members list what they hold in pages, in order; one page of each is held at a time. What a member lacks goes into
 //! its dirty map. Comparing pauses while that is full, so memory is bounded whatever the size of the group.
 
-use super::listing::{Stream, is_ended, next_segment};
+use super::listing::{Stream, is_ended, names_views, next_segment};
 use super::replica::Skipped;
 use super::{Ask, Group, Lost, Mask, Phase, Replica, Slot, Step};
 use crate::block::{BlockState, Content, Cursor};
@@ -233,9 +233,9 @@ impl Group {
         };
         let i = reconcile.slots.iter().position(|other| *other == slot);
         let i = i.expect("only compared members were asked");
-        if !reconcile.streams[i].take(page) {
+        if !names_views(&page, &cx.views.table) || !reconcile.streams[i].take(page) {
             let m = self.replicas[slot].member;
-            cx.refused(m, "it listed its blocks out of order".to_string());
+            cx.refused(m, "it listed its blocks out of order, or in unknown views".to_string());
             return self.reconcile_lost(cx);
         }
         self.touch(cx);

@@ -11,7 +11,7 @@ use crate::frame::Class;
 use crate::ids::{ChunkIndex, CommitSeq, Version};
 use crate::limits::{BLOCKS_PER_CHUNK, FRAME_BLOCKS_MAX};
 use crate::message::{Blocks, Collect, Collected, Copy, CopyHole, CopySource, Message};
-use crate::replication::api::Action;
+use crate::replication::api::{Action, Notice};
 use crate::replication::attachment::context::Context;
 use crate::replication::lineage::{OriginBlocks, OriginRead};
 use crate::time::Time;
@@ -25,6 +25,8 @@ pub(super) struct Flatten {
     step: Option<Step>,
     /// No step begins until then, because one has failed.
     paused: Time,
+    /// The last blocks of which the log knows that the origin can't read them.
+    unreadable: Option<BlockRange>,
     /// At the end of the walk: for each member, a commit that has all the copies.
     filled: Option<Vec<(Slot, CommitSeq)>>,
 }
@@ -214,6 +216,9 @@ impl Group {
             return self.undo_origin_read(cx, read, blocks);
         };
         let (id, (_, asked)) = (step.id, step.reading.take().expect("it has asked"));
+        if blocks.is_none() && self.flatten.unreadable.replace(asked) != Some(asked) {
+            cx.notice(Notice::OriginUnreadable(asked));
+        }
         let Some(blocks) = blocks.filter(|_| can_send) else {
             return self.flatten_failed(cx, id);
         };

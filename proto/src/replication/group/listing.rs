@@ -7,6 +7,7 @@ use crate::ids::{ChunkIndex, Layer};
 use crate::limits::MEMBERS_MAX;
 use crate::message::Collected;
 use crate::units::BlockRange;
+use crate::views::ViewTable;
 
 /// The list of one member.
 pub(super) struct Stream {
@@ -139,6 +140,11 @@ pub(super) fn next_segment(streams: &mut [Stream]) -> Option<Segment> {
         range,
         states,
     })
+}
+
+/// Whether each run of a page is of a view of the table.
+pub(super) fn names_views(page: &Collected, table: &ViewTable) -> bool {
+    page.runs.iter().all(|run| table.view(run.layer).is_some())
 }
 
 pub(super) fn is_ended(streams: &[Stream]) -> bool {

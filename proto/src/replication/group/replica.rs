@@ -105,6 +105,8 @@ pub(super) struct Health {
     pub(super) rejoin_pause: Duration,
     /// It can't say what it holds, or can't take copies.
     pub(super) refuses: Option<Refuses>,
+    /// Until then it is expected to have no space for new data.
+    pub(super) full_until: Time,
 }
 
 /// A series of refusals.

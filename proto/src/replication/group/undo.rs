@@ -10,7 +10,7 @@ use bytes::Bytes;
 use super::flatten::{covered, of_origin, within_origin};
 use super::read::bad_blocks;
 use super::write::block_of;
-use super::{Ask, Group, Mask, Slot, Waiter};
+use super::{Ask, Group, Mask, Slot, Waiter, WriteState};
 use crate::block::{BlockState, Content};
 use crate::buffer::BlockBuf;
 use crate::checksum::Checksum;
@@ -20,6 +20,7 @@ use crate::message::{Blocks, Message, Read, ReadAnswer, WriteData};
 use crate::replication::api::{Notice, OpError};
 use crate::replication::attachment::Timer;
 use crate::replication::attachment::context::Context;
+use crate::replication::limits::FULL_REMEMBERED;
 use crate::replication::lineage::{OriginBlocks, OriginRead};
 use crate::units::BlockRange;
 
@@ -42,10 +43,32 @@ pub(super) enum Undo {
 }
 
 impl Group {
+    /// The members that get a write before all others: those that were full, while it has no quorum without them.
+    ///
+    /// If they refuse, nothing has to be put back. That matters where the head inherits blocks: 1. b and c are full;
+    /// a takes writes. 2. Each put-back takes new space of their reserve. 3. The reserve ends, and the guest hangs.
+    pub(super) fn first_takers(&self, cx: &Context, write: &WriteState) -> Option<Mask> {
+        let inherits = cx.views.table.views().len() > 1 || cx.origin_blocks() > 0;
+        // Not for long: no copy comes from a member that is owed a write, and the quorum may need a joining one.
+        if !inherits
+            || cx.now >= write.began + cx.limits.retry_pause
+            || write.bytes == 0
+            || matches!(write.waiter, Waiter::Undo(_))
+        {
+            return None;
+        }
+        let full = self
+            .slots(|replica| cx.now < replica.health.full_until)
+            .minus(write.durable)
+            .and(self.vouchers());
+        (!full.is_empty() && !self.is_write_quorum(&cx.settings, self.vouchers().minus(full))).then_some(full)
+    }
+
     /// A member has no space for a write.
     pub(super) fn write_refused(&mut self, cx: &mut Context, seq: u64, slot: Slot) {
         self.write_answered(cx, slot);
         self.tell_full(cx, slot);
+        self.replicas[slot].health.full_until = cx.now + FULL_REMEMBERED;
         let Some(write) = self.io.writes.get_mut(&seq) else {
             return;
         };
@@ -222,7 +245,7 @@ impl Group {
         self.touch(cx);
     }
 
-    pub(super) fn arm_retry(&mut self, cx: &mut Context) {
+    pub(super) fn arm_retry(&self, cx: &mut Context) {
         cx.timers
             .set_if_earlier(Timer::Group(self.index), cx.now + cx.limits.retry_pause);
     }

@@ -164,6 +164,11 @@ impl Group {
         if !self.is_write_quorum(&cx.settings, to.or(write.pending).or(write.durable).and(self.informed)) {
             to = write.owed.and(joined);
         }
+        let first = self.first_takers(cx, write);
+        let to = first.map_or(to, |first| to.and(first));
+        if first.is_some() {
+            self.arm_retry(cx);
+        }
         if to.is_empty() {
             return;
         }
@@ -210,6 +215,10 @@ impl Group {
         }
         write.durable.insert(slot);
         let (layer, range, bytes, acknowledged) = (write.layer, write.range, write.bytes, write.acknowledged);
+        // Members may have been left out until a full one has taken the write.
+        if !write.owed.is_empty() && self.replicas[slot].health.full_until > Time::ZERO {
+            self.send_write(cx, seq);
+        }
         if acknowledged {
             let replica = &mut self.replicas[slot];
             replica.lag_ops -= 1;

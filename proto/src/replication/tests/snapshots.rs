@@ -332,3 +332,32 @@ fn a_late_answer_does_not_vouch_for_a_later_write_that_is_not_awaited_any_more()
     world.heal();
     assert_eq!(values(&world, Layer(0), 1), [Some(4); 3]);
 }
+
+#[test]
+fn writes_that_full_members_refuse_again_take_nothing_of_their_reserve() {
+    let mut world = attached(usual());
+    (0..8).for_each(|block| write(&mut world, block));
+    snapshot(&mut world);
+    (1..3).for_each(|d| world.devices[d].full = true);
+    (0..8).for_each(|block| write(&mut world, block));
+    assert_eq!((world.results["no space"], world.devices[1].blocks.len()), (8, 9));
+    world.devices[1].full = false;
+    write(&mut world, 7);
+    assert_eq!(world.results["written"], 9);
+}
+
+#[test]
+fn a_list_of_an_unknown_view_is_not_believed() {
+    let mut world = attached(usual());
+    write(&mut world, 0);
+    let (key, held) = world.devices[0].blocks.pop_first().unwrap();
+    world.devices[0].blocks.insert((key.0, Layer(99), key.2), held);
+    world.abandon(0);
+    attach(&mut world);
+    world.run_until("refused", |world| {
+        world
+            .notices
+            .iter()
+            .any(|notice| notice.to_string().contains("unknown views"))
+    });
+}

@@ -5,7 +5,7 @@ use crate::block::{Content, Cursor};
 use crate::ids::{ChunkIndex, Version};
 use crate::message::Collected;
 use crate::replication::attachment::context::Context;
-use crate::replication::group::listing::{Stream, is_ended, next_segment};
+use crate::replication::group::listing::{Stream, is_ended, names_views, next_segment};
 use crate::replication::group::{Ask, Group, Replica, Slot};
 
 /// The comparison of such a member with a complete one.
@@ -131,9 +131,9 @@ impl Group {
             return;
         };
         let stream = usize::from(slot != compare.source);
-        if !compare.streams[stream].take(page) {
+        if !names_views(&page, &cx.views.table) || !compare.streams[stream].take(page) {
             let m = self.replicas[slot].member;
-            cx.refused(m, "it listed its blocks out of order".to_string());
+            cx.refused(m, "it listed its blocks out of order, or in unknown views".to_string());
             return self.compare_lost(cx, target, id);
         }
         self.touch(cx);

@@ -121,6 +121,7 @@ impl<D: Disk> Driven<D> {
             range: range(block, 1),
             version: version(self.seq),
             content: WriteContent::Zero,
+            puts_back: false,
         };
         self.alone(zeroes).map(|_| ())
     }
@@ -134,6 +135,7 @@ impl<D: Disk> Driven<D> {
             group: GROUP,
             layer: Layer(0),
             range: range(block, 1),
+            born_only: false,
         };
         match self.alone(read)? {
             StoreReply::Read { blocks, .. } if blocks.iter().all(|b| b.content == BlockContent::Zero) => Ok(()),
@@ -193,7 +195,12 @@ impl<D: Disk> Driven<D> {
         let range = range(work.block, work.blocks);
         let (group, layer) = (GROUP, Layer(0));
         if !work.write {
-            return StoreRequest::Read { group, layer, range };
+            return StoreRequest::Read {
+                group,
+                layer,
+                range,
+                born_only: false,
+            };
         }
         self.seq += 1;
         let bytes: Bytes = self.content.next(work.blocks);
@@ -204,6 +211,7 @@ impl<D: Disk> Driven<D> {
             range,
             version: version(self.seq),
             content: WriteContent::Data { bytes, checksums },
+            puts_back: false,
         }
     }
 

@@ -96,7 +96,12 @@ impl Inspected {
     /// # Errors
     /// In words, when there is no replica, or it can't be read.
     pub fn block(&mut self, group: GroupId, layer: Layer, range: BlockRange) -> Result<(BlockState, Bytes), String> {
-        match self.ask(StoreRequest::Read { group, layer, range })? {
+        match self.ask(StoreRequest::Read {
+            group,
+            layer,
+            range,
+            born_only: false,
+        })? {
             StoreReply::Read { blocks, bytes } => Ok((blocks[0], bytes.into_iter().next().unwrap_or_default())),
             _ => Err("a strange answer".to_string()),
         }
@@ -116,6 +121,7 @@ impl Inspected {
                 to: Cursor::END,
                 above: Default::default(),
                 runs_max: RUNS_MAX,
+                born_only: true,
             };
             let StoreReply::Collected { runs, next, .. } = self.ask(request)? else {
                 return Err("a strange answer".to_string());
@@ -141,7 +147,13 @@ impl Inspected {
         while start < run.range.end() {
             let count = (run.range.end() - start).min(FRAME_BLOCKS_MAX);
             let range = BlockRange::new(chunk, start, count).expect("part of a range");
-            let StoreReply::Read { blocks, bytes } = self.ask(StoreRequest::Read { group, layer, range })? else {
+            let StoreReply::Read { blocks, bytes } = self.ask(StoreRequest::Read {
+                group,
+                layer,
+                range,
+                born_only: false,
+            })?
+            else {
                 return Err("a strange answer".to_string());
             };
             let mut contents = bytes.iter().flat_map(|piece: &Bytes| piece.chunks_exact(BLOCK_BYTES));

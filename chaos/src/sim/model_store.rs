@@ -3,20 +3,20 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
-use std::ops::Bound;
 use std::rc::Rc;
 
 use bytes::Bytes;
 use cairn_proto::block::{Apply, BlockState, Content, Cursor, Run};
 use cairn_proto::buffer::BlockBuf;
 use cairn_proto::disk::{DeviceBlock, DiskDone, DiskError, DiskOp, DiskToken};
-use cairn_proto::ids::{ChunkIndex, CommitSeq, Generation, GroupId, Layer, VolumeId};
+use cairn_proto::ids::{ChunkIndex, CommitSeq, Generation, GroupId, GroupIndex, Layer, Version, VolumeId};
 use cairn_proto::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK};
 use cairn_proto::time::Time;
 use cairn_proto::units::BlockRange;
+use cairn_proto::views::{StampedTable, ViewTable};
 use cairn_storage_node::host::{HeldReplica, Membership, ReplicaStore};
 use cairn_storage_node::store::api::{DamagedBlock, Note, ScrubState, Subject, WriteContent};
-use cairn_storage_node::store::{StoreAction, StoreError, StoreReply, StoreRequest, Ticket};
+use cairn_storage_node::store::{StoreAction, StoreError, StoreReply, StoreRequest, Ticket, ViewUsage};
 
 use crate::rng::Rng;
 
@@ -32,6 +32,9 @@ pub struct Kept {
     seals: BTreeMap<VolumeId, Generation>,
     replicas: BTreeMap<GroupId, Membership>,
     notes: BTreeMap<Subject, Note>,
+    tables: BTreeMap<VolumeId, StampedTable>,
+    whole: BTreeMap<GroupId, Version>,
+    /// Each block in the view where it was born.
     blocks: BTreeMap<Place, (BlockState, Bytes)>,
     commit: u64,
     /// It has no room for new data.
@@ -146,6 +149,7 @@ impl Kept {
             StoreRequest::ForgetSeal { volume } => {
                 if self.replicas.keys().all(|group| group.volume != volume) {
                     self.seals.remove(&volume);
+                    self.tables.remove(&volume);
                     self.notes.remove(&Subject::Volume(volume));
                 }
             }
@@ -158,6 +162,7 @@ impl Kept {
             StoreRequest::KeepNote { subject, note } => self.keep(subject, note),
             StoreRequest::DropReplica { group, .. } => {
                 self.replicas.remove(&group);
+                self.whole.remove(&group);
                 self.notes.remove(&Subject::Group(group));
                 self.blocks.retain(|place, _| place.0 != group);
             }
@@ -167,6 +172,7 @@ impl Kept {
                 range,
                 version,
                 content,
+                ..
             } => {
                 for i in 0..range.count() {
                     let (content, bytes) = match &content {
@@ -217,9 +223,9 @@ impl Kept {
                     self.put((group, range.chunk(), layer, at), state, Bytes::new(), apply);
                 }
             }
-            StoreRequest::DeleteLayer { group, layer } => {
-                self.blocks.retain(|place, _| (place.0, place.2) != (group, layer));
-            }
+            StoreRequest::Views {
+                volume, table, whole, ..
+            } => self.set_views(volume, table, &whole),
             StoreRequest::RaiseFloor {
                 group,
                 layer,
@@ -245,6 +251,82 @@ impl Kept {
         }
     }
 
+    /// The views of a volume.
+    pub fn views(&self, volume: VolumeId) -> &ViewTable {
+        self.tables.get(&volume).map_or(ViewTable::first(), |held| &held.table)
+    }
+
+    fn set_views(&mut self, volume: VolumeId, stamped: StampedTable, whole: &[(GroupIndex, Version)]) {
+        let table = &stamped.table;
+        if table.lacks_view_of(self.views(volume)) {
+            let is_gone = |place: &Place| place.0.volume == volume && table.view(place.2).is_none();
+            for place in self.blocks.keys().copied().filter(is_gone).collect::<Vec<_>>() {
+                if let (Some((state, bytes)), Some(heir)) = (self.blocks.remove(&place), table.view_of_layer(place.2)) {
+                    self.put((place.0, place.1, heir, place.3), state, bytes, Apply::IfNewer);
+                }
+            }
+        }
+        self.tables.insert(volume, stamped);
+        let marks = whole
+            .iter()
+            .map(|&(index, version)| (GroupId { volume, index }, version));
+        self.whole
+            .extend(marks.filter(|(group, _)| self.replicas.contains_key(group)));
+    }
+
+    /// The blocks of each view, as [`ReplicaStore::usage`] counts them.
+    pub fn usage(&self, group: GroupId) -> Vec<ViewUsage> {
+        let table = self.views(group.volume);
+        let data = self
+            .blocks
+            .iter()
+            .filter(|(place, (state, _))| place.0 == group && matches!(state.content, Content::Data(_)));
+        let data: Vec<Place> = data.map(|(place, _)| *place).collect();
+        let usage = |view: Layer| {
+            let born = || data.iter().filter(|place| place.2 == view);
+            let exclusive = match table.children(view).collect::<Vec<_>>()[..] {
+                [] => born().count(),
+                [heir] => born()
+                    .filter(|place| self.blocks.contains_key(&(group, place.1, heir, place.3)))
+                    .count(),
+                _ => 0,
+            };
+            ViewUsage {
+                view,
+                new: born().count() as u64,
+                exclusive: exclusive as u64,
+            }
+        };
+        table.views().iter().map(|view| usage(view.layer)).collect()
+    }
+
+    /// What the view of `from` shows from there on and before `to`, in order.
+    fn shown(&self, from: Place, to: Place) -> impl Iterator<Item = (Place, BlockState)> {
+        let (group, view) = (from.0, from.2);
+        let chunk = move |first: ChunkIndex| {
+            let ((_, chunk, ..), _) = self
+                .blocks
+                .range((group, first, Layer(0), 0)..)
+                .next()
+                .filter(|(place, _)| (place.0, place.1) <= (group, to.1))?;
+            Some(*chunk)
+        };
+        let chunks = std::iter::successors(chunk(from.1), move |last| chunk(ChunkIndex(last.0.checked_add(1)?)));
+        let blocks = chunks.flat_map(move |chunk| {
+            let mut shown = BTreeMap::new();
+            for layer in self.views(group.volume).path(view) {
+                for (place, (state, _)) in self
+                    .blocks
+                    .range((group, chunk, layer, 0)..(group, chunk, layer, BLOCKS_PER_CHUNK))
+                {
+                    shown.entry((group, chunk, view, place.3)).or_insert(*state);
+                }
+            }
+            shown
+        });
+        blocks.filter(move |(place, _)| (from..to).contains(place))
+    }
+
     fn join(&mut self, group: GroupId, new: Membership, config: Note) {
         let held = self.notes.get(&Subject::Group(group)).zip(self.replicas.get(&group));
         if held.is_none_or(|(note, held)| (note.incarnation, held.epoch) <= (config.incarnation, new.epoch)) {
@@ -263,7 +345,7 @@ impl Kept {
     fn has_no_room(&self, request: &StoreRequest) -> bool {
         let (group, layer, range) = match request {
             StoreRequest::Write {
-                content: WriteContent::Data { .. },
+                content: WriteContent::Data { .. }, puts_back: false,
                 group,
                 layer,
                 range,
@@ -293,14 +375,21 @@ impl Kept {
     fn put(&mut self, place: Place, state: BlockState, bytes: Bytes, apply: Apply) {
         let held = self.blocks.get(&place).map_or(BlockState::ABSENT, |(state, _)| *state);
         if apply.copies(&held, &state) {
-            self.blocks.insert(place, (state, bytes));
+            match state.version {
+                Version::ZERO => self.blocks.remove(&place),
+                _ => self.blocks.insert(place, (state, bytes)),
+            };
         }
     }
 
-    fn read(&self, group: GroupId, layer: Layer, range: BlockRange) -> StoreReply {
+    fn read(&self, group: GroupId, layer: Layer, range: BlockRange, born_only: bool) -> StoreReply {
         let mut reply = (Vec::new(), Vec::new());
         for block in range.start()..range.end() {
-            match self.blocks.get(&(group, range.chunk(), layer, block)) {
+            let mut path = self
+                .views(group.volume)
+                .path(layer)
+                .take_while(|view| !born_only || *view == layer);
+            match path.find_map(|view| self.blocks.get(&(group, range.chunk(), view, block))) {
                 None => reply.0.push(BlockState::ABSENT),
                 Some((state, bytes)) => {
                     reply.0.push(*state);
@@ -323,18 +412,27 @@ impl Kept {
             to,
             above,
             runs_max,
+            born_only,
         } = *request
         else {
             unreachable!("the caller matched it");
         };
-        let start = Bound::Included((group, from.chunk, from.layer, from.block));
+        let start = (group, from.chunk, from.layer, from.block);
         let mut runs: Vec<Run> = Vec::new();
-        let end = Bound::Excluded((group, to.chunk, to.layer, to.block));
+        let end = (group, to.chunk, to.layer, to.block);
         if to <= from {
             return StoreReply::Collected { runs, next: None };
         }
-        for ((_, chunk, layer, block), (state, _)) in self.blocks.range((start, end)) {
-            if state.version <= above && state.content != Content::Damaged {
+        let blocks: Box<dyn Iterator<Item = (Place, BlockState)>> = match born_only {
+            true => Box::new(
+                self.blocks
+                    .range(start..end)
+                    .map(|(place, (state, _))| (*place, *state)),
+            ),
+            false => Box::new(self.shown(start, end)),
+        };
+        for ((_, chunk, layer, block), state) in blocks {
+            if state.version <= above && !(born_only && state.content == Content::Damaged) {
                 continue;
             }
             let same_kind = |run: &Run| {
@@ -343,24 +441,20 @@ impl Kept {
             };
             if let Some(run) = runs.last_mut()
                 && same_kind(run)
-                && (run.range.chunk(), run.layer, run.range.end()) == (*chunk, *layer, *block)
+                && (run.range.chunk(), run.layer, run.range.end()) == (chunk, layer, block)
             {
-                let longer = BlockRange::new(*chunk, run.range.start(), run.range.count() + 1);
+                let longer = BlockRange::new(chunk, run.range.start(), run.range.count() + 1);
                 run.range = longer.expect("the block is in the chunk");
                 continue;
             }
             if runs.len() == runs_max {
-                let next = Cursor {
-                    chunk: *chunk,
-                    layer: *layer,
-                    block: *block,
-                };
+                let next = Cursor { chunk, layer, block };
                 return StoreReply::Collected { runs, next: Some(next) };
             }
             runs.push(Run {
-                layer: *layer,
-                range: BlockRange::new(*chunk, *block, 1).expect("one block"),
-                state: *state,
+                layer,
+                range: BlockRange::new(chunk, block, 1).expect("one block"),
+                state,
             });
         }
         StoreReply::Collected { runs, next: None }
@@ -381,7 +475,18 @@ impl Kept {
             return StoreReply::Failed(StoreError::NoReplica);
         }
         match request {
-            StoreRequest::Read { layer, range, .. } => self.read(group, *layer, *range),
+            StoreRequest::Read { layer, .. }
+            | StoreRequest::Collect {
+                from: Cursor { layer, .. },
+                born_only: false,
+                ..
+            } if self.views(group.volume).view(*layer).is_none() => StoreReply::Failed(StoreError::UnknownView),
+            StoreRequest::Read {
+                layer,
+                range,
+                born_only,
+                ..
+            } => self.read(group, *layer, *range, *born_only),
             _ => self.collect(request),
         }
     }
@@ -463,6 +568,26 @@ impl ReplicaStore for ModelStore {
 
     fn note(&self, subject: Subject) -> Option<Note> {
         self.kept.borrow().notes.get(&subject).cloned()
+    }
+
+    fn table(&self, volume: VolumeId) -> Option<StampedTable> {
+        self.kept.borrow().tables.get(&volume).cloned()
+    }
+
+    fn whole(&self, group: GroupId) -> Version {
+        self.kept.borrow().whole.get(&group).copied().unwrap_or_default()
+    }
+
+    fn pages_left(&self, _volume: VolumeId) -> bool {
+        false
+    }
+
+    fn checkpointed(&self) -> CommitSeq {
+        self.commit()
+    }
+
+    fn usage(&self, group: GroupId) -> Vec<ViewUsage> {
+        self.kept.borrow().usage(group)
     }
 
     fn recovered(&self) -> CommitSeq {

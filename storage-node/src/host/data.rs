@@ -43,6 +43,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             range,
             version: write.version,
             content,
+            puts_back: false,
         };
         self.enqueue(request, cost, Task::Write { group, stable }, work);
     }
@@ -118,7 +119,12 @@ impl<S: ReplicaStore> DeviceHost<S> {
             return self.answer(request, Message::Failed(failed));
         }
         let (group, layer, range) = (read.holder.group(read.group), read.layer, read.range);
-        let work = StoreRequest::Read { group, layer, range };
+        let work = StoreRequest::Read {
+            group,
+            layer,
+            range,
+            born_only: false,
+        };
         self.enqueue(request, range.count(), Task::Read { group, layer, range }, work);
     }
 
@@ -132,6 +138,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             to: collect.to,
             above: collect.above,
             runs_max: COLLECT_RUNS_MAX,
+            born_only: true,
         };
         self.enqueue(request, COLLECT_COST_BLOCKS, Task::Collect, work);
     }

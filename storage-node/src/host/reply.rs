@@ -161,6 +161,7 @@ pub(super) fn failed(error: StoreError) -> Failed {
     let (kind, hint) = match error {
         StoreError::Opening => (FailureKind::Starting, "ask again soon"),
         StoreError::NoReplica => (FailureKind::NoReplica, "only a join makes one"),
+        StoreError::UnknownView => (FailureKind::OtherTable, "send the table first"),
         StoreError::NoSpace => (FailureKind::NoSpace, "discard or delete what is not needed"),
         StoreError::Poisoned(_) => (
             FailureKind::DeviceFailed,

@@ -6,11 +6,12 @@ use cairn_proto::disk::{DiskDone, DiskError};
 use cairn_proto::ids::{CommitSeq, Epoch, Generation, GroupId, Layer, Version, VolumeId};
 use cairn_proto::time::Time;
 use cairn_proto::units::BlockRange;
+use cairn_proto::views::StampedTable;
 
 use super::DeviceHost;
 use super::api::HeldReplica;
 use crate::store::api::{DamagedBlock, Note, ScrubState, Subject};
-use crate::store::{ReplicaInfo, Store, StoreAction, StoreRequest, StoreState, Ticket};
+use crate::store::{ReplicaInfo, Store, StoreAction, StoreRequest, StoreState, Ticket, ViewUsage};
 
 /// What a configuration made of a replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -41,6 +42,16 @@ pub trait ReplicaStore {
     fn replicas(&self) -> Vec<HeldReplica>;
     /// The durable note about a subject.
     fn note(&self, subject: Subject) -> Option<Note>;
+    /// See [`Store::table`].
+    fn table(&self, volume: VolumeId) -> Option<StampedTable>;
+    /// See [`Store::whole`].
+    fn whole(&self, group: GroupId) -> Version;
+    /// See [`Store::pages_left`].
+    fn pages_left(&self, volume: VolumeId) -> bool;
+    /// See [`Store::checkpointed`].
+    fn checkpointed(&self) -> CommitSeq;
+    /// See [`Store::usage`].
+    fn usage(&self, group: GroupId) -> Vec<ViewUsage>;
     /// The commit sequence as it was recovered.
     fn recovered(&self) -> CommitSeq;
     /// The commit sequence now.
@@ -130,6 +141,26 @@ impl ReplicaStore for Store {
 
     fn note(&self, subject: Subject) -> Option<Note> {
         Store::note(self, subject).cloned()
+    }
+
+    fn table(&self, volume: VolumeId) -> Option<StampedTable> {
+        Store::table(self, volume).cloned()
+    }
+
+    fn whole(&self, group: GroupId) -> Version {
+        Store::whole(self, group)
+    }
+
+    fn pages_left(&self, volume: VolumeId) -> bool {
+        Store::pages_left(self, volume)
+    }
+
+    fn checkpointed(&self) -> CommitSeq {
+        Store::checkpointed(self)
+    }
+
+    fn usage(&self, group: GroupId) -> Vec<ViewUsage> {
+        Store::usage(self, group)
     }
 
     fn recovered(&self) -> CommitSeq {

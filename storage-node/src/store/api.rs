@@ -6,8 +6,9 @@ use bytes::Bytes;
 pub use cairn_proto::block::{Apply, BlockState, Content, Cursor, Run};
 use cairn_proto::checksum::Checksum;
 use cairn_proto::disk::{DiskError, DiskOp};
-use cairn_proto::ids::{ChunkIndex, CommitSeq, Epoch, Generation, GroupId, Layer, Version, VolumeId};
+use cairn_proto::ids::{ChunkIndex, CommitSeq, Epoch, Generation, GroupId, GroupIndex, Layer, Version, VolumeId};
 use cairn_proto::units::BlockRange;
+use cairn_proto::views::StampedTable;
 
 pub use crate::store::format::note::{Note, Subject};
 pub use crate::store::format::scrub_state::{ScrubCursor, ScrubState};
@@ -44,7 +45,7 @@ pub enum StoreRequest {
         /// The generation.
         generation: Generation,
     },
-    /// Forget the highest generation seen of a deleted volume, and its note, if no replica of it is here.
+    /// Forget the highest generation seen of a deleted volume, its note and its table, if no replica of it is here.
     ForgetSeal {
         /// Which volume.
         volume: VolumeId,
@@ -76,15 +77,20 @@ pub enum StoreRequest {
         /// The last configuration that may have named it.
         epoch: Epoch,
     },
-    /// Delete a layer of a group's replica. It is gone when this is durable; its space is given back in the background,
-    /// and a write to a layer of that number waits for that.
-    DeleteLayer {
-        /// Which group; its replica must exist.
-        group: GroupId,
-        /// Which layer. It need not have anything.
-        layer: Layer,
+    /// Keep this table of a volume in place of the last one, whatever their stamps are. The space of views that are gone
+    /// is given back in the background. The caller keeps a new table in order with other requests about the volume.
+    Views {
+        /// Which volume; it need not have a replica here.
+        volume: VolumeId,
+        /// The table.
+        table: StampedTable,
+        /// The version up to which each of these replicas is whole from now on. Groups without a replica are ignored.
+        whole: Vec<(GroupIndex, Version)>,
+        /// Begin a checkpoint with all that is durable now. The answer does not wait for it.
+        wants_checkpoint: bool,
     },
-    /// Absent blocks of a chunk get at least this version: tombstones below it need not be kept one by one.
+    /// Absent blocks of a chunk get at least this version: tombstones below it need not be kept one by one. Nothing
+    /// is done in a volume that has a table.
     RaiseFloor {
         /// Which group; its replica must exist.
         group: GroupId,
@@ -99,7 +105,7 @@ pub enum StoreRequest {
     Write {
         /// Which group; its replica must exist.
         group: GroupId,
-        /// Into which layer.
+        /// Into which view.
         layer: Layer,
         /// Where; all of one chunk is allowed for zeroes and discards, 256 blocks for data.
         range: BlockRange,
@@ -107,12 +113,14 @@ pub enum StoreRequest {
         version: Version,
         /// What.
         content: WriteContent,
+        /// It puts back what a refused write has replaced, and may use the reserve for overwrites.
+        puts_back: bool,
     },
     /// Write blocks as another replica has them, each with a version of its own.
     Copy {
         /// Which group; its replica must exist.
         group: GroupId,
-        /// Into which layer.
+        /// Into which view.
         layer: Layer,
         /// Where; at most 256 blocks.
         range: BlockRange,
@@ -128,7 +136,7 @@ pub enum StoreRequest {
     CopyHole {
         /// Which group; its replica must exist.
         group: GroupId,
-        /// Into which layer.
+        /// Into which view.
         layer: Layer,
         /// Where; all of one chunk is allowed.
         range: BlockRange,
@@ -141,10 +149,12 @@ pub enum StoreRequest {
     Read {
         /// Which group.
         group: GroupId,
-        /// From which layer.
+        /// From which view.
         layer: Layer,
         /// Where.
         range: BlockRange,
+        /// Inherited blocks are answered as never written (rule V13).
+        born_only: bool,
     },
     /// List what the group's replica holds, in order of (chunk, layer, block), from one place to another.
     Collect {
@@ -158,6 +168,8 @@ pub enum StoreRequest {
         above: Version,
         /// Runs at the most.
         runs_max: usize,
+        /// Each block in the view where it was born, and all damaged ones. Else all that the view `from.layer` shows.
+        born_only: bool,
     },
     /// Verify what the device holds, a part of it: superblocks, checkpoints and free-space map first, then the index
     /// page and the data of each block, in order. One at a time.
@@ -179,7 +191,7 @@ pub enum StoreRequest {
     CompactRead {
         /// Which group.
         group: GroupId,
-        /// From which layer.
+        /// From which view.
         layer: Layer,
         /// What was read.
         range: BlockRange,
@@ -193,6 +205,30 @@ pub enum StoreRequest {
         /// What [`Store::scrub_state`](super::Store::scrub_state) says from then on.
         state: ScrubState,
     },
+}
+
+impl StoreRequest {
+    /// The versions that a write or a copy brings.
+    pub fn versions(&self) -> impl Iterator<Item = Version> {
+        let (one, many): (_, &[BlockState]) = match self {
+            StoreRequest::Write { version, .. } => (Some(*version), &[]),
+            StoreRequest::CopyHole { block, .. } => (Some(block.version), &[]),
+            StoreRequest::Copy { blocks, .. } => (None, blocks),
+            _ => (None, &[]),
+        };
+        many.iter().map(|block| block.version).chain(one)
+    }
+}
+
+/// The blocks of data that a view has in one replica.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ViewUsage {
+    /// Which view.
+    pub view: Layer,
+    /// Blocks that were born in it. Their sum over all views is all data of the replica.
+    pub new: u64,
+    /// Those of them that its deletion would free. With several children that is none (rule V4).
+    pub exclusive: u64,
 }
 
 /// The end of a request.
@@ -265,6 +301,8 @@ pub enum StoreError {
     Opening,
     /// The group has no replica here.
     NoReplica,
+    /// The volume's table has no such view, or a version of the request belongs to another view.
+    UnknownView,
     /// The device is full.
     NoSpace,
     /// The store has stopped acknowledging after a failed write or flush, until it is reopened.
@@ -287,6 +325,7 @@ impl fmt::Display for StoreError {
         match self {
             StoreError::Opening => f.write_str("the store is not open yet"),
             StoreError::NoReplica => f.write_str("the device has no replica of the group"),
+            StoreError::UnknownView => f.write_str("the request does not fit the device's table of views"),
             StoreError::NoSpace => f.write_str("the device is full: free space on it, or add devices"),
             StoreError::Poisoned(error) => write!(f, "the store stopped after a failed write: {error}"),
             StoreError::Unreadable(error) => write!(f, "the blocks can't be read: {error}"),

@@ -2,9 +2,11 @@
 
 use cairn_proto::disk::DiskError;
 
+use crate::store::api::StoreError;
 use crate::store::format::superblock::Identity;
 use crate::store::index::chunk::ChunkKey;
 use crate::store::index::load::For;
+use crate::store::index::shown::Missing;
 use crate::store::index::{Effects, Index, Unknown};
 use crate::store::io::Io;
 use crate::store::limits::StoreLimits;
@@ -27,6 +29,16 @@ impl Context {
     /// tried in vain since the request was last looked at.
     pub(crate) fn load(&mut self, unknown: impl IntoIterator<Item = Unknown>, purpose: For) -> Result<bool, DiskError> {
         self.index.load(unknown, purpose, &mut self.space, &mut self.io)
+    }
+
+    /// Loads what a request waits for, and keeps it until the request is tried again. Fails if a part can't be had.
+    pub(crate) fn fetch(&mut self, missing: Missing, purpose: For) -> Result<(), StoreError> {
+        if missing.unknown.contains(&Unknown::Broken) {
+            return Err(StoreError::IndexDamaged);
+        }
+        self.load(missing.unknown, purpose).map_err(StoreError::Unreadable)?;
+        self.index.pin(purpose, missing.pins);
+        Ok(())
     }
 
     /// Accounts for what a change of the index did to space.

@@ -131,8 +131,14 @@ impl Engine {
     pub(crate) fn submit(&mut self, now: Time, ticket: Ticket, request: StoreRequest) {
         let (cx, checkpoints) = (&mut self.cx, &mut self.checkpoints);
         match request {
-            StoreRequest::Read { group, layer, range } => {
-                self.reads.submit(cx, ticket, Target::new(group, layer, range));
+            StoreRequest::Read {
+                group,
+                layer,
+                range,
+                born_only,
+            } => {
+                self.reads
+                    .submit(cx, ticket, Target::new(group, layer, range), born_only);
             }
             StoreRequest::Collect {
                 group,
@@ -140,6 +146,7 @@ impl Engine {
                 to,
                 above,
                 runs_max,
+                born_only,
             } => {
                 let request = CollectRequest {
                     group,
@@ -147,6 +154,7 @@ impl Engine {
                     to,
                     above,
                     runs_max,
+                    born_only,
                 };
                 self.reads.submit_collect(cx, ticket, request);
             }
@@ -164,6 +172,12 @@ impl Engine {
                 let at = Target::new(group, layer, range);
                 self.compaction
                     .submit_read(cx, checkpoints, ticket, at, (&blocks, bytes));
+            }
+            request @ StoreRequest::Views {
+                wants_checkpoint: true, ..
+            } => {
+                checkpoints.want_up_to(self.log.position().seq);
+                self.log.submit(cx, now, ticket, request);
             }
             request => self.log.submit(cx, now, ticket, request),
         }
@@ -225,6 +239,8 @@ impl Engine {
     /// answered.
     fn batch_durable(&mut self, now: Time) {
         self.opening = Opening::Done;
+        let records = self.log.in_flight().expect("a batch was in flight").records();
+        self.reclaim.batch_durable(records);
         let batch = self.log.apply(now, &mut self.cx, &mut self.checkpoints);
         self.compaction.batch_durable(&mut self.cx, &mut self.checkpoints);
         self.log.answer(now, &mut self.cx, batch);

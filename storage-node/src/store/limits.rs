@@ -37,6 +37,14 @@ pub const CLEAR_FREE_PART: u32 = 16;
 pub const SURVEY_REGIONS_MAX: u32 = 4096;
 /// Batches that go without a move that waits, before it is given up.
 pub const MOVE_BATCHES_MAX: u32 = 64;
+/// Blocks that may stand in more index pages than this are not moved: each of these pages would change.
+pub const MOVE_PAGES_MAX: usize = 8;
+/// How often the removal of deleted views tries to read an index page before it does without.
+pub const REMOVE_READ_TRIES: u32 = 3;
+/// Marks that come with a table at the most: one for each group that a volume can have.
+pub const WHOLE_MARKS_MAX: usize = 256;
+/// A change of a chunk changes its leaf, and may split it.
+pub(super) const LEAVES_PER_CHANGE: u32 = 2;
 /// Index pages that one listing of what is new looks at: some milliseconds of the device's thread.
 pub(super) const COLLECT_PAGES_MAX: usize = 4096;
 /// Parts of the index that one listing loads at a time.
@@ -124,8 +132,8 @@ pub struct StoreLimits {
     /// Bytes of memory that the index may take before what the device has as well is evicted: index pages (4 KiB and
     /// 200 bytes each), and leaves of the directory. The table of the leaves comes on top.
     pub index_memory_max: usize,
-    /// Index pages of dropped replicas and layers that one batch gives back at the most; an eighth of it beside
-    /// requests.
+    /// Index pages of dropped replicas and deleted views that one batch looks at; an eighth of it beside requests. The
+    /// pages that all layers have for the same blocks go together, also if they are more.
     pub reclaim_pages_max: usize,
     /// Free blocks that new data may not use, so that a full device can still be overwritten. Holes that take more
     /// index pages than they give back blocks, and repair copies, may use half of them; so at least twice

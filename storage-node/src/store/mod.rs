@@ -21,8 +21,9 @@ use cairn_proto::disk::{DiskDone, DiskGeometry};
 use cairn_proto::ids::{CommitSeq, Generation, GroupId, Layer, Version, VolumeId};
 use cairn_proto::time::Time;
 use cairn_proto::units::BlockRange;
+use cairn_proto::views::StampedTable;
 
-pub use api::{Note, StoreAction, StoreError, StoreReply, StoreRequest, Subject, Ticket};
+pub use api::{Note, StoreAction, StoreError, StoreReply, StoreRequest, Subject, Ticket, ViewUsage};
 pub use format::formatter::Formatter;
 pub use format::scrub_state::{ScrubCursor, ScrubState};
 pub use format::superblock::{self, Identity, Probe, Superblock, probe};
@@ -276,20 +277,45 @@ impl Store {
         self.engine()?.cx.index.notes().get(subject)
     }
 
-    /// The layers of a group's replica that have data, in order, and their blocks of data. Durable ones only.
-    pub fn layers_of(&self, group: GroupId) -> impl Iterator<Item = (Layer, u64)> {
-        let all = (group, Layer(0))..=(group, Layer(u32::MAX));
-        let engine = self.engine().into_iter();
-        let layers = engine.flat_map(move |engine| engine.cx.index.layers().range(all.clone()));
-        layers.map(|((_, layer), blocks)| (*layer, *blocks))
+    /// The durable table of a volume. Without one, the volume has only view 0.
+    pub fn table(&self, volume: VolumeId) -> Option<&StampedTable> {
+        self.engine()?.cx.index.tables().get(volume)
     }
 
-    /// What was dropped and still takes space, which is given back in the background: replicas (`None`), and layers of
-    /// replicas.
-    pub fn reclaiming(&self) -> impl Iterator<Item = (GroupId, Option<Layer>)> {
-        let engine = self.engine().into_iter();
-        let pending = engine.flat_map(|engine| engine.cx.index.pending_deletes());
-        pending.map(|pending| (pending.group, pending.layer))
+    /// The version up to which a replica is whole, as its holder has said; zero if none has.
+    pub fn whole(&self, group: GroupId) -> Version {
+        self.engine()
+            .map_or(Version::ZERO, |engine| engine.cx.index.tables().whole(group))
+    }
+
+    /// Whether a replica of the volume may have pages of deleted views. False only when their removal is durable.
+    pub fn pages_left(&self, volume: VolumeId) -> bool {
+        self.engine().is_some_and(|engine| {
+            let index = &engine.cx.index;
+            index
+                .groups_of(volume)
+                .any(|group| index.tables().removals().contains_key(&group))
+        })
+    }
+
+    /// The last commit that a durable checkpoint has.
+    pub fn checkpointed(&self) -> CommitSeq {
+        CommitSeq(self.engine().map_or(0, |engine| engine.checkpoints.covered()))
+    }
+
+    /// The blocks of each view in a replica, the oldest view first. While [pages are left](Store::pages_left), `new`
+    /// may be too high and `exclusive` is not exact.
+    pub fn usage(&self, group: GroupId) -> Vec<ViewUsage> {
+        self.engine()
+            .map_or_else(Vec::new, |engine| engine.cx.index.usage(group))
+    }
+
+    /// Dropped replicas that still take space, which is given back in the background.
+    pub fn reclaiming(&self) -> impl Iterator<Item = GroupId> {
+        self.engine()
+            .into_iter()
+            .flat_map(|engine| engine.cx.index.pending_deletes())
+            .copied()
     }
 
     /// Space. All zero before the store is open.
@@ -313,7 +339,7 @@ impl Store {
         self.engine().map_or(0, |engine| engine.cx.index.damaged().len() as u64)
     }
 
-    /// Where those are, in order of group, chunk, layer and block.
+    /// Where those are, in order of group, chunk, view of their birth, and block.
     pub fn damage(&self) -> impl Iterator<Item = (GroupId, Layer, BlockRange)> + '_ {
         let damaged = self.engine().into_iter().flat_map(|engine| engine.cx.index.damaged());
         let mut blocks = damaged.copied().peekable();

@@ -11,8 +11,10 @@ use cairn_proto::message::*;
 use cairn_proto::replication::GroupConfig;
 use cairn_proto::time::Time;
 use cairn_proto::units::BlockRange;
+use cairn_proto::views::StampedTable;
 
 use crate::host::*;
+use crate::store::ViewUsage;
 use crate::store::api::{
     BlockState, DamagedBlock, Note, ScrubState, StoreAction, StoreError, StoreReply, StoreRequest, Subject, Ticket,
 };
@@ -32,6 +34,9 @@ pub(super) struct HeldStore {
     pub(super) seals: BTreeMap<VolumeId, Generation>,
     pub(super) replicas: BTreeMap<GroupId, Membership>,
     pub(super) notes: BTreeMap<Subject, Note>,
+    pub(super) tables: BTreeMap<VolumeId, StampedTable>,
+    pub(super) whole: BTreeMap<GroupId, Version>,
+    pub(super) pages_left: bool,
     pub(super) commit: u64,
     pub(super) failed: Option<DiskError>,
     pub(super) scrub: ScrubState,
@@ -70,6 +75,21 @@ impl ReplicaStore for HeldStore {
     }
     fn note(&self, subject: Subject) -> Option<Note> {
         self.notes.get(&subject).cloned()
+    }
+    fn table(&self, volume: VolumeId) -> Option<StampedTable> {
+        self.tables.get(&volume).cloned()
+    }
+    fn whole(&self, group: GroupId) -> Version {
+        self.whole.get(&group).copied().unwrap_or_default()
+    }
+    fn pages_left(&self, _volume: VolumeId) -> bool {
+        self.pages_left
+    }
+    fn checkpointed(&self) -> CommitSeq {
+        self.recovered()
+    }
+    fn usage(&self, _group: GroupId) -> Vec<ViewUsage> {
+        Vec::new()
     }
     fn recovered(&self) -> CommitSeq {
         CommitSeq(1)

@@ -24,7 +24,6 @@ use crate::store::format::entry::{Entry, Hole, Uniform};
 use crate::store::format::record::{BatchHeader, Extent, MarkerKind, Record, body_capacity};
 use crate::store::index::Effects;
 use crate::store::index::load::{For, PendingRecords};
-use crate::store::index::pending_delete::PendingDelete;
 use crate::store::io::{Purpose, WriteList};
 use crate::store::upkeep::compaction::Compaction;
 use crate::store::upkeep::reclaim::Reclaim;
@@ -131,12 +130,7 @@ impl Log {
         cx.index.unpin(For::Write);
         let mut building = self.take_requests(now, cx, checkpoints, reclaim);
         compaction.add_to_batch(cx, checkpoints, &mut building);
-        while let Some(pending) = reclaim.next(&cx.index) {
-            match reclaim.add_to_batch(cx, checkpoints, &mut building, pending) {
-                Ok(()) => break,
-                Err(error) => self.fail_waiting_for(cx, pending, error),
-            }
-        }
+        reclaim.add_to_batch(cx, checkpoints, &mut building);
         cx.index.forget_failed(For::Write);
         if !building.drafts.is_empty() {
             return self.send(now, cx, checkpoints, building);
@@ -166,7 +160,10 @@ impl Log {
         for _ in 0..looked_at {
             let mut queued = self.queue.pop_front().expect("counted above");
             match planner.judge(&building, &mut queued) {
-                Verdict::Wait => kept.push(queued),
+                Verdict::Wait => {
+                    building.keep_order(&queued.request);
+                    kept.push(queued);
+                }
                 Verdict::Full => {
                     self.queue.push_front(queued);
                     break;
@@ -181,24 +178,6 @@ impl Log {
         }
         kept.into_iter().rev().for_each(|queued| self.queue.push_front(queued));
         building
-    }
-
-    /// A pending delete is stuck behind a leaf that can't be read: fails the requests that wait for its end.
-    fn fail_waiting_for(&mut self, cx: &mut Context, pending: PendingDelete, error: DiskError) {
-        let waits = |request: &StoreRequest| match request {
-            StoreRequest::Write { group, layer, .. }
-            | StoreRequest::Copy { group, layer, .. }
-            | StoreRequest::CopyHole { group, layer, .. }
-            | StoreRequest::RaiseFloor { group, layer, .. } => (*group, Some(*layer)) == (pending.group, pending.layer),
-            _ => false,
-        };
-        let (told, kept) = std::mem::take(&mut self.queue)
-            .into_iter()
-            .partition::<VecDeque<_>, _>(|queued| waits(&queued.request));
-        self.queue = kept;
-        for queued in told {
-            cx.io.fail(queued.ticket, StoreError::Unreadable(error));
-        }
     }
 
     /// Sends the batch that ends recovery. What was not believed can't come back after it, and the checkpoint that was
@@ -388,11 +367,9 @@ fn free_early(cx: &mut Context, drafts: &[Draft]) -> bool {
             Draft::Data { at, .. } | Draft::Copy { at, .. } => at,
             Draft::Ready(_) => return false,
         };
-        let places: Vec<u32> = cx
-            .index
-            .entries(at.key(), at.range)
-            .filter_map(|e| e.data_place())
-            .collect();
+        let shown = cx.index.shown(at).expect("the batch was planned");
+        let places: Vec<u32> = shown.entries(true).filter_map(|entry| entry.data_place()).collect();
+        drop(shown);
         places.iter().for_each(|place| cx.space.allocator.release(*place));
         cx.space.mark_data(&places, false);
     }

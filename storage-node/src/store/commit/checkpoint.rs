@@ -99,6 +99,10 @@ pub(crate) struct Checkpoints {
     wanted_for_space: bool,
     /// The index takes too much memory, much of it because of changes that no checkpoint has.
     wanted_for_memory: bool,
+    /// Somebody waits for a checkpoint that has this commit.
+    wanted_commit: u64,
+    /// Index pages that removals have looked at since the last one began. Replay has all of them in memory.
+    pages_read: usize,
 }
 
 /// The checkpoint that a device was opened from.
@@ -140,6 +144,8 @@ impl Checkpoints {
             is_alone: true,
             wanted_for_space: false,
             wanted_for_memory: false,
+            wanted_commit: 0,
+            pages_read: 0,
         }
     }
 
@@ -222,6 +228,16 @@ impl Checkpoints {
         self.wanted_for_memory = is_wanted;
     }
 
+    /// Somebody waits for a checkpoint that has this durable commit.
+    pub(crate) fn want_up_to(&mut self, commit: u64) {
+        self.wanted_commit = commit;
+    }
+
+    /// A record looks at so many index pages without changing them.
+    pub(crate) fn note_pages_read(&mut self, pages: usize) {
+        self.pages_read += pages;
+    }
+
     /// Whether one is to begin as soon as it can.
     pub(crate) fn is_wanted(&self, cx: &Context) -> bool {
         let log_pages = self.log_pages_since;
@@ -232,6 +248,8 @@ impl Checkpoints {
             || self.is_alone
             || self.wanted_for_space
             || self.wanted_for_memory
+            || self.wanted_commit > self.covered
+            || self.pages_read >= cx.limits.dirty_pages_max()
     }
 
     /// Whether further changes of the index wait for the end of the checkpoint being written. What is changed meanwhile
@@ -263,6 +281,7 @@ impl Checkpoints {
         self.wanted_for_space = false;
         self.wanted_for_memory = false;
         self.log_pages_since = 0;
+        self.pages_read = 0;
         let parts = cx.index.parts();
         let page_places = take_metadata(&mut cx.space, parts.pages_dirty);
         let leaf_places = take_metadata(&mut cx.space, parts.leaves_dirty);

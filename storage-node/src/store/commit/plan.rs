@@ -1,11 +1,13 @@
 //! Which requests a batch takes: what is looked at before anything gets a place.
 
+mod views;
+
 use std::ops::Range;
 
 use bytes::Bytes;
 use cairn_proto::block::{Apply, BlockState, Content};
 use cairn_proto::checksum::Checksum;
-use cairn_proto::ids::{Epoch, Generation, GroupId, Layer, Version, VolumeId};
+use cairn_proto::ids::{Epoch, Generation, GroupId, Version, VolumeId};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::time::Time;
 use cairn_proto::units::BlockRange;
@@ -17,12 +19,13 @@ use crate::store::context::Context;
 use crate::store::format::directory::{growth_blocks_max, note_bytes_max};
 use crate::store::format::entry::{Entry, Hole, Uniform};
 use crate::store::format::record::{Record, Target, body_capacity};
-use crate::store::index::chunk::{Chunk, ChunkKey, Page};
+use crate::store::index::Replica;
+use crate::store::index::chunk::ChunkKey;
 use crate::store::index::load::For;
-use crate::store::index::pending_delete::PendingDelete;
-use crate::store::index::{Replica, Unknown, entries_of, pages_of, places_of};
+use crate::store::index::shown::{Missing, Shown};
 use crate::store::limits::{
-    BATCH_BLOCKS_MAX, NOTE_BYTES_MAX, PAGE_ENTRIES, PAGES_PER_CHUNK, REQUEST_BLOCKS_MAX, StoreLimits,
+    BATCH_BLOCKS_MAX, LEAVES_PER_CHANGE, NOTE_BYTES_MAX, PAGE_ENTRIES, PAGES_PER_CHUNK, REQUEST_BLOCKS_MAX,
+    StoreLimits, WHOLE_MARKS_MAX,
 };
 use crate::store::upkeep::reclaim::Reclaim;
 
@@ -104,6 +107,8 @@ pub(crate) struct Plan {
     pages: u32,
     /// Whether it makes members of a group equal, which may have to be before anybody can use it.
     is_repair: bool,
+    /// Whether it puts back what a refused write has replaced. Nothing frees space while a group waits for that.
+    puts_back: bool,
     /// Bytes by which its note makes a checkpoint's root grow at the most.
     root_bytes: usize,
     /// Whether it is the first note about a volume or group.
@@ -129,6 +134,10 @@ pub(crate) struct Building {
     ranges: Vec<(ChunkKey, u32, u32)>,
     /// Groups whose replica is made or dropped by this batch.
     remade: Vec<GroupId>,
+    /// Volumes that get a new table by this batch, or wait for one.
+    new_tables: Vec<VolumeId>,
+    /// Volumes with a request `Views` that was taken or waits. No later one may pass it.
+    viewed: Vec<VolumeId>,
 }
 
 impl Building {
@@ -143,7 +152,15 @@ impl Building {
 
     /// Whether a request of the batch has to do with these blocks.
     pub(crate) fn touches(&self, at: &Target) -> bool {
-        self.remade.contains(&at.group) || self.overlaps(at)
+        self.remade.contains(&at.group) || self.new_tables.contains(&at.group.volume) || self.overlaps(at)
+    }
+
+    /// A request waits. If it is a table, later changes of its volume wait too.
+    pub(crate) fn keep_order(&mut self, request: &StoreRequest) {
+        if let StoreRequest::Views { volume, .. } = request {
+            self.viewed.push(*volume);
+            self.new_tables.push(*volume);
+        }
     }
 
     /// How many of its ranges begin before a block.
@@ -210,7 +227,7 @@ pub(crate) fn check_request(request: &StoreRequest) -> Result<(), StoreError> {
                     "blocks and bytes of a copy are as many as its range says",
                 ));
             }
-            Ok(())
+            blocks.iter().try_for_each(check_copied)
         }
         StoreRequest::CreateReplica { config: note, .. } | StoreRequest::KeepNote { note, .. }
             if note.bytes.len() > NOTE_BYTES_MAX =>
@@ -220,8 +237,19 @@ pub(crate) fn check_request(request: &StoreRequest) -> Result<(), StoreError> {
         StoreRequest::CopyHole { block, .. } if !block.content.is_hole() => {
             Err(StoreError::Invalid("only a hole is copied run-length"))
         }
+        StoreRequest::CopyHole { block, .. } => check_copied(block),
+        StoreRequest::Views { whole, .. } if whole.len() > WHOLE_MARKS_MAX => {
+            Err(StoreError::Invalid("a table has too many marks"))
+        }
         _ => Ok(()),
     }
+}
+
+fn check_copied(block: &BlockState) -> Result<(), StoreError> {
+    if block.version == Version::ZERO && matches!(block.content, Content::Data(_) | Content::Zero) {
+        return Err(StoreError::Invalid("content has a version"));
+    }
+    Ok(())
 }
 
 fn check_blocks(range: &BlockRange) -> Result<(), StoreError> {
@@ -268,10 +296,8 @@ impl Planner<'_> {
                 }
                 Verdict::seal(*volume, Generation::NONE)
             }
-            StoreRequest::CreateReplica { group, .. }
-            | StoreRequest::DropReplica { group, .. }
-            | StoreRequest::DeleteLayer { group, .. }
-                if building.has_group(*group) =>
+            StoreRequest::CreateReplica { group, .. } | StoreRequest::DropReplica { group, .. }
+                if building.has_group(*group) || building.viewed.contains(&group.volume) =>
             {
                 Verdict::Wait
             }
@@ -289,7 +315,9 @@ impl Planner<'_> {
                 }
                 Verdict::Take(Plan::of(Record::DropReplica { group: *group }))
             }
-            StoreRequest::DeleteLayer { group, layer } => self.plan_delete(*group, *layer),
+            StoreRequest::Views {
+                volume, table, whole, ..
+            } => self.plan_views(building, *volume, table, whole),
             StoreRequest::RaiseFloor {
                 group, layer, chunk, ..
             } => self.plan_blocks(
@@ -313,20 +341,6 @@ impl Planner<'_> {
             | StoreRequest::Compact { .. }
             | StoreRequest::CompactRead { .. } => unreachable!("these are not queued"),
         }
-    }
-
-    fn plan_delete(&self, group: GroupId, layer: Layer) -> Verdict {
-        let deleted = PendingDelete {
-            group,
-            layer: Some(layer),
-        };
-        if !self.cx.index.has_replica(group) {
-            return Verdict::Answer(Err(StoreError::NoReplica));
-        }
-        if self.cx.index.pending_deletes().contains(&deleted) {
-            return Verdict::Answer(Ok(()));
-        }
-        Verdict::Take(Plan::of(Record::DeleteLayer { group, layer }))
     }
 
     fn plan_note(&self, subject: Subject, note: &Note) -> Verdict {
@@ -366,12 +380,11 @@ impl Planner<'_> {
         if self.cx.index.replicas().get(&group).is_some_and(is_known) {
             return Verdict::Answer(Ok(()));
         }
-        let dropped = PendingDelete { group, layer: None };
-        if self.cx.index.pending_deletes().contains(&dropped) {
+        if self.cx.index.pending_deletes().contains(&group) {
             // Not to be waited for: it may take minutes, and a later holder's seal would wait with it. What is
             // stuck is tried again.
-            let stuck = self.reclaim.retry(dropped);
-            return Verdict::Answer(Err(stuck.map_or(StoreError::Reclaiming, StoreError::Unreadable)));
+            let stuck = self.reclaim.retry(group);
+            return Verdict::Answer(Err(stuck.unwrap_or(StoreError::Reclaiming)));
         }
         let record = Record::Replica {
             group,
@@ -386,26 +399,24 @@ impl Planner<'_> {
         if building.touches(&at) {
             return Verdict::Wait;
         }
-        if !self.cx.index.has_replica(at.group) {
-            return Verdict::Answer(Err(StoreError::NoReplica));
+        match self.cx.index.check_view(at.key()) {
+            Err(error) => Verdict::Answer(Err(error)),
+            Ok(()) if self.cx.index.has_table(at.group) => self.plan_in_view(request, at),
+            Ok(()) => self
+                .plan_content(request, at)
+                .unwrap_or_else(|missing| self.wait_for(missing)),
         }
-        if self.cx.index.is_deleted(&at.key()) {
-            self.reclaim.retry(PendingDelete {
-                group: at.group,
-                layer: Some(at.layer),
-            });
-            return Verdict::Wait;
-        }
-        let chunk = match self.cx.index.at_hand(at.key(), at.range) {
-            Ok(chunk) => chunk,
-            Err(unknown) => return self.wait_for(at, unknown),
-        };
-        if self.contradicts(chunk, at.range) {
-            return Verdict::Answer(Err(StoreError::IndexDamaged));
+    }
+
+    /// What a request changes in the view that it names.
+    fn plan_content(&self, request: &StoreRequest, at: Target) -> Result<Verdict, Missing> {
+        let shown = &self.cx.index.shown(&at)?;
+        if self.contradicts(shown) {
+            return Ok(Verdict::Answer(Err(StoreError::IndexDamaged)));
         }
         let plan = match request {
             StoreRequest::Write { version, content, .. } => match content {
-                WriteContent::Data { .. } => self.plan_data(chunk, at, *version),
+                WriteContent::Data { .. } => self.plan_data(shown, at, *version),
                 WriteContent::Zero => self.plan_hole(at, Hole::Zero, *version, Apply::IfNewer),
                 WriteContent::Discard => self.plan_hole(at, Hole::Absent, *version, Apply::IfNewer),
             },
@@ -416,43 +427,35 @@ impl Planner<'_> {
                 };
                 self.plan_hole(at, hole, block.version, *apply)
             }
-            StoreRequest::Copy { blocks, apply, .. } => self.plan_copy(chunk, at, blocks, *apply),
+            StoreRequest::Copy { blocks, apply, .. } => self.plan_copy(shown, at, blocks, *apply),
             StoreRequest::RaiseFloor { version, .. } => self.plan_floor(at, *version),
             _ => unreachable!("only writes, copies and floors are judged here"),
         };
-        match plan {
-            None => Verdict::Answer(Ok(())),
-            Some(plan) => Verdict::Take(plan),
-        }
+        let puts_back = matches!(request, StoreRequest::Write { puts_back: true, .. });
+        Ok(plan.map_or(Verdict::Answer(Ok(())), |plan| {
+            Verdict::Take(Plan { puts_back, ..plan })
+        }))
     }
 
     /// Loads what a request needs of the index.
-    fn wait_for(&mut self, at: Target, unknown: Vec<Unknown>) -> Verdict {
-        if unknown.contains(&Unknown::Broken) {
-            return Verdict::Answer(Err(StoreError::IndexDamaged));
+    fn wait_for(&mut self, missing: Missing) -> Verdict {
+        match self.cx.fetch(missing, For::Write) {
+            Ok(()) => Verdict::Wait,
+            Err(error) => Verdict::Answer(Err(error)),
         }
-        if let Err(error) = self.cx.load(unknown, For::Write) {
-            return Verdict::Answer(Err(StoreError::Unreadable(error)));
-        }
-        self.cx.index.pin(For::Write, at.pages());
-        Verdict::Wait
     }
 
     /// Whether what the index says of these blocks can't be true: a block of the device holds two of them, or is not in
     /// the map. To give it back would harm whoever else has it.
-    fn contradicts(&self, chunk: Option<&Chunk>, range: BlockRange) -> bool {
+    fn contradicts(&self, shown: &Shown<'_>) -> bool {
         let is_known = |place: u32| self.cx.space.marked().get(place);
-        if range.count() == 1 {
-            let held = entries_of(chunk, range).next().and_then(|entry| entry.data_place());
-            return held.is_some_and(|place| !is_known(place));
-        }
-        let mut places: Vec<u32> = places_of(chunk, range).collect();
+        let mut places: Few<u32> = shown.places().collect();
         places.sort_unstable();
         let twice = places.windows(2).any(|pair| pair[0] == pair[1]);
         twice || !places.into_iter().all(is_known)
     }
 
-    fn plan_data(&self, chunk: Option<&Chunk>, at: Target, version: Version) -> Option<Plan> {
+    fn plan_data(&self, shown: &Shown<'_>, at: Target, version: Version) -> Option<Plan> {
         let applies = |_, held: &Entry| Apply::IfNewer.applies(held.version, version);
         let cost = |run: &BlockRange| {
             (
@@ -460,10 +463,10 @@ impl Planner<'_> {
                 Record::data_bytes(run.count() as usize, run.count() as usize),
             )
         };
-        plan_runs(chunk, at.range, applies, cost)
+        plan_runs(shown, at.range, applies, cost)
     }
 
-    fn plan_copy(&self, chunk: Option<&Chunk>, at: Target, blocks: &[BlockState], apply: Apply) -> Option<Plan> {
+    fn plan_copy(&self, shown: &Shown<'_>, at: Target, blocks: &[BlockState], apply: Apply) -> Option<Plan> {
         let applies = |i: usize, held: &Entry| {
             let mut held = held.state();
             if self.cx.index.is_damaged(at.key(), at.range.start() + i as u32) {
@@ -475,13 +478,17 @@ impl Planner<'_> {
             let copied = &blocks[part_of(at.range, run)];
             (data_blocks(copied) as u32, Record::copy_bytes(copied.len()))
         };
-        let plan = plan_runs(chunk, at.range, applies, cost)?;
+        let plan = plan_runs(shown, at.range, applies, cost)?;
         let is_repair = apply == Apply::IfNewer;
         Some(Plan { is_repair, ..plan })
     }
 
     fn plan_hole(&self, at: Target, hole: Hole, version: Version, apply: Apply) -> Option<Plan> {
-        let gives_way = self.cx.index.gives_way(at.key(), at.range, version, apply)?;
+        let index = &self.cx.index;
+        let gives_way = match index.has_table(at.group) {
+            true => index.cost_of_hole(&at, Uniform { hole, version }, apply)?,
+            false => index.gives_way(at.key(), at.range, version, apply)?,
+        };
         let record = match (apply, hole) {
             (Apply::IfNewer, Hole::Zero) => Record::Zero { at, version },
             (Apply::IfNewer, Hole::Absent) => Record::Discard { at, version },
@@ -546,9 +553,6 @@ impl Planner<'_> {
     }
 }
 
-/// A change of a chunk changes its leaf, and may split it.
-const LEAVES_PER_CHANGE: u32 = 2;
-
 /// After so many checkpoints all that can be given back is given back.
 const CHECKPOINTS_FOR_SPACE: u64 = 3;
 
@@ -565,7 +569,7 @@ pub(crate) fn pages_for(bytes: usize) -> usize {
 /// of a block in the range and what is held of it; `cost` says how many blocks of data a run takes, and how many bytes
 /// its record at the most.
 fn plan_runs(
-    chunk: Option<&Chunk>,
+    shown: &Shown<'_>,
     range: BlockRange,
     applies: impl Fn(usize, &Entry) -> bool,
     cost: impl Fn(&BlockRange) -> (u32, usize),
@@ -574,7 +578,7 @@ fn plan_runs(
     let mut open = None;
     let mut gives_back = 0;
     let run = |start, end| BlockRange::new(range.chunk(), start, end - start).expect("a part of the range");
-    for (i, (block, held)) in (range.start()..).zip(entries_of(chunk, range)).enumerate() {
+    for (i, (block, held)) in (range.start()..).zip(shown.entries(true)).enumerate() {
         if applies(i, &held) {
             gives_back += u32::from(held.data_place().is_some());
             open.get_or_insert(block);
@@ -592,11 +596,9 @@ fn plan_runs(
         runs.iter()
             .any(|run| run.start() < blocks.end && blocks.start < run.end())
     };
-    let is_listed = |page: &u8| {
-        let page = chunk.and_then(|chunk| chunk.pages.get(page));
-        !matches!(page, None | Some(Page::Uniform(_)))
-    };
-    let new_pages = pages_of(range).filter(|(page, blocks)| !is_listed(page) && has_run(blocks));
+    let new_pages = shown
+        .pages()
+        .filter(|(page, blocks)| page.is_uniform() && has_run(blocks));
     let new_pages = new_pages.count() as u32;
     let (blocks, bytes_max) = runs.iter().map(cost).fold((0, 0), |a, b| (a.0 + b.0, a.1 + b.1));
     Some(Plan {
@@ -607,6 +609,7 @@ fn plan_runs(
         new_pages,
         pages: (range.end() - 1) / PAGE_ENTRIES - range.start() / PAGE_ENTRIES + 1 + LEAVES_PER_CHANGE,
         is_repair: false,
+        puts_back: false,
         root_bytes: 0,
         is_new_subject: false,
     })
@@ -633,6 +636,7 @@ impl Plan {
             new_pages: 0,
             pages: 0,
             is_repair: false,
+            puts_back: false,
             root_bytes: 0,
             is_new_subject: false,
         }
@@ -642,8 +646,11 @@ impl Plan {
     /// index page of it, for good: discards alone could use up the reserve, and nothing could be overwritten any more.
     /// Repair copies may use as much: until members are equal their group is not served, and nobody could free
     /// anything. Notes about new volumes and groups leave a quarter, so that the notes of the others can still change.
+    /// So does a write that puts blocks back: the table that deletes a snapshot must still find room.
     fn spares(&self, reserve: u64) -> u64 {
-        if self.blocks > self.gives_back && !self.is_repair {
+        if self.puts_back && self.blocks + self.new_pages > self.gives_back {
+            reserve / 4
+        } else if self.blocks > self.gives_back && !self.is_repair {
             reserve
         } else if self.blocks + self.new_pages > self.gives_back {
             reserve / 2
@@ -681,10 +688,14 @@ impl Building {
             StoreRequest::RaiseFloor {
                 group, layer, chunk, ..
             } => self.add_range(&Target::new(*group, *layer, BlockRange::whole(*chunk))),
-            StoreRequest::CreateReplica { group, .. }
-            | StoreRequest::DropReplica { group, .. }
-            | StoreRequest::DeleteLayer { group, .. } => self.remade.push(*group),
+            StoreRequest::CreateReplica { group, .. } | StoreRequest::DropReplica { group, .. } => {
+                self.remade.push(*group)
+            }
             _ => {}
+        }
+        if let Change::Record(Record::Views { volume, table, .. }) = &plan.change {
+            self.viewed.push(*volume);
+            self.new_tables.extend(table.is_some().then_some(*volume));
         }
         match plan.change {
             Change::Record(record) => self.drafts.push(Draft::Ready(record)),
@@ -701,6 +712,7 @@ impl Building {
                 range,
                 version,
                 content: WriteContent::Data { bytes, checksums },
+                ..
             } => {
                 let at = Target::new(group, layer, range);
                 if *runs == [range] {

@@ -12,12 +12,13 @@ use cairn_proto::limits::BLOCK_BYTES;
 use super::crc;
 use crate::store::format::entry::check_place;
 use crate::store::format::note::{Note, Subject};
-use crate::store::format::record::{PENDING_DELETE_BYTES, get_group, put_group};
+use crate::store::format::record::{GROUP_BYTES, get_group, put_group};
 use crate::store::format::scrub_state::ScrubState;
+use crate::store::format::views::{VIEWS_ENTRY_BYTES_MAX, ViewsEntry, get_flag};
 use crate::store::index::chunk::{ChunkKey, Home, KEY_BYTES};
+use crate::store::index::counts::Counts;
 use crate::store::index::freeze::LeafRef;
 use crate::store::index::leaf::LeafState;
-use crate::store::index::pending_delete::PendingDelete;
 use crate::store::index::recent::{Changed, Known, Recent};
 use crate::store::index::{Index, Replica};
 use crate::store::limits::NOTE_BYTES_MAX;
@@ -42,10 +43,11 @@ pub(crate) enum DirectoryEntry {
     Leaf(ChunkKey, Option<LeafState>),
     MapPage(MapPage, MapHome),
     Scrub(ScrubState),
-    /// Blocks of data of a layer.
-    Layer(GroupId, Layer, u64),
+    /// Blocks of data of a view.
+    Layer(GroupId, Layer, Counts),
+    Views(ViewsEntry),
     /// What was dropped and still takes space.
-    PendingDelete(PendingDelete),
+    PendingDelete(GroupId),
     /// The free-space map may have blocks that nobody needs.
     Orphans,
     /// Where the blocks of a group have changed lately: what holds for all of it,
@@ -84,15 +86,20 @@ impl DirectoryWriter {
                 note.encode(out);
             });
         }
-        for ((group, layer), blocks) in index.layers() {
+        for entry in index.tables().entries() {
+            self.add(entry.number(), |out| entry.encode(out));
+        }
+        for ((group, layer), counts) in index.layers() {
             self.add(6, |out| {
                 put_group(out, *group);
                 out.put_u32(layer.0);
-                out.put_u64(*blocks);
+                out.put_u64(counts.new);
+                out.put_u64(counts.hidden);
+                out.put_u32(u32::from(counts.is_recounted));
             });
         }
-        for pending in index.pending_deletes() {
-            self.add(7, |out| pending.encode(out));
+        for group in index.pending_deletes() {
+            self.add(7, |out| put_group(out, *group));
         }
         if index.has_orphans() {
             self.add(8, |_| {});
@@ -306,21 +313,27 @@ fn decode_entry(reader: &mut Reader<'_>, end: u32) -> Result<DirectoryEntry, Dec
                 },
             )
         }
-        6 => {
-            let group = get_group(&mut body)?;
-            let layer = Layer(body.u32()?);
-            DirectoryEntry::Layer(group, layer, body.u64()?)
-        }
-        7 => DirectoryEntry::PendingDelete(PendingDelete::decode(&mut body)?),
+        6 => decode_counts(&mut body)?,
+        7 => DirectoryEntry::PendingDelete(get_group(&mut body)?),
         8 => DirectoryEntry::Orphans,
         9 => DirectoryEntry::Known(get_group(&mut body)?, Known::decode(&mut body)?),
         10 => DirectoryEntry::Changed(ChunkKey::decode(&mut body)?, Changed::decode(&mut body)?),
         11 => DirectoryEntry::Note(Subject::decode(&mut body)?, Note::decode(&mut body)?),
         5 => DirectoryEntry::Scrub(ScrubState::decode(&mut body)?),
-        _ => return Err(DecodeError::Invalid("entry type")),
+        _ => DirectoryEntry::Views(ViewsEntry::decode(number, &mut body)?),
     };
     body.finish()?;
     Ok(entry)
+}
+
+fn decode_counts(body: &mut Reader<'_>) -> Result<DirectoryEntry, DecodeError> {
+    let (group, view) = (get_group(body)?, Layer(body.u32()?));
+    let counts = Counts {
+        new: body.u64()?,
+        hidden: body.u64()?,
+        is_recounted: get_flag(body)?,
+    };
+    Ok(DirectoryEntry::Layer(group, view, counts))
 }
 
 /// Blocks that the directory of an index takes at the most.
@@ -328,8 +341,9 @@ pub(crate) fn blocks_max(index: &Index, map_pages: usize) -> u64 {
     let bytes = index.seals().len() * 16
         + index.replicas().len() * 36
         + index.notes().root_bytes()
-        + index.layers().len() * 28
-        + index.pending_deletes().len() * (HEAD_BYTES + PENDING_DELETE_BYTES)
+        + index.layers().len() * VIEWS_ENTRY_BYTES_MAX
+        + index.tables().root_bytes()
+        + index.pending_deletes().len() * (HEAD_BYTES + GROUP_BYTES)
         + index.leaves().len() * LEAF_ENTRY_BYTES
         + map_pages * MAP_ENTRY_BYTES
         + HEAD_BYTES
@@ -363,8 +377,8 @@ const KNOWN_ENTRY_BYTES: usize = HEAD_BYTES + 12 + Known::BYTES;
 const CHANGED_ENTRY_BYTES: usize = HEAD_BYTES + KEY_BYTES + Changed::BYTES;
 const LEAF_ENTRY_BYTES: usize = HEAD_BYTES + KEY_BYTES + 12;
 const MAP_ENTRY_BYTES: usize = HEAD_BYTES + 16;
-/// The largest entry, notes aside.
-const ENTRY_BYTES_MAX: usize = LEAF_ENTRY_BYTES;
+/// The largest entry, notes and tables aside.
+const ENTRY_BYTES_MAX: usize = VIEWS_ENTRY_BYTES_MAX;
 
 #[cfg(test)]
 mod tests {
@@ -413,11 +427,16 @@ mod tests {
             blocks: 12345,
         };
         restore(DirectoryEntry::Replica(group(1), replica));
-        restore(DirectoryEntry::Layer(group(1), Layer(3), 12345));
-        for layer in [None, Some(Layer(3))] {
-            let group = group(2);
-            restore(DirectoryEntry::PendingDelete(PendingDelete { group, layer }));
-        }
+        restore(DirectoryEntry::Layer(
+            group(1),
+            Layer(3),
+            Counts {
+                new: 12345,
+                hidden: 7,
+                is_recounted: true,
+            },
+        ));
+        restore(DirectoryEntry::PendingDelete(group(2)));
         restore(DirectoryEntry::Scrub(ScrubState {
             pass: 3,
             ..ScrubState::default()

@@ -58,6 +58,11 @@ impl Entry {
         (!matches!(self.place, ABSENT | ZERO | DAMAGED)).then_some(self.place)
     }
 
+    /// Itself if it is newer than a cut, else never written.
+    pub(crate) fn if_above(self, cut: Version) -> Entry {
+        if self.version > cut { self } else { Entry::ABSENT }
+    }
+
     /// Whether it is known to be lost.
     pub(crate) fn is_damaged(&self) -> bool {
         self.place == DAMAGED

@@ -11,3 +11,4 @@ pub(crate) mod note;
 pub(crate) mod record;
 pub(crate) mod scrub_state;
 pub mod superblock;
+pub(crate) mod views;

@@ -9,12 +9,14 @@ use cairn_proto::limits::BLOCKS_PER_CHUNK;
 use cairn_proto::planted::Planted;
 use cairn_proto::units::BlockRange;
 
+use crate::store::Few;
 use crate::store::format::entry::{Entry, Hole, Uniform};
 use crate::store::format::note::Subject;
-use crate::store::format::record::{Record, Target};
+use crate::store::format::record::{Moved, Record, Target};
 use crate::store::index::chunk::{Chunk, ChunkKey, Page, PageKey, Resident, slot_of};
 use crate::store::index::freeze::Frozen;
 use crate::store::index::leaf::{LEAF_CAPACITY, Leaf, LeafSize, LeafState};
+use crate::store::index::put::Put;
 use crate::store::index::recent::pages_mask;
 use crate::store::index::{Effects, Index, pages_of};
 use crate::store::limits::PAGE_ENTRIES;
@@ -26,7 +28,6 @@ pub(crate) struct Pages<'a> {
     resident: &'a mut BTreeSet<PageKey>,
     dirty: &'a mut BTreeSet<PageKey>,
     frozen: &'a mut Frozen,
-    has_orphans: &'a mut bool,
     pub(crate) effects: &'a mut Effects,
 }
 
@@ -78,25 +79,13 @@ impl Index {
                 (replica.role, replica.epoch) = (*role, *epoch);
             }
             Record::DropReplica { group } => self.drop_replica(*group),
-            Record::DeleteLayer { group, layer } => self.delete_layer(*group, *layer),
-            Record::Reclaim { key, first, last } => self.reclaim(*key, (*first, *last), effects),
-            Record::Reclaimed { pending } => self.reclaimed(*pending, effects),
-            Record::Move { at, moves } => {
-                for (block, moved) in (at.range.start()..).zip(moves) {
-                    let entry = self.chunks.get(&at.key()).and_then(|chunk| chunk.entry(block));
-                    match entry {
-                        Some(mut entry)
-                            if entry.data_place() == Some(moved.from) || self.planted.is(Planted::MoveUnchecked) =>
-                        {
-                            entry.place = moved.to;
-                            let one = BlockRange::new(at.range.chunk(), block, 1).expect("a block of the range");
-                            self.set(&Target { range: one, ..*at }, [entry].into_iter(), effects);
-                        }
-                        // Its page is broken: nothing is known of the block, here or there.
-                        _ => {}
-                    }
-                }
-            }
+            Record::Views { volume, table, whole } => self.set_views(*volume, table.as_ref(), whole),
+            Record::Reclaim { key, pages } => self.reclaim(*key, pages.clone(), effects),
+            Record::Reclaimed { group } => self.reclaimed(*group, effects),
+            Record::Remove { key, pages } => self.remove_stacks(*key, pages.clone(), effects),
+            Record::Removed { group } => self.end_removal(*group),
+            Record::Move { at, moves } if self.has_table(at.group) => self.move_shared(at, moves, effects),
+            Record::Move { at, moves } => self.move_blocks(at, moves, effects),
             Record::Marker { .. } => {}
             Record::Scrub(state) => self.scrub = Some(*state),
             Record::Floor {
@@ -115,10 +104,27 @@ impl Index {
         }
     }
 
-    /// Raises a volume's seal. [`Generation::NONE`] forgets the seal and the volume's note.
+    fn move_blocks(&mut self, at: &Target, moves: &[Moved], effects: &mut Effects) {
+        for (block, moved) in (at.range.start()..).zip(moves) {
+            match self.entry(at.key(), block) {
+                Some(mut entry)
+                    if entry.data_place() == Some(moved.from) || self.planted.is(Planted::MoveUnchecked) =>
+                {
+                    entry.place = moved.to;
+                    let one = BlockRange::new(at.range.chunk(), block, 1).expect("a block of the range");
+                    self.set(&Target { range: one, ..*at }, [entry].into_iter(), effects);
+                }
+                // Its page is broken: nothing is known of the block, here or there.
+                _ => {}
+            }
+        }
+    }
+
+    /// Raises a volume's seal. [`Generation::NONE`] forgets the seal, and the volume's note and table.
     fn seal(&mut self, volume: VolumeId, generation: Generation) {
         if generation == Generation::NONE {
             self.seals.remove(&volume);
+            self.tables.forget_volume(volume);
             self.notes.remove(Subject::Volume(volume));
         } else {
             let held = self.seals.entry(volume).or_default();
@@ -157,7 +163,9 @@ impl Index {
             Record::Seal { .. }
             | Record::Replica { .. }
             | Record::Note { .. }
-            | Record::DeleteLayer { .. }
+            | Record::Views { .. }
+            | Record::Remove { .. }
+            | Record::Removed { .. }
             | Record::Reclaim { .. }
             | Record::Reclaimed { .. }
             | Record::Move { .. }
@@ -194,7 +202,6 @@ impl Index {
             resident: &mut self.resident,
             dirty: &mut self.dirty,
             frozen: &mut self.frozen,
-            has_orphans: &mut self.has_orphans,
             effects,
         };
         let delta = change(chunk, &mut pages);
@@ -274,18 +281,23 @@ impl Index {
         self.loaded.insert(right);
     }
 
-    fn set(&mut self, at: &Target, mut entries: impl Iterator<Item = Entry>, effects: &mut Effects) {
+    fn set(&mut self, at: &Target, mut entries: impl Iterator<Item = Entry> + Clone, effects: &mut Effects) {
+        if self.has_table(at.group) {
+            return self.put(at, Put::Entries(&entries.collect::<Few<_>>()), effects);
+        }
         let (key, epoch) = (at.key(), self.epoch);
-        let changed = self
-            .chunks
-            .get_mut(&key)
-            .and_then(|chunk| chunk.changed_page(at.range, epoch));
+        let newest = entries.clone().map(|entry| entry.version).max().unwrap_or_default();
+        let changed = self.chunks.get_mut(&key).and_then(|chunk| {
+            chunk.newest = chunk.newest.max(newest);
+            chunk.changed_page(at.range, epoch)
+        });
         if let Some(page) = changed {
             // The next checkpoint writes the page and its leaf already, and neither becomes larger.
             let delta = replace(page, at.range.start()..at.range.end(), &mut entries, effects);
             return self.count_blocks(key, delta, effects);
         }
         self.change(key, effects, |chunk, pages| {
+            chunk.newest = chunk.newest.max(newest);
             let mut delta = 0;
             for (page, blocks) in pages_of(at.range) {
                 match pages.materialise(chunk, page) {
@@ -297,32 +309,17 @@ impl Index {
         });
     }
 
-    fn count_blocks(&mut self, key: ChunkKey, delta: i64, effects: &mut Effects) {
-        if delta == 0 {
-            return;
-        }
-        let Some(replica) = self.replicas.get_mut(&key.group) else {
-            return;
-        };
-        let layer = self.layers.entry((key.group, key.layer)).or_default();
-        for count in [&mut replica.blocks, &mut *layer] {
-            match count.checked_add_signed(delta) {
-                Some(changed) => *count = changed,
-                None => effects.miscounted = Some(key.group),
-            }
-        }
-        if *layer == 0 {
-            self.layers.remove(&(key.group, key.layer));
-        }
-    }
-
     /// Makes a hole of what gives way to it.
     fn punch(&mut self, at: &Target, to: Uniform, apply: Apply, effects: &mut Effects) {
+        if self.has_table(at.group) {
+            return self.put(at, Put::Hole(to, apply), effects);
+        }
         let forget =
             self.planted.is(Planted::ForgetTombstones) && apply == Apply::IfNewer && to.version == Version::ZERO;
         // With the planted bug everything gives way to an absence that has forgotten its version.
         let gives_way = |held: Version| forget || apply.applies(held, to.version);
         self.change(at.key(), effects, |chunk, pages| {
+            chunk.newest = chunk.newest.max(to.version);
             let mut delta = 0;
             if at.range.count() < BLOCKS_PER_CHUNK {
                 for (page, blocks) in pages_of(at.range) {
@@ -367,7 +364,7 @@ impl Pages<'_> {
     }
 
     /// The page in memory and about to be changed, whatever it was; `None` if it is broken.
-    fn materialise<'c>(&mut self, chunk: &'c mut Chunk, page: u8) -> Option<&'c mut Resident> {
+    pub(super) fn materialise<'c>(&mut self, chunk: &'c mut Chunk, page: u8) -> Option<&'c mut Resident> {
         let key = self.key(page);
         let state = chunk.pages.get_or_insert(page, Page::Uniform(chunk.floor));
         if let Page::Uniform(uniform) = state {
@@ -429,48 +426,27 @@ impl Pages<'_> {
             return;
         };
         if let Some(uniform) = resident.uniform() {
-            self.forget(chunk, page);
+            self.release(page, chunk.pages.remove(page));
             chunk.pages.get_or_insert(page, Page::Uniform(uniform));
         }
     }
 
-    /// Takes a page out of its chunk, and whatever data it has; returns how many blocks.
-    pub(crate) fn forget(&mut self, chunk: &mut Chunk, page: u8) -> i64 {
-        let key = self.key(page);
-        match chunk.pages.remove(page) {
-            None | Some(Page::Uniform(_)) => 0,
-            Some(Page::Broken) => {
-                self.orphan();
-                0
-            }
-            Some(Page::OnDisk(_)) => panic!("{key:?} is loaded before it is used"),
+    /// The layer does not have a page any more. Its data is not freed.
+    pub(super) fn take_out(&mut self, chunk: &mut Chunk, page: u8) {
+        self.release(page, chunk.take(page));
+    }
+
+    /// Gives back the memory and the home of a page that has left its chunk.
+    fn release(&mut self, page: u8, state: Option<Page>) {
+        match state {
+            None | Some(Page::Uniform(_) | Page::Broken) => {}
+            Some(Page::OnDisk(home)) => self.effects.stale.push(home.place),
             Some(Page::Resident(mut resident)) => {
+                let key = self.key(page);
                 self.begin_change(page, &mut resident);
                 self.resident.remove(&key);
                 self.dirty.remove(&key);
-                let before = self.effects.freed.len();
-                let places = resident.entries.iter().filter_map(Entry::data_place);
-                self.effects.freed.extend(places);
-                (self.effects.freed.len() - before) as i64
             }
-        }
-    }
-
-    /// A page is forgotten that could not be read: nobody knows what it pointed to.
-    fn orphan(&mut self) {
-        *self.has_orphans = true;
-    }
-
-    /// Takes a page out of its chunk, whether it can be read or not. What data it has, if it is not in memory, belongs
-    /// to nobody from now on.
-    pub(crate) fn abandon(&mut self, chunk: &mut Chunk, page: u8) {
-        match chunk.pages.get(&page) {
-            Some(Page::OnDisk(home)) => {
-                self.effects.stale.push(home.place);
-                self.orphan();
-                chunk.pages.remove(page);
-            }
-            _ => drop(self.forget(chunk, page)),
         }
     }
 }
@@ -516,6 +492,7 @@ fn raise(chunk: &mut Chunk, version: Version, pages: &mut Pages<'_>) -> i64 {
         }
     }
     chunk.floor = raised(chunk.floor);
+    chunk.newest = chunk.newest.max(version);
     drop_what_the_floor_says(chunk);
     0
 }

@@ -1,8 +1,7 @@
 //! What must hold of the index at any time. Looks at all of it that is in memory: for tests.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use crate::store::format::entry::Entry;
 use crate::store::index::Index;
 use crate::store::index::chunk::{ChunkKey, Page, PageKey};
 use crate::store::index::leaf::{LEAF_CAPACITY, LeafSize, LeafState};
@@ -62,16 +61,23 @@ impl Index {
             let other = blocks.insert(place, *key);
             assert!(other.is_none(), "block {place} belongs to {key:?} and {other:?}");
         };
+        // Only the pages of one stack share blocks, and only in the same slot.
+        let mut shared = BTreeSet::new();
         // What a forgotten part of the index pointed to stays in the map until it is swept.
         let mut is_all_known = !self.has_orphans && self.leaves.len() == self.loaded.len();
         for (key, chunk) in &self.chunks {
-            for page in chunk.pages.values() {
+            for (number, page) in chunk.pages.iter() {
                 match page {
                     Page::OnDisk(home) => own(home.place, key),
                     Page::Resident(page) => {
                         page.home.iter().for_each(|home| own(home.place, key));
-                        let data = page.entries.iter().filter_map(Entry::data_place);
-                        data.for_each(|place| own(place, key));
+                        for (slot, entry) in page.entries.iter().enumerate() {
+                            assert!(entry.version <= chunk.newest, "{key:?} has {entry:?}");
+                            let name = (key.group, key.chunk, number, slot, entry.version);
+                            if let Some(place) = entry.data_place().filter(|place| shared.insert((*place, name))) {
+                                own(place, key);
+                            }
+                        }
                     }
                     Page::Uniform(_) | Page::Broken => {}
                 }

@@ -1,9 +1,10 @@
 //! The index of one chunk in one layer: a floor, and pages where it is more than that.
 
 use std::cell::Cell;
+use std::ops::RangeInclusive;
 
 use cairn_proto::codec::{DecodeError, Put, Reader};
-use cairn_proto::ids::{ChunkIndex, GroupId, GroupIndex, Layer, VolumeId};
+use cairn_proto::ids::{ChunkIndex, GroupId, GroupIndex, Layer, Version, VolumeId};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::units::BlockRange;
 
@@ -48,7 +49,7 @@ pub(crate) struct Resident {
     pub(crate) used: Cell<bool>,
 }
 
-/// One page of a chunk. A page that is missing from the chunk is uniform at its floor.
+/// One page of a chunk. A page that is not listed is uniform at the floor, if the layer has it.
 #[derive(Clone, Debug)]
 pub(crate) enum Page {
     Uniform(Uniform),
@@ -63,13 +64,66 @@ pub(crate) enum Page {
 pub(crate) struct Chunk {
     pub(crate) floor: Uniform,
     pub(crate) pages: PageTable,
+    /// The floor does not hold for these pages: unless they are listed, the layer does not have them (rule V6).
+    off_floor: u64,
+    /// No block has a higher version.
+    pub(crate) newest: Version,
 }
 
 impl Chunk {
     pub(crate) const NEVER: Chunk = Chunk {
         floor: Uniform::NEVER,
         pages: PageTable::EMPTY,
+        off_floor: 0,
+        newest: Version::ZERO,
     };
+
+    /// A bit for each page that is at the floor.
+    fn at_floor(&self) -> u64 {
+        if self.floor == Uniform::NEVER {
+            0
+        } else {
+            !(self.off_floor | self.pages.mask())
+        }
+    }
+
+    /// A bit for each page that the layer has. Any other page is as in the layers below.
+    pub(crate) fn mask(&self) -> u64 {
+        self.pages.mask() | self.at_floor()
+    }
+
+    pub(crate) fn has(&self, page: u8) -> bool {
+        self.mask() >> page & 1 == 1
+    }
+
+    /// Whether a page is more than one hole.
+    pub(crate) fn is_listed(&self, page: u8) -> bool {
+        !matches!(self.pages.get(&page), None | Some(Page::Uniform(_)))
+    }
+
+    /// The layer does not have this page any more. Returns it if it was not at the floor.
+    pub(crate) fn take(&mut self, page: u8) -> Option<Page> {
+        self.off_floor |= 1 << page;
+        if self.at_floor() == 0 {
+            (self.floor, self.off_floor) = (Uniform::NEVER, 0);
+        }
+        self.pages.remove(page)
+    }
+
+    /// Adds a page that is all one hole. That hole becomes the floor if there is none.
+    pub(crate) fn add_hole(&mut self, page: u8, hole: Uniform) {
+        self.pages.get_or_insert(page, Page::Uniform(hole));
+        if hole == Uniform::NEVER || ![Uniform::NEVER, hole].contains(&self.floor) {
+            return;
+        }
+        (self.off_floor, self.floor) = (!self.at_floor(), hole);
+        for page in self.pages.keys() {
+            if matches!(self.pages.get(&page), Some(Page::Uniform(same)) if *same == hole) {
+                self.pages.remove(page);
+                self.off_floor &= !(1 << page);
+            }
+        }
+    }
 
     /// The entry of a block; `None` if its page is not in memory.
     pub(crate) fn entry(&self, block: u32) -> Option<Entry> {
@@ -107,12 +161,13 @@ impl Chunk {
         CHUNK_MEMORY + self.pages.memory()
     }
 
-    /// Appends its leaf entry: group, chunk, layer, floor, a bit per page that is listed, then each of these: kind (0
-    /// absent, 1 zero, 2 page, 3 broken), three zero bytes, and version, or place and CRC, or zero. `unknown` is told
-    /// which pages have no home yet, and where in `out` it belongs.
+    /// Appends its leaf entry: see DESIGN.md, "Leaf of the directory". `unknown` is told which pages have no home yet,
+    /// and where in `out` it belongs.
     pub(crate) fn encode(&self, key: ChunkKey, out: &mut Vec<u8>, mut unknown: impl FnMut(PageKey, usize)) {
         key.encode(out);
         self.floor.encode(out);
+        out.put_u64(self.off_floor);
+        out.put_u64(self.newest.to_bits());
         out.put_u64(self.pages.mask());
         for (number, page) in self.pages.iter() {
             match page {
@@ -139,12 +194,18 @@ impl Chunk {
     pub(crate) fn decode(reader: &mut Reader<'_>, end: u32) -> Result<(ChunkKey, Chunk), DecodeError> {
         let key = ChunkKey::decode(reader)?;
         let floor = Uniform::decode(reader)?;
+        let (off_floor, newest) = (reader.u64()?, Version::from_bits(reader.u64()?));
         let mask = reader.u64()?;
         let pages = (0..mask.count_ones())
             .map(|_| decode_page(reader, end))
             .collect::<Result<Vec<_>, _>>()?;
         let pages = PageTable::of(mask, pages);
-        let chunk = Chunk { floor, pages };
+        let chunk = Chunk {
+            floor,
+            pages,
+            off_floor,
+            newest,
+        };
         if chunk.is_never() {
             return Err(DecodeError::Invalid("chunk"));
         }
@@ -155,7 +216,7 @@ impl Chunk {
 /// Bytes of a key.
 pub(crate) const KEY_BYTES: usize = 20;
 /// Bytes of a chunk in a leaf, without its pages.
-const CHUNK_BYTES: usize = KEY_BYTES + 12 + 8;
+const CHUNK_BYTES: usize = KEY_BYTES + 12 + 3 * 8;
 /// Bytes of a page of a chunk in a leaf.
 const PAGE_BYTES: usize = 12;
 /// The largest chunk in a leaf.
@@ -164,6 +225,13 @@ pub(crate) const CHUNK_BYTES_MAX: usize = CHUNK_BYTES + PAGES_PER_CHUNK as usize
 const CHUNK_MEMORY: usize = (size_of::<ChunkKey>() + size_of::<Chunk>()) * 3 / 2;
 /// Memory of a resident page: it stands in two sets beside itself at the most.
 pub(crate) const PAGE_MEMORY: usize = size_of::<Resident>() + 2 * size_of::<PageKey>() * 3 / 2;
+
+impl PageKey {
+    /// The page of another layer in the same stack.
+    pub(crate) fn in_layer(self, layer: Layer) -> PageKey {
+        self.chunk.in_layer(layer).page(self.page)
+    }
+}
 
 impl ChunkKey {
     /// Before all others.
@@ -176,26 +244,26 @@ impl ChunkKey {
         layer: Layer(0),
     };
 
+    /// A chunk in layer 0.
+    pub(crate) fn lowest(group: GroupId, chunk: ChunkIndex) -> ChunkKey {
+        ChunkKey {
+            group,
+            chunk,
+            layer: Layer(0),
+        }
+    }
+
+    pub(crate) fn in_layer(self, layer: Layer) -> ChunkKey {
+        ChunkKey { layer, ..self }
+    }
+
+    pub(crate) fn all_layers(self) -> RangeInclusive<ChunkKey> {
+        self.in_layer(Layer(0))..=self.in_layer(Layer(u32::MAX))
+    }
+
     /// One of its pages.
     pub(crate) fn page(self, page: u8) -> PageKey {
         PageKey { chunk: self, page }
-    }
-
-    /// The next key after it; itself if it is the last that can be.
-    pub(crate) fn next(self) -> ChunkKey {
-        let ChunkKey { group, chunk, layer } = self;
-        match (layer.0.checked_add(1), chunk.0.checked_add(1)) {
-            (Some(next), _) => ChunkKey {
-                layer: Layer(next),
-                ..self
-            },
-            (None, Some(next)) => ChunkKey {
-                group,
-                chunk: ChunkIndex(next),
-                layer: Layer(0),
-            },
-            (None, None) => self,
-        }
     }
 
     /// Group, chunk, layer.

@@ -3,12 +3,16 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
+use cairn_proto::ids::{Layer, VolumeId};
+use cairn_proto::views::ViewTable;
+
+use crate::store::format::entry::Entry;
 use crate::store::format::record::Record;
 use crate::store::index::Index;
 use crate::store::index::chunk::{ChunkKey, page_of};
 use crate::store::limits::DAMAGED_KNOWN_MAX;
 
-/// What reads and the scrub have found. A copy of the same version may replace such a block.
+/// What reads and the scrub have found, by view of birth. A copy of the same version may replace such a block.
 #[derive(Debug, Default)]
 pub(super) struct Damage {
     blocks: BTreeSet<(ChunkKey, u32)>,
@@ -47,6 +51,37 @@ impl Index {
         self.damage.blocks.iter()
     }
 
+    /// Takes out the damage of views that a new table merges or ends. Returns the blocks whose pages are in memory. The
+    /// next read finds the others again.
+    pub(super) fn take_damage(
+        &mut self,
+        volume: VolumeId,
+        new: &ViewTable,
+        merged: &BTreeSet<Layer>,
+    ) -> Vec<(ChunkKey, u32, Entry)> {
+        let changes = |(key, _): &(ChunkKey, u32)| {
+            key.group.volume == volume && new.view_of_layer(key.layer).is_none_or(|view| merged.contains(&view))
+        };
+        let taken = self.damage.blocks.iter().copied().filter(changes);
+        let known = taken
+            .filter_map(|(key, block)| Some((key, block, self.entry(key, block)?)))
+            .collect();
+        self.damage.blocks.retain(|block| !changes(block));
+        known
+    }
+
+    /// Notes those of these blocks as damaged that a view of the new table shows.
+    pub(super) fn put_damage_back(&mut self, blocks: Vec<(ChunkKey, u32, Entry)>) {
+        for (key, block, entry) in blocks {
+            if let Some(key) = self
+                .birth_key(key, entry.version)
+                .filter(|key| self.entry(*key, block) == Some(entry))
+            {
+                self.note_damaged(key, block);
+            }
+        }
+    }
+
     /// These records were applied. What is written anew is damaged no more, nor is what is not there any more. Returns
     /// how many blocks that were.
     pub(crate) fn note_mended(&mut self, records: &[Record]) -> u64 {
@@ -66,14 +101,14 @@ impl Index {
                 Record::Zero { .. }
                 | Record::Discard { .. }
                 | Record::ResyncHole { .. }
-                | Record::DropReplica { .. }
-                | Record::DeleteLayer { .. } => is_gone = true,
+                | Record::DropReplica { .. } => is_gone = true,
                 _ => {}
             }
         }
         if is_gone {
             damage.blocks.retain(|(key, block)| {
-                let entry = self.entry(*key, *block);
+                let born_above = self.views(key.group.volume).born_above(key.layer);
+                let entry = self.entry(*key, *block).map(|entry| entry.if_above(born_above));
                 let is_hole = entry.is_some_and(|entry| entry.data_place().is_none() && !entry.is_damaged());
                 self.replicas.contains_key(&key.group) && !self.is_deleted(key) && !is_hole
             });

@@ -169,6 +169,7 @@ impl Index {
 
     /// Puts a page that was loaded into memory, or notes that it is broken.
     pub(crate) fn loaded_page(&mut self, key: PageKey, home: Home, content: Option<Resident>, effects: &mut Effects) {
+        let view = self.views(key.chunk.group.volume).view_of_layer(key.chunk.layer);
         let chunk = self.chunks.get_mut(&key.chunk);
         let Some(page) = chunk.and_then(|chunk| chunk.pages.get_mut(&key.page)) else {
             return;
@@ -179,8 +180,10 @@ impl Index {
         match content {
             Some(resident) => {
                 // Lists of what is new name all damage, also what was known before the device was opened.
-                if resident.entries.iter().any(Entry::is_damaged) {
-                    self.recent.note_damage(key.chunk, 1 << key.page);
+                if let Some(view) = view
+                    && resident.entries.iter().any(Entry::is_damaged)
+                {
+                    self.recent.note_damage(key.chunk.in_layer(view), 1 << key.page);
                 }
                 *page = Page::Resident(Box::new(resident));
                 self.resident.insert(key);

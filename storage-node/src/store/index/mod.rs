@@ -4,14 +4,21 @@
 pub(crate) mod apply;
 mod check;
 pub(crate) mod chunk;
+pub(crate) mod counts;
 mod damage;
+mod pages;
+mod put;
+mod remove;
+pub(crate) mod shown;
+pub(crate) mod stack;
+pub(crate) mod tables;
 
 pub(crate) mod freeze;
 pub(crate) mod leaf;
 pub(crate) mod load;
 mod notes;
 mod page_table;
-pub(crate) mod pending_delete;
+mod pending_delete;
 pub(crate) mod recent;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,12 +34,14 @@ use crate::store::format::entry::Entry;
 use crate::store::format::record::{Record, Target};
 use crate::store::format::scrub_state::ScrubState;
 use crate::store::index::chunk::{Chunk, ChunkKey, Home, PAGE_MEMORY, Page, PageKey, Resident, page_of, slot_of};
+use crate::store::index::counts::Counts;
 use crate::store::index::damage::Damage;
 use crate::store::index::freeze::Frozen;
 use crate::store::index::leaf::{LEAF_CAPACITY, LEAF_MEMORY, Leaf, LeafState};
 use crate::store::index::load::Loads;
-use crate::store::index::pending_delete::PendingDelete;
+use crate::store::index::put::Put;
 use crate::store::index::recent::Recent;
+use crate::store::index::stack::Needs;
 use crate::store::limits::{PAGE_ENTRIES, PAGES_PER_CHUNK, StoreLimits};
 
 /// A group's replica.
@@ -81,12 +90,13 @@ pub(crate) struct Index {
     seals: BTreeMap<VolumeId, Generation>,
     replicas: BTreeMap<GroupId, Replica>,
     notes: notes::Notes,
+    tables: tables::Tables,
     /// Replicas dropped since the device was opened.
     drops: u64,
-    /// Blocks of data by layer, where there are any.
-    layers: BTreeMap<(GroupId, Layer), u64>,
+    /// Blocks of data by view, where there are any.
+    layers: BTreeMap<(GroupId, Layer), Counts>,
     /// What was dropped and still takes space.
-    pending_deletes: BTreeSet<PendingDelete>,
+    pending_deletes: BTreeSet<GroupId>,
     /// A part of the index was forgotten that could not be read: the map may have blocks that nobody needs.
     has_orphans: bool,
     /// How far the scrub is; `None` if there never was one.
@@ -171,7 +181,7 @@ impl Target {
 }
 
 impl Record {
-    /// The pages of a chunk that it changes; `None` if it changes none, or is the end of what was dropped.
+    /// The pages of a chunk whose blocks it changes.
     fn pages(&self) -> Option<(ChunkKey, RangeInclusive<u8>)> {
         match self {
             Record::Data { at, .. }
@@ -190,12 +200,14 @@ impl Record {
                 };
                 Some((key, 0..=PAGES_PER_CHUNK as u8 - 1))
             }
-            Record::Reclaim { key, first, last } => Some((*key, *first..=*last)),
             Record::Seal { .. }
             | Record::Replica { .. }
             | Record::Note { .. }
             | Record::DropReplica { .. }
-            | Record::DeleteLayer { .. }
+            | Record::Views { .. }
+            | Record::Reclaim { .. }
+            | Record::Remove { .. }
+            | Record::Removed { .. }
             | Record::Reclaimed { .. }
             | Record::Marker { .. }
             | Record::Scrub(_) => None,
@@ -209,6 +221,7 @@ impl Index {
             seals: BTreeMap::new(),
             replicas: BTreeMap::new(),
             notes: notes::Notes::default(),
+            tables: tables::Tables::default(),
             layers: BTreeMap::new(),
             pending_deletes: BTreeSet::new(),
             has_orphans: false,
@@ -242,7 +255,8 @@ impl Index {
                 self.list_leaf(key, Leaf::listed(state));
                 true
             }
-            DirectoryEntry::Layer(group, layer, blocks) => self.layers.insert((group, layer), blocks).is_none(),
+            DirectoryEntry::Layer(group, layer, counts) => self.layers.insert((group, layer), counts).is_none(),
+            DirectoryEntry::Views(entry) => self.tables.restore(entry),
             DirectoryEntry::PendingDelete(pending) => self.pending_deletes.insert(pending),
             DirectoryEntry::Orphans => !std::mem::replace(&mut self.has_orphans, true),
             DirectoryEntry::Known(group, known) => self.recent.restore(group, known),
@@ -274,13 +288,13 @@ impl Index {
         self.replicas.contains_key(&group)
     }
 
-    /// Blocks of data by layer, where there are any.
-    pub(crate) fn layers(&self) -> &BTreeMap<(GroupId, Layer), u64> {
+    /// Blocks of data by view, where there are any.
+    pub(crate) fn layers(&self) -> &BTreeMap<(GroupId, Layer), Counts> {
         &self.layers
     }
 
     /// What was deleted and still takes space.
-    pub(crate) fn pending_deletes(&self) -> &BTreeSet<PendingDelete> {
+    pub(crate) fn pending_deletes(&self) -> &BTreeSet<GroupId> {
         &self.pending_deletes
     }
 
@@ -321,11 +335,6 @@ impl Index {
     #[cfg(test)]
     pub(crate) fn replica_mut(&mut self, group: GroupId) -> &mut Replica {
         self.replicas.get_mut(&group).expect("there is a replica")
-    }
-
-    /// What the index in memory says of a block; `None` if its page is not there.
-    pub(crate) fn entry(&self, key: ChunkKey, block: u32) -> Option<Entry> {
-        self.chunk(key).and_then(|chunk| chunk.entry(block))
     }
 
     /// Where blocks have changed lately.
@@ -419,7 +428,8 @@ impl Index {
         let (from, _) = self.leaf_of(first);
         let mut leaves = self.leaves.range(from..=last);
         let is_broken = |page: &Page| matches!(page, Page::Broken);
-        leaves.any(|(_, leaf)| leaf.state == LeafState::Broken)
+        self.tables.is_astray(group)
+            || leaves.any(|(_, leaf)| leaf.state == LeafState::Broken)
             || self
                 .chunks_of(group)
                 .any(|(_, chunk)| chunk.pages.values().any(is_broken))
@@ -464,11 +474,6 @@ impl Index {
         if unknown.is_empty() { Ok(chunk) } else { Err(unknown) }
     }
 
-    /// What of a range must be loaded, or can't be: its leaf, or pages of it.
-    pub(crate) fn unknown(&self, key: ChunkKey, range: BlockRange) -> impl Iterator<Item = Unknown> {
-        self.unknown_pages(key, page_of(range.start())..=page_of(range.end() - 1))
-    }
-
     fn unknown_pages(&self, key: ChunkKey, pages: RangeInclusive<u8>) -> impl Iterator<Item = Unknown> {
         let leaf = self.unknown_chunk(key);
         let chunk = self.chunks.get(&key).filter(|_| leaf.is_none());
@@ -479,15 +484,35 @@ impl Index {
         leaf.into_iter().chain(pages)
     }
 
+    /// What a record needs, if that is more than the pages that it names.
+    fn needs_of(&self, record: &Record) -> Option<Needs> {
+        let (at, takes_back) = match record {
+            Record::Reclaim { key, pages } => return Some(self.needs_to_reclaim(*key, pages.clone())),
+            Record::Remove { key, pages } => return Some(self.needs_to_remove(*key, pages.clone())),
+            Record::Reclaimed { group } => {
+                let leaves = self.leaves_of(*group).map(|(from, _)| *from).collect();
+                return Some(Needs {
+                    leaves,
+                    ..Needs::default()
+                });
+            }
+            Record::Data { at, .. }
+            | Record::Zero { at, .. }
+            | Record::Discard { at, .. }
+            | Record::Move { at, .. } => (at, false),
+            Record::ResyncHole { at, hole, .. } => (at, hole.version == Version::ZERO),
+            Record::Copy { at, entries } => (at, Put::Entries(entries).takes_back()),
+            _ => return None,
+        };
+        self.has_table(at.group).then(|| self.needs_to_change(at, takes_back))
+    }
+
     /// What a record needs and that is not in memory. Once it is loaded there may be more.
     pub(crate) fn unknown_of(&self, record: &Record) -> Vec<Unknown> {
-        let mut unknown: Vec<Unknown> = match (record.pages(), record) {
-            (Some((key, pages)), _) => self.unknown_pages(key, pages).collect(),
-            (None, Record::Reclaimed { pending }) if pending.layer.is_none() => {
-                let leaves = self.leaves_of(pending.group);
-                leaves.filter_map(|(key, leaf)| self.unknown_leaf(*key, leaf)).collect()
-            }
-            _ => Vec::new(),
+        let mut unknown: Vec<Unknown> = match (self.needs_of(record), record.pages()) {
+            (Some(needs), _) => self.unknown_in(&needs),
+            (None, Some((key, pages))) => self.unknown_pages(key, pages).collect(),
+            (None, None) => Vec::new(),
         };
         unknown.retain(|unknown| *unknown != Unknown::Broken);
         unknown
@@ -495,12 +520,10 @@ impl Index {
 
     /// Pages that must stay in memory, if they are there, until a record is applied; and their leaves with them.
     pub(crate) fn needed_by(&self, record: &Record) -> Vec<PageKey> {
-        match (record.pages(), record) {
-            (Some((key, pages)), _) => pages.map(|page| key.page(page)).collect(),
-            (None, Record::Reclaimed { pending }) if pending.layer.is_none() => {
-                self.leaves_of(pending.group).map(|(from, _)| from.page(0)).collect()
-            }
-            _ => Vec::new(),
+        match (self.needs_of(record), record.pages()) {
+            (Some(needs), _) => needs.pins().collect(),
+            (None, Some((key, pages))) => pages.map(|page| key.page(page)).collect(),
+            (None, None) => Vec::new(),
         }
     }
 
@@ -517,11 +540,6 @@ impl Index {
     pub(crate) fn chunks_from(&self, from: ChunkKey) -> impl Iterator<Item = (&ChunkKey, &Chunk)> {
         let chunks = self.chunks.range((Bound::Included(from), Bound::Unbounded));
         chunks.take_while(move |(key, _)| key.group == from.group)
-    }
-
-    /// The entries of a range. All of its pages must be in memory.
-    pub(crate) fn entries(&self, key: ChunkKey, range: BlockRange) -> impl Iterator<Item = Entry> {
-        entries_of(self.chunks.get(&key), range)
     }
 
     /// What in the range gives way to a hole of this version; `None` if nothing does. All of its pages must be in
@@ -578,33 +596,14 @@ impl Index {
     pub(crate) fn layers_are_counted(&self) -> bool {
         let mut left: BTreeMap<GroupId, u64> = BTreeMap::new();
         left.extend(self.replicas.iter().map(|(group, replica)| (*group, replica.blocks)));
-        let counted = self.layers.iter().all(|((group, _), blocks)| {
+        let counted = self.layers.iter().all(|((group, _), counts)| {
             let rest = left
                 .get_mut(group)
-                .and_then(|left| Some((left.checked_sub(*blocks)?, left)));
+                .and_then(|left| Some((left.checked_sub(counts.new)?, left)));
             rest.map(|(rest, left)| *left = rest).is_some()
         });
         counted && left.values().all(|left| *left == 0)
     }
-}
-
-/// The entries of a range of a chunk; `None` if nothing is known of that. All of its pages must be in memory.
-pub(crate) fn entries_of(chunk: Option<&Chunk>, range: BlockRange) -> impl Iterator<Item = Entry> {
-    (range.start()..range.end()).map(move |block| match chunk {
-        None => Entry::ABSENT,
-        Some(chunk) => chunk.entry(block).expect("pages are loaded before they are used"),
-    })
-}
-
-/// Where the data of a range of a chunk stands. All of its pages must be in memory.
-pub(crate) fn places_of(chunk: Option<&Chunk>, range: BlockRange) -> impl Iterator<Item = u32> {
-    let pages = chunk.into_iter().flat_map(move |chunk| {
-        pages_of(range).filter_map(|(page, blocks)| match chunk.pages.get(&page) {
-            Some(Page::Resident(resident)) => Some(&resident.entries[slot_of(blocks.start)..=slot_of(blocks.end - 1)]),
-            _ => None,
-        })
-    });
-    pages.flatten().filter_map(Entry::data_place)
 }
 
 /// All pages that chunks of a key range can have.

@@ -205,6 +205,24 @@ impl Recent {
         self.chunks -= had;
     }
 
+    /// Views of a group are gone: what was noted of each layer now belongs to `view_of` it.
+    pub(crate) fn merge(&mut self, group: GroupId, view_of: impl Fn(Layer) -> Option<Layer>) {
+        let Some(group) = self.groups.get_mut(&group) else {
+            return;
+        };
+        self.chunks -= group.chunks.len();
+        for ((chunk, layer), old) in std::mem::take(&mut group.chunks) {
+            let Some(view) = view_of(layer) else { continue };
+            let both = group.chunks.entry((chunk, view)).or_default();
+            both.damaged |= old.damaged;
+            for (both, old) in [(&mut both.older, old.older), (&mut both.newer, old.newer)] {
+                both.newest = both.newest.max(old.newest);
+                both.mask |= old.mask;
+            }
+        }
+        self.chunks += group.chunks.len();
+    }
+
     /// Pages of a chunk have got blocks in versions up to this one.
     pub(crate) fn note(&mut self, key: ChunkKey, pages: u64, version: Version) {
         let group = self.groups.entry(key.group).or_default();

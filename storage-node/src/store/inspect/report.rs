@@ -142,7 +142,7 @@ pub struct LayerSummary {
     pub data_chunks: u64,
     /// Index pages that are more than one hole: on the device, or to be written by the next checkpoint.
     pub index_pages: u64,
-    /// Blocks of data.
+    /// Blocks of data that no lower layer has.
     pub data_blocks: u64,
     /// Runs in which their data stands on the device, each within a chunk: equal to `data_chunks` at best.
     pub extents: u64,

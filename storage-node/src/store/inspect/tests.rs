@@ -1,5 +1,5 @@
 use cairn_proto::disk::{DeviceBlock, DiskError, DiskGeometry};
-use cairn_proto::ids::{Epoch, GroupId, GroupIndex, Layer, VolumeId};
+use cairn_proto::ids::{Epoch, GroupId, GroupIndex, VolumeId};
 use cairn_proto::limits::BLOCK_BYTES;
 
 use super::*;
@@ -323,25 +323,9 @@ fn a_damaged_copy_of_a_map_page_is_reported_and_the_contents_are_read_from_the_o
 fn layers_are_counted_apart() {
     let mut rig = used();
     let before = rig.store.space().data;
-    for (layer, blocks) in [(3, 7), (1, 4)] {
-        let StoreRequest::Write {
-            group,
-            range,
-            version,
-            content,
-            ..
-        } = write_request(0, 100, blocks, 400)
-        else {
-            unreachable!("it is a write")
-        };
-        let layer = Layer(layer);
-        rig.call(StoreRequest::Write {
-            group,
-            layer,
-            range,
-            version,
-            content,
-        });
+    for (layer, blocks) in [(1, 4), (3, 7)] {
+        rig.snapshot(layer);
+        rig.put(100, blocks, u64::from(layer) * 1000 + 1);
     }
     let inspection = look(&mut rig.device, VERIFY);
     assert_eq!(inspection.damage, DamageList::default());
@@ -382,6 +366,7 @@ fn spread() -> Rig {
             range,
             version,
             content,
+            puts_back: false,
         });
     }
     rig.pass_time();
@@ -403,7 +388,9 @@ fn groups_that_share_leaves_are_counted_apart() {
 
 #[test]
 fn a_leaf_that_rots_is_reported_once_and_nothing_is_concluded_from_it() {
-    let rig = spread();
+    // After a checkpoint the walk finds the damage, not replay.
+    let mut rig = spread().reopen(true);
+    rig.settle();
     let mut reported = 0;
     for place in 4..rig.device.geometry().blocks - 1 {
         if !rig.device.peek(DeviceBlock(place)).starts_with(b"CAIRNLEF") || reported == 5 {

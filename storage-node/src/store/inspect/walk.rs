@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use cairn_proto::disk::{DeviceBlock, DiskError};
-use cairn_proto::ids::{GroupId, Layer};
+use cairn_proto::ids::{GroupId, Layer, Version};
 
 use super::owners::audit;
 use super::report::{Damage, DamageKind, DamageList, DamagedBlocks, LayerSummary, ReplicaSummary, Verified};
@@ -14,7 +14,6 @@ use crate::store::format::entry::Entry;
 use crate::store::index::Effects;
 use crate::store::index::chunk::{ChunkKey, Home, Page, PageKey, Resident};
 use crate::store::index::leaf::LeafState;
-use crate::store::index::pending_delete::PendingDelete;
 use crate::store::limits::PAGE_ENTRIES;
 use crate::store::space::bitmap::Bitmap;
 
@@ -32,6 +31,8 @@ pub(super) struct Walk<'a> {
     progress: &'a mut dyn FnMut(InspectProgress),
     /// Places that an entry, or the index itself, was found to need.
     seen: Bitmap,
+    /// The chunk that is being walked, and the data that its lower layers have: place, block, version and checksum.
+    shared: (ChunkKey, BTreeSet<(u32, u32, Version, u32)>),
     data: DataCheck,
     pages_read: u64,
     pages_in_all: u64,
@@ -74,6 +75,7 @@ impl<'a> Walk<'a> {
             options,
             damage,
             progress,
+            shared: (ChunkKey::MIN, BTreeSet::new()),
             pages_read: 0,
             pages_in_all,
             lost_pages: 0,
@@ -97,9 +99,9 @@ impl<'a> Walk<'a> {
             .collect();
         // What was dropped takes space until that is given back.
         let pending = self.engine.cx.index.pending_deletes().clone();
-        for dropped in pending.iter().filter(|pending| pending.layer.is_none()) {
-            if wanted.is_none_or(|volume| volume == dropped.group.volume) {
-                self.group(dropped.group);
+        for dropped in pending {
+            if wanted.is_none_or(|volume| volume == dropped.volume) {
+                self.group(dropped);
             }
         }
         replicas
@@ -107,10 +109,11 @@ impl<'a> Walk<'a> {
             .map(|mut replica| {
                 let group = replica.group;
                 replica.layers = self.group(group);
-                replica.layers.retain(|found| {
-                    let layer = Some(found.layer);
-                    !pending.contains(&PendingDelete { group, layer })
-                });
+                // The replica does not count a deleted line.
+                let table = self.engine.cx.index.views(group.volume);
+                replica
+                    .layers
+                    .retain(|found| table.view_of_layer(found.layer).is_some());
                 replica
             })
             .collect()
@@ -281,7 +284,16 @@ impl<'a> Walk<'a> {
             self.own(key, home.place);
         }
         for (slot, entry) in (0..).zip(entries) {
-            let at = blocks_at(key, slot, Some(entry));
+            if (entry.data_place().is_none() && !entry.is_damaged()) || self.is_inherited(key, slot, entry) {
+                continue;
+            }
+            let born = self
+                .engine
+                .cx
+                .index
+                .birth_key(key.chunk, entry.version)
+                .unwrap_or(key.chunk);
+            let at = blocks_at(born.page(key.page), slot, Some(entry));
             match entry.data_place() {
                 Some(place) => {
                     layer.data_blocks += 1;
@@ -293,15 +305,29 @@ impl<'a> Walk<'a> {
                         checksum: entry.checksum,
                     });
                 }
-                None if entry.state().content == cairn_proto::block::Content::Damaged => self.damage.add(Damage {
+                None => self.damage.add(Damage {
                     kind: DamageKind::Lost,
                     blocks: Some(at),
                     place: None,
                     words: "the device knows that it has lost this block".to_string(),
                 }),
-                None => {}
             }
         }
+    }
+
+    /// Whether a lower layer has the same entry for the same block. Any other second claim to a place is damage.
+    fn is_inherited(&mut self, key: PageKey, slot: u32, entry: &Entry) -> bool {
+        let chunk = key.chunk.in_layer(Layer(0));
+        if self.shared.0 != chunk {
+            self.shared = (chunk, BTreeSet::new());
+        }
+        let name = (
+            entry.place,
+            u32::from(key.page) * PAGE_ENTRIES + slot,
+            entry.version,
+            entry.checksum,
+        );
+        self.engine.cx.index.may_share(chunk.group) && !self.shared.1.insert(name)
     }
 
     /// A place of the index itself.
@@ -348,7 +374,13 @@ impl<'a> Walk<'a> {
         if self.lost_pages == 0 && self.lost_leaves.is_empty() {
             for replica in replicas {
                 let found: u64 = replica.layers.iter().map(|layer| layer.data_blocks).sum();
-                if found != replica.blocks_counted {
+                if self.engine.cx.index.tables().is_astray(replica.group) {
+                    let words = format!(
+                        "the replica of group {} has missed a rollback and must be made anew",
+                        replica.group
+                    );
+                    self.damage.add_own(DamageKind::IndexPage, None, words);
+                } else if found != replica.blocks_counted {
                     let words = format!(
                         "the replica of group {} counts {} blocks of data and has {found}",
                         replica.group, replica.blocks_counted

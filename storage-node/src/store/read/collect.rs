@@ -1,15 +1,17 @@
 //! Listing what a replica holds.
 
+mod views;
+
 use std::ops::Range;
 
 use cairn_proto::block::{BlockState, Content, Cursor, Run};
-use cairn_proto::ids::{GroupId, Version};
+use cairn_proto::ids::{GroupId, Layer, Version};
 use cairn_proto::limits::BLOCKS_PER_CHUNK;
 use cairn_proto::units::BlockRange;
 
 use crate::store::api::{StoreError, StoreReply, Ticket};
 use crate::store::context::Context;
-use crate::store::index::chunk::{Chunk, ChunkKey, PAGE_MEMORY, Page};
+use crate::store::index::chunk::{Chunk, ChunkKey, PAGE_MEMORY, Page, PageKey};
 use crate::store::index::load::For;
 use crate::store::index::{Index, Unknown};
 use crate::store::limits::{
@@ -26,6 +28,32 @@ pub(crate) struct CollectRequest {
     pub(crate) to: Cursor,
     pub(crate) above: Version,
     pub(crate) runs_max: usize,
+    /// Each block in the view where it was born. Else all that the view `from.layer` shows.
+    pub(crate) born_only: bool,
+}
+
+/// Which blocks of a page go into the list.
+#[derive(Clone, Copy)]
+struct Wanted {
+    /// The view that they are listed in.
+    view: Layer,
+    above: Version,
+    /// The same for damaged blocks.
+    damaged_above: Version,
+}
+
+impl Wanted {
+    fn of(index: &Index, request: &CollectRequest, view: Layer) -> Wanted {
+        let damaged_above = match request.born_only {
+            true => index.views(request.group.volume).born_above(view),
+            false => request.above,
+        };
+        Wanted {
+            view,
+            above: request.above.max(damaged_above),
+            damaged_above,
+        }
+    }
 }
 
 /// A listing on its way.
@@ -40,6 +68,8 @@ pub(crate) struct Collect {
     drops: u64,
     /// What it waits for.
     awaits: Option<Unknown>,
+    /// What it needs beside that.
+    pins: Vec<PageKey>,
 }
 
 /// Runs that grow block by block.
@@ -60,6 +90,8 @@ struct Listing<'a> {
     /// That part, and the others.
     missing: Vec<Unknown>,
     missing_max: usize,
+    /// The leaves of the chunk where it stopped.
+    pins: Vec<PageKey>,
     /// Pages that may be looked at beyond that part.
     looks_left: usize,
 }
@@ -146,6 +178,7 @@ impl Collect {
             found: Runs::new(&request),
             drops: index.drops(),
             awaits: None,
+            pins: Vec::new(),
             request,
         })
     }
@@ -153,11 +186,20 @@ impl Collect {
     /// Returns whether it was answered; else it waits for parts of the index.
     pub(super) fn try_answer(&mut self, cx: &mut Context, ticket: Ticket) -> bool {
         if self.awaits.is_some_and(|part| cx.index.is_on_its_way(part)) {
+            cx.index.pin(For::Read, self.pins.iter().copied());
             return false;
         }
         let request = self.request;
-        if !cx.index.has_replica(request.group) {
-            cx.io.fail(ticket, StoreError::NoReplica);
+        let view = if request.born_only {
+            cx.index.views(request.group.volume).head()
+        } else {
+            request.from.layer
+        };
+        if let Err(error) = cx
+            .index
+            .check_view(ChunkKey::lowest(request.group, request.from.chunk).in_layer(view))
+        {
+            cx.io.fail(ticket, error);
             return true;
         }
         if self.drops != cx.index.drops() {
@@ -171,6 +213,7 @@ impl Collect {
             found: &mut self.found,
             at: None,
             missing: Vec::new(),
+            pins: Vec::new(),
             looks_left: COLLECT_LOOKS_AHEAD,
         };
         let request = CollectRequest {
@@ -185,6 +228,8 @@ impl Collect {
                 Ok(()) => {
                     self.awaits = listing.missing.first().copied();
                     self.at = at;
+                    self.pins = listing.pins;
+                    cx.index.pin(For::Read, self.pins.iter().copied());
                     return false;
                 }
                 // The next request, which continues from here, gets the error.
@@ -237,12 +282,15 @@ impl Listing<'_> {
         if last < first {
             return Ok(());
         }
-        if index.recent().knows(request.group, request.above) {
+        if request.born_only && index.recent().knows(request.group, request.above) {
             // Nobody can say what it holds there, new or old.
             if request.from == Cursor::default() && index.is_index_lost(request.group) {
                 return self.lacks(request.from, Unknown::Broken);
             }
             return self.list_changed(index, request, (first, last));
+        }
+        if !request.born_only || index.has_table(request.group) {
+            return self.list_views(index, request);
         }
         let (leaf, _) = index.leaf_of(first);
         for (from, leaf) in index.leaves().range(leaf..=last) {
@@ -255,14 +303,14 @@ impl Listing<'_> {
             }
             let chunks = index.chunks_in(*from).skip_while(|(key, _)| **key < first);
             let chunks = chunks.take_while(|(key, _)| **key <= last);
-            for (key, chunk) in chunks.filter(|(key, _)| !index.is_deleted(key)) {
+            for (key, chunk) in chunks {
                 let from = if *key == first { request.from.block } else { 0 };
                 let to = if *key == last {
                     request.to.block
                 } else {
                     BLOCKS_PER_CHUNK
                 };
-                self.list_chunk(index, key, chunk, from..to, request.above)?;
+                self.list_chunk(index, key, chunk, from..to, Wanted::of(index, request, key.layer))?;
             }
         }
         Ok(())
@@ -283,7 +331,8 @@ impl Listing<'_> {
             } else {
                 BLOCKS_PER_CHUNK
             };
-            if index.is_deleted(&key) {
+            if index.has_table(key.group) {
+                self.list_changed_view(index, request, key, pages)?;
                 continue;
             }
             if let Some(unknown) = index.unknown_chunk(key) {
@@ -298,7 +347,7 @@ impl Listing<'_> {
             for page in (0..PAGES_PER_CHUNK).filter(|page| pages & (1 << page) != 0) {
                 let blocks = (page * PAGE_ENTRIES).max(from)..((page + 1) * PAGE_ENTRIES).min(to);
                 if !blocks.is_empty() {
-                    self.list_chunk(index, &key, chunk, blocks, request.above)?;
+                    self.list_chunk(index, &key, chunk, blocks, Wanted::of(index, request, key.layer))?;
                 }
             }
         }
@@ -312,21 +361,25 @@ impl Listing<'_> {
         key: &ChunkKey,
         chunk: &Chunk,
         blocks: Range<u32>,
-        above: Version,
+        wanted: Wanted,
     ) -> Result<(), Stop> {
-        let has_damage = index.damaged_in(*key, blocks.clone()).next().is_some();
+        let (layer, in_view) = (wanted.view, key.in_layer(wanted.view));
+        let has_damage = index.damaged_in(in_view, blocks.clone()).next().is_some();
         let cursor = |block| Cursor {
             chunk: key.chunk,
-            layer: key.layer,
+            layer,
             block,
         };
         let add = |listing: &mut Listing<'_>, start: u32, count: u32, state: BlockState| {
-            let nothing = state.content == Content::Absent && state.version == Version::ZERO;
-            if nothing || (state.version <= above && state.content != Content::Damaged) {
+            let above = if state.content == Content::Damaged {
+                wanted.damaged_above
+            } else {
+                wanted.above
+            };
+            if state.version <= above {
                 return Ok(());
             }
             let range = BlockRange::new(key.chunk, start, count).expect("within the chunk");
-            let layer = key.layer;
             if listing.push(Run { layer, range, state }) {
                 Ok(())
             } else {
@@ -346,7 +399,7 @@ impl Listing<'_> {
                 Some(Page::Resident(resident)) => {
                     for block in block..end {
                         let mut state = resident.entries[(block % PAGE_ENTRIES) as usize].state();
-                        if has_damage && index.is_damaged(*key, block) {
+                        if has_damage && index.is_damaged(in_view, block) {
                             state.content = Content::Damaged;
                         }
                         add(self, block, 1, state)?;

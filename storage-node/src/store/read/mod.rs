@@ -17,7 +17,7 @@ use crate::store::api::{StoreError, StoreReply, Ticket};
 use crate::store::context::Context;
 use crate::store::format::record::Target;
 use crate::store::index::load::For;
-use crate::store::index::{Unknown, entries_of};
+use crate::store::index::shown::Shown;
 use crate::store::io::Purpose;
 use crate::store::limits::REQUEST_BLOCKS_MAX;
 use crate::store::space::ReadNumber;
@@ -42,7 +42,8 @@ pub(crate) struct PieceNumber(u32);
 
 #[derive(Clone, Debug)]
 enum Waiting {
-    Read(Ticket, Target),
+    /// With whether it wants only the blocks that were born in its view.
+    Read(Ticket, Target, bool),
     Collect(Ticket, Collect),
 }
 
@@ -80,18 +81,18 @@ impl Waiting {
     /// Returns whether it was sent or answered; else it waits for parts of the index.
     fn try_now(&mut self, reads: &mut Reads, cx: &mut Context) -> bool {
         match self {
-            Waiting::Read(ticket, at) => reads.try_read(cx, *ticket, *at),
+            Waiting::Read(ticket, at, born_only) => reads.try_read(cx, *ticket, *at, *born_only),
             Waiting::Collect(ticket, collect) => collect.try_answer(cx, *ticket),
         }
     }
 }
 
 impl Reads {
-    pub(crate) fn submit(&mut self, cx: &mut Context, ticket: Ticket, at: Target) {
+    pub(crate) fn submit(&mut self, cx: &mut Context, ticket: Ticket, at: Target, born_only: bool) {
         if at.range.count() > REQUEST_BLOCKS_MAX {
             return cx.io.fail(ticket, StoreError::Invalid("a read has at most 256 blocks"));
         }
-        self.try_or_wait(cx, Waiting::Read(ticket, at));
+        self.try_or_wait(cx, Waiting::Read(ticket, at, born_only));
     }
 
     pub(crate) fn submit_collect(&mut self, cx: &mut Context, ticket: Ticket, request: CollectRequest) {
@@ -106,7 +107,7 @@ impl Reads {
             return;
         }
         if self.waiting.len() >= cx.limits.queued_requests_max {
-            let (Waiting::Read(ticket, _) | Waiting::Collect(ticket, _)) = waiting;
+            let (Waiting::Read(ticket, ..) | Waiting::Collect(ticket, _)) = waiting;
             return cx.io.fail(ticket, StoreError::Busy);
         }
         self.waiting.push_back(waiting);
@@ -123,35 +124,21 @@ impl Reads {
     }
 
     /// Returns whether the read was sent or answered; else it waits for parts of the index.
-    fn try_read(&mut self, cx: &mut Context, ticket: Ticket, at: Target) -> bool {
-        if !cx.index.has_replica(at.group) {
-            cx.io.fail(ticket, StoreError::NoReplica);
+    fn try_read(&mut self, cx: &mut Context, ticket: Ticket, at: Target, born_only: bool) -> bool {
+        if let Err(error) = cx.index.check_view(at.key()) {
+            cx.io.fail(ticket, error);
             return true;
         }
-        if cx.index.is_deleted(&at.key()) {
-            let blocks = vec![BlockState::ABSENT; at.range.count() as usize];
-            let bytes = Vec::new();
-            cx.io.reply(ticket, StoreReply::Read { blocks, bytes });
-            return true;
-        }
-        let chunk = match cx.index.at_hand(at.key(), at.range) {
-            Ok(chunk) => chunk,
-            Err(unknown) => return wait_for_index(cx, ticket, at, unknown),
-        };
-        let mut blocks = Vec::with_capacity(at.range.count() as usize);
-        let mut pieces: Few<Piece> = Few::new();
-        for (index, entry) in (0..).zip(entries_of(chunk, at.range)) {
-            blocks.push(entry.state());
-            let Some(place) = entry.data_place() else { continue };
-            match pieces.last_mut() {
-                Some(piece) if piece.place + piece.indices.len() as u32 == place => piece.indices.push(index),
-                _ => pieces.push(Piece {
-                    indices: smallvec![index],
-                    place,
-                    content: Found::Nothing,
-                }),
+        let found = cx.index.shown(&at).map(|shown| pieces_of(&shown, born_only));
+        let (blocks, pieces) = match found {
+            Ok(found) => found,
+            Err(missing) => {
+                return cx
+                    .fetch(missing, For::Read)
+                    .map_err(|error| cx.io.fail(ticket, error))
+                    .is_err();
             }
-        }
+        };
         if pieces.is_empty() {
             let bytes = Vec::new();
             cx.io.reply(ticket, StoreReply::Read { blocks, bytes });
@@ -242,18 +229,24 @@ impl Reads {
     }
 }
 
-/// Loads what a read needs of the index. Returns whether the read was answered.
-fn wait_for_index(cx: &mut Context, ticket: Ticket, at: Target, unknown: Vec<Unknown>) -> bool {
-    if unknown.contains(&Unknown::Broken) {
-        cx.io.fail(ticket, StoreError::IndexDamaged);
-        return true;
-    }
-    if let Err(error) = cx.load(unknown, For::Read) {
-        cx.io.fail(ticket, StoreError::Unreadable(error));
-        return true;
-    }
-    cx.index.pin(For::Read, at.pages());
-    false
+/// What each block is, and what has to be read from the device.
+fn pieces_of(shown: &Shown<'_>, born_only: bool) -> (Vec<BlockState>, Few<Piece>) {
+    let mut pieces: Few<Piece> = Few::new();
+    let blocks = (0..).zip(shown.entries(born_only)).map(|(index, entry)| {
+        match (entry.data_place(), pieces.last_mut()) {
+            (None, _) => {}
+            (Some(place), Some(piece)) if piece.place + piece.indices.len() as u32 == place => {
+                piece.indices.push(index)
+            }
+            (Some(place), _) => pieces.push(Piece {
+                indices: smallvec![index],
+                place,
+                content: Found::Nothing,
+            }),
+        }
+        entry.state()
+    });
+    (blocks.collect(), pieces)
 }
 
 impl ReadInFlight {
@@ -284,10 +277,17 @@ impl ReadInFlight {
                 let block = self.at.range.start() + index;
                 if is_intact {
                     // If it was damaged before, its sector can be read again.
-                    cx.index.note_intact(key, block);
+                    if cx.index.damaged().len() > 0
+                        && let Some(key) = cx.index.birth_key(key, state.version)
+                    {
+                        cx.index.note_intact(key, block);
+                    }
                     continue;
                 }
                 state.content = Content::Damaged;
+                let Some(key) = cx.index.birth_key(key, state.version) else {
+                    continue;
+                };
                 let now = cx.index.entry(key, block);
                 // Nobody needs a block that was overwritten meanwhile.
                 if now.is_none_or(|now| now.version == state.version) {

@@ -23,10 +23,10 @@ pub(super) struct Sweep {
     next: Option<ChunkKey>,
     /// Leaves being read.
     leaves: Vec<(ChunkKey, Home)>,
-    /// Pages yet to be read, of leaves that were looked at.
-    pages: VecDeque<Home>,
+    /// Pages yet to be read, of leaves that were looked at; and whether each may share blocks.
+    pages: VecDeque<(Home, bool)>,
     /// Pages being read.
-    reading: Vec<Home>,
+    reading: Vec<(Home, bool)>,
     /// Places that something was found to need.
     needed: Bitmap,
     /// Index pages on the device.
@@ -68,12 +68,19 @@ impl Sweep {
         Ok(())
     }
 
-    fn entries(&mut self, map: &Bitmap, page: &Resident) -> Result<(), Unsure> {
+    fn entries(&mut self, map: &Bitmap, page: &Resident, may_share: bool) -> Result<(), Unsure> {
         let mut places = page.entries.iter().filter_map(Entry::data_place);
-        places.try_for_each(|place| self.need(map, place))
+        places.try_for_each(|place| {
+            if may_share && self.needed.get(place) {
+                Ok(())
+            } else {
+                self.need(map, place)
+            }
+        })
     }
 
-    fn chunk(&mut self, map: &Bitmap, chunk: &Chunk) -> Result<(), Unsure> {
+    fn chunk(&mut self, loaded: &Loaded, key: &ChunkKey, chunk: &Chunk) -> Result<(), Unsure> {
+        let (map, may_share) = (loaded.map.marked(), loaded.index.may_share(key.group));
         for page in chunk.pages.values() {
             let (home, resident) = match page {
                 Page::Uniform(_) => continue,
@@ -89,8 +96,8 @@ impl Sweep {
                 self.need(map, home.place)?;
             }
             match (resident, home) {
-                (Some(page), _) => self.entries(map, page)?,
-                (None, home) => self.pages.extend(home),
+                (Some(page), _) => self.entries(map, page, may_share)?,
+                (None, home) => self.pages.extend(home.map(|home| (home, may_share))),
             }
         }
         Ok(())
@@ -105,12 +112,12 @@ impl Sweep {
             let chunks = decode_leaf(&block, home, range, self.end).ok_or(Unsure)?;
             chunks
                 .iter()
-                .try_for_each(|(_, chunk)| self.chunk(loaded.map.marked(), chunk))?;
+                .try_for_each(|(key, chunk)| self.chunk(loaded, key, chunk))?;
         }
-        for home in std::mem::take(&mut self.reading) {
+        for (home, may_share) in std::mem::take(&mut self.reading) {
             let block = results.next().and_then(Result::ok).ok_or(Unsure)?;
             let page = Resident::decode(&block, home, self.end).ok_or(Unsure)?;
-            self.entries(loaded.map.marked(), &page)?;
+            self.entries(loaded.map.marked(), &page, may_share)?;
         }
         Ok(())
     }
@@ -120,9 +127,9 @@ impl Sweep {
         loop {
             if !self.pages.is_empty() {
                 let count = self.pages.len().min(SWEEP_PAGES);
-                self.pages.make_contiguous()[..count].sort_by_key(|home| home.place);
+                self.pages.make_contiguous()[..count].sort_by_key(|(home, _)| home.place);
                 self.reading = self.pages.drain(..count).collect();
-                return Ok(Some(self.reading.iter().map(|home| home.place.into()).collect()));
+                return Ok(Some(self.reading.iter().map(|(home, _)| home.place.into()).collect()));
             }
             let Some(from) = self.next else {
                 if self.pass == Pass::All {
@@ -149,7 +156,7 @@ impl Sweep {
                 LeafState::OnDisk(home) => self.leaves.push((*key, home)),
                 LeafState::Loaded => {
                     let mut chunks = loaded.index.chunks_in(*key);
-                    chunks.try_for_each(|(_, chunk)| self.chunk(loaded.map.marked(), chunk))?;
+                    chunks.try_for_each(|(key, chunk)| self.chunk(loaded, key, chunk))?;
                 }
             }
         }

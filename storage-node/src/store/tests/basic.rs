@@ -162,6 +162,7 @@ fn a_listing_that_finds_nothing_for_long_comes_to_its_end() {
         to: Cursor::END,
         above: version(1000),
         runs_max: 10,
+        born_only: true,
     });
     let StoreReply::Collected { runs, next } = reply else {
         panic!("{reply:?}")

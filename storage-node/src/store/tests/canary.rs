@@ -110,3 +110,15 @@ fn cutting_power_at_every_operation_catches_each_of_them() {
         panic!("{failure}");
     }
 }
+
+#[test]
+fn each_broken_rule_of_views_is_caught() {
+    for planted in [
+        Planted::RepairSkipsDescendants,
+        Planted::SharedBlockFreed,
+        Planted::ChangeBeforeRemove,
+    ] {
+        let caught = (0..4).any(|seed| catch_unwind(|| super::view_walks::walk(seed, planted)).is_err());
+        assert!(caught, "{planted} is not caught");
+    }
+}

@@ -119,10 +119,7 @@ pub(crate) fn crash_run(blocks: u64, limits: &StoreLimits, seed: u64, operations
         let quiet = history.open.iter().all(|(_, request)| {
             !matches!(
                 request,
-                StoreRequest::CreateReplica { .. }
-                    | StoreRequest::DropReplica { .. }
-                    | StoreRequest::DeleteLayer { .. }
-                    | StoreRequest::RaiseFloor { .. }
+                StoreRequest::CreateReplica { .. } | StoreRequest::DropReplica { .. } | StoreRequest::RaiseFloor { .. }
             ) && !matches!(
                 request,
                 StoreRequest::Copy {

@@ -56,3 +56,15 @@ fn one_moment_can_be_replayed() {
     assert!((1..20).contains(&totals.recoveries), "{totals:?}");
     assert_eq!(passes(&one), totals);
 }
+
+#[test]
+fn the_same_with_snapshots_deletions_and_rollbacks() {
+    let run = CrashRun {
+        requests: 60,
+        span: 24,
+        ..short(4)
+    };
+    assert!(run.has_views);
+    let totals = passes(&run);
+    assert!(totals.checkpoints >= 3 && totals.nested > 50, "{totals:?}");
+}

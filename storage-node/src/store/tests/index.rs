@@ -49,8 +49,8 @@ fn trimming_a_volume_as_large_as_a_tebibyte_device_leaves_memory_flat() {
     let most = 2 * limits.index_memory_max as u64;
     assert!(memory < most, "{memory} bytes of index in memory");
     assert!(dirty < 40, "{dirty} leaves were changed at a time");
-    // A chunk takes 40 bytes of a leaf.
-    assert!((160..200).contains(&counters.leaves), "{} leaves", counters.leaves);
+    // A chunk takes 56 bytes of a leaf.
+    assert!((224..280).contains(&counters.leaves), "{} leaves", counters.leaves);
     assert!(counters.leaf_evictions > 100, "{counters:?}");
     let used = free - rig.store.space().free;
     assert!(used < 2000, "{used} blocks of log and directory");
@@ -401,6 +401,7 @@ fn a_listing_reads_many_index_pages_at_a_time_and_answers_when_it_has_enough() {
         to: Cursor::END,
         above: Version::ZERO,
         runs_max: 1000,
+        born_only: true,
     });
     let mut together = 0;
     while rig.step() {
@@ -452,6 +453,7 @@ fn after_a_loss_of_power_a_list_of_what_is_new_needs_no_look_at_all_there_is() {
         to: Cursor::END,
         above: version(190),
         runs_max: 1000,
+        born_only: true,
     });
     let StoreReply::Collected { runs, next: None } = reply else {
         panic!("{reply:?}")

@@ -1,4 +1,4 @@
-//! Dropped replicas and layers, and floors under tombstones.
+//! Dropped replicas, and floors under tombstones.
 
 use cairn_proto::block::{BlockState, Content};
 use cairn_proto::checksum::range_checksums;
@@ -15,26 +15,19 @@ fn is_durable(reply: &StoreReply) -> bool {
     matches!(reply, StoreReply::Durable { .. })
 }
 
-fn write_to(group: GroupId, layer: u32, chunk: u32, start: u32, blocks: u32, seq: u64) -> StoreRequest {
+fn write_to(group: GroupId, chunk: u32, start: u32, blocks: u32, seq: u64) -> StoreRequest {
     let range = range(chunk, start, blocks);
     let bytes = contents(range, version(seq));
     StoreRequest::Write {
         group,
-        layer: Layer(layer),
+        layer: Layer(0),
         range,
         version: version(seq),
         content: WriteContent::Data {
             checksums: range_checksums(group.volume, range, &bytes),
             bytes,
         },
-    }
-}
-
-fn read_of(layer: u32, chunk: u32, start: u32, blocks: u32) -> StoreRequest {
-    StoreRequest::Read {
-        group: GROUP,
-        layer: Layer(layer),
-        range: range(chunk, start, blocks),
+        puts_back: false,
     }
 }
 
@@ -62,7 +55,7 @@ fn two_replicas(blocks: u64) -> Rig {
     });
     for page in 0..24 {
         for group in [GROUP, OTHER] {
-            let reply = rig.call(write_to(group, page % 2, page / 6, page * 256, 3, 1));
+            let reply = rig.call(write_to(group, page % 2 + page / 6 * 2, page * 256, 3, 1));
             assert!(is_durable(&reply), "{reply:?}");
         }
     }
@@ -83,8 +76,8 @@ fn a_dropped_replica_is_gone_at_once_and_its_space_comes_back_in_the_background(
     }
     assert_eq!(rig.store.counters().index_loads, loads, "nothing was loaded for it");
     assert_eq!(rig.store.replica_of(GROUP), None);
-    assert_eq!(rig.store.reclaiming().collect::<Vec<_>>(), [(GROUP, None)]);
-    let read = rig.submit(read_of(0, 0, 0, 1));
+    assert_eq!(rig.store.reclaiming().collect::<Vec<_>>(), [GROUP]);
+    let read = rig.submit(read_request(0, 0, 1));
     let reply = rig.replies.remove(&read).unwrap();
     assert!(matches!(reply, StoreReply::Failed(StoreError::NoReplica)));
     assert!(rig.store.space().data > 72, "most of it is there yet");
@@ -118,9 +111,9 @@ fn a_new_replica_is_refused_until_the_space_of_the_old_one_is_given_back_and_has
     assert!(rig.store.space().data > 72, "who asks is not kept waiting for it");
     rig.settle();
     assert!(is_durable(&rig.call(create)));
-    rig.call(write_to(OTHER, 0, 9, 0, 1, 1));
+    rig.call(write_to(OTHER, 9, 0, 1, 1));
     assert_eq!(rig.store.space().data, 73);
-    assert_eq!(rig.store.layers_of(GROUP).count(), 0);
+    assert_eq!(rig.store.usage(GROUP)[0].new, 0);
     let states = states(rig.call(read_request(0, 0, 256)));
     assert!(states.iter().all(|state| *state == BlockState::ABSENT));
     rig.store.check_invariants();
@@ -162,55 +155,6 @@ fn wherever_the_power_fails_what_was_dropped_is_given_back_in_the_end() {
         rig.store.check_invariants();
         assert_eq!(rig.store.replica_of(OTHER).unwrap().blocks_used, 72, "cut {cut}");
     }
-}
-
-#[test]
-fn layers_are_counted_and_deleted_one_by_one() {
-    let mut rig = two_replicas(2048);
-    let layers = |rig: &Rig| rig.store.layers_of(GROUP).collect::<Vec<_>>();
-    assert_eq!(layers(&rig), [(Layer(0), 36), (Layer(1), 36)]);
-    // A layer is made by its first write.
-    rig.call(write_to(GROUP, 7, 0, 0, 5, 1));
-    assert_eq!(layers(&rig), [(Layer(0), 36), (Layer(1), 36), (Layer(7), 5)]);
-    let delete = rig.submit(StoreRequest::DeleteLayer {
-        group: GROUP,
-        layer: Layer(1),
-    });
-    while !rig.replies.contains_key(&delete) {
-        assert!(rig.step());
-    }
-    assert_eq!(layers(&rig), [(Layer(0), 36), (Layer(7), 5)]);
-    assert_eq!(rig.store.replica_of(GROUP).unwrap().blocks_used, 41);
-    let read = rig.submit(read_of(1, 0, 256, 3));
-    let reply = rig.replies.remove(&read).expect("there is nothing to wait for");
-    assert!(states(reply).iter().all(|state| *state == BlockState::ABSENT));
-    // It is written again once all of it is gone.
-    let again = rig.submit(write_to(GROUP, 1, 0, 256, 1, 1));
-    rig.settle();
-    assert!(is_durable(&rig.replies[&again]));
-    assert_eq!(layers(&rig), [(Layer(0), 36), (Layer(1), 1), (Layer(7), 5)]);
-    assert_eq!(rig.store.space().data, 72 + 42);
-    // Deleted a second time it is gone again.
-    rig.call(StoreRequest::DeleteLayer {
-        group: GROUP,
-        layer: Layer(1),
-    });
-    let reply = rig.call(read_of(1, 0, 256, 1));
-    assert_eq!(states(reply), [BlockState::ABSENT]);
-    assert_eq!(rig.store.space().data, 72 + 41);
-    rig.call(write_to(GROUP, 1, 0, 256, 1, 1));
-    let mut rig = rig.reopen(true);
-    rig.settle();
-    assert_eq!(layers(&rig), [(Layer(0), 36), (Layer(1), 1), (Layer(7), 5)]);
-    rig.store.check_invariants();
-    let missing = rig.call(StoreRequest::DeleteLayer {
-        group: GroupId {
-            index: GroupIndex(9),
-            ..GROUP
-        },
-        layer: Layer(0),
-    });
-    assert!(matches!(missing, StoreReply::Failed(StoreError::NoReplica)));
 }
 
 #[test]
@@ -261,7 +205,7 @@ fn a_leaf_that_can_not_be_read_holds_up_no_other_drop() {
     let steps = (0..10_000).take_while(|_| rig.step_with(|op| is_bad(op).then(Fault::default)));
     assert!(steps.count() < 10_000, "the bad leaf is read over and over");
     assert!(is_durable(&rig.call(create(OTHER))));
-    assert_eq!(rig.store.reclaiming().collect::<Vec<_>>(), [(GROUP, None)]);
+    assert_eq!(rig.store.reclaiming().collect::<Vec<_>>(), [GROUP]);
     let is_unreadable = |reply: &StoreReply| matches!(reply, StoreReply::Failed(StoreError::Unreadable(_)));
     let refused = rig.submit(create(GROUP));
     while rig.step_with(|op| is_bad(op).then(Fault::default)) {}

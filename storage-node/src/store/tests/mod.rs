@@ -22,3 +22,5 @@ mod room;
 mod rot;
 mod scrub;
 mod sweep;
+mod view_walks;
+mod views;

@@ -57,6 +57,7 @@ fn a_leaf_that_takes_over_the_range_of_another_is_read_when_it_is_needed() {
         range: range(chunk, 0, 1),
         version: version(seq),
         content: WriteContent::Discard,
+        puts_back: false,
     };
     for group in [GROUP, other] {
         rig.call(StoreRequest::CreateReplica {
@@ -107,6 +108,7 @@ fn a_leaf_that_takes_over_the_range_of_another_is_read_when_it_is_needed() {
             group,
             layer: Layer(0),
             range: range(chunk, 0, 1),
+            born_only: false,
         });
         let StoreReply::Read { blocks, .. } = reply else {
             panic!("{reply:?}")

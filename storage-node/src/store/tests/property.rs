@@ -23,6 +23,7 @@ struct Story {
     rig: Rig,
     model: Model,
     workload: Workload,
+    has_views: bool,
     broken: Broken,
     prng: Prng,
     /// How often each thing was done.
@@ -52,6 +53,7 @@ impl Story {
                 ..Model::default()
             },
             workload: Workload::new(prng.between(32, 300) as u32, 24),
+            has_views: seed >= 8,
             broken: Broken::new(),
             prng,
             done: [0; 7],
@@ -74,8 +76,17 @@ impl Story {
         self.compare();
     }
 
+    fn next_request(&mut self) -> StoreRequest {
+        match self.has_views {
+            true => self
+                .workload
+                .request_with_views(&mut self.prng, &self.rig.store, true, true),
+            false => self.workload.request(&mut self.prng, true),
+        }
+    }
+
     fn request(&mut self) {
-        let request = self.workload.request(&mut self.prng, true);
+        let request = self.next_request();
         match self.rig.call(request.clone()) {
             StoreReply::Durable { .. } => self.model.apply(&request),
             StoreReply::Failed(StoreError::NoSpace) => {}
@@ -117,7 +128,14 @@ impl Story {
     /// Reads fail while a range is read: it fails, or says which blocks can't be read; then all is as before.
     fn fail_reads(&mut self) {
         let (chunk, start) = (self.prng.below(2) as u32 * 3, self.prng.below(100) as u32);
-        let ticket = self.rig.submit(read_request(chunk, start, 32));
+        let layer = self.model.views().head();
+        let shown = self.model.shown(layer);
+        let ticket = self.rig.submit(StoreRequest::Read {
+            group: GROUP,
+            layer,
+            range: range(chunk, start, 32),
+            born_only: false,
+        });
         let chance = RefCell::new(self.prng.split());
         let fails = |op: &DiskOp| {
             let is_read = matches!(op, DiskOp::Read { .. });
@@ -127,7 +145,7 @@ impl Story {
         match self.rig.replies.remove(&ticket).expect("it was answered") {
             StoreReply::Read { blocks, .. } => {
                 for (block, found) in (start..).zip(blocks) {
-                    let held = self.model.blocks.get(&(chunk, 0, block)).copied();
+                    let held = shown.get(&(chunk, layer.0, block)).copied();
                     let held = held.unwrap_or(cairn_proto::block::BlockState::ABSENT);
                     assert!(
                         found == held || (found.version == held.version && found.content == Content::Damaged),
@@ -145,7 +163,7 @@ impl Story {
     /// A write or a flush fails: nothing is acknowledged any more, and after it is opened anew the request is done as a
     /// whole or not at all.
     fn fail_a_write(&mut self) {
-        let request = self.workload.request(&mut self.prng, true);
+        let request = self.next_request();
         let ticket = self.rig.submit(request.clone());
         let chance = RefCell::new(self.prng.split());
         let fails = |op: &DiskOp| {
@@ -225,8 +243,9 @@ impl Story {
     }
 
     fn compare(&mut self) {
-        let found = Model::observe(&mut self.rig).unwrap_or_else(|words| panic!("{words}"));
+        // A read through another view may find a block intact that was just listed as damaged.
         let broken = self.broken_and_known();
+        let found = Model::observe(&mut self.rig).unwrap_or_else(|words| panic!("{words}"));
         if let Some(words) = difference_but_for(&broken, &self.model, &found) {
             panic!("{words}");
         }
@@ -270,6 +289,7 @@ impl Story {
                 to: Cursor::END,
                 above,
                 runs_max: 50,
+                born_only: true,
             };
             let StoreReply::Collected { runs, next } = self.rig.call(request) else {
                 panic!("listing from {cursor:?} failed")

@@ -29,7 +29,7 @@ fn places(rig: &Rig, blocks: u32) -> Vec<u32> {
         chunk: ChunkIndex(0),
         layer: Layer(0),
     };
-    let entries = engine.cx.index.entries(key, range(0, 0, blocks));
+    let entries = (0..blocks).map(|block| engine.cx.index.entry(key, block).expect("it is in memory"));
     entries
         .map(|entry| entry.data_place().expect("it holds data"))
         .collect()

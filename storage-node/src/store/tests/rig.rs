@@ -4,6 +4,7 @@ use cairn_proto::block::{Apply, Content};
 use cairn_proto::checksum::range_checksums;
 use cairn_proto::disk::DeviceBlock;
 use cairn_proto::ids::{Epoch, Generation, Layer, Seq, Version};
+use cairn_proto::views::{StampedTable, ViewTable};
 
 use crate::store::api::{BlockState, StoreReply, StoreRequest, WriteContent};
 use crate::store::space::map::{MapHome, MapPage};
@@ -53,6 +54,7 @@ pub(crate) fn hole_request(chunk: u32, start: u32, blocks: u32, seq: u64, conten
         range: range(chunk, start, blocks),
         version: version(seq),
         content,
+        puts_back: false,
     }
 }
 
@@ -82,6 +84,7 @@ pub(crate) fn read_request(chunk: u32, start: u32, blocks: u32) -> StoreRequest 
         group: GROUP,
         layer: Layer(0),
         range: range(chunk, start, blocks),
+        born_only: false,
     }
 }
 
@@ -90,4 +93,16 @@ pub(crate) fn map_homes(rig: &Rig) -> Vec<MapHome> {
     let engine = rig.store.engine().expect("it is open");
     let homes = engine.cx.space.map().homes(MapPage(0), usize::MAX);
     homes.map(|(_, home)| home).collect()
+}
+
+pub(crate) fn views_request(table: ViewTable) -> StoreRequest {
+    StoreRequest::Views {
+        volume: GROUP.volume,
+        table: StampedTable {
+            table,
+            ..Default::default()
+        },
+        whole: Vec::new(),
+        wants_checkpoint: false,
+    }
 }

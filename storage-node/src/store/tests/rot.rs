@@ -196,19 +196,20 @@ fn compare(rig: &mut Rig, model: &Model, fails: &dyn Fn(&DiskOp) -> bool) -> Res
         return Err(format!("replica and seal are {held:?}"));
     }
     let mut verdict = Verdict::Whole;
-    for (chunk, layer) in [(0, 0), (0, 1), (3, 0), (3, 1)] {
+    for chunk in [0, 1, 3, 4] {
         // The workload's blocks, and one page that only discards and zeroes of whole chunks touch.
         for start in [0, 256, 16384 - 256] {
             let at = range(chunk, start, 256);
             let ticket = rig.submit(StoreRequest::Read {
                 group: GROUP,
-                layer: Layer(layer),
+                layer: Layer(0),
                 range: at,
+                born_only: false,
             });
             while rig.step_with(|op| fails(op).then(Fault::default)) {}
             match rig.replies.remove(&ticket).expect("an idle store has answered") {
                 StoreReply::Read { blocks, bytes } => {
-                    let damaged = compare_read(model, layer, at, &blocks, &bytes.concat())?;
+                    let damaged = compare_read(model, at, &blocks, &bytes.concat())?;
                     verdict = verdict.max(if damaged { Verdict::SomeDamaged } else { Verdict::Whole });
                 }
                 StoreReply::Failed(StoreError::IndexDamaged | StoreError::Unreadable(_)) => {
@@ -223,13 +224,7 @@ fn compare(rig: &mut Rig, model: &Model, fails: &dyn Fn(&DiskOp) -> bool) -> Res
 
 /// Each block is what was acknowledged, or damaged in the version that was acknowledged. Returns whether any is
 /// damaged.
-fn compare_read(
-    model: &Model,
-    layer: u32,
-    at: BlockRange,
-    blocks: &[BlockState],
-    bytes: &[u8],
-) -> Result<bool, String> {
+fn compare_read(model: &Model, at: BlockRange, blocks: &[BlockState], bytes: &[u8]) -> Result<bool, String> {
     let never = BlockState {
         content: Content::Absent,
         version: Version::ZERO,
@@ -238,7 +233,7 @@ fn compare_read(
     let mut damaged = false;
     for (i, found) in (0..).zip(blocks) {
         let name = at.volume_block(i);
-        let key = (at.chunk().0, layer, at.start() + i);
+        let key = (at.chunk().0, 0, at.start() + i);
         let expected = model.blocks.get(&key).copied().unwrap_or(never);
         if found.content == Content::Damaged && found.version == expected.version {
             damaged = true;

@@ -119,16 +119,8 @@ fn filled(limits: StoreLimits) -> Rig {
     }
     rig.call(hole_request(0, 310, 600, 30, WriteContent::Zero));
     rig.call(hole_request(1, 0, 64, 31, WriteContent::Discard));
-    let StoreRequest::Write { range, content, .. } = write_request(1, 500, 20, 32) else {
-        unreachable!("it is a write")
-    };
-    rig.call(StoreRequest::Write {
-        group: GROUP,
-        layer: Layer(4),
-        range,
-        version: version(32),
-        content,
-    });
+    rig.snapshot(4);
+    rig.put(1500, 20, 4001);
     rig
 }
 
@@ -189,6 +181,7 @@ fn what_nobody_can_read_any_more_stays_so_until_it_is_mended_or_written() {
             group,
             layer,
             range: at,
+            born_only: false,
         });
         let StoreReply::Read { blocks, .. } = reply else {
             panic!("{reply:?}")
@@ -262,6 +255,7 @@ fn what_was_lost_before_the_device_was_opened_is_in_lists_of_what_is_new() {
                 to: Cursor::END,
                 above,
                 runs_max: 100,
+                born_only: true,
             });
             let StoreReply::Collected { runs, next } = reply else {
                 panic!("{reply:?}")
@@ -312,6 +306,7 @@ fn known_damage_is_told_and_listed_with_its_version_until_it_is_mended_or_gone()
             to,
             above,
             runs_max,
+            born_only: true,
         });
         let StoreReply::Collected { runs, .. } = reply else {
             panic!("{reply:?}")
@@ -350,6 +345,7 @@ fn known_damage_is_told_and_listed_with_its_version_until_it_is_mended_or_gone()
         range: range(2, 611, 1),
         version: version(90),
         content: WriteContent::Discard,
+        puts_back: false,
     });
     assert_eq!(damage(&rig), [(2, 613, 1)]);
     assert_eq!(rig.store.counters().blocks_mended, 2);

@@ -11,7 +11,6 @@ use super::rig::*;
 use crate::store::api::{StoreError, StoreReply, StoreRequest};
 use crate::store::index::chunk::Page;
 use crate::store::index::leaf::{LeafState, decode_leaf};
-use crate::store::index::places_of;
 use crate::store::inspect::{DamageKind, InspectOptions, inspect};
 use crate::store::{StoreLimits, StoreState};
 use crate::testing::{Fault, MemoryDevice, Prng};
@@ -56,6 +55,7 @@ fn request(group: GroupId, chunk: u32, start: u32, blocks: u32, seq: u64) -> Sto
         range,
         version,
         content,
+        puts_back: false,
     }
 }
 
@@ -219,6 +219,7 @@ fn check_content(rig: &mut Rig) -> u64 {
             group: OTHER,
             layer,
             range: at,
+            born_only: false,
         });
         let StoreReply::Read { blocks, bytes } = reply else {
             panic!("{at}: {reply:?}")
@@ -486,7 +487,9 @@ fn a_block_given_back_under_a_lost_page_belongs_to_the_log_that_took_it() {
         rig.settle();
         let key = chunk_key(0);
         let index = &rig.store.engine().expect("it is open").cx.index;
-        let places: Vec<u32> = places_of(index.chunk(key), range(0, 0, 64)).collect();
+        let places: Vec<u32> = (0..64)
+            .filter_map(|block| index.entry(key, block)?.data_place())
+            .collect();
         // All of it at once, so that long runs are free.
         rig.write(0, 0, 64, seq);
         let (home, checkpoints) = (home_of(&rig), rig.store.counters().checkpoints);

@@ -1,46 +1,70 @@
-//! Giving back, in the background, the space of replicas and layers that were deleted: a few index pages with each
-//! batch.
+//! Gives back the space of dropped replicas and deleted views in the background: a few index pages with each batch.
+//!
+//! Both are a walk over the stacks of a group. Its records stand first in their batch. So they find the index as it
+//! was when they were made, and no write of the batch adds a page to a stack that the walk has skipped.
 
 use std::collections::BTreeMap;
 
 use cairn_proto::disk::DiskError;
+use cairn_proto::ids::{ChunkIndex, GroupId};
 
+use crate::store::api::StoreError;
 use crate::store::commit::checkpoint::Checkpoints;
 use crate::store::commit::plan::{Building, Draft, pages_for};
 use crate::store::context::Context;
 use crate::store::format::record::{Record, body_capacity};
+use crate::store::index::chunk::{ChunkKey, PageKey};
 use crate::store::index::load::For;
-use crate::store::index::pending_delete::{At, Next, PendingDelete};
+use crate::store::index::stack::{Needs, StackNumber};
 use crate::store::index::{Effects, Index, Unknown};
-use crate::store::limits::PAGES_PER_CHUNK;
+use crate::store::limits::{LEAVES_PER_CHANGE, PAGES_PER_CHUNK, REMOVE_READ_TRIES};
 
 /// How far giving back is. Nothing of it need outlive the process: what was given back is not found again.
 #[derive(Debug, Default)]
 pub(crate) struct Reclaim {
-    /// What is being given back, and where that continues after the last batch.
-    at: Option<(PendingDelete, At)>,
-    /// Pending deletes behind a leaf that can't be read. Each is tried again when a request waits for it, and after the
-    /// next checkpoint.
-    stuck: BTreeMap<PendingDelete, DiskError>,
+    /// The dropped replica that is being given back, and where that continues. The index knows this of removals.
+    at: Option<(GroupId, StackNumber)>,
+    /// Walks behind a part of the index that can't be read. Each is tried again when a request asks for its end, and
+    /// after the next checkpoint.
+    stuck: BTreeMap<GroupId, StoreError>,
+    /// Pages that a removal has failed to read, and how often, until it has passed them.
+    unreadable: BTreeMap<PageKey, u32>,
     /// How many checkpoints there were when space was found missing for it.
     waits_since: Option<u64>,
+}
+
+/// What can be given back now.
+#[derive(Default)]
+struct Found {
+    steps: Vec<Step>,
+    /// Parts of the index are being loaded for what follows.
+    waits: bool,
+}
+
+struct Step {
+    record: Record,
+    /// Index pages that it looks at.
+    pages: usize,
+    /// Leaves that it makes dirty at the most.
+    leaves: u64,
 }
 
 /// Beside requests of others, a batch gives back this part of what it may.
 const BESIDE_OTHERS: usize = 8;
 /// After so many checkpoints all that can be given back is given back.
 const CHECKPOINTS_FOR_SPACE: u64 = 3;
+const LAST_PAGE: u8 = PAGES_PER_CHUNK as u8 - 1;
 
 impl Reclaim {
-    /// What is to be given back next, if it can be.
-    pub(crate) fn next(&self, index: &Index) -> Option<PendingDelete> {
-        let mut pending = index.pending_deletes().iter();
-        pending.find(|pending| !self.stuck.contains_key(pending)).copied()
+    /// Somebody waits for the end of a walk: if it is stuck, it is tried again. Returns why it was stuck.
+    pub(crate) fn retry(&mut self, group: GroupId) -> Option<StoreError> {
+        self.stuck.remove(&group)
     }
 
-    /// Somebody waits for the end of it: what is stuck is tried again. Returns why it was stuck.
-    pub(crate) fn retry(&mut self, pending: PendingDelete) -> Option<DiskError> {
-        self.stuck.remove(&pending)
+    /// A replica that is dropped begins a new walk, also if its removal was stuck.
+    pub(crate) fn batch_durable(&mut self, records: &[Record]) {
+        self.stuck
+            .retain(|group, _| !records.contains(&Record::DropReplica { group: *group }));
     }
 
     /// What is stuck is tried again.
@@ -48,60 +72,90 @@ impl Reclaim {
         self.stuck.clear();
     }
 
-    /// Adds to the batch what can be given back now of a pending delete. Alone in the batch it waits until all of its
-    /// part is in memory. Fails if all that is left is behind a leaf that can't be read: it is stuck then.
-    pub(crate) fn add_to_batch(
-        &mut self,
-        cx: &mut Context,
-        checkpoints: &mut Checkpoints,
-        building: &mut Building,
-        pending: PendingDelete,
-    ) -> Result<(), DiskError> {
+    /// Adds to the batch what can be given back now. Alone in the batch it waits until all of its part is in memory.
+    pub(crate) fn add_to_batch(&mut self, cx: &mut Context, checkpoints: &mut Checkpoints, building: &mut Building) {
         let is_alone = building.drafts.is_empty();
-        let part = if is_alone { 1 } else { BESIDE_OTHERS };
-        let pages_max = cx.limits.reclaim_pages_max.div_ceil(part);
-        let start = match self.at {
-            Some((of, at)) if of == pending => at,
-            _ => pending.start(),
-        };
-        let Found {
-            mut records,
-            waits,
-            failed,
-        } = look(cx, pending, start, pages_max);
-        if let Some(error) = failed.filter(|_| records.is_empty() && !waits) {
-            self.stuck.insert(pending, error);
-            return Err(error);
+        let pages_max = cx
+            .limits
+            .reclaim_pages_max
+            .div_ceil(if is_alone { 1 } else { BESIDE_OTHERS });
+        while let Some((group, from)) = self.next(&cx.index) {
+            let mut found = Found::default();
+            match self.look(cx, group, from, pages_max, &mut found) {
+                Err(error) if found.steps.is_empty() => drop(self.stuck.insert(group, error)),
+                Ok(()) if found.waits && is_alone => return,
+                _ => return self.add_steps(cx, checkpoints, building, found.steps),
+            }
         }
-        // On a full device there may be no room to change so many pages at once: what the first ones give back makes
-        // it.
-        while records.len() > 1 && !fits(cx, checkpoints, building, &records) {
-            records.pop();
-        }
-        if waits && is_alone || records.is_empty() || !self.has_space(cx, checkpoints, building, &records) {
-            return Ok(());
-        }
-        self.at = records.last().and_then(behind).map(|at| (pending, at));
-        self.waits_since = None;
-        building.pages += 2 * records.len() as u64;
-        building.bytes_max = bytes_with(building, &records);
-        building.drafts.extend(records.into_iter().map(Draft::Ready));
-        Ok(())
     }
 
-    /// Whether the batch has room for these records, and the device has space for them. If space is short, checkpoints
-    /// are asked for.
-    fn has_space(
+    /// The next walk that is not stuck, and where it continues.
+    fn next(&self, index: &Index) -> Option<(GroupId, StackNumber)> {
+        let resumed = |group: &GroupId| {
+            self.at
+                .filter(|(of, _)| of == group)
+                .unwrap_or((*group, StackNumber::default()))
+        };
+        let removals = index
+            .tables()
+            .removals()
+            .iter()
+            .map(|(group, removal)| (*group, removal.next));
+        index
+            .pending_deletes()
+            .iter()
+            .map(resumed)
+            .chain(removals)
+            .find(|(group, _)| !self.stuck.contains_key(group))
+    }
+
+    fn add_steps(
         &mut self,
         cx: &Context,
         checkpoints: &mut Checkpoints,
-        building: &Building,
-        records: &[Record],
-    ) -> bool {
-        if fits(cx, checkpoints, building, records) {
+        building: &mut Building,
+        mut steps: Vec<Step>,
+    ) {
+        // On a full device there may be no room to change so many pages at once: what the first ones give back makes
+        // it.
+        while steps.len() > 1 && !fits(cx, checkpoints, building, &steps) {
+            steps.pop();
+        }
+        if steps.is_empty() || !self.has_space(cx, checkpoints, building, &steps) {
+            return;
+        }
+        for step in &steps {
+            building.pages += step.leaves;
+            match &step.record {
+                Record::Reclaim { key, pages } => {
+                    self.at = Some((key.group, StackNumber::behind(key.page(*pages.end()))))
+                }
+                Record::Remove { key, pages } => {
+                    checkpoints.note_pages_read(step.pages);
+                    self.unreadable
+                        .retain(|at, _| !(key.all_layers().contains(&at.chunk) && pages.contains(&at.page)));
+                }
+                Record::Reclaimed { group } | Record::Removed { group } => {
+                    self.at.take_if(|(of, _)| of == group);
+                    self.unreadable.retain(|at, _| at.chunk.group != *group);
+                }
+                other => unreachable!("{other:?} gives nothing back"),
+            }
+        }
+        self.waits_since = None;
+        building.bytes_max = bytes_with(building, &steps);
+        building
+            .drafts
+            .splice(0..0, steps.into_iter().map(|step| Draft::Ready(step.record)));
+    }
+
+    /// Whether the batch has room for these steps, and the device has space for them. If space is short, checkpoints
+    /// are asked for.
+    fn has_space(&mut self, cx: &Context, checkpoints: &mut Checkpoints, building: &Building, steps: &[Step]) -> bool {
+        if fits(cx, checkpoints, building, steps) {
             return true;
         }
-        if bytes_with(building, records) > body_capacity(cx.limits.batch_record_pages_max) {
+        if bytes_with(building, steps) > body_capacity(cx.limits.batch_record_pages_max) {
             return false;
         }
         let count = cx.io.counters.checkpoints;
@@ -111,112 +165,128 @@ impl Reclaim {
         }
         false
     }
-}
 
-/// What can be given back now.
-#[derive(Default)]
-struct Found {
-    records: Vec<Record>,
-    /// Parts of the index are being loaded for what follows.
-    waits: bool,
-    /// Why a part can't be loaded.
-    failed: Option<DiskError>,
-}
-
-/// Looks for at most so many pages of what was deleted.
-fn look(cx: &mut Context, pending: PendingDelete, mut at: At, pages_max: usize) -> Found {
-    let mut found = Found::default();
-    let mut pages = 0;
-    while pages < pages_max {
-        match cx.index.next_deleted(pending, at, pages_max - pages) {
-            Next::End if found.waits => break,
-            Next::End => {
-                match can_end(cx, pending) {
-                    Ok(true) => found.records.push(Record::Reclaimed { pending }),
-                    Ok(false) => {}
-                    Err(error) => found.failed = Some(error),
-                }
+    /// Walks over about so many pages. Fails where a part of the index can't be read.
+    fn look(
+        &mut self,
+        cx: &mut Context,
+        group: GroupId,
+        mut from: StackNumber,
+        mut pages_left: usize,
+        found: &mut Found,
+    ) -> Result<(), StoreError> {
+        let is_dropped = cx.index.pending_deletes().contains(&group);
+        while pages_left > 0 {
+            let start = from.key(group);
+            let (chunk, leaves) = start
+                .map(|at| cx.index.next_chunk(at.chunk, ChunkIndex(u32::MAX)))
+                .unwrap_or_default();
+            if !self.load(cx, &leaves, is_dropped)? {
+                found.waits = true;
                 break;
             }
-            Next::Leaf(key, home) => {
-                match cx.load([Unknown::Leaf(key, home)], For::Write) {
-                    Ok(_) => found.waits = true,
-                    Err(error) => found.failed = Some(error),
+            let Some(key) = chunk else {
+                let record = if is_dropped {
+                    Record::Reclaimed { group }
+                } else {
+                    Record::Removed { group }
+                };
+                if !found.waits && can_end(cx, &record).map_err(StoreError::Unreadable)? {
+                    found.steps.push(Step {
+                        record,
+                        pages: 0,
+                        leaves: LEAVES_PER_CHANGE.into(),
+                    });
                 }
-                cx.index.pin(For::Write, [at.0.max(key).page(0)]);
                 break;
+            };
+            let first = start.filter(|at| at.chunk == key).map_or(0, |at| at.page);
+            let (last, needs) = next_stacks(&cx.index, key, first, pages_left, is_dropped);
+            found.waits |= !self.load(cx, &needs, is_dropped)?;
+            if !found.waits {
+                let pages = first..=last;
+                found.steps.push(Step {
+                    record: if is_dropped {
+                        Record::Reclaim { key, pages }
+                    } else {
+                        Record::Remove { key, pages }
+                    },
+                    pages: needs.for_freeing.len(),
+                    leaves: leaves.leaves.len() as u64 + 1,
+                });
             }
-            Next::Pages {
-                key,
-                first,
-                last,
-                count,
-                unknown,
-                then,
-            } => {
-                cx.index.pin(For::Write, (first..=last).map(|page| key.page(page)));
-                found.waits |= load_or_lose(cx, unknown);
-                if !found.waits {
-                    found.records.push(Record::Reclaim { key, first, last });
-                }
-                // A chunk without pages counts too.
-                pages += count.max(1);
-                at = then;
+            // A chunk without pages counts too.
+            pages_left = pages_left.saturating_sub(needs.for_freeing.len().max(1));
+            from = StackNumber::behind(key.page(last));
+        }
+        Ok(())
+    }
+
+    /// Loads parts of the index, and returns whether all are there. The walk does without a page that can't be read,
+    /// which leaves orphans. A removal never passes a lost leaf: a later replay may read it, and find dead pages.
+    fn load(&mut self, cx: &mut Context, needs: &Needs, is_dropped: bool) -> Result<bool, StoreError> {
+        cx.index.pin(For::Write, needs.pins());
+        let mut is_all_there = true;
+        for unknown in cx.index.unknown_in(needs) {
+            match unknown {
+                Unknown::Broken if is_dropped => {}
+                Unknown::Broken => return Err(StoreError::IndexDamaged),
+                Unknown::Leaf(..) => is_all_there &= cx.load([unknown], For::Write).map_err(StoreError::Unreadable)?,
+                Unknown::OnDisk(key, _) if self.unreadable.get(&key) == Some(&REMOVE_READ_TRIES) => {}
+                Unknown::OnDisk(key, home) => match cx.load([unknown], For::Write) {
+                    Ok(is_there) => is_all_there &= is_there,
+                    Err(_) if is_dropped => {
+                        let mut effects = Effects::default();
+                        cx.index.loaded_page(key, home, None, &mut effects);
+                        cx.settle(effects);
+                    }
+                    Err(error) => {
+                        *self.unreadable.entry(key).or_default() += 1;
+                        return Err(StoreError::Unreadable(error));
+                    }
+                },
             }
         }
+        Ok(is_all_there)
     }
-    found
 }
 
-/// Loads pages one by one. One that can't be read is given up, with the space that its blocks have. Returns whether
-/// any is on its way.
-fn load_or_lose(cx: &mut Context, unknown: Vec<Unknown>) -> bool {
-    let mut waits = false;
-    for unknown in unknown {
-        match (cx.load([unknown], For::Write), unknown) {
-            (Ok(is_there), _) => waits |= !is_there,
-            (Err(_), Unknown::OnDisk(key, home)) => {
-                let mut effects = Effects::default();
-                cx.index.loaded_page(key, home, None, &mut effects);
-                cx.settle(effects);
-            }
-            (Err(_), _) => {}
+/// The last of the stacks from `first` on that together have at most so many pages to look at, and these pages. A stack
+/// is never divided.
+fn next_stacks(index: &Index, key: ChunkKey, first: u8, pages_max: usize, is_dropped: bool) -> (u8, Needs) {
+    let needs_of = if is_dropped {
+        Index::needs_to_reclaim
+    } else {
+        Index::needs_to_remove
+    };
+    let mut needs = Needs::default();
+    for at in index.stacks_in(key, first..=LAST_PAGE) {
+        let mut more = needs_of(index, key, at.page..=at.page).for_freeing;
+        more.retain(|page| index.chunk(page.chunk).is_some_and(|chunk| chunk.is_listed(page.page)));
+        if !needs.for_freeing.is_empty() && !more.is_empty() && needs.for_freeing.len() + more.len() > pages_max {
+            return (at.page - 1, needs);
         }
+        needs.for_freeing.extend(more);
     }
-    waits
+    (LAST_PAGE, needs)
 }
 
-/// What the end of it needs is the leaves at the ends of the group's range.
-fn can_end(cx: &mut Context, pending: PendingDelete) -> Result<bool, DiskError> {
-    let unknown = cx.index.unknown_of(&Record::Reclaimed { pending });
-    for unknown in &unknown {
-        if let Unknown::Leaf(key, _) = unknown {
-            cx.index.pin(For::Write, [key.page(0)]);
-        }
-    }
-    cx.load(unknown, For::Write)
+/// The end of a dropped replica needs the leaves at the ends of the group's range.
+fn can_end(cx: &mut Context, record: &Record) -> Result<bool, DiskError> {
+    cx.index.pin(For::Write, cx.index.needed_by(record));
+    cx.load(cx.index.unknown_of(record), For::Write)
 }
 
-/// Whether the batch has room for these records, and the device has space for them.
-fn fits(cx: &Context, checkpoints: &Checkpoints, building: &Building, records: &[Record]) -> bool {
-    let bytes = bytes_with(building, records);
+/// Whether the batch has room for these steps, and the device has space for them.
+fn fits(cx: &Context, checkpoints: &Checkpoints, building: &Building, steps: &[Step]) -> bool {
+    let bytes = bytes_with(building, steps);
     let batch = u64::from(building.blocks) + pages_for(bytes) as u64;
     let reserve = checkpoints.reserve(&cx.index, &cx.space);
-    let needed = reserve + building.pages + 2 * records.len() as u64 + batch;
+    let needed = reserve + building.pages + steps.iter().map(|step| step.leaves).sum::<u64>() + batch;
     bytes <= body_capacity(cx.limits.batch_record_pages_max) && cx.space.free() >= needed
 }
 
-/// Where giving back continues after a record; `None` if that was the end. The same may be dropped again: it begins
-/// anew then.
-fn behind(record: &Record) -> Option<At> {
-    match record {
-        Record::Reclaim { key, last, .. } if u32::from(*last) + 1 < PAGES_PER_CHUNK => Some((*key, last + 1)),
-        Record::Reclaim { key, .. } => Some((key.next(), 0)),
-        _ => None,
-    }
-}
-
 /// Bytes of the batch's records with these.
-fn bytes_with(building: &Building, records: &[Record]) -> usize {
-    building.bytes_max + records.iter().map(Record::encoded_bytes).sum::<usize>()
+fn bytes_with(building: &Building, steps: &[Step]) -> usize {
+    building.bytes_max + steps.iter().map(|step| step.record.encoded_bytes()).sum::<usize>()
 }

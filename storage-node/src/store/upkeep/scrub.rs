@@ -27,7 +27,7 @@ use crate::store::upkeep::window::{Found, Step, Walk, Walked, Walker, Why, Windo
 pub struct DamagedBlock {
     /// Of which group.
     pub group: GroupId,
-    /// In which layer.
+    /// The view in which it was born.
     pub layer: Layer,
     /// In which chunk.
     pub chunk: ChunkIndex,

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use cairn_proto::block::Cursor;
 use cairn_proto::checksum::{Checksum, block_checksum};
 use cairn_proto::disk::DiskError;
+use cairn_proto::ids::{Layer, Version};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::units::BlockRange;
 
@@ -60,7 +61,7 @@ enum Next {
 
 /// What became of opening a window.
 enum Opened {
-    /// There is no page any more.
+    /// There is no page any more, or no view reads it.
     Nothing,
     /// Nothing is known about its blocks.
     Lost,
@@ -140,6 +141,9 @@ struct Run {
 pub(crate) struct Window {
     walker: Walker,
     pub(crate) key: PageKey,
+    /// The view whose own page it is. The window has only the blocks that were born there (rule V7).
+    pub(crate) view: Layer,
+    born_above: Version,
     /// Its number among the reads.
     number: ReadNumber,
     /// Where the device has the page, if it is read too.
@@ -277,7 +281,14 @@ impl Walk {
                 }
                 Next::Window(key) => key,
                 Next::Leaf(key, home) => match cx.load([Unknown::Leaf(key, home)], For::Read) {
-                    Ok(_) => return Found::Loading,
+                    Ok(_) => {
+                        // The leaves before it may leave memory meanwhile. A walk that went back to them might never end.
+                        let (now, there) = (self.cursor, cursor(key, 0));
+                        if (now.group, now.at) < (there.group, there.at) {
+                            self.cursor = there;
+                        }
+                        return Found::Loading;
+                    }
                     Err(error) => return self.skip_leaf(&cx.index, key, Some(home), Why::Unreadable(error)),
                 },
                 Next::LostLeaf(key) => return self.skip_leaf(&cx.index, key, None, Why::Lost),
@@ -339,6 +350,14 @@ fn next_window(index: &Index, from: ScrubCursor) -> Next {
 impl Window {
     /// Opens a window, and reads its index page if need be.
     fn open(cx: &mut Context, walker: Walker, key: PageKey) -> Opened {
+        let table = cx.index.views(key.chunk.group.volume);
+        let is_read = |view: &Layer| {
+            cx.index.find(table, key.in_layer(*view)).0 == Some(key) && !cx.index.tables().is_astray(key.chunk.group)
+        };
+        let Some(view) = table.view_of_layer(key.chunk.layer).filter(is_read) else {
+            return Opened::Nothing;
+        };
+        let born_above = table.born_above(view);
         let chunk = cx.index.chunk(key.chunk);
         let (entries, home) = match chunk.and_then(|chunk| chunk.pages.get(&key.page)) {
             None | Some(Page::Uniform(_)) => return Opened::Nothing,
@@ -347,12 +366,14 @@ impl Window {
             Some(Page::Resident(resident)) => {
                 // What a checkpoint that is being written has may not be on the device yet.
                 let is_there = walker == Walker::Scrub && cx.index.is_stored(resident);
-                (Some(resident.entries.to_vec()), resident.home.filter(|_| is_there))
+                (Some(born(resident, born_above)), resident.home.filter(|_| is_there))
             }
         };
         let window = Box::new(Window {
             walker,
             key,
+            view,
+            born_above,
             number: cx.space.begin_read(),
             home,
             entries,
@@ -385,7 +406,7 @@ impl Window {
         match (&mut self.entries, page) {
             (Some(_), Ok(_)) => {}
             (Some(_), Err(why)) => self.home_damaged = Some((home, why)),
-            (entries, Ok(page)) => *entries = Some(page.entries.to_vec()),
+            (entries, Ok(page)) => *entries = Some(born(&page, self.born_above)),
             (None, Err(why)) => return Step::IndexDamaged(home, why),
         }
         Step::Indexed
@@ -427,7 +448,7 @@ impl Window {
     /// Remembers which of its blocks are damaged, and forgets those that are not any more.
     pub(crate) fn note_found(&self, cx: &mut Context) -> Vec<DamagedBlock> {
         let mut found = Vec::new();
-        let (key, first) = (self.key.chunk, self.range().start());
+        let (key, first) = (self.key.chunk.in_layer(self.view), self.range().start());
         let lost = (0u8..=255).zip(self.entries());
         let lost = lost
             .filter(|(_, entry)| entry.is_damaged())
@@ -435,6 +456,9 @@ impl Window {
         for (slot, why) in self.damaged.iter().copied().chain(lost) {
             let block = first + u32::from(slot);
             let entry = self.entry(slot);
+            let Some(key) = cx.index.birth_key(key, entry.version) else {
+                continue;
+            };
             // Nobody needs a block that was overwritten meanwhile.
             if cx.index.entry(key, block).is_some_and(|now| now != entry) {
                 continue;
@@ -458,6 +482,11 @@ impl Window {
         }
         found
     }
+}
+
+/// The entries of a page, without the inherited ones.
+fn born(page: &Resident, above: Version) -> Vec<Entry> {
+    page.entries.iter().map(|entry| entry.if_above(above)).collect()
 }
 
 /// The blocks of a page.

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use cairn_proto::block::{BlockState, Content};
+use cairn_proto::block::{BlockState, Content, Run};
+use cairn_proto::ids::{ChunkIndex, Layer};
 use cairn_proto::units::BlockRange;
 
 /// A block's name: chunk, layer, block.
@@ -77,9 +78,27 @@ impl Blocks {
         self.pieces.clear();
     }
 
-    /// Forgets a layer.
-    pub fn remove_layer(&mut self, layer: u32) {
-        self.pieces.retain(|(_, of), _| *of != layer);
+    /// All blocks, in order.
+    pub fn runs(&self) -> impl Iterator<Item = Run> {
+        self.pieces.iter().flat_map(|((chunk, layer), pieces)| {
+            pieces.iter().map(|piece| Run {
+                layer: Layer(*layer),
+                range: BlockRange::new(ChunkIndex(*chunk), piece.start, piece.end - piece.start)
+                    .expect("blocks of a chunk"),
+                state: piece.state,
+            })
+        })
+    }
+
+    /// The blocks with each layer put into another one, or left out. Where layers meet, the newest version stays.
+    pub fn merged(&self, into: impl Fn(Layer) -> Option<Layer>) -> Blocks {
+        let mut merged = Blocks::NONE;
+        for Run { layer, range, state } in self.runs() {
+            if let Some(layer) = into(layer) {
+                merged.update(layer.0, range, |held| (state.version > held.version).then_some(state));
+            }
+        }
+        merged
     }
 
     /// Blocks that hold data.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use cairn_proto::disk::DiskGeometry;
 
-use cairn_proto::ids::{Epoch, Layer};
+use cairn_proto::ids::Epoch;
 
 use super::content::{GROUP, range};
 use super::crash_format::{Before, cut_formatting};
@@ -33,6 +33,8 @@ pub struct CrashRun {
     pub volatile_cache: bool,
     /// Limits of the store.
     pub limits: StoreLimits,
+    /// Whether the workload has snapshots, deletions and rollbacks.
+    pub has_views: bool,
     /// Requests of the workload.
     pub requests: u64,
     /// Blocks of each chunk that data is written to.
@@ -152,6 +154,7 @@ impl CrashRun {
                 zero_ahead: prng.chance(1, 4),
                 ..StoreLimits::tiny()
             },
+            has_views: seed % 5 >= 3,
             requests: 60,
             span: if full { 280 } else { prng.between(64, 300) as u32 },
             largest: if full { 64 } else { prng.between(8, 40) },
@@ -162,7 +165,28 @@ impl CrashRun {
             only: None,
         };
         run.limits.takes_room = run.limits.zero_ahead;
+        if run.has_views && !full && prng.chance(1, 2) {
+            // Views are to have the same blocks.
+            run.span = 24;
+        }
         run
+    }
+
+    /// The next request of the workload, beside those that are open.
+    fn request(
+        &self,
+        workload: &mut Workload,
+        prng: &mut Prng,
+        rig: &Rig,
+        open: &[(u64, StoreRequest)],
+    ) -> StoreRequest {
+        if !self.has_views {
+            return workload.request(prng, open.is_empty());
+        }
+        let has_table = open
+            .iter()
+            .any(|(_, request)| matches!(request, StoreRequest::Views { .. }));
+        workload.request_with_views(prng, &rig.store, open.is_empty(), !has_table)
     }
 
     /// Runs it: first the formatting of the device alone, then the workload.
@@ -225,7 +249,7 @@ impl CrashRun {
                 let request = if prng.chance(1, 10) {
                     learned.housekeeping(&mut prng)
                 } else {
-                    workload.request(&mut prng, learned.open.is_empty())
+                    self.request(&mut workload, &mut prng, &rig, &learned.open)
                 };
                 learned.submit(&mut rig, request);
             } else if !rig.step() {
@@ -346,8 +370,9 @@ impl Learned {
             2 => StoreRequest::Scrub { from, blocks_max: 256 },
             _ => StoreRequest::Read {
                 group: GROUP,
-                layer: Layer(0),
+                layer: self.last().views().head(),
                 range: range(0, prng.below(200) as u32, 256),
+                born_only: false,
             },
         }
     }
@@ -362,12 +387,16 @@ impl Learned {
                 StoreReply::Durable { commit, .. } => self.acknowledged(commit.0, &request)?,
                 StoreReply::Failed(StoreError::NoSpace) => self.totals.no_space += 1,
                 StoreReply::Failed(StoreError::NoReplica | StoreError::Busy | StoreError::Reclaiming) => {}
+                StoreReply::Failed(StoreError::UnknownView) if self.last().is_of_other_table(&request) => {}
                 StoreReply::Compacted { moved, damaged, .. } if damaged.is_empty() => {
                     self.totals.moved += u64::from(moved);
                 }
                 StoreReply::Scrubbed { damaged, metadata, .. } if damaged.is_empty() && metadata.is_empty() => {}
                 StoreReply::Read { blocks, bytes } => {
-                    let StoreRequest::Read { group, layer, range } = request else {
+                    let StoreRequest::Read {
+                        group, layer, range, ..
+                    } = request
+                    else {
                         return Err(format!("{} was answered by a read", brief(&request)));
                     };
                     let compact = StoreRequest::CompactRead {
@@ -499,6 +528,9 @@ impl Checker<'_> {
     /// The store must hold this, and account for it.
     fn holds(&self, rig: &mut Rig, expected: &Model) -> Result<(), String> {
         let found = Model::observe(rig)?;
+        if rig.store.pages_left(GROUP.volume) {
+            return Err("an idle store has pages left to remove".to_string());
+        }
         compare(expected, &found)?;
         rig.store.check_invariants();
         let (data, listed) = (rig.store.space().data, found.data_blocks());
@@ -517,7 +549,7 @@ impl Checker<'_> {
         let mut workload = Workload::new(self.run.span, self.run.largest);
         workload.seq = 1_000_000;
         for _ in 0..4 {
-            let request = workload.request(prng, true);
+            let request = self.run.request(&mut workload, prng, &rig, &[]);
             match rig.call(request.clone()) {
                 StoreReply::Durable { .. } => model.apply(&request),
                 StoreReply::Failed(StoreError::NoSpace | StoreError::NoReplica) => {}

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use cairn_proto::block::{Content, Cursor};
 use cairn_proto::checksum::block_checksum;
 use cairn_proto::disk::{DeviceBlock, DiskGeometry};
-use cairn_proto::ids::{Epoch, Version};
+use cairn_proto::ids::{Epoch, Layer, Version};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::units::BlockRange;
 
@@ -66,7 +66,7 @@ const MENDED_MAX: usize = 400;
 const STEPS_MAX: u64 = 200_000;
 
 impl Image {
-    /// A device that has been in use for a while; different for each seed.
+    /// A device that has been in use for a while; different for each seed. With an odd seed it has snapshots.
     pub fn new(seed: u64) -> Image {
         let mut prng = Prng::new(seed);
         let limits = StoreLimits {
@@ -88,7 +88,11 @@ impl Image {
         });
         let mut workload = Workload::new(300, 32);
         for _ in 0..prng.between(20, 120) {
-            let request = workload.request(&mut prng, false);
+            let is_idle = rig.replies.len() as u64 + 1 == rig.next_ticket;
+            let request = match seed % 2 {
+                0 => workload.request(&mut prng, false),
+                _ => workload.request_with_views(&mut prng, &rig.store, false, is_idle),
+            };
             rig.submit(request);
             if prng.chance(1, 3) {
                 rig.settle();
@@ -305,28 +309,9 @@ pub fn examine(mut device: MemoryDevice, seed: u64) -> bool {
         );
         return false;
     }
-    let mut from = Some(Cursor::default());
-    while let Some(cursor) = from {
-        let request = StoreRequest::Collect {
-            group: GROUP,
-            from: cursor,
-            to: Cursor::END,
-            above: Version::ZERO,
-            runs_max: 64,
-        };
-        let StoreReply::Collected { runs, next } = call(&mut rig, request) else {
-            break;
-        };
-        for run in runs {
-            if matches!(run.state.content, Content::Data(_)) {
-                read_all(&mut rig, run.layer, run.range);
-            }
-        }
-        assert!(
-            next.is_none_or(|next| next > cursor),
-            "listing goes on at {next:?} after {cursor:?}"
-        );
-        from = next;
+    read_listed(&mut rig, None);
+    if let Some(held) = rig.store.table(GROUP.volume).cloned() {
+        read_listed(&mut rig, Some(held.table.head()));
     }
     call(
         &mut rig,
@@ -338,7 +323,38 @@ pub fn examine(mut device: MemoryDevice, seed: u64) -> bool {
     true
 }
 
-fn read_all(rig: &mut Rig, layer: cairn_proto::ids::Layer, range: BlockRange) {
+/// Reads all that a view is said to show, or the own blocks of all views.
+fn read_listed(rig: &mut Rig, view: Option<Layer>) {
+    let mut from = Some(Cursor {
+        layer: view.unwrap_or_default(),
+        ..Cursor::default()
+    });
+    while let Some(cursor) = from {
+        let request = StoreRequest::Collect {
+            group: GROUP,
+            from: cursor,
+            to: Cursor::END,
+            above: Version::ZERO,
+            runs_max: 64,
+            born_only: view.is_none(),
+        };
+        let StoreReply::Collected { runs, next } = call(rig, request) else {
+            break;
+        };
+        for run in runs {
+            if matches!(run.state.content, Content::Data(_)) {
+                read_all(rig, run.layer, run.range);
+            }
+        }
+        assert!(
+            next.is_none_or(|next| next > cursor),
+            "listing goes on at {next:?} after {cursor:?}"
+        );
+        from = next;
+    }
+}
+
+fn read_all(rig: &mut Rig, layer: Layer, range: BlockRange) {
     let mut start = range.start();
     while start < range.end() {
         let count = (range.end() - start).min(256);
@@ -348,6 +364,7 @@ fn read_all(rig: &mut Rig, layer: cairn_proto::ids::Layer, range: BlockRange) {
             group: GROUP,
             layer,
             range: piece,
+            born_only: false,
         };
         let StoreReply::Read { blocks, bytes } = call(rig, request) else {
             continue;

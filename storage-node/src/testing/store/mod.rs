@@ -10,4 +10,5 @@ pub mod crash_format;
 pub mod image;
 pub mod model;
 pub mod rig;
+mod views;
 pub mod workload;

@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use cairn_proto::block::{Apply, BlockState, Content, Cursor};
+use cairn_proto::block::{Apply, BlockState, Content, Cursor, Run};
 use cairn_proto::ids::{Epoch, Layer, Version};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::units::BlockRange;
+use cairn_proto::views::StampedTable;
 
 use super::blocks::Blocks;
 use super::content::{GROUP, content};
@@ -22,7 +23,11 @@ pub struct Model {
     pub seal: u32,
     /// The notes about the cluster, the volume and the group.
     pub notes: BTreeMap<Subject, Note>,
-    /// All blocks but those never written. The checksum stands for the content.
+    /// The volume's table.
+    pub table: Option<StampedTable>,
+    /// The version up to which the replica is whole.
+    pub whole: Version,
+    /// All blocks but those never written, each in the view of its birth. The checksum stands for the content.
     pub blocks: Blocks,
 }
 
@@ -32,6 +37,8 @@ impl Model {
         replica: None,
         seal: 0,
         notes: BTreeMap::new(),
+        table: None,
+        whole: Version::ZERO,
         blocks: Blocks::NONE,
     };
 
@@ -42,6 +49,7 @@ impl Model {
             | StoreRequest::ForgetSeal { .. }
             | StoreRequest::CreateReplica { .. }
             | StoreRequest::KeepNote { .. }
+            | StoreRequest::Views { .. }
             | StoreRequest::DropReplica { .. } => self.apply_to_root(request),
             StoreRequest::Write {
                 layer,
@@ -79,7 +87,7 @@ impl Model {
                 apply,
                 ..
             } => self.set(*layer, *range, block.content, block.version, *apply),
-            StoreRequest::DeleteLayer { layer, .. } => self.blocks.remove_layer(layer.0),
+            StoreRequest::RaiseFloor { .. } if self.table.is_some() => {}
             StoreRequest::RaiseFloor {
                 layer, chunk, version, ..
             } => {
@@ -107,6 +115,7 @@ impl Model {
             }
             StoreRequest::ForgetSeal { volume } if *volume == GROUP.volume && self.replica.is_none() => {
                 self.seal = 0;
+                self.table = None;
                 self.notes.remove(&Subject::Volume(*volume));
             }
             StoreRequest::CreateReplica {
@@ -137,7 +146,16 @@ impl Model {
             StoreRequest::DropReplica { epoch, .. } if self.replica.is_none_or(|(held, _)| held <= *epoch) => {
                 self.replica = None;
                 self.notes.remove(&Subject::Group(GROUP));
+                self.whole = Version::ZERO;
                 self.blocks.clear();
+            }
+            StoreRequest::Views { table, whole, .. } => {
+                self.blocks = self.blocks.merged(|layer| table.table.view_of_layer(layer));
+                self.table = Some(table.clone());
+                let mark = whole
+                    .iter()
+                    .find(|(index, _)| *index == GROUP.index && self.replica.is_some());
+                self.whole = mark.map_or(self.whole, |(_, version)| *version);
             }
             _ => {}
         }
@@ -167,62 +185,79 @@ impl Model {
                 .iter()
                 .filter_map(|subject| Some((*subject, rig.store.note(*subject)?.clone())))
                 .collect(),
+            table: rig.store.table(GROUP.volume).cloned(),
+            whole: rig.store.whole(GROUP),
             blocks: Blocks::NONE,
         };
         if model.replica.is_none() {
             return Ok(model);
         }
-        let mut from = Some(Cursor::default());
-        while let Some(cursor) = from {
-            let request = StoreRequest::Collect {
-                group: GROUP,
-                from: cursor,
-                to: Cursor::END,
-                above: Version::ZERO,
-                runs_max: 50,
-            };
-            let StoreReply::Collected { runs, next } = rig.call(request) else {
-                return Err(format!("listing from {cursor:?} failed"));
-            };
-            for run in runs {
-                model.observe_run(rig, run.layer, run.range, run.state)?;
-            }
-            from = next;
+        model.blocks = list(rig, None, Version::ZERO)?;
+        if model.table.is_some() {
+            model.check_views(rig)?;
         }
         Ok(model)
     }
+}
 
-    fn observe_run(&mut self, rig: &mut Rig, layer: Layer, range: BlockRange, state: BlockState) -> Result<(), String> {
-        if !matches!(state.content, Content::Data(_)) {
-            self.blocks.set(layer.0, range, state);
-            return Ok(());
+/// Lists and reads the blocks above a version: all that a view shows, or each in the view of its birth.
+pub fn list(rig: &mut Rig, view: Option<Layer>, above: Version) -> Result<Blocks, String> {
+    let (mut found, born_only) = (Blocks::NONE, view.is_none());
+    let mut from = Some(Cursor {
+        layer: view.unwrap_or_default(),
+        ..Cursor::default()
+    });
+    while let Some(cursor) = from {
+        let request = StoreRequest::Collect {
+            group: GROUP,
+            from: cursor,
+            to: Cursor::END,
+            above,
+            born_only,
+            runs_max: 50,
+        };
+        let StoreReply::Collected { runs, next } = rig.call(request) else {
+            return Err(format!("listing from {cursor:?} failed"));
+        };
+        for run in runs {
+            read_run(rig, run, born_only, &mut found)?;
         }
-        let mut start = range.start();
-        while start < range.end() {
-            let piece =
-                BlockRange::new(range.chunk(), start, (range.end() - start).min(256)).expect("a piece of a range");
-            let request = StoreRequest::Read {
-                group: GROUP,
-                layer,
-                range: piece,
-            };
-            let reply = rig.call(request);
-            let StoreReply::Read { blocks, bytes } = reply else {
-                return Err(format!("a read of {piece} failed: {reply:?}"));
-            };
-            check_read(piece, &blocks, &bytes)?;
-            for (i, read) in (0..).zip(blocks) {
-                if read.version != state.version || !matches!(read.content, Content::Data(_) | Content::Damaged) {
-                    return Err(format!(
-                        "block {i} of {piece} is listed as {state:?} and read as {read:?}"
-                    ));
-                }
-                self.blocks.set(layer.0, one_of(&piece, i), read);
-            }
-            start = piece.end();
-        }
-        Ok(())
+        from = next;
     }
+    Ok(found)
+}
+
+fn read_run(rig: &mut Rig, run: Run, born_only: bool, found: &mut Blocks) -> Result<(), String> {
+    let Run { layer, range, state } = run;
+    if !matches!(state.content, Content::Data(_)) {
+        found.set(layer.0, range, state);
+        return Ok(());
+    }
+    let mut start = range.start();
+    while start < range.end() {
+        let piece = BlockRange::new(range.chunk(), start, (range.end() - start).min(256)).expect("a piece of a range");
+        let request = StoreRequest::Read {
+            group: GROUP,
+            layer,
+            range: piece,
+            born_only,
+        };
+        let reply = rig.call(request);
+        let StoreReply::Read { blocks, bytes } = reply else {
+            return Err(format!("a read of {piece} failed: {reply:?}"));
+        };
+        check_read(piece, &blocks, &bytes)?;
+        for (i, read) in (0..).zip(blocks) {
+            if read.version != state.version || !matches!(read.content, Content::Data(_) | Content::Damaged) {
+                return Err(format!(
+                    "block {i} of {piece} is listed as {state:?} and read as {read:?}"
+                ));
+            }
+            found.set(layer.0, one_of(&piece, i), read);
+        }
+        start = piece.end();
+    }
+    Ok(())
 }
 
 /// The content of each block must be what the model says was written under its version.
@@ -255,6 +290,10 @@ pub fn difference(expected: &Model, found: &Model) -> String {
     if (expected.replica, expected.seal) != (found.replica, found.seal) {
         let (e, f) = ((expected.replica, expected.seal), (found.replica, found.seal));
         return format!("replica and seal are {f:?}, expected {e:?}");
+    }
+    let [e, f] = [expected, found].map(|model| (&model.table, model.whole));
+    if e != f {
+        return format!("table and mark are {f:?}, expected {e:?}");
     }
     if expected.notes != found.notes {
         return format!("notes are {:?}, expected {:?}", found.notes, expected.notes);

@@ -32,6 +32,8 @@ pub struct Rig {
     pub room: u64,
     /// Operations completed since it was made.
     pub completed: u64,
+    /// [`Rig::settle`] completes only reads, so the store can be looked at in the middle of its work.
+    pub only_reads: bool,
     moments: Option<Moments>,
 }
 
@@ -117,6 +119,7 @@ impl Rig {
             next_ticket: 0,
             room,
             completed: 0,
+            only_reads: false,
             moments,
         };
         rig.take_actions();
@@ -260,7 +263,8 @@ impl Rig {
 
     /// Completes all operations, and those that follow.
     pub fn settle(&mut self) {
-        while self.step() {}
+        let only_reads = self.only_reads;
+        while self.step_among(|op| !only_reads || matches!(op, DiskOp::Read { .. }), |_| None) {}
     }
 
     /// Lets the store's timer run out.

@@ -1,11 +1,14 @@
 //! Random requests, with versions that mostly grow.
 
+mod views;
+
 use bytes::BytesMut;
 use cairn_proto::block::{Apply, Content};
 use cairn_proto::buffer::align;
 use cairn_proto::checksum::block_checksum;
 use cairn_proto::ids::{ClusterIncarnation, Epoch, Generation, Layer, Revision, Seq, Version, VolumeId};
 use cairn_proto::units::BlockRange;
+use cairn_proto::views::View;
 
 use super::content::{GROUP, content, data, range, write};
 use crate::store::api::{BlockState, Note, StoreRequest, Subject, WriteContent};
@@ -18,6 +21,8 @@ pub struct Workload {
     /// Counts versions.
     pub seq: u64,
     generation: u32,
+    /// The view of the next request, in a volume with snapshots.
+    view: Option<View>,
     /// Blocks of each chunk that data is written to.
     pub span: u32,
     /// Blocks of one request of data at the most.
@@ -25,11 +30,12 @@ pub struct Workload {
 }
 
 impl Workload {
-    /// Requests of at most `largest` blocks of data, within the first `span` blocks of two chunks, in two layers.
+    /// Requests of at most `largest` blocks of data, within the first `span` blocks of four chunks.
     pub fn new(span: u32, largest: u64) -> Workload {
         Workload {
             seq: 0,
             generation: 1,
+            view: None,
             span,
             largest,
         }
@@ -37,6 +43,9 @@ impl Workload {
 
     fn version(&mut self, prng: &mut Prng) -> Version {
         self.seq += 1;
+        if let Some(version) = self.old_version(prng) {
+            return version;
+        }
         let late = if prng.chance(1, 8) { prng.below(6) } else { 0 };
         // No version is used twice, as in life.
         let seq = Seq::new(self.seq.saturating_sub(late) * 16 + self.seq % 16).expect("small numbers");
@@ -57,7 +66,8 @@ impl Workload {
     /// The next request. `alone` says that none is in flight: then it may be one that others must not overtake.
     pub fn request(&mut self, prng: &mut Prng, alone: bool) -> StoreRequest {
         let (chunk, start, count) = self.place(prng);
-        let layer = Layer(u32::from(prng.chance(1, 6)));
+        let chunk = chunk + u32::from(prng.chance(1, 6));
+        let layer = self.view.map_or(Layer(0), |view| view.layer);
         let version = self.version(prng);
         let at = range(chunk, start, count);
         match prng.below(if alone { 28 } else { 20 }) {
@@ -106,7 +116,7 @@ impl Workload {
                 let apply = Apply::Resync(Generation::new(self.generation).expect("small numbers"));
                 self.copy_hole(prng, layer, at, apply)
             }
-            26 => StoreRequest::DeleteLayer { group: GROUP, layer },
+            26 => write(layer, BlockRange::whole(at.chunk()), version, WriteContent::Discard),
             _ if prng.chance(1, 6) => StoreRequest::DropReplica {
                 group: GROUP,
                 epoch: Epoch(1),
@@ -148,8 +158,9 @@ impl Workload {
         let mut blocks = Vec::new();
         let mut bytes = BytesMut::new();
         for i in 0..at.count() {
-            let version = self.version(prng);
+            let version = self.copied_version(prng);
             let content = match prng.below(4) {
+                _ if version == Version::ZERO => Content::Absent,
                 0 => Content::Zero,
                 1 => Content::Absent,
                 _ => {

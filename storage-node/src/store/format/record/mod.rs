@@ -7,7 +7,7 @@
 //!   it says where data stands, also in `data`: an opening believes the last batch only if its data is there. The
 //!   compiler does not remind you of `decode` and `data`
 //! - `tests.rs`: a case in `record`
-//! - `store/index/`: which index pages it changes (`pages` in `mod.rs`), and how (`apply.rs`)
+//! - `store/index/`: which index pages it changes (`pages` and `needs_of` in `mod.rs`), and how (`apply.rs`)
 //! - what makes it: `store/commit/plan.rs` for a request, `store/upkeep/` for work in the background
 //! - DESIGN.md, "Record": its number and layout
 
@@ -23,26 +23,27 @@ mod scrub;
 mod seal;
 #[cfg(test)]
 mod tests;
+mod views;
 mod write;
 
 use std::collections::VecDeque;
+use std::ops::RangeInclusive;
 
 use cairn_proto::checksum::Checksum;
 use cairn_proto::codec::{DecodeError, Put, Reader};
 use cairn_proto::ids::{ChunkIndex, Epoch, Generation, GroupId, GroupIndex, Layer, Version, VolumeId};
 use cairn_proto::units::BlockRange;
+use cairn_proto::views::StampedTable;
 
 pub(crate) use ahead::LogAhead;
 pub(crate) use header::{BatchHeader, HeaderError, body_capacity};
 pub(crate) use marker::MarkerKind;
-pub(crate) use reclaim::PENDING_DELETE_BYTES;
 
 use crate::store::Few;
 use crate::store::format::entry::{Entry, Uniform, check_place};
 use crate::store::format::note::{Note, Subject};
 use crate::store::format::scrub_state::ScrubState;
 use crate::store::index::chunk::ChunkKey;
-use crate::store::index::pending_delete::PendingDelete;
 
 /// Where a record applies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -122,8 +123,12 @@ pub(crate) enum Record {
     DropReplica { group: GroupId },
     /// Blocks that are elsewhere now, where they are still where they were.
     Move { at: Target, moves: Vec<Moved> },
-    /// A layer of a group is gone.
-    DeleteLayer { group: GroupId, layer: Layer },
+    /// A volume's new table, if it has one, and the versions up to which some of its replicas are whole.
+    Views {
+        volume: VolumeId,
+        table: Option<StampedTable>,
+        whole: Vec<(GroupIndex, Version)>,
+    },
     /// Nothing changes: the batch before is confirmed.
     Marker { kind: MarkerKind, recovered: u64 },
     /// Absent blocks of a chunk have at least this version.
@@ -135,13 +140,18 @@ pub(crate) enum Record {
     },
     /// How far the scrub of the device is.
     Scrub(ScrubState),
-    /// Pages of a chunk that was dropped give their space back.
-    Reclaim { key: ChunkKey, first: u8, last: u8 },
-    /// All of what was dropped has given its space back.
-    Reclaimed { pending: PendingDelete },
+    /// Stacks of a dropped replica give their space back. The key is of layer 0.
+    Reclaim { key: ChunkKey, pages: RangeInclusive<u8> },
+    /// All of a dropped replica has given its space back.
+    Reclaimed { group: GroupId },
+    /// Stacks lose their dead pages, and those before them have none. The key is of layer 0.
+    Remove { key: ChunkKey, pages: RangeInclusive<u8> },
+    /// A replica has no dead pages any more.
+    Removed { group: GroupId },
 }
 
 const HEAD_BYTES: usize = 4;
+pub(crate) const GROUP_BYTES: usize = 12;
 const TARGET_BYTES: usize = 28;
 
 impl Record {
@@ -155,7 +165,6 @@ impl Record {
             Record::Replica { .. } => 6,
             Record::DropReplica { .. } => 7,
             Record::Move { .. } => 8,
-            Record::DeleteLayer { .. } => 9,
             Record::Marker { .. } => 10,
             Record::Floor { .. } => 11,
             Record::Scrub(_) => 12,
@@ -163,6 +172,9 @@ impl Record {
             Record::Reclaimed { .. } => 14,
             Record::ResyncHole { .. } => 15,
             Record::Note { .. } => 16,
+            Record::Views { .. } => 17,
+            Record::Remove { .. } => 18,
+            Record::Removed { .. } => 19,
         }
     }
 
@@ -179,12 +191,12 @@ impl Record {
                 Record::Note { note, .. } => Subject::BYTES + note.encoded_bytes(),
                 Record::DropReplica { .. } => replica::BYTES,
                 Record::Move { moves, .. } => moved::bytes(moves.len()),
-                Record::DeleteLayer { .. } => layer::DELETE_BYTES,
+                Record::Views { table, whole, .. } => views::bytes(table.as_ref(), whole.len()),
                 Record::Marker { .. } => marker::BYTES,
                 Record::Floor { .. } => layer::FLOOR_BYTES,
                 Record::Scrub(_) => scrub::BYTES,
-                Record::Reclaim { .. } => reclaim::RECLAIM_BYTES,
-                Record::Reclaimed { .. } => reclaim::PENDING_DELETE_BYTES,
+                Record::Reclaim { .. } | Record::Remove { .. } => reclaim::BYTES,
+                Record::Reclaimed { .. } | Record::Removed { .. } => GROUP_BYTES,
             }
     }
 
@@ -230,7 +242,7 @@ impl Record {
             }
             Record::DropReplica { group } => replica::encode(out, *group, 0, Epoch(0)),
             Record::Move { at, moves } => moved::encode(out, at, moves),
-            Record::DeleteLayer { group, layer } => layer::encode_delete(out, *group, *layer),
+            Record::Views { volume, table, whole } => views::encode(out, *volume, table.as_ref(), whole),
             Record::Marker { kind, recovered } => marker::encode(out, *kind, *recovered),
             Record::Floor {
                 group,
@@ -239,8 +251,8 @@ impl Record {
                 version,
             } => layer::encode_floor(out, *group, *layer, *chunk, *version),
             Record::Scrub(state) => scrub::encode(out, state),
-            Record::Reclaim { key, first, last } => reclaim::encode_reclaim(out, *key, *first, *last),
-            Record::Reclaimed { pending } => pending.encode(out),
+            Record::Reclaim { key, pages } | Record::Remove { key, pages } => reclaim::encode(out, *key, pages),
+            Record::Reclaimed { group } | Record::Removed { group } => put_group(out, *group),
         }
     }
 
@@ -271,17 +283,19 @@ impl Record {
                 _ => Err(DecodeError::Invalid("role or epoch")),
             },
             8 => moved::decode(&mut body, end),
-            9 => layer::decode_delete(&mut body),
             10 => marker::decode(&mut body),
             11 => layer::decode_floor(&mut body),
             12 => scrub::decode(&mut body),
-            13 => reclaim::decode_reclaim(&mut body),
-            14 => PendingDelete::decode(&mut body).map(|pending| Record::Reclaimed { pending }),
+            13 => reclaim::decode(&mut body).map(|(key, pages)| Record::Reclaim { key, pages }),
+            14 => get_group(&mut body).map(|group| Record::Reclaimed { group }),
             15 => write::decode_resync_hole(&mut body),
             16 => Ok(Record::Note {
                 subject: Subject::decode(&mut body)?,
                 note: Note::decode(&mut body)?,
             }),
+            17 => views::decode(&mut body),
+            18 => reclaim::decode(&mut body).map(|(key, pages)| Record::Remove { key, pages }),
+            19 => get_group(&mut body).map(|group| Record::Removed { group }),
             _ => Err(DecodeError::Invalid("record type")),
         }?;
         body.finish()?;

@@ -179,26 +179,22 @@ fn record() -> impl Strategy<Value = Record> {
             epoch: Epoch(epoch)
         }),
         group().prop_map(|group| Record::DropReplica { group }),
-        (group(), any::<u32>()).prop_map(|(group, layer)| Record::DeleteLayer {
-            group,
-            layer: Layer(layer)
+        (group(), version(), any::<bool>()).prop_map(|(group, version, has_table)| Record::Views {
+            volume: group.volume,
+            table: has_table.then(Default::default),
+            whole: vec![(group.index, version)]
         }),
-        (group(), any::<u32>(), any::<u32>(), 0..64u8, 0..64u8).prop_map(|(group, layer, chunk, one, other)| {
-            Record::Reclaim {
-                key: ChunkKey {
-                    group,
-                    layer: Layer(layer),
-                    chunk: ChunkIndex(chunk),
-                },
-                first: one.min(other),
-                last: one.max(other),
+        (group(), any::<u32>(), 0..64u8, 0..64u8, 0..4).prop_map(|(group, chunk, one, other, kind)| {
+            let (key, pages) = (
+                ChunkKey::lowest(group, ChunkIndex(chunk)),
+                one.min(other)..=one.max(other),
+            );
+            match kind {
+                0 => Record::Reclaim { key, pages },
+                1 => Record::Remove { key, pages },
+                2 => Record::Reclaimed { group },
+                _ => Record::Removed { group },
             }
-        }),
-        (group(), any::<Option<u32>>()).prop_map(|(group, layer)| Record::Reclaimed {
-            pending: PendingDelete {
-                group,
-                layer: layer.map(Layer),
-            },
         }),
         (any::<bool>(), any::<u64>()).prop_map(|(idle, recovered)| Record::Marker {
             kind: if idle { MarkerKind::Idle } else { MarkerKind::Recovered },

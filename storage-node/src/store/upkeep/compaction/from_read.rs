@@ -17,7 +17,7 @@ use crate::store::format::scrub_state::ScrubCursor;
 use crate::store::index::Index;
 use crate::store::io::WriteList;
 use crate::store::limits::{COMPACT_READS_MAX, REQUEST_BLOCKS_MAX};
-use crate::store::upkeep::compaction::{Compaction, Job, Move, MovedBlock, extents, is_fragmented};
+use crate::store::upkeep::compaction::{Compaction, Job, Move, MovedBlock, extents, is_fragmented, is_widely_shared};
 
 impl Compaction {
     /// `states` and `bytes` are what a read of `at` has returned.
@@ -47,7 +47,7 @@ impl Compaction {
         let mut job = Job::new(ticket, ScrubCursor::START, true);
         let blocks = unchanged(&cx.index, at, states, bytes);
         let (count, before) = extents(blocks.iter().map(|(_, was, _)| was.place));
-        let runs = match is_fragmented(count, before) {
+        let runs = match is_fragmented(count, before) && !at.pages().any(|page| is_widely_shared(&cx.index, page)) {
             true => self.take_long_runs(cx, checkpoints, (count, before), &mut job.result),
             false => Vec::new(),
         };
@@ -68,19 +68,20 @@ impl Compaction {
     }
 }
 
-/// The blocks that are still what was read, with their content.
+/// The blocks that were born in the view and are still what was read, with their content.
 fn unchanged(index: &Index, at: Target, states: &[BlockState], bytes: Vec<Bytes>) -> Vec<(u32, Entry, Bytes)> {
     let mut contents = bytes.into_iter().flat_map(|buffer| {
         let blocks = buffer.len() / BLOCK_BYTES;
         (0..blocks).map(move |i| buffer.slice(i * BLOCK_BYTES..(i + 1) * BLOCK_BYTES))
     });
+    let born_above = index.views(at.group.volume).born_above(at.layer);
     let mut blocks = Vec::with_capacity(states.len());
     for (block, state) in (at.range.start()..).zip(states) {
         if !matches!(state.content, Content::Data(_)) {
             continue;
         }
         let content = contents.next().expect("the bytes were counted");
-        let now = index.entry(at.key(), block);
+        let now = index.entry(at.key(), block).map(|now| now.if_above(born_above));
         blocks.extend(now.filter(|now| now.state() == *state).map(|was| (block, was, content)));
     }
     blocks

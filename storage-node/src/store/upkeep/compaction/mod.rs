@@ -30,10 +30,11 @@ use crate::store::context::Context;
 use crate::store::format::entry::Entry;
 use crate::store::format::record::{Extent, Moved, Record, Target, body_capacity};
 use crate::store::format::scrub_state::ScrubCursor;
-use crate::store::index::Unknown;
+use crate::store::index::Index;
+use crate::store::index::chunk::PageKey;
 use crate::store::index::load::For;
 use crate::store::io::{Purpose, WriteList};
-use crate::store::limits::{MOVE_BATCHES_MAX, MOVE_EXTENT_BLOCKS, MOVE_EXTENTS_MIN, MOVE_RUNS_MAX};
+use crate::store::limits::{MOVE_BATCHES_MAX, MOVE_EXTENT_BLOCKS, MOVE_EXTENTS_MIN, MOVE_PAGES_MAX, MOVE_RUNS_MAX};
 use crate::store::space::SpaceMap;
 use crate::store::space::allocator::Allocator;
 use crate::store::upkeep::scrub::DamagedBlock;
@@ -291,7 +292,8 @@ impl Compaction {
     /// The index page is known: begins to read what is to be moved, if anything is.
     fn consider(&mut self, cx: &mut Context, checkpoints: &Checkpoints, job: &mut Job, mut window: Box<Window>) {
         let clears = matches!(self.phase, Phase::ClearRegions(_));
-        let runs = match (cx.io.failed().is_some(), clears) {
+        let stays = cx.io.failed().is_some() || is_widely_shared(&cx.index, window.key.in_layer(window.view));
+        let runs = match (stays, clears) {
             (true, _) => Vec::new(),
             (false, true) => self.take_holes(cx, checkpoints, &window, &mut job.result),
             (false, false) => self.take_for_window(cx, checkpoints, &window, &mut job.result),
@@ -374,7 +376,7 @@ impl Compaction {
         let mut moved = Move {
             at: Target {
                 group: key.group,
-                layer: key.layer,
+                layer: window.view,
                 range: window.range(),
             },
             blocks: Vec::with_capacity(window.intact.len()),
@@ -488,29 +490,21 @@ enum Added {
 impl Move {
     fn add_to_batch(&mut self, cx: &mut Context, checkpoints: &Checkpoints, building: &mut Building) -> Added {
         let (at, key) = (self.at, self.at.key());
-        if cx.index.is_deleted(&key) {
+        if cx.index.check_view(key).is_err() || at.pages().any(|page| is_widely_shared(&cx.index, page)) {
             return Added::Never;
         }
         if building.touches(&at) {
             return Added::Later;
         }
-        let unknown: Vec<Unknown> = cx.index.unknown(key, at.range).collect();
-        if unknown.contains(&Unknown::Broken) {
-            return Added::Never;
-        }
-        match cx.load(unknown, For::Write) {
-            Err(_) => return Added::Never,
-            Ok(true) => {}
-            Ok(false) => {
-                cx.index.pin(For::Write, at.pages());
-                return Added::Later;
-            }
+        let needs = cx.index.needs_to_change(&at, false);
+        if let Err(missing) = cx.index.has_all(&needs) {
+            return cx.fetch(missing, For::Write).map_or(Added::Never, |()| Added::Later);
         }
         self.drop_changed(cx);
         let records = self.records();
         let bytes: usize = records.iter().map(Record::encoded_bytes).sum();
         let pages = pages_for(building.bytes_max + bytes) as u64;
-        let dirty = at.pages().count() as u64 + 1;
+        let dirty = (needs.pages.len() + needs.leaves.len()) as u64;
         let reserve = checkpoints.reserve(&cx.index, &cx.space);
         let needed = reserve + building.pages + dirty + u64::from(building.blocks) + pages;
         if self.blocks.is_empty() || cx.space.free() < needed || checkpoints.is_late(cx) {
@@ -526,6 +520,11 @@ impl Move {
         building.add_range(&at);
         Added::Yes
     }
+}
+
+/// Whether too many pages may have the blocks of a view's page.
+fn is_widely_shared(index: &Index, at: PageKey) -> bool {
+    index.sharing_pages(at) > MOVE_PAGES_MAX
 }
 
 /// Blocks that compaction leaves free.

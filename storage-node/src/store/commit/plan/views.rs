@@ -1,0 +1,77 @@
+//! Plans for tables, and for blocks of a volume that has one.
+
+use cairn_proto::ids::{GroupId, GroupIndex, Version, VolumeId};
+use cairn_proto::views::StampedTable;
+
+use super::{Building, Change, Plan, Planner, Verdict};
+use crate::store::api::{StoreError, StoreRequest};
+use crate::store::format::record::{Record, Target};
+use crate::store::format::views::{VIEWS_ENTRY_BYTES_MAX, table_bytes_max};
+use crate::store::index::counts::recounted_views;
+use crate::store::index::tables::merged_views;
+use crate::store::limits::LEAVES_PER_CHANGE;
+
+impl Planner<'_> {
+    /// A new table shares no batch with blocks of its volume: it changes which pages they need.
+    pub(super) fn plan_views(
+        &mut self,
+        building: &Building,
+        volume: VolumeId,
+        table: &StampedTable,
+        whole: &[(GroupIndex, Version)],
+    ) -> Verdict {
+        let index = &self.cx.index;
+        let held = index.tables().get(volume);
+        let is_new = held != Some(table);
+        if building.viewed.contains(&volume)
+            || building.remade.iter().any(|group| group.volume == volume)
+            || (is_new && building.ranges.iter().any(|(key, ..)| key.group.volume == volume))
+        {
+            return Verdict::Wait;
+        }
+        index.groups_of(volume).for_each(|group| _ = self.reclaim.retry(group));
+        let changes = |mark: &(GroupIndex, Version)| {
+            let group = GroupId { volume, index: mark.0 };
+            index.has_replica(group) && index.tables().whole(group) != mark.1
+        };
+        let whole: Vec<_> = whole.iter().copied().filter(changes).collect();
+        if !is_new && whole.is_empty() {
+            return Verdict::Answer(Ok(()));
+        }
+        let recounted = recounted_views(&table.table, &merged_views(index.views(volume), &table.table)).count();
+        let entries = whole.len() + index.groups_of(volume).count() * (recounted + 1);
+        let growth = table_bytes_max(table).saturating_sub(held.map_or(0, table_bytes_max));
+        let table = is_new.then(|| table.clone());
+        Verdict::Take(Plan {
+            root_bytes: growth + entries * VIEWS_ENTRY_BYTES_MAX,
+            ..Plan::of(Record::Views { volume, table, whole })
+        })
+    }
+
+    /// Plans a change of a view, which may also change pages of other layers.
+    pub(super) fn plan_in_view(&mut self, request: &StoreRequest, at: Target) -> Verdict {
+        // The floor's version would hide what the view inherits (rule V6).
+        if matches!(request, StoreRequest::RaiseFloor { .. }) {
+            return Verdict::Answer(Ok(()));
+        }
+        let index = &self.cx.index;
+        let table = index.views(at.group.volume);
+        let is_foreign = |version| version != Version::ZERO && table.view_of_version(version) != Some(at.layer);
+        if request.versions().any(is_foreign) {
+            return Verdict::Answer(Err(StoreError::UnknownView));
+        }
+        let needs = index.needs_to_change(&at, request.versions().any(|version| version == Version::ZERO));
+        let planned = index.has_all(&needs).and_then(|()| self.plan_content(request, at));
+        let mut verdict = planned.unwrap_or_else(|missing| self.wait_for(missing));
+        if let Verdict::Take(plan) = &mut verdict {
+            // Pages that move or are removed leave these leaves.
+            plan.pages += needs.leaves.len() as u32;
+            if matches!(plan.change, Change::Runs(_)) {
+                let others = needs.pages.iter().filter(|page| page.chunk.layer != at.layer).count() as u32;
+                plan.pages += others * LEAVES_PER_CHANGE;
+                plan.new_pages += others;
+            }
+        }
+        verdict
+    }
+}

@@ -1,0 +1,46 @@
+//! Type 17: the table of a volume, and how far its replicas are whole.
+
+use cairn_proto::codec::{DecodeError, Put, Reader};
+use cairn_proto::ids::{GroupIndex, Version, VolumeId};
+use cairn_proto::views::{StampedTable, ViewTable};
+
+use super::{Record, body_capacity};
+use crate::store::format::views::{get_flag, table_bytes};
+use crate::store::limits::{RECORD_PAGES_MAX, WHOLE_MARKS_MAX};
+
+/// Group index and version.
+const MARK_BYTES: usize = 9;
+
+const _: () = assert!(64 + WHOLE_MARKS_MAX * MARK_BYTES + ViewTable::BYTES_MAX <= body_capacity(RECORD_PAGES_MAX));
+
+/// Volume, whether a table follows, the table, the number of marks, the marks.
+pub(crate) fn bytes(table: Option<&StampedTable>, marks: usize) -> usize {
+    16 + table.map_or(0, table_bytes) + marks * MARK_BYTES
+}
+
+pub(crate) fn encode(
+    out: &mut impl Put,
+    volume: VolumeId,
+    table: Option<&StampedTable>,
+    whole: &[(GroupIndex, Version)],
+) {
+    out.put_u64(volume.0);
+    out.put_u32(u32::from(table.is_some()));
+    if let Some(table) = table {
+        table.encode(out);
+    }
+    out.put_u32(whole.len() as u32);
+    for (index, version) in whole {
+        out.put_u8(index.0);
+        out.put_u64(version.to_bits());
+    }
+}
+
+pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Record, DecodeError> {
+    let volume = VolumeId(reader.u64()?);
+    let table = get_flag(reader)?.then(|| StampedTable::decode(reader)).transpose()?;
+    let whole = (0..reader.count("marks", WHOLE_MARKS_MAX)?)
+        .map(|_| Ok((GroupIndex(reader.u8()?), Version::from_bits(reader.u64()?))))
+        .collect::<Result<_, DecodeError>>()?;
+    Ok(Record::Views { volume, table, whole })
+}

@@ -1,0 +1,115 @@
+//! How many blocks of data each view has, and how many of them its deletion would free.
+
+use std::collections::BTreeSet;
+
+use cairn_proto::ids::{GroupId, Layer};
+use cairn_proto::views::ViewTable;
+
+use crate::store::api::ViewUsage;
+use crate::store::index::chunk::{ChunkKey, PageKey};
+use crate::store::index::{Effects, Index};
+
+/// Blocks of data of a view in one replica. Taking a snapshot changes no count.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Counts {
+    /// Born in the view, and not freed yet.
+    pub(crate) new: u64,
+    /// Born in the view's parent, and not shown by the view.
+    pub(crate) hidden: u64,
+    /// The view or its parent was merged. `hidden` covers only the stacks that the removal has passed.
+    pub(crate) is_recounted: bool,
+}
+
+impl Index {
+    pub(super) fn counts(&self, group: GroupId, view: Layer) -> Counts {
+        self.layers.get(&(group, view)).copied().unwrap_or_default()
+    }
+
+    pub(super) fn change_counts(&mut self, group: GroupId, view: Layer, change: impl FnOnce(&mut Counts)) {
+        let counts = self.layers.entry((group, view)).or_default();
+        change(counts);
+        if *counts == Counts::default() {
+            self.layers.remove(&(group, view));
+        }
+    }
+
+    /// Takes all counts of a replica out of the index.
+    pub(super) fn take_counts(&mut self, group: GroupId) -> Vec<(Layer, Counts)> {
+        let all = self.layers.range((group, Layer(0))..=(group, Layer(u32::MAX)));
+        let all: Vec<_> = all.map(|((_, view), counts)| (*view, *counts)).collect();
+        for (view, _) in &all {
+            self.layers.remove(&(group, *view));
+        }
+        all
+    }
+
+    /// The view that the key names has got blocks of data, or lost some.
+    pub(super) fn count_blocks(&mut self, key: ChunkKey, delta: i64, effects: &mut Effects) {
+        if delta == 0 {
+            return;
+        }
+        let Some(replica) = self.replicas.get_mut(&key.group) else {
+            return;
+        };
+        let mut add = |count: &mut u64| match count.checked_add_signed(delta) {
+            Some(changed) => *count = changed,
+            None => effects.miscounted = Some(key.group),
+        };
+        add(&mut replica.blocks);
+        self.change_counts(key.group, key.layer, |counts| add(&mut counts.new));
+    }
+
+    /// The page of a view hides more blocks of its parent, or fewer. Lost pages may have left the count too low.
+    pub(super) fn count_hidden(&mut self, at: PageKey, delta: i64) {
+        let ChunkKey { group, layer, .. } = at.chunk;
+        if delta != 0 && !(self.awaits_removal(at) && self.counts(group, layer).is_recounted) {
+            self.change_counts(group, layer, |counts| {
+                counts.hidden = counts.hidden.saturating_add_signed(delta)
+            });
+        }
+    }
+
+    /// Views are gone: their heirs, `merged`, get their blocks. The removal begins anew, and so does its count.
+    pub(super) fn merge_counts(&mut self, group: GroupId, table: &ViewTable, merged: &BTreeSet<Layer>) {
+        let mut recounted: Vec<Layer> = recounted_views(table, merged).collect();
+        let mut blocks = 0;
+        for (layer, old) in self.take_counts(group) {
+            let Some(view) = table.view_of_layer(layer) else {
+                continue;
+            };
+            blocks += old.new;
+            recounted.extend(old.is_recounted.then_some(view));
+            self.change_counts(group, view, |counts| {
+                (counts.new, counts.hidden) = (counts.new + old.new, old.hidden)
+            });
+        }
+        for view in recounted {
+            self.change_counts(group, view, |counts| (counts.hidden, counts.is_recounted) = (0, true));
+        }
+        self.replicas.get_mut(&group).expect("only replicas are counted").blocks = blocks;
+    }
+
+    /// See [`Store::usage`](crate::store::Store::usage).
+    pub(crate) fn usage(&self, group: GroupId) -> Vec<ViewUsage> {
+        let table = self.views(group.volume);
+        let usage = |view: Layer| {
+            let new = self.counts(group, view).new;
+            let mut children = table.children(view);
+            let exclusive = match (children.next(), children.next()) {
+                (None, _) => new,
+                (Some(heir), None) => self.counts(group, heir).hidden.min(new),
+                (Some(_), Some(_)) => 0,
+            };
+            ViewUsage { view, new, exclusive }
+        };
+        table.views().iter().map(|view| usage(view.layer)).collect()
+    }
+}
+
+/// The merged views and their children.
+pub(crate) fn recounted_views(table: &ViewTable, merged: &BTreeSet<Layer>) -> impl Iterator<Item = Layer> {
+    let views = table.views().iter();
+    views
+        .filter(|view| merged.contains(&view.layer) || view.parent.is_some_and(|parent| merged.contains(&parent)))
+        .map(|view| view.layer)
+}

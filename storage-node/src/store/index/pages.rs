@@ -1,0 +1,79 @@
+//! Changes of single pages in a stack. They free no data: other pages may have the same blocks.
+
+use std::ops::Range;
+
+use cairn_proto::ids::Version;
+
+use crate::store::format::entry::{Entry, Uniform};
+use crate::store::index::chunk::{Page, PageKey};
+use crate::store::index::shown::Entries;
+use crate::store::index::{Effects, Index};
+use crate::store::limits::PAGE_ENTRIES;
+
+/// Slots of a page, and the entry that they get.
+pub(super) type Edit = (Range<usize>, Entry);
+
+impl Index {
+    /// Gives a layer the copy of a page that is in memory. Without `from`, all blocks are absent.
+    pub(super) fn copy_page(&mut self, from: Option<PageKey>, to: PageKey, effects: &mut Effects) {
+        let entries = match self.entries_of(from).expect("the page is in memory") {
+            Entries::Uniform(hole) => return self.edit_page(to, &[(0..PAGE_ENTRIES as usize, hole)], effects),
+            Entries::Listed(entries) => *entries,
+        };
+        self.change(to.chunk, effects, |chunk, pages| {
+            pages.take_out(chunk, to.page);
+            pages.materialise(chunk, to.page).expect("the page is new").entries = entries;
+            chunk.newest = entries
+                .iter()
+                .fold(chunk.newest, |newest, entry| newest.max(entry.version));
+            0
+        });
+    }
+
+    /// Changes entries of a page. The layer has it in memory, unless all of it becomes one hole.
+    pub(super) fn edit_page(&mut self, key: PageKey, edits: &[Edit], effects: &mut Effects) {
+        let Some((first_slots, first)) = edits.first() else {
+            return;
+        };
+        self.change(key.chunk, effects, |chunk, pages| {
+            chunk.newest = edits
+                .iter()
+                .fold(chunk.newest, |newest, (_, entry)| newest.max(entry.version));
+            let mut hole = Uniform::of(first);
+            if first_slots.len() < PAGE_ENTRIES as usize {
+                let page = pages.materialise(chunk, key.page).expect("the page is not lost");
+                edits
+                    .iter()
+                    .for_each(|(slots, entry)| page.entries[slots.clone()].fill(*entry));
+                hole = hole.and_then(|_| page.uniform());
+            }
+            if let Some(hole) = hole {
+                pages.take_out(chunk, key.page);
+                chunk.add_hole(key.page, hole);
+            }
+            0
+        });
+    }
+
+    /// The layer does not have the page any more. If the page is not in memory, its blocks may be orphans.
+    pub(super) fn drop_page(&mut self, key: PageKey, effects: &mut Effects) {
+        self.has_orphans |= self.entries_of(Some(key)).is_none();
+        self.change(key.chunk, effects, |chunk, pages| {
+            pages.take_out(chunk, key.page);
+            0
+        });
+    }
+
+    /// Their layers have these pages, and nothing is known of their blocks.
+    pub(super) fn lose_pages(&mut self, keys: impl IntoIterator<Item = PageKey>, effects: &mut Effects) {
+        for key in keys {
+            self.change(key.chunk, effects, |chunk, pages| {
+                pages.take_out(chunk, key.page);
+                chunk.pages.get_or_insert(key.page, Page::Broken);
+                // No list of changes may skip it.
+                chunk.newest = Version::MAX;
+                0
+            });
+        }
+    }
+}

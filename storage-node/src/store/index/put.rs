@@ -1,0 +1,304 @@
+//! Changes of blocks in a volume that has a table: rules V1 to V3, and V7.
+//!
+//! A request is refused if it needs a lost page. But replay may lose a page that a record has needed:
+//! 1. The record replaces block `e` of a snapshot, also in the head's page. The place of `e` gets other data.
+//! 2. Replay can't read the snapshot's page, and so does not know what to replace.
+//! 3. The head still has `e`, and frees the other data when `e` is overwritten.
+//!
+//! So replay also gives up each page that such a record may have changed.
+
+use std::ops::Range;
+
+use cairn_proto::block::Apply;
+use cairn_proto::ids::{Layer, Version};
+use cairn_proto::planted::Planted;
+use cairn_proto::views::ViewTable;
+
+use crate::store::Few;
+use crate::store::format::entry::{Entry, Uniform};
+use crate::store::format::record::{Moved, Target};
+use crate::store::index::chunk::{PageKey, slot_of};
+use crate::store::index::pages::Edit;
+use crate::store::index::shown::Entries;
+use crate::store::index::stack::Stack;
+use crate::store::index::{Effects, GivesWay, Index, pages_of};
+use crate::store::limits::{LEAVES_PER_CHANGE, PAGE_ENTRIES};
+
+/// What goes into a range. Version zero takes a block back: the view inherits it again.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Put<'a> {
+    /// One for each block. They replace whatever is there.
+    Entries(&'a [Entry]),
+    /// A hole, where the view's own block gives way to it.
+    Hole(Uniform, Apply),
+}
+
+/// Slots of a page that change in the same way. With data it is one slot.
+#[derive(Clone, Debug)]
+struct Replaced {
+    slots: Range<usize>,
+    old: Entry,
+    new: Entry,
+}
+
+/// A put, as far as it concerns one stack.
+struct PagePut<'a> {
+    table: &'a ViewTable,
+    /// The page in the layer that has the view's number.
+    at: PageKey,
+    slots: Range<usize>,
+    put: Put<'a>,
+}
+
+impl Put<'_> {
+    pub(crate) fn takes_back(self) -> bool {
+        match self {
+            Put::Entries(entries) => entries.iter().any(|entry| entry.version == Version::ZERO),
+            Put::Hole(hole, _) => hole.version == Version::ZERO,
+        }
+    }
+}
+
+impl<'a> PagePut<'a> {
+    fn all(table: &'a ViewTable, at: Target, put: Put<'a>) -> impl Iterator<Item = PagePut<'a>> {
+        pages_of(at.range).map(move |(page, blocks)| PagePut {
+            table,
+            at: at.key().page(page),
+            slots: slot_of(blocks.start)..slot_of(blocks.start) + blocks.len(),
+            put: match put {
+                Put::Entries(all) => Put::Entries(&all[(blocks.start - at.range.start()) as usize..][..blocks.len()]),
+                hole @ Put::Hole(..) => hole,
+            },
+        })
+    }
+
+    fn view(&self) -> Layer {
+        self.at.chunk.layer
+    }
+
+    /// What changes in the view's page; `None` if a page that tells is lost.
+    fn replaced(&self, index: &Index, stack: &Stack) -> Option<Few<Replaced>> {
+        let (table, view) = (self.table, self.view());
+        let held = index.entries_of(stack.read_by(table, view))?;
+        let parent = table.parent(view).filter(|_| self.put.takes_back());
+        let inherited = index.entries_of(parent.and_then(|parent| stack.read_by(table, parent)))?;
+        let born_above = table.born_above(view);
+        let is_uniform = held.is_uniform() && inherited.is_uniform() && matches!(self.put, Put::Hole(..));
+        let replaced = runs(self.slots.clone(), is_uniform).filter_map(|slots| {
+            let old = held.get(slots.start);
+            let new = match self.put {
+                Put::Entries(entries) => entries[slots.start - self.slots.start],
+                Put::Hole(hole, apply) if apply.applies(old.if_above(born_above).version, hole.version) => hole.entry(),
+                Put::Hole(..) => return None,
+            };
+            let new = if new.version == Version::ZERO {
+                inherited.get(slots.start)
+            } else {
+                new
+            };
+            (new != old).then_some(Replaced { slots, old, new })
+        });
+        Some(replaced.collect())
+    }
+}
+
+impl Index {
+    /// Puts blocks into a view and its descendants.
+    pub(super) fn put(&mut self, at: &Target, put: Put<'_>, effects: &mut Effects) {
+        let table = self.views(at.group.volume).clone();
+        for put in PagePut::all(&table, *at, put) {
+            let Some(stack) = self.prepare(&table, put.at, put.put.takes_back(), effects) else {
+                continue;
+            };
+            match put.replaced(self, &stack) {
+                Some(replaced) if replaced.is_empty() => {}
+                Some(replaced) => self.replace(&put, &stack, &replaced, effects),
+                None => {
+                    let above = stack.above(&table, at.layer).map(|(_, page)| page);
+                    self.lose_pages(above.chain([stack.own(at.layer).unwrap_or(put.at)]), effects);
+                }
+            }
+        }
+    }
+
+    /// Removes the dead pages of a stack that is about to change (rule V5). `None` if one of its leaves is lost.
+    fn prepare(&mut self, table: &ViewTable, at: PageKey, takes_back: bool, effects: &mut Effects) -> Option<Stack> {
+        let stack = self.stack_to_change(table, at, takes_back);
+        (self.planted.is(Planted::ChangeBeforeRemove) || self.remove(table, &stack, effects)).then_some(stack)
+    }
+
+    fn replace(&mut self, put: &PagePut<'_>, stack: &Stack, replaced: &[Replaced], effects: &mut Effects) {
+        let (table, view) = (put.table, put.view());
+        let source = stack.read_by(table, view);
+        if source != Some(put.at) {
+            self.copy_page(source, put.at, effects);
+            if let Some(own) = stack.own(view) {
+                self.drop_page(own, effects);
+            }
+        }
+        let edits: Few<Edit> = replaced.iter().map(|one| (one.slots.clone(), one.new)).collect();
+        self.edit_page(put.at, &edits, effects);
+        self.account(put, replaced, effects);
+        if !self.planted.is(Planted::RepairSkipsDescendants) {
+            for (descendant, page) in stack.above(table, view) {
+                self.hand_down(put, (descendant, page), replaced, effects);
+            }
+        }
+    }
+
+    /// Frees and counts the blocks that were born in the view (rule V2), and counts those of its parent that it hides.
+    fn account(&mut self, put: &PagePut<'_>, replaced: &[Replaced], effects: &mut Effects) {
+        let born_above = put.table.born_above(put.view());
+        let own = |entry: Entry| entry.if_above(born_above).data_place();
+        let of_parent = |entry: Entry| {
+            let is_inherited = entry.data_place().is_some() && own(entry).is_none();
+            i64::from(is_inherited && put.table.view_of_version(entry.version) == put.table.parent(put.view()))
+        };
+        let (mut blocks, mut hidden) = (0, 0);
+        for &Replaced { old, new, .. } in replaced {
+            effects.freed.extend(if self.planted.is(Planted::SharedBlockFreed) {
+                old.data_place()
+            } else {
+                own(old)
+            });
+            effects.used.extend(own(new));
+            blocks += born_data(new, born_above) - born_data(old, born_above);
+            hidden += of_parent(old) - of_parent(new);
+        }
+        self.count_blocks(put.at.chunk, blocks, effects);
+        self.count_hidden(put.at, hidden);
+    }
+
+    /// Replaces the blocks that a descendant's page has inherited (rule V1).
+    fn hand_down(
+        &mut self,
+        put: &PagePut<'_>,
+        (descendant, page): (Layer, PageKey),
+        replaced: &[Replaced],
+        effects: &mut Effects,
+    ) {
+        let Some(held) = self.entries_of(Some(page)) else {
+            return self.lose_pages([page], effects);
+        };
+        let born_above = put.table.born_above(put.view());
+        let hidden = replaced.iter().filter(|one| held.get(one.slots.start) != one.old);
+        let hidden = hidden
+            .map(|one| born_data(one.new, born_above) - born_data(one.old, born_above))
+            .sum();
+        let edits = inherited_edits(held, replaced);
+        self.edit_page(page, &edits, effects);
+        if put.table.parent(descendant) == Some(put.view()) {
+            self.count_hidden(page.in_layer(descendant), hidden);
+        }
+    }
+
+    /// Gives blocks that were born in a view their new places, in all pages that have them (rule V7).
+    pub(super) fn move_shared(&mut self, at: &Target, moves: &[Moved], effects: &mut Effects) {
+        let table = self.views(at.group.volume).clone();
+        for (page, blocks) in pages_of(at.range) {
+            let Some(stack) = self.prepare(&table, at.key().page(page), false, effects) else {
+                continue;
+            };
+            let moves = &moves[(blocks.start - at.range.start()) as usize..][..blocks.len()];
+            let mut is_found = vec![false; moves.len()];
+            for page in stack
+                .above(&table, at.layer)
+                .map(|(_, page)| page)
+                .chain(stack.own(at.layer))
+            {
+                let Some(held) = self.entries_of(Some(page)) else {
+                    self.lose_pages([page], effects);
+                    continue;
+                };
+                let mut edits = Vec::new();
+                for ((slot, moved), is_found) in (slot_of(blocks.start)..).zip(moves).zip(&mut is_found) {
+                    if held.get(slot).data_place() == Some(moved.from) {
+                        *is_found = true;
+                        edits.push((
+                            slot..slot + 1,
+                            Entry {
+                                place: moved.to,
+                                ..held.get(slot)
+                            },
+                        ));
+                    }
+                }
+                self.edit_page(page, &edits, effects);
+            }
+            for (moved, _) in moves.iter().zip(is_found).filter(|(_, is_found)| *is_found) {
+                effects.freed.push(moved.from);
+                effects.used.push(moved.to);
+            }
+        }
+    }
+
+    /// How many pages may have the blocks that were born in the view of `at`, as far as leaves in memory tell.
+    pub(crate) fn sharing_pages(&self, at: PageKey) -> usize {
+        let table = self.views(at.chunk.group.volume);
+        1 + self
+            .stack_to_change(table, at, false)
+            .above(table, at.chunk.layer)
+            .count()
+    }
+
+    /// What a hole would replace; `None` if nothing. All that it needs must be in memory.
+    pub(crate) fn cost_of_hole(&self, at: &Target, hole: Uniform, apply: Apply) -> Option<GivesWay> {
+        let table = self.views(at.group.volume);
+        let born_above = table.born_above(at.layer);
+        let (mut cost, mut layers) = (GivesWay::default(), Vec::new());
+        for put in PagePut::all(table, *at, Put::Hole(hole, apply)) {
+            let stack = self.stack_to_change(table, put.at, put.put.takes_back());
+            let replaced = put
+                .replaced(self, &stack)
+                .expect("pages are loaded before they are used");
+            if replaced.is_empty() {
+                continue;
+            }
+            cost.data += replaced
+                .iter()
+                .map(|one| born_data(one.old, born_above) as u32)
+                .sum::<u32>();
+            let own = (at.layer, stack.read_by(table, at.layer), stack.own(at.layer).is_some());
+            let above = stack
+                .above(table, at.layer)
+                .map(|(view, page)| (view, Some(page), true));
+            for (view, page, is_own) in above.chain([own]) {
+                let held = self.entries_of(page).expect("pages are loaded before they are used");
+                let edits = inherited_edits(held, &replaced);
+                let same = edits
+                    .iter()
+                    .filter(|(_, new)| *new == edits[0].1)
+                    .map(|(slots, _)| slots.len());
+                let stays_page = (1..PAGE_ENTRIES as usize).contains(&same.sum());
+                cost.pages += u32::from(stays_page);
+                cost.new_pages += u32::from(stays_page && (held.is_uniform() || !is_own));
+                layers.push(page.filter(|_| view != at.layer).map_or(view, |page| page.chunk.layer));
+            }
+        }
+        layers.sort_unstable();
+        layers.dedup();
+        cost.pages += (layers.len() as u32).checked_sub(1)? * LEAVES_PER_CHANGE;
+        Some(cost)
+    }
+}
+
+/// The changes of a page that has inherited some of the replaced blocks.
+fn inherited_edits(held: Entries<'_>, replaced: &[Replaced]) -> Vec<Edit> {
+    let mut edits = Vec::new();
+    for one in replaced {
+        let same = runs(one.slots.clone(), held.is_uniform()).filter(|slots| held.get(slots.start) == one.old);
+        edits.extend(same.map(|slots| (slots, one.new)));
+    }
+    edits
+}
+
+/// All slots together if they are uniform, else one by one. So a hole over holes costs nothing per block.
+fn runs(slots: Range<usize>, is_uniform: bool) -> impl Iterator<Item = Range<usize>> {
+    let step = if is_uniform { slots.len() } else { 1 };
+    slots.step_by(step).map(move |slot| slot..slot + step)
+}
+
+/// One if the entry has data that was born above a cut, else zero.
+fn born_data(entry: Entry, born_above: Version) -> i64 {
+    i64::from(entry.if_above(born_above).data_place().is_some())
+}

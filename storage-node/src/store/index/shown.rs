@@ -1,0 +1,200 @@
+//! What a view shows.
+
+use std::ops::{Range, RangeInclusive};
+
+use cairn_proto::ids::{Layer, Version};
+use cairn_proto::units::BlockRange;
+use cairn_proto::views::ViewTable;
+use smallvec::SmallVec;
+
+use crate::store::api::StoreError;
+use crate::store::format::entry::Entry;
+use crate::store::format::record::Target;
+use crate::store::index::chunk::{Chunk, ChunkKey, Page, PageKey, page_of, slot_of};
+use crate::store::index::stack::Needs;
+use crate::store::index::{Index, Unknown, pages_of};
+use crate::store::limits::PAGE_ENTRIES;
+
+/// The entries of a page that is in memory.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Entries<'a> {
+    /// All are this hole.
+    Uniform(Entry),
+    Listed(&'a [Entry; PAGE_ENTRIES as usize]),
+}
+
+/// The blocks of a range as a view shows them.
+#[derive(Debug)]
+pub(crate) struct Shown<'a> {
+    range: BlockRange,
+    pages: SmallVec<[Entries<'a>; 2]>,
+    born_above: Version,
+}
+
+/// Why blocks are not at hand.
+#[derive(Debug)]
+pub(crate) struct Missing {
+    pub(crate) unknown: Vec<Unknown>,
+    /// What has to stay in memory until the rest has come.
+    pub(crate) pins: Vec<PageKey>,
+}
+
+impl<'a> Entries<'a> {
+    const ABSENT: Entries<'static> = Entries::Uniform(Entry::ABSENT);
+
+    /// A page of a chunk; `None` if it is not in memory.
+    fn of(chunk: &'a Chunk, page: u8) -> Option<Entries<'a>> {
+        match chunk.pages.get(&page) {
+            None => Some(Entries::Uniform(chunk.floor.entry())),
+            Some(Page::Uniform(uniform)) => Some(Entries::Uniform(uniform.entry())),
+            Some(Page::Resident(resident)) => Some(Entries::Listed(&resident.entries)),
+            Some(Page::OnDisk(_) | Page::Broken) => None,
+        }
+    }
+
+    pub(crate) fn get(self, slot: usize) -> Entry {
+        match self {
+            Entries::Uniform(entry) => entry,
+            Entries::Listed(entries) => entries[slot],
+        }
+    }
+
+    pub(crate) fn is_uniform(self) -> bool {
+        matches!(self, Entries::Uniform(_))
+    }
+
+    /// The entries with data, and their slots.
+    pub(crate) fn data(self) -> impl Iterator<Item = (usize, Entry)> {
+        let entries: &[Entry] = match self {
+            Entries::Uniform(_) => &[],
+            Entries::Listed(entries) => entries,
+        };
+        entries
+            .iter()
+            .copied()
+            .enumerate()
+            .filter(|(_, entry)| entry.data_place().is_some())
+    }
+}
+
+impl<'a> Shown<'a> {
+    /// Each block. With `born_only`, an inherited one counts as never written (rule V13).
+    pub(crate) fn entries(&self, born_only: bool) -> impl Iterator<Item = Entry> {
+        let above = if born_only { self.born_above } else { Version::ZERO };
+        let first = page_of(self.range.start());
+        (self.range.start()..self.range.end()).map(move |block| {
+            self.pages[usize::from(page_of(block) - first)]
+                .get(slot_of(block))
+                .if_above(above)
+        })
+    }
+
+    /// Each page, with the blocks of the range that it has.
+    pub(crate) fn pages(&self) -> impl Iterator<Item = (Entries<'a>, Range<u32>)> {
+        self.pages
+            .iter()
+            .copied()
+            .zip(pages_of(self.range).map(|(_, blocks)| blocks))
+    }
+
+    /// Where the data stands.
+    pub(crate) fn places(&self) -> impl Iterator<Item = u32> {
+        let listed = self.pages().filter(|(page, _)| !page.is_uniform());
+        listed.flat_map(|(page, blocks)| blocks.filter_map(move |block| page.get(slot_of(block)).data_place()))
+    }
+}
+
+impl Index {
+    /// Fails unless the replica can be used and has this view.
+    pub(crate) fn check_view(&self, key: ChunkKey) -> Result<(), StoreError> {
+        if !self.has_replica(key.group) {
+            Err(StoreError::NoReplica)
+        } else if self.tables.is_astray(key.group) {
+            Err(StoreError::IndexDamaged)
+        } else if self.views(key.group.volume).view(key.layer).is_none() {
+            Err(StoreError::UnknownView)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// The entries of a page that its layer has, if they are in memory. Without a page all is absent.
+    pub(super) fn entries_of(&self, page: Option<PageKey>) -> Option<Entries<'_>> {
+        match page {
+            Some(key) => Entries::of(self.chunks.get(&key.chunk)?, key.page),
+            None => Some(Entries::ABSENT),
+        }
+    }
+
+    /// The page that the view of `at` reads, and the layers that were searched for it, as far as they are in memory.
+    pub(crate) fn find(&self, table: &ViewTable, at: PageKey) -> (Option<PageKey>, RangeInclusive<ChunkKey>) {
+        let (view, spans) = (at.chunk.layer, table.spans());
+        let top = at
+            .chunk
+            .in_layer(spans[spans.partition_point(|span| span.last_layer < view)].last_layer);
+        let bottom = at.chunk.in_layer(Layer(0));
+        let mut layers = self.chunks.range(bottom..=top);
+        let found = layers.rfind(|(key, chunk)| chunk.has(at.page) && table.reads_layer(view, key.layer));
+        (
+            found.map(|(key, _)| key.page(at.page)),
+            found.map_or(bottom, |(key, _)| *key)..=top,
+        )
+    }
+
+    /// What the view of `key` shows of a block; `None` if that is not in memory.
+    pub(crate) fn entry(&self, key: ChunkKey, block: u32) -> Option<Entry> {
+        let Some(held) = self.tables.get(key.group.volume) else {
+            return self.chunk(key)?.entry(block);
+        };
+        let (page, searched) = self.find(&held.table, key.page(page_of(block)));
+        let entries = self.entries_of(page).filter(|_| self.knows(searched))?;
+        Some(entries.get(slot_of(block)))
+    }
+
+    /// Blocks as their view shows them. Their pages stay in memory for a while.
+    pub(crate) fn shown(&self, at: &Target) -> Result<Shown<'_>, Missing> {
+        const AT_HAND: &str = "nothing is unknown";
+        let range = at.range;
+        let Some(held) = self.tables.get(at.group.volume) else {
+            let missing = |unknown| Missing {
+                unknown,
+                pins: at.pages().collect(),
+            };
+            let chunk = self.at_hand(at.key(), range).map_err(missing)?;
+            let page =
+                |key: PageKey| chunk.map_or(Entries::ABSENT, |chunk| Entries::of(chunk, key.page).expect(AT_HAND));
+            return Ok(Shown {
+                range,
+                pages: at.pages().map(page).collect(),
+                born_above: Version::ZERO,
+            });
+        };
+        let (mut needs, mut pages) = (Needs::default(), SmallVec::new());
+        for key in at.pages() {
+            let (page, searched) = self.find(&held.table, key);
+            needs.pages.extend(page);
+            needs.add_leaves(self, searched);
+            pages.extend(self.entries_of(page));
+        }
+        self.has_all(&needs)?;
+        assert_eq!(pages.len(), at.pages().count(), "{AT_HAND}");
+        Ok(Shown {
+            range,
+            pages,
+            born_above: held.table.born_above(at.layer),
+        })
+    }
+
+    /// Fails unless all of it is in memory.
+    pub(crate) fn has_all(&self, needs: &Needs) -> Result<(), Missing> {
+        let unknown = self.unknown_in(needs);
+        if unknown.is_empty() {
+            Ok(())
+        } else {
+            Err(Missing {
+                unknown,
+                pins: needs.pins().collect(),
+            })
+        }
+    }
+}

@@ -1,0 +1,231 @@
+//! Stacks: the pages that the layers of a replica have for the same 256 blocks.
+//!
+//! Of a view's layers, the highest one with a page has the view's *own* page. A view without one reads its parent's.
+//! All other pages are *dead*. Descendants have higher layers than their ancestors, so a search from the top can stop
+//! at the page that a view reads.
+
+use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
+
+use cairn_proto::ids::{ChunkIndex, GroupId, Layer};
+use cairn_proto::views::ViewTable;
+use smallvec::SmallVec;
+
+use crate::store::format::record::Target;
+use crate::store::index::chunk::{Chunk, ChunkKey, Page, PageKey};
+use crate::store::index::leaf::{Leaf, LeafState};
+use crate::store::index::{Index, Unknown, unknown_page};
+use crate::store::limits::PAGES_PER_CHUNK;
+
+/// Counts the stacks of a replica through all its chunks.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub(crate) struct StackNumber(pub(crate) u64);
+
+/// The pages of a stack that are listed in memory, the highest first.
+#[derive(Debug)]
+pub(crate) struct Stack {
+    /// Each view that has an own page, with that page.
+    pub(super) live: SmallVec<[(Layer, PageKey); 2]>,
+    pub(super) dead: Vec<PageKey>,
+    /// The layers that were searched. The stack is known only if their leaves are in memory.
+    pub(super) searched: RangeInclusive<ChunkKey>,
+}
+
+/// The parts of the index that a read or a change looks at.
+#[derive(Debug, Default)]
+pub(crate) struct Needs {
+    pub(crate) leaves: SmallVec<[ChunkKey; 2]>,
+    /// Pages without which it can't be done.
+    pub(crate) pages: SmallVec<[PageKey; 2]>,
+    /// Pages that only tell which blocks are free. A lost one leaves orphans.
+    pub(crate) for_freeing: Vec<PageKey>,
+}
+
+impl StackNumber {
+    pub(crate) fn of(at: PageKey) -> StackNumber {
+        StackNumber(u64::from(at.chunk.chunk.0) * u64::from(PAGES_PER_CHUNK) + u64::from(at.page))
+    }
+
+    pub(crate) fn behind(at: PageKey) -> StackNumber {
+        StackNumber(StackNumber::of(at).0 + 1)
+    }
+
+    /// Its page in layer 0; `None` behind the last chunk that can be.
+    pub(crate) fn key(self, group: GroupId) -> Option<PageKey> {
+        let chunk = ChunkIndex(u32::try_from(self.0 / u64::from(PAGES_PER_CHUNK)).ok()?);
+        Some(ChunkKey::lowest(group, chunk).page((self.0 % u64::from(PAGES_PER_CHUNK)) as u8))
+    }
+}
+
+impl Stack {
+    /// The own page of a view.
+    pub(super) fn own(&self, view: Layer) -> Option<PageKey> {
+        self.live
+            .iter()
+            .find(|(owner, _)| *owner == view)
+            .map(|(_, page)| *page)
+    }
+
+    /// The page that a view reads; `None` if all its blocks are absent.
+    pub(super) fn read_by(&self, table: &ViewTable, view: Layer) -> Option<PageKey> {
+        self.live
+            .iter()
+            .find(|(owner, _)| table.descends_from(view, *owner))
+            .map(|(_, page)| *page)
+    }
+
+    /// The descendants of a view that have own pages, with these.
+    pub(super) fn above(&self, table: &ViewTable, view: Layer) -> impl Iterator<Item = (Layer, PageKey)> {
+        self.live
+            .iter()
+            .copied()
+            .filter(move |(owner, _)| *owner != view && table.descends_from(*owner, view))
+    }
+}
+
+impl Needs {
+    pub(crate) fn add_leaves(&mut self, index: &Index, keys: RangeInclusive<ChunkKey>) {
+        self.leaves.extend(index.leaves_over(keys).map(|(from, _)| *from));
+        self.leaves.sort_unstable();
+        self.leaves.dedup();
+    }
+
+    /// What keeps all of it in memory.
+    pub(crate) fn pins(&self) -> impl Iterator<Item = PageKey> {
+        let pages = self.pages.iter().chain(&self.for_freeing).copied();
+        pages.chain(self.leaves.iter().map(|from| from.page(0)))
+    }
+}
+
+impl Index {
+    /// The leaves that may have some of these keys, the last one first.
+    fn leaves_over(&self, keys: RangeInclusive<ChunkKey>) -> impl Iterator<Item = (&ChunkKey, &Leaf)> {
+        let mut is_covered = false;
+        let leaves = self.leaves.range(..=*keys.end()).rev();
+        leaves.take_while(move |(from, _)| !std::mem::replace(&mut is_covered, *from <= keys.start()))
+    }
+
+    /// Whether all chunks with these keys are in memory.
+    pub(super) fn knows(&self, keys: RangeInclusive<ChunkKey>) -> bool {
+        self.leaves_over(keys).all(|(_, leaf)| leaf.state == LeafState::Loaded)
+    }
+
+    /// The layers of a chunk that are in memory, the lowest first.
+    pub(crate) fn layers_of(&self, key: ChunkKey) -> impl DoubleEndedIterator<Item = (&ChunkKey, &Chunk)> {
+        self.chunks.range(key.all_layers())
+    }
+
+    /// The first chunk from that of `from` up to `last` of which a layer has anything, and the leaves that tell so and
+    /// list its layers. The answer holds only if these leaves are in memory.
+    pub(crate) fn next_chunk(&self, from: ChunkKey, last: ChunkIndex) -> (Option<ChunkKey>, Needs) {
+        let first = from.in_layer(Layer(0));
+        let found = self.chunks_from(first).next().map(|(key, _)| key.in_layer(Layer(0)));
+        let found = found.filter(|key| key.chunk <= last);
+        let end = *found.unwrap_or(ChunkKey::lowest(from.group, last)).all_layers().end();
+        let mut needs = Needs::default();
+        for (key, leaf) in self
+            .leaves
+            .range(self.leaf_of(first).0..)
+            .take_while(|(key, _)| **key <= end)
+        {
+            needs.leaves.push(*key);
+            if matches!(leaf.state, LeafState::OnDisk(_)) && found.is_none_or(|found| *key < found) {
+                break;
+            }
+        }
+        (found, needs)
+    }
+
+    /// A whole stack.
+    pub(super) fn stack(&self, table: &ViewTable, at: PageKey) -> Stack {
+        let mut stack = Stack {
+            live: SmallVec::new(),
+            dead: Vec::new(),
+            searched: at.chunk.all_layers(),
+        };
+        let mut seen = BTreeSet::new();
+        for (key, _) in self.layers_of(at.chunk).rev().filter(|(_, chunk)| chunk.has(at.page)) {
+            match table.view_of_layer(key.layer) {
+                Some(view) if seen.insert(view) => stack.live.push((view, key.page(at.page))),
+                _ => stack.dead.push(key.page(at.page)),
+            }
+        }
+        stack
+    }
+
+    /// As much of a stack as a change of the view that `at` names looks at.
+    pub(super) fn stack_to_change(&self, table: &ViewTable, at: PageKey, takes_back: bool) -> Stack {
+        if takes_back || self.awaits_removal(at) {
+            return self.stack(table, at);
+        }
+        let mut stack = Stack {
+            live: SmallVec::new(),
+            dead: Vec::new(),
+            searched: at.chunk.all_layers(),
+        };
+        for (key, _) in self.layers_of(at.chunk).rev().filter(|(_, chunk)| chunk.has(at.page)) {
+            let Some(view) = table.view_of_layer(key.layer) else {
+                continue;
+            };
+            stack.live.push((view, key.page(at.page)));
+            if table.descends_from(at.chunk.layer, view) {
+                stack.searched = at.chunk.min(*key)..=*stack.searched.end();
+                break;
+            }
+        }
+        stack
+    }
+
+    /// What a change of these blocks needs. A change that takes blocks back also needs the parent's pages.
+    ///
+    /// Other changes in the same batch add nothing to it: they make and move pages in memory only.
+    pub(crate) fn needs_to_change(&self, at: &Target, takes_back: bool) -> Needs {
+        let table = self.views(at.group.volume);
+        let mut needs = Needs::default();
+        for key in at.pages() {
+            let stack = self.stack_to_change(table, key, takes_back);
+            needs.pages.extend(stack.read_by(table, at.layer));
+            needs.pages.extend(stack.above(table, at.layer).map(|(_, page)| page));
+            if takes_back {
+                needs
+                    .pages
+                    .extend(table.parent(at.layer).and_then(|parent| stack.read_by(table, parent)));
+            }
+            needs.for_freeing.extend(stack.compared(table));
+            needs.add_leaves(self, stack.searched);
+        }
+        needs
+    }
+
+    /// What of it must be loaded, or is lost. Leaves come first: they tell which pages count.
+    pub(crate) fn unknown_in(&self, needs: &Needs) -> Vec<Unknown> {
+        let mut unknown = self.unknown_leaves(needs);
+        if unknown.iter().all(|part| *part == Unknown::Broken) {
+            let for_freeing = needs.for_freeing.iter().filter_map(|key| self.use_page(*key));
+            unknown.extend(for_freeing.filter(|part| *part != Unknown::Broken));
+            unknown.extend(needs.pages.iter().filter_map(|key| self.use_page(*key)));
+        } else {
+            // A leaf that comes may end the search before it reaches a lost one.
+            unknown.retain(|part| *part != Unknown::Broken);
+        }
+        unknown
+    }
+
+    fn unknown_leaves(&self, needs: &Needs) -> Vec<Unknown> {
+        let unknown = needs.leaves.iter().filter_map(|from| {
+            let leaf = &self.leaves[from];
+            leaf.used.set(true);
+            self.unknown_leaf(*from, leaf)
+        });
+        unknown.collect()
+    }
+
+    /// Keeps a page in memory for a while, or says why it is not there.
+    fn use_page(&self, key: PageKey) -> Option<Unknown> {
+        let page = self.chunks.get(&key.chunk)?.pages.get(&key.page)?;
+        if let Page::Resident(resident) = page {
+            resident.used.set(true);
+        }
+        unknown_page(key, page)
+    }
+}

@@ -1,0 +1,233 @@
+//! The tables of volumes, and what the store keeps about the views of each replica.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use cairn_proto::codec::Reader;
+use cairn_proto::ids::{GroupId, GroupIndex, Layer, Version, VolumeId};
+use cairn_proto::views::{StampedTable, View, ViewTable};
+
+use crate::store::format::views::{VIEWS_ENTRY_BYTES_MAX, ViewsEntry, table_bytes_max};
+use crate::store::index::Index;
+use crate::store::index::chunk::ChunkKey;
+use crate::store::index::stack::StackNumber;
+
+/// All that the root keeps about views, but the counts.
+#[derive(Debug, Default)]
+pub(crate) struct Tables {
+    by_volume: BTreeMap<VolumeId, StampedTable>,
+    /// Bytes that the tables take in the root at the most. Every write asks for it.
+    table_bytes: usize,
+    /// The pieces of the table that is being restored.
+    pieces: Vec<u8>,
+    /// The version up to which a replica is whole, where that is not zero.
+    whole: BTreeMap<GroupId, Version>,
+    pub(super) removals: BTreeMap<GroupId, Removal>,
+    /// Replicas whose pages do not fit the table: see [`follows`].
+    astray: BTreeSet<GroupId>,
+}
+
+/// A replica may have pages of deleted views (rule V5).
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Removal {
+    /// The stacks before this one have none.
+    pub(crate) next: StackNumber,
+    /// Some of the pages may belong to no view.
+    pub(crate) has_dead_line: bool,
+}
+
+impl Tables {
+    /// The table of a volume. A volume without one has only layer 0, and takes a shorter way through the index.
+    pub(crate) fn get(&self, volume: VolumeId) -> Option<&StampedTable> {
+        self.by_volume.get(&volume)
+    }
+
+    pub(crate) fn whole(&self, group: GroupId) -> Version {
+        self.whole.get(&group).copied().unwrap_or_default()
+    }
+
+    pub(crate) fn removals(&self) -> &BTreeMap<GroupId, Removal> {
+        &self.removals
+    }
+
+    pub(crate) fn is_astray(&self, group: GroupId) -> bool {
+        self.astray.contains(&group)
+    }
+
+    /// Bytes that [`Tables::entries`] take in the root at the most.
+    pub(crate) fn root_bytes(&self) -> usize {
+        self.table_bytes + (self.whole.len() + self.removals.len() + self.astray.len()) * VIEWS_ENTRY_BYTES_MAX
+    }
+
+    /// What a checkpoint's root keeps.
+    pub(crate) fn entries(&self) -> impl Iterator<Item = ViewsEntry> {
+        let tables = self
+            .by_volume
+            .iter()
+            .flat_map(|(volume, table)| ViewsEntry::pieces(*volume, table));
+        tables
+            .chain(
+                self.whole
+                    .iter()
+                    .map(|(group, version)| ViewsEntry::Whole(*group, *version)),
+            )
+            .chain(
+                self.removals
+                    .iter()
+                    .map(|(group, removal)| ViewsEntry::Removal(*group, *removal)),
+            )
+            .chain(self.astray.iter().copied().map(ViewsEntry::Astray))
+    }
+
+    /// Takes an entry of the root. Returns whether it is allowed there.
+    pub(super) fn restore(&mut self, entry: ViewsEntry) -> bool {
+        match entry {
+            ViewsEntry::TablePiece { volume, is_last, bytes } => {
+                self.pieces.extend(bytes);
+                if !is_last {
+                    return self.pieces.len() <= 2 * ViewTable::BYTES_MAX;
+                }
+                let bytes = std::mem::take(&mut self.pieces);
+                let mut reader = Reader::new(&bytes);
+                StampedTable::decode(&mut reader)
+                    .is_ok_and(|table| reader.remaining() == 0 && self.put(volume, table).is_none())
+            }
+            ViewsEntry::Whole(group, version) => self.whole.insert(group, version).is_none(),
+            ViewsEntry::Removal(group, removal) => self.removals.insert(group, removal).is_none(),
+            ViewsEntry::Astray(group) => self.astray.insert(group),
+        }
+    }
+
+    fn put(&mut self, volume: VolumeId, table: StampedTable) -> Option<StampedTable> {
+        let old = self.forget_volume(volume);
+        self.table_bytes += table_bytes_max(&table);
+        self.by_volume.insert(volume, table);
+        old
+    }
+
+    pub(super) fn forget_volume(&mut self, volume: VolumeId) -> Option<StampedTable> {
+        let old = self.by_volume.remove(&volume)?;
+        self.table_bytes -= table_bytes_max(&old);
+        Some(old)
+    }
+
+    pub(super) fn forget_replica(&mut self, group: GroupId) {
+        self.whole.remove(&group);
+        self.removals.remove(&group);
+        self.astray.remove(&group);
+    }
+}
+
+impl Index {
+    pub(crate) fn tables(&self) -> &Tables {
+        &self.tables
+    }
+
+    /// Whether the group's volume has a table.
+    pub(crate) fn has_table(&self, group: GroupId) -> bool {
+        self.tables.get(group.volume).is_some()
+    }
+
+    /// The views of a volume, also without a table.
+    pub(crate) fn views(&self, volume: VolumeId) -> &ViewTable {
+        self.tables.get(volume).map_or(ViewTable::first(), |held| &held.table)
+    }
+
+    /// Whether pages of the group may share blocks. A dropped replica may outlive its table.
+    pub(crate) fn may_share(&self, group: GroupId) -> bool {
+        self.has_table(group) || !self.has_replica(group)
+    }
+
+    /// The chunk in the view where a block of this version was born (rule V7).
+    pub(crate) fn birth_key(&self, key: ChunkKey, version: Version) -> Option<ChunkKey> {
+        Some(key.in_layer(self.views(key.group.volume).view_of_version(version)?))
+    }
+
+    /// The groups of a volume that have a replica here.
+    pub(crate) fn groups_of(&self, volume: VolumeId) -> impl Iterator<Item = GroupId> {
+        let group = |index| GroupId {
+            volume,
+            index: GroupIndex(index),
+        };
+        self.replicas.range(group(0)..=group(u8::MAX)).map(|(group, _)| *group)
+    }
+
+    /// Applies a record of type views.
+    pub(super) fn set_views(
+        &mut self,
+        volume: VolumeId,
+        table: Option<&StampedTable>,
+        whole: &[(GroupIndex, Version)],
+    ) {
+        if let Some(table) = table {
+            self.set_table(volume, table);
+        }
+        for &(index, version) in whole {
+            let group = GroupId { volume, index };
+            if version != Version::ZERO && self.has_replica(group) {
+                self.tables.whole.insert(group, version);
+            } else {
+                self.tables.whole.remove(&group);
+            }
+        }
+    }
+
+    fn set_table(&mut self, volume: VolumeId, stamped: &StampedTable) {
+        let (old, new) = (self.views(volume).clone(), &stamped.table);
+        let merged = merged_views(&old, new);
+        let damage = self.take_damage(volume, new, &merged);
+        self.tables.put(volume, stamped.clone());
+        let (follows, revives, is_deletion) = (follows(&old, new), revives(&old, new), new.lacks_view_of(&old));
+        let ends_line = old.views().iter().any(|view| new.view_of_layer(view.layer).is_none());
+        for group in self.groups_of(volume).collect::<Vec<_>>() {
+            let had_dead_line = self.tables.removals.get(&group).is_some_and(|left| left.has_dead_line);
+            if !follows || (revives && had_dead_line) || self.tables.is_astray(group) {
+                self.tables.forget_replica(group);
+                self.tables.astray.insert(group);
+            } else if is_deletion {
+                let removal = Removal {
+                    next: StackNumber::default(),
+                    has_dead_line: had_dead_line || ends_line,
+                };
+                self.tables.removals.insert(group, removal);
+                self.merge_counts(group, new, &merged);
+                self.recent.merge(group, |layer| new.view_of_layer(layer));
+            }
+        }
+        self.put_damage_back(damage);
+    }
+}
+
+/// The views of the new table that take over a view of the old one.
+pub(crate) fn merged_views(old: &ViewTable, new: &ViewTable) -> BTreeSet<Layer> {
+    let gone = old.views().iter().filter(|view| new.view(view.layer).is_none());
+    gone.filter_map(|view| new.view_of_layer(view.layer)).collect()
+}
+
+/// Whether pages that were made by the old table still inherit as the new one says.
+///
+/// That holds on every member of a group (rules V11 and V15). A former member may have missed too much:
+/// 1. It is ejected, with pages of two lines.
+/// 2. One line is deleted, and its layers go to a view of the other one.
+/// 3. The device gets that table. The view now reads a page that inherits from the wrong line.
+fn follows(old: &ViewTable, new: &ViewTable) -> bool {
+    let keeps_parent = |(at, view): (usize, &View)| {
+        let mut earlier = old.views()[..at].iter().map(|view| view.layer);
+        new.view_of_layer(view.layer)
+            .is_none_or(|owner| earlier.rfind(|layer| new.reads_layer(owner, *layer)) == view.parent)
+    };
+    let keeps_cuts = old.spans().iter().all(|span| {
+        let same = new
+            .spans()
+            .binary_search_by_key(&span.last_layer, |span| span.last_layer);
+        same.ok()
+            .is_none_or(|at| new.spans()[at].last_version == span.last_version)
+    });
+    keeps_cuts && old.views().iter().enumerate().all(keeps_parent)
+}
+
+/// Whether layers that belonged to no view belong to one again.
+fn revives(old: &ViewTable, new: &ViewTable) -> bool {
+    old.spans()
+        .iter()
+        .any(|span| span.view.is_none() && new.view_of_layer(span.last_layer).is_some())
+}

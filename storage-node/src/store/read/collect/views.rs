@@ -1,0 +1,127 @@
+//! Lists of views: their own blocks, or all that one of them shows.
+
+use cairn_proto::block::Cursor;
+use cairn_proto::ids::{ChunkIndex, Layer};
+use cairn_proto::limits::BLOCKS_PER_CHUNK;
+
+use super::{CollectRequest, Listing, Stop, Wanted};
+use crate::store::index::Index;
+use crate::store::index::chunk::{Chunk, ChunkKey};
+use crate::store::index::stack::Needs;
+use crate::store::limits::PAGE_ENTRIES;
+
+/// A layer of a chunk, after the view whose list it goes into.
+type Source<'a> = (Layer, &'a ChunkKey, &'a Chunk);
+
+impl Listing<'_> {
+    /// Lists chunk by chunk.
+    pub(super) fn list_views(&mut self, index: &Index, request: &CollectRequest) -> Result<(), Stop> {
+        let mut next = Some(request.from.chunk);
+        while let Some(chunk) = next.filter(|chunk| request.start_of(*chunk) < request.to) {
+            let (found, needs) = index.next_chunk(ChunkKey::lowest(request.group, chunk), request.to.chunk);
+            self.enter(index, &needs, request.start_of(chunk))?;
+            let Some(key) = found else { break };
+            for of_view in sources(index, request, key).chunk_by(|one, other| one.0 == other.0) {
+                self.list_view(index, request, of_view, u64::MAX)?;
+            }
+            next = key.chunk.0.checked_add(1).map(ChunkIndex);
+        }
+        Ok(())
+    }
+
+    /// Lists the own blocks in some pages of the view that the key names.
+    pub(super) fn list_changed_view(
+        &mut self,
+        index: &Index,
+        request: &CollectRequest,
+        key: ChunkKey,
+        pages: u64,
+    ) -> Result<(), Stop> {
+        let mut needs = Needs::default();
+        needs.add_leaves(index, key.all_layers());
+        self.enter(
+            index,
+            &needs,
+            request.from.max(Cursor {
+                chunk: key.chunk,
+                layer: key.layer,
+                block: 0,
+            }),
+        )?;
+        let mut sources = sources(index, request, key);
+        sources.retain(|(view, ..)| *view == key.layer);
+        self.list_view(index, request, &sources, pages)
+    }
+
+    /// Stops at a chunk unless its leaves are in memory. They stay there while the listing waits in this chunk.
+    fn enter(&mut self, index: &Index, needs: &Needs, at: Cursor) -> Result<(), Stop> {
+        if self.at.is_none() {
+            self.pins = needs.pins().collect();
+        }
+        if let Err(missing) = index.has_all(needs) {
+            missing.unknown.into_iter().try_for_each(|part| self.lacks(at, part))?;
+            return Err(Stop::Enough);
+        }
+        if self.look() { Ok(()) } else { Err(Stop::Full(at)) }
+    }
+
+    /// Lists some pages of a chunk in one view. Of the sources that have a page, the first one counts.
+    fn list_view(
+        &mut self,
+        index: &Index,
+        request: &CollectRequest,
+        sources: &[Source<'_>],
+        mut pages: u64,
+    ) -> Result<(), Stop> {
+        let mut runs = Vec::new();
+        for source @ (_, _, chunk) in sources {
+            let mut own = chunk.mask() & pages;
+            pages &= !own;
+            // A list of changes does not read old pages. A list of own blocks does, for their damage.
+            while own != 0 && (request.born_only || chunk.newest > request.above) {
+                let first = own.trailing_zeros();
+                let end = first + (own >> first).trailing_ones();
+                own &= u64::MAX.checked_shl(end).unwrap_or(0);
+                runs.push((first * PAGE_ENTRIES, end * PAGE_ENTRIES, *source));
+            }
+        }
+        runs.sort_unstable_by_key(|(start, ..)| *start);
+        for (start, end, (view, key, chunk)) in runs {
+            let bound = |cursor: Cursor| match (cursor.chunk, cursor.layer).cmp(&(key.chunk, view)) {
+                std::cmp::Ordering::Less => 0,
+                std::cmp::Ordering::Equal => cursor.block,
+                std::cmp::Ordering::Greater => BLOCKS_PER_CHUNK,
+            };
+            let blocks = start.max(bound(request.from))..end.min(bound(request.to));
+            if !blocks.is_empty() {
+                self.list_chunk(index, key, chunk, blocks, Wanted::of(index, request, view))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl CollectRequest {
+    /// Where the list begins in a chunk.
+    fn start_of(&self, chunk: ChunkIndex) -> Cursor {
+        let layer = if self.born_only { Layer(0) } else { self.from.layer };
+        self.from.max(Cursor { chunk, layer, block: 0 })
+    }
+}
+
+/// The layers of a chunk that a request reads: by view, and the highest first.
+fn sources<'a>(index: &'a Index, request: &CollectRequest, key: ChunkKey) -> Vec<Source<'a>> {
+    let table = index.views(key.group.volume);
+    let view = |layer| match request.born_only {
+        true => table.view_of_layer(layer),
+        false => table
+            .reads_layer(request.from.layer, layer)
+            .then_some(request.from.layer),
+    };
+    let layers = index.layers_of(key).rev();
+    let mut sources: Vec<_> = layers
+        .filter_map(|(key, chunk)| Some((view(key.layer)?, key, chunk)))
+        .collect();
+    sources.sort_by_key(|(view, ..)| *view);
+    sources
+}

@@ -1,0 +1,208 @@
+//! Random walks through snapshots, deletions and rollbacks: while pages are left to remove, and while replay loses some.
+
+use cairn_proto::block::BlockState;
+use cairn_proto::disk::{DeviceBlock, DiskOp};
+use cairn_proto::ids::Epoch;
+use cairn_proto::planted::Planted;
+
+use super::model::*;
+use super::rig::*;
+use crate::store::api::{StoreError, StoreReply, StoreRequest};
+use crate::store::index::chunk::Page;
+use crate::store::{ScrubCursor, StoreLimits, StoreState};
+use crate::testing::store::crash::brief;
+use crate::testing::{Fault, Prng};
+
+struct Walk {
+    rig: Rig,
+    model: Model,
+    workload: Workload,
+    prng: Prng,
+    has_lost_parts: bool,
+}
+
+impl Walk {
+    fn new(seed: u64, limits: StoreLimits) -> Walk {
+        let mut rig = Rig::new(
+            700,
+            StoreLimits {
+                overwrite_reserve_blocks: 32,
+                reclaim_pages_max: 1,
+                ..limits
+            },
+            seed,
+        );
+        rig.create();
+        let model = Model {
+            replica: Some((Epoch(1), 1)),
+            ..Model::default()
+        };
+        let span = if seed.is_multiple_of(4) { 300 } else { 16 };
+        Walk {
+            rig,
+            model,
+            workload: Workload::new(span, 12),
+            prng: Prng::new(seed),
+            has_lost_parts: false,
+        }
+    }
+
+    /// Does a request. The background gets no time of its own.
+    fn step(&mut self) {
+        let request = match self.prng.chance(1, 12) {
+            true => StoreRequest::Compact {
+                from: ScrubCursor::START,
+            },
+            false => self
+                .workload
+                .request_with_views(&mut self.prng, &self.rig.store, false, true),
+        };
+        let ticket = self.rig.submit(request.clone());
+        while !self.rig.replies.contains_key(&ticket) {
+            assert!(self.rig.step(), "{} is not answered", brief(&request));
+        }
+        match self.rig.replies.remove(&ticket).unwrap() {
+            StoreReply::Durable { .. } => self.model.apply(&request),
+            StoreReply::Compacted { damaged, .. } if damaged.is_empty() => {}
+            StoreReply::Failed(StoreError::NoSpace) => {}
+            StoreReply::Failed(StoreError::IndexDamaged) if self.has_lost_parts => {}
+            other => panic!("{} was answered {other:?}", brief(&request)),
+        }
+    }
+
+    /// Each block of each view is right, or its index is said to be lost.
+    fn compare_what_is_left(&mut self) {
+        for layer in self.model.views().views().iter().map(|view| view.layer) {
+            let shown = self.model.shown(layer);
+            for (chunk, start) in [(0, 0), (0, 256), (1, 0), (3, 0), (3, 256), (4, 0)] {
+                match self.rig.call(StoreRequest::Read {
+                    group: GROUP,
+                    layer,
+                    range: range(chunk, start, 256),
+                    born_only: false,
+                }) {
+                    StoreReply::Failed(StoreError::IndexDamaged) => {}
+                    StoreReply::Read { blocks, .. } => {
+                        for (block, found) in (start..).zip(&blocks) {
+                            assert_eq!(
+                                found,
+                                shown.get(&(chunk, layer.0, block)).unwrap_or(&BlockState::ABSENT)
+                            );
+                        }
+                    }
+                    other => panic!("{other:?}"),
+                }
+            }
+        }
+        self.rig.store.check_invariants();
+    }
+
+    /// The places of the leaves and index pages that are in memory and unchanged.
+    fn homes(&self) -> Vec<DeviceBlock> {
+        let index = &self.rig.store.engine().unwrap().cx.index;
+        let pages = index.chunks_of(GROUP).flat_map(|(_, chunk)| chunk.pages.values());
+        let pages = pages.filter_map(|page| {
+            if let Page::Resident(page) = page {
+                page.home
+            } else {
+                None
+            }
+        });
+        pages
+            .chain(index.leaves().values().filter_map(|leaf| leaf.home))
+            .map(|home| DeviceBlock(home.place.into()))
+            .collect()
+    }
+}
+
+/// Compares the store with the plain map after every few requests. Returns how often pages were left then.
+pub(super) fn walk(seed: u64, planted: Planted) -> u32 {
+    let index_memory_max = (seed as usize % 3) << 15;
+    let mut walk = Walk::new(
+        seed,
+        StoreLimits {
+            planted,
+            index_memory_max,
+            ..StoreLimits::tiny()
+        },
+    );
+    let mut with_pages_left = 0;
+    for _ in 0..30 {
+        (0..4).for_each(|_| walk.step());
+        walk.rig.only_reads = true;
+        let found = Model::observe(&mut walk.rig).unwrap_or_else(|words| panic!("seed {seed}: {words}"));
+        walk.rig.only_reads = false;
+        assert!(found == walk.model, "seed {seed}: {}", difference(&walk.model, &found));
+        walk.rig.store.check_invariants();
+        with_pages_left += u32::from(walk.rig.store.pages_left(GROUP.volume));
+    }
+    walk.rig.settle();
+    assert!(!walk.rig.store.pages_left(GROUP.volume));
+    assert_eq!(walk.rig.store.space().data, walk.model.data_blocks(), "seed {seed}");
+    with_pages_left
+}
+
+#[test]
+fn all_views_are_right_while_pages_are_being_removed() {
+    let with_pages_left: u32 = (0..seeds(4)).map(|seed| walk(seed, Planted::Nothing)).sum();
+    assert!(with_pages_left > 20, "{with_pages_left}");
+}
+
+#[test]
+fn what_replay_loses_shows_no_wrong_block_and_frees_none_twice() {
+    let mut losses = 0;
+    for seed in 0..seeds(16) {
+        let limits = StoreLimits {
+            checkpoint_log_pages: 200,
+            checkpoint_dirty_pages: 200,
+            index_memory_max: 4 << 20,
+            ..StoreLimits::tiny()
+        };
+        let mut walk = Walk::new(seed, limits);
+        (0..30).for_each(|_| walk.step());
+        walk.rig = walk.rig.reopen(true);
+        walk.rig.settle();
+        let mut bad = walk.homes();
+        bad.retain(|_| walk.prng.chance(1, 5));
+        let checkpointed = walk.rig.store.checkpointed();
+        (0..20).for_each(|_| walk.step());
+        walk.rig.pass_time();
+        if walk.rig.store.checkpointed() != checkpointed {
+            continue;
+        }
+        walk.rig = walk.rig.reopen(true);
+        let is_bad = |op: &DiskOp| matches!(op, DiskOp::Read { at, blocks, .. } if bad.iter().any(|bad| (at.0..at.0 + u64::from(*blocks)).contains(&bad.0)));
+        while walk.rig.store.state() != StoreState::Open {
+            assert!(
+                walk.rig.step_with(|op| is_bad(op).then(Fault::default)),
+                "seed {seed}: {:?}",
+                walk.rig.store.state()
+            );
+        }
+        walk.has_lost_parts = walk.rig.store.counters().index_parts_lost > 0;
+        losses += u32::from(walk.has_lost_parts);
+        // Before the next checkpoint is durable, another opening finds the lost parts again.
+        (0..seed % 4).for_each(|_| walk.step());
+        for _ in 0..2 {
+            walk.rig = walk.rig.reopen(true);
+            walk.rig.settle();
+            assert_eq!(walk.rig.store.state(), StoreState::Open, "seed {seed}");
+            (0..15).for_each(|_| walk.step());
+            walk.compare_what_is_left();
+        }
+        walk.rig.call(StoreRequest::DropReplica {
+            group: GROUP,
+            epoch: Epoch(1),
+        });
+        assert_eq!(walk.rig.store.state(), StoreState::Open, "seed {seed}");
+        walk.rig = walk.rig.reopen(true);
+        walk.rig.settle();
+        assert_eq!(walk.rig.store.space().data, 0, "seed {seed}");
+    }
+    assert!(losses >= 4, "{losses}");
+}
+
+/// `CAIRN_STORE_WALKS` asks for more walks than the usual number.
+fn seeds(usual: u64) -> u64 {
+    std::env::var("CAIRN_STORE_WALKS").map_or(usual, |seeds| seeds.parse().unwrap())
+}

@@ -1,0 +1,329 @@
+//! Snapshots, rollbacks and their space, case by case.
+
+use cairn_proto::block::{BlockState, Content};
+use cairn_proto::disk::{DeviceBlock, DiskOp};
+use cairn_proto::ids::{ChunkIndex, Epoch, Layer, Version};
+use cairn_proto::limits::SNAPSHOTS_PER_VOLUME_MAX;
+use cairn_proto::views::ViewTable;
+
+use super::model::*;
+use super::rig::*;
+use crate::store::api::{StoreError, StoreReply, StoreRequest, WriteContent};
+use crate::store::index::chunk::{ChunkKey, Page};
+use crate::store::limits::{MOVE_PAGES_MAX, REMOVE_READ_TRIES};
+use crate::store::{ScrubCursor, StoreLimits};
+use crate::testing::Fault;
+
+impl Rig {
+    fn views(&self) -> ViewTable {
+        self.store.table(GROUP.volume).cloned().unwrap_or_default().table
+    }
+
+    #[track_caller]
+    fn commit(&mut self, request: StoreRequest) {
+        let reply = self.call(request);
+        assert!(matches!(reply, StoreReply::Durable { .. }), "{reply:?}");
+    }
+
+    /// Opens the head `number`, for write numbers above a thousand times that.
+    pub(crate) fn snapshot(&mut self, number: u32) {
+        self.commit(views_request(
+            self.views()
+                .snapshot(Layer(number), version(u64::from(number) * 1000))
+                .unwrap(),
+        ));
+    }
+
+    fn delete(&mut self, view: u32) {
+        self.commit(views_request(self.views().delete(Layer(view)).unwrap()));
+    }
+
+    /// Writes to chunk 0 of the view to which the write number belongs.
+    pub(crate) fn put(&mut self, start: u32, blocks: u32, seq: u64) {
+        self.commit(put_request(start, blocks, seq));
+    }
+
+    fn read_view(&mut self, view: u32, block: u32, born_only: bool) -> Result<BlockState, StoreError> {
+        match self.call(StoreRequest::Read {
+            group: GROUP,
+            layer: Layer(view),
+            range: range(0, block, 1),
+            born_only,
+        }) {
+            StoreReply::Read { blocks, .. } => Ok(blocks[0]),
+            StoreReply::Failed(error) => Err(error),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn counts(&self) -> Vec<(u64, u64)> {
+        self.store
+            .usage(GROUP)
+            .iter()
+            .map(|usage| (usage.new, usage.exclusive))
+            .collect()
+    }
+
+    /// The store with nothing of its index in memory.
+    fn cold(mut self) -> Rig {
+        for _ in 0..2 {
+            self = self.reopen(true);
+            self.settle();
+        }
+        self
+    }
+
+    /// Where the first page of a layer stands. Its leaf is read for that, the page is not.
+    fn page_home(&mut self, layer: u32) -> DeviceBlock {
+        self.read_view(layer, 16000, false).unwrap();
+        let key = ChunkKey::lowest(GROUP, ChunkIndex(0)).in_layer(Layer(layer));
+        match self.store.engine().unwrap().cx.index.chunk(key).unwrap().pages.get(&0) {
+            Some(Page::OnDisk(home)) => DeviceBlock(home.place.into()),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn call_without(&mut self, bad: DeviceBlock, request: StoreRequest) -> StoreReply {
+        let ticket = self.submit(request);
+        while self.step_with(|op| matches!(op, DiskOp::Read { at, .. } if *at == bad).then(Fault::default)) {}
+        self.replies.remove(&ticket).unwrap()
+    }
+}
+
+fn put_request(start: u32, blocks: u32, seq: u64) -> StoreRequest {
+    let at = range(0, start, blocks);
+    write(Layer(seq as u32 / 1000), at, version(seq), data(at, version(seq)))
+}
+
+fn empty(blocks: u64) -> Rig {
+    let mut rig = Rig::new(blocks, StoreLimits::tiny(), 1);
+    rig.create();
+    rig
+}
+
+/// Ten blocks in snapshot 0, of which head 1 has overwritten four.
+fn with_snapshot() -> Rig {
+    let mut rig = empty(1024);
+    rig.put(0, 10, 1);
+    rig.snapshot(1);
+    rig.put(0, 4, 1001);
+    rig
+}
+
+#[test]
+fn a_snapshot_keeps_its_blocks_until_it_is_deleted() {
+    let mut rig = with_snapshot();
+    assert_eq!(rig.read_view(0, 0, false).unwrap().version, version(1));
+    assert_eq!(rig.read_view(1, 9, false).unwrap().version, version(1));
+    assert_eq!(rig.read_view(1, 9, true), Ok(BlockState::ABSENT));
+    assert_eq!(rig.counts(), [(10, 4), (4, 4)]);
+    rig.delete(0);
+    assert_eq!(rig.read_view(1, 9, true).unwrap().version, version(1));
+    assert_eq!(rig.read_view(0, 0, false), Err(StoreError::UnknownView));
+    assert_eq!((rig.counts(), rig.store.space().data), (vec![(10, 10)], 10));
+}
+
+#[test]
+fn a_version_of_another_view_is_refused() {
+    let mut rig = with_snapshot();
+    assert!(matches!(
+        rig.write(0, 0, 1, 1002),
+        StoreReply::Failed(StoreError::UnknownView)
+    ));
+}
+
+#[test]
+fn damage_that_the_head_finds_is_reported_and_mended_where_the_block_was_born() {
+    let mut rig = with_snapshot();
+    let place = rig.find(&content(9, version(1))).unwrap();
+    rig.device.rot(place, 5);
+    assert_eq!(rig.read_view(1, 9, false).unwrap().content, Content::Damaged);
+    assert_eq!(
+        rig.store.damage().collect::<Vec<_>>(),
+        [(GROUP, Layer(0), range(0, 9, 1))]
+    );
+    let reply = rig.call(StoreRequest::Scrub {
+        from: ScrubCursor::START,
+        blocks_max: 100,
+    });
+    assert!(
+        matches!(&reply, StoreReply::Scrubbed { checked: 14, damaged, .. } if damaged.len() == 1),
+        "{reply:?}"
+    );
+    rig.commit(copy_request(0, 9, 1, 1));
+    for view in 0..2 {
+        assert!(matches!(
+            rig.read_view(view, 9, false).unwrap().content,
+            Content::Data(_)
+        ));
+    }
+    assert_eq!((rig.store.damaged_blocks(), rig.store.space().data), (0, 14));
+}
+
+#[test]
+fn compaction_moves_a_block_in_all_its_pages_unless_they_are_many() {
+    for (pages, expected) in [(MOVE_PAGES_MAX, 8), (MOVE_PAGES_MAX + 1, 0)] {
+        let mut rig = empty(2048);
+        (0..8).for_each(|block| rig.put(7 - block, 1, 1));
+        for number in 1..pages as u32 {
+            rig.snapshot(number);
+            rig.put(100, 1, u64::from(number) * 1000 + 1);
+        }
+        let before = Model::observe(&mut rig).unwrap();
+        rig.call(StoreRequest::Compact {
+            from: ScrubCursor::START,
+        });
+        assert_eq!(rig.store.counters().blocks_moved, expected);
+        rig.store.check_invariants();
+        assert_eq!(Model::observe(&mut rig.cold()).unwrap(), before);
+    }
+}
+
+#[test]
+fn a_list_of_changes_reads_only_the_pages_that_changed_also_when_the_snapshot_is_gone() {
+    let mut rig = empty(1024);
+    (0..20).for_each(|page| rig.put(page * 256, 2, 1));
+    rig.snapshot(1);
+    rig.delete(0);
+    rig.put(3 * 256, 1, 1001);
+    let mut rig = rig.cold();
+    let changed = list(&mut rig, Some(Layer(1)), version(1000)).unwrap();
+    assert_eq!(
+        changed.runs().map(|run| run.range).collect::<Vec<_>>(),
+        [range(0, 3 * 256, 1)]
+    );
+    assert_eq!(rig.store.counters().index_loads, 1);
+}
+
+#[test]
+fn the_largest_table_survives_in_log_and_checkpoint_and_a_read_loads_one_page() {
+    let mut rig = empty(2048);
+    rig.put(0, 2, 1);
+    let last = SNAPSHOTS_PER_VOLUME_MAX as u32;
+    let table = (1..=last).fold(rig.views(), |table, n| {
+        table.snapshot(Layer(n), version(u64::from(n) * 1000)).unwrap()
+    });
+    rig.commit(views_request(table.clone()));
+    (1..25).for_each(|n| rig.put(0, 1, n * 10_000 + 1));
+    let mut rig = rig.cold();
+    assert_eq!(rig.views(), table);
+    assert_eq!(rig.read_view(last, 1, false).unwrap().version, version(1));
+    assert_eq!(rig.store.counters().index_loads, 1);
+}
+
+#[test]
+fn a_discard_of_whole_chunks_hides_the_snapshot_and_takes_no_index_page() {
+    let mut rig = with_snapshot();
+    rig.commit(write(
+        Layer(1),
+        range(0, 0, 16384),
+        version(1002),
+        WriteContent::Discard,
+    ));
+    let mut rig = rig.cold();
+    assert_eq!(rig.read_view(1, 9, false).unwrap().content, Content::Absent);
+    assert_eq!(rig.store.engine().unwrap().cx.space.index_blocks(), 1);
+}
+
+#[test]
+fn a_full_device_puts_blocks_back_and_deletes_snapshots() {
+    let mut rig = empty(800);
+    rig.put(0, 256, 1);
+    rig.snapshot(1);
+    let is_refused = |start: &u32| {
+        matches!(
+            rig.call(put_request(*start, 8, 1001)),
+            StoreReply::Failed(StoreError::NoSpace)
+        )
+    };
+    let start = (0..256)
+        .step_by(8)
+        .find(is_refused)
+        .expect("overwrites of a snapshot take space");
+    rig.put(0, 8, 1002);
+    let mut request = put_request(start, 8, 1003);
+    if let StoreRequest::Write { puts_back, .. } = &mut request {
+        *puts_back = true;
+    }
+    rig.commit(request);
+    rig.delete(0);
+    assert_eq!(rig.store.space().data, 256);
+}
+
+#[test]
+fn a_mark_goes_with_its_replica_and_a_checkpoint_comes_when_it_is_wanted() {
+    let mut rig = with_snapshot();
+    let (table, commit) = (rig.store.table(GROUP.volume).unwrap().clone(), rig.store.commit_seq());
+    assert!(rig.store.checkpointed() < commit);
+    rig.commit(StoreRequest::Views {
+        volume: GROUP.volume,
+        table,
+        whole: vec![(GROUP.index, version(1000))],
+        wants_checkpoint: true,
+    });
+    assert!(rig.store.checkpointed() >= commit);
+    let mut rig = rig.cold();
+    assert_eq!(rig.store.whole(GROUP), version(1000));
+    rig.commit(StoreRequest::DropReplica {
+        group: GROUP,
+        epoch: Epoch(1),
+    });
+    rig.create();
+    assert_eq!((rig.store.whole(GROUP), rig.store.space().data), (Version::ZERO, 0));
+}
+
+#[test]
+fn a_page_that_can_not_be_read_is_still_the_page_of_its_view() {
+    let mut rig = with_snapshot().cold();
+    let bad = rig.page_home(1);
+    let read = StoreRequest::Read {
+        group: GROUP,
+        layer: Layer(1),
+        range: range(0, 0, 1),
+        born_only: false,
+    };
+    for request in [read, put_request(9, 1, 2), put_request(9, 1, 1002)] {
+        assert!(matches!(
+            rig.call_without(bad, request),
+            StoreReply::Failed(StoreError::Unreadable(_))
+        ));
+    }
+    let deletion = views_request(rig.views().delete(Layer(0)).unwrap());
+    rig.call_without(bad, deletion.clone());
+    assert!(rig.store.pages_left(GROUP.volume), "it may be readable in a moment");
+    (0..REMOVE_READ_TRIES).for_each(|_| drop(rig.call_without(bad, deletion.clone())));
+    assert!(!rig.store.pages_left(GROUP.volume));
+    assert_eq!(rig.store.space().data, 14, "nothing is freed that the page may have");
+    let mut rig = rig.cold();
+    assert_eq!(rig.store.space().data, 10);
+    assert!(matches!(rig.read_view(1, 9, false).unwrap().content, Content::Data(_)));
+}
+
+#[test]
+fn a_replica_that_has_missed_the_end_of_a_line_is_made_anew() {
+    for has_seen_deletion in [false, true] {
+        let mut rig = with_snapshot();
+        rig.commit(views_request(
+            rig.views().roll_back(Layer(0), Layer(2), version(2000)).unwrap(),
+        ));
+        let deleted = rig.views().delete(Layer(1)).unwrap().delete(Layer(0)).unwrap();
+        let mut rig = rig.cold();
+        let bad = rig.page_home(1);
+        if has_seen_deletion {
+            rig.call_without(bad, views_request(deleted.clone()));
+        }
+        rig.call_without(bad, views_request(deleted.close_spans().unwrap()));
+        let mut rig = rig.cold();
+        assert!(rig.store.is_index_lost(GROUP));
+        assert_eq!(rig.read_view(2, 0, false), Err(StoreError::IndexDamaged));
+        rig.commit(StoreRequest::DropReplica {
+            group: GROUP,
+            epoch: Epoch(1),
+        });
+        rig.create();
+        assert_eq!(
+            (rig.read_view(2, 0, false), rig.store.space().data),
+            (Ok(BlockState::ABSENT), 0)
+        );
+    }
+}

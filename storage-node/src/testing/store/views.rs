@@ -1,0 +1,108 @@
+//! Compares each whole view of a store with the blocks that were born on its path.
+
+use cairn_proto::block::{BlockState, Content};
+use cairn_proto::ids::{Layer, Version};
+use cairn_proto::views::ViewTable;
+
+use super::blocks::Blocks;
+use super::content::GROUP;
+use super::model::{Model, list};
+use super::rig::Rig;
+use crate::store::{StoreRequest, ViewUsage};
+
+impl Model {
+    /// The views of the volume.
+    pub fn views(&self) -> &ViewTable {
+        self.table.as_ref().map_or(ViewTable::first(), |held| &held.table)
+    }
+
+    /// All that a view shows, as blocks of its layer.
+    pub fn shown(&self, view: Layer) -> Blocks {
+        self.blocks
+            .merged(|layer| self.views().path(view).any(|on_path| on_path == layer).then_some(view))
+    }
+
+    /// Whether a request names a view that is not there, or brings a version of another view.
+    pub fn is_of_other_table(&self, request: &StoreRequest) -> bool {
+        let (StoreRequest::Write { layer, .. }
+        | StoreRequest::Copy { layer, .. }
+        | StoreRequest::CopyHole { layer, .. }
+        | StoreRequest::Read { layer, .. }
+        | StoreRequest::RaiseFloor { layer, .. }) = request
+        else {
+            return false;
+        };
+        let is_foreign = |version| version != Version::ZERO && self.views().view_of_version(version) != Some(*layer);
+        self.views().view(*layer).is_none() || request.versions().any(is_foreign)
+    }
+
+    /// Each view must show what was born on its path, list what has changed in it, and be counted right.
+    pub(super) fn check_views(&self, rig: &mut Rig) -> Result<(), String> {
+        let table = self.views();
+        for view in table.views().iter().map(|view| view.layer) {
+            let shown = self.shown(view);
+            // As for a mark: a cut that the table does not have.
+            let middle = shown.runs().nth(shown.runs().count() / 2).map(|run| run.state.version);
+            for above in middle.into_iter().chain([Version::ZERO]) {
+                let (expected, found) = (
+                    versions(&shown, above),
+                    versions(&list(rig, Some(view), above)?, Version::ZERO),
+                );
+                if let Some(key) = expected.difference(&found) {
+                    let (expected, found) = (expected.get(&key), found.get(&key));
+                    return Err(format!(
+                        "above {above}, block {key:?} shows {found:?}, expected {expected:?}; {table:?}"
+                    ));
+                }
+            }
+        }
+        let expected: Vec<_> = table.views().iter().map(|view| self.usage(view.layer)).collect();
+        let found = rig.store.usage(GROUP);
+        if found != expected && !rig.store.pages_left(GROUP.volume) {
+            return Err(format!("{found:?} is counted, expected {expected:?}; {table:?}"));
+        }
+        Ok(())
+    }
+
+    fn usage(&self, view: Layer) -> ViewUsage {
+        let stored = |blocks: &Blocks| -> u64 {
+            blocks
+                .runs()
+                .filter(|run| !run.state.content.is_hole())
+                .map(|run| u64::from(run.range.count()))
+                .sum()
+        };
+        let exclusive = match self.views().children(view).collect::<Vec<_>>()[..] {
+            [_, _, ..] => 0,
+            ref heir => {
+                let without = self.blocks.merged(|layer| {
+                    if layer == view {
+                        heir.first().copied()
+                    } else {
+                        Some(layer)
+                    }
+                });
+                stored(&self.blocks) - stored(&without)
+            }
+        };
+        ViewUsage {
+            view,
+            new: stored(&self.blocks.merged(|layer| (layer == view).then_some(view))),
+            exclusive,
+        }
+    }
+}
+
+/// The blocks above a version. Data and damage count as the same: a read may find damage, or find it gone.
+fn versions(blocks: &Blocks, above: Version) -> Blocks {
+    let mut kept = Blocks::NONE;
+    for run in blocks.runs().filter(|run| run.state.version > above) {
+        let content = if run.state.content.is_hole() {
+            run.state.content
+        } else {
+            Content::Data(Default::default())
+        };
+        kept.set(run.layer.0, run.range, BlockState { content, ..run.state });
+    }
+    kept
+}

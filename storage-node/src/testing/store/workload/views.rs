@@ -1,0 +1,123 @@
+//! Random snapshots, deletions and rollbacks, and requests to all views.
+
+use cairn_proto::block::Apply;
+use cairn_proto::ids::{Generation, Layer, Seq, Version};
+use cairn_proto::views::{Kept, StampedTable, ViewTable};
+
+use super::Workload;
+use crate::store::{Store, StoreRequest};
+use crate::testing::Prng;
+use crate::testing::store::content::{GROUP, range};
+
+/// Write numbers below a cut that only late writes and copies use.
+const GAP: u64 = 1 << 16;
+/// With so many views, snapshots are only deleted.
+const VIEWS_MAX: usize = 6;
+
+impl Workload {
+    /// Like [`Workload::request`], for a volume with snapshots. It goes on from the table that the store has.
+    /// `may_change_table` says that no other table is on its way there.
+    pub fn request_with_views(
+        &mut self,
+        prng: &mut Prng,
+        store: &Store,
+        alone: bool,
+        may_change_table: bool,
+    ) -> StoreRequest {
+        let table = store.table(GROUP.volume).cloned().unwrap_or_default().table;
+        if let [.., closed, _] = table.spans() {
+            self.generation = self.generation.max(closed.last_version.generation().get());
+            self.seq = self.seq.max(closed.last_version.seq().get() / 16 + 8);
+        }
+        if may_change_table && prng.chance(1, 4) {
+            // Now and then the store misses a table.
+            let may_close = !store.pages_left(GROUP.volume) && table.can_close_spans();
+            let mut table = if may_close {
+                table.close_spans().expect("small numbers")
+            } else {
+                self.change(prng, &table)
+            };
+            if prng.chance(1, 4) {
+                table = self.change(prng, &table);
+            }
+            return StoreRequest::Views {
+                volume: GROUP.volume,
+                whole: vec![(GROUP.index, table.last_cut())],
+                table: StampedTable {
+                    table,
+                    ..Default::default()
+                },
+                wants_checkpoint: prng.chance(1, 8),
+            };
+        }
+        let views = table.views();
+        let view = views[(prng.below(2 * views.len() as u64) as usize).min(views.len() - 1)];
+        self.view = Some(view);
+        if prng.chance(1, 6) {
+            let (chunk, start, count) = self.place(prng);
+            let (at, apply) = (
+                range(chunk, start, count),
+                Apply::Resync(Generation::new(self.generation + 1).expect("small numbers")),
+            );
+            return if prng.chance(1, 2) {
+                self.copy(prng, view.layer, at, apply)
+            } else {
+                self.copy_hole(prng, view.layer, at, apply)
+            };
+        }
+        self.request(prng, alone)
+    }
+
+    /// A version for the chosen view, unless it is to be the head's next one.
+    pub(super) fn old_version(&self, prng: &mut Prng) -> Option<Version> {
+        let view = self.view?;
+        (view.cut != Version::MAX).then(|| Version::from_bits(view.cut.to_bits() - prng.below(GAP / 2)))
+    }
+
+    /// The version of a copied block: also "never written", and that of a clone's origin.
+    pub(super) fn copied_version(&mut self, prng: &mut Prng) -> Version {
+        match self.view {
+            Some(_) if prng.chance(1, 6) => Version::ZERO,
+            Some(view) if view.parent.is_none() && prng.chance(1, 4) => Version::OF_ORIGIN,
+            _ => self.version(prng),
+        }
+    }
+
+    fn change(&mut self, prng: &mut Prng, table: &ViewTable) -> ViewTable {
+        if let Some(closed) = table.uncommitted() {
+            return match prng.chance(1, 2) {
+                true => table.give_up(),
+                false => table
+                    .give_up()
+                    .snapshot(table.head(), closed.cut)
+                    .expect("it was closed so"),
+            };
+        }
+        self.seq += GAP / 16;
+        let number = Layer(self.seq as u32);
+        let cut = Version::new(
+            Generation::new(self.generation).expect("small numbers"),
+            Seq::new(self.seq * 16).expect("small numbers"),
+        );
+        let snapshots: Vec<_> = table
+            .views()
+            .iter()
+            .rev()
+            .skip(1)
+            .filter(|view| view.kept != Kept::No)
+            .collect();
+        let snapshot = snapshots
+            .get(prng.below(snapshots.len().max(1) as u64) as usize)
+            .map(|view| view.layer);
+        let changed = match (
+            snapshot,
+            prng.below(if table.views().len() < VIEWS_MAX { 10 } else { 4 }),
+        ) {
+            (Some(snapshot), 0..4) => table.delete(snapshot),
+            (Some(snapshot), 4..6) => table.roll_back(snapshot, number, cut),
+            (_, 6..8) => table.close_head(number, cut),
+            _ => table.snapshot(number, cut),
+        };
+        changed.expect("numbers and cuts grow")
+    }
+}

@@ -548,8 +548,14 @@ impl Checker<'_> {
         let mut model = Model::clone(&self.learned.after(commit));
         let mut workload = Workload::new(self.run.span, self.run.largest);
         workload.seq = 1_000_000;
+        if self.run.has_views {
+            // A cut is above all that was written before.
+            workload.generation = 1000;
+        }
+        let mut done = Vec::new();
         for _ in 0..4 {
             let request = self.run.request(&mut workload, prng, &rig, &[]);
+            done.push(brief(&request));
             match rig.call(request.clone()) {
                 StoreReply::Durable { .. } => model.apply(&request),
                 StoreReply::Failed(StoreError::NoSpace | StoreError::NoReplica) => {}
@@ -557,7 +563,7 @@ impl Checker<'_> {
             }
         }
         self.holds(&mut rig, &model)
-            .map_err(|words| format!("after recovery and four requests: {words}"))?;
+            .map_err(|words| format!("after recovery and {done:?}: {words}"))?;
         let mut rig = rig.reopen(true);
         rig.settle();
         if rig.store.state() != StoreState::Open {

@@ -20,7 +20,8 @@ use crate::testing::Prng;
 pub struct Workload {
     /// Counts versions.
     pub seq: u64,
-    generation: u32,
+    /// The generation of the next versions.
+    pub generation: u32,
     /// The view of the next request, in a volume with snapshots.
     view: Option<View>,
     /// Blocks of each chunk that data is written to.

@@ -9,7 +9,7 @@ use super::model::*;
 use super::rig::*;
 use crate::store::api::{StoreError, StoreReply, StoreRequest};
 use crate::store::index::chunk::Page;
-use crate::store::{ScrubCursor, StoreLimits, StoreState};
+use crate::store::{Inner, ScrubCursor, StoreLimits, StoreState};
 use crate::testing::store::crash::brief;
 use crate::testing::{Fault, Prng};
 
@@ -45,6 +45,16 @@ impl Walk {
             prng: Prng::new(seed),
             has_lost_parts: false,
         }
+    }
+
+    /// Stops or resumes the work in the background, so that requests find dead pages.
+    fn pause_removal(&mut self, is_paused: bool) {
+        let Inner::Running(engine) = &mut self.rig.store.inner else {
+            panic!("it is open")
+        };
+        engine.cx.limits.reclaim_pages_max = usize::from(!is_paused);
+        self.rig.store.handle_timeout(self.rig.now);
+        self.rig.take_actions();
     }
 
     /// Does a request. The background gets no time of its own.
@@ -127,7 +137,8 @@ pub(super) fn walk(seed: u64, planted: Planted) -> u32 {
         },
     );
     let mut with_pages_left = 0;
-    for _ in 0..30 {
+    for round in 0..30 {
+        walk.pause_removal(round % 10 < 6);
         (0..4).for_each(|_| walk.step());
         walk.rig.only_reads = true;
         let found = Model::observe(&mut walk.rig).unwrap_or_else(|words| panic!("seed {seed}: {words}"));
@@ -138,6 +149,7 @@ pub(super) fn walk(seed: u64, planted: Planted) -> u32 {
     }
     walk.rig.settle();
     assert!(!walk.rig.store.pages_left(GROUP.volume));
+    Model::observe(&mut walk.rig).unwrap_or_else(|words| panic!("seed {seed}: {words}"));
     assert_eq!(walk.rig.store.space().data, walk.model.data_blocks(), "seed {seed}");
     with_pages_left
 }
@@ -165,6 +177,7 @@ fn what_replay_loses_shows_no_wrong_block_and_frees_none_twice() {
         let mut bad = walk.homes();
         bad.retain(|_| walk.prng.chance(1, 5));
         let checkpointed = walk.rig.store.checkpointed();
+        walk.pause_removal(seed % 3 == 0);
         (0..20).for_each(|_| walk.step());
         walk.rig.pass_time();
         if walk.rig.store.checkpointed() != checkpointed {

@@ -142,7 +142,7 @@ number! {
 }
 
 impl Layer {
-    /// In a read or a list: the head, as the device knows it. No view has this number.
+    /// In a read: the head, as the device knows it. No view has this number.
     pub const HEAD: Layer = Layer(u32::MAX);
 }
 

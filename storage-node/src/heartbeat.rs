@@ -1,8 +1,9 @@
 //! What a node tells meta: who it is, how its devices are, and what they hold.
 
 mod recovery;
+mod usage;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::time::Duration;
 
@@ -55,6 +56,7 @@ pub(crate) struct Reporter {
     forgetful: Vec<DeviceId>,
     interval: Duration,
     disks: Disks,
+    usage: BTreeMap<DeviceId, usage::Reported>,
     /// The last attachment that was named as held: the next heartbeat goes on behind it.
     held_until: Option<Holder>,
     /// Where what meta wants to be repaired is told.
@@ -83,6 +85,7 @@ impl Reporter {
             forgetful: Vec::new(),
             interval: INTERVAL,
             disks: Disks::default(),
+            usage: BTreeMap::new(),
             held_until: None,
             silent: false,
             is_wrong_cluster: false,
@@ -227,6 +230,7 @@ impl Reporter {
         }
         asked.retain(|id| devices.iter().filter_map(id_of).any(|served| served == *id));
         self.registered = (self.forgetful.len() == confirmed).then_some((answer.node_id, asked));
+        self.usage.clear();
         self.set_interval(answer.heartbeat_interval_ms);
         Ok(())
     }
@@ -273,6 +277,9 @@ impl Reporter {
             } else if answer.send_inventory.contains(&id) {
                 self.inventory(node_id, device, id, incarnation).await?;
             }
+        }
+        for device in devices.iter() {
+            self.report_usage(node_id, device, &answer.send_usage).await?;
         }
         Ok(())
     }

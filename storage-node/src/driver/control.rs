@@ -13,7 +13,7 @@ use cairn_proto::incarnation::IncarnationCard;
 use rustix::event::{EventfdFlags, eventfd};
 use tokio::sync::oneshot;
 
-use crate::host::{BackgroundConfig, HeldReplica, HostStatus, PeerId};
+use crate::host::{BackgroundConfig, HeldReplica, HostStatus, PeerId, Usage};
 
 /// What a device's thread is told.
 pub(super) enum Control {
@@ -33,6 +33,8 @@ pub(super) enum Control {
     Status(oneshot::Sender<HostStatus>),
     /// Say which groups it holds.
     Inventory(oneshot::Sender<Vec<HeldReplica>>),
+    /// Say how much data they have.
+    Usage(oneshot::Sender<Usage>),
     /// End by a bug.
     #[cfg(test)]
     Panic,

@@ -352,6 +352,7 @@ impl Serving {
                 // Whoever asked may have given up meanwhile.
                 Control::Status(reply) => drop(reply.send(self.status())),
                 Control::Inventory(reply) => drop(reply.send(self.host.inventory())),
+                Control::Usage(reply) => drop(reply.send(self.host.usage())),
                 #[cfg(test)]
                 Control::Panic => panic!("a test wants it"),
             }

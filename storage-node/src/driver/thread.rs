@@ -21,7 +21,7 @@ use super::open;
 use super::ring::Ring;
 use super::serve::Serving;
 use crate::host::limits::HostLimits;
-use crate::host::{BackgroundConfig, DeviceHost, HeldReplica, HostConfig, HostStatus};
+use crate::host::{BackgroundConfig, DeviceHost, HeldReplica, HostConfig, HostStatus, Usage};
 use crate::store::{FormatParams, Identity, OpenError, OpenExpectation, StoreLimits};
 
 /// What a device's thread needs.
@@ -134,6 +134,13 @@ impl DeviceThread {
     pub async fn inventory(&self) -> Option<Vec<HeldReplica>> {
         let (reply, answer) = oneshot::channel();
         self.control.push(Control::Inventory(reply)).then_some(())?;
+        answer.await.ok()
+    }
+
+    /// How much data its replicas have; `None` when its thread has ended or is stuck.
+    pub async fn usage(&self) -> Option<Usage> {
+        let (reply, answer) = oneshot::channel();
+        self.control.push(Control::Usage(reply)).then_some(())?;
         answer.await.ok()
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use cairn_proto::capability::{Capability, Rights};
 use cairn_proto::card::DeviceCard;
-use cairn_proto::ids::Generation;
+use cairn_proto::ids::{Generation, Layer};
 use cairn_proto::keys::RevokedKeys;
 use cairn_proto::message::{Failed, FailureKind};
 use cairn_proto::planted::Planted;
@@ -53,6 +53,30 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.check_capability(shown).map(|()| access)
     }
 
+    /// Checks that a capability lets this connection read the snapshot of a layer.
+    pub(super) fn judge_reader(&mut self, conn: ConnId, shown: &Capability, layer: Layer) -> Result<(), Failed> {
+        let connection = &self.connections[&conn];
+        if shown.rights != Rights::Snapshot(layer) || connection.remote.is_some_and(|remote| remote.key != shown.key) {
+            return Err(unauthorized(
+                "this grant is for another client or another snapshot: open the snapshot anew",
+            ));
+        }
+        if connection.snapshots.get(&(shown.volume, layer)) == Some(shown) {
+            return Ok(());
+        }
+        self.check_capability(shown)?;
+        let verified = &mut self
+            .connections
+            .get_mut(&conn)
+            .expect("it was looked up before")
+            .snapshots;
+        if verified.len() >= self.config.limits.volumes_per_connection {
+            verified.pop_last();
+        }
+        verified.insert((shown.volume, layer), *shown);
+        Ok(())
+    }
+
     /// Checks that the root signed the capability, and that its key is not revoked.
     pub(super) fn check_capability(&mut self, shown: &Capability) -> Result<(), Failed> {
         if self.keys.revoked.contains(&shown.key) {
@@ -61,7 +85,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
                 shown.key
             )));
         }
-        let verify = || shown.generation != Generation::NONE && shown.is_valid(&self.config.roots, self.config.cluster);
+        let grants_any = shown.generation != Generation::NONE || matches!(shown.rights, Rights::Snapshot(_));
+        let verify = || grants_any && shown.is_valid(&self.config.roots, self.config.cluster);
         if !verify_once(&mut self.keys.capabilities, shown, verify) {
             return Err(unauthorized(format!(
                 "the capability for generation {} of volume {} was not granted by this cluster's metadata servers: \

@@ -173,7 +173,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
             |(volume, _)| volume == seal.holder.volume,
             |queued| queued.request.is_some_and(is_given_up),
         );
-        for request in waiting.into_iter().filter_map(|queued| queued.request) {
+        let parked = self.tables.take(is_given_up);
+        for request in waiting.into_iter().filter_map(|queued| queued.request).chain(parked) {
             let words = "its holder has a newer connection: ask there";
             self.fail(&request, FailureKind::TooManyInFlight, words);
         }
@@ -182,7 +183,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
     pub(super) fn join(&mut self, request: &Request, join: &Join) {
         let (holder, role) = (join.holder, join.role as u8);
         let group = holder.group(join.group);
-        let order = match self.check_config(request, group, &join.config) {
+        let order = self.check_config(request, group, &join.config);
+        let order = match order.and_then(|order| self.check_table(holder, None).map(|()| order)) {
             Ok(order) => order,
             Err(failed) => return self.answer(request, Message::Failed(failed)),
         };

@@ -2,24 +2,25 @@
 
 use bytes::Bytes;
 use cairn_proto::checksum::{Checksum, block_checksum};
-use cairn_proto::ids::{Layer, VolumeId};
+use cairn_proto::ids::{Layer, TableNumber, VolumeId};
 use cairn_proto::limits::{BLOCK_BYTES, COLLECT_RUNS_MAX};
-use cairn_proto::message::{Collect, Copy, CopyHole, Failed, FailureKind, Message, Read, Write, WriteData};
+use cairn_proto::message::{Blocks, Collect, Copy, CopyHole, Failed, FailureKind, Message, Read, Write, WriteData};
 use cairn_proto::planted::Planted;
 use cairn_proto::units::BlockRange;
 
 use super::access::{Access, unauthorized};
+use super::views::other_table;
 use super::{DeviceHost, Queued, ReplicaStore, Request, Task};
 use crate::store::api::{Content, StoreRequest, WriteContent};
 
 /// What a collect costs in the queues, in blocks: about the index pages that it reads.
-const COLLECT_COST_BLOCKS: u32 = 16;
+pub(super) const COLLECT_COST_BLOCKS: u32 = 16;
 
 impl<S: ReplicaStore> DeviceHost<S> {
     pub(super) fn write(&mut self, request: &Request, write: Write) {
         let (volume, range) = (write.holder.volume, write.range);
         let checked = self
-            .authorize_change(request, write.layer, range)
+            .authorize_change(request, None, write.layer, range)
             .and_then(|()| match &write.data {
                 WriteData::Data { bytes, checksums } => {
                     let blocks = (0..range.count()).zip(checksums.iter().copied());
@@ -43,14 +44,14 @@ impl<S: ReplicaStore> DeviceHost<S> {
             range,
             version: write.version,
             content,
-            puts_back: false,
+            puts_back: write.puts_back,
         };
         self.enqueue(request, cost, Task::Write { group, stable }, work);
     }
 
     pub(super) fn copy(&mut self, request: &Request, copy: Copy) {
         let checked = self
-            .authorize_change(request, copy.layer, copy.range)
+            .authorize_change(request, Some(copy.table), copy.layer, copy.range)
             .and_then(|()| self.verify_copy(&copy));
         match checked {
             Ok(()) => self.enqueue_copy(request, copy),
@@ -61,7 +62,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
     /// A copy whose content was fetched, and verified. Meanwhile a higher generation may have been sealed: then it is
     /// not written.
     pub(super) fn write_fetched(&mut self, request: &Request, copy: Copy) {
-        match self.authorize_change(request, copy.layer, copy.range) {
+        match self.authorize_change(request, Some(copy.table), copy.layer, copy.range) {
             Err(failed) if !self.config.planted.is(Planted::FetchIgnoresGeneration) => {
                 self.answer(request, Message::Failed(failed))
             }
@@ -101,7 +102,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
     }
 
     pub(super) fn copy_hole(&mut self, request: &Request, copy: CopyHole) {
-        if let Err(failed) = self.authorize_change(request, copy.layer, copy.range) {
+        if let Err(failed) = self.authorize_change(request, Some(copy.table), copy.layer, copy.range) {
             return self.answer(request, Message::Failed(failed));
         }
         let work = StoreRequest::CopyHole {
@@ -115,7 +116,11 @@ impl<S: ReplicaStore> DeviceHost<S> {
     }
 
     pub(super) fn read(&mut self, request: &Request, read: &Read) {
-        if let Err(failed) = self.authorize(request, Access::Read) {
+        let checked = match self.authorize(request, Access::Read).map(|proof| proof.access) {
+            Ok(access) if access == Access::Probe || read.layer == Layer::HEAD => return self.read_head(request, read),
+            checked => checked.and_then(|_| self.check_blocks(request, read.blocks)),
+        };
+        if let Err(failed) = checked {
             return self.answer(request, Message::Failed(failed));
         }
         let (group, layer, range) = (read.holder.group(read.group), read.layer, read.range);
@@ -123,13 +128,14 @@ impl<S: ReplicaStore> DeviceHost<S> {
             group,
             layer,
             range,
-            born_only: false,
+            born_only: read.blocks != Blocks::Shown,
         };
         self.enqueue(request, range.count(), Task::Read { group, layer, range }, work);
     }
 
     pub(super) fn collect(&mut self, request: &Request, collect: &Collect) {
-        if let Err(failed) = self.authorize(request, Access::Write) {
+        let checked = self.authorize(request, Access::Write);
+        if let Err(failed) = checked.and_then(|_| self.check_blocks(request, collect.blocks)) {
             return self.answer(request, Message::Failed(failed));
         }
         let work = StoreRequest::Collect {
@@ -138,9 +144,16 @@ impl<S: ReplicaStore> DeviceHost<S> {
             to: collect.to,
             above: collect.above,
             runs_max: COLLECT_RUNS_MAX,
-            born_only: true,
+            born_only: collect.blocks != Blocks::Shown,
         };
         self.enqueue(request, COLLECT_COST_BLOCKS, Task::Collect, work);
+    }
+
+    fn check_blocks(&self, request: &Request, blocks: Blocks) -> Result<(), Failed> {
+        match blocks {
+            Blocks::Shown => self.check_table(request.holder, None),
+            Blocks::Born(number) => self.check_table(request.holder, Some(number)),
+        }
     }
 
     fn enqueue(&mut self, request: &Request, cost: u32, task: Task, work: StoreRequest) {
@@ -149,8 +162,14 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.queues.push(key, cost, Queued { request, task, work });
     }
 
-    /// Whether the request may write these blocks.
-    pub(super) fn authorize_change(&self, request: &Request, layer: Layer, range: BlockRange) -> Result<(), Failed> {
+    /// Whether the request may write these blocks. The store checks that their versions belong to the view.
+    pub(super) fn authorize_change(
+        &self,
+        request: &Request,
+        table: Option<TableNumber>,
+        layer: Layer,
+        range: BlockRange,
+    ) -> Result<(), Failed> {
         match self.authorize(request, Access::Write) {
             Err(failed) if failed.kind == FailureKind::Fenced && self.config.planted.is(Planted::GenerationIgnored) => {
                 Ok(())
@@ -159,9 +178,10 @@ impl<S: ReplicaStore> DeviceHost<S> {
                 "blocks {range} are beyond the {} chunks of the capability: show a newer one",
                 proof.chunks
             ))),
-            // Each further layer would let a holder fill its chunks once more.
-            Ok(_) if layer != Layer(0) => Err(unauthorized("a volume without snapshots has only layer 0")),
-            checked => checked.map(|_| ()),
+            Ok(_) if !self.has_view(request.holder.volume, layer) => {
+                Err(other_table(format!("layer {layer} is no view: send the table first")))
+            }
+            checked => checked.and_then(|_| self.check_table(request.holder, table)),
         }
     }
 

@@ -10,12 +10,14 @@ mod damage;
 mod data;
 mod fetch;
 pub mod limits;
+mod readers;
 mod recovery;
 mod reply;
 mod schedule;
 mod seals;
 mod session;
 mod store;
+mod views;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
@@ -26,11 +28,12 @@ use background::{Background, Chore};
 pub use background::{BackgroundConfig, ScrubStatus};
 use cairn_proto::collections::Map;
 use cairn_proto::frame::{Class, Flags};
-use cairn_proto::ids::{Correlation, GroupId, Layer, Version, VolumeId};
-use cairn_proto::message::{Empty, Envelope, Failed, FailureKind, Holder, Message};
+use cairn_proto::ids::{Correlation, Generation, GroupId, Layer, Version, VolumeId};
+use cairn_proto::message::{CollectSnapshot, Empty, Envelope, Failed, FailureKind, Holder, Message, ReadSnapshot};
 use cairn_proto::replica::ReplicaRules;
 use cairn_proto::time::Time;
 use cairn_proto::units::BlockRange;
+use cairn_proto::views::TableStamp;
 use compact_read::FoundOnce;
 use fetch::Fetches;
 use limits::{SCRUB_STEP_BLOCKS, SWEEP_INTERVAL};
@@ -39,6 +42,7 @@ use seals::Seals;
 use session::Connection;
 pub use session::Peer;
 pub use store::{Membership, ReplicaStore};
+pub use views::Usage;
 
 use crate::store::api::{DamagedBlock, DamagedMetadata};
 use crate::store::{Store, StoreAction, StoreRequest, Ticket};
@@ -51,8 +55,10 @@ struct Request {
     class: Class,
     flags: Flags,
     trace_id: u64,
-    /// Under which attachment.
+    /// Under which attachment. The reader of a snapshot has no generation.
     holder: Holder,
+    /// What a peer reads that does not hold the volume.
+    reads: Option<readers::Reads>,
     /// Bytes of data that came with it.
     bytes: u64,
     /// When it came.
@@ -73,6 +79,7 @@ enum Task {
     Seal(Holder),
     Card,
     Describe,
+    Views(TableStamp),
     Drop,
     Join {
         group: GroupId,
@@ -113,6 +120,7 @@ pub struct DeviceHost<S = Store> {
     keys: access::Keys,
     cards: recovery::Cards,
     seals: Seals,
+    tables: views::Tables,
     queues: Scheduler<Queued>,
     fetches: Fetches,
     working: Map<Ticket, Working>,
@@ -147,6 +155,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             connections: BTreeMap::new(),
             keys: access::Keys::default(),
             seals: Seals::default(),
+            tables: views::Tables::default(),
             fetches: Fetches::default(),
             working: Map::default(),
             actions: VecDeque::new(),
@@ -241,7 +250,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
 
     /// Requests that peers wait for an answer to.
     pub fn requests(&self) -> usize {
-        self.queues.len() + self.working.len() + self.seals.len() - self.background.chores()
+        self.queues.len() + self.working.len() + self.seals.len() + self.tables.len() - self.background.chores()
     }
 
     /// How the device is.
@@ -381,6 +390,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             |queued| queued.request.is_some_and(|request| request.conn == conn),
         );
         self.seals.forget(conn);
+        self.tables.take(|request| request.conn == conn);
         self.forget_fetches(conn);
     }
 
@@ -445,6 +455,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             flags: envelope.flags,
             trace_id: envelope.trace_id,
             holder: holder_of(&envelope.message),
+            reads: None,
             bytes,
             arrived: self.now,
         };
@@ -452,7 +463,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         connection.bytes += bytes;
         if connection.requests > limits.requests_in_flight || connection.bytes > limits.request_bytes_in_flight {
             connection.refused += 1;
-            if connection.refused > limits.requests_in_flight {
+            // What follows a table must not be done without it.
+            if connection.refused > limits.requests_in_flight || matches!(envelope.message, Message::Views(_)) {
                 return self.close(conn, CloseReason::Flood);
             }
             let words = format!(
@@ -462,22 +474,26 @@ impl<S: ReplicaStore> DeviceHost<S> {
             return self.fail(&request, FailureKind::TooManyInFlight, words);
         }
         connection.refused = 0;
-        match envelope.message {
-            Message::Ping(_) => self.answer(&request, Message::Pong(Empty)),
-            Message::Seal(seal) => self.seal(&request, &seal),
-            Message::Describe(describe) => self.describe(&request, &describe),
-            Message::Join(join) => self.join(&request, &join),
-            Message::Confirm(confirm) => self.confirm(&request, &confirm),
-            Message::Release(release) => self.release(&request, &release),
-            Message::Write(write) => self.write(&request, write),
-            Message::Copy(copy) => self.copy(&request, copy),
-            Message::CopyHole(copy) => self.copy_hole(&request, copy),
-            Message::Read(read) => self.read(&request, &read),
-            Message::Collect(collect) => self.collect(&request, &collect),
-            Message::Fetch(fetch) => self.fetch(&request, fetch),
-            Message::Views(_) | Message::ReadSnapshot(_) | Message::CollectSnapshot(_) => {
-                self.fail(&request, FailureKind::Invalid, "this device keeps no views")
-            }
+        self.dispatch_in_order(&request, envelope.message);
+    }
+
+    fn dispatch(&mut self, request: &Request, message: Message) {
+        match message {
+            Message::Ping(_) => self.answer(request, Message::Pong(Empty)),
+            Message::Seal(seal) => self.seal(request, &seal),
+            Message::Describe(describe) => self.describe(request, &describe),
+            Message::Join(join) => self.join(request, &join),
+            Message::Confirm(confirm) => self.confirm(request, &confirm),
+            Message::Release(release) => self.release(request, &release),
+            Message::Write(write) => self.write(request, write),
+            Message::Copy(copy) => self.copy(request, copy),
+            Message::CopyHole(copy) => self.copy_hole(request, copy),
+            Message::Read(read) => self.read(request, &read),
+            Message::Collect(collect) => self.collect(request, &collect),
+            Message::Fetch(fetch) => self.fetch(request, fetch),
+            Message::Views(views) => self.views(request, views),
+            Message::ReadSnapshot(read) => self.read_snapshot(request, &read),
+            Message::CollectSnapshot(collect) => self.collect_snapshot(request, &collect),
             other => unreachable!("{} is no request", other.name()),
         }
     }
@@ -512,6 +528,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
 
     /// Gives the store what it has room for.
     fn pump(&mut self) {
+        self.advance_barriers();
         let is_quiet = self.queues.len() == 0;
         while let Some((chore, work)) = self.background.poll(self.now, is_quiet) {
             let queued = Queued {
@@ -523,14 +540,16 @@ impl<S: ReplicaStore> DeviceHost<S> {
             self.queues.push(key, SCRUB_STEP_BLOCKS, queued);
         }
         loop {
-            let connections = &self.connections;
-            let congested = |queued: &Queued| {
-                let conn = queued.request.and_then(|request| connections.get(&request.conn));
-                conn.is_some_and(|connection| connection.congested)
+            let (connections, tables) = (&self.connections, &self.tables);
+            let must_wait = |request: &Request| {
+                connections.get(&request.conn).is_some_and(|it| it.congested)
+                    || tables.holds_readers(request.holder.volume)
             };
-            let Some((queued, permit)) = self.queues.next(self.now, congested) else {
+            let is_blocked = |queued: &Queued| queued.request.as_ref().is_some_and(must_wait);
+            let Some((mut queued, permit)) = self.queues.next(self.now, is_blocked) else {
                 return;
             };
+            self.name_head(&mut queued);
             let is_guest = queued.request.is_some_and(|request| request.class == Class::Guest);
             self.background.note_request(self.now, is_guest, queued.is_write());
             self.submit(queued.request, queued.task, Some(permit), queued.work);
@@ -577,7 +596,7 @@ impl Task {
     /// Whether a higher generation's seal must wait until it has ended.
     fn changes_the_volume(self) -> bool {
         match self {
-            Task::Describe | Task::Join { .. } | Task::Write { .. } | Task::Copy => true,
+            Task::Describe | Task::Views(_) | Task::Join { .. } | Task::Write { .. } | Task::Copy => true,
             Task::Card | Task::Seal(_) | Task::Drop | Task::Read { .. } | Task::Collect | Task::Chore(_) => false,
         }
     }
@@ -600,6 +619,12 @@ fn holder_of(message: &Message) -> Holder {
         Message::Read(read) => read.holder,
         Message::Collect(collect) => collect.holder,
         Message::Fetch(fetch) => fetch.holder,
+        Message::Views(views) => views.holder,
+        Message::ReadSnapshot(ReadSnapshot { capability, .. })
+        | Message::CollectSnapshot(CollectSnapshot { capability, .. }) => Holder {
+            volume: capability.volume,
+            generation: Generation::NONE,
+        },
         _ => Holder {
             volume: Default::default(),
             generation: Default::default(),

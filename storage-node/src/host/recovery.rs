@@ -65,7 +65,12 @@ impl<S: ReplicaStore> DeviceHost<S> {
     /// incarnation adds to the list later.
     pub fn found(&self, incarnation: ClusterIncarnation) -> Option<Vec<FoundVolume>> {
         let cards = &self.cards;
-        let is_listed = |task: Task| matches!(task, Task::Seal(_) | Task::Describe | Task::Join { .. } | Task::Drop);
+        let is_listed = |task: Task| {
+            matches!(
+                task,
+                Task::Seal(_) | Task::Describe | Task::Views(_) | Task::Join { .. } | Task::Drop
+            )
+        };
         let is_changing = self
             .working
             .iter()
@@ -91,7 +96,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             sealed: self.rules.seen(volume),
             descriptor: note.and_then(|note| note.read(Descriptor::decode)),
             groups: Vec::new(),
-            table: None,
+            table: self.store.table(volume),
         }
     }
 

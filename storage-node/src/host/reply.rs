@@ -6,6 +6,7 @@ use cairn_proto::ids::VolumeId;
 use cairn_proto::message::{Collected, Durable, Empty, Failed, FailureKind, Holder, Message, ReadAnswer};
 use cairn_proto::replica::Refusal;
 
+use super::readers::Reads;
 use super::{DeviceHost, HeldReplica, ReplicaStore, Request, Task, Working};
 use crate::store::api::{StoreError, StoreReply, StoreRequest, Ticket};
 
@@ -51,7 +52,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
                 };
                 self.durable(&working, &request, durable)
             }
-            StoreReply::Read { blocks, bytes } => Some(self.unless_fenced(&request, |host| {
+            StoreReply::Read { blocks, bytes } => Some(self.if_still_valid(&request, |host| {
                 Message::ReadAnswer(ReadAnswer {
                     commit: host.store.commit(),
                     queue_us: micros(working.since.saturating_since(request.arrived)),
@@ -60,7 +61,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
                     bytes,
                 })
             })),
-            StoreReply::Collected { runs, next } => Some(self.unless_fenced(&request, |host| {
+            StoreReply::Collected { runs, next } => Some(self.if_still_valid(&request, |host| {
                 let commit = host.store.commit();
                 Message::Collected(Collected { commit, runs, next })
             })),
@@ -100,6 +101,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
                 self.joined(request, group, created);
                 None
             }
+            Task::Views(stamp) => Some(self.viewed(request.holder, stamp)),
             Task::Describe => Some(Message::Described(Empty)),
             Task::Write { group, stable } => {
                 let known = self.stables.entry(group).or_default();
@@ -113,8 +115,14 @@ impl<S: ReplicaStore> DeviceHost<S> {
         }
     }
 
-    /// A read that was fenced while the store was at it returns nothing (rule 3).
-    fn unless_fenced(&self, request: &Request, message: impl FnOnce(&Self) -> Message) -> Message {
+    /// A read that was fenced while the store was at it returns nothing (rule 3). Neither does one of a snapshot
+    /// that was deleted meanwhile, or whose replica was made anew.
+    fn if_still_valid(&self, request: &Request, message: impl FnOnce(&Self) -> Message) -> Message {
+        if let Some(Reads::Snapshot(snapshot)) = request.reads {
+            return self
+                .check_whole(request.holder.volume, snapshot)
+                .map_or_else(Message::Failed, |()| message(self));
+        }
         match self.rules.admit(request.holder) {
             Err(Refusal::Fenced(seen)) => Message::Failed(Failed::fenced(seen)),
             _ => message(self),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use cairn_proto::capability::Capability;
-use cairn_proto::ids::{ClientId, ClusterIncarnation, Generation, VolumeId};
+use cairn_proto::ids::{ClientId, ClusterIncarnation, Generation, Layer, VolumeId};
 use cairn_proto::keys::Fingerprint;
 use cairn_proto::message::{Hello, Holder, Purpose};
 use cairn_proto::time::Time;
@@ -34,6 +34,8 @@ pub(super) struct Connection {
     pub(super) incarnation: Option<ClusterIncarnation>,
     /// Capabilities that it has shown, the latest of each volume.
     proofs: BTreeMap<VolumeId, Proof>,
+    /// Capabilities for snapshots that were verified. One that finds no room is verified again.
+    pub(super) snapshots: BTreeMap<(VolumeId, Layer), Capability>,
 }
 
 /// Who is at the other end of a connection.
@@ -75,6 +77,7 @@ impl Connection {
             congested: false,
             incarnation: None,
             proofs: BTreeMap::new(),
+            snapshots: BTreeMap::new(),
         }
     }
 
@@ -86,7 +89,9 @@ impl Connection {
     /// The peer's key, and the keys of the capabilities that it has shown.
     pub(super) fn keys(&self) -> impl Iterator<Item = Fingerprint> + '_ {
         let shown = self.proofs.values().map(|proof| proof.key);
-        shown.chain(self.remote.map(|remote| remote.key))
+        shown
+            .chain(self.snapshots.values().map(|shown| shown.key))
+            .chain(self.remote.map(|remote| remote.key))
     }
 
     /// Its hello was accepted.
@@ -148,7 +153,7 @@ impl Connection {
 
     /// Whether it has shown no capability, and is not about to: a seal may take a while.
     pub(super) fn is_stranger(&self) -> bool {
-        self.is_bare() && self.requests == 0
+        self.is_bare() && self.snapshots.is_empty() && self.requests == 0
     }
 
     /// What it has shown the right to write for and has not released.

@@ -151,5 +151,8 @@ fn one_key_takes_neither_all_connections_nor_space_in_other_layers() {
         panic!("the first change is a write")
     };
     write.layer.0 = 1;
-    assert_eq!(kind(world.ask(conn, Message::Write(write))), REFUSED);
+    assert_eq!(
+        kind(world.ask(conn, Message::Write(write))),
+        Some(FailureKind::OtherTable)
+    );
 }

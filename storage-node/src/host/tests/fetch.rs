@@ -475,3 +475,22 @@ fn nothing_of_a_fetch_without_data_is_missing() {
     let asked: Vec<_> = world.host.store().asked.values().collect();
     assert!(matches!(asked[..], [StoreRequest::Copy { bytes, .. }] if *bytes == Bytes::new()));
 }
+
+#[test]
+fn what_was_fetched_under_an_older_table_is_not_written() {
+    for is_durable in [false, true] {
+        let mut world = World::new();
+        let conn = world.take(1);
+        let (peer, correlation) = world.fetching(conn);
+        world.send(conn, super::views::views(1, 1));
+        if is_durable {
+            world.store_ends();
+            assert!(matches!(world.answer(conn), Some((Message::Viewed(_), _))));
+        }
+        world.peer_says(peer, correlation, Message::ReadAnswer(answer_of()));
+        assert_eq!(
+            (world.failure(conn), world.copies()),
+            (Some(FailureKind::OtherTable), 0)
+        );
+    }
+}

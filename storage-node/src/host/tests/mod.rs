@@ -7,3 +7,4 @@ mod fetch;
 mod recovery;
 mod sessions;
 mod support;
+mod views;

@@ -150,6 +150,16 @@ impl HeldStore {
                         *sealed = generation.max(*sealed);
                     }
                     StoreRequest::ForgetSeal { volume } => drop(self.seals.remove(&volume)),
+                    StoreRequest::Views {
+                        volume, table, whole, ..
+                    } => {
+                        self.tables.insert(volume, table);
+                        self.whole.extend(
+                            whole
+                                .into_iter()
+                                .map(|(index, version)| (GroupId { volume, index }, version)),
+                        );
+                    }
                     StoreRequest::KeepNote { subject, note } => drop(self.notes.insert(subject, note)),
                     StoreRequest::CreateReplica {
                         group,

@@ -1,0 +1,129 @@
+//! Tells meta's leader how much data the views of each replica have.
+
+use std::time::Duration;
+
+use cairn_meta::client::ClientError;
+use cairn_proto::control::v1;
+use cairn_proto::ids::CommitSeq;
+use tokio::time::{Instant, timeout};
+
+use super::{INTERVAL, Reporter, id_of};
+use crate::host::Usage;
+use crate::process::device::{Device, Phase};
+use crate::store::api::ViewUsage;
+
+/// How often a device that commits is asked for its usage.
+const USAGE_INTERVAL: Duration = Duration::from_secs(5);
+/// Replicas and views on one page, together.
+const USAGE_PAGE: usize = 4096;
+
+/// What meta was told of a device.
+pub(super) struct Reported {
+    at: Instant,
+    /// The usage is no older than this commit.
+    commit: CommitSeq,
+    usage: Usage,
+}
+
+impl Reporter {
+    /// Reports the replicas that have changed. It reports all if meta asks for that, or if the last report failed.
+    pub(super) async fn report_usage(
+        &mut self,
+        node_id: u64,
+        device: &Device,
+        wanted: &[v1::DeviceId],
+    ) -> Result<(), ClientError> {
+        let (Phase::Running(thread), Some(status), Some(id)) = (&device.phase, &device.last_status, id_of(device))
+        else {
+            return Ok(());
+        };
+        if wanted.contains(&id.into()) {
+            self.usage.remove(&id);
+        }
+        let is_current = |last: &Reported| last.commit == status.commit || last.at.elapsed() < USAGE_INTERVAL;
+        // A silent device would delay the heartbeats of the whole node.
+        if device.silent_since.is_some() || self.usage.get(&id).is_some_and(is_current) {
+            return Ok(());
+        }
+        let Ok(Some(usage)) = timeout(INTERVAL, thread.usage()).await else {
+            return Ok(());
+        };
+        let last = self.usage.remove(&id).map(|last| last.usage);
+        for page in pages(&usage, last.as_ref()) {
+            let request = v1::UsageRequest {
+                node_id,
+                run_id: self.run.to_vec(),
+                device: Some(id.into()),
+                ..page
+            };
+            self.meta.report_usage(request).await?;
+        }
+        let (at, commit) = (Instant::now(), status.commit);
+        self.usage.insert(id, Reported { at, commit, usage });
+        Ok(())
+    }
+}
+
+/// What differs from the last report. Only a report of all replicas can say that one is gone.
+fn pages(usage: &Usage, last: Option<&Usage>) -> Vec<v1::UsageRequest> {
+    let last = last.filter(|last| last.keys().all(|group| usage.contains_key(group)));
+    let mut page = v1::UsageRequest {
+        first: last.is_none(),
+        ..Default::default()
+    };
+    let (mut pages, mut items) = (Vec::new(), 0);
+    for (group, views) in usage
+        .iter()
+        .filter(|(group, views)| last.and_then(|last| last.get(group)) != Some(views))
+    {
+        if items + 1 + views.len() > USAGE_PAGE {
+            pages.push(std::mem::take(&mut page));
+            items = 0;
+        }
+        items += 1 + views.len();
+        let wire = |view: &ViewUsage| v1::ViewUsage {
+            layer: view.view.0,
+            new_blocks: view.new,
+            exclusive_blocks: view.exclusive,
+        };
+        page.replicas.push(v1::ReplicaUsage {
+            volume_id: group.volume.0,
+            index: group.index.0.into(),
+            views: views.iter().map(wire).collect(),
+        });
+    }
+    page.last = last.is_none();
+    pages.extend((page.last || items > 0).then_some(page));
+    pages
+}
+
+#[cfg(test)]
+mod tests {
+    use cairn_proto::ids::{GroupId, GroupIndex, Layer, VolumeId};
+
+    use super::*;
+
+    #[test]
+    fn only_changes_are_reported_until_a_replica_is_gone() {
+        let view = ViewUsage {
+            view: Layer(0),
+            new: 1,
+            exclusive: 1,
+        };
+        let group = |id| GroupId {
+            volume: VolumeId(id),
+            index: GroupIndex(0),
+        };
+        let usage = |count| -> Usage { (0..count).map(|id| (group(id), vec![view; 255])).collect() };
+        let shapes = |now, last: Option<u64>| -> Vec<_> {
+            pages(&usage(now), last.map(usage).as_ref())
+                .iter()
+                .map(|page| (page.first, page.replicas.len(), page.last))
+                .collect()
+        };
+        assert_eq!(shapes(0, None), [(true, 0, true)]);
+        assert_eq!(shapes(20, Some(20)), []);
+        assert_eq!(shapes(21, Some(20)), [(false, 1, false)]);
+        assert_eq!(shapes(20, Some(21)), [(true, 16, false), (false, 4, true)]);
+    }
+}

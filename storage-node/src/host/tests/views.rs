@@ -1,0 +1,284 @@
+//! New tables among other requests, and readers of snapshots.
+
+use std::sync::Arc;
+
+use cairn_proto::block::{BlockState, Cursor};
+use cairn_proto::capability::{Capability, ClusterKey, Grant, Rights};
+use cairn_proto::ids::*;
+use cairn_proto::keys::Fingerprint;
+use cairn_proto::message::*;
+use cairn_proto::views::ViewTable;
+
+use super::support::*;
+use crate::host::*;
+use crate::store::api::{StoreError, StoreRequest};
+
+fn cut() -> Version {
+    Version::end_of(holder(1).generation)
+}
+
+/// A table with snapshot 0 and head 1, for a device that is whole up to `whole`.
+fn views_with(generation: u32, number: u32, whole: Version) -> Message {
+    Message::Views(Views {
+        holder: holder(generation),
+        number: TableNumber(number),
+        table: ViewTable::first().snapshot(Layer(1), cut()).unwrap(),
+        whole: vec![(GroupIndex(0), whole)],
+        wants_checkpoint: false,
+    })
+}
+
+pub(super) fn views(generation: u32, number: u32) -> Message {
+    views_with(generation, number, cut())
+}
+
+fn granted(rights: Rights, root: ClusterKey) -> Capability {
+    Grant {
+        rights,
+        ..*capability(1)
+    }
+    .sign(&root.root(), CLUSTER)
+}
+
+fn read_with(capability: Capability, cut: Version) -> Message {
+    Message::ReadSnapshot(ReadSnapshot {
+        capability: capability.into(),
+        cut,
+        group: GroupIndex(0),
+        layer: Layer(0),
+        range: range(5, 1),
+    })
+}
+
+fn read_snapshot(cut: Version) -> Message {
+    read_with(granted(Rights::Snapshot(Layer(0)), KEY), cut)
+}
+
+impl World {
+    /// The names of the answers that have come, or the kinds of their failures.
+    fn heard(&mut self, conn: ConnId) -> String {
+        let names = std::iter::from_fn(|| self.answer(conn)).map(|(message, _)| match message {
+            Message::Failed(failed) => format!("{:?}", failed.kind),
+            other => other.name().to_string(),
+        });
+        names.collect::<Vec<_>>().join(" ")
+    }
+
+    fn outcome(&mut self, conn: ConnId, message: Message) -> String {
+        self.send(conn, message);
+        self.store_ends();
+        self.heard(conn)
+    }
+
+    fn in_store(&self) -> Vec<&StoreRequest> {
+        self.host.store().asked.values().collect()
+    }
+}
+
+/// A holder of generation 1 whose table 1 is durable.
+fn with_snapshot() -> (World, ConnId) {
+    let mut world = World::new();
+    let conn = world.take(1);
+    assert_eq!(world.outcome(conn, views(1, 1)), "Viewed");
+    (world, conn)
+}
+
+#[test]
+fn the_store_gets_a_new_table_alone_and_in_order() {
+    let (mut world, conn) = with_snapshot();
+    for message in [
+        write(1, 1, WriteData::Zero),
+        views(1, 2),
+        read(1),
+        views(1, 3),
+        write(1, 2, WriteData::Zero),
+    ] {
+        world.send(conn, message);
+    }
+    assert_eq!(world.host.requests(), 5);
+    for expected in ["Durable", "Viewed", "ReadAnswer", "Viewed", "Durable"] {
+        world.store_ends_only(|_| true);
+        assert_eq!(world.heard(conn), expected);
+    }
+    world.send(conn, views(1, 3));
+    world.send(conn, read(1));
+    assert_eq!(world.in_store().len(), 2, "the same table again holds nothing up");
+}
+
+#[test]
+fn an_older_table_and_one_from_an_older_connection_are_refused() {
+    let (mut world, old) = with_snapshot();
+    assert_eq!(world.outcome(old, views(1, 0)), "OtherTable");
+    let new = world.take(1);
+    assert_eq!(world.outcome(old, views(1, 1)), "OtherTable");
+    assert_eq!(world.outcome(new, views(1, 1)), "Viewed");
+}
+
+#[test]
+fn a_higher_seal_waits_for_a_table_and_its_holder_must_send_its_own() {
+    let (mut world, old) = with_snapshot();
+    world.send(old, views(1, 2));
+    world.send(old, write(1, 1, WriteData::Zero));
+    let new = world.peer();
+    world.send(new, seal(2));
+    world.store_ends_only(|asked| matches!(asked, StoreRequest::Seal { .. }));
+    world.pass(2000);
+    assert_eq!(world.heard(new), "");
+    world.store_ends();
+    assert_eq!([world.heard(old), world.heard(new)], ["Viewed Fenced", "Sealed"]);
+    for message in [join(2), read(2), write(2, 1, WriteData::Zero)] {
+        assert_eq!(world.outcome(new, message), "OtherTable");
+    }
+    assert_eq!(world.outcome(new, views(2, 0)), "Viewed");
+    assert_eq!(world.outcome(new, join(2)), "Joined");
+}
+
+#[test]
+fn a_waiting_table_is_not_stored_once_its_holder_is_fenced_or_gone() {
+    for is_gone in [false, true] {
+        let (mut world, conn) = with_snapshot();
+        for message in [read(1), views(1, 2), read(1)] {
+            world.send(conn, message);
+        }
+        let new = world.peer();
+        match is_gone {
+            true => world.event(HostEvent::Disconnected { conn }),
+            false => world.send(new, seal(2)),
+        }
+        world.store_ends();
+        world.pass(2000);
+        assert_eq!(world.host.store().table(VOLUME).unwrap().stamp.number, TableNumber(1));
+        assert_eq!(world.host.requests(), 0);
+    }
+}
+
+#[test]
+fn nothing_is_done_by_the_old_table_after_the_new_one_has_failed() {
+    let (mut world, conn) = with_snapshot();
+    world.send(conn, views(1, 2));
+    world.send(conn, read(1));
+    world.store_fails(StoreError::NoSpace);
+    assert_eq!(world.outcome(conn, read(1)), "NoSpace OtherTable OtherTable");
+    world.send(conn, views(1, 2));
+    assert_eq!(world.outcome(conn, read(1)), "Viewed ReadAnswer");
+}
+
+#[test]
+fn lists_and_copies_must_name_the_table_of_the_device() {
+    let (mut world, conn) = with_snapshot();
+    let refused = "OtherTable OtherTable OtherTable OtherTable";
+    for (number, expected) in [(0, refused), (2, refused), (1, "ReadAnswer Collected Durable")] {
+        let fetch = Fetch {
+            table: TableNumber(number),
+            ..super::fetch::fetch_of(1, 4)
+        };
+        let Fetch {
+            holder,
+            group,
+            layer,
+            range,
+            table,
+            why: source,
+            ..
+        } = fetch;
+        world.send(conn, Message::Read(fetch.read()));
+        world.send(
+            conn,
+            Message::Collect(Collect {
+                holder,
+                group,
+                from: Cursor::default(),
+                to: Cursor::END,
+                above: Version::ZERO,
+                blocks: Blocks::Born(table),
+            }),
+        );
+        world.send(
+            conn,
+            Message::CopyHole(CopyHole {
+                holder,
+                group,
+                layer,
+                range,
+                source,
+                table,
+                state: BlockState::ABSENT,
+            }),
+        );
+        assert_eq!(world.outcome(conn, Message::Fetch(fetch)), expected);
+    }
+}
+
+#[test]
+fn a_snapshot_is_read_only_under_its_cut_and_from_a_whole_copy() {
+    let (mut world, conn) = with_snapshot();
+    let reader = world.peer();
+    assert_eq!(world.outcome(reader, read_snapshot(cut())), "ReadAnswer");
+    assert_eq!(
+        world.outcome(reader, read_snapshot(Version::end_of(holder(2).generation))),
+        "NotWhole"
+    );
+    world.send(reader, read_snapshot(cut()));
+    world.send(conn, views_with(1, 1, Version::ZERO));
+    world.store_ends_only(|asked| matches!(asked, StoreRequest::Views { .. }));
+    assert_eq!(world.outcome(reader, read_snapshot(cut())), "NotWhole NotWhole");
+}
+
+#[test]
+fn a_snapshot_is_read_after_a_restart_without_a_seal_but_only_with_its_capability() {
+    let mut world = World::with(config(), with_snapshot().0.host.store);
+    let (reader, right) = (world.peer(), Rights::Snapshot(Layer(0)));
+    world.send(reader, read_snapshot(cut()));
+    world.store_ends();
+    assert!(matches!(world.answer(reader), Some((Message::ReadAnswer(_), false))));
+    for wrong in [
+        capability(1),
+        granted(Rights::Snapshot(Layer(1)), KEY),
+        granted(right, ClusterKey([0; 32])),
+    ] {
+        assert_eq!(world.outcome(reader, read_with(wrong, cut())), "Unauthorized");
+    }
+    let capability = granted(right, KEY);
+    assert_eq!(
+        world.outcome(reader, Message::Seal(Seal { capability })),
+        "Unauthorized"
+    );
+    let thief = world.connect_as(Some(Remote {
+        address: [127, 0, 0, 1].into(),
+        key: Fingerprint([1; 32]),
+        is_node: true,
+    }));
+    world.send(thief, Message::Hello(hello()));
+    assert_eq!(world.outcome(thief, read_snapshot(cut())), "Hello Unauthorized");
+    world.event(HostEvent::Revoked(Arc::new([CLIENT_KEY].into())));
+    assert_eq!(world.closed.get(&reader), Some(&CloseReason::Revoked(CLIENT_KEY)));
+}
+
+#[test]
+fn a_congested_reader_holds_up_neither_the_guest_nor_a_table() {
+    let (mut world, conn) = with_snapshot();
+    let reader = world.peer();
+    world.host.set_congested(reader, true);
+    world.send(reader, read_snapshot(cut()));
+    world.send(conn, views(1, 2));
+    assert_eq!(world.outcome(conn, read(1)), "Viewed ReadAnswer");
+    world.host.set_congested(reader, false);
+    assert_eq!(world.outcome(reader, read_snapshot(cut())), "ReadAnswer ReadAnswer");
+}
+
+#[test]
+fn a_probe_reads_the_newest_head_and_no_snapshot() {
+    let mut world = World::new();
+    let (conn, probe) = (world.take(1), world.peer());
+    let capability = granted(Rights::Read, KEY);
+    assert_eq!(world.outcome(probe, Message::Seal(Seal { capability })), "Sealed");
+    let Message::Read(read) = read(1) else { unreachable!() };
+    let read_of = |layer| Message::Read(Read { layer, ..read });
+    assert_eq!(world.outcome(probe, read_of(Layer(1))), "OtherTable");
+    world.send(conn, views(1, 1));
+    world.send(probe, read_of(Layer::HEAD));
+    world.send(probe, read_of(Layer(0)));
+    world.store_ends_only(|_| true);
+    let is_of_head = |asked: &&StoreRequest| matches!(asked, StoreRequest::Read { layer: Layer(1), .. });
+    assert_eq!(world.in_store().into_iter().filter(is_of_head).count(), 2);
+}

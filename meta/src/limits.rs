@@ -165,6 +165,8 @@ pub const UNHEALTHY_MAX: usize = 100;
 pub const CONDITION_INTERVAL_MS: u64 = 5000;
 /// Volumes that one node repairs at the same time.
 pub const REPAIRS_PER_NODE_MAX: usize = 2;
+/// The same with volumes that somebody waits for. Repairs may take hours.
+pub const URGENT_TASKS_PER_NODE_MAX: usize = REPAIRS_PER_NODE_MAX + 1;
 /// After so long without any progress another volume gets the repair worker's place; where copies are compared there is
 /// nothing to see for a while.
 pub const REPAIR_STUCK_MS: (u64, u64) = (60_000, 600_000);
@@ -283,6 +285,8 @@ pub const SNAPSHOTS_MAX: usize = 50_000;
 pub const SNAPSHOT_LABEL_BYTES_MAX: usize = 512;
 /// How much of each device of a volume must be free for a new snapshot.
 pub const SNAPSHOT_FREE_PERCENT_MIN: u64 = 5;
+/// The same for flattening. Below it the leader purges the trash of other volumes.
+pub const FLATTEN_FREE_PERCENT_MIN: u64 = 10;
 /// Volumes in one request for snapshots, or in one rollback, at the most.
 pub const VOLUMES_AT_ONCE_MAX: usize = 64;
 /// Snapshots in one deletion at the most.
@@ -315,8 +319,8 @@ pub const RELEASE_GRACE_MS: u64 = 2000;
 pub const HOLDER_WANTED_MS: u64 = 10_000;
 /// After this long without a report the snapshots of a process count as closed.
 pub const READER_SILENCE_MS: u64 = 15_000;
-/// Open snapshots that the leader remembers at the most: in all, and of one process.
-pub const OPEN_SNAPSHOTS_MAX: (usize, usize) = (65_536, 4096);
+/// Open snapshots of one principal that the leader remembers at the most.
+pub const OPEN_SNAPSHOTS_MAX: usize = 4096;
 
 const _: () = assert!(RELEASE_GRACE_MS < WISH_WAIT_MS && WISH_WAIT_MS < REQUEST_TIMEOUT_MS);
 const _: () =
@@ -331,7 +335,7 @@ const _: () = assert!(KEPT_ENTRIES < SNAPSHOT_ENTRIES);
 const _: () = assert!(HEARTBEAT_TICKS < ELECTION_TICKS);
 const _: () = assert!(NODE_HEARTBEAT_MS as u64 * 3 < NODE_SILENCE_MS);
 const _: () = assert!(PIECE_BYTES_MAX < MEMBER_BYTES_MAX);
-const _: () = assert!(REBUILDS_MAX.1 <= REBUILDS_MAX.0 && REPAIRS_PER_NODE_MAX <= 4);
+const _: () = assert!(REBUILDS_MAX.1 <= REBUILDS_MAX.0 && URGENT_TASKS_PER_NODE_MAX <= 4);
 const _: () = assert!(SPREADS_MAX <= DRAINS_MAX && DRAINS_MAX <= REBUILDS_MAX.0);
 const _: () = assert!(NODE_SILENCE_MS < SILENCE_NOTED_MS.0);
 const _: () = assert!(NODE_SILENCE_MS < REPAIR_WORKER_SILENCE_MS && REPAIR_WORKER_SILENCE_MS <= HOLDER_SILENCE_MS);

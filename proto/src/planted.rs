@@ -155,8 +155,6 @@ planted! {
     ReusedNumber = ("reused-number", "meta"),
     /// Holders are told to go on before all volumes have closed their heads.
     GoOnEarly = ("go-on-early", "meta"),
-    /// A snapshot of a volume without a holder is committed although its copies may differ.
-    SnapshotUnsettled = ("snapshot-unsettled", "meta"),
     /// A volume whose devices lack its table gets no repair worker.
     LeftUntold = ("left-untold", "meta"),
 }

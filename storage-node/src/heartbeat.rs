@@ -313,22 +313,25 @@ impl Reporter {
         let Ok(Some(volumes)) = timeout(INTERVAL, thread.found(incarnation)).await else {
             return Ok(());
         };
-        let sealed = |id| {
-            volumes
-                .binary_search_by_key(&id, |found| found.volume)
-                .map_or(0, |at| volumes[at].sealed.get())
+        let describe = |held: &HeldReplica| {
+            let at = volumes.binary_search_by_key(&held.group.volume, |found| found.volume);
+            let found = at.ok().map(|at| &volumes[at]);
+            let kept = found.and_then(|found| found.table.as_ref());
+            v1::HeldGroup {
+                volume_id: held.group.volume.0,
+                index: u32::from(held.group.index.0),
+                epoch: held.epoch.0,
+                sealed: found.map_or(0, |found| found.sealed.get()),
+                table_revision: kept.map_or(0, |kept| kept.table.revision().0),
+                table_generation: kept.map_or(0, |kept| kept.stamp.generation.get()),
+            }
         };
         // Of a set that has changed since the digest was told: the next heartbeat's differs, and meta asks again.
         let digest = status.inventory_digest;
         let pages = replicas.len().div_ceil(INVENTORY_PAGE).max(1);
         for page in 0..pages {
             let end = replicas.len().min((page + 1) * INVENTORY_PAGE);
-            let held = replicas[page * INVENTORY_PAGE..end].iter().map(|held| v1::HeldGroup {
-                volume_id: held.group.volume.0,
-                index: u32::from(held.group.index.0),
-                epoch: held.epoch.0,
-                sealed: sealed(held.group.volume),
-            });
+            let held = replicas[page * INVENTORY_PAGE..end].iter().map(describe);
             let answer = self
                 .meta
                 .report_inventory(v1::InventoryRequest {

@@ -129,7 +129,8 @@ impl Attempt {
             }
         }
         let has_closed = |part: &Part| part.hold.is_none() || part.step(Phase::Closing).is_none();
-        if self.phase == Phase::Closing && self.parts.iter().all(has_closed) {
+        let is_early = turn.view.planted.is(Planted::GoOnEarly) && self.parts.iter().any(has_closed);
+        if self.phase == Phase::Closing && (self.parts.iter().all(has_closed) || is_early) {
             (self.phase, self.repeat_at) = (Phase::GoingOn, Time::ZERO);
         }
         if self.phase == Phase::GoingOn && self.awaited().is_none() {
@@ -172,7 +173,7 @@ impl Part {
             _ if !self.is_held => None,
             (Phase::Preparing, None) if self.hold.is_some() => Some(Step::Prepare),
             (Phase::Preparing, _) | (_, Some(Reply::Ready { .. })) | (Phase::Closing, Some(Reply::Closed)) => None,
-            (Phase::GoingOn, _) if self.hold.is_some() => Some(Step::GoOn),
+            (Phase::GoingOn, Some(Reply::Closed)) => Some(Step::GoOn),
             _ => Some(Step::Close { hold: self.hold }),
         }
     }

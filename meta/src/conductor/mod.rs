@@ -195,7 +195,12 @@ impl Conductor {
         };
         self.refreshes.retain(|id, (due, count)| {
             if *due <= now {
-                turn.tell(*id, Step::Refresh);
+                // A repair worker shall not go on flattening a clone in the trash.
+                let is_trash = state
+                    .volumes()
+                    .get(id)
+                    .is_some_and(|it| it.trash.is_some() && it.history.origin.is_some());
+                turn.tell(*id, if is_trash { Step::Settle } else { Step::Refresh });
                 (*due, *count) = (turn.next_repetition(), *count + 1);
             }
             *count < REFRESHES
@@ -219,6 +224,7 @@ impl Conductor {
                 EventKind::SnapshotTaken
                 | EventKind::SnapshotDeleted
                 | EventKind::FlattenBegan
+                | EventKind::VolumeTrashed
                 | EventKind::Flattened => Some(id),
                 EventKind::VolumeCloned => Some(state.volumes().get(&id)?.history.origin?.volume),
                 _ => None,

@@ -228,3 +228,21 @@ fn telling_and_flattening_wait_for_an_absent_member_unless_somebody_reads() {
     story.pass(1);
     assert!(story.view.tasks.keys().eq(&[W, VolumeId(3)]));
 }
+
+#[test]
+fn a_reader_does_not_wait_behind_repairs() {
+    let mut story = Story::new(&[]);
+    for id in (3..12).map(VolumeId) {
+        story.fixture.apply(create(&id.to_string(), GIB)).unwrap();
+        story.fixture.apply(attach(&id.to_string(), 1, false)).unwrap();
+        story.fixture.release(id, false);
+    }
+    story.pass(6);
+    story.fixture.release(V, true);
+    story.fixture.take(V, "s");
+    story.pass(1);
+    assert!(!story.view.tasks.contains_key(&V));
+    story.view.heard_reader(&story.fixture.0, V, story.now);
+    story.pass(1);
+    story.worker_attaches();
+}

@@ -4,17 +4,29 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cairn_proto::ids::VolumeId;
+use cairn_proto::planted::Planted;
 use cairn_proto::time::Time;
 
 use super::decide::{Standings, copies_within_reach};
 use super::view::View;
-use crate::limits::{HOLDER_WANTED_MS, REPAIR_PAUSE_MS};
+use crate::limits::{
+    FLATTEN_FREE_PERCENT_MIN, HOLDER_WANTED_MS, REPAIR_PAUSE_MS, REPAIRS_PER_NODE_MAX, URGENT_TASKS_PER_NODE_MAX,
+};
 use crate::state::model::{State, Volume};
 
 /// Ranks in the queue for repair workers. Repairs rank between the first two, by the copies that they have.
 const URGENT: usize = 0;
 const TELLING: usize = usize::MAX - 1;
-pub(super) const FLATTENING: usize = usize::MAX;
+const FLATTENING: usize = usize::MAX;
+
+/// A node gets a task of this rank only while it has fewer tasks than this.
+pub(super) fn places(rank: usize) -> usize {
+    match rank {
+        URGENT => URGENT_TASKS_PER_NODE_MAX,
+        FLATTENING => 1,
+        _ => REPAIRS_PER_NODE_MAX,
+    }
+}
 
 /// What the leader remembers for this work.
 #[derive(Debug, Default)]
@@ -48,13 +60,16 @@ impl Chores {
         state: &State,
         standings: &Standings,
         now: Time,
+        planted: Planted,
     ) {
         self.wanted.retain(|_, until| *until > now);
         self.resting.retain(|_, until| *until > now);
         self.flattened
             .retain(|id, _| state.volumes().get(id).is_some_and(|volume| volume.history.flatten));
         for (id, volume) in state.volumes() {
-            let Some(rank) = self.rank(id, volume) else { continue };
+            let Some(rank) = self.rank(state, id, volume, planted) else {
+                continue;
+            };
             // A repair worker ejects a member that is away. Only somebody who waits is worth that.
             let is_possible = state.groups_of(*id).all(|(_, group)| match rank {
                 URGENT => copies_within_reach(volume, group, standings).is_some(),
@@ -67,14 +82,17 @@ impl Chores {
         }
     }
 
-    fn rank(&self, id: &VolumeId, volume: &Volume) -> Option<usize> {
-        let is_untold = volume.history.is_untold();
+    fn rank(&self, state: &State, id: &VolumeId, volume: &Volume, planted: Planted) -> Option<usize> {
+        let is_untold = volume.history.is_untold() && !planted.is(Planted::LeftUntold);
         if volume.is_evicted() || (self.is_wanted(id) && (is_untold || !volume.copies_equal)) {
             Some(URGENT)
         } else if !volume.is_at_rest() || self.resting.contains_key(id) {
             // Copies that may differ call a repair worker anyway.
             None
-        } else if volume.history.flatten && volume.key.is_none() {
+        } else if volume.history.flatten
+            && volume.key.is_none()
+            && state.check_space(*id, FLATTEN_FREE_PERCENT_MIN).is_ok()
+        {
             Some(FLATTENING)
         } else {
             is_untold.then_some(TELLING)

@@ -12,12 +12,11 @@ use cairn_proto::planted::Planted;
 use cairn_proto::time::Time;
 
 use super::absence::notes;
-use super::chores::FLATTENING;
+use super::chores::places;
 use super::moves::moves;
 use super::view::{Task, View};
 use crate::limits::{
-    NODE_SILENCE_MS, REBUILD_AFTER_MS, REBUILDS_MAX, REPAIR_PAUSE_MS, REPAIR_STUCK_MS, REPAIRS_PER_NODE_MAX,
-    UNEQUAL_COPIES_PAUSE_MS,
+    NODE_SILENCE_MS, REBUILD_AFTER_MS, REBUILDS_MAX, REPAIR_PAUSE_MS, REPAIR_STUCK_MS, UNEQUAL_COPIES_PAUSE_MS,
 };
 use crate::state::command::{Command, MoveMember, NoteDevices, ReplaceMember};
 use crate::state::model::{DeviceState, Group, State, Volume};
@@ -307,7 +306,7 @@ fn is_actionable(volume: &Volume, group: &Group, standings: &Standings) -> bool 
 fn assign(state: &State, view: &mut View, standings: &Standings, now: Time) {
     let mut needy = needy(state, view, standings, now);
     view.paused.retain(|volume, _| needy.contains_key(volume));
-    view.chores.add_to(&mut needy, state, standings, now);
+    view.chores.add_to(&mut needy, state, standings, now, view.planted);
     needy.retain(|volume, _| may_be_repaired(state, view, *volume, now));
     end_tasks(view, &needy, now);
     renew_tasks(state, view, now);
@@ -330,9 +329,7 @@ fn assign(state: &State, view: &mut View, standings: &Standings, now: Time) {
         // A node that already repairs the volume, perhaps for an earlier leader, goes on.
         let at_work = view.attachment(volume).and_then(|report| report.repair_worker);
         let mut able = able_nodes(state, view, standings, volume, now);
-        // Flattening takes long, and must leave a place for repairs.
-        let places = if rank == FLATTENING { 1 } else { REPAIRS_PER_NODE_MAX };
-        able.retain(|node| load.get(node).copied().unwrap_or(0) < places || at_work == Some(*node));
+        able.retain(|node| load.get(node).copied().unwrap_or(0) < places(rank) || at_work == Some(*node));
         let best = |node: &NodeId| (at_work != Some(*node), load.get(node).copied().unwrap_or(0), *node);
         let Some(node) = able.into_iter().min_by_key(best) else {
             continue;

@@ -21,7 +21,7 @@ use crate::state::{Refusal, State};
 pub(super) struct Evidence {
     /// Devices with a volume that this state has not created.
     later_ids: BTreeSet<DeviceId>,
-    /// For each device, the volumes of which it has a higher generation or epoch than this state.
+    /// For each device, the volumes of which it has a higher generation, epoch or table than this state.
     later_changes: BTreeMap<DeviceId, BTreeSet<VolumeId>>,
     /// Devices whose whole inventory was compared.
     compared: BTreeSet<DeviceId>,
@@ -57,8 +57,13 @@ fn is_later(state: &State, device: &DeviceId, held: &HeldGroup) -> bool {
         return false;
     };
     let is_granted_again = held.sealed > volume.generation.get() && held.sealed >= volume.generation_floor;
+    // The next holder would send the old table, and the devices would free the later snapshots.
+    let has_later_table =
+        held.table_revision > volume.history.table.revision().0 && held.table_generation >= volume.generation_floor;
     let mut groups = state.groups_of(id).filter(|(_, group)| group.has(device));
-    groups.any(|(index, group)| is_granted_again || (held.index == u32::from(index.0) && held.epoch > group.epoch.0))
+    groups.any(|(index, group)| {
+        is_granted_again || has_later_table || (held.index == u32::from(index.0) && held.epoch > group.epoch.0)
+    })
 }
 
 impl World<'_> {
@@ -110,5 +115,28 @@ impl World<'_> {
              `cairn meta recover --from-dir` (or `cairn dev --recover`). If not, the device's node lies: revoke it"
         );
         Err(Refusal::new(Code::MetadataBehind, words))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::tests::{Fixture, attach, device};
+
+    #[test]
+    fn a_snapshot_of_a_running_guest_shows_that_a_state_is_old() {
+        let mut fixture = Fixture::with_volume();
+        fixture.apply(attach("v", 1, false)).unwrap();
+        let held = HeldGroup {
+            volume_id: 1,
+            index: 0,
+            epoch: 1,
+            sealed: 1,
+            table_revision: 1,
+            table_generation: 1,
+        };
+        assert!(is_later(&fixture.0, &device(1), &held));
+        fixture.take(VolumeId(1), "s");
+        assert!(!is_later(&fixture.0, &device(1), &held));
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_proto::control::v1::{ExplainStopRequest, ExplainStopResponse, VolumeNames};
-use cairn_proto::ids::{DeviceId, NodeId, VolumeId};
+use cairn_proto::ids::{DeviceId, GroupId, NodeId, VolumeId};
 
 use super::convert::{device_id, members};
 use super::driver::World;
@@ -44,7 +44,7 @@ pub(super) fn stop(
     let leaves_majority = |down: &BTreeSet<u64>| down.len() * 2 < state.members().len();
 
     let mut answer = ExplainStopResponse {
-        stopped: Some(names(world, access, &outage.stopped)),
+        stopped: Some(names(world, access, &with_clones(world, &outage.stopped, stops))),
         one_copy_left: Some(names(world, access, &outage.one_copy_left)),
         metadata_stops: !hit.is_empty() && !leaves_majority(&down),
         member_ids: hit.into_iter().collect(),
@@ -62,6 +62,23 @@ pub(super) fn stop(
         }
     }
     Ok(answer)
+}
+
+/// A clone stops too if a group of an origin has no copy left.
+fn with_clones(
+    world: &World<'_>,
+    stopped: &BTreeSet<VolumeId>,
+    stops: impl Fn(&DeviceId) -> bool,
+) -> BTreeSet<VolumeId> {
+    let is_unreadable = |&volume: &VolumeId| {
+        world.state.groups_of(volume).any(|(index, group)| {
+            group
+                .in_sync
+                .iter()
+                .all(|device| stops(device) || !world.is_sound(GroupId { volume, index }, device))
+        })
+    };
+    stopped | &world.state.clones_of(stopped.iter().copied().filter(is_unreadable))
 }
 
 /// For each node, the metadata servers whose addresses name its host.

@@ -68,8 +68,10 @@ pub(super) fn status(world: &World<'_>, access: &Access) -> StatusResponse {
     }
     let (totals, mut unwell) = conditions(world).survey();
     answer.volumes_unhealthy = unwell.len() as u64;
+    let clones = clone_problem(world, access, &unwell);
     unwell.retain(|condition| world.reaches(access, Rpc::GetVolume, condition.volume));
     answer.problems = problems(world, &totals, &unwell);
+    answer.problems.extend(clones);
     answer.groups = totals.groups;
     answer.groups_degraded = totals.degraded;
     answer.groups_below_quorum = totals.below_quorum;
@@ -80,6 +82,20 @@ pub(super) fn status(world: &World<'_>, access: &Access) -> StatusResponse {
         .collect();
     answer.drains = drains(world);
     answer
+}
+
+/// A clone with all its copies still waits while an origin can't be read.
+fn clone_problem(world: &World<'_>, access: &Access, unwell: &[VolumeCondition]) -> Option<Problem> {
+    let unreadable = unwell
+        .iter()
+        .filter(|condition| condition.groups.iter().any(|group| group.reachable == 0));
+    let mut clones = world.state.clones_of(unreadable.map(|condition| condition.volume));
+    clones.retain(|id| world.reaches(access, Rpc::GetVolume, *id));
+    let (count, name) = (clones.len(), &world.state.volumes()[clones.first()?].name);
+    Some(Problem {
+        code: "origin-unreachable".to_string(),
+        message: format!("clones that wait for their origin: {count}, such as `{name}`; see to the nodes above"),
+    })
 }
 
 /// How far nodes and devices are emptied.

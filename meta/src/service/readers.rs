@@ -12,6 +12,8 @@ use crate::limits::{OPEN_SNAPSHOTS_MAX, READER_SILENCE_MS};
 pub(super) struct Readers {
     /// By principal and process.
     all: BTreeMap<(String, ClientId), Reader>,
+    /// When silent processes are forgotten next.
+    prune_at: Time,
 }
 
 #[derive(Debug)]
@@ -31,9 +33,16 @@ impl Readers {
         now: Time,
     ) {
         self.all.remove(&who);
-        self.all.retain(|_, reader| reader.until > now);
-        let count: usize = self.all.values().map(|reader| reader.open.len()).sum();
-        if !open.is_empty() && count + open.len() <= OPEN_SNAPSHOTS_MAX.0 {
+        if now >= self.prune_at {
+            self.all.retain(|_, reader| reader.until > now);
+            self.prune_at = now + Duration::from_millis(READER_SILENCE_MS);
+        }
+        let own = self
+            .all
+            .range((who.0.clone(), ClientId::default())..)
+            .take_while(|(other, _)| other.0 == who.0);
+        let count: usize = own.map(|(_, reader)| reader.open.len()).sum();
+        if !open.is_empty() && count + open.len() <= OPEN_SNAPSHOTS_MAX {
             let until = now + Duration::from_millis(READER_SILENCE_MS);
             self.all.insert(who, Reader { address, open, until });
         }

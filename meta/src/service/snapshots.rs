@@ -49,7 +49,7 @@ pub(super) fn to_snapshot(world: &World<'_>, id: VolumeId, layer: Layer) -> Opti
     let volume = world.state.volumes().get(&id)?;
     let snapshot = volume.history.snapshots.get(&layer)?;
     Some(v1::Snapshot {
-        id: snapshot.id().to_vec(),
+        id: snapshot.id(id, layer).to_vec(),
         volume_id: id.0,
         volume: volume.name.clone(),
         name: snapshot.name.clone(),
@@ -58,10 +58,11 @@ pub(super) fn to_snapshot(world: &World<'_>, id: VolumeId, layer: Layer) -> Opti
         size_bytes: snapshot.size_bytes,
         taken_unix_ms: snapshot.taken_ms,
         clones: snapshot.clones.len() as u32,
-        group_id: snapshot
-            .position
-            .map(|_| snapshot.request.0.to_vec())
-            .unwrap_or_default(),
+        group_id: if snapshot.is_of_several {
+            snapshot.request.0.to_vec()
+        } else {
+            Vec::new()
+        },
         schedule: snapshot.schedule.clone(),
         expires_unix_ms: snapshot.expires_ms,
         labels: snapshot
@@ -226,6 +227,9 @@ fn deletion(
     let (mut snapshots, mut found) = (Vec::new(), Vec::new());
     for snapshot in &request.snapshots {
         let (id, volume) = world.volume_of(access, Rpc::DeleteSnapshots, snapshot)?;
+        // An old copy of the metadata may not know all clones.
+        world.check_ids_are_new()?;
+        world.check_grant_is_new(id)?;
         let layer = layer_of(volume, snapshot)?;
         if !request.force
             && let Ok(known) = volume.snapshot(layer)

@@ -12,7 +12,7 @@ use super::convert::{client_id, devices_of, generation, invalid, to_group, to_vo
 use super::creation::{created, creation};
 use super::driver::World;
 use super::snapshots::{check_count, layer_of, to_snapshot};
-use crate::limits::{OPEN_SNAPSHOTS_MAX, TEXT_BYTES_MAX};
+use crate::limits::{FLATTEN_FREE_PERCENT_MIN, OPEN_SNAPSHOTS_MAX, TEXT_BYTES_MAX};
 use crate::state::access::Rpc;
 use crate::state::command::{self, Selector};
 use crate::state::model;
@@ -102,25 +102,26 @@ fn for_readers(id: VolumeId, volume: &model::Volume) -> v1::Volume {
 pub(super) async fn report_reading(call: Call, request: ReportReadingRequest) -> Result<ReportReadingResponse, Status> {
     let heard = call.look(move |world, access| {
         world.check_leads()?;
-        check_count(request.open.len(), OPEN_SNAPSHOTS_MAX.1)?;
+        check_count(request.open.len(), OPEN_SNAPSHOTS_MAX)?;
         if request.address.len() > TEXT_BYTES_MAX {
             return Err(invalid(format!(
                 "a client may say at most {TEXT_BYTES_MAX} bytes of itself"
             )));
         }
-        let may_read = |(id, layer): &(VolumeId, Layer)| {
+        // Other tenants must not keep the snapshots of a public volume from expiring.
+        let is_own = |(id, layer): &(VolumeId, Layer)| {
             let volume = world
                 .state
                 .volumes()
                 .get(id)
                 .filter(|volume| volume.history.snapshots.contains_key(layer));
-            volume.is_some_and(|volume| access.reaches_volume(Rpc::OpenSnapshot, volume, false))
+            volume.is_some_and(|volume| access.reaches(Rpc::OpenSnapshot, &volume.tenant, false))
         };
         let open = request
             .open
             .iter()
             .map(|key| (VolumeId(key.volume_id), Layer(key.layer)))
-            .filter(may_read)
+            .filter(is_own)
             .collect();
         let who = (access.name.clone(), client_id(&request.client_id)?);
         world.soft.readers.heard(who, request.address, open, world.now);
@@ -160,7 +161,11 @@ pub(super) async fn clone(call: Call, request: CloneVolumeRequest) -> Result<Cre
 pub(super) async fn flatten(mut call: Call, request: FlattenVolumeRequest) -> Result<FlattenVolumeResponse, Status> {
     let selector = call.about(request.volume)?;
     let read = call.read(move |world, _| {
-        let (id, volume) = world.state.find(&selector)?;
+        let (id, volume) = world.state.find_live(&selector)?;
+        let is_under_way = volume.history.flatten && volume.holder.is_some();
+        if volume.history.origin.is_some() && !is_under_way {
+            world.state.check_space(id, FLATTEN_FREE_PERCENT_MIN)?;
+        }
         Ok((to_volume(id, volume), world.soft.heal.flattened_bytes(id)))
     });
     let (mut volume, flattened_bytes) = read.await?;

@@ -336,12 +336,16 @@ async fn inventory_of_a_deleted_volume(client: &MetaClient, node_id: u64, volume
         device: device(1).id,
         groups: vec![
             HeldGroup {
+                table_revision: 0,
+                table_generation: 0,
                 sealed: 0,
                 volume_id,
                 index: 0,
                 epoch: 1,
             },
             HeldGroup {
+                table_revision: 0,
+                table_generation: 0,
                 sealed: 0,
                 volume_id: 999,
                 index: 0,
@@ -392,6 +396,8 @@ async fn inventory_of_a_deleted_volume(client: &MetaClient, node_id: u64, volume
     assert_eq!(
         drop,
         [HeldGroup {
+            table_revision: 0,
+            table_generation: 0,
             sealed: 0,
             volume_id,
             index: 0,

@@ -124,6 +124,7 @@ impl State {
         if new.name != old.name {
             check_name(&new.name, "volume", VOLUME_NAME_BYTES_MAX)?;
             self.check_name_is_free(&new.name)?;
+            new.named = (self.incarnation, self.last_event);
             events.push((EventKind::VolumeRenamed, format!("was renamed to `{}`", new.name)));
         }
         if new.public != old.public {

@@ -94,6 +94,8 @@ record! {
     pub struct Volume {
         /// Unique among the volumes outside the trash.
         pub name: String,
+        /// When it got that name: the incarnation, and the last event then (rule M6).
+        pub named: (ClusterIncarnation, u64),
         /// Fixed at creation; empty for none.
         pub tenant: String,
         /// Whether all tenants may read and clone its snapshots.

@@ -86,6 +86,7 @@ impl State {
             since_ms: time_ms,
             until_ms,
         });
+        volume.history.flatten = false;
         volume.guests.take_disk("`cairn volume delete --force`", time_ms);
         // A repair worker seals a newer generation soon, which ends the I/O of this holder.
         let holder = volume.holder.take_if(|holder| !holder.repair_worker);
@@ -110,8 +111,9 @@ impl State {
         }
         check_name(&name, "volume", VOLUME_NAME_BYTES_MAX)?;
         self.check_name_is_free(&name)?;
+        let named = (self.incarnation, self.last_event);
         let (_, volume) = self.find_mut(&command.volume)?;
-        (volume.trash, volume.name) = (None, name.clone());
+        (volume.trash, volume.name, volume.named) = (None, name.clone(), named);
         volume.revise_at_once();
         let volume = volume.clone();
         let message = format!("volume `{name}` was taken out of the trash");

@@ -141,6 +141,7 @@ impl State {
             spread: command.spread,
             layer: Layer(0),
             history: Default::default(),
+            named: (self.incarnation, self.last_event),
             revision: Revision(1),
             revision_needed: Revision(0),
             generation_floor: 0,

@@ -7428,6 +7428,11 @@ pub struct HeldGroup {
     /// The highest generation of the volume that the device has seen.
     #[prost(uint32, tag = "60")]
     pub sealed: u32,
+    /// Of the volume's table there, and of the holder that sent it; 0 without a table.
+    #[prost(uint32, tag = "140")]
+    pub table_revision: u32,
+    #[prost(uint32, tag = "141")]
+    pub table_generation: u32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct InventoryRequest {

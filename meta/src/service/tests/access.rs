@@ -481,7 +481,9 @@ async fn other_tenants_only_read_and_clone_the_snapshots_of_a_public_volume() {
     );
 
     take(&tenant, "own", "theirs").await.unwrap();
-    let Snapshot { volume_id, layer, .. } = take(&backup, "own", "mine").await.unwrap();
+    let Snapshot {
+        id, volume_id, layer, ..
+    } = take(&backup, "own", "mine").await.unwrap();
     assert_eq!(
         code(backup.delete_snapshots(deletion("own", "theirs", true)).await),
         Code::Denied
@@ -504,6 +506,7 @@ async fn other_tenants_only_read_and_clone_the_snapshots_of_a_public_volume() {
         code(backup.open_snapshot(opening("own", "mine")).await),
         Code::SnapshotNotFound
     );
+    assert_ne!(take(&backup, "own", "mine").await.unwrap().id, id);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,5 +1,7 @@
 //! Clones: volumes that read from a snapshot of another volume what they have not written.
 
+use std::collections::BTreeSet;
+
 use cairn_proto::control::Code;
 use cairn_proto::ids::{Epoch, Generation, Layer, VolumeId};
 use cairn_proto::tasks::CloneOrigin;
@@ -56,6 +58,24 @@ impl State {
         std::iter::successors(of(id), |origin| of(origin.volume))
             .take(ORIGINS_MAX)
             .collect()
+    }
+
+    /// The volumes that have one of these among their origins.
+    pub fn clones_of(&self, origins: impl IntoIterator<Item = VolumeId>) -> BTreeSet<VolumeId> {
+        let (mut open, mut clones) = (Vec::from_iter(origins), BTreeSet::new());
+        while let Some(id) = open.pop() {
+            let snapshots = self
+                .volumes
+                .get(&id)
+                .into_iter()
+                .flat_map(|volume| volume.history.snapshots.values());
+            open.extend(
+                snapshots
+                    .flat_map(|snapshot| &snapshot.clones)
+                    .filter(|clone| clones.insert(**clone)),
+            );
+        }
+        clones
     }
 
     /// The snapshot that an origin names.
@@ -117,6 +137,7 @@ impl State {
         time_ms: u64,
         command: &FlattenVolume,
     ) -> Result<Outcome, Refusal> {
+        self.find_live(&command.volume)?;
         let (id, volume) = self.find_mut(&command.volume)?;
         if volume.history.origin.is_some() && !volume.history.flatten {
             volume.history.flatten = true;

@@ -88,8 +88,8 @@ record! {
         pub kind: Kind,
         /// The request that made it.
         pub request: RequestId,
-        /// Its position in that request, if the request named several volumes.
-        pub position: Option<u8>,
+        /// Whether that request named several volumes.
+        pub is_of_several: bool,
         /// The view that has its layer. `None` for a mark on a deleted line.
         pub view: Option<Layer>,
         /// It has the newest version of each block up to this one.
@@ -119,7 +119,7 @@ impl Snapshot {
             name,
             kind: Kind::Kept,
             request: RequestId::default(),
-            position: None,
+            is_of_several: false,
             view: Some(view),
             cut,
             size_bytes,
@@ -133,11 +133,9 @@ impl Snapshot {
         }
     }
 
-    /// Its id: that of its request, plus its position there.
-    pub fn id(&self) -> [u8; 16] {
-        u128::from_be_bytes(self.request.0)
-            .wrapping_add(self.position.unwrap_or(0).into())
-            .to_be_bytes()
+    /// Its id. A later snapshot under the same name and request id has another layer, and so another id.
+    pub fn id(&self, volume: VolumeId, layer: Layer) -> [u8; 16] {
+        (u128::from_be_bytes(self.request.0) ^ ((u128::from(volume.0) << 64) | u128::from(layer.0))).to_be_bytes()
     }
 
     /// Whether a clone may need it.

@@ -144,7 +144,7 @@ impl State {
         }
         self.check_rollback(command)?;
         let mut changed = Vec::new();
-        for (target, position) in command.targets.iter().zip(0..) {
+        for target in &command.targets {
             let mut volume = self.volumes[&target.volume].clone();
             if volume.is_rolled_back_to(target.snapshot) {
                 continue;
@@ -160,7 +160,7 @@ impl State {
                 message += &format!("; snapshot `{name}` has the undone state");
                 let undone = Snapshot {
                     request: command.id,
-                    position: (command.targets.len() > 1).then_some(position),
+                    is_of_several: command.targets.len() > 1,
                     expires_ms: Some(time_ms.saturating_add(UNDONE_KEPT_MS)),
                     creator: by.to_string(),
                     ..Snapshot::new(name, volume.layer, closed.cut, closed.size_bytes, time_ms)

@@ -155,7 +155,8 @@ impl State {
                 .history
                 .table
                 .snapshot(volume.history.next_number()?, Version::end_of(volume.generation))?;
-            self.check_space(*id)?;
+            // After a snapshot each overwrite takes new space, which a full device refuses.
+            self.check_space(*id, SNAPSHOT_FREE_PERCENT_MIN)?;
         }
         self.check_snapshot_count(names.len())
     }
@@ -171,19 +172,18 @@ impl State {
         ))
     }
 
-    /// After a snapshot each overwrite takes new space, which a full device refuses.
-    fn check_space(&self, id: VolumeId) -> Result<(), Refusal> {
+    /// Refuses if a device with an in-sync copy of the volume has less free space.
+    pub(crate) fn check_space(&self, id: VolumeId, percent: u64) -> Result<(), Refusal> {
         let is_full = |id: &&DeviceId| {
             let device = &self.devices[*id];
             let free = device.capacity_bytes.saturating_sub(device.used_bytes);
-            free < device.capacity_bytes / 100 * SNAPSHOT_FREE_PERCENT_MIN
+            free < device.capacity_bytes / 100 * percent
         };
         let Some(full) = self.groups_of(id).flat_map(|(_, group)| &group.in_sync).find(is_full) else {
             return Ok(());
         };
         let words = format!(
-            "{} has a copy of volume `{}`, and less than {SNAPSHOT_FREE_PERCENT_MIN} % free: delete snapshots or \
-             volumes first",
+            "{} has a copy of volume `{}`, and less than {percent} % free: delete snapshots or volumes first",
             self.device_words(full),
             self.volumes[&id].name
         );
@@ -203,7 +203,7 @@ impl State {
         }
         self.check_snapshots(&names, details)?;
         let mut changed = Vec::new();
-        for (new, position) in snapshots.iter().zip(0..) {
+        for new in snapshots {
             let mut volume = self.volumes[&new.volume].clone();
             let Closed {
                 number,
@@ -212,7 +212,7 @@ impl State {
             } = volume.closed(new)?;
             let snapshot = Snapshot {
                 request: details.id,
-                position: (snapshots.len() > 1).then_some(position),
+                is_of_several: snapshots.len() > 1,
                 expires_ms: details.lifetime_ms.map(|ms| time_ms.saturating_add(ms)),
                 schedule: details.schedule.clone(),
                 labels: details.labels.clone(),

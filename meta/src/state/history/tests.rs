@@ -331,6 +331,7 @@ fn clones_of_clones_stay_encrypted_and_their_chain_is_bounded() {
             (id == last).then_some(Code::TooDeep)
         );
     }
+    assert_eq!(fixture.0.clones_of([V]).len(), ORIGINS_MAX);
     assert_eq!(fixture.0.origins_of(last).last().unwrap().volume, V);
     assert_eq!(fixture.0.volumes[&last].key.as_ref().unwrap().kek, "k");
 }

@@ -233,13 +233,15 @@ impl State {
         (group.in_sync.len() + group.joining.len() + group.stale.len() >= volume.replicas.into()).then_some(group)
     }
 
-    /// A name belongs to the newest volume that has it: the older ones were deleted after the backup.
+    /// A name belongs to the volume that got it last. The others were deleted or renamed after the backup.
     fn owners_of_names(&self) -> BTreeMap<String, VolumeId> {
-        self.found()
+        let records = self
+            .found()
             .iter()
-            .filter(|(_, found)| found.record.as_ref().is_some_and(|volume| volume.trash.is_none()))
-            .filter_map(|(id, found)| Some((found.name()?.to_string(), *id)))
-            .collect()
+            .filter_map(|(id, found)| Some((found.record.as_ref()?, *id)));
+        let mut live = Vec::from_iter(records.filter(|(volume, _)| volume.trash.is_none()));
+        live.sort_by_key(|(volume, _)| volume.named);
+        live.into_iter().map(|(volume, id)| (volume.name.clone(), id)).collect()
     }
 
     /// The name itself if it is free, else `NAME-ID` (M6).

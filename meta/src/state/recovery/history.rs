@@ -90,7 +90,7 @@ impl State {
         {
             let name = volume.history.free_name(&format!("recovered-{}", view.layer));
             let nameless = Snapshot {
-                request: RequestId(((u128::from(id.0) << 64) | u128::from(view.layer.0)).to_be_bytes()),
+                request: RequestId(self.cluster.unwrap_or_default().0),
                 ..Snapshot::new(name, view.layer, view.cut, volume.extent_bytes(), time_ms)
             };
             let snapshot = volume.history.snapshots.entry(view.layer).or_insert(nameless);

@@ -7,10 +7,11 @@ use cairn_proto::views::{StampedTable, TableStamp};
 use cairn_trust::{Claims, Role};
 
 use super::*;
-use crate::state::command::{Attach, DeleteSnapshots, DeleteVolume, Detach, GrowVolume};
+use crate::state::command::{Attach, DeleteSnapshots, DeleteVolume, Detach, GrowVolume, RestoreVolume};
 use crate::state::history::tests::{clone, delete};
 use crate::state::model::VolumeKey;
 use crate::state::tests::{Fixture, GIB, attach, by_name, create, device, node, registration};
+use crate::state::trash::tests::trash;
 
 const V: VolumeId = VolumeId(1);
 const GROUP: GroupId = GroupId {
@@ -461,4 +462,35 @@ fn layer_numbers_rise_above_those_of_an_earlier_recovery() {
     let mut third = serve(30, &original);
     third.apply(holding(1, &second.replica(V))).unwrap();
     assert!(third.history().last_number > second.history().last_number);
+}
+
+#[test]
+fn a_restored_volume_keeps_its_name_against_a_newer_one_of_the_backup() {
+    let mut old = cluster();
+    old.apply(trash("v", true)).unwrap();
+    old.apply(create("v", GIB)).unwrap();
+    let mut new = recovered(&old.0, 10);
+    old.apply(trash("v", true)).unwrap();
+    old.apply(RestoreVolume {
+        volume: Selector::Id(V),
+        name: None,
+    })
+    .unwrap();
+    new.hear(&[1, 2, 3], &[&old.replica(V)]);
+    new.hear(&[4], &[]);
+    new.apply(finish(&[], &[])).unwrap();
+    assert_eq!(new.0.names["v"], V);
+}
+
+#[test]
+fn the_trash_comes_back_from_the_devices_and_waits_for_an_operator() {
+    let mut old = cluster();
+    old.apply(trash("v", true)).unwrap();
+    let mut new = recovered(&State::default(), 10);
+    new.hear(&[1, 2, 3], &[&old.replica(V)]);
+    new.apply(finish(&[], &[])).unwrap();
+    assert_eq!(
+        (new.0.names.len(), new.0.volumes[&V].trash.unwrap().until_ms),
+        (0, None)
+    );
 }

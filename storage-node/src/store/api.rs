@@ -79,6 +79,7 @@ pub enum StoreRequest {
     },
     /// Keep this table of a volume in place of the last one, whatever their stamps are. The space of views that are gone
     /// is given back in the background. The caller keeps a new table in order with other requests about the volume.
+    /// A replica that does not fit the table counts as lost. If the table has a lower revision, it is refused instead.
     Views {
         /// Which volume; it need not have a replica here.
         volume: VolumeId,

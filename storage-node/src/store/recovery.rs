@@ -556,6 +556,10 @@ impl Loaded {
         let mut effects = Effects::default();
         for record in records {
             self.index.apply(record, &mut effects);
+            if self.index_lost {
+                // Data of a lost page stays taken. Until the next checkpoint, another opening may read that page.
+                record.data(|_, _, place, _| effects.used.push(place));
+            }
         }
         self.log_pages.push((header.seq, header.places.clone()));
         if let Some(group) = effects.miscounted {

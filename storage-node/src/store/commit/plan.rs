@@ -479,7 +479,8 @@ impl Planner<'_> {
             (data_blocks(copied) as u32, Record::copy_bytes(copied.len()))
         };
         let plan = plan_runs(shown, at.range, applies, cost)?;
-        let is_repair = apply == Apply::IfNewer;
+        // No group waits for the copies of a clone's origin.
+        let is_repair = apply == Apply::IfNewer && blocks.iter().any(|block| block.version > Version::OF_ORIGIN);
         Some(Plan { is_repair, ..plan })
     }
 
@@ -646,10 +647,10 @@ impl Plan {
     /// index page of it, for good: discards alone could use up the reserve, and nothing could be overwritten any more.
     /// Repair copies may use as much: until members are equal their group is not served, and nobody could free
     /// anything. Notes about new volumes and groups leave a quarter, so that the notes of the others can still change.
-    /// So does a write that puts blocks back: the table that deletes a snapshot must still find room.
+    /// Writes that put blocks back stop before the half, so that other volumes can still be repaired.
     fn spares(&self, reserve: u64) -> u64 {
-        if self.puts_back && self.blocks + self.new_pages > self.gives_back {
-            reserve / 4
+        if self.blocks > self.gives_back && self.puts_back {
+            reserve * 5 / 8
         } else if self.blocks > self.gives_back && !self.is_repair {
             reserve
         } else if self.blocks + self.new_pages > self.gives_back {

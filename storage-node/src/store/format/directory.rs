@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use cairn_proto::buffer::BlockBuf;
 use cairn_proto::codec::{DecodeError, Put, Reader};
-use cairn_proto::ids::{DeviceId, DeviceUuid, Epoch, Generation, GroupId, Incarnation, Layer, VolumeId};
+use cairn_proto::ids::{DeviceId, DeviceUuid, Epoch, Generation, GroupId, Incarnation, Layer, Version, VolumeId};
 use cairn_proto::limits::BLOCK_BYTES;
 
 use super::crc;
@@ -78,6 +78,8 @@ impl DirectoryWriter {
                 out.put_bytes(&[0; 3]);
                 out.put_u64(replica.epoch.0);
                 out.put_u64(replica.blocks);
+                out.put_u64(replica.newest.to_bits());
+                out.put_u32(replica.top.0);
             });
         }
         for (subject, note) in index.notes().iter() {
@@ -276,13 +278,7 @@ fn decode_entry(reader: &mut Reader<'_>, end: u32) -> Result<DirectoryEntry, Dec
             let generation = Generation::new(body.u32()?).ok_or(DecodeError::Invalid("generation"))?;
             DirectoryEntry::Seal(volume, generation)
         }
-        2 => {
-            let group = get_group(&mut body)?;
-            let role = body.u8()?;
-            body.zeroes(3)?;
-            let (epoch, blocks) = (Epoch(body.u64()?), body.u64()?);
-            DirectoryEntry::Replica(group, Replica { role, epoch, blocks })
-        }
+        2 => decode_replica(&mut body)?,
         3 => {
             let key = ChunkKey::decode(&mut body)?;
             let kind = body.u8()?;
@@ -326,6 +322,19 @@ fn decode_entry(reader: &mut Reader<'_>, end: u32) -> Result<DirectoryEntry, Dec
     Ok(entry)
 }
 
+fn decode_replica(body: &mut Reader<'_>) -> Result<DirectoryEntry, DecodeError> {
+    let (group, role) = (get_group(body)?, body.u8()?);
+    body.zeroes(3)?;
+    let replica = Replica {
+        role,
+        epoch: Epoch(body.u64()?),
+        blocks: body.u64()?,
+        newest: Version::from_bits(body.u64()?),
+        top: Layer(body.u32()?),
+    };
+    Ok(DirectoryEntry::Replica(group, replica))
+}
+
 fn decode_counts(body: &mut Reader<'_>) -> Result<DirectoryEntry, DecodeError> {
     let (group, view) = (get_group(body)?, Layer(body.u32()?));
     let counts = Counts {
@@ -339,7 +348,7 @@ fn decode_counts(body: &mut Reader<'_>) -> Result<DirectoryEntry, DecodeError> {
 /// Blocks that the directory of an index takes at the most.
 pub(crate) fn blocks_max(index: &Index, map_pages: usize) -> u64 {
     let bytes = index.seals().len() * 16
-        + index.replicas().len() * 36
+        + index.replicas().len() * REPLICA_ENTRY_BYTES
         + index.notes().root_bytes()
         + index.layers().len() * VIEWS_ENTRY_BYTES_MAX
         + index.tables().root_bytes()
@@ -376,9 +385,10 @@ pub(crate) fn recent_blocks_max(recent: &Recent, groups: &[GroupId]) -> u64 {
 const KNOWN_ENTRY_BYTES: usize = HEAD_BYTES + 12 + Known::BYTES;
 const CHANGED_ENTRY_BYTES: usize = HEAD_BYTES + KEY_BYTES + Changed::BYTES;
 const LEAF_ENTRY_BYTES: usize = HEAD_BYTES + KEY_BYTES + 12;
+const REPLICA_ENTRY_BYTES: usize = HEAD_BYTES + GROUP_BYTES + 32;
 const MAP_ENTRY_BYTES: usize = HEAD_BYTES + 16;
 /// The largest entry, notes and tables aside.
-const ENTRY_BYTES_MAX: usize = VIEWS_ENTRY_BYTES_MAX;
+const ENTRY_BYTES_MAX: usize = REPLICA_ENTRY_BYTES;
 
 #[cfg(test)]
 mod tests {
@@ -425,6 +435,8 @@ mod tests {
             role: 2,
             epoch: Epoch(6),
             blocks: 12345,
+            newest: Version::from_bits(99),
+            top: Layer(3),
         };
         restore(DirectoryEntry::Replica(group(1), replica));
         restore(DirectoryEntry::Layer(

@@ -136,13 +136,13 @@ impl Index {
     fn note_recent(&mut self, record: &Record) {
         match record {
             Record::Data { at, version, .. } | Record::Zero { at, version } | Record::Discard { at, version } => {
-                self.recent.note(at.key(), pages_mask(at.range), *version);
+                self.note_written(at.key(), pages_mask(at.range), *version);
             }
-            Record::ResyncHole { at, hole, .. } => self.recent.note(at.key(), pages_mask(at.range), hole.version),
+            Record::ResyncHole { at, hole, .. } => self.note_written(at.key(), pages_mask(at.range), hole.version),
             Record::Copy { at, entries } => {
                 let pages = pages_mask(at.range);
                 let newest = entries.iter().map(|entry| entry.version).max();
-                self.recent.note(at.key(), pages, newest.unwrap_or_default());
+                self.note_written(at.key(), pages, newest.unwrap_or_default());
                 if entries.iter().any(Entry::is_damaged) {
                     self.recent.note_damage(at.key(), pages);
                 }
@@ -154,7 +154,7 @@ impl Index {
                 version,
             } => {
                 let (group, layer, chunk) = (*group, *layer, *chunk);
-                self.recent.note(ChunkKey { group, chunk, layer }, u64::MAX, *version);
+                self.note_written(ChunkKey { group, chunk, layer }, u64::MAX, *version);
             }
             Record::DropReplica { group } => {
                 self.recent.dropped(*group);
@@ -171,6 +171,13 @@ impl Index {
             | Record::Move { .. }
             | Record::Marker { .. }
             | Record::Scrub(_) => {}
+        }
+    }
+
+    fn note_written(&mut self, key: ChunkKey, pages: u64, version: Version) {
+        self.recent.note(key, pages, version);
+        if let Some(replica) = self.replicas.get_mut(&key.group) {
+            (replica.newest, replica.top) = (replica.newest.max(version), replica.top.max(key.layer));
         }
     }
 

@@ -52,6 +52,10 @@ pub(crate) struct Replica {
     pub(crate) epoch: Epoch,
     /// Blocks of data.
     pub(crate) blocks: u64,
+    /// The highest version that it was ever given.
+    pub(crate) newest: Version,
+    /// The highest layer that was ever written.
+    pub(crate) top: Layer,
 }
 
 /// What a change did to space.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_proto::codec::Reader;
 use cairn_proto::ids::{GroupId, GroupIndex, Layer, Version, VolumeId};
-use cairn_proto::views::{StampedTable, View, ViewTable};
+use cairn_proto::views::{Span, StampedTable, View, ViewTable};
 
 use crate::store::format::views::{VIEWS_ENTRY_BYTES_MAX, ViewsEntry, table_bytes_max};
 use crate::store::index::Index;
@@ -22,7 +22,7 @@ pub(crate) struct Tables {
     /// The version up to which a replica is whole, where that is not zero.
     whole: BTreeMap<GroupId, Version>,
     pub(super) removals: BTreeMap<GroupId, Removal>,
-    /// Replicas whose pages do not fit the table: see [`follows`].
+    /// Replicas whose pages do not fit the table: see [`Index::led_astray_by`].
     astray: BTreeSet<GroupId>,
 }
 
@@ -171,16 +171,42 @@ impl Index {
         }
     }
 
+    /// The replicas whose pages do not fit a new table. Using them would free blocks that other pages still have.
+    ///
+    /// The members of a group fit each table of an honest holder (rules V11 and V15). A former member may not:
+    /// 1. It is ejected, with pages of two lines.
+    /// 2. One line is deleted, and its layers go to a view of the other one.
+    /// 3. The device gets that table. The view now reads a page that inherits from the wrong line.
+    pub(crate) fn led_astray_by(&self, volume: VolumeId, new: &ViewTable) -> Vec<GroupId> {
+        let old = self.views(volume);
+        let end = |span: &Span| (span.last_layer, span.last_version);
+        let first_new_cut = new
+            .spans()
+            .iter()
+            .map(end)
+            .find(|cut| old.spans().binary_search_by_key(cut, end).is_err());
+        let (follows, revives) = (follows(old, new), revives(old, new));
+        let is_astray = |group: &GroupId| {
+            let replica = self.replicas[group];
+            let is_divided =
+                first_new_cut.is_some_and(|(layer, cut)| layer < replica.top.max(old.head()) || cut < replica.newest);
+            let has_dead_line = self.tables.removals.get(group).is_some_and(|left| left.has_dead_line);
+            replica.newest != Version::ZERO && (!follows || is_divided || (revives && has_dead_line))
+        };
+        self.groups_of(volume).filter(is_astray).collect()
+    }
+
     fn set_table(&mut self, volume: VolumeId, stamped: &StampedTable) {
         let (old, new) = (self.views(volume).clone(), &stamped.table);
         let merged = merged_views(&old, new);
         let damage = self.take_damage(volume, new, &merged);
+        let astray = self.led_astray_by(volume, new);
         self.tables.put(volume, stamped.clone());
-        let (follows, revives, is_deletion) = (follows(&old, new), revives(&old, new), new.lacks_view_of(&old));
+        let is_deletion = new.lacks_view_of(&old);
         let ends_line = old.views().iter().any(|view| new.view_of_layer(view.layer).is_none());
         for group in self.groups_of(volume).collect::<Vec<_>>() {
             let had_dead_line = self.tables.removals.get(&group).is_some_and(|left| left.has_dead_line);
-            if !follows || (revives && had_dead_line) || self.tables.is_astray(group) {
+            if astray.contains(&group) || self.tables.is_astray(group) {
                 self.tables.forget_replica(group);
                 self.tables.astray.insert(group);
             } else if is_deletion {
@@ -203,26 +229,20 @@ pub(crate) fn merged_views(old: &ViewTable, new: &ViewTable) -> BTreeSet<Layer> 
     gone.filter_map(|view| new.view_of_layer(view.layer)).collect()
 }
 
-/// Whether pages that were made by the old table still inherit as the new one says.
-///
-/// That holds on every member of a group (rules V11 and V15). A former member may have missed too much:
-/// 1. It is ejected, with pages of two lines.
-/// 2. One line is deleted, and its layers go to a view of the other one.
-/// 3. The device gets that table. The view now reads a page that inherits from the wrong line.
+/// Whether each view of the old table stays in one piece, and inherits from the same layers.
 fn follows(old: &ViewTable, new: &ViewTable) -> bool {
     let keeps_parent = |(at, view): (usize, &View)| {
         let mut earlier = old.views()[..at].iter().map(|view| view.layer);
         new.view_of_layer(view.layer)
             .is_none_or(|owner| earlier.rfind(|layer| new.reads_layer(owner, *layer)) == view.parent)
     };
-    let keeps_cuts = old.spans().iter().all(|span| {
-        let same = new
-            .spans()
-            .binary_search_by_key(&span.last_layer, |span| span.last_layer);
-        same.ok()
-            .is_none_or(|at| new.spans()[at].last_version == span.last_version)
-    });
-    keeps_cuts && old.views().iter().enumerate().all(keeps_parent)
+    let stays = |span: &Span| {
+        span.last_layer == Layer::HEAD
+            || span
+                .view
+                .is_none_or(|view| new.view_of_layer(view) == new.view_of_layer(span.last_layer))
+    };
+    old.spans().iter().all(stays) && old.views().iter().enumerate().all(keeps_parent)
 }
 
 /// Whether layers that belonged to no view belong to one again.

@@ -376,7 +376,7 @@ impl<'a> Walk<'a> {
                 let found: u64 = replica.layers.iter().map(|layer| layer.data_blocks).sum();
                 if self.engine.cx.index.tables().is_astray(replica.group) {
                     let words = format!(
-                        "the replica of group {} has missed a rollback and must be made anew",
+                        "the replica of group {} does not fit its table and must be made anew",
                         replica.group
                     );
                     self.damage.add_own(DamageKind::IndexPage, None, words);

@@ -96,7 +96,8 @@ impl Walk {
                         for (block, found) in (start..).zip(&blocks) {
                             assert_eq!(
                                 found,
-                                shown.get(&(chunk, layer.0, block)).unwrap_or(&BlockState::ABSENT)
+                                shown.get(&(chunk, layer.0, block)).unwrap_or(&BlockState::ABSENT),
+                                "view {layer}"
                             );
                         }
                     }
@@ -170,6 +171,7 @@ fn what_replay_loses_shows_no_wrong_block_and_frees_none_twice() {
             index_memory_max: 4 << 20,
             ..StoreLimits::tiny()
         };
+        println!("seed {seed}");
         let mut walk = Walk::new(seed, limits);
         (0..30).for_each(|_| walk.step());
         walk.rig = walk.rig.reopen(true);

@@ -2,17 +2,17 @@
 
 use cairn_proto::block::{BlockState, Content};
 use cairn_proto::disk::{DeviceBlock, DiskOp};
-use cairn_proto::ids::{ChunkIndex, Epoch, Layer, Version};
+use cairn_proto::ids::{ChunkIndex, Epoch, GroupId, GroupIndex, Layer, TableRevision, Version};
 use cairn_proto::limits::SNAPSHOTS_PER_VOLUME_MAX;
-use cairn_proto::views::ViewTable;
+use cairn_proto::views::{Kept, Span, View, ViewTable};
 
 use super::model::*;
 use super::rig::*;
 use crate::store::api::{StoreError, StoreReply, StoreRequest, WriteContent};
 use crate::store::index::chunk::{ChunkKey, Page};
 use crate::store::limits::{MOVE_PAGES_MAX, REMOVE_READ_TRIES};
-use crate::store::{ScrubCursor, StoreLimits};
-use crate::testing::Fault;
+use crate::store::{ScrubCursor, StoreLimits, StoreState};
+use crate::testing::{Fault, Prng};
 
 impl Rig {
     fn views(&self) -> ViewTable {
@@ -241,6 +241,14 @@ fn a_full_device_puts_blocks_back_and_deletes_snapshots() {
         .find(is_refused)
         .expect("overwrites of a snapshot take space");
     rig.put(0, 8, 1002);
+    let mut flatten = copy_request(1, 0, 16, 1);
+    if let StoreRequest::Copy { blocks, .. } = &mut flatten {
+        blocks.iter_mut().for_each(|block| block.version = Version::OF_ORIGIN);
+    }
+    assert!(
+        matches!(rig.call(flatten), StoreReply::Failed(StoreError::NoSpace)),
+        "it is no repair"
+    );
     let mut request = put_request(start, 8, 1003);
     if let StoreRequest::Write { puts_back, .. } = &mut request {
         *puts_back = true;
@@ -326,4 +334,125 @@ fn a_replica_that_has_missed_the_end_of_a_line_is_made_anew() {
             (Ok(BlockState::ABSENT), 0)
         );
     }
+}
+
+#[test]
+fn an_old_table_that_has_a_deleted_snapshot_is_refused() {
+    let mut rig = with_snapshot();
+    let old = rig.views();
+    rig.delete(0);
+    assert!(matches!(
+        rig.call(views_request(old)),
+        StoreReply::Failed(StoreError::UnknownView)
+    ));
+    assert_eq!(rig.read_view(1, 0, false).unwrap().version, version(1001));
+}
+
+#[test]
+fn a_short_removal_does_not_wait_for_a_long_one() {
+    let mut rig = empty(1024);
+    let group = GroupId {
+        index: GroupIndex(9),
+        ..GROUP
+    };
+    rig.commit(StoreRequest::CreateReplica {
+        group,
+        role: 1,
+        epoch: Epoch(1),
+        config: Default::default(),
+    });
+    (0..20).for_each(|chunk| drop(rig.write(chunk, 0, 1, 1)));
+    rig.snapshot(1);
+    rig.submit(views_request(rig.views().delete(Layer(0)).unwrap()));
+    while !rig
+        .store
+        .engine()
+        .unwrap()
+        .cx
+        .index
+        .tables()
+        .removals()
+        .keys()
+        .eq([&GROUP])
+    {
+        assert!(rig.step());
+    }
+}
+
+/// Any well-formed table over a few layers, with cuts that often are those of another such table.
+fn any_table(prng: &mut Prng) -> ViewTable {
+    loop {
+        let (mut views, mut spans) = (Vec::<View>::new(), Vec::new());
+        for n in 0..6 {
+            if n < 5 && prng.chance(1, 2) {
+                continue;
+            }
+            let cut = version(10 * u64::from(n) + 5 + 3 * u64::from(prng.chance(1, 8)));
+            let (last_layer, cut) = if n == 5 {
+                (Layer::HEAD, Version::MAX)
+            } else {
+                (Layer(n), cut)
+            };
+            let layer = Layer((n + 1).saturating_sub(prng.below(5) as u32));
+            let view = prng.chance(5, 6).then_some(layer);
+            spans.push(Span {
+                last_layer,
+                last_version: cut,
+                view,
+            });
+            if view.is_some() && layer <= last_layer {
+                let parent = views
+                    .get(prng.below(views.len().max(1) as u64) as usize)
+                    .map(|parent| parent.layer);
+                views.push(View {
+                    layer,
+                    parent,
+                    cut,
+                    kept: Kept::Yes,
+                });
+            }
+        }
+        if let Ok(table) = ViewTable::new(TableRevision(1), views, spans) {
+            return table;
+        }
+    }
+}
+
+#[test]
+fn no_sequence_of_tables_makes_the_store_free_a_block_twice() {
+    let (mut prng, mut rig, mut astray) = (Prng::new(1), empty(1024), 0);
+    for _ in 0..150 {
+        let table = any_table(&mut prng);
+        rig.commit(views_request(table.clone()));
+        if rig.store.is_index_lost(GROUP) {
+            astray += 1;
+            rig.commit(StoreRequest::DropReplica {
+                group: GROUP,
+                epoch: Epoch(1),
+            });
+            assert_eq!(rig.store.space().data, 0);
+            rig.create();
+        }
+        for _ in 0..4 {
+            let (at, version) = (range(0, prng.below(3) as u32, 1), version(prng.between(1, 55)));
+            if let Some(view) = table.view_of_version(version) {
+                rig.commit(write(view, at, version, data(at, version)));
+            }
+        }
+        Model::observe(&mut rig).unwrap();
+        rig.store.check_invariants();
+        assert_eq!(rig.store.state(), StoreState::Open);
+    }
+    assert!((20..130).contains(&astray), "{astray}");
+}
+
+#[test]
+fn data_stays_taken_when_replay_loses_its_page() {
+    let mut rig = with_snapshot().cold();
+    let bad = rig.page_home(1);
+    rig.put(20, 3, 1002);
+    let mut rig = rig.reopen(true);
+    while rig.step_with(|op| matches!(op, DiskOp::Read { at, .. } if *at == bad).then(Fault::default)) {}
+    assert!(rig.store.is_index_lost(GROUP));
+    assert_eq!(rig.store.space().data, 17, "the next opening may find the page again");
 }

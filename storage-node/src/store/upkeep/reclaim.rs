@@ -4,6 +4,7 @@
 //! was when they were made, and no write of the batch adds a page to a stack that the walk has skipped.
 
 use std::collections::BTreeMap;
+use std::ops::Bound;
 
 use cairn_proto::disk::DiskError;
 use cairn_proto::ids::{ChunkIndex, GroupId};
@@ -24,6 +25,8 @@ use crate::store::limits::{LEAVES_PER_CHANGE, PAGES_PER_CHUNK, REMOVE_READ_TRIES
 pub(crate) struct Reclaim {
     /// The dropped replica that is being given back, and where that continues. The index knows this of removals.
     at: Option<(GroupId, StackNumber)>,
+    /// The removal that had the last turn. They take turns: one that begins anew all the time holds up no other.
+    last_removal: Option<GroupId>,
     /// Walks behind a part of the index that can't be read. Each is tried again when a request asks for its end, and
     /// after the next checkpoint.
     stuck: BTreeMap<GroupId, StoreError>,
@@ -96,11 +99,12 @@ impl Reclaim {
                 .filter(|(of, _)| of == group)
                 .unwrap_or((*group, StackNumber::default()))
         };
-        let removals = index
-            .tables()
-            .removals()
-            .iter()
-            .map(|(group, removal)| (*group, removal.next));
+        let all = index.tables().removals();
+        let later = all.range((
+            self.last_removal.map_or(Bound::Unbounded, Bound::Excluded),
+            Bound::Unbounded,
+        ));
+        let removals = later.chain(all).map(|(group, removal)| (*group, removal.next));
         index
             .pending_deletes()
             .iter()
@@ -131,11 +135,13 @@ impl Reclaim {
                     self.at = Some((key.group, StackNumber::behind(key.page(*pages.end()))))
                 }
                 Record::Remove { key, pages } => {
+                    self.last_removal = Some(key.group);
                     checkpoints.note_pages_read(step.pages);
                     self.unreadable
                         .retain(|at, _| !(key.all_layers().contains(&at.chunk) && pages.contains(&at.page)));
                 }
                 Record::Reclaimed { group } | Record::Removed { group } => {
+                    self.last_removal = Some(*group);
                     self.at.take_if(|(of, _)| of == group);
                     self.unreadable.retain(|at, _| at.chunk.group != *group);
                 }

@@ -29,6 +29,12 @@ impl Planner<'_> {
         {
             return Verdict::Wait;
         }
+        // Here the sender is behind, not the replica: it keeps its blocks.
+        if table.table.revision() < index.views(volume).revision()
+            && !index.led_astray_by(volume, &table.table).is_empty()
+        {
+            return Verdict::Answer(Err(StoreError::UnknownView));
+        }
         index.groups_of(volume).for_each(|group| _ = self.reclaim.retry(group));
         let changes = |mark: &(GroupIndex, Version)| {
             let group = GroupId { volume, index: mark.0 };

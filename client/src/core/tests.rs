@@ -81,6 +81,8 @@ struct Bench {
     /// The volumes whose snapshots the disk reads, and whether one more is lost.
     chain: Vec<VolumeId>,
     is_cut_off: bool,
+    /// Of the sources.
+    encryption: Encryption,
     lineage: Lineage,
     answers: Vec<cairn_proto::tasks::Reply>,
     metadata: recovery::Metadata,
@@ -161,6 +163,7 @@ impl Bench {
             chunks: 32,
             chain: Vec::new(),
             is_cut_off: false,
+            encryption: Encryption::None,
             lineage: Lineage::default(),
             answers: Vec::new(),
             metadata: Default::default(),
@@ -265,7 +268,7 @@ impl Bench {
                     devices: devices.collect(),
                 }
             }
-            MetaQuestion::Sources { .. } => self.sources(&devices.collect::<Vec<_>>()),
+            MetaQuestion::Sources { with_keys, .. } => self.sources(*with_keys, &devices.collect::<Vec<_>>()),
             MetaQuestion::Holding(_) => MetaReply::Noted,
             MetaQuestion::Detach { .. } => MetaReply::Detached,
             MetaQuestion::Refresh | MetaQuestion::Amend { .. } => MetaReply::Refreshed {

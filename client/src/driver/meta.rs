@@ -236,7 +236,7 @@ async fn answer(client: MetaClient, identity: &Identity, job: Job) -> Command {
     match job {
         Job::Unlock { ticket, volume } => Command::Described {
             ticket,
-            answer: unlocker.open(volume).await,
+            answer: snapshots::unlock(&unlocker, volume).await,
         },
         Job::Describe { ticket, name, deadline } => {
             let answer = describe(&client.with_deadline(deadline), &name).await;

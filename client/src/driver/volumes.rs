@@ -168,7 +168,7 @@ impl Volumes {
     /// Follows renames. Otherwise a guest that connects while meta is away could get the former owner of its name.
     fn learn_name(&mut self, fresh: &VolumeDescription) {
         for (_, Entry { description, .. }) in &mut self.entries {
-            if description.name == fresh.name && description.id != fresh.id {
+            if description.name == fresh.name && disk_id(description) != disk_id(fresh) {
                 description.name.push_str(" (former)");
             }
         }
@@ -210,7 +210,9 @@ impl Volumes {
             }
         };
         let entry = &mut self.entries[key];
-        if description.size > entry.description.size {
+        entry.description.name.clone_from(&description.name);
+        // A volume that is opened anew may have been rolled back to a smaller size.
+        if description.size > entry.description.size || entry.closing {
             entry.description.size = description.size;
             if !entry.closing {
                 let (volume, size) = (entry.handle, description.size);

@@ -44,7 +44,7 @@ pub struct Draft {
 
 impl Encryption {
     /// Whether the volume is encrypted and its key is not known.
-    pub(super) fn lacks_key(&self) -> bool {
+    pub(crate) fn lacks_key(&self) -> bool {
         matches!(self, Encryption::Locked(_) | Encryption::Drafted(_))
     }
 

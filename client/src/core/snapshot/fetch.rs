@@ -37,6 +37,17 @@ pub(super) struct SourceKey {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct FetchId(u64);
 
+/// Who waits for a fetch.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Lane {
+    /// The guest of a clone. Only this lane uses the cache: the others read each block once.
+    Clone,
+    /// A reader of a snapshot.
+    Snapshot,
+    /// A coordinator that copies its origin.
+    Copy,
+}
+
 /// What is fetched.
 pub(super) enum Want {
     /// Blocks. While a block with one of these indices is damaged, further members are asked.
@@ -66,7 +77,7 @@ struct Fetch {
     source: SourceKey,
     /// Of a list: what is left.
     range: BlockRange,
-    class: Class,
+    lane: Lane,
     want: Want,
     blocks: Vec<Block>,
     runs: Runs,
@@ -152,7 +163,7 @@ impl Fetcher {
     }
 
     /// Begins a fetch. It ends with one [`FetchAction::Done`], unless it is cancelled.
-    pub(super) fn fetch(&mut self, source: SourceKey, range: BlockRange, class: Class, want: Want) -> FetchId {
+    pub(super) fn fetch(&mut self, source: SourceKey, range: BlockRange, lane: Lane, want: Want) -> FetchId {
         if self.fetches.is_empty() {
             self.tick_at = self.now + SNAPSHOT_TICK;
         }
@@ -161,7 +172,7 @@ impl Fetcher {
         let fetch = Fetch {
             source,
             range,
-            class,
+            lane,
             want,
             blocks: Vec::new(),
             runs: Runs::new(),
@@ -193,6 +204,7 @@ impl Fetcher {
             let key = PeerKey {
                 device,
                 own_key: source.capability.key,
+                is_bulk: fetch.lane != Lane::Clone,
             };
             let Some(entry) = source.entry(device) else { continue };
             let peer = self
@@ -247,7 +259,12 @@ impl Fetcher {
                     at: self.now,
                 },
             );
-            let envelope = envelope(correlation, fetch.class, fetch.request(&self.sources[&fetch.source].0));
+            let class = if fetch.lane == Lane::Copy {
+                Class::Repair
+            } else {
+                Class::Guest
+            };
+            let envelope = envelope(correlation, class, fetch.request(&self.sources[&fetch.source].0));
             self.actions.push_back(FetchAction::Send(key, Box::new(envelope)));
         }
     }

@@ -177,11 +177,11 @@ impl ClientCore {
                 }
                 resolver.take_sources(&mut self.snapshots.reader, chain, is_cut_off);
             }
-            Err(MetaError::NotFound(why) | MetaError::Refused(why) | MetaError::KeyUnavailable(why))
-                if !is_repair && resolver.ends_if_refused() =>
-            {
+            Err(MetaError::NotFound(why) | MetaError::Refused(why)) if !is_repair && resolver.ends_if_refused() => {
                 self.refused(handle, why);
             }
+            // All keys were there when the disk was opened, so the key service may come back.
+            Err(MetaError::KeyUnavailable(_)) => resolver.answered(self.now + self.config.limits.retry_max, false),
             _ => {}
         }
     }

@@ -15,6 +15,8 @@ use crate::core::backoff::Backoff;
 pub(super) struct PeerKey {
     pub(super) device: DeviceId,
     pub(super) own_key: Fingerprint,
+    /// Backups and flatten have a connection of their own, so that no guest waits behind their long reads.
+    pub(super) is_bulk: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -4,14 +4,13 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use cairn_proto::block::Content;
-use cairn_proto::frame::Class;
 use cairn_proto::ids::{ChunkIndex, Version};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::replication::{Listed, OpError, Outcome};
 use cairn_proto::units::{BlockRange, ByteSize};
 
 use super::blocks::{Block, ChunkMap, Runs, between, join, overlay, split};
-use super::fetch::{FetchId, Fetched, Fetcher, SourceKey, Want};
+use super::fetch::{FetchId, Fetched, Fetcher, Lane, SourceKey, Want};
 use super::lru::Lru;
 use super::resolve::Ticket;
 use crate::core::api::{Encryption, VolumeHandle};
@@ -37,12 +36,19 @@ pub(super) type Owner = (VolumeHandle, Ticket);
 
 /// What a walk finds out, and what is known of it so far.
 pub(super) enum Goal {
-    /// The plain content. Levels from `cached_from` on are read through the cache.
-    Blocks { blocks: Vec<Block>, cached_from: usize },
+    /// The plain content.
+    Blocks(Vec<Block>),
     /// Where there is data.
     Status(Runs),
     /// What the first level shows above this version.
     Changes(Version),
+}
+
+/// How a walk has ended.
+pub(super) enum Walked {
+    Done(Result<Outcome, OpError>),
+    /// A level has data but no key. It had none when it was opened, and its first holder has flattened it since.
+    NeedsKey,
 }
 
 /// Never used twice.
@@ -54,6 +60,8 @@ struct Walk {
     chain: Arc<Chain>,
     range: BlockRange,
     goal: Goal,
+    lane: Lane,
+    needs_key: bool,
     /// How many levels were begun.
     depth: usize,
     /// Fetches of the last level that have not ended.
@@ -90,7 +98,7 @@ pub(super) struct Reader {
     units: BTreeMap<UnitKey, Vec<WalkId>>,
     /// The snapshots of which a map is being fetched, one for each.
     mapping: Vec<SourceKey>,
-    results: VecDeque<(Owner, Result<Outcome, OpError>)>,
+    results: VecDeque<(Owner, Walked)>,
 }
 
 impl Reader {
@@ -109,12 +117,12 @@ impl Reader {
         }
     }
 
-    pub(super) fn poll_result(&mut self) -> Option<(Owner, Result<Outcome, OpError>)> {
+    pub(super) fn poll_result(&mut self) -> Option<(Owner, Walked)> {
         self.results.pop_front()
     }
 
     /// Begins a walk. It ends with one result, unless it is cancelled.
-    pub(super) fn walk(&mut self, owner: Owner, chain: Arc<Chain>, range: BlockRange, goal: Goal) {
+    pub(super) fn walk(&mut self, owner: Owner, lane: Lane, chain: Arc<Chain>, range: BlockRange, goal: Goal) {
         self.last_walk += 1;
         self.go_on(
             WalkId(self.last_walk),
@@ -123,6 +131,8 @@ impl Reader {
                 chain,
                 range,
                 goal,
+                lane,
+                needs_key: false,
                 depth: 0,
                 awaited: 0,
             },
@@ -163,14 +173,17 @@ impl Reader {
     /// Goes down the chain until the walk must wait, or has ended.
     fn go_on(&mut self, id: WalkId, mut walk: Walk) {
         while walk.awaited == 0 {
+            if walk.needs_key {
+                return self.results.push_back((walk.owner, Walked::NeedsKey));
+            }
             if !walk.is_open() || walk.depth == walk.chain.levels.len() {
-                return self.results.push_back((walk.owner, walk.result()));
+                return self.results.push_back((walk.owner, Walked::Done(walk.result())));
             }
             walk.depth += 1;
             let Some(range) = walk.clip() else { continue };
             match walk.goal {
-                Goal::Blocks { cached_from, .. } if walk.depth > cached_from => self.read_units(id, &mut walk, range),
-                Goal::Blocks { .. } => self.read_exactly(id, &mut walk, range),
+                Goal::Blocks(_) if walk.lane == Lane::Clone => self.read_units(id, &mut walk, range),
+                Goal::Blocks(_) => self.read_exactly(id, &mut walk, range),
                 Goal::Status(_) => self.fetch_for(id, &mut walk, range, Want::List { above: Version::ZERO }),
                 Goal::Changes(above) => self.fetch_for(id, &mut walk, range, Want::List { above }),
             }
@@ -178,18 +191,14 @@ impl Reader {
         self.walks.insert(id, walk);
     }
 
-    fn fetch(&mut self, source: SourceKey, range: BlockRange, class: Class, want: Want, what: Use) {
-        let id = self.fetcher.fetch(source, range, class, want);
+    fn fetch(&mut self, source: SourceKey, range: BlockRange, lane: Lane, want: Want, what: Use) {
+        let id = self.fetcher.fetch(source, range, lane, want);
         self.uses.insert(id, (source, range, what));
     }
 
     fn fetch_for(&mut self, id: WalkId, walk: &mut Walk, range: BlockRange, want: Want) {
-        let class = match walk.owner.1 {
-            Ticket::Op(_) => Class::Guest,
-            Ticket::Origin(_) => Class::Repair,
-        };
         walk.awaited += 1;
-        self.fetch(walk.level().source, range, class, want, Use::Walk(id));
+        self.fetch(walk.level().source, range, walk.lane, want, Use::Walk(id));
     }
 
     fn read_exactly(&mut self, id: WalkId, walk: &mut Walk, range: BlockRange) {
@@ -224,7 +233,7 @@ impl Reader {
                 self.fetch(
                     source,
                     unit,
-                    Class::Guest,
+                    Lane::Clone,
                     Want::Blocks { needed: Vec::new() },
                     Use::Unit,
                 );
@@ -240,7 +249,7 @@ impl Reader {
         if !self.mapping.contains(&source) {
             self.mapping.push(source);
             let want = Want::List { above: Version::ZERO };
-            self.fetch(source, BlockRange::whole(range.chunk()), Class::Guest, want, Use::Map);
+            self.fetch(source, BlockRange::whole(range.chunk()), Lane::Clone, want, Use::Map);
         }
         false
     }
@@ -256,7 +265,11 @@ impl Reader {
                 match (fetched, &mut walk.goal) {
                     (Fetched::Blocks(blocks), _) => walk.fill(range, &blocks),
                     (Fetched::List(lower), Goal::Status(runs)) => *runs = overlay(runs, &lower),
-                    (Fetched::List(runs), _) => return self.results.push_back((walk.owner, Ok(Outcome::Listed(runs)))),
+                    (Fetched::List(runs), _) => {
+                        return self
+                            .results
+                            .push_back((walk.owner, Walked::Done(Ok(Outcome::Listed(runs)))));
+                    }
                 }
                 self.go_on(id, walk);
             }
@@ -302,7 +315,7 @@ impl Walk {
     /// Whether the next level is needed.
     fn is_open(&self) -> bool {
         match &self.goal {
-            Goal::Blocks { blocks, .. } => blocks.iter().any(Block::is_unwritten),
+            Goal::Blocks(blocks) => blocks.iter().any(Block::is_unwritten),
             Goal::Status(runs) => runs.iter().any(|(_, kind)| *kind == Listed::Nothing),
             Goal::Changes(_) => true,
         }
@@ -318,7 +331,7 @@ impl Walk {
             .saturating_sub(self.range.volume_block(0));
         let within = left.min(self.range.count().into()) as u32;
         match &mut self.goal {
-            Goal::Blocks { blocks, .. } => {
+            Goal::Blocks(blocks) => {
                 let beyond = blocks[within as usize..]
                     .iter_mut()
                     .filter(|block| block.is_unwritten());
@@ -332,7 +345,7 @@ impl Walk {
 
     /// The indices in `range` of the blocks that are still open.
     fn needed(&self, range: BlockRange) -> Vec<usize> {
-        let (Goal::Blocks { blocks, .. }, Some(both)) = (&self.goal, range.intersection(&self.range)) else {
+        let (Goal::Blocks(blocks), Some(both)) = (&self.goal, range.intersection(&self.range)) else {
             return Vec::new();
         };
         let open = (both.start()..both.end()).filter(|at| blocks[(at - self.range.start()) as usize].is_unwritten());
@@ -343,7 +356,7 @@ impl Walk {
     fn fill(&mut self, range: BlockRange, stored: &[Block]) {
         let needed = self.needed(range);
         let encryption = &self.chain.levels[self.depth - 1].encryption;
-        let Goal::Blocks { blocks, .. } = &mut self.goal else {
+        let Goal::Blocks(blocks) = &mut self.goal else {
             unreachable!("only reads fetch blocks")
         };
         for run in needed.chunk_by(|a, b| a + 1 == *b) {
@@ -354,7 +367,7 @@ impl Walk {
                 let mut read = join(target);
                 match encryption.decrypt(between(range, start, start + run.len() as u32), &mut read) {
                     Ok(()) => target.clone_from_slice(&split(&read.blocks, &read.bytes)),
-                    Err(_) => target.fill(Block::without_data(Content::Damaged)),
+                    Err(_) => self.needs_key = true,
                 }
             }
         }
@@ -363,8 +376,8 @@ impl Walk {
     fn result(&self) -> Result<Outcome, OpError> {
         let is_unknown = self.chain.is_cut_off && self.is_open();
         match &self.goal {
-            Goal::Blocks { blocks, .. } if is_unknown || blocks.iter().any(Block::is_damaged) => Err(OpError::Damaged),
-            Goal::Blocks { blocks, .. } => Ok(Outcome::Read(join(blocks))),
+            Goal::Blocks(blocks) if is_unknown || blocks.iter().any(Block::is_damaged) => Err(OpError::Damaged),
+            Goal::Blocks(blocks) => Ok(Outcome::Read(join(blocks))),
             Goal::Status(runs) => {
                 let rest = if is_unknown { Listed::Data } else { Listed::Hole };
                 let runs = overlay(runs, &[(self.range.count(), rest)]).into_iter();

@@ -13,8 +13,8 @@ use cairn_proto::time::Time;
 use cairn_proto::units::BlockRange;
 
 use super::blocks::{Block, ChunkMap, between, split};
-use super::fetch::SourceKey;
-use super::reader::{Chain, Goal, Level, Mapped, Reader};
+use super::fetch::{Lane, SourceKey};
+use super::reader::{Chain, Goal, Level, Mapped, Reader, Walked};
 use crate::core::api::{DiskKind, MetaQuestion, MetaRequestId, Source, VolumeHandle};
 use crate::core::limits::{MAP_FILLS_MAX, SNAPSHOT_PATIENCE, SOURCES_INTERVAL};
 
@@ -45,7 +45,7 @@ pub(in crate::core) enum Step {
 /// What a task waits for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    /// Meta has not named the chain yet.
+    /// Meta has not named the chain yet, or a key of it.
     Sources,
     Head,
     /// The chain has changed since the head was asked, so the task begins anew. Otherwise: 1. The head finds a block
@@ -67,6 +67,8 @@ pub(in crate::core) struct Resolver {
     pub(super) asked: Option<MetaRequestId>,
     answered_at: Option<Time>,
     is_urgent: bool,
+    /// Whether a task waits for the key of a level.
+    needs_key: bool,
     steps: VecDeque<Step>,
 }
 
@@ -84,6 +86,7 @@ impl Resolver {
                 asked: None,
                 answered_at: None,
                 is_urgent: false,
+                needs_key: false,
                 steps: VecDeque::new(),
             })
         })
@@ -91,7 +94,7 @@ impl Resolver {
 
     pub(in crate::core) fn poll(&mut self, now: Time) -> Option<Step> {
         if self.timeout().is_some_and(|at| at <= now) {
-            let with_keys = self.chain.as_ref().is_none_or(|chain| chain.is_cut_off);
+            let with_keys = self.needs_key || self.chain.as_ref().is_none_or(|chain| chain.is_cut_off);
             return Some(Step::Ask(MetaQuestion::Sources {
                 snapshot: self.snapshot,
                 with_keys,
@@ -105,7 +108,7 @@ impl Resolver {
         if self.asked.is_some() || self.is_flat() || (self.chain.is_none() && self.tasks.is_empty()) {
             return None;
         }
-        let pause = if self.is_urgent {
+        let pause = if self.is_urgent || self.needs_key {
             SNAPSHOT_PATIENCE
         } else {
             SOURCES_INTERVAL
@@ -164,7 +167,9 @@ impl Resolver {
             };
             let told = std::mem::take(&mut source.encryption);
             let known = self.levels().iter().find(|level| level.source.volume == key.volume);
-            let encryption = known.map_or(told, |level| level.encryption.clone());
+            let encryption = known
+                .filter(|level| !level.encryption.lacks_key())
+                .map_or(told, |level| level.encryption.clone());
             levels.push(Level {
                 source: key,
                 size: source.size,
@@ -174,6 +179,7 @@ impl Resolver {
         }
         let former = self.chain.replace(Arc::new(Chain { levels, is_cut_off }));
         if former != self.chain {
+            self.needs_key = false;
             reader.cancel(self.handle);
             for (ticket, (operation, stage)) in std::mem::take(&mut self.tasks) {
                 match stage {
@@ -192,6 +198,7 @@ impl Resolver {
         reader.cancel(self.handle);
         reader.maps.retain(|(of, _)| *of != Mapped::Head(self.handle));
         self.tasks.clear();
+        self.needs_key = false;
         self.filling.clear();
         self.steps.clear();
     }
@@ -302,10 +309,10 @@ impl Resolver {
     /// Has the chain fill in what the head has not got.
     fn ask_chain(&mut self, reader: &mut Reader, ticket: Ticket, operation: Operation, head: Option<Outcome>) {
         let mut range = operation.range();
-        // Backups and flatten read each block once. They would only push out what clones need.
-        let cached_from = match ticket {
-            Ticket::Op(_) => usize::from(self.snapshot.is_some()),
-            Ticket::Origin(_) => usize::MAX,
+        let lane = match ticket {
+            Ticket::Op(_) if self.snapshot.is_some() => Lane::Snapshot,
+            Ticket::Op(_) => Lane::Clone,
+            Ticket::Origin(_) => Lane::Copy,
         };
         let goal = match (&operation, head) {
             (Operation::Read { .. }, Some(Outcome::Read(mut read))) => {
@@ -313,15 +320,12 @@ impl Resolver {
                     let discarded = read.blocks.iter_mut().filter(|block| block.content == Content::Absent);
                     discarded.for_each(|block| *block = BlockState::ABSENT);
                 }
-                Goal::Blocks {
-                    blocks: split(&read.blocks, &read.bytes),
-                    cached_from,
-                }
+                Goal::Blocks(split(&read.blocks, &read.bytes))
             }
             (Operation::Read { .. }, _) => {
                 range = between(range, range.start(), range.end().min(range.start() + FRAME_BLOCKS_MAX));
                 let blocks = vec![Block::without_data(Content::Absent); range.count() as usize];
-                Goal::Blocks { blocks, cached_from }
+                Goal::Blocks(blocks)
             }
             (Operation::Status { .. }, Some(Outcome::Listed(runs))) => Goal::Status(runs),
             (Operation::Status { .. }, _) => Goal::Status(vec![(range.count(), Listed::Nothing)]),
@@ -330,12 +334,16 @@ impl Resolver {
         };
         self.wait(ticket, operation, Stage::Chain);
         let chain = self.chain.clone().expect("tasks wait for the chain");
-        reader.walk((self.handle, ticket), chain, range, goal);
+        reader.walk((self.handle, ticket), lane, chain, range, goal);
     }
 
     /// The reader has ended a walk.
-    pub(super) fn chain_done(&mut self, reader: &mut Reader, ticket: Ticket, result: Result<Outcome, OpError>) {
+    pub(super) fn chain_done(&mut self, reader: &mut Reader, ticket: Ticket, walked: Walked) {
         let (operation, _) = self.tasks.remove(&ticket).expect("a task outlives its walk");
+        let Walked::Done(result) = walked else {
+            self.needs_key = true;
+            return self.wait(ticket, operation, Stage::Sources);
+        };
         let (read, range) = match ticket {
             Ticket::Op(token) => return self.steps.push_back(Step::Done(token, result)),
             Ticket::Origin(read) => (read, operation.range()),

@@ -5,6 +5,7 @@ use cairn_proto::checksum::block_checksum;
 use cairn_proto::units::BlockRange;
 
 use super::*;
+use crate::volume::crypt::StoredKey;
 
 const OWN: VolumeId = VolumeId(5);
 const MIDDLE: VolumeId = VolumeId(6);
@@ -126,13 +127,16 @@ impl Bench {
         self.nodes.get_mut(&device(number)).unwrap()
     }
 
-    pub(super) fn sources(&self, devices: &[DeviceEntry]) -> MetaReply {
+    pub(super) fn sources(&self, with_keys: bool, devices: &[DeviceEntry]) -> MetaReply {
         let source = |volume: &VolumeId| Source {
             volume: *volume,
             layer: Layer(0),
             cut: Version::from_bits(100),
             size: ORIGIN_SIZE,
-            encryption: Encryption::None,
+            encryption: match &self.encryption {
+                Encryption::Unlocked(_) if !with_keys => locked(),
+                other => other.clone(),
+            },
             capability: self.capability(*volume, Rights::Snapshot(Layer(0))),
             groups: self.configs.clone(),
             devices: devices.to_vec(),
@@ -182,6 +186,16 @@ impl Bench {
             .map(|(_, count)| count)
             .sum()
     }
+}
+
+fn locked() -> Encryption {
+    Encryption::Locked(
+        StoredKey {
+            kek: "a".to_string(),
+            wrapped: Vec::new(),
+        }
+        .into(),
+    )
 }
 
 const SNAPSHOT: DiskKind = DiskKind::Snapshot(Layer(0));
@@ -317,4 +331,15 @@ fn what_a_lost_origin_would_show_is_an_error_and_no_hole() {
     assert_eq!(bench.shown(2, 2).unwrap(), [13, 0]);
     assert_eq!(bench.shown(0, 1), Err(VolumeError::Damaged));
     assert_eq!(bench.listed(STATUS), "xxx.xxx");
+}
+
+#[test]
+fn a_running_clone_gets_the_key_that_its_origin_has_got_since() {
+    let mut bench = Bench::of_kind(DiskKind::Clone);
+    bench.encryption = locked();
+    assert_eq!(bench.shown(100, 1).unwrap(), [0]);
+    let (key, mut plain) = (cairn_crypt::VolumeKey::new(&[2; 64]), [0; BLOCK_BYTES]);
+    key.decrypt(2, &[13; BLOCK_BYTES], &mut plain);
+    bench.encryption = Encryption::Unlocked(key);
+    assert_eq!(bench.shown(2, 1).unwrap(), [plain[0]]);
 }

@@ -7,7 +7,7 @@ use cairn_proto::units::ByteSize;
 use cairn_proto::views::ViewTable;
 
 use super::{Identity, OpenError, capability, description, devices, failed, group_configs, nonsense, recovery};
-use crate::core::api::{DiskKind, MetaError, MetaReply, Source, VolumeDescription};
+use crate::core::api::{DiskKind, Encryption, MetaError, MetaReply, Source, VolumeDescription};
 use crate::driver::limits::READING_DEADLINE;
 use crate::driver::unlock::Unlocker;
 use crate::driver::volumes::DiskId;
@@ -87,6 +87,15 @@ pub(super) async fn catalogue(client: &MetaClient) -> Result<Vec<(String, Volume
         .collect())
 }
 
+/// Unwraps the key of a disk that is being opened. A host that lacks the key of an origin is refused here, before it
+/// takes the clone from a holder that can serve it.
+pub(super) async fn unlock(unlocker: &Unlocker<'_>, disk: VolumeDescription) -> Result<VolumeDescription, OpenError> {
+    if disk.kind != DiskKind::Plain {
+        sources(unlocker, (disk.id, None), true).await?;
+    }
+    unlocker.open(disk).await
+}
+
 /// The snapshots that a disk reads.
 pub(super) async fn sources(unlocker: &Unlocker<'_>, disk: DiskId, with_keys: bool) -> Result<MetaReply, MetaError> {
     let response = open(unlocker.meta, select_id(disk)).await.map_err(failed)?;
@@ -112,7 +121,7 @@ pub(super) async fn sources(unlocker: &Unlocker<'_>, disk: DiskId, with_keys: bo
             layer: Layer(source.layer),
             cut: Version::from_bits(source.cut),
             size: ByteSize(source.size_bytes),
-            encryption: key.map_or(described.encryption, crate::core::api::Encryption::Unlocked),
+            encryption: key.map_or(described.encryption, Encryption::Unlocked),
             capability: capability(&source.capability)?,
             groups: group_configs(source.groups)?,
             devices: devices(&source.devices)?,

@@ -717,9 +717,7 @@ impl Control for ControlService {
 
     async fn adopt_volume(&self, request: Request<AdoptVolumeRequest>) -> Answered<v1::Volume> {
         let (call, request) = self.calls.begin(Rpc::AdoptVolume, request)?;
-        change_volume(&call, recovery::adoption(&request)?)
-            .await
-            .map(Response::new)
+        recovery::adopt(call, request).await.map(Response::new)
     }
 
     async fn discard_found(&self, request: Request<DiscardFoundRequest>) -> Answered<Recovery> {

@@ -14,6 +14,7 @@ use cairn_trust::Identity;
 use tonic::Status;
 
 use super::call::{Call, refuse};
+use super::control::volume_of;
 use super::convert::{client_id, invalid, uuid};
 use super::driver::World;
 use crate::limits::{CLIENTS_RETURN_MS, DEVICES_MAX, PAGE_MAX};
@@ -78,17 +79,28 @@ pub(super) async fn finish(call: Call, request: FinishRecoveryRequest) -> Result
             true => Err(Refusal::new(Code::Busy, "clients are still reporting: try again")),
             false => Ok(finish.into()),
         },
-        |_, world| overview(world),
+        |_, world| {
+            ask_for_usage(world);
+            overview(world)
+        },
     );
     finished.await
 }
 
-pub(super) fn adoption(request: &AdoptVolumeRequest) -> Result<AdoptVolume, Status> {
-    Ok(AdoptVolume {
+pub(super) async fn adopt(call: Call, request: AdoptVolumeRequest) -> Result<v1::Volume, Status> {
+    let adopt = AdoptVolume {
         volume: VolumeId(request.volume_id),
         lost: uuids(&request.lost)?,
         accept_loss: request.accept_loss,
-    })
+    };
+    let adopted = call.propose(
+        |_, _| Ok(adopt.into()),
+        |outcome, world| {
+            ask_for_usage(world);
+            volume_of(outcome)
+        },
+    );
+    adopted.await
 }
 
 pub(super) async fn discard(call: Call, request: DiscardFoundRequest) -> Result<Recovery, Status> {
@@ -97,6 +109,11 @@ pub(super) async fn discard(call: Call, request: DiscardFoundRequest) -> Result<
     };
     call.propose(|_, _| Ok(discard.into()), |_, world| overview(world))
         .await
+}
+
+/// Has all nodes report their usage again. What they said of volumes that were not served has been dropped.
+fn ask_for_usage(world: &mut World<'_>) {
+    world.soft.usage = Default::default();
 }
 
 /// Whether running clients may not have called yet. After `finish` an unknown one would need a new credential.

@@ -55,8 +55,20 @@ pub const LABEL_SCHEDULES_MAX: usize = 64;
 pub const SCHEDULE_NAME_BYTES_MAX: usize = 32;
 /// The intervals that a schedule may have. The names of its snapshots tell minutes apart.
 pub const SCHEDULE_EVERY_MS: std::ops::RangeInclusive<u64> = 60_000..=366 * 86_400_000;
-/// Snapshots that a schedule keeps at the most.
+/// Snapshots that the schedules of a volume keep together at the most.
 pub const SCHEDULE_KEEP_MAX: u32 = 200;
+/// Scheduled snapshots under way at the most.
+pub const SCHEDULED_AT_ONCE_MAX: usize = 32;
+/// How long a scheduled snapshot may wait. A dead holder takes [`HOLDER_SILENCE_MS`] of that.
+pub const SCHEDULE_PATIENCE_MS: u64 = 120_000;
+/// The pause after a scheduled snapshot has failed.
+pub const SCHEDULE_PAUSE_MS: u64 = 60_000;
+/// Deletions that the leader proposes at a time because of age, and again because of space.
+pub const UPKEEP_COMMANDS_MAX: usize = 32;
+/// With less free space on a device, the leader purges the trash and scheduled snapshots.
+pub const ROOM_FREE_PERCENT: u64 = 10;
+/// The time between two such purges. Devices must free the space, and report that.
+pub const ROOM_INTERVAL_MS: u64 = 2 * REPORT_INTERVAL_MS;
 /// How long a volume stays in the trash unless told otherwise.
 pub const TRASH_KEEP_MS: u64 = 86_400_000;
 /// The longest stay in the trash that can be set.

@@ -2,6 +2,7 @@
 
 use std::ops::Bound::{Excluded, Unbounded};
 
+use cairn_proto::control::Code;
 use cairn_proto::control::v1::*;
 use cairn_proto::ids::{DeviceId, GroupId, Layer, VolumeId};
 use cairn_proto::limits::BLOCK_BYTES;
@@ -11,13 +12,13 @@ use tonic::Status;
 use super::call::Call;
 use super::control::{change_volume, volume_of};
 use super::convert::{group_index, invalid, page, to_volume};
-use super::driver::World;
+use super::driver::{World, unix_ms};
 use super::recovery;
 use crate::limits::{PAGE_BYTES_MAX, PAGE_MAX, USAGE_PAGE_MAX};
-use crate::state::access::Rpc;
+use crate::state::access::{Access, Rpc};
 use crate::state::catalog::{self, Edits};
 use crate::state::{Refusal, State, command};
-use crate::upkeep::ViewBytes;
+use crate::upkeep::{Moment, ViewBytes};
 
 pub(super) async fn list_volumes(call: Call, request: ListVolumesRequest) -> Result<ListVolumesResponse, Status> {
     let read = call.read(move |world, access| {
@@ -86,6 +87,7 @@ pub(super) async fn update(mut call: Call, request: UpdateVolumeRequest) -> Resu
     let update = command::UpdateVolume {
         volume: call.about(request.volume)?,
         name: request.name,
+        force: request.force,
         public: request.public,
         description: request.description,
         labels: edits(labels, request.remove_labels),
@@ -97,9 +99,44 @@ pub(super) async fn update(mut call: Call, request: UpdateVolumeRequest) -> Resu
     change_volume(&call, update).await
 }
 
-pub(super) async fn trash(mut call: Call, request: DeleteVolumeRequest) -> Result<Volume, Status> {
-    let (volume, force) = (call.about(request.volume)?, request.force);
-    change_volume(&call, command::TrashVolume { volume, force }).await
+pub(super) async fn trash(call: Call, request: DeleteVolumeRequest) -> Result<Volume, Status> {
+    remove(call, request, |volume, force| {
+        command::TrashVolume { volume, force }.into()
+    })
+    .await
+}
+
+pub(super) async fn delete(call: Call, request: DeleteVolumeRequest) -> Result<DeleteVolumeResponse, Status> {
+    let volume = remove(call, request, |volume, force| {
+        command::DeleteVolume { volume, force }.into()
+    })
+    .await?;
+    Ok(DeleteVolumeResponse { volume: Some(volume) })
+}
+
+/// Proposes either of the two, unless somebody reads a snapshot of the volume.
+async fn remove(
+    mut call: Call,
+    request: DeleteVolumeRequest,
+    make: fn(command::Selector, bool) -> command::Command,
+) -> Result<Volume, Status> {
+    let (selector, force) = (call.about(request.volume)?, request.force);
+    let answer = call.propose(
+        move |world, _| {
+            let (id, volume) = world.state.find(&selector)?;
+            let mut layers = volume.history.snapshots.keys().filter(|_| !force);
+            if let Some(reader) = layers.find_map(|layer| world.soft.readers.reader_of((id, *layer), world.now)) {
+                let words = format!(
+                    "a snapshot of `{}` is open in {reader}: close it there, or say --force",
+                    volume.name
+                );
+                return Err(Refusal::new(Code::SnapshotInUse, words));
+            }
+            Ok(make(selector, force))
+        },
+        |outcome, _| volume_of(outcome),
+    );
+    answer.await
 }
 
 pub(super) async fn restore(mut call: Call, request: RestoreVolumeRequest) -> Result<Volume, Status> {
@@ -111,6 +148,7 @@ pub(super) async fn purge(mut call: Call, request: GetVolumeRequest) -> Result<V
     let volume = call.about(request.volume)?;
     let answer = call.propose(
         |world, _| {
+            check_not_behind(world, world.state.find(&volume)?.0)?;
             let (stay, cause) = (
                 world.state.find(&volume)?.1.trash,
                 "it was purged from the trash".to_string(),
@@ -171,6 +209,55 @@ pub(super) fn heard_usage(world: &mut World<'_>, device: DeviceId, request: &Usa
     }
     world.soft.usage.heard_page(device, request.first, request.last);
     Ok(())
+}
+
+/// Runs the leader's upkeep, and returns what it wants proposed.
+pub(super) fn upkeep(world: &mut World<'_>) -> Vec<command::Command> {
+    // They leave the world for a moment, because the planner looks at the rest of it.
+    let (mut upkeep, mut conductor) = (
+        std::mem::take(&mut world.soft.upkeep),
+        std::mem::take(&mut world.soft.conductor),
+    );
+    let moment = Moment {
+        state: world.state,
+        usage: &world.soft.usage,
+        is_read: &|id, layer| world.soft.readers.reader_of((id, layer), world.now).is_some(),
+        is_in_doubt: &|id| check_not_behind(world, id).is_err(),
+        now: world.now,
+        unix_ms: unix_ms(),
+    };
+    let plan = upkeep.plan(&moment, &mut conductor);
+    (world.soft.upkeep, world.soft.conductor) = (upkeep, conductor);
+    metrics::counter!("cairn_meta_schedule_failures_total").increment(plan.failures.len() as u64);
+    plan.failures.iter().for_each(|failure| tracing::warn!("{failure}"));
+    plan.commands
+}
+
+/// Tells of scheduled snapshots that fail, as far as the caller may look at their volumes.
+pub(super) fn problem(world: &World<'_>, access: &Access) -> Option<Problem> {
+    let mut failing = world
+        .soft
+        .upkeep
+        .failing()
+        .filter(|(id, _)| world.reaches(access, Rpc::GetVolume, *id));
+    let (id, why) = failing.next()?;
+    let more = match failing.count() {
+        0 => String::new(),
+        count => format!(" and {count} more"),
+    };
+    let message = format!(
+        "scheduled snapshots fail for volume `{}`{more}: {why}",
+        world.state.volumes()[&id].name
+    );
+    Some(Problem {
+        code: "schedule-failing".to_string(),
+        message,
+    })
+}
+
+/// An old copy of the metadata may lack a restore or a clone, so it must delete nothing.
+fn check_not_behind(world: &World<'_>, id: VolumeId) -> Result<(), Refusal> {
+    world.check_ids_are_new().and_then(|()| world.check_grant_is_new(id))
 }
 
 fn edits<T>(set: impl Iterator<Item = (String, T)>, remove: Vec<String>) -> Edits<T> {

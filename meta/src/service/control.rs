@@ -240,17 +240,8 @@ impl Control for ControlService {
     }
 
     async fn delete_volume(&self, request: Request<DeleteVolumeRequest>) -> Answered<DeleteVolumeResponse> {
-        let (mut call, request) = self.calls.begin(Rpc::DeleteVolume, request)?;
-        let volume = call.about(request.volume)?;
-        let volume = change_volume(
-            &call,
-            command::DeleteVolume {
-                volume,
-                force: request.force,
-            },
-        )
-        .await?;
-        Ok(Response::new(DeleteVolumeResponse { volume: Some(volume) }))
+        let (call, request) = self.calls.begin(Rpc::DeleteVolume, request)?;
+        catalog::delete(call, request).await.map(Response::new)
     }
 
     async fn attach(&self, request: Request<AttachRequest>) -> Answered<AttachResponse> {

@@ -216,7 +216,7 @@ pub(super) fn to_volume_health(condition: &VolumeCondition, state: &State, whole
     let name = state
         .volumes()
         .get(&condition.volume)
-        .map(|volume| volume.name.clone())
+        .map(Volume::shown_name)
         .unwrap_or_default();
     let count = |filter: fn(&&GroupCondition) -> bool| condition.groups.iter().filter(filter).count() as u32;
     let groups = condition.groups.iter().filter(|group| whole_too || !group.is_whole());

@@ -282,7 +282,7 @@ pub(super) struct Driver {
     healed: Time,
     /// When the metrics of health were derived last.
     gauged: Time,
-    /// What healing has proposed and is not answered yet.
+    /// What healing or the upkeep has proposed and is not answered yet.
     healing: BTreeSet<Ticket>,
     /// The same for the conductor.
     conducted: BTreeMap<Ticket, Proposal>,
@@ -630,7 +630,7 @@ impl Driver {
         }
     }
 
-    /// Does what the leader should do about devices that are lost.
+    /// Does what the leader should do about devices that are lost, and the upkeep.
     fn heal(&mut self, now: Time) {
         let is_due = now.saturating_since(self.healed) >= Duration::from_millis(HEAL_INTERVAL_MS);
         let is_able = self.node.leads() && self.node.state().cluster().is_some() && self.healing.is_empty();
@@ -640,7 +640,7 @@ impl Driver {
         self.healed = now;
         let settings = heal::HealSettings::of(self.node.state());
         let commands = heal::decide(self.node.state(), &mut self.soft.heal, now, &settings);
-        for command in commands {
+        for command in commands.into_iter().chain(super::catalog::upkeep(&mut self.world())) {
             metrics::counter!("cairn_meta_proposals_total", "command" => command.tag().1).increment(1);
             let ticket = self.ticket();
             self.healing.insert(ticket);
@@ -666,9 +666,6 @@ impl Driver {
         let now = self.now();
         if let Some(expire) = state.due_expiry(unix_ms()) {
             return Some(expire.into());
-        }
-        if let Some(purge) = crate::upkeep::due_purge(state, unix_ms()) {
-            return Some(purge.into());
         }
         let devices = self.soft.due_reports(state, now);
         match devices.is_empty() {

@@ -72,6 +72,7 @@ pub(super) fn status(world: &World<'_>, access: &Access) -> StatusResponse {
     unwell.retain(|condition| world.reaches(access, Rpc::GetVolume, condition.volume));
     answer.problems = problems(world, &totals, &unwell);
     answer.problems.extend(clones);
+    answer.problems.extend(super::catalog::problem(world, access));
     answer.groups = totals.groups;
     answer.groups_degraded = totals.degraded;
     answer.groups_below_quorum = totals.below_quorum;
@@ -303,7 +304,7 @@ fn conditions<'a>(world: &'a World<'_>) -> Conditions<'a> {
 fn names<'a>(world: &World<'_>, volumes: impl Iterator<Item = &'a VolumeCondition>) -> String {
     let names: Vec<String> = volumes
         .filter_map(|condition| world.state.volumes().get(&condition.volume))
-        .map(|volume| format!("`{}`", volume.name))
+        .map(|volume| format!("`{}`", volume.shown_name()))
         .collect();
     match names.len() {
         0 => "volumes of other tenants".to_string(),

@@ -48,6 +48,10 @@ pub(super) fn layer_of(volume: &model::Volume, snapshot: &SnapshotSelector) -> R
 pub(super) fn to_snapshot(world: &World<'_>, id: VolumeId, layer: Layer) -> Option<v1::Snapshot> {
     let volume = world.state.volumes().get(&id)?;
     let snapshot = volume.history.snapshots.get(&layer)?;
+    let bytes = match snapshot.kind {
+        Kind::Mark => Some(Default::default()),
+        Kind::Kept | Kind::Hidden => world.soft.usage.of_view(world.state, id, layer),
+    };
     Some(v1::Snapshot {
         id: snapshot.id(id, layer).to_vec(),
         volume_id: id.0,
@@ -76,6 +80,8 @@ pub(super) fn to_snapshot(world: &World<'_>, id: VolumeId, layer: Layer) -> Opti
         view: snapshot.view.map(|view| view.0),
         hidden: snapshot.kind == Kind::Hidden,
         may_have_clones: snapshot.may_have_clones,
+        new_bytes: bytes.map(|bytes| bytes.new),
+        exclusive_bytes: bytes.map(|bytes| bytes.exclusive),
     })
 }
 

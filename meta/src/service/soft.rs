@@ -21,7 +21,7 @@ use crate::state::Refusal;
 use crate::state::command::DeviceReport;
 use crate::state::devices::is_address;
 use crate::state::model::{DeviceState, State};
-use crate::upkeep::Usage;
+use crate::upkeep::{Upkeep, Usage};
 
 /// What was heard of a device.
 #[derive(Clone, Debug)]
@@ -76,6 +76,7 @@ pub(super) struct Soft {
     pub(super) readers: Readers,
     pub(super) disks: Disks,
     pub(super) usage: Usage,
+    pub(super) upkeep: Upkeep,
     pub(super) keys: KeyUse,
     devices: BTreeMap<DeviceId, SoftDevice>,
     /// Devices that an operator wants to be verified, with the pass that they were at, until they begin.
@@ -125,6 +126,7 @@ impl Soft {
         self.evidence = Evidence::default();
         self.disks = Disks::default();
         self.usage = Usage::default();
+        self.upkeep = Upkeep::new(now);
         self.wanted_scrubs.clear();
         self.listeners.callers.clear();
     }

@@ -56,12 +56,14 @@ record! {
 }
 
 record! {
-    /// Changes what it names, also while the volume is in use.
+    /// Changes what it names.
     pub struct UpdateVolume {
         /// Which volume.
         pub volume: Selector,
         /// A name that no other volume has.
         pub name: Option<String>,
+        /// Renames it even while it is in use.
+        pub force: bool,
         /// See [`Volume::public`].
         pub public: Option<bool>,
         /// See [`Notes::description`].
@@ -120,11 +122,23 @@ impl State {
             notes: old.notes.updated(command)?,
             ..old.clone()
         };
+        let kept = |volume| {
+            self.schedules_of(volume)
+                .values()
+                .map(|schedule| schedule.keep)
+                .sum::<u32>()
+        };
+        if kept(&new) > kept(old).max(SCHEDULE_KEEP_MAX) {
+            let words =
+                format!("the schedules of a volume keep at most {SCHEDULE_KEEP_MAX} snapshots together: keep fewer");
+            return Err(Refusal::new(Code::TooMany, words));
+        }
         let mut events = Vec::new();
         if new.name != old.name {
             check_name(&new.name, "volume", VOLUME_NAME_BYTES_MAX)?;
             self.check_name_is_free(&new.name)?;
             new.named = (self.incarnation, self.last_event);
+            old.check_may_rename(command.force)?;
             events.push((EventKind::VolumeRenamed, format!("was renamed to `{}`", new.name)));
         }
         if new.public != old.public {
@@ -171,6 +185,19 @@ impl State {
             self.note(Event::new(time_ms, EventKind::SettingChanged, message));
         }
         Ok(Outcome::Done)
+    }
+}
+
+impl Volume {
+    /// *Why not in use:* 1. Another volume gets the old name. 2. The export restarts. 3. The guest connects again by
+    /// name, and writes its cache into the other volume.
+    fn check_may_rename(&self, force: bool) -> Result<(), Refusal> {
+        let advice = ", or say --force and give its old name to no volume while that guest runs";
+        match &self.holder {
+            _ if force => Ok(()),
+            Some(holder) if !holder.repair_worker => Err(self.in_use(&holder.address, advice)),
+            _ => self.check_no_guest(advice),
+        }
     }
 }
 
@@ -257,6 +284,7 @@ pub(crate) mod tests {
         let mut update = UpdateVolume {
             volume: by_name(name),
             name: None,
+            force: false,
             public: None,
             description: None,
             labels: Edits::new(),
@@ -275,7 +303,13 @@ pub(crate) mod tests {
         let rename = |to: &str| update("a", |it| it.name = Some(to.into()));
         assert_eq!(fixture.refused(rename("b")), Code::NameTaken);
         assert_eq!(fixture.refused(rename("a@b")), Code::InvalidName);
-        fixture.apply(rename("c")).unwrap();
+        assert_eq!(fixture.refused(rename("c")), Code::VolumeAttached);
+        fixture
+            .apply(UpdateVolume {
+                force: true,
+                ..rename("c")
+            })
+            .unwrap();
         fixture.apply(create("a", GIB)).unwrap();
         let (id, volume) = fixture.0.find(&by_name("c")).unwrap();
         assert!(id == VolumeId(1) && volume.holder.is_some() && volume.revision_needed == volume.revision);
@@ -294,6 +328,19 @@ pub(crate) mod tests {
                 .unwrap();
         }
         assert_eq!(fixture.refused(label("more", "")), Code::TooMany);
+        let large = ["a", "b"].map(|name| {
+            (
+                name.into(),
+                Some(Schedule {
+                    every_ms: 60_000,
+                    keep: 101,
+                }),
+            )
+        });
+        assert_eq!(
+            fixture.refused(update("v", |it| it.schedules = large.into())),
+            Code::TooMany
+        );
         for (every_ms, keep) in [(0, 1), (60_000, 0)] {
             let set = update("v", |it| {
                 it.schedules = [("s".into(), Some(Schedule { every_ms, keep }))].into()

@@ -298,7 +298,7 @@ impl State {
     }
 
     /// A device as people know it.
-    pub(super) fn device_words(&self, id: &DeviceId) -> String {
+    pub(crate) fn device_words(&self, id: &DeviceId) -> String {
         let node = self.devices.get(id).and_then(|device| self.nodes.get(&device.node));
         let uuid = id.uuid.to_string();
         let short: String = uuid.chars().take(8).collect();

@@ -57,6 +57,17 @@ record! {
     }
 }
 
+impl Volume {
+    /// Its name in reports. Another volume may have the name of one in the trash.
+    pub(crate) fn shown_name(&self) -> String {
+        format!(
+            "{}{}",
+            self.name,
+            if self.trash.is_some() { " (in the trash)" } else { "" }
+        )
+    }
+}
+
 impl State {
     /// As [`find`](Self::find), for everything but healing.
     ///
@@ -127,11 +138,12 @@ impl State {
         if volume.trash.is_none() || volume.trash != command.stay {
             return Err(not_in_trash(volume));
         }
+        // What needs force was decided when the volume went into the trash.
         let outcome = self.delete_volume(
             time_ms,
             &DeleteVolume {
                 volume: Selector::Id(id),
-                force: false,
+                force: true,
             },
         )?;
         if let Some(deleted) = self.events.get_mut(&self.last_event) {

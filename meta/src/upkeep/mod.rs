@@ -1,19 +1,92 @@
-//! What the leader does by the clock.
+//! What the leader does unasked: scheduled snapshots, retention, expiry, and purging when space is short. Pure.
+//!
+//! All that is due follows from the state, so a new leader goes on where the old one stopped. Invariants:
+//!
+//! 1. It deletes only volumes in the trash, expired snapshots, and snapshots that a schedule has made.
+//! 2. It never deletes the newest snapshot of a schedule, or a snapshot that somebody reads.
+//! 3. Each command names one volume or snapshot, so a refusal holds up nothing else.
 
+mod purge;
+mod schedule;
+#[cfg(test)]
+mod tests;
 mod usage;
+
+use std::time::Duration;
+
+use cairn_proto::ids::{Layer, VolumeId};
+use cairn_proto::time::Time;
 
 pub use usage::{Usage, ViewBytes};
 
+use crate::conductor::Conductor;
+use crate::limits::{FIRST_REPORTS_MS, ROOM_INTERVAL_MS, UPKEEP_COMMANDS_MAX};
 use crate::state::State;
-use crate::state::command::{PurgeVolume, Selector};
+use crate::state::command::Command;
 
-/// A volume whose time in the trash is over.
-pub fn due_purge(state: &State, unix_ms: u64) -> Option<PurgeVolume> {
-    state.volumes().iter().find_map(|(id, volume)| {
-        (volume.trash?.until_ms? <= unix_ms).then(|| PurgeVolume {
-            volume: Selector::Id(*id),
-            stay: volume.trash,
-            cause: "its time in the trash was over".to_string(),
-        })
-    })
+/// What the leader knows at one moment.
+pub struct Moment<'a> {
+    /// The state.
+    pub state: &'a State,
+    /// What the nodes have reported.
+    pub usage: &'a Usage,
+    /// Whether somebody reads a snapshot.
+    pub is_read: &'a dyn Fn(VolumeId, Layer) -> bool,
+    /// Whether the state of a volume may be an old copy. Such a volume is left alone: it may have left the trash.
+    pub is_in_doubt: &'a dyn Fn(VolumeId) -> bool,
+    /// The monotonic clock.
+    pub now: Time,
+    /// The wall clock.
+    pub unix_ms: u64,
+}
+
+/// What the leader shall do.
+#[derive(Debug, Default)]
+pub struct Plan {
+    /// To propose. The next plan must wait for their outcomes.
+    pub commands: Vec<Command>,
+    /// Why scheduled snapshots have failed, for the log.
+    pub failures: Vec<String>,
+}
+
+/// The memory of one leader.
+#[derive(Debug, Default)]
+pub struct Upkeep {
+    scheduler: schedule::Scheduler,
+    /// Until then readers may not have reported.
+    begins: Time,
+    /// Until then the devices may not have reported what the last purge has freed, also that of another leader.
+    makes_room_from: Time,
+}
+
+impl Upkeep {
+    /// For a member that leads from now on.
+    pub fn new(now: Time) -> Upkeep {
+        Upkeep {
+            begins: now + Duration::from_millis(FIRST_REPORTS_MS),
+            makes_room_from: now + Duration::from_millis(ROOM_INTERVAL_MS),
+            ..Upkeep::default()
+        }
+    }
+
+    /// The volumes whose scheduled snapshot has failed, and why.
+    pub fn failing(&self) -> impl Iterator<Item = (VolumeId, &str)> {
+        self.scheduler.failing.iter().map(|(id, (_, why))| (*id, why.as_str()))
+    }
+
+    /// Asks the conductor for the snapshots that are due, and returns the deletions. Call it about once a second.
+    pub fn plan(&mut self, moment: &Moment<'_>, conductor: &mut Conductor) -> Plan {
+        if moment.now < self.begins {
+            return Plan::default();
+        }
+        let mut commands = Vec::from_iter(moment.outdated().take(UPKEEP_COMMANDS_MAX));
+        if moment.now >= self.makes_room_from {
+            self.makes_room_from = moment.now + Duration::from_millis(ROOM_INTERVAL_MS);
+            commands.extend(moment.make_room());
+        }
+        Plan {
+            commands,
+            failures: self.scheduler.step(moment, conductor),
+        }
+    }
 }

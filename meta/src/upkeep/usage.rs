@@ -35,7 +35,7 @@ pub struct Usage {
 }
 
 impl Usage {
-    /// Notes a replica's views. A copy that is not in sync does not count.
+    /// Notes a replica's views. A copy does not count if it is not in sync, or has more views than the table allows.
     pub fn heard(&mut self, state: &State, device: &DeviceId, id: GroupId, views: Vec<(Layer, ViewBytes)>) {
         if std::mem::replace(&mut self.deletions, state.deletions()) != state.deletions() {
             self.groups.retain(|id, _| state.volumes().contains_key(&id.volume));
@@ -44,6 +44,7 @@ impl Usage {
             .groups()
             .get(&id)
             .is_some_and(|group| group.in_sync.contains(device))
+            && views.len() <= state.volumes()[&id.volume].history.table.views().len() + 1
         {
             self.groups.insert(id, views);
         }

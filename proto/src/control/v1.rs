@@ -559,6 +559,12 @@ pub struct Snapshot {
     /// It had clones before a recovery of the metadata, and is deleted only by force.
     #[prost(bool, tag = "18")]
     pub may_have_clones: bool,
+    /// In one copy: what was written since the snapshot before. Absent until the nodes have reported.
+    #[prost(uint64, optional, tag = "170")]
+    pub new_bytes: ::core::option::Option<u64>,
+    /// Likewise: what deleting it frees.
+    #[prost(uint64, optional, tag = "171")]
+    pub exclusive_bytes: ::core::option::Option<u64>,
 }
 /// A snapshot or a mark.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1455,6 +1461,9 @@ pub struct UpdateVolumeRequest {
     /// Names. An unknown one is no error.
     #[prost(string, repeated, tag = "8")]
     pub remove_schedules: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Renames it even while it is in use.
+    #[prost(bool, tag = "9")]
+    pub force: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RestoreVolumeRequest {
@@ -2567,7 +2576,7 @@ pub mod control_client {
                 .insert(GrpcMethod::new("cairn.control.v1.Control", "SetVolume"));
             self.inner.unary(req, path, codec).await
         }
-        /// Changes name, labels, description or schedules of a volume, also while it is in use. The same again is no error.
+        /// Changes name, labels, description or schedules of a volume. The same again is no error.
         pub async fn update_volume(
             &mut self,
             request: impl tonic::IntoRequest<super::UpdateVolumeRequest>,
@@ -3961,7 +3970,7 @@ pub mod control_server {
             tonic::Response<super::SetVolumeResponse>,
             tonic::Status,
         >;
-        /// Changes name, labels, description or schedules of a volume, also while it is in use. The same again is no error.
+        /// Changes name, labels, description or schedules of a volume. The same again is no error.
         async fn update_volume(
             &self,
             request: tonic::Request<super::UpdateVolumeRequest>,

@@ -157,7 +157,7 @@ impl History {
     }
 
     /// The name itself if it is free, else `NAME-2`, `NAME-3` and so on.
-    pub(super) fn free_name(&self, name: &str) -> String {
+    pub(crate) fn free_name(&self, name: &str) -> String {
         let mut names = std::iter::once(name.to_string()).chain((2u32..).map(|n| format!("{name}-{n}")));
         names
             .find(|name| self.named(name).is_none())

@@ -1,0 +1,100 @@
+//! When scheduled snapshots are taken.
+//!
+//! A schedule divides time into slots, which begin at another moment for each volume. A snapshot is due if the last
+//! one is from another slot. So missed slots are made up for once, and a snapshot from a wrong clock blocks nothing.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use cairn_proto::ids::VolumeId;
+use cairn_proto::time::Time;
+
+use super::Moment;
+use crate::conductor::{Conductor, Progress, Wish};
+use crate::limits::{SCHEDULE_PATIENCE_MS, SCHEDULE_PAUSE_MS, SCHEDULED_AT_ONCE_MAX};
+use crate::state::history::{Details, Kind, RequestId, utc_stamp};
+use crate::state::model::Volume;
+
+#[derive(Debug, Default)]
+pub(super) struct Scheduler {
+    /// The snapshots under way, and when each is given up.
+    taking: BTreeMap<VolumeId, (Wish, Time)>,
+    /// Volumes whose snapshot has failed and is still due: when they are tried again, and why it failed.
+    pub(super) failing: BTreeMap<VolumeId, (Time, String)>,
+    /// The search goes on from here, so that volumes that fail do not keep the others waiting for ever.
+    cursor: VolumeId,
+}
+
+impl Scheduler {
+    /// Returns why snapshots have failed.
+    pub(super) fn step(&mut self, moment: &Moment<'_>, conductor: &mut Conductor) -> Vec<String> {
+        let (now, volumes, mut failures) = (moment.now, moment.state.volumes(), Vec::new());
+        self.failing
+            .retain(|id, _| volumes.get(id).is_some_and(|volume| due(moment, *id, volume).is_some()));
+        for (id, volume) in volumes.range(self.cursor..).chain(volumes.range(..self.cursor)) {
+            if self.taking.len() >= SCHEDULED_AT_ONCE_MAX {
+                self.cursor = *id;
+                break;
+            }
+            if !self.taking.contains_key(id)
+                && self.failing.get(id).is_none_or(|(again, _)| *again <= now)
+                && let Some(wish) = due(moment, *id, volume)
+            {
+                self.taking
+                    .insert(*id, (wish, now + Duration::from_millis(SCHEDULE_PATIENCE_MS)));
+            }
+        }
+        self.taking.retain(|id, (wish, until)| {
+            let why = match conductor.ask(moment.state, now, None, wish.clone()) {
+                Progress::Done => return false,
+                Progress::Waiting(_) if now < *until => return true,
+                Progress::Waiting(what) => format!("it has waited too long for {what}"),
+                Progress::Refused(refusal) => refusal.message,
+            };
+            failures.extend(
+                volumes
+                    .get(id)
+                    .map(|volume| format!("no scheduled snapshot of `{}`: {why}", volume.name)),
+            );
+            self.failing
+                .insert(*id, (now + Duration::from_millis(SCHEDULE_PAUSE_MS), why));
+            false
+        });
+        failures
+    }
+}
+
+fn due(moment: &Moment<'_>, id: VolumeId, volume: &Volume) -> Option<Wish> {
+    let (schedule, _) = moment.state.schedules_of(volume).into_iter().find(|(name, schedule)| {
+        let last = volume
+            .history
+            .snapshots
+            .values()
+            .rfind(|it| it.kind == Kind::Kept && it.schedule == *name);
+        let slot = |unix_ms| slot(id, schedule.every_ms, unix_ms);
+        last.is_none_or(|last| slot(last.taken_ms) != slot(moment.unix_ms) && volume.may_differ_from(last))
+    })?;
+    if volume.trash.is_some() || (moment.is_in_doubt)(id) {
+        return None;
+    }
+    // The stamp without its seconds.
+    let name = volume
+        .history
+        .free_name(&format!("auto-{:.13}Z", utc_stamp(moment.unix_ms)));
+    let details = Details {
+        id: RequestId(((u128::from(moment.unix_ms) << 64) | u128::from(id.0)).to_be_bytes()),
+        schedule: schedule.to_string(),
+        ..Details::default()
+    };
+    Some(Wish::Snapshots {
+        names: vec![(id, name)],
+        details,
+    })
+}
+
+/// Multiples of the golden ratio spread successive ids evenly over the interval.
+pub(super) fn slot(id: VolumeId, every_ms: u64, unix_ms: u64) -> u64 {
+    let fraction = id.0.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    let shift_ms = ((u128::from(fraction) * u128::from(every_ms)) >> 64) as u64;
+    unix_ms.saturating_add(shift_ms) / every_ms
+}

@@ -9,6 +9,7 @@
 
 mod access;
 mod attacks;
+mod backups;
 mod cli;
 mod damage;
 mod dev;

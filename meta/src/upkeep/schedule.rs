@@ -82,7 +82,7 @@ fn due(moment: &Moment<'_>, id: VolumeId, volume: &Volume) -> Option<Wish> {
         .history
         .free_name(&format!("auto-{:.13}Z", utc_stamp(moment.unix_ms)));
     let details = Details {
-        id: RequestId(((u128::from(moment.unix_ms) << 64) | u128::from(id.0)).to_be_bytes()),
+        id: RequestId(((u128::from(moment.unix_ms) << 64) | u128::from(scattered(id))).to_be_bytes()),
         schedule: schedule.to_string(),
         ..Details::default()
     };
@@ -92,9 +92,12 @@ fn due(moment: &Moment<'_>, id: VolumeId, volume: &Volume) -> Option<Wish> {
     })
 }
 
-/// Multiples of the golden ratio spread successive ids evenly over the interval.
+/// Multiples of the golden ratio spread successive ids evenly.
+fn scattered(id: VolumeId) -> u64 {
+    id.0.wrapping_mul(0x9e37_79b9_7f4a_7c15)
+}
+
 pub(super) fn slot(id: VolumeId, every_ms: u64, unix_ms: u64) -> u64 {
-    let fraction = id.0.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    let shift_ms = ((u128::from(fraction) * u128::from(every_ms)) >> 64) as u64;
+    let shift_ms = ((u128::from(scattered(id)) * u128::from(every_ms)) >> 64) as u64;
     unix_ms.saturating_add(shift_ms) / every_ms
 }

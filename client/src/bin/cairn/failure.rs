@@ -139,10 +139,23 @@ const OTHER_CLUSTER: &str =
 fn kind_of(code: Code) -> Kind {
     match code {
         Code::InvalidArgument | Code::InvalidName | Code::InvalidSize | Code::InvalidMember => Kind::Usage,
-        Code::VolumeNotFound | Code::DeviceNotFound | Code::NodeNotFound | Code::PrincipalNotFound => Kind::NotFound,
+        Code::VolumeNotFound
+        | Code::SnapshotNotFound
+        | Code::DeviceNotFound
+        | Code::NodeNotFound
+        | Code::PrincipalNotFound => Kind::NotFound,
         Code::NameTaken => Kind::Exists,
         Code::Unreachable | Code::Timeout | Code::NotLeader | Code::NotReady | Code::Busy => Kind::Unreachable,
         Code::VolumeAttached
+        | Code::HasClones
+        | Code::SnapshotInUse
+        | Code::NoSpace
+        | Code::TooDeep
+        | Code::NotAtOneInstant
+        | Code::GroupWaits
+        | Code::StaleNumber
+        | Code::StaleTable
+        | Code::MarkUnusable
         | Code::LostDisk
         | Code::NotEnoughDevices
         | Code::HoldsCopies

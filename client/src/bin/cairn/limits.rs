@@ -66,12 +66,28 @@ pub(crate) const PROBES_MAX: usize = 16;
 pub(crate) const LOG_FOLLOW_INTERVAL: Duration = Duration::from_millis(100);
 /// How often `cairn events --follow` asks.
 pub(crate) const EVENTS_INTERVAL: Duration = Duration::from_secs(1);
-/// Bytes that `cairn volume copy` reads and writes at once.
-pub(crate) const COPY_PIECE_BYTES: u32 = 1 << 20;
+/// Bytes that a copy, import or export reads and writes at once.
+pub(crate) const COPY_PIECE_BYTES: u64 = 1 << 20;
 /// Pieces that it copies at a time.
 pub(crate) const COPY_PIECES_MAX: usize = 16;
 /// How long it waits for one read or write.
 pub(crate) const COPY_IO_BOUND: Duration = Duration::from_secs(120);
+/// How long a command waits for a flatten that stands still.
+pub(crate) const FLATTEN_STALL_BOUND: Duration = Duration::from_secs(600);
+/// When the snapshot of a copy expires, if the command has not deleted it.
+pub(crate) const COPY_SNAPSHOT_LIFETIME: Duration = Duration::from_secs(3600);
+/// Separate runs of clusters that are kept in memory at the most, 24 bytes each.
+pub(crate) const IMAGE_RUNS_MAX: usize = 30_000_000;
+/// How far a read from a pipe can go back. QEMU packs compressed data into a cluster before its table.
+pub(crate) const PIPE_LOOK_BACK_BYTES: u64 = 32 << 20;
+/// The cluster sizes that QEMU allows, as powers of two.
+pub(crate) const QCOW2_CLUSTER_BITS: std::ops::RangeInclusive<u32> = 9..=21;
+/// The largest L1 table that QEMU opens.
+pub(crate) const QCOW2_L1_BYTES_MAX: u64 = 32 << 20;
+/// The longest name of a backing file.
+pub(crate) const QCOW2_BACKING_BYTES_MAX: usize = 1023;
+/// The largest disk whose increments have clusters of 4 KiB. Near 8 TiB their tables get too large for QEMU.
+pub(crate) const SMALL_CLUSTERS_BYTES_MAX: u64 = 4 << 40;
 /// Events that are shown unless told otherwise.
 pub(crate) const EVENTS_SHOWN: u32 = 50;
 /// Repairs that `cairn status` shows to people at the most.
@@ -80,7 +96,7 @@ pub(crate) const REPAIRS_SHOWN_MAX: usize = 20;
 pub(crate) const PATIENCE_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a device or volume that is in use is waited for: who had it may just be ending.
 pub(crate) const IN_USE_PATIENCE: Duration = Duration::from_secs(2);
-/// How often a long look at a device says how far it is: on a terminal, and in a log.
+/// How often a long command says how far it is: on a terminal, and in a log.
 pub(crate) const PROGRESS_INTERVAL_TERMINAL: Duration = Duration::from_millis(100);
 /// See [`PROGRESS_INTERVAL_TERMINAL`].
 pub(crate) const PROGRESS_INTERVAL_LOG: Duration = Duration::from_secs(10);

@@ -12,6 +12,7 @@ mod commands;
 mod context;
 mod dev;
 mod failure;
+mod image;
 mod limits;
 mod output;
 mod process;
@@ -67,6 +68,8 @@ fn run(cli: &'static Cli) -> Result<(), Failure> {
     let global = &cli.global;
     match &cli.command {
         Command::Volume(command) => commands::volume::run(global, command),
+        Command::Snapshot(command) => commands::snapshot::run(global, command),
+        Command::Schedule(command) => commands::schedule::run(global, command),
         Command::Trash(command) => commands::trash::run(global, command),
         Command::Node(args) => match &args.command {
             Some(NodeCommand::Inspect(args)) => commands::device::inspect::run(global, args),

@@ -149,7 +149,7 @@ fn wrong_command_lines_end_with_code_2_and_say_what_is_wrong() {
     for (args, words) in [
         (["volume", "create", "demo", "ten"].as_slice(), "is not a size"),
         (&["volume", "create", "demo"], "<SIZE>"),
-        (&["volume", "crate"], "tip: a similar subcommand exists: 'create'"),
+        (&["volume", "crate"], "exist: 'rename', 'create'"),
         (&["dev", "--volume", "demo"], "NAME:SIZE"),
         (&["dev", "--metas", "4"], "an odd number"),
         (&["--meta", "nonsense", "status"], "HOST:PORT"),

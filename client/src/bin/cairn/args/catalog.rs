@@ -5,7 +5,8 @@ use clap::{Args, Subcommand};
 
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Open connections stay. But a guest that has to connect again asks for the name that it was started with.
+With --force, open connections stay. But a guest that connects again asks for the old name, and would write into
+whichever volume has it then. Give that name to no volume until the guest has stopped.
 
 Example:
   cairn volume rename demo web-1")]
@@ -14,9 +15,9 @@ pub(crate) struct RenameVolume {
     pub(crate) name: String,
     /// Its new name
     pub(crate) new_name: String,
-    /// Do not ask if the volume is in use
-    #[arg(long, short)]
-    pub(crate) yes: bool,
+    /// Even when it is in use
+    #[arg(long)]
+    pub(crate) force: bool,
 }
 
 #[derive(Args, Debug)]

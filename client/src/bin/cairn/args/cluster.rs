@@ -30,6 +30,14 @@ pub(crate) enum VolumeCommand {
     Set(SetVolume),
     /// Make a new volume with the content of another one
     Copy(CopyVolume),
+    /// Make a new volume of a snapshot at once, without copying
+    Clone(super::CloneVolume),
+    /// Make a clone independent of its snapshot
+    Flatten(super::FlattenVolume),
+    /// Make a new volume of an image file
+    Import(super::ImportVolume),
+    /// Write a snapshot or a volume to an image file
+    Export(super::ExportVolume),
     /// Put an encrypted volume under another key-encryption key
     Rekey(RekeyVolume),
     /// Put a volume and its snapshots into the trash

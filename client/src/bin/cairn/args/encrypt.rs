@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use cairn_proto::units::ByteSize;
 use clap::{Args, Subcommand};
 
 use super::SpreadArg;
@@ -48,10 +49,16 @@ pub(crate) struct RekeyVolume {
                         cairn volume copy demo secret --encrypt --kek 2027"
 )]
 pub(crate) struct CopyVolume {
-    /// Which; no guest may use it meanwhile
+    /// A volume, or VOLUME@SNAPSHOT. With encryption or a smaller size, no guest may use a volume meanwhile
     pub(crate) source: String,
     /// The name of the new volume
     pub(crate) target: String,
+    /// Another size. A smaller copy lacks the end: make the file system and the partitions smaller first
+    #[arg(long)]
+    pub(crate) size: Option<ByteSize>,
+    /// Return as soon as the copy can be used; the cluster copies the rest
+    #[arg(long)]
+    pub(crate) no_wait: bool,
     #[command(flatten)]
     pub(crate) encrypt: Encrypt,
     /// Do not encrypt the new volume, even if the source is encrypted

@@ -5,9 +5,11 @@ mod catalog;
 mod cluster;
 mod device;
 mod encrypt;
+mod image;
 mod life;
 mod process;
 mod recover;
+mod snapshot;
 
 use std::path::PathBuf;
 
@@ -21,9 +23,11 @@ pub(crate) use cluster::{
 };
 pub(crate) use device::{FormatDevice, InspectDevice};
 pub(crate) use encrypt::{CopyVolume, DEFAULT_KEK, Encrypt, KeyCommand, RekeyVolume};
+pub(crate) use image::{ExportVolume, ImportVolume};
 pub(crate) use life::{DeviceCommand, ExplainCommand, MaintainNode, RemoveNode, Setting, SettingCommand};
 pub(crate) use process::{Dev, Export, Meta, Node, Process, Socket, VolumeSpec};
 pub(crate) use recover::*;
+pub(crate) use snapshot::*;
 
 const AFTER_HELP: &str = "\
 The credential, in this order: --credential, CAIRN_CREDENTIAL, the configuration, ~/.config/cairn/credential,
@@ -34,7 +38,7 @@ Exit codes:
   0  done
   1  failed
   2  the command line or the configuration file is wrong
-  3  not found: no such volume, node or device
+  3  not found: no such volume, snapshot, node or device
   4  exists already
   5  unreachable: no metadata server, or no majority of them, answered in time
   6  refused as things are now: in use, too few devices, not confirmed, a missing key
@@ -86,9 +90,15 @@ pub(crate) struct Global {
 #[derive(Subcommand, Debug)]
 pub(crate) enum Command {
     Dev(Dev),
-    /// Create, list, show, grow, copy, rekey and delete volumes
+    /// Create, list, show, change, clone, import, export and delete volumes
     #[command(subcommand)]
     Volume(VolumeCommand),
+    /// Take, list, roll back to and delete snapshots
+    #[command(subcommand, after_help = SNAPSHOT_HELP)]
+    Snapshot(SnapshotCommand),
+    /// Take snapshots regularly, and delete the old ones
+    #[command(subcommand)]
+    Schedule(ScheduleCommand),
     /// List, restore and purge deleted volumes
     #[command(subcommand)]
     Trash(TrashCommand),

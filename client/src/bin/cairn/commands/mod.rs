@@ -1,6 +1,7 @@
 //! What commands do that ask the cluster, or change it. `args` has their arguments.
 
 pub(crate) mod access;
+mod clone;
 pub(crate) mod completion;
 mod copy;
 pub(crate) mod device;
@@ -13,9 +14,13 @@ pub(crate) mod key;
 pub(crate) mod life;
 pub(crate) mod meta;
 pub(crate) mod node;
+mod progress;
 pub(crate) mod recover;
+pub(crate) mod schedule;
 pub(crate) mod setting;
+pub(crate) mod snapshot;
 pub(crate) mod status;
+mod transfer;
 pub(crate) mod trash;
 pub(crate) mod volume;
 

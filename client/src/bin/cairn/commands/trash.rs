@@ -106,13 +106,14 @@ fn show(global: &Global, volumes: &[v1::Volume], text: String) -> Result<(), Fai
 }
 
 fn table(trash: &[v1::Volume]) -> String {
-    let mut table = Table::new(&["NAME", "ID", "SIZE", "DATA", "DELETED", "KEPT UNTIL"]).right(&[1, 2, 3]);
+    let mut table = Table::new(&["NAME", "ID", "SIZE", "DATA", "KEY", "DELETED", "KEPT UNTIL"]).right(&[1, 2, 3]);
     for volume in trash {
         table.row([
             volume.name.clone(),
             volume.id.to_string(),
             ByteSize(volume.size_bytes).to_string(),
             size_if_known(volume.used_bytes),
+            volume.key.as_ref().map_or("-".into(), |key| key.kek.clone()),
             utc(volume.trashed_unix_ms()),
             volume.purge_unix_ms.map_or("you purge it".into(), utc),
         ]);

@@ -24,7 +24,7 @@ use crate::args::{
 use crate::context::{command_config, meta_client};
 use crate::failure::Failure;
 use crate::limits::{IN_USE_PATIENCE, LIST_PAGE, POLL_INTERVAL};
-use crate::output::{self, Table, confirm};
+use crate::output::{self, Table};
 
 pub(crate) fn run(global: &Global, command: &VolumeCommand) -> Result<(), Failure> {
     let meta = meta_client(global)?;
@@ -39,6 +39,10 @@ pub(crate) fn run(global: &Global, command: &VolumeCommand) -> Result<(), Failur
             VolumeCommand::Set(args) if args.shared.is_some() => share(global, &meta, args).await,
             VolumeCommand::Set(args) => set(global, &meta, args).await,
             VolumeCommand::Copy(args) => super::copy::run(global, &meta, args).await,
+            VolumeCommand::Clone(args) => super::clone::clone(global, &meta, args).await,
+            VolumeCommand::Flatten(args) => super::clone::flatten(global, &meta, args).await,
+            VolumeCommand::Import(args) => super::transfer::import::run(global, &meta, args).await,
+            VolumeCommand::Export(args) => super::transfer::export::run(global, &meta, args).await,
             VolumeCommand::Rekey(args) => rekey(global, &meta, args).await,
             VolumeCommand::Delete(args) => super::trash::delete(global, &meta, args).await,
         }
@@ -68,6 +72,17 @@ pub(super) struct VolumeRecord {
     public: bool,
     trashed_unix_ms: Option<u64>,
     purge_unix_ms: Option<u64>,
+    origin: Option<OriginRecord>,
+}
+
+/// The snapshot that a clone reads.
+#[derive(Serialize, Clone, PartialEq, Eq, Debug)]
+struct OriginRecord {
+    volume_id: u64,
+    layer: u32,
+    /// `VOLUME@NAME`, if it was looked up.
+    #[serde(skip)]
+    name: Option<String>,
 }
 
 /// Who may write a volume.
@@ -137,6 +152,11 @@ impl From<v1::Volume> for VolumeRecord {
             public: volume.public,
             trashed_unix_ms: volume.trashed_unix_ms,
             purge_unix_ms: volume.purge_unix_ms,
+            origin: volume.origin.map(|origin| OriginRecord {
+                volume_id: origin.volume_id,
+                layer: origin.layer,
+                name: None,
+            }),
         }
     }
 }
@@ -362,11 +382,19 @@ async fn show(global: &Global, meta: &MetaClient, args: &ShowVolume) -> Result<(
         answer => answer,
     };
     let answer = answer.map_err(|error| failed(meta, format!("show volume `{}`", args.name), &error))?;
-    let shown = Shown {
+    let mut shown = Shown {
         volume: present(answer.volume)?.into(),
         group_list: groups(&answer.groups, &answer.devices),
         health: answer.health.map(HealthRecord::from),
     };
+    if let Some(origin) = &mut shown.volume.origin {
+        // The caller may not be allowed to see the origin's volume.
+        let all = meta.all_snapshots(by_id(origin.volume_id)).await.unwrap_or_default();
+        origin.name = all
+            .iter()
+            .find(|snapshot| snapshot.layer == origin.layer)
+            .map(super::snapshot::name);
+    }
     output::show(global.json, &shown, || {
         describe(&shown.volume, &shown.group_list, shown.health.as_ref())
     })
@@ -414,6 +442,10 @@ fn facts(volume: &VolumeRecord) -> Table {
     }
     for (key, value) in &volume.labels {
         table.row(["label", &format!("{key}={value}")]);
+    }
+    if let Some(origin) = &volume.origin {
+        let unnamed = format!("a snapshot of the volume with id {}", origin.volume_id);
+        table.row(["origin", origin.name.as_ref().unwrap_or(&unnamed)]);
     }
     if volume.public {
         table.row(["public", "all tenants may read and clone its snapshots"]);
@@ -524,14 +556,10 @@ async fn grow(global: &Global, meta: &MetaClient, args: &GrowVolume) -> Result<(
 
 async fn rename(global: &Global, meta: &MetaClient, args: &RenameVolume) -> Result<(), Failure> {
     let (name, volume) = (&args.name, look_up(meta, "rename", &args.name).await?);
-    if volume.guest.is_some() || volume.holder.is_some_and(|holder| !holder.repair_worker) {
-        let question =
-            format!("Volume {name} is in use, and its guest can't connect again under that name. Rename it?");
-        confirm(&question, args.yes)?;
-    }
     let request = v1::UpdateVolumeRequest {
         volume: by_id(volume.id),
         name: Some(args.new_name.clone()),
+        force: args.force,
         ..Default::default()
     };
     let volume = VolumeRecord::from(update(meta, name, request).await?);
@@ -558,7 +586,7 @@ pub(super) async fn update(
     name: &str,
     request: v1::UpdateVolumeRequest,
 ) -> Result<v1::Volume, Failure> {
-    let answer = meta.update_volume(request).await;
+    let answer = patiently(async || meta.update_volume(request.clone()).await).await;
     answer.map_err(|error| failed(meta, format!("change volume `{name}`"), &error))
 }
 
@@ -602,7 +630,9 @@ pub(super) async fn patiently<T>(call: impl AsyncFn() -> Result<T, ClientError>)
     let began = std::time::Instant::now();
     loop {
         match call().await {
-            Err(error) if error.code == Code::VolumeAttached && began.elapsed() < IN_USE_PATIENCE => {}
+            Err(error)
+                if matches!(error.code, Code::VolumeAttached | Code::SnapshotInUse)
+                    && began.elapsed() < IN_USE_PATIENCE => {}
             answer => return answer,
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -661,7 +691,7 @@ mod tests {
              \"client_id\":\"abababab-abab-abab-abab-abababababab\",\"principal\":\"\",\"address\":\"here\",\"generation\":4,\
              \"since_unix_ms\":1,\"repair_worker\":false},\"shared\":false,\"guest\":null,\"created_unix_ms\":1,\
              \"used_bytes\":null,\"labels\":{},\"description\":\"\",\"public\":false,\"trashed_unix_ms\":null,\
-             \"purge_unix_ms\":null}"
+             \"purge_unix_ms\":null,\"origin\":null}"
         );
     }
 

@@ -1,58 +1,15 @@
-//! How far a long look at a device is, on standard error: a line that changes on a terminal, now and then a new line in
-//! a log.
-
-use std::io::{self, IsTerminal as _, Write as _};
-use std::time::Instant;
+//! How far a long look at a device is.
 
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::units::ByteSize;
 use cairn_storage_node::store::inspect::InspectProgress;
 
 use crate::commands::percent;
-use crate::limits::{PROGRESS_INTERVAL_LOG, PROGRESS_INTERVAL_TERMINAL};
-
-/// Says how far something is.
-pub(crate) struct Progress {
-    terminal: bool,
-    last: Instant,
-    /// Whether a line stands on the terminal that is to be replaced.
-    shown: bool,
-}
+pub(crate) use crate::commands::progress::Progress;
 
 impl Progress {
-    pub(crate) fn new() -> Progress {
-        Progress {
-            terminal: io::stderr().is_terminal(),
-            last: Instant::now(),
-            shown: false,
-        }
-    }
-
     pub(crate) fn tell(&mut self, progress: InspectProgress) {
-        let interval = if self.terminal {
-            PROGRESS_INTERVAL_TERMINAL
-        } else {
-            PROGRESS_INTERVAL_LOG
-        };
-        if self.last.elapsed() < interval {
-            return;
-        }
-        self.last = Instant::now();
-        let text = words(progress);
-        // Standard error that can't be written to is no reason to end.
-        let _ = if self.terminal {
-            self.shown = true;
-            write!(io::stderr(), "\r\x1b[K{text}")
-        } else {
-            writeln!(io::stderr(), "{text}")
-        };
-    }
-
-    /// Takes the line from the terminal.
-    pub(crate) fn end(&mut self) {
-        if std::mem::take(&mut self.shown) {
-            let _ = write!(io::stderr(), "\r\x1b[K");
-        }
+        self.show(|| words(progress));
     }
 }
 

@@ -1,0 +1,255 @@
+//! `cairn snapshot`.
+
+use std::collections::BTreeMap;
+
+use cairn_meta::client::MetaClient;
+use cairn_proto::control::v1;
+use cairn_proto::units::ByteSize;
+use serde::Serialize;
+use serde_json::json;
+
+use super::volume::{VolumeRecord, by_id, by_name, failed, look_up, patiently};
+use super::{block_on, size_if_known, utc, uuid_text};
+use crate::args::{CreateSnapshots, DeleteSnapshots, Global, RollBack, SnapshotCommand, SnapshotName};
+use crate::context::meta_client;
+use crate::failure::{Failure, Kind};
+use crate::limits::PATIENCE_INTERVAL;
+use crate::output::{self, Table, confirm};
+
+pub(crate) fn run(global: &Global, command: &SnapshotCommand) -> Result<(), Failure> {
+    let meta = meta_client(global)?;
+    block_on(async {
+        match command {
+            SnapshotCommand::Create(args) => create(global, &meta, args).await,
+            SnapshotCommand::List { volume } => {
+                let snapshots = all(&meta, volume.as_deref()).await?;
+                show(global, &snapshots, table(&snapshots))
+            }
+            SnapshotCommand::Rollback(args) => roll_back(global, &meta, args).await,
+            SnapshotCommand::Delete(args) => delete(global, &meta, args).await,
+        }
+    })
+}
+
+/// A snapshot or a mark, for programs.
+#[derive(Serialize)]
+struct SnapshotRecord<'a> {
+    id: String,
+    volume_id: u64,
+    volume: &'a str,
+    name: &'a str,
+    layer: u32,
+    taken_unix_ms: u64,
+    size_bytes: u64,
+    new_bytes: Option<u64>,
+    exclusive_bytes: Option<u64>,
+    clones: u32,
+    group_id: Option<String>,
+    schedule: Option<&'a str>,
+    expires_unix_ms: Option<u64>,
+    labels: BTreeMap<&'a String, &'a String>,
+    mark: bool,
+    hidden: bool,
+}
+
+fn record(snapshot: &v1::Snapshot) -> SnapshotRecord<'_> {
+    SnapshotRecord {
+        id: uuid_text(&snapshot.id),
+        volume_id: snapshot.volume_id,
+        volume: &snapshot.volume,
+        name: &snapshot.name,
+        layer: snapshot.layer,
+        taken_unix_ms: snapshot.taken_unix_ms,
+        size_bytes: snapshot.size_bytes,
+        new_bytes: snapshot.new_bytes,
+        exclusive_bytes: snapshot.exclusive_bytes,
+        clones: snapshot.clones,
+        group_id: Some(uuid_text(&snapshot.group_id)).filter(|id| !id.is_empty()),
+        schedule: Some(snapshot.schedule.as_str()).filter(|name| !name.is_empty()),
+        expires_unix_ms: snapshot.expires_unix_ms,
+        labels: snapshot.labels.iter().map(|label| (&label.key, &label.value)).collect(),
+        mark: snapshot.mark,
+        hidden: snapshot.hidden,
+    }
+}
+
+fn show(global: &Global, snapshots: &[v1::Snapshot], text: String) -> Result<(), Failure> {
+    output::show(
+        global.json,
+        &json!({ "snapshots": Vec::from_iter(snapshots.iter().map(record)) }),
+        || text,
+    )
+}
+
+/// The snapshots and marks of one volume, or of all.
+pub(super) async fn all(meta: &MetaClient, volume: Option<&str>) -> Result<Vec<v1::Snapshot>, Failure> {
+    let answer = meta.all_snapshots(volume.and_then(by_name)).await;
+    answer.map_err(|error| failed(meta, "look for snapshots".into(), &error))
+}
+
+/// The snapshot or mark of this name, among those of its volume.
+pub(super) fn pick<'a>(all: &'a [v1::Snapshot], name: &SnapshotName) -> Result<&'a v1::Snapshot, Failure> {
+    all.iter()
+        .find(|known| known.name == name.name && !known.hidden)
+        .ok_or_else(|| {
+            Failure::new(Kind::NotFound, format!("there is no snapshot {name}"))
+                .hint(format!("`cairn snapshot list {}` shows those that exist.", name.volume))
+        })
+}
+
+pub(super) async fn find(meta: &MetaClient, name: &SnapshotName) -> Result<v1::Snapshot, Failure> {
+    pick(&all(meta, Some(&name.volume)).await?, name).cloned()
+}
+
+pub(super) fn named(name: &SnapshotName) -> v1::SnapshotSelector {
+    v1::SnapshotSelector {
+        volume: by_name(&name.volume),
+        name: name.name.clone(),
+        layer: None,
+    }
+}
+
+/// Selects this very snapshot, even if another one takes its name.
+pub(super) fn exactly(snapshot: &v1::Snapshot) -> v1::SnapshotSelector {
+    v1::SnapshotSelector {
+        volume: by_id(snapshot.volume_id),
+        name: String::new(),
+        layer: Some(snapshot.layer),
+    }
+}
+
+pub(super) fn name(snapshot: &v1::Snapshot) -> String {
+    format!("{}@{}", snapshot.volume, snapshot.name)
+}
+
+fn names(snapshots: &[v1::Snapshot]) -> String {
+    Vec::from_iter(snapshots.iter().map(name)).join(" ")
+}
+
+/// Tells the user why a call takes long.
+async fn explained<T>(call: impl Future<Output = T>) -> T {
+    let mut call = std::pin::pin!(call);
+    if let Ok(answer) = tokio::time::timeout(PATIENCE_INTERVAL, &mut call).await {
+        return answer;
+    }
+    output::say("waiting for the cluster: this takes a minute if a volume's client has died");
+    call.await
+}
+
+pub(super) async fn take(meta: &MetaClient, args: &CreateSnapshots) -> Result<Vec<v1::Snapshot>, Failure> {
+    let request = v1::CreateSnapshotsRequest {
+        snapshots: args.snapshots.iter().map(named).collect(),
+        id: cairn_trust::random::<16>().to_vec(),
+        labels: args.labels.clone(),
+        lifetime_ms: args.expire.map(|span| span.as_ms()),
+    };
+    let answer = explained(meta.take_snapshots(request, args.timeout.0)).await;
+    answer
+        .map(|answer| answer.snapshots)
+        .map_err(|error| failed(meta, "take the snapshot".into(), &error))
+}
+
+async fn create(global: &Global, meta: &MetaClient, args: &CreateSnapshots) -> Result<(), Failure> {
+    let taken = take(meta, args).await?;
+    let time = taken.first().map(|first| utc(first.taken_unix_ms)).unwrap_or_default();
+    show(global, &taken, format!("took {} at {time}\n", names(&taken)))
+}
+
+fn table(snapshots: &[v1::Snapshot]) -> String {
+    if snapshots.is_empty() {
+        return "there is no snapshot: `cairn snapshot create VOLUME@NAME` takes one\n".to_string();
+    }
+    let mut table = Table::new(&["SNAPSHOT", "TAKEN", "SIZE", "NEW", "FREES", "CLONES", "NOTE"]).right(&[2, 3, 4, 5]);
+    for snapshot in snapshots {
+        let note = match snapshot.expires_unix_ms {
+            _ if snapshot.mark => "only a mark, for incremental backups".to_string(),
+            _ if snapshot.hidden => "deleted; stays until its last clone is gone".to_string(),
+            Some(end) => format!("expires {}", utc(end)),
+            None if snapshot.schedule.is_empty() => String::new(),
+            None => format!("schedule {}", snapshot.schedule),
+        };
+        table.row([
+            name(snapshot),
+            utc(snapshot.taken_unix_ms),
+            ByteSize(snapshot.size_bytes).to_string(),
+            size_if_known(snapshot.new_bytes),
+            size_if_known(snapshot.exclusive_bytes),
+            snapshot.clones.to_string(),
+            note,
+        ]);
+    }
+    table.render()
+}
+
+async fn roll_back(global: &Global, meta: &MetaClient, args: &RollBack) -> Result<(), Failure> {
+    let (mut snapshots, mut targets) = (Vec::new(), Vec::new());
+    for name in &args.snapshots {
+        let (volume, snapshot) = (look_up(meta, "roll back", &name.volume).await?, find(meta, name).await?);
+        targets.push(v1::RollBackTarget {
+            snapshot: Some(exactly(&snapshot)),
+            generation: volume.generation,
+            head: volume.layer,
+        });
+        snapshots.push(snapshot);
+    }
+    let (to, fate) = (
+        names(&snapshots),
+        if args.no_undo { "is lost" } else { "is kept for a day" },
+    );
+    confirm(&format!("Roll back to {to}? The present state {fate}."), args.yes)?;
+    let answer = explained(patiently(async || {
+        let id = cairn_trust::random::<16>().to_vec();
+        let request = v1::RollBackRequest {
+            targets: targets.clone(),
+            id,
+            force: args.force,
+            discard_undone: args.no_undo,
+        };
+        meta.roll_back_and_wait(request, args.timeout.0).await
+    }));
+    let answer = answer
+        .await
+        .map_err(|error| failed(meta, format!("roll back to {to}"), &error))?;
+    let volumes = Vec::from_iter(answer.volumes.into_iter().map(VolumeRecord::from));
+    let undone = Vec::from_iter(answer.undone.iter().map(record));
+    output::show(
+        global.json,
+        &json!({ "volumes": volumes, "undone": undone }),
+        || match &answer.undone[..] {
+            [] => format!("rolled back to {to}\n"),
+            undone => format!(
+                "rolled back to {to}\nTo undo that within a day: cairn snapshot rollback {}\n",
+                names(undone)
+            ),
+        },
+    )
+}
+
+async fn delete(global: &Global, meta: &MetaClient, args: &DeleteSnapshots) -> Result<(), Failure> {
+    let mut snapshots = match &args.all {
+        Some(volume) => all(meta, Some(volume)).await?,
+        None => Vec::new(),
+    };
+    snapshots.retain(|snapshot| !snapshot.hidden);
+    for name in &args.snapshots {
+        snapshots.push(find(meta, name).await?);
+    }
+    if snapshots.is_empty() {
+        return show(global, &[], table(&[]));
+    }
+    confirm(&format!("Delete {} for good?", names(&snapshots)), args.yes)?;
+    let request = v1::DeleteSnapshotsRequest {
+        snapshots: snapshots.iter().map(exactly).collect(),
+        keep_mark: args.keep_mark,
+        when_unused: args.when_unused,
+        force: args.force,
+    };
+    let answer = meta.delete_snapshots(request).await;
+    answer.map_err(|error| failed(meta, format!("delete {}", names(&snapshots)), &error))?;
+    let lines = snapshots.iter().map(|snapshot| match name(snapshot) {
+        name if args.when_unused && snapshot.clones > 0 => format!("{name} will be deleted after its last clone\n"),
+        name if args.keep_mark => format!("deleted {name}, and kept its mark\n"),
+        name => format!("deleted {name}\n"),
+    });
+    show(global, &snapshots, lines.collect())
+}

@@ -1,0 +1,156 @@
+//! Commands whose data passes through this process: import, export, and some copies.
+//!
+//! Files and pipes block, so a thread of its own moves the data. The main thread talks to the cluster, and cleans up
+//! after a failure or a signal.
+
+mod disk;
+pub(super) mod export;
+pub(super) mod import;
+mod qemu;
+mod source;
+mod target;
+
+use cairn_client::Client;
+use cairn_client::driver::OpenError;
+use cairn_client::keys::Keks;
+use cairn_meta::client::MetaClient;
+use cairn_proto::control::v1;
+use cairn_trust::Credential;
+
+pub(super) use disk::{Disk, Writer};
+pub(super) use source::Source;
+
+use super::volume::{by_id, failed, look_up, present};
+use crate::args::Global;
+use crate::context::{command_config, credential};
+use crate::failure::{Failure, Kind};
+use crate::limits::{IN_USE_PATIENCE, POLL_INTERVAL};
+use crate::process::{StopSignals, host_name};
+
+/// A client that takes no volume from a guest.
+pub(super) struct Session {
+    pub(super) meta: MetaClient,
+    client: Client,
+    credential: Credential,
+    keys: Keks,
+    /// The subcommand of `cairn volume`.
+    verb: &'static str,
+    /// What meta calls this process when it holds a volume.
+    words: String,
+    /// A new volume that is deleted if the work fails.
+    created: Option<v1::Volume>,
+}
+
+impl Session {
+    /// Does the work until it ends or a signal comes. Then it releases all volumes.
+    pub(super) async fn run<T>(
+        global: &Global,
+        meta: &MetaClient,
+        verb: &'static str,
+        work: impl AsyncFnOnce(&mut Session) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        let config = command_config(global)?;
+        let (credential, keys) = (credential(global, &config)?.credential, config.keks());
+        let words = format!(
+            "cairn volume {verb} on {} (process {})",
+            host_name(),
+            std::process::id()
+        );
+        let client = Client::start_command(&credential, &words, keys.clone()).await;
+        let client = client.map_err(|error| Failure::new(Kind::Unreachable, error.to_string()))?;
+        let mut session = Session {
+            meta: meta.clone(),
+            client,
+            credential,
+            keys,
+            verb,
+            words,
+            created: None,
+        };
+        let mut signals = StopSignals::listen()?;
+        let result = tokio::select! {
+            result = work(&mut session) => result,
+            signal = signals.next_but_hangup() => Err(Failure::failed(format!("{signal} has ended the {verb}"))),
+        };
+        // All that was written is durable. This only releases the volumes.
+        let _ = session.client.shut_down().await;
+        match (result, session.created) {
+            (Err(failure), Some(volume)) => {
+                match meta
+                    .delete_volume(v1::DeleteVolumeRequest {
+                        volume: by_id(volume.id),
+                        // Only an import hides its volume from guests. Its `qemu-img` may have said no goodbye.
+                        force: verb == "import",
+                    })
+                    .await
+                {
+                    Ok(_) => Err(failure),
+                    Err(_) => Err(failure.hint(format!(
+                        "Delete the incomplete volume: `cairn volume delete {} --now`.",
+                        volume.name
+                    ))),
+                }
+            }
+            (result, _) => result,
+        }
+    }
+
+    /// Creates a volume that stays only if the work succeeds.
+    pub(super) async fn create(&mut self, request: v1::CreateVolumeRequest) -> Result<v1::Volume, Failure> {
+        let doing = format!("create volume `{}`", request.name);
+        let answer = self.meta.create_volume(request).await;
+        let volume = present(answer.map_err(|error| failed(&self.meta, doing, &error))?.volume)?;
+        Ok(self.created.insert(volume).clone())
+    }
+
+    /// Attaches a volume that is not in use, for writing.
+    pub(super) async fn attach(&self, name: &str) -> Result<Disk, Failure> {
+        let disk = Disk::new(self.client.open(name).await?);
+        disk.touch().await?;
+        Ok(disk)
+    }
+
+    /// Looks up a volume that no guest holds. It waits a moment for one that is just leaving.
+    async fn look_up_free(&self, name: &str, hint: &str) -> Result<v1::Volume, Failure> {
+        let began = std::time::Instant::now();
+        loop {
+            let volume = look_up(&self.meta, self.verb, name).await?;
+            match volume.holder.as_ref().filter(|holder| !holder.repair_worker) {
+                None => return Ok(volume),
+                Some(guest) if began.elapsed() > IN_USE_PATIENCE => {
+                    return Err(self.in_use(name, &guest.address).hint(hint));
+                }
+                Some(_) => tokio::time::sleep(POLL_INTERVAL).await,
+            }
+        }
+    }
+
+    fn in_use(&self, name: &str, by: &str) -> Failure {
+        Failure::new(
+            Kind::Refused,
+            format!("can't {}: volume `{name}` is in use by {by}", self.verb),
+        )
+    }
+}
+
+/// Runs blocking work. Unlike a task of the runtime, the thread does not keep the process from ending.
+pub(super) async fn in_thread<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
+) -> Result<T, Failure> {
+    let (sender, result) = tokio::sync::oneshot::channel();
+    std::thread::spawn(move || drop(sender.send(work())));
+    result
+        .await
+        .map_err(|_| Failure::failed("the thread that moves the data has died"))?
+}
+
+impl From<OpenError> for Failure {
+    fn from(error: OpenError) -> Failure {
+        let kind = match error {
+            OpenError::NotFound(_) => Kind::NotFound,
+            OpenError::Unreachable(_) => Kind::Unreachable,
+            _ => Kind::Refused,
+        };
+        Failure::new(kind, error.to_string())
+    }
+}

@@ -1,0 +1,121 @@
+//! What an export or a copy reads: a snapshot, or a volume that is not in use.
+//!
+//! A guest can take a volume at any time. What was read counts only if this process has held the volume under one
+//! generation from before the first read until after the last.
+
+use std::ops::Range;
+
+use cairn_client::volume::api::StatusExtent;
+use cairn_proto::control::v1;
+use cairn_proto::limits::CHUNK_BYTES;
+
+use super::{Disk, Session};
+use crate::commands::progress::Meter;
+use crate::commands::volume::look_up;
+use crate::failure::Failure;
+use crate::image::{Content, Layout};
+
+const IN_USE_HINT: &str = "Stop its guest, or take a snapshot with `cairn snapshot create VOLUME@NAME` and name that.";
+
+pub(crate) struct Source {
+    pub(crate) disk: Disk,
+    /// The volume as it was attached; `None` for a snapshot.
+    held: Option<v1::Volume>,
+}
+
+impl Source {
+    /// Opens `VOLUME` or `VOLUME@SNAPSHOT`.
+    pub(crate) async fn open(session: &Session, name: &str) -> Result<Source, Failure> {
+        let disk = Disk::new(session.client.open_read_only(name).await?);
+        if name.contains('@') {
+            return Ok(Source { disk, held: None });
+        }
+        session.look_up_free(name, IN_USE_HINT).await?;
+        disk.touch().await?;
+        let volume = look_up(&session.meta, session.verb, name).await?;
+        let is_held = volume
+            .holder
+            .as_ref()
+            .is_some_and(|holder| holder.address == session.words);
+        if !is_held || volume.size_bytes != disk.volume.size().0 {
+            return Err(session.in_use(name, "another client").hint(IN_USE_HINT));
+        }
+        Ok(Source {
+            disk,
+            held: Some(volume),
+        })
+    }
+
+    pub(crate) fn size_bytes(&self) -> u64 {
+        self.disk.volume.size().0
+    }
+
+    /// Fails if anybody has attached the volume since it was opened.
+    pub(crate) async fn check_unchanged(&self, session: &Session) -> Result<(), Failure> {
+        let Some(before) = &self.held else { return Ok(()) };
+        let after = look_up(&session.meta, session.verb, &before.name).await?;
+        if (after.id, after.generation) != (before.id, before.generation) {
+            let by = format!("a client that came during the {}", session.verb);
+            return Err(session.in_use(&before.name, &by).hint(IN_USE_HINT));
+        }
+        Ok(())
+    }
+
+    /// Lists the data in the first `size_bytes`.
+    pub(crate) async fn list_data(&self, session: &Session, size_bytes: u64) -> Result<Layout, Failure> {
+        let (mut layout, mut at) = (Layout::full(size_bytes), 0);
+        let mut meter = Meter::new("looking for data", Some(size_bytes));
+        while at < size_bytes {
+            for (bytes, is_data) in self.status(at..size_bytes).await? {
+                at = bytes.end;
+                if is_data {
+                    layout.add(bytes, Content::Data)?;
+                }
+            }
+            meter.reach(at);
+        }
+        // Beside another holder all holes count as data, and reading them would be in vain.
+        self.check_unchanged(session).await?;
+        Ok(layout)
+    }
+
+    /// Lists what has changed since a snapshot or mark. What has become a hole needs no data.
+    pub(super) async fn list_changes(&self, since: &str) -> Result<Layout, Failure> {
+        let (changes, size) = (self.disk.volume.changes_since(since).await?, self.size_bytes());
+        let (mut layout, mut at, mut status) = (Layout::increment(size), 0, Vec::<(Range<u64>, bool)>::new());
+        let mut meter = Meter::new("looking for changes", Some(size));
+        while at < size {
+            for (bytes, has_changed) in ranges(at, self.disk.bounded(changes.list(at, size - at)).await?) {
+                while has_changed && at < bytes.end {
+                    let Some((known, is_data)) = status.get(status.partition_point(|(known, _)| known.end <= at))
+                    else {
+                        status = self
+                            .status(at..size.min((at + 1).next_multiple_of(CHUNK_BYTES)))
+                            .await?;
+                        continue;
+                    };
+                    let end = known.end.min(bytes.end);
+                    layout.add(at..end, if *is_data { Content::Data } else { Content::Zeroes })?;
+                    at = end;
+                }
+                at = bytes.end;
+            }
+            meter.reach(at);
+        }
+        Ok(layout)
+    }
+
+    /// Tells data from holes in the first part of the range.
+    async fn status(&self, bytes: Range<u64>) -> Result<Vec<(Range<u64>, bool)>, Failure> {
+        let status = self.disk.volume.block_status(bytes.start, bytes.end - bytes.start);
+        Ok(ranges(bytes.start, self.disk.bounded(status).await?))
+    }
+}
+
+fn ranges(mut end: u64, extents: Vec<StatusExtent>) -> Vec<(Range<u64>, bool)> {
+    let ranges = extents.into_iter().map(|extent| {
+        end += extent.length;
+        (end - extent.length..end, extent.data)
+    });
+    ranges.collect()
+}

@@ -1,0 +1,144 @@
+//! Writes qcow2 in one pass: header, refcount table, refcount blocks, L1 table, L2 tables, data.
+
+use std::io::{self, Write};
+
+use bytes::BufMut as _;
+
+use super::header::{BACKING_FORMAT, LINEAGE, MAGIC, USED_ONCE, V3_BYTES, ZEROES, l1_entries};
+use super::{Content, Format, Layout, Lineage};
+
+/// The file that an increment follows.
+pub(crate) struct Backing {
+    /// At most [`crate::limits::QCOW2_BACKING_BYTES_MAX`] bytes.
+    pub(crate) name: String,
+    pub(crate) format: Format,
+}
+
+/// The first cluster of each part. The refcount table begins at cluster 1.
+struct Places {
+    refcounts: u64,
+    l1: u64,
+    l2: u64,
+    data: u64,
+    end: u64,
+}
+
+/// Writes all that stands before the data. [`Layout::data`] and [`Layout::padding_bytes`] must follow.
+pub(crate) fn write_tables(
+    out: &mut impl Write,
+    layout: &Layout,
+    lineage: Option<Lineage>,
+    backing: Option<&Backing>,
+) -> io::Result<()> {
+    let (bits, tables) = (layout.cluster_bits, l2_tables(layout));
+    let places = Places::of(layout, tables.len() as u64);
+    let mut put = |mut bytes: Vec<u8>| {
+        bytes.resize(bytes.len().next_multiple_of(1 << bits), 0);
+        out.write_all(&bytes)
+    };
+    put(header(layout, &places, lineage, backing))?;
+    put((places.refcounts..places.l1)
+        .flat_map(|block| (block << bits).to_be_bytes())
+        .collect())?;
+    let per_block = 1 << (bits - 1);
+    for first in (0..places.end).step_by(per_block) {
+        put(1u16.to_be_bytes().repeat(per_block.min((places.end - first) as usize)))?;
+    }
+    let mut l1 = vec![[0; 8]; l1_entries(layout.size_bytes, bits) as usize];
+    for (table, place) in tables.iter().zip(places.l2..) {
+        l1[*table as usize] = (USED_ONCE | (place << bits)).to_be_bytes();
+    }
+    put(l1.into_flattened())?;
+    let clusters = layout
+        .runs
+        .iter()
+        .flat_map(|(run, content)| run.clone().map(|cluster| (cluster, *content)));
+    let (mut clusters, mut place, per_table) = (clusters.peekable(), places.data, 1u64 << (bits - 3));
+    for table in tables {
+        let mut l2 = vec![[0; 8]; per_table as usize];
+        while let Some((cluster, content)) = clusters.next_if(|(cluster, _)| cluster / per_table == table) {
+            let entry = match content {
+                Content::Data => USED_ONCE | (place << bits),
+                Content::Zeroes => ZEROES,
+            };
+            l2[(cluster % per_table) as usize] = entry.to_be_bytes();
+            place += u64::from(content == Content::Data);
+        }
+        put(l2.into_flattened())?;
+    }
+    assert_eq!(place, places.end, "the tables name other clusters than were counted");
+    Ok(())
+}
+
+/// The L1 indexes of the tables that have an entry.
+fn l2_tables(layout: &Layout) -> Vec<u64> {
+    let (mut tables, shift) = (Vec::new(), layout.cluster_bits - 3);
+    for (run, _) in &layout.runs {
+        let next = tables.last().map_or(0, |last| last + 1);
+        tables.extend((run.start >> shift).max(next)..=(run.end - 1) >> shift);
+    }
+    tables
+}
+
+impl Places {
+    fn of(layout: &Layout, tables: u64) -> Places {
+        let clusters = |bytes: u64| bytes.div_ceil(1 << layout.cluster_bits);
+        let (mut blocks, data_clusters) = (1, clusters(layout.data_bytes()));
+        // The refcount blocks count themselves too, so their number grows until it is enough.
+        loop {
+            let refcounts = 1 + clusters(blocks * 8);
+            let l1 = refcounts + blocks;
+            let l2 = l1 + clusters(l1_entries(layout.size_bytes, layout.cluster_bits) * 8);
+            let (data, end) = (l2 + tables, l2 + tables + data_clusters);
+            if clusters(end * 2) == blocks {
+                return Places {
+                    refcounts,
+                    l1,
+                    l2,
+                    data,
+                    end,
+                };
+            }
+            blocks = clusters(end * 2);
+        }
+    }
+}
+
+fn header(layout: &Layout, places: &Places, lineage: Option<Lineage>, backing: Option<&Backing>) -> Vec<u8> {
+    let mut extensions = Vec::new();
+    let mut extend = |kind, body: &[u8]| {
+        extensions.put_u32(kind);
+        extensions.put_u32(body.len() as u32);
+        extensions.put_slice(body);
+        extensions.resize(extensions.len().next_multiple_of(8), 0);
+    };
+    if let Some(Lineage { snapshot, since }) = lineage {
+        extend(
+            LINEAGE,
+            &Vec::from_iter([snapshot].into_iter().chain(since).flat_map(|id| id.0.to_be_bytes())),
+        );
+    }
+    if let Some(backing) = backing {
+        extend(BACKING_FORMAT, backing.format.name().as_bytes());
+    }
+    extend(0, &[]);
+    let (bits, name) = (layout.cluster_bits, backing.map_or("", |backing| &backing.name));
+    let mut out = MAGIC.to_vec();
+    out.put_u32(3); // version
+    out.put_u64(backing.map_or(0, |_| (V3_BYTES + extensions.len()) as u64));
+    out.put_u32(name.len() as u32);
+    out.put_u32(bits);
+    out.put_u64(layout.size_bytes);
+    out.put_u32(0); // no encryption
+    out.put_u32(l1_entries(layout.size_bytes, bits) as u32);
+    out.put_u64(places.l1 << bits);
+    out.put_u64(1 << bits); // the refcount table
+    out.put_u32((places.refcounts - 1) as u32);
+    out.put_bytes(0, 12 + 24); // no internal snapshots, no features
+    out.put_u32(4); // a refcount has 2^4 bits
+    out.put_u32(V3_BYTES as u32);
+    out.put_slice(&extensions);
+    out.put_slice(name.as_bytes());
+    assert!(out.len() <= 1 << bits, "a header of {} bytes", out.len());
+    out
+}

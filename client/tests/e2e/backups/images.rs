@@ -1,0 +1,122 @@
+//! Import and export.
+
+use super::{Shell, share_a_cluster};
+
+#[test]
+fn images_go_in_and_out_unchanged() {
+    share_a_cluster(&[
+        all_formats_and_pipes,
+        bad_images_leave_nothing,
+        each_increment_equals_its_snapshot,
+    ]);
+}
+
+fn all_formats_and_pipes(sh: &Shell) {
+    // The disk ends within a block, and has data there.
+    sh.ok("seq 50000 >a.raw; truncate -s 5M a.raw; printf %1536d 7 >>a.raw");
+    assert_eq!(sh.json("volume import a.raw a")["copied_bytes"], 71 * 4096 + 1536);
+    for format in ["raw", "qcow2", "vmdk", "vhdx", "vdi"] {
+        sh.ok(&format!(
+            "cairn volume export a -o out.{format}; qemu-img compare -f {format} out.{format} a.raw
+             [ {format} = raw ] || qemu-img check out.{format}
+             mv out.{format} unnamed; cairn volume import unnamed a-{format}; same a.raw a-{format}"
+        ));
+    }
+    sh.ok(
+        "cairn volume export a -o sparse.raw; [ $(stat -c %b sparse.raw) -lt 1000 ]
+           cairn volume export a -o - | cairn volume import - secret --encrypt
+           cairn volume export secret -o - --format raw | tee piped | cairn volume import - larger --size 1G
+           cmp a.raw piped; same a.raw larger",
+    );
+    sh.ok(
+        "n=0; for options in '' -c '-c -o cluster_size=512' '-o compat=0.10,cluster_size=2M'; do
+             qemu-img convert -O qcow2 $options a.raw q.qcow2; n=$((n + 1))
+             cat q.qcow2 | cairn volume import - q$n; same a.raw q$n
+           done
+           qemu-img convert -O qcow2 -c -o compression_type=zstd,extended_l2=on a.raw q.qcow2
+           cairn volume import q.qcow2 zstd; same a.raw zstd",
+    );
+    sh.ok("cairn volume copy a smaller --size 100K; head -c 100K a.raw >start.raw; same start.raw smaller");
+    sh.fails("cairn volume export a -o a.raw", 4, "--force");
+    sh.fails("cairn volume export a -o /dev/full --format raw", 1, "No space");
+    sh.fails("cairn volume import a.raw a", 4, "already");
+}
+
+fn bad_images_leave_nothing(sh: &Shell) {
+    sh.ok("seq 50000 >private; truncate -s 1M private; gzip -k private
+           qemu-img convert -O qcow2 private whole.qcow2; head -c -70000 whole.qcow2 >short.qcow2
+           qemu-img create -f qcow2 -F raw -b private backed.qcow2
+           qemu-img create -f qcow2 -F raw -b private -o extended_l2=on backed-sub.qcow2
+           qemu-img create -f qcow2 -o data_file=elsewhere data.qcow2 1M
+           qemu-img create -f vmdk -o subformat=monolithicFlat flat.vmdk 1M
+           qemu-img create -f vmdk -F vmdk -b flat.vmdk backed.vmdk");
+    for file in [
+        "backed.qcow2",
+        "backed-sub.qcow2",
+        "data.qcow2",
+        "flat.vmdk",
+        "backed.vmdk",
+    ] {
+        sh.fails(&format!("cairn volume import {file} bad"), 6, "other file");
+    }
+    sh.fails("cairn volume import short.qcow2 bad", 1, "ends too early");
+    sh.fails("cairn volume import private.gz bad", 2, "gzip");
+    sh.fails("cat private | cairn volume import - bad --size 512K", 2, "--size");
+    sh.fails("true | cairn volume import - bad --size 1M", 1, "empty");
+    assert!(
+        !sh.ok("cairn volume list; cairn trash list")
+            .lines()
+            .any(|line| line.starts_with("bad"))
+    );
+}
+
+fn each_increment_equals_its_snapshot(sh: &Shell) {
+    sh.ok(
+        "cairn volume create v 70M; truncate -s 70M v.raw; io v 'write -P1 0 256k' 'write -P2 65500k 100k'
+           cairn access create nightly --role backup --out backup.cairn
+           (export CAIRN_CREDENTIAL=backup.cairn; cairn snapshot create v@0; cairn volume export v@0 -o 0.qcow2)
+           cairn volume import 0.qcow2 r",
+    );
+    let changes = [
+        (
+            "io v 'write -P3 4k 512' 'write -P4 65532k 8k' 'discard 64k 68k'",
+            12 << 10,
+        ),
+        (
+            "cairn volume grow v 80M; truncate -s 80M v.raw; io v 'write -P5 79M 4k' 'write -P6 68k 4k'",
+            8 << 10,
+        ),
+        ("true", 0),
+    ];
+    for (old, (change, bytes)) in changes.into_iter().enumerate() {
+        let new = old + 1;
+        sh.ok(&format!(
+            "{change}; cairn snapshot delete v@{old} --keep-mark -y; cairn snapshot create v@{new}"
+        ));
+        let exported = sh.json(&format!(
+            "volume export v@{new} --since {old} --base {old}.qcow2 -o {new}.qcow2"
+        ));
+        assert_eq!(exported["data_bytes"], bytes);
+        sh.ok(&format!(
+            "qemu-img check {new}.qcow2; qemu-img compare {new}.qcow2 v.raw; same {new}.qcow2 v@{new}"
+        ));
+    }
+    sh.fails(
+        "cairn volume export v@3 --since 2 --base 1.qcow2 -o x.qcow2",
+        6,
+        "another snapshot",
+    );
+    sh.fails("cairn volume import 1.qcow2 x", 6, "--onto");
+    sh.fails(
+        "head -c -1 1.qcow2 | cairn volume import - --onto r",
+        1,
+        "import it again",
+    );
+    sh.fails("cairn volume import 2.qcow2 --onto r", 6, "in order");
+    sh.ok(
+        "for n in 1 2; do cairn volume import $n.qcow2 --onto r; cairn snapshot create r@$n; same $n.qcow2 r@$n; done",
+    );
+    sh.ok("cairn snapshot rollback r@1 -y");
+    sh.fails("cairn volume import 3.qcow2 --onto r", 6, "may have changed");
+    sh.ok("cairn snapshot rollback r@2 -y; cairn volume import 3.qcow2 --onto r --force; same v.raw r");
+}

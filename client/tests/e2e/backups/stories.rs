@@ -1,0 +1,106 @@
+//! Snapshots as people use them.
+
+use cairn_chaos::live::wait::wait_until;
+
+use super::{Shell, share_a_cluster};
+use crate::support::PROGRAM_BOUND;
+use crate::support::nbd::Nbd;
+
+#[test]
+fn the_help_and_the_guide_of_snapshots_are_true() {
+    share_a_cluster(&[
+        a_newcomer_follows_the_help,
+        nightly_backups_restore,
+        copies_outlive_their_source,
+        the_leader_keeps_time,
+    ]);
+}
+
+fn a_newcomer_follows_the_help(sh: &Shell) {
+    let help = sh.ok("cairn snapshot --help");
+    let lines = Vec::from_iter(help.lines().filter(|line| line.starts_with("  cairn ")));
+    let [create, list, roll_back, clone, export, delete_clone, delete] = lines[..] else {
+        panic!("{help}")
+    };
+    sh.ok("truncate -s 8M demo.raw; io demo 'write -P1 0 64k'");
+    let mut guest = Nbd::connect(&sh.socket, "demo").unwrap();
+    guest.write(0, &[1; 4096]);
+    sh.ok(create);
+    sh.fails(create, 4, "monday");
+    guest.write(0, &[9; 8192]);
+    assert!(sh.ok(list).contains("demo@monday"));
+    sh.fails("cairn volume rename demo other", 6, "--force");
+    sh.fails(roll_back, 6, "--yes");
+    sh.fails(&format!("{roll_back} -y"), 6, "in use");
+    sh.fails("cairn volume export demo -o head.raw", 6, "cairn snapshot create");
+    let said = sh.ok(&format!("{roll_back} -y --force"));
+    assert!(!matches!(guest.try_write(0, &[8; 4096]), Ok(Ok(()))));
+    drop(guest);
+    sh.ok("same demo.raw demo");
+    let undo = said.trim().rsplit_once(": ").unwrap().1;
+    sh.ok(&format!(
+        "{undo} -y; qemu-io -f raw $(uri demo) -c 'read -P9 0 8k'; {roll_back} -y"
+    ));
+    sh.ok(&format!(
+        "{clone}; {export}; same demo.raw test; same monday.qcow2 test; qemu-img check monday.qcow2"
+    ));
+    assert!(sh.ok("cairn volume show test").contains("demo@monday"));
+    sh.fails(&format!("{delete} -y"), 6, "test");
+    sh.fails("cairn volume delete demo -y", 6, "test");
+    sh.ok(&format!(
+        "{delete_clone} -y; {delete} -y; cairn snapshot delete --all demo -y; same demo.raw demo"
+    ));
+    sh.fails(&format!("{delete} -y"), 3, "cairn snapshot list demo");
+    assert!(sh.ok(list).contains("there is no snapshot"));
+}
+
+fn nightly_backups_restore(sh: &Shell) {
+    sh.ok("cairn volume create n 8M; truncate -s 8M n.raw; io n 'write -P1 0 1M'; cairn snapshot create n@old");
+    let nights = [
+        ("cp n.raw old.raw", true),
+        ("io n 'write -P2 4k 4k' 'discard 128k 132k'", false),
+        ("io n 'write -P3 7M 4k' 'write -z 0 64k'", false),
+        ("cairn snapshot rollback n@old --no-undo -y; cp old.raw n.raw", true),
+    ];
+    for (night, (change, is_full)) in nights.into_iter().enumerate() {
+        sh.ok(&format!(
+            "{change}; file=$(nightly.sh backup $SOCKET n nights); qemu-img check $file
+             nightly.sh restore $SOCKET n{night} nights/latest; same n.raw n{night}"
+        ));
+        let bytes = sh.dir.join("nights/latest").metadata().unwrap().len();
+        assert_eq!(bytes > 1 << 20, is_full, "night {night}: {bytes} bytes");
+    }
+    let left = &sh.json("snapshot list n")["snapshots"];
+    assert!(left[1]["mark"] == true && left[2].is_null(), "{left}");
+}
+
+fn copies_outlive_their_source(sh: &Shell) {
+    sh.ok(
+        "cairn volume create g 8M; truncate -s 8M g.raw; io g 'write -P1 1M 64k'; cairn snapshot create g@1
+           cairn volume delete g -y; cairn trash restore g; same g.raw g@1
+           cairn volume copy g copy; cairn volume clone g@1 locked --encrypt; cairn volume flatten locked
+           cairn volume delete g --now -y; same g.raw copy; same g.raw locked",
+    );
+}
+
+fn the_leader_keeps_time(sh: &Shell) {
+    sh.ok(
+        "cairn volume create s 8M; truncate -s 8M s.raw; io s 'write 0 64k'; cairn snapshot create s@brief --expire 1s
+           cairn schedule set yearly --label tier=gold --every 366d --keep 2; cairn volume set s --label tier=gold",
+    );
+    let becomes = |key: &str, value: serde_json::Value| {
+        let has_come = wait_until(PROGRAM_BOUND, || {
+            // Each look starts two processes.
+            std::thread::sleep(std::time::Duration::from_millis(300));
+            sh.json("snapshot list s")["snapshots"][0][key] == value
+        });
+        assert!(has_come, "{key}: {}", sh.ok("cairn snapshot list s"));
+    };
+    becomes("schedule", "yearly".into());
+    sh.ok("cairn schedule remove yearly; io s 'write 0 8k'");
+    becomes("exclusive_bytes", 8192.into());
+    assert_eq!(sh.json("volume show s")["used_bytes"], 72 << 10);
+    sh.ok("cairn schedule set own --volume s --every 1h --keep 1");
+    assert_eq!(sh.json("schedule list")["schedules"][0]["volume"], "s");
+    sh.fails("cairn schedule remove own", 3, "--volume");
+}

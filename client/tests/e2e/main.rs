@@ -11,6 +11,7 @@ mod access;
 mod attacks;
 mod backups;
 mod cli;
+mod clones;
 mod damage;
 mod dev;
 mod doors;

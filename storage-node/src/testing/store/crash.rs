@@ -165,6 +165,10 @@ impl CrashRun {
             only: None,
         };
         run.limits.takes_room = run.limits.zero_ahead;
+        if run.has_views {
+            // Comparing all views takes about three times as long.
+            run.nested_every *= 3;
+        }
         if run.has_views && !full && prng.chance(1, 2) {
             // Views are to have the same blocks.
             run.span = 24;

@@ -22,6 +22,7 @@ pub mod path;
 pub mod rebuild;
 pub mod report;
 pub mod scale;
+pub mod snapshots;
 pub mod stall;
 pub mod store;
 pub mod targets;

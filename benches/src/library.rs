@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use cairn_chaos::live::fio::Figures;
 use cairn_client::config::Config;
-use cairn_client::{Client, Volume};
+use cairn_client::{Client, Credential, Volume};
 use cairn_proto::limits::BLOCK_BYTES;
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinSet;
@@ -31,21 +31,25 @@ pub struct Library {
 impl Library {
     /// Opens a volume of the cluster that this configuration file tells of.
     pub fn open(config: &Path, name: &str) -> Result<Library, String> {
-        let config = Config::load(config).map_err(|error| error.to_string())?;
-        let credential = config
-            .cluster
-            .credential
-            .ok_or("the configuration names no credential")?;
-        let credential = cairn_client::Credential::load(credential).map_err(|error| error.to_string())?;
+        Library::open_as(&credential(config)?, name)
+    }
+
+    /// Opens a volume, or a snapshot as `VOLUME@NAME`, in a new client.
+    pub fn open_as(credential: &Credential, name: &str) -> Result<Library, String> {
         let words = |error: std::io::Error| format!("no runtime for the library: {error}");
         // A thread that speaks to the metadata servers also while no load runs; the load has the thread of whoever measures.
         let metas = Builder::new_multi_thread().worker_threads(1).enable_all().build();
         let metas = metas.map_err(words)?;
         let load = Builder::new_current_thread().build().map_err(words)?;
         let volume = metas.block_on(async {
-            let client = Client::start(&credential, "bench").await;
+            let client = Client::start(credential, "bench").await;
             let client = client.map_err(|error| error.to_string())?;
-            client.open(name).await.map_err(|error| error.to_string())
+            let opened = if name.contains('@') {
+                client.open_read_only(name).await
+            } else {
+                client.open(name).await
+            };
+            opened.map_err(|error| error.to_string())
         })?;
         Ok(Library {
             volume: Arc::new(volume),
@@ -87,6 +91,16 @@ impl Library {
             ios: found.ops,
         })
     }
+}
+
+/// The credential that a configuration file names.
+pub fn credential(config: &Path) -> Result<Credential, String> {
+    let config = Config::load(config).map_err(|error| error.to_string())?;
+    let path = config
+        .cluster
+        .credential
+        .ok_or("the configuration names no credential")?;
+    Credential::load(path).map_err(|error| error.to_string())
 }
 
 /// A load of this kind over all of so many bytes.

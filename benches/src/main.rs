@@ -10,6 +10,7 @@ use cairn_benches::neighbours::{self, NeighboursOptions};
 use cairn_benches::path::{self, PathOptions};
 use cairn_benches::rebuild::{self, RebuildOptions};
 use cairn_benches::scale::{self, ScaleOptions};
+use cairn_benches::snapshots::{self, SnapshotsOptions};
 use cairn_benches::stall::{self, StallOptions};
 use cairn_benches::store::spin::{self, SpinOptions};
 use cairn_benches::store::{self, StoreOptions};
@@ -37,6 +38,8 @@ enum Benches {
     Meta(MetaOptions),
     /// How guests and copies share a device. Example: cargo run --release -p cairn-benches -- neighbours
     Neighbours(NeighboursOptions),
+    /// What snapshots and clones cost. Example: cargo run --release -p cairn-benches -- snapshots
+    Snapshots(SnapshotsOptions),
     /// The longest I/O when something fails. Example: cargo run --release -p cairn-benches -- stall
     Stall(StallArguments),
     /// What guests feel of a rebuild. Example: cargo run --release -p cairn-benches -- rebuild --size 2G
@@ -275,6 +278,7 @@ fn main() -> ExitCode {
         }),
         Benches::Meta(options) => meta::run(&options),
         Benches::Neighbours(options) => neighbours::run(&options),
+        Benches::Snapshots(options) => snapshots::run(&options),
         Benches::Stall(arguments) => stall::run(&StallOptions {
             runtime_s: arguments.runtime,
             only: arguments.only,

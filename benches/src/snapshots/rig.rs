@@ -1,0 +1,161 @@
+//! A cluster, and what the cases do with it.
+
+use std::fmt::Display;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use cairn_chaos::live::dev::{Dev, DevDir, DevOptions};
+use cairn_chaos::live::scrape;
+use cairn_client::Credential;
+use cairn_meta::client::MetaClient;
+use cairn_proto::control::v1;
+use tokio::runtime::{Builder, Runtime};
+
+use super::{MIB, SnapshotsOptions};
+use crate::library::{self, Library};
+use crate::store::bench_dir;
+use crate::store::work::{Load, Stop};
+
+/// How long a snapshot may take.
+const BOUND: Duration = Duration::from_secs(120);
+
+pub(super) struct Rig<'a> {
+    pub(super) options: &'a SnapshotsOptions,
+    pub(super) credential: Credential,
+    meta: MetaClient,
+    runtime: Runtime,
+    pub(super) cluster: Dev,
+}
+
+impl Rig<'_> {
+    pub(super) fn start<'a>(options: &'a SnapshotsOptions, cairn: &Path) -> Result<Rig<'a>, String> {
+        let dir = DevDir::new(&bench_dir(options.dir.as_deref())?).map_err(|error| error.to_string())?;
+        let device = (options.size.0 * 2 * u64::from(options.rounds + 4)).max(1 << 30);
+        let cluster = DevOptions::new(cairn).device_size(&device.to_string());
+        let cluster = Dev::start(cluster, dir).map_err(|error| error.to_string())?;
+        let credential = library::credential(&cluster.path().join("cairn.toml"))?;
+        let runtime = Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build()
+            .map_err(|error| error.to_string())?;
+        let meta = MetaClient::of(&credential);
+        Ok(Rig {
+            options,
+            credential,
+            meta,
+            runtime,
+            cluster,
+        })
+    }
+
+    pub(super) fn wait<T, E: Display>(&self, call: impl Future<Output = Result<T, E>>) -> Result<T, String> {
+        self.runtime.block_on(call).map_err(|error| error.to_string())
+    }
+
+    /// Opens a volume or a snapshot in a new client, whose cache is empty.
+    pub(super) fn open(&self, name: &str) -> Result<Library, String> {
+        let library = Library::open_as(&self.credential, name)?;
+        library.attach().map(|()| library)
+    }
+
+    pub(super) fn create(&self, name: &str, size_bytes: u64) -> Result<Library, String> {
+        self.wait(self.meta.create_volume(v1::CreateVolumeRequest {
+            name: name.to_string(),
+            size_bytes,
+            ..Default::default()
+        }))?;
+        self.open(name)
+    }
+
+    /// Creates a volume, and writes all of it.
+    pub(super) fn filled(&self, name: &str, bytes: u64) -> Result<Library, String> {
+        let volume = self.create(name, bytes)?;
+        fill(&volume, bytes).map(|()| volume)
+    }
+
+    /// Takes snapshots at one instant, and returns the milliseconds that it took.
+    pub(super) fn snapshot(&self, volumes: &[&str], name: impl Display) -> Result<f64, String> {
+        let request = v1::CreateSnapshotsRequest {
+            snapshots: volumes.iter().map(|volume| select(volume, &name)).collect(),
+            ..Default::default()
+        };
+        self.timed(self.meta.take_snapshots(request, BOUND))
+    }
+
+    pub(super) fn delete(&self, volume: &str, name: &str) -> Result<(), String> {
+        let request = v1::DeleteSnapshotsRequest {
+            snapshots: vec![select(volume, name)],
+            ..Default::default()
+        };
+        self.wait(self.meta.delete_snapshots(request)).map(drop)
+    }
+
+    /// Makes a clone, and returns the milliseconds that it took.
+    pub(super) fn clone_of(&self, volume: &str, snapshot: &str, name: &str) -> Result<f64, String> {
+        self.timed(self.meta.clone_volume(v1::CloneVolumeRequest {
+            source: Some(select(volume, snapshot)),
+            volume: Some(v1::CreateVolumeRequest {
+                name: name.to_string(),
+                ..Default::default()
+            }),
+        }))
+    }
+
+    /// Bytes that nodes read for clients while `work` runs.
+    pub(super) fn bytes_read(&self, work: impl FnOnce() -> Result<(), String>) -> Result<f64, String> {
+        let of = |node: String| {
+            self.cluster
+                .metrics(&node)
+                .map(|text| scrape::sum(&text, "cairn_node_read_bytes_total", ""))
+        };
+        let total = || {
+            let nodes = self.cluster.pids().into_keys().filter(|part| part.starts_with("node"));
+            nodes
+                .map(of)
+                .sum::<Result<f64, _>>()
+                .map_err(|error| format!("a node shows no metrics: {error}"))
+        };
+        let before = total()?;
+        work()?;
+        Ok(total()? - before)
+    }
+
+    /// Operations of 4 KiB all over a volume, 32 at a time.
+    pub(super) fn random(&self, write: bool) -> Load {
+        library::load(
+            write,
+            true,
+            4096,
+            32,
+            self.options.size.0,
+            Duration::from_secs(self.options.runtime),
+        )
+    }
+
+    fn timed<T, E: Display>(&self, call: impl Future<Output = Result<T, E>>) -> Result<f64, String> {
+        let began = Instant::now();
+        self.wait(call).map(|_| began.elapsed().as_secs_f64() * 1e3)
+    }
+}
+
+/// One pass over the first bytes of a volume, in order.
+pub(super) fn in_order(write: bool, bytes: u64) -> Load {
+    Load {
+        stop: Stop::Once,
+        ..library::load(write, false, MIB as u32, 8, bytes, Duration::ZERO)
+    }
+}
+
+pub(super) fn fill(volume: &Library, bytes: u64) -> Result<(), String> {
+    volume.run(&in_order(true, bytes), 0).map(drop)
+}
+
+fn select(volume: &str, name: impl Display) -> v1::SnapshotSelector {
+    let by = Some(v1::volume_selector::By::Name(volume.to_string()));
+    v1::SnapshotSelector {
+        volume: Some(v1::VolumeSelector { by }),
+        name: name.to_string(),
+        layer: None,
+    }
+}

@@ -104,6 +104,8 @@ enum Story {
     Rekey,
     /// All metadata is lost under load, and comes back from a survivor, an old backup, and nothing
     Recover,
+    /// Snapshots of a QEMU guest with a database, while a node, the export and the leader are killed. It needs sqlite3
+    Snapshots,
     /// Cuts of the power of everything
     Power,
     /// What operators do, at random, against a model
@@ -284,6 +286,7 @@ pub(crate) fn run(args: &LiveArgs) -> ExitCode {
             Story::Faults | Story::Operators => Scenario::Faults,
             Story::Random => Scenario::Random,
             Story::Recover => Scenario::Recover,
+            Story::Snapshots => Scenario::Snapshots,
             Story::Rekey => Scenario::Rekey,
             Story::Power => Scenario::Power(args.cuts),
             Story::Garbage => Scenario::Garbage,

@@ -32,6 +32,7 @@ pub mod run;
 pub mod scenario;
 pub mod scenarios;
 pub mod scrape;
+mod snapshots;
 pub mod steps;
 pub mod stop;
 pub mod tls;

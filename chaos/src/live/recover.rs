@@ -1,6 +1,6 @@
 //! The scenario `recover`: all metadata is lost under load, and comes back in each of the three ways.
 //!
-//! Each round takes a backup, grows a volume, makes an encrypted one, and kills all metadata servers.
+//! Each round takes a backup, grows a volume, makes an encrypted one, a snapshot and a clone, and kills all of meta.
 //! One server is recovered. Its two peers then return with their old directories, and must stop serving. Guests must
 //! see no error, and each volume must have its id, name, size, key and content.
 
@@ -12,6 +12,7 @@ use super::cluster::Part;
 use super::guest::Disk;
 use super::report::{Failure, FailureKind};
 use super::run::{Run, VolumeOptions, WELL_BOUND};
+use super::snapshots::recovered;
 use super::steps::{PAUSE_MAX, before};
 use super::{rekey, scrape};
 
@@ -46,22 +47,31 @@ pub(super) fn play(run: &mut Run, is_over: impl Fn() -> bool) -> Result<(), Fail
         .enumerate()
         .take_while(|(round, _)| *round < WAYS.len() || !is_over())
     {
-        run.step(name, Some(PAUSE_MAX), |run| lose_and_recover(run, round, source))?;
+        let mut snapshots = Vec::new();
+        run.step(name, Some(PAUSE_MAX), |run| {
+            snapshots = lose_and_recover(run, round, source)?;
+            Ok(())
+        })?;
         // A new holder has only what the recovery has found.
         run.step("kill-export", None, |run| {
             run.kill(&[Part::Export(EXPORT)]);
-            run.start(Part::Export(EXPORT))
+            run.start(Part::Export(EXPORT))?;
+            run.wait_answers()?;
+            compare(&snapshots, &recovered::contents(run)?)
         })?;
     }
     Ok(())
 }
 
-fn lose_and_recover(run: &mut Run, round: usize, source: Source) -> Result<(), Failure> {
+/// Returns the contents of snapshots and clones from before the loss.
+fn lose_and_recover(run: &mut Run, round: usize, source: Source) -> Result<Vec<String>, Failure> {
     let backup = run.cluster.dir().join(format!("backup-{round}")).display().to_string();
     command(run, &["meta", "backup", &backup])?;
     if round < ADDING_ROUNDS_MAX {
+        recovered::add(run, round)?;
         add_and_grow(run, round)?;
     }
+    let snapshots = recovered::contents(run)?;
     before(run)?;
     let known = volumes(run)?;
     // A backup knows the credential of a node, so that node can return after the recovery.
@@ -76,18 +86,22 @@ fn lose_and_recover(run: &mut Run, round: usize, source: Source) -> Result<(), F
         Source::Nothing => begin(run, round, &[])?,
     }
     finish(run, absent)?;
-    let found = volumes(run)?;
-    if found != known {
-        return Err(Failure::new(
-            FailureKind::Data,
-            format!("the volumes were {known:?}, and are now {found:?}"),
-        ));
-    }
+    compare(&known, &volumes(run)?)?;
     run.start_all(absent.as_slice())?;
     if round > 0 && absent.is_some() {
         discard_late_copies(run)?;
     }
-    replace_peers(run, round)
+    replace_peers(run, round).map(|()| snapshots)
+}
+
+fn compare(known: &[String], found: &[String]) -> Result<(), Failure> {
+    if found == known {
+        return Ok(());
+    }
+    Err(Failure::new(
+        FailureKind::Data,
+        format!("the cluster had {known:?}, and now has {found:?}"),
+    ))
 }
 
 /// What the backup lacks: a volume with its key, and the new size of another one. Guests write to both.
@@ -243,7 +257,8 @@ fn volumes(run: &Run) -> Result<Vec<String>, Failure> {
         .collect())
 }
 
-fn command(run: &Run, args: &[&str]) -> Result<Value, Failure> {
+/// Runs a `cairn` command that must succeed, and returns its JSON.
+pub(super) fn command(run: &Run, args: &[&str]) -> Result<Value, Failure> {
     let said = run.cluster.ask(args);
     let failed = || {
         Failure::new(

@@ -579,6 +579,14 @@ impl Run {
         }
     }
 
+    /// Does something while the guests rest. Their load leaves an emulated machine too little time to boot.
+    pub(super) fn without_load<T>(&mut self, work: impl FnOnce(&mut Run) -> Result<T, Failure>) -> Result<T, Failure> {
+        self.pause()?;
+        let result = work(self);
+        self.guests.iter().for_each(Guest::resume);
+        result
+    }
+
     fn pause(&mut self) -> Result<(), Failure> {
         self.guests.iter().for_each(Guest::pause);
         if wait_until(IO_BOUND, || self.guests.iter().all(Guest::is_idle)) {

@@ -10,6 +10,7 @@ use super::rekey;
 use super::report::{Failure, FailureKind, Table};
 use super::run::{Run, RunOptions};
 use super::scenarios::disk::power_cut as cut;
+use super::snapshots;
 use super::steps::{self, Fault};
 use super::stop;
 
@@ -41,6 +42,8 @@ pub enum Scenario {
     Rekey,
     /// All metadata is lost and recovered again and again.
     Recover,
+    /// A virtual machine with a database gets snapshots while processes are killed.
+    Snapshots,
     /// So many cuts of the power of everything.
     Power(u64),
     /// Strangers at every socket, for as long as the plan says.
@@ -191,6 +194,7 @@ fn play(run: &mut Run, plan: &Plan, begun: Instant, first_io: &mut Vec<Duration>
             run.step("garbage", Some(steps::PAUSE_MAX), |run| foreign::strangers(run, span))
                 .map(drop)
         }
+        Scenario::Snapshots => snapshots::play(run, is_over),
         Scenario::Recover => recover::play(run, is_over),
         Scenario::Rekey => rekey::play(run, is_over),
         Scenario::Power(cuts) => {

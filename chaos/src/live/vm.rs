@@ -96,15 +96,9 @@ impl Vm {
                 "no guest can be booted: it needs qemu-system-x86_64, e2fsprogs, and what .ci/fetch-guest fetches";
             Failure::new(FailureKind::Setup, words)
         })?;
-        // It waits for an export that is not there yet, or begins anew, as one would be configured.
-        let drive = format!(
-            "driver=raw,file.driver=nbd,file.server.type=unix,file.server.path={},file.export={VOLUME},\
-             file.open-timeout=600,file.reconnect-delay=600",
-            socket.display()
-        );
         let mut vm = Vm {
             guest,
-            drive,
+            drive: drive(socket, VOLUME),
             dir: dir.join("vm"),
             rng,
             boots: 0,
@@ -250,8 +244,17 @@ impl Vm {
     }
 }
 
+/// A disk for QEMU. It waits for an export that is not there yet, or that restarts.
+pub(super) fn drive(socket: &Path, volume: &str) -> String {
+    format!(
+        "driver=raw,file.driver=nbd,file.server.type=unix,file.server.path={},file.export={volume},\
+         file.open-timeout=600,file.reconnect-delay=600",
+        socket.display()
+    )
+}
+
 /// What the kernel or the scenario complain of. The kernel's own words go to the serial line when they are errors.
-fn complaints(console: &str) -> Result<(), Failure> {
+pub(super) fn complaints(console: &str) -> Result<(), Failure> {
     const WORDS: [&str; 8] = [
         "GUEST complaint ",
         "I/O error",
@@ -287,7 +290,8 @@ fn never_began(console: &str) -> Result<(), Failure> {
     Err(wrong(FailureKind::Setup, words, console))
 }
 
-fn wrong(kind: FailureKind, words: &str, console: &str) -> Failure {
+/// A failure with the end of a console.
+pub(super) fn wrong(kind: FailureKind, words: &str, console: &str) -> Failure {
     let lines: Vec<&str> = console.lines().collect();
     let tail = &lines[lines.len().saturating_sub(TAIL_LINES)..];
     Failure {

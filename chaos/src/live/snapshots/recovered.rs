@@ -1,0 +1,52 @@
+//! The snapshots and clones of the scenario `recover`.
+
+use cairn_proto::limits::BLOCK_BYTES;
+
+use super::{READ_BYTES, READER, read};
+use crate::live::nbd::{Command, Connection};
+use crate::live::recover::command;
+use crate::live::report::{Failure, FailureKind};
+use crate::live::run::{IO_BOUND, Run};
+
+/// A volume whose first blocks guests write all the time.
+const SOURCE: &str = "b";
+/// The names of clones start with this.
+const CLONE: &str = "clone-";
+
+/// Takes a snapshot, and clones it. The clone gets a block of its own, so that its devices know it.
+pub(in crate::live) fn add(run: &Run, round: usize) -> Result<(), Failure> {
+    let (snapshot, clone) = (format!("{SOURCE}@round-{round}"), format!("{CLONE}{round}"));
+    command(run, &["snapshot", "create", &snapshot])?;
+    command(run, &["volume", "clone", &snapshot, &clone])?;
+    let written = Connection::open(&run.cluster.socket(READER), &clone).and_then(|mut connection| {
+        let (offset, block) = (u64::from(READ_BYTES / 2), [0xc1; BLOCK_BYTES]);
+        connection.ask(
+            Command::Write { fua: false },
+            offset,
+            BLOCK_BYTES as u32,
+            &block,
+            IO_BOUND,
+        )?;
+        connection.submit(Command::Disconnect, 0, 0, &[]).map(drop)
+    });
+    written.map_err(|error| Failure::new(FailureKind::GuestError, format!("{clone} can't be written: {error}")))
+}
+
+/// What a recovery must bring back of each snapshot and clone. Snapshots may lose their names.
+pub(in crate::live) fn contents(run: &Run) -> Result<Vec<String>, Failure> {
+    let checksum = |disk: &str| read(run, READER, disk, READ_BYTES.into()).map(|bytes| crc32fast::hash(&bytes));
+    let listed = command(run, &["snapshot", "list", SOURCE])?;
+    let mut contents = Vec::new();
+    for (round, snapshot) in listed["snapshots"].as_array().into_iter().flatten().enumerate() {
+        let own = checksum(&format!("{SOURCE}@{}", snapshot["name"].as_str().unwrap_or_default()))?;
+        let (clones, of_clone) = (&snapshot["clones"], checksum(&format!("{CLONE}{round}"))?);
+        contents.push(format!("snapshot {own:08x} with {clones} clone {of_clone:08x}"));
+    }
+    if contents.is_empty() {
+        return Err(Failure::new(
+            FailureKind::Data,
+            format!("volume {SOURCE} has no snapshots: {listed}"),
+        ));
+    }
+    Ok(contents)
+}

@@ -178,7 +178,7 @@ fn table(snapshots: &[v1::Snapshot]) -> String {
             note,
         ]);
     }
-    table.render()
+    table.render() + "NEW and FREES follow changes after some seconds.\n"
 }
 
 async fn roll_back(global: &Global, meta: &MetaClient, args: &RollBack) -> Result<(), Failure> {

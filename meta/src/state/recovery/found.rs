@@ -197,9 +197,16 @@ impl Found {
 
 impl FoundGroup {
     /// The devices with the newest copies, or else the members that were heard.
+    ///
+    /// No other copy stands beside one that was in sync. *Why:* 1. a has all data, and b is joining and empty. 2. Both
+    /// count as in sync. 3. The holder hears b alone, and ejects a.
     fn what_is_left(&self, heard: &BTreeSet<DeviceId>) -> Option<Vec<DeviceId>> {
         let mut left: Vec<DeviceId> = self.copies.keys().filter(|id| heard.contains(id)).copied().collect();
-        left.sort_by_key(|id| Reverse((self.config.in_sync.contains(id), self.copies[id].epoch)));
+        let sets = [&self.config.in_sync, &self.config.rescue];
+        if let Some(best) = sets.into_iter().find(|set| left.iter().any(|id| set.contains(id))) {
+            left.retain(|id| best.contains(id));
+        }
+        left.sort_by_key(|id| Reverse(self.copies[id].epoch));
         if left.is_empty() {
             left.extend(self.config.in_sync.iter().filter(|id| heard.contains(id)));
         }

@@ -494,3 +494,14 @@ fn the_trash_comes_back_from_the_devices_and_waits_for_an_operator() {
         (0, None)
     );
 }
+
+#[test]
+fn an_accepted_loss_makes_no_joiner_the_equal_of_an_in_sync_copy() {
+    let mut old = cluster();
+    old.configure(1, 1, &[1, 2, 3], &[4]).unwrap();
+    let mut new = recovered(&State::default(), 10);
+    new.hear(&[1, 4], &[&old.replica(V)]);
+    new.apply(finish(&[2, 3], &[V])).unwrap();
+    assert_eq!(new.0.groups[&GROUP].in_sync, [device(1)]);
+    assert!(new.0.groups[&GROUP].stale.contains(&device(4)));
+}

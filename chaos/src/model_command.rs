@@ -7,6 +7,7 @@
 
 mod guests;
 mod recovery;
+mod snapshots;
 
 use std::io::{IsTerminal as _, Write as _};
 use std::ops::ControlFlow;
@@ -62,10 +63,12 @@ pub(crate) fn run(args: &ModelArgs) -> ExitCode {
         list();
         guests::list();
         recovery::list();
+snapshots::list();
         return ExitCode::SUCCESS;
     }
     if let Some(name) = &args.without {
-        if let Some(is_found) = recovery::without(args, name).or_else(|| guests::without(args, name)) {
+        let models = [recovery::without, guests::without, snapshots::without];
+if let Some(is_found) = models.iter().find_map(|without| without(args, name)) {
             return crate::exit_code(is_found);
         }
         let Some(rule) = Rule::named(name) else {
@@ -82,7 +85,8 @@ pub(crate) fn run(args: &ModelArgs) -> ExitCode {
     };
     let has_guests = args.scope.as_ref().is_none_or(|name| name == guests::SCOPE);
     let has_recovery = args.scope.as_ref().is_none_or(|name| name == recovery::SCOPE);
-    if chosen.is_empty() && !has_recovery && !has_guests {
+let has_snapshots = args.scope.as_ref().is_none_or(|name| name == snapshots::SCOPE);
+    if chosen.is_empty() && !has_snapshots && !has_recovery && !has_guests {
         eprintln!("there is no such scope: `chaos model --list` names them");
         return ExitCode::from(2);
     }
@@ -106,6 +110,8 @@ pub(crate) fn run(args: &ModelArgs) -> ExitCode {
     }
     let (is_kept, guests) = has_guests.then(|| guests::check(args)).unzip();
     good &= is_kept != Some(false);
+let (is_kept, snapshots) = has_snapshots.then(|| snapshots::check(args)).unzip();
+good &= is_kept != Some(false);
     let recovery = has_recovery.then(|| recovery::check(args));
     good &= recovery.as_ref().is_none_or(|(kept, _)| *kept);
     let recovery = recovery.map(|(_, found)| found);
@@ -114,7 +120,7 @@ pub(crate) fn run(args: &ModelArgs) -> ExitCode {
             "{}",
             json!({
                 "kept": good, "scopes": result, "walks": walks, "canaries": canaries,
-                "recovery": recovery, "guests": guests,
+                "recovery": recovery, "guests": guests, "snapshots": snapshots,
             })
         );
     }

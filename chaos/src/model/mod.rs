@@ -28,6 +28,7 @@ pub mod rules;
 pub mod scope;
 pub mod script;
 pub mod search;
+pub mod snapshots;
 pub mod state;
 pub mod step;
 pub mod story;

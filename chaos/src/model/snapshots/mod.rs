@@ -1,0 +1,101 @@
+//! Snapshots, rollbacks and the end of a clone's origin (`proto/RULES.md`, V8 to V17).
+//!
+//! The world is one group with one index page of two blocks, `x` and `y`, on the devices `a`, `b` and `c`. Two devices
+//! acknowledge a write. Tables, writes, lists, copies and fetches are messages. A device may read them late, from a
+//! connection that has ended. The main model proves take-overs and changes of members, so each is one step here.
+//!
+//! Reading order: `table`, `device`, `holder`, `world` (meta and the acts), `promises`, [`rules`]. `instant` is a small
+//! model of its own for snapshots of several volumes.
+
+mod device;
+mod holder;
+mod instant;
+mod promises;
+pub mod rules;
+mod table;
+mod world;
+
+use self::rules::{RULES, Rule};
+use self::world::{Act, World};
+use crate::rng::Rng;
+
+/// A walk joins at most so many stories.
+const STORIES_MAX: u64 = 4;
+/// A walk changes its stories in at most so many places.
+const CHANGES_MAX: u64 = 40;
+
+/// A story that breaks a promise.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Found {
+    /// The acts, in the words of [`rules`].
+    pub story: String,
+    /// What is wrong in the end.
+    pub harm: String,
+}
+
+/// Plays the story of `rule` in a world that lacks the rule `without`. Returns the harm, if there is any.
+pub fn show(rule: Rule, without: Option<Rule>) -> Option<Found> {
+    match rule.about().story {
+        "" => instant::search(without),
+        story => play(&Act::parse(story), without),
+    }
+}
+
+/// Takes a random walk for each seed, with all rules. Returns the first one that does harm, without needless acts.
+pub fn walk(seeds: std::ops::Range<u64>) -> Option<(u64, Found)> {
+    let stories: Vec<Vec<Act>> = RULES.iter().map(|about| Act::parse(about.story)).collect();
+    seeds.into_iter().find_map(|seed| {
+        let mut acts = draw(&mut Rng::stream(seed, "snapshots"), &stories);
+        play(&acts, None)?;
+        for at in (0..acts.len()).rev() {
+            let act = acts.remove(at);
+            if play(&acts, None).is_none() {
+                acts.insert(at, act);
+            }
+        }
+        Some((seed, play(&acts, None)?))
+    })
+}
+
+/// Splices some stories into each other, then adds, moves and drops acts.
+fn draw(rng: &mut Rng, stories: &[Vec<Act>]) -> Vec<Act> {
+    let mut acts = Vec::new();
+    for _ in 0..rng.within(1, STORIES_MAX) {
+        let at = rng.index(acts.len() + 1);
+        acts.splice(at..at, rng.pick(stories).iter().copied());
+    }
+    for _ in 0..rng.within(1, CHANGES_MAX) {
+        let act = match !acts.is_empty() && rng.chance(1, 3) {
+            true => acts.remove(rng.index(acts.len())),
+            false => Act::draw(rng),
+        };
+        if rng.chance(4, 5) {
+            acts.insert(rng.index(acts.len() + 1), act);
+        }
+    }
+    acts
+}
+
+fn play(acts: &[Act], without: Option<Rule>) -> Option<Found> {
+    let harm = World::new(without).play(acts).err()?;
+    let words: Vec<String> = acts.iter().map(Act::to_string).collect();
+    Some(Found { story: words.join(", "), harm })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_story_does_harm_only_without_its_rule() {
+        for about in RULES {
+            assert_eq!(show(about.rule, None), None, "{}", about.name);
+            assert!(show(about.rule, Some(about.rule)).is_some(), "{}", about.name);
+        }
+    }
+
+    #[test]
+    fn random_walks_do_no_harm() {
+        assert_eq!(walk(0..100), None);
+    }
+}

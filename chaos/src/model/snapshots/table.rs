@@ -1,0 +1,102 @@
+//! A volume's views, and which layers belong to them.
+
+use std::collections::BTreeMap;
+
+/// The number of a layer or a view.
+pub(super) type Layer = usize;
+/// Generation times [`GENERATION`], plus the write's number. A version stands for its content.
+pub(super) type Version = u32;
+
+pub(super) const GENERATION: Version = 1000;
+/// The version of a block that was never written.
+pub(super) const HOLE: Version = 0;
+/// The version of a block that was copied from the origin.
+pub(super) const ORIGIN: Version = 1;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct View {
+    pub(super) parent: Option<Layer>,
+    pub(super) cut: Version,
+    is_kept: bool,
+}
+
+#[derive(Clone, PartialEq, Eq)]
+pub(super) struct Table {
+    pub(super) revision: u32,
+    pub(super) views: BTreeMap<Layer, View>,
+    /// The view of each layer below the head's. All other layers belong to the head.
+    owners: Vec<Option<Layer>>,
+}
+
+impl Default for Table {
+    fn default() -> Table {
+        Table { revision: 0, views: [(0, open_view(None))].into(), owners: Vec::new() }
+    }
+}
+
+impl Table {
+    pub(super) fn head(&self) -> Layer {
+        self.owners.len()
+    }
+
+    pub(super) fn root(&self) -> Layer {
+        *self.views.keys().next().expect("the head is a view")
+    }
+
+    pub(super) fn has(&self, view: Layer) -> bool {
+        self.views.contains_key(&view)
+    }
+
+    pub(super) fn owner(&self, layer: Layer) -> Option<Layer> {
+        self.owners.get(layer).copied().unwrap_or(Some(self.head()))
+    }
+
+    /// The view, its parent, and so on.
+    pub(super) fn path(&self, view: Layer) -> impl Iterator<Item = Layer> + '_ {
+        std::iter::successors(Some(view), |view| self.views[view].parent)
+    }
+
+    /// Versions above this one were born in the view.
+    pub(super) fn floor(&self, view: Layer) -> Version {
+        self.views[&view].parent.map_or(HOLE, |parent| self.views[&parent].cut)
+    }
+
+    /// Closes the head at `cut`, and opens the head `number` with this parent.
+    pub(super) fn open(&mut self, cut: Version, parent: Layer, number: Layer) {
+        let closed = self.head();
+        self.views.entry(closed).and_modify(|view| view.cut = cut);
+        self.owners.resize(number, Some(closed));
+        self.views.insert(number, open_view(Some(parent)));
+    }
+
+    /// Deletes a snapshot. A view with two children stays until one of them is gone (V4).
+    pub(super) fn delete(&mut self, layer: Layer) {
+        self.views.entry(layer).and_modify(|view| view.is_kept = false);
+        for layer in self.path(layer).collect::<Vec<_>>() {
+            let gone = self.views[&layer];
+            let mut children = self.views.iter_mut().filter(|(_, view)| view.parent == Some(layer));
+            let (heir, second) = (children.next(), children.next());
+            if gone.is_kept || second.is_some() {
+                return;
+            }
+            let heir = heir.map(|(heir, view)| {
+                view.parent = gone.parent;
+                *heir
+            });
+            self.views.remove(&layer);
+            self.owners.iter_mut().filter(|owner| **owner == Some(layer)).for_each(|owner| *owner = heir);
+        }
+    }
+
+    /// Gives each layer that has no view to the next view. With `only_root`, no other view gets any (V15).
+    pub(super) fn close_spans(&mut self, only_root: bool) {
+        for layer in (0..self.head()).rev() {
+            let next = self.owner(layer + 1).filter(|next| !only_root || *next == self.root());
+            self.owners[layer] = self.owners[layer].or(next);
+        }
+    }
+}
+
+fn open_view(parent: Option<Layer>) -> View {
+    View { parent, cut: Version::MAX, is_kept: true }
+}

@@ -1,5 +1,7 @@
 //! All that clients asked of volumes, with the answers, and what must be true of it as a whole.
 
+pub mod images;
+
 use std::collections::BTreeMap;
 use std::fmt;
 
@@ -9,7 +11,7 @@ use cairn_proto::limits::SECTOR_BYTES;
 use cairn_proto::time::Time;
 
 use super::linear::{self, BlockContent, BlockOp, Effect, Instant, Sectors, Verdict};
-use super::pattern::{SECTORS_PER_BLOCK, Writer, ZEROES, writer_of};
+use super::pattern::{SECTORS_PER_BLOCK, Writer, ZEROES, writer_in};
 
 /// The number of an operation, from one on.
 pub type OpNumber = Writer;
@@ -144,6 +146,7 @@ pub struct History {
     ops: Vec<Op>,
     instant: Instant,
     sessions: BTreeMap<u32, Attachments>,
+images: images::Images,
 }
 
 /// The attachments that a session has had.
@@ -258,7 +261,8 @@ impl History {
         let op = self.op_mut(number);
         assert!(op.ended.is_none(), "operation {number} was answered twice");
         op.ended = Some((at, now, End::Done(generation)));
-        let session = op.session;
+        let (session, volume) = (op.session, op.volume);
+let line = self.line_of(volume);
         self.attached(session, generation);
         let op = self.op_mut(number);
         if op.kind != OpKind::Read {
@@ -288,7 +292,7 @@ impl History {
             }
         };
         for (sector, number) in content.chunks_exact(SECTOR_BYTES).zip(op.sector..) {
-            match writer_of(op.volume, number, sector) {
+            match writer_in(&line, number, sector) {
                 Ok(writer) => op.seen.push(writer),
                 Err(words) => return broken(format!("operation {}: {words}", op.number)),
             }
@@ -309,10 +313,11 @@ impl History {
     pub fn check(&self, group_of: &dyn Fn(VolumeId, u64) -> u8) -> Result<Checked, Broken> {
         let first = self.first_completions(group_of);
         self.one_writer_at_a_time(&first, group_of)?;
-        let blocks = self.by_block(&first, group_of);
+        let mut blocks = self.by_block(&first, group_of);
+let undecided = self.add_restores(&mut blocks);
         let mut checked = Checked {
             blocks: blocks.len(),
-            undecided: 0,
+            undecided,
         };
         for ((volume, block), ops) in &blocks {
             match linear::check(ops) {
@@ -333,6 +338,7 @@ impl History {
                 }
             }
         }
+checked.undecided += self.check_images(&blocks)?;
         Ok(checked)
     }
 
@@ -387,6 +393,7 @@ impl History {
                 entry.push(self.block_op(op, block, first, group_of));
             }
         }
+for place in self.blocks_of_images() { blocks.entry(place).or_default(); }
         for op in of_blocks().filter(is_long) {
             let range = op.blocks();
             for ((_, block), ops) in blocks.range_mut((op.volume, range.start)..(op.volume, range.end)) {
@@ -454,7 +461,7 @@ impl History {
             .iter()
             .filter(|op| op.volume == volume && op.kind != OpKind::Other);
         ops.filter(|op| op.blocks().contains(&block))
-            .map(Op::to_string)
+            .map(Op::to_string).chain(self.story_of_images(volume, block))
             .collect()
     }
 }

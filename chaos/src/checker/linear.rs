@@ -42,6 +42,8 @@ pub enum Effect {
         /// Whose content they get.
         writer: Writer,
     },
+    /// The whole block becomes what a snapshot has.
+    Restore(BlockContent),
     /// These sectors were read, and had these writers' content.
     Read {
         /// Which sectors.
@@ -166,6 +168,7 @@ fn events_in_order(ops: &[BlockOp]) -> Vec<(Instant, Kind, usize)> {
 fn matters(op: &BlockOp, ops: &[BlockOp]) -> bool {
     match op.effect {
         Effect::Read { .. } => op.answered.is_some(),
+        Effect::Restore(_) => true,
         Effect::Write { .. } if op.answered.is_some() => true,
         Effect::Write { sectors, writer } => ops.iter().any(|read| match read.effect {
             Effect::Read {
@@ -182,6 +185,7 @@ fn matters(op: &BlockOp, ops: &[BlockOp]) -> bool {
 fn explain(op: &BlockOp, at: Instant, before: &BTreeSet<BlockContent>) -> Violation {
     let possible: Vec<String> = before.iter().take(8).map(|content| format!("{content:?}")).collect();
     let did = match op.effect {
+Effect::Restore(content) => format!("restored {content:?}"),
         Effect::Read { sectors, seen } => format!("read {seen:?} from sectors {sectors:08b}"),
         Effect::Write { sectors, writer } => format!("wrote {writer} to sectors {sectors:08b}"),
     };
@@ -284,6 +288,7 @@ impl Check<'_> {
                 }
                 Effect::Read { sectors, seen } if fits(&state.content, sectors, &seen) => {}
                 Effect::Read { .. } => return None,
+Effect::Restore(content) => next.content = content,
             }
             next.newest = next.newest.max(op.since);
             next.done |= 1 << slot;

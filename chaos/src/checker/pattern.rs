@@ -77,6 +77,12 @@ pub fn writer_of(volume: VolumeId, sector: u64, content: &[u8]) -> Result<Writer
     ))
 }
 
+/// The same for a clone. `line` has the clone first, then the volumes that it descends from.
+pub fn writer_in(line: &[VolumeId], sector: u64, content: &[u8]) -> Result<Writer, String> {
+    let named = line.iter().find(|volume| content.starts_with(&volume.0.to_le_bytes()));
+    writer_of(*named.unwrap_or(&line[0]), sector, content)
+}
+
 /// What a block is in a volume, and who wrote its sectors, if operations wrote all of it to the same block; `None`
 /// where some sector is of no volume, or all are zeroes.
 pub fn content_of(block: &[u8; BLOCK_BYTES]) -> Option<Content> {

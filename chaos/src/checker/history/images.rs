@@ -1,0 +1,291 @@
+//! What must be true of snapshots, clones, rollbacks and lists of changed blocks.
+//!
+//! An *image* is what all reads of one snapshot have returned. For the history of a block, a snapshot is a read. A
+//! rollback and the creation of a clone are writes of the image. Snapshots that were asked for together have one
+//! instant, at which all their blocks were read.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use cairn_proto::ids::{Generation, VolumeId};
+use cairn_proto::limits::{BLOCK_BYTES, SECTOR_BYTES};
+use cairn_proto::time::Time;
+
+use super::{Broken, History, Op, OpKind};
+use crate::checker::linear::{self, BlockContent, BlockOp, Effect, Instant, Sectors, Verdict};
+use crate::checker::pattern::{SECTORS_PER_BLOCK, ZEROES, writer_in};
+
+const ONE_INSTANT: &str = "a snapshot shows one instant";
+const NEVER_CHANGES: &str = "a snapshot never changes";
+const CHANGES: &str = "a list of changes has what has changed";
+
+type Blocks = BTreeMap<(VolumeId, u64), Vec<BlockOp>>;
+
+/// Names an image.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ImageId(usize);
+
+/// A request for snapshots, a rollback or a clone: when it was made.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Asked(Instant);
+
+struct Image {
+    volume: VolumeId,
+    asked: Asked,
+    answered: (Instant, Time),
+    size_blocks: u64,
+    /// The blocks that any write may have reached before the answer.
+    written: BTreeSet<u64>,
+    seen: BTreeMap<u64, BlockContent>,
+}
+
+impl Image {
+    /// `None` if the block may have data, and nobody has read it.
+    fn content(&self, block: u64) -> Option<BlockContent> {
+        let is_empty = block >= self.size_blocks || !self.written.contains(&block);
+        self.seen.get(&block).copied().or(is_empty.then_some([ZEROES; SECTORS_PER_BLOCK]))
+    }
+}
+
+/// A volume gets the content of an image.
+struct Restore {
+    volume: VolumeId,
+    image: ImageId,
+    asked: Asked,
+    answered: Instant,
+    /// No write of this generation or an older one takes effect afterwards.
+    ends: Generation,
+}
+
+/// A part of a list of changes.
+struct Listed {
+    from: ImageId,
+    to: ImageId,
+    blocks: Range<u64>,
+    has_changed: bool,
+}
+
+#[derive(Default)]
+pub(super) struct Images {
+    all: Vec<Image>,
+    restores: Vec<Restore>,
+    lists: Vec<Listed>,
+}
+
+impl History {
+    /// Somebody asks for snapshots, a rollback or a clone.
+    pub fn ask(&mut self) -> Asked {
+        Asked(self.tick())
+    }
+
+    /// A snapshot that was asked for exists now.
+    pub fn taken(&mut self, now: Time, asked: Asked, volume: VolumeId, size_blocks: u64) -> ImageId {
+        let (answered, written, seen) = ((self.tick(), now), self.written(volume), BTreeMap::new());
+        self.images.all.push(Image { volume, asked, answered, size_blocks, written, seen });
+        ImageId(self.images.all.len() - 1)
+    }
+
+    /// A volume was rolled back to an image, or made as its clone. `ends` was its generation when that was asked for.
+    pub fn restored(&mut self, asked: Asked, volume: VolumeId, image: ImageId, ends: Generation) {
+        let answered = self.tick();
+        self.images.restores.push(Restore { volume, image, asked, answered, ends });
+    }
+
+    /// A read of a snapshot has returned whole blocks, from `first` on. Fails if an earlier read returned others.
+    pub fn saw(&mut self, now: Time, id: ImageId, first: u64, bytes: &[u8]) -> Result<(), Broken> {
+        let line = self.line_of(self.images.all[id.0].volume);
+        for (block, bytes) in (first..).zip(bytes.chunks_exact(BLOCK_BYTES)) {
+            let mut content = [ZEROES; SECTORS_PER_BLOCK];
+            for (at, sector) in bytes.chunks_exact(SECTOR_BYTES).enumerate() {
+                content[at] = writer_in(&line, block * SECTORS_PER_BLOCK as u64 + at as u64, sector)
+                    .map_err(|words| self.broken("reads return what was written", now, (line[0], block), &words))?;
+            }
+            let before = *self.images.all[id.0].seen.entry(block).or_insert(content);
+            if before != content {
+                let words = format!("{id:?} had {before:?}, and now has {content:?}");
+                return Err(self.broken(NEVER_CHANGES, now, (line[0], block), &words));
+            }
+        }
+        Ok(())
+    }
+
+    /// A list says whether these blocks have changed from one snapshot to a descendant.
+    pub fn listed(&mut self, (from, to): (ImageId, ImageId), blocks: Range<u64>, has_changed: bool) {
+        self.images.lists.push(Listed { from, to, blocks, has_changed });
+    }
+
+    /// Whether all blocks of the image that may have data were read.
+    pub fn is_known(&self, id: ImageId) -> bool {
+        let image = &self.images.all[id.0];
+        image.written.iter().all(|block| image.content(*block).is_some())
+    }
+
+    /// The blocks that writes have touched so far, in the volume and in those that it descends from.
+    pub fn written(&self, volume: VolumeId) -> BTreeSet<u64> {
+        let line = self.line_of(volume);
+        let writes = self.ops.iter().filter(|op| op.kind == OpKind::Write && line.contains(&op.volume));
+        writes.flat_map(Op::blocks).collect()
+    }
+
+    /// Whether a rollback may have undone the operation.
+    pub fn may_be_undone(&self, op: &Op) -> bool {
+        self.restores_of(op.volume).any(|restore| restore.answered > op.called.0)
+    }
+
+    /// Whether the volume is a clone, or was rolled back.
+    pub fn was_restored(&self, volume: VolumeId) -> bool {
+        self.restores_of(volume).next().is_some()
+    }
+
+    /// The volume, the volume that it is a clone of, and so on.
+    pub fn line_of(&self, volume: VolumeId) -> Vec<VolumeId> {
+        let origin = |clone: &VolumeId| {
+            let first = self.restores_of(*clone).next()?;
+            Some(self.images.all[first.image.0].volume).filter(|origin| origin != clone)
+        };
+        std::iter::successors(Some(volume), origin).collect()
+    }
+
+    fn restores_of(&self, volume: VolumeId) -> impl Iterator<Item = &Restore> {
+        self.images.restores.iter().filter(move |restore| restore.volume == volume)
+    }
+
+    pub(super) fn blocks_of_images(&self) -> impl Iterator<Item = (VolumeId, u64)> {
+        self.images.all.iter().flat_map(|image| image.seen.keys().map(|block| (image.volume, *block)))
+    }
+
+    /// Adds rollbacks and clones to the histories. Drops the blocks whose image nobody could read, and counts them.
+    pub(super) fn add_restores(&self, blocks: &mut Blocks) -> usize {
+        let before = blocks.len();
+        blocks.retain(|(volume, block), ops| {
+            self.restores_of(*volume).all(|restore| {
+                let content = self.images.all[restore.image.0].content(*block);
+                ops.extend(content.map(|content| BlockOp {
+                    since: restore.ends.get() + 1,
+                    ..between(restore.asked.0, restore.answered, Effect::Restore(content))
+                }));
+                content.is_some()
+            })
+        });
+        before - blocks.len()
+    }
+
+    /// Checks all images against histories that are linearizable. Returns how many blocks stay undecided.
+    ///
+    /// Each request begins with the earliest instant that it can have. A block that rules an instant out moves it to
+    /// the block's next event, because all instants between two events are alike for the block.
+    pub(super) fn check_images(&self, blocks: &Blocks) -> Result<usize, Broken> {
+        let mut instants = BTreeMap::new();
+        for image in &self.images.all {
+            let newest = image.seen.values().flatten().max().filter(|writer| **writer > self.settled);
+            let earliest = newest.map_or(0, |writer| self.op(*writer).called.0).min(image.answered.0);
+            let instant = instants.entry(image.asked).or_insert(image.asked.0);
+            *instant = earliest.max(*instant);
+        }
+        let (mut passed, mut undecided) = (BTreeMap::new(), BTreeSet::new());
+        loop {
+            let before = instants.clone();
+            for (place, ops) in blocks {
+                let gaps = |instants: &BTreeMap<Asked, Instant>| -> Vec<Option<Instant>> {
+                    self.images_of(*place).map(|(image, _)| next_event(ops, instants[&image.asked])).collect()
+                };
+                if gaps(&instants) != *passed.entry(place).or_insert_with(Vec::new) {
+                    undecided.extend((!self.fit(*place, ops, &mut instants)?).then_some(place));
+                    passed.insert(place, gaps(&instants));
+                }
+            }
+            if instants == before {
+                self.images.lists.iter().try_for_each(|listed| self.check_list(listed))?;
+                return Ok(undecided.len());
+            }
+        }
+    }
+
+    /// The images in which a block is known, each with the read that it stands for.
+    fn images_of(&self, (volume, block): (VolumeId, u64)) -> impl Iterator<Item = (&Image, Effect)> {
+        let images = self.images.all.iter().filter(move |image| image.volume == volume);
+        images.filter_map(move |image| Some((image, Effect::Read { sectors: Sectors::MAX, seen: image.content(block)? })))
+    }
+
+    /// Moves instants on until the block allows each. Returns false if its history is too entangled to tell.
+    fn fit(&self, place: (VolumeId, u64), ops: &[BlockOp], instants: &mut BTreeMap<Asked, Instant>) -> Result<bool, Broken> {
+        let at = |instant, read| between(instant, instant, read);
+        let all = self.images_of(place).map(|(image, read)| at(instants[&image.asked], read));
+        if check_with(ops, all) == Verdict::Linearizable {
+            return Ok(true);
+        }
+        let mut last = Time::ZERO;
+        for (image, read) in self.images_of(place) {
+            last = image.answered.1;
+            while let Verdict::Violated(_) = check_with(ops, [at(instants[&image.asked], read)]) {
+                let Some(next) = next_event(ops, instants[&image.asked]).filter(|next| *next < image.answered.0) else {
+                    let words = format!("no instant fits all blocks of what was asked for at #{}", image.asked.0);
+                    return Err(self.broken(ONE_INSTANT, last, place, &words));
+                };
+                instants.insert(image.asked, next);
+            }
+        }
+        match check_with(ops, self.images_of(place).map(|(image, read)| between(image.asked.0, image.answered.0, read))) {
+            Verdict::Violated(_) => Err(self.broken(ONE_INSTANT, last, place, "its snapshots contradict each other")),
+            verdict => Ok(verdict == Verdict::Linearizable),
+        }
+    }
+
+    /// A list has each block that differs, and none that nobody wrote between the two snapshots.
+    fn check_list(&self, listed: &Listed) -> Result<(), Broken> {
+        let (from, to) = (&self.images.all[listed.from.0], &self.images.all[listed.to.0]);
+        let wrong = if listed.has_changed {
+            let is_between = |op: &&Op| op.called.0 < to.answered.0 && op.done().is_none_or(|(at, _)| at > from.asked.0);
+            let is_write = |op: &&Op| op.volume == to.volume && matches!(op.kind, OpKind::Write | OpKind::Zero);
+            let writes: Vec<Range<u64>> = self.ops.iter().filter(is_write).filter(is_between).map(Op::blocks).collect();
+            let behind = |block: &u64| writes.iter().find(|write| write.contains(block)).map(|write| write.end);
+            std::iter::successors(Some(listed.blocks.start), behind).last().filter(|block| *block < listed.blocks.end)
+        } else {
+            let differs = |block: &u64| from.content(*block).zip(to.content(*block)).is_some_and(|(old, new)| old != new);
+            to.written.range(listed.blocks.clone()).copied().find(differs)
+        };
+        wrong.map_or(Ok(()), |block| {
+            let words = format!("from {:?} to {:?} it is listed as changed: {}", listed.from, listed.to, listed.has_changed);
+            Err(self.broken(CHANGES, to.answered.1, (to.volume, block), &words))
+        })
+    }
+
+    fn broken(&self, promise: &'static str, at: Time, (volume, block): (VolumeId, u64), words: &str) -> Broken {
+        let words = format!("volume {volume} block {block}: {words}");
+        Broken { promise, words, at, story: self.story(volume, block) }
+    }
+
+    pub(super) fn story_of_images(&self, volume: VolumeId, block: u64) -> impl Iterator<Item = String> {
+        let images = self.images.all.iter().enumerate().filter(move |(_, image)| image.volume == volume);
+        let images = images.map(move |(id, image)| {
+            let (asked, (answered, time), content) = (image.asked.0, image.answered, image.content(block));
+            format!("{:?} asked #{asked}, taken #{answered} {time:?}, has {content:?}", ImageId(id))
+        });
+        images.chain(self.restores_of(volume).map(move |Restore { image, asked, answered, .. }| {
+            let content = self.images.all[image.0].content(block);
+            format!("restore of {image:?} asked #{}, done #{answered}, with {content:?}", asked.0)
+        }))
+    }
+}
+
+/// An operation of no attachment.
+fn between(called: Instant, answered: Instant, effect: Effect) -> BlockOp {
+    BlockOp { op: 0, effect, called, answered: Some(answered), closes: None, generation: 0, since: 0 }
+}
+
+/// Checks a history with further reads. Each of their instants counts as just after the event with that number.
+fn check_with(ops: &[BlockOp], reads: impl IntoIterator<Item = BlockOp>) -> Verdict {
+    let spread = |op: BlockOp, after: Instant| {
+        let at = |instant: Instant| 2 * instant + after;
+        BlockOp { called: at(op.called), answered: op.answered.map(at), closes: op.closes.map(at), ..op }
+    };
+    let all = ops.iter().map(|op| spread(*op, 0)).chain(reads.into_iter().map(|read| spread(read, 1)));
+    linear::check(&all.collect::<Vec<_>>())
+}
+
+fn next_event(ops: &[BlockOp], after: Instant) -> Option<Instant> {
+    ops.iter().flat_map(|op| [Some(op.called), op.answered, op.closes]).flatten().filter(|at| *at > after).min()
+}

@@ -1,0 +1,175 @@
+use super::*;
+use crate::checker::history::OpNumber;
+use crate::checker::pattern::fill;
+
+const A: VolumeId = VolumeId(1);
+const B: VolumeId = VolumeId(2);
+const NOW: Time = Time::ZERO;
+const LINEAR: &str = "reads are linearizable, and what was acknowledged stays";
+
+/// A history whose operations are whole blocks. A session's number is its generation.
+#[derive(Default)]
+struct Story {
+    history: History,
+    generation: Generation,
+}
+
+impl Story {
+    fn new() -> Story {
+        let mut story = Story::default();
+        story.attach();
+        story
+    }
+
+    fn attach(&mut self) {
+        self.generation = self.generation.next().unwrap();
+        self.history.attached(self.generation.get(), self.generation);
+    }
+
+    fn call(&mut self, kind: OpKind, volume: VolumeId, block: u64) -> OpNumber {
+        self.history.call(NOW, self.generation.get(), volume, kind, (block * 8, 8))
+    }
+
+    fn run(&mut self, kind: OpKind, volume: VolumeId, block: u64) -> OpNumber {
+        let number = self.call(kind, volume, block);
+        self.history.done(NOW, number, self.generation, &[]).unwrap();
+        number
+    }
+
+    fn write(&mut self, volume: VolumeId, block: u64) -> OpNumber {
+        self.run(OpKind::Write, volume, block)
+    }
+
+    fn bytes(&self, block: u64, writer: OpNumber) -> bytes::Bytes {
+        match writer {
+            ZEROES => vec![0; BLOCK_BYTES].into(),
+            _ => fill(self.history.op(writer).volume, block * 8, 8, writer),
+        }
+    }
+
+    fn read(&mut self, volume: VolumeId, block: u64, writer: OpNumber) {
+        let (number, bytes) = (self.call(OpKind::Read, volume, block), self.bytes(block, writer));
+        self.history.done(NOW, number, self.generation, &[bytes]).unwrap();
+    }
+
+    fn taken(&mut self, asked: Asked, volume: VolumeId, writers: &[OpNumber]) -> ImageId {
+        let image = self.history.taken(NOW, asked, volume, writers.len() as u64);
+        for (block, writer) in (0..).zip(writers) {
+            self.history.saw(NOW, image, block, &self.bytes(block, *writer)).unwrap();
+        }
+        image
+    }
+
+    fn snapshot(&mut self, writers: &[OpNumber]) -> ImageId {
+        let asked = self.history.ask();
+        self.taken(asked, A, writers)
+    }
+
+    fn restore(&mut self, volume: VolumeId, image: ImageId) {
+        let asked = self.history.ask();
+        self.history.restored(asked, volume, image, self.generation);
+        self.attach();
+    }
+
+    fn broken(&self) -> Option<&'static str> {
+        self.history.check(&|_, _| 0).err().map(|broken| broken.promise)
+    }
+}
+
+#[test]
+fn a_snapshot_has_no_write_without_those_before_it() {
+    let states = [[1, 0], [1, 2], [0, 2], [0, 4], [5, 4]];
+    for seen in [0, 1, 5].into_iter().flat_map(|x| [0, 2, 4].map(|y| [x, y])) {
+        let mut story = Story::new();
+        story.write(A, 0);
+        let asked = story.history.ask();
+        story.write(A, 1);
+        story.run(OpKind::Zero, A, 0);
+        story.write(A, 1);
+        story.write(A, 0);
+        story.taken(asked, A, &seen);
+        assert_eq!(story.broken(), (!states.contains(&seen)).then_some(ONE_INSTANT), "{seen:?}");
+    }
+}
+
+#[test]
+fn a_later_block_may_rule_out_the_instant_that_an_earlier_one_allowed() {
+    let mut story = Story::new();
+    let (old, _) = (story.write(A, 0), story.write(A, 1));
+    let asked = story.history.ask();
+    story.run(OpKind::Zero, A, 0);
+    story.run(OpKind::Zero, A, 1);
+    story.taken(asked, A, &[old, ZEROES]);
+    assert_eq!(story.broken(), Some(ONE_INSTANT));
+}
+
+#[test]
+fn volumes_of_one_request_share_their_instant_with_each_read() {
+    for (is_one_request, is_read) in [(true, true), (true, false), (false, true)] {
+        let mut story = Story::new();
+        let (asked, other) = (story.history.ask(), story.history.ask());
+        let first = story.call(OpKind::Write, A, 0);
+        if is_read {
+            story.read(A, 0, first);
+        }
+        let second = story.write(B, 0);
+        story.taken(asked, A, &[ZEROES]);
+        story.taken(if is_one_request { asked } else { other }, B, &[second]);
+        assert_eq!(story.broken(), (is_one_request && is_read).then_some(ONE_INSTANT));
+    }
+}
+
+#[test]
+fn an_open_write_that_one_snapshot_has_is_in_the_next_one() {
+    let mut story = Story::new();
+    let open = story.call(OpKind::Write, A, 0);
+    story.snapshot(&[ZEROES]);
+    story.snapshot(&[open]);
+    assert_eq!(story.broken(), None);
+    story.snapshot(&[ZEROES]);
+    assert_eq!(story.broken(), Some(ONE_INSTANT));
+}
+
+#[test]
+fn a_snapshot_is_large_enough_and_has_no_later_write() {
+    let mut small = Story::new();
+    small.write(A, 1);
+    small.snapshot(&[ZEROES]);
+    assert_eq!(small.broken(), Some(ONE_INSTANT));
+
+    let mut story = Story::new();
+    let asked = story.history.ask();
+    let image = story.history.taken(NOW, asked, A, 1);
+    let late = story.write(A, 0);
+    story.history.saw(NOW, image, 0, &story.bytes(0, late)).unwrap();
+    assert_eq!(story.broken(), Some(ONE_INSTANT));
+    let again = story.history.saw(NOW, image, 0, &story.bytes(0, ZEROES));
+    assert_eq!(again.unwrap_err().promise, NEVER_CHANGES);
+}
+
+#[test]
+fn a_rollback_and_a_clone_show_the_snapshot_and_nothing_later() {
+    for (volume, seen) in [A, B].into_iter().flat_map(|volume| (0..4).map(move |seen| (volume, seen))) {
+        let mut story = Story::new();
+        let kept = story.write(A, 0);
+        let image = story.snapshot(&[kept]);
+        story.write(A, 0);
+        story.call(OpKind::Write, A, 0);
+        story.restore(volume, image);
+        story.read(volume, 0, seen);
+        assert_eq!(story.broken(), (seen != kept).then_some(LINEAR), "{volume} {seen}");
+    }
+}
+
+#[test]
+fn a_list_has_neither_too_little_nor_too_much() {
+    for (blocks, has_changed, is_right) in [(0..1, true, true), (1..2, false, true), (0..2, true, false), (0..2, false, false)] {
+        let mut story = Story::new();
+        let old = story.write(A, 1);
+        let from = story.snapshot(&[ZEROES, old]);
+        let new = story.write(A, 0);
+        let to = story.snapshot(&[new, old]);
+        story.history.listed((from, to), blocks, has_changed);
+        assert_eq!(story.broken(), (!is_right).then_some(CHANGES));
+    }
+}

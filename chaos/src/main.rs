@@ -88,6 +88,9 @@ enum Command {
         /// Each seed loses all metadata, and recovers it
         #[arg(long)]
         recover: bool,
+        /// Whether users work with snapshots, clones and rollbacks; without it, each seed chooses
+        #[arg(long)]
+        snapshots: Option<bool>,
         /// With a planted bug, in a build with the feature `canary`; prints the trace
         #[arg(long, value_name = "BUG", value_parser = Planted::named)]
         planted: Option<Planted>,
@@ -201,6 +204,7 @@ fn main() -> ExitCode {
             store,
             copies,
             recover,
+            snapshots,
             planted,
             json,
             trace,
@@ -209,7 +213,12 @@ fn main() -> ExitCode {
                 return trace_planted(seed, planted);
             }
             let store = store.map(StoreKind::from);
-            let given = Given { store, copies, recover };
+            let given = Given {
+                store,
+                copies,
+                recover,
+                snapshots,
+            };
             if trace {
                 return trace_one(seed, given);
             }
@@ -321,7 +330,11 @@ fn replay(seed: u64, given: Given) -> String {
         Some(StoreKind::Model) => " --store model",
     };
     let recover = if given.recover { " --recover" } else { "" };
-    format!("chaos sim --seed {seed}{store}{copies}{recover} --trace")
+    let snapshots = given
+        .snapshots
+        .map(|are_used| format!(" --snapshots {are_used}"))
+        .unwrap_or_default();
+    format!("chaos sim --seed {seed}{store}{copies}{recover}{snapshots} --trace")
 }
 
 fn print_verdict(report: &Report) {
@@ -376,6 +389,10 @@ fn print_totals(totals: &Totals) {
         listed(totals.faults.iter().map(|(kind, n)| format!("{kind} {n}")).collect())
     );
     println!(
+        "snapshots: {}",
+        listed(totals.snapshots.iter().map(|(kind, n)| format!("{kind} {n}")).collect())
+    );
+    println!(
         "errors that guests got: {}",
         listed(totals.errors.iter().map(|(kind, n)| format!("{kind} {n}")).collect())
     );
@@ -413,6 +430,7 @@ fn as_json(totals: &Totals, given: Given) -> serde_json::Value {
         "cpu_us": totals.cpu_us,
         "dearest": { "seed": totals.dearest.1, "cpu_us": totals.dearest.0 },
         "faults": totals.faults,
+        "snapshots": totals.snapshots,
         "errors": totals.errors,
     })
 }

@@ -63,12 +63,12 @@ pub(crate) fn run(args: &ModelArgs) -> ExitCode {
         list();
         guests::list();
         recovery::list();
-snapshots::list();
+        snapshots::list();
         return ExitCode::SUCCESS;
     }
     if let Some(name) = &args.without {
         let models = [recovery::without, guests::without, snapshots::without];
-if let Some(is_found) = models.iter().find_map(|without| without(args, name)) {
+        if let Some(is_found) = models.iter().find_map(|without| without(args, name)) {
             return crate::exit_code(is_found);
         }
         let Some(rule) = Rule::named(name) else {
@@ -85,7 +85,7 @@ if let Some(is_found) = models.iter().find_map(|without| without(args, name)) {
     };
     let has_guests = args.scope.as_ref().is_none_or(|name| name == guests::SCOPE);
     let has_recovery = args.scope.as_ref().is_none_or(|name| name == recovery::SCOPE);
-let has_snapshots = args.scope.as_ref().is_none_or(|name| name == snapshots::SCOPE);
+    let has_snapshots = args.scope.as_ref().is_none_or(|name| name == snapshots::SCOPE);
     if chosen.is_empty() && !has_snapshots && !has_recovery && !has_guests {
         eprintln!("there is no such scope: `chaos model --list` names them");
         return ExitCode::from(2);
@@ -110,8 +110,8 @@ let has_snapshots = args.scope.as_ref().is_none_or(|name| name == snapshots::SCO
     }
     let (is_kept, guests) = has_guests.then(|| guests::check(args)).unzip();
     good &= is_kept != Some(false);
-let (is_kept, snapshots) = has_snapshots.then(|| snapshots::check(args)).unzip();
-good &= is_kept != Some(false);
+    let (is_kept, snapshots) = has_snapshots.then(|| snapshots::check(args)).unzip();
+    good &= is_kept != Some(false);
     let recovery = has_recovery.then(|| recovery::check(args));
     good &= recovery.as_ref().is_none_or(|(kept, _)| *kept);
     let recovery = recovery.map(|(_, found)| found);

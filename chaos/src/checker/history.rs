@@ -146,7 +146,7 @@ pub struct History {
     ops: Vec<Op>,
     instant: Instant,
     sessions: BTreeMap<u32, Attachments>,
-images: images::Images,
+    images: images::Images,
 }
 
 /// The attachments that a session has had.
@@ -262,7 +262,7 @@ impl History {
         assert!(op.ended.is_none(), "operation {number} was answered twice");
         op.ended = Some((at, now, End::Done(generation)));
         let (session, volume) = (op.session, op.volume);
-let line = self.line_of(volume);
+        let line = self.line_of(volume);
         self.attached(session, generation);
         let op = self.op_mut(number);
         if op.kind != OpKind::Read {
@@ -314,7 +314,7 @@ let line = self.line_of(volume);
         let first = self.first_completions(group_of);
         self.one_writer_at_a_time(&first, group_of)?;
         let mut blocks = self.by_block(&first, group_of);
-let undecided = self.add_restores(&mut blocks);
+        let undecided = self.add_restores(&mut blocks);
         let mut checked = Checked {
             blocks: blocks.len(),
             undecided,
@@ -338,7 +338,7 @@ let undecided = self.add_restores(&mut blocks);
                 }
             }
         }
-checked.undecided += self.check_images(&blocks)?;
+        checked.undecided += self.check_images(&blocks)?;
         Ok(checked)
     }
 
@@ -393,7 +393,9 @@ checked.undecided += self.check_images(&blocks)?;
                 entry.push(self.block_op(op, block, first, group_of));
             }
         }
-for place in self.blocks_of_images() { blocks.entry(place).or_default(); }
+        for place in self.blocks_of_images() {
+            blocks.entry(place).or_default();
+        }
         for op in of_blocks().filter(is_long) {
             let range = op.blocks();
             for ((_, block), ops) in blocks.range_mut((op.volume, range.start)..(op.volume, range.end)) {
@@ -461,7 +463,8 @@ for place in self.blocks_of_images() { blocks.entry(place).or_default(); }
             .iter()
             .filter(|op| op.volume == volume && op.kind != OpKind::Other);
         ops.filter(|op| op.blocks().contains(&block))
-            .map(Op::to_string).chain(self.story_of_images(volume, block))
+            .map(Op::to_string)
+            .chain(self.story_of_images(volume, block))
             .collect()
     }
 }

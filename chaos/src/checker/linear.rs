@@ -185,7 +185,7 @@ fn matters(op: &BlockOp, ops: &[BlockOp]) -> bool {
 fn explain(op: &BlockOp, at: Instant, before: &BTreeSet<BlockContent>) -> Violation {
     let possible: Vec<String> = before.iter().take(8).map(|content| format!("{content:?}")).collect();
     let did = match op.effect {
-Effect::Restore(content) => format!("restored {content:?}"),
+        Effect::Restore(content) => format!("restored {content:?}"),
         Effect::Read { sectors, seen } => format!("read {seen:?} from sectors {sectors:08b}"),
         Effect::Write { sectors, writer } => format!("wrote {writer} to sectors {sectors:08b}"),
     };
@@ -288,7 +288,7 @@ impl Check<'_> {
                 }
                 Effect::Read { sectors, seen } if fits(&state.content, sectors, &seen) => {}
                 Effect::Read { .. } => return None,
-Effect::Restore(content) => next.content = content,
+                Effect::Restore(content) => next.content = content,
             }
             next.newest = next.newest.max(op.since);
             next.done |= 1 << slot;

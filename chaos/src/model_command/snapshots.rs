@@ -20,9 +20,14 @@ pub(super) fn list() {
 pub(super) fn without(args: &ModelArgs, name: &str) -> Option<bool> {
     let about = RULES.iter().find(|about| about.name == name)?;
     let found = show(about.rule, Some(about.rule));
-    let story: Option<Vec<&str>> = found.as_ref().map(|found| found.story.split(", ").chain([&*found.harm]).collect());
+    let story: Option<Vec<&str>> = found
+        .as_ref()
+        .map(|found| found.story.split(", ").chain([&*found.harm]).collect());
     match &story {
-        _ if args.json => println!("{}", json!({ "without": name, "found": story.is_some(), "story": story })),
+        _ if args.json => println!(
+            "{}",
+            json!({ "without": name, "found": story.is_some(), "story": story })
+        ),
         Some(story) => println!("if {}:\n  {}", about.left_out, story.join("\n  ")),
         None => println!("if {}: nothing goes wrong", about.left_out),
     }
@@ -40,7 +45,11 @@ pub(super) fn check(args: &ModelArgs) -> (bool, Value) {
         lines.push(format!("without {:<18} {harm}", about.name));
     }
     let broken = walk(args.seed..args.seed.saturating_add(args.walks));
-    lines.extend(broken.iter().map(|(seed, found)| format!("walk {seed}: {}: {}", found.story, found.harm)));
+    lines.extend(
+        broken
+            .iter()
+            .map(|(seed, found)| format!("walk {seed}: {}: {}", found.story, found.harm)),
+    );
     if !args.json {
         println!("{}", lines.join("\n  "));
     }

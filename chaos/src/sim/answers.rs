@@ -42,8 +42,8 @@ impl World {
             guest: Guest::new(number, rng),
             generation: None,
             done: 0,
-            // A recovery may have lost the size that guests know.
-            told_bytes: if self.options.recoveries > 0 {
+            // A recovery or a rollback may have lost the size that guests know.
+            told_bytes: if self.options.recoveries > 0 || self.options.snapshots {
                 0
             } else {
                 self.options.volumes[volume].bytes
@@ -227,7 +227,11 @@ impl World {
         let Process::Client(client) = process else {
             return Ok(());
         };
-        let think = self.rng.spread(think);
+        let think = if self.users.hurries() {
+            Duration::ZERO
+        } else {
+            self.rng.spread(think)
+        };
         self.schedule.at(
             now + think,
             Event::Guest {
@@ -248,7 +252,12 @@ impl World {
         let volume = session.volume;
         let session_generation = session.generation;
         match error {
-            _ if self.options.recoveries > 0 && self.busy && !self.options.has_faults() => {
+            VolumeError::Invalid(_) if self.users.is_beyond_restored_end(self.history.op(number)) => Ok(()),
+            _ if self.options.recoveries > 0
+                && self.busy
+                && !self.options.has_faults()
+                && session.phase != SessionPhase::Closing =>
+            {
                 Err(self.broken("living guests outlast a recovery", format!("session {index}: {error}")))
             }
             VolumeError::Fenced => {
@@ -256,6 +265,7 @@ impl World {
                 let id = self.volumes[volume].created.id;
                 if of_volume.any(|other| other.generation > session_generation)
                     || self.last_granted(id) > session_generation
+                    || self.users.has_forced(id)
                     || self.recoveries.seen.is_outlived(id, session_generation)
                 {
                     self.close_fenced(index);
@@ -266,7 +276,7 @@ impl World {
                     format!("session {index} was fenced by nobody"),
                 ))
             }
-            VolumeError::Lost(_) if self.has_rival(index) => {
+            VolumeError::Lost(_) if self.has_rival(index) || self.users.has_forced(self.volumes[volume].created.id) => {
                 self.close_fenced(index);
                 Ok(())
             }

@@ -36,6 +36,8 @@ pub struct Totals {
     pub undecided: u64,
     /// Faults, by kind.
     pub faults: BTreeMap<&'static str, u64>,
+    /// What was done with snapshots, by kind.
+    pub snapshots: BTreeMap<&'static str, u64>,
     /// Errors that guests got, by kind.
     pub errors: BTreeMap<String, u64>,
     /// Virtual time.
@@ -65,6 +67,9 @@ impl Totals {
         self.dearest = self.dearest.max((stats.cpu_us, report.seed));
         for (kind, count) in &stats.faults {
             *self.faults.entry(kind).or_default() += count;
+        }
+        for (kind, count) in &stats.snapshots {
+            *self.snapshots.entry(kind).or_default() += count;
         }
         for (kind, count) in &stats.errors {
             *self.errors.entry(kind.clone()).or_default() += count;

@@ -74,12 +74,14 @@ impl World {
         }
     }
 
-    /// Whether an operation needs such a group.
+    /// Whether an operation needs such a group, of its volume or of an origin.
     pub(super) fn can_not_end(&self, beyond: &BTreeMap<GroupId, Vec<u8>>, volume: usize, op: &Op) -> bool {
+        let line = self.history.line_of(self.volumes[volume].created.id);
         !beyond.is_empty()
-            && op
-                .blocks()
-                .any(|block| beyond.contains_key(&self.group_at(volume, block)))
+            && op.blocks().any(|block| {
+                line.iter()
+                    .any(|id| beyond.contains_key(&self.group_at(self.index_of(*id), block)))
+            })
     }
 
     /// Whatever was acknowledged in these groups is on a device of `I` that is left, if there is one.
@@ -122,12 +124,16 @@ impl World {
         let mut contents = Vec::new();
         for node in left {
             let opened = opened.get_mut(node).expect("all that are left are open");
-            contents.extend(opened.block(group, created.volume.layer, range));
+            contents.extend(opened.block(group, range));
         }
         let acknowledged = |op: &&Op| {
             let is_write = matches!(op.kind, OpKind::Write | OpKind::Zero);
             let is_done = matches!(&op.ended, Some((.., End::Done(_))));
-            is_write && is_done && op.volume == created.id && op.blocks().contains(&block)
+            is_write
+                && is_done
+                && !self.history.may_be_undone(op)
+                && op.volume == created.id
+                && op.blocks().contains(&block)
         };
         for op in self.history.ops().iter().filter(acknowledged) {
             let mut held = contents.iter();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use cairn_proto::planted::Planted;
 
 use super::nemesis::FaultKind;
-use super::options::{Ending, Options, VolumeOptions};
+use super::options::{Ending, Focus, Options, VolumeOptions};
 use super::run;
 use super::trace::Keep;
 
@@ -29,10 +29,14 @@ fn is_about(planted: Planted, options: &Options) -> bool {
         Planted::WritesOvertakeSeal => options.model_store && options.faults.weights[FaultKind::Split as usize] > 0,
         // A fetch must be under way when the volume is taken over, from somebody who is filling a member.
         Planted::FetchIgnoresGeneration => options.faults.weights[FaultKind::Split as usize] > 0,
-        Planted::SettledUnseen | Planted::LeftUnsettled => options.ending != Ending::Held,
+        Planted::SettledUnseen | Planted::LeftUnsettled | Planted::LeftUntold => options.ending != Ending::Held,
         Planted::LeftClose => options.racks > 0 && options.faults.weights[FaultKind::Swapped as usize] > 0,
         Planted::LeftOnDrained => options.faults.weights[FaultKind::Drain as usize] > 0,
         Planted::LeftLost => options.loss && options.volumes.iter().any(VolumeOptions::needs_all_copies),
+        Planted::ChangeBeforeRemove => options.tiny_limits && !options.model_store,
+        _ if focus_of(planted).is_some() => {
+            options.has_faults() && !options.lonely && !options.loss && !options.model_store
+        }
         _ => true,
     }
 }
@@ -55,6 +59,26 @@ const OF_RECOVERY: &[Planted] = &[
     Planted::WriteBeforeDescribe,
 ];
 
+/// What users must do with snapshots to show a bug; `None` for bugs that need no snapshots.
+fn focus_of(planted: Planted) -> Option<Focus> {
+    use Planted as P;
+    match planted {
+        P::RepairSkipsDescendants
+        | P::SharedBlockFreed
+        | P::ChangeBeforeRemove
+        | P::OlderTableTaken
+        | P::CopyAcrossMerge
+        | P::LateTable
+        | P::EarlyProposal
+        | P::HoldersOfOneLayer
+        | P::ReusedNumber => Some(Focus::Merges),
+        P::AckBeforeAllClosed | P::GoOnEarly | P::ReadWithoutCut => Some(Focus::Instants),
+        P::CloneDiscardsAsAbsence | P::OriginEndedEarly => Some(Focus::Clones),
+        P::LeftUntold => Some(Focus::Rollbacks),
+        _ => None,
+    }
+}
+
 /// A seed that has shown the bug, where not every few seeds do: it is tried first.
 fn known_seed(planted: Planted) -> Option<u64> {
     match planted {
@@ -76,6 +100,8 @@ fn known_seed(planted: Planted) -> Option<u64> {
         Planted::SkipReconcile => Some(14),
         Planted::GenerationsNotRaised => Some(18),
         Planted::OldCapabilityTaken => Some(17),
+        Planted::AckBeforeAllClosed => Some(188),
+        Planted::OriginEndedEarly => Some(5),
         _ => None,
     }
 }
@@ -87,6 +113,9 @@ pub fn options_of(planted: Planted, seed: u64) -> Options {
         ..Options::of_seed(seed)
     };
     options.names &= matches!(planted, Planted::NameOfRun | Planted::ReleaseIsGoodbye);
+    if let focus @ Some(_) = focus_of(planted) {
+        options.use_snapshots(focus);
+    }
     if OF_RECOVERY.contains(&planted) {
         options.lose_metadata();
     } else if !matches!(planted, Planted::LeftLost | Planted::ReturnedIgnored) {

@@ -32,7 +32,7 @@ const AFTER_RETURN: Duration = Duration::from_secs(12);
 
 /// What must come right.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Goal {
+pub(super) enum Goal {
     /// Every group has all its members in sync, by meta. What each of them holds is known to who holds the volume.
     Members,
     /// And they hold the same blocks.
@@ -121,7 +121,7 @@ impl World {
     }
 
     /// Lets time pass until all is as it should be, within the time that this may take.
-    fn reach(&mut self, goal: Goal) -> Result<(), Broken> {
+    pub(super) fn reach(&mut self, goal: Goal) -> Result<(), Broken> {
         let bound = match (goal, self.options.ending) {
             (Goal::Settled, _) => CONVERGE_UNHELD_BOUND,
             (Goal::Members, Ending::Released | Ending::Abandoned) => CONVERGE_UNHELD_BOUND,
@@ -244,6 +244,9 @@ impl World {
     }
 
     fn blocks_differ(&self, groups: Vec<(GroupId, Vec<u8>)>) -> Result<Option<String>, Broken> {
+        if let Some(words) = self.open_chore() {
+            return Ok(Some(words));
+        }
         let mut opened: BTreeMap<u8, Inspected> = BTreeMap::new();
         for (group, members) in groups {
             let mut first: Option<(u8, Held)> = None;
@@ -267,6 +270,9 @@ impl World {
                     Ok(held) => held,
                     Err(words) => return Ok(Some(format!("group {group} on node-{node}: {words}"))),
                 };
+                if let Some(words) = self.views_differ(group, entry, &held) {
+                    return Ok(Some(format!("group {group} on node-{node}: {words}")));
+                }
                 match &first {
                     None => first = Some((node, held)),
                     Some((other, first)) => {

@@ -142,11 +142,7 @@ impl World {
         }
         match strike {
             Strike::Next => {
-                let weights = self.faulting.weights;
-                let kind = FaultKind::ALL[self.faulting.rng.weighted(&weights)];
-                if !self.must_wait(kind) && !self.recoveries.is_calm {
-                    self.inject(kind)?;
-                }
+                self.inject_any()?;
                 let pause = self.faulting.rng.spread(self.faulting.interval);
                 self.later(pause, Strike::Next);
             }
@@ -203,6 +199,15 @@ impl World {
 
     pub(super) fn span(&mut self) -> Duration {
         self.faulting.rng.spread(self.faulting.span)
+    }
+
+    /// Draws one of the seed's faults, and lets it strike if it may.
+    pub(super) fn inject_any(&mut self) -> Result<(), Broken> {
+        let kind = FaultKind::ALL[self.faulting.rng.weighted(&self.faulting.weights)];
+        if self.must_wait(kind) || self.recoveries.is_calm {
+            return Ok(());
+        }
+        self.inject(kind)
     }
 
     pub(super) fn inject(&mut self, kind: FaultKind) -> Result<(), Broken> {
@@ -417,7 +422,7 @@ impl World {
         self.later(span, Strike::Thaw(process));
     }
 
-    fn block(&mut self, ways: Vec<(Process, Process)>) {
+    pub(super) fn block(&mut self, ways: Vec<(Process, Process)>) {
         let now = self.now();
         self.note(format_args!("ways are cut: {ways:?}"));
         for (from, to) in &ways {
@@ -680,7 +685,7 @@ impl World {
                 session.volume == volume && matches!(session.phase, SessionPhase::Open | SessionPhase::Opening)
             });
             let free = self.free_clients(volume);
-            if !in_use && !free.is_empty() {
+            if !in_use && !free.is_empty() && !self.users.is_resting(self.volumes[volume].created.id, self.now()) {
                 let client = *self.faulting.rng.pick(&free);
                 self.open(client, volume)?;
             }

@@ -1,13 +1,15 @@
 //! Devices that lie: what was acknowledged is not there, or not what was written. On one device only, the same for the
 //! whole run: nobody may ever read anything wrong, and what the others hold is copied there again.
 
+use std::ops::Range;
+
 use cairn_proto::disk::DeviceBlock;
 use cairn_proto::ids::{ChunkIndex, GroupId, VolumeId};
 use cairn_proto::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, SECTOR_BYTES};
 
 use super::disk::Lie;
 use super::world::World;
-use crate::checker::history::{Op, OpNumber};
+use crate::checker::history::{End, Op, OpNumber};
 use crate::checker::pattern::{Content, SECTORS_PER_BLOCK, content_of};
 
 /// How many places are tried for one of a guest's blocks.
@@ -91,7 +93,27 @@ impl World {
             let mut writers = content.writers.iter();
             writers.any(|writer| self.history.is_open_and_newest(*writer, content.block, number))
         });
-        (self.options.rot && is_open) || self.has_one_bad_copy(op)
+        (self.options.rot && is_open)
+            || self.has_one_bad_copy(op.volume, &blocks)
+            || (self.history.was_restored(op.volume) && self.may_inherit_damage(op.volume, &blocks))
+    }
+
+    /// The same for blocks that come from a snapshot. A later write to the head mends no damage there.
+    pub(super) fn may_inherit_damage(&self, volume: VolumeId, blocks: &Range<u64>) -> bool {
+        let (line, record) = (
+            self.history.line_of(volume),
+            &self.volumes[self.index_of(volume)].created.volume,
+        );
+        let may_be_only_copy = |writer: &OpNumber| {
+            record.min_copies_one || !matches!(self.history.op(*writer).ended, Some((.., End::Done(_))))
+        };
+        let is_lost = |content: &Content| {
+            line.contains(&content.volume)
+                && blocks.contains(&content.block)
+                && content.writers.iter().any(may_be_only_copy)
+        };
+        self.disks[usize::from(self.victim())].harmed.iter().any(is_lost)
+            || line.iter().any(|id| self.has_one_bad_copy(*id, blocks))
     }
 
     /// Whether what the device that lies has damaged of a block may be a write that nobody was ever told of: then the
@@ -108,9 +130,9 @@ impl World {
     }
 
     /// Whether a volume for which one copy is enough, or all that it has, has a group with no more than one in sync, on
-    /// a device that fails or lies, among those of this operation.
-    fn has_one_bad_copy(&self, op: &Op) -> bool {
-        let Some(volume) = self.volumes.iter().find(|volume| volume.created.id == op.volume) else {
+    /// a device that fails or lies, among those of these blocks.
+    fn has_one_bad_copy(&self, of: VolumeId, blocks: &Range<u64>) -> bool {
+        let Some(volume) = self.volumes.iter().find(|volume| volume.created.id == of) else {
             return false;
         };
         if !volume.created.volume.min_copies_one && volume.created.volume.replicas > 1 {
@@ -119,8 +141,8 @@ impl World {
         // What was harmed may have been copied elsewhere since, as damaged as it was, until it is written anew.
         let harmed = &self.disks[usize::from(self.victim())].harmed;
         let was_harmed = |content: &Content| {
-            let is_newest = |writer: &OpNumber| !self.history.is_replaced(*writer, op.volume, content.block);
-            content.volume == op.volume && op.blocks().contains(&content.block) && content.writers.iter().any(is_newest)
+            let is_newest = |writer: &OpNumber| !self.history.is_replaced(*writer, of, content.block);
+            content.volume == of && blocks.contains(&content.block) && content.writers.iter().any(is_newest)
         };
         if self.options.rot && harmed.iter().any(was_harmed) {
             return true;
@@ -129,13 +151,10 @@ impl World {
             let disk = &self.disks[usize::from(node)];
             disk.is_hurt() || disk.has_errors() || (self.options.rot && node == self.victim())
         };
-        op.blocks().any(|block| {
+        blocks.clone().any(|block| {
             let chunk = ChunkIndex((block / u64::from(BLOCKS_PER_CHUNK)) as u32);
             let index = volume.created.volume.group_count.group_of(chunk);
-            let id = GroupId {
-                volume: op.volume,
-                index,
-            };
+            let id = GroupId { volume: of, index };
             let known = self.meta_states().filter_map(|(_, state)| state.groups().get(&id));
             let newest = known.max_by_key(|group| group.epoch).map(|group| &group.in_sync);
             // While the metadata is lost, no server knows the group.

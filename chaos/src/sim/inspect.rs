@@ -9,12 +9,14 @@ use std::rc::Rc;
 use bytes::Bytes;
 use cairn_proto::block::{BlockState, Content, Cursor, Run};
 use cairn_proto::disk::DiskToken;
-use cairn_proto::ids::{Generation, GroupId, Layer, VolumeId};
+use cairn_proto::ids::{Generation, GroupId, Layer, Version, VolumeId};
 use cairn_proto::limits::{BLOCK_BYTES, FRAME_BLOCKS_MAX};
 use cairn_proto::time::Time;
 use cairn_proto::units::BlockRange;
+use cairn_proto::views::ViewTable;
+use cairn_storage_node::store::inspect::{DamageKind, InspectOptions, inspect};
 use cairn_storage_node::store::{
-    OpenExpectation, Store, StoreAction, StoreLimits, StoreReply, StoreRequest, StoreState, Ticket,
+    OpenExpectation, Store, StoreAction, StoreLimits, StoreReply, StoreRequest, StoreState, Ticket, ViewUsage,
 };
 use cairn_storage_node::testing::MemoryDevice;
 
@@ -91,20 +93,90 @@ impl Inspected {
         }
     }
 
-    /// One block of a group, with its content if it is data.
+    /// Its table of a volume.
+    pub fn table(&self, volume: VolumeId) -> ViewTable {
+        match self {
+            Inspected::Device(opened) => opened
+                .store
+                .table(volume)
+                .map(|it| it.table.clone())
+                .unwrap_or_default(),
+            Inspected::Model(kept) => kept.borrow().views(volume).clone(),
+        }
+    }
+
+    /// The version up to which it serves snapshots of a group.
+    pub fn whole(&self, group: GroupId) -> Version {
+        match self {
+            Inspected::Device(opened) => opened.store.whole(group),
+            Inspected::Model(kept) => kept.borrow().whole.get(&group).copied().unwrap_or_default(),
+        }
+    }
+
+    /// What production's store counts for each view of a group.
+    pub fn usage(&self, group: GroupId) -> Option<Vec<ViewUsage>> {
+        match self {
+            Inspected::Device(opened) => Some(opened.store.usage(group)),
+            Inspected::Model(_) => None,
+        }
+    }
+
+    /// Accounts for each block of the device, as `cairn device inspect --verify` does.
     ///
     /// # Errors
-    /// In words, when there is no replica, or it can't be read.
-    pub fn block(&mut self, group: GroupId, layer: Layer, range: BlockRange) -> Result<(BlockState, Bytes), String> {
-        match self.ask(StoreRequest::Read {
+    /// In words: a block is damaged, leaked, taken twice or counted wrongly.
+    pub fn verify(&mut self) -> Result<(), String> {
+        let Inspected::Device(opened) = self else { return Ok(()) };
+        let options = InspectOptions {
+            verify: true,
+            volume: None,
+        };
+        let found = inspect(&mut opened.device, options, &mut |_| {});
+        found.contents.map_err(|error| error.to_string())?;
+        // A power cut may tear the checkpoint that is being written.
+        let mut damage = found.damage.listed.iter();
+        damage
+            .find(|damage| damage.kind != DamageKind::Checkpoint)
+            .map_or(Ok(()), |damage| Err(format!("{damage:?}")))
+    }
+
+    /// Blocks as a view shows them, each with its content if it is data.
+    ///
+    /// # Errors
+    /// In words, when there is no such replica or view, or it can't be read.
+    pub fn shown(
+        &mut self,
+        group: GroupId,
+        layer: Layer,
+        range: BlockRange,
+    ) -> Result<Vec<(BlockState, Bytes)>, String> {
+        let request = StoreRequest::Read {
             group,
             layer,
             range,
             born_only: false,
-        })? {
-            StoreReply::Read { blocks, bytes } => Ok((blocks[0], bytes.into_iter().next().unwrap_or_default())),
-            _ => Err("a strange answer".to_string()),
-        }
+        };
+        let StoreReply::Read { blocks, bytes } = self.ask(request)? else {
+            return Err("a strange answer".to_string());
+        };
+        let mut contents = bytes
+            .iter()
+            .flat_map(|piece| piece.chunks_exact(BLOCK_BYTES).map(|block| piece.slice_ref(block)));
+        let with_content = |state: BlockState| match state.content {
+            Content::Data(_) => (state, contents.next().expect("as many as there are states")),
+            _ => (state, Bytes::new()),
+        };
+        Ok(blocks.into_iter().map(with_content).collect())
+    }
+
+    /// One block of the head.
+    ///
+    /// # Errors
+    /// As [`shown`](Self::shown).
+    pub fn block(&mut self, group: GroupId, range: BlockRange) -> Result<(BlockState, Bytes), String> {
+        Ok(self
+            .shown(group, self.table(group.volume).head(), range)?
+            .swap_remove(0))
     }
 
     /// Everything that a group's replica holds.
@@ -137,6 +209,11 @@ impl Inspected {
 
     fn add_run(&mut self, group: GroupId, run: &Run, held: &mut Held) -> Result<(), String> {
         let (chunk, layer) = (run.range.chunk(), run.layer);
+        if run.state.version == Version::OF_ORIGIN && run.state.content == Content::Zero {
+            // A flattened clone has very many of these. One entry behind the chunk's blocks counts them.
+            held.entry((chunk.0, layer, u32::MAX)).or_insert((run.state, 0)).1 += run.range.count();
+            return Ok(());
+        }
         if !matches!(run.state.content, Content::Data(_)) {
             for block in run.range.start()..run.range.end() {
                 held.insert((chunk.0, layer, block), (run.state, 0));
@@ -147,22 +224,8 @@ impl Inspected {
         while start < run.range.end() {
             let count = (run.range.end() - start).min(FRAME_BLOCKS_MAX);
             let range = BlockRange::new(chunk, start, count).expect("part of a range");
-            let StoreReply::Read { blocks, bytes } = self.ask(StoreRequest::Read {
-                group,
-                layer,
-                range,
-                born_only: false,
-            })?
-            else {
-                return Err("a strange answer".to_string());
-            };
-            let mut contents = bytes.iter().flat_map(|piece: &Bytes| piece.chunks_exact(BLOCK_BYTES));
-            for (state, block) in blocks.into_iter().zip(start..) {
-                let digest = match state.content {
-                    Content::Data(_) => crc32fast::hash(contents.next().expect("as many as there are states")),
-                    _ => 0,
-                };
-                held.insert((chunk.0, layer, block), (state, digest));
+            for ((state, content), block) in self.shown(group, layer, range)?.into_iter().zip(start..) {
+                held.insert((chunk.0, layer, block), (state, crc32fast::hash(&content)));
             }
             start += count;
         }

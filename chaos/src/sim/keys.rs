@@ -11,7 +11,7 @@ use cairn_meta::state::model::Volume;
 use cairn_proto::capability::{Capability, Grant, Rights};
 use cairn_proto::card::DeviceCard;
 use cairn_proto::descriptor::Descriptor;
-use cairn_proto::ids::{ClientId, ClusterId, ClusterIncarnation, CommitSeq, DeviceId, VolumeId};
+use cairn_proto::ids::{ClientId, ClusterId, ClusterIncarnation, CommitSeq, DeviceId, Generation, Layer, VolumeId};
 use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::keys::{ClusterKey, Fingerprint, Roots, SecretKey};
 use cairn_proto::message::{Hello, Holder, Message, PeerLimits, Purpose, Release, Seal, features};
@@ -30,6 +30,7 @@ pub struct Signer {
     /// Whether capabilities name the volume's size, so that a holder needs a new one when the volume grows.
     is_exact: bool,
     capabilities: RefCell<BTreeMap<VolumeId, Capability>>,
+    readers: RefCell<Vec<Capability>>,
     descriptors: RefCell<BTreeMap<VolumeId, Descriptor>>,
     cards: RefCell<BTreeMap<(DeviceId, Process), Arc<DeviceCard>>>,
 }
@@ -42,6 +43,7 @@ impl Signer {
             cluster,
             is_exact: Rng::stream(seed, "chunks").chance(1, 2),
             capabilities: RefCell::default(),
+            readers: RefCell::default(),
             descriptors: RefCell::default(),
             cards: RefCell::default(),
         }
@@ -64,6 +66,19 @@ impl Signer {
             signed.insert(id, grant.sign(&self.root, self.cluster));
         }
         signed[&id]
+    }
+
+    /// The right of a process to read a snapshot.
+    pub fn right_to_read(&self, id: VolumeId, layer: Layer, reader: Process, of: ClusterIncarnation) -> Capability {
+        let mut grant = Grant::of_any_size(id, Generation::NONE, Rights::Snapshot(layer), remote(reader).key);
+        grant.incarnation = of;
+        let mut signed = self.readers.borrow_mut();
+        let known = signed.iter().copied().find(|known| **known == grant);
+        known.unwrap_or_else(|| {
+            let new = grant.sign(&self.root, self.cluster);
+            signed.push(new);
+            new
+        })
     }
 
     /// The descriptor of a volume.

@@ -29,6 +29,7 @@ mod room;
 pub mod run;
 pub mod schedule;
 mod setup;
+mod snapshots;
 mod split;
 pub mod trace;
 pub mod wire;

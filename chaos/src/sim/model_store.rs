@@ -33,7 +33,7 @@ pub struct Kept {
     replicas: BTreeMap<GroupId, Membership>,
     notes: BTreeMap<Subject, Note>,
     tables: BTreeMap<VolumeId, StampedTable>,
-    whole: BTreeMap<GroupId, Version>,
+    pub(super) whole: BTreeMap<GroupId, Version>,
     /// Each block in the view where it was born.
     blocks: BTreeMap<Place, (BlockState, Bytes)>,
     commit: u64,

@@ -10,9 +10,10 @@ use cairn_meta::state::command::{Command, DeviceReport};
 use cairn_meta::state::model::{Device, Group, Volume};
 use cairn_meta::state::{Outcome, Refusal};
 use cairn_proto::control::Code;
-use cairn_proto::ids::{ClusterId, DeviceId, NodeId, VolumeId};
+use cairn_proto::ids::{ClientId, ClusterId, DeviceId, Layer, NodeId, VolumeId};
 use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::message::Holder;
+use cairn_proto::tasks;
 use cairn_storage_node::host::HeldReplica;
 
 /// A message between processes.
@@ -23,6 +24,10 @@ pub enum Msg {
     Raft(Bytes),
     /// Another message, with the highest incarnation that its sender knows.
     WithCard(Rc<IncarnationCard>, Box<Msg>),
+    /// The leader's task for one run of a client.
+    Task(ClientId, tasks::Task),
+    /// The holder's answer.
+    TaskAnswer(tasks::TaskAnswer),
     /// A question to a metadata server.
     Call {
         /// Pairs the answer with it; unique for its sender.
@@ -46,6 +51,8 @@ pub enum Request {
     Command(Command),
     /// What is this volume, and where is it?
     Volume(VolumeId),
+    /// Where is this snapshot of a volume, and where are its origins?
+    Sources(VolumeId, Option<Layer>),
     /// Every volume there is, by name.
     Volumes,
     /// A node says how it is.
@@ -87,6 +94,13 @@ pub enum Answer {
     },
     /// One volume.
     Volume(Option<Placed>),
+    /// Snapshots to read from.
+    Sources {
+        /// The nearest first.
+        chain: Vec<(Placed, Layer)>,
+        /// Whether a further origin is not served.
+        is_cut_off: bool,
+    },
     /// All volumes.
     Volumes(Vec<(VolumeId, Volume)>),
     /// A heartbeat was heard.
@@ -130,6 +144,7 @@ impl Request {
         match self {
             Request::Command(command) => command.tag().1,
             Request::Volume(_) => "Volume",
+            Request::Sources(..) => "Sources",
             Request::Volumes => "Volumes",
             Request::Heartbeat(_) => "Heartbeat",
             Request::Inventory(..) => "Inventory",
@@ -154,6 +169,7 @@ impl Answer {
             Answer::Done { .. } => "Done",
             Answer::Volume(_) => "Volume",
             Answer::Volumes(_) => "Volumes",
+            Answer::Sources { .. } => "Sources",
             Answer::Heard => "Heard",
             Answer::SendFound => "SendFound",
             Answer::Superseded => "Superseded",

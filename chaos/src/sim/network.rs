@@ -17,7 +17,10 @@ use crate::rng::Rng;
 
 /// Where a frame says what it is, and what those are that are counted.
 const KIND_AT: usize = 5;
-const COPY: u8 = 0x22;
+pub(super) const VIEWS: u8 = 0x1a;
+pub(super) const COPY: u8 = 0x22;
+pub(super) const COPY_HOLE: u8 = 0x23;
+pub(super) const FETCH: u8 = 0x29;
 const READ_ANSWER: u8 = 0x25;
 
 /// A connection.
@@ -157,6 +160,8 @@ pub struct Network<M> {
     blocked: BTreeMap<(Process, Process), u32>,
     /// Extra delay of everything to or from a process.
     slow: BTreeMap<Process, Duration>,
+    /// Types of frames of which the next one is stranded, and for how long.
+    stranding: Vec<(&'static [u8], Duration)>,
     up: BTreeSet<Process>,
     outbox: Vec<(Time, NetEvent<M>)>,
     /// The most bytes that ever waited in one direction of one connection.
@@ -194,6 +199,7 @@ impl<M: Clone> Network<M> {
             links: BTreeMap::new(),
             blocked: BTreeMap::new(),
             slow: BTreeMap::new(),
+            stranding: Vec::new(),
             up: BTreeSet::new(),
             outbox: Vec::new(),
             bytes_max: 0,
@@ -294,7 +300,25 @@ impl<M: Clone> Network<M> {
         } else {
             frame
         };
+        let Some(at) = self
+            .stranding
+            .iter()
+            .position(|(kinds, _)| kinds.contains(&frame.head[KIND_AT]))
+        else {
+            return self.push(now, link, from.other(), Item::Frame(frame));
+        };
+        let way = &mut self.links.get_mut(&link).expect("it is open").towards[from.other() as usize];
+        let (_, span) = self.stranding.remove(at);
+        way.last_arrival = way.last_arrival.max(now + span);
         self.push(now, link, from.other(), Item::Frame(frame));
+        self.push(now, link, from, Item::End);
+        self.push(now + 2 * span, link, from.other(), Item::End);
+    }
+
+    /// The sender of the next frame of one of these types loses the connection. The frame arrives after `span`.
+    pub fn strand_next(&mut self, kinds: &'static [u8], span: Duration) {
+        self.stranding.retain(|(other, _)| *other != kinds);
+        self.stranding.push((kinds, span));
     }
 
     /// One end closes the connection; the other hears of it after all that was sent before.
@@ -407,6 +431,7 @@ impl<M: Clone> Network<M> {
             self.release(now, from, to);
         }
         self.slow.clear();
+        self.stranding.clear();
         let options = &mut self.options;
         (options.reset_ppm, options.flip_ppm, options.loss_permille) = (0, 0, 0);
         (options.double_permille, options.late_permille) = (0, 0);

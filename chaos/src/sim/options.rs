@@ -22,6 +22,9 @@ const FULL_PERMILLE: u32 = 250;
 /// Seeds that lose all metadata, of those in which any node may be at fault and none is lost.
 const RECOVERY_PERMILLE: u32 = 120;
 
+/// Seeds with snapshots, clones and rollbacks.
+const SNAPSHOTS_PERMILLE: u32 = 600;
+
 /// Blocks of volumes whose devices may be full: so many that some are always written for the first time.
 pub(super) const UNWRITTEN: (u64, u64) = (1000, 2000);
 
@@ -95,6 +98,21 @@ pub enum Ending {
     Abandoned,
 }
 
+/// What users of snapshots do most. With a focus, volumes are small and guests use few blocks.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Focus {
+    /// No focus: any mix of all deeds.
+    Mixed,
+    /// They take and delete snapshots.
+    Merges,
+    /// They take snapshots of several volumes.
+    Instants,
+    /// They clone and flatten.
+    Clones,
+    /// They stop guests, and roll back.
+    Rollbacks,
+}
+
 /// All of it.
 #[derive(Clone, Debug)]
 pub struct Options {
@@ -148,6 +166,10 @@ pub struct Options {
     pub recoveries: u8,
     /// Guests have names, and come back when their clients restart.
     pub names: bool,
+    /// Users work with snapshots, clones and rollbacks.
+    pub snapshots: bool,
+    /// What they do most.
+    pub focus: Focus,
     /// A planted bug.
     pub planted: Planted,
 }
@@ -200,6 +222,8 @@ impl Options {
             ending: *rng.pick(&[Ending::Held, Ending::Held, Ending::Released, Ending::Abandoned]),
             rot,
             recoveries: 0,
+            snapshots: false,
+            focus: Focus::Mixed,
             planted: Planted::Nothing,
         };
         if split {
@@ -268,6 +292,31 @@ impl Options {
         for volume in &mut self.volumes {
             volume.regions.retain(|region| *region != UNWRITTEN);
         }
+    }
+
+    /// Whether this is one of the seeds with snapshots.
+    pub(super) fn draws_snapshots(&self) -> bool {
+        Rng::stream(self.seed, "with-snapshots").permille(SNAPSHOTS_PERMILLE)
+    }
+
+    /// Users work with snapshots, clones and rollbacks for as long as the faults last.
+    /// Without a focus the seed draws one.
+    pub fn use_snapshots(&mut self, focus: Option<Focus>) {
+        use Focus::{Clones, Instants, Merges, Mixed, Rollbacks};
+        let drawn = *Rng::stream(self.seed, "focus").pick(&[Mixed, Mixed, Mixed, Merges, Instants, Clones, Rollbacks]);
+        (self.snapshots, self.focus) = (true, focus.unwrap_or(drawn));
+        if self.focus != Mixed {
+            let mut volume = self.volumes[0].clone();
+            (volume.bytes, volume.blocks_max) = (CHUNK_BYTES * 17 / 16, volume.blocks_max.min(3));
+            volume.regions = vec![(0, 12), (u64::from(BLOCKS_PER_CHUNK) - 3, 6)];
+            if self.focus == Merges {
+                // Removing so many index pages takes several batches.
+                volume.regions.extend((1..=8).map(|mebibytes| (mebibytes * 256, 2)));
+            }
+            self.volumes = vec![volume; if self.focus == Instants { 2 } else { 1 }];
+            (self.clients, self.ops_max) = (self.clients.max(2), self.ops_max / 2);
+        }
+        self.pace();
     }
 
     /// Failure domains that have a node from the start.
@@ -549,6 +598,9 @@ impl fmt::Display for Options {
         )?;
         for volume in &self.volumes {
             writeln!(f, "  {volume:?}")?;
+        }
+        if self.snapshots {
+            writeln!(f, "  with snapshots: {:?}", self.focus)?;
         }
         if self.recoveries > 0 {
             writeln!(f, "  losses of all metadata: {}", self.recoveries)?;

@@ -47,7 +47,7 @@ impl World {
     }
 
     /// What a node's device would be after a power cut now; `None` for one that has lied so that it may be refused.
-    fn after_power_cut(&mut self, node: u8) -> Result<Option<Inspected>, Broken> {
+    pub(super) fn after_power_cut(&mut self, node: u8) -> Result<Option<Inspected>, Broken> {
         let mut device = self.disks[usize::from(node)].device.clone();
         device.power_cut(&mut Prng::new(self.probe_rng.word()));
         let opened = self.setup.inspect_device(node, device);
@@ -62,6 +62,9 @@ impl World {
 
     /// Looks at the first block of an acknowledged write on every member of its group.
     pub(super) fn probe(&mut self, number: OpNumber, volume: usize) -> Result<(), Broken> {
+        if self.history.may_be_undone(self.history.op(number)) {
+            return Ok(());
+        }
         self.probes += 1;
         let created = &self.volumes[volume].created;
         let op = self.history.op(number);
@@ -74,7 +77,6 @@ impl World {
         let at = (block % u64::from(BLOCKS_PER_CHUNK)) as u32;
         let range = BlockRange::new(chunk, at, 1).expect("one block of a chunk");
         let (quorum, alone) = (usize::from(created.volume.write_quorum), created.volume.min_copies_one);
-        let layer = created.volume.layer;
         let known = self.in_sync_nodes(group);
         let quorum = match &known {
             Some(in_sync) if alone => quorum.min(in_sync.len()),
@@ -89,7 +91,7 @@ impl World {
             let Some(mut opened) = self.after_power_cut(node)? else {
                 continue;
             };
-            let Ok((state, content)) = opened.block(group, layer, range) else {
+            let Ok((state, content)) = opened.block(group, range) else {
                 continue;
             };
             let op = self.history.op(number);

@@ -70,6 +70,8 @@ pub struct Stats {
     pub fetched: u64,
     /// How often each fault struck.
     pub faults: BTreeMap<&'static str, u64>,
+    /// How often each thing was done with snapshots.
+    pub snapshots: BTreeMap<&'static str, u64>,
     /// Virtual time, in milliseconds.
     pub virtual_ms: u64,
     /// Acknowledged writes of which it was looked at once whether enough devices hold them.
@@ -124,6 +126,8 @@ pub struct Given {
     pub copies: Option<u8>,
     /// Whether all metadata is lost.
     pub recover: bool,
+    /// Whether users work with snapshots.
+    pub snapshots: Option<bool>,
 }
 
 /// Runs a seed. The trace is given back with as much text as was asked for.
@@ -136,6 +140,9 @@ pub fn run_seed_with(seed: u64, given: Given, keep: Keep) -> (Report, Trace) {
     let mut options = Options::of_seed(seed);
     if given.recover || options.draws_recovery() {
         options.lose_metadata();
+    }
+    if given.snapshots.unwrap_or(options.draws_snapshots()) {
+        options.use_snapshots(None);
     }
     if let Some(store) = given.store {
         options.model_store = store == StoreKind::Model;
@@ -195,11 +202,15 @@ impl World {
             self.call_back_who_is_needed();
         }
         self.complete()?;
+        let restores = self.restores();
         self.read_everything()?;
         self.free_devices()?;
+        self.finish_orders(restores)?;
         self.end_sessions()?;
+        self.take_last_snapshot()?;
         self.regain_copies()?;
         self.come_to_rest()?;
+        self.end_snapshots()?;
         self.count_operations();
         self.check_survivors()?;
         self.check_bounds()?;
@@ -224,6 +235,7 @@ impl World {
             copies: self.net.counts.copies,
             fetched: self.net.counts.fetched,
             faults: self.faulting.counts.clone(),
+            snapshots: self.users.counts.clone(),
             virtual_ms: self.now().as_nanos() / 1_000_000,
             probes: self.probes,
             blocks: 0,
@@ -281,12 +293,14 @@ impl World {
     fn load(&mut self) -> Result<(), Broken> {
         self.busy = true;
         self.begin_faults();
+        self.begin_snapshots();
         if self.options.recoveries > 0 {
             return self.load_with_recoveries();
         }
         let span = self.options.faulty;
-        let ops_max = self.options.ops_max as usize;
-        self.run_until(span, |world| world.history.ops().len() >= ops_max)?;
+        self.run_until(span, |world| {
+            world.history.ops().len() >= world.options.ops_max as usize
+        })?;
         Ok(())
     }
 

@@ -348,6 +348,14 @@ impl Setup {
     }
 }
 
+/// The process of a client, in whichever run.
+pub(super) fn process_of(client: ClientId) -> Process {
+    match client.0[0] - 1 {
+        index @ ..0x80 => Process::Client(index),
+        index => Process::RepairWorker(index - 0x80),
+    }
+}
+
 fn first_device(seed: u64, number: u8) -> DeviceId {
     let mut uuid = [0; 16];
     uuid[..8].copy_from_slice(&mix(seed).to_le_bytes());
@@ -425,6 +433,11 @@ fn core_limits(options: &Options, rng: &mut Rng) -> CoreLimits {
     if rng.permille(300) {
         // An attachment must outlast the writes that it repeats at its start, else it ends before any of them does.
         limits.replication.renew_after = rng.within(3, 150).max(9);
+    }
+    let mut rng = Rng::stream(options.seed, "snapshot-limits");
+    if rng.permille(600) {
+        limits.snapshots.cache_bytes = *rng.pick(&[0, 256 << 10]);
+        limits.snapshots.maps_max = rng.within(1, 4) as usize;
     }
     limits.replication.planted = options.planted;
     limits

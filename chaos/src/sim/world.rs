@@ -65,6 +65,8 @@ pub(super) enum Event {
     },
     /// The next fault, or the end of one.
     Nemesis(super::faulting::Strike),
+    /// Users do something with snapshots.
+    Users(super::snapshots::Turn),
 }
 
 /// One process and what surrounds it.
@@ -131,6 +133,7 @@ pub struct World {
     pub(super) faulting: super::faulting::Faulting,
     pub(super) losses: super::loss::Losses,
     pub(super) recoveries: super::recovery::Recoveries,
+    pub(super) users: super::snapshots::Users,
     pub(super) rng: Rng,
     pub(super) probe_rng: Rng,
     pub(super) probes: u64,
@@ -166,6 +169,7 @@ impl World {
             faulting: super::faulting::Faulting::new(&options),
             losses: super::loss::Losses::new(&options),
             recoveries: super::recovery::Recoveries::new(&options),
+            users: super::snapshots::Users::new(&options),
             rng: Rng::stream(seed, "world"),
             probe_rng: Rng::stream(seed, "probes"),
             probes: 0,
@@ -208,6 +212,9 @@ impl World {
         match event {
             Event::Net(event) => {
                 if let Some((process, delivery)) = self.net.handle(self.schedule.now(), event) {
+                    if let Delivery::Message { message, .. } = &delivery {
+                        self.before_message(process, message)?;
+                    }
                     self.trace_delivery(process, &delivery);
                     self.deliver(process, Input::Net(delivery))?;
                 }
@@ -225,6 +232,7 @@ impl World {
                 }
             }
             Event::Nemesis(strike) => self.strike(strike)?,
+            Event::Users(turn) => self.users_turn(turn)?,
         }
         for process in std::mem::take(&mut self.exits) {
             self.kill(process, false);
@@ -322,6 +330,9 @@ impl World {
         if self.options.recoveries > 0 {
             self.watch_meta(process)?;
         }
+        if self.options.snapshots {
+            self.watch_snapshots(process)?;
+        }
         for output in out.drain(..) {
             self.output(process, output)?;
         }
@@ -387,7 +398,8 @@ impl World {
             Output::Disk(op) => self.disk_submit(process, op),
             Output::SetUp(created) => {
                 self.set_up = true;
-                self.volumes = created.into_iter().map(|created| VolumeState { created }).collect();
+                self.volumes
+                    .extend(created.into_iter().map(|created| VolumeState { created }));
                 self.check_new_id()?;
             }
             Output::Grown(id, bytes) => self.grown(id, bytes),
@@ -401,6 +413,7 @@ impl World {
                 self.exits.push(process);
             }
             Output::Stolen(words) => return Err(self.broken("a capability serves one key", words)),
+            Output::Crossed(words) => return Err(self.broken("no copy crosses a change of the table", words)),
             Output::Broken(words) => return Err(self.broken("components agree with each other", words)),
             Output::Opened(handle) => {
                 if let Some(session) = self.session_mut(process, handle) {
@@ -417,7 +430,12 @@ impl World {
                     self.history.attached(number, generation);
                 }
             }
+            Output::OrderEnded(number, result) => self.order_ended(number, result)?,
+            Output::Reply { volume, op, result, .. } if self.users.is_reader(volume) => {
+                self.reader_replied(volume, op, result)?
+            }
             Output::Closed(handle) => {
+                self.users.closed(handle);
                 if let Some(session) = self.session_mut(process, handle) {
                     session.phase = SessionPhase::Over;
                     let left = session.guest.in_flight.len();
@@ -616,6 +634,7 @@ impl World {
             session.phase = SessionPhase::Over;
             session.guest.in_flight.clear();
         }
+        self.users.client_died(client);
         self.handles.retain(|(of, _), _| *of != client);
     }
 
@@ -638,6 +657,8 @@ fn summary(message: &Msg) -> (u64, String) {
         Msg::Raft(bytes) => (crc32fast::hash(bytes).into(), format!("Raft of {} bytes", bytes.len())),
         Msg::Call { id, request } => (mix(*id), format!("call {}", request.name())),
         Msg::Answer { id, answer } => (mix(mix(*id)), format!("answer {}", answer.name())),
+        Msg::Task(_, task) => (task.volume.0, "a task".to_string()),
+        Msg::TaskAnswer(answer) => (answer.volume.0, format!("{answer:?}")),
         Msg::WithCard(_, message) => summary(message),
     }
 }

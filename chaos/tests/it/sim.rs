@@ -116,6 +116,7 @@ fn seeds_differ_in_what_they_choose() {
 fn recover(seed: u64) -> Report {
     let given = Given {
         recover: true,
+        snapshots: Some(false),
         store: Some(StoreKind::Model),
         ..Given::default()
     };
@@ -168,4 +169,40 @@ fn a_late_registration_of_an_earlier_run_marks_no_healthy_device() {
     for seed in [41_003_499, 41_007_281, 41_007_362, 41_008_060, 41_008_298] {
         recover(seed);
     }
+}
+
+fn with_snapshots(seed: u64, recover: bool) -> Report {
+    let given = Given {
+        recover,
+        snapshots: Some(true),
+        ..Given::default()
+    };
+    let (report, _) = run_seed_with(seed, given, Keep::Hash);
+    assert_kept(&report);
+    report
+}
+
+#[test]
+fn users_do_everything_with_snapshots_and_the_same_twice() {
+    let mut missing = vec![
+        "taken-by-holder",
+        "taken-at-rest",
+        "taken-together",
+        "reads",
+        "reads-of-copies",
+        "lists",
+        "deleted",
+        "rolled-back",
+        "cloned",
+        "flattened",
+    ];
+    for seed in 1..60 {
+        let counts = with_snapshots(seed, false).stats.snapshots;
+        missing.retain(|name| counts.get(name).is_none_or(|count| *count == 0));
+        if missing.is_empty() {
+            break;
+        }
+    }
+    assert!(missing.is_empty(), "no seed has {missing:?}");
+    assert_eq!(with_snapshots(1, true).hash, with_snapshots(1, true).hash);
 }

@@ -46,7 +46,10 @@ impl Image {
     /// `None` if the block may have data, and nobody has read it.
     fn content(&self, block: u64) -> Option<BlockContent> {
         let is_empty = block >= self.size_blocks || !self.written.contains(&block);
-        self.seen.get(&block).copied().or(is_empty.then_some([ZEROES; SECTORS_PER_BLOCK]))
+        self.seen
+            .get(&block)
+            .copied()
+            .or(is_empty.then_some([ZEROES; SECTORS_PER_BLOCK]))
     }
 }
 
@@ -84,14 +87,27 @@ impl History {
     /// A snapshot that was asked for exists now.
     pub fn taken(&mut self, now: Time, asked: Asked, volume: VolumeId, size_blocks: u64) -> ImageId {
         let (answered, written, seen) = ((self.tick(), now), self.written(volume), BTreeMap::new());
-        self.images.all.push(Image { volume, asked, answered, size_blocks, written, seen });
+        self.images.all.push(Image {
+            volume,
+            asked,
+            answered,
+            size_blocks,
+            written,
+            seen,
+        });
         ImageId(self.images.all.len() - 1)
     }
 
     /// A volume was rolled back to an image, or made as its clone. `ends` was its generation when that was asked for.
     pub fn restored(&mut self, asked: Asked, volume: VolumeId, image: ImageId, ends: Generation) {
         let answered = self.tick();
-        self.images.restores.push(Restore { volume, image, asked, answered, ends });
+        self.images.restores.push(Restore {
+            volume,
+            image,
+            asked,
+            answered,
+            ends,
+        });
     }
 
     /// A read of a snapshot has returned whole blocks, from `first` on. Fails if an earlier read returned others.
@@ -114,7 +130,12 @@ impl History {
 
     /// A list says whether these blocks have changed from one snapshot to a descendant.
     pub fn listed(&mut self, (from, to): (ImageId, ImageId), blocks: Range<u64>, has_changed: bool) {
-        self.images.lists.push(Listed { from, to, blocks, has_changed });
+        self.images.lists.push(Listed {
+            from,
+            to,
+            blocks,
+            has_changed,
+        });
     }
 
     /// Whether all blocks of the image that may have data were read.
@@ -123,16 +144,29 @@ impl History {
         image.written.iter().all(|block| image.content(*block).is_some())
     }
 
+    /// The writes that an image shows, and that had no answer yet when the snapshot was taken.
+    pub fn open_writes_of(&self, id: ImageId) -> impl Iterator<Item = &Op> {
+        let image = &self.images.all[id.0];
+        let writers = image.seen.values().flatten().filter(|writer| **writer > self.settled);
+        writers
+            .map(|writer| self.op(*writer))
+            .filter(|op| op.ended.as_ref().is_none_or(|(at, ..)| *at > image.answered.0))
+    }
+
     /// The blocks that writes have touched so far, in the volume and in those that it descends from.
     pub fn written(&self, volume: VolumeId) -> BTreeSet<u64> {
         let line = self.line_of(volume);
-        let writes = self.ops.iter().filter(|op| op.kind == OpKind::Write && line.contains(&op.volume));
+        let writes = self
+            .ops
+            .iter()
+            .filter(|op| op.kind == OpKind::Write && line.contains(&op.volume));
         writes.flat_map(Op::blocks).collect()
     }
 
     /// Whether a rollback may have undone the operation.
     pub fn may_be_undone(&self, op: &Op) -> bool {
-        self.restores_of(op.volume).any(|restore| restore.answered > op.called.0)
+        self.restores_of(op.volume)
+            .any(|restore| restore.answered > op.called.0)
     }
 
     /// Whether the volume is a clone, or was rolled back.
@@ -150,11 +184,17 @@ impl History {
     }
 
     fn restores_of(&self, volume: VolumeId) -> impl Iterator<Item = &Restore> {
-        self.images.restores.iter().filter(move |restore| restore.volume == volume)
+        self.images
+            .restores
+            .iter()
+            .filter(move |restore| restore.volume == volume)
     }
 
     pub(super) fn blocks_of_images(&self) -> impl Iterator<Item = (VolumeId, u64)> {
-        self.images.all.iter().flat_map(|image| image.seen.keys().map(|block| (image.volume, *block)))
+        self.images
+            .all
+            .iter()
+            .flat_map(|image| image.seen.keys().map(|block| (image.volume, *block)))
     }
 
     /// Adds rollbacks and clones to the histories. Drops the blocks whose image nobody could read, and counts them.
@@ -180,17 +220,26 @@ impl History {
     pub(super) fn check_images(&self, blocks: &Blocks) -> Result<usize, Broken> {
         let mut instants = BTreeMap::new();
         for image in &self.images.all {
-            let newest = image.seen.values().flatten().max().filter(|writer| **writer > self.settled);
-            let earliest = newest.map_or(0, |writer| self.op(*writer).called.0).min(image.answered.0);
+            let newest = image
+                .seen
+                .values()
+                .flatten()
+                .max()
+                .filter(|writer| **writer > self.settled);
+            let earliest = newest
+                .map_or(0, |writer| self.op(*writer).called.0)
+                .min(image.answered.0);
             let instant = instants.entry(image.asked).or_insert(image.asked.0);
             *instant = earliest.max(*instant);
         }
-        let (mut passed, mut undecided) = (BTreeMap::new(), BTreeSet::new());
+        let (mut passed, mut undecided) = (BTreeMap::new(), BTreeSet::<&(VolumeId, u64)>::new());
         loop {
             let before = instants.clone();
             for (place, ops) in blocks {
                 let gaps = |instants: &BTreeMap<Asked, Instant>| -> Vec<Option<Instant>> {
-                    self.images_of(*place).map(|(image, _)| next_event(ops, instants[&image.asked])).collect()
+                    self.images_of(*place)
+                        .map(|(image, _)| next_event(ops, instants[&image.asked]))
+                        .collect()
                 };
                 if gaps(&instants) != *passed.entry(place).or_insert_with(Vec::new) {
                     undecided.extend((!self.fit(*place, ops, &mut instants)?).then_some(place));
@@ -198,7 +247,10 @@ impl History {
                 }
             }
             if instants == before {
-                self.images.lists.iter().try_for_each(|listed| self.check_list(listed))?;
+                self.images
+                    .lists
+                    .iter()
+                    .try_for_each(|listed| self.check_list(listed))?;
                 return Ok(undecided.len());
             }
         }
@@ -207,13 +259,28 @@ impl History {
     /// The images in which a block is known, each with the read that it stands for.
     fn images_of(&self, (volume, block): (VolumeId, u64)) -> impl Iterator<Item = (&Image, Effect)> {
         let images = self.images.all.iter().filter(move |image| image.volume == volume);
-        images.filter_map(move |image| Some((image, Effect::Read { sectors: Sectors::MAX, seen: image.content(block)? })))
+        images.filter_map(move |image| {
+            Some((
+                image,
+                Effect::Read {
+                    sectors: Sectors::MAX,
+                    seen: image.content(block)?,
+                },
+            ))
+        })
     }
 
     /// Moves instants on until the block allows each. Returns false if its history is too entangled to tell.
-    fn fit(&self, place: (VolumeId, u64), ops: &[BlockOp], instants: &mut BTreeMap<Asked, Instant>) -> Result<bool, Broken> {
+    fn fit(
+        &self,
+        place: (VolumeId, u64),
+        ops: &[BlockOp],
+        instants: &mut BTreeMap<Asked, Instant>,
+    ) -> Result<bool, Broken> {
         let at = |instant, read| between(instant, instant, read);
-        let all = self.images_of(place).map(|(image, read)| at(instants[&image.asked], read));
+        let all = self
+            .images_of(place)
+            .map(|(image, read)| at(instants[&image.asked], read));
         if check_with(ops, all) == Verdict::Linearizable {
             return Ok(true);
         }
@@ -228,7 +295,11 @@ impl History {
                 instants.insert(image.asked, next);
             }
         }
-        match check_with(ops, self.images_of(place).map(|(image, read)| between(image.asked.0, image.answered.0, read))) {
+        match check_with(
+            ops,
+            self.images_of(place)
+                .map(|(image, read)| between(image.asked.0, image.answered.0, read)),
+        ) {
             Verdict::Violated(_) => Err(self.broken(ONE_INSTANT, last, place, "its snapshots contradict each other")),
             verdict => Ok(verdict == Verdict::Linearizable),
         }
@@ -238,54 +309,110 @@ impl History {
     fn check_list(&self, listed: &Listed) -> Result<(), Broken> {
         let (from, to) = (&self.images.all[listed.from.0], &self.images.all[listed.to.0]);
         let wrong = if listed.has_changed {
-            let is_between = |op: &&Op| op.called.0 < to.answered.0 && op.done().is_none_or(|(at, _)| at > from.asked.0);
+            let is_between =
+                |op: &&Op| op.called.0 < to.answered.0 && op.done().is_none_or(|(at, _)| at > from.asked.0);
             let is_write = |op: &&Op| op.volume == to.volume && matches!(op.kind, OpKind::Write | OpKind::Zero);
-            let writes: Vec<Range<u64>> = self.ops.iter().filter(is_write).filter(is_between).map(Op::blocks).collect();
+            let writes: Vec<Range<u64>> = self
+                .ops
+                .iter()
+                .filter(is_write)
+                .filter(is_between)
+                .map(Op::blocks)
+                .collect();
             let behind = |block: &u64| writes.iter().find(|write| write.contains(block)).map(|write| write.end);
-            std::iter::successors(Some(listed.blocks.start), behind).last().filter(|block| *block < listed.blocks.end)
+            std::iter::successors(Some(listed.blocks.start), behind)
+                .last()
+                .filter(|block| *block < listed.blocks.end)
         } else {
-            let differs = |block: &u64| from.content(*block).zip(to.content(*block)).is_some_and(|(old, new)| old != new);
+            let differs = |block: &u64| {
+                from.content(*block)
+                    .zip(to.content(*block))
+                    .is_some_and(|(old, new)| old != new)
+            };
             to.written.range(listed.blocks.clone()).copied().find(differs)
         };
         wrong.map_or(Ok(()), |block| {
-            let words = format!("from {:?} to {:?} it is listed as changed: {}", listed.from, listed.to, listed.has_changed);
+            let words = format!(
+                "from {:?} to {:?} it is listed as changed: {}",
+                listed.from, listed.to, listed.has_changed
+            );
             Err(self.broken(CHANGES, to.answered.1, (to.volume, block), &words))
         })
     }
 
     fn broken(&self, promise: &'static str, at: Time, (volume, block): (VolumeId, u64), words: &str) -> Broken {
         let words = format!("volume {volume} block {block}: {words}");
-        Broken { promise, words, at, story: self.story(volume, block) }
+        Broken {
+            promise,
+            words,
+            at,
+            story: self.story(volume, block),
+        }
     }
 
     pub(super) fn story_of_images(&self, volume: VolumeId, block: u64) -> impl Iterator<Item = String> {
-        let images = self.images.all.iter().enumerate().filter(move |(_, image)| image.volume == volume);
+        let images = self
+            .images
+            .all
+            .iter()
+            .enumerate()
+            .filter(move |(_, image)| image.volume == volume);
         let images = images.map(move |(id, image)| {
             let (asked, (answered, time), content) = (image.asked.0, image.answered, image.content(block));
-            format!("{:?} asked #{asked}, taken #{answered} {time:?}, has {content:?}", ImageId(id))
+            format!(
+                "{:?} asked #{asked}, taken #{answered} {time:?}, has {content:?}",
+                ImageId(id)
+            )
         });
-        images.chain(self.restores_of(volume).map(move |Restore { image, asked, answered, .. }| {
-            let content = self.images.all[image.0].content(block);
-            format!("restore of {image:?} asked #{}, done #{answered}, with {content:?}", asked.0)
-        }))
+        images.chain(self.restores_of(volume).map(
+            move |Restore {
+                      image, asked, answered, ..
+                  }| {
+                let content = self.images.all[image.0].content(block);
+                format!(
+                    "restore of {image:?} asked #{}, done #{answered}, with {content:?}",
+                    asked.0
+                )
+            },
+        ))
     }
 }
 
 /// An operation of no attachment.
 fn between(called: Instant, answered: Instant, effect: Effect) -> BlockOp {
-    BlockOp { op: 0, effect, called, answered: Some(answered), closes: None, generation: 0, since: 0 }
+    BlockOp {
+        op: 0,
+        effect,
+        called,
+        answered: Some(answered),
+        closes: None,
+        generation: 0,
+        since: 0,
+    }
 }
 
 /// Checks a history with further reads. Each of their instants counts as just after the event with that number.
 fn check_with(ops: &[BlockOp], reads: impl IntoIterator<Item = BlockOp>) -> Verdict {
     let spread = |op: BlockOp, after: Instant| {
         let at = |instant: Instant| 2 * instant + after;
-        BlockOp { called: at(op.called), answered: op.answered.map(at), closes: op.closes.map(at), ..op }
+        BlockOp {
+            called: at(op.called),
+            answered: op.answered.map(at),
+            closes: op.closes.map(at),
+            ..op
+        }
     };
-    let all = ops.iter().map(|op| spread(*op, 0)).chain(reads.into_iter().map(|read| spread(read, 1)));
+    let all = ops
+        .iter()
+        .map(|op| spread(*op, 0))
+        .chain(reads.into_iter().map(|read| spread(read, 1)));
     linear::check(&all.collect::<Vec<_>>())
 }
 
 fn next_event(ops: &[BlockOp], after: Instant) -> Option<Instant> {
-    ops.iter().flat_map(|op| [Some(op.called), op.answered, op.closes]).flatten().filter(|at| *at > after).min()
+    ops.iter()
+        .flat_map(|op| [Some(op.called), op.answered, op.closes])
+        .flatten()
+        .filter(|at| *at > after)
+        .min()
 }

@@ -26,7 +26,12 @@ pub(super) struct Device {
 impl Device {
     /// The layer whose page the view reads.
     fn layer_of(&self, view: Layer) -> Option<Layer> {
-        let own = |view| self.pages.keys().copied().rfind(|layer| self.table.owner(*layer) == Some(view));
+        let own = |view| {
+            self.pages
+                .keys()
+                .copied()
+                .rfind(|layer| self.table.owner(*layer) == Some(view))
+        };
         self.table.path(view).find_map(own)
     }
 
@@ -36,7 +41,13 @@ impl Device {
 
     /// What lists and copies see: inherited blocks count as never written (V13).
     pub(super) fn born(&self, view: Layer) -> Page {
-        self.shown(view).map(|version| if version > self.table.floor(view) { version } else { HOLE })
+        self.shown(view).map(|version| {
+            if version > self.table.floor(view) {
+                version
+            } else {
+                HOLE
+            }
+        })
     }
 
     /// The layers of the pages that no view reads.
@@ -63,7 +74,10 @@ impl Device {
     /// The disk has lied about a flush. No comparison notices the loss of a copy from the origin.
     pub(super) fn forget(&mut self) {
         for block in std::mem::take(&mut self.fresh) {
-            self.pages.values_mut().filter(|page| page[block] == ORIGIN).for_each(|page| page[block] = HOLE);
+            self.pages
+                .values_mut()
+                .filter(|page| page[block] == ORIGIN)
+                .for_each(|page| page[block] = HOLE);
         }
     }
 

@@ -21,8 +21,14 @@ pub(super) struct Message {
 enum Body {
     Views(Table, Version),
     Write(Version),
-    Copy { page: Page, is_resync: bool },
-    Fetch { source: usize, is_resync: bool },
+    Copy {
+        page: Page,
+        is_resync: bool,
+    },
+    Fetch {
+        source: usize,
+        is_resync: bool,
+    },
     /// One page of a comparison: it lists one view.
     Collect,
 }
@@ -88,7 +94,12 @@ impl Holder {
     fn send(&mut self, device: usize, view: Layer, blocks: Vec<usize>, body: Body) {
         let (member, stamp) = (&mut self.members[device], self.stamp);
         match member.is_connected {
-            true => member.sent.push_back(Message { stamp, view, blocks, body }),
+            true => member.sent.push_back(Message {
+                stamp,
+                view,
+                blocks,
+                body,
+            }),
             false => member.lacks.extend(blocks.into_iter().map(|block| (view, block))),
         }
     }
@@ -102,9 +113,17 @@ impl Holder {
     }
 
     fn note_lack(&mut self, device: usize, message: &Message) {
-        let is_of_flatten = matches!(message.body, Body::Copy { page: [ORIGIN, ORIGIN], is_resync: false });
+        let is_of_flatten = matches!(
+            message.body,
+            Body::Copy {
+                page: [ORIGIN, ORIGIN],
+                is_resync: false
+            }
+        );
         if let Some(view) = self.table.owner(message.view).filter(|_| !is_of_flatten) {
-            self.members[device].lacks.extend(message.blocks.iter().map(|block| (view, *block)));
+            self.members[device]
+                .lacks
+                .extend(message.blocks.iter().map(|block| (view, *block)));
         }
     }
 
@@ -122,7 +141,9 @@ impl World {
         let is_on_path = |layer| table.path(view).take(depth).any(|on| Some(on) == table.owner(layer));
         self.roles[device] == Role::InSync
             && member.is_connected
-            && !member.missing().any(|(layer, lacked)| lacked == block && is_on_path(layer))
+            && !member
+                .missing()
+                .any(|(layer, lacked)| lacked == block && is_on_path(layer))
     }
 
     /// Whether the device has answered the holder's last table.
@@ -152,7 +173,11 @@ impl World {
         if self.holder.attempt.is_some() {
             return;
         }
-        self.last_number = 1 + if self.has(Rule::Numbers) { self.last_number } else { self.table.head() };
+        self.last_number = 1 + if self.has(Rule::Numbers) {
+            self.last_number
+        } else {
+            self.table.head()
+        };
         self.holder.attempt = Some(Attempt {
             generation: self.generation,
             number: self.last_number,
@@ -178,7 +203,9 @@ impl World {
     }
 
     pub(super) fn give_up(&mut self) {
-        let Some(attempt) = self.holder.attempt.take() else { return };
+        let Some(attempt) = self.holder.attempt.take() else {
+            return;
+        };
         if attempt.is_ready && self.has(Rule::NewNumber) {
             self.last_number += 1;
             if self.has(Rule::NewTable) {
@@ -210,7 +237,9 @@ impl World {
         let is_merge = holder.table.views.keys().any(|view| !table.has(*view));
         for member in &mut holder.members {
             let lacks = member.lacks.iter().filter(|(view, _)| inherits || table.has(*view));
-            member.lacks = lacks.filter_map(|(view, block)| Some((table.owner(*view)?, *block))).collect();
+            member.lacks = lacks
+                .filter_map(|(view, block)| Some((table.owner(*view)?, *block)))
+                .collect();
             member.cursor = member.cursor.map(|next| if is_merge && restarts { 0 } else { next });
         }
         for ((view, block), is_lost) in std::mem::take(&mut holder.lost) {
@@ -229,9 +258,16 @@ impl World {
 
     fn tell_one(&mut self, device: usize) {
         let table = self.holder.table.clone();
-        let lacked = self.holder.members[device].missing().filter_map(|(layer, _)| table.owner(layer));
+        let lacked = self.holder.members[device]
+            .missing()
+            .filter_map(|(layer, _)| table.owner(layer));
         let bound = lacked.map(|view| table.views[&view].cut).min().unwrap_or(Version::MAX);
-        let whole = table.views.values().map(|view| view.cut).filter(|cut| *cut < bound).max();
+        let whole = table
+            .views
+            .values()
+            .map(|view| view.cut)
+            .filter(|cut| *cut < bound)
+            .max();
         let whole = whole.filter(|_| self.roles[device] == Role::InSync).unwrap_or(HOLE);
         self.holder.send(device, 0, Vec::new(), Body::Views(table, whole));
     }
@@ -240,7 +276,9 @@ impl World {
         let member = &mut self.holder.members[device];
         member.is_connected = false;
         let (sent, fetched) = (std::mem::take(&mut member.sent), std::mem::take(&mut member.fetched));
-        sent.iter().chain(&fetched).for_each(|message| self.holder.note_lack(device, message));
+        sent.iter()
+            .chain(&fetched)
+            .for_each(|message| self.holder.note_lack(device, message));
         self.late[device].extend(sent);
     }
 
@@ -251,7 +289,10 @@ impl World {
                 return;
             }
             self.set_role(device, Role::Joining);
-            self.holder.members[device] = Member { cursor: Some(0), ..Member::default() };
+            self.holder.members[device] = Member {
+                cursor: Some(0),
+                ..Member::default()
+            };
         }
         if !std::mem::replace(&mut self.holder.members[device].is_connected, true) {
             self.devices[device].seal = self.generation;
@@ -270,7 +311,13 @@ impl World {
 
     fn next_to_list(&mut self, device: usize) -> Option<Layer> {
         let cursor = &mut self.holder.members[device].cursor;
-        *cursor = self.holder.table.views.range((*cursor)?..).next().map(|(view, _)| *view);
+        *cursor = self
+            .holder
+            .table
+            .views
+            .range((*cursor)?..)
+            .next()
+            .map(|(view, _)| *view);
         *cursor
     }
 
@@ -281,7 +328,11 @@ impl World {
         {
             let (has, wanted) = (self.devices[device].born(view), self.devices[source].born(view));
             let member = &mut self.holder.members[device];
-            member.lacks.extend((0..BLOCKS).filter(|at| has[*at] != wanted[*at]).map(|block| (view, block)));
+            member.lacks.extend(
+                (0..BLOCKS)
+                    .filter(|at| has[*at] != wanted[*at])
+                    .map(|block| (view, block)),
+            );
             member.cursor = Some(view + 1);
             self.next_to_list(device);
         }
@@ -293,12 +344,19 @@ impl World {
         let lacks = |block: &usize| self.holder.members[device].lacks.contains(&(view, *block));
         let first = (0..BLOCKS).find(lacks)?;
         let source = (0..DEVICES).find(|at| self.holds(*at, view, first) && (is_fetch || self.has_viewed(*at)))?;
-        let blocks: Vec<usize> = (0..BLOCKS).filter(|block| lacks(block) && self.holds(source, view, *block)).collect();
-        self.holder.members[device].lacks.retain(|(of, block)| *of != view || !blocks.contains(block));
+        let blocks: Vec<usize> = (0..BLOCKS)
+            .filter(|block| lacks(block) && self.holds(source, view, *block))
+            .collect();
+        self.holder.members[device]
+            .lacks
+            .retain(|(of, block)| *of != view || !blocks.contains(block));
         let is_resync = self.roles[device] == Role::Joining;
         let body = match is_fetch {
             true => Body::Fetch { source, is_resync },
-            false => Body::Copy { page: self.devices[source].born(view), is_resync },
+            false => Body::Copy {
+                page: self.devices[source].born(view),
+                is_resync,
+            },
         };
         self.holder.send(device, view, blocks, body);
         Some(())
@@ -308,8 +366,12 @@ impl World {
     pub(super) fn flatten(&mut self) {
         for device in 0..DEVICES {
             if self.holder.members[device].is_connected {
-                let body = Body::Copy { page: [ORIGIN; BLOCKS], is_resync: false };
-                self.holder.send(device, self.holder.table.root(), (0..BLOCKS).collect(), body);
+                let body = Body::Copy {
+                    page: [ORIGIN; BLOCKS],
+                    is_resync: false,
+                };
+                self.holder
+                    .send(device, self.holder.table.root(), (0..BLOCKS).collect(), body);
             }
         }
     }
@@ -327,8 +389,13 @@ impl World {
                 if !source.table.has(message.view) || (source.stamp != message.stamp && self.has(Rule::Fetches)) {
                     return self.holder.note_lack(device, &message);
                 }
-                let body = Body::Copy { page: source.born(message.view), is_resync };
-                self.holder.members[device].fetched.push_back(Message { body, ..message });
+                let body = Body::Copy {
+                    page: source.born(message.view),
+                    is_resync,
+                };
+                self.holder.members[device]
+                    .fetched
+                    .push_back(Message { body, ..message });
             }
             Body::Views(..) | Body::Copy { .. } => {}
         }
@@ -337,7 +404,12 @@ impl World {
     fn written(&mut self, device: usize, block: usize, version: Version) {
         if let Some((_, have)) = self.holder.writes.get_mut(&block).filter(|(open, _)| *open == version) {
             have.insert(device);
-            if have.iter().filter(|device| self.roles[**device] == Role::InSync).count() >= QUORUM {
+            if have
+                .iter()
+                .filter(|device| self.roles[**device] == Role::InSync)
+                .count()
+                >= QUORUM
+            {
                 self.holder.writes.remove(&block);
                 self.watch.head[block] = vec![version];
             }

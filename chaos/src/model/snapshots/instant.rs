@@ -45,10 +45,16 @@ pub(super) fn search(without: Option<Rule>) -> Option<Found> {
     while let Some((state, story)) = queue.pop_front() {
         if state.is_torn(without) {
             let harm = "the snapshots have a write without the one before it".to_string();
-            return Some(Found { story: story + "commit", harm });
+            return Some(Found {
+                story: story + "commit",
+                harm,
+            });
         }
         for at in 0..VOLUMES {
-            let new = state.steps(at, without).into_iter().filter(|(_, next)| seen.insert(next.clone()));
+            let new = state
+                .steps(at, without)
+                .into_iter()
+                .filter(|(_, next)| seen.insert(next.clone()));
             queue.extend(new.map(|(verb, next)| (next, format!("{story}{verb} {at}, "))));
         }
     }
@@ -60,7 +66,10 @@ impl State {
         let is_ready = |volume: &Volume| {
             volume.is_taken_whole || volume.phase == Phase::WentOn || without == Some(Rule::SecondAnswer)
         };
-        let lacked = self.writes.iter().map(|(at, is_above)| *is_above && !self.volumes[*at].is_taken_whole);
+        let lacked = self
+            .writes
+            .iter()
+            .map(|(at, is_above)| *is_above && !self.volumes[*at].is_taken_whole);
         self.goes_on && self.volumes.iter().all(is_ready) && !lacked.is_sorted()
     }
 
@@ -78,16 +87,27 @@ impl State {
         let open = self.writes.last().filter(|write| self.waits && write.0 == at);
         let holds_back = phase == Phase::HoldsBack && !is_released;
         let may_show = |rule| open.is_some_and(|(_, is_above)| !(*is_above && holds_back) || without == Some(rule));
-        let all_closed = self.volumes.iter().all(|it| it.phase != Phase::Open || it.is_taken_whole);
+        let all_closed = self
+            .volumes
+            .iter()
+            .all(|it| it.phase != Phase::Open || it.is_taken_whole);
         let may_take = is_released && (!self.goes_on || without == Some(Rule::ReleasedLate));
-        step("close", phase == Phase::Open && !is_released, &|it| it.volumes[at].phase = Phase::HoldsBack);
-        step("send-go-on", all_closed, &|it| it.goes_on = true);
-        step("go-on", holds_back && self.goes_on, &|it| it.volumes[at].phase = Phase::WentOn);
-        step("give-up", holds_back, &|it| it.volumes[at].phase = Phase::GaveUp);
-        step("write", !is_released && !self.waits && self.writes.len() < WRITES, &|it| {
-            it.writes.push((at, phase != Phase::Open));
-            it.waits = true;
+        step("close", phase == Phase::Open && !is_released, &|it| {
+            it.volumes[at].phase = Phase::HoldsBack
         });
+        step("send-go-on", all_closed, &|it| it.goes_on = true);
+        step("go-on", holds_back && self.goes_on, &|it| {
+            it.volumes[at].phase = Phase::WentOn
+        });
+        step("give-up", holds_back, &|it| it.volumes[at].phase = Phase::GaveUp);
+        step(
+            "write",
+            !is_released && !self.waits && self.writes.len() < WRITES,
+            &|it| {
+                it.writes.push((at, phase != Phase::Open));
+                it.waits = true;
+            },
+        );
         step("acknowledge", may_show(Rule::HoldWrites), &|it| it.waits = false);
         step("read", may_show(Rule::HoldReads), &|it| it.waits = false);
         step("release", open.is_none(), &|it| it.volumes[at].is_released = true);

@@ -79,7 +79,10 @@ fn draw(rng: &mut Rng, stories: &[Vec<Act>]) -> Vec<Act> {
 fn play(acts: &[Act], without: Option<Rule>) -> Option<Found> {
     let harm = World::new(without).play(acts).err()?;
     let words: Vec<String> = acts.iter().map(Act::to_string).collect();
-    Some(Found { story: words.join(", "), harm })
+    Some(Found {
+        story: words.join(", "),
+        harm,
+    })
 }
 
 #[cfg(test)]

@@ -20,7 +20,11 @@ pub(super) struct Watch {
 
 impl Default for Watch {
     fn default() -> Watch {
-        Watch { head: [vec![HOLE], vec![HOLE]], snapshots: BTreeMap::new(), rotten: Vec::new() }
+        Watch {
+            head: [vec![HOLE], vec![HOLE]],
+            snapshots: BTreeMap::new(),
+            rotten: Vec::new(),
+        }
     }
 }
 
@@ -41,7 +45,10 @@ impl World {
     }
 
     pub(super) fn is_whole(&self, device: usize, table: &Table) -> bool {
-        table.views.range(..table.head()).all(|(_, view)| view.cut <= self.devices[device].whole)
+        table
+            .views
+            .range(..table.head())
+            .all(|(_, view)| view.cut <= self.devices[device].whole)
     }
 
     fn read_head(&mut self, device: usize) -> Result<(), String> {
@@ -62,7 +69,11 @@ impl World {
     /// A reader may have an old configuration, so devices that are no members answer too. It then knows the origin.
     fn read_snapshots(&mut self, at: usize) -> Result<(), String> {
         let (device, has_origin) = (&self.devices[at], self.has_origin || self.roles[at] != Role::InSync);
-        let cuts = if self.has(Rule::ReadCut) { &self.table } else { &device.table };
+        let cuts = if self.has(Rule::ReadCut) {
+            &self.table
+        } else {
+            &device.table
+        };
         for (view, allowed) in &mut self.watch.snapshots {
             if device.table.has(*view) && device.whole >= cuts.views[view].cut {
                 for (allowed, version) in allowed.iter_mut().zip(device.shown(*view)) {

@@ -30,7 +30,11 @@ pub(super) struct Table {
 
 impl Default for Table {
     fn default() -> Table {
-        Table { revision: 0, views: [(0, open_view(None))].into(), owners: Vec::new() }
+        Table {
+            revision: 0,
+            views: [(0, open_view(None))].into(),
+            owners: Vec::new(),
+        }
     }
 }
 
@@ -84,7 +88,10 @@ impl Table {
                 *heir
             });
             self.views.remove(&layer);
-            self.owners.iter_mut().filter(|owner| **owner == Some(layer)).for_each(|owner| *owner = heir);
+            self.owners
+                .iter_mut()
+                .filter(|owner| **owner == Some(layer))
+                .for_each(|owner| *owner = heir);
         }
     }
 
@@ -98,5 +105,9 @@ impl Table {
 }
 
 fn open_view(parent: Option<Layer>) -> View {
-    View { parent, cut: Version::MAX, is_kept: true }
+    View {
+        parent,
+        cut: Version::MAX,
+        is_kept: true,
+    }
 }

@@ -92,7 +92,8 @@ impl Act {
             Some(Act(*verb, objects.find(object)?))
         };
         let acts = story.split_terminator(", ");
-        acts.map(|words| act(words).unwrap_or_else(|| panic!("`{words}` is no act"))).collect()
+        acts.map(|words| act(words).unwrap_or_else(|| panic!("`{words}` is no act")))
+            .collect()
     }
 
     pub(super) fn draw(rng: &mut Rng) -> Act {
@@ -105,7 +106,10 @@ impl fmt::Display for Act {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (_, word, objects) = VERBS[self.0 as usize];
         f.write_str(word)?;
-        objects.chars().nth(self.1).map_or(Ok(()), |object| write!(f, " {object}"))
+        objects
+            .chars()
+            .nth(self.1)
+            .map_or(Ok(()), |object| write!(f, " {object}"))
     }
 }
 
@@ -143,7 +147,11 @@ pub(super) struct World {
 impl World {
     /// A new clone with its first holder.
     pub(super) fn new(without: Option<Rule>) -> World {
-        let mut world = World { without, has_origin: true, ..World::default() };
+        let mut world = World {
+            without,
+            has_origin: true,
+            ..World::default()
+        };
         world.attach(None);
         world
     }
@@ -230,7 +238,11 @@ impl World {
             Verb::Rot => self.rot(object)?,
             Verb::Step | Verb::Store => {
                 let member = &mut self.holder.members[object];
-                let queue = if verb == Verb::Step { &mut member.sent } else { &mut member.fetched };
+                let queue = if verb == Verb::Step {
+                    &mut member.sent
+                } else {
+                    &mut member.fetched
+                };
                 let message = queue.pop_front()?;
                 self.deliver(object, message);
             }
@@ -256,7 +268,14 @@ impl World {
             Verb::GiveUp => self.give_up(),
             Verb::Refresh => self.refresh(),
             Verb::Snapshot => {
-                for verb in [Verb::Close, Verb::Calm, Verb::Ready, Verb::Commit, Verb::Refresh, Verb::Calm] {
+                for verb in [
+                    Verb::Close,
+                    Verb::Calm,
+                    Verb::Ready,
+                    Verb::Commit,
+                    Verb::Refresh,
+                    Verb::Calm,
+                ] {
                     self.act(verb, 0);
                 }
             }
@@ -274,7 +293,9 @@ impl World {
     }
 
     pub(super) fn in_sync(&self) -> Vec<usize> {
-        (0..DEVICES).filter(|device| self.roles[*device] == Role::InSync).collect()
+        (0..DEVICES)
+            .filter(|device| self.roles[*device] == Role::InSync)
+            .collect()
     }
 
     pub(super) fn set_role(&mut self, device: usize, role: Role) {
@@ -313,11 +334,18 @@ impl World {
             self.devices[device].seal = self.generation;
             self.devices[device].set_table(self.holder.stamp, self.table.clone(), HOLE);
         }
-        for (view, block) in self.table.views.keys().flat_map(|view| (0..BLOCKS).map(|block| (*view, block))) {
+        for (view, block) in self
+            .table
+            .views
+            .keys()
+            .flat_map(|view| (0..BLOCKS).map(|block| (*view, block)))
+        {
             let base = heard.iter().map(|device| self.devices[*device].born(view)[block]).max();
             // Copies from the origin are below every watermark, so nobody lists them.
             if let Some(base) = base.filter(|base| *base > ORIGIN) {
-                heard.iter().for_each(|device| self.devices[*device].put(view, block, base, false));
+                heard
+                    .iter()
+                    .for_each(|device| self.devices[*device].put(view, block, base, false));
             }
         }
     }
@@ -380,7 +408,11 @@ impl World {
     }
 
     fn propose_spans(&mut self) {
-        let asked = if self.has(Rule::Joiners) { self.members() } else { self.in_sync() };
+        let asked = if self.has(Rule::Joiners) {
+            self.members()
+        } else {
+            self.in_sync()
+        };
         if asked.iter().all(|device| self.has_nothing_left(*device)) {
             (self.spans_proposed, self.holder.closes_spans) = (Some(self.holder.known.revision), true);
         }
@@ -397,14 +429,20 @@ impl World {
     }
 
     fn end_origin(&mut self) {
-        let asked = if self.has(Rule::OriginJoiners) { self.members() } else { self.in_sync() };
+        let asked = if self.has(Rule::OriginJoiners) {
+            self.members()
+        } else {
+            self.in_sync()
+        };
         let needed = if self.has(Rule::OriginAll) { asked.len() } else { QUORUM };
         self.has_origin &= asked.iter().filter(|at| self.holder.members[**at].is_flat).count() < needed;
     }
 
     fn rot(&mut self, block: usize) -> Option<()> {
         let table = &self.holder.table;
-        let [version] = self.watch.head[block][..] else { return None };
+        let [version] = self.watch.head[block][..] else {
+            return None;
+        };
         let view = table.path(table.head()).find(|view| version > table.floor(*view))?;
         self.watch.rotten.push(version);
         self.holder.lost.insert((view, block), true);

@@ -1,14 +1,15 @@
 //! A client: production's core, with a driver that keeps its connections, asks meta, and opens volumes.
 
 mod guests;
+mod snapshots;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use cairn_client::core::ClientCore;
 use cairn_client::core::api::{
-    Action, AttachmentPhase, ChangeOutcome, ConfigChange, ConnId, CoreConfig, Described, DeviceEntry, Event, Grant,
-    MetaAnswer, MetaError, MetaQuestion, MetaReply, MetaRequest, VolumeDescription, VolumeHandle,
+    Action, AttachmentPhase, ChangeOutcome, ConfigChange, ConnId, CoreConfig, Described, DeviceEntry, DiskKind, Event,
+    Grant, MetaAnswer, MetaError, MetaQuestion, MetaReply, MetaRequest, VolumeDescription, VolumeHandle,
 };
 use cairn_client::volume::api::{OpId, VolumeOp};
 use cairn_meta::state::command::{Attach, Command, ConfigureGroups, Detach, GroupChange, Selector};
@@ -17,13 +18,14 @@ use cairn_meta::state::recovery::NoteHolding;
 use cairn_meta::state::{Outcome, Refusal};
 use cairn_proto::control::Code;
 use cairn_proto::ids::{ClientId, DeviceId, GroupIndex, NodeId, VolumeId};
+use cairn_proto::message::Message;
 use cairn_proto::time::Time;
 use cairn_proto::units::ByteSize;
 
 use super::{Ctx, Input, Output, earliest, node_at};
 use crate::sim::caller::{Caller, Ended};
 use crate::sim::keys::Signer;
-use crate::sim::msg::{Answer, Msg, Placed, Request};
+use crate::sim::msg::{Answer, Msg, Request};
 use crate::sim::names::Named;
 use crate::sim::network::{Delivery, Link, Side};
 use crate::sim::process::Process;
@@ -36,6 +38,8 @@ pub enum Wish {
     Open(VolumeHandle, VolumeId),
     /// The volume that is opened under this handle is for this guest.
     Name(VolumeHandle, Named),
+    /// Serve a snapshot.
+    OpenSnapshot(VolumeHandle, Box<VolumeDescription>),
     /// Repair a volume.
     Repair(VolumeHandle, VolumeId),
     /// Stop serving it.
@@ -85,6 +89,8 @@ pub struct ClientActor {
     /// Reports that meta has not answered.
     reporting: BTreeSet<u64>,
     guests: guests::Guests,
+    /// Who has sent the last task.
+    leader: Process,
     /// Of a repair worker: the node that it runs on, when meta has said what that is called.
     node: Option<NodeId>,
 }
@@ -104,6 +110,7 @@ impl ClientActor {
             opening: BTreeMap::new(),
             reporting: BTreeSet::new(),
             guests: guests::Guests::default(),
+            leader: Process::Meta(0),
             node: None,
         }
     }
@@ -124,6 +131,10 @@ impl ClientActor {
                     self.core.handle(ctx.now, Event::Incarnation(card.clone()));
                 }
                 let answer = match answer {
+                    // Replaced servers know no newer snapshot. Its reader asks again.
+                    Answer::Refused(it) if it.code == Code::SnapshotNotFound && matches!(from, Process::OldMeta(_)) => {
+                        Answer::Later
+                    }
                     _ if !self.opening.contains_key(&Caller::number(id)) => answer,
                     // Replaced servers know no newer volume. Whoever starts the guest tries again.
                     Answer::Volume(None) if matches!(from, Process::OldMeta(_)) => Answer::Later,
@@ -133,8 +144,14 @@ impl ClientActor {
                     self.call_ended(ctx, ended);
                 }
             }
+            Input::Net(Delivery::Message {
+                message: Msg::Task(client, task),
+                from,
+            }) => self.take_task(ctx, from, client, task),
             Input::Net(delivery) => self.delivered(ctx, delivery),
-            Input::Disk(_) | Input::Operator(_) => unreachable!("a client has no device and takes no orders"),
+            Input::Disk(_) | Input::Operator(_) | Input::Order(..) => {
+                unreachable!("a client has no device and takes no orders")
+            }
         }
         self.act(ctx);
     }
@@ -163,6 +180,13 @@ impl ClientActor {
                 let call = self.call(ctx, Request::Volume(id));
                 self.opening.insert(call, (handle, id, is_repair));
             }
+            Wish::OpenSnapshot(volume, description) => self.core.handle(
+                ctx.now,
+                Event::OpenVolume {
+                    volume,
+                    description: *description,
+                },
+            ),
             Wish::Name(volume, guest) => self.guests.named.extend([(volume, guest)]),
             Wish::Close(volume) => self.close(ctx, volume),
             Wish::Grown(volume, bytes) => {
@@ -219,7 +243,7 @@ impl ClientActor {
                     let frame = envelope.encode();
                     ctx.note(format_args!(
                         "sends {} #{} on {to:?}",
-                        describe(&envelope.message),
+                        Words(&envelope.message),
                         envelope.correlation
                     ));
                     for conn in to {
@@ -247,7 +271,7 @@ impl ClientActor {
                     ctx.following.hear_of(&card);
                     self.core.handle(ctx.now, Event::Incarnation(card));
                 }
-                Action::Answer(answer) => ctx.note(format_args!("{answer:?}")),
+                Action::Answer(answer) => ctx.send(self.leader, Msg::TaskAnswer(answer)),
                 Action::Closed { volume } => ctx.out.push(Output::Closed(volume)),
                 Action::Notice { volume, notice } => ctx.note(format_args!("{volume:?}: {notice}")),
                 Action::DeviceNotice { device, words } => ctx.note(format_args!("{device}: {words}")),
@@ -298,9 +322,11 @@ impl ClientActor {
                 repair_worker: holding.is_repair_worker,
                 volume: holding.volume.clone(),
             })),
-            MetaQuestion::Refresh | MetaQuestion::Probe | MetaQuestion::Sources { .. } | MetaQuestion::Amend { .. } => {
-                Request::Volume(request.id)
+            MetaQuestion::Sources { snapshot, .. } => Request::Sources(request.id, *snapshot),
+            MetaQuestion::Amend { generation, amendment } => {
+                Request::Command(snapshots::amend(volume, *generation, amendment))
             }
+            MetaQuestion::Refresh | MetaQuestion::Probe => Request::Volume(request.id),
             MetaQuestion::Configure { generation, changes } => {
                 Request::Command(Command::ConfigureGroups(ConfigureGroups {
                     volume,
@@ -402,7 +428,12 @@ impl ClientActor {
         if let Some(attaching) = self.attaching.remove(&call) {
             return self.attach_went_on(ctx, attaching, answer);
         }
-        if let Some(request) = self.asked.remove(&call) {
+        if let Some(mut request) = self.asked.remove(&call) {
+            let is_decided = matches!(answer, Some(Answer::Done { .. } | Answer::Refused(_)));
+            if is_decided && matches!(request.question, MetaQuestion::Amend { .. }) {
+                request.question = MetaQuestion::Refresh;
+                return self.ask(ctx, request);
+            }
             let result = self.meta_reply(ctx, &request, answer);
             let request = request.request;
             self.core.handle(ctx.now, Event::Meta(MetaAnswer { request, result }));
@@ -417,7 +448,7 @@ impl ClientActor {
     ) {
         match answer {
             Some(Answer::Volume(Some(placed))) => {
-                let description = describe_volume(&placed);
+                let description = describe_volume(id, &placed.volume);
                 let event = match is_repair {
                     true => Event::RepairVolume { volume, description },
                     false => Event::OpenVolume { volume, description },
@@ -455,7 +486,7 @@ impl ClientActor {
                 ctx.out.push(Output::Attached(request.volume, generation));
                 let capability = self.signer.capability(request.id, &volume, ctx.me, of);
                 Ok(MetaReply::Attached {
-                    lineage: Default::default(),
+                    lineage: snapshots::lineage(&volume).into(),
                     described: Described {
                         descriptor: self.signer.descriptor(request.id, &volume, of),
                         size: ByteSize(volume.size_bytes),
@@ -472,8 +503,9 @@ impl ClientActor {
                 outcomes.into_iter().map(change_outcome).collect(),
             )),
             Some(Answer::Done { .. }) => Ok(MetaReply::Detached),
+            Some(Answer::Sources { chain, is_cut_off }) => Ok(self.sources(ctx, &chain, is_cut_off)),
             Some(Answer::Volume(Some(placed))) => Ok(MetaReply::Refreshed {
-                lineage: Default::default(),
+                lineage: snapshots::lineage(&placed.volume).into(),
                 descriptor: Some(self.signer.descriptor(request.id, &placed.volume, of)),
                 capability: (placed.volume.holder.as_ref())
                     .filter(|holder| holder.client == self.client)
@@ -488,6 +520,7 @@ impl ClientActor {
                 Ok(MetaReply::Detached)
             }
             Some(Answer::Refused(refusal)) => match (&request.question, refusal.code) {
+                (_, Code::SnapshotNotFound) => Err(MetaError::NotFound(refusal.message)),
                 (_, Code::LostDisk) => Err(MetaError::Superseded(Default::default())),
                 (MetaQuestion::Configure { generation, .. }, Code::StaleGeneration) => {
                     Err(MetaError::Superseded(generation.next().unwrap_or(*generation)))
@@ -526,13 +559,18 @@ fn guest_of(volume: &Volume) -> Option<ClientId> {
     holder.map(|holder| holder.client)
 }
 
-fn describe(message: &cairn_proto::message::Message) -> String {
-    use cairn_proto::message::Message as M;
-    match message {
-        M::Write(write) => format!("Write {} {}", write.version, write.range),
-        M::Copy(copy) => format!("Copy {:?} {}", copy.source, copy.range),
-        M::Read(read) => format!("Read {}", read.range),
-        other => other.name().to_string(),
+/// A message as the trace has it.
+struct Words<'a>(&'a Message);
+
+impl std::fmt::Display for Words<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self.0 {
+            Message::Write(write) => write!(f, "Write {} {} {}", write.version, write.layer, write.range),
+            Message::Copy(copy) => write!(f, "Copy {:?} {} {}", copy.source, copy.layer, copy.range),
+            Message::Read(read) => write!(f, "Read {} {}", read.layer, read.range),
+            Message::Views(_) | Message::CopyHole(_) | Message::Collect(_) => write!(f, "{:?}", self.0),
+            other => f.write_str(other.name()),
+        }
     }
 }
 
@@ -573,7 +611,7 @@ fn change_outcome((_, group, refusal): (GroupIndex, Group, Option<Refusal>)) -> 
     }
 }
 
-fn describe_volume(placed: &Placed) -> VolumeDescription {
+pub(in crate::sim) fn describe_volume(id: VolumeId, volume: &Volume) -> VolumeDescription {
     let Volume {
         name,
         size_bytes,
@@ -582,18 +620,22 @@ fn describe_volume(placed: &Placed) -> VolumeDescription {
         checksum,
         layer,
         ..
-    } = &placed.volume;
+    } = volume;
     VolumeDescription {
-        id: placed.id,
+        id,
         name: name.clone(),
         size: ByteSize(*size_bytes),
         groups: *group_count,
         replicas: *replicas,
-        quorums: placed.volume.quorums(),
+        quorums: volume.quorums(),
         layer: *layer,
         checksum: *checksum,
-        kind: Default::default(),
-        turn: placed.volume.guests.turn,
+        kind: if volume.history.origin.is_some() {
+            DiskKind::Clone
+        } else {
+            DiskKind::Plain
+        },
+        turn: volume.guests.turn,
         guest: None,
         encryption: Default::default(),
     }

@@ -22,7 +22,7 @@ use crate::sim::msg::{Answer, Heartbeat, Request};
 
 /// What a leader has heard, and what it does about it.
 pub struct Healing {
-    view: View,
+    pub(super) view: View,
     settings: HealSettings,
     /// How devices are, as they have said.
     reports: BTreeMap<DeviceId, DeviceReport>,
@@ -170,6 +170,9 @@ impl Healing {
             .volumes()
             .get(&volume)
             .is_some_and(|known| known.generation == report.generation);
+        if is_last && state.volumes()[&volume].history.flatten {
+            self.view.heard_flatten(volume, report.flattened_bytes, now);
+        }
         self.view.heard_attachment(volume, said, state, now);
         Advice {
             id: volume,
@@ -215,8 +218,13 @@ impl Healing {
         self.view.displaceable(volume, state, now)
     }
 
-    /// An answer goes out: who has registered was heard of.
+    /// An answer goes out: who has registered was heard of, and a reader may need a holder.
     pub fn answered(&mut self, state: &State, answer: &Answer, now: Time) {
+        if let Answer::Sources { chain, .. } = answer {
+            chain
+                .iter()
+                .for_each(|(placed, _)| self.view.heard_reader(state, placed.id, now));
+        }
         if let Answer::Done {
             outcome: Outcome::Registered { node, devices },
             ..

@@ -2,6 +2,8 @@
 //! not simulated; this file does what it does: commands are proposed, questions answered after a read that is
 //! linearizable.
 
+mod orders;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
@@ -12,11 +14,12 @@ use cairn_meta::state::command::{Command, InitCluster, Selector};
 use cairn_meta::state::model::{Device, Group, State};
 use cairn_meta::state::{FEATURE_LEVEL, Outcome};
 use cairn_proto::control::Code;
-use cairn_proto::ids::{ClusterId, DeviceId};
+use cairn_proto::ids::{ClusterId, DeviceId, VolumeId};
 use cairn_proto::planted::Planted;
 use cairn_proto::time::Time;
 use cairn_storage_node::host::HeldReplica;
 
+pub use self::orders::Order;
 use super::healing::Healing;
 use super::{Ctx, Input, Output, earliest};
 use crate::rng::Rng;
@@ -68,6 +71,7 @@ pub struct MetaActor {
     /// Whether it has heard of a later incarnation. Then it only says so.
     is_superseded: bool,
     healing: Healing,
+    orders: orders::Orders,
 }
 
 impl MetaActor {
@@ -89,6 +93,7 @@ impl MetaActor {
             founding: false,
             is_superseded: false,
             healing,
+            orders: Default::default(),
         }
     }
 
@@ -170,6 +175,7 @@ impl MetaActor {
         }
         if self.writing_until.is_none() && self.node.leads() {
             self.heal(ctx);
+            self.conduct(ctx);
         }
     }
 
@@ -189,6 +195,9 @@ impl MetaActor {
     }
 
     fn take(&mut self, ctx: &mut Ctx<'_>, input: Input) {
+        if let Input::Order(number, order) = input {
+            return self.take_order(ctx, number, order);
+        }
         let Input::Net(Delivery::Message { from, message }) = input else {
             return;
         };
@@ -218,7 +227,8 @@ impl MetaActor {
                 }
                 self.asked.insert(ticket, Asked { from, id, request });
             }
-            Msg::Answer { .. } | Msg::WithCard(..) => {}
+            Msg::TaskAnswer(answer) => self.orders.conductor.heard(answer),
+            Msg::Answer { .. } | Msg::WithCard(..) | Msg::Task(..) => {}
         }
     }
 
@@ -273,6 +283,9 @@ impl MetaActor {
                 ctx.send(to, Msg::Raft(message.into()));
             }
             MetaAction::Answer(ticket, answer) => {
+                if let Some(proposer) = self.orders.proposed.remove(&ticket) {
+                    return self.proposal_ended(ctx, proposer, answer);
+                }
                 if self.healing.ended(ticket) {
                     return;
                 }
@@ -289,6 +302,7 @@ impl MetaActor {
             }
             MetaAction::Leader { id, term } => {
                 self.healing.reset(ctx.now);
+                self.orders.conductor.reset(self.node.state());
                 ctx.note(format_args!("sees {id} lead in term {term}"));
             }
         }
@@ -333,15 +347,8 @@ fn look(state: &State, request: &Request) -> Answer {
         return Answer::Refused(refusal);
     }
     match request {
-        Request::Volume(id) => Answer::Volume(state.volumes().get(id).map(|volume| {
-            let groups: Vec<Group> = state.groups_of(*id).map(|(_, group)| group.clone()).collect();
-            Placed {
-                id: *id,
-                volume: volume.clone(),
-                devices: devices_of(state, &groups),
-                groups,
-            }
-        })),
+        Request::Volume(id) => Answer::Volume(placed(state, *id)),
+        Request::Sources(id, snapshot) => orders::sources(state, *id, *snapshot).unwrap_or_else(Answer::Refused),
         Request::Volumes => Answer::Volumes(state.volumes().iter().map(|(id, v)| (*id, v.clone())).collect()),
         Request::Inventory(device, held) => {
             let unneeded = |held: &&HeldReplica| {
@@ -353,6 +360,16 @@ fn look(state: &State, request: &Request) -> Answer {
         Request::Heartbeat(_) | Request::Report(..) | Request::RepairTasks(_) => Answer::Unknown,
         Request::Command(_) => unreachable!("a command is proposed"),
     }
+}
+
+fn placed(state: &State, id: VolumeId) -> Option<Placed> {
+    let groups: Vec<Group> = state.groups_of(id).map(|(_, group)| group.clone()).collect();
+    Some(Placed {
+        id,
+        volume: state.volumes().get(&id)?.clone(),
+        devices: devices_of(state, &groups),
+        groups,
+    })
 }
 
 fn devices_of(state: &State, groups: &[Group]) -> Vec<(DeviceId, Device)> {

@@ -8,6 +8,7 @@ pub mod meta;
 pub mod node;
 pub mod operator;
 pub mod repair_worker;
+mod tables;
 
 use cairn_client::core::api::VolumeHandle;
 use cairn_client::volume::api::{OpId, VolumeError, VolumeReply};
@@ -65,6 +66,8 @@ pub enum Input {
     Guest(client::Wish),
     /// The operator is told to do something.
     Operator(operator::Wish),
+    /// A user gives the order with this number to a metadata server.
+    Order(usize, meta::Order),
 }
 
 /// What a process wants besides sending.
@@ -89,14 +92,18 @@ pub enum Output {
         /// Under which attachment, if there is one.
         generation: Option<Generation>,
     },
-    /// The operator has done all it was told.
+    /// The operator has done all it was told. These volumes are new.
     SetUp(Vec<operator::Created>),
     /// A volume has this size from now on.
     Grown(VolumeId, u64),
+    /// The leader has carried out the order with this number, or has refused it.
+    OrderEnded(usize, Result<(), cairn_meta::state::Refusal>),
     /// A node can't use its device: its process ends.
     Unusable(String),
     /// A device has accepted a capability from another key than its owner's.
     Stolen(String),
+    /// A device has taken a copy that names an older table than its own.
+    Crossed(String),
     /// Something that must not be.
     Broken(String),
 }

@@ -131,6 +131,7 @@ pub struct NodeActor {
     reporting: Option<(u64, ClusterIncarnation, Vec<FoundVolume>)>,
     /// How often a thief has tried a capability here.
     thefts: u64,
+    tables: super::tables::TableWatch,
 }
 
 impl NodeActor {
@@ -157,6 +158,7 @@ impl NodeActor {
             beats: 0,
             reporting: None,
             thefts: 0,
+            tables: Default::default(),
             setup,
         }
     }
@@ -199,7 +201,9 @@ impl NodeActor {
                 }
             }
             Input::Net(delivery) => self.delivered(ctx, delivery),
-            Input::Guest(_) | Input::Operator(_) => unreachable!("a node has no guests and takes no orders"),
+            Input::Guest(_) | Input::Operator(_) | Input::Order(..) => {
+                unreachable!("a node has no guests and takes no orders")
+            }
         }
         self.act(ctx);
     }
@@ -290,6 +294,9 @@ impl NodeActor {
             },
             Delivery::Message { .. } => return,
         };
+        if let HostEvent::Frame { conn, envelope } = &event {
+            self.tables.asked(*conn, envelope);
+        }
         let shown = match &event {
             HostEvent::Frame {
                 envelope:
@@ -356,6 +363,8 @@ impl NodeActor {
         while let Some(action) = host.poll_action() {
             match action {
                 HostAction::Send { conn, envelope } => {
+                    ctx.out
+                        .extend(self.tables.answered(conn, &envelope).map(Output::Crossed));
                     if let Message::Failed(failed) = &envelope.message {
                         ctx.note(format_args!("refuses #{}: {failed}", envelope.correlation));
                     }

@@ -46,7 +46,9 @@ pub struct OperatorActor {
     /// The volumes that are still to be created, the last first.
     todo: Vec<VolumeOptions>,
     silent: Vec<DeviceId>,
+    /// Created for the current wish, and how many in all.
     created: Vec<Created>,
+    count: usize,
     retry_at: Option<Time>,
     growing: BTreeMap<u64, (VolumeId, u64)>,
     /// What is wanted of nodes, until they have it.
@@ -63,6 +65,7 @@ impl OperatorActor {
             todo: Vec::new(),
             silent: Vec::new(),
             created: Vec::new(),
+            count: 0,
             retry_at: None,
             growing: BTreeMap::new(),
             drains: BTreeMap::new(),
@@ -118,11 +121,11 @@ impl OperatorActor {
 
     fn create(&mut self, ctx: &mut Ctx<'_>) {
         let Some(volume) = self.todo.last() else {
-            ctx.out.push(Output::SetUp(self.created.clone()));
+            ctx.out.push(Output::SetUp(std::mem::take(&mut self.created)));
             return;
         };
         let command = CreateVolume {
-            name: format!("volume-{}", self.created.len()),
+            name: format!("volume-{}", self.count),
             size_bytes: volume.bytes,
             replicas: volume.copies,
             write_quorum: volume.write_quorum,
@@ -204,7 +207,7 @@ impl OperatorActor {
                 ctx.send_calls(calls);
             }
             Some(Answer::Volumes(volumes)) => {
-                let name = format!("volume-{}", self.created.len());
+                let name = format!("volume-{}", self.count);
                 match volumes.into_iter().find(|(_, volume)| volume.name == name) {
                     Some((id, volume)) => self.made(ctx, id, volume),
                     None => ctx
@@ -225,6 +228,7 @@ impl OperatorActor {
     fn made(&mut self, ctx: &mut Ctx<'_>, id: VolumeId, volume: Volume) {
         ctx.note(format_args!("created volume {id} of {} bytes", volume.size_bytes));
         self.todo.pop();
+        self.count += 1;
         self.created.push(Created { id, volume });
         self.create(ctx);
     }

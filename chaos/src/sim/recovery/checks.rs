@@ -162,7 +162,7 @@ impl World {
     }
 
     /// What a running node would list now, and for which incarnation.
-    fn listing(&self, node: u8) -> Option<(ClusterIncarnation, Vec<FoundVolume>)> {
+    pub(in crate::sim) fn listing(&self, node: u8) -> Option<(ClusterIncarnation, Vec<FoundVolume>)> {
         match self.slots.get(&Process::Node(node))?.actor.as_ref()? {
             Actor::Node(actor) => actor.listing(),
             _ => None,
@@ -247,7 +247,7 @@ impl World {
                 it.replicas,
                 it.quorums(),
                 it.group_count,
-                it.layer,
+                (!self.options.snapshots).then_some(it.layer),
                 it.checksum,
             )
         };
@@ -255,11 +255,10 @@ impl World {
             let Some(served) = self.newest_state().and_then(|state| state.volumes().get(&created.id)) else {
                 continue;
             };
-            let writes = self
-                .history
-                .ops()
-                .iter()
-                .filter(|op| op.volume == created.id && op.kind == OpKind::Write);
+            let writes =
+                self.history.ops().iter().filter(|op| {
+                    op.volume == created.id && op.kind == OpKind::Write && !self.history.may_be_undone(op)
+                });
             let acknowledged = writes.filter(|op| matches!(op.ended, Some((.., End::Done(_)))));
             let needed = acknowledged.map(end_bytes).fold(created.volume.size_bytes, u64::max);
             if lasting(served) != lasting(&created.volume) || served.size_bytes < needed {

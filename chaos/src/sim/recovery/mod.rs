@@ -106,13 +106,20 @@ impl World {
                 self.adopt_the_rest()?;
             }
         }
+        self.users.is_careful = false;
         self.work_up_to(1000)
     }
 
     fn work_before_loss(&mut self) -> Result<(), Broken> {
-        self.work_up_to(700)?;
+        self.users.is_careful = false;
+        let with_users_ms = if self.options.snapshots { 2000 } else { 700 };
+        self.work_up_to(with_users_ms)?;
         self.recoveries.backups.extend(self.newest_state().cloned());
         self.create_and_grow()?;
+        if self.options.snapshots {
+            self.work_up_to(with_users_ms)?;
+        }
+        self.users.is_careful = true;
         // Devices know nothing of a volume that was never used, so its name would be lost.
         self.wait_until("each volume is used", |world| {
             let is_used = |volume| {
@@ -121,7 +128,7 @@ impl World {
                     .iter()
                     .any(|it| it.volume == volume && it.seal_probed.is_some())
             };
-            Ok((0..world.options.volumes.len()).all(is_used))
+            Ok((0..world.options.volumes.len()).all(is_used) && world.are_restores_on_devices())
         })?;
         self.work_up_to(1000)?;
         self.switch_nodes_off();
@@ -239,6 +246,7 @@ impl World {
     fn lose_metadata(&mut self) -> Result<(), Broken> {
         let (source, metas) = (self.choose_source(), 0..self.options.metas);
         metas.clone().for_each(|index| self.kill(Process::Meta(index), true));
+        self.users.lose_metadata();
         let time_ms = unix_ms(self.now());
         let second = (time_ms / 1000).max(self.recoveries.incarnation().unix_s() + 1);
         let incarnation = ClusterIncarnation::at(second, self.recoveries.rng.word() as u32);

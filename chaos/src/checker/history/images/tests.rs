@@ -27,7 +27,8 @@ impl Story {
     }
 
     fn call(&mut self, kind: OpKind, volume: VolumeId, block: u64) -> OpNumber {
-        self.history.call(NOW, self.generation.get(), volume, kind, (block * 8, 8))
+        self.history
+            .call(NOW, self.generation.get(), volume, kind, (block * 8, 8))
     }
 
     fn run(&mut self, kind: OpKind, volume: VolumeId, block: u64) -> OpNumber {
@@ -55,7 +56,9 @@ impl Story {
     fn taken(&mut self, asked: Asked, volume: VolumeId, writers: &[OpNumber]) -> ImageId {
         let image = self.history.taken(NOW, asked, volume, writers.len() as u64);
         for (block, writer) in (0..).zip(writers) {
-            self.history.saw(NOW, image, block, &self.bytes(block, *writer)).unwrap();
+            self.history
+                .saw(NOW, image, block, &self.bytes(block, *writer))
+                .unwrap();
         }
         image
     }
@@ -88,7 +91,11 @@ fn a_snapshot_has_no_write_without_those_before_it() {
         story.write(A, 1);
         story.write(A, 0);
         story.taken(asked, A, &seen);
-        assert_eq!(story.broken(), (!states.contains(&seen)).then_some(ONE_INSTANT), "{seen:?}");
+        assert_eq!(
+            story.broken(),
+            (!states.contains(&seen)).then_some(ONE_INSTANT),
+            "{seen:?}"
+        );
     }
 }
 
@@ -149,7 +156,10 @@ fn a_snapshot_is_large_enough_and_has_no_later_write() {
 
 #[test]
 fn a_rollback_and_a_clone_show_the_snapshot_and_nothing_later() {
-    for (volume, seen) in [A, B].into_iter().flat_map(|volume| (0..4).map(move |seen| (volume, seen))) {
+    for (volume, seen) in [A, B]
+        .into_iter()
+        .flat_map(|volume| (0..4).map(move |seen| (volume, seen)))
+    {
         let mut story = Story::new();
         let kept = story.write(A, 0);
         let image = story.snapshot(&[kept]);
@@ -163,7 +173,12 @@ fn a_rollback_and_a_clone_show_the_snapshot_and_nothing_later() {
 
 #[test]
 fn a_list_has_neither_too_little_nor_too_much() {
-    for (blocks, has_changed, is_right) in [(0..1, true, true), (1..2, false, true), (0..2, true, false), (0..2, false, false)] {
+    for (blocks, has_changed, is_right) in [
+        (0..1, true, true),
+        (1..2, false, true),
+        (0..2, true, false),
+        (0..2, false, false),
+    ] {
         let mut story = Story::new();
         let old = story.write(A, 1);
         let from = story.snapshot(&[ZEROES, old]);

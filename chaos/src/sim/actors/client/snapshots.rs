@@ -1,0 +1,80 @@
+//! Between a simulated client's core and meta: tasks, amendments, and the snapshots that it reads.
+
+use cairn_client::core::api::{Amendment, Event, Lineage, MetaReply, Source};
+use cairn_meta::state::command::{CloseSpans, Command, EndAttempt, EndOrigin, Selector};
+use cairn_meta::state::model::{Group, Volume};
+use cairn_proto::ids::{ClientId, Generation, Layer};
+use cairn_proto::tasks::Task;
+use cairn_proto::units::ByteSize;
+
+use super::{ClientActor, Ctx, entries};
+use crate::sim::msg::Placed;
+use crate::sim::process::Process;
+
+impl ClientActor {
+    /// A task counts if it is for this run of the process, and from the servers that the process follows.
+    pub(super) fn take_task(&mut self, ctx: &mut Ctx<'_>, from: Process, client: ClientId, task: Task) {
+        if client != self.client || ctx.following.sender != ctx.following.incarnation() {
+            return;
+        }
+        if let Some(card) = ctx.following.card.as_deref() {
+            self.core.handle(ctx.now, Event::Incarnation(card.clone()));
+        }
+        ctx.note(format_args!("has {task:?}"));
+        self.leader = from;
+        self.core.handle(ctx.now, Event::Task(task));
+    }
+
+    pub(super) fn sources(&self, ctx: &Ctx<'_>, chain: &[(Placed, Layer)], is_cut_off: bool) -> MetaReply {
+        let source = |(placed, layer): &(Placed, Layer)| {
+            let snapshot = &placed.volume.history.snapshots[layer];
+            Source {
+                volume: placed.id,
+                layer: *layer,
+                cut: snapshot.cut,
+                size: ByteSize(snapshot.size_bytes),
+                encryption: Default::default(),
+                capability: self
+                    .signer
+                    .right_to_read(placed.id, *layer, ctx.me, ctx.following.sender),
+                groups: placed.groups.iter().map(Group::config).collect(),
+                devices: entries(&self.signer, &placed.devices),
+            }
+        };
+        MetaReply::Sources {
+            chain: chain.iter().map(source).collect(),
+            is_cut_off,
+        }
+    }
+}
+
+pub(super) fn lineage(volume: &Volume) -> Lineage {
+    Lineage {
+        views: volume.views(),
+        origin_size: volume.history.origin.map(|origin| ByteSize(origin.size_bytes)),
+        flattens: volume.history.flatten,
+    }
+}
+
+pub(super) fn amend(volume: Selector, generation: Generation, amendment: &Amendment) -> Command {
+    match amendment.clone() {
+        Amendment::EndAttempt(number) => EndAttempt {
+            volume,
+            generation,
+            number,
+        }
+        .into(),
+        Amendment::CloseSpans(table_revision) => CloseSpans {
+            volume,
+            generation,
+            table_revision,
+        }
+        .into(),
+        Amendment::EndOrigin(epochs) => EndOrigin {
+            volume,
+            generation,
+            epochs,
+        }
+        .into(),
+    }
+}

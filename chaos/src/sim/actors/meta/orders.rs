@@ -1,0 +1,123 @@
+//! What the leader's service does about snapshots: it connects production's [`Conductor`] to Raft and to the holders.
+
+use std::collections::BTreeMap;
+
+use cairn_meta::conductor::{Action, Conductor, Progress, Proposal, Wish};
+use cairn_meta::raft::{self, Ticket};
+use cairn_meta::state::Refusal;
+use cairn_meta::state::command::{Command, Selector};
+use cairn_meta::state::model::State;
+use cairn_proto::ids::{Layer, VolumeId};
+
+use super::{Ctx, MetaActor, Output, placed, unix_ms};
+use crate::sim::msg::{Answer, Msg};
+use crate::sim::setup::process_of;
+
+/// What a user asks of the leader. Each order may be repeated.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Order {
+    /// Snapshots, or a rollback.
+    Wish(Wish),
+    /// Anything that is one command.
+    Command(Command),
+}
+
+/// Who waits for a proposal.
+pub(super) enum Proposer {
+    Conductor(Proposal),
+    Order(usize),
+}
+
+#[derive(Default)]
+pub(super) struct Orders {
+    pub(super) conductor: Conductor,
+    pub(super) proposed: BTreeMap<Ticket, Proposer>,
+}
+
+impl MetaActor {
+    /// Whether it takes itself for the leader.
+    pub fn leads(&self) -> bool {
+        self.node.leads()
+    }
+
+    pub(super) fn take_order(&mut self, ctx: &mut Ctx<'_>, number: usize, order: Order) {
+        match order {
+            _ if !self.leads() => {}
+            Order::Wish(wish) => match self.orders.conductor.ask(self.node.state(), ctx.now, None, wish) {
+                Progress::Done => ctx.out.push(Output::OrderEnded(number, Ok(()))),
+                Progress::Refused(refusal) => ctx.out.push(Output::OrderEnded(number, Err(refusal))),
+                Progress::Waiting(words) => ctx.note(format_args!("order {number} waits for {words}")),
+            },
+            Order::Command(command) => self.propose_for(ctx, Proposer::Order(number), command),
+        }
+    }
+
+    fn propose_for(&mut self, ctx: &mut Ctx<'_>, proposer: Proposer, command: Command) {
+        let (ticket, command) = (
+            self.ticket(),
+            self.healing.complete(self.node.state(), ctx.now, command),
+        );
+        ctx.note(format_args!("proposes {command:?}"));
+        self.orders.proposed.insert(ticket, proposer);
+        self.node.propose(ticket, unix_ms(ctx.now), command);
+    }
+
+    pub(super) fn proposal_ended(&mut self, ctx: &mut Ctx<'_>, proposer: Proposer, answer: raft::Answer) {
+        match (proposer, answer) {
+            (Proposer::Order(number), raft::Answer::Applied(result)) => {
+                ctx.out.push(Output::OrderEnded(number, result.map(drop)))
+            }
+            (Proposer::Conductor(proposal), raft::Answer::Applied(result)) => {
+                self.orders.conductor.applied(proposal, *result)
+            }
+            (Proposer::Conductor(proposal), raft::Answer::Refused(refusal) | raft::Answer::Unknown(refusal)) => {
+                self.orders.conductor.applied(proposal, Err(refusal));
+            }
+            _ => {}
+        }
+    }
+
+    /// Lets the conductor work until it has nothing to do, or the log is being written.
+    pub(super) fn conduct(&mut self, ctx: &mut Ctx<'_>) {
+        while self.writing_until.is_none() && self.leads() {
+            let actions = self
+                .orders
+                .conductor
+                .step(self.node.state(), &mut self.healing.view, ctx.now);
+            if actions.is_empty() {
+                return;
+            }
+            for action in actions {
+                match action {
+                    Action::Propose { proposal, command, .. } => {
+                        self.propose_for(ctx, Proposer::Conductor(proposal), command)
+                    }
+                    Action::Tell { client, task, .. } => ctx.send(process_of(client), Msg::Task(client, task)),
+                    Action::Ended(_) => {}
+                }
+            }
+            self.drive(ctx);
+        }
+    }
+}
+
+/// The snapshot, if one is named, and then the origins of the volume.
+pub(super) fn sources(state: &State, id: VolumeId, snapshot: Option<Layer>) -> Result<Answer, Refusal> {
+    let (_, volume) = state.find(&Selector::Id(id))?;
+    snapshot.map(|layer| volume.snapshot(layer)).transpose()?;
+    let origins = state
+        .origins_of(id)
+        .into_iter()
+        .map(|origin| (origin.volume, origin.layer));
+    let chain = snapshot.map(|layer| (id, layer)).into_iter().chain(origins);
+    let chain: Vec<_> = chain
+        .filter_map(|(id, layer)| Some((placed(state, id)?, layer)))
+        .collect();
+    let is_cut_off = chain
+        .last()
+        .map_or(volume, |(last, _)| &last.volume)
+        .history
+        .origin
+        .is_some();
+    Ok(Answer::Sources { chain, is_cut_off })
+}

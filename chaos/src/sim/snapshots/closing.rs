@@ -1,0 +1,105 @@
+//! Makes the moment busy at which a holder gets a new table. Paced guests and random faults would seldom meet it.
+
+use std::time::Duration;
+
+use cairn_proto::tasks::Step;
+
+use super::{Turn, Users};
+use crate::checker::history::Broken;
+use crate::sim::faulting::Strike;
+use crate::sim::msg::Msg;
+use crate::sim::network::{COPY, COPY_HOLE, FETCH, VIEWS};
+use crate::sim::process::Process;
+use crate::sim::world::{Event, World};
+
+/// So many operations follow each other without a pause.
+const HURRIED_OPS: u32 = 10;
+/// How much later one client may hear the leader. Holders hold back for 20 ms at first.
+const LAG_MAX: Duration = Duration::from_millis(25);
+
+impl Users {
+    /// Whether a guest skips its next pause.
+    pub(in crate::sim) fn hurries(&mut self) -> bool {
+        self.hurried.checked_sub(1).map(|left| self.hurried = left).is_some()
+    }
+}
+
+impl World {
+    /// Whether connections and holders may fail beside the seed's own faults.
+    fn may_disturb(&self) -> bool {
+        self.options.has_faults() && !self.options.lonely && !self.options.loss && !self.recoveries.is_calm
+    }
+
+    /// A message is about to reach a process.
+    pub(in crate::sim) fn before_message(&mut self, to: Process, message: &Msg) -> Result<(), Broken> {
+        let task = match message {
+            Msg::WithCard(_, message) => return self.before_message(to, message),
+            Msg::Task(_, task) if self.busy && matches!(task.step, Step::Close { .. } | Step::Refresh) => task,
+            _ => return Ok(()),
+        };
+        if !self
+            .users
+            .news
+            .insert((task.volume, task.views.last_number, task.views.table.revision()))
+        {
+            return Ok(());
+        }
+        let closes = task.step != Step::Refresh;
+        if self.users.rng.permille(if closes { 600 } else { 300 }) {
+            self.users.hurried = HURRIED_OPS;
+            self.options.ops_max += HURRIED_OPS;
+            for index in self.open_sessions() {
+                let (client, handle) = (self.sessions[index].client, self.sessions[index].handle);
+                match self.users.rng.permille(500) {
+                    true => self.guest_turn(client, handle, index as u32)?,
+                    false => self.wake_guest(Process::Client(client), handle),
+                }
+            }
+        }
+        if !closes {
+            return Ok(());
+        }
+        self.users.count("heads-closed");
+        let soon = self
+            .users
+            .rng
+            .spread(self.options.network.delay * 3 + self.options.disk.flush_latency);
+        match self.users.rng.below(20) {
+            0..2 if self.options.has_faults() => self.schedule.at(self.now() + soon, Event::Users(Turn::Fault)),
+            2..4 if self.may_disturb() => self.later(soon, Strike::Power(to)),
+            4..8 if self.may_disturb() => self.schedule.at(self.now() + 2 * soon, Event::Users(Turn::Cut(to))),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    pub(super) fn cut_off_a_node(&mut self, holder: Process) {
+        let node = Process::Node(self.users.rng.below(self.options.nodes.into()) as u8);
+        self.block(vec![(holder, node)]);
+    }
+
+    /// One client hears everything late for a while, so that holders close their heads at different times.
+    pub(super) fn delay_a_client(&mut self) {
+        if self.options.has_faults() && !self.options.lonely && self.users.rng.permille(600) {
+            let client = Process::Client(self.users.rng.below(self.options.clients.into()) as u8);
+            self.net.slow(client, self.users.rng.span(Duration::ZERO, LAG_MAX));
+            self.later(6 * LAG_MAX, Strike::Unslow(client));
+        }
+    }
+
+    /// A table or a copy stays unread on a connection that ends, and is read when later ones have come.
+    pub(super) fn strand_one(&mut self) -> Option<Result<(), Broken>> {
+        self.may_disturb().then(|| {
+            let kinds: &[u8] = if self.users.rng.permille(500) {
+                &[VIEWS]
+            } else {
+                &[COPY, COPY_HOLE, FETCH]
+            };
+            self.net.strand_next(
+                kinds,
+                self.users.rng.span(Duration::from_millis(50), Duration::from_secs(3)),
+            );
+            Ok(())
+        })
+    }
+}

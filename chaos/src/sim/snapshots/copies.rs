@@ -1,0 +1,265 @@
+//! What devices keep of snapshots, and how a seed with snapshots ends.
+
+use std::time::Duration;
+
+use cairn_meta::state::command::DeleteSnapshots;
+use cairn_meta::state::history::Kind;
+use cairn_proto::block::{BlockState, Content};
+use cairn_proto::ids::{ChunkIndex, GroupId, Layer, VolumeId};
+use cairn_proto::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK};
+use cairn_proto::units::BlockRange;
+use cairn_storage_node::store::api::ViewUsage;
+
+use super::Taken;
+use crate::checker::history::Broken;
+use crate::sim::actors::meta::Order;
+use crate::sim::ending::Goal;
+use crate::sim::inspect::{Held, Inspected};
+use crate::sim::nemesis::FaultKind;
+use crate::sim::world::World;
+
+/// Virtual time in which orders and reads end once all has healed. A dead holder is waited for first.
+const END_BOUND: Duration = Duration::from_secs(240);
+const ALL_ENDS: &str = "work with snapshots ends once everything has healed";
+
+impl World {
+    /// All orders end, and each snapshot is read.
+    pub(in crate::sim) fn finish_orders(&mut self, restores_read: u64) -> Result<(), Broken> {
+        if !self.options.snapshots {
+            return Ok(());
+        }
+        self.await_users()?;
+        let living = self.living();
+        self.users
+            .counts
+            .insert("deleted", (self.users.taken.len() - living.len()) as u64);
+        living
+            .into_iter()
+            .try_for_each(|snapshot| self.read_snapshot(snapshot))?;
+        self.await_users()?;
+        if self.restores() != restores_read {
+            self.read_everything()
+        } else {
+            Ok(())
+        }
+    }
+
+    /// How many rollbacks and clones there were.
+    pub(in crate::sim) fn restores(&self) -> u64 {
+        self.volumes.len() as u64 + self.users.counts.get("rolled-back").unwrap_or(&0)
+    }
+
+    fn await_users(&mut self) -> Result<(), Broken> {
+        self.collect_network();
+        let is_over = |world: &mut World| {
+            let mut readers = world.users.readers.values();
+            (world.users.requests.iter().all(|it| !it.is_open) || !world.beyond_help().is_empty())
+                && readers.all(|it| world.needs_operator(world.users.taken[it.snapshot].volume))
+                && world.watched_state().is_some()
+        };
+        if self.run_until(END_BOUND, is_over)? {
+            return Ok(());
+        }
+        let open: Vec<&Order> = self
+            .users
+            .requests
+            .iter()
+            .filter(|it| it.is_open)
+            .map(|it| &it.order)
+            .collect();
+        Err(self.broken(ALL_ENDS, format!("orders {open:?}, readers {:?}", self.users.readers)))
+    }
+
+    /// Whether the volume, or one that it descends from, has a group that is beyond help.
+    pub(in crate::sim) fn needs_operator(&self, id: VolumeId) -> bool {
+        self.beyond_help()
+            .keys()
+            .any(|group| self.history.line_of(id).contains(&group.volume))
+    }
+
+    /// Whether the volumes are held, released or abandoned: a snapshot of all of them succeeds.
+    pub(in crate::sim) fn take_last_snapshot(&mut self) -> Result<(), Broken> {
+        let may_be_refused = self.options.loss || self.faulting.counts.contains_key(FaultKind::Full.name());
+        if !self.options.snapshots || may_be_refused || self.users.rng.permille(600) {
+            return Ok(());
+        }
+        let id = self.users.next_id();
+        self.take(self.volumes.iter().map(|volume| volume.created.id).collect())?;
+        self.await_users()?;
+        match self.users.taken.iter().filter(|taken| taken.request == id).count() == self.volumes.len() {
+            true => Ok(()),
+            false => Err(self.broken(ALL_ENDS, "the last snapshot was refused".to_string())),
+        }
+    }
+
+    /// Each copy has each snapshot. Then snapshots are deleted, and their space comes back.
+    pub(in crate::sim) fn end_snapshots(&mut self) -> Result<(), Broken> {
+        if !self.options.snapshots {
+            return Ok(());
+        }
+        let flattened = self
+            .users
+            .flattening
+            .iter()
+            .filter(|id| !self.needs_operator(**id))
+            .count();
+        self.users.counts.insert("flattened", flattened as u64);
+        let (volumes, share) = (
+            self.watched_state().map(|it| it.volumes().clone()),
+            *self.users.rng.pick(&[0, 500, 1000]),
+        );
+        let mut snapshots = Vec::new();
+        for (id, volume) in volumes.iter().flatten() {
+            let kept = volume
+                .history
+                .snapshots
+                .iter()
+                .filter(|(_, it)| it.kind == Kind::Kept && self.users.rng.permille(share));
+            snapshots.extend(kept.map(|(layer, _)| (*id, *layer)));
+        }
+        if !snapshots.is_empty() {
+            self.users
+                .taken
+                .iter_mut()
+                .for_each(|it| it.may_vanish |= snapshots.contains(&(it.volume, it.layer)));
+            let command = DeleteSnapshots {
+                snapshots,
+                when_unused: true,
+                force: true,
+                ..Default::default()
+            };
+            self.order(Order::Command(command.into()), Vec::new())?;
+            self.await_users()?;
+            self.reach(Goal::Blocks)?;
+        }
+        for node in 0..self.options.nodes {
+            let Some(mut opened) = self.after_power_cut(node)? else {
+                continue;
+            };
+            self.read_copies(node, &mut opened)?;
+            if !(self.options.rot && node == self.victim()) {
+                opened
+                    .verify()
+                    .map_err(|words| self.broken("all space is accounted for", format!("node-{node}: {words}")))?;
+            }
+        }
+        self.users
+            .taken
+            .iter()
+            .try_for_each(|taken| self.check_writes_ended(taken))
+    }
+
+    /// Rule V9, for writes of one block by the holder that took the snapshot. The gate may delay answers to named guests.
+    fn check_writes_ended(&self, taken: &Taken) -> Result<(), Broken> {
+        let own = (taken.volume, Some(taken.cut.generation()));
+        let mut open = self.history.open_writes_of(taken.image).filter(|_| !self.options.names);
+        match open.find(|op| (op.volume, op.called_under) == own && op.blocks().count() == 1) {
+            Some(op) => Err(self.broken(
+                "a snapshot has no write that is still open",
+                format!("{:?} has {op}", taken.image),
+            )),
+            None => Ok(()),
+        }
+    }
+
+    /// Looks at one device as it would be after a power cut now.
+    pub(super) fn probe_snapshots(&mut self) -> Result<(), Broken> {
+        let node = self.users.rng.below(self.options.nodes.into()) as u8;
+        self.after_power_cut(node)?
+            .map_or(Ok(()), |mut opened| self.read_copies(node, &mut opened))
+    }
+
+    /// Shows the checker each snapshot that the device would serve, member or not: a reader's configuration may be old.
+    fn read_copies(&mut self, node: u8, opened: &mut Inspected) -> Result<(), Broken> {
+        for snapshot in self.living() {
+            let Taken {
+                volume,
+                layer,
+                cut,
+                image,
+                ..
+            } = self.users.taken[snapshot];
+            for run in self.runs_of(snapshot) {
+                let group = self.group_at(self.index_of(volume), run.start);
+                let (chunk, start) = (
+                    run.start / u64::from(BLOCKS_PER_CHUNK),
+                    run.start % u64::from(BLOCKS_PER_CHUNK),
+                );
+                let range = BlockRange::new(ChunkIndex(chunk as u32), start as u32, (run.end - run.start) as u32);
+                if opened.whole(group) < cut {
+                    continue;
+                }
+                let Ok(blocks) = opened.shown(group, layer, range.expect("runs lie in one chunk")) else {
+                    continue;
+                };
+                let is_clone = self.history.line_of(volume).len() > 1;
+                for (block, (state, bytes)) in run.zip(blocks) {
+                    let bytes = match state.content {
+                        Content::Data(_) => &bytes[..],
+                        Content::Damaged => continue,
+                        Content::Absent if is_clone => continue,
+                        _ => &[0; BLOCK_BYTES],
+                    };
+                    self.history
+                        .saw(self.schedule.now(), image, block, bytes)
+                        .map_err(|broken| Broken {
+                            words: format!("node-{node} has {state:?}: {}", broken.words),
+                            ..broken
+                        })?;
+                }
+                self.users.count("reads-of-copies");
+            }
+        }
+        Ok(())
+    }
+
+    /// What meta shows to be undone: a clone that is not flattened, or a volume at rest that is not told.
+    pub(in crate::sim) fn open_chore(&self) -> Option<String> {
+        let volumes = self.watched_state().filter(|_| self.options.snapshots)?.volumes();
+        let (id, volume) = volumes.iter().find(|(id, volume)| {
+            let flattens = self.users.flattening.contains(id) && volume.history.origin.is_some();
+            (flattens || (volume.holder.is_none() && volume.history.is_untold())) && !self.needs_operator(**id)
+        })?;
+        Some(format!("volume {id} is not flattened, or not told: {volume:?}"))
+    }
+
+    /// How an in-sync copy differs from meta's table, or its counts from the blocks that it lists.
+    pub(in crate::sim) fn views_differ(&self, group: GroupId, opened: &Inspected, held: &Held) -> Option<String> {
+        let table = &self
+            .record_of(group.volume)
+            .filter(|_| self.options.snapshots && !self.needs_operator(group.volume))?
+            .history
+            .table;
+        let (own, whole) = (opened.table(group.volume), opened.whole(group));
+        if own != *table || whole < table.last_cut() {
+            return Some(format!(
+                "it is whole up to {whole} with {own:?}, and meta has {table:?}"
+            ));
+        }
+        if held.values().any(|(state, _)| state.content == Content::Damaged) {
+            return None;
+        }
+        let count = |view: Layer| {
+            let is_data = |state: &BlockState| matches!(state.content, Content::Data(_));
+            let born = held
+                .iter()
+                .filter(|(place, (state, _))| place.1 == view && is_data(state))
+                .map(|(place, _)| place);
+            let children: Vec<Layer> = table.children(view).collect();
+            let is_exclusive = |(chunk, _, block): &&(u32, Layer, u32)| {
+                children.len() < 2
+                    && children
+                        .iter()
+                        .all(|child| held.contains_key(&(*chunk, *child, *block)))
+            };
+            ViewUsage {
+                view,
+                new: born.clone().count() as u64,
+                exclusive: born.filter(is_exclusive).count() as u64,
+            }
+        };
+        let listed: Vec<ViewUsage> = table.views().iter().map(|view| count(view.layer)).collect();
+        let counted = opened.usage(group).filter(|counted| *counted != listed)?;
+        Some(format!("it counts {counted:?}, and lists {listed:?}"))
+    }
+}

@@ -1,0 +1,273 @@
+//! What users do with snapshots, at random.
+
+use std::time::Duration;
+
+use cairn_meta::conductor::Wish;
+use cairn_meta::state::command::{CloneVolume, CreateVolume, DeleteSnapshots, RollBack};
+use cairn_meta::state::history::{Details, Target};
+use cairn_meta::state::model::Volume;
+use cairn_proto::ids::{DeviceId, VolumeId};
+use cairn_proto::limits::{BYTES_PER_GROUP, CHUNK_BYTES};
+
+use super::Taken;
+use crate::checker::history::Broken;
+use crate::rng::Rng;
+use crate::sim::actors::meta::Order;
+use crate::sim::options::Focus;
+use crate::sim::process::Process;
+use crate::sim::world::World;
+
+/// Deeds in the phase with faults, on average.
+const DEEDS: u32 = 48;
+/// Orders of a seed at the most.
+const ORDERS_MAX: usize = 60;
+/// Nobody asks for a snapshot while so many orders are open.
+const OPEN_MAX: usize = 3;
+/// So many deeds are drawn at the most until one is possible.
+const DRAWS_MAX: usize = 4;
+/// No clone is made in a world with so many volumes.
+const VOLUMES_MAX: usize = 4;
+/// Clones of larger snapshots are not flattened: that would be most of the seed's time.
+const FLATTEN_BYTES_MAX: u64 = 5 * CHUNK_BYTES;
+/// For so long at most a volume is left without a guest.
+const REST: Duration = Duration::from_millis(2500);
+
+/// Returns `None` if the deed is not possible now.
+type Deed = fn(&mut World) -> Option<Result<(), Broken>>;
+
+/// Each deed, in how many mixed seeds of a thousand it is done at all, and its weight for each [`Focus`].
+const ALL: [(Deed, u32, [u32; 5]); 10] = [
+    (World::take_one, 1000, [6, 8, 0, 3, 4]),
+    (World::take_several, 600, [4, 0, 10, 1, 0]),
+    (World::take_at_rest, 400, [1, 0, 0, 0, 2]),
+    (World::read_one, 1000, [5, 4, 6, 2, 3]),
+    (World::probe_one, 1000, [2, 1, 1, 1, 1]),
+    (World::delete_one, 850, [7, 8, 2, 3, 12]),
+    (World::roll_back, 500, [4, 0, 0, 1, 5]),
+    (World::clone_one, 450, [3, 0, 0, 5, 0]),
+    (World::flatten_one, 800, [8, 0, 0, 4, 0]),
+    (World::strand_one, 500, [3, 6, 2, 4, 1]),
+];
+
+pub(super) fn weights(focus: Focus, rng: &mut Rng) -> Vec<u32> {
+    let mut is_done = |odds| focus != Focus::Mixed || rng.permille(odds);
+    ALL.iter()
+        .map(|(_, odds, weights)| if is_done(*odds) { weights[focus as usize] } else { 0 })
+        .collect()
+}
+
+impl World {
+    /// Does one deed, and returns the time until the next. Many follow each other closely.
+    pub(super) fn do_deed(&mut self) -> Result<Duration, Broken> {
+        if self.users.requests.len() < ORDERS_MAX && !self.recoveries.is_calm {
+            (0..DRAWS_MAX)
+                .find_map(|_| ALL[self.users.rng.weighted(&self.users.weights)].0(self))
+                .transpose()?;
+        }
+        let mean = if self.users.rng.permille(330) {
+            self.options.network.delay * 20
+        } else {
+            self.options.faulty * 3 / (2 * DEEDS)
+        };
+        // Each recovery makes the phase longer.
+        Ok(self.users.rng.spread(mean * (1 + u32::from(self.options.recoveries))))
+    }
+
+    pub(super) fn record_of(&self, id: VolumeId) -> Option<&Volume> {
+        self.watched_state()?.volumes().get(&id)
+    }
+
+    /// The snapshots that meta has now.
+    pub(super) fn living(&self) -> Vec<usize> {
+        let state = self.watched_state();
+        let lives = |at: &usize| state.is_some_and(|state| self.users.taken[*at].record(state).is_some());
+        (0..self.users.taken.len()).filter(lives).collect()
+    }
+
+    fn any_snapshot(&mut self, fits: impl Fn(&Taken) -> bool) -> Option<usize> {
+        let mut all = self.living();
+        all.retain(|at| fits(&self.users.taken[*at]));
+        (!all.is_empty()).then(|| *self.users.rng.pick(&all))
+    }
+
+    /// A volume to take a snapshot of.
+    fn any_volume(&mut self) -> Option<VolumeId> {
+        let open = self.users.requests.iter().filter(|request| request.is_open).count();
+        (open < OPEN_MAX).then(|| self.users.rng.pick(&self.volumes).created.id)
+    }
+
+    pub(super) fn take(&mut self, mut volumes: Vec<VolumeId>) -> Result<(), Broken> {
+        volumes.retain(|id| self.record_of(*id).is_some());
+        if volumes.is_empty() {
+            return Ok(());
+        }
+        let names = volumes
+            .into_iter()
+            .map(|id| (id, format!("order-{}", self.users.requests.len())))
+            .collect();
+        let details = Details {
+            id: self.users.next_id(),
+            ..Details::default()
+        };
+        self.order(Order::Wish(Wish::Snapshots { names, details }), Vec::new())
+    }
+
+    fn take_one(&mut self) -> Option<Result<(), Broken>> {
+        let volume = self.any_volume()?;
+        Some(self.take(vec![volume]))
+    }
+
+    fn take_several(&mut self) -> Option<Result<(), Broken>> {
+        let first = self.any_volume().filter(|_| self.volumes.len() > 1)?;
+        let all = self.volumes.iter().map(|volume| volume.created.id);
+        let chosen = all.filter(|id| *id == first || self.users.rng.permille(800)).collect();
+        self.delay_a_client();
+        Some(self.take(chosen))
+    }
+
+    fn take_at_rest(&mut self) -> Option<Result<(), Broken>> {
+        let volume = self.any_volume()?;
+        self.users
+            .resting
+            .insert(volume, self.schedule.now() + self.users.rng.span(Duration::ZERO, REST));
+        Some(self.stop_guests(volume).and_then(|()| self.take(vec![volume])))
+    }
+
+    fn stop_guests(&mut self, id: VolumeId) -> Result<(), Broken> {
+        let mut sessions = self.open_sessions();
+        sessions.retain(|session| self.sessions[*session].volume == self.index_of(id));
+        sessions.into_iter().try_for_each(|session| self.close(session))
+    }
+
+    fn read_one(&mut self) -> Option<Result<(), Broken>> {
+        let newest = self.living().pop().filter(|_| self.users.rng.permille(500));
+        newest
+            .or_else(|| self.any_snapshot(|_| true))
+            .map(|snapshot| self.read_snapshot(snapshot))
+    }
+
+    fn probe_one(&mut self) -> Option<Result<(), Broken>> {
+        (!self.users.taken.is_empty()).then(|| self.probe_snapshots())
+    }
+
+    fn delete_one(&mut self) -> Option<Result<(), Broken>> {
+        let at = self.any_snapshot(|_| true)?;
+        let taken = &mut self.users.taken[at];
+        let may_be_lost = self.options.recoveries > 0 && !taken.is_on_devices;
+        if taken.is_source && (may_be_lost || !self.history.is_known(taken.image)) {
+            return Some(self.read_snapshot(at));
+        }
+        taken.may_vanish = true;
+        let keep_mark = self.users.rng.permille(250);
+        let snapshots = vec![(taken.volume, taken.layer)];
+        let command = DeleteSnapshots {
+            snapshots,
+            keep_mark,
+            when_unused: !keep_mark,
+            ..Default::default()
+        };
+        Some(self.order(Order::Command(command.into()), Vec::new()))
+    }
+
+    fn roll_back(&mut self) -> Option<Result<(), Broken>> {
+        let first = self
+            .any_snapshot(|it| !it.may_vanish)
+            .filter(|_| !self.users.is_careful)?;
+        let volume = self.users.taken[first].volume;
+        let second = self.any_snapshot(|it| !it.may_vanish && it.volume != volume);
+        let sources: Vec<usize> = second
+            .filter(|_| self.users.rng.permille(200))
+            .into_iter()
+            .chain([first])
+            .collect();
+        let force = self.options.has_faults() && self.users.rng.permille(500);
+        let mut targets = Vec::new();
+        for source in &sources {
+            let Taken {
+                volume,
+                layer: snapshot,
+                ..
+            } = self.users.taken[*source];
+            let record = self.record_of(volume).expect("it has a living snapshot");
+            targets.push(Target {
+                volume,
+                snapshot,
+                generation: record.generation,
+                head: record.layer,
+            });
+            self.users.resting.insert(volume, self.schedule.now() + REST);
+            if (!force || self.users.rng.permille(300))
+                && let Err(broken) = self.stop_guests(volume)
+            {
+                return Some(Err(broken));
+            }
+        }
+        let rollback = RollBack {
+            id: self.users.next_id(),
+            targets,
+            force,
+            keep_undone: self.users.rng.permille(600),
+        };
+        Some(self.order(Order::Wish(Wish::RollBack(rollback)), sources))
+    }
+
+    fn clone_one(&mut self) -> Option<Result<(), Broken>> {
+        let is_allowed = !self.users.is_careful && self.options.volumes.len() < VOLUMES_MAX;
+        let at = self.any_snapshot(|it| !it.may_vanish).filter(|_| is_allowed)?;
+        // A much larger clone has other groups than its origin.
+        let more_bytes = *self.users.rng.pick(&[0, 0, 2 * BYTES_PER_GROUP]);
+        let Taken { volume: id, layer, .. } = self.users.taken[at];
+        let source = self.record_of(id).expect("it has a living snapshot");
+        let devices = self
+            .watched_state()
+            .into_iter()
+            .flat_map(|state| state.devices().keys().copied());
+        let is_gone = |device: &DeviceId| {
+            self.setup
+                .node_of(device)
+                .is_none_or(|node| self.losses.holds(Process::Node(node)))
+        };
+        let volume = CreateVolume {
+            name: format!("clone-{}", self.users.requests.len()),
+            size_bytes: source
+                .extent_bytes()
+                .max(source.history.snapshots[&layer].size_bytes)
+                .max(more_bytes),
+            replicas: source.replicas,
+            write_quorum: source.write_quorum,
+            min_copies_one: source.min_copies_one,
+            kek: None,
+            tenant: String::new(),
+            spread: source.spread,
+            shared: false,
+            silent: devices.filter(is_gone).collect(),
+        };
+        Some(
+            self.order(
+                Order::Command(
+                    CloneVolume {
+                        source: (id, layer),
+                        volume,
+                    }
+                    .into(),
+                ),
+                vec![at],
+            ),
+        )
+    }
+
+    fn flatten_one(&mut self) -> Option<Result<(), Broken>> {
+        let fits = |id: &VolumeId| {
+            let origin = self.record_of(*id).and_then(|volume| volume.history.origin);
+            origin.is_some_and(|origin| origin.size_bytes <= FLATTEN_BYTES_MAX) && !self.users.flattening.contains(id)
+        };
+        let id = self
+            .volumes
+            .iter()
+            .map(|it| it.created.id)
+            .find(fits)
+            .filter(|_| !self.options.model_store)?;
+        self.users.flattening.insert(id);
+        Some(Ok(()))
+    }
+}

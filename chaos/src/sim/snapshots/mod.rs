@@ -1,0 +1,483 @@
+//! Seeds in which users work with snapshots, clones and rollbacks, beside the seed's load and faults.
+//!
+//! `deeds` draws what users do. This file repeats each order until the leader answers, and watches what meta commits.
+//! `readers` reads snapshots through clients. `copies` looks at the devices, and has the end of such a seed.
+
+mod closing;
+mod copies;
+mod deeds;
+mod readers;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use cairn_client::core::api::VolumeHandle;
+use cairn_meta::conductor::Wish;
+use cairn_meta::state::command::{Command, FlattenVolume, Selector};
+use cairn_meta::state::history::{Kind, RequestId, Snapshot};
+use cairn_meta::state::model::Volume;
+use cairn_meta::state::{Refusal, State};
+use cairn_proto::control::Code;
+use cairn_proto::ids::{ClusterIncarnation, Generation, Layer, TableRevision, Version, VolumeId};
+use cairn_proto::limits::BLOCK_BYTES;
+use cairn_proto::time::Time;
+use cairn_proto::views::Kept;
+
+use super::actors::meta::Order;
+use super::actors::operator::{self, Created};
+use super::actors::{Actor, Input};
+use super::options::Options;
+use super::process::Process;
+use super::world::{Event, VolumeState, World};
+use crate::checker::history::images::{Asked, ImageId};
+use crate::checker::history::{Broken, Op};
+use crate::rng::Rng;
+
+/// How often open orders are repeated.
+const REPEAT: Duration = Duration::from_millis(250);
+
+/// An entry of the schedule about snapshots.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Turn {
+    Deed,
+    Repeat,
+    /// One of the seed's faults strikes in the middle of an attempt.
+    Fault,
+    /// A holder does not reach one node for a while.
+    Cut(Process),
+}
+
+/// What a user has asked of meta.
+struct Request {
+    order: Order,
+    asked: Asked,
+    is_open: bool,
+    /// The snapshots that it still may clone, or roll back to. Indexes of [`Users::taken`].
+    sources: Vec<usize>,
+}
+
+/// A snapshot that meta has committed.
+struct Taken {
+    request: RequestId,
+    volume: VolumeId,
+    layer: Layer,
+    cut: Version,
+    size_bytes: u64,
+    image: ImageId,
+    /// The snapshots that it descends from, also deleted ones.
+    ancestors: Vec<usize>,
+    /// Whether a clone or a rollback was asked for. The checker then needs all its content.
+    is_source: bool,
+    /// Whether the devices know that it is committed, so that it outlasts a loss of the metadata.
+    is_on_devices: bool,
+    /// Whether a deletion was asked for, or the metadata was lost too early.
+    may_vanish: bool,
+}
+
+impl Taken {
+    fn record<'a>(&self, state: &'a State) -> Option<&'a Snapshot> {
+        let snapshot = state.volumes().get(&self.volume)?.snapshot(self.layer).ok();
+        snapshot.filter(|snapshot| snapshot.cut == self.cut)
+    }
+}
+
+/// Those who work with snapshots in a world.
+pub(super) struct Users {
+    rng: Rng,
+    weights: Vec<u32>,
+    requests: Vec<Request>,
+    taken: Vec<Taken>,
+    /// The snapshot that each head descends from.
+    parents: BTreeMap<VolumeId, usize>,
+    /// The last generation before the last rollback.
+    rolled_back: BTreeMap<VolumeId, Generation>,
+    /// The size in bytes to which each rollback has set a volume.
+    restored_sizes: Vec<(VolumeId, u64)>,
+    flattening: BTreeSet<VolumeId>,
+    /// Until when no new guest is started on a volume.
+    resting: BTreeMap<VolumeId, Time>,
+    readers: BTreeMap<VolumeHandle, readers::Reader>,
+    readers_made: u32,
+    /// The numbers and tables that tasks have brought.
+    news: BTreeSet<(VolumeId, Layer, TableRevision)>,
+    /// How many pauses guests still skip.
+    hurried: u32,
+    watched: (ClusterIncarnation, u64),
+    /// Around a loss of the metadata nobody clones or rolls back: the devices may not have heard of it.
+    pub(super) is_careful: bool,
+    /// How often each thing has happened.
+    pub(super) counts: BTreeMap<&'static str, u64>,
+}
+
+impl Users {
+    pub(super) fn new(options: &Options) -> Users {
+        let mut rng = Rng::stream(options.seed, "users");
+        Users {
+            weights: deeds::weights(options.focus, &mut rng),
+            rng,
+            requests: Vec::new(),
+            taken: Vec::new(),
+            parents: BTreeMap::new(),
+            rolled_back: BTreeMap::new(),
+            restored_sizes: Vec::new(),
+            flattening: BTreeSet::new(),
+            resting: BTreeMap::new(),
+            readers: BTreeMap::new(),
+            readers_made: 0,
+            news: BTreeSet::new(),
+            hurried: 0,
+            watched: Default::default(),
+            is_careful: false,
+            counts: BTreeMap::new(),
+        }
+    }
+
+    pub(super) fn is_resting(&self, volume: VolumeId, now: Time) -> bool {
+        self.resting.get(&volume).is_some_and(|until| *until > now)
+    }
+
+    /// Whether anybody has asked to take this disk from its guest.
+    pub(super) fn has_forced(&self, volume: VolumeId) -> bool {
+        self.requests.iter().any(|request| match &request.order {
+            Order::Wish(Wish::RollBack(it)) => it.force && it.targets.iter().any(|target| target.volume == volume),
+            _ => false,
+        })
+    }
+
+    /// Guests keep their blocks when a rollback makes the volume smaller. They get errors until it has grown again.
+    pub(super) fn is_beyond_restored_end(&self, op: &Op) -> bool {
+        self.restored_sizes
+            .iter()
+            .any(|(volume, bytes)| *volume == op.volume && op.blocks().end * BLOCK_BYTES as u64 > *bytes)
+    }
+
+    /// The metadata is lost, and with it the open orders and the snapshots that the devices do not know.
+    pub(super) fn lose_metadata(&mut self) {
+        self.requests.iter_mut().for_each(|request| request.is_open = false);
+        self.taken
+            .iter_mut()
+            .for_each(|taken| taken.may_vanish |= !taken.is_on_devices);
+    }
+
+    fn count(&mut self, name: &'static str) {
+        *self.counts.entry(name).or_default() += 1;
+    }
+
+    fn next_id(&self) -> RequestId {
+        RequestId((u128::MAX - self.requests.len() as u128).to_le_bytes())
+    }
+
+    fn request_of(&mut self, id: RequestId) -> Option<&mut Request> {
+        self.requests
+            .get_mut(usize::try_from(u128::MAX - u128::from_le_bytes(id.0)).ok()?)
+    }
+}
+
+impl World {
+    pub(super) fn begin_snapshots(&mut self) {
+        if self.options.snapshots {
+            for turn in [Turn::Deed, Turn::Repeat] {
+                self.schedule.at(self.now() + REPEAT, Event::Users(turn));
+            }
+        }
+    }
+
+    pub(super) fn users_turn(&mut self, turn: Turn) -> Result<(), Broken> {
+        let pause = match turn {
+            Turn::Deed | Turn::Fault | Turn::Cut(_) if !self.busy => return Ok(()),
+            Turn::Fault => return self.inject_any(),
+            Turn::Cut(holder) => {
+                self.cut_off_a_node(holder);
+                return Ok(());
+            }
+            Turn::Deed => self.do_deed()?,
+            Turn::Repeat => {
+                (0..self.users.requests.len()).try_for_each(|number| self.give_order(number))?;
+                (0..self.volumes.len()).try_for_each(|volume| self.ask_again(volume))?;
+                if self.options.recoveries > 0 && self.busy {
+                    self.look_for_tables();
+                }
+                REPEAT
+            }
+        };
+        self.schedule.at(self.now() + pause, Event::Users(turn));
+        Ok(())
+    }
+
+    /// The newest state that a metadata server has had, if one still has it.
+    fn watched_state(&self) -> Option<&State> {
+        let mut states = self.meta_states();
+        states
+            .find(|(applied, state)| (state.incarnation(), *applied) == self.users.watched)
+            .map(|(_, state)| state)
+    }
+
+    fn order(&mut self, order: Order, sources: Vec<usize>) -> Result<(), Broken> {
+        let (number, asked) = (self.users.requests.len(), self.history.ask());
+        self.trace.event(
+            self.now(),
+            &[60, number as u64],
+            format_args!("order {number}, {asked:?}: {order:?}"),
+        );
+        sources
+            .iter()
+            .for_each(|source| self.users.taken[*source].is_source = true);
+        self.users.requests.push(Request {
+            order,
+            asked,
+            is_open: true,
+            sources,
+        });
+        self.give_order(number)
+    }
+
+    /// Gives an open order to the leader. It passes no network, so it can't arrive in a later incarnation.
+    fn give_order(&mut self, number: usize) -> Result<(), Broken> {
+        let request = &self.users.requests[number];
+        if !request.is_open {
+            return Ok(());
+        }
+        let leader = self.slots.iter().find(|(_, slot)| match &slot.actor {
+            Some(Actor::Meta(meta)) if slot.frozen == 0 && meta.leads() => {
+                (meta.state().incarnation(), meta.applied()) == self.users.watched
+            }
+            _ => false,
+        });
+        if let Some((leader @ Process::Meta(_), _)) = leader {
+            self.deliver(*leader, Input::Order(number, request.order.clone()))?;
+            self.collect_network();
+        }
+        Ok(())
+    }
+
+    /// The leader has answered an order. Only the refusals that faults and other users can cause are allowed.
+    pub(super) fn order_ended(&mut self, number: usize, result: Result<(), Refusal>) -> Result<(), Broken> {
+        self.note(format_args!("order {number}: {result:?}"));
+        let was_open = std::mem::take(&mut self.users.requests[number].is_open);
+        let Some(refusal) = result.err().filter(|_| was_open) else {
+            return Ok(());
+        };
+        self.users.count(match refusal.code {
+            Code::NotAtOneInstant => "refused-instant",
+            Code::GroupWaits => "refused-group-waits",
+            Code::VolumeAttached | Code::StaleGeneration => "refused-in-use",
+            Code::NoSpace | Code::NotEnoughDevices => "refused-no-room",
+            Code::SnapshotNotFound | Code::HasClones => "refused-deletion-race",
+            Code::Recovering if self.options.recoveries > 0 => "refused-recovering",
+            _ => return Err(self.broken("no error without a cause", format!("order {number}: {refusal}"))),
+        });
+        Ok(())
+    }
+
+    /// A rollback may undo a size that guests know, and a recovery the wish to flatten.
+    fn ask_again(&mut self, volume: usize) -> Result<(), Broken> {
+        let (id, bytes) = (self.volumes[volume].created.id, self.options.volumes[volume].bytes);
+        let Some(record) = self.watched_state().and_then(|state| state.volumes().get(&id)) else {
+            return Ok(());
+        };
+        if record.size_bytes < bytes && self.users.rolled_back.contains_key(&id) {
+            self.deliver(Process::Operator, Input::Operator(operator::Wish::Grow(id, bytes)))
+        } else if self.users.flattening.contains(&id) && record.history.origin.is_some() && !record.history.flatten {
+            let order = Order::Command(
+                FlattenVolume {
+                    volume: Selector::Id(id),
+                }
+                .into(),
+            );
+            match self
+                .users
+                .requests
+                .iter()
+                .any(|request| request.is_open && request.order == order)
+            {
+                true => Ok(()),
+                false => self.order(order, Vec::new()),
+            }
+        } else {
+            Ok(())
+        }
+    }
+
+    /// A process has acted. If it is a metadata server with news, the checker hears of them at once: from now on
+    /// anybody could list the snapshot, whether the answer has come or not.
+    pub(super) fn watch_snapshots(&mut self, process: Process) -> Result<(), Broken> {
+        let (Process::Meta(_), Some(Actor::Meta(meta))) = (process, &self.slots[&process].actor) else {
+            return Ok(());
+        };
+        let (state, applied) = (meta.state(), meta.applied());
+        if (state.incarnation(), applied) <= self.users.watched {
+            return Ok(());
+        }
+        self.users.watched = (state.incarnation(), applied);
+        let is_missing = |it: &&Taken| state.volumes().contains_key(&it.volume) && it.record(state).is_none();
+        if let Some(lost) = self.users.taken.iter().filter(is_missing).find(|it| !it.may_vanish) {
+            let words = format!(
+                "volume {} has lost view {} with cut {}",
+                lost.volume, lost.layer, lost.cut
+            );
+            return Err(self.broken("a snapshot stays until it is deleted", words));
+        }
+        for (id, volume) in state.volumes().clone() {
+            self.note_clone(id, &volume)?;
+            for (layer, snapshot) in &volume.history.snapshots {
+                if volume.history.rollback.as_ref().is_some_and(|last| last.head <= *layer) {
+                    self.note_rollback(id, &volume);
+                }
+                self.note_snapshot(id, *layer, snapshot);
+            }
+            self.note_rollback(id, &volume);
+        }
+        Ok(())
+    }
+
+    fn note_snapshot(&mut self, volume: VolumeId, layer: Layer, snapshot: &Snapshot) {
+        let (now, users) = (self.now(), &mut self.users);
+        let Snapshot {
+            request,
+            cut,
+            size_bytes,
+            kind,
+            ..
+        } = *snapshot;
+        let is_new = kind == Kind::Kept
+            && users
+                .taken
+                .iter()
+                .all(|it| (it.request, it.volume) != (request, volume));
+        let Some(ordered) = users.request_of(request).filter(|_| is_new) else {
+            return;
+        };
+        ordered.is_open = false;
+        let image = self
+            .history
+            .taken(now, ordered.asked, volume, size_bytes / BLOCK_BYTES as u64);
+        let parent = users.parents.insert(volume, users.taken.len());
+        let ancestors = parent.map_or(Vec::new(), |parent| {
+            [&users.taken[parent].ancestors[..], &[parent]].concat()
+        });
+        users.taken.push(Taken {
+            request,
+            volume,
+            layer,
+            cut,
+            size_bytes,
+            image,
+            ancestors,
+            is_source: false,
+            is_on_devices: false,
+            may_vanish: false,
+        });
+        users.count(if cut == Version::end_of(cut.generation()) {
+            "taken-at-rest"
+        } else {
+            "taken-by-holder"
+        });
+        if users.taken.iter().filter(|it| it.request == request).count() == 2 {
+            users.count("taken-together");
+        }
+        self.note(format_args!(
+            "{image:?} is view {layer} of volume {volume}, with cut {cut}"
+        ));
+    }
+
+    fn note_rollback(&mut self, id: VolumeId, volume: &Volume) -> Option<()> {
+        let (last, users) = (volume.history.rollback.as_ref()?, &mut self.users);
+        let sources = users.request_of(last.request)?.sources.clone();
+        let source = sources.into_iter().find(|source| users.taken[*source].volume == id)?;
+        let request = users.request_of(last.request)?;
+        request.sources.retain(|other| *other != source);
+        request.is_open = false;
+        let asked = request.asked;
+        self.history
+            .restored(asked, id, users.taken[source].image, last.generation);
+        users.parents.insert(id, source);
+        users.rolled_back.insert(id, last.generation);
+        users.restored_sizes.push((id, users.taken[source].size_bytes));
+        users.resting.remove(&id);
+        users.count("rolled-back");
+        self.note(format_args!("volume {id} is rolled back: {last:?}"));
+        Some(())
+    }
+
+    /// A new clone gets guests like any volume.
+    fn note_clone(&mut self, id: VolumeId, volume: &Volume) -> Result<(), Broken> {
+        let is_meant = |request: &&mut Request| matches!(&request.order, Order::Command(Command::CloneVolume(it)) if it.volume.name == volume.name);
+        let Some(request) = self.users.requests.iter_mut().find(is_meant) else {
+            return Ok(());
+        };
+        let Some(source) = request.sources.pop().map(|source| &self.users.taken[source]) else {
+            return Ok(());
+        };
+        request.is_open = false;
+        self.history.restored(request.asked, id, source.image, Generation::NONE);
+        let mut options = self.options.volumes[self.index_of(source.volume)].clone();
+        options.bytes = volume.size_bytes;
+        options
+            .regions
+            .retain(|(first, count)| (first + count) * BLOCK_BYTES as u64 <= volume.size_bytes);
+        self.options.volumes.insert(self.volumes.len(), options);
+        self.volumes.push(VolumeState {
+            created: Created {
+                id,
+                volume: volume.clone(),
+            },
+        });
+        self.users.count(if self.history.line_of(id).len() > 2 {
+            "cloned-from-clone"
+        } else {
+            "cloned"
+        });
+        self.note(format_args!("volume {id} is a clone of {:?}", volume.history.origin));
+        self.check_new_id()
+    }
+
+    pub(super) fn index_of(&self, id: VolumeId) -> usize {
+        self.volumes
+            .iter()
+            .position(|it| it.created.id == id)
+            .expect("users work with known volumes")
+    }
+
+    /// Finds the snapshots that all in-sync members of a group keep as committed.
+    fn look_for_tables(&mut self) {
+        for at in 0..self.users.taken.len() {
+            let taken = &self.users.taken[at];
+            let keeps = |node: u8| {
+                let found = self
+                    .listing(node)?
+                    .1
+                    .into_iter()
+                    .find(|found| found.volume == taken.volume)?;
+                found
+                    .table?
+                    .table
+                    .view(taken.layer)
+                    .map(|view| view.cut == taken.cut && view.kept != Kept::No)
+            };
+            if !taken.is_on_devices && !taken.may_vanish {
+                let members = self.in_sync_nodes(self.group_at(self.index_of(taken.volume), 0));
+                let are_told = members.is_some_and(|nodes| nodes.into_iter().all(|node| keeps(node) == Some(true)));
+                self.users.taken[at].is_on_devices = are_told;
+            }
+        }
+    }
+
+    /// Whether the devices know of all rollbacks, and of all snapshots that were cloned or rolled back to.
+    pub(super) fn are_restores_on_devices(&self) -> bool {
+        let is_used = |(id, before): (&VolumeId, &Generation)| {
+            self.sessions
+                .iter()
+                .any(|it| it.volume == self.index_of(*id) && it.seal_probed > Some(*before))
+        };
+        self.users
+            .requests
+            .iter()
+            .all(|request| !request.is_open || request.sources.is_empty())
+            && self
+                .users
+                .taken
+                .iter()
+                .all(|it| !it.is_source || it.is_on_devices || it.may_vanish)
+            && self.users.rolled_back.iter().all(is_used)
+    }
+}

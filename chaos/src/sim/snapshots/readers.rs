@@ -1,0 +1,210 @@
+//! Clients that open a snapshot, read all that it may have, list its changes, and close it.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use cairn_client::core::api::{DiskKind, VolumeDescription, VolumeHandle};
+use cairn_client::volume::api::{OpId, VolumeError, VolumeOp, VolumeReply};
+use cairn_proto::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK};
+use cairn_proto::units::ByteSize;
+
+use super::Users;
+use crate::checker::history::Broken;
+use crate::sim::actors::Input;
+use crate::sim::actors::client::{Wish, describe_volume};
+use crate::sim::process::Process;
+use crate::sim::world::World;
+
+/// Handles of readers begin here, far above those of guests.
+const FIRST_HANDLE: u32 = 1 << 30;
+/// Blocks of one read at the most.
+const READ_BLOCKS_MAX: u64 = 48;
+/// Lists cover so many blocks from the start at the most.
+const LIST_BLOCKS_MAX: u64 = 3 * BLOCKS_PER_CHUNK as u64;
+const BYTES: u64 = BLOCK_BYTES as u64;
+
+#[derive(Debug)]
+pub(super) struct Reader {
+    client: u8,
+    pub(super) snapshot: usize,
+    /// The blocks of each open operation. A list also names the older snapshot.
+    open: BTreeMap<OpId, (Range<u64>, Option<usize>)>,
+    last_op: u64,
+}
+
+impl Users {
+    pub(in crate::sim) fn is_reader(&self, handle: VolumeHandle) -> bool {
+        self.readers.contains_key(&handle)
+    }
+
+    pub(in crate::sim) fn client_died(&mut self, client: u8) {
+        self.readers.retain(|_, reader| reader.client != client);
+    }
+
+    pub(in crate::sim) fn closed(&mut self, handle: VolumeHandle) {
+        self.readers.remove(&handle);
+    }
+}
+
+impl World {
+    /// Runs of blocks that cover all that was ever written within a snapshot's size. None crosses a chunk's end.
+    pub(super) fn runs_of(&self, snapshot: usize) -> Vec<Range<u64>> {
+        let taken = &self.users.taken[snapshot];
+        let mut runs: Vec<Range<u64>> = Vec::new();
+        for &block in self.history.written(taken.volume).range(..taken.size_bytes / BYTES) {
+            let chunk = |block| block / u64::from(BLOCKS_PER_CHUNK);
+            match runs.last_mut() {
+                Some(run) if block - run.start < READ_BLOCKS_MAX && chunk(block) == chunk(run.start) => {
+                    run.end = block + 1
+                }
+                _ => runs.push(block..block + 1),
+            }
+        }
+        runs
+    }
+
+    /// Lets a client read a snapshot, unless that client is dead or reads it already.
+    pub(super) fn read_snapshot(&mut self, snapshot: usize) -> Result<(), Broken> {
+        let client = self.users.rng.below(self.options.clients.into()) as u8;
+        let taken = &self.users.taken[snapshot];
+        let is_busy = self
+            .users
+            .readers
+            .values()
+            .any(|it| (it.client, it.snapshot) == (client, snapshot));
+        let Some(volume) = self
+            .record_of(taken.volume)
+            .filter(|_| !is_busy && self.client(client).is_some())
+        else {
+            return Ok(());
+        };
+        // After a recovery it has the size of its volume.
+        let end = taken.size_bytes.min(volume.history.snapshots[&taken.layer].size_bytes) / BYTES;
+        let description = VolumeDescription {
+            size: ByteSize(end * BYTES),
+            kind: DiskKind::Snapshot(taken.layer),
+            ..describe_volume(taken.volume, volume)
+        };
+        let reads = self
+            .runs_of(snapshot)
+            .into_iter()
+            .map(|run| (run.start..run.end.min(end), None));
+        let older = (!taken.ancestors.is_empty()).then(|| *self.users.rng.pick(&taken.ancestors));
+        let list = older.map(|older| (0..end.min(LIST_BLOCKS_MAX), Some(older)));
+        let open: BTreeMap<_, _> = (1..)
+            .map(OpId)
+            .zip(reads.filter(|(run, _)| !run.is_empty()).chain(list))
+            .collect();
+        let (handle, last_op) = (VolumeHandle(FIRST_HANDLE + self.users.readers_made), open.len() as u64);
+        if open.is_empty() {
+            return Ok(());
+        }
+        self.trace.note(
+            self.schedule.now(),
+            format_args!("client-{client} reads {:?} as {handle:?}: {open:?}", taken.image),
+        );
+        self.users.readers_made += 1;
+        self.users.readers.insert(
+            handle,
+            Reader {
+                client,
+                snapshot,
+                open,
+                last_op,
+            },
+        );
+        self.deliver(
+            Process::Client(client),
+            Input::Guest(Wish::OpenSnapshot(handle, description.into())),
+        )?;
+        (1..=last_op).try_for_each(|op| self.ask_snapshot(handle, OpId(op)))
+    }
+
+    fn ask_snapshot(&mut self, handle: VolumeHandle, op: OpId) -> Result<(), Broken> {
+        let reader = &self.users.readers[&handle];
+        let (blocks, older) = &reader.open[&op];
+        let (offset, length) = (blocks.start * BYTES, (blocks.end - blocks.start) * BYTES);
+        let request = match older {
+            Some(older) => VolumeOp::Changes {
+                offset,
+                length,
+                above: self.users.taken[*older].cut,
+            },
+            None => VolumeOp::Read {
+                offset,
+                length: length as u32,
+            },
+        };
+        self.deliver(
+            Process::Client(reader.client),
+            Input::Guest(Wish::Submit(handle, op, request)),
+        )
+    }
+
+    pub(in crate::sim) fn reader_replied(
+        &mut self,
+        handle: VolumeHandle,
+        op: OpId,
+        result: Result<VolumeReply, VolumeError>,
+    ) -> Result<(), Broken> {
+        let now = self.now();
+        self.trace.event(
+            now,
+            &[61, handle.0.into(), op.0],
+            format_args!("{handle:?} {op:?}: {:?}", result.as_ref().map(|_| ())),
+        );
+        let reader = self.users.readers.get_mut(&handle).expect("the caller looked it up");
+        let Some((mut blocks, older)) = reader.open.remove(&op) else {
+            return Err(self.broken("every operation is answered once", format!("{op:?} of {handle:?}")));
+        };
+        let (taken, client, is_last) = (
+            &self.users.taken[reader.snapshot],
+            reader.client,
+            reader.open.is_empty(),
+        );
+        match (result, older) {
+            (Ok(VolumeReply::Read(pieces)), None)
+                if pieces.iter().map(|it| it.len() as u64).sum::<u64>() == (blocks.end - blocks.start) * BYTES =>
+            {
+                self.history.saw(now, taken.image, blocks.start, &pieces.concat())?;
+                self.users.count("reads");
+            }
+            (Ok(VolumeReply::BlockStatus(extents)), Some(from)) if !extents.is_empty() => {
+                for extent in extents {
+                    let end = blocks.start + extent.length / BYTES;
+                    self.history.listed(
+                        (self.users.taken[from].image, taken.image),
+                        blocks.start..end,
+                        extent.data,
+                    );
+                    blocks.start = end;
+                }
+                if !blocks.is_empty() {
+                    reader.last_op += 1;
+                    let next = OpId(reader.last_op);
+                    reader.open.insert(next, (blocks, older));
+                    return self.ask_snapshot(handle, next);
+                }
+                self.users.count("lists");
+            }
+            (Err(VolumeError::Damaged), _) if self.may_inherit_damage(taken.volume, &blocks) => {
+                *self.errors.entry("Damaged".to_string()).or_default() += 1;
+            }
+            (Err(error), _) if taken.may_vanish && error != VolumeError::Damaged => {
+                self.users.count("deleted-under-reader")
+            }
+            (other, _) => {
+                let words = format!(
+                    "{:?}, blocks {blocks:?}: {:?}",
+                    taken.image,
+                    other.map(|_| "a wrong answer")
+                );
+                return Err(self.broken("no error without a cause", words));
+            }
+        }
+        match is_last {
+            true => self.deliver(Process::Client(client), Input::Guest(Wish::Close(handle))),
+            false => Ok(()),
+        }
+    }
+}

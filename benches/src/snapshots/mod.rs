@@ -63,12 +63,18 @@ pub fn run(options: &SnapshotsOptions) -> Result<(), String> {
         return Err("give --size and --boot in whole MiB, with --boot no larger than --size".to_string());
     }
     let cairn = options.cairn.clone().map_or_else(build_cairn, Ok)?;
+    let mut failures = Vec::new();
     for (name, case) in cases::ALL {
         if options.only.is_empty() || options.only.iter().any(|only| only == name) {
-            case(&Rig::start(options, &cairn)?).map_err(|words| format!("{name}: {words}"))?;
+            let failure = case(&Rig::start(options, &cairn)?).err();
+            failures.extend(failure.map(|words| format!("{name}: {words}")));
         }
     }
-    Ok(())
+    if failures.is_empty() {
+        Ok(())
+    } else {
+        Err(failures.join("\n"))
+    }
 }
 
 fn report(what: &str, aim: Aim, figures: impl IntoIterator<Item = f64>) {

@@ -222,7 +222,7 @@ fn is_set(run: &Run, part: Part, gauge: &str) -> bool {
 }
 
 /// Waits for a condition. All guests must be answered meanwhile.
-fn load_until(run: &mut Run, what: &str, mut is_so: impl FnMut(&Run) -> bool) -> Result<(), Failure> {
+pub(super) fn load_until(run: &mut Run, what: &str, mut is_so: impl FnMut(&Run) -> bool) -> Result<(), Failure> {
     let end = Instant::now() + WELL_BOUND;
     while !is_so(run) {
         if Instant::now() >= end {

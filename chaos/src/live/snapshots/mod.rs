@@ -13,7 +13,7 @@ use self::database::{BYTES, Database, VOLUME};
 use super::cluster::Part;
 use super::nbd::{Command, Connection};
 use super::process;
-use super::recover::command;
+use super::recover::{command, load_until};
 use super::report::{Failure, FailureKind};
 use super::run::{IO_BOUND, Run};
 use super::steps::PAUSE_MAX;
@@ -30,6 +30,8 @@ const KEPT_MAX: usize = 4;
 const ROUNDS_PER_BOOT: usize = 6;
 /// A process is killed at most so long after the command has started.
 const KILL_DELAY_MAX: Duration = Duration::from_millis(120);
+/// The exit code of a command that the cluster has not served in time.
+const EXIT_UNREACHABLE: i32 = 5;
 /// Bytes of one read.
 const READ_BYTES: u32 = 1 << 20;
 
@@ -89,6 +91,7 @@ impl Story {
             self.check(run, dying, committed)?;
         }
         run.start(victim)?;
+        load_until(run, "a metadata server leads", |run| run.cluster.leader().is_some())?;
         let committed = self.database.wait_for_commit(run)?;
         command(run, &["snapshot", "create", &returning])?;
         self.check(run, returning, committed)?;
@@ -159,33 +162,26 @@ impl Taken {
     }
 }
 
-/// Whether the snapshot was taken. Only the death of the volume's holder may prevent that.
+/// Whether the snapshot was taken. The command may give up while the holder or the leader is missing.
 fn create_while_killing(run: &mut Run, name: &str, victim: Part) -> Result<bool, Failure> {
     let (pid, delay) = (run.cluster.pid(victim), run.rng.span(Duration::ZERO, KILL_DELAY_MAX));
-    let is_holder = victim == Part::Export(WRITER);
-    let created = std::thread::scope(|scope| {
+    let timeout = if victim == Part::Export(WRITER) { "2s" } else { "25s" };
+    let said = std::thread::scope(|scope| {
         scope.spawn(move || {
             std::thread::sleep(delay);
             process::kill(pid);
         });
-        command(
-            run,
-            &[
-                "snapshot",
-                "create",
-                name,
-                "--timeout",
-                if is_holder { "2s" } else { "25s" },
-            ],
-        )
+        run.cluster.ask(&["snapshot", "create", name, "--timeout", timeout])
     });
     run.kill(&[victim]);
-    match created {
-        Err(failure) if is_holder => {
-            run.timeline.note(failure.words);
+    let words = format!("{name} was not taken: {}", said.err.trim());
+    match said.code {
+        Some(0) => Ok(true),
+        Some(EXIT_UNREACHABLE) if !matches!(victim, Part::Node(_)) => {
+            run.timeline.note(words);
             Ok(false)
         }
-        other => other.map(|_| true),
+        _ => Err(Failure::new(FailureKind::Operation, words)),
     }
 }
 

@@ -47,6 +47,7 @@ const HIDDEN: &[Planted] = &[
     Planted::MoveUnchecked,
     Planted::FlushNothingElse,
     Planted::NodesObeyEmptyServer,
+    Planted::GoOnEarly,
 ];
 
 /// Bugs that show only where all metadata is lost.
@@ -101,7 +102,14 @@ fn known_seed(planted: Planted) -> Option<u64> {
         Planted::GenerationsNotRaised => Some(18),
         Planted::OldCapabilityTaken => Some(17),
         Planted::AckBeforeAllClosed => Some(188),
-        Planted::OriginEndedEarly => Some(5),
+        Planted::OriginEndedEarly | Planted::CopyAcrossMerge => Some(5),
+        Planted::RepairSkipsDescendants => Some(6),
+        Planted::ChangeBeforeRemove => Some(13),
+        Planted::CloneDiscardsAsAbsence => Some(12),
+        Planted::HoldersOfOneLayer => Some(22),
+        Planted::OlderTableTaken => Some(23),
+        Planted::LeftUntold => Some(30),
+        Planted::ReusedNumber => Some(119),
         _ => None,
     }
 }
@@ -134,9 +142,18 @@ pub fn hunt_one(planted: Planted, seeds_max: u64) -> Found {
         let (report, _) = run::run(options_of(planted, seed), Keep::Hash);
         cpu += Duration::from_micros(report.stats.cpu_us);
         if let Some(broken) = report.broken {
+            let sound = Options {
+                planted: Planted::Nothing,
+                ..options_of(planted, seed)
+            };
+            let is_cause = run::run(sound, Keep::Hash).0.broken.is_none();
             return Found {
-                seeds: Some(seed),
-                promise: broken.promise,
+                seeds: is_cause.then_some(seed),
+                promise: if is_cause {
+                    broken.promise
+                } else {
+                    "a seed fails without the bug too"
+                },
                 cpu,
             };
         }

@@ -48,6 +48,8 @@ pub struct Disk {
     lie: Option<Lie>,
     /// Whether it ever has lied about one.
     lied: bool,
+    /// Whether its reads were ever made to fail.
+    pub had_read_errors: bool,
     /// Contents of guests that it was made to lose.
     pub harmed: Vec<Content>,
     /// Whether an operation of the process that uses it now has failed.
@@ -74,6 +76,7 @@ impl Disk {
             errors: DiskErrors::default(),
             lie: None,
             lied: false,
+            had_read_errors: false,
             harmed: Vec::new(),
             hurt: false,
         }
@@ -181,6 +184,7 @@ impl Disk {
     /// Operations fail so often from now on.
     pub fn set_errors(&mut self, errors: DiskErrors) {
         self.errors = errors;
+        self.had_read_errors |= errors.reads > 0;
     }
 
     /// Whether operations fail now.

@@ -270,7 +270,7 @@ impl World {
                     Ok(held) => held,
                     Err(words) => return Ok(Some(format!("group {group} on node-{node}: {words}"))),
                 };
-                if let Some(words) = self.views_differ(group, entry, &held) {
+                if let Some(words) = self.views_differ(node, group, entry, &held) {
                     return Ok(Some(format!("group {group} on node-{node}: {words}")));
                 }
                 match &first {

@@ -125,7 +125,7 @@ impl Inspected {
     ///
     /// # Errors
     /// In words: a block is damaged, leaked, taken twice or counted wrongly.
-    pub fn verify(&mut self) -> Result<(), String> {
+    pub fn verify(&mut self, with_counts: bool) -> Result<(), String> {
         let Inspected::Device(opened) = self else { return Ok(()) };
         let options = InspectOptions {
             verify: true,
@@ -136,7 +136,7 @@ impl Inspected {
         // A power cut may tear the checkpoint that is being written.
         let mut damage = found.damage.listed.iter();
         damage
-            .find(|damage| damage.kind != DamageKind::Checkpoint)
+            .find(|damage| damage.kind != DamageKind::Checkpoint && (with_counts || damage.kind != DamageKind::Count))
             .map_or(Ok(()), |damage| Err(format!("{damage:?}")))
     }
 

@@ -127,21 +127,7 @@ pub fn remote(process: Process) -> Remote {
 /// A member of the cluster who tries the capability of another one, and its messages. The device must refuse the last
 /// message. `attempt` chooses among the ways to try.
 pub fn theft(attempt: u64, capability: Capability, cluster: ClusterId, device: DeviceId) -> (Remote, Vec<Message>) {
-    let hello = |shown: Option<Capability>| {
-        Message::Hello(Hello {
-            version_min: Hello::VERSION,
-            version_max: Hello::VERSION,
-            purpose: Purpose::Guest,
-            features: features::NONE,
-            cluster,
-            device,
-            recovered: CommitSeq(0),
-            commit: CommitSeq(0),
-            client: ClientId::default(),
-            limits: PeerLimits::default(),
-            capability: shown.map(Box::new),
-        })
-    };
+    let hello = |shown| hello(cluster, device, shown);
     let holder = Holder {
         volume: capability.volume,
         generation: capability.generation,
@@ -156,4 +142,21 @@ pub fn theft(attempt: u64, capability: Capability, cluster: ClusterId, device: D
             vec![hello(Some(capability)), Message::Release(Release { holder })],
         ),
     }
+}
+
+/// The first message of a connection that the simulator makes itself.
+pub fn hello(cluster: ClusterId, device: DeviceId, shown: Option<Capability>) -> Message {
+    Message::Hello(Hello {
+        version_min: Hello::VERSION,
+        version_max: Hello::VERSION,
+        purpose: Purpose::Guest,
+        features: features::NONE,
+        cluster,
+        device,
+        recovered: CommitSeq(0),
+        commit: CommitSeq(0),
+        client: ClientId::default(),
+        limits: PeerLimits::default(),
+        capability: shown.map(Box::new),
+    })
 }

@@ -414,6 +414,7 @@ impl World {
             }
             Output::Stolen(words) => return Err(self.broken("a capability serves one key", words)),
             Output::Crossed(words) => return Err(self.broken("no copy crosses a change of the table", words)),
+            Output::NotWhole(words) => return Err(self.broken("only a whole copy serves a snapshot", words)),
             Output::Broken(words) => return Err(self.broken("components agree with each other", words)),
             Output::Opened(handle) => {
                 if let Some(session) = self.session_mut(process, handle) {

@@ -104,6 +104,8 @@ pub enum Output {
     Stolen(String),
     /// A device has taken a copy that names an older table than its own.
     Crossed(String),
+    /// A device has served a snapshot that it may lack blocks of.
+    NotWhole(String),
     /// Something that must not be.
     Broken(String),
 }

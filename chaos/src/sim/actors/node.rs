@@ -1,7 +1,7 @@
 //! A storage node: production's store and replica host over a simulated device, and what its process does at the
 //! control plane: open the device, register, stay.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use cairn_meta::limits::NODE_HEARTBEAT_MS;
@@ -13,15 +13,15 @@ use cairn_proto::capability::Capability;
 use cairn_proto::control::Code;
 use cairn_proto::disk::{DiskDone, DiskGeometry};
 use cairn_proto::found::FoundVolume;
-use cairn_proto::ids::{ClusterId, ClusterIncarnation, Correlation, DeviceId, NodeId};
+use cairn_proto::ids::{ClusterId, ClusterIncarnation, Correlation, DeviceId, NodeId, Version};
 use cairn_proto::keys::Roots;
 use cairn_proto::limits::BLOCK_BYTES;
-use cairn_proto::message::{Envelope, FailureKind, Message};
+use cairn_proto::message::{Envelope, FailureKind, Message, ReadSnapshot};
 use cairn_proto::planted::Planted;
 use cairn_proto::time::Time;
 use cairn_storage_node::host::limits::HostLimits;
 use cairn_storage_node::host::{
-    ConnId, DeviceHost, HeldReplica, HostAction, HostConfig, HostEvent, HostStatus, PeerId, ReplicaStore,
+    ConnId, DeviceHost, HeldReplica, HostAction, HostConfig, HostEvent, HostStatus, PeerId, Remote, ReplicaStore,
 };
 use cairn_storage_node::store::{OpenExpectation, Store, StoreAction, StoreLimits, StoreState};
 
@@ -131,6 +131,8 @@ pub struct NodeActor {
     reporting: Option<(u64, ClusterIncarnation, Vec<FoundVolume>)>,
     /// How often a thief has tried a capability here.
     thefts: u64,
+    /// The cuts of the reads that were repeated with a later one.
+    cuts_tried: BTreeSet<Version>,
     tables: super::tables::TableWatch,
 }
 
@@ -158,6 +160,7 @@ impl NodeActor {
             beats: 0,
             reporting: None,
             thefts: 0,
+            cuts_tried: BTreeSet::new(),
             tables: Default::default(),
             setup,
         }
@@ -294,33 +297,62 @@ impl NodeActor {
             },
             Delivery::Message { .. } => return,
         };
+        let mut tried = None;
         if let HostEvent::Frame { conn, envelope } = &event {
             self.tables.asked(*conn, envelope);
+            tried = match &envelope.message {
+                Message::Seal(_) => Some(envelope.message.clone()),
+                Message::ReadSnapshot(read) if self.cuts_tried.insert(read.cut) => Some(envelope.message.clone()),
+                _ => None,
+            };
         }
-        let shown = match &event {
-            HostEvent::Frame {
-                envelope:
-                    Envelope {
-                        message: Message::Seal(seal),
-                        ..
-                    },
-                ..
-            } => Some(seal.capability),
-            _ => None,
-        };
         host.handle(ctx.now, event);
-        if let Some(capability) = shown {
-            self.act(ctx);
-            self.steal(ctx, capability);
+        match tried {
+            Some(Message::Seal(seal)) => self.steal(ctx, seal.capability),
+            Some(Message::ReadSnapshot(read)) => self.read_later_cut(ctx, read),
+            _ => {}
+        }
+    }
+
+    /// Repeats a read as if a later attempt had closed the same layer, and the device had missed that.
+    fn read_later_cut(&mut self, ctx: &mut Ctx<'_>, mut read: ReadSnapshot) {
+        read.cut = Version::from_bits(Version::MAX.to_bits() - 1);
+        let words = format!(
+            "{} serves layer {} up to a cut that it has never heard of",
+            ctx.me, read.layer
+        );
+        let messages = vec![
+            keys::hello(self.setup.cluster, self.setup.device, None),
+            Message::ReadSnapshot(read),
+        ];
+        if self.refusal_of(ctx, None, messages).is_err() {
+            ctx.out.push(Output::NotWhole(words));
         }
     }
 
     /// A thief tries a capability that its owner has just shown. The thief needs no time and no random numbers, so the
     /// rest of the seed does not depend on it.
     fn steal(&mut self, ctx: &mut Ctx<'_>, capability: Capability) {
-        let Stage::Serving(host) = &mut self.stage else { return };
         let (thief, messages) = keys::theft(self.thefts, capability, self.setup.cluster, self.setup.device);
-        let (conn, remote) = (ConnId(u64::MAX - self.thefts), Some(thief));
+        let result = self.refusal_of(ctx, Some(thief), messages);
+        if !matches!(result, Ok(FailureKind::Unauthorized)) {
+            let words = format!("{} let {thief:?} use {:?}: {result:?}", ctx.me, *capability);
+            ctx.out.push(Output::Stolen(words));
+        }
+    }
+
+    /// Sends messages on a connection of their own. Returns how the device refuses the last one, or what else it does.
+    fn refusal_of(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        remote: Option<Remote>,
+        messages: Vec<Message>,
+    ) -> Result<FailureKind, Vec<HostAction>> {
+        self.act(ctx);
+        let Stage::Serving(host) = &mut self.stage else {
+            unreachable!("it has just taken a frame")
+        };
+        let conn = ConnId(u64::MAX - self.thefts);
         self.thefts += 1;
         host.handle(ctx.now, HostEvent::Connected { conn, remote });
         for message in messages {
@@ -328,20 +360,17 @@ impl NodeActor {
             host.handle(ctx.now, HostEvent::Frame { conn, envelope });
         }
         host.handle(ctx.now, HostEvent::Disconnected { conn });
-        let (mut is_refused, mut effects) = (false, Vec::new());
+        let (mut last, mut effects) = (None, Vec::new());
         while let Some(action) = host.poll_action() {
             match action {
-                HostAction::Send { conn: to, envelope } if to == conn => {
-                    is_refused =
-                        matches!(envelope.message, Message::Failed(it) if it.kind == FailureKind::Unauthorized);
-                }
+                HostAction::Send { conn: to, envelope } if to == conn => last = Some(envelope.message),
                 HostAction::Close { conn: closed, .. } if closed == conn => {}
                 other => effects.push(other),
             }
         }
-        if !is_refused || !effects.is_empty() {
-            let words = format!("{} let {thief:?} use {:?}; effects: {effects:?}", ctx.me, *capability);
-            ctx.out.push(Output::Stolen(words));
+        match last {
+            Some(Message::Failed(failed)) if effects.is_empty() => Ok(failed.kind),
+            _ => Err(effects),
         }
     }
 

@@ -139,7 +139,7 @@ impl World {
             self.read_copies(node, &mut opened)?;
             if !(self.options.rot && node == self.victim()) {
                 opened
-                    .verify()
+                    .verify(self.counts_exactly(node))
                     .map_err(|words| self.broken("all space is accounted for", format!("node-{node}: {words}")))?;
             }
         }
@@ -149,7 +149,7 @@ impl World {
             .try_for_each(|taken| self.check_writes_ended(taken))
     }
 
-    /// Rule V9, for writes of one block by the holder that took the snapshot. The gate may delay answers to named guests.
+    /// Rule V9, for writes of one block by the snapshot's holder. The gate may delay answers to named guests.
     fn check_writes_ended(&self, taken: &Taken) -> Result<(), Broken> {
         let own = (taken.volume, Some(taken.cut.generation()));
         let mut open = self.history.open_writes_of(taken.image).filter(|_| !self.options.names);
@@ -223,8 +223,20 @@ impl World {
         Some(format!("volume {id} is not flattened, or not told: {volume:?}"))
     }
 
+    /// A removal gives up on a page that it can't read. The next opening frees that page's blocks, but they stay
+    /// in the counts.
+    fn counts_exactly(&self, node: u8) -> bool {
+        !self.disks[usize::from(node)].had_read_errors
+    }
+
     /// How an in-sync copy differs from meta's table, or its counts from the blocks that it lists.
-    pub(in crate::sim) fn views_differ(&self, group: GroupId, opened: &Inspected, held: &Held) -> Option<String> {
+    pub(in crate::sim) fn views_differ(
+        &self,
+        node: u8,
+        group: GroupId,
+        opened: &Inspected,
+        held: &Held,
+    ) -> Option<String> {
         let table = &self
             .record_of(group.volume)
             .filter(|_| self.options.snapshots && !self.needs_operator(group.volume))?
@@ -236,7 +248,7 @@ impl World {
                 "it is whole up to {whole} with {own:?}, and meta has {table:?}"
             ));
         }
-        if held.values().any(|(state, _)| state.content == Content::Damaged) {
+        if !self.counts_exactly(node) || held.values().any(|(state, _)| state.content == Content::Damaged) {
             return None;
         }
         let count = |view: Layer| {

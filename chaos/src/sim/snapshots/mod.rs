@@ -401,7 +401,10 @@ impl World {
 
     /// A new clone gets guests like any volume.
     fn note_clone(&mut self, id: VolumeId, volume: &Volume) -> Result<(), Broken> {
-        let is_meant = |request: &&mut Request| matches!(&request.order, Order::Command(Command::CloneVolume(it)) if it.volume.name == volume.name);
+        let is_meant = |request: &&mut Request| match &request.order {
+            Order::Command(Command::CloneVolume(it)) => it.volume.name == volume.name,
+            _ => false,
+        };
         let Some(request) = self.users.requests.iter_mut().find(is_meant) else {
             return Ok(());
         };

@@ -93,7 +93,7 @@ pub struct SnapshotLimits {
 pub const CACHE_UNIT_BLOCKS: u32 = 16;
 /// Maps that one clone fills at a time.
 pub const MAP_FILLS_MAX: usize = 4;
-/// A read of a snapshot that takes longer goes to another member too.
+/// A clone's read of its origin that takes longer goes to another member too. Others wait [`SNAPSHOT_PATIENCE`].
 pub const SNAPSHOT_TICK: Duration = Duration::from_millis(50);
 /// While a snapshot can't be read, its members and meta are asked again after this time.
 pub const SNAPSHOT_PATIENCE: Duration = Duration::from_millis(500);

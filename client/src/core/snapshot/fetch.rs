@@ -233,8 +233,9 @@ impl Fetcher {
         else {
             return;
         };
-        // When all members are busy, a second request would only add to their load.
-        if is_late && !fetch.asked.is_empty() && now < fetch.asked_at + SNAPSHOT_PATIENCE {
+        // When all members are busy, a second request would only add to their load. Long reads are often late.
+        let is_second = !fetch.asked.is_empty() && fetch.tried.is_empty();
+        if (is_late || key.is_bulk) && is_second && now < fetch.asked_at + SNAPSHOT_PATIENCE {
             return;
         }
         fetch.asked.push(key);

@@ -181,10 +181,10 @@ impl ClientCore {
                 }
             }
         }
-        for (op, operation) in held {
-            attachment.submit(now, op, operation);
-        }
         self.enter(handle, Phase::Attached(attachment));
+        for (op, operation) in held {
+            self.start(handle, op, operation);
+        }
         self.tell_gate(handle, Gate::attached);
         self.want_capability(handle);
         let notice = Notice::Attached(grant.generation);

@@ -365,6 +365,9 @@ impl ClientCore {
     fn start(&mut self, handle: VolumeHandle, op: OpToken, operation: Operation) {
         let now = self.now;
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
+        if volume.layer.refuses(op) {
+            return self.done(handle, op, Err(replication::OpError::NoSpace));
+        }
         match &mut volume.phase {
             Phase::Idle => self.ask_attach(handle, [(op, operation)].into()),
             Phase::Probing(probing) => probing.probe.submit(now, op, operation),

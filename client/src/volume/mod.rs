@@ -148,6 +148,22 @@ impl VolumeLayer {
         self.size = self.size.min(size);
     }
 
+    /// Whether the operation of this token was taken before a [`shrink`](Self::shrink), and goes past the end now. It
+    /// then ends as invalid, whatever error its parts get.
+    pub(crate) fn refuses(&mut self, token: OpToken) -> bool {
+        let Some(Part::Whole(piece) | Part::Blank(piece) | Part::Before(piece, _)) = self.parts.get(token.0 as usize)
+        else {
+            return false;
+        };
+        let op = &mut self.ops[self.pieces[piece.0].op.0];
+        if op.end > self.size {
+            op.error = Some(VolumeError::Invalid(
+                "it goes past the end of the volume, which was rolled back",
+            ));
+        }
+        op.end > self.size
+    }
+
     /// The size of the volume in bytes.
     pub fn size(&self) -> u64 {
         self.size

@@ -343,3 +343,15 @@ fn a_running_clone_gets_the_key_that_its_origin_has_got_since() {
     bench.encryption = Encryption::Unlocked(key);
     assert_eq!(bench.shown(2, 1).unwrap(), [plain[0]]);
 }
+
+#[test]
+fn a_write_that_waited_for_the_attachment_stays_within_the_size_after_a_rollback() {
+    for mut bench in [Bench::new(), Bench::of_kind(DiskKind::Clone)] {
+        (bench.lineage.views.extent_bytes, bench.metadata.size) = (description().size.0, ORIGIN_SIZE);
+        bench.write(1, ORIGIN_SIZE.0);
+        assert!(matches!(bench.replies[&OpId(1)], Err(VolumeError::Invalid(_))));
+        assert!(bench.nodes.values().all(|node| node.blocks.is_empty()));
+        bench.write(2, ORIGIN_SIZE.0 - BLOCK);
+        assert!(bench.replies[&OpId(2)].is_ok());
+    }
+}

@@ -206,3 +206,13 @@ fn users_do_everything_with_snapshots_and_the_same_twice() {
     assert!(missing.is_empty(), "no seed has {missing:?}");
     assert_eq!(with_snapshots(1, true).hash, with_snapshots(1, true).hash);
 }
+
+#[test]
+fn a_waiting_write_stays_within_a_volume_that_was_rolled_back() {
+    with_snapshots(207, true);
+}
+
+#[test]
+fn a_clone_waits_for_an_origin_that_is_adopted_late() {
+    with_snapshots(831, true);
+}

@@ -389,7 +389,7 @@ pub enum MetaReply {
     Sources {
         /// The disk itself if it is a snapshot, then the origins, the nearest first.
         chain: Vec<Source>,
-        /// A recovery has lost the next origin. Reads that need it fail.
+        /// A recovery has lost the next origin. Reads that need it wait.
         is_cut_off: bool,
     },
     /// What became of each change, in their order.

@@ -48,7 +48,8 @@ pub(super) enum Goal {
 pub(super) enum Walked {
     Done(Result<Outcome, OpError>),
     /// A level has data but no key. It had none when it was opened, and its first holder has flattened it since.
-    NeedsKey,
+    /// Or the chain is cut off: an operator may still adopt the next origin.
+    NeedsSources,
 }
 
 /// Never used twice.
@@ -173,10 +174,12 @@ impl Reader {
     /// Goes down the chain until the walk must wait, or has ended.
     fn go_on(&mut self, id: WalkId, mut walk: Walk) {
         while walk.awaited == 0 {
-            if walk.needs_key {
-                return self.results.push_back((walk.owner, Walked::NeedsKey));
+            let is_at_end = walk.depth == walk.chain.levels.len();
+            let needs_origin = is_at_end && walk.chain.is_cut_off && !walk.needed(walk.range).is_empty();
+            if walk.needs_key || needs_origin {
+                return self.results.push_back((walk.owner, Walked::NeedsSources));
             }
-            if !walk.is_open() || walk.depth == walk.chain.levels.len() {
+            if !walk.is_open() || is_at_end {
                 return self.results.push_back((walk.owner, Walked::Done(walk.result())));
             }
             walk.depth += 1;
@@ -374,12 +377,15 @@ impl Walk {
     }
 
     fn result(&self) -> Result<Outcome, OpError> {
-        let is_unknown = self.chain.is_cut_off && self.is_open();
         match &self.goal {
-            Goal::Blocks(blocks) if is_unknown || blocks.iter().any(Block::is_damaged) => Err(OpError::Damaged),
+            Goal::Blocks(blocks) if blocks.iter().any(Block::is_damaged) => Err(OpError::Damaged),
             Goal::Blocks(blocks) => Ok(Outcome::Read(join(blocks))),
             Goal::Status(runs) => {
-                let rest = if is_unknown { Listed::Data } else { Listed::Hole };
+                let rest = if self.chain.is_cut_off {
+                    Listed::Data
+                } else {
+                    Listed::Hole
+                };
                 let runs = overlay(runs, &[(self.range.count(), rest)]).into_iter();
                 Ok(Outcome::Status(
                     runs.map(|(count, kind)| (count, kind == Listed::Data)).collect(),

@@ -45,7 +45,7 @@ pub(in crate::core) enum Step {
 /// What a task waits for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    /// Meta has not named the chain yet, or a key of it.
+    /// Meta has not named the chain yet, or not all of it.
     Sources,
     Head,
     /// The chain has changed since the head was asked, so the task begins anew. Otherwise: 1. The head finds a block
@@ -67,8 +67,8 @@ pub(in crate::core) struct Resolver {
     pub(super) asked: Option<MetaRequestId>,
     answered_at: Option<Time>,
     is_urgent: bool,
-    /// Whether a task waits for the key of a level.
-    needs_key: bool,
+    /// Whether a task waits for the key of a level, or for a further level.
+    needs_sources: bool,
     steps: VecDeque<Step>,
 }
 
@@ -86,7 +86,7 @@ impl Resolver {
                 asked: None,
                 answered_at: None,
                 is_urgent: false,
-                needs_key: false,
+                needs_sources: false,
                 steps: VecDeque::new(),
             })
         })
@@ -94,7 +94,7 @@ impl Resolver {
 
     pub(in crate::core) fn poll(&mut self, now: Time) -> Option<Step> {
         if self.timeout().is_some_and(|at| at <= now) {
-            let with_keys = self.needs_key || self.chain.as_ref().is_none_or(|chain| chain.is_cut_off);
+            let with_keys = self.needs_sources || self.chain.as_ref().is_none_or(|chain| chain.is_cut_off);
             return Some(Step::Ask(MetaQuestion::Sources {
                 snapshot: self.snapshot,
                 with_keys,
@@ -108,7 +108,7 @@ impl Resolver {
         if self.asked.is_some() || self.is_flat() || (self.chain.is_none() && self.tasks.is_empty()) {
             return None;
         }
-        let pause = if self.is_urgent || self.needs_key {
+        let pause = if self.is_urgent || self.needs_sources {
             SNAPSHOT_PATIENCE
         } else {
             SOURCES_INTERVAL
@@ -179,7 +179,7 @@ impl Resolver {
         }
         let former = self.chain.replace(Arc::new(Chain { levels, is_cut_off }));
         if former != self.chain {
-            self.needs_key = false;
+            self.needs_sources = false;
             reader.cancel(self.handle);
             for (ticket, (operation, stage)) in std::mem::take(&mut self.tasks) {
                 match stage {
@@ -198,7 +198,7 @@ impl Resolver {
         reader.cancel(self.handle);
         reader.maps.retain(|(of, _)| *of != Mapped::Head(self.handle));
         self.tasks.clear();
-        self.needs_key = false;
+        self.needs_sources = false;
         self.filling.clear();
         self.steps.clear();
     }
@@ -341,7 +341,7 @@ impl Resolver {
     pub(super) fn chain_done(&mut self, reader: &mut Reader, ticket: Ticket, walked: Walked) {
         let (operation, _) = self.tasks.remove(&ticket).expect("a task outlives its walk");
         let Walked::Done(result) = walked else {
-            self.needs_key = true;
+            self.needs_sources = true;
             return self.wait(ticket, operation, Stage::Sources);
         };
         let (read, range) = match ticket {

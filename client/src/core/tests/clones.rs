@@ -325,12 +325,16 @@ fn what_was_cached_as_unwritten_does_not_outlive_the_origin() {
 }
 
 #[test]
-fn what_a_lost_origin_would_show_is_an_error_and_no_hole() {
+fn a_read_waits_for_an_origin_that_a_recovery_has_not_brought_back() {
     let mut bench = Bench::of_kind(DiskKind::Clone);
     (bench.chain, bench.is_cut_off) = (vec![MIDDLE], true);
     assert_eq!(bench.shown(2, 2).unwrap(), [13, 0]);
-    assert_eq!(bench.shown(0, 1), Err(VolumeError::Damaged));
+    bench.read(1, 0);
     assert_eq!(bench.listed(STATUS), "xxx.xxx");
+    assert!(bench.replies.is_empty());
+    (bench.chain, bench.is_cut_off) = (vec![MIDDLE, GOLDEN], false);
+    bench.pass(SECOND);
+    assert!(matches!(&bench.replies[&OpId(1)], Ok(VolumeReply::Read(pieces)) if pieces[0][0] == 1));
 }
 
 #[test]

@@ -2,7 +2,7 @@
 //! process where a message contradicts its own log. So one bad message, sent to all, would end all metadata servers.
 
 use raft::eraftpb::{Message, MessageType};
-use raft::{Raft, Storage};
+use raft::{Raft, StateRole, Storage};
 
 /// What this member has, as far as messages can contradict it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -13,6 +13,8 @@ pub(super) struct Own {
     committed: (u64, u64),
     /// The last entry.
     last: u64,
+    /// Whether it leads. A former leader may have sent entries that its restart has lost, and ignores the answers.
+    leads: bool,
 }
 
 impl Own {
@@ -22,6 +24,7 @@ impl Own {
             term: raft.term,
             committed: (committed, raft.raft_log.term(committed).unwrap_or(0)),
             last: raft.raft_log.last_index(),
+            leads: raft.state == StateRole::Leader,
         }
     }
 
@@ -41,9 +44,10 @@ impl Own {
         match message.get_msg_type() {
             MessageType::MsgAppend => self.in_entries(message),
             MessageType::MsgSnapshot => self.in_snapshot(message),
-            MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse => (message.term == self.term
-                && message.index.max(message.reject_hint) > self.last)
-                .then_some("it acknowledges entries that nobody has sent"),
+            MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse => {
+                (self.leads && message.term == self.term && message.index.max(message.reject_hint) > self.last)
+                    .then_some("it acknowledges entries that nobody has sent")
+            }
             MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => {
                 (message.entries.len() != 1).then_some("it is a read without its number")
             }
@@ -95,6 +99,7 @@ mod tests {
         term: 7,
         committed: (20, 5),
         last: 23,
+        leads: true,
     };
 
     fn append(place: (u64, u64), entries: &[(u64, u64)]) -> Message {
@@ -145,6 +150,7 @@ mod tests {
         message.reject_hint = u64::MAX;
         assert!(OWN.contradiction(&message).is_some());
         (message.index, message.reject_hint) = (24, 0);
+        assert_eq!(Own { leads: false, ..OWN }.contradiction(&message), None);
         assert!(OWN.contradiction(&message).is_some());
     }
 }

@@ -173,7 +173,11 @@ impl Found {
         };
         // A member drops its copy only when a later configuration has left it out.
         let has_dropped = |device: &DeviceId| self.sealed_on.contains(device) && !copies.contains_key(device);
-        (is_whole && !config.in_sync.iter().any(has_dropped)).then_some(config)
+        // 1. Only c has heard that a snapshot is deleted. 2. The snapshot is recovered without c. 3. c returns, and its
+        // copy does not fit the table. 4. The holder can't eject c, so the group waits.
+        let needs_all = !self.history.table.is_first() && config.in_sync.len() <= volume.quorums().in_sync_min();
+        let knows_table = !needs_all || config.in_sync.iter().all(|device| heard.contains(device));
+        (is_whole && knows_table && !config.in_sync.iter().any(has_dropped)).then_some(config)
     }
 
     /// The copies that were heard become the in-sync set. A group without a copy begins empty.

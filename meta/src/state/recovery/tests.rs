@@ -505,3 +505,18 @@ fn an_accepted_loss_makes_no_joiner_the_equal_of_an_in_sync_copy() {
     assert_eq!(new.0.groups[&GROUP].in_sync, [device(1)]);
     assert!(new.0.groups[&GROUP].stale.contains(&device(4)));
 }
+
+#[test]
+fn a_volume_with_snapshots_waits_for_a_member_that_no_holder_could_eject() {
+    let mut old = cluster();
+    old.configure(1, 1, &[1, 2], &[]).unwrap();
+    let plain = told(&old, V);
+    old.take(V, "s");
+    for (replica, sight) in [(plain, Sight::Whole), (told(&old, V), Sight::Short)] {
+        let mut new = recovered(&State::default(), 10);
+        new.hear(&[1], &[&replica]);
+        assert_eq!(new.sight(), sight);
+        new.hear(&[2], &[&replica]);
+        assert_eq!(new.sight(), Sight::Whole);
+    }
+}

@@ -101,6 +101,7 @@ fn a_spare_must_be_sound_new_to_the_group_and_apart_from_the_others() {
     for (run, seq) in [(2, 9), (3, 8)] {
         let found = DeviceRegistration {
             commit_seq: CommitSeq(seq),
+            confirms_forgot: run == 3,
             ..registration(device(5))
         };
         let started = RegisterNode {

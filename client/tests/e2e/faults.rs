@@ -76,7 +76,7 @@ fn fio_verifies_all_it_wrote_while_a_node_and_the_meta_leader_die() {
     );
     std::thread::sleep(Duration::from_secs(4));
     dev.restart("node-2", &line);
-    wait_healthy(&dev);
+    // The node still catches up when the leader dies.
     let leader = meta_leader(&dev);
     let line = dev.kill(&leader);
     std::thread::sleep(Duration::from_secs(2));

@@ -49,14 +49,19 @@ impl Pace {
     pub(super) fn began(&mut self, class: Class, cost: u64, is_write: bool) {
         let price = |cost: u64| (cost * GUEST_SHARE / REPAIR_SHARE) as i64;
         let bound = price(self.medium.cost(FRAME_BLOCKS_MAX));
+        // On a busy device writes share their commits, so each takes little more time than its blocks.
+        let shared = cost - self.medium.cost(0) + 1;
         match class {
             Class::Guest => {
                 self.guests += cost;
-                // The writes of a busy guest share their commits, so each takes little more time than its blocks.
-                let earned = if is_write { cost - self.medium.cost(0) + 1 } else { cost };
+                let earned = if is_write { shared } else { cost };
                 self.credit = (self.credit + earned as i64).min(bound);
             }
-            Class::Repair => self.credit = (self.credit - price(cost)).max(-bound),
+            Class::Repair => {
+                // With the full base, a member would need too long to catch up on scattered blocks.
+                let seeks = !is_write && self.medium == Medium::HardDisk;
+                self.credit = (self.credit - price(if seeks { cost } else { shared })).max(-bound);
+            }
             // Scrub and compaction have rates of their own.
             Class::Scrub => {}
         }

@@ -198,6 +198,16 @@ fn a_busy_guest_keeps_three_quarters_beside_copies_of_100_volumes() {
 }
 
 #[test]
+fn small_copies_get_their_share_beside_small_writes() {
+    let mut rig = Rig::new();
+    rig.add(Class::Guest, 1, 64)
+        .add(Class::Repair, 1, 64)
+        .run(200)
+        .run(1000);
+    assert!((18..=25).contains(&rig.percent(1)), "{} %", rig.percent(1));
+}
+
+#[test]
 fn copies_get_what_guests_leave() {
     let alone = Rig::new().add_copies().run(1000).served();
     let mut rig = Rig::new();

@@ -251,10 +251,13 @@ impl World {
         let session = &self.sessions[index];
         let volume = session.volume;
         let session_generation = session.generation;
+        let id = self.volumes[volume].created.id;
+        let never_lived = error == VolumeError::Fenced && self.recoveries.seen.is_void(id, session_generation);
         match error {
             VolumeError::Invalid(_) if self.users.is_beyond_restored_end(self.history.op(number)) => Ok(()),
             _ if self.options.recoveries > 0
                 && self.busy
+                && !never_lived
                 && !self.options.has_faults()
                 && session.phase != SessionPhase::Closing =>
             {
@@ -262,7 +265,6 @@ impl World {
             }
             VolumeError::Fenced => {
                 let mut of_volume = self.sessions.iter().filter(|other| other.volume == volume);
-                let id = self.volumes[volume].created.id;
                 if of_volume.any(|other| other.generation > session_generation)
                     || self.last_granted(id) > session_generation
                     || self.users.has_forced(id)

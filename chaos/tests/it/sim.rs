@@ -216,3 +216,8 @@ fn a_waiting_write_stays_within_a_volume_that_was_rolled_back() {
 fn a_clone_waits_for_an_origin_that_is_adopted_late() {
     with_snapshots(831, true);
 }
+
+#[test]
+fn a_guest_that_starts_with_a_grant_of_replaced_servers_is_fenced() {
+    with_snapshots(197, true);
+}

@@ -3,7 +3,7 @@
 //! A broken rule loses data only if the metadata is lost at one short moment. So these checks look at what each
 //! recovery rests on: what devices hold when a write is acknowledged, and after they were listed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_meta::state::State;
 use cairn_meta::state::model::Volume;
@@ -25,6 +25,8 @@ pub(in crate::sim) struct Seen {
     applied: BTreeMap<ClusterIncarnation, u64>,
     /// The client of each grant, and the last incarnation that has called it the holder.
     grants: BTreeMap<(VolumeId, Generation), (ClientId, ClusterIncarnation)>,
+    /// The grants that servers made after a recovery had replaced them.
+    late_grants: BTreeSet<(VolumeId, Generation)>,
     sizes: BTreeMap<(VolumeId, (ClusterIncarnation, Revision)), u64>,
     writers: BTreeMap<(GroupId, (ClusterIncarnation, Epoch)), Writers>,
     /// The first listing of each node for the current incarnation.
@@ -48,6 +50,10 @@ impl Seen {
             self.sizes
                 .insert((*id, (incarnation, volume.revision)), volume.size_bytes);
             let Some(holder) = &volume.holder else { continue };
+            let is_replaced = self.applied.keys().any(|other| *other > incarnation);
+            if is_replaced && !self.grants.contains_key(&(*id, holder.generation)) {
+                self.late_grants.insert((*id, holder.generation));
+            }
             let (client, last) = self
                 .grants
                 .entry((*id, holder.generation))
@@ -89,6 +95,12 @@ impl Seen {
     pub(in crate::sim) fn is_outlived(&self, id: VolumeId, generation: Option<Generation>) -> bool {
         let own = generation.and_then(|generation| self.grants.get(&(id, generation)));
         own.is_some_and(|(_, last)| self.grants.iter().any(|(grant, (_, of))| grant.0 == id && of > last))
+    }
+
+    /// Whether servers that were replaced already made this grant, and their successors chose another holder. Rule 66
+    /// then fences the guest.
+    pub(in crate::sim) fn is_void(&self, id: VolumeId, generation: Option<Generation>) -> bool {
+        generation.is_some_and(|it| self.late_grants.contains(&(id, it))) && self.is_outlived(id, generation)
     }
 
     /// Whether absent devices alone may have acknowledged writes, one of them after an admission that nobody who was

@@ -736,7 +736,7 @@ pub struct OpenSnapshotResponse {
     #[prost(message, optional, tag = "1")]
     pub snapshot: ::core::option::Option<Snapshot>,
     /// The snapshot itself, then the origins of its volume, the nearest first. If the last volume has an origin, a
-    /// recovery of the metadata has not found that one. Reads that need it must fail.
+    /// recovery of the metadata has not found that one. Reads that need it must wait.
     #[prost(message, repeated, tag = "2")]
     pub sources: ::prost::alloc::vec::Vec<SnapshotSource>,
     /// Of its volume.

@@ -2,7 +2,7 @@
 
 use ring::digest::{Context, SHA256};
 
-use crate::ids::{ClaimNumber, ClientId, ExportId, Generation, GuestName, GuestTurn};
+use crate::ids::{ClaimNumber, ClientId, ExportId, Generation, GuestName, GuestTurn, RingPosition};
 
 /// An export's request for one guest of a volume. Sent twice, it takes effect once.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -21,6 +21,10 @@ pub struct Claim {
     pub holds: bool,
     /// The run knows all that this guest has read since its claim of this number (D5).
     pub known_since: ClaimNumber,
+    /// D6: where the guest's rings have begun, if not at zero. With a goodbye or a handover: where they have stopped.
+    pub rings: Option<RingPosition>,
+    /// The guest will ask again, so a missing handover does not refuse it yet.
+    pub may_wait: bool,
 }
 
 /// A guest, as its export describes it.
@@ -36,7 +40,7 @@ pub struct Guest {
     pub words: String,
 }
 
-/// What a claim asks for. The numbers travel, and are stored. Number 8 is kept for the handover of D6.
+/// What a claim asks for. The numbers travel, and are stored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Want {
     /// Take the disk from whoever has it.
@@ -53,6 +57,8 @@ pub enum Want {
     Goodbye = 6,
     /// The guest's process has ended.
     Ended = 7,
+    /// The guest has stopped for a live migration. Its name stays, because the migration may fail (D6).
+    Handover = 8,
 }
 
 /// What meta decides about a claim.
@@ -85,7 +91,7 @@ pub struct Ruling {
 
 impl Want {
     /// All of them.
-    pub const ALL: [Want; 7] = [
+    pub const ALL: [Want; 8] = [
         Want::Take,
         Want::Read,
         Want::Beside,
@@ -93,6 +99,7 @@ impl Want {
         Want::Look,
         Want::Goodbye,
         Want::Ended,
+        Want::Handover,
     ];
 
     /// `None` for a number that this version does not know.
@@ -100,9 +107,9 @@ impl Want {
         Want::ALL.into_iter().find(|want| *want as u32 == number)
     }
 
-    /// Whether the claim asks meta to forget the name.
+    /// Whether the guest leaves. Such a claim asks for no right, and counts in any turn.
     pub fn is_goodbye(self) -> bool {
-        matches!(self, Want::Goodbye | Want::Ended)
+        matches!(self, Want::Goodbye | Want::Ended | Want::Handover)
     }
 }
 
@@ -126,6 +133,15 @@ impl ExportId {
     /// The export that listens at this Unix socket, until its host boots again.
     pub fn of_socket(boot_id: &str, path: &[u8]) -> ExportId {
         ExportId(hash(&[b"export", boot_id.as_bytes(), path]))
+    }
+}
+
+impl RingPosition {
+    /// The position of rings with these indices of their next requests, by ring number. `None` if all are zero.
+    pub fn of(indices: &[u16]) -> Option<RingPosition> {
+        let used = indices.iter().rposition(|index| *index != 0)? + 1;
+        let bytes: Vec<u8> = indices[..used].iter().flat_map(|index| index.to_le_bytes()).collect();
+        Some(RingPosition(hash(&[b"rings", &bytes])))
     }
 }
 
@@ -154,5 +170,12 @@ mod tests {
             GuestName::of_process("b", 7, 9).to_string(),
             "e97f7f7e-dc71-cda2-5901-bfa047ac3815"
         );
+    }
+
+    #[test]
+    fn unused_rings_do_not_change_a_position() {
+        assert_eq!(RingPosition::of(&[0, 0]), None);
+        assert_eq!(RingPosition::of(&[0, 7, 0]), RingPosition::of(&[0, 7]));
+        assert_ne!(RingPosition::of(&[0, 7]), RingPosition::of(&[7]));
     }
 }

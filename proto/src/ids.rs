@@ -78,6 +78,11 @@ uuid! {
     /// An export in all its runs on one host.
     ExportId
 }
+uuid! {
+    /// Where all vhost-user rings of a guest stand. It travels with the guest's memory, so it tells which state of the
+    /// disk that memory knows (D6).
+    RingPosition
+}
 
 number! {
     /// Counts the grants of one volume to guests. A recovery raises it too.

@@ -1,7 +1,7 @@
 //! What a [`Gate`](super::Gate) is told, and what it wants done.
 
 use cairn_proto::guests::{Claim, Guest, Ruling};
-use cairn_proto::ids::{Generation, GuestName, GuestTurn};
+use cairn_proto::ids::{Generation, GuestName, GuestTurn, RingPosition};
 
 use crate::core::api::MetaError;
 use crate::volume::api::{VolumeError, VolumeOp};
@@ -34,6 +34,8 @@ pub struct Arrival {
     pub turn: GuestTurn,
     /// Whether the guest has a mark: see [`GuestAction::Mark`].
     pub is_marked: bool,
+    /// Where its vhost-user rings begin, if not at zero (D6).
+    pub rings: Option<RingPosition>,
 }
 
 /// What an operation needs.
@@ -70,6 +72,15 @@ pub enum GuestEvent {
         /// Whether the guest ended it on purpose (D2).
         said_goodbye: bool,
     },
+    /// A session has ended after its guest had stopped all its vhost-user rings (D6).
+    Stopped {
+        /// Which one.
+        session: SessionId,
+        /// Where the rings stand.
+        rings: Option<RingPosition>,
+        /// The guest is migrated, and may come back. [`GuestAction::HandedOver`] follows. Otherwise this is a goodbye.
+        is_handover: bool,
+    },
     /// The process of this name has ended.
     Ended(GuestName),
     /// The answer to [`GuestAction::Claim`].
@@ -85,6 +96,8 @@ pub enum GuestAction {
     Claim(Claim),
     /// Close this connection without an answer (D4).
     Close(SessionId),
+    /// Meta has heard the handover of this session, or need not hear it.
+    HandedOver(SessionId),
     /// Tell when this process has ended.
     Watch(GuestName, u32),
     /// Meta is silent. Leave word for the export's next run that this process reads beside another guest.

@@ -1,20 +1,32 @@
 //! What the gate asks of meta, and what it does with the rulings.
 
 use cairn_proto::guests::{Claim, Guest, Ruling, Verdict, Want};
-use cairn_proto::ids::{ClaimNumber, GuestName};
+use cairn_proto::ids::{ClaimNumber, GuestName, RingPosition};
 use cairn_proto::time::Time;
 
 use super::api::{Door, Effect, GuestAction, Need, SessionId};
-use super::limits::CLAIM_PAUSE;
+use super::limits::{CLAIM_PAUSE, HANDOVER_PAUSE};
 use super::{Gate, Link, Session, Stage, Standing};
 use crate::core::api::MetaError;
 use crate::volume::api::VolumeError;
+
+/// What meta must hear of a guest that has left.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct Goodbye {
+    pub(super) name: GuestName,
+    pub(super) want: Want,
+    pub(super) rings: Option<RingPosition>,
+    /// Of a handover: the driver waits for it under this name.
+    pub(super) session: Option<SessionId>,
+}
 
 /// A claim without a ruling.
 pub(super) struct Pending {
     claim: Claim,
     /// Who needs it; `None` for a goodbye.
     session: Option<SessionId>,
+    /// The session whose handover it is.
+    handover_of: Option<SessionId>,
     /// A reader takes the disk, so the owner's writes wait. *Why:* 1. The reader's claim is on its way. 2. The owner
     /// writes. 3. Meta gives the disk to a guest whose reads are out of date.
     pauses_owner: bool,
@@ -44,15 +56,12 @@ impl<T> Gate<T> {
         if self.pending.is_some() {
             return;
         }
-        if let Some((name, want)) = self.goodbyes.pop_front() {
-            return self.send(
-                Guest {
-                    name,
-                    ..Guest::default()
-                },
-                want,
-                None,
-            );
+        if let Some(goodbye) = self.goodbyes.pop_front() {
+            let guest = Guest {
+                name: goodbye.name,
+                ..Guest::default()
+            };
+            return self.send(guest, goodbye.want, None, Some(goodbye));
         }
         // A grant would end the turn in which the attachment is asked for.
         if self.link == Link::Attaching {
@@ -65,11 +74,11 @@ impl<T> Gate<T> {
         let guest = self.sessions[&id].arrival.guest.clone();
         // While meta is away, a second writer must leave the owner alone.
         let looks_first = want == Want::Take && self.has_other_owner(guest.name) && !has_just_looked;
-        self.send(guest, if looks_first { Want::Look } else { want }, Some(id));
+        self.send(guest, if looks_first { Want::Look } else { want }, Some(id), None);
     }
 
     fn want_of(&self, session: &Session<T>) -> Option<Want> {
-        if session.stage != Stage::Fresh || self.is_entitled(session) {
+        if session.stage != Stage::Fresh || session.ask_at.is_some() || self.is_entitled(session) {
             return None;
         }
         let name = session.arrival.guest.name;
@@ -88,7 +97,7 @@ impl<T> Gate<T> {
         }
     }
 
-    fn send(&mut self, guest: Guest, want: Want, session: Option<SessionId>) {
+    fn send(&mut self, guest: Guest, want: Want, session: Option<SessionId>, goodbye: Option<Goodbye>) {
         let number = self.next_claim;
         self.next_claim = ClaimNumber(number.0 + 1);
         let arrival = session.map(|id| &self.sessions[&id].arrival);
@@ -103,12 +112,15 @@ impl<T> Gate<T> {
             turn: remote.map_or(self.turn, |arrival| arrival.turn),
             holds: self.link == Link::Attached,
             known_since: known.map_or(number, |known| known.since),
+            rings: goodbye.map_or(arrival.and_then(|arrival| arrival.rings), |goodbye| goodbye.rings),
+            may_wait: session.is_some_and(|id| self.sessions[&id].patient_until.is_some()),
         };
         self.tell(GuestAction::Claim(claim.clone()));
         let pauses_owner = want == Want::Take && has_read;
         self.pending = Some(Pending {
             claim,
             session,
+            handover_of: goodbye.and_then(|goodbye| goodbye.session),
             pauses_owner,
             retry_at: None,
             has_failed: false,
@@ -164,8 +176,10 @@ impl<T> Gate<T> {
         match result {
             Ok(ruling) => {
                 (self.turn, self.is_vacant) = (ruling.turn, ruling.is_vacant);
-                if !pending.claim.want.is_goodbye() {
-                    self.obey(&pending, ruling);
+                if let Some(id) = pending.handover_of {
+                    self.tell(GuestAction::HandedOver(id));
+                } else if !pending.claim.want.is_goodbye() {
+                    self.obey(now, &pending, ruling);
                 }
                 self.serve();
                 self.claim(pending.claim.want == Want::Look);
@@ -187,7 +201,7 @@ impl<T> Gate<T> {
         }
     }
 
-    fn obey(&mut self, pending: &Pending, ruling: Ruling) {
+    fn obey(&mut self, now: Time, pending: &Pending, ruling: Ruling) {
         let (claim, name) = (&pending.claim, pending.claim.guest.name);
         let was_shared = std::mem::replace(&mut self.is_shared, ruling.is_shared);
         if self.link == Link::Attached && ruling.held.is_none() {
@@ -209,6 +223,11 @@ impl<T> Gate<T> {
         }
         let is_needless = self.link == Link::Free && session.waiting.is_empty();
         match ruling.verdict {
+            // D6: the source has not handed over yet.
+            Verdict::Nothing if claim.may_wait && claim.want != Want::Look && ruling.turn == claim.turn => {
+                self.session(id).ask_at = Some(now + HANDOVER_PAUSE);
+                return;
+            }
             Verdict::Nothing => return,
             Verdict::Lost(why) => {
                 self.tell(GuestAction::Warn(format!("{} is refused: {why}", claim.guest.words)));

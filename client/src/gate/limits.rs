@@ -10,3 +10,7 @@ pub const READER_PATIENCE: Duration = Duration::from_millis(500);
 pub const ABSENT_MAX: usize = 64;
 /// Goodbyes of one volume that wait for meta. Meta keeps the names of further ones.
 pub const GOODBYES_MAX: usize = 256;
+/// How long a moved guest waits for its handover (D6). A source that was paused first hands over only when it ends.
+pub const HANDOVER_PATIENCE: Duration = Duration::from_secs(10);
+/// The pause between two of its claims.
+pub const HANDOVER_PAUSE: Duration = Duration::from_millis(100);

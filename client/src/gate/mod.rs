@@ -1,4 +1,4 @@
-//! The export's half of "one disk, one guest" (`proto/RULES.md`, D1 to D5), without I/O.
+//! The export's half of "one disk, one guest" (`proto/RULES.md`, D1 to D6), without I/O.
 //!
 //! Each operation of a guest passes the gate of its volume. The gate starts it, refuses it, or holds it back until meta
 //! has judged the guest. Invariants:
@@ -20,12 +20,12 @@ mod tests;
 use std::collections::{BTreeMap, VecDeque};
 
 use cairn_proto::guests::Want;
-use cairn_proto::ids::{ClaimNumber, ClientId, GuestName, GuestTurn};
+use cairn_proto::ids::{ClaimNumber, ClientId, GuestName, GuestTurn, RingPosition};
 use cairn_proto::time::Time;
 
 use self::api::{Arrival, Door, Effect, GuestAction, GuestEvent, Need, SessionId};
-use self::claims::Pending;
-use self::limits::{ABSENT_MAX, GOODBYES_MAX, READER_PATIENCE};
+use self::claims::{Goodbye, Pending};
+use self::limits::{ABSENT_MAX, GOODBYES_MAX, HANDOVER_PATIENCE, READER_PATIENCE};
 use crate::volume::api::VolumeError;
 
 /// The guests of one volume in one run of an export. `T` is an operation.
@@ -45,7 +45,7 @@ pub struct Gate<T> {
     orphans: usize,
     next_claim: ClaimNumber,
     pending: Option<Pending>,
-    goodbyes: VecDeque<(GuestName, Want)>,
+    goodbyes: VecDeque<Goodbye>,
     effects: VecDeque<Effect<T>>,
 }
 
@@ -65,6 +65,10 @@ struct Session<T> {
     writes: usize,
     /// When its read stops waiting for meta.
     mark_at: Option<Time>,
+    /// Until when it may wait for its handover (D6).
+    patient_until: Option<Time>,
+    /// When it asks for its handover again.
+    ask_at: Option<Time>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -135,11 +139,24 @@ impl<T> Gate<T> {
     /// Takes an event of the driver.
     pub fn handle(&mut self, now: Time, event: GuestEvent) {
         match event {
-            GuestEvent::Arrived(id, arrival) => self.arrived(id, arrival),
-            GuestEvent::Left { session, said_goodbye } => self.left(session, said_goodbye),
+            GuestEvent::Arrived(id, arrival) => self.arrived(now, id, arrival),
+            GuestEvent::Left { session, said_goodbye } => {
+                self.left(session, said_goodbye.then_some(Want::Goodbye), None)
+            }
+            GuestEvent::Stopped {
+                session,
+                rings,
+                is_handover: false,
+            } => self.left(session, Some(Want::Goodbye), rings),
+            GuestEvent::Stopped { session, rings, .. } => self.hand_over(session, rings),
             // A process may have passed its socket on.
             GuestEvent::Ended(name) if self.is_present(name) => {}
-            GuestEvent::Ended(name) => self.say_goodbye(name, Want::Ended),
+            GuestEvent::Ended(name) => self.say_goodbye(Goodbye {
+                name,
+                want: Want::Ended,
+                rings: None,
+                session: None,
+            }),
             GuestEvent::Ruled(result) => self.ruled(now, result),
             GuestEvent::Marked(name) => self.marked(name),
         }
@@ -160,7 +177,8 @@ impl<T> Gate<T> {
             self.writes_started += u64::from(need == Need::Write);
             return Some(op);
         }
-        if session.waiting.is_empty() && need == Need::Read {
+        // Only meta knows whether a moved guest may read.
+        if session.waiting.is_empty() && need == Need::Read && session.arrival.rings.is_none() {
             session.mark_at = Some(now + READER_PATIENCE);
         }
         session.waiting.push_back((need, op));
@@ -203,8 +221,12 @@ impl<T> Gate<T> {
 
     /// Does what is due.
     pub fn handle_timeout(&mut self, now: Time) {
-        let mut readers = Vec::new();
+        let (mut readers, mut asks_again) = (Vec::new(), false);
         for session in self.sessions.values_mut() {
+            if session.ask_at.take_if(|at| *at <= now).is_some() {
+                session.patient_until.take_if(|until| *until <= now);
+                asks_again = true;
+            }
             let guest = &session.arrival.guest;
             if session.mark_at.take_if(|at| *at <= now).is_some() {
                 readers.extend(guest.process.map(|process| (guest.name, process)));
@@ -216,12 +238,19 @@ impl<T> Gate<T> {
             }
         }
         self.retry(now);
+        if asks_again {
+            self.advance();
+        }
     }
 
     /// When [`handle_timeout`](Self::handle_timeout) wants to be called.
     pub fn poll_timeout(&self) -> Option<Time> {
-        let marks = self.sessions.values().filter_map(|session| session.mark_at);
-        marks
+        let times = self
+            .sessions
+            .values()
+            .flat_map(|session| [session.mark_at, session.ask_at]);
+        times
+            .flatten()
             .chain(self.pending.as_ref().and_then(|pending| pending.retry_at))
             .min()
     }
@@ -237,7 +266,7 @@ impl<T> Gate<T> {
         (is_idle && self.orphans == 0 && self.link == Link::Free).then_some(self.next_claim)
     }
 
-    fn arrived(&mut self, id: SessionId, mut arrival: Arrival) {
+    fn arrived(&mut self, now: Time, id: SessionId, mut arrival: Arrival) {
         if arrival.turn > self.turn {
             (self.turn, self.is_vacant) = (arrival.turn, false);
         }
@@ -254,6 +283,8 @@ impl<T> Gate<T> {
             is_marked: arrival.is_marked,
         });
         let session = Session {
+            patient_until: arrival.rings.map(|_| now + HANDOVER_PATIENCE),
+            ask_at: None,
             arrival,
             stage: Stage::Fresh,
             waiting: VecDeque::new(),
@@ -263,7 +294,15 @@ impl<T> Gate<T> {
         assert!(self.sessions.insert(id, session).is_none(), "{id:?} arrives twice");
     }
 
-    fn left(&mut self, id: SessionId, said_goodbye: bool) {
+    fn hand_over(&mut self, id: SessionId, rings: Option<RingPosition>) {
+        self.left(id, Some(Want::Handover), rings);
+        if self.goodbyes.back().is_none_or(|goodbye| goodbye.session != Some(id)) {
+            self.tell(GuestAction::HandedOver(id));
+        }
+    }
+
+    /// `said` is what the guest has said at the end, if anything.
+    fn left(&mut self, id: SessionId, said: Option<Want>, rings: Option<RingPosition>) {
         let Some(session) = self.sessions.remove(&id) else {
             return;
         };
@@ -277,12 +316,18 @@ impl<T> Gate<T> {
         }
         let is_answered = self.known(name).is_answered;
         if is_answered && !self.is_shared {
-            // A guest without a name can't come back.
-            if said_goodbye || name == GuestName::NONE {
-                return self.say_goodbye(name, Want::Goodbye);
-            }
-            if let Some(process) = process {
+            if let Some(process) = process.filter(|_| said != Some(Want::Goodbye)) {
                 self.tell(GuestAction::Watch(name, process));
+            }
+            // A guest without a name can't come back.
+            if let Some(want) = said.or((name == GuestName::NONE).then_some(Want::Goodbye)) {
+                let session = (want == Want::Handover).then_some(id);
+                return self.say_goodbye(Goodbye {
+                    name,
+                    want,
+                    rings,
+                    session,
+                });
             }
         }
         let has_room = self.guests.len() <= self.sessions.len() + ABSENT_MAX;
@@ -291,11 +336,12 @@ impl<T> Gate<T> {
         }
     }
 
-    fn say_goodbye(&mut self, name: GuestName, want: Want) {
-        self.unmark(name);
-        self.forget(name);
-        if self.goodbyes.len() < GOODBYES_MAX && !self.goodbyes.contains(&(name, want)) {
-            self.goodbyes.push_back((name, want));
+    /// The gate forgets the guest after a handover too. So the guest's next session claims, which ends the handover.
+    fn say_goodbye(&mut self, goodbye: Goodbye) {
+        self.unmark(goodbye.name);
+        self.forget(goodbye.name);
+        if self.goodbyes.len() < GOODBYES_MAX && !self.goodbyes.contains(&goodbye) {
+            self.goodbyes.push_back(goodbye);
         }
     }
 

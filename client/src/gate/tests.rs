@@ -48,6 +48,7 @@ impl Bench {
                 door,
                 turn: self.meta.turn,
                 is_marked: false,
+                rings: None,
             },
         ));
     }

@@ -133,7 +133,7 @@ impl<T: Code + Ord> Code for std::collections::BTreeSet<T> {
     }
 }
 
-newtypes! { GuestName ExportId GuestTurn ClaimNumber }
+newtypes! { GuestName ExportId RingPosition GuestTurn ClaimNumber }
 
 impl Code for bool {
     fn encode(&self, out: &mut Vec<u8>) {

@@ -6,7 +6,7 @@ mod tests;
 use cairn_proto::codec::{DecodeError, Reader};
 use cairn_proto::control::Code;
 use cairn_proto::guests::{Claim, Guest, Ruling, Verdict, Want};
-use cairn_proto::ids::{ClaimNumber, ClientId, Generation, GuestName, GuestTurn};
+use cairn_proto::ids::{ClaimNumber, ClientId, Generation, GuestName, GuestTurn, RingPosition};
 use cairn_proto::limits::{GUEST_WORDS_BYTES_MAX, LOST_GUESTS_MAX};
 
 use super::codec::{self, fields, record};
@@ -49,6 +49,8 @@ record! {
         pub guest: Option<Owner>,
         /// The last [`LOST_GUESTS_MAX`] names that lost it or read beside its guest, the oldest first.
         pub lost: Vec<Loser>,
+        /// Where the rings of the last guest have stopped, until the next turn (D6).
+        pub handover: Option<RingPosition>,
     }
 }
 
@@ -167,10 +169,7 @@ impl Guests {
     fn decide(&mut self, time_ms: u64, claim: &Claim, holds: bool) -> Verdict {
         let (name, last) = (claim.guest.name, LastClaim::of(claim));
         if claim.want.is_goodbye() {
-            self.guest
-                .take_if(|owner| owner.guest.name == name && owner.last.is_ended_by(claim));
-            self.lost
-                .retain(|loser| loser.name != name || !loser.last.is_ended_by(claim));
+            self.hear_goodbye(claim);
             return Verdict::Nothing;
         }
         if self.guest.as_ref().is_some_and(|owner| owner.last == last) {
@@ -196,7 +195,11 @@ impl Guests {
             }
         }
         let is_neighbour = |first: &Guest| first.name != name && first.export == claim.guest.export;
-        if claim.want == Want::Beside || (claim.want == Want::Read && self.named().is_some_and(is_neighbour)) {
+        if self.is_moved(claim) {
+            if claim.rings != self.handover {
+                return self.refuse_moved(time_ms, claim);
+            }
+        } else if claim.want == Want::Beside || (claim.want == Want::Read && self.named().is_some_and(is_neighbour)) {
             self.note_reader(time_ms, claim);
             return Verdict::Beside;
         }
@@ -206,6 +209,38 @@ impl Guests {
         let guest = claim.guest.clone();
         self.guest = Some(Owner { guest, last });
         Verdict::Granted
+    }
+
+    /// D2 and D6.
+    fn hear_goodbye(&mut self, claim: &Claim) {
+        let name = claim.guest.name;
+        let is_leaving = |owner: &Owner| owner.guest.name == name && owner.last.is_ended_by(claim);
+        if self.guest.as_ref().is_some_and(is_leaving) {
+            // The end of a process names no position. It must not undo the handover before it.
+            self.handover = claim.rings.or(self.handover);
+        }
+        if claim.want != Want::Handover {
+            self.guest.take_if(|owner| is_leaving(owner));
+            self.lost
+                .retain(|loser| loser.name != name || !loser.last.is_ended_by(claim));
+        }
+    }
+
+    /// D6: whether a new name brings the memory of another one.
+    fn is_moved(&self, claim: &Claim) -> bool {
+        let owner = self.guest.iter().map(|owner| owner.guest.name);
+        let mut known = owner.chain(self.lost.iter().map(|loser| loser.name));
+        claim.rings.is_some() && !known.any(|name| name == claim.guest.name)
+    }
+
+    /// D6. The name goes to `lost`. Otherwise the guest would take the disk when it reboots.
+    fn refuse_moved(&mut self, time_ms: u64, claim: &Claim) -> Verdict {
+        if claim.may_wait {
+            return Verdict::Nothing;
+        }
+        let owner = self.named().map_or("another guest", |owner| &owner.words).to_string();
+        self.lose(claim.guest.name, LastClaim::of(claim), &owner, time_ms);
+        Verdict::Lost("it was migrated or restored, but its source has not handed the disk over to it".to_string())
     }
 
     /// D5: puts the name into `lost`, unless it is there.
@@ -231,6 +266,7 @@ impl Guests {
 
     fn next_turn(&mut self) {
         self.turn = GuestTurn(self.turn.0.wrapping_add(1));
+        self.handover = None;
     }
 
     fn lose(&mut self, name: GuestName, last: LastClaim, to: &str, time_ms: u64) -> Option<&mut Loser> {
@@ -320,6 +356,7 @@ impl State {
         let holder = volume.holder.as_ref();
         let own = holder.filter(|holder| holder.client == claim.run && holder.principal == by);
         let (former, names) = (volume.guests.guest.clone(), volume.guests.bare());
+        let is_handed_over = claim.rings.is_some() && claim.rings == volume.guests.handover;
         let ruling = volume.guests.judge(time_ms, claim, own.map(|holder| holder.generation));
         if volume.guests.bare() != names {
             volume.revise();
@@ -328,7 +365,8 @@ impl State {
             former.guest.name != claim.guest.name
                 || (claim.guest.name == GuestName::NONE && former.last.run != claim.run)
         };
-        if let Some(former) = former.filter(|former| ruling.verdict == Verdict::Granted && is_other(former)) {
+        let is_taken = ruling.verdict == Verdict::Granted && !is_handed_over;
+        if let Some(former) = former.filter(|former| is_taken && is_other(former)) {
             let (name, new, old) = (&volume.name, &claim.guest.words, &former.guest.words);
             let message = format!("{new} has taken volume `{name}` over from {old}");
             let event = Event::new(time_ms, EventKind::TakenOver, message).of_volume(id, name);
@@ -361,7 +399,7 @@ impl State {
 
 fields! {
     Guest { name export process words }
-    Claim { run number guest want turn holds known_since }
+    Claim { run number guest want turn holds known_since rings may_wait }
 }
 
 impl codec::Code for Want {

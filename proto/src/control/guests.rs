@@ -2,7 +2,7 @@
 
 use super::{Code, v1};
 use crate::guests::{Claim, Guest, Ruling, Verdict, Want};
-use crate::ids::{ClaimNumber, ClientId, ExportId, Generation, GuestName, GuestTurn};
+use crate::ids::{ClaimNumber, ClientId, ExportId, Generation, GuestName, GuestTurn, RingPosition};
 
 impl From<Guest> for v1::Guest {
     fn from(guest: Guest) -> v1::Guest {
@@ -39,6 +39,8 @@ impl v1::ClaimVolumeRequest {
             turn: claim.turn.0,
             holds: claim.holds,
             known_since: claim.known_since.0,
+            rings: claim.rings.map(|rings| rings.0.to_vec()),
+            may_wait: claim.may_wait,
         }
     }
 
@@ -52,6 +54,8 @@ impl v1::ClaimVolumeRequest {
             turn: GuestTurn(self.turn),
             holds: self.holds,
             known_since: ClaimNumber(self.known_since),
+            rings: self.rings.map(TryInto::try_into).transpose().ok()?.map(RingPosition),
+            may_wait: self.may_wait,
         })
     }
 }

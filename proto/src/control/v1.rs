@@ -1495,6 +1495,11 @@ pub struct ClaimVolumeRequest {
     pub holds: bool,
     #[prost(uint64, tag = "8")]
     pub known_since: u64,
+    /// 16 bytes.
+    #[prost(bytes = "vec", optional, tag = "9")]
+    pub rings: ::core::option::Option<::prost::alloc::vec::Vec<u8>>,
+    #[prost(bool, tag = "10")]
+    pub may_wait: bool,
 }
 /// `Ruling` in `cairn-proto` explains the fields.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

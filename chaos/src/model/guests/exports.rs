@@ -83,6 +83,7 @@ impl World {
             },
             turn: self.record.turn,
             is_marked: self.exports[export].marks.contains(&name),
+            rings: self.rings_of(vm).filter(|_| !self.lacks(Rule::Handover)),
         };
         let known = self
             .record
@@ -96,9 +97,14 @@ impl World {
 
     /// The end of the last connection releases the volume.
     pub(super) fn close(&mut self, connection: usize, said_goodbye: bool) {
-        let (export, session) = (self.connections[connection].export, SessionId(connection as u64));
+        let session = SessionId(connection as u64);
+        self.close_with(connection, GuestEvent::Left { session, said_goodbye });
+    }
+
+    pub(super) fn close_with(&mut self, connection: usize, event: GuestEvent) {
+        let export = self.connections[connection].export;
         self.connections[connection].is_open = false;
-        self.tell(export, GuestEvent::Left { session, said_goodbye });
+        self.tell(export, event);
         if self.open_at(export).next().is_none() {
             while !self.exports[export].running.is_empty() {
                 self.land(export, 0);
@@ -213,7 +219,13 @@ impl World {
             .named()
             .is_some_and(|first| first.export == claim.guest.export);
         let held = (self.holder == Some(claim.run)).then_some(self.generation);
+        let handover = self.record.handover;
         let ruling = self.record.judge(1, &claim, held);
+        if self.lacks(Rule::HandoverEnds) {
+            self.record.handover = self.record.handover.or(handover);
+        } else if self.lacks(Rule::HandoverOwner) && want == Want::Handover {
+            self.record.handover = claim.rings;
+        }
         let verdict = match ruling.verdict {
             Verdict::Granted => {
                 if !(self.vms[vm].is_tool && is_neighbour) {
@@ -371,7 +383,7 @@ impl World {
                     self.tell(export, GuestEvent::Marked(name));
                 }
                 GuestAction::Unmark(name) => state.marks.retain(|marked| *marked != name),
-                GuestAction::Warn(_) => {}
+                GuestAction::HandedOver(_) | GuestAction::Warn(_) => {}
             }
         }
     }

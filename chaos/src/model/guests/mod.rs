@@ -1,4 +1,4 @@
-//! One disk, one guest (`proto/RULES.md`, D1 to D5): VMs and tools on two exports of one volume.
+//! One disk, one guest (`proto/RULES.md`, D1 to D6): VMs and tools on two exports of one volume.
 //!
 //! The model runs production's gate and production's record of guests. Around them it plays the guests (`vms`), the
 //! exports and meta (`exports`). Guests connect again, die, are unplugged, change paths and migrate. Exports stop and
@@ -11,14 +11,21 @@
 //! To leave a rule out, the model falsifies what gate and record hear.
 
 mod exports;
+mod handover;
 mod vms;
 mod world;
 
-use self::world::{Act, World};
+use self::world::{Act, Protocol, World};
 use crate::rng::Rng;
 
 /// Steps of one walk.
 const STEPS: usize = 150;
+const DOORS: [Protocol; 4] = [
+    Protocol::NbdTcp,
+    Protocol::NbdUnix,
+    Protocol::NbdUnix,
+    Protocol::VhostUser,
+];
 
 macro_rules! rules {
     ($($rule:ident = $name:literal, $left_out:literal;)*) => {
@@ -47,6 +54,9 @@ rules! {
     First = "D5-first", "the first reader after a restart takes the disk";
     Note = "D5-note", "meta does not know who reads beside";
     Mark = "D5-mark", "a reader that meta does not know leaves no mark";
+    Handover = "D6", "the target of a migration needs no handover";
+    HandoverEnds = "D6-ends", "a handover outlasts the next grant";
+    HandoverOwner = "D6-owner", "a guest that has lost the disk can hand it over";
 }
 
 /// A walk that did harm.
@@ -58,12 +68,12 @@ pub struct Found {
     pub story: Vec<String>,
 }
 
-/// Takes a random walk for each seed, until one does harm. In every third seed the guests use TCP.
+/// Takes a random walk for each seed, until one does harm. The seeds take turns between the doors.
 pub fn search(seeds: std::ops::Range<u64>, without: Option<Rule>) -> Option<Found> {
     seeds.into_iter().find_map(|seed| {
         let rng = &mut Rng::stream(seed, "guests");
         let mut acts = Act::draw(rng, STEPS);
-        let play = |acts: &[Act], tells| World::new(seed % 3 == 0, without, tells).play(acts);
+        let play = |acts: &[Act], tells| World::new(DOORS[seed as usize % DOORS.len()], without, tells).play(acts);
         play(&acts, false)?;
         for _ in 0..2 {
             for at in (0..acts.len()).rev() {

@@ -2,12 +2,13 @@
 
 use std::collections::VecDeque;
 
+use cairn_client::gate::limits::HANDOVER_PATIENCE;
 use cairn_proto::ids::GuestName;
 
 use super::Rule;
 use super::world::World;
 
-const VMS_MAX: usize = 6;
+pub(super) const VMS_MAX: usize = 6;
 /// Connections that a guest may need for one request, when nothing else happens.
 const ATTEMPTS_MAX: usize = 4;
 
@@ -22,8 +23,10 @@ pub(super) struct Vm {
     pub(super) is_excused: bool,
     /// It reads beside another guest, so it depends on the export's attachment.
     pub(super) is_reader: bool,
-    memory: Option<usize>,
-    open: Option<Request>,
+    /// Where its vhost-user ring stands.
+    pub(super) ring_index: u16,
+    pub(super) memory: Option<usize>,
+    pub(super) open: Option<Request>,
     connection: Option<usize>,
 }
 
@@ -31,7 +34,7 @@ pub(super) struct Vm {
 #[derive(Default)]
 pub(super) struct Memory {
     /// Somebody else has written since.
-    is_outdated: bool,
+    pub(super) is_outdated: bool,
     /// The number of its last write that has landed.
     landed: u32,
 }
@@ -74,7 +77,7 @@ impl World {
         }
     }
 
-    fn connection_of(&self, vm: usize) -> Option<usize> {
+    pub(super) fn connection_of(&self, vm: usize) -> Option<usize> {
         self.vms[vm].connection.filter(|at| self.connections[*at].is_open)
     }
 
@@ -100,7 +103,13 @@ impl World {
 
     /// Lets the open request of a guest come to its end.
     pub(super) fn finish(&mut self, vm: usize) {
-        for _ in 0..=ATTEMPTS_MAX {
+        // Each attempt takes a second.
+        let waits = if self.is_vhost {
+            HANDOVER_PATIENCE.as_secs() as usize
+        } else {
+            0
+        };
+        for _ in 0..=ATTEMPTS_MAX + waits {
             if self.vms[vm].open.is_none() {
                 return;
             }
@@ -138,6 +147,7 @@ impl World {
         }
         let is_heard = waits && self.connections[connection].is_answered && !is_at_other_run;
         (self.vms[vm].memory, self.vms[vm].is_excused, self.vms[vm].is_reader) = (None, !is_heard, false);
+        self.vms[vm].ring_index = 0;
     }
 
     /// Opens a second connection, and closes it in order.
@@ -207,7 +217,8 @@ impl World {
         self.connections[request.connection].is_answered = true;
         let minds_errors = self.minds_errors();
         let guest = &mut self.vms[vm];
-        guest.open = None;
+        // No two states of a memory have the same index.
+        (guest.open, guest.ring_index) = (None, number as u16);
         if !is_done && minds_errors && !guest.is_excused && !guest.is_tool {
             self.harm
                 .get_or_insert(format!("NEEDLESS ERROR: no other guest has had the disk of G{vm}"));

@@ -89,9 +89,18 @@ impl Act {
     }
 }
 
+/// How all guests of a walk reach their exports.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Protocol {
+    NbdUnix,
+    NbdTcp,
+    VhostUser,
+}
+
 #[derive(Default)]
 pub(super) struct World {
     pub(super) is_tcp: bool,
+    pub(super) is_vhost: bool,
     without: Option<Rule>,
     pub(super) now: Time,
     /// Meta's state.
@@ -110,9 +119,10 @@ pub(super) struct World {
 }
 
 impl World {
-    pub(super) fn new(is_tcp: bool, without: Option<Rule>, tells: bool) -> World {
+    pub(super) fn new(protocol: Protocol, without: Option<Rule>, tells: bool) -> World {
         World {
-            is_tcp,
+            is_tcp: protocol == Protocol::NbdTcp,
+            is_vhost: protocol == Protocol::VhostUser,
             without,
             exports: vec![Export::new(ClientId([1; 16])), Export::new(ClientId([2; 16]))],
             story: tells.then(Vec::new),
@@ -147,7 +157,7 @@ impl World {
     ) {
         let vm = pick % self.vms.len().max(1);
         match kind {
-            Kind::StartVm => self.start_vm(export, !self.is_tcp && pick % 4 == 0),
+            Kind::StartVm => self.start_vm(export, !self.is_tcp && !self.is_vhost && pick % 4 == 0),
             Kind::Read => self.read(export, pick),
             Kind::Meta => self.ask_meta(export),
             Kind::Timeout => self.time_out(export),
@@ -172,6 +182,7 @@ impl World {
             }
             Kind::KillVm => self.kill_vm(vm),
             Kind::Unplug | Kind::Connect if self.is_tcp => self.change_path(vm, export),
+            Kind::Connect | Kind::Migrate if self.is_vhost => self.move_carelessly(vm, export, pick),
             Kind::Unplug => self.unplug(vm, coin),
             Kind::Connect => self.visit(vm),
             Kind::Migrate => self.migrate(vm, export, coin),

@@ -293,6 +293,7 @@ fn a_guest_under_a_running_attachment_writes_only_when_the_devices_have_its_name
                 door: Door::Local,
                 turn,
                 is_marked: false,
+                rings: None,
             },
         ),
     );

@@ -38,6 +38,8 @@ impl Story {
             turn: self.guests().turn,
             holds: false,
             known_since: ClaimNumber(0),
+            rings: None,
+            may_wait: false,
         };
         ClaimVolume {
             volume: by_name("v"),
@@ -68,6 +70,13 @@ impl Story {
     fn ask(&mut self, run: u8, guest: u8, want: Want) -> Verdict {
         let claim = self.claim(run, guest, want);
         self.send(&claim)
+    }
+
+    /// The same for a guest whose only ring stands at this index.
+    fn ask_at(&mut self, run: u8, guest: u8, want: Want, index: u16) -> Verdict {
+        let mut command = self.claim(run, guest, want);
+        command.claim.rings = RingPosition::of(&[index]);
+        self.send(&command)
     }
 
     fn refusal(&mut self, command: impl Into<crate::state::command::Command>) -> Option<Code> {
@@ -225,6 +234,38 @@ fn force_takes_the_disk_also_when_no_setting_changes() {
     assert_eq!(story.guests().lost_names(), [GuestName([1; 16])]);
 }
 
+#[test]
+fn a_moved_guest_gets_the_disk_only_where_its_source_has_stopped() {
+    let mut story = Story::new();
+    story.ask(1, 1, Want::Take);
+    let mut early = story.claim(2, 2, Want::Read);
+    (early.claim.rings, early.claim.may_wait) = (RingPosition::of(&[7]), true);
+    assert_eq!(story.send(&early), Verdict::Nothing);
+    story.ask_at(1, 1, Want::Handover, 7);
+    assert!(matches!(story.ask_at(2, 3, Want::Read, 6), Verdict::Lost(_)));
+    story.ask(1, 1, Want::Ended);
+    assert_eq!(story.send(&early), Verdict::Granted);
+
+    // The migration fails, and the source goes on. Its handover comes once more, and then the target wakes up.
+    let mut late = story.claim(2, 2, Want::Handover);
+    late.claim.rings = RingPosition::of(&[9]);
+    story.send(&late);
+    assert_eq!(story.ask_at(2, 2, Want::Read, 9), Verdict::Granted);
+    story.send(&late);
+    assert!(matches!(story.ask_at(1, 4, Want::Read, 9), Verdict::Lost(_)));
+    assert!(
+        matches!(story.ask(3, 4, Want::Read), Verdict::Lost(_)),
+        "nor after a reboot"
+    );
+
+    // A saved VM is restored. A zombie hands nothing over.
+    story.ask_at(2, 2, Want::Goodbye, 11);
+    story.ask_at(3, 4, Want::Handover, 12);
+    assert_eq!(story.ask_at(2, 5, Want::Read, 11), Verdict::Granted);
+    let mut events = story.fixture.0.events();
+    assert!(!events.any(|(_, event)| event.kind == EventKind::TakenOver));
+}
+
 /// What one claim may do to the record.
 fn check_rules(before: &Guests, claim: &Claim, holds: bool, verdict: &Verdict, after: &Guests) {
     let name = claim.guest.name;
@@ -257,13 +298,24 @@ fn check_rules(before: &Guests, claim: &Claim, holds: bool, verdict: &Verdict, a
     {
         assert_eq!((loser.name, verdict), (name, &Verdict::Beside), "D5");
     }
+    let is_new = name != GuestName::NONE && names(before).iter().all(|(known, _)| *known != name);
+    if is_new && claim.rings.is_some() && claim.rings != before.handover {
+        assert!(matches!(verdict, Verdict::Lost(_) | Verdict::Nothing), "D6");
+    }
+    assert!(
+        after.turn == before.turn || after.handover.is_none(),
+        "D6: a grant ends it"
+    );
     match verdict {
         Verdict::Granted => {
             assert_eq!(after.guest.as_ref().unwrap().guest, claim.guest);
             assert!(after == before || after.turn > before.turn, "D4");
         }
         Verdict::Beside => assert!(name == GuestName::NONE || after.lost_names().contains(&name), "D5"),
-        Verdict::Lost(_) => assert!(before.lost_names().contains(&name) && after.guest == before.guest),
+        Verdict::Lost(_) => {
+            assert!(before.lost_names().contains(&name) || (claim.rings.is_some() && claim.rings != before.handover));
+            assert_eq!(after.guest, before.guest);
+        }
         Verdict::Nothing => assert_eq!(after.turn, before.turn),
     }
 }
@@ -273,7 +325,7 @@ proptest! {
 
     #[test]
     fn claims_keep_the_rules_also_when_they_come_late_or_twice(
-        steps in prop::collection::vec((1..4u8, 0..5u8, 0..7usize, 0..8u8, any::<prop::sample::Index>()), 1..60),
+        steps in prop::collection::vec((1..4u8, 0..5u8, 0..Want::ALL.len(), 0..8u8, any::<prop::sample::Index>()), 1..60),
     ) {
         let (mut story, mut made, mut holder) = (Story::new(), Vec::new(), 0);
         for (run, guest, want, twist, earlier) in steps {
@@ -289,6 +341,7 @@ proptest! {
             if twist == 1 {
                 command.claim.known_since = command.claim.number;
             }
+            command.claim.rings = RingPosition::of(&[u16::from(twist).saturating_sub(3) % 3]);
             made.push(command.clone());
             let command = if twist > 5 { earlier.get(&made) } else { &command };
             let verdict = story.send(command);

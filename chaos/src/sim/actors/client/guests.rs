@@ -37,6 +37,7 @@ impl ClientActor {
             door: Door::Direct,
             turn,
             is_marked: false,
+            rings: None,
         };
         self.tell_gate(
             ctx,

@@ -1,0 +1,53 @@
+//! Migrations over vhost-user (D6), by a platform that takes no care: it moves any VM at any time, and lets both the
+//! source and the target go on.
+
+use cairn_client::gate::api::{GuestEvent, SessionId};
+use cairn_proto::ids::RingPosition;
+
+use super::vms::{Memory, VMS_MAX, Vm, name_of};
+use super::world::World;
+
+impl World {
+    pub(super) fn rings_of(&self, vm: usize) -> Option<RingPosition> {
+        RingPosition::of(&[self.vms[vm].ring_index]).filter(|_| self.is_vhost)
+    }
+
+    /// The source stops its rings. The target gets its memory, and starts when it takes its first step.
+    pub(super) fn move_carelessly(&mut self, source: usize, export: usize, pick: usize) {
+        self.finish(source);
+        let (target, is_saved, is_prompt) = (self.vms.len(), pick % 4 == 0, pick % 3 == 0);
+        let (Some(memory), None, true) = (self.vms[source].memory, self.vms[source].open, target < VMS_MAX) else {
+            return;
+        };
+        if is_prompt {
+            (0..2).for_each(|export| self.settle(export));
+        }
+        let connection = self.connection_of(source);
+        let has_disk = connection.is_some() && self.record.name() == Some(name_of(source));
+        let how = if is_saved { "is saved, and ends" } else { "stops" };
+        self.say(format_args!("G{source} {how}. G{target} has its memory at E{export}"));
+        if let Some(connection) = connection {
+            let event = GuestEvent::Stopped {
+                session: SessionId(connection as u64),
+                rings: self.rings_of(source),
+                is_handover: !is_saved,
+            };
+            self.close_with(connection, event);
+        }
+        // An export forgets how a reader stands when its session ends.
+        self.vms[source].is_excused |= self.vms[source].is_reader;
+        self.vms[source].is_dead = is_saved;
+        let mut moved = Vm::default();
+        (moved.export, moved.ring_index) = (export, self.vms[source].ring_index);
+        (moved.memory, moved.is_excused) = (Some(self.memories.len()), !(is_prompt && has_disk));
+        self.vms.push(moved);
+        let mut copy = Memory::default();
+        copy.is_outdated = self.memories[memory].is_outdated;
+        self.memories.push(copy);
+        if is_prompt {
+            self.settle(self.vms[source].export);
+            self.send(target, true);
+            self.finish(target);
+        }
+    }
+}

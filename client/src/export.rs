@@ -1,13 +1,16 @@
-//! Exports: volumes served to hypervisors and other programs over NBD.
+//! Exports: volumes served to hypervisors and other programs over NBD and vhost-user-blk.
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use cairn_meta::client::MetaClient;
 use cairn_proto::units::ByteSize;
 
-pub use crate::driver::{Access, Died, Ended, Listen, ListenError, SocketAccess};
+pub use crate::driver::{
+    Access, AttachError, CONTROL_SOCKET, Died, Ended, Listen, ListenError, SocketAccess, attach, detach,
+};
 
 use crate::core::ClientCore;
 use crate::driver::library::{StartError, start_client};
@@ -17,8 +20,10 @@ use crate::keys::Keks;
 /// What is served, and where.
 #[derive(Clone, Debug, Default)]
 pub struct ExportConfig {
-    /// Where to listen; at least one place.
+    /// Where to serve NBD; at least one place.
     pub listen: Vec<Listen>,
+    /// An existing directory for the control socket, and for the vhost-user sockets that [`attach`] makes.
+    pub dir: Option<PathBuf>,
     /// Names of the volumes that are served; every volume of the cluster if there is no list.
     pub only: Option<BTreeSet<String>>,
     /// Who may open them.
@@ -68,7 +73,7 @@ impl std::error::Error for ExportError {
     }
 }
 
-/// A running NBD server.
+/// A running export.
 #[derive(Debug)]
 pub struct ExportServer {
     running: Running,
@@ -90,7 +95,11 @@ impl ExportServer {
         let bound: Result<Vec<Listener>, ListenError> = config.listen.iter().map(bind).collect();
         let listeners = bound.map_err(ExportError::Listen)?;
         let places = listeners.iter().map(|listener| listener.place().clone()).collect();
+        let control = config.dir.as_ref().map(|dir| Listen::Unix(dir.join(CONTROL_SOCKET)));
+        let control = control.map(|place| Listener::bind(&place, SocketAccess::default()));
+        let control = control.transpose().map_err(ExportError::Listen)?;
         let settings = Settings {
+            vhost_dir: config.dir.map(|dir| dir.join("vhost")),
             only: config.only,
             access: config.access,
             default_export: config.default_export,
@@ -102,10 +111,12 @@ impl ExportServer {
             busy_poll: config.busy_poll,
         };
         let running = start_client(meta, config.words, settings, listeners, ClientCore::new).await;
-        Ok(ExportServer {
-            running: running.map_err(ExportError::Start)?,
-            places,
-        })
+        let running = running.map_err(ExportError::Start)?;
+        if let Some(control) = control {
+            let serving = running.serve_control(control);
+            serving.map_err(|error| ExportError::Start(StartError::System(error)))?;
+        }
+        Ok(ExportServer { running, places })
     }
 
     /// Where it listens, with the real port where 0 was asked for.

@@ -11,6 +11,7 @@ pub mod keys;
 pub mod nbd;
 pub mod planted;
 pub mod repair_worker;
+pub mod vhost;
 pub mod volume;
 
 pub use cairn_trust::Credential;

@@ -160,6 +160,7 @@ impl Config {
             node.devices.iter_mut().map(|device| &mut device.path).for_each(resolve);
         }
         if let Some(export) = &mut self.export {
+            export.dir.as_mut().map(resolve);
             export.nbd_unix.as_mut().map(resolve);
         }
         self.kek_dir.as_mut().map(resolve);

@@ -88,11 +88,17 @@ pub struct NodeSection {
     pub room: Option<String>,
 }
 
-/// `[export]`: volumes served over NBD.
+/// `[export]`: volumes served over NBD and vhost-user-blk.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct ExportSection {
-    /// The Unix socket.
+    /// The directory for `nbd.sock`, `control.sock` and the vhost-user sockets.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dir: Option<PathBuf>,
+    /// Whether hypervisors of all users may share memory that is not sealed. Each of them can then kill the export.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub vhost_unsealed: bool,
+    /// The Unix socket for NBD, if it is not in `dir`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub nbd_unix: Option<PathBuf>,
     /// The mode of the Unix socket; by default `0600`, or `0660` with a group.

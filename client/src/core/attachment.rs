@@ -159,6 +159,8 @@ impl ClientCore {
         if lineage.views.extent_bytes >= volume.layer.size() {
             volume.layer.shrink(described.size.0);
         }
+        // The target of a migration has opened the volume long before, and its guest may know of a growth.
+        volume.layer.grow(described.size.0);
         let (settings, lineage) = (volume.settings(), volume.feasible(lineage));
         let mut coordinator = match Coordinator::new(settings, grant, groups, self.config.limits.replication) {
             Ok(coordinator) => coordinator.with_lineage(lineage),

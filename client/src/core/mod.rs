@@ -210,6 +210,11 @@ impl ClientCore {
         self.volumes.get(&volume).is_none_or(|volume| volume.layer.has_room())
     }
 
+    /// The size of an open volume in bytes, as far as the client has heard of its growth.
+    pub fn size(&self, volume: VolumeHandle) -> Option<u64> {
+        self.volumes.get(&volume).map(|volume| volume.layer.size())
+    }
+
     /// Whether the volume's attachment has ended for good: it was taken over, or refused. It can be opened anew, under
     /// another handle.
     pub fn is_over(&self, volume: VolumeHandle) -> bool {

@@ -17,6 +17,8 @@ pub struct Access {
     pub users: Option<BTreeMap<u32, Vec<String>>>,
     /// Whether TCP clients may do without TLS. Everybody who reaches the port can then open all volumes.
     pub plain_tcp: bool,
+    /// Whether the vhost-user clients of all users may share memory that can shrink. Such a client can kill the export.
+    pub vhost_unsealed: bool,
 }
 
 /// The permissions of a Unix socket's file.

@@ -2,7 +2,7 @@
 
 mod admission;
 mod bitmaps;
-mod naming;
+pub(super) mod naming;
 pub(super) mod waiting;
 
 use std::fmt;
@@ -270,7 +270,7 @@ impl<C: Core> Driver<C> {
     }
 
     /// Keeps the sum of what all connections hold, and lets others go on when there is room again.
-    fn recount(&mut self, before: u64, after: u64) {
+    pub(super) fn recount(&mut self, before: u64, after: u64) {
         self.guest_bytes = self.guest_bytes - before + after;
         if self.guest_bytes <= GUEST_BYTES_MAX {
             self.resumed.append(&mut self.starved);
@@ -401,7 +401,7 @@ impl<C: Core> Driver<C> {
         }
     }
 
-    fn serves(&self, name: &str) -> bool {
+    pub(super) fn serves(&self, name: &str) -> bool {
         self.settings
             .only
             .as_ref()
@@ -476,6 +476,7 @@ impl<C: Core> Driver<C> {
                 let guest = self.handshaking(key, serial);
                 guest.is_some_and(|guest| guest.pass.opens(&volume.name, Some(volume.id)))
             }
+            Some(&Asker::Vhost { key, serial }) => self.vhost_may_open(key, serial, volume),
             asker => asker.is_some(),
         }
     }

@@ -62,8 +62,22 @@ pub const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
 pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// How often it may leave that unanswered.
 pub const KEEPALIVE_PROBES: u32 = 3;
-/// Bytes of payload that all NBD connections together hold before each is kept to one request at a time.
+/// Bytes of payload that all guests together hold before each is kept to one request at a time.
 pub const GUEST_BYTES_MAX: u64 = 256 << 20;
+/// vhost-user sockets of one export.
+pub const VHOST_SOCKETS_MAX: usize = 4096;
+/// vhost-user connections at a time.
+pub const VHOST_CONNECTIONS_MAX: usize = 256;
+/// Requests taken from one disk's rings before the others have their turn.
+pub const RING_REQUESTS_PER_TURN: usize = 32;
+/// How long the source of a migration waits for meta to note its handover. After that only the target waits.
+pub const HANDOVER_DEADLINE: Duration = Duration::from_secs(5);
+/// Mappings that wait for the thread that ends them.
+pub const UNMAP_QUEUE_MAX: usize = 1024;
+/// Bytes of a question or an answer on the control socket.
+pub const CONTROL_BYTES_MAX: u64 = 4096;
+/// How long both may take together.
+pub const CONTROL_DEADLINE: Duration = Duration::from_secs(10);
 /// Members of a group that meta is told of at the most.
 pub const REPORTED_MEMBERS_MAX: usize = 16;
 /// Volumes that are only repaired, at a time.

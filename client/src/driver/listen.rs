@@ -4,6 +4,7 @@ use std::fmt;
 use std::fs;
 use std::io;
 use std::net::SocketAddr;
+use std::os::fd::AsFd as _;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt, lchown};
 use std::path::{Path, PathBuf};
 
@@ -100,14 +101,29 @@ enum Socket {
     Tcp(TcpListener),
 }
 
-/// A socket that accepts NBD connections. A unix socket's file goes with it.
+/// A socket that accepts connections. A unix socket's file goes with it, unless it is [lasting](Listener::lasting).
 pub(crate) struct Listener {
     socket: Socket,
     listen: Listen,
+    is_lasting: bool,
 }
 
 impl Listener {
     pub(crate) fn bind(listen: &Listen, access: SocketAccess) -> Result<Listener, ListenError> {
+        if let Listen::Unix(path) = listen
+            && is_stale(path)?
+        {
+            fs::remove_file(path).map_err(|error| ListenError::Io(listen.clone(), error))?;
+        }
+        Listener::new(listen, access, false)
+    }
+
+    /// A unix socket whose file stays when the process ends.
+    pub(super) fn lasting(path: &Path, access: SocketAccess) -> Result<Listener, ListenError> {
+        Listener::new(&Listen::Unix(path.to_path_buf()), access, true)
+    }
+
+    fn new(listen: &Listen, access: SocketAccess, is_lasting: bool) -> Result<Listener, ListenError> {
         let failed = |error: io::Error| match error.kind() {
             io::ErrorKind::AddrInUse | io::ErrorKind::AlreadyExists => ListenError::InUse(listen.clone()),
             _ => ListenError::Io(listen.clone(), error),
@@ -119,13 +135,36 @@ impl Listener {
                 (Socket::Tcp(socket), Listen::Tcp(address))
             }
             Listen::Unix(path) => {
-                remove_stale(path)?;
-                let socket = bind_unix(path, access).map_err(failed)?;
+                // The new socket replaces a stale one in one step, so the name is never missing.
+                let socket = bind_unix(path, access, is_stale(path)? && is_lasting).map_err(failed)?;
                 let (path, inode) = (path.clone(), inode_of(path));
                 (Socket::Unix { socket, path, inode }, listen.clone())
             }
         };
-        Ok(Listener { socket, listen })
+        Ok(Listener {
+            socket,
+            listen,
+            is_lasting,
+        })
+    }
+
+    /// Removes the file of a unix socket, unless somebody has put another one in its place. Returns its path.
+    pub(super) fn remove_file(&mut self) -> PathBuf {
+        let Socket::Unix { path, inode, .. } = &mut self.socket else {
+            return PathBuf::new();
+        };
+        if inode.take().is_some_and(|inode| inode_of(path) == Some(inode)) {
+            let _ = fs::remove_file(&path);
+        }
+        path.clone()
+    }
+
+    /// A second handle of a unix socket. Must be called within a tokio runtime.
+    pub(super) fn for_tokio(&self) -> io::Result<tokio::net::UnixListener> {
+        let Socket::Unix { socket, .. } = &self.socket else {
+            return Err(io::ErrorKind::InvalidInput.into());
+        };
+        tokio::net::UnixListener::from_std(socket.as_fd().try_clone_to_owned()?.into())
     }
 
     /// Where it listens: with the real port where 0 was asked for.
@@ -160,7 +199,7 @@ impl Listener {
 
 /// The socket gets its group and mode under another name, and before it listens. So nobody connects too early, and a
 /// client that finds the socket is not turned away.
-fn bind_unix(path: &Path, access: SocketAccess) -> io::Result<UnixListener> {
+fn bind_unix(path: &Path, access: SocketAccess, replaces: bool) -> io::Result<UnixListener> {
     let mut name = format!("{:016x}.new", u64::from_le_bytes(*cairn_trust::random()));
     name.truncate(SOCKET_PATH_BYTES_MAX.saturating_sub(path.with_file_name("").as_os_str().len()));
     let draft = path.with_file_name(name);
@@ -177,6 +216,9 @@ fn bind_unix(path: &Path, access: SocketAccess) -> io::Result<UnixListener> {
         }
         fs::set_permissions(&draft, fs::Permissions::from_mode(access.mode))?;
         rustix::net::listen(&socket, BACKLOG_MAX)?;
+        if replaces {
+            return fs::rename(&draft, path);
+        }
         // Another export may have taken the name meanwhile.
         match renameat_with(CWD, &draft, CWD, path, RenameFlags::NOREPLACE) {
             // The file system does not know the flag.
@@ -199,11 +241,8 @@ fn detect_death(stream: &TcpStream) -> io::Result<()> {
 
 impl Drop for Listener {
     fn drop(&mut self) {
-        if let Socket::Unix { path, inode, .. } = &self.socket {
-            // Unless somebody has put another one in its place.
-            if inode.is_some() && inode_of(path) == *inode {
-                let _ = fs::remove_file(path);
-            }
+        if !self.is_lasting {
+            self.remove_file();
         }
     }
 }
@@ -212,24 +251,22 @@ fn inode_of(path: &Path) -> Option<u64> {
     fs::symlink_metadata(path).ok().map(|metadata| metadata.ino())
 }
 
-/// Removes a socket at which nobody listens any more.
-fn remove_stale(path: &Path) -> Result<(), ListenError> {
+/// Whether there is a socket at which nobody listens any more. Anything else at the path is an error.
+fn is_stale(path: &Path) -> Result<bool, ListenError> {
     let listen = || Listen::Unix(path.to_path_buf());
     if path.as_os_str().len() > SOCKET_PATH_BYTES_MAX {
         return Err(ListenError::PathTooLong(path.to_path_buf()));
     }
     match fs::symlink_metadata(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
         Err(error) => return Err(ListenError::Io(listen(), error)),
         Ok(metadata) if !metadata.file_type().is_socket() => return Err(ListenError::NotASocket(path.to_path_buf())),
         Ok(_) => {}
     }
     match std::os::unix::net::UnixStream::connect(path) {
         // Nobody listens: a killed process left it.
-        Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
-            fs::remove_file(path).map_err(|error| ListenError::Io(listen(), error))
-        }
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => Ok(true),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
         Err(error) if error.kind() != io::ErrorKind::WouldBlock => Err(ListenError::Io(listen(), error)),
         Ok(_) | Err(_) => Err(ListenError::InUse(listen())),
     }
@@ -255,7 +292,7 @@ mod tests {
             let _listener = Listener::bind(&Listen::Unix(path.clone()), access).unwrap();
             assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, mode);
             assert_eq!(
-                bind_unix(&path, access).unwrap_err().kind(),
+                bind_unix(&path, access, false).unwrap_err().kind(),
                 io::ErrorKind::AlreadyExists
             );
             assert_eq!(fs::read_dir(&dir).unwrap().count(), 1);

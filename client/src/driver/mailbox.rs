@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::fmt;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use cairn_crypt::VolumeKey;
@@ -12,6 +13,7 @@ use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::tasks::Task;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
+use super::control::AttachError;
 use super::meta::OpenError;
 use super::meta::snapshots::Bases;
 use super::snapshots::{BasesAsker, BasesQuestion};
@@ -61,6 +63,9 @@ impl fmt::Debug for Usage {
         f.debug_tuple("Usage").field(&self.user).finish()
     }
 }
+
+/// Who waits for the path of a vhost-user socket.
+pub(super) type SocketReply = oneshot::Sender<Result<PathBuf, AttachError>>;
 
 /// Who waits in the library for an open volume.
 pub(super) type OpenReply = oneshot::Sender<Result<(Usage, VolumeDescription), OpenError>>;
@@ -141,6 +146,10 @@ pub(super) enum Command {
         description: VolumeDescription,
         reply: oneshot::Sender<RepairEnded>,
     },
+    /// Serve a vhost-user socket of this name.
+    Attach { name: String, reply: SocketReply },
+    /// Remove it.
+    Detach { name: String, reply: SocketReply },
     /// End in order.
     Shutdown,
 }

@@ -107,6 +107,8 @@ pub(super) enum Job {
         name: String,
         deadline: Duration,
     },
+    /// The same for the volume of this id.
+    DescribeId { ticket: usize, id: VolumeId },
     /// Which volumes are there?
     Catalogue { ticket: usize },
     /// What is the key of this encrypted volume? Answered like [`Job::Describe`].
@@ -141,7 +143,7 @@ impl Job {
             // Guests may wait for it, so it stands behind no patient question.
             Job::Answer(_) => 4,
             Job::Follow(_) | Job::Reading(_) | Job::Resolve { .. } => 0,
-            Job::Describe { .. } | Job::Bases(_) => 1,
+            Job::Describe { .. } | Job::DescribeId { .. } | Job::Bases(_) => 1,
             Job::Catalogue { .. } | Job::Core(..) | Job::Claim(..) | Job::Report(_) => 2,
             Job::Unlock { .. } => 3,
         }
@@ -240,6 +242,14 @@ async fn answer(client: MetaClient, identity: &Identity, job: Job) -> Command {
         },
         Job::Describe { ticket, name, deadline } => {
             let answer = describe(&client.with_deadline(deadline), &name).await;
+            Command::Described { ticket, answer }
+        }
+        Job::DescribeId { ticket, id } => {
+            let answer = describe_id(&client.with_deadline(DESCRIBE_DEADLINE), id).await;
+            let answer = answer.map_err(|error| match error {
+                MetaError::NotFound(_) => OpenError::NotFound(format!("with id {id}")),
+                other => other.into(),
+            });
             Command::Described { ticket, answer }
         }
         Job::Catalogue { ticket } => Command::Catalogue {
@@ -380,7 +390,7 @@ fn wire_group(group: &GroupStatus) -> v1::GroupReport {
     }
 }
 
-/// What a volume is, by its id; for a repair worker.
+/// What a volume is, by its id.
 pub(crate) async fn describe_id(client: &MetaClient, id: VolumeId) -> Result<VolumeDescription, MetaError> {
     let by = v1::volume_selector::By::Id(id.0);
     let volume = Some(v1::VolumeSelector { by: Some(by) });

@@ -6,8 +6,8 @@
 //! sleeps. What may wait for long (metadata servers, names of hosts) is asked on the tokio runtime, through a bounded
 //! channel, and answered through a mailbox that wakes the thread.
 //!
-//! Reading order: `thread` (the loop), `guests` and `devices` (the two kinds of connections), `volumes` (who uses
-//! which), `meta`, `unlock` and `mailbox` (the other threads), [`library`] (the public face).
+//! Reading order: `thread` (the loop), `guests`, `vhost` and `devices` (the kinds of connections), `volumes` (who uses
+//! which), `meta`, `unlock`, `control` and `mailbox` (the other threads), [`library`] (the public face).
 //! `access` says which volumes an NBD client may open, and `channel` carries its TLS.
 //! `sessions` and `host` give guests their names.
 
@@ -16,6 +16,7 @@ pub mod limits;
 
 mod access;
 mod channel;
+mod control;
 mod devices;
 mod guests;
 mod host;
@@ -29,6 +30,7 @@ mod snapshots;
 mod socket;
 mod thread;
 mod unlock;
+mod vhost;
 mod volumes;
 
 use std::fmt;
@@ -41,6 +43,7 @@ use mio::Poll;
 use tokio::sync::{oneshot, watch};
 
 pub use access::{Access, SocketAccess};
+pub use control::{AttachError, CONTROL_SOCKET, attach, detach};
 pub use listen::{Listen, ListenError};
 pub use meta::OpenError;
 pub use thread::Ended;
@@ -69,6 +72,8 @@ pub trait Core: Send + 'static {
     /// Whether the attachment of a volume has ended for good: everything ends with an error until the volume is opened
     /// anew.
     fn is_over(&self, volume: VolumeHandle) -> bool;
+    /// The size of an open volume, in bytes.
+    fn size(&self, volume: VolumeHandle) -> Option<u64>;
     /// How it stands with the devices, for metrics.
     fn device_load(&self) -> DeviceLoad;
 }
@@ -96,6 +101,10 @@ impl Core for ClientCore {
 
     fn is_over(&self, volume: VolumeHandle) -> bool {
         self.is_over(volume)
+    }
+
+    fn size(&self, volume: VolumeHandle) -> Option<u64> {
+        self.size(volume)
     }
 
     fn device_load(&self) -> DeviceLoad {
@@ -227,6 +236,20 @@ impl Running {
     /// Tells the thread to end in order, and does not wait.
     pub(crate) fn stop(&self) {
         self.send(Command::Shutdown);
+    }
+
+    /// Answers `cairn attach` and `cairn detach` at this socket, until the thread has ended. Must be called within a
+    /// tokio runtime.
+    pub(crate) fn serve_control(&self, socket: Listener) -> io::Result<()> {
+        let serving = control::serve(socket.for_tokio()?, self.mailbox.clone());
+        let mut ended = self.ended.clone();
+        tokio::spawn(async move {
+            tokio::select! {
+                _ = ended.wait_for(Option::is_some) => drop(socket),
+                () = serving => {}
+            }
+        });
+        Ok(())
     }
 
     /// Repairs a volume, until it is whole or somebody else holds it.

@@ -1,10 +1,13 @@
 //! The driver's part of "one disk, one guest": it names guests, and does what their [gates](crate::gate) want.
 
+use std::fmt::Display;
+
 use cairn_proto::guests::Guest;
-use cairn_proto::ids::{GuestName, VolumeId};
+use cairn_proto::ids::{GuestName, RingPosition, VolumeId};
 
 use super::Core;
 use super::host::LocalGuest;
+use super::limits::GUEST_ID_SHOWN_MAX;
 use super::mailbox::UserId;
 use super::meta::Job;
 use super::thread::Driver;
@@ -25,8 +28,34 @@ pub(crate) enum Program {
 }
 
 impl<C: Core> Driver<C> {
+    /// Names a guest by its ID, or else by its process. `caller` describes one that has neither.
+    pub(super) fn name_guest(&self, id: Option<&str>, process: Option<u32>, caller: impl Display) -> Guest {
+        let seen = process.and_then(|process| Some((process, self.host.name_of(process)?)));
+        let (name, process, words) = match (id, seen) {
+            (Some(id), _) => {
+                let shown: String = id.escape_debug().take(GUEST_ID_SHOWN_MAX).collect();
+                (GuestName::of_id(id), None, format!("guest `{shown}`"))
+            }
+            (None, Some((process, (name, program)))) => (name, Some(process), format!("{program} (process {process})")),
+            (None, None) => (GuestName::NONE, None, format!("a guest without a name ({caller})")),
+        };
+        Guest {
+            name,
+            process,
+            words,
+            ..Guest::default()
+        }
+    }
+
     /// Begins a session. The guest must not have sent a request before `volume` was read.
-    pub(super) fn arrive(&mut self, session: SessionId, volume: &VolumeDescription, mut guest: Guest, door: Door) {
+    pub(super) fn arrive(
+        &mut self,
+        session: SessionId,
+        volume: &VolumeDescription,
+        mut guest: Guest,
+        door: Door,
+        rings: Option<RingPosition>,
+    ) {
         guest.export = self.host.export;
         // The guest that meta knows may have ended while this export was down.
         if let Some(known) = volume.guest.as_ref().filter(|known| known.export == self.host.export)
@@ -40,6 +69,7 @@ impl<C: Core> Driver<C> {
             door,
             turn: volume.turn,
             is_marked,
+            rings,
         };
         self.tell_gate(volume.id, GuestEvent::Arrived(session, arrival));
     }
@@ -62,6 +92,7 @@ impl<C: Core> Driver<C> {
                 ..Guest::default()
             },
             door,
+            None,
         );
     }
 
@@ -88,6 +119,7 @@ impl<C: Core> Driver<C> {
                 Err(error) => self.tell_gate(volume, GuestEvent::Ruled(Err(error))),
             },
             GuestAction::Close(session) => self.close_outdated(session),
+            GuestAction::HandedOver(session) => self.handed_over(session),
             GuestAction::Watch(name, process) => self.watch(volume, name, process),
             GuestAction::Mark(name, process) => match self.host.mark(LocalGuest { volume, name, process }) {
                 Ok(()) => self.tell_gate(volume, GuestEvent::Marked(name)),

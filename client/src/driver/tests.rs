@@ -169,6 +169,10 @@ impl Core for TestCore {
         shared.held.len() < shared.room.unwrap_or(usize::MAX)
     }
 
+    fn size(&self, _volume: VolumeHandle) -> Option<u64> {
+        None
+    }
+
     fn is_over(&self, volume: VolumeHandle) -> bool {
         self.0.lock().unwrap().fenced.contains(&volume)
     }

@@ -1,9 +1,11 @@
 //! The driver's thread: one loop over sockets, commands, deadlines and the core.
 
+mod ending;
 mod opening;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,10 +25,7 @@ use super::guests::waiting::Waiting;
 use super::guests::{Guest, Strangers};
 use super::host::Host;
 use super::keyring::Keyring;
-use super::limits::{
-    DEADLINE_CHECK, DRAIN_DEADLINE, EVENTS_MAX, RELEASE_DEADLINE, REPAIRING_MAX, ROUNDS_MAX, WATCHED_MAX,
-    WATCHED_PER_CHECK,
-};
+use super::limits::{DEADLINE_CHECK, EVENTS_MAX, REPAIRING_MAX, ROUNDS_MAX, WATCHED_PER_CHECK};
 use super::listen::Listener;
 use super::mailbox::{Command, Mailbox, OpenReply, RepairEnded, Waiter};
 use super::meta::{Asked, Job, OpenError};
@@ -34,6 +33,7 @@ use super::metrics::{Kind, Metrics};
 use super::sessions::Program;
 use super::snapshots::Reading;
 use super::socket::Calls;
+use super::vhost::{self, Vhost};
 use super::volumes::{User, Volumes};
 use crate::core::api::{Action, ConnId, Event, MetaAnswer, MetaError, Notice, VolumeDescription, VolumeHandle};
 use crate::gate::api::{GuestEvent, SessionId};
@@ -44,6 +44,8 @@ use crate::volume::crypt::Encryption;
 
 /// The token of the mailbox's waker; sockets come after it.
 pub(super) const WAKER: Token = Token(0);
+/// A token has the key of its source below this bit, and above it which of its rings was kicked.
+const RING_SHIFT: u32 = 24;
 
 /// What is served, and how.
 #[derive(Clone, Debug, Default)]
@@ -54,6 +56,8 @@ pub(crate) struct Settings {
     pub(crate) access: Access,
     /// What a client gets that names none.
     pub(crate) default_export: Option<String>,
+    /// The directory of the vhost-user sockets.
+    pub(crate) vhost_dir: Option<PathBuf>,
     /// Whether writes are refused.
     pub(crate) read_only: bool,
     /// The size of the cache for origins, if it is not the default.
@@ -80,15 +84,23 @@ pub struct Ended {
 pub(super) enum Source {
     Listener(Listener),
     Guest(Box<Guest>),
+    VhostSocket(Box<vhost::Socket>),
+    Vhost(Box<vhost::Connection>),
     Device(Box<Device>),
 }
 
 /// Who waits for an operation.
-enum Origin {
+pub(super) enum Origin {
     Guest {
         key: usize,
         serial: u64,
         token: RequestToken,
+    },
+    Vhost {
+        key: usize,
+        serial: u64,
+        /// `None` for the export's own first read.
+        token: Option<crate::vhost::Token>,
     },
     Library(Waiter),
 }
@@ -110,6 +122,7 @@ struct Pending {
 /// Who waits for an answer of meta that is not the core's.
 pub(super) enum Asker {
     Guest { key: usize, serial: u64, name: String },
+    Vhost { key: usize, serial: u64 },
     Library { name: String, reply: OpenReply },
 }
 
@@ -131,14 +144,14 @@ pub(super) struct Driver<C> {
     pub(super) by_conn: BTreeMap<ConnId, usize>,
     /// Sockets that are to be served again.
     pub(super) ready: VecDeque<usize>,
-    /// NBD connections with results to be written, or that may go on.
+    /// Guests' connections with results to be written, or that may go on.
     pub(super) resumed: BTreeSet<usize>,
-    /// NBD connections that wait for others to hold less.
+    /// Guests' connections that wait for others to hold less.
     pub(super) starved: BTreeSet<usize>,
-    /// NBD connections whose volume has no room for more; the next reply may make some.
+    /// Guests' connections whose volume has no room for more; the next reply may make some.
     pub(super) crowded: BTreeSet<usize>,
     /// Listeners that could not accept, to be tried again after a while.
-    stalled: BTreeSet<usize>,
+    pub(super) stalled: BTreeSet<usize>,
     /// Device connections with frames to be written.
     pub(super) unsent: BTreeSet<usize>,
     /// Sends to several of them at once; `None` where the kernel does not.
@@ -151,11 +164,12 @@ pub(super) struct Driver<C> {
     pub(super) metrics: Metrics,
     pub(super) calls: Calls,
     pub(super) busy_poll: BusyPoll,
-    /// Bytes that all NBD connections hold.
+    /// Bytes that all guests hold.
     pub(super) guest_bytes: u64,
     pub(super) guests: usize,
     pub(super) strangers: Strangers,
     pub(super) waiting: Waiting,
+    pub(super) vhost: Vhost,
     pub(super) reading: Reading,
     pub(super) serial: u64,
     mailbox: Arc<Mailbox>,
@@ -209,6 +223,7 @@ impl<C: Core> Driver<C> {
             guest_bytes: 0,
             guests: 0,
             waiting: Waiting::default(),
+            vhost: Vhost::default(),
             reading: Reading::default(),
             strangers: Strangers::default(),
             serial: 0,
@@ -227,6 +242,7 @@ impl<C: Core> Driver<C> {
             listener.register(driver.poll.registry(), token_of(entry.key()))?;
             entry.insert(Some(Source::Listener(listener)));
         }
+        driver.serve_left_sockets()?;
         Ok(driver)
     }
 
@@ -264,6 +280,7 @@ impl<C: Core> Driver<C> {
 
     /// Waits until there is something to do: awake while that has been worth it lately, then asleep.
     fn wait(&mut self, events: &mut Events) -> io::Result<()> {
+        self.poll_rings();
         let sleep = self.sleep();
         if sleep.is_zero() {
             return self.look(events, sleep);
@@ -272,10 +289,13 @@ impl<C: Core> Driver<C> {
         let (began, mut busy_poll) = (self.now, self.busy_poll);
         let window = busy_poll.window(began, self.pending.len());
         busy_poll.look(began, window, || {
+            if self.poll_rings() {
+                return Ok(true);
+            }
             self.look(events, Duration::ZERO)?;
             Ok(!events.is_empty())
         })?;
-        if events.is_empty() {
+        if events.is_empty() && self.ready.is_empty() && !self.rest_rings() {
             self.look(events, sleep)?;
         }
         busy_poll.waited(clock::now().saturating_since(began));
@@ -310,21 +330,30 @@ impl<C: Core> Driver<C> {
         if event.token() == WAKER {
             return;
         }
-        let key = event.token().0 - 1;
+        let (key, kicked) = (
+            event.token().0 % (1 << RING_SHIFT) - 1,
+            (event.token().0 >> RING_SHIFT).checked_sub(1),
+        );
         let Some(Some(source)) = self.sources.get_mut(key) else {
             return;
         };
         let readiness = match source {
             Source::Guest(guest) => &mut guest.readiness,
             Source::Device(device) => &mut device.readiness,
-            Source::Listener(_) => {
+            Source::Vhost(connection) => {
+                kicked.into_iter().for_each(|ring| connection.kicked(ring));
+                &mut connection.readiness
+            }
+            Source::Listener(_) | Source::VhostSocket(_) => {
                 if !self.ready.contains(&key) {
                     self.ready.push_back(key);
                 }
                 return;
             }
         };
-        readiness.note(event);
+        if kicked.is_none() {
+            readiness.note(event);
+        }
         if !std::mem::replace(&mut readiness.queued, true) {
             self.ready.push_back(key);
         }
@@ -341,6 +370,14 @@ impl<C: Core> Driver<C> {
             Some(Source::Guest(mut guest)) => {
                 guest.readiness.queued = false;
                 self.with_guest(key, guest, true);
+            }
+            Some(socket @ Source::VhostSocket(_)) => {
+                self.sources[key] = Some(socket);
+                self.accept_vhost(key);
+            }
+            Some(Source::Vhost(mut connection)) => {
+                connection.readiness.queued = false;
+                self.with_vhost(key, connection, true);
             }
             Some(Source::Device(mut device)) => {
                 device.readiness.queued = false;
@@ -391,6 +428,7 @@ impl<C: Core> Driver<C> {
             if let Some(key) = self.resumed.pop_first() {
                 match self.take(key) {
                     Some(Source::Guest(guest)) => self.with_guest(key, guest, false),
+                    Some(Source::Vhost(connection)) => self.with_vhost(key, connection, false),
                     Some(other) => self.sources[key] = Some(other),
                     None => {}
                 }
@@ -491,6 +529,7 @@ impl<C: Core> Driver<C> {
             } if self.keeps_waiting(ticket, &why) => {}
             Command::Described { ticket, answer } => match self.asks.try_remove(ticket) {
                 Some(Asker::Guest { key, serial, name }) => self.guest_described(key, serial, &name, answer),
+                Some(Asker::Vhost { key, serial }) => self.vhost_described(key, serial, answer),
                 Some(Asker::Library { name, reply }) => self.library_described(&name, answer, reply),
                 None => {}
             },
@@ -540,6 +579,8 @@ impl<C: Core> Driver<C> {
                 self.program_leaves(user, is_closed);
                 self.leave_with_reply(User::Library(user), reply);
             }
+            Command::Attach { name, reply } => drop(reply.send(self.attach(&name))),
+            Command::Detach { name, reply } => drop(reply.send(self.detach(&name))),
             Command::Shutdown => self.shut_down(),
         }
     }
@@ -561,7 +602,14 @@ impl<C: Core> Driver<C> {
         );
     }
 
-    fn submit(&mut self, volume: VolumeHandle, session: SessionId, request: VolumeOp, is_probe: bool, origin: Origin) {
+    pub(super) fn submit(
+        &mut self,
+        volume: VolumeHandle,
+        session: SessionId,
+        request: VolumeOp,
+        is_probe: bool,
+        origin: Origin,
+    ) {
         let (kind, bytes) = Kind::of(&request);
         let since = self.now;
         let op = OpId(self.pending.insert(Pending {
@@ -594,6 +642,7 @@ impl<C: Core> Driver<C> {
         }
         match pending.origin {
             Origin::Library(waiter) => waiter.tell(result),
+            Origin::Vhost { key, serial, token } => self.complete_vhost((key, serial), token, result),
             Origin::Guest { key, serial, token } => {
                 if let Some(Some(Source::Guest(guest))) = self.sources.get_mut(key)
                     && guest.serial == serial
@@ -670,6 +719,7 @@ impl<C: Core> Driver<C> {
         }
         self.expel_distrusted_guests();
         self.ask_for_waiting();
+        self.check_vhost();
         self.report_reading();
         self.metrics.publish();
         self.metrics.in_flight.set(self.pending.len() as f64);
@@ -677,70 +727,6 @@ impl<C: Core> Driver<C> {
         self.metrics.load(self.core.device_load());
         self.metrics.calls(std::mem::take(&mut self.calls));
         self.metrics.guest_bytes.set(self.guest_bytes as f64);
-    }
-
-    fn shut_down(&mut self) {
-        if self.phase != Phase::Running {
-            return;
-        }
-        self.phase = Phase::Draining(self.now + DRAIN_DEADLINE);
-        self.look_at_processes(WATCHED_MAX);
-        for key in self.keys_of(|source| matches!(source, Source::Listener(_))) {
-            self.sources.remove(key);
-        }
-        for key in self.keys_of(|source| matches!(source, Source::Guest(_))) {
-            self.resumed.insert(key);
-        }
-    }
-
-    fn keys_of(&self, is_it: impl Fn(&Source) -> bool) -> Vec<usize> {
-        let matching = self
-            .sources
-            .iter()
-            .filter(|(_, source)| source.as_ref().is_some_and(&is_it));
-        matching.map(|(key, _)| key).collect()
-    }
-
-    /// Goes from one phase of the end to the next.
-    fn ended(&mut self) -> Option<Ended> {
-        if let Phase::Draining(deadline) = self.phase {
-            let late = self.now >= deadline;
-            if !late && (self.guests > 0 || !self.pending.is_empty()) {
-                return None;
-            }
-            self.unfinished = self.pending.len();
-            // Guests are told nothing of what did not end: they ask again elsewhere, or later.
-            for key in self.keys_of(|source| matches!(source, Source::Guest(_))) {
-                self.drop_guest(key);
-            }
-            let unfinished: Vec<usize> = self.pending.iter().map(|(index, _)| index).collect();
-            for index in unfinished {
-                self.reply(OpId(index as u64), Err(VolumeError::Shutdown));
-            }
-            // What the guests did not take is left for devices that say nothing.
-            self.phase = Phase::Releasing(deadline + RELEASE_DEADLINE);
-            self.settle();
-            for user in self.volumes.users() {
-                if let User::Library(user) = user {
-                    self.program_leaves(user, false);
-                }
-                self.leave(user);
-            }
-            let repairing: Vec<VolumeHandle> = self.repairing.keys().copied().collect();
-            for volume in repairing {
-                self.core.handle(self.now, Event::CloseVolume { volume });
-            }
-            self.settle();
-        }
-        match self.phase {
-            Phase::Releasing(deadline) => {
-                let unreleased = self.volumes.len() + self.repairing.len();
-                let unfinished = self.unfinished;
-                ((unreleased == 0 && self.claims == 0) || self.now >= deadline)
-                    .then_some(Ended { unfinished, unreleased })
-            }
-            Phase::Running | Phase::Draining(_) => None,
-        }
     }
 }
 
@@ -754,4 +740,9 @@ impl<C> Drop for Driver<C> {
 /// The token of a socket in the table.
 pub(super) fn token_of(key: usize) -> Token {
     Token(key + 1)
+}
+
+/// The token of the eventfd with which the guest of this connection kicks this ring.
+pub(super) fn kick_token(key: usize, ring: usize) -> Token {
+    Token(token_of(key).0 | (ring + 1) << RING_SHIFT)
 }

@@ -25,7 +25,7 @@ pub(super) fn disk_id(description: &VolumeDescription) -> DiskId {
 /// Who uses a volume.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum User {
-    /// An NBD connection, by its key.
+    /// An NBD or vhost-user connection, by its key.
     Guest(usize),
     /// The library.
     Library(UserId),

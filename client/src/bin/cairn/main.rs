@@ -83,6 +83,8 @@ fn run(cli: &'static Cli) -> Result<(), Failure> {
             Some(NodeCommand::Remove(args)) => commands::life::remove(global, args),
             None => process::node::run(global, args),
         },
+        Command::Attach(args) => commands::attach::attach(global, args),
+        Command::Detach(args) => commands::attach::detach(global, args),
         Command::Device(command) => commands::disks::run(global, command),
         Command::Explain(command) => commands::explain::run(global, command),
         Command::Setting(command) => commands::setting::run(global, command),

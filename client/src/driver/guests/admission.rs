@@ -205,16 +205,25 @@ impl<C: Core> Driver<C> {
         }
     }
 
-    /// Counts a refusal. Only some are logged, so that strangers can't fill the disk.
     pub(super) fn note_refusal(&mut self, from: Caller, words: &dyn fmt::Display) {
+        if self.count_refusal() {
+            tracing::warn!(%from, "an NBD client is refused: {words}");
+        }
+    }
+
+    /// Counts a refusal. Returns whether to log it.
+    pub(in crate::driver) fn count_refusal(&mut self) -> bool {
         self.metrics.guests_refused.increment(1);
+        self.may_log()
+    }
+
+    /// Whether to log one more warning that a client can repeat at will. Clients must not fill the disk.
+    pub(in crate::driver) fn may_log(&mut self) -> bool {
         let strangers = &mut self.strangers;
         if self.now >= strangers.log_until {
             (strangers.logged, strangers.log_until) = (0, self.now + REFUSAL_LOG_PERIOD);
         }
-        if strangers.logged < REFUSALS_LOGGED_MAX {
-            strangers.logged += 1;
-            tracing::warn!(%from, "an NBD client is refused: {words}");
-        }
+        strangers.logged = strangers.logged.saturating_add(1);
+        strangers.logged <= REFUSALS_LOGGED_MAX
     }
 }

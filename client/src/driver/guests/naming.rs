@@ -1,12 +1,11 @@
 //! The name of an NBD client, and its goodbye.
 
-use cairn_proto::guests;
 use cairn_proto::ids::GuestName;
 
 use super::{Caller, Guest, Over, Stage};
 use crate::core::api::VolumeDescription;
 use crate::driver::Core;
-use crate::driver::limits::{GUEST_ID_SHOWN_MAX, ROUNDS_MAX};
+use crate::driver::limits::ROUNDS_MAX;
 use crate::driver::socket::Calls;
 use crate::driver::thread::Driver;
 use crate::gate::api::{Door, SessionId};
@@ -14,7 +13,7 @@ use crate::nbd::{CloseReason, Input};
 
 /// Splits the export name `VOLUME:ID`. An empty ID stays a part of the volume's name, so the client is refused:
 /// a script with an unset variable must not run its VM without a name.
-pub(super) fn split_name(export: &str) -> (String, Option<String>) {
+pub(in crate::driver) fn split_name(export: &str) -> (String, Option<String>) {
     match export.split_once(':') {
         Some((volume, id)) if !id.is_empty() => (volume.to_string(), Some(id.to_string())),
         _ => (export.to_string(), None),
@@ -56,37 +55,17 @@ impl<C: Core> Driver<C> {
             Caller::User(_) => cairn_wire::local::peer_process(&guest.channel.stream),
             Caller::Tcp(_) => None,
         };
-        let seen = process.and_then(|process| Some((process, self.host.name_of(process)?)));
-        let (name, process, words, door) = match (&guest.id, seen) {
-            (Some(id), _) => {
-                let shown: String = id.escape_debug().take(GUEST_ID_SHOWN_MAX).collect();
-                let door = if guest.is_remote() { Door::Remote } else { Door::Local };
-                (GuestName::of_id(id), None, format!("guest `{shown}`"), door)
-            }
-            (None, Some((process, (name, program)))) => (
-                name,
-                Some(process),
-                format!("{program} (process {process})"),
-                Door::Local,
-            ),
-            (None, None) => (
-                GuestName::NONE,
-                None,
-                format!("a guest without a name ({})", guest.caller),
-                Door::Direct,
-            ),
+        let named = self.name_guest(guest.id.as_deref(), process, guest.caller);
+        let door = match named.name {
+            GuestName::NONE => Door::Direct,
+            _ if guest.is_remote() => Door::Remote,
+            _ => Door::Local,
         };
-        if name == GuestName::NONE && !self.settings.read_only {
-            let name = &volume.name;
+        if door == Door::Direct && !self.settings.read_only {
+            let (words, name) = (&named.words, &volume.name);
             tracing::warn!("{words} has connected, and can take back a disk that it has lost: let it open `{name}:ID`");
         }
-        let named = guests::Guest {
-            name,
-            process,
-            words,
-            ..Default::default()
-        };
-        self.arrive(SessionId(guest.serial), volume, named, door);
+        self.arrive(SessionId(guest.serial), volume, named, door, None);
     }
 
     pub(in crate::driver) fn close_outdated(&mut self, session: SessionId) {

@@ -49,7 +49,9 @@ impl<C: Core> Driver<C> {
         self.waiting.next_round = self.now + DESCRIBE_PAUSE;
         for ticket in std::mem::take(&mut self.waiting.tickets) {
             let asker = self.asks.remove(ticket);
-            let (Asker::Guest { name, .. } | Asker::Library { name, .. }) = &asker;
+            let Asker::Guest { name, .. } = &asker else {
+                unreachable!("only NBD clients wait here")
+            };
             let name = name.clone();
             self.describe(asker, name);
         }

@@ -1,6 +1,7 @@
 //! What can be written on the command line.
 
 mod access;
+mod attach;
 mod catalog;
 mod cluster;
 mod device;
@@ -16,6 +17,7 @@ use std::path::PathBuf;
 use clap::{Args, Parser, Subcommand};
 
 pub(crate) use access::{AccessCommand, AssignDevice, CreateAccess, Destination, RevokeAccess, RotateAccess};
+pub(crate) use attach::{Attach, Attachment, Detach};
 pub(crate) use catalog::*;
 pub(crate) use cluster::{
     CreateVolume, DeleteVolume, DrainNode, Events, FirstServer, GrowVolume, InitMeta, MetaCommand, NodeCommand,
@@ -102,6 +104,8 @@ pub(crate) enum Command {
     /// List, restore and purge deleted volumes
     #[command(subcommand)]
     Trash(TrashCommand),
+    Attach(Attach),
+    Detach(Detach),
     Node(Node),
     /// List, show, find, empty and remove the devices of the cluster
     #[command(subcommand)]

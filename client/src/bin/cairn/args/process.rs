@@ -145,15 +145,18 @@ pub(crate) struct Node {
     pub(crate) process: Process,
 }
 
-/// Serve volumes over NBD.
+/// Serve volumes to hypervisors, over vhost-user-blk and NBD.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
-  cairn export --credential host-4.cairn --nbd-unix /run/cairn/nbd.sock
+  cairn export --credential host-4.cairn --dir /run/cairn
   cairn export --credential host-4.cairn --nbd-tcp 127.0.0.1:10809 --volume vm1
   nbdinfo 'nbd+unix:///vm1?socket=/run/cairn/nbd.sock'")]
 pub(crate) struct Export {
-    /// The Unix socket to serve
+    /// Serve DIR/nbd.sock, and the sockets that `cairn attach` makes in DIR/vhost
+    #[arg(long, value_name = "DIR")]
+    pub(crate) dir: Option<PathBuf>,
+    /// Serve NBD on this Unix socket [default: DIR/nbd.sock]
     #[arg(long, value_name = "PATH")]
     pub(crate) nbd_unix: Option<PathBuf>,
     /// The TCP address to serve: clients need TLS and a guest's certificate
@@ -177,10 +180,10 @@ pub(crate) struct Export {
 /// Who can connect to the Unix socket of an export.
 #[derive(Args, Clone, Debug, Default)]
 pub(crate) struct Socket {
-    /// Let this group use the NBD socket, such as kvm for the QEMU of libvirt
+    /// Let this group use the sockets of volumes, such as kvm for the QEMU of libvirt
     #[arg(long = "socket-group", value_name = "GROUP")]
     pub(crate) group: Option<String>,
-    /// The mode of the NBD socket [default: 0600, or 0660 with --socket-group]
+    /// The mode of these sockets [default: 0600, or 0660 with --socket-group]
     #[arg(long = "socket-mode", value_name = "MODE")]
     pub(crate) mode: Option<SocketMode>,
 }

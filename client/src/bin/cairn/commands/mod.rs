@@ -1,6 +1,7 @@
 //! What commands do that ask the cluster, or change it. `args` has their arguments.
 
 pub(crate) mod access;
+pub(crate) mod attach;
 mod clone;
 pub(crate) mod completion;
 mod copy;

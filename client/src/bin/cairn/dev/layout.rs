@@ -7,7 +7,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
 
-use cairn_client::export::SocketAccess;
+use cairn_client::export::{CONTROL_SOCKET, SocketAccess};
 
 use crate::failure::Failure;
 use crate::limits::UNIX_PATH_BYTES_MAX;
@@ -82,7 +82,7 @@ impl Layout {
         let absolute = std::path::absolute(dir)
             .map_err(|error| Failure::usage(format!("--dir {} is no path: {error}", dir.display())))?;
         let layout = Layout { dir: absolute };
-        let socket = layout.socket();
+        let socket = layout.sub(CONTROL_SOCKET);
         let length = socket.as_os_str().len();
         if length > UNIX_PATH_BYTES_MAX {
             return Err(Failure::usage(format!(
@@ -306,10 +306,10 @@ mod tests {
         let long = format!("/{}", "x".repeat(110));
         let failure = Layout::new(Some(Path::new(&long))).unwrap_err();
         assert!(
-            failure.what.contains("120 bytes, and the system allows 107"),
+            failure.what.contains("124 bytes, and the system allows 107"),
             "{failure}"
         );
-        let fits = format!("/{}", "x".repeat(UNIX_PATH_BYTES_MAX - "//nbd.sock".len()));
+        let fits = format!("/{}", "x".repeat(UNIX_PATH_BYTES_MAX - "//control.sock".len()));
         assert!(Layout::new(Some(Path::new(&fits))).is_ok());
     }
 }

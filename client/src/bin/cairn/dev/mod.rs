@@ -15,6 +15,7 @@ mod parts;
 mod probe;
 mod ready;
 mod recover;
+mod sockets;
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -36,6 +37,7 @@ use layout::{Layout, Part};
 use memory::Memory;
 use parts::{Ended, Parts, Wishes, write_configs};
 use ready::{Progress, Start};
+use sockets::Sockets;
 
 /// Metadata servers and storage nodes of a new cluster.
 const COUNTS: (u32, u32) = (3, 3);
@@ -171,9 +173,14 @@ impl Cluster<'_> {
         };
         self.memory.set_ready();
         self.memory.store(&self.layout.state())?;
+        let mut sockets = Sockets::new(self.layout, self.meta.clone());
+        sockets.attach_all(volumes.iter().map(String::as_str)).await;
         self.announce(&volumes)?;
+        let following = sockets.follow();
+        tokio::pin!(following);
         loop {
             tokio::select! {
+                never = &mut following => match never {},
                 signal = self.signals.next() => {
                     say!("{signal} received, stopping");
                     break;

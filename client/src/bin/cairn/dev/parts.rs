@@ -95,6 +95,7 @@ pub(crate) fn write_configs(layout: &Layout, memory: &Memory, wishes: &Wishes) -
             }
             Part::Export => {
                 config.export = Some(ExportSection {
+                    dir: Some(layout.dir().to_path_buf()),
                     nbd_unix: Some(layout.socket()),
                     nbd_tcp: wishes.nbd_tcp,
                     plain_tcp: wishes.plain_tcp,

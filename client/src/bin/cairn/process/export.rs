@@ -1,6 +1,8 @@
-//! `cairn export`: flags and configuration become an NBD server.
+//! `cairn export`: flags and configuration become an export.
 
 use std::collections::BTreeMap;
+use std::fs::DirBuilder;
+use std::os::unix::fs::DirBuilderExt as _;
 
 use cairn_client::accounts::{group_id, user_id};
 use cairn_client::config::{Config, ExportSection, SocketMode};
@@ -20,6 +22,10 @@ pub(crate) fn run(global: &'static Global, args: &'static Export) -> Result<(), 
     let config = named_config(global)?;
     let settings = Settings::new(global.log.as_deref(), &args.process, &config.process);
     let export = export_config(args, &config, &settings)?;
+    if let Some(dir) = &export.dir {
+        let made = DirBuilder::new().recursive(true).mode(0o755).create(dir);
+        made.map_err(|error| Failure::unwritable(dir, &error))?;
+    }
     let found = context::credential(global, &config)?;
     let meta = credential::client(&found, &[Role::Hypervisor, Role::Operator], "export volumes")?;
     let metrics = settings.http_port()?;
@@ -117,19 +123,23 @@ fn access(args: &Export, section: &ExportSection) -> Result<Access, Failure> {
         socket,
         users: section.users.is_some().then_some(users),
         plain_tcp: args.plain_tcp || section.plain_tcp,
+        vhost_unsealed: section.vhost_unsealed,
     })
 }
 
 fn export_config(args: &Export, config: &Config, settings: &Settings) -> Result<ExportConfig, Failure> {
     let section = config.export.clone().unwrap_or_default();
     let access = access(args, &section)?;
-    let unix = args.nbd_unix.clone().or(section.nbd_unix).map(Listen::Unix);
+    let dir = args.dir.clone().or(section.dir).map(std::path::absolute).transpose();
+    let dir = dir.map_err(|error| Failure::usage(format!("the export's directory is no path: {error}")))?;
+    let unix = args.nbd_unix.clone().or(section.nbd_unix);
+    let unix = unix.or_else(|| Some(dir.as_ref()?.join("nbd.sock"))).map(Listen::Unix);
     let tcp = args.nbd_tcp.or(section.nbd_tcp).map(Listen::Tcp);
     let listen: Vec<Listen> = unix.into_iter().chain(tcp).collect();
     if listen.is_empty() {
-        return Err(Failure::usage("where to serve NBD is not given").hint(
-            "Say --nbd-unix PATH or --nbd-tcp ADDR, or write `nbd_unix` or `nbd_tcp` under [export] in the file of \
-             --config.",
+        return Err(Failure::usage("where to serve is not given").hint(
+            "Say --dir DIR, --nbd-unix PATH or --nbd-tcp ADDR, or write `dir`, `nbd_unix` or `nbd_tcp` under [export] \
+             in the file of --config.",
         ));
     }
     let volumes = if args.volumes.is_empty() {
@@ -142,6 +152,7 @@ fn export_config(args: &Export, config: &Config, settings: &Settings) -> Result<
     let default_export = volumes.first().filter(|_| volumes.len() == 1).cloned();
     Ok(ExportConfig {
         listen,
+        dir,
         only,
         access,
         default_export,

@@ -1,0 +1,256 @@
+//! How a vhost-user guest gets its volume, and how it gives the volume up.
+
+use cairn_proto::ids::{GuestName, RingPosition};
+use cairn_proto::time::Time;
+
+use super::{Connection, Over};
+use crate::core::api::VolumeDescription;
+use crate::driver::Core;
+use crate::driver::access::volume_of;
+use crate::driver::limits::{DESCRIBE_DEADLINE, DESCRIBE_PAUSE, HANDOVER_DEADLINE};
+use crate::driver::meta::{Job, OpenError};
+use crate::driver::thread::{Asker, Driver, Origin};
+use crate::driver::volumes::{User, disk_id};
+use crate::gate::api::{GuestEvent, SessionId};
+use crate::vhost;
+use crate::volume::api::VolumeOp;
+
+/// The volume of a connection.
+pub(super) enum Disk {
+    /// Nothing needs it yet.
+    Closed,
+    /// Meta is asked; again at this time, if the last question got no answer.
+    Opening(Option<Time>),
+    Open(Box<VolumeDescription>),
+    /// The running guest's volume is gone. All requests fail.
+    Gone,
+}
+
+/// The guest's standing at the gate. A session outlasts pauses and resets, so these need no metadata server.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Session {
+    None,
+    /// It begins when the volume is open, with the rings there.
+    Wanted(Option<RingPosition>),
+    /// The export's own first read runs.
+    Claiming(SessionId),
+    Serving(SessionId),
+    /// It has ended for a migration. The hypervisor waits for meta's note, at most until then.
+    HandingOver(SessionId, Time),
+}
+
+impl Connection {
+    /// Whether this guest may have the volume. A running guest keeps its volume after a rename. But the hypervisor can
+    /// forge the id in the marks, so meta must know it as that volume's guest.
+    fn may_have(&self, volume: &VolumeDescription) -> bool {
+        let is_guest = |name| name != GuestName::NONE && volume.guest.as_ref().is_some_and(|it| it.name == name);
+        let is_entitled = match self.opened {
+            Some(opened) => opened == disk_id(volume),
+            None => volume.name == self.disk_name || is_guest(self.guest.name),
+        };
+        is_entitled && self.device.volume().is_none_or(|id| id == volume.id)
+    }
+
+    fn is_snapshot(&self) -> bool {
+        volume_of(&self.disk_name) != self.disk_name
+    }
+
+    /// Ends the wait for meta's note of the handover.
+    fn end_handover(&mut self) {
+        self.session = Session::None;
+        self.device.handed_over();
+    }
+}
+
+impl<C: Core> Driver<C> {
+    pub(super) fn open_disk(&mut self, key: usize, connection: &mut Connection) {
+        let (name, serial) = (connection.disk_name.clone(), connection.serial);
+        let ticket = self.asks.insert(Asker::Vhost { key, serial });
+        let job = match connection.device.volume().filter(|_| !connection.is_snapshot()) {
+            Some(id) => Job::DescribeId { ticket, id },
+            None => Job::Describe {
+                ticket,
+                name,
+                deadline: DESCRIBE_DEADLINE,
+            },
+        };
+        let again = self.ask(job).is_err().then(|| {
+            self.asks.remove(ticket);
+            self.now + DESCRIBE_PAUSE
+        });
+        connection.disk = Disk::Opening(again);
+    }
+
+    /// Whether the connection may have this volume. No other may have a key command run.
+    pub(in crate::driver) fn vhost_may_open(&mut self, key: usize, serial: u64, volume: &VolumeDescription) -> bool {
+        self.connection(key)
+            .is_some_and(|connection| connection.serial == serial && connection.may_have(volume))
+    }
+
+    pub(in crate::driver) fn vhost_described(
+        &mut self,
+        key: usize,
+        serial: u64,
+        answer: Result<VolumeDescription, OpenError>,
+    ) {
+        let Some(mut connection) = self.take_connection(key, serial) else {
+            return;
+        };
+        let opened = answer.and_then(|volume| match connection.may_have(&volume) {
+            true => self.enter(User::Guest(key), &volume).map(|()| volume),
+            false => Err(OpenError::NotFound(connection.disk_name.clone())),
+        });
+        // A hypervisor that waits for the size has not started its guest. It is better refused than kept waiting.
+        let is_running = connection.session != Session::None;
+        match opened {
+            Ok(volume) => {
+                connection.device.set_disk(vhost::Disk {
+                    volume: volume.id,
+                    bytes: volume.size.0,
+                });
+                (connection.opened, connection.disk) = (Some(disk_id(&volume)), Disk::Open(Box::new(volume)));
+            }
+            Err(error @ OpenError::NotFound(_)) if is_running && connection.device.wants_message() => {
+                tracing::warn!(socket = connection.name, "the guest gets I/O errors: {error}");
+                connection.disk = Disk::Gone;
+            }
+            Err(error)
+                if matches!(error, OpenError::Unreachable(_)) || (is_running && connection.device.wants_message()) =>
+            {
+                if self.may_log() {
+                    tracing::warn!(socket = connection.name, "the guest waits: {error}");
+                }
+                connection.disk = Disk::Opening(Some(self.now + DESCRIBE_PAUSE));
+            }
+            Err(error) => return self.end_vhost(key, connection, &Over::Refused(error.to_string())),
+        }
+        if let Session::Wanted(rings) = connection.session {
+            self.begin_session(key, &mut connection, rings);
+        }
+        self.with_vhost(key, connection, false);
+    }
+
+    /// The rings have started there.
+    pub(super) fn begin_session(&mut self, key: usize, connection: &mut Connection, rings: Option<RingPosition>) {
+        match (connection.session, &connection.disk) {
+            (Session::Claiming(_), _) => {}
+            (Session::Serving(_), _) | (_, Disk::Gone) => connection.device.serve(),
+            (_, Disk::Open(volume)) if self.volumes.handle_of_user(User::Guest(key)).is_some() => {
+                self.serial += 1;
+                let session = SessionId(self.serial);
+                if !connection.is_snapshot() {
+                    // Meta can't tell a guest without a name from its own target.
+                    let rings = rings.filter(|_| connection.guest.name != GuestName::NONE);
+                    self.arrive(session, volume, connection.guest.clone(), connection.door, rings);
+                }
+                self.claim_disk(key, connection, session);
+            }
+            (_, disk) => {
+                let is_closed = matches!(disk, Disk::Closed);
+                connection.session = Session::Wanted(rings);
+                if is_closed {
+                    self.open_disk(key, connection);
+                }
+            }
+        }
+    }
+
+    /// A read has the gate claim the disk, before the guest's first request. So meta knows the name of each guest whose
+    /// rings have moved, and a guest can be migrated without any I/O (D6).
+    fn claim_disk(&mut self, key: usize, connection: &mut Connection, session: SessionId) {
+        let volume = self.volumes.handle_of_user(User::Guest(key));
+        let Some(volume) = volume.filter(|_| !self.settings.read_only && !connection.is_snapshot()) else {
+            connection.session = Session::Serving(session);
+            return connection.device.serve();
+        };
+        connection.session = Session::Claiming(session);
+        let origin = Origin::Vhost {
+            key,
+            serial: connection.serial,
+            token: None,
+        };
+        self.submit(volume, session, VolumeOp::Read { offset: 0, length: 1 }, false, origin);
+    }
+
+    /// The rings have stopped there for a migration. Leaving the volume releases it, so the target need not wait.
+    pub(super) fn hand_over(&mut self, key: usize, connection: &mut Connection, rings: Option<RingPosition>) {
+        let (Session::Serving(session), Some(volume)) = (connection.session, self.volumes.id_of_user(User::Guest(key)))
+        else {
+            return connection.device.handed_over();
+        };
+        let event = GuestEvent::Stopped {
+            session,
+            rings,
+            is_handover: true,
+        };
+        self.tell_gate(volume, event);
+        self.leave(User::Guest(key));
+        connection.disk = Disk::Closed;
+        connection.session = Session::HandingOver(session, self.now + HANDOVER_DEADLINE);
+    }
+
+    pub(in crate::driver) fn handed_over(&mut self, session: SessionId) {
+        for key in self.vhost.connections.clone() {
+            if let Some(connection) = self.connection(key)
+                && matches!(connection.session, Session::HandingOver(own, _) if own == session)
+            {
+                connection.end_handover();
+                self.resumed.insert(key);
+            }
+        }
+    }
+
+    /// Ends the session of a connection that is over. Only a guest that has stopped its rings says goodbye (D2).
+    pub(super) fn end_session(&mut self, key: usize, connection: &Connection, over: &Over) {
+        let goodbye = connection.device.stopped_at().filter(|_| matches!(over, Over::Closed));
+        let mut absent = connection.opened.map(|(volume, _)| (volume, connection.guest.name));
+        if let Session::Claiming(session) | Session::Serving(session) = connection.session
+            && let Some(volume) = self.volumes.id_of_user(User::Guest(key))
+        {
+            let event = match goodbye {
+                Some(rings) => GuestEvent::Stopped {
+                    session,
+                    rings,
+                    is_handover: false,
+                },
+                None => GuestEvent::Left {
+                    session,
+                    said_goodbye: false,
+                },
+            };
+            self.tell_gate(volume, event);
+            absent.take_if(|_| goodbye.is_some());
+        }
+        // The end of a process is noticed anyway. The process may also use the volume over another socket.
+        if let Some(socket) = self
+            .socket(connection.socket)
+            .filter(|_| connection.name != connection.disk_name)
+        {
+            socket.absent = absent.or(socket.absent);
+        }
+        self.leave(User::Guest(key));
+    }
+
+    /// Does what is due for a connection, and follows its volume's size.
+    pub(super) fn check_disk(&mut self, key: usize, connection: &mut Connection) {
+        if matches!(connection.session, Session::HandingOver(_, until) if until <= self.now) {
+            let socket = &connection.name;
+            tracing::warn!(
+                socket,
+                "the metadata servers have not noted the handover: the target waits for them"
+            );
+            connection.end_handover();
+        }
+        match &connection.disk {
+            Disk::Opening(Some(at)) if *at <= self.now => self.open_disk(key, connection),
+            Disk::Open(volume) => {
+                let handle = self.volumes.handle_of_user(User::Guest(key));
+                if let Some(bytes) = handle.and_then(|handle| self.core.size(handle)) {
+                    let volume = volume.id;
+                    connection.device.set_disk(vhost::Disk { volume, bytes });
+                }
+            }
+            _ => {}
+        }
+    }
+}

@@ -1,5 +1,4 @@
 #![doc = include_str!("../DESIGN.md")]
-#![forbid(unsafe_code)]
 
 pub mod batch;
 pub mod checker;

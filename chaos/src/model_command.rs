@@ -7,6 +7,7 @@
 
 mod guests;
 mod recovery;
+mod rings;
 mod snapshots;
 
 use std::io::{IsTerminal as _, Write as _};
@@ -63,11 +64,12 @@ pub(crate) fn run(args: &ModelArgs) -> ExitCode {
         list();
         guests::list();
         recovery::list();
+        rings::list();
         snapshots::list();
         return ExitCode::SUCCESS;
     }
     if let Some(name) = &args.without {
-        let models = [recovery::without, guests::without, snapshots::without];
+        let models = [recovery::without, guests::without, rings::without, snapshots::without];
         if let Some(is_found) = models.iter().find_map(|without| without(args, name)) {
             return crate::exit_code(is_found);
         }
@@ -86,7 +88,8 @@ pub(crate) fn run(args: &ModelArgs) -> ExitCode {
     let has_guests = args.scope.as_ref().is_none_or(|name| name == guests::SCOPE);
     let has_recovery = args.scope.as_ref().is_none_or(|name| name == recovery::SCOPE);
     let has_snapshots = args.scope.as_ref().is_none_or(|name| name == snapshots::SCOPE);
-    if chosen.is_empty() && !has_snapshots && !has_recovery && !has_guests {
+    let has_rings = args.scope.as_ref().is_none_or(|name| name == rings::SCOPE);
+    if chosen.is_empty() && !has_rings && !has_snapshots && !has_recovery && !has_guests {
         eprintln!("there is no such scope: `chaos model --list` names them");
         return ExitCode::from(2);
     }
@@ -110,6 +113,8 @@ pub(crate) fn run(args: &ModelArgs) -> ExitCode {
     }
     let (is_kept, guests) = has_guests.then(|| guests::check(args)).unzip();
     good &= is_kept != Some(false);
+    let (is_kept, rings) = has_rings.then(|| rings::check(args)).unzip();
+    good &= is_kept != Some(false);
     let (is_kept, snapshots) = has_snapshots.then(|| snapshots::check(args)).unzip();
     good &= is_kept != Some(false);
     let recovery = has_recovery.then(|| recovery::check(args));
@@ -120,11 +125,42 @@ pub(crate) fn run(args: &ModelArgs) -> ExitCode {
             "{}",
             json!({
                 "kept": good, "scopes": result, "walks": walks, "canaries": canaries,
-                "recovery": recovery, "guests": guests, "snapshots": snapshots,
+                "recovery": recovery, "guests": guests, "rings": rings, "snapshots": snapshots,
             })
         );
     }
     if good { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+fn list_rules<R>(scope: &str, rules: &[(R, &str, &str)]) {
+    println!("rules of the scope `{scope}`:");
+    for (_, name, left_out) in rules {
+        println!("  {name:<16} {left_out}");
+    }
+}
+
+/// Prints what the walks of a model have found: with all rules, and without each one. Returns whether all is as it
+/// must be.
+fn report_walks(
+    args: &ModelArgs,
+    scope: &str,
+    walks: u64,
+    broken: Option<(u64, String)>,
+    hunts: Vec<(&str, Option<String>)>,
+) -> (bool, serde_json::Value) {
+    let (broken_seed, harm) = broken.unzip();
+    let mut lines = vec![format!("{scope}: {walks} walks from seed {}", args.seed)];
+    lines.extend(harm);
+    let mut unproven: Vec<&str> = Vec::new();
+    for (name, harm) in &hunts {
+        unproven.extend(harm.is_none().then_some(*name));
+        lines.push(format!("without {name:<14} {}", harm.as_deref().unwrap_or("NOT SHOWN")));
+    }
+    if !args.json {
+        println!("{}", lines.join("\n  "));
+    }
+    let value = json!({ "rules": hunts.len(), "unproven": unproven, "walks": walks, "broken_seed": broken_seed });
+    (unproven.is_empty() && broken_seed.is_none(), value)
 }
 
 fn list() {

@@ -7,6 +7,7 @@ mod mutate;
 mod store;
 mod targets;
 mod trust;
+mod vhost;
 mod views;
 mod wrapped_key;
 
@@ -19,6 +20,7 @@ pub fn targets() -> impl Iterator<Item = &'static Target> {
         .iter()
         .chain(&store::TARGETS)
         .chain(trust::TARGETS)
+        .chain(&vhost::TARGETS)
         .chain([&wrapped_key::TARGET])
 }
 

@@ -19,8 +19,8 @@ use super::wait::wait_until;
 pub const READY_BOUND: Duration = Duration::from_secs(90);
 /// How long a cluster may take to stop when it is asked to.
 pub const STOP_BOUND: Duration = Duration::from_secs(30);
-/// A Unix socket's path has at most 107 bytes; this many are left for `/nbd.sock` and the like.
-const DIR_BYTES_MAX: usize = 80;
+/// A Unix socket's path has at most 107 bytes; this many are left for `/vhost/NAME.sock` and the like.
+const DIR_BYTES_MAX: usize = 72;
 /// Lines of each log that are shown when a test fails.
 const LOG_TAIL_LINES: usize = 40;
 
@@ -284,6 +284,11 @@ impl Dev {
     /// The NBD socket.
     pub fn socket(&self) -> PathBuf {
         self.path().join("nbd.sock")
+    }
+
+    /// The vhost-user socket of a volume.
+    pub fn vhost_socket(&self, volume: &str) -> PathBuf {
+        self.path().join("vhost").join(format!("{volume}.sock"))
     }
 
     /// Where a volume is.

@@ -37,6 +37,7 @@ pub mod steps;
 pub mod stop;
 pub mod tls;
 pub mod tools;
+pub mod vhost;
 pub mod vm;
 pub mod wait;
 mod zombie;

@@ -24,6 +24,7 @@ pub mod guests;
 pub mod message;
 pub mod promises;
 pub mod recovery;
+pub mod rings;
 pub mod rules;
 pub mod scope;
 pub mod script;

@@ -13,10 +13,7 @@ const HUNT_WALKS: u64 = 100_000;
 const WALKS_DIVISOR: u64 = 5;
 
 pub(super) fn list() {
-    println!("rules of the scope `{SCOPE}`:");
-    for (_, name, left_out) in RULES {
-        println!("  {name:<16} {left_out}");
-    }
+    super::list_rules(SCOPE, RULES);
 }
 
 fn hunt(args: &ModelArgs, rule: Rule) -> Option<Found> {
@@ -42,22 +39,13 @@ pub(super) fn without(args: &ModelArgs, name: &str) -> Option<bool> {
 pub(super) fn check(args: &ModelArgs) -> (bool, Value) {
     let walks = args.walks.div_ceil(WALKS_DIVISOR);
     let broken = search(args.seed..args.seed.saturating_add(walks), None);
-    let mut lines = vec![format!("{SCOPE}: {walks} walks from seed {}", args.seed)];
-    lines.extend(
-        broken
-            .iter()
-            .map(|found| format!("walk {}:\n    {}", found.seed, found.story.join("\n    "))),
-    );
-    let mut unproven: Vec<&str> = Vec::new();
-    for (rule, name, _) in RULES {
-        let harm = hunt(args, *rule).and_then(|found| Some(format!("walk {}: {}", found.seed, found.story.last()?)));
-        unproven.extend(harm.is_none().then_some(*name));
-        lines.push(format!("without {name:<11} {}", harm.as_deref().unwrap_or("NOT SHOWN")));
-    }
-    if !args.json {
-        println!("{}", lines.join("\n  "));
-    }
-    let broken_seed = broken.map(|found| found.seed);
-    let value = json!({ "rules": RULES.len(), "unproven": unproven, "walks": walks, "broken_seed": broken_seed });
-    (unproven.is_empty() && broken_seed.is_none(), value)
+    let broken = broken.map(|found| {
+        (
+            found.seed,
+            format!("walk {}:\n    {}", found.seed, found.story.join("\n    ")),
+        )
+    });
+    let harm = |rule| hunt(args, rule).and_then(|found| Some(format!("walk {}: {}", found.seed, found.story.last()?)));
+    let hunts = RULES.iter().map(|(rule, name, _)| (*name, harm(*rule)));
+    super::report_walks(args, SCOPE, walks, broken, hunts.collect())
 }

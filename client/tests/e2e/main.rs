@@ -39,5 +39,6 @@ mod refusals;
 mod reload;
 mod stand_in;
 mod support;
+mod vhost;
 mod week;
 mod wrong_cluster;

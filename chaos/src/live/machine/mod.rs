@@ -1,5 +1,5 @@
 //! An unmodified guest in QEMU: a distribution's kernel, an archive with busybox and e2fsprogs as its only file system,
-//! and a disk over NBD. A scenario is a shell script; what it says comes back over the serial line.
+//! and a disk over NBD or vhost-user-blk. A scenario is a shell script; what it says comes back over the serial line.
 
 mod cpio;
 
@@ -48,6 +48,9 @@ n=0; while [ ! -b /dev/vda ]; do n=$((n+1)); [ $n -gt 100 ] && { say "no disk /d
 . /scenario
 end 0
 "#;
+
+/// The start of a `drive` that is the path of a vhost-user socket.
+pub const VHOST_USER: &str = "vhost-user:";
 
 /// What a scenario gave.
 #[derive(Debug)]
@@ -137,8 +140,8 @@ impl Guest {
         self.boot(&drive, scenario, files, self.scratch.path()).outcome(bound)
     }
 
-    /// The same without waiting: `drive` is QEMU's description of the disk, as for `-drive`, and what comes over the serial line is
-    /// kept in `dir`.
+    /// The same without waiting: `drive` is QEMU's description of the disk, as for `-drive`, or [`VHOST_USER`] and a
+    /// path. What comes over the serial line is kept in `dir`.
     pub fn boot(&self, drive: &str, scenario: &str, files: &[(&str, &str)], dir: &Path) -> Machine {
         self.boot_with(drive, scenario, files, dir, &[])
     }
@@ -164,9 +167,15 @@ impl Guest {
             "console=ttyS0 quiet no_timer_check panic=-1 sysctl.kernel.hung_task_timeout_secs=30",
         ]);
         command.arg("-serial").arg(format!("file:{}", console.display()));
-        command.arg("-drive");
-        command.arg(format!("{drive},if=none,id=disk,cache=none,discard=unmap"));
-        command.args(["-device", "virtio-blk-pci,drive=disk"]);
+        if let Some(socket) = drive.strip_prefix(VHOST_USER) {
+            command.args(["-object", "memory-backend-memfd,id=ram,size=384M,share=on"]);
+            command.args(["-machine", "memory-backend=ram"]);
+            command.args(["-chardev", &format!("socket,id=disk,path={socket},reconnect=1")]);
+            command.args(["-device", "vhost-user-blk-pci,chardev=disk"]);
+        } else {
+            command.args(["-drive", &format!("{drive},if=none,id=disk,cache=none,discard=unmap")]);
+            command.args(["-device", "virtio-blk-pci,drive=disk"]);
+        }
         command.args(args);
         let errors = dir.join("qemu");
         let log = fs::File::create(&errors).expect("the log of QEMU can be created");

@@ -4,6 +4,7 @@ pub(crate) mod cluster;
 pub(crate) mod export;
 pub(crate) mod nbd;
 pub(crate) mod stamped;
+pub(crate) mod vm;
 
 use std::path::Path;
 use std::process::{Command, ExitStatus, Stdio};

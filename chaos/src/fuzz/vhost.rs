@@ -1,0 +1,152 @@
+//! What a hypervisor says over vhost-user, and what its guest puts into the rings.
+
+use cairn_client::vhost::limits::{HELD_BYTES_MAX, REQUESTS_MAX};
+use cairn_client::vhost::{Action, Device, Disk, Memory as _, Message};
+use cairn_client::volume::api::{OP_BYTES_MAX, VolumeError, VolumeOp, VolumeReply};
+use cairn_proto::ids::VolumeId;
+
+use super::Target;
+use crate::model::rings::descriptor;
+use crate::model::rings::front_end::{self, EVENT_IDX, LOG_ALL, PLAIN_FEATURES, RINGS, Ram, frame, places};
+
+pub(super) const TARGETS: [Target; 2] = [
+    Target {
+        name: "vhost-messages",
+        what: "the control messages of vhost-user",
+        cost: 4,
+        corpus: || vec![conversation()],
+        mend: |_| (),
+        run: |input| drop(converse(input, &memory(READ))),
+    },
+    Target {
+        name: "vhost-rings",
+        what: "a guest's rings, descriptor tables and requests",
+        cost: 4,
+        corpus: || [READ, 1, 4, 8, 11, 13].map(memory).into(),
+        mend: |_| (),
+        run: |input| drop(converse(&conversation(), input)),
+    },
+];
+
+const READ: u64 = 0;
+/// The input is the start of it.
+const MEMORY_BYTES: usize = 4096;
+/// Requests that one input may give, before the device counts as endless.
+const TAKEN_MAX: usize = 1 << 17;
+
+fn conversation() -> Vec<u8> {
+    let mut messages = vec![
+        frame(1, &[]),
+        frame(16, &[8]),
+        frame(24, &[60 << 32, 0]),
+        frame(31, &[0, 0, 8 << 16 | 2]),
+    ];
+    messages.extend(front_end::start(
+        MEMORY_BYTES,
+        PLAIN_FEATURES | EVENT_IDX | LOG_ALL,
+        [0; RINGS],
+    ));
+    messages.extend([
+        frame(13, &[1]),
+        front_end::stop(0),
+        front_end::stop(1),
+        frame(5, &[1, 0, 4096, 0, 0]),
+    ]);
+    messages.concat()
+}
+
+/// A guest's memory with a request of this kind in each ring: one direct, and one in an indirect table.
+fn memory(kind: u64) -> Vec<u8> {
+    let (ram, header) = (Ram::new(600), 560);
+    let (bytes, flags) = match kind {
+        READ | 8 => (512, 3),
+        1 => (512, 1),
+        _ => (16, 1),
+    };
+    let chain = [
+        descriptor(header, 16, 1, 1),
+        descriptor(header + 16, bytes, flags, 2),
+        descriptor(2000, 1, 2, 0),
+    ];
+    for (address, bytes) in [
+        (places(0).descriptors, &chain.concat()[..]),
+        (places(1).descriptors, &descriptor(512, 48, 4, 0)),
+        (512, &chain.concat()),
+        (places(0).available + 2, &[1]),
+        (places(1).available + 2, &[1]),
+        (header, &[kind, 8, 8, 8].map(u64::to_le_bytes).concat()),
+    ] {
+        ram.write(address, bytes).expect("it fits");
+    }
+    ram.0.take()
+}
+
+/// Returns the operations that the device has given.
+fn converse(mut messages: &[u8], memory: &[u8]) -> Vec<VolumeOp> {
+    let (mut device, mut ops) = (Device::new(false), Vec::new());
+    let map = |message: &Message, _| {
+        let ram = Ram::new(MEMORY_BYTES);
+        if matches!(message, Message::AddMemReg(_) | Message::SetMemTable(_)) {
+            ram.write(0, &memory[..memory.len().min(MEMORY_BYTES)])
+                .expect("it fits");
+        }
+        ram
+    };
+    device.set_disk(Disk {
+        volume: VolumeId(1),
+        bytes: 1 << 30,
+    });
+    while let Ok(rest) = front_end::tell(&mut device, messages, map) {
+        messages = rest;
+        serve(&mut device, &mut ops);
+        assert!(device.wants_message(), "a reply waits, and nothing is in progress");
+    }
+    ops
+}
+
+fn serve(device: &mut Device<Ram>, ops: &mut Vec<VolumeOp>) {
+    let mut running = Vec::new();
+    for _ in 0..TAKEN_MAX {
+        device.signal();
+        match device.poll_action() {
+            Some(Action::Started(_)) => device.serve(),
+            Some(Action::HandOver(_)) => device.handed_over(),
+            Some(_) => {}
+            None if device.has_requests() => running.extend(device.next_request()),
+            None => {
+                assert!(running.len() <= REQUESTS_MAX);
+                assert!(device.held_bytes() <= HELD_BYTES_MAX + u64::from(OP_BYTES_MAX));
+                let Some((token, op)) = running.pop() else {
+                    return device.rest();
+                };
+                device.complete(token, result(&op));
+                ops.push(op);
+            }
+        }
+    }
+    panic!("the device does not come to rest");
+}
+
+fn result(op: &VolumeOp) -> Result<VolumeReply, VolumeError> {
+    match *op {
+        VolumeOp::Read { length, .. } if length as usize > MEMORY_BYTES => Err(VolumeError::Damaged),
+        VolumeOp::Read { length, .. } => Ok(VolumeReply::Read(vec![vec![0; length as usize].into()])),
+        _ => Ok(VolumeReply::Done),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_unbroken_inputs_reach_the_volume() {
+        let asked = |kind| format!("{:?}", converse(&conversation(), &memory(kind)));
+        assert_eq!(asked(READ), format!("[{0}, {0}]", "Read { offset: 4096, length: 512 }"));
+        assert_eq!(
+            asked(11),
+            format!("[{0}, {0}]", "Discard { offset: 4096, length: 4096 }")
+        );
+        assert_eq!(asked(8), "[]");
+    }
+}

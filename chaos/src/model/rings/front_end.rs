@@ -1,0 +1,140 @@
+//! A hypervisor's side of vhost-user, in memory: what QEMU says to start a disk with two rings.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+
+use cairn_client::vhost::{Device, Fault, HEADER_BYTES, Header, Memory, Message, Violation, Window};
+
+/// Rings of the disk.
+pub const RINGS: usize = 2;
+/// Descriptors of each ring.
+pub const RING_SIZE: u16 = 8;
+/// Bytes of the marks for them.
+pub const MARKS_BYTES: usize = 64 + RINGS * 192;
+/// The feature that asks for notifications by index.
+pub const EVENT_IDX: u64 = 1 << 29;
+/// The feature that switches the dirty log on.
+pub const LOG_ALL: u64 = 1 << 26;
+/// `VERSION_1` and `PROTOCOL_FEATURES`.
+pub const PLAIN_FEATURES: u64 = 1 << 32 | 1 << 30;
+/// Where the guest's memory is in the hypervisor's process.
+const HOST_ADDRESS: u64 = 0x7f00_0000_0000;
+
+/// Shared memory.
+#[derive(Clone, Default)]
+pub struct Ram(pub Rc<RefCell<Vec<u8>>>);
+
+/// Where the parts of a ring are in the guest's memory.
+#[derive(Clone, Copy)]
+pub struct Places {
+    /// The table of descriptors.
+    pub descriptors: u64,
+    /// The available ring.
+    pub available: u64,
+    /// The used ring.
+    pub used: u64,
+}
+
+/// The places of this ring.
+pub fn places(ring: usize) -> Places {
+    let start = ring as u64 * 256;
+    Places {
+        descriptors: start,
+        available: start + 128,
+        used: start + 160,
+    }
+}
+
+impl Ram {
+    /// So many zeroes.
+    pub fn new(bytes: usize) -> Ram {
+        Ram(Rc::new(RefCell::new(vec![0; bytes])))
+    }
+
+    fn with<T>(&self, offset: u64, bytes: usize, access: impl FnOnce(&mut [u8]) -> T) -> Result<T, Fault> {
+        let mut all = self.0.borrow_mut();
+        let part = all.get_mut(offset as usize..).and_then(|rest| rest.get_mut(..bytes));
+        part.map(access).ok_or(Fault)
+    }
+}
+
+impl Memory for Ram {
+    fn read(&self, offset: u64, into: &mut [u8]) -> Result<(), Fault> {
+        self.with(offset, into.len(), |part| into.copy_from_slice(part))
+    }
+
+    fn write(&self, offset: u64, from: &[u8]) -> Result<(), Fault> {
+        self.with(offset, from.len(), |part| part.copy_from_slice(from))
+    }
+
+    fn load(&self, offset: u64) -> Result<u16, Fault> {
+        self.with(offset, 2, |part| u16::from_le_bytes([part[0], part[1]]))
+    }
+
+    fn store(&self, offset: u64, value: u16) -> Result<(), Fault> {
+        self.write(offset, &value.to_le_bytes())
+    }
+
+    fn set_bits(&self, offset: u64, bits: u8) -> Result<(), Fault> {
+        self.with(offset, 1, |part| part[0] |= bits)
+    }
+}
+
+/// A message whose payload is these numbers.
+pub fn frame(request: u32, payload: &[u64]) -> Vec<u8> {
+    let header = [request, 1, payload.len() as u32 * 8].map(u32::to_le_bytes).concat();
+    header
+        .into_iter()
+        .chain(payload.iter().flat_map(|word| word.to_le_bytes()))
+        .collect()
+}
+
+/// `GET_VRING_BASE`.
+pub fn stop(ring: usize) -> Vec<u8> {
+    frame(11, &[ring as u64])
+}
+
+/// `SET_FEATURES`.
+pub fn features(features: u64) -> Vec<u8> {
+    frame(2, &[features])
+}
+
+/// The messages that share the memory, the marks and the dirty log, and start the rings at these indices.
+pub fn start(memory_bytes: usize, feature_bits: u64, bases: [u16; RINGS]) -> Vec<Vec<u8>> {
+    let mut messages = vec![
+        frame(32, &[MARKS_BYTES as u64, 0, u64::from(RING_SIZE) << 16 | RINGS as u64]),
+        features(feature_bits),
+        frame(37, &[0, 0, memory_bytes as u64, HOST_ADDRESS, 0]),
+        frame(6, &[8, 0]),
+    ];
+    for (ring, base) in bases.into_iter().enumerate() {
+        let (at, number) = (places(ring), ring as u64);
+        let [descriptors, used, available] = [at.descriptors, at.used, at.available].map(|at| HOST_ADDRESS + at);
+        messages.extend([
+            frame(8, &[u64::from(RING_SIZE) << 32 | number]),
+            frame(10, &[u64::from(base) << 32 | number]),
+            frame(9, &[number, descriptors, used, available, at.used]),
+            frame(12, &[number]),
+        ]);
+    }
+    messages.extend((0..RINGS as u64).map(|ring| frame(18, &[1 << 32 | ring])));
+    messages
+}
+
+/// Gives the device the first message of these bytes, with one file if it takes any. Returns the bytes behind it.
+///
+/// # Errors
+/// The message is not whole, or is refused.
+pub fn tell<'a, M: Memory>(
+    device: &mut Device<M>,
+    bytes: &'a [u8],
+    map: impl Fn(&Message, Window) -> M,
+) -> Result<&'a [u8], Violation> {
+    let header = Header::decode(bytes)?;
+    let parts = bytes[HEADER_BYTES..].split_at_checked(header.payload_bytes);
+    let (payload, rest) = parts.ok_or(Violation("the input ends"))?;
+    let message = Message::decode(header, payload, 1)?;
+    let mappings = message.windows().into_iter().map(|window| map(&message, window));
+    device.handle(header, &message, mappings.collect())?;
+    Ok(rest)
+}

@@ -1,0 +1,67 @@
+//! The rings of vhost-user-blk, under an export that dies between any two accesses to shared memory.
+//!
+//! The model runs production's [device](cairn_client::vhost::Device). Around it, it plays the hypervisor (`front_end`),
+//! the guest (`guest`), and the export's driver (`world`). The guest and the hypervisor's copying also take their steps
+//! between any two accesses of the export. Reordering by the processor is not modelled.
+//!
+//! These must not happen:
+//! - a request gets no answer, two answers, or a wrong one;
+//! - a request is carried out after its answer;
+//! - the target of a migration lacks something that the export has written.
+//!
+//! To leave a rule out, the model drops what the export writes or signals for it.
+
+pub mod front_end;
+mod guest;
+mod world;
+
+pub use self::guest::descriptor;
+use self::world::World;
+
+/// A rule that can be left out.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Rule {
+    /// Requests are marked.
+    Marks,
+    /// The marks name the request that is answered next.
+    Last,
+    /// A ring that starts gets an interrupt.
+    Interrupt,
+    /// The export asks for kicks before it sleeps.
+    Kicks,
+    /// Writes are noted in the dirty log.
+    Log,
+}
+
+/// Each rule, its name, and what happens without it.
+pub const RULES: &[(Rule, &str, &str)] = &[
+    (Rule::Marks, "ring-marks", "the export marks no request"),
+    (Rule::Last, "ring-last", "the marks do not name the last answer"),
+    (
+        Rule::Interrupt,
+        "ring-interrupt",
+        "a new export sends no first interrupt",
+    ),
+    (Rule::Kicks, "ring-kicks", "the export sleeps without asking for kicks"),
+    (Rule::Log, "ring-log", "the export keeps no dirty log"),
+];
+
+/// Takes a random walk for each seed. Returns the first seed that does harm, and the harm.
+pub fn search(seeds: std::ops::Range<u64>, without: Option<Rule>) -> Option<(u64, String)> {
+    seeds
+        .into_iter()
+        .find_map(|seed| Some((seed, World::new(seed, without).play().err()?)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_request_is_lost_or_answered_twice_unless_a_rule_is_left_out() {
+        assert_eq!(search(0..300, None), None);
+        for (rule, name, _) in RULES {
+            assert!(search(0..300, Some(*rule)).is_some(), "{name} is not missed");
+        }
+    }
+}

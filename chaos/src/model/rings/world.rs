@@ -1,0 +1,307 @@
+//! The export around its device, and the steps of a walk.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+
+use cairn_client::vhost::{Action, Device, Disk, Fault, Memory, Message, Token};
+use cairn_client::volume::api::{VolumeOp, VolumeReply};
+use cairn_proto::ids::VolumeId;
+
+use super::Rule;
+use super::front_end::{self, EVENT_IDX, LOG_ALL, MARKS_BYTES, PLAIN_FEATURES, RINGS, Ram, places};
+use super::guest::{Guest, MEMORY_BYTES, available_event, content};
+use crate::rng::Rng;
+
+/// Steps of one walk.
+const STEPS: usize = 400;
+/// Turns in which an export must come to rest.
+const TURNS_MAX: usize = 200;
+
+/// All that the export's accesses meet.
+struct Machine {
+    guest: RefCell<Guest>,
+    rng: RefCell<Rng>,
+    /// The export dies after so many more accesses.
+    accesses_left: Cell<u64>,
+    without: Option<Rule>,
+}
+
+#[derive(Clone, Copy)]
+enum Part {
+    Memory,
+    Marks,
+    Log,
+}
+
+/// Shared memory as the export sees it.
+struct View {
+    ram: Ram,
+    part: Part,
+    machine: Rc<Machine>,
+}
+
+impl View {
+    /// Lets the others take a step. Returns whether the export still lives.
+    fn step(&self) -> bool {
+        let (machine, rng) = (&self.machine, &mut *self.machine.rng.borrow_mut());
+        if rng.permille(200) {
+            machine.guest.borrow_mut().step(rng);
+        }
+        machine
+            .accesses_left
+            .replace(machine.accesses_left.get().saturating_sub(1))
+            > 0
+    }
+
+    fn change(&self, offset: u64, change: impl FnOnce(&Ram) -> Result<(), Fault>) -> Result<(), Fault> {
+        let is_left_out = match (self.machine.without, self.part) {
+            (Some(Rule::Marks), Part::Marks) | (Some(Rule::Log), Part::Log) => true,
+            (Some(Rule::Last), Part::Marks) => offset % 192 == 64 + 12,
+            (Some(Rule::Kicks), Part::Memory) => offset == available_event(0),
+            _ => false,
+        };
+        if self.step() && !is_left_out {
+            change(&self.ram)
+        } else {
+            Ok(())
+        }
+    }
+}
+
+impl Memory for View {
+    fn read(&self, offset: u64, into: &mut [u8]) -> Result<(), Fault> {
+        self.step();
+        self.ram.read(offset, into)
+    }
+
+    fn write(&self, offset: u64, from: &[u8]) -> Result<(), Fault> {
+        self.change(offset, |ram| ram.write(offset, from))
+    }
+
+    fn load(&self, offset: u64) -> Result<u16, Fault> {
+        self.step();
+        self.ram.load(offset)
+    }
+
+    fn store(&self, offset: u64, value: u16) -> Result<(), Fault> {
+        self.change(offset, |ram| ram.store(offset, value))
+    }
+
+    fn set_bits(&self, offset: u64, bits: u8) -> Result<(), Fault> {
+        self.change(offset, |ram| ram.set_bits(offset, bits))
+    }
+}
+
+pub(super) struct World {
+    machine: Rc<Machine>,
+    rng: Rng,
+    marks: Ram,
+    device: Device<View>,
+    running: Vec<(Token, VolumeOp)>,
+    /// The index in the last reply to `GET_VRING_BASE`.
+    base: u16,
+}
+
+type Harm = Result<(), String>;
+
+impl World {
+    pub(super) fn new(seed: u64, without: Option<Rule>) -> World {
+        let mut rng = Rng::stream(seed, "rings");
+        let guest = Guest::new(rng.permille(700), *rng.pick(&[0, 65_520]));
+        World {
+            machine: Rc::new(Machine {
+                guest: RefCell::new(guest),
+                rng: RefCell::new(Rng::stream(seed, "between accesses")),
+                accesses_left: Cell::new(u64::MAX),
+                without,
+            }),
+            rng,
+            marks: Ram::new(MARKS_BYTES),
+            device: Device::new(false),
+            running: Vec::new(),
+            base: 0,
+        }
+    }
+
+    pub(super) fn play(mut self) -> Harm {
+        self.connect(None)?;
+        for _ in 0..STEPS {
+            match self.rng.below(40) {
+                0..=9 => self.machine.guest.borrow_mut().step(&mut self.rng),
+                10..=21 => self.take()?,
+                22..=30 => self.complete(),
+                31..=33 => self.device.rest(),
+                34..=36 => self.machine.accesses_left.set(self.rng.below(30)),
+                37 => self.begin_migration()?,
+                38 => self.end_migration()?,
+                _ => self.settle()?,
+            }
+            self.obey(false)?;
+            if self.is_dead() {
+                self.connect(None)?;
+            }
+        }
+        self.settle()
+    }
+
+    fn is_dead(&self) -> bool {
+        self.machine.accesses_left.get() == 0
+    }
+
+    fn feature_bits(&self) -> u64 {
+        let guest = self.machine.guest.borrow();
+        PLAIN_FEATURES | if guest.has_events { EVENT_IDX } else { 0 } | if guest.target.is_some() { LOG_ALL } else { 0 }
+    }
+
+    /// Starts an export. Without `bases` the hypervisor has lost the last one, and takes the used indices.
+    fn connect(&mut self, bases: Option<[u16; RINGS]>) -> Harm {
+        // Some exports die while they start.
+        let lasts = if self.rng.permille(200) {
+            self.rng.below(60)
+        } else {
+            u64::MAX
+        };
+        self.machine.accesses_left.set(lasts);
+        (self.device, self.running) = (Device::new(false), Vec::new());
+        let used = std::array::from_fn(|ring| self.machine.guest.borrow().number(places(ring).used + 2));
+        for message in front_end::start(MEMORY_BYTES, self.feature_bits(), bases.unwrap_or(used)) {
+            self.tell(&message)?;
+        }
+        self.device.set_disk(Disk {
+            volume: VolumeId(1),
+            bytes: 1 << 30,
+        });
+        self.obey(self.machine.without == Some(Rule::Interrupt))?;
+        if self.is_dead() { self.connect(None) } else { Ok(()) }
+    }
+
+    fn tell(&mut self, bytes: &[u8]) -> Harm {
+        let view = |message: &Message, _| {
+            let guest = self.machine.guest.borrow();
+            let (ram, part) = match message {
+                Message::SetInflightFd { .. } => (&self.marks, Part::Marks),
+                Message::SetLogBase(_) => (&guest.log, Part::Log),
+                _ => (&guest.memory, Part::Memory),
+            };
+            let (ram, machine) = (ram.clone(), self.machine.clone());
+            View { ram, part, machine }
+        };
+        let told = front_end::tell(&mut self.device, bytes, view);
+        told.map(drop).map_err(|violation| violation.to_string())
+    }
+
+    fn obey(&mut self, drops_interrupts: bool) -> Harm {
+        self.device.signal();
+        while let Some(action) = self.device.poll_action().filter(|_| !self.is_dead()) {
+            match action {
+                Action::Interrupt(ring) => {
+                    self.machine.guest.borrow_mut().rings[ring].is_interrupted |= !drops_interrupts
+                }
+                Action::Started(_) => self.device.serve(),
+                Action::HandOver(_) => self.device.handed_over(),
+                Action::Reply(bytes) => self.base = u16::from_le_bytes([bytes[16], bytes[17]]),
+                Action::Broken(_, why) => return Err(format!("BROKEN: the export says of a sound ring that {why}")),
+                Action::ReplyWithFile(..) | Action::Notify(_) | Action::NeedDisk => {}
+            }
+        }
+        self.machine.guest.borrow_mut().harm.take().map_or(Ok(()), Err)
+    }
+
+    fn take(&mut self) -> Harm {
+        for ring in 0..RINGS {
+            if std::mem::take(&mut self.machine.guest.borrow_mut().rings[ring].is_kicked) {
+                self.device.kicked(ring);
+            }
+        }
+        let Some((token, op)) = self.device.next_request().filter(|_| !self.is_dead()) else {
+            return Ok(());
+        };
+        let (VolumeOp::Read { offset, .. } | VolumeOp::Write { offset, .. }) = op else {
+            return Err(format!("WRONG: nobody has asked for {op:?}"));
+        };
+        let sector = offset / 512;
+        let is_open = self.machine.guest.borrow().open_sectors().any(|open| open == sector);
+        if !is_open || matches!(&op, VolumeOp::Write { data, .. } if *data != content(sector)) {
+            return Err(format!("LATE: request {sector} is carried out after its answer"));
+        }
+        self.running.push((token, op));
+        Ok(())
+    }
+
+    fn complete(&mut self) {
+        if self.running.is_empty() {
+            return;
+        }
+        let (token, op) = self.running.swap_remove(self.rng.index(self.running.len()));
+        let reply = match op {
+            VolumeOp::Read { offset, .. } => VolumeReply::Read(vec![content(offset / 512).into()]),
+            VolumeOp::Write { offset, .. } => {
+                self.machine.guest.borrow_mut().written.insert(offset / 512);
+                VolumeReply::Done
+            }
+            _ => unreachable!("only reads and writes are taken"),
+        };
+        self.device.complete(token, Ok(reply));
+    }
+
+    /// The guest makes no more requests, and the export works until it may sleep. Each request must have its answer.
+    fn settle(&mut self) -> Harm {
+        self.machine.guest.borrow_mut().is_running = false;
+        self.machine.accesses_left.set(u64::MAX);
+        for _ in 0..TURNS_MAX {
+            self.take()?;
+            self.complete();
+            self.obey(false)?;
+            self.device.rest();
+            (0..RINGS).for_each(|ring| self.machine.guest.borrow_mut().reap(ring));
+            if self.running.is_empty() && !self.device.has_requests() {
+                break;
+            }
+        }
+        let mut guest = self.machine.guest.borrow_mut();
+        guest.is_running = true;
+        let lost = guest.open_sectors().next();
+        lost.map_or(Ok(()), |sector| Err(format!("STALL: request {sector} gets no answer")))
+    }
+
+    fn begin_migration(&mut self) -> Harm {
+        let mut guest = self.machine.guest.borrow_mut();
+        let copy = guest.memory.0.borrow().clone();
+        guest.target = guest.target.take().or(Some(copy));
+        drop(guest);
+        self.tell(&front_end::features(self.feature_bits()))
+    }
+
+    /// Stops the rings, and goes on with fresh marks. Without a migration this is a pause.
+    fn end_migration(&mut self) -> Harm {
+        self.machine.guest.borrow_mut().is_running = false;
+        self.machine.accesses_left.set(u64::MAX);
+        let mut bases = [0; RINGS];
+        for (ring, base) in bases.iter_mut().enumerate() {
+            self.tell(&front_end::stop(ring))?;
+            for _ in 0..TURNS_MAX {
+                self.obey(false)?;
+                if self.device.wants_message() {
+                    break;
+                }
+                self.take()?;
+                self.complete();
+            }
+            if !self.device.wants_message() {
+                return Err(format!("STALL: ring {ring} does not stop"));
+            }
+            *base = self.base;
+        }
+        let mut guest = self.machine.guest.borrow_mut();
+        guest.is_running = true;
+        if (0..RINGS).any(|ring| guest.number(places(ring).used + 2) != bases[ring]) {
+            return Err("LOST: a ring has stopped with a request in progress".to_string());
+        }
+        if !guest.end_copying() {
+            return Err("DAMAGE: the target lacks a page that the export has written".to_string());
+        }
+        drop(guest);
+        self.marks = Ram::new(MARKS_BYTES);
+        self.connect(Some(bases))
+    }
+}

@@ -1,0 +1,143 @@
+//! A guest that writes and compares files for ever, and QEMU's monitor.
+
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::time::Duration;
+
+use cairn_chaos::live::machine::{Guest, Machine, VHOST_USER, said};
+use cairn_chaos::live::wait::wait_until;
+use serde_json::{Value, json};
+
+/// How long a guest on emulated processors, or a step of its migration, may take.
+pub(crate) const BOUND: Duration = Duration::from_secs(90);
+
+/// Writes files for ever, and compares all of them with what it has in memory, past its cache.
+const WORK: &str = r#"
+must /sbin/mke2fs -q -F -t ext4 /dev/vda
+must mount -t ext4 /dev/vda /mnt
+round=0
+while true; do
+  round=$((round+1))
+  must dd if=/dev/urandom of=/tmp/f$((round % 8)) bs=5000 count=$((1 + round % 50))
+  must cp /tmp/f$((round % 8)) /mnt/
+  must sync
+  echo 3 > /proc/sys/vm/drop_caches
+  for file in /tmp/f*; do must cmp $file /mnt/${file#/tmp/}; done
+  kernel_complaints | while read -r line; do say "complaint $line"; done
+  say "size $(cat /sys/block/vda/size)"
+  say "round $round"
+done
+"#;
+
+/// QEMU's way to take commands.
+pub(crate) struct Monitor(BufReader<UnixStream>);
+
+impl Monitor {
+    fn connect(dir: &Path) -> Monitor {
+        let mut stream = None;
+        wait_until(BOUND, || {
+            stream = UnixStream::connect(dir.join("monitor")).ok();
+            stream.is_some()
+        });
+        let stream = stream.expect("QEMU listens for commands");
+        stream.set_read_timeout(Some(BOUND)).unwrap();
+        let mut monitor = Monitor(BufReader::new(stream));
+        monitor.line();
+        monitor.run("qmp_capabilities", json!({}));
+        monitor
+    }
+
+    fn line(&mut self) -> Value {
+        let mut line = String::new();
+        self.0.read_line(&mut line).unwrap();
+        serde_json::from_str(&line).unwrap_or_else(|error| panic!("{error}: QEMU said `{line}`"))
+    }
+
+    #[track_caller]
+    pub(crate) fn run(&mut self, command: &str, arguments: Value) -> Value {
+        let request = json!({"execute": command, "arguments": arguments});
+        writeln!(self.0.get_mut(), "{request}").unwrap();
+        loop {
+            let line = self.line();
+            assert!(line["error"].is_null(), "{command}: {line}");
+            if !line["return"].is_null() {
+                return line["return"].clone();
+            }
+        }
+    }
+
+    #[track_caller]
+    pub(crate) fn wait_status(&mut self, question: &str, wanted: &str) {
+        let mut last = Value::Null;
+        let reached = wait_until(BOUND, || {
+            last = self.run(question, json!({}));
+            last["status"] == wanted
+        });
+        assert!(reached, "{question} never said `{wanted}`: {last}");
+    }
+}
+
+/// A guest at work, or a QEMU that waits for one.
+pub(crate) struct Vm {
+    pub(crate) machine: Machine,
+    pub(crate) monitor: Monitor,
+    dir: tempfile::TempDir,
+}
+
+impl Vm {
+    pub(crate) fn on(guest: &Guest, drive: &str, more: &[&str], awaits_another: bool) -> Vm {
+        let dir = tempfile::tempdir().unwrap();
+        let path = |name: &str| dir.path().join(name).display().to_string();
+        let monitor = format!("unix:{},server=on,wait=off", path("monitor"));
+        let incoming = format!("unix:{}", path("incoming"));
+        let mut args = vec!["-qmp", &monitor];
+        args.extend(more);
+        if awaits_another {
+            args.extend(["-incoming", &incoming]);
+        }
+        let patience = if drive.starts_with(VHOST_USER) {
+            ""
+        } else {
+            ",file.reconnect-delay=600"
+        };
+        let drive = format!("{drive}{patience}");
+        let machine = guest.boot_with(&drive, WORK, &[], dir.path(), &args);
+        let monitor = Monitor::connect(dir.path());
+        Vm { machine, monitor, dir }
+    }
+
+    /// The last round that has ended.
+    pub(crate) fn round(&self) -> u64 {
+        let said = said(&self.machine.console());
+        let rounds = said.iter().filter_map(|line| line.strip_prefix("round ")?.parse().ok());
+        rounds.max().unwrap_or(0)
+    }
+
+    /// Waits until the guest has done more of its work, every file of which was right.
+    #[track_caller]
+    pub(crate) fn expect_work(&mut self) {
+        let wanted = self.round() + 4;
+        let goes_on = wait_until(BOUND, || self.round() >= wanted || self.machine.has_ended());
+        let console = self.machine.console();
+        assert!(goes_on && self.round() >= wanted, "the guest is stuck:\n{console}");
+        assert!(
+            !console.contains("GUEST complaint"),
+            "its disk has failed it:\n{console}"
+        );
+    }
+
+    /// Waits until these words have come over the serial line.
+    #[track_caller]
+    pub(crate) fn expect_words(&self, words: &str) {
+        let has_them = wait_until(BOUND, || self.machine.console().contains(words));
+        assert!(has_them, "no `{words}` in:\n{}", self.machine.console());
+    }
+
+    pub(crate) fn migrate_to(&mut self, target: &Vm, bytes_per_second: u64) {
+        let limits = json!({"max-bandwidth": bytes_per_second, "downtime-limit": 2000});
+        self.monitor.run("migrate-set-parameters", limits);
+        let uri = format!("unix:{}", target.dir.path().join("incoming").display());
+        self.monitor.run("migrate", json!({ "uri": uri }));
+    }
+}

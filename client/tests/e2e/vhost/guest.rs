@@ -1,0 +1,116 @@
+//! A real guest with ext4 that syncs and compares its files, while its export ends and while it is moved.
+
+use std::path::Path;
+
+use cairn_chaos::live::machine::{Guest, VHOST_USER};
+use cairn_chaos::live::process::{self, CommandLine};
+use cairn_chaos::live::wait::wait_until;
+use rustix::process::Signal;
+use serde_json::json;
+
+use crate::support::cluster::{events, metric};
+use crate::support::export::Export;
+use crate::support::vm::{BOUND, Vm};
+use crate::support::{heavy, run, start};
+
+fn boot(guest: &Guest, socket: &Path, awaits_another: bool) -> Vm {
+    Vm::on(guest, &format!("{VHOST_USER}{}", socket.display()), &[], awaits_another)
+}
+
+#[test]
+fn a_guest_works_on_while_its_export_is_killed_and_replaced_ten_times() {
+    let Some(guest) = Guest::new() else { return };
+    let _turn = heavy();
+    let mut dev = start(&["demo:64M"]);
+    let mut vm = boot(&guest, &dev.vhost_socket("demo"), false);
+    vm.expect_work();
+    let line = CommandLine::of(dev.pid("export")).unwrap();
+    for round in 0..10 {
+        let export = dev.pid("export");
+        match round {
+            // The export dies with requests in hand.
+            1 => {
+                let nodes = ["node-1", "node-2"].map(|node| dev.pid(node));
+                nodes.into_iter().for_each(process::freeze);
+                assert!(wait_until(BOUND, || metric(
+                    &dev,
+                    "export",
+                    "cairn_client_operations_in_flight"
+                ) > 0.0));
+                dev.kill("export");
+                nodes.into_iter().for_each(process::resume);
+            }
+            // The guest keeps its volume, though another one has the name now. It also hears of the growth.
+            3 => {
+                dev.kill("export");
+                for line in ["grow demo 80M", "rename demo old --force", "create demo 64M"] {
+                    run(dev.cairn(&["volume"]).args(line.split(' '))).expect_success();
+                }
+            }
+            _ if round % 2 == 0 => {
+                process::signal(export, Signal::TERM);
+                assert!(wait_until(BOUND, || !process::is_running(export)));
+            }
+            _ => drop(dev.kill("export")),
+        }
+        dev.restart("export", &line);
+        vm.expect_work();
+    }
+    vm.expect_words("size 163840");
+    run(&mut dev.cairn(&["volume", "grow", "old", "96M"])).expect_success();
+    vm.expect_words("size 196608");
+
+    // A pause needs no metadata server.
+    let metas = ["meta-1", "meta-2", "meta-3"].map(|meta| dev.pid(meta));
+    metas.into_iter().for_each(process::freeze);
+    vm.monitor.run("stop", json!({}));
+    vm.monitor.run("cont", json!({}));
+    vm.expect_work();
+    metas.into_iter().for_each(process::resume);
+}
+
+#[test]
+fn a_guest_is_handed_over_and_no_copy_of_it_gets_the_disk() {
+    let Some(guest) = Guest::new() else { return };
+    let _turn = heavy();
+    let dev = start(&["demo:64M"]);
+    let dir = dev.path().join("x");
+    let _there = Export::start(dev.cairn(&["export", "--dir"]).arg(&dir));
+    run(dev.cairn(&["attach", "demo", "--dir"]).arg(&dir)).expect_success();
+    let (here, there) = (dev.vhost_socket("demo"), dir.join("vhost/demo.sock"));
+    let migrate = |source: &mut Vm, target: &Vm| {
+        source.migrate_to(target, 1 << 30);
+        source.monitor.wait_status("query-migrate", "completed");
+    };
+    let mut first = boot(&guest, &here, false);
+    first.expect_work();
+
+    // The target is late, and the source goes on. Then the target wakes up with an old memory.
+    let mut late = Vm::on(&guest, &format!("{VHOST_USER}{}", there.display()), &["-S"], true);
+    migrate(&mut first, &late);
+    first.monitor.run("cont", json!({}));
+    first.expect_work();
+    late.monitor.run("cont", json!({}));
+    late.expect_words("I/O error");
+    drop(late);
+    first.expect_work();
+
+    let mut second = boot(&guest, &there, true);
+    migrate(&mut first, &second);
+    second.expect_work();
+    second.expect_work();
+    first.monitor.run("cont", json!({}));
+    first.expect_words("I/O error");
+    drop(first);
+
+    // A VM that was paused first hands over when it ends. Its target waits for that.
+    let mut third = boot(&guest, &here, true);
+    second.monitor.run("stop", json!({}));
+    migrate(&mut second, &third);
+    third.monitor.wait_status("query-status", "paused");
+    third.monitor.run("cont", json!({}));
+    drop(second);
+    third.expect_work();
+    third.expect_work();
+    assert_eq!(events(&dev).get("taken-over"), None);
+}

@@ -1,0 +1,5 @@
+//! vhost-user-blk, with libblkio and with real guests.
+
+mod commands;
+mod guest;
+mod model;

@@ -1,0 +1,131 @@
+//! A client with many queues, against a model in memory.
+
+use std::time::Duration;
+
+use cairn_chaos::live::dev::Dev;
+use cairn_chaos::live::vhost::{Client, Request};
+use cairn_chaos::live::wait::wait_until;
+use cairn_chaos::rng::Rng;
+
+use crate::support::nbd::{ANSWER_BOUND, Nbd};
+use crate::support::{heavy, run, start};
+
+const QUEUES: usize = 5;
+const SLOTS: usize = 20;
+/// Each slot has a stripe of the disk for itself, so that no two requests overlap. Stripes share blocks at their ends.
+const STRIPE_BYTES: usize = (128 << 10) + 512;
+const KINDS: [Request; 6] = [
+    Request::Read,
+    Request::Read,
+    Request::Write,
+    Request::Write,
+    Request::Discard,
+    Request::WriteZeroes,
+];
+
+/// A request, and what its bytes hold when it is done.
+struct Sent {
+    request: Request,
+    offset: usize,
+    content: Vec<u8>,
+}
+
+fn connect(dev: &Dev) -> Client {
+    Client::connect(&dev.vhost_socket("demo"), QUEUES, SLOTS, STRIPE_BYTES).unwrap()
+}
+
+/// Sends a random request for each slot.
+fn send_all(client: &mut Client, disk: &[u8], rng: &mut Rng) -> Vec<Sent> {
+    let send = |slot| {
+        let first = rng.index(STRIPE_BYTES / 512);
+        let (offset, bytes) = (
+            slot * STRIPE_BYTES + first * 512,
+            512 * (1 + rng.index(STRIPE_BYTES / 512 - first)),
+        );
+        let (request, mut content) = (*rng.pick(&KINDS), vec![0; bytes]);
+        rng.fill(client.buffer(slot));
+        match request {
+            Request::Read => content.copy_from_slice(&disk[offset..][..bytes]),
+            Request::Write => content.copy_from_slice(&client.buffer(slot)[..bytes]),
+            Request::Discard | Request::WriteZeroes => {}
+        }
+        client.submit(slot, request, offset as u64, bytes);
+        Sent {
+            request,
+            offset,
+            content,
+        }
+    };
+    (0..SLOTS).map(send).collect()
+}
+
+/// Waits for an answer in each slot.
+fn wait_all(client: &mut Client, bound: Option<Duration>) {
+    let early: Vec<_> = (0..QUEUES)
+        .map(|queue| client.wait(queue, 0, Duration::ZERO).unwrap())
+        .collect();
+    for (queue, mut answers) in early.into_iter().enumerate() {
+        if let Some(bound) = bound {
+            answers.extend(client.wait(queue, SLOTS / QUEUES - answers.len(), bound).unwrap());
+        }
+        assert!(answers.iter().all(|(_, is_done)| *is_done), "{answers:?}");
+    }
+}
+
+fn read_all(client: &mut Client) -> Vec<u8> {
+    (0..SLOTS).for_each(|slot| client.submit(slot, Request::Read, (slot * STRIPE_BYTES) as u64, STRIPE_BYTES));
+    wait_all(client, Some(ANSWER_BOUND));
+    (0..SLOTS).flat_map(|slot| client.buffer(slot).to_vec()).collect()
+}
+
+/// Whether one request succeeds.
+pub(super) fn ask(client: &mut Client, request: Request, offset: u64, bytes: usize) -> bool {
+    client.submit(0, request, offset, bytes);
+    client.wait(0, 1, ANSWER_BOUND).unwrap()[0].1
+}
+
+#[test]
+fn many_queues_read_what_they_wrote_through_disconnects_and_growth() {
+    let _turn = heavy();
+    let dev = start(&["demo:16M"]);
+    let (mut disk, mut rng, mut client) = (vec![0; SLOTS * STRIPE_BYTES], Rng::new(25), connect(&dev));
+    for round in 1..=120 {
+        let all = send_all(&mut client, &disk, &mut rng);
+        if round % 8 > 0 {
+            wait_all(&mut client, Some(ANSWER_BOUND));
+            for (slot, sent) in all.iter().enumerate() {
+                let is_right = sent.request != Request::Read || client.buffer(slot).starts_with(&sent.content);
+                assert!(is_right, "round {round}: the read at {} is wrong", sent.offset);
+                disk[sent.offset..][..sent.content.len()].copy_from_slice(&sent.content);
+            }
+            continue;
+        }
+        // The requests are on their way. Each of their sectors may be old or new, but must then stay as it is.
+        wait_all(&mut client, None);
+        drop(client);
+        client = connect(&dev);
+        let (found, mut done) = (read_all(&mut client), disk.clone());
+        for sent in all {
+            done[sent.offset..][..sent.content.len()].copy_from_slice(&sent.content);
+        }
+        for ((found, old), new) in found.chunks(512).zip(disk.chunks(512)).zip(done.chunks(512)) {
+            assert!(
+                found == old || found == new,
+                "round {round}: a sector is neither old nor new"
+            );
+        }
+        disk = found;
+    }
+
+    assert!(
+        !ask(&mut client, Request::Write, (16 << 20) - 512, 1024),
+        "past the end"
+    );
+    run(&mut dev.cairn(&["volume", "grow", "demo", "200M"])).expect_success();
+    assert!(wait_until(ANSWER_BOUND, || client.size() == Ok(200 << 20)));
+    client.buffer(0).fill(7);
+    assert!(ask(&mut client, Request::Write, (200 << 20) - 512, 512));
+    let mut nbd = Nbd::connect(&dev.socket(), "demo").unwrap();
+    assert!(nbd.read(0, disk.len() as u32) == disk, "both doors show the same disk");
+    assert_eq!(nbd.read((200 << 20) - 512, 512), [7; 512]);
+}

@@ -22,6 +22,10 @@ enum Figure {
     Tls,
     /// Rate of an encrypted volume as a part of that of a plain one, at least.
     Encrypted,
+    /// Rate over vhost-user as a part of that of this peer, at least.
+    Vhost(Kind),
+    /// Processor time of the whole machine per I/O over vhost-user, as a part of that over NBD, at most.
+    VhostProcessor,
     /// Mean latency as a multiple of that of this peer, at most.
     Latency(Kind),
     /// Processor time of the whole machine per I/O in microseconds, at most.
@@ -48,6 +52,14 @@ const AIMS: &[Aim] = &[
     aim("randread-4k-qd64", Figure::Processor, 30.0),
     aim("seqwrite-1m-qd8", Figure::Rate(Kind::Ceph), 2.5),
     aim("seqread-1m-qd8", Figure::Rate(Kind::QemuNbd), 0.9),
+    aim("scan-order-qd1", Figure::Rate(Kind::QemuNbd), 0.9),
+    aim("scan-128k-qd1", Figure::Rate(Kind::QemuNbd), 0.6),
+    aim("randwrite-4k-qd1", Figure::Vhost(Kind::Cairn), 1.2),
+    aim("randread-4k-qd1", Figure::Vhost(Kind::Cairn), 1.4),
+    aim("randread-4k-qd1", Figure::Vhost(Kind::QemuNbd), 1.0),
+    aim("randwrite-4k-qd64", Figure::Vhost(Kind::QemuNbd), 1.3),
+    aim("randwrite-4k-qd64", Figure::VhostProcessor, 0.7),
+    aim("randread-4k-qd64", Figure::VhostProcessor, 0.5),
     aim("randwrite-4k-qd1", Figure::Tls, 0.9),
     aim("randread-4k-qd1", Figure::Tls, 0.9),
     aim("randwrite-4k-qd64", Figure::Tls, 0.8),
@@ -65,7 +77,11 @@ const AIMS: &[Aim] = &[
 pub fn table(samples: &[Sample]) -> String {
     let mut out = String::from("\nAims (median of the rounds, lowest–highest)\n");
     for aim in AIMS {
-        let mine = || samples.iter().filter(|s| s.case == aim.case && s.target == Kind::Cairn);
+        let subject = match aim.what {
+            Figure::Vhost(_) | Figure::VhostProcessor => Kind::CairnVhost,
+            _ => Kind::Cairn,
+        };
+        let mine = || samples.iter().filter(|s| s.case == aim.case && s.target == subject);
         if mine().next().is_none() {
             continue;
         }
@@ -82,6 +98,16 @@ pub fn table(samples: &[Sample]) -> String {
                 format!("rate / {}", peer.name()),
                 true,
                 beside(peer, |s| s.figures.iops),
+            ),
+            Figure::Vhost(peer) => (
+                format!("rate of vhost / {}", peer.name()),
+                true,
+                beside(peer, |s| s.figures.iops),
+            ),
+            Figure::VhostProcessor => (
+                "CPU of vhost / cairn".to_string(),
+                false,
+                beside(Kind::Cairn, |s| s.cpu.machine_us),
             ),
             Figure::Tls => (
                 "rate of tls / cairn".to_string(),

@@ -26,3 +26,4 @@ pub mod snapshots;
 pub mod stall;
 pub mod store;
 pub mod targets;
+pub mod vhost;

@@ -79,17 +79,21 @@ impl Library {
             operations: JoinSet::new(),
             content: Content::new(),
         };
-        let found = work::run(&mut target, load, seed)?;
-        Ok(Figures {
-            iops: found.iops,
-            bytes_per_s: found.bytes_per_s,
-            mean_us: found.mean_us,
-            p50_us: found.p50_us,
-            p99_us: found.p99_us,
-            p999_us: found.p999_us,
-            max_us: found.max_us,
-            ios: found.ops,
-        })
+        work::run(&mut target, load, seed).map(figures)
+    }
+}
+
+/// The figures of a load in this process, as fio would report them.
+pub fn figures(found: work::Figures) -> Figures {
+    Figures {
+        iops: found.iops,
+        bytes_per_s: found.bytes_per_s,
+        mean_us: found.mean_us,
+        p50_us: found.p50_us,
+        p99_us: found.p99_us,
+        p999_us: found.p999_us,
+        max_us: found.max_us,
+        ios: found.ops,
     }
 }
 

@@ -14,7 +14,7 @@ use cairn_benches::snapshots::{self, SnapshotsOptions};
 use cairn_benches::stall::{self, StallOptions};
 use cairn_benches::store::spin::{self, SpinOptions};
 use cairn_benches::store::{self, StoreOptions};
-use cairn_benches::targets::Kind;
+use cairn_benches::targets::{Kind, Medium};
 use cairn_proto::units::ByteSize;
 use clap::{Parser, Subcommand};
 
@@ -220,6 +220,9 @@ struct FioArguments {
     /// What to measure, separated by commas; the first is compared with the others.
     #[arg(long, value_enum, value_delimiter = ',', default_values = ["cairn", "raw", "raw-dsync3", "qemu-nbd"])]
     targets: Vec<Kind>,
+    /// What the files of all targets lie on.
+    #[arg(long, value_enum, default_value = "disk")]
+    medium: Medium,
     /// Measure what TLS to the devices costs, and the time of attaching: short for `--targets cairn-tls,cairn`.
     #[arg(long, conflicts_with = "targets")]
     tls: bool,
@@ -333,6 +336,7 @@ fn run_matrix(arguments: FioArguments) -> Result<(), String> {
         size: arguments.size,
         dir: arguments.cluster.dir,
         cairn: arguments.cluster.cairn,
+        medium: arguments.medium,
         before: arguments.before,
         json: arguments.json,
     })
@@ -348,6 +352,7 @@ fn run_volume(arguments: VolumeArguments) -> Result<(), String> {
         size: arguments.size,
         dir: arguments.cluster.dir,
         cairn: arguments.cluster.cairn,
+        medium: Medium::Disk,
         before: None,
         json: arguments.json,
     })

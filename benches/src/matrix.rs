@@ -6,9 +6,12 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use cairn_chaos::live::dev::{Dev, STOP_BOUND};
 use cairn_chaos::live::fio::{self, Figures};
-use cairn_chaos::live::tools;
+use cairn_chaos::live::wait::wait_until;
+use cairn_chaos::live::{process, tools};
 use cairn_proto::units::ByteSize;
+use rustix::process::Signal;
 
 use crate::aims;
 use crate::attach;
@@ -17,7 +20,8 @@ use crate::cost::{Counted, Cpu, CpuPerIo, Stages};
 use crate::library;
 use crate::report;
 use crate::store::work::Load;
-use crate::targets::{Kind, Up, bring_up, build_cairn, device_size};
+use crate::targets::{Kind, Medium, Up, VOLUME, bring_up, build_cairn, device_size};
+use crate::vhost;
 
 /// How much longer than its runtime a case may take.
 const CASE_GRACE: Duration = Duration::from_secs(60);
@@ -37,7 +41,9 @@ pub struct MatrixOptions {
     pub cases: Vec<String>,
     /// Bytes that the I/O is spread over.
     pub size: String,
-    /// Where the files lie; `target/bench` when not given.
+    /// What the files lie on.
+    pub medium: Medium,
+    /// Where the files lie; `target/bench` or `/dev/shm` when not given.
     pub dir: Option<PathBuf>,
     /// The `cairn` program; built when not given.
     pub cairn: Option<PathBuf>,
@@ -63,14 +69,16 @@ const fn case(name: &'static str, rw: &'static str, bs: &'static str, depth: u32
 
 /// The cases, in the order in which they run: the first reads find what was written in order, the last ones what random writes have scattered
 /// where a target never writes in place.
-pub const CASES: [Case; 8] = [
+pub const CASES: [Case; 10] = [
     case("seqwrite-1m-qd8", "write", "1M", 8),
     case("seqread-order-qd8", "read", "1M", 8),
+    case("scan-order-qd1", "read", "128k", 1),
     case("randwrite-4k-qd1", "randwrite", "4k", 1),
     case("randwrite-4k-qd16", "randwrite", "4k", 16),
     case("randwrite-4k-qd64", "randwrite", "4k", 64),
     case("randread-4k-qd1", "randread", "4k", 1),
     case("randread-4k-qd64", "randread", "4k", 64),
+    case("scan-128k-qd1", "read", "128k", 1),
     case("seqread-1m-qd8", "read", "1M", 8),
 ];
 
@@ -137,7 +145,10 @@ pub fn run(options: &MatrixOptions) -> Result<(), String> {
     if options.before.is_some() {
         targets.insert(targets.len().min(1), Kind::CairnBefore);
     }
-    let default_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/bench");
+    let default_dir = match options.medium {
+        Medium::Disk => Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/bench"),
+        Medium::Memory => "/dev/shm".into(),
+    };
     let dir = options.dir.clone().unwrap_or(default_dir);
     let dir = fs::create_dir_all(&dir).and_then(|()| dir.canonicalize());
     let dir = dir.map_err(|error| format!("the directory for the files can't be made: {error}"))?;
@@ -146,7 +157,7 @@ pub fn run(options: &MatrixOptions) -> Result<(), String> {
     for kind in &targets {
         eprintln!("{}: up and written in full with {size}", kind.name());
         let other = options.before.as_ref().filter(|_| *kind == Kind::CairnBefore);
-        let target = bring_up(*kind, &dir, size, other.unwrap_or(&cairn))?;
+        let target = bring_up(*kind, options.medium, &dir, size, other.unwrap_or(&cairn))?;
         fill(&target, size)?;
         up.push(target);
     }
@@ -167,11 +178,23 @@ pub fn run(options: &MatrixOptions) -> Result<(), String> {
     print!("{}", report::stages(&samples, &cases));
     print!("{}", aims::table(&samples));
     print!("{}", attach::table(&up, options.rounds)?);
+    up.iter()
+        .filter_map(|target| target.cluster.as_ref())
+        .for_each(stop_in_order);
     if let Some(path) = &options.json {
         let text = format!("{:#}\n", report::json(&samples));
         fs::write(path, text).map_err(|error| format!("{}: {error}", path.display()))?;
     }
     Ok(())
+}
+
+/// A program that collects a profile for the compiler writes it when it ends in order.
+fn stop_in_order(cluster: &Dev) {
+    // The export first: it needs the others for its release.
+    for pid in cluster.pids().into_values() {
+        process::signal(pid, Signal::TERM);
+        wait_until(STOP_BOUND, || !process::is_running(pid));
+    }
 }
 
 fn wanted(parts: &[String], name: &str) -> bool {
@@ -235,9 +258,12 @@ fn measure(case: &Case, up: &Up, round: u32, size: ByteSize, runtime_s: u32) -> 
     }
     let (counted, system_calls) = (counted(up), up.cluster.as_ref().map(SystemCalls::now));
     let (wake_ups, cpu) = (WakeUps::now(&up.roles), Cpu::now(&up.roles));
-    let figures = match &up.library {
-        Some(library) => library.run(&case.load(size, runtime)?, round.into())?,
-        None => {
+    let figures = match (&up.library, &up.cluster) {
+        (Some(library), _) => library.run(&case.load(size, runtime)?, round.into())?,
+        (None, Some(cluster)) if up.kind == Kind::CairnVhost => {
+            vhost::run(&cluster.vhost_socket(VOLUME), &case.load(size, runtime)?, round.into())?
+        }
+        (None, _) => {
             let report = fio::run(case.name, &up.target, &args, runtime + CASE_GRACE);
             let report = report.map_err(|error| error.to_string())?;
             if case.reads() { report.read } else { report.write }
@@ -280,7 +306,12 @@ mod tests {
         for (case, load) in CASES.iter().zip(loads) {
             assert_eq!(load.write, case.name.contains("write"), "{}", case.name);
             assert_eq!(load.random, case.name.starts_with("rand"), "{}", case.name);
-            assert_eq!(load.blocks, if load.random { 1 } else { 256 }, "{}", case.name);
+            let blocks = match (load.random, load.depth) {
+                (true, _) => 1,
+                (false, 1) => 32,
+                (false, _) => 256,
+            };
+            assert_eq!(load.blocks, blocks, "{}", case.name);
             assert!(case.name.ends_with(&format!("qd{}", load.depth)), "{}", case.name);
             assert_eq!(load.span, (1 << 30) / 4096);
         }

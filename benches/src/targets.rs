@@ -10,6 +10,7 @@ use cairn_chaos::live::fio::Target;
 use cairn_chaos::live::process::Guarded;
 use cairn_chaos::live::tools;
 use cairn_chaos::live::wait::wait_until;
+use cairn_client::config::{Config, WriteCache};
 use cairn_proto::units::ByteSize;
 use clap::ValueEnum;
 
@@ -31,6 +32,8 @@ pub enum Kind {
     Cairn,
     /// The same, a cluster of its own, through the library in this process instead of NBD and fio.
     CairnLibrary,
+    /// The same, a cluster of its own, over vhost-user-blk by libblkio in this process instead of NBD and fio.
+    CairnVhost,
     /// The same as `cairn`, with TCP and TLS instead of Unix sockets between the export and the devices.
     CairnTls,
     /// The same as `cairn`, a cluster of another build: what a change gives, within one run.
@@ -51,12 +54,26 @@ pub enum Kind {
     Ceph,
 }
 
+/// What the files of all targets lie on.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
+pub enum Medium {
+    /// The disk under the directory.
+    Disk,
+    /// Memory, without flushes. It stands in for NVMe with power-loss protection: only the software's cost is left.
+    Memory,
+}
+
 impl Kind {
     /// Whether it is a cluster of Cairn's.
     pub fn is_cairn(self) -> bool {
         matches!(
             self,
-            Kind::Cairn | Kind::CairnTls | Kind::CairnLibrary | Kind::CairnBefore | Kind::CairnEncrypted
+            Kind::Cairn
+                | Kind::CairnVhost
+                | Kind::CairnTls
+                | Kind::CairnLibrary
+                | Kind::CairnBefore
+                | Kind::CairnEncrypted
         )
     }
 
@@ -64,6 +81,7 @@ impl Kind {
     pub fn name(self) -> &'static str {
         match self {
             Kind::Cairn => "cairn",
+            Kind::CairnVhost => "vhost",
             Kind::CairnTls => "tls",
             Kind::CairnLibrary => "library",
             Kind::CairnBefore => "before",
@@ -98,11 +116,9 @@ pub struct Up {
 }
 
 /// Brings a target up in `dir`, with room for `size` bytes. `cairn` is the program, used where there is a cluster.
-pub fn bring_up(kind: Kind, dir: &Path, size: ByteSize, cairn: &Path) -> Result<Up, String> {
+pub fn bring_up(kind: Kind, medium: Medium, dir: &Path, size: ByteSize, cairn: &Path) -> Result<Up, String> {
     match kind {
-        _ if kind.is_cairn() => {
-            return bring_up_cairn(kind, dir, size, cairn);
-        }
+        _ if kind.is_cairn() => return bring_up_cairn(kind, medium, dir, size, cairn),
         Kind::Ceph => return bring_up_ceph(dir, size),
         _ => {}
     }
@@ -134,7 +150,12 @@ pub fn bring_up(kind: Kind, dir: &Path, size: ByteSize, cairn: &Path) -> Result<
             "-e",
             "16",
             "--cache=none",
-            "--aio=native",
+            // On tmpfs native AIO would do each request in the caller.
+            if medium == Medium::Memory {
+                "--aio=io_uring"
+            } else {
+                "--aio=native"
+            },
             "-x",
             VOLUME,
             "-k",
@@ -189,14 +210,17 @@ pub fn check_room(dir: &Path, files: ByteSize) -> Result<(), String> {
     Ok(())
 }
 
-fn bring_up_cairn(kind: Kind, dir: &Path, size: ByteSize, cairn: &Path) -> Result<Up, String> {
+fn bring_up_cairn(kind: Kind, medium: Medium, dir: &Path, size: ByteSize, cairn: &Path) -> Result<Up, String> {
     check_room(dir, ByteSize(device_size(size).0 * 3))?;
     let options = DevOptions::new(cairn)
         .local_tls(kind == Kind::CairnTls)
         .volumes(&[&format!("{VOLUME}:{}", size.0)])
         .device_size(&device_size(size).0.to_string());
     let dir = DevDir::new(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
-    let cluster = Dev::start(options, dir).map_err(|error| error.to_string())?;
+    let mut cluster = Dev::start(options, dir).map_err(|error| error.to_string())?;
+    if medium == Medium::Memory {
+        stop_flushing(&mut cluster)?;
+    }
     if kind == Kind::CairnEncrypted {
         encrypt(&cluster, size)?;
     }
@@ -205,6 +229,8 @@ fn bring_up_cairn(kind: Kind, dir: &Path, size: ByteSize, cairn: &Path) -> Resul
     if kind == Kind::CairnLibrary {
         library = Some(Library::open(&cluster.path().join("cairn.toml"), VOLUME)?);
         roles.push(("load+library", std::process::id() as i32));
+    } else if kind == Kind::CairnVhost {
+        roles.push(("libblkio", std::process::id() as i32));
     }
     Ok(Up {
         kind,
@@ -217,6 +243,30 @@ fn bring_up_cairn(kind: Kind, dir: &Path, size: ByteSize, cairn: &Path) -> Resul
         _ceph: None,
         _files: None,
     })
+}
+
+/// Restarts each node with write cache `none`.
+fn stop_flushing(cluster: &mut Dev) -> Result<(), String> {
+    for node in cluster.pids().into_keys().filter(|part| part.starts_with("node")) {
+        let path = cluster.path().join("conf").join(format!("{node}.toml"));
+        let mut config = Config::load(&path).map_err(|error| error.to_string())?;
+        for device in config.node.iter_mut().flat_map(|node| &mut node.devices) {
+            device.write_cache = Some(WriteCache::None);
+        }
+        fs::write(&path, config.to_toml()).map_err(|error| format!("{}: {error}", path.display()))?;
+        let line = cluster.kill(&node);
+        cluster.restart(&node, &line);
+    }
+    let is_healthy = || {
+        let checked = cluster.cairn(&["status", "--check"]).output();
+        checked.is_ok_and(|checked| checked.status.success())
+    };
+    match wait_until(LISTEN_BOUND, is_healthy) {
+        true => Ok(()),
+        false => Err(format!(
+            "the cluster is not healthy {LISTEN_BOUND:?} after its nodes restarted"
+        )),
+    }
 }
 
 /// Replaces the cluster's empty volume by an encrypted one.

@@ -1,0 +1,49 @@
+//! A volume over vhost-user-blk, without a guest: the cases of the matrix in a closed loop in this process.
+
+use std::path::Path;
+use std::time::Duration;
+
+use cairn_chaos::live::fio::Figures;
+use cairn_chaos::live::vhost::{Client, Request};
+use cairn_proto::limits::BLOCK_BYTES;
+
+use crate::library::figures;
+use crate::store::content::Content;
+use crate::store::work::{self, Load, Target, Work};
+
+/// How long one operation may take.
+const ANSWER_BOUND: Duration = Duration::from_secs(60);
+
+struct Driving(Client);
+
+/// Runs one case over a new connection; `seed` chooses the places. An I/O error ends it.
+pub fn run(socket: &Path, load: &Load, seed: u64) -> Result<Figures, String> {
+    let mut client = Client::connect(socket, 1, load.depth, load.blocks as usize * BLOCK_BYTES)?;
+    // The first request waits until the volume is attached. That is not what is measured.
+    client.submit(0, Request::Read, 0, BLOCK_BYTES);
+    client.wait(0, 1, ANSWER_BOUND)?;
+    let mut content = Content::new();
+    for slot in 0..load.depth {
+        client.buffer(slot).copy_from_slice(&content.next(load.blocks));
+    }
+    work::run(&mut Driving(client), load, seed).map(figures)
+}
+
+impl Target for Driving {
+    fn submit(&mut self, id: usize, work: Work) {
+        let request = if work.write { Request::Write } else { Request::Read };
+        let (offset, bytes) = (work.block * BLOCK_BYTES as u64, work.blocks as usize * BLOCK_BYTES);
+        self.0.submit(id, request, offset, bytes);
+    }
+
+    fn wait(&mut self, done: &mut Vec<usize>) -> Result<(), String> {
+        for (slot, is_done) in self.0.wait(0, 1, ANSWER_BOUND)? {
+            done.push(is_done.then_some(slot).ok_or("an I/O error over vhost-user")?);
+        }
+        Ok(())
+    }
+
+    fn device_bytes(&self) -> u64 {
+        0
+    }
+}

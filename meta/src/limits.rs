@@ -232,6 +232,8 @@ pub const EPOCH_MAX: u64 = 1 << 62;
 pub const FOUND_COPIES_MAX: usize = 64;
 /// How long a leader waits before it finishes a recovery: for any client, and for a holder that nodes still serve.
 pub const CLIENTS_RETURN_MS: (u64, u64) = (3000, 30_000);
+/// How long a log that is dropped waits until `sled` has released its lock.
+pub const LOG_CLOSE_MS: u64 = 30_000;
 /// Seconds between two backups.
 pub const BACKUP_INTERVAL_S: u64 = 3600;
 /// Seconds until the first backup, and between attempts while nobody leads.

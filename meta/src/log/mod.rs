@@ -1,5 +1,6 @@
 //! Where a metadata server keeps what it must not forget: its Raft log, its vote, its last snapshot.
 
+mod closing;
 mod durable;
 pub(crate) mod file;
 pub mod memory;

@@ -25,6 +25,7 @@ use cairn_proto::codec::{DecodeError, Put, Reader};
 use raft::eraftpb::{Entry, HardState, Snapshot};
 use sled::{Batch, Db, IVec, Mode, Tree};
 
+use crate::log::closing::Closing;
 use crate::log::durable::Durable;
 use crate::log::{LogError, LogStore, Stored, file};
 use crate::raft::message::{
@@ -55,12 +56,14 @@ pub struct Identity {
 /// Term and vote.
 type Vote = (u64, u64);
 
-/// A log store in a directory.
+/// A log store in a directory. When it is dropped, the directory can be opened again at once.
 #[derive(Debug)]
 pub struct SledLogStore {
     dir: PathBuf,
     _db: Db,
     tree: Tree,
+    /// Fields are dropped in order, so this one follows the handles of `sled`.
+    _closing: Closing,
     durable: Durable,
     identity: Option<Identity>,
     /// Term and vote as the file has them.
@@ -93,14 +96,20 @@ impl SledLogStore {
             let tree = db.open_tree(b"raft")?;
             Ok((db, tree))
         }));
+        // An opening that has failed holds the lock too, unless the lock was the reason.
+        let closing = match &opened {
+            Ok(Err(sled::Error::Io(source))) if is_locked(source) => None,
+            _ => Some(Closing::new(&path)),
+        };
         let (db, tree) = opened
             .map_err(|_| LogError::damaged(path.display().to_string()))?
             .map_err(|error| explain(&path, error))?;
         let mut store = SledLogStore {
             dir: dir.to_path_buf(),
+            durable: Durable::new(&path)?,
             _db: db,
             tree,
-            durable: Durable::new(&path)?,
+            _closing: closing.expect("the database is open"),
             identity: None,
             vote: (0, 0),
             bounds: (0, 0),
@@ -427,10 +436,14 @@ fn put_truncated(batch: &mut Batch, (index, term): (u64, u64)) {
     put(batch, TRUNCATED_KEY, value);
 }
 
+fn is_locked(error: &std::io::Error) -> bool {
+    error.to_string().contains("could not acquire lock")
+}
+
 fn explain(path: &Path, error: sled::Error) -> LogError {
     let path = path.display();
     match error {
-        sled::Error::Io(source) if source.to_string().contains("lock") => LogError::Io {
+        sled::Error::Io(source) if is_locked(&source) => LogError::Io {
             what: format!("{path} is in use: is this metadata server running already?"),
             source,
         },
@@ -645,7 +658,10 @@ mod tests {
             });
             match found {
                 Ok(stored) => assert_eq!(stored, intact, "byte {place}"),
-                Err(_) => refused += 1,
+                Err(error) => {
+                    assert!(!error.to_string().contains("in use"), "byte {place}: {error}");
+                    refused += 1;
+                }
             }
         }
         assert!(refused > 0, "some of it must have mattered");
@@ -677,6 +693,21 @@ mod tests {
             store.apply(batch).unwrap();
         });
         assert!(error.contains("of term 1, the log of term 9"), "{error}");
+    }
+
+    #[test]
+    #[expect(clippy::disallowed_methods, reason = "the test plays a slow thread")]
+    fn a_dropped_store_has_waited_for_the_threads_of_sled() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = fresh(dir.path());
+        let held = store.tree.clone();
+        std::thread::scope(|scope| {
+            scope.spawn(move || {
+                std::thread::sleep(std::time::Duration::from_millis(200));
+                drop(held);
+            });
+            reopen(store, dir.path());
+        });
     }
 
     #[test]

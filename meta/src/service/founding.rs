@@ -258,3 +258,49 @@ pub(super) fn finish(dir: &Path, log: &mut SledLogStore) -> Result<(), LogError>
         .and_then(|()| File::open(dir)?.sync_all())
         .map_err(failed("remove", &path))
 }
+
+#[cfg(test)]
+mod tests {
+    use raft::eraftpb::Entry;
+
+    use super::*;
+    use crate::log::LogStore as _;
+    use crate::state::tests::{Fixture, GIB, create};
+
+    #[test]
+    fn a_survivor_tells_only_what_it_knows_to_be_committed() {
+        let mut state = Fixture::new(3).0;
+        // A server that is alone would commit all that it has.
+        let member = state.members[&1].clone();
+        state.members.extend([2, 3].map(|id| {
+            let address = format!("meta:{id}");
+            (id, Member { address, ..member })
+        }));
+        let entries = [(2, "committed"), (3, "tail")].map(|(index, name)| {
+            let logged = Logged {
+                time_ms: index << 40,
+                by: None,
+                command: create(name, GIB).into(),
+            };
+            Entry {
+                index,
+                term: 1,
+                data: logged.encode().unwrap().into(),
+                ..Entry::default()
+            }
+        });
+        for (commit, expected) in [(2, &["committed"][..]), (3, &["committed", "tail"])] {
+            let (dir, mut stored) = (tempfile::tempdir().unwrap(), bootstrap_with(&state));
+            let mut log = SledLogStore::open(dir.path()).unwrap();
+            log.initialise(Identity { id: 1, directory: 7 }, &stored).unwrap();
+            log.load().unwrap();
+            stored.hard_state.commit = commit;
+            log.write(&entries, Some(&stored.hard_state)).unwrap();
+            log.flush().unwrap();
+            drop(log);
+            let backup = Backup::of_survivor(dir.path()).unwrap();
+            let names = Vec::from_iter(backup.state.volumes().values().map(|volume| volume.name.as_str()));
+            assert_eq!((&names[..], backup.time_ms), (expected, commit << 40));
+        }
+    }
+}

@@ -1,6 +1,7 @@
 //! The conductor beside healing, with holders that the test plays.
 
 use cairn_proto::ids::{GroupIndex, NodeId, Version};
+use cairn_proto::planted::{BUILT_IN, Planted};
 use cairn_proto::tasks::Reply;
 
 use super::*;
@@ -136,12 +137,24 @@ fn a_repair_worker_takes_the_snapshot_of_a_dead_holder_under_a_new_number() {
 
 #[test]
 fn nobody_goes_on_before_all_have_closed_and_a_late_release_starts_over() {
-    let mut story = Story::new(&[V, W]);
-    story.answer(&[V], Reply::Prepared);
-    assert_eq!(story.tasks[&V].step, Step::Prepare);
-    story.answer(&[W], Reply::Prepared);
-    story.answer(&[V], Reply::Closed);
-    assert!(matches!(story.tasks[&V].step, Step::Close { hold: Some(_) }));
+    let only_one_has_closed = |planted| {
+        let mut story = Story::new(&[V, W]);
+        story.view.planted = planted;
+        story.answer(&[V], Reply::Prepared);
+        assert_eq!(story.tasks[&V].step, Step::Prepare);
+        story.answer(&[W], Reply::Prepared);
+        story.answer(&[V], Reply::Closed);
+        story
+    };
+    let holds_back = |story: &Story| matches!(story.tasks[&V].step, Step::Close { hold: Some(_) });
+    if BUILT_IN {
+        assert!(
+            !holds_back(&only_one_has_closed(Planted::GoOnEarly)),
+            "the bug is caught"
+        );
+    }
+    let mut story = only_one_has_closed(Planted::Nothing);
+    assert!(holds_back(&story));
     story.answer(&[W], Reply::Closed);
     assert!(story.tasks.values().all(|task| task.step == Step::GoOn));
     story.ready(V);

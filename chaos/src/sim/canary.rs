@@ -12,8 +12,8 @@ use super::trace::Keep;
 /// How a hunt for one bug ended.
 #[derive(Clone, Debug)]
 pub struct Found {
-    /// How many seeds it took; `None` if none found it.
-    pub seeds: Option<u64>,
+    /// The seed that has shown it; `None` if none has.
+    pub seed: Option<u64>,
     /// What was broken.
     pub promise: &'static str,
     /// Processor time.
@@ -148,7 +148,7 @@ pub fn hunt_one(planted: Planted, seeds_max: u64) -> Found {
             };
             let is_cause = run::run(sound, Keep::Hash).0.broken.is_none();
             return Found {
-                seeds: is_cause.then_some(seed),
+                seed: is_cause.then_some(seed),
                 promise: if is_cause {
                     broken.promise
                 } else {
@@ -159,7 +159,7 @@ pub fn hunt_one(planted: Planted, seeds_max: u64) -> Found {
         }
     }
     Found {
-        seeds: None,
+        seed: None,
         promise: "",
         cpu,
     }
@@ -186,18 +186,18 @@ pub fn hunt(name: Option<&str>, seeds_max: u64, mut print: impl FnMut(String)) -
     }
     print(format!(
         "{:<25} {:<12} {:>6} {:>8}  {}",
-        "BUG", "COMPONENT", "SEEDS", "CPU", "BROKEN PROMISE"
+        "BUG", "COMPONENT", "SEED", "CPU", "BROKEN PROMISE"
     ));
     let mut all = true;
     for planted in chosen {
         let found = hunt_one(planted, seeds_max);
-        all &= found.seeds.is_some();
-        let seeds = found.seeds.map_or("never".to_string(), |seeds| seeds.to_string());
+        all &= found.seed.is_some();
+        let seed = found.seed.map_or("none".to_string(), |seed| seed.to_string());
         print(format!(
             "{:<25} {:<12} {:>6} {:>6.1} s  {}",
             planted.name(),
             planted.component(),
-            seeds,
+            seed,
             found.cpu.as_secs_f64(),
             found.promise
         ));

@@ -5,6 +5,7 @@ use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::net::UnixStream;
 use std::process::Command;
+use std::time::Duration;
 
 use cairn_chaos::live::dev::{Dev, DevOptions};
 use cairn_chaos::live::process::Guarded;
@@ -17,6 +18,8 @@ use crate::support::export::{Export, guest_certificate, qemu_credentials, qemu_d
 use crate::support::{PROGRAM_BOUND, cairn, heavy, run, start_with};
 
 const ODD_BYTES: usize = 1_001_472;
+/// How long the metadata servers stay away: longer than the 15 s for which a command waits for them.
+const META_AWAY: Duration = Duration::from_secs(17);
 
 const PRELUDE: &str = r#"
 import errno, nbd, random, sys
@@ -173,8 +176,8 @@ fn mirror(dev: &Dev, image: &str, volume: &str) {
 
 fn zeroes_over_nothing_are_not_written(dev: &mut Dev) {
     let image = dev.path().join("empty.raw");
-    File::create(&image).unwrap().set_len(64 << 30).unwrap();
-    volume(dev, &["create", "empty", "64Gi", "--encrypt"]);
+    File::create(&image).unwrap().set_len(512 << 30).unwrap();
+    volume(dev, &["create", "empty", "512Gi", "--encrypt"]);
     let uri = dev.uri("empty");
     libnbd(&uri, "h.pwrite(b'x' * 4096, 40 << 30)");
     run(Command::new("qemu-img")
@@ -183,7 +186,7 @@ fn zeroes_over_nothing_are_not_written(dev: &mut Dev) {
         .arg(&uri))
     .expect_success();
     libnbd(&uri, "assert h.pread(4096, 40 << 30) == bytes(4096)");
-    // The image took 2048 requests, one after the other. All other stories together need a few hundred commits.
+    // The image took 16,384 requests, one after the other. All other stories together need a few hundred commits.
     dev.kill("node-1");
     let device = crate::support::cluster::device_file(dev, "node-1");
     let found = json(dev, &["node", "inspect", device.to_str().unwrap()]);
@@ -225,6 +228,8 @@ fn exports_and_their_clients_wait_for_metadata_servers_that_start_last() {
         let unknown = scope.spawn(|| run(Command::new("nbdinfo").args(["--size", &none])));
         let is_told = || log_of(&dev, "export").contains("NBD clients wait until the metadata servers answer");
         assert!(wait_until(PROGRAM_BOUND, is_told));
+        let has_given_up = || served.iter().any(|client| client.is_finished());
+        assert!(!wait_until(META_AWAY, has_given_up), "{}", log_of(&dev, "export"));
         assert!(!unknown.is_finished(), "only meta knows that there is no such volume");
         dev.restart("meta-1", &meta);
         served

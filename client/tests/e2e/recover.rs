@@ -1,7 +1,7 @@
 //! The metadata is lost, or is an old copy. The commands of `guide/recover.md` bring the volumes back.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
@@ -66,6 +66,23 @@ fn recover(dev: &mut Dev, args: &str) {
     dev.restart("meta-1", &line);
 }
 
+/// Waits for a backup of the present state. A server makes one by itself soon after its start.
+fn automatic_backup(dev: &mut Dev) -> PathBuf {
+    let (line, dir) = (dev.kill("meta-1"), dev.path().join("meta-1/backups"));
+    let files = || {
+        let paths = fs::read_dir(&dir)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|file| file.path());
+        paths.filter(|path| path.extension().is_some_and(|end| end == "backup"))
+    };
+    let older = Vec::from_iter(files());
+    dev.restart("meta-1", &line);
+    cairn_chaos::live::wait::wait_for(BOUND, || files().find(|path| !older.contains(path)))
+        .expect("the server makes a backup")
+}
+
 #[test]
 fn dev_refuses_to_start_without_its_metadata_and_recovers_names_sizes_and_keys() {
     let dev = start_with(options(&[]));
@@ -126,6 +143,16 @@ fn yesterdays_metadata_gives_no_new_volume_the_data_of_another() {
     assert_eq!(disk(&dev, "next").read(0, 4096), [0; 4096]);
     guest.write(4096, &[7; 4096]);
     assert_eq!(guest.read(0, 8192), [7; 8192]);
+
+    // Devices know no labels, so this one can only come back from the backup.
+    ask(&dev, "volume set today --label tier=gold");
+    copy(&automatic_backup(&mut dev), &dev.path().join("hourly"));
+    recover(&mut dev, "--backup hourly");
+    wait_heard(&dev, 3);
+    ask(&dev, "meta recover finish");
+    assert_eq!(ask(&dev, "volume show today")["labels"], json!({"tier": "gold"}));
+    guest.write(8192, &[7; 4096]);
+    assert_eq!(guest.read(0, 12288), [7; 12288]);
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Snapshots as people use them.
 
-use cairn_chaos::live::wait::wait_until;
+use cairn_chaos::live::wait::{wait_for, wait_until};
 
 use super::{Shell, share_a_cluster};
 use crate::support::PROGRAM_BOUND;
@@ -13,6 +13,8 @@ fn the_help_and_the_guide_of_snapshots_are_true() {
         nightly_backups_restore,
         copies_outlive_their_source,
         the_leader_keeps_time,
+        two_volumes_have_one_instant,
+        a_snapshot_goes_with_its_last_clone,
     ]);
 }
 
@@ -81,6 +83,57 @@ fn copies_outlive_their_source(sh: &Shell) {
            cairn volume copy g copy; cairn volume clone g@1 locked --encrypt; cairn volume flatten locked
            cairn volume delete g --now -y; same g.raw copy; same g.raw locked",
     );
+}
+
+fn two_volumes_have_one_instant(sh: &Shell) {
+    sh.ok("cairn volume create a 8M; cairn volume create b 8M");
+    let connect = |name| Nbd::connect(&sh.socket, name).unwrap();
+    let (mut guests, mut count) = (["a", "b"].map(connect), 0_u64);
+    let mut count_on = || {
+        count += 1;
+        for guest in &mut guests {
+            guest.write(0, &count.to_le_bytes().repeat(512));
+        }
+    };
+    count_on();
+    std::thread::scope(|scope| {
+        let taking = scope.spawn(|| {
+            // On a busy machine the holders may answer too slowly. The command then takes nothing, and says so.
+            wait_for(PROGRAM_BOUND, || {
+                Some(sh.run("cairn snapshot create a@x b@x")).filter(|ran| !ran.err.contains("answer too slowly"))
+            })
+        });
+        while !taking.is_finished() {
+            count_on();
+        }
+        taking
+            .join()
+            .unwrap()
+            .expect("the holders answer in time")
+            .expect_success();
+    });
+    count_on();
+    let [a, b] = ["a@x", "b@x"].map(|name| u64::from_le_bytes(connect(name).read(0, 8).try_into().unwrap()));
+    assert!(b > 0 && (a == b || a == b + 1), "a has {a}, b has {b}");
+    let [a, b] = ["a", "b"].map(|name| sh.json(&format!("snapshot list {name}"))["snapshots"][0]["group_id"].clone());
+    assert!(a.is_string() && a == b, "{a}, {b}");
+    sh.fails("cairn snapshot create a@y b@x", 4, "x");
+    assert!(!sh.ok("cairn snapshot list a").contains("a@y"), "all or none");
+}
+
+fn a_snapshot_goes_with_its_last_clone(sh: &Shell) {
+    sh.ok(
+        "cairn volume create u 8M; truncate -s 8M u.raw; io u 'write -P1 1M 64k'; cairn snapshot create u@1
+           cairn volume clone u@1 u1; cairn volume clone u@1 u2",
+    );
+    let said = sh.ok("cairn snapshot delete u@1 --when-unused -y");
+    assert!(said.contains("after its last clone"), "{said}");
+    sh.fails("cairn volume clone u@1 u3", 3, "1");
+    sh.ok("cairn volume delete u1 --now -y");
+    let left = &sh.json("snapshot list u")["snapshots"][0];
+    assert!(left["hidden"] == true && left["clones"] == 1, "{left}");
+    sh.ok("same u.raw u2; cairn volume flatten u2; same u.raw u2");
+    assert!(sh.ok("cairn snapshot list u").contains("there is no snapshot"));
 }
 
 fn the_leader_keeps_time(sh: &Shell) {

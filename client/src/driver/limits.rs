@@ -72,6 +72,10 @@ pub const VHOST_CONNECTIONS_MAX: usize = 256;
 pub const RING_REQUESTS_PER_TURN: usize = 32;
 /// How long the source of a migration waits for meta to note its handover. After that only the target waits.
 pub const HANDOVER_DEADLINE: Duration = Duration::from_secs(5);
+/// How long memory stays mapped after a hypervisor has removed it.
+pub const REMOVED_MEMORY_KEPT: Duration = Duration::from_secs(10);
+/// Bytes of all hypervisors' memory that a process maps: half of its address space.
+pub const MAPPED_BYTES_MAX: u64 = 64 << 40;
 /// Mappings that wait for the thread that ends them.
 pub const UNMAP_QUEUE_MAX: usize = 1024;
 /// Bytes of a question or an answer on the control socket.

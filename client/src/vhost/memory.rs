@@ -29,6 +29,9 @@ pub trait Memory {
 pub(super) struct GuestMemory<M> {
     /// In the order of their addresses, and without overlap.
     regions: Vec<(RegionPlace, M)>,
+    /// Regions that were removed lately, the newest last. They serve where no other region does. *Why:* 1. QEMU splits a
+    /// region: it removes the region, and then adds the parts. 2. The rings run meanwhile. 3. A sound ring would break.
+    pub(super) removed: Vec<(RegionPlace, M)>,
     pub(super) log: Option<M>,
     pub(super) is_logging: bool,
 }
@@ -37,6 +40,7 @@ impl<M: Memory> GuestMemory<M> {
     pub(super) fn new() -> GuestMemory<M> {
         GuestMemory {
             regions: Vec::new(),
+            removed: Vec::new(),
             log: None,
             is_logging: false,
         }
@@ -53,8 +57,11 @@ impl<M: Memory> GuestMemory<M> {
     }
 
     pub(super) fn remove(&mut self, place: RegionPlace) {
-        self.regions
-            .retain(|(other, _)| (other.address, other.bytes) != (place.address, place.bytes));
+        let is_it = |(other, _): &mut (RegionPlace, M)| (other.address, other.bytes) == (place.address, place.bytes);
+        self.removed.extend(self.regions.extract_if(.., is_it));
+        if self.removed.len() > REGIONS_MAX {
+            self.removed.remove(0);
+        }
     }
 
     pub(super) fn clear(&mut self) {
@@ -72,8 +79,10 @@ impl<M: Memory> GuestMemory<M> {
     /// The mapping that has this address, the offset in it, and how many bytes follow there.
     fn find(&self, address: u64) -> Result<(&M, u64, u64), Fault> {
         let at = self.regions.partition_point(|(place, _)| place.end() <= address);
-        let (place, mapping) = self.regions.get(at).ok_or(Fault)?;
-        let offset = address.checked_sub(place.address).ok_or(Fault)?;
+        let mut candidates = self.regions.get(at).into_iter().chain(self.removed.iter().rev());
+        let found = candidates.find(|(place, _)| (place.address..place.end()).contains(&address));
+        let (place, mapping) = found.ok_or(Fault)?;
+        let offset = address - place.address;
         Ok((mapping, offset, place.bytes - offset))
     }
 

@@ -94,6 +94,11 @@ pub fn stop(ring: usize) -> Vec<u8> {
     frame(11, &[ring as u64])
 }
 
+/// `ADD_MEM_REG` (37) or `REM_MEM_REG` (38) for all of the guest's memory.
+pub fn region(request: u32, memory_bytes: usize) -> Vec<u8> {
+    frame(request, &[0, 0, memory_bytes as u64, HOST_ADDRESS, 0])
+}
+
 /// `SET_FEATURES`.
 pub fn features(features: u64) -> Vec<u8> {
     frame(2, &[features])
@@ -104,7 +109,7 @@ pub fn start(memory_bytes: usize, feature_bits: u64, bases: [u16; RINGS]) -> Vec
     let mut messages = vec![
         frame(32, &[MARKS_BYTES as u64, 0, u64::from(RING_SIZE) << 16 | RINGS as u64]),
         features(feature_bits),
-        frame(37, &[0, 0, memory_bytes as u64, HOST_ADDRESS, 0]),
+        region(37, memory_bytes),
         frame(6, &[8, 0]),
     ];
     for (ring, base) in bases.into_iter().enumerate() {

@@ -130,7 +130,8 @@ impl World {
                 0..=9 => self.machine.guest.borrow_mut().step(&mut self.rng),
                 10..=21 => self.take()?,
                 22..=30 => self.complete(),
-                31..=33 => self.device.rest(),
+                31 | 32 => self.device.rest(),
+                33 => self.replace_memory()?,
                 34..=36 => self.machine.accesses_left.set(self.rng.below(30)),
                 37 => self.begin_migration()?,
                 38 => self.end_migration()?,
@@ -262,6 +263,17 @@ impl World {
         guest.is_running = true;
         let lost = guest.open_sectors().next();
         lost.map_or(Ok(()), |sector| Err(format!("STALL: request {sector} gets no answer")))
+    }
+
+    /// QEMU removes a region and then adds it again, while the rings run.
+    fn replace_memory(&mut self) -> Harm {
+        let [remove, add] = [38, 37].map(|request| front_end::region(request, MEMORY_BYTES));
+        self.tell(&remove)?;
+        self.take()?;
+        self.complete();
+        self.tell(&add)?;
+        self.device.drop_removed_memory();
+        Ok(())
     }
 
     fn begin_migration(&mut self) -> Harm {

@@ -41,9 +41,10 @@ pub(super) enum Session {
 
 impl Connection {
     /// Whether this guest may have the volume. A running guest keeps its volume after a rename. But the hypervisor can
-    /// forge the id in the marks, so meta must know it as that volume's guest.
+    /// forge the id in the marks, so meta must know its process as that volume's guest. An ID proves nothing: other
+    /// volumes may have guests with the same one.
     fn may_have(&self, volume: &VolumeDescription) -> bool {
-        let is_guest = |name| name != GuestName::NONE && volume.guest.as_ref().is_some_and(|it| it.name == name);
+        let is_guest = |name| self.guest.process.is_some() && volume.guest.as_ref().is_some_and(|it| it.name == name);
         let is_entitled = match self.opened {
             Some(opened) => opened == disk_id(volume),
             None => volume.name == self.disk_name || is_guest(self.guest.name),
@@ -200,26 +201,28 @@ impl<C: Core> Driver<C> {
         }
     }
 
-    /// Ends the session of a connection that is over. Only a guest that has stopped its rings says goodbye (D2).
+    /// Ends the session of a connection that is over. Only a guest that has stopped its rings says goodbye (D2). One
+    /// whose rings are idle hands over: QEMU starts the rings of a paused VM for a new export, and never stops them.
     pub(super) fn end_session(&mut self, key: usize, connection: &Connection, over: &Over) {
-        let goodbye = connection.device.stopped_at().filter(|_| matches!(over, Over::Closed));
+        let is_named = connection.guest.name != GuestName::NONE;
+        let rest = connection.device.at_rest().filter(|_| matches!(over, Over::Closed));
         let mut absent = connection.opened.map(|(volume, _)| (volume, connection.guest.name));
         if let Session::Claiming(session) | Session::Serving(session) = connection.session
             && let Some(volume) = self.volumes.id_of_user(User::Guest(key))
         {
-            let event = match goodbye {
-                Some(rings) => GuestEvent::Stopped {
+            let event = match rest {
+                Some((rings, is_stopped)) if is_stopped || is_named => GuestEvent::Stopped {
                     session,
                     rings,
-                    is_handover: false,
+                    is_handover: !is_stopped,
                 },
-                None => GuestEvent::Left {
+                _ => GuestEvent::Left {
                     session,
                     said_goodbye: false,
                 },
             };
             self.tell_gate(volume, event);
-            absent.take_if(|_| goodbye.is_some());
+            absent.take_if(|_| matches!(rest, Some((_, true))));
         }
         // The end of a process is noticed anyway. The process may also use the volume over another socket.
         if let Some(socket) = self
@@ -240,6 +243,9 @@ impl<C: Core> Driver<C> {
                 "the metadata servers have not noted the handover: the target waits for them"
             );
             connection.end_handover();
+        }
+        if connection.removed_until.take_if(|until| *until <= self.now).is_some() {
+            connection.device.drop_removed_memory();
         }
         match &connection.disk {
             Disk::Opening(Some(at)) if *at <= self.now => self.open_disk(key, connection),

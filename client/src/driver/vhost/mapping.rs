@@ -4,18 +4,21 @@ use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::LazyLock;
-use std::sync::atomic::{AtomicU8, AtomicU16, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicU16, AtomicU64, Ordering};
 use std::sync::mpsc::{SyncSender, sync_channel};
 
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, fcntl_get_seals, fstatfs, ftruncate, memfd_create};
 use vm_memory::{FileOffset, MmapRegion, VolatileMemory as _};
 
-use crate::driver::limits::UNMAP_QUEUE_MAX;
+use crate::driver::limits::{MAPPED_BYTES_MAX, UNMAP_QUEUE_MAX};
 use crate::vhost::{Fault, Memory, Window};
 
 /// From `linux/magic.h`.
 const HUGETLBFS_MAGIC: u32 = 0x9584_58f6;
 const ANON_INODE_FS_MAGIC: u32 = 0x0904_1934;
+
+/// Bytes of all mappings.
+static MAPPED_BYTES: AtomicU64 = AtomicU64::new(0);
 
 /// Ends mappings. The last mapping of a dead VM frees all its memory, which takes seconds; other guests must not wait.
 static UNMAPPER: LazyLock<SyncSender<MmapRegion>> = LazyLock::new(|| {
@@ -46,7 +49,13 @@ impl Mapping {
         if file.metadata()?.len() < end {
             return Err(io::Error::other("a region of memory is longer than its file"));
         }
+        if end > MAPPED_BYTES_MAX.saturating_sub(MAPPED_BYTES.load(Ordering::Relaxed)) {
+            return Err(io::Error::other(
+                "the guests of this export have too much memory: start another export",
+            ));
+        }
         let region = MmapRegion::from_file(FileOffset::new(file, 0), end as usize).map_err(io::Error::other)?;
+        MAPPED_BYTES.fetch_add(end, Ordering::Relaxed);
         Ok(Mapping {
             region: Some(region),
             start: window.offset,
@@ -97,6 +106,7 @@ impl Memory for Mapping {
 impl Drop for Mapping {
     fn drop(&mut self) {
         if let Some(region) = self.region.take() {
+            MAPPED_BYTES.fetch_sub(region.size() as u64, Ordering::Relaxed);
             let _ = UNMAPPER.try_send(region);
         }
     }
@@ -134,6 +144,7 @@ mod tests {
         assert!(refusal.to_string().contains("vhost_unsealed"), "{refusal}");
         assert!(Mapping::new(unsealed(), window(0, 8192), true).is_ok());
         assert!(Mapping::new(new_file(8192).unwrap(), window(1, 8192), false).is_err());
+        assert!(Mapping::new(new_file(65 << 40).unwrap(), window(0, 65 << 40), true).is_err());
 
         let mapping = Mapping::new(new_file(8192).unwrap(), window(100, 8), false).unwrap();
         mapping.store(6, 0x0102).unwrap();

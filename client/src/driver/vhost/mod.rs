@@ -15,6 +15,7 @@ use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
 
 use cairn_proto::guests;
 use cairn_proto::ids::GuestName;
+use cairn_proto::time::Time;
 use mio::Interest;
 use mio::unix::SourceFd;
 
@@ -25,7 +26,7 @@ pub(super) use self::sockets::Socket;
 use super::Core;
 use super::access::{Pass, volume_of};
 use super::guests::naming::split_name;
-use super::limits::{GUEST_BYTES_MAX, RING_REQUESTS_PER_TURN, ROUNDS_MAX, VHOST_CONNECTIONS_MAX};
+use super::limits::{GUEST_BYTES_MAX, REMOVED_MEMORY_KEPT, RING_REQUESTS_PER_TURN, ROUNDS_MAX, VHOST_CONNECTIONS_MAX};
 use super::socket::{Readiness, Stream};
 use super::thread::{Driver, Origin, Phase, Source, kick_token, token_of};
 use super::volumes::{DiskId, User};
@@ -68,6 +69,8 @@ pub(super) struct Connection {
     files: BTreeMap<usize, RingFiles>,
     /// The socket for the export's own requests.
     backend: Option<OwnedFd>,
+    /// Until when memory stays mapped that the hypervisor has removed.
+    removed_until: Option<Time>,
     disk: Disk,
     /// The disk that it has opened. It never gets another one.
     opened: Option<DiskId>,
@@ -193,6 +196,7 @@ impl<C: Core> Driver<C> {
             disk_name,
             files: BTreeMap::new(),
             backend: None,
+            removed_until: None,
             disk: Disk::Closed,
             opened: None,
             session: Session::None,
@@ -320,6 +324,7 @@ impl<C: Core> Driver<C> {
             }
             Message::SetVringCall(ring) => connection.files.entry(ring).or_default().call = eventfd()?,
             Message::SetVringErr(ring) => connection.files.entry(ring).or_default().error = eventfd()?,
+            Message::RemMemReg(_) => connection.removed_until = Some(self.now + REMOVED_MEMORY_KEPT),
             Message::SetBackendReqFd => connection.backend = files.next(),
             _ => {}
         }
@@ -385,13 +390,13 @@ impl<C: Core> Driver<C> {
                 connection.is_blocked = true;
                 return;
             }
+            // A write that has failed in the device may have cost a long copy, and holds nothing. So the turn ends.
             let Some((token, op)) = connection.device.next_request() else {
-                continue;
+                return;
             };
             let (Some(volume), Session::Serving(session)) = (volume, connection.session) else {
                 let gone = VolumeError::Gone("it does not exist".to_string());
-                connection.device.complete(token, Err(gone));
-                continue;
+                return connection.device.complete(token, Err(gone));
             };
             let (serial, token) = (connection.serial, Some(token));
             self.submit(

@@ -157,12 +157,29 @@ impl<M: Memory> Device<M> {
         known.or_else(|| self.marks.as_ref()?.volume())
     }
 
-    /// Where the rings stand, if the guest has stopped all of them.
-    pub fn stopped_at(&self) -> Option<Option<RingPosition>> {
+    /// Where the rings stand, if no request is in progress; and whether the guest has stopped all of them.
+    pub fn at_rest(&self) -> Option<(Option<RingPosition>, bool)> {
+        let mut rings = self.queues.iter().filter_map(|queue| queue.ring.as_ref());
         match self.run {
-            Run::Stopped(position) => Some(position),
+            Run::Stopped(position) => Some((position, true)),
+            Run::Serving if self.is_idle() && !rings.any(Ring::has_inherited) => Some((self.position(), false)),
             Run::None | Run::Starting | Run::Serving => None,
         }
+    }
+
+    fn position(&self) -> Option<RingPosition> {
+        let index = |at: usize| {
+            self.queues[at]
+                .ring
+                .as_ref()
+                .map_or(self.stopped_at[at], Ring::next_available)
+        };
+        RingPosition::of(&std::array::from_fn::<_, RINGS_MAX, _>(index))
+    }
+
+    /// Lets go of the regions that the front end has removed. Call it when their replacements must have come.
+    pub fn drop_removed_memory(&mut self) {
+        self.memory.removed.clear();
     }
 
     /// Takes a message, with a mapping for each of its [windows](Message::windows).
@@ -316,11 +333,9 @@ impl<M: Memory> Device<M> {
     fn advance(&mut self) {
         let is_wanted = (0..RINGS_MAX).any(|number| self.may_take(number));
         if is_wanted && matches!(self.run, Run::None | Run::Stopped(_)) {
-            // QEMU has started all its rings before it enables the first one.
-            let next = |queue: &Queue| queue.ring.as_ref().map_or(0, Ring::next_available);
-            let indices: Vec<u16> = self.queues.iter().map(next).collect();
             (self.run, self.stopped_at) = (Run::Starting, [0; RINGS_MAX]);
-            self.actions.push_back(Action::Started(RingPosition::of(&indices)));
+            // QEMU has started all its rings before it enables the first one.
+            self.actions.push_back(Action::Started(self.position()));
         }
         match (self.awaited, self.disk) {
             (Some((header, Awaited::Config { offset, bytes })), Some(disk)) => {
@@ -356,7 +371,7 @@ impl<M: Memory> Device<M> {
         }
         let is_last = self.queues.iter().all(|queue| queue.ring.is_none());
         if is_last && matches!(self.run, Run::Starting | Run::Serving) {
-            let position = RingPosition::of(&self.stopped_at);
+            let position = self.position();
             self.run = Run::Stopped(position);
             if is_migration {
                 self.awaited = Some((header, Awaited::Handover(number)));

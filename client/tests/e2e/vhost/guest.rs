@@ -75,7 +75,8 @@ fn a_guest_is_handed_over_and_no_copy_of_it_gets_the_disk() {
     let _turn = heavy();
     let dev = start(&["demo:64M"]);
     let dir = dev.path().join("x");
-    let _there = Export::start(dev.cairn(&["export", "--dir"]).arg(&dir));
+    let start_export = || Export::start(dev.cairn(&["export", "--dir"]).arg(&dir));
+    let export = start_export();
     run(dev.cairn(&["attach", "demo", "--dir"]).arg(&dir)).expect_success();
     let (here, there) = (dev.vhost_socket("demo"), dir.join("vhost/demo.sock"));
     let migrate = |source: &mut Vm, target: &Vm| {
@@ -103,9 +104,15 @@ fn a_guest_is_handed_over_and_no_copy_of_it_gets_the_disk() {
     first.expect_words("I/O error");
     drop(first);
 
-    // A VM that was paused first hands over when it ends. Its target waits for that.
+    // A VM that was paused first hands over when it ends, also to an export that has restarted. Its target waits.
     let mut third = boot(&guest, &here, true);
     second.monitor.run("stop", json!({}));
+    drop(export);
+    let export = start_export();
+    assert!(
+        wait_until(BOUND, || export.log().contains("is Serving")),
+        "QEMU starts the rings again"
+    );
     migrate(&mut second, &third);
     third.monitor.wait_status("query-status", "paused");
     third.monitor.run("cont", json!({}));

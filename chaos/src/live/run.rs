@@ -172,11 +172,13 @@ impl Run {
         run.timeline.note("guests begin");
         if options.has_vm {
             run.cluster.create_volume(vm::VOLUME, &vm::BYTES.to_string())?;
-            let socket = run
-                .cluster
-                .socket(*run.places.keys().next().expect("there are exports"));
+            let export = *run.places.keys().next().expect("there are exports");
+            let drive = match options.seed % 2 {
+                0 => vm::attach(&run.cluster, export)?,
+                _ => vm::drive(&run.cluster.socket(export), vm::VOLUME),
+            };
             let rng = Rng::stream(options.seed, "vm");
-            run.vm = Some(Vm::start(&socket, run.cluster.dir(), rng)?);
+            run.vm = Some(Vm::start(drive, run.cluster.dir(), rng)?);
             run.timeline.note("a virtual machine begins");
         }
         Ok(run)

@@ -9,9 +9,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use super::machine::{Guest, Machine, said};
+use super::cluster::{Cluster, READY_BOUND};
+use super::machine::{Guest, Machine, VHOST_USER, said};
 use super::report::{Failure, FailureKind};
 use super::stop;
+use super::wait::wait_for;
 use crate::rng::Rng;
 
 /// The volume.
@@ -86,11 +88,11 @@ pub struct Vm {
 }
 
 impl Vm {
-    /// Boots the first one, which makes a file system on the volume, served at this socket.
+    /// Boots the first one, which makes a file system on this disk.
     ///
     /// # Errors
     /// What a guest is made of is missing.
-    pub fn start(socket: &Path, dir: &Path, rng: Rng) -> Result<Vm, Failure> {
+    pub fn start(drive: String, dir: &Path, rng: Rng) -> Result<Vm, Failure> {
         let guest = Guest::new().ok_or_else(|| {
             let words =
                 "no guest can be booted: it needs qemu-system-x86_64, e2fsprogs, and what .ci/fetch-guest fetches";
@@ -98,7 +100,7 @@ impl Vm {
         })?;
         let mut vm = Vm {
             guest,
-            drive: drive(socket, VOLUME),
+            drive,
             dir: dir.join("vm"),
             rng,
             boots: 0,
@@ -251,6 +253,16 @@ pub(super) fn drive(socket: &Path, volume: &str) -> String {
          file.open-timeout=600,file.reconnect-delay=600",
         socket.display()
     )
+}
+
+/// The volume as a disk over vhost-user, at an export that may still be starting.
+pub(super) fn attach(cluster: &Cluster, export: u8) -> Result<String, Failure> {
+    let dir = cluster.socket(export).with_extension("d").display().to_string();
+    let path = wait_for(READY_BOUND, || {
+        let said = cluster.ask(&["attach", VOLUME, "--dir", &dir]);
+        Some(format!("{VHOST_USER}{}", said.json["path"].as_str()?))
+    });
+    path.ok_or_else(|| Failure::new(FailureKind::Setup, format!("`cairn attach` fails at export-{export}")))
 }
 
 /// What the kernel or the scenario complain of. The kernel's own words go to the serial line when they are errors.

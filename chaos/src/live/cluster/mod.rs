@@ -474,6 +474,7 @@ impl Cluster {
             }
             Part::Export(k) => {
                 command.arg("export").arg("--nbd-unix").arg(self.socket(k));
+                command.arg("--dir").arg(self.socket(k).with_extension("d"));
                 command.args(["--meta", &self.meta_addresses()]);
             }
         }

@@ -202,19 +202,26 @@ impl<C: Core> Driver<C> {
     }
 
     /// Ends the session of a connection that is over. Only a guest that has stopped its rings says goodbye (D2). One
-    /// whose rings are idle hands over: QEMU starts the rings of a paused VM for a new export, and never stops them.
+    /// whose rings are idle hands over, and so does a paused one when the export ends: a paused VM may be migrated, and
+    /// the next export never sees its rings stop.
     pub(super) fn end_session(&mut self, key: usize, connection: &Connection, over: &Over) {
         let is_named = connection.guest.name != GuestName::NONE;
-        let rest = connection.device.at_rest().filter(|_| matches!(over, Over::Closed));
+        let (rings, is_stopped) = connection.device.at_rest().unzip();
+        let is_goodbye = matches!((over, is_stopped), (Over::Closed, Some(true)));
+        let is_handover = is_named
+            && matches!(
+                (over, is_stopped),
+                (Over::Closed, Some(false)) | (Over::Shutdown, Some(true))
+            );
         let mut absent = connection.opened.map(|(volume, _)| (volume, connection.guest.name));
         if let Session::Claiming(session) | Session::Serving(session) = connection.session
             && let Some(volume) = self.volumes.id_of_user(User::Guest(key))
         {
-            let event = match rest {
-                Some((rings, is_stopped)) if is_stopped || is_named => GuestEvent::Stopped {
+            let event = match rings {
+                Some(rings) if is_goodbye || is_handover => GuestEvent::Stopped {
                     session,
                     rings,
-                    is_handover: !is_stopped,
+                    is_handover,
                 },
                 _ => GuestEvent::Left {
                     session,
@@ -222,7 +229,7 @@ impl<C: Core> Driver<C> {
                 },
             };
             self.tell_gate(volume, event);
-            absent.take_if(|_| matches!(rest, Some((_, true))));
+            absent.take_if(|_| is_goodbye);
         }
         // The end of a process is noticed anyway. The process may also use the volume over another socket.
         if let Some(socket) = self

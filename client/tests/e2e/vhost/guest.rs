@@ -75,8 +75,7 @@ fn a_guest_is_handed_over_and_no_copy_of_it_gets_the_disk() {
     let _turn = heavy();
     let dev = start(&["demo:64M"]);
     let dir = dev.path().join("x");
-    let start_export = || Export::start(dev.cairn(&["export", "--dir"]).arg(&dir));
-    let export = start_export();
+    let _there = Export::start(dev.cairn(&["export", "--dir"]).arg(&dir));
     run(dev.cairn(&["attach", "demo", "--dir"]).arg(&dir)).expect_success();
     let (here, there) = (dev.vhost_socket("demo"), dir.join("vhost/demo.sock"));
     let migrate = |source: &mut Vm, target: &Vm| {
@@ -104,20 +103,24 @@ fn a_guest_is_handed_over_and_no_copy_of_it_gets_the_disk() {
     first.expect_words("I/O error");
     drop(first);
 
-    // A VM that was paused first hands over when it ends, also to an export that has restarted. Its target waits.
+    // A VM that was paused first hands over when it ends. Its target waits for that.
     let mut third = boot(&guest, &here, true);
+    let resume = |source: &mut Vm, target: &mut Vm| {
+        migrate(source, target);
+        target.monitor.wait_status("query-status", "paused");
+        target.monitor.run("cont", json!({}));
+    };
     second.monitor.run("stop", json!({}));
-    drop(export);
-    let export = start_export();
-    assert!(
-        wait_until(BOUND, || export.log().contains("is Serving")),
-        "QEMU starts the rings again"
-    );
-    migrate(&mut second, &third);
-    third.monitor.wait_status("query-status", "paused");
-    third.monitor.run("cont", json!({}));
+    resume(&mut second, &mut third);
     drop(second);
     third.expect_work();
-    third.expect_work();
+
+    // It also hands over when its export ends.
+    let mut fourth = boot(&guest, &there, true);
+    third.monitor.run("stop", json!({}));
+    process::signal(dev.pid("export"), Signal::TERM);
+    resume(&mut third, &mut fourth);
+    fourth.expect_work();
+    fourth.expect_work();
     assert_eq!(events(&dev).get("taken-over"), None);
 }

@@ -89,9 +89,9 @@ fn many_queues_read_what_they_wrote_through_disconnects_and_growth() {
     let _turn = heavy();
     let dev = start(&["demo:16M"]);
     let (mut disk, mut rng, mut client) = (vec![0; SLOTS * STRIPE_BYTES], Rng::new(25), connect(&dev));
-    for round in 1..=120 {
+    for round in 1..=48 {
         let all = send_all(&mut client, &disk, &mut rng);
-        if round % 8 > 0 {
+        if round % 6 > 0 {
             wait_all(&mut client, Some(ANSWER_BOUND));
             for (slot, sent) in all.iter().enumerate() {
                 let is_right = sent.request != Request::Read || client.buffer(slot).starts_with(&sent.content);

@@ -185,6 +185,12 @@ pub(super) fn kept_though_lost(volume: &Volume, group: &Group, standings: &Stand
     group.in_sync.iter().find(|device| standings.is_lost(device)).copied()
 }
 
+/// Whether the device is the target of a move, and the group has all its copies without it.
+fn is_only_target(volume: &Volume, group: &Group, device: &DeviceId) -> bool {
+    let is_target = group.moving.is_some_and(|moving| moving.to == *device) && !group.rescue.contains(device);
+    is_target && group.in_sync.len() >= usize::from(volume.replicas)
+}
+
 /// The members that are replaced now: groups with the fewest copies first, and no more at once than the limits allow.
 fn replacements(state: &State, view: &View, standings: &Standings, now: Time) -> Vec<Command> {
     let mut wanted: Vec<(usize, GroupId, &Volume, &Group, Want)> = Vec::new();
@@ -230,12 +236,16 @@ fn replacements(state: &State, view: &View, standings: &Standings, now: Time) ->
                 let is_silent = |device: &DeviceId| view.served_for(device, now).is_none();
                 let spares = spares.get_or_insert_with(|| Spares::new(state, is_silent));
                 let has_room = |device: &DeviceId| filling.get(device).is_none_or(|count| *count < REBUILDS_MAX.1);
-                let Some(spare) = spares.choose(volume, group, lost, has_room) else {
-                    continue;
-                };
-                *filling.entry(spare).or_default() += 1;
-                under_way += 1;
-                (lost, Some(spare))
+                match spares.choose(volume, group, lost, has_room) {
+                    Some(spare) => {
+                        *filling.entry(spare).or_default() += 1;
+                        under_way += 1;
+                        (lost, Some(spare))
+                    }
+                    // The move ends. A new one may go to the failure domain of the leaving copy, which a spare may not.
+                    None if is_only_target(volume, group, &lost) => (lost, None),
+                    None => continue,
+                }
             }
         };
         let cause = why_lost(state, view, standings, group, &lost, now);

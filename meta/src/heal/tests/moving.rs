@@ -157,6 +157,25 @@ fn who_takes_a_place_is_replaced_when_it_is_lost_and_nobody_moves_while_a_copy_i
 }
 
 #[test]
+fn a_move_whose_target_is_lost_begins_anew_towards_the_host_that_the_copy_leaves() {
+    let mut story = Story::new();
+    story.attach(1, false);
+    let drain = DrainDevice {
+        device: device(2),
+        drain: true,
+        silent: vec![],
+    };
+    story.fixture.apply(drain).unwrap();
+    story.pass_with(None, 2);
+    story.dies(4);
+    story.dies(5);
+    let devices = vec![registration(device(2)), registration(device(6))];
+    story.fixture.apply(node("n2", [""; 3], devices)).unwrap();
+    story.pass_with(None, 80);
+    assert_eq!(story.group().moving.map(|moving| moving.to), Some(device(6)));
+}
+
+#[test]
 fn a_volume_that_nobody_holds_is_moved_by_a_repair_worker() {
     let mut story = Story::new();
     drain(&mut story, 2, true).unwrap();

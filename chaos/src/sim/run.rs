@@ -21,6 +21,8 @@ use crate::checker::history::{Broken, Checked, Op};
 const SET_UP_BOUND: Duration = Duration::from_secs(60);
 /// Virtual time in which, after everything has healed, all I/O must complete.
 const COMPLETE_BOUND: Duration = Duration::from_secs(60);
+/// Further time for a clone that has waited for the dead holder of its origin. Meta needs a minute to be sure of a death.
+const DISPLACED_BOUND: Duration = Duration::from_secs(20);
 /// Virtual time that an operation may take while only one node is at fault: a take-over waits for read grants and for
 /// the members that it will eject, and asks meta.
 const WAIT_BOUND: Duration = Duration::from_secs(5);
@@ -306,7 +308,7 @@ impl World {
 
     /// Every operation ends, and every volume that is being opened or closed is.
     pub(super) fn complete(&mut self) -> Result<(), Broken> {
-        let unfinished = |world: &World| {
+        let unfinished = |world: &World, excuses_clones: bool| {
             let ended = |(process, slot): (&Process, &Slot)| {
                 slot.actor.is_none() && !world.losses.holds(*process) && !matches!(process, Process::OldMeta(_))
             };
@@ -329,9 +331,12 @@ impl World {
                         Some(_) => !under_way.all(|op| world.can_not_end(&beyond, session.volume, op)),
                     }
                     && !world.waits_for_room(session)
+                    && !(excuses_clones && world.has_orphaned_origin(session.volume))
             })
         };
-        if self.run_until(COMPLETE_BOUND, |world| !unfinished(world))? {
+        if self.run_until(COMPLETE_BOUND, |world| !unfinished(world, false))?
+            || (!unfinished(self, true) && self.run_until(DISPLACED_BOUND, |world| !unfinished(world, false))?)
+        {
             return Ok(());
         }
         let words: Vec<String> = self
@@ -341,6 +346,23 @@ impl World {
             .filter_map(|(i, s)| self.waits(i, s))
             .collect();
         Err(self.broken("all I/O completes once everything has healed", words.join("; ")))
+    }
+
+    /// Whether an origin of this clone has a holder that is no living guest, and devices that may not know its snapshot.
+    fn has_orphaned_origin(&self, volume: usize) -> bool {
+        let Some(state) = self.newest_state() else { return false };
+        let origin_of = |id: &VolumeId| Some(state.volumes().get(id)?.history.origin?.volume);
+        std::iter::successors(origin_of(&self.volumes[volume].created.id), origin_of).any(|id| {
+            let Some(origin) = state.volumes().get(&id) else {
+                return false;
+            };
+            let lives = self.sessions.iter().any(|session| {
+                let is_holder =
+                    self.volumes[session.volume].created.id == id && session.generation == Some(origin.generation);
+                is_holder && session.phase == SessionPhase::Open
+            });
+            origin.holder.is_some() && origin.history.is_untold() && !lives
+        })
     }
 
     fn waits(&self, index: usize, session: &super::world::Session) -> Option<String> {

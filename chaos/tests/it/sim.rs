@@ -213,6 +213,17 @@ fn a_waiting_write_stays_within_a_volume_that_was_rolled_back() {
 }
 
 #[test]
+fn a_clone_is_served_once_the_dead_holder_of_its_origin_is_displaced() {
+    with_snapshots(42_001_214, false);
+    with_snapshots(42_001_338, false);
+}
+
+#[test]
+fn a_drain_goes_on_in_the_same_rack_when_its_target_is_lost() {
+    with_snapshots(42_002_085, false);
+}
+
+#[test]
 fn a_clone_waits_for_an_origin_that_is_adopted_late() {
     with_snapshots(831, true);
 }

@@ -403,7 +403,7 @@ impl World {
         Some(self.newest_state()?.volumes().get(&id)?.size_bytes)
     }
 
-    fn newest_state(&self) -> Option<&State> {
+    pub(super) fn newest_state(&self) -> Option<&State> {
         Some(self.meta_states().max_by_key(|(applied, _)| *applied)?.1)
     }
 

@@ -127,10 +127,13 @@ impl ClientCore {
             Err(MetaError::Refused(why) | MetaError::NotFound(why) | MetaError::KeyUnavailable(why)) => {
                 self.refused(handle, why)
             }
-            Err(MetaError::Superseded(seen)) => match asking.former.take() {
-                // Meta refuses the report too, unless it had only forgotten the holder (rule 66).
-                Some(former) => (asking.question, asking.retry_at) = (MetaQuestion::Holding(former), self.now),
-                None => self.notice(handle, Notice::Fenced { seen }),
+            Err(MetaError::Superseded(seen)) => match (&asking.question, asking.former.clone()) {
+                // Meta refuses the report too, unless it had only forgotten the holder (rule 66). Each further recovery
+                // forgets it again.
+                (MetaQuestion::Renew, Some(former)) => {
+                    (asking.question, asking.retry_at) = (MetaQuestion::Holding(former), self.now);
+                }
+                _ => self.notice(handle, Notice::Fenced { seen }),
             },
             Ok(MetaReply::Noted) => (asking.question, asking.retry_at) = (MetaQuestion::Renew, self.now),
             Err(MetaError::Unreachable(_) | MetaError::Recovering(_) | MetaError::UnknownKey(_)) | Ok(_) => {

@@ -16,8 +16,8 @@ pub(super) struct Metadata {
     revision: u32,
     /// The answer to everything but a holder's report.
     error: Option<MetaError>,
-    /// A renewal finds no holder until that has reported.
-    is_unclaimed: bool,
+    /// A renewal finds no holder until that has reported so often: once for each further recovery.
+    reports_missing: u32,
 }
 
 impl Default for Metadata {
@@ -26,7 +26,7 @@ impl Default for Metadata {
             size: ByteSize(2 << 30),
             revision: 1,
             error: None,
-            is_unclaimed: false,
+            reports_missing: 0,
         }
     }
 }
@@ -50,10 +50,10 @@ impl Metadata {
     pub(super) fn refusal(&mut self, question: &MetaQuestion, is_taken: bool) -> Option<MetaError> {
         match question {
             MetaQuestion::Holding(_) => {
-                self.is_unclaimed = false;
+                self.reports_missing = self.reports_missing.saturating_sub(1);
                 is_taken.then_some(MetaError::Superseded(Generation::MAX))
             }
-            MetaQuestion::Renew if self.is_unclaimed => Some(MetaError::Superseded(Generation::MAX)),
+            MetaQuestion::Renew if self.reports_missing > 0 => Some(MetaError::Superseded(Generation::MAX)),
             _ => self.error.clone(),
         }
     }
@@ -220,13 +220,13 @@ fn a_holder_reports_once_and_keeps_its_generation() {
 
 #[test]
 fn other_members_after_a_recovery_take_another_attachment_and_no_error() {
-    for is_recovered_again in [false, true] {
+    for further_recoveries in 0..3 {
         let mut bench = Bench::new();
         bench.configs[0].in_sync.pop();
         bench.write(1, 0);
         bench.begin_recovery();
         bench.configs[0].in_sync.push(device(3));
-        bench.metadata.is_unclaimed = is_recovered_again;
+        bench.metadata.reports_missing = further_recoveries;
         bench.finish_recovery();
         bench.write(2, 0);
         assert!(bench.has_done(2) && bench.asked.contains(&MetaQuestion::Renew));

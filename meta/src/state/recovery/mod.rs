@@ -28,7 +28,7 @@ pub use describe::BareGuests;
 pub use finish::{AdoptVolume, DiscardFound, FinishRecovery};
 pub use found::{Found, FoundGroup, Shown, Sight};
 pub use history::FoundHistory;
-pub use report::{NoteFound, NoteHolding, ReadmitPrincipal};
+pub use report::{LastGrant, NoteFound, NoteHolding, ReadmitPrincipal};
 use unknown::UnknownIds;
 
 use crate::limits::GENERATION_STEP;
@@ -62,6 +62,8 @@ record! {
         pub unknown: UnknownIds,
         /// The volumes that are not served.
         pub found: BTreeMap<VolumeId, Found>,
+        /// The last grant that the old state knows, for each volume that had a guest (M4).
+        pub last_grants: BTreeMap<VolumeId, LastGrant>,
         /// The devices that have reported all that they hold.
         pub heard: BTreeSet<DeviceId>,
         /// The devices that the operator has given up.
@@ -100,6 +102,7 @@ impl State {
         if self.cluster.replace(restart.cluster).is_none() {
             self.feature_level = FEATURE_LEVEL;
         }
+        self.recovery.last_grants = self.last_grants();
         self.unserve_all();
         (self.incarnation, self.members, self.former_members) = (restart.incarnation, restart.members, Vec::new());
         for node in self.nodes.values_mut() {
@@ -142,6 +145,20 @@ impl State {
             return Err(Refusal::new(Code::InvalidArgument, words));
         }
         Ok(())
+    }
+
+    /// A volume whose holder has not reported since an earlier recovery keeps its entry.
+    fn last_grants(&self) -> BTreeMap<VolumeId, LastGrant> {
+        let served = self.volumes.iter().map(|(id, it)| (id, &it.holder, it.unclaimed));
+        let found = self.found().iter().map(|(id, it)| (id, &it.holder, true));
+        let grants = served.chain(found).filter_map(|(id, holder, is_unclaimed)| {
+            let grant = match holder {
+                Some(holder) => LastGrant::of(holder),
+                None => self.recovery.last_grants.get(id).filter(|_| is_unclaimed).cloned(),
+            };
+            Some((*id, grant?))
+        });
+        grants.collect()
     }
 
     fn unserve_all(&mut self) {

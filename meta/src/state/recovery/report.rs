@@ -46,6 +46,29 @@ record! {
 }
 
 record! {
+    /// A grant to a guest's client. The client may never have got the answer.
+    pub struct LastGrant {
+        /// One run of a client process.
+        pub client: ClientId,
+        /// The principal that runs it.
+        pub principal: String,
+        /// What was granted.
+        pub generation: Generation,
+    }
+}
+
+impl LastGrant {
+    /// `None` for a repair worker.
+    pub(super) fn of(holder: &Holder) -> Option<LastGrant> {
+        (!holder.repair_worker).then(|| LastGrant {
+            client: holder.client,
+            principal: holder.principal.clone(),
+            generation: holder.generation,
+        })
+    }
+}
+
+record! {
     /// Lists the owner of a certificate again (M9). The proposer has checked the root's signature.
     pub struct ReadmitPrincipal {
         /// Its name.
@@ -123,14 +146,30 @@ impl State {
         self.recovery.found.get_mut(&id)
     }
 
+    /// The holder's report, with the last generation that its client was granted.
+    ///
+    /// *Why:* 1. H holds generation 1, and renews it. 2. Meta grants 2, and the answer is lost. 3. The metadata is
+    /// recovered from a state that knows of 2. 4. H reports 1, and is fenced by its own grant.
+    fn with_last_grant(&self, by: &str, command: &NoteHolding) -> FoundVolume {
+        let mut report = command.volume.clone();
+        if let Some(last) = self.recovery.last_grants.get(&report.volume)
+            && (last.client, &*last.principal) == (command.client, by)
+            && !command.repair_worker
+        {
+            report.sealed = report.sealed.max(last.generation);
+        }
+        report
+    }
+
     pub(in crate::state) fn note_holding(
         &mut self,
         time_ms: u64,
         by: &str,
         command: &NoteHolding,
     ) -> Result<Outcome, Refusal> {
-        let (id, generation) = (command.volume.volume, command.volume.sealed);
-        if command.address.len() > TEXT_BYTES_MAX || !is_sound(&command.volume) {
+        let report = self.with_last_grant(by, command);
+        let (id, generation) = (report.volume, report.sealed);
+        if command.address.len() > TEXT_BYTES_MAX || !is_sound(&report) {
             return Err(Refusal::new(
                 Code::InvalidArgument,
                 format!("this is no report of volume {id}"),
@@ -148,8 +187,8 @@ impl State {
             |known: &Holder| (known.client, &*known.principal, known.generation) == (command.client, by, generation);
         let holds = if let Some(volume) = self.volumes.get(&id) {
             if volume.unclaimed && generation >= volume.generation {
-                self.note_late_holder(holder, &command.volume);
-                if let Some(shown) = &command.volume.table {
+                self.note_late_holder(holder, &report);
+                if let Some(shown) = &report.table {
                     self.note_late_table(time_ms, id, &shown.table);
                 }
             }
@@ -158,7 +197,7 @@ impl State {
             let is_first = generation == found.generation && found.holder.as_ref().is_none_or(is_same);
             let holds = is_first || generation > found.generation;
             if holds {
-                found.learn(&command.volume, None);
+                found.learn(&report, None);
                 found.holder.get_or_insert(holder);
             }
             holds

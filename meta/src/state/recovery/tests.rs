@@ -293,6 +293,49 @@ fn a_living_holder_stays_even_if_it_reports_after_the_end() {
 }
 
 #[test]
+fn a_holder_stays_though_it_never_heard_of_its_last_grant() {
+    let mut old = cluster();
+    let replica = old.replica(V);
+    old.apply(attach("v", 1, true)).unwrap();
+    let unfinished = recovered(&old.0, 10);
+    let mut finished = recovered(&old.0, 10);
+    finished.hear(&[1, 2, 3], &[&replica]);
+    finished.apply(finish(&[4], &[])).unwrap();
+    for (from, is_late) in [&old, &unfinished, &finished]
+        .into_iter()
+        .flat_map(|it| [(it, false), (it, true)])
+    {
+        let mut new = recovered(&from.0, 20);
+        new.hear(&[1, 2, 3], &[&replica]);
+        if is_late {
+            new.apply(finish(&[4], &[])).unwrap();
+        }
+        assert_eq!(new.refused(holding(2, &replica)), Code::StaleGeneration);
+        let by_another = new.0.note_holding(0, "another", &holding(1, &replica));
+        assert_eq!(by_another.unwrap_err().code, Code::StaleGeneration);
+        for _ in 0..2 {
+            new.apply(holding(1, &replica)).unwrap();
+        }
+        if !is_late {
+            new.apply(finish(&[4], &[])).unwrap();
+        }
+        let holder = new.0.volumes[&V].holder.as_ref().unwrap();
+        assert_eq!((holder.client, holder.generation.get()), (ClientId([1; 16]), 2));
+    }
+}
+
+#[test]
+fn the_last_grant_of_a_backup_does_not_count_against_a_later_one() {
+    let mut old = cluster();
+    let former = old.replica(V);
+    old.apply(attach("v", 1, true)).unwrap();
+    let mut new = recovered(&old.0, 10);
+    old.apply(attach("v", 2, true)).unwrap();
+    new.hear(&[1, 2, 3], &[&old.replica(V)]);
+    assert_eq!(new.refused(holding(1, &former)), Code::StaleGeneration);
+}
+
+#[test]
 fn a_name_goes_to_the_newest_volume_even_if_that_is_not_served() {
     let mut old = Fixture::new(3);
     old.apply(create("v", GIB)).unwrap();

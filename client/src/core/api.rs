@@ -335,6 +335,16 @@ impl MetaQuestion {
         }
     }
 
+    /// Whether it asks for a grant that can fence a guest.
+    ///
+    /// The driver withdraws such a question when its volume is closed, or asks another one. It checks that between its
+    /// look at the volume and its request for the grant. *Why:* 1. A probe's question is delayed. 2. A guest of the
+    /// same client attaches. 3. The question arrives, and fences the guest for a grant that nobody uses.
+    pub fn may_fence(&self) -> bool {
+        use MetaQuestion::{Attach, AttachFor, AttachFree, Renew};
+        matches!(self, Attach | AttachFor(_) | AttachFree | Renew)
+    }
+
     /// Whether an attachment may be asked for by `client` while this guest holds the volume. Meta is then asked for the
     /// generation after that guest's, so nobody can come in between.
     pub fn may_attach(&self, client: ClientId, holder: Option<ClientId>) -> bool {

@@ -34,6 +34,7 @@ use super::limits::{
 use super::mailbox::{Command, Mailbox};
 use super::snapshots::{BasesAsker, BasesQuestion};
 use super::unlock::Unlocker;
+use super::volumes::Wanted;
 use crate::core::api::{
     Advice, AttachmentReport, ChangeOutcome, ConfigChange, ConnId, Described, DeviceEntry, DiskKind, Grant,
     GroupConfig, GroupStatus, HeldVolume, MemberRole, MemberStatus, MetaAnswer, MetaError, MetaQuestion, MetaReply,
@@ -114,7 +115,7 @@ pub(super) enum Job {
     /// What is the key of this encrypted volume? Answered like [`Job::Describe`].
     Unlock { ticket: usize, volume: VolumeDescription },
     /// For the core, with the draft of an encrypted volume that has no key here yet.
-    Core(MetaRequest, Option<Arc<Draft>>),
+    Core(MetaRequest, Option<Arc<Draft>>, Wanted),
     /// Since which snapshots and marks can a disk list its changes?
     Bases(BasesQuestion),
     /// Tell which snapshots are open.
@@ -256,8 +257,8 @@ async fn answer(client: MetaClient, identity: &Identity, job: Job) -> Command {
             ticket,
             answer: catalogue(&client).await,
         },
-        Job::Core(asked, draft) => {
-            let result = ask(&client, identity, &asked, draft.is_some()).await;
+        Job::Core(asked, draft, wanted) => {
+            let result = ask(&client, identity, &asked, draft.is_some(), &wanted).await;
             let key = match (draft, &result) {
                 (Some(draft), Ok(reply)) => unlocker.key_for(asked.id, draft, reply).await,
                 _ => Ok(None),
@@ -441,6 +442,7 @@ async fn ask(
     identity: &Identity,
     request: &MetaRequest,
     has_draft: bool,
+    wanted: &Wanted,
 ) -> Result<MetaReply, MetaError> {
     let by = Some(v1::volume_selector::By::Id(request.id.0));
     let volume = Some(v1::VolumeSelector { by });
@@ -449,7 +451,7 @@ async fn ask(
         | MetaQuestion::AttachFor(_)
         | MetaQuestion::AttachFree
         | MetaQuestion::Renew
-        | MetaQuestion::AttachForRepair => attach(client, identity, volume, &request.question, has_draft).await,
+        | MetaQuestion::AttachForRepair => attach(client, identity, volume, &request.question, has_draft, wanted).await,
         MetaQuestion::Detach {
             generation,
             copies_equal,
@@ -529,12 +531,17 @@ async fn attach(
     volume: Option<v1::VolumeSelector>,
     question: &MetaQuestion,
     has_draft: bool,
+    wanted: &Wanted,
 ) -> Result<MetaReply, MetaError> {
     let repair_worker = *question == MetaQuestion::AttachForRepair;
     for _ in 0..ATTACH_TRIES {
         let seen = client.get_volume(v1::GetVolumeRequest { volume: volume.clone() }).await;
         let seen = seen.map_err(failed)?.volume.unwrap_or_default();
         let generation = Generation::new(seen.generation).ok_or_else(|| nonsense("generation"))?;
+        // This comes after the look. A grant for a later question then makes `after` stale.
+        if wanted.is_withdrawn() {
+            return Err(MetaError::Unreachable("the question was withdrawn".to_string()));
+        }
         if !question.may_attach(identity.client, guest_of(&seen)) {
             return Err(MetaError::Superseded(generation));
         }

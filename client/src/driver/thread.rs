@@ -457,7 +457,8 @@ impl<C: Core> Driver<C> {
             Action::Meta(request) => {
                 let id = request.request;
                 let draft = self.volumes.draft_of(request.volume);
-                if let Err(error) = self.ask(Job::Core(request, draft)) {
+                let wanted = self.volumes.want(&request);
+                if let Err(error) = self.ask(Job::Core(request, draft, wanted)) {
                     let result = Err(error);
                     self.core
                         .handle(self.now, Event::Meta(MetaAnswer { request: id, result }));

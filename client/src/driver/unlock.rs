@@ -141,4 +141,4 @@ fn unavailable(error: ClientError) -> MetaError {
 
 #[cfg(test)]
 #[cfg(feature = "program")]
-mod tests;
+pub(super) mod tests;

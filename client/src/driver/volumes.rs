@@ -1,7 +1,7 @@
 //! The open volumes of one driver and who uses them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use cairn_crypt::VolumeKey;
@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 use super::limits::{DESCRIBE_AGAIN_DEADLINE, DESCRIBE_DEADLINE, VOLUMES_MAX};
 use super::mailbox::{OpenReply, Usage, UserId};
 use super::meta::OpenError;
-use crate::core::api::{Event, VolumeDescription, VolumeHandle};
+use crate::core::api::{Event, MetaRequest, VolumeDescription, VolumeHandle};
 use crate::volume::crypt::{Draft, Encryption};
 
 /// A volume, or one of its snapshots.
@@ -39,6 +39,8 @@ struct Entry {
     closing: bool,
     opening: Vec<(Usage, OpenReply)>,
     leaving: Vec<oneshot::Sender<()>>,
+    /// Lives while the last question for a grant is [`Wanted`].
+    question: Option<Arc<()>>,
 }
 
 impl Entry {
@@ -50,7 +52,18 @@ impl Entry {
             closing: false,
             opening: Vec::new(),
             leaving: Vec::new(),
+            question: None,
         }
+    }
+}
+
+/// Tells the task that asks meta for a grant whether the volume still waits for it.
+#[derive(Debug, Default)]
+pub(super) struct Wanted(Option<Weak<()>>);
+
+impl Wanted {
+    pub(super) fn is_withdrawn(&self) -> bool {
+        self.0.as_ref().is_some_and(|question| question.strong_count() == 0)
     }
 }
 
@@ -129,6 +142,16 @@ impl Volumes {
             Encryption::Drafted(draft) => Some(draft.clone()),
             _ => None,
         }
+    }
+
+    /// Notes a question to meta. One that [may fence](crate::core::api::MetaQuestion::may_fence) a guest withdraws the
+    /// one before it.
+    pub(super) fn want(&mut self, request: &MetaRequest) -> Wanted {
+        if !request.question.may_fence() {
+            return Wanted::default();
+        }
+        let entry = self.entries.iter_mut().find(|(_, it)| it.handle == request.volume);
+        Wanted(entry.map(|(_, entry)| Arc::downgrade(entry.question.insert(Arc::default()))))
     }
 
     /// Replaces the draft of a volume by the key that meta has committed.
@@ -247,6 +270,7 @@ impl Volumes {
         entry.users.remove(&user);
         let close = entry.users.is_empty() && !entry.closing;
         entry.closing |= close;
+        entry.question.take_if(|_| close);
         let volume = entry.handle;
         Some((key, close.then_some(Event::CloseVolume { volume })))
     }
@@ -274,7 +298,7 @@ impl Volumes {
         }
         self.last_handle += 1;
         entry.handle = VolumeHandle(self.last_handle);
-        entry.closing = false;
+        (entry.closing, entry.question) = (false, None);
         let description = entry.description.clone();
         for (usage, reply) in entry.opening.drain(..) {
             let _ = reply.send(Ok((usage, description.clone())));

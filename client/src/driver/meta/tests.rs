@@ -6,6 +6,10 @@ use cairn_proto::ids::Epoch;
 use cairn_proto::capability::{self, ClusterKey, Rights};
 use cairn_proto::descriptor::Descriptor;
 
+use crate::core::api::{MetaRequestId, VolumeHandle};
+use crate::driver::unlock::tests::Cluster;
+use crate::driver::volumes::{User, Volumes};
+
 fn volume() -> v1::Volume {
     v1::Volume {
         id: 7,
@@ -70,6 +74,43 @@ fn who_asks_for_no_more_than_is_free_is_kept_off_by_guests_alone() {
     assert_eq!(may(MetaQuestion::Attach), [true; 4]);
     assert_eq!(may(MetaQuestion::AttachFree), [true, false, true, true]);
     assert_eq!(may(MetaQuestion::Renew), [true, false, false, false]);
+}
+
+#[tokio::test]
+async fn a_question_takes_no_grant_after_the_next_one_or_when_its_volume_is_closed() {
+    let cluster = Cluster::start().await;
+    let (meta, id) = (&cluster.hosts[0], VolumeId(1));
+    let identity = Identity {
+        cluster: meta.identity().cluster(),
+        client: ClientId([1; 16]),
+        words: String::new(),
+        node_id: 0,
+        keys: Keks::default(),
+        is_wrong_cluster: Arc::default(),
+    };
+    let (mut volumes, described) = (Volumes::default(), describe_id(meta, id).await.unwrap());
+    volumes.enter(User::Guest(0), &described, |_| false).unwrap();
+    let questions = [
+        MetaQuestion::AttachFree,
+        MetaQuestion::AttachFor(described.turn),
+        MetaQuestion::Refresh,
+    ];
+    let [probe, guest, _] = questions.map(|question| {
+        let request = MetaRequest {
+            request: MetaRequestId(1),
+            volume: VolumeHandle(1),
+            id,
+            question,
+        };
+        (volumes.want(&request), request)
+    });
+    let is_granted =
+        async |(wanted, request): &(Wanted, MetaRequest)| ask(meta, &identity, request, true, wanted).await.is_ok();
+    assert!(is_granted(&guest).await);
+    assert!(!is_granted(&probe).await);
+    volumes.leave(User::Guest(0));
+    assert!(!is_granted(&guest).await);
+    assert_eq!(crate::keys::get_volume(meta, id).await.unwrap().generation, 1);
 }
 
 #[test]

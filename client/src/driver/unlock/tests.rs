@@ -11,14 +11,14 @@ use crate::keys::{Kek, KekSource};
 const ID: VolumeId = VolumeId(1);
 
 /// One encrypted volume without a key, and two hosts with credentials of their own.
-struct Cluster {
-    hosts: [MetaClient; 2],
+pub(in crate::driver) struct Cluster {
+    pub(in crate::driver) hosts: [MetaClient; 2],
     keys: Keks,
     _dir: tempfile::TempDir,
 }
 
 impl Cluster {
-    async fn start() -> Cluster {
+    pub(in crate::driver) async fn start() -> Cluster {
         let dir = tempfile::tempdir().unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let listen = listener.local_addr().unwrap();

@@ -431,6 +431,8 @@ impl World {
                     self.history.attached(number, generation);
                 }
             }
+            Output::HoldsBack(id, number) => self.hold_begins(process, id, number),
+            Output::LetsGo(id, number) => self.recoveries.seen.hold_ends(process, id, number),
             Output::OrderEnded(number, result) => self.order_ended(number, result)?,
             Output::Reply { volume, op, result, .. } if self.users.is_reader(volume) => {
                 self.reader_replied(volume, op, result)?

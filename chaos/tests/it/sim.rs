@@ -232,3 +232,18 @@ fn a_clone_waits_for_an_origin_that_is_adopted_late() {
 fn a_guest_that_starts_with_a_grant_of_replaced_servers_is_fenced() {
     with_snapshots(197, true);
 }
+
+#[test]
+fn a_write_that_a_snapshot_holds_back_needs_only_the_configuration_under_which_it_ended() {
+    with_snapshots(41_001_042, true);
+}
+
+#[test]
+fn the_late_question_of_a_closed_volume_fences_no_guest() {
+    with_snapshots(41_001_393, true);
+}
+
+#[test]
+fn a_guest_outlasts_a_recovery_that_knows_of_a_renewal_whose_answer_was_lost() {
+    with_snapshots(41_002_078, true);
+}

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use cairn_client::core::ClientCore;
 use cairn_client::core::api::{
     Action, AttachmentPhase, ChangeOutcome, ConfigChange, ConnId, CoreConfig, Described, DeviceEntry, DiskKind, Event,
-    Grant, MetaAnswer, MetaError, MetaQuestion, MetaReply, MetaRequest, VolumeDescription, VolumeHandle,
+    Grant, MetaAnswer, MetaError, MetaQuestion, MetaReply, MetaRequest, MetaRequestId, VolumeDescription, VolumeHandle,
 };
 use cairn_client::volume::api::{OpId, VolumeOp};
 use cairn_meta::state::command::{Attach, Command, ConfigureGroups, Detach, GroupChange, Selector};
@@ -85,6 +85,10 @@ pub struct ClientActor {
     asked: BTreeMap<u64, MetaRequest>,
     /// Attachments that were asked for.
     attaching: BTreeMap<u64, Attaching>,
+    /// The last question of each open volume that may fence a guest. Earlier ones are withdrawn, as in production.
+    wanted: BTreeMap<VolumeHandle, MetaRequestId>,
+    /// What has begun or ended a hold during this event.
+    hold_news: Vec<Output>,
     opening: BTreeMap<u64, (VolumeHandle, VolumeId, bool)>,
     /// Reports that meta has not answered.
     reporting: BTreeSet<u64>,
@@ -107,6 +111,8 @@ impl ClientActor {
             conns: BTreeMap::new(),
             asked: BTreeMap::new(),
             attaching: BTreeMap::new(),
+            wanted: BTreeMap::new(),
+            hold_news: Vec::new(),
             opening: BTreeMap::new(),
             reporting: BTreeSet::new(),
             guests: guests::Guests::default(),
@@ -188,7 +194,10 @@ impl ClientActor {
                 },
             ),
             Wish::Name(volume, guest) => self.guests.named.extend([(volume, guest)]),
-            Wish::Close(volume) => self.close(ctx, volume),
+            Wish::Close(volume) => {
+                self.wanted.remove(&volume);
+                self.close(ctx, volume);
+            }
             Wish::Grown(volume, bytes) => {
                 let size = ByteSize(bytes);
                 self.core.handle(ctx.now, Event::Grown { volume, size });
@@ -271,12 +280,14 @@ impl ClientActor {
                     ctx.following.hear_of(&card);
                     self.core.handle(ctx.now, Event::Incarnation(card));
                 }
-                Action::Answer(answer) => ctx.send(self.leader, Msg::TaskAnswer(answer)),
+                Action::Answer(answer) => self.answer_task(ctx, answer),
                 Action::Closed { volume } => ctx.out.push(Output::Closed(volume)),
                 Action::Notice { volume, notice } => ctx.note(format_args!("{volume:?}: {notice}")),
                 Action::DeviceNotice { device, words } => ctx.note(format_args!("{device}: {words}")),
             }
         }
+        // The replies that a hold has kept back come before its end.
+        ctx.out.append(&mut self.hold_news);
     }
 
     fn generation(&self, volume: VolumeHandle) -> Option<cairn_proto::ids::Generation> {
@@ -295,6 +306,9 @@ impl ClientActor {
     }
 
     fn ask(&mut self, ctx: &mut Ctx<'_>, request: MetaRequest) {
+        if request.question.may_fence() {
+            self.wanted.insert(request.volume, request.request);
+        }
         let volume = Selector::Id(request.id);
         let question = match &request.question {
             MetaQuestion::Attach
@@ -355,7 +369,14 @@ impl ClientActor {
             tries,
             has_looked,
         } = attaching;
+        let is_withdrawn = request.question.may_fence() && self.wanted.get(&request.volume) != Some(&request.request);
         match answer {
+            _ if is_withdrawn && !has_looked => {
+                ctx.note(format_args!("{:?}: its question was withdrawn", request.volume));
+                let result = Err(MetaError::Unreachable("the question was withdrawn".to_string()));
+                let request = request.request;
+                self.core.handle(ctx.now, Event::Meta(MetaAnswer { request, result }));
+            }
             Some(Answer::Volume(Some(placed)))
                 if !has_looked && !request.question.may_attach(self.client, guest_of(&placed.volume)) =>
             {

@@ -13,7 +13,7 @@ mod tables;
 use cairn_client::core::api::VolumeHandle;
 use cairn_client::volume::api::{OpId, VolumeError, VolumeReply};
 use cairn_proto::disk::{DiskDone, DiskOp};
-use cairn_proto::ids::{Generation, VolumeId};
+use cairn_proto::ids::{Generation, Layer, VolumeId};
 use cairn_proto::time::Time;
 
 use super::msg::Msg;
@@ -92,6 +92,10 @@ pub enum Output {
         /// Under which attachment, if there is one.
         generation: Option<Generation>,
     },
+    /// A holder holds back acknowledgements, for the attempt with this number (rule V9).
+    HoldsBack(VolumeId, Layer),
+    /// It holds back nothing for this attempt, or for an earlier one.
+    LetsGo(VolumeId, Layer),
     /// The operator has done all it was told. These volumes are new.
     SetUp(Vec<operator::Created>),
     /// A volume has this size from now on.

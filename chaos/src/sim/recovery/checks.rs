@@ -8,7 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use cairn_meta::state::State;
 use cairn_meta::state::model::Volume;
 use cairn_proto::found::FoundVolume;
-use cairn_proto::ids::{ClientId, ClusterIncarnation, DeviceId, Epoch, Generation, GroupId, Revision, VolumeId};
+use cairn_proto::ids::{
+    ClientId, ClusterIncarnation, DeviceId, Epoch, Generation, GroupId, GroupIndex, Layer, Revision, VolumeId,
+};
 use cairn_proto::limits::SECTOR_BYTES;
 
 use crate::checker::history::{Broken, End, Op, OpKind, OpNumber};
@@ -18,6 +20,14 @@ use crate::sim::world::World;
 
 /// An in-sync set, and how many of its members acknowledge a write.
 type Writers = (Vec<DeviceId>, usize);
+
+/// A holder holds back acknowledgements for a snapshot of several volumes (rule V9).
+struct Hold {
+    /// Of the attempt.
+    number: Layer,
+    /// Of each group when the hold began, by session. A held write has ended under this epoch or a later one.
+    epochs: BTreeMap<(usize, GroupIndex), Epoch>,
+}
 
 /// What the metadata servers of all incarnations have committed.
 #[derive(Default)]
@@ -29,6 +39,7 @@ pub(in crate::sim) struct Seen {
     late_grants: BTreeSet<(VolumeId, Generation)>,
     sizes: BTreeMap<(VolumeId, (ClusterIncarnation, Revision)), u64>,
     writers: BTreeMap<(GroupId, (ClusterIncarnation, Epoch)), Writers>,
+    holds: BTreeMap<(Process, VolumeId), Hold>,
     /// The first listing of each node for the current incarnation.
     pub(super) listings: BTreeMap<u8, Vec<FoundVolume>>,
 }
@@ -67,6 +78,12 @@ impl Seen {
             }
         }
         Ok(())
+    }
+
+    /// A client has let go what it held back for this attempt.
+    pub(in crate::sim) fn hold_ends(&mut self, process: Process, id: VolumeId, number: Layer) {
+        self.holds
+            .retain(|of, hold| *of != (process, id) || hold.number > number);
     }
 
     /// How many configurations were committed.
@@ -204,10 +221,30 @@ impl World {
         Ok(())
     }
 
-    /// A write of one block was just acknowledged: a quorum has its configuration, and a size that covers it. A node
-    /// that can't be asked counts as one that has them.
-    pub(in crate::sim) fn check_findable(&self, session: usize, number: OpNumber) -> Result<(), Broken> {
-        let (session, op) = (&self.sessions[session], self.history.op(number));
+    /// A client says that it holds back. It may say so again during one hold.
+    pub(in crate::sim) fn hold_begins(&mut self, process: Process, id: VolumeId, number: Layer) {
+        let known = self.recoveries.seen.holds.get(&(process, id));
+        if known.is_some_and(|hold| hold.number == number) {
+            return;
+        }
+        let mut epochs = BTreeMap::new();
+        for (index, session) in self.sessions.iter().enumerate() {
+            if (Process::Client(session.client), self.volumes[session.volume].created.id) == (process, id)
+                && let Some(status) = self.client(session.client).and_then(|it| it.status(session.handle))
+            {
+                epochs.extend(status.groups.iter().map(|it| ((index, it.group), it.epoch)));
+            }
+        }
+        self.recoveries
+            .seen
+            .holds
+            .insert((process, id), Hold { number, epochs });
+    }
+
+    /// A write of one block was just acknowledged: a quorum has the configuration under which it ended, and a size that
+    /// covers it. A node that can't be asked counts as one that has them.
+    pub(in crate::sim) fn check_findable(&self, of_session: usize, number: OpNumber) -> Result<(), Broken> {
+        let (session, op) = (&self.sessions[of_session], self.history.op(number));
         if op.kind != OpKind::Write || op.blocks().count() != 1 {
             return Ok(());
         }
@@ -222,6 +259,13 @@ impl World {
         else {
             return Ok(());
         };
+        let hold = self
+            .recoveries
+            .seen
+            .holds
+            .get(&(Process::Client(session.client), op.volume));
+        let held_since = hold.and_then(|hold| hold.epochs.get(&(of_session, index)));
+        let epoch = held_since.copied().unwrap_or(group.epoch);
         let shows = |found: &FoundVolume| {
             let sizes = &self.recoveries.seen.sizes;
             let size = found.descriptor.as_ref().map(|it| sizes.get(&(op.volume, it.age())));
@@ -230,7 +274,7 @@ impl World {
                 && found
                     .groups
                     .iter()
-                    .any(|(of, config)| *of == index && config.epoch >= group.epoch)
+                    .any(|(of, config)| *of == index && config.epoch >= epoch)
         };
         let nodes =
             (0..self.options.nodes).filter(|node| self.listing(*node).is_none_or(|(_, all)| all.iter().any(shows)));
@@ -244,10 +288,7 @@ impl World {
         {
             return Ok(());
         }
-        let words = format!(
-            "only {count} devices have epoch {} and the size for this: {op}",
-            group.epoch
-        );
+        let words = format!("only {count} devices have epoch {epoch} and the size for this: {op}");
         Err(self.broken("a recovery would find what is acknowledged", words))
     }
 

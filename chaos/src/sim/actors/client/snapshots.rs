@@ -4,11 +4,11 @@ use cairn_client::core::api::{Amendment, Event, Lineage, MetaReply, Source};
 use cairn_meta::state::command::{CloseSpans, Command, EndAttempt, EndOrigin, Selector};
 use cairn_meta::state::model::{Group, Volume};
 use cairn_proto::ids::{ClientId, Generation, Layer};
-use cairn_proto::tasks::Task;
+use cairn_proto::tasks::{Reply, Step, Task, TaskAnswer};
 use cairn_proto::units::ByteSize;
 
-use super::{ClientActor, Ctx, entries};
-use crate::sim::msg::Placed;
+use super::{ClientActor, Ctx, Output, entries};
+use crate::sim::msg::{Msg, Placed};
 use crate::sim::process::Process;
 
 impl ClientActor {
@@ -22,7 +22,21 @@ impl ClientActor {
         }
         ctx.note(format_args!("has {task:?}"));
         self.leader = from;
+        if matches!(task.step, Step::GoOn) {
+            self.hold_news.push(Output::LetsGo(task.volume, task.views.last_number));
+        }
         self.core.handle(ctx.now, Event::Task(task));
+    }
+
+    pub(super) fn answer_task(&mut self, ctx: &mut Ctx<'_>, answer: TaskAnswer) {
+        self.hold_news.extend(match answer.reply {
+            Reply::Prepared => None,
+            Reply::Closed => Some(Output::HoldsBack(answer.volume, answer.number)),
+            Reply::Ready { .. } | Reply::LetGo | Reply::GivenUp { .. } => {
+                Some(Output::LetsGo(answer.volume, answer.number))
+            }
+        });
+        ctx.send(self.leader, Msg::TaskAnswer(answer));
     }
 
     pub(super) fn sources(&self, ctx: &Ctx<'_>, chain: &[(Placed, Layer)], is_cut_off: bool) -> MetaReply {

@@ -224,6 +224,11 @@ fn a_drain_goes_on_in_the_same_rack_when_its_target_is_lost() {
 }
 
 #[test]
+fn more_volumes_of_dead_holders_get_one_snapshot_than_a_node_has_repair_workers() {
+    with_snapshots(42_003_533, false);
+}
+
+#[test]
 fn a_clone_waits_for_an_origin_that_is_adopted_late() {
     with_snapshots(831, true);
 }

@@ -139,7 +139,10 @@ impl Job {
     fn begin_attempt(&mut self, turn: &mut Turn<'_>, names: &[(VolumeId, String)]) {
         for (id, _) in names {
             let volume = &turn.state.volumes()[id];
-            if volume.holder.is_none() && !volume.is_at_rest() {
+            // No attempt begins beside a dead holder. *Why:* 1. Attempts keep the repair workers of the other volumes.
+            // 2. Their node has no place for one more. 3. The dead holder is never displaced.
+            let is_dead = turn.view.displaceable(*id, turn.state, turn.now).is_some();
+            if is_dead || (volume.holder.is_none() && !volume.is_at_rest()) {
                 turn.view.want_holder(*id, turn.now);
                 self.awaited = Some(*id);
             }

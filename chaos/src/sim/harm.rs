@@ -129,6 +129,17 @@ impl World {
         })
     }
 
+    /// Whether the device that lies has damaged a write to this block that was never acknowledged. It may have had the
+    /// only copy. Then the other members mark the block as lost (rule 37), and a snapshot keeps that mark.
+    pub(super) fn has_harmed_unacknowledged(&self, volume: VolumeId, block: u64) -> bool {
+        let line = self.history.line_of(volume);
+        let is_unacknowledged = |writer: &OpNumber| !matches!(self.history.op(*writer).ended, Some((.., End::Done(_))));
+        let is_lost = |content: &Content| {
+            line.contains(&content.volume) && content.block == block && content.writers.iter().any(is_unacknowledged)
+        };
+        self.options.rot && self.disks[usize::from(self.victim())].harmed.iter().any(is_lost)
+    }
+
     /// Whether a volume for which one copy is enough, or all that it has, has a group with no more than one in sync, on
     /// a device that fails or lies, among those of these blocks.
     fn has_one_bad_copy(&self, of: VolumeId, blocks: &Range<u64>) -> bool {

@@ -14,7 +14,7 @@ use cairn_proto::limits::{BLOCK_BYTES, FRAME_BLOCKS_MAX};
 use cairn_proto::time::Time;
 use cairn_proto::units::BlockRange;
 use cairn_proto::views::ViewTable;
-use cairn_storage_node::store::inspect::{DamageKind, InspectOptions, inspect};
+use cairn_storage_node::store::inspect::{DamageKind, DamagedBlocks, InspectOptions, inspect};
 use cairn_storage_node::store::{
     OpenExpectation, Store, StoreAction, StoreLimits, StoreReply, StoreRequest, StoreState, Ticket, ViewUsage,
 };
@@ -121,11 +121,12 @@ impl Inspected {
         }
     }
 
-    /// Accounts for each block of the device, as `cairn device inspect --verify` does.
+    /// Accounts for each block of the device, as `cairn device inspect --verify` does. A block may be marked as lost
+    /// only if `may_be_lost` says so.
     ///
     /// # Errors
     /// In words: a block is damaged, leaked, taken twice or counted wrongly.
-    pub fn verify(&mut self, with_counts: bool) -> Result<(), String> {
+    pub fn verify(&mut self, with_counts: bool, may_be_lost: impl Fn(DamagedBlocks) -> bool) -> Result<(), String> {
         let Inspected::Device(opened) = self else { return Ok(()) };
         let options = InspectOptions {
             verify: true,
@@ -133,10 +134,15 @@ impl Inspected {
         };
         let found = inspect(&mut opened.device, options, &mut |_| {});
         found.contents.map_err(|error| error.to_string())?;
-        // A power cut may tear the checkpoint that is being written.
         let mut damage = found.damage.listed.iter();
         damage
-            .find(|damage| damage.kind != DamageKind::Checkpoint && (with_counts || damage.kind != DamageKind::Count))
+            .find(|damage| match damage.kind {
+                // A power cut may tear the checkpoint that is being written.
+                DamageKind::Checkpoint => false,
+                DamageKind::Count => with_counts,
+                DamageKind::Lost => !damage.blocks.is_some_and(&may_be_lost),
+                _ => true,
+            })
             .map_or(Ok(()), |damage| Err(format!("{damage:?}")))
     }
 

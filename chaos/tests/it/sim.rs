@@ -208,6 +208,11 @@ fn users_do_everything_with_snapshots_and_the_same_twice() {
 }
 
 #[test]
+fn a_write_that_rots_on_the_only_member_it_reached_is_marked_as_lost_on_the_other() {
+    with_snapshots(42_004_730, false);
+}
+
+#[test]
 fn a_waiting_write_stays_within_a_volume_that_was_rolled_back() {
     with_snapshots(207, true);
 }

@@ -139,7 +139,9 @@ impl World {
             self.read_copies(node, &mut opened)?;
             if !(self.options.rot && node == self.victim()) {
                 opened
-                    .verify(self.counts_exactly(node))
+                    .verify(self.counts_exactly(node), |at| {
+                        self.has_harmed_unacknowledged(at.group.volume, at.volume_block())
+                    })
                     .map_err(|words| self.broken("all space is accounted for", format!("node-{node}: {words}")))?;
             }
         }

@@ -257,3 +257,8 @@ fn the_late_question_of_a_closed_volume_fences_no_guest() {
 fn a_guest_outlasts_a_recovery_that_knows_of_a_renewal_whose_answer_was_lost() {
     with_snapshots(41_002_078, true);
 }
+
+#[test]
+fn a_clone_is_served_though_a_full_member_lacks_copies_of_its_origin() {
+    with_snapshots(42_004_368, false);
+}

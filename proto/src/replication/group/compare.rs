@@ -21,7 +21,8 @@ pub(super) struct Comparison {
     pub(super) id: u64,
     /// The compared members: at least `S(I)` members of `I`.
     slots: Vec<Slot>,
-    /// All of them hold every version up to here, and list only newer or damaged blocks (rule 30).
+    /// All of them hold every version up to here, and list only newer or damaged blocks (rule 30). Only a
+    /// copy of flatten may be missing, while the origin stands in for it.
     above: Version,
     /// In the order of `slots`.
     streams: Vec<Stream>,
@@ -75,10 +76,16 @@ impl Group {
         let id = self.next_job;
         self.next_job += 1;
         let stable = participants.iter().map(|slot| self.replicas[slot].stable);
+        // While a clone has its origin, a hole reads the same as a copy of flatten, and the walk fills it. A full
+        // device takes no such copy, so the group must not wait for one.
+        let floor = match cx.origin_blocks() {
+            0 => Version::ZERO,
+            _ => Version::OF_ORIGIN,
+        };
         self.phase = Phase::Comparing(Comparison {
             id,
             slots: participants.iter().collect(),
-            above: stable.min().unwrap_or_default(),
+            above: stable.min().unwrap_or_default().max(floor),
             streams: participants.iter().map(|_| Stream::new()).collect(),
             merged: false,
         });

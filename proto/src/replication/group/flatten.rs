@@ -1,8 +1,8 @@
 //! Flattening a clone: each block that the oldest view lacks is copied from the origin, as version 1.
 //!
-//! Version 1 is below every write, so a copy needs no lock against the guest. It is also below every watermark, so no
-//! attach compares it. Therefore *each* member lists its own holes and must take each copy. The walk begins anew
-//! whenever a member's content is unknown.
+//! Version 1 is below every write, so a copy needs no lock against the guest. No attach compares it while the origin
+//! is there, even without a watermark. Therefore *each* member lists its own holes and must take each copy. The walk
+//! begins anew whenever a member's content is unknown.
 
 use super::{Ask, DirtyMap, Group, Mask, Slot};
 use crate::block::{BlockState, Content, Cursor};

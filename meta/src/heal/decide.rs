@@ -187,7 +187,7 @@ pub(super) fn kept_though_lost(volume: &Volume, group: &Group, standings: &Stand
 
 /// Whether the device is the target of a move, and the group has all its copies without it.
 fn is_only_target(volume: &Volume, group: &Group, device: &DeviceId) -> bool {
-    let is_target = group.moving.is_some_and(|moving| moving.to == *device) && !group.rescue.contains(device);
+    let is_target = group.moving.as_ref().is_some_and(|moving| moving.to == *device) && !group.rescue.contains(device);
     is_target && group.in_sync.len() >= usize::from(volume.replicas)
 }
 

@@ -200,7 +200,10 @@ impl World {
         match result {
             Ok(reply) => {
                 self.ops_done += 1;
-                let generation = generation.unwrap_or(Generation::NONE);
+                // The step that answers a write can also end the attachment. The write belongs to the last generation.
+                let changes = matches!(plan.kind, OpKind::Write | OpKind::Zero);
+                let last = self.sessions[index as usize].generation.filter(|_| changes);
+                let generation = generation.or(last).unwrap_or(Generation::NONE);
                 let bytes = match &reply {
                     VolumeReply::Read(bytes) => &bytes[..],
                     _ => &[],

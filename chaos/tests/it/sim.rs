@@ -262,3 +262,8 @@ fn a_guest_outlasts_a_recovery_that_knows_of_a_renewal_whose_answer_was_lost() {
 fn a_clone_is_served_though_a_full_member_lacks_copies_of_its_origin() {
     with_snapshots(42_004_368, false);
 }
+
+#[test]
+fn a_held_write_is_answered_in_the_step_that_fences_its_writer() {
+    with_snapshots(42_005_614, false);
+}

@@ -44,7 +44,7 @@ pub(crate) struct Attachment {
     /// Name the guest by this ID instead of by its process; take a new ID for each start and each migration
     #[arg(long, value_name = "ID")]
     pub(crate) guest: Option<String>,
-    /// The export's directory [default: `dir` under [export], that of `cairn dev`, or /run/cairn]
+    /// The export's directory [default: `dir` under `[export]`, that of `cairn dev`, or /run/cairn]
     #[arg(long, value_name = "DIR")]
     pub(crate) dir: Option<PathBuf>,
 }

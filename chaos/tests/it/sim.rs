@@ -267,3 +267,8 @@ fn a_clone_is_served_though_a_full_member_lacks_copies_of_its_origin() {
 fn a_held_write_is_answered_in_the_step_that_fences_its_writer() {
     with_snapshots(42_005_614, false);
 }
+
+#[test]
+fn a_range_that_its_only_copy_cannot_list_counts_as_changed() {
+    with_snapshots(44_000_803, false);
+}

@@ -172,14 +172,15 @@ impl World {
             (Ok(VolumeReply::BlockStatus(extents)), Some(from)) if !extents.is_empty() => {
                 for extent in extents {
                     let end = blocks.start + extent.length / BYTES;
-                    self.history.listed(
-                        (self.users.taken[from].image, taken.image),
-                        blocks.start..end,
-                        extent.data,
-                    );
+                    // What no copy can list counts as changed.
+                    if !(extent.data && self.may_inherit_damage(taken.volume, &(blocks.start..end))) {
+                        let images = (self.users.taken[from].image, taken.image);
+                        self.history.listed(images, blocks.start..end, extent.data);
+                    }
                     blocks.start = end;
                 }
                 if !blocks.is_empty() {
+                    let reader = self.users.readers.get_mut(&handle).expect("it was just seen");
                     reader.last_op += 1;
                     let next = OpId(reader.last_op);
                     reader.open.insert(next, (blocks, older));

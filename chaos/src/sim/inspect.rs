@@ -122,11 +122,17 @@ impl Inspected {
     }
 
     /// Accounts for each block of the device, as `cairn device inspect --verify` does. A block may be marked as lost
-    /// only if `may_be_lost` says so.
+    /// only if `may_be_lost` says so. A replica may fail to fit its table only if its group is among the `foreign`
+    /// ones, of which the device is no member: such a replica waits to be deleted.
     ///
     /// # Errors
     /// In words: a block is damaged, leaked, taken twice or counted wrongly.
-    pub fn verify(&mut self, with_counts: bool, may_be_lost: impl Fn(DamagedBlocks) -> bool) -> Result<(), String> {
+    pub fn verify(
+        &mut self,
+        with_counts: bool,
+        may_be_lost: impl Fn(DamagedBlocks) -> bool,
+        foreign: &[GroupId],
+    ) -> Result<(), String> {
         let Inspected::Device(opened) = self else { return Ok(()) };
         let options = InspectOptions {
             verify: true,
@@ -140,6 +146,10 @@ impl Inspected {
                 // A power cut may tear the checkpoint that is being written.
                 DamageKind::Checkpoint => false,
                 DamageKind::Count => with_counts,
+                DamageKind::IndexPage => {
+                    let is_meant = |group| damage.words.contains(&format!("group {group} does not fit its table"));
+                    !foreign.iter().any(is_meant)
+                }
                 DamageKind::Lost => !damage.blocks.is_some_and(&may_be_lost),
                 _ => true,
             })

@@ -272,3 +272,8 @@ fn a_held_write_is_answered_in_the_step_that_fences_its_writer() {
 fn a_range_that_its_only_copy_cannot_list_counts_as_changed() {
     with_snapshots(44_000_803, false);
 }
+
+#[test]
+fn a_spare_stands_in_for_a_copy_that_cannot_be_compared_and_cannot_be_ejected() {
+    with_snapshots(43_002_800, true);
+}

@@ -382,6 +382,7 @@ fn wire_group(group: &GroupStatus) -> v1::GroupReport {
         lacking_blocks: member.lacking_blocks,
         copied_blocks: member.copied_blocks,
         comparing: member.comparing,
+        refuses: member.refuses,
     };
     v1::GroupReport {
         index: group.group.0.into(),

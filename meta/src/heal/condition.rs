@@ -238,8 +238,10 @@ impl<'a> Conditions<'a> {
             let is_in_sync = group.in_sync.contains(device);
             let progress = said.and_then(|said| said.members.get(device)).copied();
             let progress = progress.unwrap_or_default();
-            let is_kept = group.moving.is_none() && kept_though_lost(volume, group, &self.standings) == Some(*device);
-            let lacks = self.view.lacks(self.state, GroupId { volume: id, index }, device);
+            let of_group = GroupId { volume: id, index };
+            let kept = kept_though_lost(of_group, volume, group, &self.standings);
+            let is_kept = group.moving.is_none() && kept == Some(*device);
+            let lacks = self.view.lacks(self.state, of_group, device);
             let is_filled = progress.connected && (lacks || !is_in_sync);
             let state = match self.standings.of(device) {
                 Standing::Away => RepairState::AwaitingReturn,

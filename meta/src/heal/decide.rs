@@ -69,6 +69,8 @@ pub(crate) enum Standing {
 /// How each device is.
 pub(crate) struct Standings {
     unwell: BTreeMap<DeviceId, Standing>,
+    /// Copies that can't be compared though their device may be well. Their group is not served.
+    refusing: BTreeSet<(GroupId, DeviceId)>,
 }
 
 impl Standings {
@@ -86,6 +88,7 @@ impl Standings {
         let all = state.devices().iter().map(|(id, device)| (*id, standing(id, device)));
         Standings {
             unwell: all.filter(|(_, standing)| *standing != Standing::Well).collect(),
+            refusing: view.refusing(now),
         }
     }
 
@@ -97,10 +100,20 @@ impl Standings {
         self.of(device) == Standing::Well
     }
 
-    /// The groups that may need healing: those that are not whole, and those that name a device that is not well.
+    pub(super) fn refuses(&self, id: GroupId, device: &DeviceId) -> bool {
+        self.refusing.contains(&(id, *device))
+    }
+
+    /// The groups that may need healing: those that are not whole, name a device that is not well, or have a copy that
+    /// refuses.
     pub(crate) fn troubled<'a>(&self, state: &'a State) -> BTreeSet<&'a GroupId> {
         let on_unwell = self.unwell.keys().flat_map(|device| state.groups_on(device));
-        let troubled: BTreeSet<&GroupId> = on_unwell.chain(state.groups_not_whole()).collect();
+        let refused = self
+            .refusing
+            .iter()
+            .filter_map(|(id, _)| state.groups().get_key_value(id));
+        let mut troubled: BTreeSet<&GroupId> = on_unwell.chain(state.groups_not_whole()).collect();
+        troubled.extend(refused.map(|(id, _)| id));
         if state.checks_itself() {
             for (id, volume, group) in state.resolve(state.groups().keys().filter(|id| !troubled.contains(id))) {
                 let is_calm = want(state, id, volume, group, self).is_none() && !is_actionable(volume, group, self);
@@ -148,7 +161,7 @@ enum Want {
 /// The next change that a group needs, if any. One at a time, since each changes the epoch.
 fn want(state: &State, id: GroupId, volume: &Volume, group: &Group, standings: &Standings) -> Option<Want> {
     let is_idle = group.joining.is_empty() && group.stale.is_empty() && group.moving.is_none();
-    if let Some(lost) = kept_though_lost(volume, group, standings).filter(|_| is_idle) {
+    if let Some(lost) = kept_though_lost(id, volume, group, standings).filter(|_| is_idle) {
         return Some(Want::Move(lost));
     }
     // During a move the group has one copy more.
@@ -177,12 +190,20 @@ fn want(state: &State, id: GroupId, volume: &Volume, group: &Group, standings: &
 
 /// A lost member that can't be ejected, though the group has all its copies. That happens in volumes that need all
 /// copies to acknowledge a write. Nothing can be written there until another device has replaced the lost one.
-pub(super) fn kept_though_lost(volume: &Volume, group: &Group, standings: &Standings) -> Option<DeviceId> {
+///
+/// A copy that refuses to be compared counts as lost, if all the other copies are well.
+pub(super) fn kept_though_lost(id: GroupId, volume: &Volume, group: &Group, standings: &Standings) -> Option<DeviceId> {
     let is_full = group.in_sync.len() >= usize::from(volume.replicas);
     if !is_full || group.in_sync.len() > volume.quorums().in_sync_min() {
         return None;
     }
-    group.in_sync.iter().find(|device| standings.is_lost(device)).copied()
+    let refusing = || {
+        let (refusing, others): (Vec<DeviceId>, _) = group.in_sync.iter().partition(|it| standings.refuses(id, it));
+        let can_fill = !others.is_empty() && others.iter().all(|device| standings.is_well(device));
+        refusing.first().copied().filter(|_| can_fill)
+    };
+    let lost = group.in_sync.iter().find(|device| standings.is_lost(device));
+    lost.copied().or_else(refusing)
 }
 
 /// Whether the device is the target of a move, and the group has all its copies without it.
@@ -248,7 +269,10 @@ fn replacements(state: &State, view: &View, standings: &Standings, now: Time) ->
                 }
             }
         };
-        let cause = why_lost(state, view, standings, group, &lost, now);
+        let cause = match standings.refuses(id, &lost) {
+            true => "its copy can't be compared with the others".to_string(),
+            false => why_lost(state, view, standings, group, &lost, now),
+        };
         let (volume, index, epoch) = (id.volume, id.index, group.epoch);
         replacements.push(match spare.filter(|_| is_move) {
             Some(to) => Command::from(MoveMember {

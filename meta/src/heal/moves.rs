@@ -40,11 +40,12 @@ fn sites_beside<'a>(state: &'a State, group: &Group, member: &DeviceId) -> Vec<S
 fn is_wanted(state: &State, view: &View, standings: &Standings, now: Time, id: &GroupId, moving: &Move) -> bool {
     let (volume, group) = (&state.volumes()[&id.volume], &state.groups()[id]);
     let Move { from, to } = moving;
-    if standings.is_lost(from) || view.served_for(from, now).is_none() || view.may_mend(*id, to) {
+    let is_lost = standings.is_lost(from) || standings.refuses(*id, from);
+    if is_lost || view.served_for(from, now).is_none() || view.may_mend(*id, to) {
         return true;
     }
     let is_closer = nearest(state, group, from, to) < nearest(state, group, from, from);
-    (state.is_draining(from) || is_closer) && kept_though_lost(volume, group, standings).is_none()
+    (state.is_draining(from) || is_closer) && kept_though_lost(*id, volume, group, standings).is_none()
 }
 
 /// The copies that are being made now. They bound how many more may begin.

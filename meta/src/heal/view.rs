@@ -31,6 +31,8 @@ pub struct Progress {
     pub copied_blocks: u64,
     /// Whether it is still being compared.
     pub comparing: bool,
+    /// Whether the group is not served because this in-sync member keeps refusing to be compared.
+    pub refuses: bool,
     /// Whether it is joining or stale.
     pub is_outside: bool,
 }
@@ -380,6 +382,19 @@ impl View {
                 .volumes()
                 .get(&id.volume)
                 .is_some_and(|volume| !volume.copies_equal)
+    }
+
+    /// The members that keep their group from being served, as living holders say.
+    pub(super) fn refusing(&self, now: Time) -> BTreeSet<(GroupId, DeviceId)> {
+        let is_fresh = |known: &Attachment| now.saturating_since(known.heard) < ms(HOLDER_SILENCE_MS);
+        let mut refusing = BTreeSet::new();
+        for (&volume, known) in self.attachments.iter().filter(|(_, it)| it.has_trouble && is_fresh(it)) {
+            for (&index, group) in &known.report.groups {
+                let members = group.members.iter().filter(|(_, member)| member.refuses);
+                refusing.extend(members.map(|(device, _)| (GroupId { volume, index }, *device)));
+            }
+        }
+        refusing
     }
 
     /// Milliseconds since the node was heard of.

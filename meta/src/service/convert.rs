@@ -147,6 +147,7 @@ fn group_report(report: &v1::GroupReport) -> Result<(GroupIndex, GroupReport), R
             lacking_blocks: member.lacking_blocks,
             copied_blocks: member.copied_blocks,
             comparing: member.comparing,
+            refuses: member.refuses,
             is_outside: member.role() != v1::MemberRole::InSync,
         };
         Ok::<_, Refusal>((device_id(member.device.as_ref())?, progress))

@@ -1839,6 +1839,9 @@ pub struct MemberReport {
     /// Whether it is still being compared, so that more may be found to be lacking.
     #[prost(bool, tag = "7")]
     pub comparing: bool,
+    /// Whether the group is not served because this in-sync member keeps refusing to be compared.
+    #[prost(bool, tag = "8")]
+    pub refuses: bool,
 }
 /// A group as its coordinator sees it.
 #[derive(Clone, PartialEq, ::prost::Message)]

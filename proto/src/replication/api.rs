@@ -438,6 +438,8 @@ pub struct MemberStatus {
     pub copied_blocks: u64,
     /// Whether it is still being compared, which may show more blocks that it lacks.
     pub comparing: bool,
+    /// Whether the group is not served because this in-sync member keeps refusing to be compared.
+    pub refuses: bool,
     /// Blocks that it is known to hold and can't read.
     pub damaged_blocks: u64,
     /// Writes without an answer from it.

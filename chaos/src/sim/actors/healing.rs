@@ -261,6 +261,7 @@ fn describe_group(group: &GroupStatus) -> heal::GroupReport {
             lacking_blocks: member.lacking_blocks,
             copied_blocks: member.copied_blocks,
             comparing: member.comparing,
+            refuses: member.refuses,
             is_outside: member.role != MemberRole::InSync,
         };
         (member.device, progress)

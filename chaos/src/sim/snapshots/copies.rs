@@ -9,6 +9,7 @@ use cairn_proto::ids::{ChunkIndex, GroupId, Layer, VolumeId};
 use cairn_proto::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK};
 use cairn_proto::units::BlockRange;
 use cairn_storage_node::store::api::ViewUsage;
+use cairn_storage_node::store::inspect::DamagedBlocks;
 
 use super::Taken;
 use crate::checker::history::Broken;
@@ -138,10 +139,10 @@ impl World {
             };
             self.read_copies(node, &mut opened)?;
             if !(self.options.rot && node == self.victim()) {
+                let may_be_lost =
+                    |at: DamagedBlocks| self.has_harmed_unacknowledged(at.group.volume, at.volume_block());
                 opened
-                    .verify(self.counts_exactly(node), |at| {
-                        self.has_harmed_unacknowledged(at.group.volume, at.volume_block())
-                    })
+                    .verify(self.counts_exactly(node), may_be_lost, &self.groups_without(node))
                     .map_err(|words| self.broken("all space is accounted for", format!("node-{node}: {words}")))?;
             }
         }
@@ -223,6 +224,14 @@ impl World {
             (flattens || (volume.holder.is_none() && volume.history.is_untold())) && !self.needs_operator(**id)
         })?;
         Some(format!("volume {id} is not flattened, or not told: {volume:?}"))
+    }
+
+    /// The groups in which a node's device is neither in sync nor joining.
+    fn groups_without(&self, node: u8) -> Vec<GroupId> {
+        let is_it = |device| self.setup.node_of(device) == Some(node);
+        let groups = self.watched_state().into_iter().flat_map(|state| state.groups());
+        let without = groups.filter(|(_, group)| !group.in_sync.iter().chain(&group.joining).any(is_it));
+        without.map(|(id, _)| *id).collect()
     }
 
     /// A removal gives up on a page that it can't read. The next opening frees that page's blocks, but they stay

@@ -365,6 +365,41 @@ fn where_all_copies_acknowledge_a_lost_one_gives_its_place_to_a_spare() {
 }
 
 #[test]
+fn a_copy_that_refuses_and_cannot_be_ejected_moves_for_as_long_as_its_holder_says_so() {
+    let mut story = Story::of(CreateVolume {
+        replicas: 2,
+        ..create("v", GIB)
+    });
+    story.attach(1, false);
+    let mut moving_after = |refuses| {
+        let progress = Progress {
+            refuses,
+            ..Progress::default()
+        };
+        let group = GroupReport {
+            epoch: story.group().epoch,
+            phase: GroupPhase::Waiting,
+            members: [(device(2), progress)].into(),
+        };
+        let report = AttachmentReport {
+            generation: story.fixture.0.volumes()[&VolumeId(1)].generation,
+            repair_worker: None,
+            groups: [(GroupIndex(0), group)].into(),
+            damaged_blocks: 0,
+            repaired_blocks: 0,
+        };
+        story
+            .view
+            .heard_attachment(VolumeId(1), report, &story.fixture.0, story.now);
+        story.pass(5);
+        story.group().moving.map(|moving| (moving.from, moving.to))
+    };
+    assert_eq!(moving_after(false), None);
+    assert_eq!(moving_after(true), Some((device(2), device(3))));
+    assert_eq!(moving_after(false), None);
+}
+
+#[test]
 fn a_lost_copy_that_comes_back_before_its_place_is_taken_keeps_it() {
     let mut story = Story::of(CreateVolume {
         replicas: 2,

@@ -73,6 +73,17 @@ impl Group {
         refuses.is_some_and(|refuses| cx.now.saturating_since(refuses.last) <= cx.limits.retry_pause * 2)
     }
 
+    /// Whether the group is not served because this in-sync member has refused for long, or was skipped for refusing.
+    /// If rule 20 forbids its ejection, only meta can help: it names a device that stands in.
+    pub(super) fn is_held_up_by(&self, cx: &Context, slot: Slot) -> bool {
+        let replica = &self.replicas[slot];
+        let is_long = |refuses: Refuses| cx.now.saturating_since(refuses.since) >= cx.limits.eject_after;
+        let refuses = self.is_refusing(cx, slot) && replica.health.refuses.is_some_and(is_long);
+        !self.phase.is_serving()
+            && self.in_sync.contains(slot)
+            && (refuses || replica.skipped == Some(Skipped::Refused))
+    }
+
     /// Whether a member's writes take much longer than those of a quorum: a grey failure.
     fn is_slow(&self, cx: &Context, slot: Slot) -> bool {
         let mut usual: Vec<u64> = self

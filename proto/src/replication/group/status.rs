@@ -49,6 +49,7 @@ impl Group {
             lacking_blocks: replica.dirty.blocks() + copying,
             copied_blocks: replica.copied_blocks,
             comparing: replica.stale,
+            refuses: self.is_held_up_by(cx, slot),
             damaged_blocks: replica.damaged.len() as u64,
             outstanding: pending.count(),
         }

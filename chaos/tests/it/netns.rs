@@ -80,8 +80,17 @@ impl Talker {
 }
 
 #[test]
+fn many_threads_may_ask_at_once_whether_there_are_namespaces() {
+    let answers: Vec<bool> = std::thread::scope(|scope| {
+        let threads: Vec<_> = (0..8).map(|_| scope.spawn(netns::available)).collect();
+        threads.into_iter().map(|thread| thread.join().unwrap()).collect()
+    });
+    assert_eq!(answers, [netns::available(); 8]);
+}
+
+#[test]
 fn a_thread_within_a_namespace_has_its_address() {
-    if !cairn_chaos::live::inject::netns::available() {
+    if !netns::available() {
         return;
     }
     let mut network = Network::new().unwrap();

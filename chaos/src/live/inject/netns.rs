@@ -16,6 +16,7 @@ use std::net::Ipv4Addr;
 use std::os::fd::AsFd as _;
 use std::path::PathBuf;
 use std::process::Command;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
@@ -43,10 +44,16 @@ pub fn available() -> bool {
     if !rustix::process::geteuid().is_root() {
         return tools::skip("needs root, for network namespaces");
     }
-    // A container may be root and still not be allowed to.
-    let name = format!("{PREFIX}{}probe", std::process::id());
-    let made = ip(["netns", "add", &name]);
-    let _ = ip(["netns", "del", &name]);
+    // A container may be root and still not be allowed to. The probe runs once, because all threads share its name.
+    static PROBE: OnceLock<io::Result<String>> = OnceLock::new();
+    let made = PROBE.get_or_init(|| {
+        // A process that died with this process id may have left the name.
+        let name = format!("{PREFIX}{}probe", std::process::id());
+        let _ = ip(["netns", "del", &name]);
+        let made = ip(["netns", "add", &name]);
+        let _ = ip(["netns", "del", &name]);
+        made
+    });
     match made {
         Ok(_) => true,
         Err(error) => tools::skip(&format!("needs network namespaces: {error}")),

@@ -21,7 +21,7 @@ pub struct GroupCondition {
     pub index: GroupIndex,
     /// Copies that it should have.
     pub wanted: usize,
-    /// Members in sync that lack no blocks.
+    /// Members in sync that lack no blocks, and do not refuse to be compared.
     pub in_sync: usize,
     /// Those of them that can be reached, as far as the leader knows.
     pub reachable: usize,
@@ -204,7 +204,8 @@ impl<'a> Conditions<'a> {
         let in_sync = group.in_sync.len();
         let members = group.in_sync.iter();
         let answering = members.clone().filter(|device| self.standings.is_well(device));
-        let has_all = |device: &&DeviceId| !self.view.lacks(self.state, id, device);
+        let has_all =
+            |device: &&DeviceId| !self.view.lacks(self.state, id, device) && !self.standings.refuses(id, device);
         let unsound = members
             .clone()
             .filter(|device| !self.standings.is_well(device) || !has_all(device));
@@ -249,6 +250,8 @@ impl<'a> Conditions<'a> {
                     RepairState::NoSpare
                 }
                 Standing::Lost => RepairState::Waiting,
+                Standing::Well if is_kept && !self.has_spare(volume, group, device) => RepairState::NoSpare,
+                Standing::Well if is_kept => RepairState::Waiting,
                 Standing::Well if is_filled && progress.comparing => RepairState::Comparing,
                 Standing::Well if is_filled && (is_in_sync || group.joining.contains(device)) => RepairState::Copying,
                 Standing::Well if is_in_sync && !lacks => continue,

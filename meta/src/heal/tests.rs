@@ -195,6 +195,11 @@ impl Story {
             phase: GroupPhase::Serving,
             members,
         };
+        self.hear(repair_worker, report);
+    }
+
+    /// The holder says this of the first group.
+    fn hear(&mut self, repair_worker: Option<u8>, report: GroupReport) {
         let report = AttachmentReport {
             generation: self.fixture.0.volumes()[&VolumeId(1)].generation,
             repair_worker: repair_worker.map(|number| NodeId(number.into())),

@@ -106,16 +106,8 @@ fn a_member_that_lacks_blocks_is_no_whole_copy() {
         phase: GroupPhase::Serving,
         members: [(device(3), progress)].into(),
     };
-    let report = AttachmentReport {
-        generation: story.attach(1, false),
-        repair_worker: None,
-        groups: [(GroupIndex(0), group)].into(),
-        damaged_blocks: 0,
-        repaired_blocks: 0,
-    };
-    story
-        .view
-        .heard_attachment(VolumeId(1), report, &story.fixture.0, story.now);
+    story.attach(1, false);
+    story.hear(None, group);
     assert_eq!((totals(&story).degraded, totals(&story).below_quorum), (1, 0));
     story.detach(true);
     assert_eq!((totals(&story).degraded, totals(&story).repairs), (0, 0));

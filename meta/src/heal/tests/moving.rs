@@ -364,39 +364,52 @@ fn where_all_copies_acknowledge_a_lost_one_gives_its_place_to_a_spare() {
     assert_eq!((group.in_sync, group.stale), (vec![device(1), device(3)], vec![]));
 }
 
-#[test]
-fn a_copy_that_refuses_and_cannot_be_ejected_moves_for_as_long_as_its_holder_says_so() {
+/// A volume with two copies and a holder.
+fn held_pair() -> Story {
     let mut story = Story::of(CreateVolume {
         replicas: 2,
         ..create("v", GIB)
     });
     story.attach(1, false);
+    story
+}
+
+/// The holder says whether the copy on device 2 refuses to be compared.
+fn hear_refuses(story: &mut Story, refuses: bool) {
+    let progress = Progress {
+        refuses,
+        ..Progress::default()
+    };
+    let group = GroupReport {
+        epoch: story.group().epoch,
+        phase: GroupPhase::Waiting,
+        members: [(device(2), progress)].into(),
+    };
+    story.hear(None, group);
+    story.pass(5);
+}
+
+#[test]
+fn a_copy_that_refuses_and_cannot_be_ejected_moves_for_as_long_as_its_holder_says_so() {
+    let mut story = held_pair();
     let mut moving_after = |refuses| {
-        let progress = Progress {
-            refuses,
-            ..Progress::default()
-        };
-        let group = GroupReport {
-            epoch: story.group().epoch,
-            phase: GroupPhase::Waiting,
-            members: [(device(2), progress)].into(),
-        };
-        let report = AttachmentReport {
-            generation: story.fixture.0.volumes()[&VolumeId(1)].generation,
-            repair_worker: None,
-            groups: [(GroupIndex(0), group)].into(),
-            damaged_blocks: 0,
-            repaired_blocks: 0,
-        };
-        story
-            .view
-            .heard_attachment(VolumeId(1), report, &story.fixture.0, story.now);
-        story.pass(5);
+        hear_refuses(&mut story, refuses);
         story.group().moving.map(|moving| (moving.from, moving.to))
     };
     assert_eq!(moving_after(false), None);
     assert_eq!(moving_after(true), Some((device(2), device(3))));
     assert_eq!(moving_after(false), None);
+}
+
+#[test]
+fn the_operator_hears_that_a_copy_which_refuses_has_no_spare() {
+    let mut story = held_pair();
+    (3..=NODES).for_each(|node| story.dies(node));
+    story.pass(10);
+    hear_refuses(&mut story, true);
+    let conditions = crate::heal::condition::Conditions::new;
+    let (totals, unwell) = conditions(&story.fixture.0, &story.view, story.now, &story.settings).survey();
+    assert_eq!((totals.no_spare, unwell.len()), (1, 1));
 }
 
 #[test]

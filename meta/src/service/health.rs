@@ -1,7 +1,9 @@
 //! How the cluster is, in numbers and in words.
 
-use cairn_proto::control::v1::{Drain, Problem, StatusResponse, VolumeHealth};
-use cairn_proto::ids::{DeviceId, NodeId, VolumeId};
+use std::collections::BTreeMap;
+
+use cairn_proto::control::v1::{Drain, HeldVolumes, Problem, StatusResponse, VolumeHealth};
+use cairn_proto::ids::{ClientId, DeviceId, NodeId, VolumeId};
 use cairn_proto::units::ByteSize;
 
 use super::driver::World;
@@ -14,7 +16,9 @@ use crate::state::model::{self, Device, DeviceState};
 
 /// Problems in one answer at the most.
 const PROBLEMS_MAX: usize = 100;
-/// Volumes that one problem names at the most.
+/// Holders in one answer at the most.
+const HOLDERS_MAX: usize = 100;
+/// Volumes that one problem or holder names at the most.
 const NAMES_MAX: usize = 3;
 /// From this part of a device's capacity on it is said to fill up: 90 of 100.
 const FULL_PERCENT: u64 = 90;
@@ -82,7 +86,33 @@ pub(super) fn status(world: &World<'_>, access: &Access) -> StatusResponse {
         .map(|condition| convert::to_volume_health(condition, state, false))
         .collect();
     answer.drains = drains(world);
+    answer.holders = holders(world, access);
+    answer.holder_count = answer.holders.len() as u64;
+    answer.holders.truncate(HOLDERS_MAX);
     answer
+}
+
+/// The clients that hold volumes which the caller may look at. Those with the most come first.
+fn holders(world: &World<'_>, access: &Access) -> Vec<HeldVolumes> {
+    let mut by_client: BTreeMap<(&str, ClientId), HeldVolumes> = BTreeMap::new();
+    for (id, volume) in world.state.volumes() {
+        if let Some(holder) = volume.holder.as_ref().filter(|holder| !holder.repair_worker)
+            && world.reaches(access, Rpc::GetVolume, *id)
+        {
+            let held = by_client.entry((&holder.address, holder.client)).or_default();
+            held.volume_count += 1;
+            if held.volumes.len() < NAMES_MAX {
+                held.volumes.push(volume.name.clone());
+            }
+        }
+    }
+    let named = by_client.into_iter().map(|((address, _), held)| HeldVolumes {
+        holder: address.to_string(),
+        ..held
+    });
+    let mut holders: Vec<HeldVolumes> = named.collect();
+    holders.sort_by_key(|held| std::cmp::Reverse(held.volume_count));
+    holders
 }
 
 /// A clone with all its copies still waits while an origin can't be read.

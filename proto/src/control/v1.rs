@@ -1781,6 +1781,19 @@ pub struct DrainNodeResponse {
     #[prost(uint64, tag = "1")]
     pub copies: u64,
 }
+/// The volumes that one client holds. Each thread of an export is a client.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HeldVolumes {
+    /// What the client says of itself, for people.
+    #[prost(string, tag = "1")]
+    pub holder: ::prost::alloc::string::String,
+    /// How many volumes it holds.
+    #[prost(uint64, tag = "2")]
+    pub volume_count: u64,
+    /// Names of the first three.
+    #[prost(string, repeated, tag = "3")]
+    pub volumes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
 /// A node that is being emptied.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Drain {
@@ -2195,6 +2208,12 @@ pub struct StatusResponse {
     /// Nodes that are to hold nothing, those that hold nothing already included.
     #[prost(message, repeated, tag = "25")]
     pub drains: ::prost::alloc::vec::Vec<Drain>,
+    /// The clients that hold volumes, those with the most first; at most 100. Repair workers are left out.
+    #[prost(message, repeated, tag = "26")]
+    pub holders: ::prost::alloc::vec::Vec<HeldVolumes>,
+    /// How many such clients there are.
+    #[prost(uint64, tag = "27")]
+    pub holder_count: u64,
 }
 /// How far apart the copies of a group must stand at least; further apart is taken where there is a choice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]

@@ -14,6 +14,7 @@ pub use crate::driver::{
 
 use crate::core::ClientCore;
 use crate::driver::library::{StartError, start_client};
+use crate::driver::limits::{THREADS_DEFAULT_MAX, THREADS_MAX};
 use crate::driver::{Listener, Running, Settings};
 use crate::keys::Keks;
 
@@ -32,13 +33,15 @@ pub struct ExportConfig {
     pub default_export: Option<String>,
     /// Whether writes are refused.
     pub read_only: bool,
-    /// Memory for blocks that clones read from their origins; 256 MiB by default.
+    /// How many threads serve the volumes, from 1 to [`THREADS_MAX`]. By default one for two cores, and at most four.
+    pub threads: Option<usize>,
+    /// Memory of each thread for blocks that clones read from their origins; 256 MiB by default.
     pub snapshot_cache: Option<ByteSize>,
     /// Opens encrypted volumes.
     pub keys: Keks,
-    /// What the server says of itself to people who ask who holds a volume; at most 256 bytes.
+    /// What the server says of itself to people who ask who holds a volume; at most 230 bytes.
     pub words: String,
-    /// How long its thread looks for work before it sleeps, at the most; zero to sleep at once.
+    /// How long a thread looks for work before it sleeps, at the most; zero to sleep at once.
     pub busy_poll: Duration,
 }
 
@@ -49,6 +52,8 @@ pub enum ExportError {
     Listen(ListenError),
     /// It was not told where to listen.
     NowhereToListen,
+    /// It can't have so many threads.
+    Threads(usize),
     /// It can't start.
     Start(StartError),
 }
@@ -58,6 +63,7 @@ impl fmt::Display for ExportError {
         match self {
             ExportError::Listen(error) => error.fmt(f),
             ExportError::NowhereToListen => f.write_str("no place to listen at: give a unix socket or a TCP address"),
+            ExportError::Threads(count) => write!(f, "an export has 1 to {THREADS_MAX} threads, not {count}"),
             ExportError::Start(error) => error.fmt(f),
         }
     }
@@ -67,7 +73,7 @@ impl std::error::Error for ExportError {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         match self {
             ExportError::Listen(error) => Some(error),
-            ExportError::NowhereToListen => None,
+            ExportError::NowhereToListen | ExportError::Threads(_) => None,
             ExportError::Start(error) => Some(error),
         }
     }
@@ -86,10 +92,15 @@ impl ExportServer {
     /// process's recorder of metrics is installed.
     ///
     /// # Errors
-    /// A place is taken, or the metadata servers refuse the credential.
+    /// A place is taken, the number of threads is wrong, or the metadata servers refuse the credential.
     pub async fn start(meta: MetaClient, config: ExportConfig) -> Result<ExportServer, ExportError> {
         if config.listen.is_empty() {
             return Err(ExportError::NowhereToListen);
+        }
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let threads = config.threads.unwrap_or((cores / 2).clamp(1, THREADS_DEFAULT_MAX));
+        if !(1..=THREADS_MAX).contains(&threads) {
+            return Err(ExportError::Threads(threads));
         }
         let bind = |listen| Listener::bind(listen, config.access.socket);
         let bound: Result<Vec<Listener>, ListenError> = config.listen.iter().map(bind).collect();
@@ -106,6 +117,7 @@ impl ExportServer {
             read_only: config.read_only,
             keys: config.keys,
             snapshot_cache: config.snapshot_cache,
+            threads,
             node_id: 0,
             program: Default::default(),
             busy_poll: config.busy_poll,
@@ -127,7 +139,7 @@ impl ExportServer {
     /// Waits until it has ended, which it does not do by itself unless something is very wrong.
     ///
     /// # Errors
-    /// Its thread has died.
+    /// A thread has died.
     pub async fn ended(&self) -> Result<Ended, Died> {
         self.running.ended().await
     }
@@ -136,7 +148,7 @@ impl ExportServer {
     /// (2 s at the most).
     ///
     /// # Errors
-    /// Its thread had died before.
+    /// A thread had died before.
     pub async fn shut_down(self) -> Result<Ended, Died> {
         self.running.shut_down().await
     }

@@ -116,7 +116,10 @@ pub struct ExportSection {
     /// Whether writes are refused.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub read_only: bool,
-    /// Memory for blocks that clones read from their origins.
+    /// How many threads serve the volumes; by default one for two cores, and at most four.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub threads: Option<usize>,
+    /// Memory of each thread for blocks that clones read from their origins.
     #[serde(skip_serializing_if = "Option::is_none", with = "size")]
     pub snapshot_cache: Option<ByteSize>,
     /// Only these volumes; all of them when empty.

@@ -2,11 +2,13 @@
 
 mod admission;
 mod bitmaps;
+mod moving;
 pub(super) mod naming;
 pub(super) mod waiting;
 
 use std::fmt;
 use std::io;
+use std::sync::Arc;
 
 use cairn_proto::ids::VolumeId;
 use cairn_proto::time::Time;
@@ -17,6 +19,7 @@ use mio::Interest;
 use super::Core;
 use super::access::{Pass, volume_of};
 use super::channel::Channel;
+use super::directory::ThreadIndex;
 use super::limits::{GUEST_BYTES_MAX, HANDSHAKE_IDLE, PROBE_BYTES_MAX, PROBES_MAX, ROUNDS_MAX};
 use super::meta::{Job, OpenError};
 use super::socket::{Calls, ReadOutcome, Readiness, Stream};
@@ -45,7 +48,8 @@ pub(super) struct Guest {
     pub(super) serial: u64,
     channel: Channel,
     caller: Caller,
-    pass: Pass,
+    /// It takes a place of the export for as long as it has this.
+    pass: Arc<Pass>,
     /// Whether it is a stranger whose refusal is counted already.
     was_refused: bool,
     stage: Stage,
@@ -53,6 +57,8 @@ pub(super) struct Guest {
     outbox: Outbox,
     /// What the client was last told of; the one it goes on with.
     described: Option<VolumeDescription>,
+    /// What the handshake has agreed, while the connection moves to the thread of that volume.
+    chosen: Option<Negotiated>,
     /// The disk whose dirty bitmaps it has selected.
     bitmaps_of: Option<DiskId>,
     /// The ID in the export name that it asked for last.
@@ -68,8 +74,10 @@ pub(super) struct Guest {
     closing: Option<CloseReason>,
 }
 
-/// Why a connection is over.
+/// Why a connection is over, for this thread.
 enum Over {
+    /// That thread serves its volume.
+    Moves(ThreadIndex),
     Closed(CloseReason),
     Lost(io::Error),
     Overdue,
@@ -85,6 +93,7 @@ enum Over {
 impl fmt::Display for Over {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Over::Moves(home) => write!(f, "it moves to thread {}", home.number()),
             Over::Closed(reason) => reason.fmt(f),
             Over::Lost(error) => write!(f, "the connection was lost: {error}"),
             Over::Overdue => write!(f, "the client said nothing for {} s", HANDSHAKE_IDLE.as_secs()),
@@ -105,7 +114,7 @@ impl From<io::Error> for Over {
 
 impl Guest {
     fn is_stranger(&self) -> bool {
-        matches!(self.pass, Pass::Nothing)
+        matches!(*self.pass, Pass::Nothing)
     }
 
     pub(super) fn is_overdue(&self, now: Time) -> bool {
@@ -162,6 +171,7 @@ impl Guest {
     /// Whether reading would go on now.
     fn may_read(&mut self) -> bool {
         self.readiness.readable
+            && self.chosen.is_none()
             && match &mut self.stage {
                 Stage::Handshake(handshake) => handshake.wants_input() && self.closing.is_none(),
                 Stage::Transmission(transmission) => transmission.read_target().is_some(),
@@ -183,17 +193,17 @@ impl<C: Core> Driver<C> {
             tracing::warn!(%error, "an NBD connection can't be watched");
             return;
         }
-        self.serial += 1;
         let mut guest = Guest {
             readiness: Readiness::default(),
-            serial: self.serial,
+            serial: self.peers.next_serial(),
             channel: Channel::new(stream),
             caller,
-            pass: Pass::Nothing,
+            pass: Arc::new(Pass::Nothing),
             was_refused: false,
             stage: Stage::Handshake(Box::new(Handshake::with_tls(caller.tls_mode(&self.settings.access)))),
             outbox: Outbox::default(),
             described: None,
+            chosen: None,
             bitmaps_of: None,
             id: None,
             said_goodbye: false,
@@ -220,6 +230,7 @@ impl<C: Core> Driver<C> {
                 }
                 self.sources[key] = Some(Source::Guest(guest));
             }
+            Err(Over::Moves(home)) => self.send_guest(key, guest, home),
             Err(over) => self.end_guest(key, &mut guest, &over),
         }
     }
@@ -250,6 +261,11 @@ impl<C: Core> Driver<C> {
         let said_goodbye = guest.has_said_goodbye(&mut self.calls);
         self.depart(User::Guest(key), SessionId(guest.serial), said_goodbye);
         guest.channel.close(&mut self.calls);
+        self.forget_guest(key, guest);
+        self.leave(User::Guest(key));
+    }
+
+    fn forget_guest(&mut self, key: usize, guest: &Guest) {
         self.strangers.lobby.leave(&key);
         self.sources.remove(key);
         self.guests -= 1;
@@ -257,7 +273,6 @@ impl<C: Core> Driver<C> {
         self.recount(guest.held, 0);
         self.crowded.remove(&key);
         self.resumed.remove(&key);
-        self.leave(User::Guest(key));
     }
 
     /// Looks at what a connection holds now.
@@ -283,6 +298,14 @@ impl<C: Core> Driver<C> {
                 true => Over::Stranger("its time is over"),
                 false => Over::Overdue,
             });
+        }
+        if guest.chosen.is_some() && self.phase != Phase::Running {
+            return Err(Over::Shutdown);
+        }
+        match guest.chosen.take_if(|_| may_read && guest.readiness.writable) {
+            Some(negotiated) => self.start_transmission(key, guest, negotiated)?,
+            None if guest.chosen.is_some() => return Ok(()),
+            None => {}
         }
         for round in 0..=ROUNDS_MAX {
             loop {
@@ -536,6 +559,10 @@ impl<C: Core> Driver<C> {
         if has_bitmaps && guest.bitmaps_of != Some(disk_id(&description)) {
             let why = "another disk has got its name since the dirty bitmaps were selected";
             return Err(Over::Closed(CloseReason::Refused(why.to_string())));
+        }
+        if let Some(home) = self.peers.elsewhere(description.id) {
+            guest.chosen = Some(negotiated);
+            return Err(Over::Moves(home));
         }
         self.enter(User::Guest(key), &description).map_err(Over::Full)?;
         if description.kind.snapshot().is_none() {

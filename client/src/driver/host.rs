@@ -25,7 +25,7 @@ pub(super) struct LocalGuest {
 }
 
 /// What an export knows of its host. Without a Unix socket or without `/proc` it names no process.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Host {
     boot_id: Option<String>,
     pub(super) export: ExportId,
@@ -86,6 +86,14 @@ impl Host {
             Listen::Tcp(_) => None,
         });
         socket.map_or_else(|| Ok(Host::default()), Host::new)
+    }
+
+    /// What the thread knows that serves these volumes.
+    pub(super) fn part(&self, is_own: impl Fn(VolumeId) -> bool) -> Host {
+        let mut part = self.clone();
+        part.marks.retain(|guest| is_own(guest.volume));
+        part.watched.retain(|guest| is_own(guest.volume));
+        part
     }
 
     /// Reads the marks of the export's earlier runs.

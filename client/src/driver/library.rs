@@ -5,6 +5,7 @@ mod changes;
 use std::fmt;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -17,11 +18,13 @@ use cairn_wire::busy_poll::BUSY_POLL_DEFAULT;
 use tokio::sync::{Semaphore, oneshot};
 
 pub use self::changes::Changes;
+use super::directory::ThreadIndex;
 use super::limits::{
     GUEST_ID_SHOWN_MAX, LIBRARY_BYTES_MAX, LIBRARY_OPS_MAX, LIBRARY_PERMIT_BYTES, REVOKED_KEYS_DEADLINE,
 };
 use super::mailbox::{Command, Usage, Waiter};
-use super::meta::{Identity, OpenError, answer_jobs, attend};
+use super::meta::{Identity, OpenError, answer_jobs, attend, permits};
+use super::running::Questions;
 use super::sessions::Program;
 use super::{Core, Died, Ended, Listener, Running, Settings, start};
 use crate::core::ClientCore;
@@ -60,14 +63,14 @@ impl std::error::Error for StartError {
     }
 }
 
-/// Starts a driver thread for the cluster of these metadata servers. Must be called within a tokio runtime, which then
-/// speaks to them.
+/// Starts the driver's threads for the cluster of these metadata servers. Each thread is a client of its own to them.
+/// Must be called within a tokio runtime, which then speaks to them.
 pub(crate) async fn start_client<C: Core>(
     meta: MetaClient,
     words: String,
     settings: Settings,
     listeners: Vec<Listener>,
-    make_core: impl FnOnce(CoreConfig) -> C,
+    make_core: impl Fn(CoreConfig) -> C,
 ) -> Result<Running, StartError> {
     // Silence is no reason not to start: after a loss of power the metadata servers may come last.
     // Nor is a stranger at one of their addresses.
@@ -87,35 +90,45 @@ pub(crate) async fn start_client<C: Core>(
         }
     }
     let cluster = meta.identity().cluster();
-    let client = ClientId(*cairn_trust::random());
+    let clients: Vec<ClientId> = (0..settings.threads.max(1))
+        .map(|_| ClientId(*cairn_trust::random()))
+        .collect();
     let mut limits = CoreLimits::default();
     limits.replication.planted = crate::planted::chosen();
     if let Some(size) = settings.snapshot_cache {
         limits.snapshots.cache_bytes = size.0;
     }
-    let core = make_core(CoreConfig {
-        cluster,
-        client,
-        limits,
+    let cores = clients.iter().map(|&client| {
+        make_core(CoreConfig {
+            cluster,
+            client,
+            limits,
+        })
     });
-    let (node_id, keys) = (settings.node_id, settings.keys.clone());
-    let (running, questions) = start(core, meta.identity().clone(), settings, listeners).map_err(StartError::System)?;
-    let identity = Identity {
-        cluster,
-        client,
-        words,
-        node_id,
-        keys,
-        is_wrong_cluster: Arc::default(),
-    };
-    answer_jobs(&meta, identity, questions.jobs, &questions.mailbox);
-    let (mut ended, mailbox) = (running.ended.clone(), questions.mailbox);
-    tokio::spawn(async move {
-        tokio::select! {
-            _ = ended.wait_for(Option::is_some) => {}
-            () = attend(&meta, client, &mailbox) => {}
-        }
-    });
+    let started = start(cores.collect(), meta.identity().clone(), &settings, listeners);
+    let (running, questions) = started.map_err(StartError::System)?;
+    let (is_wrong_cluster, permits) = (Arc::<AtomicBool>::default(), permits());
+    for (index, (Questions { jobs, mailbox }, &client)) in questions.into_iter().zip(&clients).enumerate() {
+        let identity = Identity {
+            cluster,
+            client,
+            words: match clients.len() {
+                1 => words.clone(),
+                count => format!("{words}, thread {} of {count}", ThreadIndex(index).number()),
+            },
+            node_id: settings.node_id,
+            keys: settings.keys.clone(),
+            is_wrong_cluster: is_wrong_cluster.clone(),
+        };
+        answer_jobs(&meta, identity, jobs, permits.clone(), &mailbox);
+        let (meta, ended) = (meta.clone(), running.ended());
+        tokio::spawn(async move {
+            tokio::select! {
+                _ = ended => {}
+                () = attend(&meta, client, &mailbox) => {}
+            }
+        });
+    }
     Ok(running)
 }
 
@@ -231,7 +244,7 @@ impl Client {
     /// # Errors
     /// The thread had ended before.
     pub async fn shut_down(self) -> Result<Ended, Died> {
-        self.running.send(Command::Shutdown);
+        self.running.stop();
         self.running.ended().await
     }
 }

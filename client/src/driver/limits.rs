@@ -62,7 +62,7 @@ pub const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
 pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// How often it may leave that unanswered.
 pub const KEEPALIVE_PROBES: u32 = 3;
-/// Bytes of payload that all guests together hold before each is kept to one request at a time.
+/// Bytes of payload that all guests of one thread hold before each is kept to one request at a time.
 pub const GUEST_BYTES_MAX: u64 = 256 << 20;
 /// vhost-user sockets of one export.
 pub const VHOST_SOCKETS_MAX: usize = 4096;
@@ -86,7 +86,13 @@ pub const CONTROL_DEADLINE: Duration = Duration::from_secs(10);
 pub const REPORTED_MEMBERS_MAX: usize = 16;
 /// Volumes that are only repaired, at a time.
 pub const REPAIRING_MAX: usize = 8;
-/// Open volumes at a time.
+/// Threads of one export.
+pub const THREADS_MAX: usize = 8;
+/// Threads that an export chooses by itself: one for two cores, up to this many. The other cores are for the guests.
+pub const THREADS_DEFAULT_MAX: usize = 4;
+/// Volumes whose thread an export remembers. Further ones get a thread by their id.
+pub const HOMES_MAX: usize = 65_536;
+/// Open volumes of one thread at a time.
 pub const VOLUMES_MAX: usize = 1024;
 
 /// Bytes read ahead on a device's connection.
@@ -107,8 +113,10 @@ pub const ADDRESSES_MAX: usize = 8;
 
 /// Questions to the metadata servers that wait, of each kind.
 pub const META_QUEUE_MAX: usize = 256;
-/// Questions to the metadata servers at a time, of each kind.
+/// Questions of all threads to the metadata servers at a time, of each kind.
 pub const META_CONCURRENCY_MAX: usize = 32;
+// The threads share one connection. One kind of question and their `Attend` streams must leave room for other kinds.
+const _: () = assert!(META_CONCURRENCY_MAX + THREADS_MAX < cairn_meta::limits::RPCS_PER_CONNECTION_MAX as usize);
 /// The pause before meta is asked again for NBD clients that wait.
 pub const DESCRIBE_PAUSE: Duration = Duration::from_secs(1);
 /// How long one question for the description of an export may take.

@@ -8,15 +8,17 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use cairn_crypt::VolumeKey;
 use cairn_proto::guests::Ruling;
-use cairn_proto::ids::{Generation, VolumeId};
+use cairn_proto::ids::{Generation, GuestName, VolumeId};
 use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::tasks::Task;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::control::AttachError;
+use super::guests::Guest;
 use super::meta::OpenError;
 use super::meta::snapshots::Bases;
 use super::snapshots::{BasesAsker, BasesQuestion};
+use super::vhost;
 use crate::core::api::{Advice, ConnId, MetaAnswer, MetaError, VolumeDescription, VolumeHandle};
 use crate::volume::api::{VolumeError, VolumeOp, VolumeReply};
 
@@ -150,12 +152,18 @@ pub(super) enum Command {
     Attach { name: String, reply: SocketReply },
     /// Remove it.
     Detach { name: String, reply: SocketReply },
+    /// An NBD connection that has chosen a volume of this thread.
+    Guest(Box<Guest>),
+    /// A vhost-user connection whose volume is of this thread.
+    Vhost(Box<vhost::Connection>),
+    /// A guest of a volume of this thread has ended for good.
+    GuestEnded(VolumeId, GuestName),
     /// End in order.
     Shutdown,
 }
 
 /// Commands on their way, and the means to wake the thread. What is in it is bounded by those who send: questions to
-/// meta by their number at a time, operations by permits.
+/// meta and connections by their number at a time, operations by permits.
 pub(super) struct Mailbox {
     /// `None` once the thread has ended.
     queue: Mutex<Option<VecDeque<Command>>>,

@@ -200,11 +200,19 @@ impl Identity {
     }
 }
 
+/// Bounds the questions at a time in each lane. All threads of a client share it.
+pub(super) type Permits = [Arc<Semaphore>; LANES];
+
+pub(super) fn permits() -> Permits {
+    [(); LANES].map(|()| Arc::new(Semaphore::new(META_CONCURRENCY_MAX)))
+}
+
 /// Has jobs answered on the tokio runtime until the driver's thread has gone.
-pub(super) fn answer_jobs(client: &MetaClient, identity: Identity, jobs: Jobs, mailbox: &Arc<Mailbox>) {
+pub(super) fn answer_jobs(meta: &MetaClient, identity: Identity, jobs: Jobs, permits: Permits, mailbox: &Arc<Mailbox>) {
     let identity = Arc::new(identity);
-    for lane in jobs {
-        tokio::spawn(answer_lane(client.clone(), identity.clone(), lane, mailbox.clone()));
+    for (lane, permits) in jobs.into_iter().zip(permits) {
+        let answering = answer_lane(meta.clone(), identity.clone(), lane, permits, mailbox.clone());
+        tokio::spawn(answering);
     }
 }
 
@@ -212,9 +220,9 @@ async fn answer_lane(
     client: MetaClient,
     identity: Arc<Identity>,
     mut jobs: mpsc::Receiver<Job>,
+    permits: Arc<Semaphore>,
     mailbox: Arc<Mailbox>,
 ) {
-    let permits = Arc::new(Semaphore::new(META_CONCURRENCY_MAX));
     while let Some(job) = jobs.recv().await {
         let Ok(permit) = permits.clone().acquire_owned().await else {
             return;

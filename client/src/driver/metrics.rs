@@ -8,6 +8,7 @@ use cairn_wire::metrics::Seconds;
 use metrics::{Counter, Gauge, Label, counter, gauge};
 
 use super::DeviceLoad;
+use super::directory::ThreadIndex;
 use super::socket::Calls;
 use crate::core::api::Notice;
 use crate::volume::api::VolumeOp;
@@ -51,19 +52,47 @@ pub(super) struct KindMetrics {
     pub(super) errors: Counter,
 }
 
+/// One thread's part of a gauge. The gauge shows the sum of all threads.
+pub(super) struct Share {
+    gauge: Gauge,
+    value: f64,
+}
+
+impl Share {
+    fn of(gauge: Gauge) -> Share {
+        Share { gauge, value: 0.0 }
+    }
+
+    pub(super) fn set(&mut self, value: f64) {
+        self.gauge.increment(value - std::mem::replace(&mut self.value, value));
+    }
+}
+
+impl Drop for Share {
+    fn drop(&mut self) {
+        self.set(0.0);
+    }
+}
+
 pub(super) struct Metrics {
+    /// Time in which the thread has worked, and operations that it has ended. Neither is published yet.
+    pub(super) busy: Duration,
+    pub(super) operations: u64,
+    thread_busy: Counter,
+    thread_operations: Counter,
+    thread_volumes: Share,
     kinds: [KindMetrics; KINDS.len()],
-    pub(super) in_flight: Gauge,
-    pub(super) guest_bytes: Gauge,
-    pub(super) guests: Gauge,
+    pub(super) in_flight: Share,
+    pub(super) guest_bytes: Share,
+    pub(super) guests: Share,
     pub(super) guests_refused: Counter,
-    pub(super) vhost_connections: Gauge,
+    pub(super) vhost_connections: Share,
     pub(super) rings_broken: Counter,
-    pub(super) volumes: Gauge,
-    devices_up: Gauge,
-    devices_down: Gauge,
-    device_in_flight: Gauge,
-    device_queued: Gauge,
+    volumes: Share,
+    devices_up: Share,
+    devices_down: Share,
+    device_in_flight: Share,
+    device_queued: Share,
     pub(super) device_sent_bytes: Counter,
     pub(super) device_received_bytes: Counter,
     pub(super) device_refused: Counter,
@@ -86,26 +115,32 @@ pub(super) struct Metrics {
 }
 
 impl Metrics {
-    pub(super) fn new() -> Metrics {
+    pub(super) fn new(thread: ThreadIndex) -> Metrics {
+        let thread = [("thread", thread.number().to_string())];
         let stage =
             |stage: &'static str| Seconds::new("cairn_client_device_stage_seconds", vec![Label::new("stage", stage)]);
         Metrics {
+            busy: Duration::ZERO,
+            operations: 0,
+            thread_busy: counter!("cairn_client_thread_busy_microseconds_total", &thread),
+            thread_operations: counter!("cairn_client_thread_operations_total", &thread),
+            thread_volumes: Share::of(gauge!("cairn_client_thread_volumes", &thread)),
             kinds: KINDS.map(|(_, name)| KindMetrics {
                 seconds: Seconds::new("cairn_client_operation_seconds", vec![Label::new("op", name)]),
                 bytes: counter!("cairn_client_operation_bytes_total", "op" => name),
                 errors: counter!("cairn_client_operation_errors_total", "op" => name),
             }),
-            in_flight: gauge!("cairn_client_operations_in_flight"),
-            guest_bytes: gauge!("cairn_export_held_bytes"),
-            guests: gauge!("cairn_export_connections"),
+            in_flight: Share::of(gauge!("cairn_client_operations_in_flight")),
+            guest_bytes: Share::of(gauge!("cairn_export_held_bytes")),
+            guests: Share::of(gauge!("cairn_export_connections")),
             guests_refused: counter!("cairn_export_refused_total"),
-            vhost_connections: gauge!("cairn_export_vhost_connections"),
+            vhost_connections: Share::of(gauge!("cairn_export_vhost_connections")),
             rings_broken: counter!("cairn_export_broken_rings_total"),
-            volumes: gauge!("cairn_client_open_volumes"),
-            devices_up: gauge!("cairn_client_devices", "state" => "up"),
-            devices_down: gauge!("cairn_client_devices", "state" => "down"),
-            device_in_flight: gauge!("cairn_client_device_requests", "state" => "in_flight"),
-            device_queued: gauge!("cairn_client_device_requests", "state" => "queued"),
+            volumes: Share::of(gauge!("cairn_client_open_volumes")),
+            devices_up: Share::of(gauge!("cairn_client_devices", "state" => "up")),
+            devices_down: Share::of(gauge!("cairn_client_devices", "state" => "down")),
+            device_in_flight: Share::of(gauge!("cairn_client_device_requests", "state" => "in_flight")),
+            device_queued: Share::of(gauge!("cairn_client_device_requests", "state" => "queued")),
             device_sent_bytes: counter!("cairn_client_device_sent_bytes_total"),
             device_received_bytes: counter!("cairn_client_device_received_bytes_total"),
             device_refused: counter!("cairn_client_device_refused_total"),
@@ -128,7 +163,12 @@ impl Metrics {
         }
     }
 
-    pub(super) fn load(&self, load: DeviceLoad) {
+    pub(super) fn open_volumes(&mut self, count: usize) {
+        self.volumes.set(count as f64);
+        self.thread_volumes.set(count as f64);
+    }
+
+    pub(super) fn load(&mut self, load: DeviceLoad) {
         self.devices_up.set(load.up as f64);
         self.devices_down.set(load.down as f64);
         self.device_in_flight.set(load.in_flight as f64);
@@ -188,6 +228,9 @@ impl Metrics {
 
     /// Shows what was counted since the last time.
     pub(super) fn publish(&mut self) {
+        self.thread_busy
+            .increment(std::mem::take(&mut self.busy).as_micros() as u64);
+        self.thread_operations.increment(std::mem::take(&mut self.operations));
         let stages = [&mut self.queue, &mut self.read, &mut self.write, &mut self.flush];
         let kinds = self.kinds.iter_mut().map(|kind| &mut kind.seconds);
         for seconds in kinds.chain(stages).chain([&mut self.round_trip]) {

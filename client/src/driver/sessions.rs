@@ -8,7 +8,7 @@ use cairn_proto::ids::{GuestName, RingPosition, VolumeId};
 use super::Core;
 use super::host::LocalGuest;
 use super::limits::GUEST_ID_SHOWN_MAX;
-use super::mailbox::UserId;
+use super::mailbox::{Command, UserId};
 use super::meta::Job;
 use super::thread::Driver;
 use super::volumes::User;
@@ -110,6 +110,14 @@ impl<C: Core> Driver<C> {
 
     pub(super) fn tell_gate(&mut self, volume: VolumeId, event: GuestEvent) {
         self.core.handle(self.now, Event::Guest(volume, Box::new(event)));
+    }
+
+    /// Tells the gate of a volume, on whichever thread, that a guest has ended for good.
+    pub(super) fn guest_ended(&mut self, volume: VolumeId, name: GuestName) {
+        match self.peers.elsewhere(volume) {
+            Some(home) => self.peers.send(home, Command::GuestEnded(volume, name)),
+            None => self.tell_gate(volume, GuestEvent::Ended(name)),
+        }
     }
 
     pub(super) fn do_for_gate(&mut self, volume: VolumeId, action: GuestAction) {

@@ -163,6 +163,11 @@ impl Readiness {
         self.gone |= event.is_write_closed() || event.is_error();
     }
 
+    /// The socket goes to another thread. There it counts as writable when the kernel has first reported it.
+    pub(super) fn moved(&mut self) {
+        (self.writable, self.queued, self.unwatched) = (false, false, false);
+    }
+
     /// Has the kernel say that a Unix socket is writable only while that is waited for: else it wakes the thread each
     /// time that the other side has read something. TCP says it only after a write that found no room.
     pub(super) fn watch(&mut self, stream: &mut Stream, registry: &Registry, token: Token) -> io::Result<()> {

@@ -1,13 +1,15 @@
 //! The driver with a stand-in for the core: a volume in memory, and whatever a test wants to be done.
 
 mod certificates;
+mod client;
 mod holders;
 mod programs;
 mod room;
+mod threads;
 mod tls;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::io::{Read, Write};
+use std::io::{self, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
@@ -28,7 +30,9 @@ use cairn_proto::units::{BlockRange, ByteSize};
 use cairn_wire::local::listen_beside;
 use tokio::sync::mpsc;
 
+use self::client::*;
 use super::limits::GUEST_BYTES_MAX;
+use super::mailbox::{Command, Mailbox};
 use super::meta::Job;
 use super::*;
 use crate::core::api::{ConnId, MetaError, VolumeDescription, VolumeHandle};
@@ -182,7 +186,7 @@ impl Core for TestCore {
     }
 }
 
-fn description(name: &str) -> Option<VolumeDescription> {
+pub(super) fn description(name: &str) -> Option<VolumeDescription> {
     let id = match name {
         "disk" => 1,
         "other" => 2,
@@ -210,7 +214,10 @@ fn description(name: &str) -> Option<VolumeDescription> {
 /// A driver with two volumes, a unix socket and a TCP port, and a thread that plays meta.
 struct World {
     identity: cairn_trust::Identity,
+    /// The core of each thread, and the last one again.
+    cores: Vec<Arc<Mutex<Shared>>>,
     shared: Arc<Mutex<Shared>>,
+    mailbox: Arc<Mailbox>,
     running: Option<Running>,
     port: u16,
     dir: tempfile::TempDir,
@@ -218,8 +225,12 @@ struct World {
 
 impl World {
     fn start() -> World {
+        World::with_threads(1)
+    }
+
+    fn with_threads(threads: usize) -> World {
         let mut settings = Settings::default();
-        settings.access.plain_tcp = true;
+        (settings.access.plain_tcp, settings.threads) = (true, threads);
         World::with(settings)
     }
 
@@ -229,22 +240,28 @@ impl World {
 
     fn of(identity: cairn_trust::Identity, settings: Settings) -> World {
         let dir = tempfile::tempdir().unwrap();
-        let shared = Arc::new(Mutex::new(Shared::default()));
+        let cores: Vec<Arc<Mutex<Shared>>> = (0..settings.threads.max(1)).map(|_| Arc::default()).collect();
+        let shared = cores[cores.len() - 1].clone();
         let unix = Listener::bind(&Listen::Unix(dir.path().join("sock")), SocketAccess::default()).unwrap();
         let tcp = Listener::bind(&Listen::Tcp("127.0.0.1:0".parse().unwrap()), SocketAccess::default()).unwrap();
         let Listen::Tcp(address) = tcp.place().clone() else {
             unreachable!()
         };
-        let (running, questions) =
-            start(TestCore(shared.clone()), identity.clone(), settings, vec![unix, tcp]).unwrap();
-        for jobs in questions.jobs {
-            let (mailbox, meta) = (questions.mailbox.clone(), shared.clone());
-            std::thread::spawn(move || play_meta(jobs, &mailbox, &meta));
+        let test_cores = cores.iter().cloned().map(TestCore).collect();
+        let (running, questions) = start(test_cores, identity.clone(), &settings, vec![unix, tcp]).unwrap();
+        let mailbox = questions[cores.len() - 1].mailbox.clone();
+        for of_thread in questions {
+            for jobs in of_thread.jobs {
+                let (mailbox, meta) = (of_thread.mailbox.clone(), shared.clone());
+                std::thread::spawn(move || play_meta(jobs, &mailbox, &meta));
+            }
         }
         let (running, port) = (Some(running), address.port());
         World {
             identity,
+            cores,
             shared,
+            mailbox,
             running,
             port,
             dir,
@@ -267,7 +284,7 @@ impl World {
             conn: ConnId(u64::MAX),
             addresses: Vec::new(),
         };
-        self.running.as_ref().unwrap().send(nothing);
+        self.mailbox.send(nothing);
     }
 
     fn act(&self, action: Action) {
@@ -335,112 +352,6 @@ fn wait(what: &str, mut done: impl FnMut() -> bool) {
     while !done() {
         assert!(Instant::now() < end, "never happened: {what}");
         std::thread::sleep(Duration::from_millis(2));
-    }
-}
-
-/// A client that speaks simple replies.
-struct Client {
-    stream: Box<dyn ReadWrite>,
-}
-
-trait ReadWrite: Read + Write + Send {}
-impl<T: Read + Write + Send> ReadWrite for T {}
-
-const READ: u16 = 0;
-const WRITE: u16 = 1;
-const DISC: u16 = 2;
-const FLUSH: u16 = 3;
-
-impl Client {
-    fn connect(socket: &std::path::Path, export: &str) -> Client {
-        let stream = UnixStream::connect(socket).unwrap();
-        stream.set_read_timeout(Some(BOUND)).unwrap();
-        Client {
-            stream: Box::new(stream),
-        }
-        .go(export)
-        .unwrap()
-    }
-
-    fn connect_tcp(port: u16) -> Client {
-        let stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
-        stream.set_read_timeout(Some(BOUND)).unwrap();
-        Client {
-            stream: Box::new(stream),
-        }
-        .go("disk")
-        .unwrap()
-    }
-
-    /// Chooses an export; the words of the error if it is refused.
-    fn go(mut self, export: &str) -> Result<Client, String> {
-        self.read(18);
-        self.stream.write_all(&[0, 0, 0, 3]).unwrap();
-        self.choose(export)
-    }
-
-    /// The same after the greeting.
-    fn choose(mut self, export: &str) -> Result<Client, String> {
-        let mut out = b"IHAVEOPT\0\0\0\x07".to_vec();
-        out.put_u32(6 + export.len() as u32);
-        out.put_u32(export.len() as u32);
-        out.put_slice(export.as_bytes());
-        out.put_u16(0);
-        self.stream.write_all(&out).unwrap();
-        loop {
-            let header = self.read(20);
-            let (kind, length) = ((&header[12..]).get_u32(), (&header[16..]).get_u32());
-            let data = self.read(length as usize);
-            match kind {
-                1 => return Ok(self),
-                3 => {}
-                _ => return Err(String::from_utf8(data).unwrap()),
-            }
-        }
-    }
-
-    fn read(&mut self, count: usize) -> Vec<u8> {
-        let mut bytes = vec![0; count];
-        self.stream.read_exact(&mut bytes).unwrap();
-        bytes
-    }
-
-    fn send(&mut self, command: u16, cookie: u64, offset: u64, length: u32, data: &[u8]) {
-        let mut out = Vec::new();
-        out.put_u32(0x2560_9513);
-        out.put_u16(0);
-        out.put_u16(command);
-        out.put_u64(cookie);
-        out.put_u64(offset);
-        out.put_u32(length);
-        out.put_slice(data);
-        self.stream.write_all(&out).unwrap();
-    }
-
-    /// The next reply's error and cookie.
-    fn reply(&mut self) -> (u32, u64) {
-        let header = self.read(16);
-        assert_eq!((&header[..]).get_u32(), 0x6744_6698);
-        ((&header[4..]).get_u32(), (&header[8..]).get_u64())
-    }
-
-    fn write_at(&mut self, offset: u64, data: &[u8]) {
-        self.send(WRITE, 7, offset, data.len() as u32, data);
-        assert_eq!(self.reply(), (0, 7));
-    }
-
-    fn read_at(&mut self, offset: u64, length: usize) -> Vec<u8> {
-        self.send(READ, 8, offset, length as u32, &[]);
-        assert_eq!(self.reply(), (0, 8));
-        self.read(length)
-    }
-
-    /// Whether the other side has closed the connection, having read all of it or not.
-    fn is_closed(&mut self) -> bool {
-        match self.stream.read(&mut [0; 1]) {
-            Ok(read) => read == 0,
-            Err(error) => error.kind() == io::ErrorKind::ConnectionReset,
-        }
     }
 }
 
@@ -559,7 +470,7 @@ fn an_end_in_order_lets_requests_end_and_releases_the_volume() {
     client.send(WRITE, 1, 0, 4096, &[6; 4096]);
     world.wait_told("write 0+4096");
     let shared = world.shared.clone();
-    let nudge = world.running.as_ref().unwrap().mailbox.clone();
+    let nudge = world.mailbox.clone();
     let ended = world.shut_down();
     assert!(idle.is_closed());
     client.send(WRITE, 2, 4096, 4096, &[6; 4096]);

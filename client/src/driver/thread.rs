@@ -6,7 +6,6 @@ mod opening;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 use cairn_proto::ids::DeviceId;
@@ -27,9 +26,10 @@ use super::host::Host;
 use super::keyring::Keyring;
 use super::limits::{DEADLINE_CHECK, EVENTS_MAX, REPAIRING_MAX, ROUNDS_MAX, WATCHED_PER_CHECK};
 use super::listen::Listener;
-use super::mailbox::{Command, Mailbox, OpenReply, RepairEnded, Waiter};
+use super::mailbox::{Command, OpenReply, RepairEnded, Waiter};
 use super::meta::{Asked, Job, OpenError};
 use super::metrics::{Kind, Metrics};
+use super::peers::Peers;
 use super::sessions::Program;
 use super::snapshots::Reading;
 use super::socket::Calls;
@@ -68,6 +68,8 @@ pub(crate) struct Settings {
     pub(crate) program: Program,
     /// Of a repair worker: the node that it runs on; else 0.
     pub(crate) node_id: u64,
+    /// How many threads serve the volumes; one if this is zero. Only an export may have more.
+    pub(crate) threads: usize,
     /// How long the thread looks for work before it sleeps, at the most; zero to sleep at once.
     pub(crate) busy_poll: Duration,
 }
@@ -171,8 +173,7 @@ pub(super) struct Driver<C> {
     pub(super) waiting: Waiting,
     pub(super) vhost: Vhost,
     pub(super) reading: Reading,
-    pub(super) serial: u64,
-    mailbox: Arc<Mailbox>,
+    pub(super) peers: Peers,
     asked: Asked,
     pending: Slab<Pending>,
     unfinished: usize,
@@ -191,13 +192,13 @@ impl<C: Core> Driver<C> {
         core: C,
         identity: cairn_trust::Identity,
         poll: Poll,
-        mailbox: Arc<Mailbox>,
+        peers: Peers,
         asked: Asked,
         settings: Settings,
-        listeners: Vec<Listener>,
-    ) -> io::Result<Driver<C>> {
+        host: Host,
+    ) -> Driver<C> {
         let busy_poll = settings.busy_poll;
-        let mut driver = Driver {
+        Driver {
             core,
             poll,
             now: clock::now(),
@@ -213,11 +214,11 @@ impl<C: Core> Driver<C> {
             fan_out: FanOut::new()
                 .inspect_err(|error| tracing::info!(%error, "no io_uring: sending to one device after the other"))
                 .ok(),
-            volumes: Volumes::default(),
+            volumes: Volumes::new(peers.directory.clone()),
             repairing: BTreeMap::new(),
             asks: Slab::new(),
             phase: Phase::Running,
-            metrics: Metrics::new(),
+            metrics: Metrics::new(peers.own),
             calls: Calls::default(),
             busy_poll: BusyPoll::up_to(busy_poll),
             guest_bytes: 0,
@@ -226,37 +227,40 @@ impl<C: Core> Driver<C> {
             vhost: Vhost::default(),
             reading: Reading::default(),
             strangers: Strangers::default(),
-            serial: 0,
-            mailbox,
             asked,
             pending: Slab::new(),
             unfinished: 0,
             next_check: Time::ZERO,
             lost: BTreeMap::new(),
             keyring: Keyring::new(identity),
-            host: Host::of(&listeners)?,
+            host,
             claims: 0,
-        };
+            peers,
+        }
+    }
+
+    /// Makes this the thread that accepts all connections.
+    pub(super) fn listen(&mut self, listeners: Vec<Listener>) -> io::Result<()> {
         for mut listener in listeners {
-            let entry = driver.sources.vacant_entry();
-            listener.register(driver.poll.registry(), token_of(entry.key()))?;
+            let entry = self.sources.vacant_entry();
+            listener.register(self.poll.registry(), token_of(entry.key()))?;
             entry.insert(Some(Source::Listener(listener)));
         }
-        driver.serve_left_sockets()?;
-        Ok(driver)
+        self.serve_left_sockets()
     }
 
     /// Runs until it was told to end and has.
     pub(super) fn run(mut self) -> io::Result<Ended> {
         let mut events = Events::with_capacity(EVENTS_MAX);
         loop {
-            self.now = clock::now();
+            let turn_began = std::mem::replace(&mut self.now, clock::now());
+            self.metrics.busy += self.now.saturating_since(turn_began);
             self.wait(&mut events)?;
             self.now = clock::now();
             for event in &events {
                 self.note(event);
             }
-            for command in self.mailbox.take() {
+            for command in self.peers.own_mailbox().take() {
                 self.obey(command);
             }
             if self.core.poll_timeout().is_some_and(|at| at <= self.now) {
@@ -582,6 +586,9 @@ impl<C: Core> Driver<C> {
             }
             Command::Attach { name, reply } => drop(reply.send(self.attach(&name))),
             Command::Detach { name, reply } => drop(reply.send(self.detach(&name))),
+            Command::Guest(guest) => self.receive_guest(guest),
+            Command::Vhost(connection) => self.receive_vhost(connection),
+            Command::GuestEnded(volume, name) => self.guest_ended(volume, name),
             Command::Shutdown => self.shut_down(),
         }
     }
@@ -635,6 +642,7 @@ impl<C: Core> Driver<C> {
         let Some(pending) = self.pending.try_remove(op.0 as usize) else {
             return;
         };
+        self.metrics.operations += 1;
         let metrics = self.metrics.kind(pending.kind);
         metrics.seconds.record(self.now.saturating_since(pending.since));
         match &result {
@@ -661,7 +669,7 @@ impl<C: Core> Driver<C> {
         for event in self.volumes.enter(user, description, is_over)? {
             self.core.handle(self.now, event);
         }
-        self.metrics.volumes.set(self.volumes.len() as f64);
+        self.metrics.open_volumes(self.volumes.len());
         self.report_reading();
         Ok(())
     }
@@ -695,7 +703,7 @@ impl<C: Core> Driver<C> {
                 self.resumed.insert(key);
             }
         }
-        self.metrics.volumes.set(self.volumes.len() as f64);
+        self.metrics.open_volumes(self.volumes.len());
     }
 
     fn check_deadlines(&mut self) {
@@ -734,7 +742,8 @@ impl<C: Core> Driver<C> {
 impl<C> Drop for Driver<C> {
     /// However the thread ends, by a panic too: nobody waits for an answer that can't come.
     fn drop(&mut self) {
-        self.mailbox.close();
+        self.peers.own_mailbox().close();
+        self.peers.pass_on_shutdown();
     }
 }
 

@@ -9,6 +9,7 @@ use cairn_proto::ids::{Layer, VolumeId};
 use slab::Slab;
 use tokio::sync::oneshot;
 
+use super::directory::Directory;
 use super::limits::{DESCRIBE_AGAIN_DEADLINE, DESCRIBE_DEADLINE, VOLUMES_MAX};
 use super::mailbox::{OpenReply, Usage, UserId};
 use super::meta::OpenError;
@@ -69,8 +70,9 @@ impl Wanted {
 
 /// A volume is open while it has users. Its attachment comes with its first operation and goes with its last user. One whose attachment
 /// has ended for good stays with the users that it has, and their errors; whoever comes then gets it opened anew.
-#[derive(Default)]
 pub(super) struct Volumes {
+    /// Has a copy of each description in `by_id`, for the other threads.
+    directory: Arc<Directory>,
     entries: Slab<Entry>,
     /// The entry that new users of a volume share.
     by_id: BTreeMap<DiskId, usize>,
@@ -79,6 +81,16 @@ pub(super) struct Volumes {
 }
 
 impl Volumes {
+    pub(super) fn new(directory: Arc<Directory>) -> Volumes {
+        Volumes {
+            directory,
+            entries: Slab::new(),
+            by_id: BTreeMap::new(),
+            by_user: BTreeMap::new(),
+            last_handle: 0,
+        }
+    }
+
     pub(super) fn len(&self) -> usize {
         self.entries.len()
     }
@@ -127,14 +139,6 @@ impl Volumes {
             .collect()
     }
 
-    /// The key of an open, encrypted volume.
-    pub(super) fn key_of(&self, id: DiskId) -> Option<VolumeKey> {
-        match &self.entries[*self.by_id.get(&id)?].description.encryption {
-            Encryption::Unlocked(key) => Some(key.clone()),
-            _ => None,
-        }
-    }
-
     /// The draft of an encrypted volume that has no key here yet.
     pub(super) fn draft_of(&self, handle: VolumeHandle) -> Option<Arc<Draft>> {
         let (_, entry) = self.entries.iter().find(|(_, entry)| entry.handle == handle)?;
@@ -158,12 +162,13 @@ impl Volumes {
     pub(super) fn unlock(&mut self, handle: VolumeHandle, key: &VolumeKey) {
         if let Some((_, entry)) = self.entries.iter_mut().find(|(_, entry)| entry.handle == handle) {
             entry.description.encryption = Encryption::Unlocked(key.clone());
+            self.directory.unlocked(disk_id(&entry.description), key);
         }
     }
 
     /// Short when there is an answer already: an open volume is served with all metadata servers down.
     pub(super) fn describe_deadline(&self, name: &str) -> Duration {
-        if self.known(name).is_some() {
+        if self.directory.known(name).is_some() {
             DESCRIBE_AGAIN_DEADLINE
         } else {
             DESCRIBE_DEADLINE
@@ -177,23 +182,8 @@ impl Volumes {
         answer: Result<VolumeDescription, OpenError>,
     ) -> Result<VolumeDescription, OpenError> {
         match answer {
-            Err(OpenError::Unreachable(why)) => self.known(name).cloned().ok_or(OpenError::Unreachable(why)),
+            Err(OpenError::Unreachable(why)) => self.directory.known(name).ok_or(OpenError::Unreachable(why)),
             answer => answer,
-        }
-    }
-
-    /// The open volume of this name.
-    pub(super) fn known(&self, name: &str) -> Option<&VolumeDescription> {
-        let mut entries = self.by_id.values().map(|key| &self.entries[*key].description);
-        entries.find(|description| description.name == name)
-    }
-
-    /// Follows renames. Otherwise a guest that connects while meta is away could get the former owner of its name.
-    fn learn_name(&mut self, fresh: &VolumeDescription) {
-        for (_, Entry { description, .. }) in &mut self.entries {
-            if description.name == fresh.name && disk_id(description) != disk_id(fresh) {
-                description.name.push_str(" (former)");
-            }
         }
     }
 
@@ -213,11 +203,11 @@ impl Volumes {
         let is_dead = |key: &usize| !self.entries[*key].closing && is_over(self.entries[*key].handle);
         if self.by_id.get(&id).is_some_and(is_dead) {
             self.by_id.remove(&id);
+            self.directory.closed(id);
         }
         if !self.has_room(id) {
             return Err(OpenError::TooMany);
         }
-        self.learn_name(description);
         let mut events = Vec::new();
         let key = match self.by_id.get(&id) {
             Some(key) => *key,
@@ -242,6 +232,7 @@ impl Volumes {
                 events.push(Event::Grown { volume, size });
             }
         }
+        self.directory.opened(&entry.description);
         entry.users.insert(user);
         let before = self.by_user.insert(user, key);
         assert_eq!(before, None, "{user:?} uses a volume already");
@@ -292,8 +283,11 @@ impl Volumes {
             let _ = reply.send(());
         }
         if entry.users.is_empty() {
-            self.entries.remove(key);
-            self.by_id.retain(|_, other| *other != key);
+            let id = disk_id(&self.entries.remove(key).description);
+            if self.by_id.get(&id) == Some(&key) {
+                self.by_id.remove(&id);
+                self.directory.closed(id);
+            }
             return Vec::new();
         }
         self.last_handle += 1;

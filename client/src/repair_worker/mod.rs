@@ -199,9 +199,9 @@ mod tests {
         let mut founding = cairn_meta::Founding::new(1, &silent.local_addr().unwrap().to_string()).unwrap();
         let credential = founding.principal("n", &[cairn_trust::Role::Node], &[]).unwrap();
         let (running, _questions) = start(
-            core,
+            vec![core],
             cairn_trust::Identity::new(&credential),
-            Settings::default(),
+            &Settings::default(),
             Vec::new(),
         )
         .unwrap();

@@ -39,6 +39,7 @@ mod refusals;
 mod reload;
 mod stand_in;
 mod support;
+mod threads;
 mod vhost;
 mod week;
 mod wrong_cluster;

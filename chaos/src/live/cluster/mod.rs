@@ -473,7 +473,9 @@ impl Cluster {
                 command.args(["--meta", &self.meta_addresses()]);
             }
             Part::Export(k) => {
-                command.arg("export").arg("--nbd-unix").arg(self.socket(k));
+                command
+                    .args(["export", "--threads", "2", "--nbd-unix"])
+                    .arg(self.socket(k));
                 command.arg("--dir").arg(self.socket(k).with_extension("d"));
                 command.args(["--meta", &self.meta_addresses()]);
             }

@@ -90,6 +90,8 @@ pub(crate) const QCOW2_BACKING_BYTES_MAX: usize = 1023;
 pub(crate) const SMALL_CLUSTERS_BYTES_MAX: u64 = 4 << 40;
 /// Events that are shown unless told otherwise.
 pub(crate) const EVENTS_SHOWN: u32 = 50;
+/// Holders that `cairn status` shows to people at the most.
+pub(crate) const HOLDERS_SHOWN_MAX: usize = 16;
 /// Repairs that `cairn status` shows to people at the most.
 pub(crate) const REPAIRS_SHOWN_MAX: usize = 20;
 /// How often `cairn dev` says what it waits for.

@@ -6,6 +6,7 @@
 use std::fmt;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::{Arc, Weak};
 
 use cairn_proto::time::Time;
 use cairn_trust::limits::{STRANGER_BYTES_MAX, STRANGER_TIMEOUT};
@@ -70,6 +71,8 @@ impl fmt::Display for Caller {
 #[derive(Default)]
 pub(in crate::driver) struct Strangers {
     pub(super) lobby: Lobby<usize>,
+    /// The passes that were given out. Their connections may have moved to other threads.
+    admitted: Vec<Weak<Pass>>,
     /// Steps of TLS handshakes in this turn of the loop.
     tls_steps: u32,
     /// Refusals that were logged in the period that ends at `log_until`.
@@ -102,7 +105,7 @@ impl<C: Core> Driver<C> {
     }
 
     fn enter_lobby(&mut self, key: usize, guest: &mut Guest) {
-        guest.pass = Pass::Nothing;
+        guest.pass = Arc::new(Pass::Nothing);
         guest.deadline = self.now + STRANGER_TIMEOUT;
         if let Some(displaced) = self.strangers.lobby.enter(key, guest.caller.address()) {
             self.expel(displaced, &Over::Stranger("a newer connection took its place"));
@@ -114,7 +117,8 @@ impl<C: Core> Driver<C> {
         match pass.and_then(|pass| self.check_room(&pass).map(|()| pass)) {
             Ok(pass) => {
                 self.strangers.lobby.leave(&key);
-                guest.pass = pass;
+                guest.pass = Arc::new(pass);
+                self.strangers.admitted.push(Arc::downgrade(&guest.pass));
                 guest.deadline = self.now + HANDSHAKE_IDLE;
             }
             Err(words) => {
@@ -127,23 +131,20 @@ impl<C: Core> Driver<C> {
         }
     }
 
-    fn check_room(&self, pass: &Pass) -> Result<(), String> {
-        let passes = || {
-            self.all_guests()
-                .filter(|(_, guest)| !guest.is_stranger())
-                .map(|(_, guest)| &guest.pass)
-        };
+    fn check_room(&mut self, pass: &Pass) -> Result<(), String> {
+        self.strangers.admitted.retain(|pass| pass.strong_count() > 0);
+        let passes = || self.strangers.admitted.iter().filter_map(Weak::upgrade);
         if passes().count() >= GUESTS_MAX {
             return Err(format!(
                 "this export has {GUESTS_MAX} connections already: close some, or start another export"
             ));
         }
-        if matches!(pass, Pass::User(..)) && passes().filter(|other| *other == pass).count() >= GUESTS_PER_USER_MAX {
+        if matches!(pass, Pass::User(..)) && passes().filter(|other| **other == *pass).count() >= GUESTS_PER_USER_MAX {
             return Err(format!(
                 "this user has {GUESTS_PER_USER_MAX} connections already: close some"
             ));
         }
-        if pass.peer().is_some() && passes().filter(|other| *other == pass).count() >= GUESTS_PER_KEY_MAX {
+        if pass.peer().is_some() && passes().filter(|other| **other == *pass).count() >= GUESTS_PER_KEY_MAX {
             return Err(format!(
                 "this certificate has {GUESTS_PER_KEY_MAX} connections already: close some"
             ));

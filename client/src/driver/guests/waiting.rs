@@ -23,7 +23,7 @@ impl<C: Core> Driver<C> {
             return false;
         };
         let (key, serial, name, now) = (*key, *serial, name.clone(), self.now);
-        if self.volumes.known(&name).is_some() {
+        if self.peers.directory.known(&name).is_some() {
             return false;
         }
         let Some(guest) = self.handshaking(key, serial).filter(|guest| !guest.readiness.closed) else {

@@ -88,7 +88,10 @@ async fn a_question_takes_no_grant_after_the_next_one_or_when_its_volume_is_clos
         keys: Keks::default(),
         is_wrong_cluster: Arc::default(),
     };
-    let (mut volumes, described) = (Volumes::default(), describe_id(meta, id).await.unwrap());
+    let (mut volumes, described) = (
+        Volumes::new(Arc::new(crate::driver::directory::Directory::new(1))),
+        describe_id(meta, id).await.unwrap(),
+    );
     volumes.enter(User::Guest(0), &described, |_| false).unwrap();
     let questions = [
         MetaQuestion::AttachFree,
@@ -213,7 +216,7 @@ fn names_are_looked_up_while_the_metadata_servers_keep_everybody_waiting() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.unwrap().block_on(async {
         let (asked, jobs) = lanes();
-        answer_jobs(&client, identity, jobs, &mailbox);
+        answer_jobs(&client, identity, jobs, permits(), &mailbox);
         for ticket in 0..2 * META_CONCURRENCY_MAX {
             asked.put(Job::Catalogue { ticket }).unwrap();
         }

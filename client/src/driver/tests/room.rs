@@ -41,8 +41,8 @@ fn a_client_that_leaves_in_the_middle_leaves_no_trace() {
 
 #[test]
 fn what_a_client_had_not_begun_when_it_went_does_not_come_over_its_successors_writes() {
-    for tcp in [false, true] {
-        let world = World::start();
+    for (tcp, threads) in [(false, 1), (true, 1), (false, 2), (true, 2)] {
+        let world = World::with_threads(threads);
         let mut gone = match tcp {
             true => Client::connect_tcp(world.port),
             false => world.client(),

@@ -12,6 +12,7 @@ impl<C: Core> Driver<C> {
         if self.phase != Phase::Running {
             return;
         }
+        self.peers.pass_on_shutdown();
         self.phase = Phase::Draining(self.now + DRAIN_DEADLINE);
         self.look_at_processes(WATCHED_MAX);
         self.vhost.sockets.clear();

@@ -26,13 +26,13 @@ impl<C: Core> Driver<C> {
         if let Err(error) = self.ask(Job::Describe { ticket, name, deadline }) {
             // Not at once: the connection that asks is out of the table.
             let answer = Err(error.into());
-            self.mailbox.send(Command::Described { ticket, answer });
+            self.peers.own_mailbox().send(Command::Described { ticket, answer });
         }
     }
 
     /// Adds the key to the description of an encrypted volume. If the volume is open, that needs no KEK.
     pub(super) fn unlock(&mut self, ticket: usize, mut volume: VolumeDescription) {
-        let answer = if let Some(key) = self.volumes.key_of(disk_id(&volume)) {
+        let answer = if let Some(key) = self.peers.directory.key_of(disk_id(&volume)) {
             volume.encryption = Encryption::Unlocked(key);
             Ok(volume)
         } else if let Err(error) = self.ask(Job::Unlock { ticket, volume }) {
@@ -54,12 +54,11 @@ impl<C: Core> Driver<C> {
             Ok(_) => return drop(reply.send(Err(OpenError::Shutdown))),
             Err(error) => return drop(reply.send(Err(error))),
         };
-        self.serial += 1;
-        let user = UserId(self.serial);
+        let user = UserId(self.peers.next_serial());
         match self.enter(User::Library(user), &description) {
             Ok(()) => {
                 self.program_arrives(user, &description);
-                let usage = Usage::new(user, self.mailbox.clone());
+                let usage = Usage::new(user, self.peers.own_mailbox().clone());
                 self.volumes.when_open(usage, reply, description);
             }
             Err(error) => drop(reply.send(Err(error))),

@@ -21,6 +21,8 @@ pub(super) enum Disk {
     Closed,
     /// Meta is asked; again at this time, if the last question got no answer.
     Opening(Option<Time>),
+    /// The connection has come from another thread, to open this volume here.
+    Arrived(Box<VolumeDescription>),
     Open(Box<VolumeDescription>),
     /// The running guest's volume is gone. All requests fail.
     Gone,
@@ -50,6 +52,13 @@ impl Connection {
             None => volume.name == self.disk_name || is_guest(self.guest.name),
         };
         is_entitled && self.device.volume().is_none_or(|id| id == volume.id)
+    }
+
+    fn allowed(&self, volume: VolumeDescription) -> Result<VolumeDescription, OpenError> {
+        match self.may_have(&volume) {
+            true => Ok(volume),
+            false => Err(OpenError::NotFound(self.disk_name.clone())),
+        }
     }
 
     fn is_snapshot(&self) -> bool {
@@ -97,10 +106,37 @@ impl<C: Core> Driver<C> {
         let Some(mut connection) = self.take_connection(key, serial) else {
             return;
         };
-        let opened = answer.and_then(|volume| match connection.may_have(&volume) {
-            true => self.enter(User::Guest(key), &volume).map(|()| volume),
-            false => Err(OpenError::NotFound(connection.disk_name.clone())),
-        });
+        let answer = answer.and_then(|volume| connection.allowed(volume));
+        let home = answer.as_ref().ok().and_then(|volume| self.peers.elsewhere(volume.id));
+        match (answer, home) {
+            (Ok(volume), Some(home)) => self.send_vhost(key, connection, home, volume),
+            (answer, _) => match self.take_disk(key, &mut connection, answer) {
+                Ok(()) => self.with_vhost(key, connection, false),
+                Err(over) => self.end_vhost(key, connection, &over),
+            },
+        }
+    }
+
+    /// Opens the volume for which a connection has come to this thread, if it has.
+    pub(super) fn open_arrived(&mut self, key: usize, connection: &mut Connection) -> Result<(), Over> {
+        match &connection.disk {
+            Disk::Arrived(volume) => {
+                // Its marks may have come meanwhile.
+                let answer = connection.allowed((**volume).clone());
+                self.take_disk(key, connection, answer)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Acts on the answer to the connection's question for its volume.
+    fn take_disk(
+        &mut self,
+        key: usize,
+        connection: &mut Connection,
+        answer: Result<VolumeDescription, OpenError>,
+    ) -> Result<(), Over> {
+        let opened = answer.and_then(|volume| self.enter(User::Guest(key), &volume).map(|()| volume));
         // A hypervisor that waits for the size has not started its guest. It is better refused than kept waiting.
         let is_running = connection.session != Session::None;
         match opened {
@@ -123,12 +159,12 @@ impl<C: Core> Driver<C> {
                 }
                 connection.disk = Disk::Opening(Some(self.now + DESCRIBE_PAUSE));
             }
-            Err(error) => return self.end_vhost(key, connection, &Over::Refused(error.to_string())),
+            Err(error) => return Err(Over::Refused(error.to_string())),
         }
         if let Session::Wanted(rings) = connection.session {
-            self.begin_session(key, &mut connection, rings);
+            self.begin_session(key, connection, rings);
         }
-        self.with_vhost(key, connection, false);
+        Ok(())
     }
 
     /// The rings have started there.
@@ -137,8 +173,7 @@ impl<C: Core> Driver<C> {
             (Session::Claiming(_), _) => {}
             (Session::Serving(_), _) | (_, Disk::Gone) => connection.device.serve(),
             (_, Disk::Open(volume)) if self.volumes.handle_of_user(User::Guest(key)).is_some() => {
-                self.serial += 1;
-                let session = SessionId(self.serial);
+                let session = SessionId(self.peers.next_serial());
                 if !connection.is_snapshot() {
                     // Meta can't tell a guest without a name from its own target.
                     let rings = rings.filter(|_| connection.guest.name != GuestName::NONE);
@@ -232,11 +267,9 @@ impl<C: Core> Driver<C> {
             absent.take_if(|_| is_goodbye);
         }
         // The end of a process is noticed anyway. The process may also use the volume over another socket.
-        if let Some(socket) = self
-            .socket(connection.socket)
-            .filter(|_| connection.name != connection.disk_name)
-        {
-            socket.absent = absent.or(socket.absent);
+        let absent = absent.filter(|_| connection.name != connection.disk_name);
+        if let Some((volume, guest)) = connection.sitting.leave(absent) {
+            self.guest_ended(volume, guest);
         }
         self.leave(User::Guest(key));
     }

@@ -1,17 +1,20 @@
 //! vhost-user connections. The [device](crate::vhost::Device) decides; this module moves its messages and files.
 //!
-//! Reading order: `sockets` (where hypervisors connect), this file (one connection), `disk` (its volume), `channel` and
-//! `mapping` (system calls).
+//! Reading order: `sockets` and `seat` (where hypervisors connect), this file (one connection), `disk` (its volume),
+//! `moving` (to the volume's thread), `channel` and `mapping` (system calls).
 
 mod channel;
 mod disk;
 mod mapping;
+mod moving;
+mod seat;
 mod sockets;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io;
 use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
+use std::sync::Arc;
 
 use cairn_proto::guests;
 use cairn_proto::ids::GuestName;
@@ -22,6 +25,7 @@ use mio::unix::SourceFd;
 use self::channel::Channel;
 use self::disk::{Disk, Session};
 use self::mapping::Mapping;
+use self::seat::{Seat, Sitting};
 pub(super) use self::sockets::Socket;
 use super::Core;
 use super::access::{Pass, volume_of};
@@ -41,6 +45,8 @@ pub(super) struct Vhost {
     pub(super) connections: BTreeSet<usize>,
     /// Connections with rings whose guest may not kick.
     polled: BTreeSet<usize>,
+    /// Each connection that this thread has accepted holds a clone, wherever it is now.
+    places: Arc<()>,
 }
 
 /// The eventfds of one ring.
@@ -56,8 +62,9 @@ pub(super) struct Connection {
     pub(super) readiness: Readiness,
     /// Tells it from others that had its key before.
     serial: u64,
-    /// The key of its socket, and that socket's name with and without the ID.
-    socket: usize,
+    sitting: Sitting,
+    _place: Arc<()>,
+    /// The name of its socket, with and without the ID.
     name: String,
     disk_name: String,
     channel: Channel,
@@ -150,8 +157,11 @@ impl Connection {
 }
 
 impl<C: Core> Driver<C> {
-    /// Adds a connection that was accepted at this socket. Returns its key, or why it is refused.
-    fn add_vhost(&mut self, socket: usize, name: &str, mut stream: Stream) -> Result<usize, String> {
+    /// Adds a connection that was accepted at the socket of this name. The error says why it is refused.
+    fn add_vhost(&mut self, seat: &Seat, name: &str, mut stream: Stream) -> Result<(), String> {
+        if let Some(client) = seat.client() {
+            return Err(format!("{client} uses the socket"));
+        }
         let (disk_name, id) = split_name(name);
         let user = cairn_wire::local::peer_user(&stream).map_err(|error| error.to_string())?;
         let own_user = rustix::process::geteuid().as_raw();
@@ -159,7 +169,7 @@ impl<C: Core> Driver<C> {
         if !pass.opens(&disk_name, None) {
             return Err(pass.refusal(&disk_name).to_string());
         }
-        if self.vhost.connections.len() >= VHOST_CONNECTIONS_MAX {
+        if Arc::strong_count(&self.vhost.places) > VHOST_CONNECTIONS_MAX {
             return Err(format!(
                 "this export has {VHOST_CONNECTIONS_MAX} of them: start another export"
             ));
@@ -170,6 +180,9 @@ impl<C: Core> Driver<C> {
             let words = &guest.words;
             tracing::warn!("{words} can take back a disk that it has lost: use `cairn attach {name} --guest ID`");
         }
+        let serial = self.peers.next_serial();
+        let sitting = seat.take(serial, &guest.words, stream.as_fd());
+        let sitting = sitting.map_err(|error| error.to_string())?;
         let entry = self.sources.vacant_entry();
         let key = entry.key();
         let watched = self
@@ -177,11 +190,11 @@ impl<C: Core> Driver<C> {
             .registry()
             .register(&mut stream, token_of(key), Interest::READABLE);
         watched.map_err(|error| error.to_string())?;
-        self.serial += 1;
         entry.insert(Some(Source::Vhost(Box::new(Connection {
             readiness: Readiness::default(),
-            serial: self.serial,
-            socket,
+            serial,
+            sitting,
+            _place: self.vhost.places.clone(),
             name: name.to_string(),
             channel: Channel::new(stream),
             // These two users can end the export anyway.
@@ -205,7 +218,7 @@ impl<C: Core> Driver<C> {
             held: 0,
         }))));
         self.vhost.connections.insert(key);
-        Ok(key)
+        Ok(())
     }
 
     fn connection(&mut self, key: usize) -> Option<&mut Connection> {
@@ -264,6 +277,9 @@ impl<C: Core> Driver<C> {
             return Err(Over::Closed);
         }
         connection.is_blocked = self.phase != Phase::Running;
+        if has_turn && connection.readiness.writable && !connection.is_blocked {
+            self.open_arrived(key, connection)?;
+        }
         // The volume was being closed for another guest, and is open again now.
         if let (Session::Wanted(rings), Disk::Open(_), false) =
             (connection.session, &connection.disk, connection.is_blocked)
@@ -316,7 +332,7 @@ impl<C: Core> Driver<C> {
         match *message {
             Message::SetVringKick(ring) => {
                 let slot = &mut connection.files.entry(ring).or_default().kick;
-                self.unwatch(std::mem::replace(slot, eventfd()?));
+                self.unwatch(std::mem::replace(slot, eventfd()?).as_ref());
                 // Each write to the eventfd is an event, so nobody has to read it.
                 let mut kick = SourceFd(&slot.as_ref().expect("the message has a file").as_raw_fd());
                 let registry = self.poll.registry();
@@ -332,7 +348,7 @@ impl<C: Core> Driver<C> {
     }
 
     /// Closing is not enough: the kernel watches an eventfd for as long as the hypervisor has it.
-    fn unwatch(&self, kick: Option<OwnedFd>) {
+    fn unwatch(&self, kick: Option<&OwnedFd>) {
         if let Some(kick) = kick {
             let _ = self.poll.registry().deregister(&mut SourceFd(&kick.as_raw_fd()));
         }
@@ -351,7 +367,7 @@ impl<C: Core> Driver<C> {
                 Action::NeedDisk => match connection.disk {
                     Disk::Closed => self.open_disk(key, connection),
                     Disk::Gone => return Err(Over::Refused("its volume is gone".to_string())),
-                    Disk::Opening(_) | Disk::Open(_) => {}
+                    Disk::Opening(_) | Disk::Arrived(_) | Disk::Open(_) => {}
                 },
                 Action::Started(rings) => self.begin_session(key, connection, rings),
                 Action::HandOver(rings) => self.hand_over(key, connection, rings),
@@ -453,13 +469,9 @@ impl<C: Core> Driver<C> {
     /// Closes all connections. Their open requests stay marked, for the next export.
     pub(super) fn drop_vhost_connections(&mut self) {
         for key in self.vhost.connections.clone() {
-            self.expel_vhost(key, &Over::Shutdown);
-        }
-    }
-
-    fn expel_vhost(&mut self, key: usize, over: &Over) {
-        if let Some(Source::Vhost(connection)) = self.sources[key].take() {
-            self.end_vhost(key, connection, over);
+            if let Some(Source::Vhost(connection)) = self.sources[key].take() {
+                self.end_vhost(key, connection, &Over::Shutdown);
+            }
         }
     }
 
@@ -471,11 +483,12 @@ impl<C: Core> Driver<C> {
             tracing::warn!(socket, from, "a vhost-user connection was closed: {over}");
         }
         self.end_session(key, &connection, over);
-        for files in connection.files.values_mut() {
-            self.unwatch(files.kick.take());
-        }
-        if let Some(socket) = self.socket(connection.socket) {
-            socket.client = None;
+        self.forget_vhost(key, &mut connection);
+    }
+
+    fn forget_vhost(&mut self, key: usize, connection: &mut Connection) {
+        for files in connection.files.values() {
+            self.unwatch(files.kick.as_ref());
         }
         self.sources.remove(key);
         for keys in [
@@ -487,6 +500,6 @@ impl<C: Core> Driver<C> {
         ] {
             keys.remove(&key);
         }
-        self.recount(connection.held, 0);
+        self.recount(std::mem::take(&mut connection.held), 0);
     }
 }

@@ -6,9 +6,7 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use cairn_proto::ids::{GuestName, VolumeId};
-
-use super::{Connection, Over};
+use super::seat::Seat;
 use crate::driver::Core;
 use crate::driver::control::{AttachError, is_socket_name};
 use crate::driver::guests::naming::split_name;
@@ -16,7 +14,6 @@ use crate::driver::limits::{ROUNDS_MAX, VHOST_SOCKETS_MAX};
 use crate::driver::listen::Listener;
 use crate::driver::socket::Stream;
 use crate::driver::thread::{Driver, Phase, Source, token_of};
-use crate::gate::api::GuestEvent;
 
 const SUFFIX: &str = ".sock";
 
@@ -25,10 +22,7 @@ pub(in crate::driver) struct Socket {
     listener: Listener,
     /// `VOLUME`, `VOLUME@SNAPSHOT`, or either with `:ID`.
     name: String,
-    /// The key of its connection. It has one at a time.
-    pub(super) client: Option<usize>,
-    /// A guest that has left without a goodbye.
-    pub(super) absent: Option<(VolumeId, GuestName)>,
+    seat: Seat,
 }
 
 impl<C: Core> Driver<C> {
@@ -85,8 +79,7 @@ impl<C: Core> Driver<C> {
         entry.insert(Some(Source::VhostSocket(Box::new(Socket {
             listener,
             name: name.to_string(),
-            client: None,
-            absent: None,
+            seat: Seat::default(),
         }))));
         Ok(path)
     }
@@ -94,16 +87,16 @@ impl<C: Core> Driver<C> {
     /// Removes a socket that has no client. That is the goodbye of its last guest (D2).
     pub(in crate::driver) fn detach(&mut self, name: &str) -> Result<PathBuf, AttachError> {
         let mut socket = self.remove_socket(name)?;
-        if let Some((volume, guest)) = socket.absent {
-            self.tell_gate(volume, GuestEvent::Ended(guest));
+        if let Some((volume, guest)) = socket.seat.detach() {
+            self.guest_ended(volume, guest);
         }
         Ok(socket.listener.remove_file())
     }
 
     fn remove_socket(&mut self, name: &str) -> Result<Box<Socket>, AttachError> {
         let key = *self.vhost.sockets.get(name).ok_or(AttachError::NotAttached)?;
-        if let Some(client) = self.living_client(key) {
-            return Err(AttachError::InUse(client.guest.words.clone()));
+        if let Some(client) = self.socket(key).and_then(|socket| socket.seat.client()) {
+            return Err(AttachError::InUse(client));
         }
         self.vhost.sockets.remove(name);
         match self.sources.remove(key) {
@@ -112,29 +105,20 @@ impl<C: Core> Driver<C> {
         }
     }
 
-    pub(super) fn socket(&mut self, key: usize) -> Option<&mut Socket> {
+    fn socket(&mut self, key: usize) -> Option<&mut Socket> {
         match self.sources.get_mut(key)? {
             Some(Source::VhostSocket(socket)) => Some(socket),
             _ => None,
         }
     }
 
-    /// The client of a socket. A hypervisor may have closed its connection just now, to make a new one.
-    fn living_client(&mut self, socket: usize) -> Option<&Connection> {
-        let key = self.socket(socket)?.client?;
-        if self.connection(key)?.channel.is_closed() {
-            self.expel_vhost(key, &Over::Closed);
-        }
-        self.connection(key).map(|connection| &*connection)
-    }
-
     /// Accepts connections at the socket with this key.
     pub(in crate::driver) fn accept_vhost(&mut self, key: usize) {
         for _ in 0..ROUNDS_MAX {
             let Some(socket) = self.socket(key) else { return };
-            let name = socket.name.clone();
+            let (name, seat) = (socket.name.clone(), socket.seat.clone());
             match socket.listener.accept() {
-                Ok(Some(stream)) => self.admit_vhost(key, &name, stream),
+                Ok(Some(stream)) => self.admit_vhost(&seat, &name, stream),
                 Ok(None) => return,
                 Err(error) => {
                     tracing::warn!(%error, socket = name, "can't accept a vhost-user connection");
@@ -146,17 +130,11 @@ impl<C: Core> Driver<C> {
         self.ready.push_back(key);
     }
 
-    fn admit_vhost(&mut self, socket: usize, name: &str, stream: Stream) {
-        let admitted = match self.living_client(socket) {
-            Some(client) => Err(format!("{} uses the socket", client.guest.words)),
-            None => self.add_vhost(socket, name, stream),
-        };
-        match admitted {
-            Ok(key) => self.socket(socket).expect("it has just accepted").client = Some(key),
-            Err(words) if self.count_refusal() => {
-                tracing::warn!(socket = name, "a vhost-user client is refused: {words}")
-            }
-            Err(_) => {}
+    fn admit_vhost(&mut self, seat: &Seat, name: &str, stream: Stream) {
+        if let Err(words) = self.add_vhost(seat, name, stream)
+            && self.count_refusal()
+        {
+            tracing::warn!(socket = name, "a vhost-user client is refused: {words}");
         }
     }
 }

@@ -59,9 +59,10 @@ pub(crate) fn start(volumes: &[&str]) -> Dev {
     start_with(DevOptions::new(cairn()).volumes(volumes))
 }
 
-/// Starts a cluster.
+/// Starts a cluster. Its export has several threads, also on a machine with few cores.
 #[track_caller]
 pub(crate) fn start_with(options: DevOptions) -> Dev {
+    let options = options.args(&["--export-threads", "3"]);
     Dev::start(options, cluster_dir()).unwrap_or_else(|error| panic!("{error}"))
 }
 

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use cairn_client::config::{SocketMode, Span, WriteCache};
+use cairn_client::driver::limits::THREADS_MAX;
 use cairn_proto::units::ByteSize;
 use clap::Args;
 
@@ -37,6 +38,9 @@ pub(crate) struct Dev {
     /// Metadata servers: 1, 3 or 5 [default: 3, or as many as DIR has]
     #[arg(long, value_name = "N", value_parser = odd)]
     pub(crate) metas: Option<u32>,
+    /// Threads of the export [default: one for two cores, at most 4]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=THREADS_MAX as i64))]
+    pub(crate) export_threads: Option<u8>,
     /// Size of each new device file; it takes space only as it is written [default: 8GiB]
     #[arg(long, value_name = "SIZE")]
     pub(crate) device_size: Option<ByteSize>,
@@ -167,6 +171,9 @@ pub(crate) struct Export {
     pub(crate) plain_tcp: bool,
     #[command(flatten)]
     pub(crate) socket: Socket,
+    /// Threads that serve the volumes [default: one for two cores, at most 4]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=THREADS_MAX as i64))]
+    pub(crate) threads: Option<u8>,
     /// Refuse writes
     #[arg(long)]
     pub(crate) read_only: bool,

@@ -13,7 +13,7 @@ use super::life::MaintenanceRecord;
 use super::{call, percent, uuid_text};
 use crate::args::{Global, Status};
 use crate::failure::{Failure, Kind};
-use crate::limits::{ASK_INTERVAL, KNOWN_BOUND, REPAIRS_SHOWN_MAX};
+use crate::limits::{ASK_INTERVAL, HOLDERS_SHOWN_MAX, KNOWN_BOUND, REPAIRS_SHOWN_MAX};
 use crate::output::{self, Table, count};
 
 pub(crate) fn run(global: &Global, args: &Status) -> Result<(), Failure> {
@@ -70,6 +70,8 @@ struct StatusRecord {
     unhealthy: Vec<HealthRecord>,
     rebuild_after_ms: Option<u64>,
     drains: Vec<DrainRecord>,
+    holders: Vec<HolderRecord>,
+    holder_count: u64,
     nodes: u64,
     devices: u64,
     /// Only the leader knows it.
@@ -81,6 +83,40 @@ struct StatusRecord {
     used_bytes: u64,
     problems: Vec<ProblemRecord>,
     version: String,
+}
+
+/// A client, or one thread of an export, with the volumes that it holds.
+#[derive(Serialize, Clone, PartialEq, Eq, Debug)]
+struct HolderRecord {
+    holder: String,
+    volume_count: u64,
+    /// Only the first few.
+    volumes: Vec<String>,
+}
+
+impl From<v1::HeldVolumes> for HolderRecord {
+    fn from(held: v1::HeldVolumes) -> HolderRecord {
+        HolderRecord {
+            holder: held.holder,
+            volume_count: held.volume_count,
+            volumes: held.volumes,
+        }
+    }
+}
+
+fn holders_table(status: &StatusRecord) -> String {
+    let mut table = Table::new(&["HOLDER", "VOLUMES"]);
+    for held in status.holders.iter().take(HOLDERS_SHOWN_MAX) {
+        let mut volumes = held.volumes.join(", ");
+        if let more @ 1.. = held.volume_count.saturating_sub(held.volumes.len() as u64) {
+            volumes.push_str(&format!(" and {more} more"));
+        }
+        table.row([held.holder.clone(), volumes]);
+    }
+    match status.holder_count.saturating_sub(HOLDERS_SHOWN_MAX as u64) {
+        0 => table.render(),
+        more => format!("{}and {more} more: see `cairn volume list`\n", table.render()),
+    }
 }
 
 /// One metadata server.
@@ -141,6 +177,8 @@ impl From<v1::StatusResponse> for StatusRecord {
             repairs: status.repairs,
             unhealthy: status.unhealthy.into_iter().map(HealthRecord::from).collect(),
             drains: status.drains.into_iter().map(DrainRecord::from).collect(),
+            holders: status.holders.into_iter().map(HolderRecord::from).collect(),
+            holder_count: status.holder_count,
             rebuild_after_ms: Some(status.rebuild_after_ms).filter(|ms| *ms > 0),
             nodes: status.nodes,
             devices: status.devices,
@@ -211,6 +249,10 @@ fn describe(status: &StatusRecord) -> String {
     if !drains.is_empty() {
         text.push_str("\nnodes and devices that are emptied:\n");
         text.push_str(&drains);
+    }
+    if !status.holders.is_empty() {
+        text.push('\n');
+        text.push_str(&holders_table(status));
     }
     text.push('\n');
     text.push_str(&members_table(&status.members, status.leader_id));
@@ -309,6 +351,23 @@ mod tests {
     }
 
     #[test]
+    fn holders_are_told_with_what_is_left_out() {
+        let held = v1::HeldVolumes {
+            holder: "export, thread 1 of 2".to_string(),
+            volume_count: 5,
+            volumes: vec!["a".to_string(), "b".to_string()],
+        };
+        let status = v1::StatusResponse {
+            holders: vec![held; 20],
+            holder_count: 120,
+            ..status()
+        };
+        let text = describe(&status.into());
+        assert_eq!(text.matches("export, thread 1 of 2  a, b and 3 more\n").count(), 16);
+        assert!(text.contains("\nand 104 more: "), "{text}");
+    }
+
+    #[test]
     fn volumes_that_are_not_whole_are_told_with_their_repairs() {
         let status = v1::StatusResponse {
             volumes_unhealthy: 1,
@@ -334,8 +393,9 @@ mod tests {
         assert_eq!(
             keys.join(" "),
             "answered_by capacity_bytes cluster_id devices devices_alive devices_not_known drains groups \
-             groups_below_quorum groups_degraded leader_address leader_id maintenance members nodes not_known_yet \
-             problems rebuild_after_ms repairs term unhealthy used_bytes version volumes volumes_unhealthy"
+             groups_below_quorum groups_degraded holder_count holders leader_address leader_id maintenance members \
+             nodes not_known_yet problems rebuild_after_ms repairs term unhealthy used_bytes version volumes \
+             volumes_unhealthy"
         );
         assert_eq!(json["members"][2]["alive"], false);
     }

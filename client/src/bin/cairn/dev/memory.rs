@@ -200,7 +200,11 @@ impl Chooser {
         let mut random = [0; 2];
         // Without randomness the first port is tried first, which is as good.
         let _ = getrandom::fill(&mut random);
-        let next = PORTS.start + u16::from_le_bytes(random) % (PORTS.end - PORTS.start);
+        let drawn = PORTS.start + u16::from_le_bytes(random) % (PORTS.end - PORTS.start);
+        let wished = std::env::var("CAIRN_FIRST_PORT")
+            .ok()
+            .and_then(|port| port.parse().ok());
+        let next = wished.filter(|port| PORTS.contains(port)).unwrap_or(drawn);
         Chooser { chosen, next }
     }
 

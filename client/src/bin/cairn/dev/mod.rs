@@ -86,6 +86,7 @@ pub(crate) fn run(global: &Global, args: &Dev) -> Result<(), Failure> {
         nbd_tcp: args.nbd_tcp,
         plain_tcp: is_plain_tcp(args),
         socket: args.socket.clone(),
+        export_threads: args.export_threads.map(usize::from),
         log: global.log.clone(),
     };
     write_configs(&layout, &memory, &wishes)?;

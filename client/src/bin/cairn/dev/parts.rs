@@ -39,6 +39,8 @@ pub(crate) struct Wishes {
     pub(crate) plain_tcp: bool,
     /// Who can connect to the Unix socket.
     pub(crate) socket: Socket,
+    /// How many threads the export has.
+    pub(crate) export_threads: Option<usize>,
     /// What is logged.
     pub(crate) log: Option<String>,
 }
@@ -98,6 +100,7 @@ pub(crate) fn write_configs(layout: &Layout, memory: &Memory, wishes: &Wishes) -
                     dir: Some(layout.dir().to_path_buf()),
                     nbd_unix: Some(layout.socket()),
                     nbd_tcp: wishes.nbd_tcp,
+                    threads: wishes.export_threads,
                     plain_tcp: wishes.plain_tcp,
                     socket_group: wishes.socket.group.clone(),
                     socket_mode: wishes.socket.mode,
@@ -302,6 +305,7 @@ mod tests {
             device_size: ByteSize(1 << 30),
             nbd_tcp: None,
             plain_tcp: false,
+            export_threads: None,
             socket: Socket::default(),
             log: Some("debug".to_string()),
         };

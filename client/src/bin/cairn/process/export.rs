@@ -85,7 +85,9 @@ async fn serve(
 fn start_failure(error: ExportError) -> Failure {
     let kind = match &error {
         ExportError::Listen(ListenError::InUse(_)) => Kind::Occupied,
-        ExportError::Listen(ListenError::PathTooLong(_)) | ExportError::NowhereToListen => Kind::Usage,
+        ExportError::Listen(ListenError::PathTooLong(_)) | ExportError::NowhereToListen | ExportError::Threads(_) => {
+            Kind::Usage
+        }
         ExportError::Listen(_) => Kind::Failed,
         ExportError::Start(StartError::Meta(error)) => return Failure::new(Kind::Denied, &error.message),
         ExportError::Start(_) => Kind::Failed,
@@ -157,6 +159,7 @@ fn export_config(args: &Export, config: &Config, settings: &Settings) -> Result<
         access,
         default_export,
         keys: config.keks(),
+        threads: args.threads.map(usize::from).or(section.threads),
         snapshot_cache: section.snapshot_cache,
         read_only: args.read_only || section.read_only,
         words: format!(

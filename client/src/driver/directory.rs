@@ -1,0 +1,162 @@
+//! What the threads of one export know together: which thread serves a volume, and which disks are open.
+//!
+//! No I/O of a guest looks here. The lock is taken when a connection chooses its disk, and when a disk is closed.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use cairn_crypt::VolumeKey;
+use cairn_proto::ids::VolumeId;
+
+use super::limits::HOMES_MAX;
+use super::volumes::{DiskId, disk_id};
+use crate::core::api::VolumeDescription;
+use crate::volume::crypt::Encryption;
+
+/// One of an export's threads, counted from 0. The first one has the listeners.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) struct ThreadIndex(pub(super) usize);
+
+impl ThreadIndex {
+    /// Its number for people, from 1.
+    pub(super) fn number(self) -> usize {
+        self.0 + 1
+    }
+}
+
+pub(super) struct Directory(Mutex<Entries>);
+
+struct Entries {
+    /// Entries are never changed or removed. A thread knows the guests of a volume also after it has closed the volume,
+    /// and two threads would take a volume from each other.
+    homes: BTreeMap<VolumeId, ThreadIndex>,
+    /// How many homes each thread has.
+    homed: Vec<usize>,
+    open: BTreeMap<DiskId, VolumeDescription>,
+}
+
+impl Directory {
+    pub(super) fn new(threads: usize) -> Directory {
+        assert!(threads > 0, "a client has a thread");
+        Directory(Mutex::new(Entries {
+            homes: BTreeMap::new(),
+            homed: vec![0; threads],
+            open: BTreeMap::new(),
+        }))
+    }
+
+    fn entries(&self) -> MutexGuard<'_, Entries> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The thread that serves a volume and its snapshots. A new volume goes to the thread with the fewest volumes, where
+    /// an open one counts twice. Closed ones count too: tools open volumes one by one, and their VMs start later.
+    pub(super) fn home_of(&self, volume: VolumeId) -> ThreadIndex {
+        let Entries { homes, homed, open } = &mut *self.entries();
+        if let Some(home) = homes.get(&volume) {
+            return *home;
+        }
+        if homed.len() == 1 || homes.len() >= HOMES_MAX {
+            return ThreadIndex((volume.0 % homed.len() as u64) as usize);
+        }
+        let mut load = homed.clone();
+        for home in open.keys().filter_map(|(volume, _)| homes.get(volume)) {
+            load[home.0] += 1;
+        }
+        // Among equals the first thread comes last, because it does all handshakes.
+        let index = (0..homed.len()).min_by_key(|index| (load[*index], Reverse(*index)));
+        let home = ThreadIndex(index.expect("a client has a thread"));
+        homed[home.0] += 1;
+        homes.insert(volume, home);
+        home
+    }
+
+    /// Notes an open disk as it is now.
+    pub(super) fn opened(&self, disk: &VolumeDescription) {
+        let open = &mut self.entries().open;
+        // After a rename, a guest that connects while meta is away must not get the former owner of its name.
+        for other in open.values_mut().filter(|other| other.name == disk.name) {
+            other.name.push_str(" (former)");
+        }
+        open.insert(disk_id(disk), disk.clone());
+    }
+
+    pub(super) fn unlocked(&self, id: DiskId, key: &VolumeKey) {
+        if let Some(disk) = self.entries().open.get_mut(&id) {
+            disk.encryption = Encryption::Unlocked(key.clone());
+        }
+    }
+
+    pub(super) fn closed(&self, id: DiskId) {
+        self.entries().open.remove(&id);
+    }
+
+    /// The open disk of this name.
+    pub(super) fn known(&self, name: &str) -> Option<VolumeDescription> {
+        self.entries().open.values().find(|disk| disk.name == name).cloned()
+    }
+
+    /// The key of an open, encrypted disk.
+    pub(super) fn key_of(&self, id: DiskId) -> Option<VolumeKey> {
+        match &self.entries().open.get(&id)?.encryption {
+            Encryption::Unlocked(key) => Some(key.clone()),
+            _ => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::driver::tests::description;
+
+    fn disk(id: u64, name: &str) -> VolumeDescription {
+        VolumeDescription {
+            id: VolumeId(id),
+            name: name.to_string(),
+            ..description("disk").unwrap()
+        }
+    }
+
+    #[test]
+    fn a_new_volume_goes_to_the_thread_with_the_fewest_volumes_and_stays_there() {
+        let directory = Directory::new(3);
+        let home = |id| directory.home_of(VolumeId(id)).0;
+        assert_eq!([1, 2, 3, 4].map(home), [2, 1, 0, 2]);
+        directory.opened(&disk(2, "b"));
+        directory.opened(&disk(3, "c"));
+        assert_eq!(home(5), 2);
+        directory.closed((VolumeId(3), None));
+        assert_eq!([6, 1, 2, 3, 4, 5].map(home), [0, 2, 1, 0, 2, 2]);
+    }
+
+    #[test]
+    fn volumes_that_a_tool_opens_one_by_one_do_not_all_go_to_the_idle_thread() {
+        let directory = Directory::new(2);
+        directory.home_of(VolumeId(1));
+        directory.opened(&disk(1, "busy"));
+        let on_first = (2..22).filter(|id| directory.home_of(VolumeId(*id)).0 == 0);
+        assert_eq!(on_first.count(), 11);
+    }
+
+    #[test]
+    fn beyond_the_bound_volumes_keep_their_thread_without_an_entry() {
+        let directory = Directory::new(3);
+        let homes = || (0..HOMES_MAX as u64 + 9).map(|id| directory.home_of(VolumeId(id)));
+        let first: Vec<ThreadIndex> = homes().collect();
+        directory.opened(&disk(1, "a"));
+        assert!(homes().eq(first));
+        assert_eq!(directory.entries().homes.len(), HOMES_MAX);
+    }
+
+    #[test]
+    fn a_name_belongs_to_the_disk_that_was_opened_with_it_last() {
+        let directory = Directory::new(2);
+        directory.opened(&disk(1, "a"));
+        directory.opened(&disk(2, "a"));
+        assert_eq!(directory.known("a").map(|disk| disk.id), Some(VolumeId(2)));
+        directory.closed((VolumeId(2), None));
+        assert!(directory.known("a").is_none());
+    }
+}

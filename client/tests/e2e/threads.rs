@@ -1,0 +1,45 @@
+//! An export with several threads. All clusters of `support::start` have such an export.
+
+use std::collections::BTreeSet;
+
+use cairn_chaos::live::scrape;
+use cairn_chaos::live::vhost::{Client, Request};
+use cairn_chaos::live::wait::wait_until;
+
+use crate::support::cluster::json;
+use crate::support::nbd::{ANSWER_BOUND, Nbd};
+use crate::support::{run, start};
+
+#[test]
+fn status_and_metrics_say_what_each_thread_does() {
+    let dev = start(&["a:8M", "b:8M", "c:8M"]);
+    let mut guests = ["a", "b"].map(|name| Nbd::connect(&dev.socket(), name).unwrap());
+    guests.iter_mut().for_each(|guest| guest.write(0, &[1; 4096]));
+    let mut third = Client::connect(&dev.vhost_socket("c"), 1, 1, 4096).unwrap();
+    third.submit(0, Request::Write, 0, 4096);
+    assert!(third.wait(0, 1, ANSWER_BOUND).unwrap()[0].1);
+
+    let status = json(&dev, &["status"]);
+    let holders = status["holders"].as_array().unwrap();
+    let volumes: BTreeSet<String> = holders.iter().map(|holder| holder["volumes"].to_string()).collect();
+    assert!(volumes.iter().eq([r#"["a"]"#, r#"["b"]"#, r#"["c"]"#]), "{status}");
+    let text = run(&mut dev.cairn(&["status"])).expect_success().out;
+    for thread in 1..=3 {
+        assert!(text.contains(&format!("thread {thread} of 3")), "{text}");
+        let of_thread = |name: &str| {
+            let (name, label) = (format!("cairn_client_thread_{name}"), format!("thread=\"{thread}\""));
+            scrape::sum(&dev.metrics("export").unwrap(), &name, &label)
+        };
+        let has_worked = || of_thread("operations_total") > 0.0 && of_thread("busy_microseconds_total") > 0.0;
+        assert!(wait_until(ANSWER_BOUND, has_worked), "thread {thread}");
+        assert_eq!(of_thread("volumes"), 1.0);
+    }
+    let metrics = dev.metrics("export").unwrap();
+    assert_eq!(scrape::sum(&metrics, "cairn_client_open_volumes", ""), 3.0);
+
+    let refused = run(&mut dev.cairn(&["export", "--nbd-unix", "s", "--threads", "9"]));
+    assert!(
+        refused.status.code() == Some(2) && refused.err.contains("1..=8"),
+        "{refused:?}"
+    );
+}

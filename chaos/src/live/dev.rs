@@ -6,6 +6,7 @@ use std::fs;
 use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
@@ -182,6 +183,15 @@ fn program(options: &DevOptions) -> Command {
     command
 }
 
+/// Gives each cluster of this process ports of its own. Otherwise a new cluster could take the port of a part that
+/// another test has killed, and wants to start again.
+fn first_port() -> u32 {
+    const PORTS_EACH: u32 = 32;
+    static STARTED: AtomicU32 = AtomicU32::new(0);
+    let slice = std::process::id() * 101 + STARTED.fetch_add(1, Ordering::Relaxed);
+    20_000 + slice % (12_000 / PORTS_EACH) * PORTS_EACH
+}
+
 /// A running cluster. Dropping it kills everything.
 #[derive(Debug)]
 pub struct Dev {
@@ -203,6 +213,7 @@ impl Dev {
             output: String::new(),
         };
         let mut command = program(&options);
+        command.env("CAIRN_FIRST_PORT", first_port().to_string());
         command.arg("dev").arg("--dir").arg(dir.path());
         for volume in &options.volumes {
             command.args(["--volume", volume]);
@@ -344,10 +355,8 @@ impl Dev {
         let pid = self.pid(part);
         let line = CommandLine::of(pid).unwrap_or_else(|| panic!("{part}, process {pid}, does not run"));
         process::kill(pid);
-        // The first thread is a zombie while others still wait for the disk. They keep the ports and the locks.
-        let threads = || std::fs::read_dir(format!("/proc/{pid}/task")).map_or(0, Iterator::count);
         assert!(
-            wait_until(READY_BOUND, || threads() <= 1),
+            wait_until(READY_BOUND, || process::is_gone(pid)),
             "threads of {part} do not end"
         );
         self.restarted.remove(part);

@@ -78,6 +78,12 @@ pub fn is_running(pid: i32) -> bool {
     matches!(state(pid), Some(state) if state != 'Z' && state != 'X')
 }
 
+/// Whether all threads of the process have ended. The first one is a zombie while others still wait for the disk, and
+/// they keep the ports and the locks.
+pub fn is_gone(pid: i32) -> bool {
+    !is_running(pid) && fs::read_dir(format!("/proc/{pid}/task")).map_or(0, Iterator::count) <= 1
+}
+
 /// The state letter of `/proc/PID/stat`: `R`unning, `S`leeping, s`T`opped, `Z`ombie.
 pub fn state(pid: i32) -> Option<char> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;

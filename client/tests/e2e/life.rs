@@ -41,7 +41,7 @@ fn stop(dev: &Dev, part: &str) -> CommandLine {
     let pid = dev.pid(part);
     let line = CommandLine::of(pid).unwrap();
     process::signal(pid, Signal::TERM);
-    assert!(wait_until(WHOLE_BOUND, || !process::is_running(pid)));
+    assert!(wait_until(WHOLE_BOUND, || process::is_gone(pid)));
     line
 }
 

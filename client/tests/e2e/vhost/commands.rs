@@ -10,7 +10,7 @@ use cairn_chaos::live::tools;
 use cairn_chaos::live::vhost::{Client, Request};
 use cairn_chaos::live::wait::wait_until;
 
-use super::model::ask;
+use super::model::{ask, connect_again};
 use crate::support::cluster::json;
 use crate::support::export::Export;
 use crate::support::nbd::ANSWER_BOUND;
@@ -68,8 +68,10 @@ fn sockets_are_attached_outlast_their_export_and_are_detached() {
     assert!(ask(&mut second, Request::Read, 0, 4096) && second.buffer(0) == [1; 4096]);
     assert!(!ask(&mut first, Request::Write, 0, 4096));
     drop(first);
-    assert!(!ask(&mut connect(&socket).unwrap(), Request::Read, 0, 4096));
-    cairn("detach demo --guest a").expect_success();
+    assert!(!ask(&mut connect_again(|| connect(&socket)), Request::Read, 0, 4096));
+    assert!(wait_until(ANSWER_BOUND, || cairn("detach demo --guest a")
+        .status
+        .success()));
     assert!(!socket.exists());
 
     // `cairn dev` follows the list of volumes.

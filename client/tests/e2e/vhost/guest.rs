@@ -49,7 +49,7 @@ fn a_guest_works_on_while_its_export_is_killed_and_replaced_ten_times() {
             }
             _ if round % 2 == 0 => {
                 process::signal(export, Signal::TERM);
-                assert!(wait_until(BOUND, || !process::is_running(export)));
+                assert!(wait_until(BOUND, || process::is_gone(export)));
             }
             _ => drop(dev.kill("export")),
         }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use cairn_chaos::live::dev::Dev;
 use cairn_chaos::live::vhost::{Client, Request};
-use cairn_chaos::live::wait::wait_until;
+use cairn_chaos::live::wait::{wait_for, wait_until};
 use cairn_chaos::rng::Rng;
 
 use crate::support::nbd::{ANSWER_BOUND, Nbd};
@@ -31,7 +31,13 @@ struct Sent {
 }
 
 fn connect(dev: &Dev) -> Client {
-    Client::connect(&dev.vhost_socket("demo"), QUEUES, SLOTS, STRIPE_BYTES).unwrap()
+    connect_again(|| Client::connect(&dev.vhost_socket("demo"), QUEUES, SLOTS, STRIPE_BYTES))
+}
+
+/// Connects to a socket whose last client was dropped. That connection may still be open, and the export then refuses
+/// the next one: a program that another test is starting has a copy of all our sockets until its `exec`.
+pub(super) fn connect_again(connect: impl Fn() -> Result<Client, String>) -> Client {
+    wait_for(ANSWER_BOUND, || connect().ok()).unwrap_or_else(|| connect().unwrap())
 }
 
 /// Sends a random request for each slot.

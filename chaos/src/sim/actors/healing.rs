@@ -7,7 +7,7 @@ use std::time::Duration;
 use cairn_client::core::api::{Advice, AttachmentReport};
 use cairn_client::repair_worker::Task;
 use cairn_meta::heal::{self, HealSettings, View};
-use cairn_meta::limits::HEAL_INTERVAL_MS;
+use cairn_meta::limits::{HEAL_INTERVAL_MS, REPORT_INTERVAL_MS};
 use cairn_meta::raft::Ticket;
 use cairn_meta::state::command::{Command, DeviceReport, ReportDevices};
 use cairn_meta::state::model::{DeviceState, State};
@@ -27,6 +27,8 @@ pub struct Healing {
     /// How devices are, as they have said.
     reports: BTreeMap<DeviceId, DeviceReport>,
     due: Time,
+    /// From when on it commits that a full device has room again.
+    space_due: Time,
     /// What was proposed and is not answered yet.
     under_way: BTreeSet<Ticket>,
 }
@@ -41,6 +43,7 @@ impl Healing {
             settings,
             reports: BTreeMap::new(),
             due: Time::ZERO,
+            space_due: Time::ZERO,
             under_way: BTreeSet::new(),
         }
     }
@@ -49,6 +52,7 @@ impl Healing {
     pub fn reset(&mut self, now: Time) {
         self.view.reset(now);
         self.reports.clear();
+        self.space_due = now + Duration::from_millis(REPORT_INTERVAL_MS);
     }
 
     /// When a leader looks next.
@@ -67,9 +71,10 @@ impl Healing {
         }
         let mut commands = heal::decide(state, &mut self.view, now, &self.settings);
         let news = |report: &&DeviceReport| {
-            let known = state.devices().get(&report.id).map(|device| device.state);
-            known.is_some_and(|known| match known {
-                DeviceState::Active => report.failed,
+            // Production commits each change of the space. Here only a device that registered while it was full needs that.
+            let has_room = now >= self.space_due && report.used_bytes < report.capacity_bytes;
+            state.devices().get(&report.id).is_some_and(|known| match known.state {
+                DeviceState::Active => report.failed || (has_room && known.used_bytes >= known.capacity_bytes),
                 DeviceState::Failed => !report.failed,
                 DeviceState::Replaced | DeviceState::Removed => false,
             })

@@ -88,6 +88,9 @@ enum Command {
         /// Each seed loses all metadata, and recovers it
         #[arg(long)]
         recover: bool,
+        /// Guests use vhost-user, and are migrated often
+        #[arg(long, conflicts_with = "recover")]
+        vhost: bool,
         /// Whether users work with snapshots, clones and rollbacks; without it, each seed chooses
         #[arg(long)]
         snapshots: Option<bool>,
@@ -188,6 +191,9 @@ enum Command {
         /// Only this one
         #[arg(long)]
         name: Option<String>,
+        /// Begin with this seed, and not with one that is known to show the bug
+        #[arg(long)]
+        seed: Option<u64>,
         /// Seeds to try for each at the most
         #[arg(long, default_value_t = 1500)]
         seeds: u64,
@@ -204,6 +210,7 @@ fn main() -> ExitCode {
             store,
             copies,
             recover,
+            vhost,
             snapshots,
             planted,
             json,
@@ -217,6 +224,7 @@ fn main() -> ExitCode {
                 store,
                 copies,
                 recover,
+                vhost,
                 snapshots,
             };
             if trace {
@@ -245,8 +253,8 @@ fn main() -> ExitCode {
         Command::Proxy(args) => inject_command::proxy(&args),
         Command::Shim(args) => inject_command::shim(&args),
         Command::Tell(args) => inject_command::tell(&args),
-        Command::Canary { name, seeds } => {
-            with_bugs(|| canary::hunt(name.as_deref(), seeds, |line| println!("{line}")))
+        Command::Canary { name, seed, seeds } => {
+            with_bugs(|| canary::hunt(name.as_deref(), seed, seeds, |line| println!("{line}")))
         }
     }
 }
@@ -330,11 +338,12 @@ fn replay(seed: u64, given: Given) -> String {
         Some(StoreKind::Model) => " --store model",
     };
     let recover = if given.recover { " --recover" } else { "" };
+    let vhost = if given.vhost { " --vhost" } else { "" };
     let snapshots = given
         .snapshots
         .map(|are_used| format!(" --snapshots {are_used}"))
         .unwrap_or_default();
-    format!("chaos sim --seed {seed}{store}{copies}{recover}{snapshots} --trace")
+    format!("chaos sim --seed {seed}{store}{copies}{recover}{vhost}{snapshots} --trace")
 }
 
 fn print_verdict(report: &Report) {

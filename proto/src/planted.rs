@@ -115,6 +115,8 @@ planted! {
     NameOfRun = ("name-of-run", "client"),
     /// Each end of a connection counts as the guest's goodbye.
     ReleaseIsGoodbye = ("release-is-goodbye", "client"),
+    /// The target of a migration is taken for a guest that has just started.
+    HandoverIgnored = ("handover-ignored", "client"),
     /// A volume that was given back with unequal copies, or whose holder has died, gets no repair worker.
     LeftUnsettled = ("left-unsettled", "meta"),
     /// Copies that stand too close to each other stay there.
@@ -123,6 +125,8 @@ planted! {
     LeftOnDrained = ("left-on-drained", "meta"),
     /// Nobody takes the place of a lost copy without which nothing can be written.
     LeftLost = ("left-lost", "meta"),
+    /// A copy that can be neither compared nor ejected gets no spare.
+    LeftRefusing = ("left-refusing", "meta"),
     /// After a recovery, new volumes get the ids that follow the highest known one.
     IdsNotRaised = ("ids-not-raised", "meta"),
     /// After a recovery, the next grant follows the highest known one.

@@ -14,6 +14,8 @@ use super::trace::Keep;
 pub struct Found {
     /// The seed that has shown it; `None` if none has.
     pub seed: Option<u64>,
+    /// How many seeds were run with the bug.
+    pub tried: u64,
     /// What was broken.
     pub promise: &'static str,
     /// Processor time.
@@ -95,6 +97,8 @@ fn known_seed(planted: Planted) -> Option<u64> {
         Planted::LeftClose => Some(797),
         Planted::LeftOnDrained => Some(25),
         Planted::LeftLost => Some(27),
+        Planted::LeftRefusing => Some(43_002_800),
+        Planted::HandoverIgnored => Some(55),
         Planted::WritesOvertakeSeal => Some(4025),
         Planted::StaleReadAfterTakeOver => Some(98),
         Planted::AnswerUnverified => Some(21),
@@ -124,7 +128,14 @@ pub fn options_of(planted: Planted, seed: u64) -> Options {
     if let focus @ Some(_) = focus_of(planted) {
         options.use_snapshots(focus);
     }
-    if OF_RECOVERY.contains(&planted) {
+    if planted == Planted::HandoverIgnored {
+        options.use_vhost();
+    }
+    if planted == Planted::LeftRefusing {
+        // So it runs in the only seed that is known to show it.
+        options.lose_metadata();
+        options.use_snapshots(None);
+    } else if OF_RECOVERY.contains(&planted) {
         options.lose_metadata();
     } else if !matches!(planted, Planted::LeftLost | Planted::ReturnedIgnored) {
         options.set_copies(3);
@@ -132,13 +143,16 @@ pub fn options_of(planted: Planted, seed: u64) -> Options {
     options
 }
 
-/// Runs seeds with a bug until one fails, so many of them at the most: the one that is known, then from 1 on those that
-/// can bring it out.
-pub fn hunt_one(planted: Planted, seeds_max: u64) -> Found {
+/// Runs at most `seeds_max` seeds with a bug, until one fails. It takes those from `first` on that can bring the bug
+/// out. Without `first` it takes the one that is known, then those from 1 on.
+pub fn hunt_one(planted: Planted, first: Option<u64>, seeds_max: u64) -> Found {
     let mut cpu = Duration::ZERO;
-    let others = (1..).filter(|seed| is_about(planted, &options_of(planted, *seed)));
-    let seeds = known_seed(planted).into_iter().chain(others);
-    for seed in seeds.take(usize::try_from(seeds_max).unwrap_or(usize::MAX)) {
+    let others = (first.unwrap_or(1)..).filter(|seed| is_about(planted, &options_of(planted, *seed)));
+    let seeds = known_seed(planted)
+        .filter(|_| first.is_none())
+        .into_iter()
+        .chain(others);
+    for (tried, seed) in (1..=seeds_max).zip(seeds) {
         let (report, _) = run::run(options_of(planted, seed), Keep::Hash);
         cpu += Duration::from_micros(report.stats.cpu_us);
         if let Some(broken) = report.broken {
@@ -149,6 +163,7 @@ pub fn hunt_one(planted: Planted, seeds_max: u64) -> Found {
             let is_cause = run::run(sound, Keep::Hash).0.broken.is_none();
             return Found {
                 seed: is_cause.then_some(seed),
+                tried,
                 promise: if is_cause {
                     broken.promise
                 } else {
@@ -160,6 +175,7 @@ pub fn hunt_one(planted: Planted, seeds_max: u64) -> Found {
     }
     Found {
         seed: None,
+        tried: seeds_max,
         promise: "",
         cpu,
     }
@@ -167,7 +183,7 @@ pub fn hunt_one(planted: Planted, seeds_max: u64) -> Found {
 
 /// Hunts all bugs that seeds can show, or the one of this name; `print` gets a table, line by line. Whether all were
 /// found.
-pub fn hunt(name: Option<&str>, seeds_max: u64, mut print: impl FnMut(String)) -> bool {
+pub fn hunt(name: Option<&str>, first: Option<u64>, seeds_max: u64, mut print: impl FnMut(String)) -> bool {
     let chosen: Vec<Planted> = Planted::ALL
         .iter()
         .filter(|planted| match name {
@@ -185,19 +201,20 @@ pub fn hunt(name: Option<&str>, seeds_max: u64, mut print: impl FnMut(String)) -
         return false;
     }
     print(format!(
-        "{:<25} {:<12} {:>6} {:>8}  {}",
-        "BUG", "COMPONENT", "SEED", "CPU", "BROKEN PROMISE"
+        "{:<26} {:<12} {:>8} {:>6} {:>8}  {}",
+        "BUG", "COMPONENT", "SEED", "TRIED", "CPU", "BROKEN PROMISE"
     ));
     let mut all = true;
     for planted in chosen {
-        let found = hunt_one(planted, seeds_max);
+        let found = hunt_one(planted, first, seeds_max);
         all &= found.seed.is_some();
         let seed = found.seed.map_or("none".to_string(), |seed| seed.to_string());
         print(format!(
-            "{:<25} {:<12} {:>6} {:>6.1} s  {}",
+            "{:<26} {:<12} {:>8} {:>6} {:>6.1} s  {}",
             planted.name(),
             planted.component(),
             seed,
+            found.tried,
             found.cpu.as_secs_f64(),
             found.promise
         ));

@@ -499,6 +499,7 @@ impl World {
             return Ok(());
         }
         let client = *self.faulting.rng.pick(&free);
+        self.name_target(source)?;
         let target = self.open(client, volume)?;
         self.sessions[target].after = Some(source);
         self.close(source)

@@ -1,6 +1,6 @@
 //! Guests with names. They connect again after their client has restarted, and a zombie must get nothing then.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use cairn_proto::ids::{Generation, VolumeId};
@@ -28,13 +28,15 @@ pub struct Named {
     pub first_session: usize,
     /// It leaves without a goodbye.
     pub comes_back: bool,
+    /// The session whose memory it got by a migration over vhost-user.
+    pub source: Option<usize>,
 }
 
 pub(super) struct Names {
     rng: Rng,
     /// By session.
     guests: Vec<Named>,
-    /// Who was served under each grant.
+    /// The session that was served under each grant.
     served: BTreeMap<VolumeId, BTreeMap<Generation, usize>>,
 }
 
@@ -46,6 +48,34 @@ impl Names {
             served: BTreeMap::new(),
         }
     }
+
+    /// How many targets of migrations were served.
+    pub(super) fn served_targets(&self) -> u64 {
+        let served = self.served.values().flat_map(BTreeMap::values);
+        let sources: BTreeSet<usize> = served.filter_map(|session| self.guests[*session].source).collect();
+        sources.len() as u64
+    }
+
+    fn draw_guest(&mut self, volume: VolumeId, source: Option<usize>) {
+        self.guests.push(Named {
+            volume,
+            first_session: self.guests.len(),
+            comes_back: self.rng.permille(800),
+            source,
+        });
+    }
+
+    /// A target of a migration, and a session that was served between its source and it. The target's memory knows
+    /// nothing of what that session wrote. `served` has the sessions in the order of their grants.
+    fn outdated_target(&self, served: &[usize]) -> Option<(usize, usize)> {
+        let name = |session: usize| self.guests[session].first_session;
+        served.windows(2).enumerate().find_map(|(at, pair)| {
+            let (before, target) = (pair[0], pair[1]);
+            let source = self.guests[target].source.filter(|_| name(before) != name(target))?;
+            let is_source = |session: &usize| name(*session) == name(source) && *session <= source;
+            (!is_source(&before) && served[..at].iter().any(is_source)).then_some((target, before))
+        })
+    }
 }
 
 impl World {
@@ -56,15 +86,23 @@ impl World {
         }
         let session = &self.sessions[index];
         if self.names.guests.len() == index {
-            let (volume, comes_back) = (self.volumes[session.volume].created.id, self.names.rng.permille(800));
-            self.names.guests.push(Named {
-                volume,
-                first_session: index,
-                comes_back,
-            });
+            self.names.draw_guest(self.volumes[session.volume].created.id, None);
         }
         let wish = Wish::Name(session.handle, self.names.guests[index]);
         self.deliver(Process::Client(session.client), Input::Guest(wish))
+    }
+
+    /// The guest of this session is migrated. Its target is the next session that is opened.
+    pub(super) fn name_target(&mut self, source: usize) -> Result<(), Broken> {
+        if !self.options.vhost {
+            return Ok(());
+        }
+        self.names.draw_guest(self.names.guests[source].volume, Some(source));
+        let session = &self.sessions[source];
+        self.deliver(
+            Process::Client(session.client),
+            Input::Guest(Wish::Migrate(session.handle)),
+        )
     }
 
     /// Now and then restarts the client of a former guest, or connects that guest again.
@@ -89,7 +127,7 @@ impl World {
             .served
             .get(&guest.volume)
             .and_then(|served| served.values().next_back());
-        let is_zombie = last_served.is_some_and(|last| *last > guest.first_session);
+        let is_zombie = last_served.is_some_and(|last| names.guests[*last].first_session > guest.first_session);
         if !guest.comes_back || guest.first_session + RECENT_SESSIONS < names.guests.len() {
             return Ok(());
         }
@@ -116,10 +154,15 @@ impl World {
             return Ok(());
         };
         let served = self.names.served.entry(guest.volume).or_default();
-        if served.insert(generation, guest.first_session).is_some() {
+        if served.insert(generation, session).is_some() {
             return Ok(());
         }
-        let mut order: Vec<usize> = served.values().copied().collect();
+        let served: Vec<usize> = served.values().copied().collect();
+        if let Some((target, between)) = self.names.outdated_target(&served) {
+            let words = format!("session {between} was served between the source of session {target} and that session");
+            return Err(self.broken("a migrated guest finds the disk as it has left it", words));
+        }
+        let mut order: Vec<usize> = served.iter().map(|it| self.names.guests[*it].first_session).collect();
         order.dedup();
         if (1..order.len()).all(|at| !order[..at].contains(&order[at])) {
             return Ok(());

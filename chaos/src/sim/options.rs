@@ -166,6 +166,8 @@ pub struct Options {
     pub recoveries: u8,
     /// Guests have names, and come back when their clients restart.
     pub names: bool,
+    /// Guests use vhost-user: the target of a migration needs the handover of its source (D6).
+    pub vhost: bool,
     /// Users work with snapshots, clones and rollbacks.
     pub snapshots: bool,
     /// What they do most.
@@ -222,6 +224,7 @@ impl Options {
             ending: *rng.pick(&[Ending::Held, Ending::Held, Ending::Released, Ending::Abandoned]),
             rot,
             recoveries: 0,
+            vhost: false,
             snapshots: false,
             focus: Focus::Mixed,
             planted: Planted::Nothing,
@@ -292,6 +295,16 @@ impl Options {
         for volume in &mut self.volumes {
             volume.regions.retain(|region| *region != UNWRITTEN);
         }
+    }
+
+    /// Guests use vhost-user, and are migrated often. Seeds that allow only one fault at a time stay as they are.
+    pub fn use_vhost(&mut self) {
+        if self.lonely || self.faults.weights[FaultKind::Split as usize] > 0 {
+            return;
+        }
+        (self.vhost, self.names, self.clients) = (true, true, self.clients.max(2));
+        let others: u32 = self.faults.weights.iter().sum();
+        self.faults.weights[FaultKind::HandOver as usize] += others / 3 + 1;
     }
 
     /// Whether this is one of the seeds with snapshots.
@@ -598,6 +611,9 @@ impl fmt::Display for Options {
         )?;
         for volume in &self.volumes {
             writeln!(f, "  {volume:?}")?;
+        }
+        if self.vhost {
+            writeln!(f, "  guests use vhost-user")?;
         }
         if self.snapshots {
             writeln!(f, "  with snapshots: {:?}", self.focus)?;

@@ -64,6 +64,8 @@ pub struct Stats {
     pub errors: BTreeMap<String, u64>,
     /// Sessions.
     pub sessions: u64,
+    /// Targets of migrations over vhost-user that were served.
+    pub migrations: u64,
     /// Frames that arrived.
     pub frames: u64,
     /// Copies that coordinators sent, and that arrived.
@@ -128,6 +130,8 @@ pub struct Given {
     pub copies: Option<u8>,
     /// Whether all metadata is lost.
     pub recover: bool,
+    /// Whether guests use vhost-user. Metadata is not lost then.
+    pub vhost: bool,
     /// Whether users work with snapshots.
     pub snapshots: Option<bool>,
 }
@@ -140,7 +144,9 @@ pub fn run_seed(seed: u64, keep: Keep) -> (Report, Trace) {
 /// Runs a seed that does not choose everything by itself.
 pub fn run_seed_with(seed: u64, given: Given, keep: Keep) -> (Report, Trace) {
     let mut options = Options::of_seed(seed);
-    if given.recover || options.draws_recovery() {
+    if given.vhost {
+        options.use_vhost();
+    } else if given.recover || options.draws_recovery() {
         options.lose_metadata();
     }
     if given.snapshots.unwrap_or(options.draws_snapshots()) {
@@ -233,6 +239,7 @@ impl World {
             done: self.ops_done,
             errors: self.errors.clone(),
             sessions: self.sessions.len() as u64,
+            migrations: self.names.served_targets(),
             frames: self.net.counts.frames,
             copies: self.net.counts.copies,
             fetched: self.net.counts.fetched,

@@ -183,6 +183,22 @@ fn with_snapshots(seed: u64, recover: bool) -> Report {
 }
 
 #[test]
+fn guests_are_migrated_over_vhost_user_and_the_same_twice() {
+    let run = |seed| {
+        let given = Given {
+            vhost: true,
+            ..Given::default()
+        };
+        let (report, _) = run_seed_with(seed, given, Keep::Hash);
+        assert_kept(&report);
+        report
+    };
+    let report = (1..20).map(run).find(|report| report.stats.migrations >= 3);
+    let report = report.expect("targets of migrations are served");
+    assert_eq!(run(report.seed).hash, report.hash);
+}
+
+#[test]
 fn users_do_everything_with_snapshots_and_the_same_twice() {
     let mut missing = vec![
         "taken-by-holder",
@@ -276,4 +292,9 @@ fn a_range_that_its_only_copy_cannot_list_counts_as_changed() {
 #[test]
 fn a_spare_stands_in_for_a_copy_that_cannot_be_compared_and_cannot_be_ejected() {
     with_snapshots(43_002_800, true);
+}
+
+#[test]
+fn a_device_that_registered_while_it_was_full_takes_copies_when_it_has_room() {
+    with_snapshots(48_000_288, false);
 }

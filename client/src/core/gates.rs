@@ -54,6 +54,7 @@ impl ClientCore {
             GuestEvent::Arrived(_, arrival) if planted.is(Planted::NameOfRun) => {
                 arrival.guest.name = GuestName::of_id(&format!("{} {}", arrival.guest.name, self.config.client));
             }
+            GuestEvent::Arrived(_, arrival) if planted.is(Planted::HandoverIgnored) => arrival.rings = None,
             GuestEvent::Left { said_goodbye, .. } => *said_goodbye |= planted.is(Planted::ReleaseIsGoodbye),
             _ => {}
         }

@@ -388,6 +388,9 @@ impl View {
     pub(super) fn refusing(&self, now: Time) -> BTreeSet<(GroupId, DeviceId)> {
         let is_fresh = |known: &Attachment| now.saturating_since(known.heard) < ms(HOLDER_SILENCE_MS);
         let mut refusing = BTreeSet::new();
+        if self.planted.is(Planted::LeftRefusing) {
+            return refusing;
+        }
         for (&volume, known) in self.attachments.iter().filter(|(_, it)| it.has_trouble && is_fresh(it)) {
             for (&index, group) in &known.report.groups {
                 let members = group.members.iter().filter(|(_, member)| member.refuses);

@@ -38,6 +38,8 @@ pub enum Wish {
     Open(VolumeHandle, VolumeId),
     /// The volume that is opened under this handle is for this guest.
     Name(VolumeHandle, Named),
+    /// The guest of this handle hands its disk over when it is closed (D6).
+    Migrate(VolumeHandle),
     /// Serve a snapshot.
     OpenSnapshot(VolumeHandle, Box<VolumeDescription>),
     /// Repair a volume.
@@ -194,6 +196,7 @@ impl ClientActor {
                 },
             ),
             Wish::Name(volume, guest) => self.guests.named.extend([(volume, guest)]),
+            Wish::Migrate(volume) => self.guests.migrating.extend([volume]),
             Wish::Close(volume) => {
                 self.wanted.remove(&volume);
                 self.close(ctx, volume);

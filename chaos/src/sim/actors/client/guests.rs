@@ -1,6 +1,6 @@
 //! The guests of a simulated client. In seeds without names their operations go around the gate.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_client::core::api::{Event, MetaError, VolumeHandle};
 use cairn_client::gate::api::{Arrival, Door, GuestAction, GuestEvent, SessionId};
@@ -8,7 +8,7 @@ use cairn_client::volume::api::{OpId, VolumeOp};
 use cairn_meta::state::Outcome;
 use cairn_meta::state::command::{ClaimVolume, Selector};
 use cairn_proto::guests::Guest;
-use cairn_proto::ids::{GuestName, GuestTurn, VolumeId};
+use cairn_proto::ids::{GuestName, GuestTurn, RingPosition, VolumeId};
 
 use super::{ClientActor, Ctx};
 use crate::sim::msg::{Answer, Request};
@@ -17,8 +17,15 @@ use crate::sim::names::Named;
 #[derive(Default)]
 pub(super) struct Guests {
     pub(super) named: BTreeMap<VolumeHandle, Named>,
+    /// Their rings stop with the dirty log on, when they are closed.
+    pub(super) migrating: BTreeSet<VolumeHandle>,
     /// Claims in flight, by call.
     pub(super) claims: BTreeMap<u64, VolumeId>,
+}
+
+/// Where the rings of this session stand at its end. No two sessions end at the same place.
+fn end_of_rings(session: u32) -> RingPosition {
+    RingPosition((u128::from(session) + 1).to_le_bytes())
 }
 
 impl ClientActor {
@@ -37,7 +44,7 @@ impl ClientActor {
             door: Door::Direct,
             turn,
             is_marked: false,
-            rings: None,
+            rings: named.source.map(|session| end_of_rings(session as u32)),
         };
         self.tell_gate(
             ctx,
@@ -63,7 +70,15 @@ impl ClientActor {
     pub(super) fn close(&mut self, ctx: &mut Ctx<'_>, volume: VolumeHandle) {
         if let Some(named) = self.guests.named.remove(&volume) {
             let (session, said_goodbye) = (SessionId(volume.0.into()), !named.comes_back);
-            self.tell_gate(ctx, named.volume, GuestEvent::Left { session, said_goodbye });
+            let event = match self.guests.migrating.remove(&volume) {
+                true => GuestEvent::Stopped {
+                    session,
+                    rings: Some(end_of_rings(volume.0)),
+                    is_handover: true,
+                },
+                false => GuestEvent::Left { session, said_goodbye },
+            };
+            self.tell_gate(ctx, named.volume, event);
         }
         self.core.handle(ctx.now, Event::CloseVolume { volume });
     }

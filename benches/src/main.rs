@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use cairn_benches::matrix::{self, MatrixOptions};
 use cairn_benches::meta::{self, MetaOptions};
+use cairn_benches::migrate::{self, MigrateOptions};
 use cairn_benches::neighbours::{self, NeighboursOptions};
 use cairn_benches::path::{self, PathOptions};
 use cairn_benches::rebuild::{self, RebuildOptions};
@@ -15,6 +16,7 @@ use cairn_benches::stall::{self, StallOptions};
 use cairn_benches::store::spin::{self, SpinOptions};
 use cairn_benches::store::{self, StoreOptions};
 use cairn_benches::targets::{Kind, Medium};
+use cairn_benches::threads::{self, ThreadsOptions};
 use cairn_proto::units::ByteSize;
 use clap::{Parser, Subcommand};
 
@@ -40,6 +42,10 @@ enum Benches {
     Neighbours(NeighboursOptions),
     /// What snapshots and clones cost. Example: cargo run --release -p cairn-benches -- snapshots
     Snapshots(SnapshotsOptions),
+    /// Two volumes on two threads of an export, beside one. Example: cargo run --release -p cairn-benches -- threads
+    Threads(ThreadsOptions),
+    /// What a guest feels of its live migration. Example: cargo run --release -p cairn-benches -- migrate
+    Migrate(MigrateOptions),
     /// The longest I/O when something fails. Example: cargo run --release -p cairn-benches -- stall
     Stall(StallArguments),
     /// What guests feel of a rebuild. Example: cargo run --release -p cairn-benches -- rebuild --size 2G
@@ -211,6 +217,9 @@ struct PathArguments {
 
 #[derive(clap::Args)]
 struct FioArguments {
+    /// How often all targets are brought up anew, each time for all rounds. Two clusters of one build differ by a tenth.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=10))]
+    clusters: u32,
     /// How often every case runs on every target; the spread is over the rounds.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
     rounds: u32,
@@ -310,6 +319,8 @@ fn main() -> ExitCode {
             arguments.size,
             arguments.dir.as_deref(),
         ),
+        Benches::Threads(options) => threads::run(&options),
+        Benches::Migrate(options) => migrate::run(&options),
         Benches::Spin(arguments) => run_spin(&arguments),
         Benches::Path(arguments) => run_path(&arguments),
     };
@@ -324,6 +335,7 @@ fn main() -> ExitCode {
 
 fn run_matrix(arguments: FioArguments) -> Result<(), String> {
     matrix::run(&MatrixOptions {
+        clusters: arguments.clusters,
         rounds: arguments.rounds,
         runtime_s: arguments.runtime,
         targets: match (arguments.tls, arguments.encrypt) {
@@ -347,6 +359,7 @@ fn run_volume(arguments: VolumeArguments) -> Result<(), String> {
     matrix::run(&MatrixOptions {
         rounds: arguments.rounds,
         runtime_s: arguments.runtime,
+        clusters: 1,
         targets: vec![Kind::CairnLibrary, Kind::Cairn],
         cases: arguments.cases,
         size: arguments.size,

@@ -33,6 +33,8 @@ const FILL_BOUND: Duration = Duration::from_secs(1800);
 pub struct MatrixOptions {
     /// How often every case runs on every target.
     pub rounds: u32,
+    /// How often all targets are brought up anew, each time for all rounds.
+    pub clusters: u32,
     /// Seconds per case.
     pub runtime_s: u32,
     /// What to measure; the first is compared with the others.
@@ -153,22 +155,24 @@ pub fn run(options: &MatrixOptions) -> Result<(), String> {
     let dir = fs::create_dir_all(&dir).and_then(|()| dir.canonicalize());
     let dir = dir.map_err(|error| format!("the directory for the files can't be made: {error}"))?;
 
-    let mut up = Vec::new();
-    for kind in &targets {
-        eprintln!("{}: up and written in full with {size}", kind.name());
-        let other = options.before.as_ref().filter(|_| *kind == Kind::CairnBefore);
-        let target = bring_up(*kind, options.medium, &dir, size, other.unwrap_or(&cairn))?;
-        fill(&target, size)?;
-        up.push(target);
-    }
-    let mut samples = Vec::new();
-    for round in 1..=options.rounds {
-        for case in &cases {
-            for target in in_turn(&up, round) {
-                empty_cache(&dir)?;
-                let sample = measure(case, target, round, size, options.runtime_s)?;
-                eprintln!("round {round}: {}", report::line(&sample));
-                samples.push(sample);
+    let (mut up, mut samples) = (Vec::new(), Vec::new());
+    for cluster in 0..options.clusters {
+        up.clear();
+        for kind in &targets {
+            eprintln!("{}: up and written in full with {size}", kind.name());
+            let other = options.before.as_ref().filter(|_| *kind == Kind::CairnBefore);
+            let target = bring_up(*kind, options.medium, &dir, size, other.unwrap_or(&cairn))?;
+            fill(&target, size)?;
+            up.push(target);
+        }
+        for round in cluster * options.rounds + 1..=(cluster + 1) * options.rounds {
+            for case in &cases {
+                for target in in_turn(&up, round) {
+                    empty_cache(&dir)?;
+                    let sample = measure(case, target, round, size, options.runtime_s)?;
+                    eprintln!("round {round}: {}", report::line(&sample));
+                    samples.push(sample);
+                }
             }
         }
     }

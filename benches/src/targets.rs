@@ -17,6 +17,7 @@ use clap::ValueEnum;
 use crate::ceph::Ceph;
 use crate::cost::Role;
 use crate::library::Library;
+use crate::vitastor::Vitastor;
 
 /// How long a server may take to listen.
 const LISTEN_BOUND: Duration = Duration::from_secs(20);
@@ -52,6 +53,8 @@ pub enum Kind {
     QemuNbd,
     /// An image of Ceph with three copies. A write is durable on all three when answered.
     Ceph,
+    /// An image of Vitastor with three copies, on memory only. A write is on all three when answered.
+    Vitastor,
 }
 
 /// What the files of all targets lie on.
@@ -91,6 +94,7 @@ impl Kind {
             Kind::RawDsync3 => "3-dsync",
             Kind::QemuNbd => "qemu-nbd",
             Kind::Ceph => "ceph",
+            Kind::Vitastor => "vitastor",
         }
     }
 }
@@ -110,16 +114,23 @@ pub struct Up {
     pub library: Option<Library>,
     /// The cluster, of a kind that [is Cairn's](Kind::is_cairn).
     pub cluster: Option<Dev>,
-    _server: Option<Guarded>,
-    _ceph: Option<Ceph>,
-    _files: Option<tempfile::TempDir>,
+    /// The processes and files of any other kind.
+    _kept: Box<dyn std::fmt::Debug>,
 }
 
 /// Brings a target up in `dir`, with room for `size` bytes. `cairn` is the program, used where there is a cluster.
 pub fn bring_up(kind: Kind, medium: Medium, dir: &Path, size: ByteSize, cairn: &Path) -> Result<Up, String> {
     match kind {
         _ if kind.is_cairn() => return bring_up_cairn(kind, medium, dir, size, cairn),
-        Kind::Ceph => return bring_up_ceph(dir, size),
+        Kind::Ceph => {
+            let ceph = Ceph::start(dir, size)?;
+            return Ok(peer(kind, ceph.target(), ceph.processes(), ceph));
+        }
+        Kind::Vitastor if medium == Medium::Memory => {
+            let vitastor = Vitastor::start(dir, size)?;
+            return Ok(peer(kind, vitastor.target(), vitastor.processes(), vitastor));
+        }
+        Kind::Vitastor => return Err("Vitastor is set up without flushes: add --medium memory".to_string()),
         _ => {}
     }
     let words = |error: std::io::Error| format!("{} in {}: {error}", kind.name(), dir.display());
@@ -183,9 +194,7 @@ pub fn bring_up(kind: Kind, medium: Medium, dir: &Path, size: ByteSize, cairn: &
         roles,
         library: None,
         cluster: None,
-        _server: server,
-        _ceph: None,
-        _files: Some(files),
+        _kept: Box::new((server, files)),
     })
 }
 
@@ -239,14 +248,12 @@ fn bring_up_cairn(kind: Kind, medium: Medium, dir: &Path, size: ByteSize, cairn:
         roles,
         library,
         cluster: Some(cluster),
-        _server: None,
-        _ceph: None,
-        _files: None,
+        _kept: Box::new(()),
     })
 }
 
 /// Restarts each node with write cache `none`.
-fn stop_flushing(cluster: &mut Dev) -> Result<(), String> {
+pub fn stop_flushing(cluster: &mut Dev) -> Result<(), String> {
     for node in cluster.pids().into_keys().filter(|part| part.starts_with("node")) {
         let path = cluster.path().join("conf").join(format!("{node}.toml"));
         let mut config = Config::load(&path).map_err(|error| error.to_string())?;
@@ -299,19 +306,16 @@ pub fn roles_of(cluster: &Dev) -> Vec<Role> {
     pids.map(|(part, pid)| (role(&part), pid)).collect()
 }
 
-fn bring_up_ceph(dir: &Path, size: ByteSize) -> Result<Up, String> {
-    let ceph = Ceph::start(dir, size)?;
-    Ok(Up {
-        kind: Kind::Ceph,
-        target: ceph.target(),
+fn peer(kind: Kind, target: Target, roles: Vec<Role>, cluster: impl std::fmt::Debug + 'static) -> Up {
+    Up {
+        kind,
+        target,
         args: Vec::new(),
-        roles: ceph.processes(),
+        roles,
         library: None,
         cluster: None,
-        _server: None,
-        _ceph: Some(ceph),
-        _files: None,
-    })
+        _kept: Box::new(cluster),
+    }
 }
 
 /// The `cairn` program of this build: built with the cargo that runs this, in the same profile.

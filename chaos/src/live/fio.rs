@@ -25,6 +25,13 @@ pub enum Target {
         /// The image's name.
         image: String,
     },
+    /// An image of Vitastor, by its own engine.
+    Vitastor {
+        /// The cluster's configuration file.
+        conf: PathBuf,
+        /// The image's name.
+        image: String,
+    },
 }
 
 impl Target {
@@ -48,6 +55,11 @@ impl Target {
                 "--pool=rbd".to_string(),
                 format!("--rbdname={image}"),
             ],
+            Target::Vitastor { conf, image } => vec![
+                "--ioengine=libfio_vitastor.so".to_string(),
+                format!("--conf={}", conf.display()),
+                format!("--image={image}"),
+            ],
         }
     }
 
@@ -55,7 +67,7 @@ impl Target {
     fn env(&self) -> Option<(&'static str, &Path)> {
         match self {
             Target::Rbd { conf, .. } => Some(("CEPH_CONF", conf)),
-            Target::Nbd(_) | Target::File(_) | Target::FilePerJob(_) => None,
+            Target::Nbd(_) | Target::File(_) | Target::FilePerJob(_) | Target::Vitastor { .. } => None,
         }
     }
 }

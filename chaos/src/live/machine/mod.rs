@@ -2,6 +2,7 @@
 //! and a disk over NBD or vhost-user-blk. A scenario is a shell script; what it says comes back over the serial line.
 
 mod cpio;
+mod monitor;
 
 use std::fs;
 use std::os::unix::process::CommandExt as _;
@@ -10,6 +11,7 @@ use std::process::{Command, ExitStatus, Stdio};
 use std::time::Duration;
 
 use self::cpio::Cpio;
+pub use self::monitor::Monitor;
 use super::process::Guarded;
 use super::tools;
 

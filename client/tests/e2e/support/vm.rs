@@ -1,13 +1,10 @@
-//! A guest that writes and compares files for ever, and QEMU's monitor.
+//! A guest that writes and compares files for ever.
 
-use std::io::{BufRead as _, BufReader, Write as _};
-use std::os::unix::net::UnixStream;
-use std::path::Path;
 use std::time::Duration;
 
-use cairn_chaos::live::machine::{Guest, Machine, VHOST_USER, said};
+use cairn_chaos::live::machine::{Guest, Machine, Monitor, VHOST_USER, said};
 use cairn_chaos::live::wait::wait_until;
-use serde_json::{Value, json};
+use serde_json::json;
 
 /// How long a guest on emulated processors, or a step of its migration, may take.
 pub(crate) const BOUND: Duration = Duration::from_secs(90);
@@ -30,54 +27,6 @@ while true; do
 done
 "#;
 
-/// QEMU's way to take commands.
-pub(crate) struct Monitor(BufReader<UnixStream>);
-
-impl Monitor {
-    fn connect(dir: &Path) -> Monitor {
-        let mut stream = None;
-        wait_until(BOUND, || {
-            stream = UnixStream::connect(dir.join("monitor")).ok();
-            stream.is_some()
-        });
-        let stream = stream.expect("QEMU listens for commands");
-        stream.set_read_timeout(Some(BOUND)).unwrap();
-        let mut monitor = Monitor(BufReader::new(stream));
-        monitor.line();
-        monitor.run("qmp_capabilities", json!({}));
-        monitor
-    }
-
-    fn line(&mut self) -> Value {
-        let mut line = String::new();
-        self.0.read_line(&mut line).unwrap();
-        serde_json::from_str(&line).unwrap_or_else(|error| panic!("{error}: QEMU said `{line}`"))
-    }
-
-    #[track_caller]
-    pub(crate) fn run(&mut self, command: &str, arguments: Value) -> Value {
-        let request = json!({"execute": command, "arguments": arguments});
-        writeln!(self.0.get_mut(), "{request}").unwrap();
-        loop {
-            let line = self.line();
-            assert!(line["error"].is_null(), "{command}: {line}");
-            if !line["return"].is_null() {
-                return line["return"].clone();
-            }
-        }
-    }
-
-    #[track_caller]
-    pub(crate) fn wait_status(&mut self, question: &str, wanted: &str) {
-        let mut last = Value::Null;
-        let reached = wait_until(BOUND, || {
-            last = self.run(question, json!({}));
-            last["status"] == wanted
-        });
-        assert!(reached, "{question} never said `{wanted}`: {last}");
-    }
-}
-
 /// A guest at work, or a QEMU that waits for one.
 pub(crate) struct Vm {
     pub(crate) machine: Machine,
@@ -88,9 +37,8 @@ pub(crate) struct Vm {
 impl Vm {
     pub(crate) fn on(guest: &Guest, drive: &str, more: &[&str], awaits_another: bool) -> Vm {
         let dir = tempfile::tempdir().unwrap();
-        let path = |name: &str| dir.path().join(name).display().to_string();
-        let monitor = format!("unix:{},server=on,wait=off", path("monitor"));
-        let incoming = format!("unix:{}", path("incoming"));
+        let monitor = Monitor::option(&dir.path().join("monitor"));
+        let incoming = format!("unix:{}", dir.path().join("incoming").display());
         let mut args = vec!["-qmp", &monitor];
         args.extend(more);
         if awaits_another {
@@ -103,7 +51,7 @@ impl Vm {
         };
         let drive = format!("{drive}{patience}");
         let machine = guest.boot_with(&drive, WORK, &[], dir.path(), &args);
-        let monitor = Monitor::connect(dir.path());
+        let monitor = Monitor::connect(&dir.path().join("monitor"));
         Vm { machine, monitor, dir }
     }
 

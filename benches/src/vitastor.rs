@@ -1,0 +1,176 @@
+//! Vitastor 3 as a peer: one etcd and three OSDs on files in one directory, all on loopback, three copies of all.
+//!
+//! It runs as on drives with power-loss protection, so it is measured on memory only. It needs `etcd`, `etcdctl` and
+//! `vitastor-osd` in `PATH`, and `libfio_vitastor.so` for exactly the installed fio where the loader finds libraries.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use cairn_chaos::live::fio::Target;
+use cairn_chaos::live::process::Guarded;
+use cairn_chaos::live::tools;
+use cairn_chaos::live::wait::wait_until;
+use cairn_proto::units::ByteSize;
+use serde_json::{Map, Value, json};
+
+use crate::cost::Role;
+use crate::targets::{VOLUME, check_room, device_size};
+
+/// Copies of all data, each on an OSD of its own.
+const OSDS: u32 = 3;
+/// Placement groups of the pool.
+const GROUPS: u32 = 24;
+/// Where the metadata of an OSD begins, behind its journal.
+const META_OFFSET: u64 = 32 << 20;
+/// Where its data begins.
+const DATA_OFFSET: u64 = META_OFFSET + (256 << 20);
+/// How long all placement groups may take to be active.
+const READY_BOUND: Duration = Duration::from_secs(60);
+
+/// A running cluster; dropping it ends its processes and removes its files.
+#[derive(Debug)]
+pub struct Vitastor {
+    // In this order: the processes end before their files go.
+    daemons: Vec<(&'static str, Guarded)>,
+    files: tempfile::TempDir,
+    /// A loopback address of its own, for etcd.
+    host: String,
+}
+
+impl Vitastor {
+    /// Brings it up in `dir`, with an image of `size` bytes.
+    pub fn start(dir: &Path, size: ByteSize) -> Result<Vitastor, String> {
+        let osd_bytes = DATA_OFFSET + device_size(size).0;
+        check_room(dir, ByteSize(osd_bytes * u64::from(OSDS)))?;
+        let files = tempfile::Builder::new().prefix("vitastor-").tempdir_in(dir);
+        let [.., high, low] = std::process::id().to_be_bytes();
+        let mut cluster = Vitastor {
+            daemons: Vec::new(),
+            files: files.map_err(words)?,
+            host: format!("127.78.{high}.{}", low.max(1)),
+        };
+        cluster.start_etcd()?;
+        cluster.configure(size)?;
+        for number in 1..=OSDS {
+            cluster.start_osd(number, osd_bytes)?;
+        }
+        let is_active = || {
+            let states = cluster.etcdctl(&["get", "--prefix", "/vitastor/pg/state/", "--print-value-only"]);
+            states.is_ok_and(|states| states.matches(r#"["active"]"#).count() == GROUPS as usize)
+        };
+        if wait_until(READY_BOUND, is_active) {
+            return Ok(cluster);
+        }
+        let log = fs::read_to_string(cluster.path("osd-1.log")).unwrap_or_default();
+        Err(format!(
+            "Vitastor is not ready after {READY_BOUND:?}. Its first OSD says:\n{log}"
+        ))
+    }
+
+    /// For fio.
+    pub fn target(&self) -> Target {
+        Target::Vitastor {
+            conf: self.path("conf"),
+            image: VOLUME.to_string(),
+        }
+    }
+
+    /// Its processes, each with what it does.
+    pub fn processes(&self) -> Vec<Role> {
+        self.daemons
+            .iter()
+            .map(|(role, daemon)| (*role, daemon.pid()))
+            .collect()
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.files.path().join(name)
+    }
+
+    fn start_etcd(&mut self) -> Result<(), String> {
+        let [client, peer] = [2379, 2380].map(|port| format!("http://{}:{port}", self.host));
+        let mut etcd = command("etcd")?;
+        etcd.arg("--data-dir").arg(self.path("etcd"));
+        etcd.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
+        etcd.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
+        etcd.args(["--initial-cluster", &format!("default={peer}")]);
+        self.spawn("etcd", "etcd.log", etcd)
+    }
+
+    /// The options are those that `vitastor-disk` chooses for such drives. The groups never move, so no monitor runs.
+    fn configure(&self, size: ByteSize) -> Result<(), String> {
+        let conf = json!({
+            "etcd_address": format!("{}:2379", self.host), "bind_address": "127.0.0.1", "use_rdma": false,
+            "meta_format": 3, "journal_no_same_sector_overwrites": true, "journal_sector_buffer_count": 1024,
+            "immediate_commit": "all", "data_io": "cached",
+            "disable_data_fsync": true, "disable_meta_fsync": true, "disable_journal_fsync": true,
+        });
+        fs::write(self.path("conf"), conf.to_string()).map_err(words)?;
+        let pool = json!({
+            "name": "p", "scheme": "replicated", "failure_domain": "osd",
+            "pg_size": OSDS, "pg_minsize": 2, "pg_count": GROUPS,
+        });
+        let osds: Vec<u32> = (1..=OSDS).collect();
+        let group = |number: u32| {
+            (
+                number.to_string(),
+                json!({"osd_set": osds, "primary": number % OSDS + 1}),
+            )
+        };
+        let groups: Map<String, Value> = (1..=GROUPS).map(group).collect();
+        for (key, value) in [
+            ("config/global", conf),
+            ("config/pools", json!({"1": pool})),
+            ("pg/config", json!({"items": {"1": groups}})),
+            ("config/inode/1/1", json!({"name": VOLUME, "size": size.0})),
+        ] {
+            self.etcdctl(&["put", &format!("/vitastor/{key}"), &value.to_string()])?;
+        }
+        Ok(())
+    }
+
+    fn start_osd(&mut self, number: u32, bytes: u64) -> Result<(), String> {
+        let device = self.path(&format!("osd-{number}"));
+        fs::File::create(&device)
+            .and_then(|file| file.set_len(bytes))
+            .map_err(words)?;
+        let mut osd = command("vitastor-osd")?;
+        osd.arg("--config_path").arg(self.path("conf"));
+        osd.arg("--data_device").arg(device);
+        osd.args(["--osd_num", &number.to_string(), "--journal_offset", "0"]);
+        osd.args(["--meta_offset", &META_OFFSET.to_string()]);
+        osd.args(["--data_offset", &DATA_OFFSET.to_string()]);
+        self.spawn("osd", &format!("osd-{number}.log"), osd)
+    }
+
+    fn spawn(&mut self, role: &'static str, log: &str, mut command: Command) -> Result<(), String> {
+        let log = fs::File::create(self.path(log)).map_err(words)?;
+        command.stdout(log.try_clone().map_err(words)?).stderr(log);
+        self.daemons.push((role, Guarded::new(command.spawn().map_err(words)?)));
+        Ok(())
+    }
+
+    fn etcdctl(&self, args: &[&str]) -> Result<String, String> {
+        let mut etcdctl = command("etcdctl")?;
+        etcdctl.arg(format!("--endpoints={}:2379", self.host));
+        etcdctl.args(["--dial-timeout=20s", "--command-timeout=20s"]).args(args);
+        let output = etcdctl.output().map_err(words)?;
+        match output.status.success() {
+            true => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
+            false => Err(format!("etcdctl failed: {}", String::from_utf8_lossy(&output.stderr))),
+        }
+    }
+}
+
+fn command(program: &str) -> Result<Command, String> {
+    let found = tools::find(program).ok_or_else(|| format!("Vitastor needs {program}, which is not installed"))?;
+    let mut command = Command::new(found);
+    command.stdin(Stdio::null());
+    Ok(command)
+}
+
+fn words(error: std::io::Error) -> String {
+    format!("Vitastor can't be brought up: {error}")
+}

@@ -28,6 +28,9 @@ const MODULES: [&str; 6] = [
 ];
 /// Each with the libraries it needs, from the package e2fsprogs.
 const HOST_PROGRAMS: [&str; 2] = ["mke2fs", "e2fsck"];
+/// 384 MiB and two pages. If the size is a multiple of 256 KiB, QEMU 7.2 loses writes of emulated processors during a
+/// live migration, with any disk. The guest's kernel then crashes at the target.
+const MEMORY: &str = "393224K";
 /// A line of this start and the scenario's status ends its output.
 const END_MARK: &str = "GUEST-END status=";
 /// Before each line that a scenario says.
@@ -156,7 +159,7 @@ impl Guest {
         fs::write(&console, "").expect("the console's file can be written");
         let program = tools::find("qemu-system-x86_64").expect("found before");
         let mut command = Command::new(program);
-        command.args(["-accel", "tcg,thread=multi", "-smp", "2", "-m", "384"]);
+        command.args(["-accel", "tcg,thread=multi", "-smp", "2", "-m", MEMORY]);
         command.args(["-nodefaults", "-no-user-config", "-display", "none", "-no-reboot"]);
         command
             .arg("-kernel")
@@ -170,7 +173,10 @@ impl Guest {
         ]);
         command.arg("-serial").arg(format!("file:{}", console.display()));
         if let Some(socket) = drive.strip_prefix(VHOST_USER) {
-            command.args(["-object", "memory-backend-memfd,id=ram,size=384M,share=on"]);
+            command.args([
+                "-object",
+                &format!("memory-backend-memfd,id=ram,size={MEMORY},share=on"),
+            ]);
             command.args(["-machine", "memory-backend=ram"]);
             command.args(["-chardev", &format!("socket,id=disk,path={socket},reconnect=1")]);
             command.args(["-device", "vhost-user-blk-pci,chardev=disk"]);

@@ -321,6 +321,11 @@ impl World {
         groups.map(|group| format!("; {group:?}")).collect()
     }
 
+    pub(super) fn has_leader(&self) -> bool {
+        let mut slots = self.slots.range(..Process::OldMeta(0));
+        slots.any(|(_, slot)| matches!(&slot.actor, Some(Actor::Meta(meta)) if meta.leads()))
+    }
+
     pub(super) fn meta_states(&self) -> impl Iterator<Item = (u64, &cairn_meta::state::State)> + '_ {
         self.slots
             .range(..Process::OldMeta(0))

@@ -100,6 +100,14 @@ impl World {
 
     /// The same for blocks that come from a snapshot. A later write to the head mends no damage there.
     pub(super) fn may_inherit_damage(&self, volume: VolumeId, blocks: &Range<u64>) -> bool {
+        let line = self.history.line_of(volume);
+        self.has_harmed_only_copy(volume, blocks) || line.iter().any(|id| self.has_one_bad_copy(*id, blocks))
+    }
+
+    /// Whether the device that lies has damaged a write to these blocks of which it may have had the only copy: the
+    /// write was never acknowledged, or one copy is enough for the volume. Then the other members mark the block as lost
+    /// (rule 37), and a snapshot keeps that mark.
+    pub(super) fn has_harmed_only_copy(&self, volume: VolumeId, blocks: &Range<u64>) -> bool {
         let (line, record) = (
             self.history.line_of(volume),
             &self.volumes[self.index_of(volume)].created.volume,
@@ -113,7 +121,6 @@ impl World {
                 && content.writers.iter().any(may_be_only_copy)
         };
         self.disks[usize::from(self.victim())].harmed.iter().any(is_lost)
-            || line.iter().any(|id| self.has_one_bad_copy(*id, blocks))
     }
 
     /// Whether what the device that lies has damaged of a block may be a write that nobody was ever told of: then the
@@ -127,17 +134,6 @@ impl World {
                 && content.block == block
                 && writers.any(|writer| self.history.is_open_at_the_end(*writer, block))
         })
-    }
-
-    /// Whether the device that lies has damaged a write to this block that was never acknowledged. It may have had the
-    /// only copy. Then the other members mark the block as lost (rule 37), and a snapshot keeps that mark.
-    pub(super) fn has_harmed_unacknowledged(&self, volume: VolumeId, block: u64) -> bool {
-        let line = self.history.line_of(volume);
-        let is_unacknowledged = |writer: &OpNumber| !matches!(self.history.op(*writer).ended, Some((.., End::Done(_))));
-        let is_lost = |content: &Content| {
-            line.contains(&content.volume) && content.block == block && content.writers.iter().any(is_unacknowledged)
-        };
-        self.options.rot && self.disks[usize::from(self.victim())].harmed.iter().any(is_lost)
     }
 
     /// Whether a volume for which one copy is enough, or all that it has, has a group with no more than one in sync, on

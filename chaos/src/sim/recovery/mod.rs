@@ -389,7 +389,11 @@ impl World {
 
     /// A size that no guest has used may be lost. Guests know it all the same, so the operator sets it again.
     fn check_and_grow_again(&mut self) -> Result<(), Broken> {
-        self.check_records()?;
+        if self.check_records().is_err() {
+            // Servers that have restarted since show an old state, until one of them leads.
+            self.run_until(WAIT_BOUND, |world| world.has_leader())?;
+            self.check_records()?;
+        }
         for index in 0..self.volumes.len() {
             let (id, bytes) = (self.volumes[index].created.id, self.options.volumes[index].bytes);
             if self.served_bytes(id).is_some_and(|served| served < bytes) {

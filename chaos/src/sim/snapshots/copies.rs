@@ -139,8 +139,10 @@ impl World {
             };
             self.read_copies(node, &mut opened)?;
             if !(self.options.rot && node == self.victim()) {
-                let may_be_lost =
-                    |at: DamagedBlocks| self.has_harmed_unacknowledged(at.group.volume, at.volume_block());
+                let may_be_lost = |at: DamagedBlocks| {
+                    let block = at.volume_block();
+                    self.options.rot && self.has_harmed_only_copy(at.group.volume, &(block..block + 1))
+                };
                 opened
                     .verify(self.counts_exactly(node), may_be_lost, &self.groups_without(node))
                     .map_err(|words| self.broken("all space is accounted for", format!("node-{node}: {words}")))?;

@@ -4,7 +4,7 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
-use cairn_client::core::api::{Advice, AttachmentReport};
+use cairn_client::core::api::{Advice, AttachmentReport, ChainEnd};
 use cairn_client::repair_worker::Task;
 use cairn_meta::state::command::{Command, DeviceReport};
 use cairn_meta::state::model::{Device, Group, Volume};
@@ -98,8 +98,8 @@ pub enum Answer {
     Sources {
         /// The nearest first.
         chain: Vec<(Placed, Layer)>,
-        /// Whether a further origin is not served.
-        is_cut_off: bool,
+        /// What lies behind it.
+        end: ChainEnd,
     },
     /// All volumes.
     Volumes(Vec<(VolumeId, Volume)>),

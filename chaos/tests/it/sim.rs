@@ -298,3 +298,18 @@ fn a_spare_stands_in_for_a_copy_that_cannot_be_compared_and_cannot_be_ejected() 
 fn a_device_that_registered_while_it_was_full_takes_copies_when_it_has_room() {
     with_snapshots(48_000_288, false);
 }
+
+#[test]
+fn a_write_that_was_acknowledged_with_one_copy_and_has_rotted_is_marked_as_lost() {
+    with_snapshots(48_005_082, false);
+}
+
+#[test]
+fn a_recovered_size_is_judged_by_a_leader() {
+    with_snapshots(47_004_782, true);
+}
+
+#[test]
+fn a_snapshot_outlasts_its_deletion_while_its_clones_are_on_devices_that_were_given_up() {
+    with_snapshots(47_005_715, true);
+}

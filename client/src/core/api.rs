@@ -356,6 +356,28 @@ impl MetaQuestion {
     }
 }
 
+/// What lies behind the last snapshot that a disk can read.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ChainEnd {
+    /// Nothing: blocks that no snapshot has are zeroes.
+    Whole,
+    /// An origin that a recovery has not brought back yet. Reads that need it wait.
+    Missing,
+    /// An origin that can't come back. Reads that need it fail.
+    Gone,
+}
+
+impl ChainEnd {
+    /// By whether the last volume has an origin, and whether meta says that it is gone.
+    pub fn of(has_origin: bool, is_gone: bool) -> ChainEnd {
+        match (has_origin, is_gone) {
+            (false, _) => ChainEnd::Whole,
+            (true, false) => ChainEnd::Missing,
+            (true, true) => ChainEnd::Gone,
+        }
+    }
+}
+
 /// What meta answered.
 #[derive(Clone, Debug)]
 pub enum MetaReply {
@@ -399,8 +421,8 @@ pub enum MetaReply {
     Sources {
         /// The disk itself if it is a snapshot, then the origins, the nearest first.
         chain: Vec<Source>,
-        /// A recovery has lost the next origin. Reads that need it wait.
-        is_cut_off: bool,
+        /// What lies behind the last of them.
+        end: ChainEnd,
     },
     /// What became of each change, in their order.
     Configured(Vec<ChangeOutcome>),

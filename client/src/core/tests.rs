@@ -80,7 +80,7 @@ struct Bench {
     chunks: u32,
     /// The volumes whose snapshots the disk reads, and whether one more is lost.
     chain: Vec<VolumeId>,
-    is_cut_off: bool,
+    end: ChainEnd,
     /// Of the sources.
     encryption: Encryption,
     lineage: Lineage,
@@ -162,7 +162,7 @@ impl Bench {
             key: Fingerprint([0; 32]),
             chunks: 32,
             chain: Vec::new(),
-            is_cut_off: false,
+            end: ChainEnd::Whole,
             encryption: Encryption::None,
             lineage: Lineage::default(),
             answers: Vec::new(),

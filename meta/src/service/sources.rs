@@ -47,6 +47,7 @@ pub(super) async fn open(
         let answer = OpenSnapshotResponse {
             snapshot,
             sources,
+            origin_gone: world.state.is_origin_gone(id),
             table: volume.history.table.to_bytes(),
             incarnation: Vec::new(),
             volume: Some(for_readers(id, volume)),

@@ -556,7 +556,7 @@ pub struct Snapshot {
     /// It is deleted after its last clone, and its name is free.
     #[prost(bool, tag = "17")]
     pub hidden: bool,
-    /// It had clones before a recovery of the metadata, and is deleted only by force.
+    /// It may have had clones before a recovery of the metadata, and is deleted only by force.
     #[prost(bool, tag = "18")]
     pub may_have_clones: bool,
     /// In one copy: what was written since the snapshot before. Absent until the nodes have reported.
@@ -748,6 +748,9 @@ pub struct OpenSnapshotResponse {
     /// As in SnapshotSource.
     #[prost(message, optional, tag = "5")]
     pub volume: ::core::option::Option<Volume>,
+    /// The origin that was not found can't come back. Reads that need it must fail instead.
+    #[prost(bool, tag = "6")]
+    pub origin_gone: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReportReadingRequest {

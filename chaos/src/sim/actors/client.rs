@@ -527,7 +527,7 @@ impl ClientActor {
                 outcomes.into_iter().map(change_outcome).collect(),
             )),
             Some(Answer::Done { .. }) => Ok(MetaReply::Detached),
-            Some(Answer::Sources { chain, is_cut_off }) => Ok(self.sources(ctx, &chain, is_cut_off)),
+            Some(Answer::Sources { chain, end }) => Ok(self.sources(ctx, &chain, end)),
             Some(Answer::Volume(Some(placed))) => Ok(MetaReply::Refreshed {
                 lineage: snapshots::lineage(&placed.volume).into(),
                 descriptor: Some(self.signer.descriptor(request.id, &placed.volume, of)),

@@ -24,7 +24,7 @@ use self::reader::Reader;
 pub(super) use self::resolve::Resolver;
 use self::resolve::Step;
 use super::ClientCore;
-use super::api::{Action, ConnId, MetaAnswer, MetaError, MetaReply, VolumeHandle};
+use super::api::{Action, ChainEnd, ConnId, MetaAnswer, MetaError, MetaReply, VolumeHandle};
 use super::limits::CoreLimits;
 use super::phase::Phase;
 
@@ -111,7 +111,9 @@ impl ClientCore {
 
     /// Meta has told the holder that the volume has no origin.
     pub(super) fn origin_ended(&mut self, handle: VolumeHandle) {
-        self.with_resolver(handle, |it, reader| it.take_sources(reader, Vec::new(), false));
+        self.with_resolver(handle, |it, reader| {
+            it.take_sources(reader, Vec::new(), ChainEnd::Whole)
+        });
     }
 
     /// The volume's layer has dropped its operations, or will start them again.
@@ -171,11 +173,11 @@ impl ClientCore {
         resolver.answered(self.now, result.is_ok());
         self.touched.insert(handle);
         match result {
-            Ok(MetaReply::Sources { chain, is_cut_off }) => {
+            Ok(MetaReply::Sources { chain, end }) => {
                 if chain.iter().any(|source| self.rotation.is_old(source.capability.key)) {
                     resolver.ask_soon();
                 }
-                resolver.take_sources(&mut self.snapshots.reader, chain, is_cut_off);
+                resolver.take_sources(&mut self.snapshots.reader, chain, end);
             }
             Err(MetaError::NotFound(why) | MetaError::Refused(why)) if !is_repair && resolver.ends_if_refused() => {
                 self.refused(handle, why);

@@ -13,15 +13,14 @@ use super::blocks::{Block, ChunkMap, Runs, between, join, overlay, split};
 use super::fetch::{FetchId, Fetched, Fetcher, Lane, SourceKey, Want};
 use super::lru::Lru;
 use super::resolve::Ticket;
-use crate::core::api::{Encryption, VolumeHandle};
+use crate::core::api::{ChainEnd, Encryption, VolumeHandle};
 use crate::core::limits::{CACHE_UNIT_BLOCKS, CoreLimits};
 
 /// The snapshots that a disk reads, the nearest first.
 #[derive(PartialEq, Eq)]
 pub(super) struct Chain {
     pub(super) levels: Vec<Level>,
-    /// A recovery has lost the next origin.
-    pub(super) is_cut_off: bool,
+    pub(super) end: ChainEnd,
 }
 
 #[derive(PartialEq, Eq)]
@@ -175,7 +174,7 @@ impl Reader {
     fn go_on(&mut self, id: WalkId, mut walk: Walk) {
         while walk.awaited == 0 {
             let is_at_end = walk.depth == walk.chain.levels.len();
-            let needs_origin = is_at_end && walk.chain.is_cut_off && !walk.needed(walk.range).is_empty();
+            let needs_origin = is_at_end && walk.chain.end == ChainEnd::Missing && !walk.needed(walk.range).is_empty();
             if walk.needs_key || needs_origin {
                 return self.results.push_back((walk.owner, Walked::NeedsSources));
             }
@@ -378,10 +377,11 @@ impl Walk {
 
     fn result(&self) -> Result<Outcome, OpError> {
         match &self.goal {
+            Goal::Blocks(_) if self.chain.end == ChainEnd::Gone && self.is_open() => Err(OpError::Damaged),
             Goal::Blocks(blocks) if blocks.iter().any(Block::is_damaged) => Err(OpError::Damaged),
             Goal::Blocks(blocks) => Ok(Outcome::Read(join(blocks))),
             Goal::Status(runs) => {
-                let rest = if self.chain.is_cut_off {
+                let rest = if self.chain.end != ChainEnd::Whole {
                     Listed::Data
                 } else {
                     Listed::Hole

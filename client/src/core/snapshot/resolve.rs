@@ -15,7 +15,7 @@ use cairn_proto::units::BlockRange;
 use super::blocks::{Block, ChunkMap, between, split};
 use super::fetch::{Lane, SourceKey};
 use super::reader::{Chain, Goal, Level, Mapped, Reader, Walked};
-use crate::core::api::{DiskKind, MetaQuestion, MetaRequestId, Source, VolumeHandle};
+use crate::core::api::{ChainEnd, DiskKind, MetaQuestion, MetaRequestId, Source, VolumeHandle};
 use crate::core::limits::{MAP_FILLS_MAX, SNAPSHOT_PATIENCE, SOURCES_INTERVAL};
 
 /// The list for a map has this token plus the chunk's index. The tokens of the layer are small.
@@ -94,7 +94,7 @@ impl Resolver {
 
     pub(in crate::core) fn poll(&mut self, now: Time) -> Option<Step> {
         if self.timeout().is_some_and(|at| at <= now) {
-            let with_keys = self.needs_sources || self.chain.as_ref().is_none_or(|chain| chain.is_cut_off);
+            let with_keys = self.needs_sources || self.chain.as_ref().is_none_or(|chain| chain.end != ChainEnd::Whole);
             return Some(Step::Ask(MetaQuestion::Sources {
                 snapshot: self.snapshot,
                 with_keys,
@@ -147,18 +147,18 @@ impl Resolver {
     fn is_flat(&self) -> bool {
         self.chain
             .as_ref()
-            .is_some_and(|chain| chain.levels.is_empty() && !chain.is_cut_off)
+            .is_some_and(|chain| chain.levels.is_empty() && chain.end == ChainEnd::Whole)
     }
 
     /// Takes the chain as meta has it.
-    pub(super) fn take_sources(&mut self, reader: &mut Reader, sources: Vec<Source>, is_cut_off: bool) {
+    pub(super) fn take_sources(&mut self, reader: &mut Reader, sources: Vec<Source>, end: ChainEnd) {
         // The devices of an origin may still serve it when a recovery has lost it.
-        if self.is_flat() || (is_cut_off && sources.len() < self.levels().len()) {
+        if self.is_flat() || (end == ChainEnd::Missing && sources.len() < self.levels().len()) {
             return;
         }
         let (count, mut levels) = (sources.len(), Vec::new());
         for mut source in sources {
-            let has_origin = is_cut_off || levels.len() + 1 < count;
+            let has_origin = end != ChainEnd::Whole || levels.len() + 1 < count;
             let key = SourceKey {
                 volume: source.volume,
                 layer: source.layer,
@@ -177,7 +177,7 @@ impl Resolver {
             });
             reader.fetcher.acquire(key, source);
         }
-        let former = self.chain.replace(Arc::new(Chain { levels, is_cut_off }));
+        let former = self.chain.replace(Arc::new(Chain { levels, end }));
         if former != self.chain {
             self.needs_sources = false;
             reader.cancel(self.handle);

@@ -143,7 +143,7 @@ impl Bench {
         };
         MetaReply::Sources {
             chain: self.chain.iter().map(source).collect(),
-            is_cut_off: self.is_cut_off,
+            end: self.end,
         }
     }
 
@@ -327,14 +327,30 @@ fn what_was_cached_as_unwritten_does_not_outlive_the_origin() {
 #[test]
 fn a_read_waits_for_an_origin_that_a_recovery_has_not_brought_back() {
     let mut bench = Bench::of_kind(DiskKind::Clone);
-    (bench.chain, bench.is_cut_off) = (vec![MIDDLE], true);
+    (bench.chain, bench.end) = (vec![MIDDLE], ChainEnd::Missing);
     assert_eq!(bench.shown(2, 2).unwrap(), [13, 0]);
     bench.read(1, 0);
     assert_eq!(bench.listed(STATUS), "xxx.xxx");
     assert!(bench.replies.is_empty());
-    (bench.chain, bench.is_cut_off) = (vec![MIDDLE, GOLDEN], false);
+    (bench.chain, bench.end) = (vec![MIDDLE, GOLDEN], ChainEnd::Whole);
     bench.pass(SECOND);
     assert!(matches!(&bench.replies[&OpId(1)], Ok(VolumeReply::Read(pieces)) if pieces[0][0] == 1));
+}
+
+#[test]
+fn a_read_that_waits_for_an_origin_fails_when_that_origin_is_gone() {
+    let mut bench = Bench::of_kind(DiskKind::Clone);
+    (bench.chain, bench.end) = (vec![MIDDLE], ChainEnd::Missing);
+    assert_eq!(bench.shown(2, 2).unwrap(), [13, 0]);
+    bench.read(1, 0);
+    assert!(bench.replies.is_empty());
+    bench.end = ChainEnd::Gone;
+    bench.pass(SECOND);
+    assert!(matches!(
+        bench.replies.remove(&OpId(1)),
+        Some(Err(VolumeError::Damaged))
+    ));
+    assert_eq!(bench.shown(2, 2).unwrap(), [13, 0]);
 }
 
 #[test]

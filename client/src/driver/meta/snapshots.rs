@@ -7,7 +7,7 @@ use cairn_proto::units::ByteSize;
 use cairn_proto::views::ViewTable;
 
 use super::{Identity, OpenError, capability, description, devices, failed, group_configs, nonsense, recovery};
-use crate::core::api::{DiskKind, Encryption, MetaError, MetaReply, Source, VolumeDescription};
+use crate::core::api::{ChainEnd, DiskKind, Encryption, MetaError, MetaReply, Source, VolumeDescription};
 use crate::driver::limits::READING_DEADLINE;
 use crate::driver::unlock::Unlocker;
 use crate::driver::volumes::DiskId;
@@ -99,7 +99,7 @@ pub(super) async fn unlock(unlocker: &Unlocker<'_>, disk: VolumeDescription) -> 
 /// The snapshots that a disk reads.
 pub(super) async fn sources(unlocker: &Unlocker<'_>, disk: DiskId, with_keys: bool) -> Result<MetaReply, MetaError> {
     let response = open(unlocker.meta, select_id(disk)).await.map_err(failed)?;
-    let mut is_cut_off = response.volume.ok_or_else(|| nonsense("volume"))?.origin.is_some();
+    let mut has_origin = response.volume.ok_or_else(|| nonsense("volume"))?.origin.is_some();
     if disk.1.is_some() && response.sources.is_empty() {
         return Err(nonsense("snapshot"));
     }
@@ -115,7 +115,7 @@ pub(super) async fn sources(unlocker: &Unlocker<'_>, disk: DiskId, with_keys: bo
         } else {
             None
         };
-        is_cut_off = volume.origin.is_some();
+        has_origin = volume.origin.is_some();
         chain.push(Source {
             volume: described.id,
             layer: Layer(source.layer),
@@ -127,7 +127,8 @@ pub(super) async fn sources(unlocker: &Unlocker<'_>, disk: DiskId, with_keys: bo
             devices: devices(&source.devices)?,
         });
     }
-    Ok(MetaReply::Sources { chain, is_cut_off })
+    let end = ChainEnd::of(has_origin, response.origin_gone);
+    Ok(MetaReply::Sources { chain, end })
 }
 
 pub(super) async fn bases(client: &MetaClient, disk: v1::SnapshotSelector) -> Result<Bases, MetaError> {

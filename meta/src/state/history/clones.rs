@@ -60,6 +60,20 @@ impl State {
             .collect()
     }
 
+    /// Whether the origin behind [`origins_of`](Self::origins_of) can't come back: its volume is deleted, or is served
+    /// without that snapshot, and neither a holder nor a device may still bring a newer table.
+    pub fn is_origin_gone(&self, id: VolumeId) -> bool {
+        let last = self.origins_of(id).last().map_or(id, |origin| origin.volume);
+        let Some(origin) = self.volumes.get(&last).and_then(|volume| volume.history.origin) else {
+            return false;
+        };
+        let is_final = match self.volumes.get(&origin.volume) {
+            Some(volume) => !volume.unclaimed && !self.recovery().newer.contains_key(&origin.volume),
+            None => self.is_deleted(origin.volume),
+        };
+        is_final && self.source_of(&origin).is_none()
+    }
+
     /// The volumes that have one of these among their origins.
     pub fn clones_of(&self, origins: impl IntoIterator<Item = VolumeId>) -> BTreeSet<VolumeId> {
         let (mut open, mut clones) = (Vec::from_iter(origins), BTreeSet::new());
@@ -258,8 +272,8 @@ impl Volume {
             return Ok(());
         }
         let words = format!(
-            "snapshot `{}@{}` had clones before the metadata was recovered: check that no volume is missing, and say \
-             --force",
+            "snapshot `{}@{}` may have had clones before the metadata was recovered: check that no volume is \
+             missing, and say --force",
             self.name, snapshot.name
         );
         Err(Refusal::new(Code::HasClones, words))

@@ -83,6 +83,8 @@ impl State {
             snapshots: surviving(found.snapshots, &table),
             ..volume.history.lasting()
         };
+        // The table may be older than a clone, and all copies of that clone may be on devices that were given up.
+        let may_hide_clones = self.recovery.lost.len() >= usize::from(volume.replicas);
         for view in table
             .views()
             .iter()
@@ -95,7 +97,7 @@ impl State {
             };
             let snapshot = volume.history.snapshots.entry(view.layer).or_insert(nameless);
             snapshot.clones.clear();
-            snapshot.may_have_clones = view.kept == Kept::WithClones;
+            snapshot.may_have_clones = view.kept == Kept::WithClones || may_hide_clones;
         }
         if !table.is_first() {
             volume.history.table = table.with_revision(TableRevision(table.revision().0.saturating_add(RECOVERY_STEP)));

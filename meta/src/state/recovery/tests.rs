@@ -490,6 +490,28 @@ fn a_clone_or_a_late_holder_proves_a_commit_that_no_device_has_heard_of() {
 }
 
 #[test]
+fn an_origin_is_gone_only_when_nobody_can_bring_it_back() {
+    let mut old = Fixture::with_volume();
+    old.apply(attach("v", 1, false)).unwrap();
+    let (early, layer) = (told(&old, V), old.take(V, "a"));
+    old.apply(clone(V, layer, "w")).unwrap();
+    let w = told(&old, VolumeId(2));
+    assert!(!old.0.is_origin_gone(w.volume) && !old.0.is_origin_gone(V));
+    let recover = |volumes: &[&FoundVolume]| {
+        let mut new = recovered(&State::default(), 10);
+        new.hear(&[1, 2, 3], volumes);
+        new.apply(finish(&[], &[])).unwrap();
+        assert!(new.0.volumes[&w.volume].history.origin.is_some() && new.0.origins_of(w.volume).is_empty());
+        new
+    };
+    assert!(!recover(&[&w]).0.is_origin_gone(w.volume), "its volume may be adopted");
+    let mut new = recover(&[&early, &w]);
+    assert!(!new.0.is_origin_gone(w.volume), "a late holder may know it");
+    new.apply(attach("v", 2, false)).unwrap();
+    assert!(new.0.is_origin_gone(w.volume));
+}
+
+#[test]
 fn layer_numbers_rise_above_those_of_an_earlier_recovery() {
     let original = cluster().replica(V);
     let serve = |second, replica: &FoundVolume| {

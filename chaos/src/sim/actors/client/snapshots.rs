@@ -1,6 +1,6 @@
 //! Between a simulated client's core and meta: tasks, amendments, and the snapshots that it reads.
 
-use cairn_client::core::api::{Amendment, Event, Lineage, MetaReply, Source};
+use cairn_client::core::api::{Amendment, ChainEnd, Event, Lineage, MetaReply, Source};
 use cairn_meta::state::command::{CloseSpans, Command, EndAttempt, EndOrigin, Selector};
 use cairn_meta::state::model::{Group, Volume};
 use cairn_proto::ids::{ClientId, Generation, Layer};
@@ -39,7 +39,7 @@ impl ClientActor {
         ctx.send(self.leader, Msg::TaskAnswer(answer));
     }
 
-    pub(super) fn sources(&self, ctx: &Ctx<'_>, chain: &[(Placed, Layer)], is_cut_off: bool) -> MetaReply {
+    pub(super) fn sources(&self, ctx: &Ctx<'_>, chain: &[(Placed, Layer)], end: ChainEnd) -> MetaReply {
         let source = |(placed, layer): &(Placed, Layer)| {
             let snapshot = &placed.volume.history.snapshots[layer];
             Source {
@@ -57,7 +57,7 @@ impl ClientActor {
         };
         MetaReply::Sources {
             chain: chain.iter().map(source).collect(),
-            is_cut_off,
+            end,
         }
     }
 }

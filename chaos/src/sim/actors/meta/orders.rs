@@ -113,11 +113,12 @@ pub(super) fn sources(state: &State, id: VolumeId, snapshot: Option<Layer>) -> R
     let chain: Vec<_> = chain
         .filter_map(|(id, layer)| Some((placed(state, id)?, layer)))
         .collect();
-    let is_cut_off = chain
+    let has_origin = chain
         .last()
         .map_or(volume, |(last, _)| &last.volume)
         .history
         .origin
         .is_some();
-    Ok(Answer::Sources { chain, is_cut_off })
+    let end = cairn_client::core::api::ChainEnd::of(has_origin, state.is_origin_gone(id));
+    Ok(Answer::Sources { chain, end })
 }

@@ -313,3 +313,13 @@ fn a_recovered_size_is_judged_by_a_leader() {
 fn a_snapshot_outlasts_its_deletion_while_its_clones_are_on_devices_that_were_given_up() {
     with_snapshots(47_005_715, true);
 }
+
+#[test]
+fn a_forced_rollback_ends_though_the_guest_has_just_taken_the_volume_from_a_repair_worker() {
+    with_snapshots(49_500_260, true);
+}
+
+#[test]
+fn a_snapshot_may_lose_a_growth_that_no_guest_has_used_in_a_recovery() {
+    with_snapshots(49_000_279, true);
+}

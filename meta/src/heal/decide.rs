@@ -473,12 +473,13 @@ fn end_tasks(view: &mut View, needy: &BTreeMap<VolumeId, usize>, now: Time) {
 /// A repair worker does a task once, and knows it by the last generation that was granted when the task was given. Its
 /// own grant is the next one. Two cases leave a task that nobody does:
 /// - A later grant exists, and the volume is free. 1. A guest takes the volume, so the worker ends its task. 2. The
-///   guest releases the volume before this function runs again.
+///   guest releases the volume, or a forced rollback takes it from the guest, before this function runs again.
 /// - The worker has released the volume, and something is left to do. It did not know of that yet, for example of a
 ///   copy that was to move since a moment ago.
 fn renew_tasks(state: &State, view: &mut View, now: Time) {
     for (volume, task) in &mut view.tasks {
-        let Some(known) = state.volumes().get(volume).filter(|known| known.holder.is_none()) else {
+        let is_free = |known: &&Volume| known.holder.is_none() || known.is_evicted();
+        let Some(known) = state.volumes().get(volume).filter(is_free) else {
             continue;
         };
         let own = known.generation_floor.max(task.generation_seen.get() + 1);

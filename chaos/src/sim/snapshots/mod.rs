@@ -392,7 +392,12 @@ impl World {
             .restored(asked, id, users.taken[source].image, last.generation);
         users.parents.insert(id, source);
         users.rolled_back.insert(id, last.generation);
-        users.restored_sizes.push((id, users.taken[source].size_bytes));
+        // A recovery may lose a growth that no guest has used, also for the snapshots that were taken after it.
+        let recovered = (self.options.recoveries > 0).then_some(volume.size_bytes);
+        let size_bytes = users.taken[source].size_bytes;
+        users
+            .restored_sizes
+            .push((id, recovered.map_or(size_bytes, |bytes| bytes.min(size_bytes))));
         users.resting.remove(&id);
         users.count("rolled-back");
         self.note(format_args!("volume {id} is rolled back: {last:?}"));

@@ -21,7 +21,8 @@ pub struct Hunt {
 }
 
 /// For how long a bug is hunted at the most.
-pub const BOUND: Duration = Duration::from_secs(240);
+/// `generation-ignored` shows in about one of seven rounds of 10 s.
+pub const BOUND: Duration = Duration::from_secs(720);
 /// For how long a sound program is tried with the same.
 pub const SOUND: Duration = Duration::from_secs(90);
 

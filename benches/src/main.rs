@@ -217,7 +217,7 @@ struct PathArguments {
 
 #[derive(clap::Args)]
 struct FioArguments {
-    /// How often all targets are brought up anew, each time for all rounds. Two clusters of one build differ by a tenth.
+    /// How often all targets are brought up anew, each time for all rounds.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=10))]
     clusters: u32,
     /// How often every case runs on every target; the spread is over the rounds.

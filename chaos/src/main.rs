@@ -88,7 +88,7 @@ enum Command {
         /// Each seed loses all metadata, and recovers it
         #[arg(long)]
         recover: bool,
-        /// Guests use vhost-user, and are migrated often
+        /// Guests use vhost-user, and are migrated often; not in seeds about split holders or single faults
         #[arg(long, conflicts_with = "recover")]
         vhost: bool,
         /// Whether users work with snapshots, clones and rollbacks; without it, each seed chooses

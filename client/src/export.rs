@@ -63,7 +63,10 @@ impl fmt::Display for ExportError {
         match self {
             ExportError::Listen(error) => error.fmt(f),
             ExportError::NowhereToListen => f.write_str("no place to listen at: give a unix socket or a TCP address"),
-            ExportError::Threads(count) => write!(f, "an export has 1 to {THREADS_MAX} threads, not {count}"),
+            ExportError::Threads(count) => write!(
+                f,
+                "an export can't have {count} threads: set `threads` under [export] to a number from 1 to {THREADS_MAX}"
+            ),
             ExportError::Start(error) => error.fmt(f),
         }
     }

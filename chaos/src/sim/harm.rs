@@ -105,8 +105,8 @@ impl World {
     }
 
     /// Whether the device that lies has damaged a write to these blocks of which it may have had the only copy: the
-    /// write was never acknowledged, or one copy is enough for the volume. Then the other members mark the block as lost
-    /// (rule 37), and a snapshot keeps that mark.
+    /// write was never acknowledged, or one copy is enough for the volume. Then the other members mark the block as
+    /// lost (rule 37), and a snapshot keeps that mark.
     pub(super) fn has_harmed_only_copy(&self, volume: VolumeId, blocks: &Range<u64>) -> bool {
         let (line, record) = (
             self.history.line_of(volume),

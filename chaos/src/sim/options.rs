@@ -297,7 +297,8 @@ impl Options {
         }
     }
 
-    /// Guests use vhost-user, and are migrated often. Seeds that allow only one fault at a time stay as they are.
+    /// Guests use vhost-user, and are migrated often. Seeds about split holders stay as they are, and so do seeds
+    /// that allow only one fault at a time.
     pub fn use_vhost(&mut self) {
         if self.lonely || self.faults.weights[FaultKind::Split as usize] > 0 {
             return;

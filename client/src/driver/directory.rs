@@ -50,8 +50,8 @@ impl Directory {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The thread that serves a volume and its snapshots. A new volume goes to the thread with the fewest volumes, where
-    /// an open one counts twice. Closed ones count too: tools open volumes one by one, and their VMs start later.
+    /// The thread that serves a volume and its snapshots. A new volume goes to the thread with the fewest volumes.
+    /// An open volume counts twice. A closed one counts too: tools open volumes one by one, and their VMs start later.
     pub(super) fn home_of(&self, volume: VolumeId) -> ThreadIndex {
         let Entries { homes, homed, open } = &mut *self.entries();
         if let Some(home) = homes.get(&volume) {

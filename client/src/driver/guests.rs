@@ -48,7 +48,7 @@ pub(super) struct Guest {
     pub(super) serial: u64,
     channel: Channel,
     caller: Caller,
-    /// It takes a place of the export for as long as it has this.
+    /// The connection counts towards the export's bounds for as long as it holds this pass.
     pass: Arc<Pass>,
     /// Whether it is a stranger whose refusal is counted already.
     was_refused: bool,
@@ -76,7 +76,7 @@ pub(super) struct Guest {
 
 /// Why a connection is over, for this thread.
 enum Over {
-    /// That thread serves its volume.
+    /// The connection goes on in this other thread, which serves its volume.
     Moves(ThreadIndex),
     Closed(CloseReason),
     Lost(io::Error),

@@ -88,7 +88,7 @@ impl Host {
         socket.map_or_else(|| Ok(Host::default()), Host::new)
     }
 
-    /// What the thread knows that serves these volumes.
+    /// A copy for one thread, with only the marks and watched processes of that thread's volumes.
     pub(super) fn part(&self, is_own: impl Fn(VolumeId) -> bool) -> Host {
         let mut part = self.clone();
         part.marks.retain(|guest| is_own(guest.volume));

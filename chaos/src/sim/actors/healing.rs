@@ -71,7 +71,7 @@ impl Healing {
         }
         let mut commands = heal::decide(state, &mut self.view, now, &self.settings);
         let news = |report: &&DeviceReport| {
-            // Production commits each change of the space. Here only a device that registered while it was full needs that.
+            // Production commits each change of the space. The simulator commits only that a full device has room.
             let has_room = now >= self.space_due && report.used_bytes < report.capacity_bytes;
             state.devices().get(&report.id).is_some_and(|known| match known.state {
                 DeviceState::Active => report.failed || (has_room && known.used_bytes >= known.capacity_bytes),

@@ -19,8 +19,8 @@ impl<C: Core> Driver<C> {
         self.peers.send(home, Command::Guest(guest));
     }
 
-    /// Takes a connection from another thread. It goes on when the kernel reports it, and so after the ends of older
-    /// connections: a client that has closed one and opened another must not meet itself.
+    /// Takes a connection from another thread. The connection goes on when the kernel reports it. By then the kernel
+    /// has reported the ends of older connections. So a client's old session ends before its new one begins.
     pub(in crate::driver) fn receive_guest(&mut self, mut guest: Box<Guest>) {
         let key = self.sources.insert(None);
         self.guests += 1;

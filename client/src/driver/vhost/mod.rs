@@ -45,7 +45,7 @@ pub(super) struct Vhost {
     pub(super) connections: BTreeSet<usize>,
     /// Connections with rings whose guest may not kick.
     polled: BTreeSet<usize>,
-    /// Each connection that this thread has accepted holds a clone, wherever it is now.
+    /// Counts the connections of all threads, for their bound: each connection holds a clone.
     places: Arc<()>,
 }
 

@@ -1,4 +1,4 @@
-//! Who is connected to a vhost-user socket. The socket stays on the first thread, and its connection may move to another.
+//! Who is connected to a vhost-user socket. The socket stays on the first thread. Its connection may move to another.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -361,19 +361,19 @@ impl MetaQuestion {
 pub enum ChainEnd {
     /// Nothing: blocks that no snapshot has are zeroes.
     Whole,
-    /// An origin that a recovery has not brought back yet. Reads that need it wait.
-    Missing,
-    /// An origin that can't come back. Reads that need it fail.
-    Gone,
+    /// An origin of this size that a recovery has not brought back yet. Reads that need it wait.
+    Missing(ByteSize),
+    /// An origin of this size that can't come back. Reads that need it fail.
+    Gone(ByteSize),
 }
 
 impl ChainEnd {
-    /// By whether the last volume has an origin, and whether meta says that it is gone.
-    pub fn of(has_origin: bool, is_gone: bool) -> ChainEnd {
-        match (has_origin, is_gone) {
-            (false, _) => ChainEnd::Whole,
-            (true, false) => ChainEnd::Missing,
-            (true, true) => ChainEnd::Gone,
+    /// By the size of the last volume's origin if it has one, and whether meta says that this origin is gone.
+    pub fn of(origin_size: Option<ByteSize>, is_gone: bool) -> ChainEnd {
+        match (origin_size, is_gone) {
+            (None, _) => ChainEnd::Whole,
+            (Some(size), false) => ChainEnd::Missing(size),
+            (Some(size), true) => ChainEnd::Gone(size),
         }
     }
 }

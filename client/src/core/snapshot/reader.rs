@@ -174,7 +174,12 @@ impl Reader {
     fn go_on(&mut self, id: WalkId, mut walk: Walk) {
         while walk.awaited == 0 {
             let is_at_end = walk.depth == walk.chain.levels.len();
-            let needs_origin = is_at_end && walk.chain.end == ChainEnd::Missing && !walk.needed(walk.range).is_empty();
+            // Blocks beyond the origin's size are zeroes, even if the origin is missing.
+            if let (true, ChainEnd::Missing(size) | ChainEnd::Gone(size)) = (is_at_end, walk.chain.end) {
+                walk.clip(size);
+            }
+            let is_missing = matches!(walk.chain.end, ChainEnd::Missing(_));
+            let needs_origin = is_at_end && is_missing && !walk.needed(walk.range).is_empty();
             if walk.needs_key || needs_origin {
                 return self.results.push_back((walk.owner, Walked::NeedsSources));
             }
@@ -182,7 +187,9 @@ impl Reader {
                 return self.results.push_back((walk.owner, Walked::Done(walk.result())));
             }
             walk.depth += 1;
-            let Some(range) = walk.clip() else { continue };
+            let Some(range) = walk.clip(walk.level().size) else {
+                continue;
+            };
             match walk.goal {
                 Goal::Blocks(_) if walk.lane == Lane::Clone => self.read_units(id, &mut walk, range),
                 Goal::Blocks(_) => self.read_exactly(id, &mut walk, range),
@@ -323,11 +330,9 @@ impl Walk {
         }
     }
 
-    /// Turns what is open beyond the end of the level into zeroes. Returns the part of the range within the level.
-    fn clip(&mut self) -> Option<BlockRange> {
-        let left = self
-            .level()
-            .size
+    /// Turns what is open beyond the size of an origin into zeroes. Returns the part of the range within that size.
+    fn clip(&mut self, size: ByteSize) -> Option<BlockRange> {
+        let left = size
             .0
             .div_ceil(BLOCK_BYTES as u64)
             .saturating_sub(self.range.volume_block(0));
@@ -377,7 +382,7 @@ impl Walk {
 
     fn result(&self) -> Result<Outcome, OpError> {
         match &self.goal {
-            Goal::Blocks(_) if self.chain.end == ChainEnd::Gone && self.is_open() => Err(OpError::Damaged),
+            Goal::Blocks(_) if matches!(self.chain.end, ChainEnd::Gone(_)) && self.is_open() => Err(OpError::Damaged),
             Goal::Blocks(blocks) if blocks.iter().any(Block::is_damaged) => Err(OpError::Damaged),
             Goal::Blocks(blocks) => Ok(Outcome::Read(join(blocks))),
             Goal::Status(runs) => {

@@ -153,7 +153,7 @@ impl Resolver {
     /// Takes the chain as meta has it.
     pub(super) fn take_sources(&mut self, reader: &mut Reader, sources: Vec<Source>, end: ChainEnd) {
         // The devices of an origin may still serve it when a recovery has lost it.
-        if self.is_flat() || (end == ChainEnd::Missing && sources.len() < self.levels().len()) {
+        if self.is_flat() || (matches!(end, ChainEnd::Missing(_)) && sources.len() < self.levels().len()) {
             return;
         }
         let (count, mut levels) = (sources.len(), Vec::new());

@@ -327,7 +327,7 @@ fn what_was_cached_as_unwritten_does_not_outlive_the_origin() {
 #[test]
 fn a_read_waits_for_an_origin_that_a_recovery_has_not_brought_back() {
     let mut bench = Bench::of_kind(DiskKind::Clone);
-    (bench.chain, bench.end) = (vec![MIDDLE], ChainEnd::Missing);
+    (bench.chain, bench.end) = (vec![MIDDLE], ChainEnd::Missing(ByteSize(1 << 20)));
     assert_eq!(bench.shown(2, 2).unwrap(), [13, 0]);
     bench.read(1, 0);
     assert_eq!(bench.listed(STATUS), "xxx.xxx");
@@ -340,17 +340,26 @@ fn a_read_waits_for_an_origin_that_a_recovery_has_not_brought_back() {
 #[test]
 fn a_read_that_waits_for_an_origin_fails_when_that_origin_is_gone() {
     let mut bench = Bench::of_kind(DiskKind::Clone);
-    (bench.chain, bench.end) = (vec![MIDDLE], ChainEnd::Missing);
+    (bench.chain, bench.end) = (vec![MIDDLE], ChainEnd::Missing(ByteSize(1 << 20)));
     assert_eq!(bench.shown(2, 2).unwrap(), [13, 0]);
     bench.read(1, 0);
     assert!(bench.replies.is_empty());
-    bench.end = ChainEnd::Gone;
+    bench.end = ChainEnd::Gone(ByteSize(1 << 20));
     bench.pass(SECOND);
     assert!(matches!(
         bench.replies.remove(&OpId(1)),
         Some(Err(VolumeError::Damaged))
     ));
     assert_eq!(bench.shown(2, 2).unwrap(), [13, 0]);
+}
+
+#[test]
+fn blocks_beyond_the_size_of_a_lost_origin_do_not_need_it() {
+    for end in [ChainEnd::Missing, ChainEnd::Gone] {
+        let mut bench = Bench::of_kind(DiskKind::Clone);
+        (bench.chain, bench.end) = (Vec::new(), end(ByteSize(BLOCK_BYTES as u64)));
+        assert_eq!(bench.shown(20, 2).unwrap(), [0, 0]);
+    }
 }
 
 #[test]

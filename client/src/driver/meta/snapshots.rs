@@ -99,7 +99,8 @@ pub(super) async fn unlock(unlocker: &Unlocker<'_>, disk: VolumeDescription) -> 
 /// The snapshots that a disk reads.
 pub(super) async fn sources(unlocker: &Unlocker<'_>, disk: DiskId, with_keys: bool) -> Result<MetaReply, MetaError> {
     let response = open(unlocker.meta, select_id(disk)).await.map_err(failed)?;
-    let mut has_origin = response.volume.ok_or_else(|| nonsense("volume"))?.origin.is_some();
+    let size_of_origin = |volume: &v1::Volume| volume.origin.as_ref().map(|origin| ByteSize(origin.size_bytes));
+    let mut origin_size = size_of_origin(response.volume.as_ref().ok_or_else(|| nonsense("volume"))?);
     if disk.1.is_some() && response.sources.is_empty() {
         return Err(nonsense("snapshot"));
     }
@@ -115,7 +116,7 @@ pub(super) async fn sources(unlocker: &Unlocker<'_>, disk: DiskId, with_keys: bo
         } else {
             None
         };
-        has_origin = volume.origin.is_some();
+        origin_size = size_of_origin(&volume);
         chain.push(Source {
             volume: described.id,
             layer: Layer(source.layer),
@@ -127,7 +128,7 @@ pub(super) async fn sources(unlocker: &Unlocker<'_>, disk: DiskId, with_keys: bo
             devices: devices(&source.devices)?,
         });
     }
-    let end = ChainEnd::of(has_origin, response.origin_gone);
+    let end = ChainEnd::of(origin_size, response.origin_gone);
     Ok(MetaReply::Sources { chain, end })
 }
 

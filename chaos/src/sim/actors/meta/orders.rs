@@ -113,12 +113,12 @@ pub(super) fn sources(state: &State, id: VolumeId, snapshot: Option<Layer>) -> R
     let chain: Vec<_> = chain
         .filter_map(|(id, layer)| Some((placed(state, id)?, layer)))
         .collect();
-    let has_origin = chain
+    let origin_size = chain
         .last()
         .map_or(volume, |(last, _)| &last.volume)
         .history
         .origin
-        .is_some();
-    let end = cairn_client::core::api::ChainEnd::of(has_origin, state.is_origin_gone(id));
+        .map(|origin| cairn_proto::units::ByteSize(origin.size_bytes));
+    let end = cairn_client::core::api::ChainEnd::of(origin_size, state.is_origin_gone(id));
     Ok(Answer::Sources { chain, end })
 }

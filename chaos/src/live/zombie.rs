@@ -77,7 +77,10 @@ fn fight(run: &mut Run, is_frozen: bool) -> Result<(), Failure> {
     wait_done(&old_guests, 50, "the first holder")?;
 
     if is_frozen {
+        // One guest is in mid-write. The other one's requests wait in the socket, and are sent when the export goes on.
+        pause(&old_guests[1..])?;
         run.freeze(old);
+        old_guests[1].resume();
     }
     old_guests.iter().for_each(Guest::expect_fence);
     let begun = Instant::now();
@@ -114,16 +117,21 @@ fn fight(run: &mut Run, is_frozen: bool) -> Result<(), Failure> {
         );
         return Err(Failure::new(FailureKind::Data, words));
     }
-    for guests in [&old_guests, &new_guests] {
-        guests.iter().for_each(Guest::pause);
-        if !wait_until(IO_BOUND, || guests.iter().all(Guest::is_idle)) {
-            let words = format!("operations on volume {NAME} did not end within {IO_BOUND:?}");
-            return Err(Failure::new(FailureKind::Stall, words));
-        }
-    }
+    pause(&old_guests)?;
+    pause(&new_guests)?;
     // The old guests are still connected, so they have said no goodbye.
     run.kill(&[old]);
     come_back(run, &old_disk.name)
+}
+
+/// Pauses guests, and waits until their operations have ended.
+fn pause(guests: &[Guest]) -> Result<(), Failure> {
+    guests.iter().for_each(Guest::pause);
+    if wait_until(IO_BOUND, || guests.iter().all(Guest::is_idle)) {
+        return Ok(());
+    }
+    let words = format!("operations on volume {NAME} did not end within {IO_BOUND:?}");
+    Err(Failure::new(FailureKind::Stall, words))
 }
 
 /// Starts the old export again. The guest that has lost the disk must get errors there.

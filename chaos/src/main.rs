@@ -94,6 +94,9 @@ enum Command {
         /// Whether users work with snapshots, clones and rollbacks; without it, each seed chooses
         #[arg(long)]
         snapshots: Option<bool>,
+        /// Guests also read in order, and clients read ahead of them
+        #[arg(long)]
+        scans: bool,
         /// With a planted bug, in a build with the feature `canary`; prints the trace
         #[arg(long, value_name = "BUG", value_parser = Planted::named)]
         planted: Option<Planted>,
@@ -212,6 +215,7 @@ fn main() -> ExitCode {
             recover,
             vhost,
             snapshots,
+            scans,
             planted,
             json,
             trace,
@@ -226,6 +230,7 @@ fn main() -> ExitCode {
                 recover,
                 vhost,
                 snapshots,
+                scans,
             };
             if trace {
                 return trace_one(seed, given);
@@ -339,11 +344,12 @@ fn replay(seed: u64, given: Given) -> String {
     };
     let recover = if given.recover { " --recover" } else { "" };
     let vhost = if given.vhost { " --vhost" } else { "" };
+    let scans = if given.scans { " --scans" } else { "" };
     let snapshots = given
         .snapshots
         .map(|are_used| format!(" --snapshots {are_used}"))
         .unwrap_or_default();
-    format!("chaos sim --seed {seed}{store}{copies}{recover}{vhost}{snapshots} --trace")
+    format!("chaos sim --seed {seed}{store}{copies}{recover}{vhost}{snapshots}{scans} --trace")
 }
 
 fn print_verdict(report: &Report) {

@@ -120,14 +120,15 @@ impl Drop for BlockBuf {
 }
 
 /// Pieces of whole blocks as one; without a copy if there is one only.
-pub fn joined(mut pieces: Vec<Bytes>) -> Bytes {
-    if pieces.len() == 1 {
-        return pieces.swap_remove(0);
+pub fn joined(pieces: impl AsRef<[Bytes]>) -> Bytes {
+    let pieces = pieces.as_ref();
+    if let [one] = pieces {
+        return one.clone();
     }
     let mut buffer = BlockBuf::with_anything(pieces.iter().map(Bytes::len).sum::<usize>() / BLOCK_BYTES);
     let mut offset = 0;
     for piece in pieces {
-        buffer[offset..offset + piece.len()].copy_from_slice(&piece);
+        buffer[offset..offset + piece.len()].copy_from_slice(piece);
         offset += piece.len();
     }
     buffer.freeze()

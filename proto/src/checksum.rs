@@ -1,6 +1,10 @@
 //! Checksums of blocks: CRC-32 over (volume id, block number, content), so that the right content in the wrong place is
 //! caught by whoever reads it.
 
+use std::sync::LazyLock;
+
+use smallvec::SmallVec;
+
 use crate::ids::VolumeId;
 use crate::limits::BLOCK_BYTES;
 use crate::units::BlockRange;
@@ -24,10 +28,20 @@ impl ChecksumAlgorithm {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Hash)]
 pub struct Checksum(pub u32);
 
+/// The checksums of some blocks, in order. Those of a short request need no allocation.
+pub type Checksums = SmallVec<[Checksum; 4]>;
+
+/// An empty CRC-32. The processor's features are looked up once, which costs as much as the CRC of a short message.
+#[inline]
+pub fn crc32() -> crc32fast::Hasher {
+    static EMPTY: LazyLock<crc32fast::Hasher> = LazyLock::new(crc32fast::Hasher::new);
+    EMPTY.clone()
+}
+
 /// The checksum of the block with this number in this volume. Panics unless `content` is one block.
 pub fn block_checksum(volume: VolumeId, volume_block: u64, content: &[u8]) -> Checksum {
     assert_eq!(content.len(), BLOCK_BYTES, "a checksum is of one block");
-    let mut hasher = crc32fast::Hasher::new();
+    let mut hasher = crc32();
     let mut place = [0; 16];
     place[..8].copy_from_slice(&volume.0.to_le_bytes());
     place[8..].copy_from_slice(&volume_block.to_le_bytes());
@@ -37,7 +51,7 @@ pub fn block_checksum(volume: VolumeId, volume_block: u64, content: &[u8]) -> Ch
 }
 
 /// The checksums of all blocks of a range, in order.
-pub fn range_checksums(volume: VolumeId, range: BlockRange, content: &[u8]) -> Vec<Checksum> {
+pub fn range_checksums(volume: VolumeId, range: BlockRange, content: &[u8]) -> Checksums {
     assert_eq!(content.len(), range.bytes(), "content of {range}");
     let blocks = content.chunks_exact(BLOCK_BYTES).zip(0..);
     blocks

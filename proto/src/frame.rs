@@ -7,6 +7,7 @@
 use std::fmt;
 
 use bytes::Bytes;
+use smallvec::SmallVec;
 
 use crate::codec::{DecodeError, Reader};
 use crate::ids::Correlation;
@@ -40,6 +41,9 @@ pub struct Flags {
     /// On an answer: the member grants the holder of the volume a time `T` to read by itself (rule 8).
     pub grant: bool,
 }
+
+/// The data part of a frame, in pieces of whole blocks. Nearly all have one piece or none.
+pub type DataPart = SmallVec<[Bytes; 1]>;
 
 /// The header of a frame.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -131,8 +135,8 @@ impl std::error::Error for FrameError {}
 pub struct EncodedFrame {
     /// Header and control part.
     pub head: Bytes,
-    /// The data part, in pieces of whole blocks.
-    pub data: Vec<Bytes>,
+    /// The data part.
+    pub data: DataPart,
 }
 
 impl EncodedFrame {
@@ -255,7 +259,7 @@ impl FrameHeader {
 }
 
 fn frame_crc(header_start: &[u8], control: &[u8]) -> u32 {
-    let mut hasher = crc32fast::Hasher::new();
+    let mut hasher = crate::checksum::crc32();
     hasher.update(header_start);
     hasher.update(control);
     hasher.finalize()

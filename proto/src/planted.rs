@@ -117,6 +117,10 @@ planted! {
     ReleaseIsGoodbye = ("release-is-goodbye", "client"),
     /// The target of a migration is taken for a guest that has just started.
     HandoverIgnored = ("handover-ignored", "client"),
+    /// Blocks that were read ahead are kept when they are written.
+    AheadAfterWrite = ("ahead-after-write", "client"),
+    /// Blocks that were read ahead are returned although no member confirms the holder.
+    AheadUnconfirmed = ("ahead-unconfirmed", "client"),
     /// A volume that was given back with unequal copies, or whose holder has died, gets no repair worker.
     LeftUnsettled = ("left-unsettled", "meta"),
     /// Copies that stand too close to each other stay there.

@@ -106,7 +106,7 @@ fn frames() -> Vec<Vec<u8>> {
             limits: PeerLimits::default(),
             capability: Some(capability.into()),
         }),
-        Message::Seal(Seal { capability }),
+        Message::Seal(Seal::new(capability)),
         Message::Join(Join {
             holder,
             group,
@@ -130,7 +130,7 @@ fn frames() -> Vec<Vec<u8>> {
         Message::Confirm(Confirm { holder }),
         write(WriteData::Data {
             bytes: blocks(2),
-            checksums: vec![Checksum(1), Checksum(2)],
+            checksums: vec![Checksum(1), Checksum(2)].into(),
         }),
         write(WriteData::Zero),
         Message::Durable(Durable::default()),

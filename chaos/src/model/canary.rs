@@ -109,6 +109,11 @@ fn scope_of(rule: Rule) -> Scope {
         Rule::MapAfterGrant | Rule::SealDurable | Rule::LastGeneration => ejecting,
         Rule::CopyFirst | Rule::IgnoreEjected | Rule::BothQuorums | Rule::KnownOnNext => ejecting,
         Rule::AnswerDurable => plain,
+        Rule::AheadDropped | Rule::AheadConfirmed => Scope {
+            reads: Reads::Confirmed,
+            reads_ahead: true,
+            ..plain
+        },
         Rule::RefuseWrites | Rule::RefuseReads | Rule::ConfirmAfter => reading,
         Rule::RefusalKills | Rule::AllEqual | Rule::ReadNewest => Scope {
             reads: Reads::Confirmed,

@@ -102,6 +102,10 @@ rules! {
     Floor = ("24-floor", "a dropped tombstone leaves no floor"),
     /// Rule 24: absence is copied with the floor as its version.
     AbsenceVersion = ("24-absence", "absence is copied and compared as version zero"),
+    /// Rule 67: a write drops what was read ahead of its block.
+    AheadDropped = ("67-write", "what was read ahead is kept when its block is written"),
+    /// Rule 67: members confirm a read that is answered with what was read ahead.
+    AheadConfirmed = ("67-confirm", "what was read ahead is returned without a confirmation"),
 }
 
 impl Rule {

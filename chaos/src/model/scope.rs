@@ -26,6 +26,8 @@ pub struct Scope {
     pub discards: bool,
     /// Reads.
     pub reads: Reads,
+    /// Holders read ahead.
+    pub reads_ahead: bool,
     /// Holders, with the first, which serves from the start.
     pub holders: u8,
     /// Configuration changes.
@@ -64,6 +66,16 @@ pub const SCOPES: &[(Scope, &str)] = &[
             ..Scope::plain("grants")
         },
         "the same with read grants",
+    ),
+    (
+        Scope {
+            ejects: true,
+            changes: 1,
+            reads: Reads::Confirmed,
+            reads_ahead: true,
+            ..Scope::plain("read-ahead")
+        },
+        "a second holder takes over; both read ahead; a member is ejected",
     ),
     (
         Scope {
@@ -241,6 +253,7 @@ impl Scope {
             writes: [1, 1, 0, 0],
             discards: false,
             reads: Reads::No,
+            reads_ahead: false,
             holders: 2,
             changes: 0,
             ejects: false,

@@ -290,6 +290,8 @@ pub struct Holder {
     pub newest: [Cell; BLOCKS],
     /// What is under way.
     pub ops: [Op; BLOCKS],
+    /// What was read ahead, if it is known.
+    pub ahead: [Cell; BLOCKS],
     /// Writes issued.
     pub issued: u8,
     /// Members that have granted it reads, while both sides hold to that (rule 8).
@@ -312,6 +314,7 @@ impl Default for Holder {
             known: [[Cell::UNKNOWN; BLOCKS]; DEVICES],
             newest: [Cell::EMPTY; BLOCKS],
             ops: [Op::Idle; BLOCKS],
+            ahead: [Cell::UNKNOWN; BLOCKS],
             issued: 0,
             granted_by: Set::NONE,
             confirmed: Set::NONE,
@@ -463,13 +466,14 @@ impl Holder {
         let flags = self.phase as u64 | u64::from(self.complete) << 4 | u64::from(self.proposed.is_some()) << 5;
         let counts = [self.config.epoch, self.proposals, self.issued, 0];
         hash.word((flags, u64::from(u32::from_le_bytes(counts))));
-        for (newest, op) in self.newest.iter().zip(&self.ops) {
+        for ((newest, op), ahead) in self.newest.iter().zip(&self.ops).zip(self.ahead) {
             let op = match *op {
                 Op::Idle => [0; 4],
                 Op::Write { cell, late } => [1, cell.bits(), u8::from(late), 0],
                 Op::Read { found, seen, top, .. } => [2, found.bits(), seen.0, top],
             };
-            hash.write_u64(u64::from(u32::from_le_bytes(op)) << 8 | u64::from(newest.bits()));
+            let cells = u16::from_le_bytes([newest.bits(), ahead.bits()]);
+            hash.write_u64(u64::from(u32::from_le_bytes(op)) << 16 | u64::from(cells));
         }
     }
 }

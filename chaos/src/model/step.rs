@@ -47,6 +47,22 @@ pub enum Action {
         /// The device.
         device: u8,
     },
+    /// A holder reads from a device, and keeps the answer.
+    ReadAhead {
+        /// The holder.
+        holder: u8,
+        /// Where.
+        block: u8,
+        /// The device.
+        device: u8,
+    },
+    /// A read begins that is answered with what was read ahead.
+    ReadKept {
+        /// The holder.
+        holder: u8,
+        /// Where.
+        block: u8,
+    },
     /// A device confirms a holder's generation.
     Confirm {
         /// The holder.
@@ -289,6 +305,16 @@ impl Model {
                         });
                     }
                 }
+                if holder.ahead[block as usize].is_known() {
+                    out.push(Action::ReadKept { holder: g, block });
+                } else if self.scope.reads_ahead {
+                    let devices = holder.readable(self.rules, block).iter();
+                    out.extend(devices.map(|device| Action::ReadAhead {
+                        holder: g,
+                        block,
+                        device,
+                    }));
+                }
                 if self.scope.discards && self.may_drop(state, g, block) {
                     out.push(Action::DropTombstones { holder: g, block });
                 }
@@ -369,6 +395,10 @@ impl Model {
             }
             Action::Write { holder, block, discard } => self.write(state, holder, block, discard),
             Action::Read { holder, block, device } => return self.read(state, holder, block, device),
+            Action::ReadAhead { holder, block, device } => {
+                state.holder_mut(holder).ahead[block as usize] = self.answer_read(state, holder, block, device)?;
+            }
+            Action::ReadKept { holder, block } => return self.read_kept(state, holder, block),
             Action::Confirm { holder, device } => return self.confirm(state, holder, device),
             Action::GiveGrant { holder, device } => {
                 if state.device(device).seal != holder || !state.device(device).replica {
@@ -480,6 +510,9 @@ impl Model {
             Cell::data(version)
         };
         holder.ops[block as usize] = Op::Write { cell, late };
+        if self.rules.has(Rule::AheadDropped) {
+            holder.ahead[block as usize] = Cell::UNKNOWN;
+        }
         let members = holder.config.all();
         if discard {
             state.watch.discards[block as usize] |= 1 << version.0;
@@ -494,7 +527,8 @@ impl Model {
         }
     }
 
-    fn read(&self, state: &mut State, g: u8, block: u8, device: u8) -> Option<Option<Broken>> {
+    /// What a device answers to a read, if anything.
+    fn answer_read(&self, state: &mut State, g: u8, block: u8, device: u8) -> Option<Cell> {
         let rules = self.rules;
         let at = state.device(device);
         if !at.replica || at.seal > g && rules.has(Rule::RefuseReads) || self.is_held_back(state, g, device) {
@@ -505,6 +539,28 @@ impl Model {
             cell => cell,
         };
         state.device_mut(device).adopt(rules, g);
+        Some(found)
+    }
+
+    fn read(&self, state: &mut State, g: u8, block: u8, device: u8) -> Option<Option<Broken>> {
+        let found = self.answer_read(state, g, block, device)?;
+        // The device that answers the read confirms it by that, too.
+        self.hold_read(state, g, block, found, Set::NONE.with(device))
+    }
+
+    /// Rule 67.
+    fn read_kept(&self, state: &mut State, g: u8, block: u8) -> Option<Option<Broken>> {
+        let holder = state.holder(g);
+        let vouched = match self.rules.has(Rule::AheadConfirmed) {
+            true => Set::NONE,
+            false => holder.config.all(),
+        };
+        self.hold_read(state, g, block, holder.ahead[block as usize], vouched)
+    }
+
+    /// A read has its answer, and waits until enough members vouch for it.
+    fn hold_read(&self, state: &mut State, g: u8, block: u8, found: Cell, vouched: Set) -> Option<Option<Broken>> {
+        let rules = self.rules;
         let (seen, top) = (state.watch.seen[block as usize], state.watch.top[block as usize]);
         let holder = state.holder_mut(g);
         if self.scope.reads == Reads::Granted {
@@ -513,10 +569,9 @@ impl Model {
             }
             return Some(state.returned(g, block, found, seen, top));
         }
-        // The device that answers the read confirms it by that, too.
         holder.ops[block as usize] = Op::Read {
             found,
-            vouched: holder.confirmed.with(device),
+            vouched: holder.confirmed.or(vouched),
             seen,
             top,
         };

@@ -84,6 +84,14 @@ fn line(before: &State, after: &State, action: Action) -> String {
                 cell(found)
             )
         }
+        Action::ReadAhead { holder, block, device } => {
+            let found = cell(after.holder(holder).ahead[block as usize]);
+            format!("h{holder} reads block {block} ahead from {}: {found}", name(device))
+        }
+        Action::ReadKept { holder, block } => {
+            let found = cell(before.holder(holder).ahead[block as usize]);
+            format!("h{holder} begins a read of block {block}, of which it has kept {found}")
+        }
         Action::Confirm { holder, device } => format!(
             "{} confirms to h{holder} that it is at generation {holder}",
             name(device)

@@ -34,6 +34,7 @@ fn is_about(planted: Planted, options: &Options) -> bool {
         Planted::SettledUnseen | Planted::LeftUnsettled | Planted::LeftUntold => options.ending != Ending::Held,
         Planted::LeftClose => options.racks > 0 && options.faults.weights[FaultKind::Swapped as usize] > 0,
         Planted::LeftOnDrained => options.faults.weights[FaultKind::Drain as usize] > 0,
+        Planted::AheadUnconfirmed => options.faults.weights[FaultKind::TakeOver as usize] > 0 && options.clients > 1,
         Planted::LeftLost => options.loss && options.volumes.iter().any(VolumeOptions::needs_all_copies),
         Planted::ChangeBeforeRemove => options.tiny_limits && !options.model_store,
         _ if focus_of(planted).is_some() => {
@@ -99,6 +100,7 @@ fn known_seed(planted: Planted) -> Option<u64> {
         Planted::LeftLost => Some(27),
         Planted::LeftRefusing => Some(43_002_800),
         Planted::HandoverIgnored => Some(55),
+        Planted::AheadUnconfirmed => Some(296),
         Planted::WritesOvertakeSeal => Some(4025),
         Planted::StaleReadAfterTakeOver => Some(98),
         Planted::AnswerUnverified => Some(21),
@@ -130,6 +132,17 @@ pub fn options_of(planted: Planted, seed: u64) -> Options {
     }
     if planted == Planted::HandoverIgnored {
         options.use_vhost();
+    }
+    if matches!(planted, Planted::AheadAfterWrite | Planted::AheadUnconfirmed) {
+        options.use_scans();
+    }
+    if planted == Planted::AheadUnconfirmed {
+        // A take-over and a write must fit between two reads of a scan.
+        options.faulty *= 5;
+        for volume in &mut options.volumes {
+            (volume.think, volume.depth, volume.scan_permille) = (Duration::from_secs(3), 1, 600);
+            (volume.regions, volume.blocks_max, volume.mix) = (vec![(0, 24)], 24, [0, 1, 0, 0, 0, 0, 0]);
+        }
     }
     if planted == Planted::LeftRefusing {
         // So it runs in the only seed that is known to show it.

@@ -14,6 +14,9 @@ use crate::rng::Rng;
 /// Operations that may be under way on one block: the check of a history takes time exponential in this.
 const OVERLAP_MAX: u32 = 4;
 
+/// A scan ends after so many blocks: in a large region it would meet few writes.
+const SCAN_BLOCKS_MAX: u64 = 64;
+
 /// One operation to do.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
@@ -101,6 +104,8 @@ pub struct Guest {
     busy: BTreeMap<u64, u32>,
     /// What it does in place of its usual load.
     pub aim: Option<Aim>,
+    /// The blocks that its scan has yet to read.
+    scan: std::ops::Range<u64>,
     next_op: u64,
     rng: Rng,
 }
@@ -113,6 +118,7 @@ impl Guest {
             in_flight: BTreeMap::new(),
             busy: BTreeMap::new(),
             aim: None,
+            scan: 0..0,
             next_op: 0,
             rng,
         }
@@ -138,6 +144,14 @@ impl Guest {
             Some(aim) => aim.focus,
             None => *rng.pick(&options.regions),
         };
+        if options.scan_permille > 0 && rng.permille(options.scan_permille) {
+            if self.scan.is_empty() {
+                self.scan = first..first + count.min(SCAN_BLOCKS_MAX);
+            }
+            let (block, blocks) = (self.scan.start, rng.within(1, 3).min(self.scan.end - self.scan.start));
+            self.scan.start += blocks;
+            return Plan::read(block, blocks);
+        }
         let mix = self.aim.map_or(options.mix, |aim| aim.mix);
         let blocks = rng.within(1, options.blocks_max.min(count));
         let block = first + rng.below(count - blocks + 1);

@@ -134,9 +134,12 @@ pub fn theft(attempt: u64, capability: Capability, cluster: ClusterId, device: D
     };
     let (client, node) = (remote(Process::Client(u8::MAX)), remote(Process::Node(u8::MAX)));
     match attempt % 4 {
-        0 => (client, vec![hello(None), Message::Seal(Seal { capability })]),
+        0 => (client, vec![hello(None), Message::Seal(Seal::new(capability))]),
         1 => (client, vec![hello(Some(capability))]),
-        2 => (node, vec![hello(Some(capability)), Message::Seal(Seal { capability })]),
+        2 => (
+            node,
+            vec![hello(Some(capability)), Message::Seal(Seal::new(capability))],
+        ),
         _ => (
             node,
             vec![hello(Some(capability)), Message::Release(Release { holder })],

@@ -39,6 +39,8 @@ pub struct VolumeOptions {
     pub depth: usize,
     /// How often each kind of operation comes: read, write, partial write, discard, write-zeroes, flush, status.
     pub mix: [u32; 7],
+    /// Operations that go on with a scan, in place of what `mix` says: per thousand.
+    pub scan_permille: u32,
     /// Blocks of one operation at the most.
     pub blocks_max: u64,
     /// Time between an answer and the next operation.
@@ -308,6 +310,14 @@ impl Options {
         self.faults.weights[FaultKind::HandOver as usize] += others / 3 + 1;
     }
 
+    /// Guests also read in order, and clients read ahead of them.
+    pub fn use_scans(&mut self) {
+        let rng = &mut Rng::stream(self.seed, "scans");
+        for volume in &mut self.volumes {
+            volume.scan_permille = *rng.pick(&[150, 400, 700]);
+        }
+    }
+
     /// Whether this is one of the seeds with snapshots.
     pub(super) fn draws_snapshots(&self) -> bool {
         Rng::stream(self.seed, "with-snapshots").permille(SNAPSHOTS_PERMILLE)
@@ -450,6 +460,7 @@ fn volume(rng: &mut Rng) -> VolumeOptions {
             rng.within(0, 3) as u32,
             rng.within(0, 2) as u32,
         ],
+        scan_permille: 0,
         blocks_max: *rng.pick(&[1, 3, 8, 8, 24]),
         think: Duration::from_micros(*rng.pick(&[0, 500, 5000, 30_000])),
         copies: 3,

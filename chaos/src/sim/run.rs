@@ -134,6 +134,8 @@ pub struct Given {
     pub vhost: bool,
     /// Whether users work with snapshots.
     pub snapshots: Option<bool>,
+    /// Whether guests also read in order.
+    pub scans: bool,
 }
 
 /// Runs a seed. The trace is given back with as much text as was asked for.
@@ -151,6 +153,9 @@ pub fn run_seed_with(seed: u64, given: Given, keep: Keep) -> (Report, Trace) {
     }
     if given.snapshots.unwrap_or(options.draws_snapshots()) {
         options.use_snapshots(None);
+    }
+    if given.scans {
+        options.use_scans();
     }
     if let Some(store) = given.store {
         options.model_store = store == StoreKind::Model;

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use cairn_client::core::api::CoreConfig;
 use cairn_client::core::limits::CoreLimits;
+use cairn_client::volume::limits::AheadLimits;
 use cairn_meta::heal::HealSettings;
 use cairn_meta::log::memory::MemoryLogStore;
 use cairn_meta::raft::{bootstrap, bootstrap_with};
@@ -438,6 +439,16 @@ fn core_limits(options: &Options, rng: &mut Rng) -> CoreLimits {
     if rng.permille(600) {
         limits.snapshots.cache_bytes = *rng.pick(&[0, 256 << 10]);
         limits.snapshots.maps_max = rng.within(1, 4) as usize;
+    }
+    // Regions have some dozen blocks, so windows have few.
+    if options.volumes.iter().any(|volume| volume.scan_permille > 0) {
+        let mut rng = Rng::stream(options.seed, "read-ahead");
+        limits.volume.ahead = AheadLimits {
+            window_bytes: *rng.pick(&[4 << 10, 8 << 10, 16 << 10]),
+            bytes_max: *rng.pick(&[32 << 10, 128 << 10]),
+            ending_bytes: *rng.pick(&[12 << 10, 64 << 10]),
+            patience: Duration::from_millis(*rng.pick(&[100, 1000, 30_000])),
+        };
     }
     limits.replication.planted = options.planted;
     limits

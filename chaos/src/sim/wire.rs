@@ -14,7 +14,7 @@ pub fn decode(frame: &EncodedFrame) -> Result<Envelope, FrameError> {
         .expect("a frame has a header");
     let header = FrameHeader::decode(start)?;
     let control_end = FRAME_HEADER_BYTES + header.control_bytes as usize;
-    let data = joined(frame.data.clone());
+    let data = joined(&frame.data);
     if control_end != frame.head.len() || data.len() != header.data_bytes as usize {
         // Only a flipped bit in a length leads here. On a socket the reader would take the bytes that follow for the
         // missing ones and then find that the CRC does not match.
@@ -33,9 +33,9 @@ pub fn flip_bit(frame: &EncodedFrame, draw: u64) -> EncodedFrame {
         head[byte] ^= mask;
         frame.head = head.into();
     } else {
-        let mut data = BlockBuf::copied_from(&joined(frame.data.clone()));
+        let mut data = BlockBuf::copied_from(&joined(&frame.data));
         data[byte - frame.head.len()] ^= mask;
-        frame.data = vec![data.freeze()];
+        frame.data = [data.freeze()].into();
     }
     frame
 }

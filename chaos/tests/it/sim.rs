@@ -315,6 +315,24 @@ fn a_snapshot_outlasts_its_deletion_while_its_clones_are_on_devices_that_were_gi
 }
 
 #[test]
+fn a_flattened_clone_is_read_though_a_recovery_brings_back_its_deleted_origin() {
+    with_snapshots(51_003_295, true);
+}
+
+#[test]
+fn guests_that_scan_get_what_was_written_last_and_the_same_twice() {
+    let given = Given {
+        scans: true,
+        ..Given::default()
+    };
+    for seed in 1..=3 {
+        let (report, _) = run_seed_with(seed, given, Keep::Hash);
+        assert_kept(&report);
+        assert_eq!(run_seed_with(seed, given, Keep::Hash).0.hash, report.hash);
+    }
+}
+
+#[test]
 fn a_forced_rollback_ends_though_the_guest_has_just_taken_the_volume_from_a_repair_worker() {
     with_snapshots(49_500_260, true);
 }

@@ -159,6 +159,9 @@ pub enum Event {
     Incarnation(IncarnationCard),
 }
 
+/// Some connections. Those of a write to three copies need no allocation.
+pub type Conns = smallvec::SmallVec<[ConnId; 3]>;
+
 /// What the core wants done, in this order.
 #[derive(Clone, Debug)]
 pub enum Action {
@@ -186,7 +189,7 @@ pub enum Action {
     /// peer's limits, so what the driver must buffer per connection is bounded by those.
     Send {
         /// On which connections.
-        to: Vec<ConnId>,
+        to: Conns,
         /// What.
         envelope: Envelope,
     },

@@ -164,6 +164,7 @@ impl ClientCore {
         }
         // The target of a migration has opened the volume long before, and its guest may know of a growth.
         volume.layer.grow(described.size.0);
+        volume.layer.attached();
         let (settings, lineage) = (volume.settings(), volume.feasible(lineage));
         let mut coordinator = match Coordinator::new(settings, grant, groups, self.config.limits.replication) {
             Ok(coordinator) => coordinator.with_lineage(lineage),
@@ -393,6 +394,9 @@ impl ClientCore {
             return;
         }
         self.touched.insert(handle);
+        if volume.scan_at.take_if(|at| *at <= now).is_some() {
+            volume.layer.age_scan();
+        }
         match &mut volume.phase {
             Phase::Attached(attachment) => {
                 attachment.coordinator.handle_timeout(now);
@@ -455,7 +459,7 @@ impl ClientCore {
             return;
         };
         match &mut volume.phase {
-            Phase::Attached(_) if volume.layer.operations() > 0 => {}
+            Phase::Attached(_) if !volume.layer.is_idle() => {}
             Phase::Attached(attachment) => {
                 if closing.step != ClosingStep::Release && attachment.awaits_equal_copies() {
                     let until = match closing.step {

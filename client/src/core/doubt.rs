@@ -41,6 +41,12 @@ impl Doubts {
         !self.devices.is_empty()
     }
 
+    /// Whether it is the answer to a read or write, and no device is doubted. It need not be weighed then.
+    pub(super) fn is_harmless(&self, answer: &Event) -> bool {
+        let is_io = |message: &Message| matches!(message, Message::Durable(_) | Message::ReadAnswer(_));
+        !self.are_open() && matches!(answer, Event::Answer { message, .. } if is_io(message))
+    }
+
     /// Decides about an answer. Answers of one device must come in order.
     pub(super) fn weigh(&mut self, device: DeviceId, mut answer: Event) -> Verdict {
         if let Event::Answer {

@@ -166,7 +166,16 @@ impl ClientCore {
     }
 
     /// Does what the touched gates want.
+    #[inline]
     pub(super) fn run_gates(&mut self) {
+        // This is called often, and the set is nearly always empty.
+        if !self.gates.touched.is_empty() {
+            self.run_touched_gates();
+        }
+    }
+
+    #[cold]
+    fn run_touched_gates(&mut self) {
         while let Some(id) = self.gates.touched.pop_first() {
             while let Some(effect) = self.entry(id).gate.poll_effect() {
                 self.do_for_gate(id, effect);

@@ -81,12 +81,8 @@ impl Attachment {
     /// Gives an operation to the coordinator. A write that devices would refuse waits for a larger capability.
     pub(super) fn submit(&mut self, now: Time, op: OpToken, operation: Operation) {
         let is_beyond = self.capabilities.is_beyond(operation.range());
-        if is_beyond
-            && !matches!(
-                operation,
-                Operation::Read { .. } | Operation::Status { .. } | Operation::List { .. }
-            )
-        {
+        // The question whether blocks are blank is the first step of a write.
+        if is_beyond && (!operation.is_read() || matches!(operation, Operation::Blank { .. })) {
             return self.capabilities.waiting.push((op, operation));
         }
         self.coordinator

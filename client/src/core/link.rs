@@ -4,8 +4,9 @@
 use cairn_proto::ids::{CommitSeq, DeviceId};
 use cairn_proto::message::{Damaged, Envelope, Hello, Message, PeerLimits, Purpose, features};
 use cairn_proto::replication::{self, RequestId};
+use smallvec::smallvec;
 
-use super::api::{Action, ConnId, VolumeHandle};
+use super::api::{Action, ConnId, Conns, VolumeHandle};
 use super::device::Link;
 use super::volume::Volume;
 use super::{ClientCore, Correlation};
@@ -76,7 +77,7 @@ impl ClientCore {
         };
         let hello = Message::Hello(self.hello(id));
         self.actions.push_back(Action::Send {
-            to: vec![conn],
+            to: smallvec![conn],
             envelope: Envelope::new(Correlation(0), hello),
         });
     }
@@ -173,7 +174,7 @@ impl ClientCore {
         let Link::Up { conn } = device.link else { return };
         while let Some(envelope) = device.next_queued(now) {
             self.actions.push_back(Action::Send {
-                to: vec![conn],
+                to: smallvec![conn],
                 envelope,
             });
         }
@@ -181,7 +182,7 @@ impl ClientCore {
 
     /// Sends a request to each of these devices, at once where there is room.
     pub(super) fn send(&mut self, to: &[DeviceId], asker: (VolumeHandle, RequestId), envelope: Envelope) {
-        let mut conns = Vec::with_capacity(to.len());
+        let mut conns = Conns::new();
         for id in to {
             // The device may have been lost since the coordinator made the request. The coordinator is told so too.
             let Some(device) = self.devices.get_mut(id) else {
@@ -295,7 +296,7 @@ impl ClientCore {
                 let device = self.devices.get_mut(&id).expect("the caller has it");
                 if let Some((conn, envelope)) = device.ping(now, &limits, correlation) {
                     self.actions.push_back(Action::Send {
-                        to: vec![conn],
+                        to: smallvec![conn],
                         envelope,
                     });
                 }

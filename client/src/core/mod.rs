@@ -44,7 +44,7 @@ use self::phase::Phase;
 use self::volume::{Closing, ClosingStep, Volume};
 use crate::gate::Gate;
 use crate::volume::Output;
-use crate::volume::api::{OpId, VolumeError, VolumeOp};
+use crate::volume::api::{AheadBytes, OpId, VolumeError, VolumeOp};
 
 /// The state machine of a client process: every volume that it serves, over one guest connection per device.
 pub struct ClientCore {
@@ -230,6 +230,15 @@ impl ClientCore {
         })
     }
 
+    /// How much the open volumes have read ahead and used since the last call.
+    pub fn take_ahead_bytes(&mut self) -> AheadBytes {
+        let each = self.volumes.values_mut().map(|volume| volume.layer.take_ahead_bytes());
+        each.fold(AheadBytes::default(), |sum, more| AheadBytes {
+            read: sum.read + more.read,
+            used: sum.used + more.used,
+        })
+    }
+
     fn advance(&mut self, now: Time) {
         assert!(now >= self.now, "time went back from {:?} to {now:?}", self.now);
         self.now = now;
@@ -283,8 +292,13 @@ impl ClientCore {
     }
 
     fn set_timer(&mut self, handle: VolumeHandle) {
-        let volume = self.volumes.get(&handle);
-        let at = volume.and_then(|volume| volume.timeout(&self.config.limits));
+        let limits = &self.config.limits;
+        let at = self.volumes.get_mut(&handle).and_then(|volume| {
+            if volume.layer.is_scanning() {
+                volume.scan_at.get_or_insert(self.now + limits.volume.ahead.patience);
+            }
+            volume.timeout(limits)
+        });
         self.timers.update(handle, at);
     }
 
@@ -341,7 +355,7 @@ impl ClientCore {
                     && let Some(device) = self.devices.get(&to[0])
                     && let Some(fitting) = volume.attachment().and_then(|it| it.capabilities.of(device.key))
                 {
-                    seal.capability = fitting;
+                    *seal.capability = fitting;
                 }
                 // Guests come before repairs.
                 let class = if volume.is_repair { Class::Repair } else { class };

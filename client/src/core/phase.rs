@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 use cairn_proto::ids::{DeviceId, Revision};
 use cairn_proto::replication::{self, Coordinator, OpToken, Operation};
-use cairn_proto::time::Time;
+use cairn_proto::time::{Time, earliest};
 
 use super::api::{GroupPhase, GroupStatus, Holding, MemberRole, MemberStatus, MetaQuestion, MetaRequestId};
 use super::backoff::Backoff;
@@ -166,6 +166,9 @@ impl Attachment {
 
     /// A device has answered the coordinator.
     pub(super) fn answered(&mut self, now: Time, device: DeviceId, answer: replication::Event) {
+        if self.doubts.is_harmless(&answer) {
+            return self.coordinator.handle(now, answer);
+        }
         match self.doubts.weigh(device, answer) {
             Verdict::Believed(answer) => self.coordinator.handle(now, answer),
             // The answer to an earlier question proves nothing.
@@ -182,8 +185,11 @@ impl Attachment {
     }
 
     fn timeout(&self, limits: &CoreLimits) -> Option<Time> {
-        let times = [self.coordinator.poll_timeout(), self.refresh_due(limits)];
-        times.into_iter().flatten().chain([self.reporting.next_at]).min()
+        earliest([
+            self.coordinator.poll_timeout(),
+            self.refresh_due(limits),
+            Some(self.reporting.next_at),
+        ])
     }
 
     /// Whether every group has `replicas` copies, in sync and equal, and no member is being filled.

@@ -321,7 +321,7 @@ impl Probe {
             (Some(FailureKind::NotSealed), Some(held)) if !peer.is_sealing => {
                 (peer.is_sealing, peer.unanswered) = (true, peer.unanswered + 1);
                 let capability = held.capability;
-                let seal = ProbeAction::Send(device, SEAL, Message::Seal(Seal { capability }));
+                let seal = ProbeAction::Send(device, SEAL, Message::Seal(Seal::new(capability)));
                 self.actions.push_back(seal);
             }
             _ => {}

@@ -6,6 +6,7 @@ use cairn_proto::frame::Class;
 use cairn_proto::ids::{Correlation, DeviceId};
 use cairn_proto::message::{Envelope, Hello, Message, Purpose};
 use cairn_proto::replication::{OpToken, Operation};
+use smallvec::smallvec;
 
 use super::ClientCore;
 use super::api::{Action, ConnId, DeviceEntry, MetaError, MetaQuestion, MetaReply, VolumeHandle};
@@ -158,7 +159,7 @@ impl ClientCore {
             ..self.hello(device)
         };
         self.actions.push_back(Action::Send {
-            to: vec![conn],
+            to: smallvec![conn],
             envelope: Envelope::new(Correlation(0), Message::Hello(hello)),
         });
     }

@@ -91,7 +91,10 @@ impl ClientCore {
     pub(super) fn show_card(&mut self, to: Vec<ConnId>) {
         if let Some(card) = self.card.clone().filter(|_| !to.is_empty()) {
             let envelope = Envelope::new(Correlation(0), Message::Incarnation(card.into()));
-            self.actions.push_back(Action::Send { to, envelope });
+            self.actions.push_back(Action::Send {
+                to: to.into(),
+                envelope,
+            });
         }
     }
 

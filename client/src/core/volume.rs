@@ -2,7 +2,7 @@
 
 use cairn_proto::collections::Map;
 use cairn_proto::replication::{Coordinator, VolumeSettings};
-use cairn_proto::time::Time;
+use cairn_proto::time::{Time, earliest};
 
 use super::api::{AttachmentPhase, VolumeDescription, VolumeHandle, VolumeStatus};
 use super::limits::CoreLimits;
@@ -25,6 +25,8 @@ pub(super) struct Volume {
     pub(super) only_probes: bool,
     /// The running writes that have passed the gate.
     pub(super) guest_writes: Map<OpId, SessionId>,
+    /// When the layer's scan is aged next.
+    pub(super) scan_at: Option<Time>,
     /// `None` until it is to be closed.
     pub(super) closing: Option<Closing>,
 }
@@ -55,6 +57,7 @@ impl Volume {
                 description.size.0,
                 description.encryption.clone(),
                 limits.volume,
+                limits.replication.planted,
             ),
             resolver: Resolver::of(handle, description.kind, limits.replication.planted),
             description,
@@ -62,6 +65,7 @@ impl Volume {
             is_repair: false,
             only_probes: true,
             guest_writes: Map::default(),
+            scan_at: None,
             closing: None,
         }
     }
@@ -93,12 +97,7 @@ impl Volume {
             ClosingStep::FinishOperations | ClosingStep::Release => closing.by,
         });
         let resolver = self.resolver.as_ref().and_then(|resolver| resolver.timeout());
-        self.phase
-            .timeout(limits)
-            .into_iter()
-            .chain(closing)
-            .chain(resolver)
-            .min()
+        earliest([self.phase.timeout(limits), closing, resolver, self.scan_at])
     }
 
     pub(super) fn status(&self) -> VolumeStatus {

@@ -11,7 +11,7 @@ use super::DeviceLoad;
 use super::directory::ThreadIndex;
 use super::socket::Calls;
 use crate::core::api::Notice;
-use crate::volume::api::VolumeOp;
+use crate::volume::api::{AheadBytes, VolumeOp};
 
 /// The kinds of operations, as metrics tell them apart.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -102,6 +102,8 @@ pub(super) struct Metrics {
     readv: Counter,
     writev: Counter,
     io_uring_enter: Counter,
+    read_ahead_bytes: Counter,
+    read_ahead_used_bytes: Counter,
     copied_bytes: Counter,
     copied_hole_blocks: Counter,
     pub(super) meta_questions: Counter,
@@ -150,6 +152,8 @@ impl Metrics {
             readv: counter!("cairn_client_system_calls_total", "call" => "readv"),
             writev: counter!("cairn_client_system_calls_total", "call" => "writev"),
             io_uring_enter: counter!("cairn_client_system_calls_total", "call" => "io_uring_enter"),
+            read_ahead_bytes: counter!("cairn_client_read_ahead_bytes_total"),
+            read_ahead_used_bytes: counter!("cairn_client_read_ahead_used_bytes_total"),
             copied_bytes: counter!("cairn_client_copied_bytes_total"),
             copied_hole_blocks: counter!("cairn_client_copied_hole_blocks_total"),
             meta_questions: counter!("cairn_client_meta_questions_total"),
@@ -181,6 +185,11 @@ impl Metrics {
         self.readv.increment(calls.readv);
         self.writev.increment(calls.writev);
         self.io_uring_enter.increment(calls.io_uring_enter);
+    }
+
+    pub(super) fn read_ahead(&self, bytes: AheadBytes) {
+        self.read_ahead_bytes.increment(bytes.read);
+        self.read_ahead_used_bytes.increment(bytes.used);
     }
 
     /// Something has happened to a volume.

@@ -55,6 +55,7 @@ pub(crate) use thread::Settings;
 
 use crate::core::ClientCore;
 use crate::core::api::{Action, Event, VolumeHandle};
+use crate::volume::api::AheadBytes;
 
 /// What the driver drives: [`ClientCore`], or a stand-in in tests.
 pub trait Core: Send + 'static {
@@ -75,6 +76,8 @@ pub trait Core: Send + 'static {
     fn size(&self, volume: VolumeHandle) -> Option<u64>;
     /// How it stands with the devices, for metrics.
     fn device_load(&self) -> DeviceLoad;
+    /// How much was read ahead and used since the last call, for metrics.
+    fn take_ahead_bytes(&mut self) -> AheadBytes;
 }
 
 impl Core for ClientCore {
@@ -114,6 +117,10 @@ impl Core for ClientCore {
             load.queued += queued;
         }
         load
+    }
+
+    fn take_ahead_bytes(&mut self) -> AheadBytes {
+        self.take_ahead_bytes()
     }
 }
 

@@ -36,7 +36,7 @@ use super::mailbox::{Command, Mailbox};
 use super::meta::Job;
 use super::*;
 use crate::core::api::{ConnId, MetaError, VolumeDescription, VolumeHandle};
-use crate::volume::api::{StatusExtent, VolumeError, VolumeOp, VolumeReply};
+use crate::volume::api::{AheadBytes, StatusExtent, VolumeError, VolumeOp, VolumeReply};
 
 const SIZE: usize = 16 << 20;
 const BOUND: Duration = Duration::from_secs(20);
@@ -183,6 +183,10 @@ impl Core for TestCore {
 
     fn device_load(&self) -> DeviceLoad {
         DeviceLoad::default()
+    }
+
+    fn take_ahead_bytes(&mut self) -> AheadBytes {
+        AheadBytes::default()
     }
 }
 
@@ -507,7 +511,7 @@ fn write(blocks: u32) -> Message {
 
     let (volume, generation) = (VolumeId(7), Generation::new(3).unwrap());
     let bytes = BlockBuf::copied_from(&vec![blocks as u8; blocks as usize * BLOCK_BYTES]).freeze();
-    let checksums = vec![Checksum(5); blocks as usize];
+    let checksums = vec![Checksum(5); blocks as usize].into();
     Message::Write(Write {
         holder: Holder { volume, generation },
         group: GroupIndex(0),
@@ -555,7 +559,7 @@ fn frames_go_to_every_device_and_come_back() {
     for number in 0..20 {
         let envelope = Envelope::new(Correlation(number), write.clone());
         world.act(Action::Send {
-            to: to.clone(),
+            to: to.clone().into(),
             envelope,
         });
     }
@@ -613,7 +617,10 @@ fn a_device_on_this_machine_is_reached_over_its_unix_socket() {
     for number in 0..8 {
         let envelope = Envelope::new(Correlation(number), write.clone());
         let to = vec![ConnId(1)];
-        world.act(Action::Send { to, envelope });
+        world.act(Action::Send {
+            to: to.into(),
+            envelope,
+        });
     }
     for number in 0..8 {
         let envelope = receive_frame(&mut stream);

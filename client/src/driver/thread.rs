@@ -730,6 +730,7 @@ impl<C: Core> Driver<C> {
         self.ask_for_waiting();
         self.check_vhost();
         self.report_reading();
+        self.metrics.read_ahead(self.core.take_ahead_bytes());
         self.metrics.publish();
         self.metrics.in_flight.set(self.pending.len() as f64);
         self.metrics.guests.set(self.guests as f64);

@@ -135,3 +135,12 @@ impl fmt::Display for VolumeError {
 }
 
 impl std::error::Error for VolumeError {}
+
+/// Counts of bytes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct AheadBytes {
+    /// Those that were read ahead.
+    pub read: u64,
+    /// Those that guests got out of them.
+    pub used: u64,
+}

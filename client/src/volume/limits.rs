@@ -1,5 +1,7 @@
 //! Bounds of a volume's data path.
 
+use std::time::Duration;
+
 use super::api::OP_BYTES_MAX;
 
 /// Bounds of one volume's data path. They can be set tiny for tests.
@@ -15,6 +17,22 @@ pub struct VolumeLimits {
     pub pieces_of_op_max: usize,
     /// Operations that may wait before a well-behaved export stops to submit; see `has_room`.
     pub waiting_max: usize,
+    /// Bounds of read-ahead.
+    pub ahead: AheadLimits,
+}
+
+/// Bounds of read-ahead.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct AheadLimits {
+    /// Bytes that are read ahead in one request: a power of two, from a block to 1 MiB. Read-ahead starts after the
+    /// guest has read this many bytes in order.
+    pub window_bytes: u64,
+    /// How far the layer reads ahead, in bytes.
+    pub bytes_max: u64,
+    /// A read elsewhere ends a scan if it has so many bytes. Smaller ones may be another program's.
+    pub ending_bytes: u64,
+    /// A scan that stands still ends after one to two times this duration.
+    pub patience: Duration,
 }
 
 impl VolumeLimits {
@@ -25,6 +43,12 @@ impl VolumeLimits {
         pieces_max: 1024,
         pieces_of_op_max: 64,
         waiting_max: 64,
+        ahead: AheadLimits {
+            window_bytes: 256 << 10,
+            bytes_max: 1 << 20,
+            ending_bytes: 64 << 10,
+            patience: Duration::from_secs(1),
+        },
     };
 }
 
@@ -33,6 +57,9 @@ impl Default for VolumeLimits {
         VolumeLimits::DEFAULT
     }
 }
+
+/// Reads ahead of one volume that are under way at a time.
+pub const WINDOWS_READING_MAX: usize = 8;
 
 /// Chunks that one block-status answer covers at the most.
 pub const STATUS_CHUNKS_MAX: u64 = 64;

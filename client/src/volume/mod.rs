@@ -4,9 +4,12 @@
 //! overlap run one after the other. A piece that writes a part of a block reads the block first, and writes all of it
 //! (rule 15). A piece of zeroes first asks whether its blocks are blank, and then writes nothing (rule 54).
 //!
-//! Reading order: [`api`] (the seam to exports), `piece` (splitting), `order` (overlaps), this file, [`crypt`].
+//! Reading order: [`api`] (the seam to exports), `piece` (splitting), `order` (overlaps), this file, `assemble`
+//! (bytes out of blocks), `ahead` (scans), [`crypt`].
 
+mod ahead;
 pub mod api;
+mod assemble;
 pub mod crypt;
 pub mod limits;
 mod order;
@@ -17,22 +20,22 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use cairn_crypt::VolumeKey;
 use cairn_proto::block::Content;
-use cairn_proto::buffer::BlockBuf;
 use cairn_proto::checksum::{block_checksum, range_checksums};
 use cairn_proto::ids::VolumeId;
 use cairn_proto::limits::{BLOCK_BYTES, CHUNK_BYTES};
+use cairn_proto::planted::Planted;
 use cairn_proto::replication::{Listed, OpError, OpToken, Operation, Outcome, ReadOutcome};
 use cairn_proto::units::BlockRange;
 use slab::Slab;
+use smallvec::SmallVec;
 
-use self::api::{OP_BYTES_MAX, OpId, STATUS_EXTENTS_MAX, StatusExtent, VolumeError, VolumeOp, VolumeReply};
+use self::ahead::{Found, ReadAhead};
+use self::api::{AheadBytes, OP_BYTES_MAX, OpId, VolumeError, VolumeOp, VolumeReply};
+use self::assemble::{extents, merge, trimmed};
 use self::crypt::Encryption;
 use self::limits::{STATUS_CHUNKS_MAX, VolumeLimits};
 use self::order::Order;
 use self::piece::{Span, Work};
-
-/// The memory that all holes share.
-static ZEROES: [u8; 64 << 10] = [0; 64 << 10];
 
 /// What the layer wants done.
 #[derive(Clone, Debug)]
@@ -60,6 +63,10 @@ pub struct VolumeLayer {
     /// What each of the coordinator's operations is for. Its token is the key.
     parts: Slab<Part>,
     order: Order,
+    ahead: ReadAhead,
+    /// Pieces whose blocks are being read ahead.
+    window_waiters: Vec<PieceKey>,
+    planted: Planted,
     op_bytes: u64,
     output: VecDeque<Output>,
     /// Why nothing is served any more.
@@ -89,7 +96,7 @@ struct Op {
     active: usize,
     error: Option<VolumeError>,
     /// Results of reads, by piece.
-    read: Vec<Vec<Bytes>>,
+    read: SmallVec<[Vec<Bytes>; 1]>,
     /// Results of block status, by piece.
     status: Vec<Vec<(u32, bool)>>,
 }
@@ -115,11 +122,19 @@ enum Part {
     Blank(PieceKey),
     /// The read of one of its partial blocks.
     Before(PieceKey, BlockRange),
+    /// A window that is read ahead.
+    Ahead(Span),
 }
 
 impl VolumeLayer {
     /// A volume of so many bytes.
-    pub fn new(volume: VolumeId, size: u64, encryption: Encryption, limits: VolumeLimits) -> VolumeLayer {
+    pub fn new(
+        volume: VolumeId,
+        size: u64,
+        encryption: Encryption,
+        limits: VolumeLimits,
+        planted: Planted,
+    ) -> VolumeLayer {
         VolumeLayer {
             volume,
             size,
@@ -132,6 +147,9 @@ impl VolumeLayer {
             pieces: Slab::new(),
             parts: Slab::new(),
             order: Order::default(),
+            ahead: ReadAhead::new(limits.ahead),
+            window_waiters: Vec::new(),
+            planted,
             op_bytes: 0,
             output: VecDeque::new(),
             closed: None,
@@ -194,6 +212,32 @@ impl VolumeLayer {
         self.waiting.len() + self.ops.len()
     }
 
+    /// Whether it waits for nothing, not even for a read ahead.
+    pub fn is_idle(&self) -> bool {
+        self.operations() == 0 && self.parts.is_empty()
+    }
+
+    /// This client is the volume's only writer until [`repeat`](Self::repeat) or [`close`](Self::close). So the layer
+    /// may read ahead.
+    pub fn attached(&mut self) {
+        self.ahead.allow();
+    }
+
+    /// Whether the guest reads in order. Then [`age_scan`](Self::age_scan) must be called now and then.
+    pub fn is_scanning(&self) -> bool {
+        self.ahead.is_scanning()
+    }
+
+    /// Frees what was read ahead, unless the scan has gone on since the last call.
+    pub fn age_scan(&mut self) {
+        self.ahead.age();
+    }
+
+    /// How much was read ahead and used since the last call.
+    pub fn take_ahead_bytes(&mut self) -> AheadBytes {
+        self.ahead.take_bytes()
+    }
+
     /// Operations without a permit.
     pub fn waiting(&self) -> usize {
         self.waiting.len()
@@ -250,6 +294,7 @@ impl VolumeLayer {
             let range = match *part {
                 Part::Whole(piece) | Part::Blank(piece) => self.pieces[piece.0].span.blocks(),
                 Part::Before(_, block) => block,
+                Part::Ahead(window) => window.blocks(),
             };
             self.encryption.decrypt(range, read)?;
         }
@@ -288,6 +333,9 @@ impl VolumeLayer {
             (Part::Blank(piece), Ok(_)) => self.read_partial_blocks(piece),
             (Part::Whole(piece) | Part::Blank(piece), Err(error)) => self.end_piece(piece, Some(error)),
             (Part::Before(piece, _), Err(error)) => self.before_failed(piece, error),
+            (Part::Ahead(window), Ok(Outcome::Read(read))) => self.end_window(token, window, Some(read)),
+            // The guest's own read will tell what is wrong.
+            (Part::Ahead(window), _) => self.end_window(token, window, None),
         }
         self.pump();
         self.admit();
@@ -296,11 +344,13 @@ impl VolumeLayer {
     /// Starts once more what the coordinator has not ended. The next coordinator does it.
     pub fn repeat(&mut self) {
         self.output.retain(|output| matches!(output, Output::Reply(..)));
-        for (_, part) in std::mem::take(&mut self.parts) {
+        self.ahead.forbid();
+        for (token, part) in std::mem::take(&mut self.parts) {
             match part {
                 Part::Whole(piece) => self.ask_piece(piece),
                 Part::Blank(piece) => self.start_piece(piece),
                 Part::Before(_, range) => self.start(part, Operation::Read { range }),
+                Part::Ahead(window) => self.end_window(OpToken(token as u64), window, None),
             }
         }
     }
@@ -313,6 +363,8 @@ impl VolumeLayer {
         self.keyless.clear();
         self.unsplit.clear();
         self.order = Order::default();
+        self.ahead.forbid();
+        self.window_waiters.clear();
         self.op_bytes = 0;
         self.output.retain(|output| matches!(output, Output::Reply(..)));
         let ops = std::mem::take(&mut self.ops).into_iter().map(|(_, op)| op.id);
@@ -377,8 +429,41 @@ impl VolumeLayer {
                 return;
             }
             let (id, request) = self.waiting.pop_front().expect("it was just seen");
+            let goes_on = matches!(request, VolumeOp::Read { offset, .. } if self.ahead.note_read(offset, bytes));
             self.start_op(id, request, bytes);
             self.pump();
+            // A guest with more than `bytes_max` in flight keeps the devices busy by itself.
+            if goes_on && self.op_bytes <= self.limits.ahead.bytes_max {
+                self.read_ahead();
+            }
+        }
+    }
+
+    /// Starts the reads that the scan will need next.
+    fn read_ahead(&mut self) {
+        while let Some(window) = self.ahead.next_window(self.size) {
+            let range = window.blocks();
+            // A window never waits for its turn: a read could wait for the window, which waits for a write, which waits
+            // for that read.
+            if self.order.enter_ahead(range) {
+                let token = OpToken(self.parts.insert(Part::Ahead(window)) as u64);
+                self.output
+                    .push_back(Output::Start(token, Operation::ReadAhead { range }));
+                self.ahead.began(token, window);
+            }
+        }
+    }
+
+    /// A window was read, or skipped.
+    fn end_window(&mut self, token: OpToken, window: Span, read: Option<ReadOutcome>) {
+        self.ahead.ended(token, read.map(|read| trimmed(window, read)));
+        let mut next = Vec::new();
+        self.order.leave(None, window.blocks(), |piece| next.push(piece));
+        for piece in std::mem::take(&mut self.window_waiters) {
+            self.ask_piece(piece);
+        }
+        for piece in next {
+            self.start_piece(piece);
         }
     }
 
@@ -413,7 +498,7 @@ impl VolumeLayer {
             made: 0,
             active: 0,
             error: None,
-            read: Vec::new(),
+            read: SmallVec::new(),
             status: Vec::new(),
         };
         self.unsplit.push_back(OpKey(self.ops.insert(op)));
@@ -453,6 +538,9 @@ impl VolumeLayer {
                 Work::Write(_) | Work::Zero | Work::Discard => {}
             }
             let exclusive = !matches!(op.work, Work::Read | Work::Status | Work::Changes(_));
+            if exclusive && !self.planted.is(Planted::AheadAfterWrite) {
+                self.ahead.forget(span);
+            }
             let piece = Piece {
                 op: key,
                 index,
@@ -501,7 +589,17 @@ impl VolumeLayer {
         let piece = &self.pieces[key.0];
         let range = piece.span.blocks();
         match &self.ops[piece.op.0].work {
-            Work::Read => self.start(Part::Whole(key), Operation::Read { range }),
+            Work::Read => match self.ahead.take(piece.span) {
+                Found::Nothing => self.start(Part::Whole(key), Operation::Read { range }),
+                Found::Soon => self.window_waiters.push(key),
+                Found::Bytes(bytes) => {
+                    self.ops[piece.op.0].read[piece.index] = bytes;
+                    if self.planted.is(Planted::AheadUnconfirmed) {
+                        return self.end_piece(key, None);
+                    }
+                    self.start(Part::Whole(key), Operation::Confirm { range });
+                }
+            },
             Work::Changes(above) => self.start(Part::Whole(key), Operation::List { range, above: *above }),
             Work::Status => self.start(Part::Whole(key), Operation::Status { range }),
             Work::Write(_) | Work::Zero | Work::Discard => self.write_piece(key),
@@ -588,9 +686,9 @@ impl VolumeLayer {
         let piece = &self.pieces[key.0];
         let op = self.ops.get_mut(piece.op.0).expect("an operation outlives its pieces");
         match outcome {
-            Outcome::Written => {}
-            Outcome::Blank(_) | Outcome::Confirmed => panic!("a piece ended as {outcome:?}"),
-            Outcome::Read(read) => op.read[piece.index] = trimmed(piece.span, &read),
+            Outcome::Written | Outcome::Confirmed => {}
+            Outcome::Blank(_) | Outcome::Skipped => panic!("a piece ended as {outcome:?}"),
+            Outcome::Read(read) => op.read[piece.index] = trimmed(piece.span, read),
             Outcome::Listed(runs) => {
                 let changed = runs.into_iter().map(|(count, kind)| (count, kind != Listed::Nothing));
                 op.status[piece.index] = changed.collect();
@@ -604,7 +702,8 @@ impl VolumeLayer {
     fn end_piece(&mut self, key: PieceKey, error: Option<OpError>) {
         let piece = self.pieces.remove(key.0);
         let mut next = Vec::new();
-        self.order.leave(key, piece.span.blocks(), |piece| next.push(piece));
+        self.order
+            .leave(Some(key), piece.span.blocks(), |piece| next.push(piece));
         let op = self.ops.get_mut(piece.op.0).expect("an operation outlives its pieces");
         op.active -= 1;
         if let Some(error) = error {
@@ -623,11 +722,12 @@ impl VolumeLayer {
         if op.active > 0 || !split {
             return;
         }
-        let op = self.ops.remove(key.0);
+        let mut op = self.ops.remove(key.0);
         self.unsplit.retain(|other| *other != key);
         self.op_bytes -= op.permit_bytes;
         let result = match (op.error, &op.work) {
             (Some(error), _) => Err(error),
+            (None, Work::Read) if op.read.len() == 1 => Ok(VolumeReply::Read(op.read.swap_remove(0))),
             (None, Work::Read) => Ok(VolumeReply::Read(op.read.into_iter().flatten().collect())),
             (None, Work::Status | Work::Changes(_)) => {
                 Ok(VolumeReply::BlockStatus(extents(op.start, op.end, &op.status)))
@@ -649,105 +749,6 @@ fn volume_error(error: OpError) -> VolumeError {
                 .to_string(),
         ),
     }
-}
-
-/// The blocks of a piece: what partial blocks held, with the operation's bytes (or zeroes) over it.
-fn merge(piece: &Piece, own: Option<&Bytes>) -> Bytes {
-    let (span, range) = (piece.span, piece.span.blocks());
-    let mut merged = BlockBuf::zeroed(range.count() as usize);
-    for (block, before) in &piece.before {
-        if let Some(before) = before {
-            let at = (block.start() - range.start()) as usize * BLOCK_BYTES;
-            merged[at..at + BLOCK_BYTES].copy_from_slice(before);
-        }
-    }
-    let target = &mut merged[span.head()..span.head() + span.length as usize];
-    match own {
-        Some(own) => target.copy_from_slice(own),
-        None => target.fill(0),
-    }
-    merged.freeze()
-}
-
-/// What was read of a piece, without the bytes around it: data as it came, holes from a shared page of zeroes.
-fn trimmed(span: Span, read: &ReadOutcome) -> Vec<Bytes> {
-    let mut pieces: Vec<Bytes> = Vec::new();
-    let mut data = Pieces {
-        pieces: &read.bytes,
-        index: 0,
-        offset: 0,
-    };
-    let same = |a: &cairn_proto::block::BlockState, b: &cairn_proto::block::BlockState| {
-        matches!(a.content, Content::Data(_)) == matches!(b.content, Content::Data(_))
-    };
-    for run in read.blocks.chunk_by(same) {
-        let bytes = run.len() * BLOCK_BYTES;
-        if matches!(run[0].content, Content::Data(_)) {
-            data.take(bytes, &mut pieces);
-        } else {
-            let mut left = bytes;
-            while left > 0 {
-                let count = left.min(ZEROES.len());
-                pieces.push(Bytes::from_static(&ZEROES).slice(..count));
-                left -= count;
-            }
-        }
-    }
-    cut(&mut pieces, span.head(), span.tail());
-    pieces
-}
-
-/// Bytes that lie in pieces, taken from the front.
-struct Pieces<'a> {
-    pieces: &'a [Bytes],
-    index: usize,
-    offset: usize,
-}
-
-impl Pieces<'_> {
-    fn take(&mut self, mut bytes: usize, out: &mut Vec<Bytes>) {
-        while bytes > 0 {
-            let piece = &self.pieces[self.index];
-            let count = bytes.min(piece.len() - self.offset);
-            if count > 0 {
-                out.push(piece.slice(self.offset..self.offset + count));
-            }
-            self.offset += count;
-            bytes -= count;
-            if self.offset == piece.len() {
-                (self.index, self.offset) = (self.index + 1, 0);
-            }
-        }
-    }
-}
-
-/// Drops bytes at both ends; both are less than a block, and no piece is smaller than one.
-fn cut(pieces: &mut [Bytes], head: usize, tail: usize) {
-    if let Some(first) = pieces.first_mut() {
-        *first = first.slice(head..);
-    }
-    if let Some(last) = pieces.last_mut() {
-        *last = last.slice(..last.len() - tail);
-    }
-}
-
-/// Runs of blocks as extents of bytes, within what was asked and as many as fit an answer.
-fn extents(start: u64, end: u64, chunks: &[Vec<(u32, bool)>]) -> Vec<StatusExtent> {
-    let mut at = start / BLOCK_BYTES as u64 * BLOCK_BYTES as u64;
-    let mut extents: Vec<StatusExtent> = Vec::new();
-    for (blocks, data) in chunks.iter().flatten().copied() {
-        let run_end = at + u64::from(blocks) * BLOCK_BYTES as u64;
-        let length = run_end.min(end).saturating_sub(at.max(start));
-        at = run_end;
-        let full = extents.len() == STATUS_EXTENTS_MAX;
-        match extents.last_mut() {
-            _ if length == 0 => {}
-            Some(last) if last.data == data => last.length += length,
-            _ if full => break,
-            _ => extents.push(StatusExtent { length, data }),
-        }
-    }
-    extents
 }
 
 #[cfg(test)]

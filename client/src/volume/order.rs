@@ -14,10 +14,13 @@ pub(super) struct Order {
     chunks: BTreeMap<ChunkIndex, Vec<Entry>>,
     /// Empty lists, kept for other chunks to save allocations.
     spare: Vec<Vec<Entry>>,
+    /// How many entries are exclusive. Without any, no entry waits.
+    exclusive: usize,
 }
 
 struct Entry {
-    piece: PieceKey,
+    /// `None` for a read ahead.
+    piece: Option<PieceKey>,
     range: BlockRange,
     exclusive: bool,
     /// How many earlier entries it must wait for.
@@ -33,6 +36,16 @@ impl Entry {
 impl Order {
     /// Queues a piece for its blocks. True if it has them at once.
     pub(super) fn enter(&mut self, piece: PieceKey, range: BlockRange, exclusive: bool) -> bool {
+        self.push(Some(piece), range, exclusive)
+    }
+
+    /// Gives blocks to a read ahead, unless it would have to wait for them.
+    pub(super) fn enter_ahead(&mut self, range: BlockRange) -> bool {
+        let mut entries = self.chunks.get(&range.chunk()).into_iter().flatten();
+        !entries.any(|entry| entry.exclusive && entry.range.overlaps(&range)) && self.push(None, range, false)
+    }
+
+    fn push(&mut self, piece: Option<PieceKey>, range: BlockRange, exclusive: bool) -> bool {
         let fresh = || self.spare.pop().unwrap_or_default();
         let entries = self.chunks.entry(range.chunk()).or_insert_with(fresh);
         let mut entry = Entry {
@@ -41,24 +54,31 @@ impl Order {
             exclusive,
             blockers: 0,
         };
-        entry.blockers = entries.iter().filter(|earlier| earlier.conflicts(&entry)).count();
+        self.exclusive += usize::from(exclusive);
+        if self.exclusive > 0 {
+            entry.blockers = entries.iter().filter(|earlier| earlier.conflicts(&entry)).count();
+        }
         let free = entry.blockers == 0;
         entries.push(entry);
         free
     }
 
-    /// A piece gives its blocks back. Calls `next` with each piece that has its blocks from now on.
-    pub(super) fn leave(&mut self, piece: PieceKey, range: BlockRange, mut next: impl FnMut(PieceKey)) {
+    /// A piece or a read ahead gives its blocks back. Calls `next` with each piece that has its blocks from now on.
+    pub(super) fn leave(&mut self, piece: Option<PieceKey>, range: BlockRange, mut next: impl FnMut(PieceKey)) {
         let entries = self.chunks.get_mut(&range.chunk()).expect("who leaves has entered");
-        let position = entries.iter().position(|entry| entry.piece == piece);
+        let position = entries
+            .iter()
+            .position(|entry| entry.piece == piece && entry.range == range);
         let position = position.expect("who leaves has entered");
         let left = entries.remove(position);
         assert_eq!(left.blockers, 0, "{piece:?} worked on {range} before its turn");
-        for entry in &mut entries[position..] {
+        let later = if self.exclusive > 0 { position } else { entries.len() };
+        self.exclusive -= usize::from(left.exclusive);
+        for entry in &mut entries[later..] {
             if left.conflicts(entry) {
                 entry.blockers -= 1;
                 if entry.blockers == 0 {
-                    next(entry.piece);
+                    next(entry.piece.expect("a read ahead never waits"));
                 }
             }
         }
@@ -88,7 +108,7 @@ mod tests {
 
     fn leave(order: &mut Order, piece: usize, range: BlockRange) -> Vec<usize> {
         let mut freed = Vec::new();
-        order.leave(PieceKey(piece), range, |piece| freed.push(piece.0));
+        order.leave(Some(PieceKey(piece)), range, |piece| freed.push(piece.0));
         freed
     }
 

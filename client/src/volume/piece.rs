@@ -31,6 +31,17 @@ impl Span {
         self.offset + self.length
     }
 
+    /// How many bytes are in both.
+    pub(super) fn common_bytes(&self, other: Span) -> u64 {
+        self.end()
+            .min(other.end())
+            .saturating_sub(self.offset.max(other.offset))
+    }
+
+    pub(super) fn overlaps(&self, other: Span) -> bool {
+        self.common_bytes(other) > 0
+    }
+
     /// The blocks that it touches.
     pub(super) fn blocks(&self) -> BlockRange {
         let chunk = self.offset / CHUNK_BYTES;

@@ -7,7 +7,10 @@ use cairn_proto::checksum::Checksum;
 use cairn_proto::ids::Version;
 use proptest::prelude::*;
 
+use super::api::StatusExtent;
 use super::*;
+
+mod ahead;
 
 const SIZE: u64 = 2 * CHUNK_BYTES;
 
@@ -46,7 +49,7 @@ impl Blocks {
     fn act(&mut self, operation: Operation) -> Outcome {
         let range = operation.range();
         match operation {
-            Operation::Read { .. } => {
+            Operation::Read { .. } | Operation::ReadAhead { .. } => {
                 let state = |content| BlockState {
                     content,
                     version: Version::ZERO,
@@ -85,7 +88,8 @@ impl Blocks {
             Operation::Blank { .. } => {
                 Outcome::Blank(Blocks::numbers(range).all(|number| !matches!(self.held.get(&number), Some(Some(_)))))
             }
-            Operation::List { .. } | Operation::Confirm { .. } => unreachable!("this volume has no snapshots"),
+            Operation::Confirm { .. } => Outcome::Confirmed,
+            Operation::List { .. } => unreachable!("this volume has no snapshots"),
             Operation::Status { .. } => {
                 let data = Blocks::numbers(range).map(|number| matches!(self.held.get(&number), Some(Some(_))));
                 let data: Vec<bool> = data.collect();
@@ -108,7 +112,7 @@ struct Bench {
 impl Bench {
     fn new(limits: VolumeLimits) -> Bench {
         Bench {
-            layer: VolumeLayer::new(VolumeId(1), SIZE, Encryption::None, limits),
+            layer: VolumeLayer::new(VolumeId(1), SIZE, Encryption::None, limits, Planted::Nothing),
             blocks: Blocks::default(),
             replies: BTreeMap::new(),
         }

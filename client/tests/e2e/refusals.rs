@@ -356,7 +356,7 @@ fn a_seal_without_a_valid_capability_fences_nobody() {
             let key = ClusterKey([0x55; 32]);
             let capability = Grant::of_any_size(VolumeId(volume), generation, Rights::Write, me.key().fingerprint)
                 .sign(&key.root(), cluster);
-            let seal = Message::Seal(Seal { capability });
+            let seal = Message::Seal(Seal::new(capability));
             send(&mut stream, &Envelope::new(Correlation(2 + volume), seal));
             match read_frame(&mut stream) {
                 Some(Message::Failed(failed)) => assert_eq!(failed.kind, FailureKind::Unauthorized, "{failed}"),

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use super::{Blocks, Holder, get_group_index, no_data};
 use crate::block::{Cursor, Run};
 use crate::codec::{DecodeError, Put, Reader};
+use crate::frame::DataPart;
 use crate::ids::{CommitSeq, GroupIndex, Version};
 use crate::limits::COLLECT_RUNS_MAX;
 
@@ -26,7 +27,7 @@ pub struct Collect {
 }
 
 impl Collect {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) -> Vec<Bytes> {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) -> DataPart {
         self.holder.encode(out);
         out.put_u8(self.group.0);
         out.put_bytes(&[0; 3]);
@@ -34,7 +35,7 @@ impl Collect {
         self.from.encode(out);
         self.to.encode(out);
         self.blocks.encode(out);
-        Vec::new()
+        DataPart::new()
     }
 
     pub(super) fn decode(reader: &mut Reader<'_>, data: Bytes) -> Result<Collect, DecodeError> {
@@ -65,7 +66,7 @@ pub struct Collected {
 }
 
 impl Collected {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) -> Vec<Bytes> {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) -> DataPart {
         out.put_u64(self.commit.0);
         out.put_u32(u32::try_from(self.runs.len()).expect("an answer is bounded"));
         out.put_u8(u8::from(self.next.is_some()));
@@ -73,7 +74,7 @@ impl Collected {
         self.next.unwrap_or_default().encode(out);
         out.put_u32(0);
         self.runs.iter().for_each(|run| run.encode(out));
-        Vec::new()
+        DataPart::new()
     }
 
     pub(super) fn decode(reader: &mut Reader<'_>, data: Bytes) -> Result<Collected, DecodeError> {

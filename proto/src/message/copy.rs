@@ -5,6 +5,7 @@ use bytes::Bytes;
 use super::{Holder, check_blocks_bounded, data_of_blocks, get_place, put_place};
 use crate::block::{Apply, BlockState, Content};
 use crate::codec::{DecodeError, Put, Reader};
+use crate::frame::DataPart;
 use crate::ids::{GroupIndex, Layer, TableNumber};
 use crate::units::BlockRange;
 
@@ -72,7 +73,7 @@ impl Copy {
         self.source.apply(self.holder)
     }
 
-    pub(super) fn encode(&self, out: &mut Vec<u8>) -> Vec<Bytes> {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) -> DataPart {
         assert_eq!(
             self.blocks.len(),
             self.range.count() as usize,
@@ -85,9 +86,9 @@ impl Copy {
         out.put_u32(self.table.0);
         self.blocks.iter().for_each(|block| block.encode(out));
         if self.bytes.is_empty() {
-            Vec::new()
+            DataPart::new()
         } else {
-            vec![self.bytes.clone()]
+            [self.bytes.clone()].into()
         }
     }
 

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use super::{CopySource, Holder, get_place, no_data, put_place};
 use crate::block::{Apply, BlockState, Content};
 use crate::codec::{DecodeError, Put, Reader};
+use crate::frame::DataPart;
 use crate::ids::{GroupIndex, Layer, TableNumber};
 use crate::units::BlockRange;
 
@@ -35,14 +36,14 @@ impl CopyHole {
         self.source.apply(self.holder)
     }
 
-    pub(super) fn encode(&self, out: &mut Vec<u8>) -> Vec<Bytes> {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) -> DataPart {
         assert!(self.state.content.is_hole(), "{:?} is no hole", self.state);
         self.holder.encode(out);
         put_place(out, self.group, self.layer, self.range);
         self.source.encode(out);
         out.put_u32(self.table.0);
         self.state.encode(out);
-        Vec::new()
+        DataPart::new()
     }
 
     pub(super) fn decode(reader: &mut Reader<'_>, data: Bytes) -> Result<CopyHole, DecodeError> {

@@ -5,6 +5,7 @@ use bytes::Bytes;
 
 use super::{Holder, get_group_index, no_data};
 use crate::codec::{DecodeError, Put, Reader};
+use crate::frame::DataPart;
 use crate::ids::{ChunkIndex, GroupIndex, Layer};
 use crate::limits::DAMAGED_RUNS_MAX;
 use crate::units::BlockRange;
@@ -21,7 +22,7 @@ pub struct Damaged {
 }
 
 impl Damaged {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) -> Vec<Bytes> {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) -> DataPart {
         let count = self.runs.len();
         assert!((1..=DAMAGED_RUNS_MAX).contains(&count), "{count} runs in one message");
         self.holder.encode(out);
@@ -35,7 +36,7 @@ impl Damaged {
             out.put_u32(range.start());
             out.put_u32(range.count());
         }
-        Vec::new()
+        DataPart::new()
     }
 
     pub(super) fn decode(reader: &mut Reader<'_>, data: Bytes) -> Result<Damaged, DecodeError> {

@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use super::no_data;
 use crate::codec::{DecodeError, Put, Reader};
+use crate::frame::DataPart;
 use crate::ids::Generation;
 
 /// Bytes of the words at the most.
@@ -124,13 +125,13 @@ impl Failed {
         }
     }
 
-    pub(super) fn encode(&self, out: &mut Vec<u8>) -> Vec<Bytes> {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) -> DataPart {
         out.put_u16(self.kind as u16);
         out.put_u16(0);
         out.put_u32(self.seen.get());
         out.put_u32(self.words.len() as u32);
         out.put_bytes(self.words.as_bytes());
-        Vec::new()
+        DataPart::new()
     }
 
     pub(super) fn decode(reader: &mut Reader<'_>, data: Bytes) -> Result<Failed, DecodeError> {

@@ -11,6 +11,7 @@ use crate::buffer::joined;
 use crate::capability::Capability;
 use crate::card::DeviceCard;
 use crate::codec::{DecodeError, Put, Reader};
+use crate::frame::DataPart;
 use crate::ids::{CommitSeq, GroupIndex, Layer, TableNumber};
 use crate::units::BlockRange;
 
@@ -82,7 +83,7 @@ impl Fetch {
         })
     }
 
-    pub(super) fn encode(&self, out: &mut Vec<u8>) -> Vec<Bytes> {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) -> DataPart {
         self.holder.encode(out);
         put_place(out, self.group, self.layer, self.range);
         self.why.encode(out);
@@ -91,7 +92,7 @@ impl Fetch {
         out.put_u64(self.commit.0);
         self.capability.encode(out);
         self.from.encode(out);
-        Vec::new()
+        DataPart::new()
     }
 
     pub(super) fn decode(reader: &mut Reader<'_>, data: Bytes) -> Result<Fetch, DecodeError> {

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use super::no_data;
 use crate::capability::Capability;
 use crate::codec::{DecodeError, Put, Reader};
+use crate::frame::DataPart;
 use crate::ids::{ClientId, ClusterId, CommitSeq, DeviceId, DeviceUuid, Incarnation};
 use crate::limits::{
     FRAME_CONTROL_BYTES_MAX, FRAME_DATA_BYTES_MAX, REQUEST_BYTES_IN_FLIGHT_MAX, REQUESTS_IN_FLIGHT_MAX,
@@ -95,7 +96,7 @@ impl Hello {
         (newest >= self.version_min.max(other.version_min)).then_some(newest)
     }
 
-    pub(super) fn encode(&self, out: &mut Vec<u8>) -> Vec<Bytes> {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) -> DataPart {
         out.put_u16(self.version_min);
         out.put_u16(self.version_max);
         out.put_u8(self.purpose as u8);
@@ -116,7 +117,7 @@ impl Hello {
         if let Some(capability) = &self.capability {
             capability.encode(out);
         }
-        Vec::new()
+        DataPart::new()
     }
 
     pub(super) fn decode(reader: &mut Reader<'_>, data: Bytes) -> Result<Hello, DecodeError> {

@@ -5,28 +5,34 @@ use bytes::Bytes;
 use super::{Holder, get_group_index, no_data};
 use crate::capability::Capability;
 use crate::codec::{DecodeError, Put, Reader};
+use crate::frame::DataPart;
 use crate::ids::{GroupIndex, Version};
 use crate::replication::GroupConfig;
 
 /// Make the generation of a capability durable; refuse every lower one from then on (rule 3). Answered only when every
 /// read grant given to an older holder has run out (rule 8).
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Seal {
-    /// The grant, with its proof.
-    pub capability: Capability,
+    /// The grant, with its proof. In a box, because each message takes as much memory as the largest.
+    pub capability: Box<Capability>,
 }
 
 impl Seal {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) -> Vec<Bytes> {
+    /// The seal of this capability's generation.
+    pub fn new(capability: Capability) -> Seal {
+        Seal {
+            capability: Box::new(capability),
+        }
+    }
+
+    pub(super) fn encode(&self, out: &mut Vec<u8>) -> DataPart {
         self.capability.encode(out);
-        Vec::new()
+        DataPart::new()
     }
 
     pub(super) fn decode(reader: &mut Reader<'_>, data: Bytes) -> Result<Seal, DecodeError> {
         no_data(&data)?;
-        Ok(Seal {
-            capability: Capability::decode(reader)?,
-        })
+        Ok(Seal::new(Capability::decode(reader)?))
     }
 }
 
@@ -38,9 +44,9 @@ pub struct Sealed {
 }
 
 impl Sealed {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) -> Vec<Bytes> {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) -> DataPart {
         self.holder.encode(out);
-        Vec::new()
+        DataPart::new()
     }
 
     pub(super) fn decode(reader: &mut Reader<'_>, data: Bytes) -> Result<Sealed, DecodeError> {
@@ -86,14 +92,14 @@ pub struct Join {
 }
 
 impl Join {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) -> Vec<Bytes> {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) -> DataPart {
         self.holder.encode(out);
         out.put_u8(self.group.0);
         out.put_bytes(&[0; 3]);
         out.put_u8(self.role as u8);
         out.put_bytes(&[0; 7]);
         self.config.encode(out);
-        Vec::new()
+        DataPart::new()
     }
 
     pub(super) fn decode(reader: &mut Reader<'_>, data: Bytes) -> Result<Join, DecodeError> {
@@ -125,14 +131,14 @@ pub struct Joined {
 }
 
 impl Joined {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) -> Vec<Bytes> {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) -> DataPart {
         self.holder.encode(out);
         out.put_u8(self.group.0);
         out.put_bytes(&[0; 3]);
         out.put_u8(u8::from(self.created));
         out.put_bytes(&[0; 7]);
         out.put_u64(self.stable.to_bits());
-        Vec::new()
+        DataPart::new()
     }
 
     pub(super) fn decode(reader: &mut Reader<'_>, data: Bytes) -> Result<Joined, DecodeError> {
@@ -158,9 +164,9 @@ pub struct Confirm {
 }
 
 impl Confirm {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) -> Vec<Bytes> {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) -> DataPart {
         self.holder.encode(out);
-        Vec::new()
+        DataPart::new()
     }
 
     pub(super) fn decode(reader: &mut Reader<'_>, data: Bytes) -> Result<Confirm, DecodeError> {
@@ -179,9 +185,9 @@ pub struct Release {
 }
 
 impl Release {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) -> Vec<Bytes> {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) -> DataPart {
         self.holder.encode(out);
-        Vec::new()
+        DataPart::new()
     }
 
     pub(super) fn decode(reader: &mut Reader<'_>, data: Bytes) -> Result<Release, DecodeError> {

@@ -31,7 +31,7 @@ pub use views::{Blocks, Viewed, Views};
 pub use write::{Durable, Write, WriteData};
 
 use crate::codec::{DecodeError, Put, Reader};
-use crate::frame::{Class, EncodedFrame, Flags, FrameError, FrameHeader};
+use crate::frame::{Class, DataPart, EncodedFrame, Flags, FrameError, FrameHeader};
 use crate::ids::{Correlation, Generation, GroupId, GroupIndex, Layer, VolumeId};
 use crate::limits::{BLOCK_BYTES, FRAME_BLOCKS_MAX, FRAME_HEADER_BYTES};
 use crate::units::BlockRange;
@@ -74,7 +74,7 @@ macro_rules! messages {
                 }
             }
 
-            fn encode(&self, control: &mut Vec<u8>) -> Vec<Bytes> {
+            fn encode(&self, control: &mut Vec<u8>) -> DataPart {
                 match self {
                     $(Message::$name(message) => message.encode(control),)*
                 }
@@ -156,8 +156,8 @@ messages! {
 pub struct Empty;
 
 impl Empty {
-    fn encode(&self, _control: &mut Vec<u8>) -> Vec<Bytes> {
-        Vec::new()
+    fn encode(&self, _control: &mut Vec<u8>) -> DataPart {
+        DataPart::new()
     }
 
     fn decode(_control: &mut Reader<'_>, data: Bytes) -> Result<Empty, DecodeError> {

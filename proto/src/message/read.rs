@@ -5,6 +5,7 @@ use bytes::Bytes;
 use super::{Blocks, Holder, check_blocks_bounded, data_of_blocks, get_place, no_data, put_place};
 use crate::block::{BlockState, Content};
 use crate::codec::{DecodeError, Put, Reader};
+use crate::frame::DataPart;
 use crate::ids::{CommitSeq, GroupIndex, Layer};
 use crate::limits::FRAME_BLOCKS_MAX;
 use crate::units::BlockRange;
@@ -25,11 +26,11 @@ pub struct Read {
 }
 
 impl Read {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) -> Vec<Bytes> {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) -> DataPart {
         self.holder.encode(out);
         put_place(out, self.group, self.layer, self.range);
         self.blocks.encode(out);
-        Vec::new()
+        DataPart::new()
     }
 
     pub(super) fn decode(reader: &mut Reader<'_>, data: Bytes) -> Result<Read, DecodeError> {
@@ -64,14 +65,14 @@ pub struct ReadAnswer {
 }
 
 impl ReadAnswer {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) -> Vec<Bytes> {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) -> DataPart {
         out.put_u64(self.commit.0);
         out.put_u32(self.queue_us);
         out.put_u32(self.read_us);
         out.put_u32(u32::try_from(self.blocks.len()).expect("an answer is bounded"));
         out.put_u32(0);
         self.blocks.iter().for_each(|block| block.encode(out));
-        self.bytes.clone()
+        self.bytes.iter().cloned().collect()
     }
 
     pub(super) fn decode(reader: &mut Reader<'_>, data: Bytes) -> Result<ReadAnswer, DecodeError> {
@@ -79,9 +80,10 @@ impl ReadAnswer {
         let (queue_us, read_us) = (reader.u32()?, reader.u32()?);
         let count = reader.count("blocks", FRAME_BLOCKS_MAX as usize)?;
         reader.zeroes(4)?;
-        let blocks = (0..count)
-            .map(|_| BlockState::decode(reader))
-            .collect::<Result<Vec<_>, _>>()?;
+        let mut blocks = Vec::with_capacity(count);
+        for _ in 0..count {
+            blocks.push(BlockState::decode(reader)?);
+        }
         data_of_blocks(
             &data,
             blocks

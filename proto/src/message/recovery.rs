@@ -5,6 +5,7 @@ use bytes::Bytes;
 use super::{Holder, no_data};
 use crate::codec::{DecodeError, Reader};
 use crate::descriptor::Descriptor;
+use crate::frame::DataPart;
 use crate::incarnation::IncarnationCard;
 
 /// Keep the volume's descriptor, unless you have a newer one.
@@ -17,10 +18,10 @@ pub struct Describe {
 }
 
 impl Describe {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) -> Vec<Bytes> {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) -> DataPart {
         self.holder.encode(out);
         self.descriptor.encode(out);
-        Vec::new()
+        DataPart::new()
     }
 
     pub(super) fn decode(reader: &mut Reader<'_>, data: Bytes) -> Result<Describe, DecodeError> {
@@ -46,9 +47,9 @@ impl From<IncarnationCard> for ShownIncarnation {
 }
 
 impl ShownIncarnation {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) -> Vec<Bytes> {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) -> DataPart {
         self.card.encode(out);
-        Vec::new()
+        DataPart::new()
     }
 
     pub(super) fn decode(reader: &mut Reader<'_>, data: Bytes) -> Result<ShownIncarnation, DecodeError> {

@@ -6,6 +6,7 @@ use super::{check_blocks_bounded, get_group_index, get_place, no_data, put_place
 use crate::block::Cursor;
 use crate::capability::Capability;
 use crate::codec::{DecodeError, Put, Reader};
+use crate::frame::DataPart;
 use crate::ids::{GroupIndex, Layer, Version};
 use crate::units::BlockRange;
 
@@ -25,11 +26,11 @@ pub struct ReadSnapshot {
 }
 
 impl ReadSnapshot {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) -> Vec<Bytes> {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) -> DataPart {
         self.capability.encode(out);
         out.put_u64(self.cut.to_bits());
         put_place(out, self.group, self.layer, self.range);
-        Vec::new()
+        DataPart::new()
     }
 
     pub(super) fn decode(reader: &mut Reader<'_>, data: Bytes) -> Result<ReadSnapshot, DecodeError> {
@@ -66,14 +67,14 @@ pub struct CollectSnapshot {
 }
 
 impl CollectSnapshot {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) -> Vec<Bytes> {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) -> DataPart {
         self.capability.encode(out);
         out.put_u64(self.cut.to_bits());
         out.put_u32(self.group.0.into());
         out.put_u64(self.above.to_bits());
         self.from.encode(out);
         self.to.encode(out);
-        Vec::new()
+        DataPart::new()
     }
 
     pub(super) fn decode(reader: &mut Reader<'_>, data: Bytes) -> Result<CollectSnapshot, DecodeError> {

@@ -412,7 +412,7 @@ fn other() -> impl Strategy<Value = Message> {
             flush_us,
         })
     });
-    let seal = capability().prop_map(|capability| Message::Seal(Seal { capability }));
+    let seal = capability().prop_map(|capability| Message::Seal(Seal::new(capability)));
     prop_oneof![
         read,
         collect,
@@ -620,7 +620,7 @@ fn the_layout_on_the_wire_is_final() {
         stable: Version::ZERO,
         data: WriteData::Data {
             bytes: blocks(1),
-            checksums: vec![Checksum(0xdead_beef)],
+            checksums: vec![Checksum(0xdead_beef)].into(),
         },
         puts_back: false,
     };

@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use super::{Holder, get_group_index, no_data};
 use crate::codec::{DecodeError, Put, Reader};
+use crate::frame::DataPart;
 use crate::ids::{CommitSeq, GroupIndex, TableNumber, Version};
 use crate::limits::{FRAME_CONTROL_BYTES_MAX, GROUPS_PER_VOLUME_MAX};
 use crate::views::{TableStamp, ViewTable};
@@ -34,7 +35,7 @@ impl Views {
         }
     }
 
-    pub(super) fn encode(&self, out: &mut Vec<u8>) -> Vec<Bytes> {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) -> DataPart {
         self.holder.encode(out);
         out.put_u32(self.number.0);
         out.put_u32(self.wants_checkpoint.into());
@@ -44,7 +45,7 @@ impl Views {
             out.put_u64(version.to_bits());
         }
         self.table.encode(out);
-        Vec::new()
+        DataPart::new()
     }
 
     pub(super) fn decode(reader: &mut Reader<'_>, data: Bytes) -> Result<Views, DecodeError> {
@@ -80,12 +81,12 @@ pub struct Viewed {
 }
 
 impl Viewed {
-    pub(super) fn encode(&self, out: &mut Vec<u8>) -> Vec<Bytes> {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) -> DataPart {
         self.holder.encode(out);
         out.put_u32(self.pages_left.into());
         out.put_u64(self.commit.0);
         out.put_u64(self.checkpointed.0);
-        Vec::new()
+        DataPart::new()
     }
 
     pub(super) fn decode(reader: &mut Reader<'_>, data: Bytes) -> Result<Viewed, DecodeError> {

@@ -5,8 +5,9 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::{Holder, check_blocks_bounded, data_of_blocks, get_place, no_data, put_place};
-use crate::checksum::Checksum;
+use crate::checksum::{Checksum, Checksums};
 use crate::codec::{DecodeError, Put, Reader};
+use crate::frame::DataPart;
 use crate::ids::{CommitSeq, GroupIndex, Layer, Version};
 use crate::units::BlockRange;
 
@@ -18,7 +19,7 @@ pub enum WriteData {
         /// The bytes.
         bytes: Bytes,
         /// One per block.
-        checksums: Vec<Checksum>,
+        checksums: Checksums,
     },
     /// Zeroes, run-length.
     Zero,
@@ -56,15 +57,15 @@ impl Write {
         }
     }
 
-    pub(super) fn encode(&self, out: &mut Vec<u8>) -> Vec<Bytes> {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) -> DataPart {
         self.holder.encode(out);
         put_place(out, self.group, self.layer, self.range);
         out.put_u64(self.version.to_bits());
         out.put_u64(self.stable.to_bits());
         let (kind, data) = match &self.data {
-            WriteData::Data { bytes, .. } => (1, vec![bytes.clone()]),
-            WriteData::Zero => (2, Vec::new()),
-            WriteData::Discard => (3, Vec::new()),
+            WriteData::Data { bytes, .. } => (1, [bytes.clone()].into()),
+            WriteData::Zero => (2, DataPart::new()),
+            WriteData::Discard => (3, DataPart::new()),
         };
         out.put_u8(kind);
         out.put_u8(self.puts_back.into());
@@ -137,13 +138,13 @@ impl Durable {
         Duration::from_micros(u64::from(self.write_us) + u64::from(self.flush_us))
     }
 
-    pub(super) fn encode(&self, out: &mut Vec<u8>) -> Vec<Bytes> {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) -> DataPart {
         out.put_u64(self.commit.0);
         out.put_u32(self.queue_us);
         out.put_u32(self.write_us);
         out.put_u32(self.flush_us);
         out.put_u32(0);
-        Vec::new()
+        DataPart::new()
     }
 
     pub(super) fn decode(reader: &mut Reader<'_>, data: Bytes) -> Result<Durable, DecodeError> {

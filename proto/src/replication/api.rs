@@ -11,7 +11,7 @@ use super::lineage::{Amendment, Lineage, OriginBlocks, OriginRead};
 use crate::block::{BlockState, Content};
 use crate::capability::Capability;
 use crate::card::DeviceCard;
-use crate::checksum::Checksum;
+use crate::checksum::Checksums;
 use crate::descriptor::Descriptor;
 use crate::frame::Class;
 use crate::ids::{ClusterIncarnation, CommitSeq, DeviceId, Epoch, Generation, GroupIndex, Layer, Version};
@@ -36,6 +36,12 @@ pub enum Operation {
         /// Where.
         range: BlockRange,
     },
+    /// A read for which nobody waits yet. It is skipped where a read would wait, and nobody confirms it: its data may
+    /// be returned only after a [`Confirm`](Self::Confirm) (rule 67).
+    ReadAhead {
+        /// Where.
+        range: BlockRange,
+    },
     /// Write at most 256 blocks.
     Write {
         /// Where.
@@ -43,7 +49,7 @@ pub enum Operation {
         /// As long as the range; never changed from now on.
         bytes: Bytes,
         /// One per block.
-        checksums: Vec<Checksum>,
+        checksums: Checksums,
     },
     /// Mark the blocks as zero.
     Zero {
@@ -103,6 +109,7 @@ impl Operation {
     pub fn range(&self) -> BlockRange {
         match self {
             Operation::Read { range }
+            | Operation::ReadAhead { range }
             | Operation::Write { range, .. }
             | Operation::Zero { range }
             | Operation::Discard { range }
@@ -115,13 +122,9 @@ impl Operation {
 
     /// Whether it changes nothing.
     pub fn is_read(&self) -> bool {
-        matches!(
+        !matches!(
             self,
-            Operation::Read { .. }
-                | Operation::Blank { .. }
-                | Operation::Status { .. }
-                | Operation::List { .. }
-                | Operation::Confirm { .. }
+            Operation::Write { .. } | Operation::Zero { .. } | Operation::Discard { .. }
         )
     }
 }
@@ -142,6 +145,8 @@ pub enum Outcome {
     Listed(Vec<(u32, Listed)>),
     /// No newer holder has completed an operation.
     Confirmed,
+    /// Nothing was read ahead.
+    Skipped,
 }
 
 /// What was read. Every checksum has been verified.

@@ -8,6 +8,12 @@ use cairn_proto::frame::{FrameError, FrameHeader};
 use cairn_proto::limits::FRAME_HEADER_BYTES;
 use cairn_proto::message::Envelope;
 
+/// A data part of so many bytes is long: more than a stage holds, so it needs a second receive in any case.
+const LONG_BYTES_MIN: usize = 128 << 10;
+/// What the stage takes at a time after a long frame: enough for the head of another one. Data that lands in the stage
+/// must be copied once more.
+const AFTER_LONG_BYTES_MAX: usize = 5 << 10;
+
 /// What comes next out of what was received.
 #[derive(Debug)]
 pub enum Next {
@@ -37,6 +43,8 @@ pub struct FrameReader<B> {
     parsed: usize,
     filled: usize,
     begun: Option<Begun<B>>,
+    /// Whether the last frame was long. The next one probably is too.
+    was_long: bool,
 }
 
 impl<B: DerefMut<Target = [u8]> + Into<Bytes>> FrameReader<B> {
@@ -47,6 +55,7 @@ impl<B: DerefMut<Target = [u8]> + Into<Bytes>> FrameReader<B> {
             parsed: 0,
             filled: 0,
             begun: None,
+            was_long: false,
         }
     }
 
@@ -60,8 +69,7 @@ impl<B: DerefMut<Target = [u8]> + Into<Bytes>> FrameReader<B> {
     }
 
     /// Where to receive to: first the rest of a frame's data, possibly nothing, then the stage. Together they are not
-    /// empty once
-    /// [`next_frame`](FrameReader::next_frame) has given all there is.
+    /// empty once [`next_frame`](FrameReader::next_frame) has given all there is.
     pub fn room(&mut self) -> [&mut [u8]; 2] {
         self.stage.copy_within(self.parsed..self.filled, 0);
         self.filled -= self.parsed;
@@ -70,7 +78,13 @@ impl<B: DerefMut<Target = [u8]> + Into<Bytes>> FrameReader<B> {
             Some(begun) => &mut begun.data[begun.filled..],
             None => &mut [],
         };
-        [data, &mut self.stage[self.filled..]]
+        let stage = &mut self.stage[self.filled..];
+        let bytes = if self.was_long {
+            stage.len().min(AFTER_LONG_BYTES_MAX)
+        } else {
+            stage.len()
+        };
+        [data, &mut stage[..bytes]]
     }
 
     /// So many bytes were received into the [`room`](FrameReader::room), in its order.
@@ -115,6 +129,7 @@ impl<B: DerefMut<Target = [u8]> + Into<Bytes>> FrameReader<B> {
             let Some((head, rest)) = waiting.split_at_checked(head_bytes) else {
                 return Ok(Next::More);
             };
+            self.was_long = header.data_bytes as usize >= LONG_BYTES_MIN;
             if header.data_bytes == 0 {
                 let envelope = Envelope::decode(&header, head, Bytes::new())?;
                 self.parsed += head_bytes;
@@ -125,11 +140,13 @@ impl<B: DerefMut<Target = [u8]> + Into<Bytes>> FrameReader<B> {
             };
             let filled = rest.len().min(data.len());
             data[..filled].copy_from_slice(&rest[..filled]);
-            let head = head.to_vec();
             self.parsed += head_bytes + filled;
+            if filled == data.len() {
+                return Envelope::decode(&header, head, data.into()).map(Next::Frame);
+            }
             self.begun = Some(Begun {
                 header,
-                head,
+                head: head.to_vec(),
                 data,
                 filled,
             });
@@ -159,7 +176,7 @@ mod tests {
     fn write(blocks: u32) -> Message {
         let (volume, generation) = (VolumeId(7), Generation::new(3).unwrap());
         let bytes = BlockBuf::copied_from(&vec![blocks as u8; blocks as usize * BLOCK_BYTES]).freeze();
-        let checksums = vec![Checksum(5); blocks as usize];
+        let checksums = vec![Checksum(5); blocks as usize].into();
         Message::Write(Write {
             holder: Holder { volume, generation },
             group: GroupIndex(0),
@@ -229,6 +246,29 @@ mod tests {
         fn garbage_is_an_error_and_no_panic(bytes in prop::collection::vec(any::<u8>(), 64..300), cut in 1usize..99) {
             prop_assert!(feed(&bytes, cut).is_err());
         }
+    }
+
+    #[test]
+    fn long_frames_that_follow_each_other_go_nearly_straight_into_their_own_memory() {
+        let frames = frames();
+        let (long, short) = (&frames[4].1, &frames[2].1);
+        let bytes = [&long[..]; 4].concat();
+        let (mut reader, mut rest, mut staged) = (FrameReader::new(STAGE_BYTES), &bytes[..], 0);
+        while !rest.is_empty() {
+            let counts = reader.room().map(|room| std::io::Read::read(&mut rest, room).unwrap());
+            staged += counts[1];
+            reader.received(counts[0] + counts[1]);
+            while let Next::Frame(_) = next(&mut reader).unwrap() {}
+        }
+        assert_eq!(staged, STAGE_BYTES + 3 * AFTER_LONG_BYTES_MAX);
+        reader.room()[1][..short.len()].copy_from_slice(short);
+        reader.received(short.len());
+        assert!(matches!(next(&mut reader), Ok(Next::Frame(_))));
+        assert_eq!(
+            reader.room()[1].len(),
+            STAGE_BYTES,
+            "short frames share a receive again"
+        );
     }
 
     #[test]

@@ -93,7 +93,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
     }
 
     pub(super) fn seal(&mut self, request: &Request, seal: &Seal) {
-        let (capability, limits) = (&seal.capability, self.config.limits);
+        let (capability, limits) = (&*seal.capability, self.config.limits);
         let (volume, generation) = (capability.volume, capability.generation);
         let access = self.judge(request.conn, capability, Access::Probe);
         let access = match access.and_then(|access| self.check_generation(request.conn, capability).map(|()| access)) {

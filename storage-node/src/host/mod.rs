@@ -31,7 +31,7 @@ use cairn_proto::frame::{Class, Flags};
 use cairn_proto::ids::{Correlation, Generation, GroupId, Layer, Version, VolumeId};
 use cairn_proto::message::{CollectSnapshot, Empty, Envelope, Failed, FailureKind, Holder, Message, ReadSnapshot};
 use cairn_proto::replica::ReplicaRules;
-use cairn_proto::time::Time;
+use cairn_proto::time::{Time, earliest};
 use cairn_proto::units::BlockRange;
 use cairn_proto::views::TableStamp;
 use compact_read::FoundOnce;
@@ -225,15 +225,15 @@ impl<S: ReplicaStore> DeviceHost<S> {
     /// When to call [`handle_timeout`](Self::handle_timeout) if nothing else happens.
     pub fn poll_timeout(&self) -> Option<Time> {
         let sweep = (!self.connections.is_empty()).then_some(self.next_sweep);
-        let background = self.background.wake();
-        let (damage, fetch) = (self.damage_wake(), self.fetch_wake());
-        let own = [
+        earliest([
             self.store.poll_timeout(),
             self.seals.wake(),
             self.queues.wake(self.now),
             sweep,
-        ];
-        own.into_iter().chain([background, damage, fetch]).flatten().min()
+            self.background.wake(),
+            self.damage_wake(),
+            self.fetch_wake(),
+        ])
     }
 
     /// Holds back the requests of a connection while its answers do not get out as fast as they are made.
@@ -446,7 +446,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             Message::Copy(copy) => copy.bytes.len() as u64,
             _ => 0,
         };
-        let limits = self.config.limits;
+        let limits = &self.config.limits;
         let connection = self.connections.get_mut(&conn).expect("it was looked up before");
         let request = Request {
             conn,

@@ -332,7 +332,7 @@ impl Client {
         let client = &mut self;
         assert!(matches!(client.hello(whom), Message::Hello(_)));
         let capability = whom.capability(generation);
-        let sealed = client.ask(Message::Seal(Seal { capability }));
+        let sealed = client.ask(Message::Seal(Seal::new(capability)));
         assert!(matches!(sealed, Message::Sealed(_)), "{sealed:?}");
         let joined = client.ask(Message::Join(Join {
             holder: holder(generation),

@@ -4,7 +4,7 @@ use std::fmt;
 
 use bytes::Bytes;
 pub use cairn_proto::block::{Apply, BlockState, Content, Cursor, Run};
-use cairn_proto::checksum::Checksum;
+use cairn_proto::checksum::Checksums;
 use cairn_proto::disk::{DiskError, DiskOp};
 use cairn_proto::ids::{ChunkIndex, CommitSeq, Epoch, Generation, GroupId, GroupIndex, Layer, Version, VolumeId};
 use cairn_proto::units::BlockRange;
@@ -27,7 +27,7 @@ pub enum WriteContent {
         /// The bytes.
         bytes: Bytes,
         /// One per block. The caller has verified them.
-        checksums: Vec<Checksum>,
+        checksums: Checksums,
     },
     /// Zeroes, run-length.
     Zero,

@@ -345,7 +345,12 @@ impl MemoryDevice {
 
     /// What a read of these blocks would give now.
     pub(super) fn content(&self, at: DeviceBlock, blocks: u32) -> Bytes {
-        joined((at.0..).take(blocks as usize).map(|at| self.seen(at).clone()).collect())
+        joined(
+            (at.0..)
+                .take(blocks as usize)
+                .map(|at| self.seen(at).clone())
+                .collect::<Vec<_>>(),
+        )
     }
 
     fn write(&mut self, at: DeviceBlock, buffers: &[Bytes]) {

@@ -19,10 +19,10 @@ use cairn_meta::state::{Outcome, Refusal};
 use cairn_proto::control::Code;
 use cairn_proto::ids::{ClientId, DeviceId, GroupIndex, NodeId, VolumeId};
 use cairn_proto::message::Message;
-use cairn_proto::time::Time;
+use cairn_proto::time::{Time, earliest};
 use cairn_proto::units::ByteSize;
 
-use super::{Ctx, Input, Output, earliest, node_at};
+use super::{Ctx, Input, Output, node_at};
 use crate::sim::caller::{Caller, Ended};
 use crate::sim::keys::Signer;
 use crate::sim::msg::{Answer, Msg, Request};
@@ -178,7 +178,7 @@ impl ClientActor {
     }
 
     pub(super) fn timeout(&self) -> Option<Time> {
-        earliest(self.core.poll_timeout(), self.caller.timeout())
+        earliest([self.core.poll_timeout(), self.caller.timeout()])
     }
 
     fn wish(&mut self, ctx: &mut Ctx<'_>, wish: Wish) {

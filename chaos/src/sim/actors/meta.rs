@@ -16,12 +16,12 @@ use cairn_meta::state::{FEATURE_LEVEL, Outcome};
 use cairn_proto::control::Code;
 use cairn_proto::ids::{ClusterId, DeviceId, VolumeId};
 use cairn_proto::planted::Planted;
-use cairn_proto::time::Time;
+use cairn_proto::time::{Time, earliest};
 use cairn_storage_node::host::HeldReplica;
 
 pub use self::orders::Order;
 use super::healing::Healing;
-use super::{Ctx, Input, Output, earliest};
+use super::{Ctx, Input, Output};
 use crate::rng::Rng;
 use crate::sim::msg::{Answer, Msg, Placed, Request};
 use crate::sim::network::Delivery;
@@ -154,7 +154,7 @@ impl MetaActor {
             _ if self.is_superseded => None,
             // A tick that is due meanwhile comes late.
             Some(until) => Some(until),
-            None => earliest(self.node.poll_timeout(), self.node.leads().then(|| self.healing.due())),
+            None => earliest([self.node.poll_timeout(), self.node.leads().then(|| self.healing.due())]),
         }
     }
 

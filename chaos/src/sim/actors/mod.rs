@@ -174,14 +174,6 @@ impl Actor {
     }
 }
 
-/// The earlier of two times, either of which may be none.
-pub(crate) fn earliest(a: Option<Time>, b: Option<Time>) -> Option<Time> {
-    match (a, b) {
-        (Some(a), Some(b)) => Some(a.min(b)),
-        (a, b) => a.or(b),
-    }
-}
-
 /// The address under which a process registers.
 pub(crate) fn address_of(process: Process) -> String {
     format!("{process}:1")

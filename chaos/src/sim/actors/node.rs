@@ -18,14 +18,14 @@ use cairn_proto::keys::Roots;
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::message::{Envelope, FailureKind, Message, ReadSnapshot};
 use cairn_proto::planted::Planted;
-use cairn_proto::time::Time;
+use cairn_proto::time::{Time, earliest};
 use cairn_storage_node::host::limits::HostLimits;
 use cairn_storage_node::host::{
     ConnId, DeviceHost, HeldReplica, HostAction, HostConfig, HostEvent, HostStatus, PeerId, Remote, ReplicaStore,
 };
 use cairn_storage_node::store::{OpenExpectation, Store, StoreAction, StoreLimits, StoreState};
 
-use super::{Ctx, Input, Output, address_of, earliest, node_at};
+use super::{Ctx, Input, Output, address_of, node_at};
 use crate::sim::caller::{Caller, Ended};
 use crate::sim::model_store::ModelStore;
 use crate::sim::msg::{Answer, Heartbeat, Msg, Request};
@@ -238,7 +238,7 @@ impl NodeActor {
             Stage::Serving(host) => host.poll_timeout(),
             Stage::Dead | Stage::Ready(_) => None,
         };
-        earliest(earliest(stage, self.caller.timeout()), self.beat_at)
+        earliest([stage, self.caller.timeout(), self.beat_at])
     }
 
     fn disk_done(&mut self, ctx: &mut Ctx<'_>, done: DiskDone) {
@@ -308,7 +308,7 @@ impl NodeActor {
         }
         host.handle(ctx.now, event);
         match tried {
-            Some(Message::Seal(seal)) => self.steal(ctx, seal.capability),
+            Some(Message::Seal(seal)) => self.steal(ctx, *seal.capability),
             Some(Message::ReadSnapshot(read)) => self.read_later_cut(ctx, read),
             _ => {}
         }

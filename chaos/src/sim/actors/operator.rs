@@ -8,9 +8,9 @@ use cairn_meta::state::command::{Command, CreateVolume, DrainNode, GrowVolume, S
 use cairn_meta::state::model::{Spread, Volume};
 use cairn_proto::control::Code;
 use cairn_proto::ids::{DeviceId, NodeId, VolumeId};
-use cairn_proto::time::Time;
+use cairn_proto::time::{Time, earliest};
 
-use super::{Ctx, Input, Output, earliest};
+use super::{Ctx, Input, Output};
 use crate::sim::caller::{Caller, Ended};
 use crate::sim::msg::{Answer, Msg, Request};
 use crate::sim::network::Delivery;
@@ -116,7 +116,7 @@ impl OperatorActor {
     }
 
     pub(super) fn timeout(&self) -> Option<Time> {
-        earliest(self.caller.timeout(), self.retry_at)
+        earliest([self.caller.timeout(), self.retry_at])
     }
 
     fn create(&mut self, ctx: &mut Ctx<'_>) {

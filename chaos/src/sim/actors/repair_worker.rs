@@ -7,10 +7,10 @@ use std::time::Duration;
 use cairn_client::core::api::VolumeHandle;
 use cairn_client::repair_worker::plan::Plan;
 use cairn_proto::ids::{Generation, VolumeId};
-use cairn_proto::time::Time;
+use cairn_proto::time::{Time, earliest};
 
 use super::client::{ClientActor, ClientSetup, Wish};
-use super::{Ctx, Input, Output, earliest};
+use super::{Ctx, Input, Output};
 use crate::sim::caller::Caller;
 use crate::sim::msg::{Answer, Msg, Request};
 use crate::sim::network::Delivery;
@@ -85,7 +85,7 @@ impl RepairWorkerActor {
     }
 
     pub(super) fn timeout(&self) -> Option<Time> {
-        earliest(earliest(self.client.timeout(), self.caller.timeout()), self.ask_at)
+        earliest([self.client.timeout(), self.caller.timeout(), self.ask_at])
     }
 
     fn ask(&mut self, ctx: &mut Ctx<'_>) {

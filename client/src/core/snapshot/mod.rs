@@ -17,6 +17,7 @@ use cairn_proto::message::{Envelope, Hello, Message, Purpose};
 use cairn_proto::replication::{self, OpError, OpToken, Operation, OriginBlocks, OriginRead, Outcome};
 use cairn_proto::time::Time;
 use cairn_proto::units::BlockRange;
+use smallvec::smallvec;
 
 use self::fetch::{FetchAction, SourceKey};
 use self::peer::PeerKey;
@@ -204,7 +205,7 @@ impl ClientCore {
             FetchAction::Send(peer, envelope) => {
                 if let Some(conn) = snapshots.by_peer.get(&peer) {
                     self.actions.push_back(Action::Send {
-                        to: vec![*conn],
+                        to: smallvec![*conn],
                         envelope: *envelope,
                     });
                 }
@@ -253,7 +254,7 @@ impl ClientCore {
         };
         let envelope = Envelope::new(Correlation(0), Message::Hello(hello));
         self.actions.push_back(Action::Send {
-            to: vec![conn],
+            to: smallvec![conn],
             envelope,
         });
     }

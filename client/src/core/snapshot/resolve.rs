@@ -237,6 +237,9 @@ impl Resolver {
         let for_head = match operation {
             // The map knows no newer holder, so the members must still confirm this one (rule 17).
             Operation::Read { .. } if may_use_map && self.is_unwritten(reader, range) => Operation::Confirm { range },
+            Operation::ReadAhead { .. } if self.is_unwritten(reader, range) => {
+                return self.steps.push_back(Step::Done(token, Ok(Outcome::Skipped)));
+            }
             Operation::Status { .. } => Operation::List {
                 range,
                 above: Version::ZERO,
@@ -302,6 +305,10 @@ impl Resolver {
         match result {
             Ok(_) if needs_origin && stage == Stage::OutdatedHead => self.begin(reader, ticket, operation, false),
             Ok(outcome) if needs_origin => self.ask_chain(reader, ticket, operation, Some(outcome)),
+            // Only a read ahead gets here. It is skipped if it needs the origin, which may make it wait.
+            Ok(Outcome::Read(read)) if read.blocks.iter().any(|block| block.content == Content::Absent) => {
+                self.steps.push_back(Step::Done(token, Ok(Outcome::Skipped)));
+            }
             result => self.steps.push_back(Step::Done(token, result)),
         }
     }

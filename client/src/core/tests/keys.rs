@@ -40,6 +40,19 @@ fn a_write_beyond_the_capability_waits_for_a_larger_one() {
 }
 
 #[test]
+fn a_scan_into_a_growth_needs_no_metadata_server() {
+    let mut bench = Bench::attached();
+    bench.meta_down = true;
+    let size = ByteSize(4 << 30);
+    bench.tell(Event::Grown { volume: V, size });
+    for op in 2..200 {
+        bench.read(op, (3 << 30) + op * BLOCK_BYTES as u64);
+        assert!(bench.replies[&OpId(op)].is_ok());
+    }
+    assert!(bench.core.take_ahead_bytes().used > 0);
+}
+
+#[test]
 fn a_rotation_replaces_one_connection_at_a_time_under_the_same_generation() {
     let mut bench = Bench::attached();
     bench.nodes.get_mut(&device(1)).unwrap().mute = true;

@@ -293,7 +293,7 @@ impl Context {
 
     fn seal(&mut self, m: MemberId) {
         let capability = self.grant.capability;
-        self.ask(m, Message::Seal(Seal { capability }), DeviceAsk::Seal);
+        self.ask(m, Message::Seal(Seal::new(capability)), DeviceAsk::Seal);
     }
 
     /// Asks a device whether it is still at our generation.

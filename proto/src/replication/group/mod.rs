@@ -50,7 +50,7 @@ pub(crate) use self::read::ReadFailure;
 use self::replica::{Replica, Role};
 pub(crate) use self::requests::Ask;
 use self::write::{Waiter, WriteState};
-use super::api::{GroupPhase, OpError, OpToken, Operation, Renewal};
+use super::api::{GroupPhase, OpError, OpToken, Operation, Outcome, Renewal};
 use super::attachment::context::Context;
 use super::config::{GroupConfig, VolumeSettings};
 use crate::ids::{DeviceId, GroupIndex, Layer, Version};
@@ -182,7 +182,12 @@ impl Group {
 
     /// Takes an operation. It waits until the group is served.
     pub(crate) fn submit(&mut self, cx: &mut Context, op: OpToken, operation: Operation) {
-        if self.phase.is_serving() && !self.io.draining {
+        let is_served = self.phase.is_serving() && !self.io.draining;
+        // A lost block may be found again in another version.
+        if matches!(operation, Operation::ReadAhead { range } if !is_served || self.lost.touches(range)) {
+            return cx.done(op, Ok(Outcome::Skipped));
+        }
+        if is_served {
             return self.start(cx, op, operation);
         }
         assert!(

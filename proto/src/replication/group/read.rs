@@ -51,6 +51,8 @@ pub(super) struct ReadState {
     above: Option<Version>,
     /// Lost blocks that answers have shown to be part of the head, each with the view in which it was born.
     lost: Vec<(Layer, BlockRange)>,
+    /// Whether it is an [`Operation::ReadAhead`].
+    is_ahead: bool,
     /// For the question whether the blocks are blank.
     pub(super) blank: Option<Check>,
     pub(super) result: Option<Result<Outcome, OpError>>,
@@ -170,6 +172,7 @@ impl Group {
             parts: BTreeMap::new(),
             status,
             above,
+            is_ahead: matches!(operation, Operation::ReadAhead { .. }),
             blank: matches!(operation, Operation::Blank { .. }).then(|| Check::new(self.next_seq)),
             result: matches!(operation, Operation::Confirm { .. }).then_some(Ok(Outcome::Confirmed)),
         };
@@ -327,6 +330,16 @@ impl Group {
     fn read_out_of_members(&mut self, cx: &mut Context, read: u64) {
         let all = self.in_sync;
         let state = self.io.reads.get_mut(&read).expect("the caller has it");
+        if state.is_ahead {
+            // A member that is only slow gets the longest hedge. Otherwise the guest would read the same blocks again.
+            let until = state.asked_at + cx.limits.hedge_max;
+            if !state.asked.is_empty() && cx.now < until {
+                state.hedge_at = Some(until);
+                return cx.timers.set_if_earlier(Timer::Hedge(self.index), until);
+            }
+            state.result = Some(Ok(Outcome::Skipped));
+            return self.finish_read(cx, read);
+        }
         let may_come = all.iter().any(|slot| self.replicas[slot].may_have_lost);
         let is_lost = state.is_lost(cx, &self.lost) && !may_come;
         if is_lost || all.minus(state.damaged).is_empty() && state.asked.is_empty() {
@@ -355,13 +368,17 @@ impl Group {
     }
 
     /// Puts all reads back into the queue of operations, even if members were asked for them.
-    pub(super) fn queue_reads(&mut self) {
+    pub(super) fn queue_reads(&mut self, cx: &mut Context) {
         self.io.held_reads.clear();
         // The comparison that follows may raise the base.
         self.io.blank = None;
         for state in std::mem::take(&mut self.io.reads).into_values() {
             let range = state.range;
             let operation = match state.status {
+                None if state.is_ahead => {
+                    cx.done(state.op, Ok(Outcome::Skipped));
+                    continue;
+                }
                 None if state.blank.is_some() => Operation::Blank { range },
                 None if state.result == Some(Ok(Outcome::Confirmed)) => Operation::Confirm { range },
                 None => Operation::Read { range },
@@ -612,14 +629,15 @@ impl Group {
             return;
         }
         let began = state.began;
-        if !self.is_vouched(cx, began) {
+        if !state.is_ahead && !self.is_vouched(cx, began) {
             self.io.held_reads.insert(read);
             return self.ask_to_vouch(cx, began, None);
         }
         assert!(cx.fenced.is_none(), "nothing is read after a newer attachment was seen");
         self.io.held_reads.remove(&read);
         let state = self.io.reads.remove(&read).expect("it was there");
-        if state.status.is_none() && state.blank.is_none() && !matches!(state.result, Some(Ok(Outcome::Confirmed))) {
+        let has_no_blocks = matches!(state.result, Some(Ok(Outcome::Confirmed | Outcome::Skipped)));
+        if state.status.is_none() && state.blank.is_none() && !has_no_blocks {
             cx.note_guest(true, state.range.count(), state.submitted_at);
         }
         cx.done(state.op, state.result.expect("checked above"));

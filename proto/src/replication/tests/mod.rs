@@ -1,5 +1,6 @@
 //! Whole attachments against devices that obey the rules of a replica, with a checker outside the code.
 
+mod ahead;
 mod blank;
 mod checker;
 mod damage;

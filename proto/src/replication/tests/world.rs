@@ -223,8 +223,8 @@ impl World {
     fn done(&mut self, h: usize, op: OpToken, result: Result<Outcome, OpError>) {
         let op = self.holders[h].in_flight.remove(&op).expect("an operation ends once");
         let blocks = (0..op.range.count()).map(|i| op.range.volume_block(i));
-        // No guest hears of "not blank": a write follows.
-        if result.is_ok() && result != Ok(Outcome::Blank(false)) {
+        // No guest hears of these: a write or a read follows.
+        if result.is_ok() && !matches!(result, Ok(Outcome::Blank(false) | Outcome::Skipped)) {
             let group = GroupCount::new(GROUPS).unwrap().group_of(op.range.chunk());
             self.history.completed(group.0, h, self.step);
         }
@@ -260,6 +260,7 @@ impl World {
                 "blank"
             }
             (Ok(Outcome::Blank(false)), None) => "not blank",
+            (Ok(Outcome::Skipped), None) => "skipped",
             (Ok(Outcome::Status(runs)), None) => {
                 assert_eq!(runs.iter().map(|(count, _)| count).sum::<u32>(), op.range.count());
                 self.last_status.clone_from(runs);

@@ -143,6 +143,10 @@ impl<T: Job> Scheduler<T> {
             return None;
         }
         self.depth.advance(now);
+        let [_, repair, scrub] = &self.lanes;
+        if repair.turns.is_empty() && scrub.turns.is_empty() {
+            return self.next_of(Class::Guest as usize, now, &blocked);
+        }
         let mut order = [0, 1, 2];
         order.sort_unstable_by_key(|at| (self.lanes[*at].finish.max(self.clock), *at));
         order.into_iter().find_map(|at| self.next_of(at, now, &blocked))

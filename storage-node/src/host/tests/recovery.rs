@@ -87,7 +87,7 @@ fn an_old_holder_goes_on_with_what_the_device_has_and_brings_nothing_new() {
     .sign(&KEY.root(), CLUSTER);
     let recovered = Descriptor::sign(&KEY.root(), CLUSTER, VOLUME, (NEW, Revision(3)), b"vm1");
     for message in [
-        Message::Seal(Seal { capability }),
+        Message::Seal(Seal::new(capability)),
         describe_with(recovered.clone()),
         join_at(NEW.0, 3),
     ] {

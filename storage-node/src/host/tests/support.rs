@@ -298,7 +298,7 @@ pub(super) fn release(generation: u32) -> Message {
 
 pub(super) fn seal(generation: u32) -> Message {
     let capability = capability(generation);
-    Message::Seal(Seal { capability })
+    Message::Seal(Seal::new(capability))
 }
 
 impl World {

@@ -31,7 +31,7 @@ async fn wrong_certificates_stolen_capabilities_and_revoked_keys_are_refused_in_
     assert!(matches!(thief.hello(whom), Message::Hello(_)));
     let capability = whom.capability(2);
     assert_refused(
-        &thief.ask(Message::Seal(Seal { capability })),
+        &thief.ask(Message::Seal(Seal::new(capability))),
         "this grant was made for another client",
     );
     node.revoke([other.key().fingerprint]);

@@ -111,7 +111,7 @@ async fn the_space_of_a_deleted_volume_comes_back() {
     assert!(matches!(client.hello(whom), Message::Hello(_)));
     let capability = whom.capability_of(holder);
     assert!(matches!(
-        client.ask(Message::Seal(Seal { capability })),
+        client.ask(Message::Seal(Seal::new(capability))),
         Message::Sealed(_)
     ));
     let join = Message::Join(Join {

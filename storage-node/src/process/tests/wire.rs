@@ -96,7 +96,7 @@ async fn whoever_sends_nonsense_loses_its_connection_and_nobody_else_notices() {
     let generation = holder(9).generation;
     let capability = Grant::of_any_size(VOLUME, generation, Rights::Write, HOST.key().fingerprint)
         .sign(&ClusterKey([1; 32]).root(), whom.cluster);
-    let answer = thief.ask(Message::Seal(Seal { capability }));
+    let answer = thief.ask(Message::Seal(Seal::new(capability)));
     assert!(
         matches!(&answer, Message::Failed(failed) if failed.kind == FailureKind::Unauthorized),
         "{answer:?}"

@@ -212,7 +212,7 @@ impl Log {
         let bytes: usize = building.drafts.iter().map(Draft::record_bytes).sum();
         let pages = pages_for(bytes);
         let mut places = vec![cx.space.next()];
-        let mut extents = Vec::new();
+        let mut extents = Few::new();
         let mut left = building.blocks + pages as u32 - 1;
         while left > 0 {
             let extent = cx.space.take(left);
@@ -378,18 +378,20 @@ fn free_early(cx: &mut Context, drafts: &[Draft]) -> bool {
 
 /// Extents to be used up from the front.
 struct Extents {
-    left: std::collections::VecDeque<Extent>,
+    /// The next one is the last.
+    left: Few<Extent>,
 }
 
 impl Extents {
-    fn new(extents: Vec<Extent>) -> Extents {
-        Extents { left: extents.into() }
+    fn new(mut extents: Few<Extent>) -> Extents {
+        extents.reverse();
+        Extents { left: extents }
     }
 
     fn take(&mut self, mut count: u32) -> Few<Extent> {
         let mut taken = Few::new();
         while count > 0 {
-            let front = self.left.front_mut().expect("the batch's blocks were counted");
+            let front = self.left.last_mut().expect("the batch's blocks were counted");
             let piece = Extent {
                 place: front.place,
                 count: count.min(front.count),
@@ -397,7 +399,7 @@ impl Extents {
             front.place += piece.count;
             front.count -= piece.count;
             if front.count == 0 {
-                self.left.pop_front();
+                self.left.pop();
             }
             count -= piece.count;
             taken.push(piece);
@@ -407,8 +409,8 @@ impl Extents {
 }
 
 /// Gives each draft its place. Returns the records, and the data with where it goes.
-fn place_drafts(drafts: Vec<Draft>, extents: &mut Extents) -> (Vec<Record>, Vec<(u32, Bytes)>) {
-    let mut data = Vec::with_capacity(drafts.len());
+fn place_drafts(drafts: Vec<Draft>, extents: &mut Extents) -> (Vec<Record>, Few<(u32, Bytes)>) {
+    let mut data = Few::with_capacity(drafts.len());
     let mut records = Vec::with_capacity(drafts.len());
     for draft in drafts {
         let taken = extents.take(draft.blocks());
@@ -454,7 +456,7 @@ fn hole_entry(hole: Hole, version: Version) -> Entry {
     Uniform { hole, version }.entry()
 }
 
-fn place_bytes(data: &mut Vec<(u32, Bytes)>, extents: &[Extent], bytes: Bytes) {
+fn place_bytes(data: &mut Few<(u32, Bytes)>, extents: &[Extent], bytes: Bytes) {
     let mut bytes = align(bytes);
     for extent in extents {
         data.push((extent.place, bytes.split_to(extent.count as usize * BLOCK_BYTES)));

@@ -1,17 +1,19 @@
 //! Which requests a batch takes: what is looked at before anything gets a place.
 
+mod ranges;
 mod views;
 
 use std::ops::Range;
 
 use bytes::Bytes;
 use cairn_proto::block::{Apply, BlockState, Content};
-use cairn_proto::checksum::Checksum;
+use cairn_proto::checksum::Checksums;
 use cairn_proto::ids::{Epoch, Generation, GroupId, Version, VolumeId};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::time::Time;
 use cairn_proto::units::BlockRange;
 
+use self::ranges::Ranges;
 use crate::store::Few;
 use crate::store::api::{Note, StoreError, StoreRequest, Subject, Ticket, WriteContent};
 use crate::store::commit::checkpoint::Checkpoints;
@@ -20,7 +22,6 @@ use crate::store::format::directory::{growth_blocks_max, note_bytes_max};
 use crate::store::format::entry::{Entry, Hole, Uniform};
 use crate::store::format::record::{Record, Target, body_capacity};
 use crate::store::index::Replica;
-use crate::store::index::chunk::ChunkKey;
 use crate::store::index::load::For;
 use crate::store::index::shown::{Missing, Shown};
 use crate::store::limits::{
@@ -45,7 +46,7 @@ pub(crate) enum Draft {
     Data {
         at: Target,
         version: Version,
-        checksums: Vec<Checksum>,
+        checksums: Checksums,
         bytes: Bytes,
     },
     Copy {
@@ -116,7 +117,8 @@ pub(crate) struct Plan {
 }
 
 enum Change {
-    Record(Record),
+    /// In a box, which keeps the plans of writes small.
+    Record(Box<Record>),
     /// The request's data goes to these blocks of its range; the others hold something newer.
     Runs(Few<BlockRange>),
 }
@@ -130,8 +132,7 @@ pub(crate) struct Building {
     pub(crate) bytes_max: usize,
     pub(crate) pages: u64,
     root_bytes: usize,
-    /// What its requests change, in order: chunk, first block, end.
-    ranges: Vec<(ChunkKey, u32, u32)>,
+    ranges: Ranges,
     /// Groups whose replica is made or dropped by this batch.
     remade: Vec<GroupId>,
     /// Volumes that get a new table by this batch, or wait for one.
@@ -145,14 +146,14 @@ impl Building {
         Building {
             requests: Vec::with_capacity(requests),
             drafts: Vec::with_capacity(requests),
-            ranges: Vec::with_capacity(requests),
+            ranges: Ranges::with_capacity(requests),
             ..Building::default()
         }
     }
 
     /// Whether a request of the batch has to do with these blocks.
     pub(crate) fn touches(&self, at: &Target) -> bool {
-        self.remade.contains(&at.group) || self.new_tables.contains(&at.group.volume) || self.overlaps(at)
+        self.remade.contains(&at.group) || self.new_tables.contains(&at.group.volume) || self.ranges.overlaps(at)
     }
 
     /// A request waits. If it is a table, later changes of its volume wait too.
@@ -163,29 +164,13 @@ impl Building {
         }
     }
 
-    /// How many of its ranges begin before a block.
-    fn ranges_before(&self, key: ChunkKey, block: u32) -> usize {
-        self.ranges
-            .partition_point(|(chunk, start, _)| (*chunk, *start) < (key, block))
-    }
-
-    fn overlaps(&self, at: &Target) -> bool {
-        let key = at.key();
-        let before = self.ranges_before(key, at.range.end()).checked_sub(1);
-        before.is_some_and(|last| {
-            let (chunk, _, end) = self.ranges[last];
-            chunk == key && end > at.range.start()
-        })
-    }
-
     pub(crate) fn add_range(&mut self, at: &Target) {
-        let place = self.ranges_before(at.key(), at.range.start());
-        self.ranges.insert(place, (at.key(), at.range.start(), at.range.end()));
+        self.ranges.add(at);
     }
 
     /// Whether anything of the batch has to do with a group.
     fn has_group(&self, group: GroupId) -> bool {
-        self.remade.contains(&group) || self.ranges.iter().any(|(key, ..)| key.group == group)
+        self.remade.contains(&group) || self.ranges.has_group(group)
     }
 }
 
@@ -449,10 +434,14 @@ impl Planner<'_> {
     /// the map. To give it back would harm whoever else has it.
     fn contradicts(&self, shown: &Shown<'_>) -> bool {
         let is_known = |place: u32| self.cx.space.marked().get(place);
-        let mut places: Few<u32> = shown.places().collect();
-        places.sort_unstable();
-        let twice = places.windows(2).any(|pair| pair[0] == pair[1]);
-        twice || !places.into_iter().all(is_known)
+        let (mut last, mut is_rising) = (None, true);
+        for place in shown.places() {
+            if !is_known(place) {
+                return true;
+            }
+            is_rising &= last.replace(place) < Some(place);
+        }
+        !is_rising && has_twice(shown.places().collect())
     }
 
     fn plan_data(&self, shown: &Shown<'_>, at: Target, version: Version) -> Option<Plan> {
@@ -554,6 +543,11 @@ impl Planner<'_> {
     }
 }
 
+fn has_twice(mut places: Vec<u32>) -> bool {
+    places.sort_unstable();
+    places.windows(2).any(|pair| pair[0] == pair[1])
+}
+
 /// After so many checkpoints all that can be given back is given back.
 const CHECKPOINTS_FOR_SPACE: u64 = 3;
 
@@ -631,7 +625,7 @@ impl Plan {
     fn of(record: Record) -> Plan {
         Plan {
             bytes_max: record.encoded_bytes(),
-            change: Change::Record(record),
+            change: Change::Record(Box::new(record)),
             blocks: 0,
             gives_back: 0,
             new_pages: 0,
@@ -694,12 +688,14 @@ impl Building {
             }
             _ => {}
         }
-        if let Change::Record(Record::Views { volume, table, .. }) = &plan.change {
+        if let Change::Record(record) = &plan.change
+            && let Record::Views { volume, table, .. } = &**record
+        {
             self.viewed.push(*volume);
             self.new_tables.extend(table.is_some().then_some(*volume));
         }
         match plan.change {
-            Change::Record(record) => self.drafts.push(Draft::Ready(record)),
+            Change::Record(record) => self.drafts.push(Draft::Ready(*record)),
             Change::Runs(runs) => self.add_runs(queued.request, &runs),
         }
     }
@@ -729,7 +725,7 @@ impl Building {
                     Draft::Data {
                         at: Target { range: *run, ..at },
                         version,
-                        checksums: checksums[part.clone()].to_vec(),
+                        checksums: checksums[part.clone()].into(),
                         bytes: bytes.slice(part.start * BLOCK_BYTES..part.end * BLOCK_BYTES),
                     }
                 }));

@@ -62,7 +62,7 @@ pub(crate) struct Replica {
 #[derive(Debug, Default)]
 pub(crate) struct Effects {
     /// Blocks that hold data now.
-    pub(crate) used: Vec<u32>,
+    pub(crate) used: super::Few<u32>,
     /// Blocks whose data nobody needs any more.
     pub(crate) freed: Vec<u32>,
     /// Index pages on the device that the next checkpoint will not have.
@@ -77,7 +77,7 @@ impl Effects {
     /// With room for so many blocks that others replace.
     pub(crate) fn with_capacity(blocks: usize) -> Effects {
         Effects {
-            used: Vec::with_capacity(blocks),
+            used: super::Few::with_capacity(blocks),
             freed: Vec::with_capacity(blocks),
             ..Effects::default()
         }

@@ -315,7 +315,7 @@ impl Group {
     /// a device that hangs never answers. Reads are sent again afterwards, and acknowledged writes that a member has
     /// not answered count as lacking there.
     fn end_drain(&mut self, cx: &mut Context) {
-        self.queue_reads();
+        self.queue_reads(cx);
         for slot in self.writers().iter() {
             self.forgo_answers(slot);
         }

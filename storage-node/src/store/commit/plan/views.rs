@@ -25,7 +25,7 @@ impl Planner<'_> {
         let is_new = held != Some(table);
         if building.viewed.contains(&volume)
             || building.remade.iter().any(|group| group.volume == volume)
-            || (is_new && building.ranges.iter().any(|(key, ..)| key.group.volume == volume))
+            || (is_new && building.ranges.has_volume(volume))
         {
             return Verdict::Wait;
         }

@@ -29,7 +29,7 @@ mod write;
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 
-use cairn_proto::checksum::Checksum;
+use cairn_proto::checksum::{Checksum, Checksums};
 use cairn_proto::codec::{DecodeError, Put, Reader};
 use cairn_proto::ids::{ChunkIndex, Epoch, Generation, GroupId, GroupIndex, Layer, Version, VolumeId};
 use cairn_proto::units::BlockRange;
@@ -93,7 +93,7 @@ pub(crate) enum Record {
     Data {
         at: Target,
         version: Version,
-        checksums: Vec<Checksum>,
+        checksums: Checksums,
         extents: Few<Extent>,
     },
     /// Zeroes where what is there is older.

@@ -75,7 +75,7 @@ fn entry() -> impl Strategy<Value = Entry> {
 
 fn data() -> impl Strategy<Value = Record> {
     (1..=256u32).prop_flat_map(|blocks| {
-        let checksums = vec(any::<u32>().prop_map(Checksum), blocks as usize);
+        let checksums = vec(any::<u32>().prop_map(Checksum), blocks as usize).prop_map(Into::into);
         (target(blocks), version(), checksums, extents(blocks)).prop_map(|(at, version, checksums, extents)| {
             Record::Data {
                 at,

@@ -204,6 +204,9 @@ impl Compaction {
 
     /// Takes out the jobs that are at such a stage.
     fn take(&mut self, which: impl Fn(&Stage) -> bool) -> Vec<Job> {
+        if self.walking.is_none() && self.from_reads.is_empty() {
+            return Vec::new();
+        }
         let is_there = |job: &mut Job| which(&job.stage);
         let walking = self.walking.take_if(is_there).into_iter();
         walking.chain(self.from_reads.extract_if(.., is_there)).collect()

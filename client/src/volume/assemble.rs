@@ -1,0 +1,117 @@
+//! Between whole blocks, as devices have them, and the bytes that an operation is about.
+
+use bytes::Bytes;
+use cairn_proto::block::{BlockState, Content};
+use cairn_proto::buffer::BlockBuf;
+use cairn_proto::limits::BLOCK_BYTES;
+use cairn_proto::replication::ReadOutcome;
+
+use super::Piece;
+use super::api::{STATUS_EXTENTS_MAX, StatusExtent};
+use super::piece::Span;
+
+/// The memory that all holes share.
+static ZEROES: [u8; 64 << 10] = [0; 64 << 10];
+
+/// The blocks of a piece: what partial blocks held, with the operation's bytes (or zeroes) over it.
+pub(super) fn merge(piece: &Piece, own: Option<&Bytes>) -> Bytes {
+    let (span, range) = (piece.span, piece.span.blocks());
+    let mut merged = BlockBuf::zeroed(range.count() as usize);
+    for (block, before) in &piece.before {
+        if let Some(before) = before {
+            let at = (block.start() - range.start()) as usize * BLOCK_BYTES;
+            merged[at..at + BLOCK_BYTES].copy_from_slice(before);
+        }
+    }
+    let target = &mut merged[span.head()..span.head() + span.length as usize];
+    match own {
+        Some(own) => target.copy_from_slice(own),
+        None => target.fill(0),
+    }
+    merged.freeze()
+}
+
+/// What was read of a piece, without the bytes around it: data as it came, holes from a shared page of zeroes.
+pub(super) fn trimmed(span: Span, read: ReadOutcome) -> Vec<Bytes> {
+    // Whole blocks that all have data are right as they came.
+    let data_bytes: usize = read.bytes.iter().map(Bytes::len).sum();
+    if span.head() == 0 && span.tail() == 0 && data_bytes as u64 == span.length {
+        return read.bytes;
+    }
+    let mut pieces: Vec<Bytes> = Vec::new();
+    let mut data = Pieces {
+        pieces: &read.bytes,
+        index: 0,
+        offset: 0,
+    };
+    let same =
+        |a: &BlockState, b: &BlockState| matches!(a.content, Content::Data(_)) == matches!(b.content, Content::Data(_));
+    for run in read.blocks.chunk_by(same) {
+        let bytes = run.len() * BLOCK_BYTES;
+        if matches!(run[0].content, Content::Data(_)) {
+            data.take(bytes, &mut pieces);
+        } else {
+            let mut left = bytes;
+            while left > 0 {
+                let count = left.min(ZEROES.len());
+                pieces.push(Bytes::from_static(&ZEROES).slice(..count));
+                left -= count;
+            }
+        }
+    }
+    cut(&mut pieces, span.head(), span.tail());
+    pieces
+}
+
+/// Bytes that lie in pieces, taken from the front.
+struct Pieces<'a> {
+    pieces: &'a [Bytes],
+    index: usize,
+    offset: usize,
+}
+
+impl Pieces<'_> {
+    fn take(&mut self, mut bytes: usize, out: &mut Vec<Bytes>) {
+        while bytes > 0 {
+            let piece = &self.pieces[self.index];
+            let count = bytes.min(piece.len() - self.offset);
+            if count > 0 {
+                out.push(piece.slice(self.offset..self.offset + count));
+            }
+            self.offset += count;
+            bytes -= count;
+            if self.offset == piece.len() {
+                (self.index, self.offset) = (self.index + 1, 0);
+            }
+        }
+    }
+}
+
+/// Drops bytes at both ends; both are less than a block, and no piece is smaller than one.
+fn cut(pieces: &mut [Bytes], head: usize, tail: usize) {
+    if let Some(first) = pieces.first_mut() {
+        *first = first.slice(head..);
+    }
+    if let Some(last) = pieces.last_mut() {
+        *last = last.slice(..last.len() - tail);
+    }
+}
+
+/// Runs of blocks as extents of bytes, within what was asked and as many as fit an answer.
+pub(super) fn extents(start: u64, end: u64, chunks: &[Vec<(u32, bool)>]) -> Vec<StatusExtent> {
+    let mut at = start / BLOCK_BYTES as u64 * BLOCK_BYTES as u64;
+    let mut extents: Vec<StatusExtent> = Vec::new();
+    for (blocks, data) in chunks.iter().flatten().copied() {
+        let run_end = at + u64::from(blocks) * BLOCK_BYTES as u64;
+        let length = run_end.min(end).saturating_sub(at.max(start));
+        at = run_end;
+        let full = extents.len() == STATUS_EXTENTS_MAX;
+        match extents.last_mut() {
+            _ if length == 0 => {}
+            Some(last) if last.data == data => last.length += length,
+            _ if full => break,
+            _ => extents.push(StatusExtent { length, data }),
+        }
+    }
+    extents
+}

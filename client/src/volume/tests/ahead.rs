@@ -1,0 +1,188 @@
+//! Reading ahead (rule 67).
+
+use std::time::Duration;
+
+use super::*;
+use crate::volume::limits::{AheadLimits, WINDOWS_READING_MAX};
+
+const READ: u32 = 128 << 10;
+
+fn attached(limits: VolumeLimits) -> Bench {
+    let mut bench = Bench::new(limits);
+    bench.layer.attached();
+    bench
+}
+
+/// A guest that has read so often in order, from the start. Returns where its next read begins.
+fn scan(bench: &mut Bench, reads: u64) -> u64 {
+    for read in 0..reads {
+        bench.read(read * u64::from(READ), READ);
+    }
+    reads * u64::from(READ)
+}
+
+fn begin_read(bench: &mut Bench, offset: u64) {
+    bench.submit(1, VolumeOp::Read { offset, length: READ });
+}
+
+fn write(offset: u64, fill: u8) -> VolumeOp {
+    let data = vec![fill; BLOCK_BYTES].into();
+    VolumeOp::Write { offset, data }
+}
+
+fn count(bench: &Bench, which: fn(&Operation) -> bool) -> usize {
+    bench.blocks.started.iter().filter(|(_, it)| which(it)).count()
+}
+
+fn is_read(operation: &Operation) -> bool {
+    matches!(operation, Operation::Read { .. })
+}
+
+fn is_ahead(operation: &Operation) -> bool {
+    matches!(operation, Operation::ReadAhead { .. })
+}
+
+#[test]
+fn a_scan_waits_only_for_confirmations_and_little_is_read_in_vain() {
+    let mut bench = attached(VolumeLimits::DEFAULT);
+    let next = scan(&mut bench, 64);
+    let bytes = bench.layer.take_ahead_bytes();
+    assert_eq!(
+        (bytes.used, bytes.read),
+        (next - 3 * u64::from(READ), bytes.used + (1 << 20))
+    );
+    begin_read(&mut bench, next);
+    assert_eq!(count(&bench, is_read), 0);
+    assert!(bench.replies.is_empty(), "the members have not confirmed it");
+    bench.blocks.fail = Some(OpError::Fenced);
+    bench.run(&[]);
+    assert!(matches!(bench.replies[&OpId(1)], Err(VolumeError::Fenced)));
+}
+
+#[test]
+fn nothing_is_read_ahead_of_random_reads_nor_beside_another_holder() {
+    let mut bench = attached(VolumeLimits::DEFAULT);
+    for read in (0..20).rev() {
+        bench.read(read * u64::from(READ), READ);
+    }
+    assert_eq!(bench.layer.take_ahead_bytes().read, 0);
+    let mut probing = Bench::new(VolumeLimits::DEFAULT);
+    scan(&mut probing, 20);
+    assert_eq!(probing.layer.take_ahead_bytes().read, 0);
+}
+
+#[test]
+fn a_write_shows_whether_its_window_was_read_or_is_being_read() {
+    for is_under_way in [false, true] {
+        let mut bench = attached(VolumeLimits::DEFAULT);
+        let next = scan(&mut bench, 2);
+        begin_read(&mut bench, next);
+        assert_eq!(count(&bench, is_ahead), 2);
+        bench.end_some(if is_under_way { 0 } else { 3 });
+        bench.submit(2, write(next + u64::from(READ), 7));
+        assert_eq!(bench.read(next + u64::from(READ), READ)[0], 7);
+    }
+}
+
+#[test]
+fn the_next_attachment_reads_anew() {
+    let mut bench = attached(VolumeLimits::DEFAULT);
+    let next = scan(&mut bench, 8);
+    begin_read(&mut bench, next);
+    bench.blocks.started.clear();
+    bench.layer.repeat();
+    let theirs = Bytes::from(vec![7; BLOCK_BYTES]);
+    bench.blocks.held.insert(next / BLOCK_BYTES as u64, Some(theirs));
+    bench.layer.attached();
+    bench.poll();
+    bench.run(&[]);
+    assert!(matches!(&bench.replies[&OpId(1)], Ok(VolumeReply::Read(bytes)) if bytes[0][0] == 7));
+    assert!(bench.layer.is_idle() && bench.layer.order.is_empty());
+}
+
+#[test]
+fn a_read_whose_window_fails_is_done_by_itself() {
+    for result in [Ok(Outcome::Skipped), Err(OpError::Damaged)] {
+        let mut bench = attached(VolumeLimits::DEFAULT);
+        let next = scan(&mut bench, 2);
+        bench.submit(
+            2,
+            VolumeOp::Read {
+                offset: next,
+                length: READ,
+            },
+        );
+        bench.end_some(1);
+        begin_read(&mut bench, next + u64::from(READ));
+        assert_eq!(count(&bench, is_read), 0, "it waits for its window");
+        for (token, _) in std::mem::take(&mut bench.blocks.started) {
+            bench.layer.done(token, result.clone());
+        }
+        bench.poll();
+        bench.run(&[]);
+        assert!(bench.replies[&OpId(1)].is_ok());
+    }
+}
+
+#[test]
+fn a_small_read_elsewhere_leaves_a_scan_alone_and_a_pause_ends_it() {
+    let mut bench = attached(VolumeLimits::DEFAULT);
+    let next = scan(&mut bench, 8);
+    bench.read(CHUNK_BYTES, 4096);
+    bench.layer.age_scan();
+    assert!(bench.layer.is_scanning());
+    bench.layer.age_scan();
+    assert!(!bench.layer.is_scanning());
+    begin_read(&mut bench, next);
+    assert_eq!((count(&bench, is_read), count(&bench, is_ahead)), (1, 0));
+}
+
+proptest! {
+    #[test]
+    fn reads_get_the_bytes_of_the_operations_before_them(
+        ops in prop::collection::vec((0u8..12, 0usize..64 << 10, 1usize..10_000, 0usize..3), 1..80),
+        order in prop::collection::vec(0usize..16, 1..8),
+    ) {
+        const BYTES: usize = (96 << 10) - 512;
+        let base = CHUNK_BYTES - (32 << 10);
+        let ahead = AheadLimits {
+            window_bytes: 8 << 10,
+            bytes_max: 128 << 10,
+            ending_bytes: 8 << 10,
+            patience: Duration::ZERO,
+        };
+        let mut bench = attached(VolumeLimits { ahead, ..VolumeLimits::DEFAULT });
+        bench.layer.shrink(base + BYTES as u64);
+        let (mut model, mut expected, mut next) = (vec![0u8; BYTES], BTreeMap::new(), 0);
+        for ((kind, at, length, ending), op) in ops.into_iter().zip(0..) {
+            let at = if kind < 3 { at } else { next };
+            let (offset, length) = (base + at as u64, length.min(BYTES - at));
+            let request = match kind {
+                0 => VolumeOp::Discard { offset, length: length as u64 },
+                1 => VolumeOp::Write { offset, data: vec![op as u8; length].into() },
+                _ => VolumeOp::Read { offset, length: length as u32 },
+            };
+            match kind {
+                0 | 1 => model[at..at + length].fill(kind * op as u8),
+                _ => drop(expected.insert(OpId(op), model[at..at + length].to_vec())),
+            }
+            if kind >= 3 {
+                next = (at + length) % BYTES;
+            }
+            bench.submit(op, request);
+            prop_assert!(count(&bench, is_ahead) <= WINDOWS_READING_MAX);
+            bench.end_some(ending * ending);
+            if kind == 11 && ending == 0 {
+                bench.blocks.started.clear();
+                bench.layer.repeat();
+                bench.layer.attached();
+                bench.poll();
+            }
+        }
+        bench.run(&order);
+        prop_assert!(bench.layer.is_idle() && bench.layer.order.is_empty());
+        for (op, bytes) in expected {
+            prop_assert!(matches!(&bench.replies[&op], Ok(VolumeReply::Read(got)) if got.concat() == bytes), "{op:?}");
+        }
+    }
+}

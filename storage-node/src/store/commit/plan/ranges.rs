@@ -1,0 +1,70 @@
+//! The blocks that the requests of a batch change.
+
+use cairn_proto::ids::{GroupId, VolumeId};
+
+use crate::store::Few;
+use crate::store::format::record::Target;
+
+/// Ranges in order: the first block of each, and the block behind its last.
+#[derive(Default)]
+pub(super) struct Ranges(Few<(BlockKey, u32)>);
+
+/// A block of a view, packed so that it is quick to compare. The blocks of a chunk follow each other.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct BlockKey {
+    volume: VolumeId,
+    /// From the top: group, layer, chunk and block, 32 bits each.
+    place: u128,
+}
+
+impl BlockKey {
+    fn new(at: &Target, block: u32) -> BlockKey {
+        let numbers = [at.group.index.0.into(), at.layer.0, at.range.chunk().0, block];
+        BlockKey {
+            volume: at.group.volume,
+            place: numbers
+                .into_iter()
+                .fold(0, |place, number| place << 32 | u128::from(number)),
+        }
+    }
+
+    fn is_in_chunk_of(self, other: BlockKey) -> bool {
+        self.volume == other.volume && self.place >> 32 == other.place >> 32
+    }
+
+    fn is_in(self, group: GroupId) -> bool {
+        self.volume == group.volume && self.place >> 96 == group.index.0.into()
+    }
+}
+
+impl Ranges {
+    pub(super) fn with_capacity(ranges: usize) -> Ranges {
+        Ranges(Few::with_capacity(ranges))
+    }
+
+    /// How many begin before a block.
+    fn before(&self, block: BlockKey) -> usize {
+        self.0.partition_point(|(start, _)| *start < block)
+    }
+
+    pub(super) fn overlaps(&self, at: &Target) -> bool {
+        let behind = BlockKey::new(at, at.range.end());
+        self.before(behind).checked_sub(1).is_some_and(|last| {
+            let (start, end) = self.0[last];
+            start.is_in_chunk_of(behind) && end > at.range.start()
+        })
+    }
+
+    pub(super) fn add(&mut self, at: &Target) {
+        let start = BlockKey::new(at, at.range.start());
+        self.0.insert(self.before(start), (start, at.range.end()));
+    }
+
+    pub(super) fn has_group(&self, group: GroupId) -> bool {
+        self.0.iter().any(|(start, _)| start.is_in(group))
+    }
+
+    pub(super) fn has_volume(&self, volume: VolumeId) -> bool {
+        self.0.iter().any(|(start, _)| start.volume == volume)
+    }
+}

@@ -26,6 +26,10 @@ enum Figure {
     Vhost(Kind),
     /// Processor time of the whole machine per I/O over vhost-user, as a part of that over NBD, at most.
     VhostProcessor,
+    /// Median latency with three copies as a multiple of that with one, at most.
+    Copies,
+    /// Processor time of the export as a multiple of that of only sending the data to three sockets, at most.
+    FanOut,
     /// Mean latency as a multiple of that of this peer, at most.
     Latency(Kind),
     /// Processor time of the whole machine per I/O in microseconds, at most.
@@ -63,6 +67,8 @@ const AIMS: &[Aim] = &[
     aim("seqread-order-qd8", Figure::Vhost(Kind::Vitastor), 0.9),
     aim("randwrite-4k-qd64", Figure::VhostProcessor, 0.7),
     aim("randread-4k-qd64", Figure::VhostProcessor, 0.5),
+    aim("randwrite-4k-qd1", Figure::Copies, 1.5),
+    aim("seqwrite-1m-qd8", Figure::FanOut, 1.3),
     aim("randwrite-4k-qd1", Figure::Tls, 0.9),
     aim("randread-4k-qd1", Figure::Tls, 0.9),
     aim("randwrite-4k-qd64", Figure::Tls, 0.8),
@@ -81,7 +87,7 @@ pub fn table(samples: &[Sample]) -> String {
     let mut out = String::from("\nAims (median of the rounds, lowest–highest)\n");
     for aim in AIMS {
         let subject = match aim.what {
-            Figure::Vhost(_) | Figure::VhostProcessor => Kind::CairnVhost,
+            Figure::Vhost(_) | Figure::VhostProcessor | Figure::FanOut => Kind::CairnVhost,
             _ => Kind::Cairn,
         };
         let mine = || samples.iter().filter(|s| s.case == aim.case && s.target == subject);
@@ -122,6 +128,16 @@ pub fn table(samples: &[Sample]) -> String {
                 true,
                 beside(Kind::CairnEncrypted, |s| s.figures.iops.recip()),
             ),
+            Figure::Copies => (
+                "median latency / single".to_string(),
+                false,
+                beside(Kind::CairnSingle, |s| s.figures.p50_us),
+            ),
+            Figure::FanOut => (
+                "export's CPU / only sending".to_string(),
+                false,
+                Spread::of(mine().filter_map(|s| Some(s.cpu.roles_us.get("export")? / s.fan_out_us?))),
+            ),
             Figure::Latency(peer) => (
                 format!("mean latency / {}", peer.name()),
                 false,
@@ -150,7 +166,7 @@ pub fn table(samples: &[Sample]) -> String {
         let relation = if is_least { "at least" } else { "at most" };
         let _ = writeln!(
             out,
-            "{:<18} {words:<26} {relation:<8} {:>5}  {:<24} {verdict}",
+            "{:<18} {words:<27} {relation:<8} {:>5}  {:<24} {verdict}",
             aim.case,
             aim.bound,
             if found.median.is_finite() {
@@ -186,6 +202,7 @@ mod tests {
             },
             calls: CallsPerIo::default(),
             stages: None,
+            fan_out_us: None,
         }
     }
 

@@ -14,6 +14,7 @@ pub mod attach;
 pub mod calls;
 pub mod ceph;
 pub mod cost;
+pub mod fan_out;
 pub mod library;
 pub mod matrix;
 pub mod meta;

@@ -17,6 +17,7 @@ use crate::aims;
 use crate::attach;
 use crate::calls::{self, CallsPerIo, SystemCalls, WakeUps};
 use crate::cost::{Counted, Cpu, CpuPerIo, Stages};
+use crate::fan_out;
 use crate::library;
 use crate::report;
 use crate::store::work::Load;
@@ -122,6 +123,8 @@ pub struct Sample {
     pub calls: CallsPerIo,
     /// Where the time of an I/O went; of Cairn only.
     pub stages: Option<Stages>,
+    /// Of 1 MiB writes over vhost-user: what [`fan_out`] has cost right afterwards, in µs.
+    pub fan_out_us: Option<f64>,
 }
 
 /// Runs the matrix, and prints the table.
@@ -280,6 +283,7 @@ fn measure(case: &Case, up: &Up, round: u32, size: ByteSize, runtime_s: u32) -> 
         before.per_io(&SystemCalls::now(cluster), figures.ios)
     });
     let stages = counted.and_then(|before| before.until(&self::counted(up)?, figures.mean_us, case.reads()));
+    let fan_out_us = (up.kind == Kind::CairnVhost && case.rw == "write").then(fan_out::cpu_us);
     Ok(Sample {
         case: case.name,
         target: up.kind,
@@ -290,7 +294,11 @@ fn measure(case: &Case, up: &Up, round: u32, size: ByteSize, runtime_s: u32) -> 
             wake_ups,
             system_calls: system_calls.unwrap_or_default(),
         },
-        stages,
+        // The export times requests to devices. In a scan those are not the guest's.
+        stages: stages.filter(|_| case.rw != "read" || case.depth > 1),
+        fan_out_us: fan_out_us
+            .transpose()
+            .map_err(|error| format!("sending to three sockets: {error}"))?,
     })
 }
 

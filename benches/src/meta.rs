@@ -13,6 +13,8 @@ use cairn_meta::state::{FEATURE_LEVEL, State};
 use cairn_proto::ids::*;
 use cairn_proto::time::Time;
 
+use crate::store::work::thread_cpu;
+
 const DEVICES_PER_NODE: usize = 4;
 const NODES_PER_RACK: u32 = 20;
 /// The most that one creation may take.
@@ -118,13 +120,9 @@ fn row(what: &str, times: &[Duration], bound: Option<Duration>) -> bool {
 
 /// Measures this thread's processor time, which other processes hardly change.
 fn timed<T>(work: impl FnOnce() -> T) -> (Duration, T) {
-    let clock = || {
-        let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
-        Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
-    };
-    let began = clock();
+    let began = thread_cpu();
     let result = black_box(work());
-    (clock() - began, result)
+    (thread_cpu() - began, result)
 }
 
 impl Cluster {

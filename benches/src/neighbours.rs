@@ -208,7 +208,7 @@ impl Device {
         let Holder { volume, generation } = holder(sender);
         let capability =
             Grant::of_any_size(volume, generation, Rights::Write, Fingerprint([0; 32])).sign(&KEY.root(), cluster);
-        for message in [Message::Hello(hello), Message::Seal(Seal { capability })] {
+        for message in [Message::Hello(hello), Message::Seal(Seal::new(capability))] {
             self.send(sender, Class::Guest, message);
             self.answers()?;
         }

@@ -237,6 +237,7 @@ mod tests {
             cpu: CpuPerIo::default(),
             calls: CallsPerIo::default(),
             stages: None,
+            fan_out_us: None,
         };
         let samples = [
             sample(Kind::Cairn, 1, 100.0),
@@ -265,6 +266,7 @@ mod tests {
                 ..CallsPerIo::default()
             },
             stages: None,
+            fan_out_us: None,
         };
         let samples = [
             sample(1, &[("nodes", 6.0), ("nodes' workers", 1.0)]),

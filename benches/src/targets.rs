@@ -42,6 +42,8 @@ pub enum Kind {
     CairnBefore,
     /// The same as `cairn`, a cluster of its own, with an encrypted volume.
     CairnEncrypted,
+    /// The same as `cairn`, a cluster of its own, with a volume of one copy.
+    CairnSingle,
     /// A file opened with `O_DIRECT`, through io_uring. A write is not durable when answered.
     Raw,
     /// The same, each write durable when answered (`O_DSYNC`).
@@ -77,6 +79,7 @@ impl Kind {
                 | Kind::CairnLibrary
                 | Kind::CairnBefore
                 | Kind::CairnEncrypted
+                | Kind::CairnSingle
         )
     }
 
@@ -89,6 +92,7 @@ impl Kind {
             Kind::CairnLibrary => "library",
             Kind::CairnBefore => "before",
             Kind::CairnEncrypted => "encrypted",
+            Kind::CairnSingle => "single",
             Kind::Raw => "raw",
             Kind::RawDsync => "raw-dsync",
             Kind::RawDsync3 => "3-dsync",
@@ -230,8 +234,10 @@ fn bring_up_cairn(kind: Kind, medium: Medium, dir: &Path, size: ByteSize, cairn:
     if medium == Medium::Memory {
         stop_flushing(&mut cluster)?;
     }
-    if kind == Kind::CairnEncrypted {
-        encrypt(&cluster, size)?;
+    match kind {
+        Kind::CairnEncrypted => create_anew(&cluster, size, "--encrypt")?,
+        Kind::CairnSingle => create_anew(&cluster, size, "--copies=1")?,
+        _ => {}
     }
     let mut roles = roles_of(&cluster);
     let mut library = None;
@@ -276,12 +282,12 @@ pub fn stop_flushing(cluster: &mut Dev) -> Result<(), String> {
     }
 }
 
-/// Replaces the cluster's empty volume by an encrypted one.
-fn encrypt(cluster: &Dev, size: ByteSize) -> Result<(), String> {
+/// Replaces the cluster's empty volume by one that is created with this flag.
+fn create_anew(cluster: &Dev, size: ByteSize, flag: &str) -> Result<(), String> {
     let size = size.0.to_string();
     for args in [
         ["volume", "delete", VOLUME, "--yes", "--force", "--now"].as_slice(),
-        &["volume", "create", VOLUME, &size, "--encrypt"],
+        &["volume", "create", VOLUME, &size, flag],
     ] {
         let ran = cluster
             .cairn(args)

@@ -139,6 +139,12 @@ pub fn run(target: &mut dyn Target, load: &Load, seed: u64) -> Result<Figures, S
     })
 }
 
+/// Busy time of this thread so far.
+pub fn thread_cpu() -> Duration {
+    let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
+    Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
+}
+
 /// Busy time of this process so far, the kernel's workers for it included.
 pub fn cpu() -> Duration {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();

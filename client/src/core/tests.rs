@@ -452,10 +452,13 @@ impl Node {
                 durable
             }
             Message::Read(read) if read.holder.generation >= self.seal => {
-                let held = self.blocks.get(&(read.range.chunk(), read.range.start()));
+                let held = (read.range.start()..read.range.end()).map(|at| self.blocks.get(&(read.range.chunk(), at)));
                 Message::ReadAnswer(ReadAnswer {
-                    blocks: vec![held.map_or(BlockState::ABSENT, |held| held.0)],
-                    bytes: held.map(|held| held.1.clone()).into_iter().collect(),
+                    blocks: held
+                        .clone()
+                        .map(|held| held.map_or(BlockState::ABSENT, |held| held.0))
+                        .collect(),
+                    bytes: held.flatten().map(|held| held.1.clone()).collect(),
                     ..ReadAnswer::default()
                 })
             }

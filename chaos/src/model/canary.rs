@@ -8,7 +8,7 @@ use super::scope::{Reads, Scope};
 use super::script::Script;
 use super::search::{Bounds, Found, search};
 use super::state::State;
-use super::step::{Action, Model};
+use super::step::{Action, Fate, Model};
 
 /// Device a, in scripts.
 const A: u8 = 0;
@@ -41,6 +41,7 @@ pub fn of(rule: Rule) -> Canary {
         Rule::RefuseResyncs,
         Rule::ReadBoth,
         Rule::ConfirmQuorum,
+        Rule::ComparedAnew,
     ];
     Canary {
         rule,
@@ -155,6 +156,14 @@ fn scope_of(rule: Rule) -> Scope {
             writes: [1, 0, 0, 0],
             ..joining
         },
+        Rule::ComparedAnew => Scope {
+            reads: Reads::Confirmed,
+            writes: [1, 0, 0, 0],
+            ejects: true,
+            changes: 3,
+            late: 1,
+            ..joining
+        },
         Rule::RefuseResyncs => Scope {
             reads: Reads::Confirmed,
             writes: [1, 0, 0, 0],
@@ -208,6 +217,7 @@ fn begin_of(rule: Rule) -> Option<fn(&mut Script)> {
     match rule {
         Rule::KeepGeneration => Some(two_members_are_replaced),
         Rule::RefuseResyncs => Some(a_resync_copy_of_an_older_base_is_under_way),
+        Rule::ComparedAnew => Some(|script| the_spare_has_a_write_to_lose(script, Fate::Late)),
         Rule::ReadBoth => Some(|script| {
             script.act(Action::Eject { holder: 1, device: C }).commit(1, false);
             a_member_is_left_for_the_spare(script);
@@ -264,8 +274,14 @@ fn a_member_is_left_for_the_spare(script: &mut Script) {
     script.act(Action::Settle(2)).exchange(2, &[D]).admit(2, D);
 }
 
-/// A write of h1 is on c and on the joining d; h2 has not heard of it, and wants to take it from d.
+/// h2 wants to take a write from d, and h3 takes over.
 fn a_resync_copy_of_an_older_base_is_under_way(script: &mut Script) {
+    the_spare_has_a_write_to_lose(script, Fate::Heard);
+    script.attach(3, &[A, B, C, D]);
+}
+
+/// A write of h1 is on c and on the joining d. h2 ignores c, and d answers its join.
+fn the_spare_has_a_write_to_lose(script: &mut Script, answer: Fate) {
     script.invite(1, D).exchange(1, &[D]).write(1, 0, &[C, D]);
     script.attach(2, &[A, B]).act(Action::Settle(2));
     let join = super::message::Message::Join {
@@ -273,6 +289,5 @@ fn a_resync_copy_of_an_older_base_is_under_way(script: &mut Script) {
         device: D,
         epoch: 1,
     };
-    script.act(Action::Arrive(join, super::step::Fate::Heard));
-    script.attach(3, &[A, B, C, D]);
+    script.act(Action::Arrive(join, answer));
 }

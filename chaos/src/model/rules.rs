@@ -102,6 +102,8 @@ rules! {
     Floor = ("24-floor", "a dropped tombstone leaves no floor"),
     /// Rule 24: absence is copied with the floor as its version.
     AbsenceVersion = ("24-absence", "absence is copied and compared as version zero"),
+    /// Rule 33: what a device has answered before it was to stand in does not count for the next comparison.
+    ComparedAnew = ("33", "an answer from before a resync copy counts when the device has stood in"),
     /// Rule 67: a write drops what was read ahead of its block.
     AheadDropped = ("67-write", "what was read ahead is kept when its block is written"),
     /// Rule 67: members confirm a read that is answered with what was read ahead.

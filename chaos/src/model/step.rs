@@ -431,6 +431,11 @@ impl Model {
             Action::Admit { holder, device } => {
                 let config = state.holder(holder).config;
                 state.propose(holder, config.insync.with(device), config.joining.without(device));
+                if rules.has(Rule::ComparedAnew) && state.holder(holder).phase == Phase::Attaching {
+                    state
+                        .net
+                        .retain(|answer| (answer.holder(), answer.end()) != (holder, End::From(device)));
+                }
                 let last = state.meta.granted == holder;
                 return Some(state.check_admitted(device).filter(|_| last));
             }

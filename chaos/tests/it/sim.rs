@@ -320,6 +320,16 @@ fn a_flattened_clone_is_read_though_a_recovery_brings_back_its_deleted_origin() 
 }
 
 #[test]
+fn the_reader_of_a_snapshot_that_was_lost_does_not_get_the_next_one() {
+    let given = Given {
+        recover: true,
+        scans: true,
+        ..Given::default()
+    };
+    assert_kept(&run_seed_with(55_002_866, given, Keep::Hash).0);
+}
+
+#[test]
 fn guests_that_scan_get_what_was_written_last_and_the_same_twice() {
     let given = Given {
         scans: true,

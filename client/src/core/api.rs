@@ -460,15 +460,15 @@ pub enum DiskKind {
     Plain,
     /// A volume that had an origin when it was described.
     Clone,
-    /// The snapshot with this view. It is only read, and has neither guests nor an attachment.
-    Snapshot(Layer),
+    /// The snapshot with this view and this cut. It is only read, and has neither guests nor an attachment.
+    Snapshot(Layer, Version),
 }
 
 impl DiskKind {
     /// The view, if it is a snapshot.
     pub fn snapshot(self) -> Option<Layer> {
         match self {
-            DiskKind::Snapshot(layer) => Some(layer),
+            DiskKind::Snapshot(layer, _) => Some(layer),
             DiskKind::Plain | DiskKind::Clone => None,
         }
     }

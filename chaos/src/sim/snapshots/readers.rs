@@ -82,7 +82,7 @@ impl World {
         let end = taken.size_bytes.min(volume.history.snapshots[&taken.layer].size_bytes) / BYTES;
         let description = VolumeDescription {
             size: ByteSize(end * BYTES),
-            kind: DiskKind::Snapshot(taken.layer),
+            kind: DiskKind::Snapshot(taken.layer, taken.cut),
             ..describe_volume(taken.volume, volume)
         };
         let reads = self

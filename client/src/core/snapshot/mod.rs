@@ -25,7 +25,7 @@ use self::reader::Reader;
 pub(super) use self::resolve::Resolver;
 use self::resolve::Step;
 use super::ClientCore;
-use super::api::{Action, ChainEnd, ConnId, MetaAnswer, MetaError, MetaReply, VolumeHandle};
+use super::api::{Action, ChainEnd, ConnId, DiskKind, MetaAnswer, MetaError, MetaReply, Source, VolumeHandle};
 use super::limits::CoreLimits;
 use super::phase::Phase;
 
@@ -166,14 +166,21 @@ impl ClientCore {
         let result = self.believe(answer.result);
         let found = self.volumes.iter_mut().find_map(|(handle, volume)| {
             let resolver = volume.resolver.as_mut().filter(|it| it.asked == Some(answer.request))?;
-            Some((*handle, resolver, volume.is_repair))
+            Some((*handle, resolver, volume.is_repair, volume.description.kind))
         });
-        let Some((handle, resolver, is_repair)) = found else {
+        let Some((handle, resolver, is_repair, kind)) = found else {
             return;
         };
         resolver.answered(self.now, result.is_ok());
         self.touched.insert(handle);
+        // 1. A snapshot is opened. 2. A recovery loses it, because no device knew it yet. 3. The next snapshot closes the
+        // same view, and has later writes.
+        let is_another = |source: &Source| matches!(kind, DiskKind::Snapshot(_, cut) if cut != source.cut);
         match result {
+            Ok(MetaReply::Sources { chain, .. }) if chain.first().is_some_and(is_another) => {
+                let why = "the snapshot was lost with the metadata: see `cairn snapshot list` for the others";
+                self.refused(handle, why.to_string());
+            }
             Ok(MetaReply::Sources { chain, end }) => {
                 if chain.iter().any(|source| self.rotation.is_old(source.capability.key)) {
                     resolver.ask_soon();

@@ -198,7 +198,9 @@ fn locked() -> Encryption {
     )
 }
 
-const SNAPSHOT: DiskKind = DiskKind::Snapshot(Layer(0));
+fn snapshot() -> DiskKind {
+    DiskKind::Snapshot(Layer(0), Version::from_bits(100))
+}
 const STATUS: VolumeOp = VolumeOp::BlockStatus {
     offset: 0,
     length: 7 * BLOCK,
@@ -206,7 +208,7 @@ const STATUS: VolumeOp = VolumeOp::BlockStatus {
 
 #[test]
 fn a_snapshot_is_read_and_listed_without_an_attachment_until_it_is_deleted() {
-    let mut bench = Bench::of_kind(SNAPSHOT);
+    let mut bench = Bench::of_kind(snapshot());
     assert_eq!(bench.shown(0, 6).unwrap(), [1, 2, 13, 0, 5, 0]);
     assert_eq!(bench.listed(STATUS), "xxx.x..");
     assert_eq!(
@@ -236,7 +238,7 @@ fn a_snapshot_is_read_and_listed_without_an_attachment_until_it_is_deleted() {
 
 #[test]
 fn a_read_passes_members_that_are_silent_or_refuse_and_waits_if_all_do() {
-    let mut bench = Bench::of_kind(SNAPSHOT);
+    let mut bench = Bench::of_kind(snapshot());
     bench.shown(2, 1).unwrap();
     bench.node(1).mute = true;
     bench.node(2).images.0.clear();
@@ -351,6 +353,12 @@ fn a_read_that_waits_for_an_origin_fails_when_that_origin_is_gone() {
         Some(Err(VolumeError::Damaged))
     ));
     assert_eq!(bench.shown(2, 2).unwrap(), [13, 0]);
+}
+
+#[test]
+fn a_snapshot_that_a_recovery_has_lost_is_not_replaced_by_the_next_one_of_its_view() {
+    let mut bench = Bench::of_kind(DiskKind::Snapshot(Layer(0), Version::from_bits(99)));
+    assert!(matches!(bench.shown(0, 1), Err(VolumeError::Gone(_))));
 }
 
 #[test]

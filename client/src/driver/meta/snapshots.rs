@@ -73,7 +73,7 @@ pub(super) async fn describe(client: &MetaClient, name: &str) -> Result<VolumeDe
     Ok(VolumeDescription {
         name: name.to_string(),
         size: ByteSize(snapshot.size_bytes),
-        kind: DiskKind::Snapshot(Layer(snapshot.layer)),
+        kind: DiskKind::Snapshot(Layer(snapshot.layer), Version::from_bits(snapshot.cut)),
         ..description(&response.volume.unwrap_or_default())?
     })
 }

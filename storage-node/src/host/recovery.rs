@@ -75,7 +75,11 @@ impl<S: ReplicaStore> DeviceHost<S> {
             .working
             .iter()
             .any(|(ticket, it)| *ticket < cards.heard_at && is_listed(it.task));
-        if self.incarnation() != incarnation || cards.durable != cards.heard || is_changing {
+        if self.incarnation() != incarnation
+            || cards.durable != cards.heard
+            || is_changing
+            || self.tables.are_changing()
+        {
             return None;
         }
         let mut volumes = BTreeMap::new();
@@ -175,8 +179,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
         check_incarnation("grant", shown.incarnation, self.incarnation())
     }
 
-    /// Refuses a new configuration or descriptor of replaced servers (rule 61).
-    fn check_news(&self, what: &str, of: ClusterIncarnation) -> Result<(), Failed> {
+    /// Refuses a new configuration, descriptor or table of replaced servers (rule 61).
+    pub(super) fn check_news(&self, what: &str, of: ClusterIncarnation) -> Result<(), Failed> {
         if self.config.planted.is(Planted::OldConfigTaken) {
             return Ok(());
         }

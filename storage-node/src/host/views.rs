@@ -50,6 +50,11 @@ impl Tables {
             .sum()
     }
 
+    /// Whether a table is on its way into the store.
+    pub(super) fn are_changing(&self) -> bool {
+        !self.barriers.is_empty()
+    }
+
     /// Whether the store must get no request of this volume now.
     pub(super) fn holds_readers(&self, volume: VolumeId) -> bool {
         self.barriers.get(&volume).is_some_and(|barrier| barrier.holds_readers)
@@ -124,10 +129,25 @@ impl<S: ReplicaStore> DeviceHost<S> {
 
     pub(super) fn views(&mut self, request: &Request, views: Views) {
         match self.is_new_table(request, &views) {
-            Ok(true) => self.raise_barrier(request, views),
+            Ok(true) => match self.check_revision(request, &views) {
+                Ok(()) => self.raise_barrier(request, views),
+                Err(failed) => {
+                    self.tables.awaited.insert(views.holder.volume, views.stamp());
+                    self.answer(request, Message::Failed(failed));
+                }
+            },
             Ok(false) => self.store_table(request, views),
             Err(failed) => self.answer(request, Message::Failed(failed)),
         }
+    }
+
+    /// Refuses a new revision that only replaced metadata servers know (rule 61).
+    fn check_revision(&self, request: &Request, views: &Views) -> Result<(), Failed> {
+        let held = self.store.table(views.holder.volume).map(|held| held.table.revision());
+        if views.table.revision() <= held.unwrap_or_default() {
+            return Ok(());
+        }
+        self.check_news("table", self.authorize(request, Access::Write)?.incarnation)
     }
 
     fn is_new_table(&self, request: &Request, views: &Views) -> Result<bool, Failed> {

@@ -100,6 +100,27 @@ fn an_old_holder_goes_on_with_what_the_device_has_and_brings_nothing_new() {
 }
 
 #[test]
+fn a_late_table_of_replaced_servers_is_refused_and_so_is_what_follows_it() {
+    let mut world = World::new();
+    let conn = world.take(1);
+    assert_eq!(world.refusal(conn, join_at(0, 9)), None);
+    world.recover(conn);
+    assert_eq!(world.refusal(conn, super::views::views(1, 1)), OUTDATED);
+    assert_eq!(
+        world.refusal(conn, write(1, 1, WriteData::Zero)),
+        Some(FailureKind::OtherTable)
+    );
+    let capability = Grant {
+        incarnation: NEW,
+        ..*capability(1)
+    };
+    let seal = Message::Seal(Seal::new(capability.sign(&KEY.root(), CLUSTER)));
+    for message in [seal, super::views::views(1, 1)] {
+        assert_eq!(world.refusal(conn, message), None);
+    }
+}
+
+#[test]
 fn planted_bugs_take_the_word_of_replaced_servers() {
     for (planted, message) in [
         (Planted::OldConfigTaken, join_at(0, 2)),

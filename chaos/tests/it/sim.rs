@@ -321,12 +321,27 @@ fn a_flattened_clone_is_read_though_a_recovery_brings_back_its_deleted_origin() 
 
 #[test]
 fn the_reader_of_a_snapshot_that_was_lost_does_not_get_the_next_one() {
+    with_scans(55_002_866, true);
+}
+
+#[test]
+fn the_table_of_a_dead_holder_that_arrives_after_a_recovery_spoils_no_copy() {
+    with_scans(55_003_490, true);
+}
+
+#[test]
+fn a_rollback_of_a_volume_at_rest_does_not_tear_snapshots_of_one_instant() {
+    with_scans(57_002_638, false);
+}
+
+fn with_scans(seed: u64, recover: bool) {
     let given = Given {
-        recover: true,
+        recover,
+        snapshots: Some(true),
         scans: true,
         ..Given::default()
     };
-    assert_kept(&run_seed_with(55_002_866, given, Keep::Hash).0);
+    assert_kept(&run_seed_with(seed, given, Keep::Hash).0);
 }
 
 #[test]

@@ -35,6 +35,7 @@ struct Part {
     volume: VolumeId,
     name: String,
     generation: Generation,
+    head: Layer,
     is_held: bool,
     size_bytes: u64,
     hold: Option<Duration>,
@@ -69,6 +70,7 @@ impl Attempt {
                 volume: *id,
                 name: name.clone(),
                 generation: volume.generation,
+                head: volume.layer,
                 is_held: volume.holder.is_some(),
                 size_bytes: volume.size_bytes,
                 hold: (guests > 1 && volume.is_held_for_guest()).then_some(hold),
@@ -211,6 +213,7 @@ impl Part {
             volume: self.volume,
             name: self.name.clone(),
             generation: self.generation,
+            head: self.head,
             closed,
         }
     }

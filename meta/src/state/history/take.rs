@@ -74,6 +74,8 @@ record! {
         pub name: String,
         /// The volume's last grant when the attempt began.
         pub generation: Generation,
+        /// Its head at that time.
+        pub head: Layer,
         /// What its holder has answered; `None` for a volume at rest.
         pub closed: Option<Closed>,
     }
@@ -262,6 +264,11 @@ impl Volume {
     fn closed(&self, new: &NewSnapshot) -> Result<Closed, Refusal> {
         let closed = match new.closed {
             Some(closed) => closed,
+            // 1. Another volume of the request has its cut. 2. This one is rolled back. 3. No instant had both.
+            None if new.head != self.layer => {
+                let words = format!("volume `{}` has changed during the snapshot: try again", self.name);
+                return Err(Refusal::new(Code::StaleNumber, words));
+            }
             None if new.generation == self.generation => return self.closed_at_rest(),
             None => return Err(self.not_at_rest()),
         };

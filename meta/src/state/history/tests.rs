@@ -72,6 +72,7 @@ impl Fixture {
                 volume,
                 name: name.into(),
                 generation,
+                head: self.0.volumes[&volume].layer,
                 closed,
             }],
             details: Details {
@@ -334,4 +335,14 @@ fn clones_of_clones_stay_encrypted_and_their_chain_is_bounded() {
     assert_eq!(fixture.0.clones_of([V]).len(), ORIGINS_MAX);
     assert_eq!(fixture.0.origins_of(last).last().unwrap().volume, V);
     assert_eq!(fixture.0.volumes[&last].key.as_ref().unwrap().kek, "k");
+}
+
+#[test]
+fn a_volume_at_rest_that_is_rolled_back_during_an_attempt_gets_another_attempt() {
+    let mut fixture = Fixture::with_volume();
+    let first = fixture.take(V, "first");
+    let attempt = fixture.ready(V, "second");
+    fixture.apply(fixture.rollback(first, false)).unwrap();
+    assert_eq!(fixture.apply(attempt).unwrap_err().code, Code::StaleNumber);
+    fixture.take(V, "second");
 }

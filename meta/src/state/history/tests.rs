@@ -134,7 +134,7 @@ impl Fixture {
 #[test]
 fn a_snapshot_needs_the_last_grant_and_the_last_number_or_a_volume_at_rest() {
     let mut fixture = Fixture::with_volume();
-    let at_rest = fixture.ready(V, "s");
+    let mut at_rest = fixture.ready(V, "s");
     fixture.hold("v");
     let (taken_over, generation) = (fixture.ready(V, "s"), fixture.hold("v"));
     assert_eq!(fixture.refused(taken_over), Code::StaleGeneration);
@@ -166,6 +166,8 @@ fn a_snapshot_needs_the_last_grant_and_the_last_number_or_a_volume_at_rest() {
     assert_eq!(fixture.refused(unequal), Code::Busy);
     fixture.hold("v");
     fixture.release(V, true);
+    // With the current head, only the generation tells.
+    at_rest.snapshots[0].head = fixture.0.volumes[&V].layer;
     assert_eq!(
         fixture.refused(at_rest),
         Code::Busy,

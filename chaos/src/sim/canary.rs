@@ -51,6 +51,7 @@ const HIDDEN: &[Planted] = &[
     Planted::FlushNothingElse,
     Planted::NodesObeyEmptyServer,
     Planted::GoOnEarly,
+    Planted::LeftRefusing,
 ];
 
 /// Bugs that show only where all metadata is lost.
@@ -98,7 +99,6 @@ fn known_seed(planted: Planted) -> Option<u64> {
         Planted::LeftClose => Some(797),
         Planted::LeftOnDrained => Some(25),
         Planted::LeftLost => Some(27),
-        Planted::LeftRefusing => Some(43_002_800),
         Planted::HandoverIgnored => Some(55),
         Planted::AheadUnconfirmed => Some(296),
         Planted::WritesOvertakeSeal => Some(4025),
@@ -144,11 +144,7 @@ pub fn options_of(planted: Planted, seed: u64) -> Options {
             (volume.regions, volume.blocks_max, volume.mix) = (vec![(0, 24)], 24, [0, 1, 0, 0, 0, 0, 0]);
         }
     }
-    if planted == Planted::LeftRefusing {
-        // So it runs in the only seed that is known to show it.
-        options.lose_metadata();
-        options.use_snapshots(None);
-    } else if OF_RECOVERY.contains(&planted) {
+    if OF_RECOVERY.contains(&planted) {
         options.lose_metadata();
     } else if !matches!(planted, Planted::LeftLost | Planted::ReturnedIgnored) {
         options.set_copies(3);

@@ -290,7 +290,7 @@ fn a_range_that_its_only_copy_cannot_list_counts_as_changed() {
 }
 
 #[test]
-fn a_spare_stands_in_for_a_copy_that_cannot_be_compared_and_cannot_be_ejected() {
+fn a_table_that_arrives_after_a_recovery_costs_no_copy_its_index() {
     with_snapshots(43_002_800, true);
 }
 

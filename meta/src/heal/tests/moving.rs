@@ -399,6 +399,11 @@ fn a_copy_that_refuses_and_cannot_be_ejected_moves_for_as_long_as_its_holder_say
     assert_eq!(moving_after(false), None);
     assert_eq!(moving_after(true), Some((device(2), device(3))));
     assert_eq!(moving_after(false), None);
+    if cairn_proto::planted::BUILT_IN {
+        story.view.planted = cairn_proto::planted::Planted::LeftRefusing;
+        hear_refuses(&mut story, true);
+        assert_eq!(story.group().moving, None, "the bug is caught");
+    }
 }
 
 #[test]

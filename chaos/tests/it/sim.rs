@@ -334,6 +334,23 @@ fn a_rollback_of_a_volume_at_rest_does_not_tear_snapshots_of_one_instant() {
     with_scans(57_002_638, false);
 }
 
+#[test]
+fn a_late_mark_zero_from_an_old_connection_does_not_undo_the_mark_of_a_filled_copy() {
+    let recovering = Given {
+        recover: true,
+        scans: true,
+        ..Given::default()
+    };
+    let migrating = Given {
+        vhost: true,
+        snapshots: Some(true),
+        scans: true,
+        ..Given::default()
+    };
+    assert_kept(&run_seed_with(58_001_194, recovering, Keep::Hash).0);
+    assert_kept(&run_seed_with(59_009_083, migrating, Keep::Hash).0);
+}
+
 fn with_scans(seed: u64, recover: bool) {
     let given = Given {
         recover,

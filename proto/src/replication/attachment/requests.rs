@@ -279,7 +279,7 @@ impl Coordinator {
                 self.cx.arm_member(m);
             }
             Purpose::Device(_, DeviceAsk::Confirm) => self.cx.members[m].confirming = None,
-            Purpose::Device(_, DeviceAsk::Views(number)) => self.views_lost(m, number),
+            Purpose::Device(_, DeviceAsk::Views(number)) => self.views_lost(m, number, failure),
             Purpose::Device(_, DeviceAsk::Release) => {}
             Purpose::Group(group, ask) => self.groups[group].request_lost(&mut self.cx, slot, ask, failure),
         }

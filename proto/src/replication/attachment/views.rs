@@ -12,6 +12,7 @@ use super::{Coordinator, Timer};
 use crate::ids::{ClusterIncarnation, CommitSeq, GroupIndex, Layer, TableNumber, TableRevision, Version};
 use crate::limits::BLOCK_BYTES;
 use crate::message::{Message, Viewed, Views};
+use crate::replication::group::ReadFailure;
 use crate::replication::limits::{VIEWS_OPEN_MAX, VIEWS_PAUSE_MAX, VIEWS_PAUSE_MIN};
 use crate::replication::lineage::{Amendment, Lineage};
 use crate::tasks::VolumeViews;
@@ -235,8 +236,12 @@ impl Coordinator {
 
     /// Sends the table to a sealed device that lacks it (rule V8).
     ///
-    /// Marks that may come late need a new number first: 1. A mark is unread when the connection ends. 2. The device
-    /// joins with an empty copy. 3. It reads the mark, and answers readers of snapshots with zeroes.
+    /// Marks that may come late need a new number first, so that the device refuses them:
+    ///
+    /// - A mark is unread when the connection ends. The device joins with an empty copy. Then it reads the mark, and
+    ///   answers readers of snapshots with zeroes.
+    /// - The mark zero is unread. The device is filled and gets its mark, and the holder leaves. Then the device reads
+    ///   the zero, and serves no snapshot any more.
     pub(super) fn bring_table(&mut self, m: MemberId) {
         let member = &self.cx.members[m];
         if !self.cx.views.is_needed || !member.sealed || member.viewing.is_sent || !self.cx.may_inform() {
@@ -293,13 +298,13 @@ impl Coordinator {
     }
 
     /// A device has refused the table with this number, or will not answer.
-    pub(super) fn views_lost(&mut self, m: MemberId, number: TableNumber) {
+    pub(super) fn views_lost(&mut self, m: MemberId, number: TableNumber, failure: ReadFailure) {
         let viewing = &mut self.cx.members[m].viewing;
         viewing.open -= 1;
         if number != self.cx.views.number {
             return;
         }
-        if viewing.marks.iter().any(|(_, mark)| *mark > Version::ZERO) {
+        if failure == ReadFailure::Lost {
             viewing.strays = Some(number);
         }
         viewing.forget();

@@ -286,6 +286,33 @@ fn a_block_that_is_lost_in_a_snapshot_is_lost_in_the_head_unless_it_was_overwrit
 }
 
 #[test]
+fn a_late_mark_zero_does_not_undo_the_mark_of_a_filled_copy() {
+    let mut world = attached(usual());
+    snapshot(&mut world);
+    world.run_until("told", World::is_told);
+    world.disconnect(0, 0);
+    write(&mut world, 0);
+    world.run_until("ejected", |world| world.meta.configs[0].in_sync.len() == 2);
+    world.connect(0, 0);
+    let late = (0..1000).find_map(|_| {
+        if !world.deliver_any() {
+            world.pass(HOLD);
+        }
+        world.catch_mark_zero(0, 0)
+    });
+    world.disconnect(0, 0);
+    world.connect(0, 0);
+    let is_back = |world: &World| world.meta.configs.iter().all(|config| config.in_sync.len() == 3);
+    world.run_until("filled and told", |world| is_back(world) && world.is_complete(0));
+    wait(&mut world, 5000);
+    assert!(world.is_told());
+    let marks = world.devices[0].whole.clone();
+    assert!(marks.values().all(|mark| *mark > Version::ZERO));
+    let _unheard = world.devices[0].handle(world.now, &late.expect("a device that joins is told zero"));
+    assert_eq!(world.devices[0].whole, marks);
+}
+
+#[test]
 fn dead_spans_are_closed_when_no_member_has_their_pages() {
     let mut world = attached(usual());
     let kept = snapshot(&mut world);

@@ -89,7 +89,7 @@ pub struct SnapshotLimits {
     pub requests_max: usize,
 }
 
-/// Blocks of an origin that are fetched and cached together: 64 KiB.
+/// Blocks of an origin that the cache counts and drops together: 64 KiB.
 pub const CACHE_UNIT_BLOCKS: u32 = 16;
 /// Maps that one clone fills at a time.
 pub const MAP_FILLS_MAX: usize = 4;

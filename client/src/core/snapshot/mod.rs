@@ -1,9 +1,10 @@
 //! Reads of snapshots, and of the origins of clones. DESIGN.md, "Snapshots and clones", has the invariants.
 //!
-//! Reading order: `resolve` (what one open disk reads where), `reader` (chains and the cache, for all disks of the
-//! process), `fetch` (which member is asked), `peer` (one connection), this file (their place in the core).
+//! Reading order: `resolve` (what one open disk reads where), `reader` (chains, for all disks of the process),
+//! `cache`, `fetch` (which member is asked), `peer` (one connection), this file (their place in the core).
 
 mod blocks;
+mod cache;
 mod fetch;
 mod lru;
 mod peer;

@@ -10,11 +10,12 @@ use cairn_proto::replication::{Listed, OpError, Outcome};
 use cairn_proto::units::{BlockRange, ByteSize};
 
 use super::blocks::{Block, ChunkMap, Runs, between, join, overlay, split};
+use super::cache::{Cache, by_units};
 use super::fetch::{FetchId, Fetched, Fetcher, Lane, SourceKey, Want};
 use super::lru::Lru;
 use super::resolve::Ticket;
 use crate::core::api::{ChainEnd, Encryption, VolumeHandle};
-use crate::core::limits::{CACHE_UNIT_BLOCKS, CoreLimits};
+use crate::core::limits::CoreLimits;
 
 /// The snapshots that a disk reads, the nearest first.
 #[derive(PartialEq, Eq)]
@@ -68,14 +69,24 @@ struct Walk {
     awaited: usize,
 }
 
-/// A unit of the cache, by its first block.
-type UnitKey = (SourceKey, u64);
+/// Blocks that the cache lacks: the first one, and how many.
+type MissKey = (SourceKey, u64, u32);
+
+fn miss_key(source: SourceKey, range: BlockRange) -> MissKey {
+    (source, range.volume_block(0), range.count())
+}
+
+/// The part of a range from the first of these indices to the last one.
+fn span_of(range: BlockRange, indices: &[usize]) -> Option<BlockRange> {
+    let (first, last) = (*indices.first()? as u32, *indices.last()? as u32);
+    Some(between(range, range.start() + first, range.start() + last + 1))
+}
 
 /// What a fetch is for.
 #[derive(Clone, Copy)]
 enum Use {
     Walk(WalkId),
-    Unit,
+    Miss,
     Map,
 }
 
@@ -89,13 +100,12 @@ pub(super) enum Mapped {
 pub(super) struct Reader {
     pub(super) fetcher: Fetcher,
     pub(super) maps: Lru<(Mapped, ChunkIndex), ChunkMap>,
-    /// Blocks as devices store them, so it holds no plaintext of encrypted volumes.
-    cache: Lru<UnitKey, Arc<[Block]>>,
+    cache: Cache,
     walks: BTreeMap<WalkId, Walk>,
     last_walk: u64,
     uses: BTreeMap<FetchId, (SourceKey, BlockRange, Use)>,
-    /// The units that are being fetched, and who waits for each.
-    units: BTreeMap<UnitKey, Vec<WalkId>>,
+    /// What is being fetched for the cache, and who waits for it.
+    misses: BTreeMap<MissKey, Vec<WalkId>>,
     /// The snapshots of which a map is being fetched, one for each.
     mapping: Vec<SourceKey>,
     results: VecDeque<(Owner, Walked)>,
@@ -103,15 +113,14 @@ pub(super) struct Reader {
 
 impl Reader {
     pub(super) fn new(limits: &CoreLimits) -> Reader {
-        let units = limits.snapshots.cache_bytes / (u64::from(CACHE_UNIT_BLOCKS) * BLOCK_BYTES as u64);
         Reader {
             fetcher: Fetcher::new(limits),
             maps: Lru::new(limits.snapshots.maps_max),
-            cache: Lru::new(units as usize),
+            cache: Cache::new(limits.snapshots.cache_bytes),
             walks: BTreeMap::new(),
             last_walk: 0,
             uses: BTreeMap::new(),
-            units: BTreeMap::new(),
+            misses: BTreeMap::new(),
             mapping: Vec::new(),
             results: VecDeque::new(),
         }
@@ -143,14 +152,14 @@ impl Reader {
     pub(super) fn cancel(&mut self, handle: VolumeHandle) {
         self.walks.retain(|_, walk| walk.owner.0 != handle);
         self.results.retain(|(owner, _)| owner.0 != handle);
-        self.units.retain(|_, waiting| {
+        self.misses.retain(|_, waiting| {
             waiting.retain(|walk| self.walks.contains_key(walk));
             !waiting.is_empty()
         });
         self.uses.retain(|id, (source, range, what)| {
             let is_awaited = match what {
                 Use::Walk(walk) => self.walks.contains_key(walk),
-                Use::Unit => self.units.contains_key(&(*source, range.volume_block(0))),
+                Use::Miss => self.misses.contains_key(&miss_key(*source, *range)),
                 Use::Map => true,
             };
             if !is_awaited {
@@ -191,7 +200,7 @@ impl Reader {
                 continue;
             };
             match walk.goal {
-                Goal::Blocks(_) if walk.lane == Lane::Clone => self.read_units(id, &mut walk, range),
+                Goal::Blocks(_) if walk.lane == Lane::Clone => self.read_cached(id, &mut walk, range),
                 Goal::Blocks(_) => self.read_exactly(id, &mut walk, range),
                 Goal::Status(_) => self.fetch_for(id, &mut walk, range, Want::List { above: Version::ZERO }),
                 Goal::Changes(above) => self.fetch_for(id, &mut walk, range, Want::List { above }),
@@ -212,40 +221,46 @@ impl Reader {
 
     fn read_exactly(&mut self, id: WalkId, walk: &mut Walk, range: BlockRange) {
         let needed = walk.needed(range);
-        if let (Some(&first), Some(&last)) = (needed.first(), needed.last()) {
-            let range = between(range, range.start() + first as u32, range.start() + last as u32 + 1);
-            let needed = needed.iter().map(|i| i - first).collect();
+        if let Some(range) = span_of(range, &needed) {
+            let needed = needed.iter().map(|i| i - needed[0]).collect();
             self.fetch_for(id, walk, range, Want::Blocks { needed });
         }
     }
 
-    fn read_units(&mut self, id: WalkId, walk: &mut Walk, range: BlockRange) {
+    fn read_cached(&mut self, id: WalkId, walk: &mut Walk, range: BlockRange) {
         let source = walk.level().source;
         if source.has_origin && self.is_unwritten(source, range) {
             return;
         }
-        for number in range.start() / CACHE_UNIT_BLOCKS..range.end().div_ceil(CACHE_UNIT_BLOCKS) {
-            let unit = between(range, number * CACHE_UNIT_BLOCKS, (number + 1) * CACHE_UNIT_BLOCKS);
-            let key = (source, unit.volume_block(0));
-            if walk.needed(unit).is_empty() {
+        for part in by_units(range) {
+            let mut needed = walk.needed(part);
+            if needed.is_empty() {
                 continue;
             }
-            if let Some(blocks) = self.cache.get(key) {
-                walk.fill(unit, blocks);
-                continue;
+            let cached = self.cache.get(source, part);
+            needed.retain(|i| cached.get(*i).is_none_or(Option::is_none));
+            // One fetch brings all from the first missing block to the last one. It replaces what is cached between.
+            let missing = span_of(part, &needed);
+            let is_fetched = |at| missing.is_some_and(|missing| (missing.start()..missing.end()).contains(&at));
+            let (mut start, mut hits) = (part.start(), Vec::new());
+            for (at, block) in (part.start()..).zip(cached.iter().chain([&None])) {
+                if let Some(block) = block.as_ref().filter(|_| !is_fetched(at)) {
+                    hits.push(block.clone());
+                    continue;
+                }
+                if !hits.is_empty() {
+                    walk.fill(between(part, start, at), &std::mem::take(&mut hits));
+                }
+                start = at + 1;
             }
+            let Some(missing) = missing else { continue };
             walk.awaited += 1;
-            let waiting = self.units.entry(key).or_default();
+            let waiting = self.misses.entry(miss_key(source, missing)).or_default();
             waiting.push(id);
             if waiting.len() == 1 {
-                // Damage in a part of the unit must not hold up those who need the rest.
-                self.fetch(
-                    source,
-                    unit,
-                    Lane::Clone,
-                    Want::Blocks { needed: Vec::new() },
-                    Use::Unit,
-                );
+                // Damage in some of these blocks must not hold up those who need only the others.
+                let want = Want::Blocks { needed: Vec::new() };
+                self.fetch(source, missing, Lane::Clone, want, Use::Miss);
             }
         }
     }
@@ -282,30 +297,29 @@ impl Reader {
                 }
                 self.go_on(id, walk);
             }
-            (Use::Unit, Fetched::Blocks(blocks)) => self.unit_fetched(source, range, blocks.into()),
+            (Use::Miss, Fetched::Blocks(blocks)) => self.miss_fetched(source, range, blocks),
             (Use::Map, Fetched::List(runs)) => {
                 let mut map = ChunkMap::default();
                 map.add_listed(&runs);
                 self.maps.insert((Mapped::Snapshot(source), range.chunk()), map);
                 self.mapping.retain(|other| *other != source);
             }
-            (Use::Unit | Use::Map, _) => unreachable!("a fetch finds what it wants"),
+            (Use::Miss | Use::Map, _) => unreachable!("a fetch finds what it wants"),
         }
     }
 
-    fn unit_fetched(&mut self, source: SourceKey, unit: BlockRange, blocks: Arc<[Block]>) {
-        let key = (source, unit.volume_block(0));
+    fn miss_fetched(&mut self, source: SourceKey, range: BlockRange, blocks: Vec<Block>) {
         let is_good = !blocks.iter().any(Block::is_damaged);
-        for id in self.units.remove(&key).unwrap_or_default() {
+        for id in self.misses.remove(&miss_key(source, range)).unwrap_or_default() {
             let mut walk = self.resume(id);
             match is_good {
-                true => walk.fill(unit, &blocks),
-                false => self.read_exactly(id, &mut walk, unit),
+                true => walk.fill(range, &blocks),
+                false => self.read_exactly(id, &mut walk, range),
             }
             self.go_on(id, walk);
         }
         if is_good {
-            self.cache.insert(key, blocks);
+            self.cache.insert(source, range, blocks);
         }
     }
 

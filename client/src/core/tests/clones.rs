@@ -306,14 +306,34 @@ fn maps_and_the_cache_save_reads_but_not_the_confirmation_of_the_holder() {
     assert_eq!(bench.reads_sent(), 1, "only the last origin is asked");
     bench.open_as(DiskKind::Clone);
     bench.write(2, 200 * BLOCK);
-    bench.shown(2, 1).unwrap();
-    assert_eq!(bench.shown(1, 1).unwrap(), [2]);
+    assert_eq!(bench.shown(0, 1).unwrap(), [1]);
     assert_eq!(bench.reads_sent(), 1, "the next clone finds the origins in the cache");
     bench.write(3, 0);
     assert_eq!(bench.shown(0, 1).unwrap(), [3]);
     assert_eq!(bench.shown(200, 1).unwrap(), [2]);
     bench.taken_by_another();
     assert_eq!(bench.shown(1, 1), Err(VolumeError::Fenced));
+}
+
+#[test]
+fn the_cache_fetches_only_what_is_missing_and_joins_it_with_what_it_has() {
+    let mut bench = Bench::of_kind(DiskKind::Clone);
+    (100..120).for_each(|block| bench.put(GOLDEN, block, block as u8));
+    bench.write(1, 200 * BLOCK);
+    bench.shown(0, 1).unwrap();
+    bench.reads_sent();
+    for (first, count, reads) in [
+        (104, 1, 1),
+        (105, 1, 1),
+        (104, 2, 0),
+        (102, 6, 1),
+        (100, 20, 2),
+        (101, 18, 0),
+    ] {
+        let expected: Vec<u8> = (first..first + count).collect();
+        assert_eq!(bench.shown(first.into(), count.into()).unwrap(), expected);
+        assert_eq!(bench.reads_sent(), reads, "{count} blocks from {first}");
+    }
 }
 
 #[test]

@@ -38,6 +38,8 @@ pub struct DevOptions {
     pub args: Vec<String>,
     /// Whether its clients reach the devices over TCP and TLS, as on separate machines.
     pub local_tls: bool,
+    /// More variables for the environment of all its processes.
+    pub env: Vec<(&'static str, String)>,
 }
 
 impl DevOptions {
@@ -49,6 +51,7 @@ impl DevOptions {
             device_size: "1G".to_string(),
             args: Vec::new(),
             local_tls: false,
+            env: Vec::new(),
         }
     }
 
@@ -179,7 +182,7 @@ fn program(options: &DevOptions) -> Command {
     if options.local_tls {
         command.env(cairn_wire::local::LOCAL_TLS_VARIABLE, "1");
     }
-    command.stdin(Stdio::null());
+    command.envs(options.env.clone()).stdin(Stdio::null());
     command
 }
 

@@ -46,6 +46,14 @@ impl CommandLine {
         })
     }
 
+    /// The same, with more variables in its environment.
+    #[must_use]
+    pub fn with_env(mut self, variables: &[(&str, String)]) -> CommandLine {
+        let pairs = variables.iter().map(|(name, value)| format!("{name}={value}").into());
+        self.env.extend(pairs);
+        self
+    }
+
     /// Starts the same again, with the same environment; its output goes to the end of `log`.
     pub fn start(&self, log: &Path) -> std::io::Result<Child> {
         let output = fs::OpenOptions::new().create(true).append(true).open(log)?;

@@ -1,6 +1,7 @@
 //! Credentials as an operator meets them: a cluster by hand, and every wrong credential.
 
 use std::fs;
+use std::io::ErrorKind;
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
@@ -8,11 +9,12 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use cairn_chaos::live::process::Guarded;
-use cairn_chaos::live::wait::wait_until;
+use cairn_chaos::live::wait::{wait_for, wait_until};
 use cairn_proto::keys::ClusterKey;
 use cairn_trust::{Authority, Claims, Credential, Role};
 use serde_json::Value;
 
+use crate::support::nbd::Nbd;
 use crate::support::{Ran, cairn, cluster_dir, run, start};
 
 const BOUND: Duration = Duration::from_secs(60);
@@ -104,6 +106,32 @@ fn each_wrong_credential_gets_its_code_and_words() {
     ask(dir, "--credential expired volume show demo").expect_success();
     let kept = ask(dir, "--config cairn.toml access rotate csi --out operator.cairn");
     assert_eq!(kept.status.code(), Some(4), "{kept:?}");
+}
+
+#[test]
+fn a_revoked_host_reads_no_more_of_a_snapshot_and_other_readers_go_on() {
+    let dev = start(&["demo:8M"]);
+    let dir = dev.path();
+    Nbd::connect(&dev.socket(), "demo").unwrap().write(0, &[7; 4096]);
+    for line in [
+        "snapshot create demo@s",
+        "access create host --role hypervisor --out host",
+    ] {
+        ask(dir, &format!("--config cairn.toml {line}")).expect_success();
+    }
+    let mut export = command(dir, "export --nbd-unix s --credential host");
+    let _export = Guarded::new(export.stderr(Stdio::null()).spawn().unwrap());
+    let mut stolen = wait_for(BOUND, || Nbd::connect(&dir.join("s"), "demo@s").ok()).unwrap();
+    let mut other = Nbd::connect(&dev.socket(), "demo@s").unwrap();
+    assert_eq!(stolen.read(0, 4096), [7; 4096]);
+
+    ask(dir, "--config cairn.toml access revoke host --yes").expect_success();
+    let has_ended = || match stolen.try_read(0, 4096) {
+        Ok(answer) => answer.is_err(),
+        Err(error) => !matches!(error.kind(), ErrorKind::TimedOut | ErrorKind::WouldBlock),
+    };
+    assert!(wait_until(BOUND, has_ended), "the revoked host still reads, or waits");
+    assert_eq!(other.read(0, 4096), [7; 4096]);
 }
 
 #[test]

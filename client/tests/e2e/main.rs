@@ -11,6 +11,7 @@ mod access;
 mod attacks;
 mod backups;
 mod cli;
+mod clocks;
 mod clones;
 mod damage;
 mod dev;

@@ -1,0 +1,100 @@
+//! Wrong wall clocks. Only a credential with `--expires` may notice them.
+
+use std::process::Command;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use cairn_chaos::live::dev::{Dev, DevOptions};
+use cairn_chaos::live::tools::available;
+use serde_json::Value;
+
+use crate::support::nbd::Nbd;
+use crate::support::stamped::Stamped;
+use crate::support::{Ran, cairn, run, start_with};
+
+const YEAR_MS: u64 = 365 * 24 * 3600 * 1000;
+
+/// The environment of a process whose wall clock is ten years ahead.
+fn ten_years_ahead() -> Vec<(&'static str, String)> {
+    let library = run(Command::new("faketime").args(["-f", "+0", "printenv", "LD_PRELOAD"])).expect_success();
+    vec![
+        ("LD_PRELOAD", library.out.trim().to_string()),
+        ("FAKETIME", "+10y".to_string()),
+        ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_string()),
+        // A killed process would leave its shared memory behind.
+        ("FAKETIME_DISABLE_SHM", "1".to_string()),
+    ]
+}
+
+/// `cairn LINE` with this credential, on the true clock.
+fn ask(dev: &Dev, credential: &str, line: &str) -> Ran {
+    let mut command = Command::new(cairn());
+    command.args(["--credential", credential]).args(line.split(' '));
+    run(command.current_dir(dev.path()).env_remove("CAIRN_CONFIG"))
+}
+
+/// Compares what was written before, and writes all of it anew.
+fn work(dev: &Dev, blocks: &mut Stamped) {
+    let mut nbd = Nbd::connect(&dev.socket(), "demo").unwrap();
+    blocks.check(&mut nbd);
+    blocks.write_all(&mut nbd).unwrap();
+    blocks.check(&mut nbd);
+}
+
+/// How many years the leader's clock is ahead, by the date of a new volume.
+fn years_ahead(dev: &Dev, volume: &str) -> u64 {
+    ask(dev, "lasting", &format!("volume create {volume} 8M")).expect_success();
+    let shown = ask(dev, "lasting", &format!("volume show {volume} --json")).expect_success();
+    let created = serde_json::from_str::<Value>(&shown.out).unwrap()["created_unix_ms"].as_u64();
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as u64;
+    (created.unwrap() + YEAR_MS / 2 - now) / YEAR_MS
+}
+
+fn start_again(dev: Dev, options: &DevOptions) -> Dev {
+    let dir = dev.kill_all();
+    dir.kill_all();
+    Dev::start(options.clone(), dir).unwrap_or_else(|error| panic!("{error}"))
+}
+
+#[test]
+fn only_a_credential_that_expires_notices_clocks_that_are_ten_years_ahead() {
+    if !available(&[("faketime", "faketime")]) {
+        return;
+    }
+    let today = DevOptions::new(cairn()).volumes(&["demo:8M"]).local_tls(true);
+    let ahead = DevOptions {
+        env: ten_years_ahead(),
+        ..today.clone()
+    };
+    let mut dev = start_with(today.clone());
+    let mut blocks = Stamped::new(0, 64, 1);
+    for line in ["lasting --out lasting", "ending --out ending --expires 365d"] {
+        ask(&dev, "operator.cairn", &format!("access create {line} --role operator")).expect_success();
+    }
+    work(&dev, &mut blocks);
+
+    // Each write needs one of the two nodes whose clocks disagree with the export's.
+    for node in ["node-1", "node-2"] {
+        let line = dev.kill(node).with_env(&ahead.env);
+        dev.restart(node, &line);
+    }
+    work(&dev, &mut blocks);
+    ask(&dev, "ending", "volume list").expect_success();
+
+    let dev = start_again(dev, &ahead);
+    assert_eq!(years_ahead(&dev, "later"), 10);
+    work(&dev, &mut blocks);
+    let refused = ask(&dev, "ending", "volume list");
+    assert!(
+        refused.status.code() == Some(10) && refused.err.contains("the credential `ending` ended on"),
+        "{refused:?}"
+    );
+    ask(&dev, "lasting", "access create future --out future --role operator").expect_success();
+
+    // The clocks are put right. What was signed in the future is valid all the same.
+    let dev = start_again(dev, &today);
+    assert_eq!(years_ahead(&dev, "now"), 0);
+    work(&dev, &mut blocks);
+    for credential in ["future", "ending"] {
+        ask(&dev, credential, "volume show later").expect_success();
+    }
+}

@@ -24,7 +24,7 @@ impl View {
             return state.is_deleted(id.volume);
         }
         let are_told = self.members_are_told(state, id);
-        if !self.may_have_lost(state, id, now) {
+        if !self.may_have_lost(state, id, device, now) {
             return are_told;
         }
         let has_room = self.late.len() < LATE_COPIES_MAX;
@@ -55,10 +55,17 @@ impl View {
 
     /// Whether blocks of the group may be damaged on all members. That can't be ruled out when a node has named as many
     /// damaged volumes as one heartbeat holds, or when this leader has not heard of a member yet.
-    fn may_have_lost(&self, state: &State, id: GroupId, now: Time) -> bool {
+    ///
+    /// Damage in the copy that `device` has left is no reason to keep that copy. Nobody repairs it there.
+    fn may_have_lost(&self, state: &State, id: GroupId, device: &DeviceId, now: Time) -> bool {
         let is_cut_short = self.damaged().any(|(_, volumes)| volumes.len() >= DAMAGED_VOLUMES_MAX);
         let mut members = state.groups().get(&id).into_iter().flat_map(|group| &group.in_sync);
-        self.is_damaged(id.volume) || is_cut_short || members.any(|device| self.is_unknown(device, now))
+        let node_of = |device: &DeviceId| state.devices().get(device).map(|known| known.node);
+        let own = node_of(device).filter(|own| members.clone().all(|member| node_of(member) != Some(*own)));
+        let mut others = self.damaged().filter(|(node, _)| Some(*node) != own);
+        others.any(|(_, volumes)| volumes.contains(&id.volume))
+            || is_cut_short
+            || members.any(|device| self.is_unknown(device, now))
     }
 
     /// Whether the device may have blocks that the group has lost, and was not compared with the others yet.
@@ -72,7 +79,7 @@ impl View {
     /// each other for ever where a block is lost for good.
     pub(super) fn follow_late(&mut self, state: &State, now: Time) {
         let mut late = std::mem::take(&mut self.late);
-        late.retain(|(id, _), _| state.groups().contains_key(id) && self.may_have_lost(state, *id, now));
+        late.retain(|(id, device), _| state.groups().contains_key(id) && self.may_have_lost(state, *id, device, now));
         let groups: Vec<GroupId> = late.keys().map(|(id, _)| *id).collect();
         for id in groups {
             let members = state.groups()[&id].in_sync.iter();

@@ -113,6 +113,17 @@ fn a_copy_that_came_late_is_dropped_when_nothing_is_lost_or_after_a_while() {
 }
 
 #[test]
+fn a_copy_is_not_kept_for_its_own_damage() {
+    let mut story = with_one_back();
+    let (state, now) = (&story.fixture.0, story.now);
+    let node = state.devices()[&device(3)].node;
+    story.view.heard_volumes(node, [], [VolumeId(1)], state, now);
+    assert!(drops(&mut story, 3));
+    damage(&mut story, true);
+    assert!(!drops(&mut story, 3), "a member has damage too");
+}
+
+#[test]
 fn a_new_leader_keeps_what_may_be_needed_until_it_has_heard_of_damage() {
     let mut story = with_one_back();
     story.view.reset(story.now);

@@ -109,6 +109,8 @@ planted! {
     StableTooEarly = ("stable-too-early", "coordinator"),
     /// Members that were ignored while a device was to stand in for them are never listened to again.
     ReturnedIgnored = ("returned-ignored", "coordinator"),
+    /// Members are compared anew without the source of a repair copy that may still arrive.
+    LateRepairIgnored = ("late-repair-ignored", "coordinator"),
     /// Who gives a volume back says that all its copies are equal, whether they are or not.
     SettledUnseen = ("settled-unseen", "client"),
     /// A guest gets a new name whenever its export restarts.

@@ -135,6 +135,10 @@ fn scope_of(rule: Rule) -> Scope {
             reads: Reads::Confirmed,
             ..plain
         },
+        Rule::BaseStays => Scope {
+            writes: [1, 0, 0, 0],
+            ..reading
+        },
         Rule::NonePending => Scope {
             writes: [1, 0, 0, 0],
             holders: 3,

@@ -108,6 +108,8 @@ rules! {
     AheadDropped = ("67-write", "what was read ahead is kept when its block is written"),
     /// Rule 67: members confirm a read that is answered with what was read ahead.
     AheadConfirmed = ("67-confirm", "what was read ahead is returned without a confirmation"),
+    /// Rule 68: under one generation the base does not fall below a repair copy.
+    BaseStays = ("68", "members are compared anew without the source of a repair copy that is under way"),
 }
 
 impl Rule {

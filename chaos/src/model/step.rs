@@ -1,5 +1,6 @@
 //! Everything that can happen next, and what becomes of the state.
 
+use super::coordinator::seal_quorum;
 use super::device::Received;
 use super::message::{End, Message};
 use super::promises::Broken;
@@ -96,6 +97,13 @@ pub enum Action {
     Settle(u8),
     /// A holder listens again to members that it ignored to settle the base. Forbidden: the next holder ignores nobody.
     Recall(u8),
+    /// A holder that compares members forgets one that it has heard. Forbidden: the next holder compares the others.
+    Lose {
+        /// The holder.
+        holder: u8,
+        /// The device.
+        device: u8,
+    },
     /// A holder proposes that a device joins.
     Invite {
         /// The holder.
@@ -222,6 +230,11 @@ impl Model {
                 }
                 if !self.rules.has(Rule::IgnoredForGood) && !holder.ignored.is_empty() && holder.proposed.is_none() {
                     out.push(Action::Recall(g));
+                }
+                let heard = holder.sealed.and(holder.config.insync);
+                let has_spare = heard.len() > seal_quorum(holder.config.insync);
+                if !self.rules.has(Rule::BaseStays) && has_spare && holder.proposed.is_none() {
+                    out.extend(heard.iter().map(|device| Action::Lose { holder: g, device }));
                 }
                 self.changes(state, g, out);
             }
@@ -422,6 +435,12 @@ impl Model {
             }
             Action::Recall(g) => {
                 state.holder_mut(g).ignored = Set::NONE;
+                return Some(state.settle(rules, g));
+            }
+            Action::Lose { holder: g, device } => {
+                let holder = state.holder_mut(g);
+                holder.sealed = holder.sealed.without(device);
+                holder.known[device as usize] = [Cell::UNKNOWN; BLOCKS];
                 return Some(state.settle(rules, g));
             }
             Action::Invite { holder, device } => {

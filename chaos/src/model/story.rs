@@ -101,6 +101,7 @@ fn line(before: &State, after: &State, action: Action) -> String {
         Action::Eject { holder, device } => format!("h{holder} proposes to eject {}", name(device)),
         Action::Settle(g) => format!("h{g} waits no longer for members that it has not heard: its base is settled"),
         Action::Recall(g) => format!("h{g} listens again to the members that it ignored"),
+        Action::Lose { holder, device } => format!("h{holder} compares anew, without {}", name(device)),
         Action::Invite { holder, device } => format!("h{holder} proposes that {} joins", name(device)),
         Action::Admit { holder, device } => format!("h{holder} proposes to admit {}", name(device)),
         Action::Commit { proposal, heard } => format!(

@@ -122,7 +122,7 @@ fn weight(action: Action) -> u32 {
         Action::Arrive(..) | Action::Invite { .. } | Action::GiveGrant { .. } => 4,
         Action::Read { .. } | Action::Commit { .. } | Action::Forget(_) | Action::GrantEnds { .. } => 3,
         Action::ReadAhead { .. } | Action::ReadKept { .. } => 3,
-        Action::Eject { .. } | Action::Settle(_) | Action::Recall(_) => 2,
+        Action::Eject { .. } | Action::Settle(_) | Action::Recall(_) | Action::Lose { .. } => 2,
         Action::Flush(_) | Action::Crash(_) => 2,
         Action::Grant(_) | Action::Release(_) | Action::Refusal { .. } => 1,
     }

@@ -351,6 +351,20 @@ fn a_late_mark_zero_from_an_old_connection_does_not_undo_the_mark_of_a_filled_co
     assert_kept(&run_seed_with(59_009_083, migrating, Keep::Hash).0);
 }
 
+#[test]
+fn a_late_repair_copy_does_not_bring_back_a_write_that_a_read_has_missed() {
+    let given = Given {
+        recover: true,
+        ..Given::default()
+    };
+    assert_kept(&run_seed_with(61_000_328, given, Keep::Hash).0);
+}
+
+#[test]
+fn a_drained_device_drops_a_copy_that_has_damage() {
+    with_snapshots(62_001_720, false);
+}
+
 fn with_scans(seed: u64, recover: bool) {
     let given = Given {
         recover,

@@ -269,7 +269,7 @@ impl ClientCore {
             return;
         }
         let can_renew = match attachment.coordinator.renewal() {
-            Some(Renewal::MembersReturned | Renewal::Recovered) => true,
+            Some(Renewal::MembersReturned | Renewal::Required) => true,
             Some(Renewal::NumbersEnd) => attachment.can_renew_at_once(),
             None => {
                 attachment.wants_renewal = false;

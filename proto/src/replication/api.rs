@@ -309,8 +309,9 @@ pub enum Renewal {
     /// A group is not served, and members that this attachment ignores are back: guests wait for the next one (rule
     /// 47).
     MembersReturned,
-    /// A recovery has given a group other in-sync members or views: guests wait for the next attachment (rule 66).
-    Recovered,
+    /// Guests wait for the next attachment. A recovery has given a group other in-sync members or views (rule 66), or a
+    /// late copy could raise a group's base (rule 68).
+    Required,
 }
 
 /// A question to meta.

@@ -201,6 +201,7 @@ planted! {
     blank_after_write: BlankAfterWrite,
     stable_too_early: StableTooEarly,
     returned_ignored: ReturnedIgnored,
+    late_repair_ignored: LateRepairIgnored,
     answer_without_config: AnswerWithoutConfig,
     write_before_describe: WriteBeforeDescribe,
     reused_number: ReusedNumber,

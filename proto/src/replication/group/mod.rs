@@ -27,6 +27,7 @@ mod lost;
 mod mask;
 mod phase;
 mod read;
+mod repairs;
 mod replica;
 mod requests;
 mod seal;
@@ -161,7 +162,7 @@ impl Group {
     /// Whether, and why, another attachment should follow this one.
     pub(crate) fn renewal(&self, cx: &Context) -> Option<Renewal> {
         if self.awaits_renewal {
-            return Some(Renewal::Recovered);
+            return Some(Renewal::Required);
         }
         if !self.returned(cx).is_empty() {
             return Some(Renewal::MembersReturned);

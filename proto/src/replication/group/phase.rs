@@ -5,6 +5,7 @@ use std::collections::{BTreeSet, VecDeque};
 use super::blank::Finding;
 use super::compare::Comparison;
 use super::read::ReadState;
+use super::repairs::Repairs;
 use super::write::WriteState;
 use crate::collections::Numbered;
 use crate::replication::api::{GroupPhase, OpToken, Operation};
@@ -67,6 +68,7 @@ pub(super) struct Opening {
     pub(super) enough_since: Option<Time>,
     /// How often the comparison began anew because a member came late.
     pub(super) restarts: u32,
+    pub(super) repairs: Repairs,
 }
 
 /// Guests' operations. They are in flight only while the group is served, and queued otherwise.

@@ -75,7 +75,10 @@ impl Group {
             (Ask::Survey { target, job }, Message::Collected(page)) => self.surveyed(cx, target, job, &page),
             (Ask::CopyRead { target, job }, Message::ReadAnswer(answer)) => self.copy_read(cx, target, job, answer),
             (Ask::CopyFetch { target, job }, Message::Durable(_)) => self.fetch_done(cx, target, job),
-            (Ask::CopyWrite { target, job }, Message::Durable(_)) => self.copy_done(cx, target, job),
+            (Ask::CopyWrite { target, job }, Message::Durable(_)) => {
+                self.opening.repairs.done(job);
+                self.copy_done(cx, target, job);
+            }
             (Ask::Holes { id }, Message::Collected(page)) => self.holes_listed(cx, id, slot, &page),
             (Ask::Fill { id }, Message::Durable(_)) => self.flatten_answered(cx, id, slot),
             (ask, message) => {
@@ -153,10 +156,13 @@ impl Group {
             }
             Ask::Holes { id } | Ask::Fill { id } => self.flatten_failed(cx, id),
             Ask::Compare { target, id } => self.compare_lost(cx, target, id),
-            Ask::Survey { target, job }
-            | Ask::CopyRead { target, job }
-            | Ask::CopyFetch { target, job }
-            | Ask::CopyWrite { target, job } => self.copy_lost(cx, target, job),
+            Ask::Survey { target, job } | Ask::CopyRead { target, job } | Ask::CopyFetch { target, job } => {
+                self.copy_lost(cx, target, job);
+            }
+            Ask::CopyWrite { target, job } => {
+                self.opening.repairs.failed(job, failure);
+                self.copy_lost(cx, target, job);
+            }
         }
     }
 }

@@ -54,6 +54,7 @@ impl Group {
             return;
         }
         if answer.created {
+            self.opening.repairs.forgot(slot);
             // The mark has gone with the old copy.
             let marks = &mut cx.members[replica.member].viewing.marks;
             marks
@@ -157,7 +158,7 @@ impl Group {
         let is_clean = |slot| self.replicas[slot].dirty.is_empty();
         if cx.limits.skip_reconcile() && missing.is_empty() && self.in_sync.iter().all(is_clean) {
             self.serve(cx);
-        } else {
+        } else if self.may_compare(cx, present) {
             self.start_reconcile(cx, present);
         }
     }
@@ -232,6 +233,7 @@ impl Group {
     /// A member's device has less than it had acknowledged (rule 27): nothing is read from it until it was compared,
     /// and its answers to writes that are still open don't count any more.
     pub(crate) fn member_forgot(&mut self, cx: &mut Context, slot: Slot) {
+        self.opening.repairs.forgot(slot);
         let replica = &mut self.replicas[slot];
         if !self.phase.is_serving() || replica.role == Role::Out {
             return;

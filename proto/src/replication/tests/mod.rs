@@ -8,6 +8,7 @@ mod fetch;
 mod fetching;
 mod full;
 mod hung;
+mod late_repairs;
 mod meta;
 mod model;
 mod random;

@@ -7,6 +7,7 @@ use super::world::snapshots::ORIGIN_VALUE;
 use super::world::{Faults, World};
 use super::{ReplicationLimits, sweep, usual};
 use crate::ids::{GroupIndex, Layer, Version};
+use crate::message::{Message, Views};
 use crate::replication::{Operation, Pace};
 use crate::tasks::{Reply, Step};
 use crate::units::ByteSize;
@@ -294,12 +295,12 @@ fn a_late_mark_zero_does_not_undo_the_mark_of_a_filled_copy() {
     write(&mut world, 0);
     world.run_until("ejected", |world| world.meta.configs[0].in_sync.len() == 2);
     world.connect(0, 0);
-    let late = (0..1000).find_map(|_| {
-        if !world.deliver_any() {
-            world.pass(HOLD);
-        }
-        world.catch_mark_zero(0, 0)
-    });
+    let has_zero = |views: &Views| views.whole.iter().any(|(_, mark)| *mark == Version::ZERO);
+    let [late] = world.catch(
+        0,
+        [0],
+        |message| matches!(message, Message::Views(views) if has_zero(views)),
+    );
     world.disconnect(0, 0);
     world.connect(0, 0);
     let is_back = |world: &World| world.meta.configs.iter().all(|config| config.in_sync.len() == 3);
@@ -308,7 +309,7 @@ fn a_late_mark_zero_does_not_undo_the_mark_of_a_filled_copy() {
     assert!(world.is_told());
     let marks = world.devices[0].whole.clone();
     assert!(marks.values().all(|mark| *mark > Version::ZERO));
-    let _unheard = world.devices[0].handle(world.now, &late.expect("a device that joins is told zero"));
+    let _unheard = world.devices[0].handle(world.now, &late);
     assert_eq!(world.devices[0].whole, marks);
 }
 

@@ -147,8 +147,7 @@ impl Group {
                 state,
                 table: cx.views.number,
             });
-            let what = Ask::CopyWrite { target, job };
-            self.send(cx, Mask::one(target), Class::Repair, copy, what);
+            self.send_copy(cx, target, job, copy);
         }
         self.lacks_again(target, &asked, (from, range.end()));
         let replica = &mut self.replicas[target];

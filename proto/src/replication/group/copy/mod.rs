@@ -217,8 +217,7 @@ impl Group {
             bytes: joined(answer.bytes),
             table: cx.views.number,
         });
-        let what = Ask::CopyWrite { target, job };
-        self.send(cx, Mask::one(target), Class::Repair, copy, what);
+        self.send_copy(cx, target, job, copy);
     }
 
     /// Whether copies to a member are repair or resync copies. While something can raise the base there must be no

@@ -1,6 +1,7 @@
 //! What goes wrong in a run, and how all of it ends.
 
 use super::*;
+use crate::replication::Renewal;
 
 impl World {
     fn any_range(&mut self) -> BlockRange {
@@ -144,14 +145,52 @@ impl World {
             self.come_to_rest(|_| true);
             self.devices[full].full = false;
         }
+        self.come_to_rest(|world| world.is_complete(world.holders.len() - 1));
+    }
+
+    /// Lets things go on until the holder has sent such a message to each of these devices, and takes these messages off
+    /// their ways.
+    pub(in crate::replication::tests) fn catch<const N: usize>(
+        &mut self,
+        h: usize,
+        devices: [usize; N],
+        is_it: impl Fn(&Message) -> bool,
+    ) -> [Message; N] {
+        let mut caught = [const { None }; N];
+        for _ in 0..10_000 {
+            for (caught, d) in caught.iter_mut().zip(devices).filter(|(caught, _)| caught.is_none()) {
+                let sent = &mut self.holders[h].links[d].to_device;
+                let at = sent.iter().position(|(_, message)| is_it(message));
+                *caught = at.and_then(|at| sent.remove(at));
+            }
+            if caught.iter().all(Option::is_some) {
+                break;
+            }
+            if !self.deliver_any() {
+                self.pass(Duration::from_millis(20));
+            }
+        }
+        caught.map(|caught| caught.expect("no such message was sent").1)
+    }
+
+    fn needs_renewal(&self, h: usize) -> bool {
+        self.holders[h].coordinator.renewal() == Some(Renewal::Required)
+    }
+
+    /// Lets another attachment follow the last one, if that one can't go on.
+    pub(in crate::replication::tests) fn renew_if_required(&mut self) {
         let last = self.holders.len() - 1;
-        self.come_to_rest(|world| world.is_complete(last));
+        if self.needs_renewal(last) {
+            self.abandon(last);
+            self.attach();
+        }
     }
 
     /// Lets all operations end, and more come right.
     fn come_to_rest(&mut self, is_right: impl Fn(&World) -> bool) {
-        let last = self.holders.len() - 1;
         for round in 0..2_000 {
+            self.renew_if_required();
+            let last = self.holders.len() - 1;
             for d in 0..self.devices.len() {
                 // Superseded holders too: whatever they were asked must end.
                 (0..=last).for_each(|h| self.connect(h, d));
@@ -161,7 +200,8 @@ impl World {
                 (0..self.devices.len()).for_each(|d| self.tell_damage(last, d));
                 while self.deliver_any() {}
             }
-            if round > 0 && is_right(self) && (0..=last).all(|h| self.is_idle(h)) {
+            let is_done = |h| self.is_idle(h) || (h < last && self.needs_renewal(h));
+            if round > 0 && is_right(self) && (0..=last).all(is_done) {
                 return;
             }
             assert!(round < 1_999, "no rest at {last}: {}", self.describe(last));

@@ -1,7 +1,6 @@
 //! The leader's side of snapshots and of flattening, and the check that a snapshot never changes.
 
 use super::*;
-use crate::message::Views;
 use crate::tasks::{Reply, Step, Task, TaskAnswer};
 use crate::units::ByteSize;
 
@@ -78,14 +77,6 @@ impl World {
 
     pub(in crate::replication::tests) fn is_told(&self) -> bool {
         self.holders.last().unwrap().coordinator.told() == Some(self.meta.lineage.views.table.revision())
-    }
-
-    /// Takes a table with the mark zero off its way to a device.
-    pub(in crate::replication::tests) fn catch_mark_zero(&mut self, h: usize, d: usize) -> Option<Message> {
-        let has_zero = |views: &Views| views.whole.iter().any(|(_, mark)| *mark == Version::ZERO);
-        let sent = &mut self.holders[h].links[d].to_device;
-        let is_it = |(_, message): &(RequestId, Message)| matches!(message, Message::Views(views) if has_zero(views));
-        Some(sent.remove(sent.iter().position(is_it)?)?.1)
     }
 
     /// One step of the leader in a run under faults.

@@ -97,6 +97,9 @@ enum Command {
         /// Guests also read in order, and clients read ahead of them
         #[arg(long)]
         scans: bool,
+        /// Each seed is about split holders, whose requests arrive late on connections that have ended
+        #[arg(long, conflicts_with = "vhost")]
+        strays: bool,
         /// With a planted bug, in a build with the feature `canary`; prints the trace
         #[arg(long, value_name = "BUG", value_parser = Planted::named)]
         planted: Option<Planted>,
@@ -216,6 +219,7 @@ fn main() -> ExitCode {
             vhost,
             snapshots,
             scans,
+            strays,
             planted,
             json,
             trace,
@@ -231,6 +235,7 @@ fn main() -> ExitCode {
                 vhost,
                 snapshots,
                 scans,
+                strays,
             };
             if trace {
                 return trace_one(seed, given);
@@ -345,11 +350,12 @@ fn replay(seed: u64, given: Given) -> String {
     let recover = if given.recover { " --recover" } else { "" };
     let vhost = if given.vhost { " --vhost" } else { "" };
     let scans = if given.scans { " --scans" } else { "" };
+    let strays = if given.strays { " --strays" } else { "" };
     let snapshots = given
         .snapshots
         .map(|are_used| format!(" --snapshots {are_used}"))
         .unwrap_or_default();
-    format!("chaos sim --seed {seed}{store}{copies}{recover}{vhost}{snapshots}{scans} --trace")
+    format!("chaos sim --seed {seed}{store}{copies}{recover}{vhost}{snapshots}{scans}{strays} --trace")
 }
 
 fn print_verdict(report: &Report) {

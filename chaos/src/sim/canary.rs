@@ -93,6 +93,7 @@ fn known_seed(planted: Planted) -> Option<u64> {
         Planted::ProposeBeforeRepair => Some(1501),
         Planted::LostTooEarly => Some(1554),
         Planted::ReturnedIgnored => Some(5_006_639),
+        Planted::LateRepairIgnored => Some(48),
         Planted::SettledUnseen => Some(80),
         Planted::NameOfRun => Some(61),
         Planted::ReleaseIsGoodbye => Some(63),
@@ -122,10 +123,11 @@ fn known_seed(planted: Planted) -> Option<u64> {
 
 /// A seed with a bug. Volumes have three copies, where most bugs show best, unless the bug is about others.
 pub fn options_of(planted: Planted, seed: u64) -> Options {
-    let mut options = Options {
-        planted,
-        ..Options::of_seed(seed)
+    let mut options = match planted {
+        Planted::LateRepairIgnored => Options::with_strays(seed),
+        _ => Options::of_seed(seed),
     };
+    options.planted = planted;
     options.names &= matches!(planted, Planted::NameOfRun | Planted::ReleaseIsGoodbye);
     if let focus @ Some(_) = focus_of(planted) {
         options.use_snapshots(focus);

@@ -17,10 +17,7 @@ use crate::rng::Rng;
 
 /// Where a frame says what it is, and what those are that are counted.
 const KIND_AT: usize = 5;
-pub(super) const VIEWS: u8 = 0x1a;
-pub(super) const COPY: u8 = 0x22;
-pub(super) const COPY_HOLE: u8 = 0x23;
-pub(super) const FETCH: u8 = 0x29;
+const COPY: u8 = 0x22;
 const READ_ANSWER: u8 = 0x25;
 
 /// A connection.
@@ -319,6 +316,11 @@ impl<M: Clone> Network<M> {
     pub fn strand_next(&mut self, kinds: &'static [u8], span: Duration) {
         self.stranding.retain(|(other, _)| *other != kinds);
         self.stranding.push((kinds, span));
+    }
+
+    /// Whether a frame of these types is still to be stranded.
+    pub fn is_stranding(&self, kinds: &[u8]) -> bool {
+        self.stranding.iter().any(|(other, _)| *other == kinds)
     }
 
     /// One end closes the connection; the other hears of it after all that was sent before.

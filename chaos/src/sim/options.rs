@@ -170,6 +170,8 @@ pub struct Options {
     pub names: bool,
     /// Guests use vhost-user: the target of a migration needs the handover of its source (D6).
     pub vhost: bool,
+    /// Plays of split holders make requests arrive late, on connections that have ended.
+    pub strays: bool,
     /// Users work with snapshots, clones and rollbacks.
     pub snapshots: bool,
     /// What they do most.
@@ -181,11 +183,20 @@ pub struct Options {
 impl Options {
     /// What a seed chooses.
     pub fn of_seed(seed: u64) -> Options {
+        Options::draw(seed, false)
+    }
+
+    /// A seed about split holders whose requests arrive late, on connections that have ended.
+    pub fn with_strays(seed: u64) -> Options {
+        Options::draw(seed, true)
+    }
+
+    fn draw(seed: u64, strays: bool) -> Options {
         let rng = &mut Rng::stream(seed, "options");
-        let calm = rng.permille(50);
+        let calm = !strays && rng.permille(50);
         // Some seeds are about nothing but holders that do not know that they are none any more.
-        let zombies = !calm && rng.permille(120);
-        let split = !calm && !zombies && rng.permille(350);
+        let zombies = !strays && !calm && rng.permille(120);
+        let split = strays || (!calm && !zombies && rng.permille(350));
         let lonely = !calm && !zombies && !split && rng.permille(200);
         let rot = !calm && !zombies && !split && !lonely && rng.permille(120);
         let loss = !calm && !zombies && !split && !lonely && !rot && rng.permille(300);
@@ -227,6 +238,7 @@ impl Options {
             rot,
             recoveries: 0,
             vhost: false,
+            strays,
             snapshots: false,
             focus: Focus::Mixed,
             planted: Planted::Nothing,
@@ -623,6 +635,9 @@ impl fmt::Display for Options {
         )?;
         for volume in &self.volumes {
             writeln!(f, "  {volume:?}")?;
+        }
+        if self.strays {
+            writeln!(f, "  requests arrive late")?;
         }
         if self.vhost {
             writeln!(f, "  guests use vhost-user")?;

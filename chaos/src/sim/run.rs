@@ -136,6 +136,8 @@ pub struct Given {
     pub snapshots: Option<bool>,
     /// Whether guests also read in order.
     pub scans: bool,
+    /// Whether requests of split holders arrive late.
+    pub strays: bool,
 }
 
 /// Runs a seed. The trace is given back with as much text as was asked for.
@@ -145,7 +147,10 @@ pub fn run_seed(seed: u64, keep: Keep) -> (Report, Trace) {
 
 /// Runs a seed that does not choose everything by itself.
 pub fn run_seed_with(seed: u64, given: Given, keep: Keep) -> (Report, Trace) {
-    let mut options = Options::of_seed(seed);
+    let mut options = match given.strays {
+        true => Options::with_strays(seed),
+        false => Options::of_seed(seed),
+    };
     if given.vhost {
         options.use_vhost();
     } else if given.recover || options.draws_recovery() {

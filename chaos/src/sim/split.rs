@@ -18,6 +18,7 @@ use cairn_proto::time::Time;
 use super::faulting::Strike;
 use super::guest::Aim;
 use super::process::Process;
+use super::wire::kinds;
 use super::world::{Event, SessionPhase, World};
 use crate::checker::history::Broken;
 use crate::rng::Rng;
@@ -80,6 +81,8 @@ enum Step {
     LetGo,
     /// A member's host loses its power for a moment.
     Power(Members),
+    /// The next request of one of these types arrives after so long. Its sender loses the connection at once.
+    Strand(&'static [u8], Duration),
     Wait(Until, Duration),
 }
 
@@ -96,6 +99,8 @@ enum Until {
     Reconciling(Holder),
     /// A holder has operations under way.
     Busy(Holder),
+    /// No copy waits to be stranded.
+    Stranded,
 }
 
 /// What a play is waiting for.
@@ -161,7 +166,10 @@ impl World {
         if members.len() < self.volumes[volume].created.volume.replicas.clamp(2, 3).into() {
             return;
         }
-        let steps = steps(&mut self.faulting.rng);
+        let steps = match self.options.strays {
+            true => steps_with_strays(&mut self.faulting.rng),
+            false => steps(&mut self.faulting.rng),
+        };
         self.note_play(format_args!(
             "group {group} blocks {focus:?} members {members:?}: {steps:?}"
         ));
@@ -255,6 +263,7 @@ impl World {
                     self.strike(Strike::Power(Process::Node(node)))?;
                 }
             }
+            Step::Strand(kinds, span) => self.net.strand_next(kinds, span),
             Step::Wait(until, span) => {
                 play.waiting = Some(Waiting {
                     until,
@@ -282,6 +291,7 @@ impl World {
         };
         match waiting.until {
             Until::Time => false,
+            Until::Stranded => !self.net.is_stranding(kinds::COPIES),
             Until::Done(holder, count) => self.done_by(play, holder) >= waiting.done + count,
             Until::Epoch => self.epoch_of(play.group) > waiting.epoch,
             Until::Reconciling(holder) => phase_of(holder) == Some(GroupPhase::Reconciling),
@@ -418,6 +428,46 @@ fn steps(rng: &mut Rng) -> Vec<Step> {
         4 => frozen_writer(rng),
         _ => chain(rng),
     }
+}
+
+/// The steps of a play in which requests arrive late.
+fn steps_with_strays(rng: &mut Rng) -> Vec<Step> {
+    if rng.permille(300) {
+        return late_repair(rng);
+    }
+    let mut steps = steps(rng);
+    for _ in 0..rng.within(1, 3) {
+        let kinds = *rng.pick(&[
+            kinds::COPIES,
+            kinds::COPIES,
+            kinds::WRITES,
+            kinds::TABLES,
+            kinds::MEMBERSHIP,
+        ]);
+        steps.insert(rng.index(steps.len()), Step::Strand(kinds, ms(rng.within(20, 4000))));
+    }
+    steps
+}
+
+/// Writes reach one member alone. The next holder copies them to a second member, and loses the first. The copy arrives
+/// when the holder has gone on with the second and the third (rule 68).
+fn late_repair(rng: &mut Rng) -> Vec<Step> {
+    let late = rng.within(500, 4000);
+    vec![
+        Step::Aim(0, Load::Writes),
+        Step::Wait(Until::Done(0, rng.within(1, 5)), ms(300)),
+        Step::Cut(0, A_AND_B, Way::Both),
+        Step::Wait(Until::Time, ms(rng.within(2, 60))),
+        Step::Kill(0),
+        Step::Strand(kinds::COPIES, ms(late)),
+        Step::Take(B),
+        Step::Aim(1, Load::Reads),
+        Step::Wait(Until::Stranded, ms(2500)),
+        Step::Open(1),
+        *rng.pick(&[Step::Cut(1, C, Way::Both), Step::Power(C)]),
+        Step::Wait(Until::Time, ms(late)),
+        Step::Wait(Until::Done(1, rng.within(5, 40)), ms(1000)),
+    ]
 }
 
 /// The older holder goes on reading from the one member that the newer one has not reached, and hears nothing from the
@@ -576,7 +626,7 @@ mod tests {
         let mut rng = Rng::new(1);
         for _ in 0..2000 {
             let mut holders = 1;
-            for step in steps(&mut rng) {
+            for step in steps_with_strays(&mut rng) {
                 let holder = match step {
                     Step::Take(_) => {
                         holders += 1;
@@ -590,7 +640,12 @@ mod tests {
                     | Step::Kill(holder)
                     | Step::Release(holder) => holder,
                     Step::Wait(Until::Done(holder, _) | Until::Reconciling(holder) | Until::Busy(holder), _) => holder,
-                    Step::Slow(_) | Step::Hold(_) | Step::LetGo | Step::Power(_) | Step::Wait(..) => continue,
+                    Step::Slow(_)
+                    | Step::Hold(_)
+                    | Step::LetGo
+                    | Step::Power(_)
+                    | Step::Strand(..)
+                    | Step::Wait(..) => continue,
                 };
                 assert!(holder < holders, "{step:?} is about nobody");
             }

@@ -6,6 +6,18 @@ use cairn_proto::frame::{EncodedFrame, FrameError, FrameHeader};
 use cairn_proto::limits::FRAME_HEADER_BYTES;
 use cairn_proto::message::Envelope;
 
+/// Requests that change a device, by the type numbers of their frames.
+pub mod kinds {
+    /// `Seal`, `Join`, `Release` and `Describe`.
+    pub const MEMBERSHIP: &[u8] = &[0x10, 0x12, 0x16, 0x18];
+    /// `Views`.
+    pub const TABLES: &[u8] = &[0x1a];
+    /// `Write`.
+    pub const WRITES: &[u8] = &[0x20];
+    /// `Copy`, `CopyHole` and `Fetch`.
+    pub const COPIES: &[u8] = &[0x22, 0x23, 0x29];
+}
+
 /// Reads a frame as a socket would give it: first the header, then what the header announces.
 pub fn decode(frame: &EncodedFrame) -> Result<Envelope, FrameError> {
     let start = frame

@@ -8,8 +8,8 @@ use super::{Turn, Users};
 use crate::checker::history::Broken;
 use crate::sim::faulting::Strike;
 use crate::sim::msg::Msg;
-use crate::sim::network::{COPY, COPY_HOLE, FETCH, VIEWS};
 use crate::sim::process::Process;
+use crate::sim::wire::kinds;
 use crate::sim::world::{Event, World};
 
 /// So many operations follow each other without a pause.
@@ -90,10 +90,10 @@ impl World {
     /// A table or a copy stays unread on a connection that ends, and is read when later ones have come.
     pub(super) fn strand_one(&mut self) -> Option<Result<(), Broken>> {
         self.may_disturb().then(|| {
-            let kinds: &[u8] = if self.users.rng.permille(500) {
-                &[VIEWS]
+            let kinds = if self.users.rng.permille(500) {
+                kinds::TABLES
             } else {
-                &[COPY, COPY_HOLE, FETCH]
+                kinds::COPIES
             };
             self.net.strand_next(
                 kinds,

@@ -11,6 +11,23 @@ use crate::support::nbd::{ANSWER_BOUND, Nbd};
 use crate::support::{run, start};
 
 #[test]
+fn metrics_say_how_much_was_read_ahead_and_used() {
+    let dev = start(&["a:8M"]);
+    let mut guest = Nbd::connect(&dev.socket(), "a").unwrap();
+    guest.write(0, &vec![1; 4 << 20]);
+    let total = |name: &str| {
+        let name = format!("cairn_client_read_ahead_{name}_total");
+        scrape::sum(&dev.metrics("export").unwrap(), &name, "")
+    };
+    assert_eq!((total("bytes"), total("used_bytes")), (0.0, 0.0));
+    let has_scanned = wait_until(ANSWER_BOUND, || {
+        (0..32).for_each(|piece| assert_eq!(guest.read(piece << 17, 1 << 17), [1; 1 << 17]));
+        total("used_bytes") > 0.0
+    });
+    assert!(has_scanned && total("used_bytes") <= total("bytes"));
+}
+
+#[test]
 fn status_and_metrics_say_what_each_thread_does() {
     let dev = start(&["a:8M", "b:8M", "c:8M"]);
     let mut guests = ["a", "b"].map(|name| Nbd::connect(&dev.socket(), name).unwrap());

@@ -17,6 +17,9 @@ fn boot(guest: &Guest, socket: &Path, awaits_another: bool) -> Vm {
     Vm::on(guest, &format!("{VHOST_USER}{}", socket.display()), &[], awaits_another)
 }
 
+/// Names another build of `cairn`. Then it and this build take turns at being the export, as in an upgrade and its way back.
+const OTHER_BUILD: &str = "CAIRN_OTHER_BUILD";
+
 #[test]
 fn a_guest_works_on_while_its_export_is_killed_and_replaced_ten_times() {
     let Some(guest) = Guest::new() else { return };
@@ -25,6 +28,10 @@ fn a_guest_works_on_while_its_export_is_killed_and_replaced_ten_times() {
     let mut vm = boot(&guest, &dev.vhost_socket("demo"), false);
     vm.expect_work();
     let line = CommandLine::of(dev.pid("export")).unwrap();
+    let mut other = line.clone();
+    if let Some(program) = std::env::var_os(OTHER_BUILD) {
+        other.args[0] = program;
+    }
     for round in 0..10 {
         let export = dev.pid("export");
         match round {
@@ -53,7 +60,8 @@ fn a_guest_works_on_while_its_export_is_killed_and_replaced_ten_times() {
             }
             _ => drop(dev.kill("export")),
         }
-        dev.restart("export", &line);
+        // Each build takes over after SIGTERM, and after SIGKILL.
+        dev.restart("export", if round % 4 < 2 { &other } else { &line });
         vm.expect_work();
     }
     vm.expect_words("size 163840");

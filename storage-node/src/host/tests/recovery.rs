@@ -163,6 +163,19 @@ fn the_list_waits_for_the_incarnation_and_for_a_join_that_came_before_it() {
 }
 
 #[test]
+fn the_list_waits_for_a_table_that_waits_for_a_write() {
+    let mut world = World::new();
+    let conn = world.take(1);
+    world.send(conn, write(1, 1, WriteData::Zero));
+    world.send(conn, super::views::views(1, 1));
+    world.recover(conn);
+    world.store_ends_only(|request| matches!(request, StoreRequest::KeepNote { .. }));
+    assert_eq!(world.host.found(NEW), None);
+    world.store_ends();
+    assert!(world.host.found(NEW).unwrap()[0].table.is_some());
+}
+
+#[test]
 fn only_the_highest_signed_descriptor_of_the_volume_is_kept() {
     let mut world = World::new();
     let conn = world.take(1);

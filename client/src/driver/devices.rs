@@ -257,7 +257,8 @@ impl<C: Core> Driver<C> {
             self.keyring.impersonated.clear();
         }
         if self.keyring.impersonated.insert(device.id) {
-            tracing::warn!(%why, "a stranger answers for device {} at {address}: using the other copies", device.id);
+            let advice = "using the other copies; find out who listens at that address";
+            tracing::warn!(%why, "a stranger answers for device {} at {address}: {advice}", device.id);
         }
         device.wire = Wire::Plain;
         self.try_addresses(key, device, rest);

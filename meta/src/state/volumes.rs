@@ -428,7 +428,9 @@ fn attached(time_ms: u64, command: &Attach, former: Option<&Holder>, volume: &Vo
         Some(_) if command.repair_worker => "nothing was heard of the client that held it",
         Some(former) if former.repair_worker => "a repair worker gives way to a client",
         Some(_) => "by force",
-        None if command.repair_worker => "nobody holds it, and its copies need repair",
+        None if command.repair_worker => {
+            "nobody holds it, and it needs a repair, a flattening or a change of snapshots"
+        }
         None => "",
     };
     Event::new(time_ms, kind, message).because(cause)

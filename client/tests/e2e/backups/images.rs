@@ -6,6 +6,7 @@ use super::{Shell, share_a_cluster};
 fn images_go_in_and_out_unchanged() {
     share_a_cluster(&[
         all_formats_and_pipes,
+        slow_transfers_show_progress,
         bad_images_leave_nothing,
         each_increment_equals_its_snapshot,
     ]);
@@ -22,11 +23,16 @@ fn all_formats_and_pipes(sh: &Shell) {
              mv out.{format} unnamed; cairn volume import unnamed a-{format}; same a.raw a-{format}"
         ));
     }
-    sh.ok(
+    let piped = sh.run(
         "cairn volume export a -o sparse.raw; [ $(stat -c %b sparse.raw) -lt 1000 ]
            cairn volume export a -o - | cairn volume import - secret --encrypt
            cairn volume export secret -o - --format raw | tee piped | cairn volume import - larger --size 1G
            cmp a.raw piped; same a.raw larger",
+    );
+    let warnings = Vec::from_iter(piped.err.lines().filter(|line| line.contains("is plaintext")));
+    assert!(
+        piped.status.success() && warnings.len() == 1 && warnings[0].contains("`secret`"),
+        "{piped:?}"
     );
     sh.ok(
         "n=0; for options in '' -c '-c -o cluster_size=512' '-o compat=0.10,cluster_size=2M'; do
@@ -40,6 +46,25 @@ fn all_formats_and_pipes(sh: &Shell) {
     sh.fails("cairn volume export a -o a.raw", 4, "--force");
     sh.fails("cairn volume export a -o /dev/full --format raw", 1, "No space");
     sh.fails("cairn volume import a.raw a", 4, "already");
+}
+
+fn slow_transfers_show_progress(sh: &Shell) {
+    // The pipe stands still for longer than the time between two lines of progress in a log.
+    let ran = sh.run(
+        "cairn volume create sent 48M; qemu-io -f raw $(uri sent) -c 'write -P3 0 24M' -c 'write -P4 24M 24M'
+         cairn snapshot create sent@s
+         cairn volume export sent@s -o - | { dd bs=1M count=16 iflag=fullblock; sleep 11; cat; } |
+           cairn volume import - received",
+    );
+    let has_progress = |name| {
+        ran.err
+            .lines()
+            .any(|line| line.starts_with(name) && line.ends_with("/s"))
+    };
+    assert!(
+        ran.status.success() && has_progress("sent") && has_progress("received"),
+        "{ran:?}"
+    );
 }
 
 fn bad_images_leave_nothing(sh: &Shell) {
@@ -116,6 +141,7 @@ fn each_increment_equals_its_snapshot(sh: &Shell) {
     sh.ok(
         "for n in 1 2; do cairn volume import $n.qcow2 --onto r; cairn snapshot create r@$n; same $n.qcow2 r@$n; done",
     );
+    sh.fails("cairn volume import 2.qcow2 --onto r", 6, "has this increment already");
     sh.ok("cairn snapshot rollback r@1 -y");
     sh.fails("cairn volume import 3.qcow2 --onto r", 6, "may have changed");
     sh.ok("cairn snapshot rollback r@2 -y; cairn volume import 3.qcow2 --onto r --force; same v.raw r");

@@ -257,7 +257,7 @@ impl State {
             count => names.push(format!("and {count} more")),
         }
         let words = format!(
-            "snapshot `{}@{}` has clones ({}): flatten them, or delete and purge them{advice}",
+            "snapshot `{}@{}` has clones ({}): flatten them, or delete them and `cairn trash purge` them{advice}",
             volume.name,
             snapshot.name,
             names.join(", ")

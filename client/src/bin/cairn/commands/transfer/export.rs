@@ -13,6 +13,7 @@ use super::target::{Target, directory, is_stdout};
 use super::{Disk, Session, Source, in_thread, qemu};
 use crate::args::{ExportVolume, Global, SnapshotName};
 use crate::commands::snapshot;
+use crate::commands::volume::look_up;
 use crate::failure::{Failure, Kind};
 use crate::image::{self, Backing, Content, Format, Header, Input, Layout, Lineage, SnapshotId};
 use crate::limits::{COPY_PIECE_BYTES, QCOW2_BACKING_BYTES_MAX};
@@ -44,6 +45,12 @@ pub(crate) async fn run(global: &Global, meta: &MetaClient, args: &ExportVolume)
         export(session, args, format).await
     })
     .await?;
+    let volume = args.source.split_once('@').map_or(&*args.source, |(volume, _)| volume);
+    if look_up(meta, "export", volume).await.is_ok_and(|it| it.key.is_some()) {
+        output::say(format_args!(
+            "cairn: volume `{volume}` is encrypted, but its export is plaintext"
+        ));
+    }
     let (data, size) = (ByteSize(done.data_bytes), ByteSize(done.size_bytes));
     let text = format!(
         "exported {} to {} ({}, {data} of {size})",

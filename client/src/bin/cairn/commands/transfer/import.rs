@@ -219,6 +219,10 @@ async fn apply(
             .map_or("none", |label| &label.value)
     };
     let has = label(SNAPSHOT_LABEL);
+    if has == snapshot.to_string() {
+        let words = format!("volume `{name}` has this increment already");
+        return Err(Failure::new(Kind::Refused, words).hint("Go on with the next increment."));
+    }
     if has != since.to_string() && has != between {
         return Err(Failure::new(
             Kind::Refused,

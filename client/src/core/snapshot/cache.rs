@@ -9,7 +9,8 @@ use super::fetch::SourceKey;
 use super::lru::Lru;
 use crate::core::limits::CACHE_UNIT_BLOCKS;
 
-/// Blocks are kept in units, and a unit counts as full. The unit that was not used for longest goes.
+/// The cache keeps blocks in units of 64 KiB. Each unit counts with its full size, however few blocks it has. The least
+/// recently used unit is dropped first.
 pub(super) struct Cache {
     /// By the number of the unit in its volume.
     units: Lru<(SourceKey, u64), Box<Unit>>,

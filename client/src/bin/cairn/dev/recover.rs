@@ -32,8 +32,8 @@ pub(super) fn begin(layout: &Layout, memory: &Memory) -> Result<(), Failure> {
         .filter_map(|part| Backup::of_survivor(&layout.data(*part)).ok());
     let newest = survivors.max_by_key(|old| (old.state.incarnation(), old.state.last_event()));
     if newest.is_none() {
-        say!("nothing is left of the metadata: the devices bring back the volumes that were used, and their snapshots");
-        say!("lost are: volumes that were never used, names and dates of snapshots, schedules, settings and events");
+        say!("no old metadata can be read: the devices bring back the volumes that were used, and their snapshots");
+        say!("you lose volumes that were never used, names and dates of snapshots, schedules, settings and events");
         say!("make your own credentials anew with `cairn access create`, and schedules with `cairn schedule set`");
     }
     let founding = Founding::with_key(operator.cluster, key, 1, &memory.meta_addresses()[0]);

@@ -70,7 +70,11 @@ pub(crate) const EVENTS_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) const COPY_PIECE_BYTES: u64 = 1 << 20;
 /// Pieces that it copies at a time.
 pub(crate) const COPY_PIECES_MAX: usize = 16;
-/// How long it waits for one read or write.
+/// A copy notes its progress at most so often.
+pub(crate) const COPY_STAGES_MAX: u64 = 100;
+/// The bytes of data between two such notes are a multiple of this.
+pub(crate) const COPY_STAGE_BYTES_MIN: u64 = 16 << 20;
+/// How long a copy, import or export waits for one read or write.
 pub(crate) const COPY_IO_BOUND: Duration = Duration::from_secs(120);
 /// How long a command waits for a flatten that stands still.
 pub(crate) const FLATTEN_STALL_BOUND: Duration = Duration::from_secs(600);

@@ -50,7 +50,7 @@ pub(super) fn a_copy_that_fails_leaves_nothing(dev: &Dev) {
     assert_failed(
         &ask(dev, "volume copy c0 c4 --encrypt --kek none"),
         6,
-        "volume `c4` needs the key `none`",
+        "volume `c4.copying` needs the key `none`",
     );
     assert_failed(&ask(dev, "volume copy c0 c1"), 4, "already");
     assert_eq!(shown(dev, "c1")["kek"], "default");
@@ -72,6 +72,6 @@ pub(super) fn a_copy_that_fails_leaves_nothing(dev: &Dev) {
     assert_failed(&copy.join().unwrap(), 6, "came during the copy");
 
     assert_failed(&ask(dev, "volume copy c0 c4 --encrypt"), 6, "in use by cairn export");
-    assert_failed(&ask(dev, "volume show c4"), 3, "no volume");
+    assert!(!must(dev, "volume list").contains("c4"));
     guest.write(0, &block("undisturbed"));
 }

@@ -1,6 +1,7 @@
 //! Encryption at rest. The stories share one cluster; `crypt/DESIGN.md` has the invariants that they test.
 
 mod commands;
+mod copies;
 mod holders;
 mod luks;
 mod thief;

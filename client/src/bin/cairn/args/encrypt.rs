@@ -45,7 +45,8 @@ pub(crate) struct RekeyVolume {
 #[derive(Args, Debug)]
 #[command(
     after_help = "The copy of an encrypted volume has a new volume key, under the same key-encryption key unless \
-                        told otherwise.\n\nExample:\n  cairn volume copy vm1 vm2\n  \
+                        told otherwise. An interrupted copy resumes when you run the same command again.\n\n\
+                        Example:\n  cairn volume copy vm1 vm2\n  \
                         cairn volume copy demo secret --encrypt --kek 2027"
 )]
 pub(crate) struct CopyVolume {

@@ -9,12 +9,11 @@ use cairn_proto::control::v1;
 use cairn_proto::units::ByteSize;
 use serde::Serialize;
 
-use super::transfer::{Session, Source, Writer, in_thread};
-use super::volume::{VolumeRecord, create_request, look_up};
-use super::{clone, snapshot};
+use super::transfer::{self, Session};
+use super::volume::{VolumeRecord, create_request, look_up, look_up_if_there, name_taken};
+use super::{clone, snapshot, utc};
 use crate::args::{CopyVolume, CreateSnapshots, Global, SnapshotName};
 use crate::failure::Failure;
-use crate::image::Sink as _;
 use crate::limits::{COPY_IO_BOUND, COPY_SNAPSHOT_LIFETIME};
 use crate::output;
 
@@ -55,17 +54,24 @@ pub(super) async fn run(global: &Global, meta: &MetaClient, args: &CopyVolume) -
         ..create_request(&args.target, args.size.unwrap_or(size), source.replicas)
     };
     let is_smaller = request.size_bytes < size.0;
+    let earlier = look_up_if_there(meta, "copy", &args.target).await?;
     let copied = if source.key.is_none() && request.kek.is_none() && !is_smaller {
-        by_cluster(meta, args, snapshot, request).await?
+        by_cluster(meta, args, snapshot, request, earlier).await?
+    } else if earlier.is_some() {
+        return Err(name_taken(&args.target));
     } else if args.no_wait {
         return Err(Failure::usage(
             "this command makes an encrypted or smaller copy itself: leave out --no-wait",
         ));
     } else {
-        Session::run(global, meta, "copy", async |session| {
-            by_process(session, args, request).await
-        })
-        .await?
+        let copied = Session::run(global, meta, "copy", async |session| {
+            transfer::copy::run(session, args, snapshot.as_ref(), request).await
+        });
+        let (volume, written) = copied.await?;
+        Copied {
+            volume: volume.into(),
+            copied_bytes: Some(written),
+        }
     };
     output::show(global.json, &copied, || {
         let done = if args.no_wait { "copying" } else { "copied" };
@@ -87,34 +93,28 @@ pub(super) async fn run(global: &Global, meta: &MetaClient, args: &CopyVolume) -
     })
 }
 
+/// `earlier` is the volume that has the target's name already. If an earlier run has made it, this run goes on with it.
 async fn by_cluster(
     meta: &MetaClient,
     args: &CopyVolume,
     snapshot: Option<v1::Snapshot>,
     request: v1::CreateVolumeRequest,
+    earlier: Option<v1::Volume>,
 ) -> Result<Copied, Failure> {
     let copy = match snapshot {
+        // A second request for the same clone returns the first clone.
         Some(snapshot) => clone::create(meta, snapshot::exactly(&snapshot), request).await?,
         None => {
-            let name = format!("copy-{:08x}", u32::from_le_bytes(*cairn_trust::random()));
-            let passing = SnapshotName {
-                volume: args.source.clone(),
-                name,
+            let passing = match &earlier {
+                Some(earlier) => find_passing(meta, args, earlier, &request).await?,
+                None => take_passing(meta, args).await?,
             };
-            let (selector, expire) = (snapshot::named(&passing), Some(Span(COPY_SNAPSHOT_LIFETIME)));
-            snapshot::take(
-                meta,
-                &CreateSnapshots {
-                    snapshots: vec![passing],
-                    expire,
-                    labels: Vec::new(),
-                    timeout: Span(COPY_IO_BOUND),
-                },
-            )
-            .await?;
-            let copy = clone::create(meta, selector.clone(), request).await;
+            let copy = match earlier {
+                Some(earlier) => Ok(earlier),
+                None => clone::create(meta, snapshot::exactly(&passing), request).await,
+            };
             let delete = v1::DeleteSnapshotsRequest {
-                snapshots: vec![selector],
+                snapshots: vec![snapshot::exactly(&passing)],
                 when_unused: true,
                 ..Default::default()
             };
@@ -129,30 +129,48 @@ async fn by_cluster(
     })
 }
 
-async fn by_process(
-    session: &mut Session,
+/// Marks a snapshot that exists only for a copy.
+fn passing_label(args: &CopyVolume) -> v1::Label {
+    v1::Label {
+        key: "cairn/copy-to".into(),
+        value: args.target.clone(),
+    }
+}
+
+async fn take_passing(meta: &MetaClient, args: &CopyVolume) -> Result<v1::Snapshot, Failure> {
+    let name = SnapshotName {
+        volume: args.source.clone(),
+        name: format!("copy-{:08x}", u32::from_le_bytes(*cairn_trust::random())),
+    };
+    let create = CreateSnapshots {
+        snapshots: vec![name],
+        expire: Some(Span(COPY_SNAPSHOT_LIFETIME)),
+        labels: vec![passing_label(args)],
+        timeout: Span(COPY_IO_BOUND),
+    };
+    let taken = snapshot::take(meta, &create).await?.pop();
+    taken.ok_or_else(|| Failure::failed("the metadata server's answer lacks the snapshot"))
+}
+
+/// The snapshot that an earlier run of the same command has taken, if `earlier` still copies it.
+async fn find_passing(
+    meta: &MetaClient,
     args: &CopyVolume,
-    mut request: v1::CreateVolumeRequest,
-) -> Result<Copied, Failure> {
-    let source = Source::open(session, &args.source).await?;
-    // The source may have grown before it was attached.
-    request.size_bytes = args.size.map_or(source.size_bytes(), |size| size.0);
-    let target = session.create(request).await?;
-    let (disk, mut writer) = (
-        source.disk.clone(),
-        Writer::new(session.attach(&target.name).await?, true, None),
-    );
-    let layout = source
-        .list_data(session, source.size_bytes().min(target.size_bytes))
-        .await?;
-    let written = in_thread(move || {
-        disk.read(&layout, |offset, data| writer.data(offset, data))?;
-        writer.finish()
-    });
-    let copied_bytes = Some(written.await?);
-    source.check_unchanged(session).await?;
-    Ok(Copied {
-        volume: target.into(),
-        copied_bytes,
-    })
+    earlier: &v1::Volume,
+    request: &v1::CreateVolumeRequest,
+) -> Result<v1::Snapshot, Failure> {
+    let is_alike = earlier.size_bytes == request.size_bytes && earlier.key.is_none();
+    let origin = earlier.origin.filter(|_| is_alike);
+    let is_it = |it: &v1::Snapshot| {
+        origin.is_some_and(|origin| (origin.volume_id, origin.layer) == (it.volume_id, it.layer))
+            && it.labels.contains(&passing_label(args))
+    };
+    let all = snapshot::all(meta, Some(&args.source)).await?;
+    let passing = all.into_iter().find(is_it).ok_or_else(|| name_taken(&args.target))?;
+    output::say(format!(
+        "resuming the copy of {} as it was at {}; the copy lacks later writes",
+        args.source,
+        utc(passing.taken_unix_ms)
+    ));
+    Ok(passing)
 }

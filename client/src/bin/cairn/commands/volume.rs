@@ -22,7 +22,7 @@ use crate::args::{
     CreateVolume, Global, GrowVolume, RekeyVolume, RenameVolume, SetVolume, ShowVolume, SpreadArg, VolumeCommand,
 };
 use crate::context::{command_config, meta_client};
-use crate::failure::Failure;
+use crate::failure::{Failure, Kind};
 use crate::limits::{IN_USE_PATIENCE, LIST_PAGE, POLL_INTERVAL};
 use crate::output::{self, Table};
 
@@ -215,6 +215,24 @@ pub(super) async fn look_up(meta: &MetaClient, verb: &str, name: &str) -> Result
             .map_err(|error| failed(meta, format!("{verb} volume `{name}`"), &error))?
             .volume,
     )
+}
+
+pub(super) async fn look_up_if_there(meta: &MetaClient, verb: &str, name: &str) -> Result<Option<v1::Volume>, Failure> {
+    match look_up(meta, verb, name).await {
+        Err(failure) if failure.kind == Kind::NotFound => Ok(None),
+        found => found.map(Some),
+    }
+}
+
+/// The failure of a command that finds the name of its new volume taken.
+pub(super) fn name_taken(name: &str) -> Failure {
+    let words = format!("there is a volume `{name}` already: choose another name");
+    Failure::new(Kind::Exists, words)
+}
+
+pub(super) fn label_of<'a>(volume: &'a v1::Volume, key: &str) -> Option<&'a str> {
+    let label = volume.labels.iter().find(|label| label.key == key);
+    label.map(|label| label.value.as_str())
 }
 
 /// The volume of an answer, which always has one.

@@ -68,20 +68,31 @@ impl Disk {
         layout: &Layout,
         mut take: impl FnMut(u64, Bytes) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
-        let mut reads = layout.data().flat_map(|bytes| {
+        let (mut meter, mut done) = (Meter::new(self.volume.name(), Some(layout.data_bytes())), 0);
+        self.read_ranges(layout.data(), |offset, data| {
+            done += data.len() as u64;
+            meter.reach(done);
+            take(offset, data)
+        })
+    }
+
+    /// The same for ranges of bytes, without showing progress.
+    pub(super) fn read_ranges(
+        &self,
+        ranges: impl Iterator<Item = Range<u64>>,
+        mut take: impl FnMut(u64, Bytes) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let mut reads = ranges.flat_map(|bytes| {
             bytes.clone().step_by(COPY_PIECE_BYTES as usize).map(move |offset| {
                 let (volume, length) = (self.volume.clone(), COPY_PIECE_BYTES.min(bytes.end - offset) as u32);
                 (offset, self.start(async move { volume.read(offset, length).await }))
             })
         });
-        let (mut meter, mut done) = (Meter::new(self.volume.name(), Some(layout.data_bytes())), 0);
         let mut pending = VecDeque::from_iter(reads.by_ref().take(COPY_PIECES_MAX));
         while let Some((offset, read)) = pending.pop_front() {
             let data = self.wait(read)?;
             pending.extend(reads.next());
-            done += data.len() as u64;
             take(offset, data)?;
-            meter.reach(done);
         }
         Ok(())
     }

@@ -17,7 +17,7 @@ use super::{Session, Writer, in_thread};
 use crate::args::{Global, ImportVolume};
 use crate::commands::copy::Copied;
 use crate::commands::progress::Meter;
-use crate::commands::volume::{by_id, create_request, failed, look_up, update};
+use crate::commands::volume::{by_id, create_request, failed, label_of, look_up, look_up_if_there, name_taken, update};
 use crate::failure::{Failure, Kind};
 use crate::image::{self, Format, Header, Input, Lineage, Sink as _};
 use crate::output;
@@ -138,15 +138,8 @@ async fn create(
     image: Image,
 ) -> Result<(v1::Volume, Option<u64>), Failure> {
     let (size, lineage) = (image.volume_size(args.size)?, image.lineage());
-    match look_up(meta, "import", name).await {
-        Err(failure) if failure.kind == Kind::NotFound => {}
-        Err(failure) => return Err(failure),
-        Ok(_) => {
-            return Err(Failure::new(
-                Kind::Exists,
-                format!("there is a volume `{name}` already: choose another name"),
-            ));
-        }
+    if look_up_if_there(meta, "import", name).await?.is_some() {
+        return Err(name_taken(name));
     }
     let suffix = format!(".importing-{}", std::process::id());
     let partial = format!("{name:.*}{suffix}", VOLUME_NAME_BYTES_MAX - suffix.len());
@@ -211,13 +204,7 @@ async fn apply(
     };
     let (meta, between) = (&session.meta, format!("{since}..{snapshot}"));
     let before = session.look_up_free(name, "Stop its guest first.").await?;
-    let label = |key| {
-        before
-            .labels
-            .iter()
-            .find(|label| label.key == key)
-            .map_or("none", |label| &label.value)
-    };
+    let label = |key| label_of(&before, key).unwrap_or("none");
     let has = label(SNAPSHOT_LABEL);
     if has == snapshot.to_string() {
         let words = format!("volume `{name}` has this increment already");

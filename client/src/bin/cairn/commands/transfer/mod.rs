@@ -3,6 +3,7 @@
 //! Files and pipes block, so a thread of its own moves the data. The main thread talks to the cluster, and cleans up
 //! after a failure or a signal.
 
+pub(super) mod copy;
 mod disk;
 pub(super) mod export;
 pub(super) mod import;
@@ -17,8 +18,9 @@ use cairn_meta::client::MetaClient;
 use cairn_proto::control::v1;
 use cairn_trust::Credential;
 
-pub(super) use disk::{Disk, Writer};
-pub(super) use source::Source;
+pub(super) use disk::Disk;
+use disk::Writer;
+use source::Source;
 
 use super::volume::{by_id, failed, look_up, present};
 use crate::args::Global;
@@ -37,8 +39,16 @@ pub(super) struct Session {
     verb: &'static str,
     /// What meta calls this process when it holds a volume.
     words: String,
-    /// A new volume that is deleted if the work fails.
-    created: Option<v1::Volume>,
+    leftover: Leftover,
+}
+
+/// What the work leaves behind if it fails now.
+enum Leftover {
+    Nothing,
+    /// An incomplete volume, which the session deletes.
+    Useless(Box<v1::Volume>),
+    /// The name of an incomplete volume that the same command can complete.
+    Resumable(String),
 }
 
 impl Session {
@@ -65,7 +75,7 @@ impl Session {
             keys,
             verb,
             words,
-            created: None,
+            leftover: Leftover::Nothing,
         };
         let mut signals = StopSignals::listen()?;
         let result = tokio::select! {
@@ -74,12 +84,18 @@ impl Session {
         };
         // All that was written is durable. This only releases the volumes.
         let _ = session.client.shut_down().await;
-        match (result, session.created) {
-            (Err(failure), Some(volume)) => {
+        match (result, session.leftover) {
+            (Err(failure), Leftover::Resumable(name)) => {
+                let first = failure.hint.as_ref().map(|hint| format!("{hint} ")).unwrap_or_default();
+                Err(failure.hint(format!(
+                    "{first}Run the same command again to resume, or give up: `cairn volume delete {name} --now`."
+                )))
+            }
+            (Err(failure), Leftover::Useless(volume)) => {
                 match meta
                     .delete_volume(v1::DeleteVolumeRequest {
                         volume: by_id(volume.id),
-                        // Only an import hides its volume from guests. Its `qemu-img` may have said no goodbye.
+                        // The `qemu-img` of an import may have said no goodbye.
                         force: verb == "import",
                     })
                     .await
@@ -96,11 +112,12 @@ impl Session {
     }
 
     /// Creates a volume that stays only if the work succeeds.
-    pub(super) async fn create(&mut self, request: v1::CreateVolumeRequest) -> Result<v1::Volume, Failure> {
+    async fn create(&mut self, request: v1::CreateVolumeRequest) -> Result<v1::Volume, Failure> {
         let doing = format!("create volume `{}`", request.name);
         let answer = self.meta.create_volume(request).await;
         let volume = present(answer.map_err(|error| failed(&self.meta, doing, &error))?.volume)?;
-        Ok(self.created.insert(volume).clone())
+        self.leftover = Leftover::Useless(Box::new(volume.clone()));
+        Ok(volume)
     }
 
     /// Attaches a volume that is not in use, for writing.
@@ -134,7 +151,7 @@ impl Session {
 }
 
 /// Runs blocking work. Unlike a task of the runtime, the thread does not keep the process from ending.
-pub(super) async fn in_thread<T: Send + 'static>(
+async fn in_thread<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
 ) -> Result<T, Failure> {
     let (sender, result) = tokio::sync::oneshot::channel();

@@ -19,14 +19,24 @@ const IN_USE_HINT: &str = "Stop its guest, or take a snapshot with `cairn snapsh
 
 pub(crate) struct Source {
     pub(crate) disk: Disk,
-    /// The volume as it was attached; `None` for a snapshot.
     held: Option<v1::Volume>,
 }
 
 impl Source {
     /// Opens `VOLUME` or `VOLUME@SNAPSHOT`.
     pub(crate) async fn open(session: &Session, name: &str) -> Result<Source, Failure> {
-        let disk = Disk::new(session.client.open_read_only(name).await?);
+        Source::hold(session, name, Disk::new(session.client.open_read_only(name).await?)).await
+    }
+
+    /// The same, but a volume gets a new guest turn. So whoever writes it later changes the turn again.
+    pub(super) async fn claim(session: &Session, name: &str) -> Result<Source, Failure> {
+        match name.contains('@') {
+            true => Source::open(session, name).await,
+            false => Source::hold(session, name, Disk::new(session.client.open(name).await?)).await,
+        }
+    }
+
+    async fn hold(session: &Session, name: &str, disk: Disk) -> Result<Source, Failure> {
         if name.contains('@') {
             return Ok(Source { disk, held: None });
         }
@@ -44,6 +54,11 @@ impl Source {
             disk,
             held: Some(volume),
         })
+    }
+
+    /// The volume as it was attached; `None` for a snapshot.
+    pub(super) fn held(&self) -> Option<&v1::Volume> {
+        self.held.as_ref()
     }
 
     pub(crate) fn size_bytes(&self) -> u64 {

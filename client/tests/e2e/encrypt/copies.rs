@@ -1,0 +1,120 @@
+//! `cairn volume copy` resumes after an interruption, but never joins two states of its source.
+
+use std::process::Stdio;
+use std::time::Duration;
+
+use cairn_chaos::live::process;
+use rustix::process::Signal;
+
+use super::*;
+
+/// Bytes of data in the source: six stages of a copy.
+const DATA_BYTES: u64 = 96 << 20;
+const PIECE_BYTES: u32 = 1 << 20;
+
+fn pieces() -> impl Iterator<Item = (u64, Vec<u8>)> {
+    let offsets = (0..DATA_BYTES).step_by(PIECE_BYTES as usize);
+    offsets.map(|offset| (offset, block(&format!("at {offset};")).repeat(256)))
+}
+
+#[track_caller]
+fn assert_copied(dev: &Dev, volume: &str) {
+    let mut copy = connect(dev, volume);
+    for (offset, piece) in pieces() {
+        assert!(copy.read(offset, PIECE_BYTES) == piece, "{volume} at {offset}");
+    }
+}
+
+/// The offset that the labels of the partial volume name.
+fn progress(dev: &Dev, target: &str) -> u64 {
+    let shown = ask(dev, &format!("volume show {target}.copying --json")).out;
+    let shown: Value = serde_json::from_str(&shown).unwrap_or_default();
+    let done = shown["labels"]["cairn/copy-done"].as_str();
+    done.map_or(0, |done| done.parse().unwrap())
+}
+
+/// Lets a copy run in short slices until it has got further, and then ends it. Returns how far it is.
+fn interrupt(dev: &Dev, source: &str, target: &str) -> u64 {
+    let (before, log) = (progress(dev, target), dev.path().join("log/copy.log"));
+    let mut command = dev.cairn(&["volume", "copy", source, target, "--encrypt"]);
+    command.stdout(Stdio::null()).stderr(fs::File::create(&log).unwrap());
+    let mut copy = Guarded::new(command.spawn().unwrap());
+    let said = || fs::read_to_string(&log).unwrap();
+    let has_moved = wait_until(WHOLE_BOUND, || {
+        process::resume(copy.pid());
+        std::thread::sleep(Duration::from_millis(25));
+        assert!(copy.child().try_wait().unwrap().is_none(), "{}", said());
+        process::freeze(copy.pid());
+        progress(dev, target) > before
+    });
+    assert!(has_moved, "{}", said());
+    process::signal(copy.pid(), Signal::TERM);
+    process::resume(copy.pid());
+    assert_eq!(copy.wait(WHOLE_BOUND).unwrap().code(), Some(1));
+    assert!(said().contains("again to resume"), "{}", said());
+    assert_failed(&ask(dev, &format!("volume show {target}")), 3, "no volume");
+    progress(dev, target)
+}
+
+#[test]
+fn an_interrupted_copy_resumes_unless_somebody_has_written_since() {
+    let dev = &start(&["vm:128M"]);
+    let mut guest = connect(dev, "vm");
+    pieces().for_each(|(offset, piece)| guest.write(offset, &piece));
+    drop(guest);
+    wait_released(dev, "vm");
+    a_copy_by_the_command_resumes(dev);
+    a_copy_by_the_cluster_resumes(dev);
+    a_copy_does_not_resume_after_a_change(dev);
+}
+
+fn a_copy_by_the_command_resumes(dev: &Dev) {
+    interrupt(dev, "vm", "a");
+    let done = interrupt(dev, "vm", "a");
+    assert_failed(&ask(dev, "volume copy vm a --encrypt --size 1G"), 4, "another size");
+    let copy = json(dev, &["volume", "copy", "vm", "a", "--encrypt"]);
+    assert_eq!(copy["copied_bytes"], DATA_BYTES - done);
+    assert!(
+        copy["name"] == "a" && !copy.to_string().contains("cairn/copy"),
+        "{copy}"
+    );
+    assert_copied(dev, "a");
+}
+
+fn a_copy_by_the_cluster_resumes(dev: &Dev) {
+    let first = json(dev, &["volume", "copy", "vm", "b", "--no-wait"]);
+    // The nodes would finish the copy by themselves.
+    let pids = dev.pids();
+    let nodes = pids.iter().filter(|(part, _)| part.starts_with("node"));
+    nodes.clone().for_each(|(_, pid)| process::freeze(*pid));
+    let again = ask(dev, "volume copy vm b --no-wait --json").expect_success();
+    assert_failed(&ask(dev, "volume copy a b --decrypt"), 4, "already");
+    assert_failed(&ask(dev, "volume copy vm b --size 1G"), 4, "already");
+    nodes.for_each(|(_, pid)| process::resume(*pid));
+    assert!(again.err.contains("resuming the copy of vm as it was at"), "{again:#?}");
+    assert_eq!(serde_json::from_str::<Value>(&again.out).unwrap()["id"], first["id"]);
+    assert_copied(dev, "b");
+}
+
+fn a_copy_does_not_resume_after_a_change(dev: &Dev) {
+    let write = |volume: &str| {
+        connect(dev, volume).write(0, &block("later"));
+        wait_released(dev, volume);
+    };
+    let refused = |source: &str, why: &str| {
+        assert_failed(&ask(dev, &format!("volume copy {source} c --encrypt")), 4, why);
+        must(dev, "volume delete c.copying --now --yes");
+    };
+    must(dev, "snapshot create vm@old");
+    interrupt(dev, "vm", "c");
+    write("vm");
+    refused("vm", "has had a guest");
+    interrupt(dev, "vm", "c");
+    must(dev, "snapshot rollback vm@old --yes");
+    refused("vm", "a rollback");
+    interrupt(dev, "vm@old", "c");
+    write("vm");
+    interrupt(dev, "vm@old", "c");
+    write("c.copying");
+    refused("vm@old", "somebody has used that volume");
+}

@@ -89,8 +89,6 @@ pub struct SnapshotLimits {
     pub requests_max: usize,
 }
 
-/// Blocks of an origin that the cache counts and drops together: 64 KiB.
-pub const CACHE_UNIT_BLOCKS: u32 = 16;
 /// Maps that one clone fills at a time.
 pub const MAP_FILLS_MAX: usize = 4;
 /// A clone's read of its origin that takes longer goes to another member too. Others wait [`SNAPSHOT_PATIENCE`].
@@ -101,8 +99,6 @@ pub const SNAPSHOT_PATIENCE: Duration = Duration::from_millis(500);
 pub const SNAPSHOT_SILENCE: Duration = Duration::from_secs(10);
 /// How often a snapshot or a clone asks meta where its sources are, while all is well.
 pub const SOURCES_INTERVAL: Duration = Duration::from_secs(60);
-
-const _: () = assert!(cairn_proto::limits::FRAME_BLOCKS_MAX.is_multiple_of(CACHE_UNIT_BLOCKS));
 const _: () = assert!(2 * VolumeLimits::DEFAULT.pieces_max + MAP_FILLS_MAX <= ReplicationLimits::DEFAULT.queued_max);
 
 /// How often a probe tries again what did not work.

@@ -1,65 +1,117 @@
 //! The blocks of origins that clones have read. They are as devices store them, so an encrypted volume has no plaintext
 //! here. A snapshot never changes, so no entry becomes wrong.
+//!
+//! An *extent* is what one fetch has brought. Its blocks share their buffers, so they leave the cache together.
+//! Invariant: no two extents overlap.
 
+use cairn_proto::ids::ChunkIndex;
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::units::BlockRange;
 
 use super::blocks::{Block, between};
 use super::fetch::SourceKey;
 use super::lru::Lru;
-use crate::core::limits::CACHE_UNIT_BLOCKS;
 
-/// The cache keeps blocks in units of 64 KiB. Each unit counts with its full size, however few blocks it has. The least
-/// recently used unit is dropped first.
+/// The least recently used extent is dropped first.
 pub(super) struct Cache {
-    /// By the number of the unit in its volume.
-    units: Lru<(SourceKey, u64), Box<Unit>>,
+    extents: Lru<Key, Vec<Block>>,
 }
 
-type Unit = [Option<Block>; CACHE_UNIT_BLOCKS as usize];
+/// The chunk of an extent, and its first block there.
+type Key = (SourceKey, ChunkIndex, u32);
 
 impl Cache {
     pub(super) fn new(bytes: u64) -> Cache {
-        let units = bytes / (u64::from(CACHE_UNIT_BLOCKS) * BLOCK_BYTES as u64);
         Cache {
-            units: Lru::new(units as usize),
+            extents: Lru::new(bytes as usize / BLOCK_BYTES),
         }
     }
 
-    /// What the cache has of a range within one unit, block by block. Empty if it lacks the unit.
-    pub(super) fn get(&mut self, source: SourceKey, range: BlockRange) -> &[Option<Block>] {
-        let (number, first) = locate(range);
-        let unit = self.units.get((source, number));
-        unit.map_or(&[], |unit| &unit[first..][..range.count() as usize])
+    /// The parts of a range that the cache has, in order.
+    pub(super) fn get(&mut self, source: SourceKey, range: BlockRange) -> Vec<(BlockRange, Vec<Block>)> {
+        let keys = overlapping(&self.extents, source, range);
+        let part = |key: Key| {
+            let blocks = self.extents.get(key).expect("it was just seen");
+            let (start, end) = (key.2.max(range.start()), range.end().min(key.2 + blocks.len() as u32));
+            let part = &blocks[(start - key.2) as usize..(end - key.2) as usize];
+            (between(range, start, end), part.to_vec())
+        };
+        keys.into_iter().rev().map(part).collect()
     }
 
-    /// Keeps the blocks of a range within one unit.
+    /// Keeps the blocks of a range, in the place of all extents that overlap it.
     pub(super) fn insert(&mut self, source: SourceKey, range: BlockRange, blocks: Vec<Block>) {
-        let (number, first) = locate(range);
-        if self.units.get((source, number)).is_none() {
-            self.units.insert((source, number), Box::default());
+        for key in overlapping(&self.extents, source, range) {
+            self.extents.remove(key);
         }
-        let places = self.units.get((source, number)).into_iter();
-        for (place, block) in places.flat_map(|unit| &mut unit[first..]).zip(blocks) {
-            *place = Some(block);
-        }
+        let weight = blocks.len();
+        self.extents
+            .insert_weighted((source, range.chunk(), range.start()), blocks, weight);
     }
 }
 
-/// Cuts a range where units begin.
-pub(super) fn by_units(range: BlockRange) -> impl Iterator<Item = BlockRange> {
-    (range.start() / CACHE_UNIT_BLOCKS..range.end().div_ceil(CACHE_UNIT_BLOCKS)).map(move |number| {
-        let start = number * CACHE_UNIT_BLOCKS;
-        between(
-            range,
-            start.max(range.start()),
-            (start + CACHE_UNIT_BLOCKS).min(range.end()),
-        )
-    })
+/// The extents that overlap a range, the last one first.
+fn overlapping(extents: &Lru<Key, Vec<Block>>, source: SourceKey, range: BlockRange) -> Vec<Key> {
+    let before_end = extents.range((source, range.chunk(), 0)..(source, range.chunk(), range.end()));
+    let overlapping = before_end
+        .rev()
+        .take_while(|(key, blocks)| key.2 + blocks.len() as u32 > range.start());
+    overlapping.map(|(key, _)| key).collect()
 }
 
-/// The number of the unit in which a range begins, and the range's first block there.
-fn locate(range: BlockRange) -> (u64, usize) {
-    let (block, unit) = (range.volume_block(0), u64::from(CACHE_UNIT_BLOCKS));
-    (block / unit, (block % unit) as usize)
+#[cfg(test)]
+mod tests {
+    use cairn_proto::block::Content;
+    use cairn_proto::ids::{Layer, Version, VolumeId};
+
+    use super::*;
+
+    const SOURCE: SourceKey = SourceKey {
+        volume: VolumeId(1),
+        layer: Layer(0),
+        cut: Version::ZERO,
+        has_origin: false,
+    };
+
+    fn blocks(start: u32, end: u32) -> BlockRange {
+        between(BlockRange::whole(ChunkIndex(1)), start, end)
+    }
+
+    /// Each block has its number as its version.
+    fn insert(cache: &mut Cache, start: u32, end: u32) {
+        let numbered = (start..end).map(|at| {
+            let mut block = Block::without_data(Content::Zero);
+            block.state.version = Version::from_bits(at.into());
+            block
+        });
+        cache.insert(SOURCE, blocks(start, end), numbered.collect());
+    }
+
+    fn found(cache: &mut Cache, start: u32, end: u32) -> Vec<u32> {
+        let mut found = Vec::new();
+        for (part, blocks) in cache.get(SOURCE, blocks(start, end)) {
+            assert_eq!(blocks.len(), part.count() as usize);
+            for (at, block) in (part.start()..).zip(blocks) {
+                assert_eq!(block.state.version, Version::from_bits(at.into()));
+                found.push(at);
+            }
+        }
+        found
+    }
+
+    #[test]
+    fn an_extent_replaces_those_that_it_overlaps_and_the_oldest_ones_make_room() {
+        let mut cache = Cache::new(8 * BLOCK_BYTES as u64);
+        for (start, end) in [(0, 3), (4, 6), (6, 7)] {
+            insert(&mut cache, start, end);
+        }
+        assert_eq!(found(&mut cache, 2, 5), [2, 4]);
+        insert(&mut cache, 2, 4);
+        assert_eq!(found(&mut cache, 0, 20), [2, 3, 4, 5, 6]);
+        assert_eq!(found(&mut cache, 3, 4), [3]);
+        insert(&mut cache, 10, 16);
+        assert_eq!(found(&mut cache, 0, 20), [2, 3, 10, 11, 12, 13, 14, 15]);
+        insert(&mut cache, 20, 29);
+        assert!(found(&mut cache, 20, 29).is_empty(), "it is larger than the cache");
+    }
 }

@@ -1,19 +1,29 @@
-//! A bounded map that drops the least recently used entry.
+//! A bounded map that drops the least recently used entries.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 pub(super) struct Lru<K, V> {
+    /// Bounds the sum of the entries' weights.
     capacity: usize,
-    /// Each value with the number of its last use.
-    entries: BTreeMap<K, (u64, V)>,
+    weight: usize,
+    entries: BTreeMap<K, Entry<V>>,
     by_use: BTreeMap<u64, K>,
     uses: u64,
+}
+
+struct Entry<V> {
+    /// The number of its last use.
+    used: u64,
+    weight: usize,
+    value: V,
 }
 
 impl<K: Ord + Copy, V> Lru<K, V> {
     pub(super) fn new(capacity: usize) -> Lru<K, V> {
         Lru {
             capacity,
+            weight: 0,
             entries: BTreeMap::new(),
             by_use: BTreeMap::new(),
             uses: 0,
@@ -21,29 +31,45 @@ impl<K: Ord + Copy, V> Lru<K, V> {
     }
 
     pub(super) fn get(&mut self, key: K) -> Option<&mut V> {
-        let (used, value) = self.entries.get_mut(&key)?;
+        let entry = self.entries.get_mut(&key)?;
         self.uses += 1;
-        self.by_use.remove(&std::mem::replace(used, self.uses));
+        self.by_use.remove(&std::mem::replace(&mut entry.used, self.uses));
         self.by_use.insert(self.uses, key);
-        Some(value)
+        Some(&mut entry.value)
     }
 
+    /// Looks at entries. That is no use of them.
+    pub(super) fn range(&self, keys: Range<K>) -> impl DoubleEndedIterator<Item = (K, &V)> {
+        self.entries.range(keys).map(|(key, entry)| (*key, &entry.value))
+    }
+
+    /// Inserts an entry of weight 1.
     pub(super) fn insert(&mut self, key: K, value: V) {
-        self.uses += 1;
-        if let Some((used, _)) = self.entries.insert(key, (self.uses, value)) {
-            self.by_use.remove(&used);
+        self.insert_weighted(key, value, 1);
+    }
+
+    pub(super) fn insert_weighted(&mut self, key: K, value: V, weight: usize) {
+        self.remove(key);
+        (self.uses, self.weight) = (self.uses + 1, self.weight + weight);
+        let used = self.uses;
+        self.entries.insert(key, Entry { used, weight, value });
+        self.by_use.insert(used, key);
+        while self.weight > self.capacity {
+            let (_, oldest) = self.by_use.first_key_value().expect("only entries have weight");
+            self.remove(*oldest);
         }
-        self.by_use.insert(self.uses, key);
-        if self.entries.len() > self.capacity
-            && let Some((_, oldest)) = self.by_use.pop_first()
-        {
-            self.entries.remove(&oldest);
+    }
+
+    pub(super) fn remove(&mut self, key: K) {
+        if let Some(entry) = self.entries.remove(&key) {
+            self.by_use.remove(&entry.used);
+            self.weight -= entry.weight;
         }
     }
 
     pub(super) fn retain(&mut self, keep: impl Fn(&K) -> bool) {
-        self.entries.retain(|key, _| keep(key));
-        self.by_use.retain(|_, key| keep(key));
+        let gone: Vec<K> = self.entries.keys().copied().filter(|key| !keep(key)).collect();
+        gone.into_iter().for_each(|key| self.remove(key));
     }
 }
 

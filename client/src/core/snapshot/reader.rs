@@ -10,7 +10,7 @@ use cairn_proto::replication::{Listed, OpError, Outcome};
 use cairn_proto::units::{BlockRange, ByteSize};
 
 use super::blocks::{Block, ChunkMap, Runs, between, join, overlay, split};
-use super::cache::{Cache, by_units};
+use super::cache::Cache;
 use super::fetch::{FetchId, Fetched, Fetcher, Lane, SourceKey, Want};
 use super::lru::Lru;
 use super::resolve::Ticket;
@@ -232,36 +232,32 @@ impl Reader {
         if source.has_origin && self.is_unwritten(source, range) {
             return;
         }
-        for part in by_units(range) {
-            let mut needed = walk.needed(part);
-            if needed.is_empty() {
-                continue;
+        let mut needed = walk.needed(range);
+        if needed.is_empty() {
+            return;
+        }
+        let hits = self.cache.get(source, range);
+        let mut parts = hits.iter().map(|(part, _)| part).peekable();
+        needed.retain(|i| {
+            let at = range.start() + *i as u32;
+            while parts.next_if(|part| part.end() <= at).is_some() {}
+            parts.peek().is_none_or(|part| at < part.start())
+        });
+        // One fetch brings all from the first missing block to the last one. It replaces the extents between them.
+        let missing = span_of(range, &needed);
+        for (part, blocks) in &hits {
+            if missing.is_none_or(|missing| missing.intersection(part).is_none()) {
+                walk.fill(*part, blocks);
             }
-            let cached = self.cache.get(source, part);
-            needed.retain(|i| cached.get(*i).is_none_or(Option::is_none));
-            // One fetch brings all from the first missing block to the last one. It replaces what is cached between.
-            let missing = span_of(part, &needed);
-            let is_fetched = |at| missing.is_some_and(|missing| (missing.start()..missing.end()).contains(&at));
-            let (mut start, mut hits) = (part.start(), Vec::new());
-            for (at, block) in (part.start()..).zip(cached.iter().chain([&None])) {
-                if let Some(block) = block.as_ref().filter(|_| !is_fetched(at)) {
-                    hits.push(block.clone());
-                    continue;
-                }
-                if !hits.is_empty() {
-                    walk.fill(between(part, start, at), &std::mem::take(&mut hits));
-                }
-                start = at + 1;
-            }
-            let Some(missing) = missing else { continue };
-            walk.awaited += 1;
-            let waiting = self.misses.entry(miss_key(source, missing)).or_default();
-            waiting.push(id);
-            if waiting.len() == 1 {
-                // Damage in some of these blocks must not hold up those who need only the others.
-                let want = Want::Blocks { needed: Vec::new() };
-                self.fetch(source, missing, Lane::Clone, want, Use::Miss);
-            }
+        }
+        let Some(missing) = missing else { return };
+        walk.awaited += 1;
+        let waiting = self.misses.entry(miss_key(source, missing)).or_default();
+        waiting.push(id);
+        if waiting.len() == 1 {
+            // Damage in some of these blocks must not hold up those who need only the others.
+            let want = Want::Blocks { needed: Vec::new() };
+            self.fetch(source, missing, Lane::Clone, want, Use::Miss);
         }
     }
 

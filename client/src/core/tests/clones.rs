@@ -327,7 +327,7 @@ fn the_cache_fetches_only_what_is_missing_and_joins_it_with_what_it_has() {
         (105, 1, 1),
         (104, 2, 0),
         (102, 6, 1),
-        (100, 20, 2),
+        (100, 20, 1),
         (101, 18, 0),
     ] {
         let expected: Vec<u8> = (first..first + count).collect();

@@ -2,7 +2,7 @@
 //! flushes on a few hot blocks, several at a time on several connections. Every sector that they write names the
 //! operation.
 //!
-//! A guest whose connection breaks makes a new one and goes on, as a virtual machine's driver does.
+//! A guest uses NBD or vhost-user. When its connection breaks it makes a new one and goes on, as a hypervisor does.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use cairn_proto::ids::VolumeId;
 use cairn_proto::limits::{BLOCKS_PER_CHUNK, SECTOR_BYTES};
 
+use super::door::{Door, Link};
 use super::ledger::{Ledger, Sectors};
 use super::nbd::{Command, Connection};
 use super::report::{Failure, FailureKind};
@@ -96,6 +97,7 @@ enum Phase {
 /// What is shared with a guest's thread.
 struct Shared {
     disk: Disk,
+    door: Door,
     ledger: Arc<Ledger>,
     place: Arc<Mutex<Place>>,
     phase: AtomicU8,
@@ -127,17 +129,23 @@ pub struct Guest {
 impl Guest {
     /// Begins at once.
     pub fn start(disk: Disk, ledger: Arc<Ledger>, place: Arc<Mutex<Place>>, rng: Rng) -> Guest {
-        Guest::spawn(disk, ledger, place, rng, false)
+        Guest::start_at(Door::Nbd, disk, ledger, place, rng)
+    }
+
+    /// The same through any door.
+    pub fn start_at(door: Door, disk: Disk, ledger: Arc<Ledger>, place: Arc<Mutex<Place>>, rng: Rng) -> Guest {
+        Guest::spawn(door, disk, ledger, place, rng, false)
     }
 
     /// One that stays with the first connection that it gets.
     pub fn start_once(disk: Disk, ledger: Arc<Ledger>, place: Arc<Mutex<Place>>, rng: Rng) -> Guest {
-        Guest::spawn(disk, ledger, place, rng, true)
+        Guest::spawn(Door::Nbd, disk, ledger, place, rng, true)
     }
 
-    fn spawn(disk: Disk, ledger: Arc<Ledger>, place: Arc<Mutex<Place>>, rng: Rng, once: bool) -> Guest {
+    fn spawn(door: Door, disk: Disk, ledger: Arc<Ledger>, place: Arc<Mutex<Place>>, rng: Rng, once: bool) -> Guest {
         let shared = Arc::new(Shared {
             disk,
+            door,
             ledger,
             place,
             phase: AtomicU8::new(Phase::Run as u8),
@@ -192,6 +200,11 @@ impl Guest {
         Arc::ptr_eq(&self.shared.place, place)
     }
 
+    /// How it reaches its disk.
+    pub fn door(&self) -> Door {
+        self.shared.door
+    }
+
     /// Its disk.
     pub fn disk(&self) -> &Disk {
         &self.shared.disk
@@ -208,8 +221,8 @@ impl Drop for Guest {
     }
 }
 
-struct Link {
-    connection: Connection,
+struct Linked {
+    connection: Link,
     session: u32,
     /// Nothing was asked yet.
     is_new: bool,
@@ -219,7 +232,7 @@ struct Link {
 struct Worker {
     shared: Arc<Shared>,
     rng: Rng,
-    link: Option<Link>,
+    link: Option<Linked>,
     had_link: bool,
     /// When the next request is made.
     due: Instant,
@@ -253,13 +266,13 @@ impl Worker {
         }
         self.waits_since.get_or_insert_with(Instant::now);
         let place = self.shared.place();
-        let Ok(connection) = Connection::open(&place.socket, &self.shared.disk.name) else {
+        let Ok(connection) = Link::open(self.shared.door, &place.socket, &self.shared.disk.name) else {
             return false;
         };
         self.shared.ledger.attached(place.session);
         self.had_link = true;
         self.due = Instant::now();
-        self.link = Some(Link {
+        self.link = Some(Linked {
             connection,
             session: place.session,
             is_new: true,
@@ -283,7 +296,9 @@ impl Worker {
     fn turn(&mut self) -> io::Result<()> {
         let link = self.link.as_mut().expect("connected before");
         let has_moved = !self.shared.once && self.shared.place().session != link.session;
-        if has_moved && link.under_way.is_empty() {
+        // Guests are idle when they are moved. So an export that still owes answers over vhost-user has died.
+        let is_vhost = self.shared.door == Door::VhostUser;
+        if has_moved && (is_vhost || link.under_way.is_empty()) {
             // A good-bye, so that the export lets go of the volume; one that is gone needs none.
             let _ = link.connection.submit(Command::Disconnect, 0, 0, &[]);
             return Err(io::ErrorKind::ConnectionAborted.into());
@@ -291,7 +306,8 @@ impl Worker {
         while !has_moved && self.shared.is(Phase::Run) && link.under_way.len() < DEPTH && self.due <= Instant::now() {
             let mut plan = Plan::draw(&mut self.rng, &self.shared.disk);
             // Whoever begins with the very start may only look, beside another holder. These are to take the volume.
-            while link.is_new && (plan.kind == OpKind::Other || plan.kind == OpKind::Read && plan.place.0 == 0) {
+            let may_look = |plan: Plan| plan.kind == OpKind::Other || plan.kind == OpKind::Read && plan.place.0 == 0;
+            while (link.is_new && may_look(plan)) || (is_vhost && plan.command == Command::Flush) {
                 plan = Plan::draw(&mut self.rng, &self.shared.disk);
             }
             link.is_new = false;
@@ -369,7 +385,7 @@ impl Plan {
         Plan { kind, command, place }
     }
 
-    fn submit(&self, volume: VolumeId, number: OpNumber, connection: &mut Connection) -> io::Result<u64> {
+    fn submit(&self, volume: VolumeId, number: OpNumber, connection: &mut Link) -> io::Result<u64> {
         let (sector, sectors) = self.place;
         let (offset, length) = match self.command {
             Command::Flush => (0, 0),

@@ -159,7 +159,7 @@ impl Ledger {
         let now = self.now();
         let mut inner = self.lock();
         inner.end(number);
-        inner.history.failed(now, number, format!("NBD error {error}"));
+        inner.history.failed(now, number, format!("error {error}"));
         if is_fenced {
             inner.tally.fenced += 1;
             return;

@@ -14,6 +14,7 @@
 
 pub mod cluster;
 pub mod dev;
+pub mod door;
 pub mod fio;
 mod foreign;
 pub mod guest;

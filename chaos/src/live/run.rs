@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use cairn_proto::ids::{GroupCount, VolumeId};
 
 use super::cluster::{Cluster, ClusterError, ClusterOptions, Part};
+use super::door::Door;
 use super::guest::{Disk, Guest, Held, Place, sweep};
 use super::inject::proxy::Proxy;
 use super::inject::shim::{self, Effect, Kind, Rule, Shim};
@@ -168,13 +169,13 @@ impl Run {
         for export in exports {
             run.start(Part::Export(export))?;
         }
-        run.add_guests();
+        run.add_guests()?;
         run.timeline.note("guests begin");
         if options.has_vm {
             run.cluster.create_volume(vm::VOLUME, &vm::BYTES.to_string())?;
             let export = *run.places.keys().next().expect("there are exports");
             let drive = match options.seed % 2 {
-                0 => vm::attach(&run.cluster, export)?,
+                0 => vm::attach(&run.cluster, export, vm::VOLUME)?,
                 _ => vm::drive(&run.cluster.socket(export), vm::VOLUME),
             };
             let rng = Rng::stream(options.seed, "vm");
@@ -313,6 +314,11 @@ impl Run {
             let words = format!("what was under way at export-{home} did not end within {IO_BOUND:?}");
             return Err(Failure::new(FailureKind::Stall, words));
         }
+        for guest in &self.guests {
+            if guest.is_at(&place) && guest.door() == Door::VhostUser {
+                vm::attach(&self.cluster, to, &guest.disk().name)?;
+            }
+        }
         self.sessions += 1;
         *place.lock().unwrap_or_else(PoisonError::into_inner) = Place::new(self.cluster.socket(to), self.sessions);
         moving(&self.guests, Guest::resume);
@@ -351,14 +357,21 @@ impl Run {
         Ok(disk)
     }
 
-    fn add_guests(&mut self) {
-        for (disk, export) in &self.disks {
+    /// The first disk has only NBD. Each other disk has one connection over vhost-user too.
+    fn add_guests(&mut self) -> Result<(), Failure> {
+        for (index, (disk, export)) in self.disks.iter().enumerate() {
             for k in 0..GUESTS_PER_DISK {
+                let door = if index > 0 && k > 0 { Door::VhostUser } else { Door::Nbd };
+                if door == Door::VhostUser {
+                    vm::attach(&self.cluster, *export, &disk.name)?;
+                }
                 let rng = Rng::stream(self.seed, &format!("guest {} {k}", disk.name));
                 let (ledger, place) = (Arc::clone(&self.ledger), Arc::clone(&self.places[export]));
-                self.guests.push(Guest::start(disk.clone(), ledger, place, rng));
+                self.guests
+                    .push(Guest::start_at(door, disk.clone(), ledger, place, rng));
             }
         }
+        Ok(())
     }
 
     /// One more connection puts load on a volume of this run. Its regions are checked from now on.

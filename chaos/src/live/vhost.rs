@@ -90,11 +90,23 @@ impl Client {
     ///
     /// # Errors
     /// They have not come within `bound`.
+    pub fn wait(&mut self, queue: usize, least: usize, bound: Duration) -> Result<Vec<(usize, bool)>, String> {
+        self.exchange(queue, least, bound)
+            .map_err(|error| format!("no answer over vhost-user: {}", error.message()))
+    }
+
+    /// The same for one answer, but none within `bound` is no error.
+    pub(super) fn poll(&mut self, queue: usize, bound: Duration) -> Result<Vec<(usize, bool)>, String> {
+        match self.exchange(queue, 1, bound) {
+            Err(error) if error.errno() == blkio::Errno::TIME => Ok(Vec::new()),
+            ended => ended.map_err(|error| error.message().to_string()),
+        }
+    }
+
     #[allow(unsafe_code, reason = "libblkio fills an array that is not initialised")]
-    pub fn wait(&mut self, queue: usize, least: usize, mut bound: Duration) -> Result<Vec<(usize, bool)>, String> {
+    fn exchange(&mut self, queue: usize, least: usize, mut bound: Duration) -> blkio::Result<Vec<(usize, bool)>> {
         let mut answers = [const { MaybeUninit::uninit() }; 64];
-        let count = self.queues[queue].do_io(&mut answers, least, Some(&mut bound), None);
-        let count = count.map_err(|error| format!("no answer over vhost-user: {}", error.message()))?;
+        let count = self.queues[queue].do_io(&mut answers, least, Some(&mut bound), None)?;
         let mut ended = Vec::with_capacity(count);
         for answer in &answers[..count] {
             // SAFETY: `do_io` has filled so many.

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use super::cluster::{Cluster, READY_BOUND};
+use super::door::export_dir;
 use super::machine::{Guest, Machine, VHOST_USER, said};
 use super::report::{Failure, FailureKind};
 use super::stop;
@@ -255,11 +256,11 @@ pub(super) fn drive(socket: &Path, volume: &str) -> String {
     )
 }
 
-/// The volume as a disk over vhost-user, at an export that may still be starting.
-pub(super) fn attach(cluster: &Cluster, export: u8) -> Result<String, Failure> {
-    let dir = cluster.socket(export).with_extension("d").display().to_string();
+/// A volume as a disk over vhost-user, at an export that may still be starting.
+pub(super) fn attach(cluster: &Cluster, export: u8, volume: &str) -> Result<String, Failure> {
+    let dir = export_dir(&cluster.socket(export)).display().to_string();
     let path = wait_for(READY_BOUND, || {
-        let said = cluster.ask(&["attach", VOLUME, "--dir", &dir]);
+        let said = cluster.ask(&["attach", volume, "--dir", &dir]);
         Some(format!("{VHOST_USER}{}", said.json["path"].as_str()?))
     });
     path.ok_or_else(|| Failure::new(FailureKind::Setup, format!("`cairn attach` fails at export-{export}")))

@@ -311,6 +311,11 @@ impl Options {
         }
     }
 
+    /// Whether this is one of the ordinary seeds with vhost-user: every ninth, if it has faults.
+    pub(super) fn draws_vhost(&self) -> bool {
+        self.seed % 9 == 6 && self.has_faults()
+    }
+
     /// Guests use vhost-user, and are migrated often. Seeds about split holders stay as they are, and so do seeds
     /// that allow only one fault at a time.
     pub fn use_vhost(&mut self) {

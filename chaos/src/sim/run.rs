@@ -151,10 +151,10 @@ pub fn run_seed_with(seed: u64, given: Given, keep: Keep) -> (Report, Trace) {
         true => Options::with_strays(seed),
         false => Options::of_seed(seed),
     };
-    if given.vhost {
-        options.use_vhost();
-    } else if given.recover || options.draws_recovery() {
+    if !given.vhost && (given.recover || options.draws_recovery()) {
         options.lose_metadata();
+    } else if given.vhost || options.draws_vhost() {
+        options.use_vhost();
     }
     if given.snapshots.unwrap_or(options.draws_snapshots()) {
         options.use_snapshots(None);

@@ -476,7 +476,7 @@ impl Cluster {
                 command
                     .args(["export", "--threads", "2", "--nbd-unix"])
                     .arg(self.socket(k));
-                command.arg("--dir").arg(self.socket(k).with_extension("d"));
+                command.arg("--dir").arg(super::door::export_dir(&self.socket(k)));
                 command.args(["--meta", &self.meta_addresses()]);
             }
         }

@@ -1,0 +1,105 @@
+//! A guest's connection to an export, over either protocol. Requests and replies have NBD's form.
+
+use std::collections::VecDeque;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use super::nbd::{Command, Connection, Reply};
+use super::vhost::{Client, Request};
+
+/// Requests under way on one vhost-user connection at most.
+const SLOTS: usize = 4;
+/// Bytes of a read or write over vhost-user at most.
+const SLOT_BYTES: usize = 4 << 20;
+/// How long connecting over vhost-user may take. It needs the metadata servers.
+const CONNECT_BOUND: Duration = Duration::from_secs(10);
+/// What a failed request of vhost-user reports: virtio has only this error.
+const EIO: u32 = 5;
+
+/// The protocol by which a guest reaches its disk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Door {
+    /// NBD over a Unix socket.
+    Nbd,
+    /// vhost-user-blk. `cairn attach` must have made the socket.
+    VhostUser,
+}
+
+/// The directory of the export that has this NBD socket.
+pub(super) fn export_dir(nbd_socket: &Path) -> PathBuf {
+    nbd_socket.with_extension("d")
+}
+
+pub(super) enum Link {
+    Nbd(Connection),
+    VhostUser(Box<Ring>),
+}
+
+pub(super) struct Ring {
+    client: Client,
+    /// For each slot with a request: the bytes that its answer brings. A request's handle is its slot.
+    slots: [Option<usize>; SLOTS],
+    replies: VecDeque<(usize, bool)>,
+}
+
+impl Link {
+    /// Connects to a volume at the export that has this NBD socket.
+    pub(super) fn open(door: Door, nbd_socket: &Path, volume: &str) -> io::Result<Link> {
+        if door == Door::Nbd {
+            return Connection::open(nbd_socket, volume).map(Link::Nbd);
+        }
+        let socket = export_dir(nbd_socket).join(format!("vhost/{volume}.sock"));
+        // libblkio would wait for a frozen export for ever.
+        let (sender, connected) = std::sync::mpsc::channel();
+        std::thread::spawn(move || drop(sender.send(Client::connect(&socket, 1, SLOTS, SLOT_BYTES))));
+        let client = connected.recv_timeout(CONNECT_BOUND).map_err(io::Error::other)?;
+        Ok(Link::VhostUser(Box::new(Ring {
+            client: client.map_err(io::Error::other)?,
+            slots: [None; SLOTS],
+            replies: VecDeque::new(),
+        })))
+    }
+
+    /// Sends a request, and returns its handle. vhost-user has no flush and no goodbye.
+    pub(super) fn submit(&mut self, command: Command, offset: u64, length: u32, data: &[u8]) -> io::Result<u64> {
+        let ring = match self {
+            Link::Nbd(connection) => return connection.submit(command, offset, length, data),
+            Link::VhostUser(ring) => ring,
+        };
+        let request = match command {
+            Command::Read => Request::Read,
+            Command::Write { .. } => Request::Write,
+            Command::Trim => Request::Discard,
+            Command::WriteZeroes { .. } => Request::WriteZeroes,
+            Command::Flush | Command::Disconnect => return Err(io::ErrorKind::Unsupported.into()),
+        };
+        let slot = ring.slots.iter().position(Option::is_none).expect("a slot is free");
+        ring.slots[slot] = Some(if request == Request::Read { length as usize } else { 0 });
+        ring.client.buffer(slot)[..data.len()].copy_from_slice(data);
+        ring.client.submit(slot, request, offset, length as usize);
+        Ok(slot as u64)
+    }
+
+    /// One reply, or `None` if none has come within `bound`. vhost-user does not notice that its export has died.
+    pub(super) fn poll(&mut self, bound: Duration) -> io::Result<Option<Reply>> {
+        let ring = match self {
+            Link::Nbd(connection) => return connection.poll(bound),
+            Link::VhostUser(ring) => ring,
+        };
+        if ring.slots.iter().all(Option::is_none) {
+            std::thread::sleep(bound);
+        } else if ring.replies.is_empty() {
+            let replies = ring.client.poll(0, bound).map_err(io::Error::other)?;
+            ring.replies.extend(replies);
+        }
+        Ok(ring.replies.pop_front().map(|(slot, is_done)| {
+            let length = ring.slots[slot].take().expect("only what was asked is answered");
+            Reply {
+                handle: slot as u64,
+                error: if is_done { 0 } else { EIO },
+                data: ring.client.buffer(slot)[..length].to_vec(),
+            }
+        }))
+    }
+}

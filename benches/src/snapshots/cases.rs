@@ -103,6 +103,13 @@ fn many(rig: &Rig<'_>) -> Result<(), String> {
         many.run(&between, !number)?;
         plain.run(&between, !number)?;
     }
+    // Later passes find the plain volume compacted. Blocks that many snapshots share are not moved (rule V7).
+    let first_pass = |volume| iops(volume, &in_order(false, size), 0);
+    report(
+        &format!("first pass in order: with {count} snapshots / none"),
+        AtLeast(0.95),
+        [first_pass(&many)? / first_pass(&plain)?],
+    );
     let reads = [
         ("random reads", few_reads(rig)),
         ("reads in order", in_order(false, size)),

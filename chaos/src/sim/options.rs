@@ -311,7 +311,7 @@ impl Options {
         }
     }
 
-    /// Whether this is one of the ordinary seeds with vhost-user: every ninth, if it has faults.
+    /// Whether this is one of the ordinary seeds that try [`use_vhost`](Self::use_vhost): every ninth, if it has faults.
     pub(super) fn draws_vhost(&self) -> bool {
         self.seed % 9 == 6 && self.has_faults()
     }

@@ -70,8 +70,8 @@ pub(crate) const EVENTS_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) const COPY_PIECE_BYTES: u64 = 1 << 20;
 /// Pieces that it copies at a time.
 pub(crate) const COPY_PIECES_MAX: usize = 16;
-/// A copy notes its progress at most so often.
-pub(crate) const COPY_STAGES_MAX: u64 = 100;
+/// A copy notes its progress at most so often. Each note is an event.
+pub(crate) const COPY_STAGES_MAX: u64 = 20;
 /// The bytes of data between two such notes are a multiple of this.
 pub(crate) const COPY_STAGE_BYTES_MIN: u64 = 16 << 20;
 /// How long a copy, import or export waits for one read or write.

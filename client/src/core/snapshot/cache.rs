@@ -44,7 +44,8 @@ impl Cache {
         for key in overlapping(&self.extents, source, range) {
             self.extents.remove(key);
         }
-        let weight = blocks.len();
+        // A buffer may be larger than its blocks, but not larger than this.
+        let weight = blocks.len().next_power_of_two();
         self.extents
             .insert_weighted((source, range.chunk(), range.start()), blocks, weight);
     }
@@ -109,8 +110,8 @@ mod tests {
         insert(&mut cache, 2, 4);
         assert_eq!(found(&mut cache, 0, 20), [2, 3, 4, 5, 6]);
         assert_eq!(found(&mut cache, 3, 4), [3]);
-        insert(&mut cache, 10, 16);
-        assert_eq!(found(&mut cache, 0, 20), [2, 3, 10, 11, 12, 13, 14, 15]);
+        insert(&mut cache, 10, 13);
+        assert_eq!(found(&mut cache, 0, 20), [2, 3, 6, 10, 11, 12]);
         insert(&mut cache, 20, 29);
         assert!(found(&mut cache, 20, 29).is_empty(), "it is larger than the cache");
     }

@@ -236,13 +236,18 @@ mod tests {
     fn stages_have_each_byte_of_data_behind_the_offset_once() {
         const MIB: u64 = 1 << 20;
         let mut layout = Layout::full(100 * MIB + 512);
-        for bytes in [0..10 * MIB, 20 * MIB..50 * MIB, 99 * MIB..100 * MIB + 512] {
+        for bytes in [
+            0..10 * MIB,
+            20 * MIB..40 * MIB,
+            41 * MIB..50 * MIB,
+            99 * MIB..100 * MIB + 512,
+        ] {
             layout.add(bytes, Content::Data).unwrap();
         }
         let expected = [
             vec![4 * MIB..10 * MIB, 20 * MIB..30 * MIB],
-            vec![30 * MIB..46 * MIB],
-            vec![46 * MIB..50 * MIB, 99 * MIB..100 * MIB + 512],
+            vec![30 * MIB..40 * MIB, 41 * MIB..47 * MIB],
+            vec![47 * MIB..50 * MIB, 99 * MIB..100 * MIB + 512],
         ];
         assert_eq!(stages(&layout, 4 * MIB), expected);
         assert!(stages(&layout, 100 * MIB + 512).is_empty());

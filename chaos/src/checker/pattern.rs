@@ -28,6 +28,8 @@ pub struct Content {
     pub block: u64,
     /// Who wrote those sectors that are not zeroes.
     pub writers: BTreeSet<Writer>,
+    /// Which of its sectors are zeroes. Zeroes don't say who wrote them.
+    pub zeroes: [bool; SECTORS_PER_BLOCK],
 }
 
 /// Zeroes.
@@ -99,11 +101,13 @@ pub fn content_of(block: &[u8; BLOCK_BYTES]) -> Option<Content> {
             volume,
             block: first / SECTORS_PER_BLOCK as u64,
             writers: BTreeSet::new(),
+            zeroes: [true; SECTORS_PER_BLOCK],
         });
         if known.volume != volume || known.block * SECTORS_PER_BLOCK as u64 != first {
             return None;
         }
         known.writers.insert(writer);
+        known.zeroes[i] = false;
     }
     content
 }

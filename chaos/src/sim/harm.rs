@@ -9,7 +9,7 @@ use cairn_proto::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, SECTOR_BYTES};
 
 use super::disk::Lie;
 use super::world::World;
-use crate::checker::history::{End, Op, OpNumber};
+use crate::checker::history::{End, Op, OpKind, OpNumber};
 use crate::checker::pattern::{Content, SECTORS_PER_BLOCK, content_of};
 
 /// How many places are tried for one of a guest's blocks.
@@ -70,6 +70,20 @@ impl World {
         found.find(|(_, content)| self.volumes.iter().any(|volume| volume.created.id == content.volume))
     }
 
+    /// The operations that may have written this content: those that it names, and each unacknowledged one that has
+    /// zeroed a part of the block which is zeroes here.
+    fn writers_of<'a>(&'a self, content: &'a Content) -> impl Iterator<Item = OpNumber> + 'a {
+        let first = content.block * SECTORS_PER_BLOCK as u64;
+        let zeroing = self.history.ops().iter().filter(move |op| {
+            let mut sectors = (first..).zip(content.zeroes);
+            (op.volume, op.kind) == (content.volume, OpKind::Zero)
+                && op.blocks().contains(&content.block)
+                && !matches!(op.ended, Some((.., End::Done(_))))
+                && sectors.all(|(sector, is_zero)| is_zero || !(op.sector..op.sector + op.sectors).contains(&sector))
+        });
+        content.writers.iter().copied().chain(zeroing.map(|op| op.number))
+    }
+
     /// Whether the simulator damaged what `op` wrote to `block` on this node. False for a device that has lied about a
     /// write: `copies_lost` allows for that device already.
     pub(super) fn has_rotted(&self, node: u8, op: &Op, block: u64) -> bool {
@@ -90,8 +104,8 @@ impl World {
         let here = |content: &&Content| content.volume == op.volume && blocks.contains(&content.block);
         let victim = &self.disks[usize::from(self.victim())];
         let is_open = victim.harmed.iter().filter(here).any(|content| {
-            let mut writers = content.writers.iter();
-            writers.any(|writer| self.history.is_open_and_newest(*writer, content.block, number))
+            let mut writers = self.writers_of(content);
+            writers.any(|writer| self.history.is_open_and_newest(writer, content.block, number))
         });
         (self.options.rot && is_open)
             || self.has_one_bad_copy(op.volume, &blocks)
@@ -112,13 +126,13 @@ impl World {
             self.history.line_of(volume),
             &self.volumes[self.index_of(volume)].created.volume,
         );
-        let may_be_only_copy = |writer: &OpNumber| {
-            record.min_copies_one || !matches!(self.history.op(*writer).ended, Some((.., End::Done(_))))
+        let may_be_only_copy = |writer: OpNumber| {
+            record.min_copies_one || !matches!(self.history.op(writer).ended, Some((.., End::Done(_))))
         };
         let is_lost = |content: &Content| {
             line.contains(&content.volume)
                 && blocks.contains(&content.block)
-                && content.writers.iter().any(may_be_only_copy)
+                && self.writers_of(content).any(may_be_only_copy)
         };
         self.disks[usize::from(self.victim())].harmed.iter().any(is_lost)
     }
@@ -129,10 +143,10 @@ impl World {
         let block = u64::from(chunk) * u64::from(BLOCKS_PER_CHUNK) + u64::from(block);
         let mut harmed = self.disks[usize::from(self.victim())].harmed.iter();
         harmed.any(|content| {
-            let mut writers = content.writers.iter();
+            let mut writers = self.writers_of(content);
             content.volume == volume
                 && content.block == block
-                && writers.any(|writer| self.history.is_open_at_the_end(*writer, block))
+                && writers.any(|writer| self.history.is_open_at_the_end(writer, block))
         })
     }
 

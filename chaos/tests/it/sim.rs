@@ -365,6 +365,16 @@ fn a_drained_device_drops_a_copy_that_has_damage() {
     with_snapshots(62_001_720, false);
 }
 
+#[test]
+fn a_block_may_be_lost_with_the_only_copy_of_its_unacknowledged_zeroes() {
+    with_snapshots(68_002_865, false);
+}
+
+#[test]
+fn a_move_does_not_swap_the_only_copy_for_another_one() {
+    with_snapshots(68_004_319, false);
+}
+
 fn with_scans(seed: u64, recover: bool) {
     let given = Given {
         recover,

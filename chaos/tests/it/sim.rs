@@ -375,6 +375,11 @@ fn a_move_does_not_swap_the_only_copy_for_another_one() {
     with_snapshots(68_004_319, false);
 }
 
+#[test]
+fn a_clone_reads_a_flattened_origin_after_a_recovery_has_forgotten_the_end_of_that_flatten() {
+    with_snapshots(69_001_686, false);
+}
+
 fn with_scans(seed: u64, recover: bool) {
     let given = Given {
         recover,

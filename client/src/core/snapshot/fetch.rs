@@ -30,6 +30,7 @@ pub(super) struct SourceKey {
     pub(super) cut: Version,
     /// A flattened snapshot shares nothing with its former self. Otherwise: 1. A block is cached as unwritten.
     /// 2. Flatten fills it, and the origin ends. 3. The cached block reads as zeroes.
+    /// An origin that is gone counts as ended: a recovery of the metadata may have forgotten only its end.
     pub(super) has_origin: bool,
 }
 

@@ -158,7 +158,7 @@ impl Resolver {
         }
         let (count, mut levels) = (sources.len(), Vec::new());
         for mut source in sources {
-            let has_origin = end != ChainEnd::Whole || levels.len() + 1 < count;
+            let has_origin = matches!(end, ChainEnd::Missing(_)) || levels.len() + 1 < count;
             let key = SourceKey {
                 volume: source.volume,
                 layer: source.layer,
@@ -253,6 +253,14 @@ impl Resolver {
 
     /// Whether the map shows nothing in the range. A missing map is filled for later reads.
     fn is_unwritten(&mut self, reader: &mut Reader, range: BlockRange) -> bool {
+        // The map does not know what flatten has copied. The origin may be gone because all is copied.
+        if self
+            .chain
+            .as_ref()
+            .is_some_and(|chain| matches!(chain.end, ChainEnd::Gone(_)))
+        {
+            return false;
+        }
         let chunk = range.chunk();
         if let Some(map) = reader.maps.get((Mapped::Head(self.handle), chunk)) {
             return !map.has_any(range);

@@ -347,6 +347,16 @@ fn what_was_cached_as_unwritten_does_not_outlive_the_origin() {
 }
 
 #[test]
+fn what_was_cached_as_unwritten_does_not_outlive_an_origin_whose_end_a_recovery_has_forgotten() {
+    let mut bench = Bench::of_kind(DiskKind::Clone);
+    assert_eq!(bench.shown(0, 1).unwrap(), [1]);
+    bench.put(MIDDLE, 0, 21);
+    (bench.chain, bench.end) = (vec![MIDDLE], ChainEnd::Gone(ByteSize(1 << 20)));
+    bench.pass(limits::SOURCES_INTERVAL);
+    assert_eq!(bench.shown(0, 1).unwrap(), [21]);
+}
+
+#[test]
 fn a_read_waits_for_an_origin_that_a_recovery_has_not_brought_back() {
     let mut bench = Bench::of_kind(DiskKind::Clone);
     (bench.chain, bench.end) = (vec![MIDDLE], ChainEnd::Missing(ByteSize(1 << 20)));

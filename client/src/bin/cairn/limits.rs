@@ -100,8 +100,10 @@ pub(crate) const HOLDERS_SHOWN_MAX: usize = 16;
 pub(crate) const REPAIRS_SHOWN_MAX: usize = 20;
 /// How often `cairn dev` says what it waits for.
 pub(crate) const PATIENCE_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a device or volume that is in use is waited for: who had it may just be ending.
+/// How long a command waits for a device or volume that is in use. Its user may just be ending.
 pub(crate) const IN_USE_PATIENCE: Duration = Duration::from_secs(2);
+/// How long a command waits for an export to notice that a guest without a connection has ended.
+pub(crate) const GOODBYE_PATIENCE: Duration = Duration::from_secs(5);
 /// How often a long command says how far it is: on a terminal, and in a log.
 pub(crate) const PROGRESS_INTERVAL_TERMINAL: Duration = Duration::from_millis(100);
 /// See [`PROGRESS_INTERVAL_TERMINAL`].

@@ -3,10 +3,11 @@
 use std::process::Stdio;
 use std::time::Duration;
 
-use cairn_chaos::live::process;
+use cairn_chaos::live::{process, tools};
 use rustix::process::Signal;
 
 use super::*;
+use crate::nbd_clients::python_with_libnbd;
 
 /// Bytes of data in the source: six stages of a copy.
 const DATA_BYTES: u64 = 96 << 20;
@@ -33,12 +34,18 @@ fn progress(dev: &Dev, target: &str) -> u64 {
     done.map_or(0, |done| done.parse().unwrap())
 }
 
-/// Lets a copy run in short slices until it has got further, and then ends it. Returns how far it is.
-fn interrupt(dev: &Dev, source: &str, target: &str) -> u64 {
-    let (before, log) = (progress(dev, target), dev.path().join("log/copy.log"));
+/// Starts an encrypted copy. Returns its process, and the file that gets its messages.
+fn start_copy(dev: &Dev, source: &str, target: &str) -> (Guarded, PathBuf) {
+    let log = dev.path().join("log/copy.log");
     let mut command = dev.cairn(&["volume", "copy", source, target, "--encrypt"]);
     command.stdout(Stdio::null()).stderr(fs::File::create(&log).unwrap());
-    let mut copy = Guarded::new(command.spawn().unwrap());
+    (Guarded::new(command.spawn().unwrap()), log)
+}
+
+/// Lets a copy run in short slices until it has got further, and then ends it. Returns how far it is.
+fn interrupt(dev: &Dev, source: &str, target: &str) -> u64 {
+    let before = progress(dev, target);
+    let (mut copy, log) = start_copy(dev, source, target);
     let said = || fs::read_to_string(&log).unwrap();
     let has_moved = wait_until(WHOLE_BOUND, || {
         process::resume(copy.pid());
@@ -66,6 +73,39 @@ fn an_interrupted_copy_resumes_unless_somebody_has_written_since() {
     a_copy_by_the_command_resumes(dev);
     a_copy_by_the_cluster_resumes(dev);
     a_copy_does_not_resume_after_a_change(dev);
+}
+
+/// An export releases the volume when the connection breaks, and says goodbye only when the process has ended.
+#[test]
+fn a_copy_waits_for_the_end_of_a_guest_whose_connection_has_broken() {
+    const GUEST: &str = "import nbd, os, sys
+h = nbd.NBD()
+h.connect_uri(sys.argv[1])
+h.pwrite(b'last' * 1024, 0)
+os.close(h.aio_get_fd())
+sys.stdin.read()";
+    let Some(python) = python_with_libnbd() else {
+        tools::skip("needs the package python3-libnbd");
+        return;
+    };
+    let dev = &start(&["vm:8M"]);
+    let mut command = Command::new(python);
+    command.args(["-c", GUEST, &dev.uri("vm")]).stdin(Stdio::piped());
+    let guest = Guarded::new(command.spawn().unwrap());
+    let is_away = |volume: Value| {
+        !volume["guest"].is_null() && volume["holder"]["repair_worker"] != false && volume["generation"] != 0
+    };
+    assert!(wait_until(WHOLE_BOUND, || is_away(shown(dev, "vm"))));
+    let refused = ask(dev, "volume copy vm a --encrypt");
+    assert_failed(&refused, 6, "has not said goodbye");
+    assert!(refused.err.contains("take a snapshot"), "{refused:#?}");
+
+    let (mut copy, log) = start_copy(dev, "vm", "a");
+    let said = || fs::read_to_string(&log).unwrap();
+    assert!(wait_until(WHOLE_BOUND, || said().contains("to say goodbye")));
+    drop(guest);
+    assert!(copy.wait(WHOLE_BOUND).unwrap().success(), "{}", said());
+    assert_eq!(connect(dev, "a").read(0, 4096), block("last"));
 }
 
 fn a_copy_by_the_command_resumes(dev: &Dev) {

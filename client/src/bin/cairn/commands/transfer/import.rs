@@ -203,7 +203,7 @@ async fn apply(
         );
     };
     let (meta, between) = (&session.meta, format!("{since}..{snapshot}"));
-    let before = session.look_up_free(name, "Stop its guest first.").await?;
+    let before = session.look_up_unused(name, "Stop its guest first.").await?;
     let label = |key| label_of(&before, key).unwrap_or("none");
     let has = label(SNAPSHOT_LABEL);
     if has == snapshot.to_string() {

@@ -11,6 +11,8 @@ mod qemu;
 mod source;
 mod target;
 
+use std::time::Instant;
+
 use cairn_client::Client;
 use cairn_client::driver::OpenError;
 use cairn_client::keys::Keks;
@@ -26,7 +28,8 @@ use super::volume::{by_id, failed, look_up, present};
 use crate::args::Global;
 use crate::context::{command_config, credential};
 use crate::failure::{Failure, Kind};
-use crate::limits::{IN_USE_PATIENCE, POLL_INTERVAL};
+use crate::limits::{GOODBYE_PATIENCE, IN_USE_PATIENCE, POLL_INTERVAL};
+use crate::output;
 use crate::process::{StopSignals, host_name};
 
 /// A client that takes no volume from a guest.
@@ -129,7 +132,7 @@ impl Session {
 
     /// Looks up a volume that no guest holds. It waits a moment for one that is just leaving.
     async fn look_up_free(&self, name: &str, hint: &str) -> Result<v1::Volume, Failure> {
-        let began = std::time::Instant::now();
+        let began = Instant::now();
         loop {
             let volume = look_up(&self.meta, self.verb, name).await?;
             match volume.holder.as_ref().filter(|holder| !holder.repair_worker) {
@@ -139,6 +142,27 @@ impl Session {
                 }
                 Some(_) => tokio::time::sleep(POLL_INTERVAL).await,
             }
+        }
+    }
+
+    /// Looks up a volume that this process may claim: no guest holds it, and none may come back.
+    ///
+    /// The export of a killed guest releases the volume first. It says goodbye for the guest when it sees that the
+    /// process has ended.
+    async fn look_up_unused(&self, name: &str, hint: &str) -> Result<v1::Volume, Failure> {
+        let mut waits_since = None;
+        loop {
+            let volume = self.look_up_free(name, hint).await?;
+            let Some(guest) = &volume.guest else { return Ok(volume) };
+            let since = waits_since.get_or_insert_with(|| {
+                output::say(format!("waiting for {} to say goodbye to volume `{name}`", guest.words));
+                Instant::now()
+            });
+            if since.elapsed() > GOODBYE_PATIENCE {
+                let by = format!("{}, which has not said goodbye", guest.words);
+                return Err(self.in_use(name, &by).hint(hint));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 

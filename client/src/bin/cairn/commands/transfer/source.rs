@@ -30,10 +30,11 @@ impl Source {
 
     /// The same, but a volume gets a new guest turn. So whoever writes it later changes the turn again.
     pub(super) async fn claim(session: &Session, name: &str) -> Result<Source, Failure> {
-        match name.contains('@') {
-            true => Source::open(session, name).await,
-            false => Source::hold(session, name, Disk::new(session.client.open(name).await?)).await,
+        if name.contains('@') {
+            return Source::open(session, name).await;
         }
+        session.look_up_unused(name, IN_USE_HINT).await?;
+        Source::hold(session, name, Disk::new(session.client.open(name).await?)).await
     }
 
     async fn hold(session: &Session, name: &str, disk: Disk) -> Result<Source, Failure> {

@@ -5,13 +5,16 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use cairn_proto::limits::BLOCK_BYTES;
+
 use super::nbd::{Command, Connection, Reply};
 use super::vhost::{Client, Request};
 
-/// Requests under way on one vhost-user connection at most.
-const SLOTS: usize = 4;
-/// Bytes of a read or write over vhost-user at most.
-const SLOT_BYTES: usize = 4 << 20;
+/// Requests under way on one connection at most.
+pub(super) const DEPTH: usize = 4;
+/// Blocks of a read or write at most.
+pub(super) const REQUEST_BLOCKS_MAX: u64 = 1024;
+const SLOT_BYTES: usize = REQUEST_BLOCKS_MAX as usize * BLOCK_BYTES;
 /// How long connecting over vhost-user may take. It needs the metadata servers.
 const CONNECT_BOUND: Duration = Duration::from_secs(10);
 /// What a failed request of vhost-user reports: virtio has only this error.
@@ -39,7 +42,7 @@ pub(super) enum Link {
 pub(super) struct Ring {
     client: Client,
     /// For each slot with a request: the bytes that its answer brings. A request's handle is its slot.
-    slots: [Option<usize>; SLOTS],
+    slots: [Option<usize>; DEPTH],
     replies: VecDeque<(usize, bool)>,
 }
 
@@ -52,11 +55,11 @@ impl Link {
         let socket = export_dir(nbd_socket).join(format!("vhost/{volume}.sock"));
         // libblkio would wait for a frozen export for ever.
         let (sender, connected) = std::sync::mpsc::channel();
-        std::thread::spawn(move || drop(sender.send(Client::connect(&socket, 1, SLOTS, SLOT_BYTES))));
+        std::thread::spawn(move || drop(sender.send(Client::connect(&socket, 1, DEPTH, SLOT_BYTES))));
         let client = connected.recv_timeout(CONNECT_BOUND).map_err(io::Error::other)?;
         Ok(Link::VhostUser(Box::new(Ring {
             client: client.map_err(io::Error::other)?,
-            slots: [None; SLOTS],
+            slots: [None; DEPTH],
             replies: VecDeque::new(),
         })))
     }

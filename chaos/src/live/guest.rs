@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use cairn_proto::ids::VolumeId;
 use cairn_proto::limits::{BLOCKS_PER_CHUNK, SECTOR_BYTES};
 
-use super::door::{Door, Link};
+use super::door::{DEPTH, Door, Link, REQUEST_BLOCKS_MAX};
 use super::ledger::{Ledger, Sectors};
 use super::nbd::{Command, Connection};
 use super::report::{Failure, FailureKind};
@@ -24,8 +24,6 @@ use crate::checker::linear::BlockContent;
 use crate::checker::pattern::{SECTORS_PER_BLOCK, fill};
 use crate::rng::Rng;
 
-/// Requests under way on one connection.
-const DEPTH: usize = 4;
 /// The mean time between two requests of one connection.
 const PACE: Duration = Duration::from_millis(6);
 /// How long a guest looks for an answer before it looks for something else to do.
@@ -37,7 +35,7 @@ const BLOCKS_MAX: u64 = 16;
 /// Blocks of one read when everything is read.
 const SWEEP_BLOCKS: u64 = 64;
 /// Blocks of the region that long operations go to: longer than a frame may be.
-const LONG_REGION: u64 = 1024;
+const LONG_REGION: u64 = REQUEST_BLOCKS_MAX;
 
 /// A volume as guests see it.
 #[derive(Clone, Debug)]

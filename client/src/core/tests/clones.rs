@@ -357,6 +357,17 @@ fn what_was_cached_as_unwritten_does_not_outlive_an_origin_whose_end_a_recovery_
 }
 
 #[test]
+fn a_clone_reads_what_flatten_has_copied_when_its_origin_is_gone() {
+    let mut bench = Bench::of_kind(DiskKind::Clone);
+    // The first read fills the clone's map, which shows block 1 as unwritten.
+    assert_eq!(bench.shown(0, 1).unwrap(), [1]);
+    bench.put(OWN, 1, 22);
+    (bench.chain, bench.end) = (vec![MIDDLE], ChainEnd::Gone(ByteSize(1 << 20)));
+    bench.pass(limits::SOURCES_INTERVAL);
+    assert_eq!(bench.shown(1, 1).unwrap(), [22]);
+}
+
+#[test]
 fn a_read_waits_for_an_origin_that_a_recovery_has_not_brought_back() {
     let mut bench = Bench::of_kind(DiskKind::Clone);
     (bench.chain, bench.end) = (vec![MIDDLE], ChainEnd::Missing(ByteSize(1 << 20)));

@@ -103,6 +103,10 @@ planted! {
     AnswerUnverified = ("answer-unverified", "coordinator"),
     /// A block that one member can't read counts as lost, whatever the others have.
     LostTooEarly = ("lost-too-early", "coordinator"),
+    /// A block stays lost though a comparison has copied good content of it.
+    FoundStaysLost = ("found-stays-lost", "coordinator"),
+    /// A move ejects the old device even if the new one has the only copy then.
+    OnlyCopySwapped = ("only-copy-swapped", "coordinator"),
     /// Blocks that were found blank count as blank after a write too.
     BlankAfterWrite = ("blank-after-write", "coordinator"),
     /// Members are told that they hold what they may not have yet.

@@ -52,6 +52,8 @@ const HIDDEN: &[Planted] = &[
     Planted::NodesObeyEmptyServer,
     Planted::GoOnEarly,
     Planted::LeftRefusing,
+    Planted::FoundStaysLost,
+    Planted::OnlyCopySwapped,
 ];
 
 /// Bugs that show only where all metadata is lost.

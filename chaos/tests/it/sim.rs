@@ -380,6 +380,11 @@ fn a_clone_reads_a_flattened_origin_after_a_recovery_has_forgotten_the_end_of_th
     with_snapshots(69_001_686, false);
 }
 
+#[test]
+fn a_block_is_not_lost_when_its_read_error_has_passed_before_the_repair_copy() {
+    with_snapshots(70_001_777, false);
+}
+
 fn with_scans(seed: u64, recover: bool) {
     let given = Given {
         recover,

@@ -198,6 +198,8 @@ planted! {
     unvouched_read: StaleReadAfterTakeOver,
     answer_unverified: AnswerUnverified,
     lost_too_early: LostTooEarly,
+    found_stays_lost: FoundStaysLost,
+    only_copy_swapped: OnlyCopySwapped,
     blank_after_write: BlankAfterWrite,
     stable_too_early: StableTooEarly,
     returned_ignored: ReturnedIgnored,

@@ -134,7 +134,8 @@ impl Group {
             let (all, joining) = (in_sync.or(one), joining.minus(one));
             let moved = all.minus(self.gives_place_to(cx, slot));
             // If a copy moves, its old device stays while the others are too few for the quorum of all (rule 35).
-            let can_go_on = self.joined().and(moved).len() >= cx.settings.quorums.write(all.len());
+            let quorum_of = if cx.limits.only_copy_swapped() { moved } else { all };
+            let can_go_on = self.joined().and(moved).len() >= cx.settings.quorums.write(quorum_of.len());
             return Some((if can_go_on { moved } else { all }, joining));
         }
         if self.has_surplus(cx) && in_sync.iter().all(|slot| self.is_equal(cx, slot)) {

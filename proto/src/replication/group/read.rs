@@ -479,7 +479,7 @@ impl Group {
             }
             let layer = birth_view(cx, &answer.blocks[i]);
             if !bad.contains(&(i as u32)) {
-                self.found_again(cx, slot, layer, block);
+                self.found_again(cx, self.in_sync.minus(Mask::one(slot)), layer, block);
             } else if answer.blocks[i].content == Content::Damaged {
                 self.note_damage(cx, slot, layer, block);
             }

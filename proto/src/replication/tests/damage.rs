@@ -10,11 +10,16 @@ use super::{GROUPS, usual};
 use crate::block::Content;
 use crate::ids::GroupCount;
 use crate::message::Message;
-use crate::replication::{GroupPhase, Notice};
+use crate::planted::{BUILT_IN, Planted};
+use crate::replication::{GroupPhase, Notice, ReplicationLimits};
 
 /// Attached, with eight blocks on all members.
 fn written() -> World {
-    let mut world = attached(usual());
+    written_with(usual())
+}
+
+fn written_with(limits: ReplicationLimits) -> World {
+    let mut world = attached(limits);
     world.submit(0, range(0, 8), true);
     world.run_until("written on all", |world| {
         world.is_idle(0) && world.devices.iter().all(|device| device.blocks.len() == 8)
@@ -176,8 +181,8 @@ fn what_is_damaged_on_all_in_sync_members_stays_damaged_and_an_older_copy_never_
 
 /// Block 3 was written anew on members 0 and 2. Then 2 is gone, and 0 can't read it any more; 1 has what was there
 /// before.
-fn lost_on_the_only_member_that_has_it() -> (World, usize) {
-    let mut world = written();
+fn attached_with_one_damaged_copy(limits: ReplicationLimits) -> (World, usize) {
+    let mut world = written_with(limits);
     world.disconnect(0, 1);
     world.submit(0, range(3, 1), true);
     world.run_until("written anew", |world| world.is_idle(0));
@@ -187,11 +192,45 @@ fn lost_on_the_only_member_that_has_it() -> (World, usize) {
     world.may_be_lost = true;
     let h = world.attach();
     (0..3).for_each(|d| world.connect(h, d));
+    (world, h)
+}
+
+fn serve_without_member_2(world: &mut World, h: usize) {
     let ejected = |world: &World| world.meta.configs.iter().all(|config| config.in_sync.len() == 2);
     world.run_until("member 2 is ejected", |world| {
         ejected(world) && world.status(h)[0].phase == GroupPhase::Serving
     });
+}
+
+fn lost_on_the_only_member_that_has_it() -> (World, usize) {
+    let (mut world, h) = attached_with_one_damaged_copy(usual());
+    serve_without_member_2(&mut world, h);
     (world, h)
+}
+
+/// Member 0 lists block 3 as damaged, but can read it for the repair copy. Then a device joins, and a guest reads.
+fn read_fails_after_an_error_that_has_passed(planted: Planted) -> bool {
+    let (mut world, h) = attached_with_one_damaged_copy(ReplicationLimits { planted, ..usual() });
+    world.run_until("listed", |world| world.status(h)[0].damage_found > 0);
+    world.mend(0, 3);
+    serve_without_member_2(&mut world, h);
+    assert!(!is_damaged(&world, 1), "the copy is good");
+    replace(&mut world, h, 2);
+    world.connect(h, 2);
+    world.run_until("it joins", |world| !world.meta.configs[0].joining.is_empty());
+    world.meta.down = true;
+    let fails = read_is_damaged(&mut world, h);
+    world.history.check().unwrap();
+    fails
+}
+
+#[test]
+fn a_block_is_not_lost_once_a_comparison_has_copied_good_content() {
+    assert!(!read_fails_after_an_error_that_has_passed(Planted::Nothing));
+    assert_eq!(
+        read_fails_after_an_error_that_has_passed(Planted::FoundStaysLost),
+        BUILT_IN
+    );
 }
 
 fn read_is_damaged(world: &mut World, h: usize) -> bool {

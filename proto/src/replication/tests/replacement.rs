@@ -6,8 +6,9 @@ use super::stories::{attached, range};
 use super::usual;
 use super::world::{Faults, World};
 use crate::ids::{DeviceId, Incarnation};
+use crate::planted::{BUILT_IN, Planted};
 use crate::replication::limits::SLOTS_MAX;
-use crate::replication::{MemberRole, MemberStatus, Move, Pace};
+use crate::replication::{MemberRole, MemberStatus, Move, Pace, ReplicationLimits};
 
 /// Kills a device and lets it be ejected from all groups.
 pub(super) fn eject(world: &mut World, h: usize, d: usize) {
@@ -253,6 +254,30 @@ fn a_fresh_attachment_lets_a_device_take_the_place_of_a_lost_one_without_which_n
     world.submit(h, range(3, 1), true);
     world.submit(h, range(5, 1), false);
     check_exchanged(&mut world, h, 0);
+}
+
+/// One copy is enough, only device 0 is in sync, and its copy is to move to device 2. Returns how many are in sync then.
+fn copies_after_a_move_of_the_only_one(planted: Planted) -> usize {
+    let mut world = World::new(1, Faults::default(), ReplicationLimits { planted, ..usual() });
+    world.meta.quorums.min_copies_one = true;
+    for config in &mut world.meta.configs {
+        config.in_sync.truncate(1);
+    }
+    let h = world.attach();
+    world.connect(h, 0);
+    write(&mut world, h, 0..8);
+    exchange(&mut world, h, 0);
+    let new = world.devices[2].id;
+    world.run_until("admitted", |world| world.meta.configs[0].in_sync.contains(&new));
+    world.history.check().unwrap();
+    world.meta.configs[0].in_sync.len()
+}
+
+#[test]
+fn a_move_keeps_the_old_device_if_the_new_one_would_have_the_only_copy() {
+    assert_eq!(copies_after_a_move_of_the_only_one(Planted::Nothing), 2);
+    let is_found = copies_after_a_move_of_the_only_one(Planted::OnlyCopySwapped) == 1;
+    assert_eq!(is_found, BUILT_IN);
 }
 
 /// With two hosts and two copies there is no other device. Its holder dies while it is being filled.

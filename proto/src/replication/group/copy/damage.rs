@@ -2,15 +2,16 @@
 //! copy. DESIGN.md, "Damage", says what the block still counts for. A read of a lost block ends in
 //! `read_out_of_members`.
 
+use std::collections::BTreeSet;
+
+use crate::block::{BlockState, Content};
+use crate::ids::{ChunkIndex, Layer};
 use crate::replication::api::Notice;
 use crate::replication::attachment::context::Context;
 use crate::replication::attachment::members::MemberId;
+use crate::replication::group::compare::Comparison;
 use crate::replication::group::{Group, Mask, Role, Slot};
 use crate::replication::limits::DAMAGE_NOTED_MAX;
-use std::collections::BTreeSet;
-
-use crate::block::BlockState;
-use crate::ids::{ChunkIndex, Layer};
 use crate::units::BlockRange;
 use crate::views::ViewTable;
 
@@ -90,9 +91,8 @@ impl Group {
         }
     }
 
-    /// A member has read these blocks. Those that counted as lost are lost no more: this member has them, and the
-    /// others lack them.
-    pub(crate) fn found_again(&mut self, cx: &mut Context, slot: Slot, layer: Layer, range: BlockRange) {
+    /// A member has read these blocks. Those that counted as lost are lost no more, and the `others` lack them.
+    pub(crate) fn found_again(&mut self, cx: &mut Context, others: Mask, layer: Layer, range: BlockRange) {
         if !self.lost.intersects(layer, range) {
             return;
         }
@@ -101,12 +101,32 @@ impl Group {
             self.lost.remove(layer, block);
             // If the whole chunk counts as lost, no single block can be taken out.
             if was_lost && !self.lost.intersects(layer, block) {
-                for other in self.in_sync.minus(Mask::one(slot)).iter() {
+                for other in others.iter() {
                     self.miss(other, layer, block);
                 }
             }
         }
         self.touch(cx);
+    }
+
+    /// A comparison copies these blocks. Those that the source has read are not lost, even if it listed them as damaged.
+    /// Otherwise: 1. A read error passes, and the copy is good. 2. A device joins. 3. Guests' reads of the block fail,
+    /// because they find no lost block while a device joins.
+    pub(super) fn found_by_copy(&mut self, cx: &mut Context, target: Slot, job: u64, states: &[BlockState]) {
+        let compared = self.phase.comparison().map_or(Mask::NONE, Comparison::participants);
+        // Such a member keeps a version that may be newer, until it is compared too.
+        let is_open = self.replicas.values().any(|replica| replica.may_have_lost);
+        if !compared.contains(target) || is_open || cx.limits.found_stays_lost() {
+            return;
+        }
+        let job = &self.replicas[target].jobs[&job];
+        let others = compared.minus(Mask::one(job.source)).minus(Mask::one(target));
+        let layer = job.layer;
+        for (block, state) in blocks_of(job.range).zip(states) {
+            if state.content != Content::Damaged {
+                self.found_again(cx, others, layer, block);
+            }
+        }
     }
 
     /// Counts a damaged block, and tells the log, once.

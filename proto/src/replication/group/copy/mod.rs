@@ -207,6 +207,7 @@ impl Group {
             return self.copy_lost(cx, target, job);
         }
         self.replicas[source].spoilt = 0;
+        self.found_by_copy(cx, target, job, &answer.blocks);
         let copy = Message::Copy(Copy {
             holder: cx.holder,
             group: self.index,

@@ -219,6 +219,7 @@ impl Group {
             replica.jobs.clear();
             replica.compare = None;
             (replica.lag_ops, replica.lag_bytes, replica.unanswered) = (0, 0, 0);
+            replica.behind = false;
         }
         let io = std::mem::take(&mut self.io);
         let reads = io.reads.into_values().map(|read| read.op);

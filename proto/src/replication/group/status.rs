@@ -90,6 +90,10 @@ impl Group {
         );
         for replica in self.replicas.values() {
             assert!(replica.lag_ops <= cx.limits.lag_ops_max, "a member's lag is bounded");
+            assert!(
+                !replica.behind || replica.unanswered > 0,
+                "a member is behind, and no answer is left that would end that"
+            );
             assert!(replica.jobs.len() <= cx.limits.copies_in_flight, "copies are bounded");
             assert!(
                 !replica.joined || cx.members[replica.member].sealed,

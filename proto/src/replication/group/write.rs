@@ -237,19 +237,30 @@ impl Group {
     /// it gets data again, that of open writes too: another member that was to make their quorum may have fallen
     /// silent.
     pub(super) fn write_answered(&mut self, cx: &mut Context, slot: Slot) {
-        let resume_at = cx.limits.lag_ops_max / 8;
-        let replica = &mut self.replicas[slot];
-        replica.unanswered -= 1;
-        if replica.behind && replica.unanswered <= resume_at {
-            replica.behind = false;
+        if self.ends_being_behind(cx, slot) {
             self.send_open_writes(cx);
-            self.touch(cx);
         }
     }
 
-    /// The connection on which a write was sent is over.
+    /// Counts a write request as over, however it has ended. Returns whether the member was behind until now.
+    ///
+    /// A member that is behind gets no further request. If a refusal did not count here, it would stay behind for ever.
+    fn ends_being_behind(&mut self, cx: &mut Context, slot: Slot) -> bool {
+        let resume_at = cx.limits.lag_ops_max / 8;
+        let replica = &mut self.replicas[slot];
+        replica.unanswered -= 1;
+        let resumes = replica.behind && replica.unanswered <= resume_at;
+        if resumes {
+            replica.behind = false;
+            self.touch(cx);
+        }
+        resumes
+    }
+
+    /// A member has refused a write for now, or its connection is over. Open writes go to it again after a pause, or
+    /// when it has joined again.
     pub(super) fn write_lost(&mut self, cx: &mut Context, seq: u64, slot: Slot) {
-        self.replicas[slot].unanswered -= 1;
+        self.ends_being_behind(cx, slot);
         let Some(write) = self.io.writes.get_mut(&seq) else {
             return;
         };

@@ -6,6 +6,7 @@ use super::world::{Faults, World};
 use super::{ReplicationLimits, tiny, usual};
 use crate::block::Content;
 use crate::ids::{ChunkIndex, Epoch, GroupIndex};
+use crate::message::{Failed, FailureKind, Message};
 use crate::replication::{ConfigChange, GroupPhase, MemberRole, MemberStatus, MetaAsk, Notice};
 use crate::units::BlockRange;
 
@@ -628,4 +629,26 @@ fn an_attachment_wants_another_one_in_time_and_refuses_writes_when_its_numbers_e
     world.submit(0, range(0, 7), false);
     world.run_until("all else goes on", |world| world.is_idle(0));
     assert_eq!(world.results["written"], 6);
+}
+
+#[test]
+fn a_member_that_is_behind_and_refuses_all_its_writes_catches_up() {
+    let mut world = attached(tiny());
+    world.frozen = Some(2);
+    for block in 0..6 {
+        world.submit(0, range(block, 1), true);
+        world.run_until("written", |world| world.is_idle(0));
+    }
+    world.frozen = None;
+    while world.deliver_to(0, 2) {}
+    let mut answers = world.hold_answers(0, 2);
+    for (_, answer, _) in &mut answers {
+        if matches!(answer, Message::Durable(_)) {
+            *answer = Message::Failed(Failed::new(FailureKind::TooManyInFlight, "later"));
+        }
+    }
+    world.give_answers(0, 2, answers);
+    world.run_until("caught up", |world| world.is_complete(0));
+    assert_eq!(world.meta.configs[0].epoch, Epoch(1), "it was not ejected");
+    world.check_convergence();
 }

@@ -329,6 +329,11 @@ impl Group {
     /// known to be lost, the read fails at once, unless a member that may have it is missing.
     fn read_out_of_members(&mut self, cx: &mut Context, read: u64) {
         let all = self.in_sync;
+        // Such a member may read a lost block again, because an error may pass.
+        let away = match self.may_find_lost() {
+            true => all.minus(self.joined()).minus(self.given_up(cx)),
+            false => Mask::NONE,
+        };
         let state = self.io.reads.get_mut(&read).expect("the caller has it");
         if state.is_ahead {
             // A member that is only slow gets the longest hedge. Otherwise the guest would read the same blocks again.
@@ -342,6 +347,11 @@ impl Group {
         }
         let may_come = all.iter().any(|slot| self.replicas[slot].may_have_lost);
         let is_lost = state.is_lost(cx, &self.lost) && !may_come;
+        if is_lost && !away.minus(state.damaged).is_empty() {
+            // Nothing tells when a member is given up.
+            self.io.reads_wait = true;
+            return self.arm_retry(cx);
+        }
         if is_lost || all.minus(state.damaged).is_empty() && state.asked.is_empty() {
             state.result = Some(Err(OpError::Damaged));
             return self.finish_read(cx, read);

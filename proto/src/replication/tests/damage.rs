@@ -325,6 +325,22 @@ fn what_was_lost_is_found_when_its_member_can_read_it_again() {
     world.history.check().unwrap();
 }
 
+#[test]
+fn a_read_of_a_lost_block_waits_for_a_member_that_is_away_for_a_moment() {
+    let (mut world, h) = lost_on_the_only_member_that_has_it();
+    world.mend(0, 3);
+    let reads = world.results.get("read").copied();
+    while world.results.get("read").copied() == reads {
+        world.disconnect(h, 0);
+        world.submit(h, range(3, 1), false);
+        while world.deliver_any() {}
+        world.connect(h, 0);
+        world.run_until("the read has ended", |world| world.is_idle(h));
+        assert!(!world.results.contains_key("damaged"), "member 0 was not asked");
+    }
+    world.history.check().unwrap();
+}
+
 /// Of two members both know that the block is lost, and one hangs.
 #[test]
 fn what_is_lost_is_said_to_be_while_a_member_hangs() {

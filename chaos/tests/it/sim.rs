@@ -385,6 +385,21 @@ fn a_block_is_not_lost_when_its_read_error_has_passed_before_the_repair_copy() {
     with_snapshots(70_001_777, false);
 }
 
+#[test]
+fn a_member_that_refuses_its_last_write_does_not_stay_behind() {
+    with_snapshots(72_001_350, false);
+}
+
+#[test]
+fn a_read_of_a_lost_block_waits_for_a_member_whose_connection_has_just_broken() {
+    with_snapshots(72_004_647, false);
+}
+
+#[test]
+fn a_slow_one_of_two_copies_does_not_set_the_bound_by_which_it_is_judged() {
+    with_snapshots(72_009_577, false);
+}
+
 fn with_scans(seed: u64, recover: bool) {
     let given = Given {
         recover,

@@ -54,6 +54,8 @@ pub struct ReplicationLimits {
     pub slow_min: Duration,
     /// ... and so many times as long as those of a quorum.
     pub slow_factor: u32,
+    /// In place of `slow_min`, for a member whose ejection makes the quorum smaller. That costs durability, so this is longer.
+    pub slow_needed_min: Duration,
     /// After so long in trouble a member of a served group is to be ejected.
     pub eject_after: Duration,
     /// The same for a member whose dirty map is not exact any more.
@@ -106,6 +108,7 @@ impl ReplicationLimits {
         health_interval: Duration::from_millis(250),
         slow_min: Duration::from_millis(100),
         slow_factor: 10,
+        slow_needed_min: Duration::from_secs(1),
         eject_after: Duration::from_secs(10),
         eject_inexact_after: Duration::from_secs(1),
         well_after: Duration::from_secs(1),

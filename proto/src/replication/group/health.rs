@@ -2,6 +2,8 @@
 //! behind for long is to be ejected. An ejected device that is well again joins anew. Short spells without trouble
 //! don't count, and each ejection makes the next pause longer, so that no device comes and goes all the time.
 
+use std::time::Duration;
+
 use super::compare::Comparison;
 use super::replica::{Health, Refuses, Skipped};
 use super::{Ask, Group, Mask, Phase, Role, Slot};
@@ -94,13 +96,18 @@ impl Group {
             .map(|latency| latency.expected_ns())
             .collect();
         usual.sort_unstable();
-        let quorum = cx.settings.quorums.write(self.in_sync.len());
-        // If fewer members than a quorum have answered writes, the slowest of these counts.
-        let Some(usual) = usual.get(quorum.saturating_sub(1)).or(usual.last()) else {
+        let Some(slowest) = usual.last() else {
             return false;
         };
-        let least = u64::try_from(cx.limits.slow_min.as_nanos()).unwrap_or(u64::MAX);
-        let bound = least.max(usual.saturating_mul(u64::from(cx.limits.slow_factor)));
+        let bound_among = |members: usize, least: Duration| {
+            // If fewer members than a quorum have answered writes, the slowest of these counts.
+            let usual = usual.get(cx.settings.quorums.write(members) - 1).unwrap_or(slowest);
+            let least = u64::try_from(least.as_nanos()).unwrap_or(u64::MAX);
+            least.max(usual.saturating_mul(u64::from(cx.limits.slow_factor)))
+        };
+        // Where one copy is enough, the quorum may be all members. Then a slow member would set its own bound.
+        let members = self.in_sync.len();
+        let bound = bound_among(members, cx.limits.slow_min).min(bound_among(members - 1, cx.limits.slow_needed_min));
         // A slow member must get below half of the bound to count as well again.
         let bound = match self.replicas[slot].health.troubled_since {
             Some(_) => bound / 2,
@@ -305,7 +312,7 @@ impl Group {
 
 impl Health {
     /// Notes whether the member is in trouble now.
-    fn note(&mut self, now: Time, troubled: bool, well_after: std::time::Duration) {
+    fn note(&mut self, now: Time, troubled: bool, well_after: Duration) {
         if troubled {
             self.troubled_since.get_or_insert(now);
             self.well_since = None;
@@ -318,7 +325,7 @@ impl Health {
     }
 
     /// Whether it is in trouble now, and has been for so long.
-    pub(super) fn is_troubled_for(&self, now: Time, span: std::time::Duration) -> bool {
+    pub(super) fn is_troubled_for(&self, now: Time, span: Duration) -> bool {
         let long = |since: Time| now.saturating_since(since) >= span;
         self.well_since.is_none() && self.troubled_since.is_some_and(long)
     }
@@ -326,8 +333,6 @@ impl Health {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     #[test]

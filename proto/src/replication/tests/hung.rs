@@ -56,6 +56,25 @@ fn of_two_copies_one_that_hangs_from_its_first_write_on_is_ejected_too() {
 }
 
 #[test]
+fn of_two_copies_one_that_was_slow_is_not_waited_for_longer_when_it_hangs() {
+    let mut world = with_two_copies();
+    world.run_until("served", |world| world.status(0)[0].phase == GroupPhase::Serving);
+    world.frozen = Some(1);
+    world.submit(0, range(0, 1), true);
+    let answered = world.now + Duration::from_millis(600);
+    world.run_slowly_until("its first write is late", MESSAGE, |world| world.now >= answered);
+    world.frozen = None;
+    world.run_slowly_until("written on both", MESSAGE, |world| world.is_idle(0));
+    assert_eq!(world.meta.configs[0].in_sync.len(), 2);
+    world.frozen = Some(1);
+    let began = world.now;
+    world.submit(0, range(0, 1), true);
+    world.run_slowly_until("the write is done", MESSAGE, |world| world.is_idle(0));
+    let waited = world.now.saturating_since(began);
+    assert!(waited < usual().slow_needed_min + usual().eject_after * 2, "{waited:?}");
+}
+
+#[test]
 fn what_of_a_volume_holds_data_is_asked_of_another_member_when_one_hangs() {
     for d in 0..3 {
         let mut world = attached(usual());

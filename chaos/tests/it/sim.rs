@@ -400,6 +400,11 @@ fn a_slow_one_of_two_copies_does_not_set_the_bound_by_which_it_is_judged() {
     with_snapshots(72_009_577, false);
 }
 
+#[test]
+fn a_read_that_no_member_is_known_to_hold_does_not_wait_for_paced_copies() {
+    with_snapshots(73_002_078, false);
+}
+
 fn with_scans(seed: u64, recover: bool) {
     let given = Given {
         recover,

@@ -58,6 +58,7 @@ impl Group {
             // A device may be well enough by now to stand in.
             Phase::Waiting => self.update_phase(cx),
             Phase::Comparing(_) => self.call_back(cx),
+            Phase::Serving if self.has_starved_read(cx) => self.touch(cx),
             Phase::Sealing | Phase::Serving | Phase::Fenced => {}
         }
         self.want_returned(cx);

@@ -400,6 +400,24 @@ impl Group {
         }
     }
 
+    /// Whether a read has waited for a while for a block that no member of `I` is known to hold. That happens when
+    /// all their dirty maps are coarse there.
+    pub(crate) fn has_starved_read(&self, cx: &Context) -> bool {
+        let is_held = |block: BlockRange| {
+            let is_shown = |layer| cx.inherits(cx.head(), layer);
+            let mut members = self.in_sync.iter();
+            members.any(|slot| self.replicas[slot].holds_all(block, is_shown))
+        };
+        let is_starved = |state: &ReadState| {
+            state.asked.is_empty()
+                && state.result.is_none()
+                && state.status.is_none()
+                && cx.now.saturating_since(state.submitted_at) >= cx.limits.health_interval
+                && !blocks_of(state.range).all(is_held)
+        };
+        self.io.reads_wait && self.io.reads.values().any(is_starved)
+    }
+
     /// Asks a member for every read that has no open request.
     pub(super) fn ask_idle_reads(&mut self, cx: &mut Context) {
         self.io.reads_wait = false;

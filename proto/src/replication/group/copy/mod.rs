@@ -18,7 +18,7 @@ use crate::replication::api::Notice;
 use crate::replication::attachment::context::Context;
 use crate::replication::group::copy::job::Job;
 use crate::replication::group::read::bad_blocks;
-use crate::replication::group::{Ask, Group, Mask, Phase, Role, Slot};
+use crate::replication::group::{Ask, Group, Mask, Phase, Replica, Role, Slot};
 use crate::time::Time;
 use crate::units::BlockRange;
 
@@ -55,7 +55,10 @@ impl Group {
             Phase::Comparing(_) => self.go_on_reconcile(cx),
             Phase::Sealing | Phase::Waiting | Phase::Fenced => return,
         }
-        let mut stalled = false;
+        // No copy can help such a read. Paced copies of other blocks must not put off the comparison that can.
+        let holds_back =
+            self.has_starved_read(cx) && self.may_drain(cx) && self.can_end_drain(cx) && !self.may_be_repaired_soon(cx);
+        let mut stalled = holds_back;
         for target in self.writers().iter() {
             let replica = &self.replicas[target];
             let early = replica.role == Role::Joining && !self.phase.is_serving() && self.level(cx).is_none();
@@ -66,7 +69,7 @@ impl Group {
             if replica.stale {
                 stalled |= !self.go_on_compare(cx, target) && in_sync;
             }
-            if !self.replicas[target].dirty.is_empty() {
+            if !(self.replicas[target].dirty.is_empty() || holds_back && in_sync) {
                 stalled |= !self.start_copies(cx, target) && in_sync;
             }
             self.check_caught_up(cx, target);
@@ -288,27 +291,42 @@ impl Group {
     /// All members that can be asked are there, and yet none is known to have what another one lacks: the known state
     /// is too coarse. So all are compared anew, when open writes have ended (DESIGN.md, "Write and catch up").
     fn drain_if_stalled(&mut self, cx: &mut Context) {
-        let (joined, given_up) = (self.in_sync.and(self.joined()), self.given_up(cx));
-        let there = joined.minus(given_up);
-        let idle = joined.iter().all(|slot| {
-            let replica = &self.replicas[slot];
-            let paused = replica.copy_paused.is_some_and(|until| cx.now < until);
-            let idle = !replica.behind && !paused && replica.jobs.is_empty() && replica.compare.is_none();
-            // A late resync copy would undo what the comparison brings.
-            idle || given_up.contains(slot) && !replica.resync
-        });
-        let enough = cx.settings.quorums.seal(self.in_sync.len());
-        let idle = idle && there.len() >= enough.max(2);
-        // Guests' I/O stops until all are equal and missing members are ejected. Without meta that would not end.
-        let can_end = there == self.in_sync || cx.is_meta_fresh();
-        if idle && (!can_end || self.may_be_repaired_soon(cx)) {
+        let is_copying =
+            |replica: &Replica| !replica.jobs.is_empty() || replica.copy_paused.is_some_and(|until| cx.now < until);
+        if !self.may_drain(cx) || self.drain_waits_for(cx, is_copying) {
+            return;
+        }
+        let can_end = self.can_end_drain(cx);
+        if !can_end || self.may_be_repaired_soon(cx) {
             cx.meta.is_wanted |= !can_end;
             return self.arm_retry(cx);
         }
-        if idle && self.phase.is_serving() && !self.io.draining {
+        if self.phase.is_serving() && !self.io.draining {
             self.io.draining = true;
             self.touch(cx);
         }
+    }
+
+    /// Whether the members could be compared anew once their copies have ended.
+    fn may_drain(&self, cx: &Context) -> bool {
+        let there = self.in_sync.and(self.joined()).minus(self.given_up(cx));
+        there.len() >= cx.settings.quorums.seal(self.in_sync.len()).max(2)
+            && !self.drain_waits_for(cx, |replica| replica.behind || replica.compare.is_some())
+    }
+
+    /// Whether a member is busy whose end must be awaited before all are compared.
+    fn drain_waits_for(&self, cx: &Context, is_busy: impl Fn(&Replica) -> bool) -> bool {
+        let given_up = self.given_up(cx);
+        self.in_sync.and(self.joined()).iter().any(|slot| {
+            let replica = &self.replicas[slot];
+            // A late resync copy would undo what the comparison brings.
+            is_busy(replica) && (!given_up.contains(slot) || replica.resync)
+        })
+    }
+
+    /// Whether a comparison can end. Missing members must be ejected first, which needs meta.
+    fn can_end_drain(&self, cx: &Context) -> bool {
+        self.in_sync.and(self.joined()).minus(self.given_up(cx)) == self.in_sync || cx.is_meta_fresh()
     }
 
     /// Compares the members of a group that stops serving, now that no write is open. Nothing else is awaited, because

@@ -252,7 +252,8 @@ mod tests {
         let pid = child.pid();
         let line = wait_for(KILL_BOUND, || CommandLine::of(pid).filter(|line| line.args.len() == 4)).unwrap();
         assert_eq!(of_dir(dir.path()), [pid]);
-        assert!(resident(pid).unwrap().peak >= resident(pid).unwrap().now);
+        let memory = resident(pid).unwrap();
+        assert!(memory.peak >= memory.now);
         freeze(pid);
         assert!(is_running(pid));
         resume(pid);

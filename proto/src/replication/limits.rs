@@ -54,7 +54,8 @@ pub struct ReplicationLimits {
     pub slow_min: Duration,
     /// ... and so many times as long as those of a quorum.
     pub slow_factor: u32,
-    /// In place of `slow_min`, for a member whose ejection makes the quorum smaller. That costs durability, so this is longer.
+    /// Replaces `slow_min` for a member whose ejection shrinks the quorum. It is longer, because such an ejection costs
+    /// durability.
     pub slow_needed_min: Duration,
     /// After so long in trouble a member of a served group is to be ejected.
     pub eject_after: Duration,

@@ -326,10 +326,11 @@ impl Group {
     }
 
     /// No member is left to ask. If all have a damaged block, no good copy exists, and the read fails. If the block is
-    /// known to be lost, the read fails at once, unless a member that may have it is missing.
+    /// known to be lost, the read fails too. But it waits for a missing member that may have the block, and for one that
+    /// is away and not given up yet.
     fn read_out_of_members(&mut self, cx: &mut Context, read: u64) {
         let all = self.in_sync;
-        // Such a member may read a lost block again, because an error may pass.
+        // A member that is away may be able to read a lost block by now, because an error may pass.
         let away = match self.may_find_lost() {
             true => all.minus(self.joined()).minus(self.given_up(cx)),
             false => Mask::NONE,
@@ -348,7 +349,7 @@ impl Group {
         let may_come = all.iter().any(|slot| self.replicas[slot].may_have_lost);
         let is_lost = state.is_lost(cx, &self.lost) && !may_come;
         if is_lost && !away.minus(state.damaged).is_empty() {
-            // Nothing tells when a member is given up.
+            // No event wakes the read when the member is given up. So a timer does.
             self.io.reads_wait = true;
             return self.arm_retry(cx);
         }

@@ -244,7 +244,7 @@ impl Group {
 
     /// Counts a write request as over, however it has ended. Returns whether the member was behind until now.
     ///
-    /// A member that is behind gets no further request. If a refusal did not count here, it would stay behind for ever.
+    /// A refusal counts too. A member that is behind may get no further write, so it would stay behind for ever.
     fn ends_being_behind(&mut self, cx: &mut Context, slot: Slot) -> bool {
         let resume_at = cx.limits.lag_ops_max / 8;
         let replica = &mut self.replicas[slot];

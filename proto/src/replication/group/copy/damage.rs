@@ -111,10 +111,10 @@ impl Group {
 
     /// A comparison copies these blocks. Those that the source has read are not lost, even if it listed them as damaged.
     /// Otherwise: 1. A read error passes, and the copy is good. 2. A device joins. 3. Guests' reads of the block fail,
-    /// because they find no lost block while a device joins.
+    /// because reads of lost blocks fail at once while a device joins.
     pub(super) fn found_by_copy(&mut self, cx: &mut Context, target: Slot, job: u64, states: &[BlockState]) {
         let compared = self.phase.comparison().map_or(Mask::NONE, Comparison::participants);
-        // Such a member keeps a version that may be newer, until it is compared too.
+        // A member that may have a lost block keeps its version, which may be newer. It must be compared first.
         let is_open = self.replicas.values().any(|replica| replica.may_have_lost);
         if !compared.contains(target) || is_open || cx.limits.found_stays_lost() {
             return;

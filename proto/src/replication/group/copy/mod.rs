@@ -55,7 +55,7 @@ impl Group {
             Phase::Comparing(_) => self.go_on_reconcile(cx),
             Phase::Sealing | Phase::Waiting | Phase::Fenced => return,
         }
-        // No copy can help such a read. Paced copies of other blocks must not put off the comparison that can.
+        // Only a comparison gives a starved read a source. Paced copies must not delay that comparison.
         let holds_back =
             self.has_starved_read(cx) && self.may_drain(cx) && self.can_end_drain(cx) && !self.may_be_repaired_soon(cx);
         let mut stalled = holds_back;

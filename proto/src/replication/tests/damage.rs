@@ -202,6 +202,14 @@ fn serve_without_member_2(world: &mut World, h: usize) {
     });
 }
 
+fn fill_a_new_member_2(world: &mut World, h: usize) {
+    replace(world, h, 2);
+    world.connect(h, 2);
+    world.run_until("the new device is in sync", |world| {
+        world.is_complete(h) && world.meta.configs.iter().all(|config| config.in_sync.len() == 3)
+    });
+}
+
 fn lost_on_the_only_member_that_has_it() -> (World, usize) {
     let (mut world, h) = attached_with_one_damaged_copy(usual());
     serve_without_member_2(&mut world, h);
@@ -251,11 +259,7 @@ fn what_is_lost_stays_so_when_the_member_that_knew_of_it_is_gone() {
     let (mut world, h) = lost_on_the_only_member_that_has_it();
     assert!(read_is_damaged(&mut world, h));
     // An empty device takes the place of member 2, and then member 0 is gone too.
-    replace(&mut world, h, 2);
-    world.connect(h, 2);
-    world.run_until("the new device is in sync", |world| {
-        world.is_complete(h) && world.meta.configs.iter().all(|config| config.in_sync.len() == 3)
-    });
+    fill_a_new_member_2(&mut world, h);
     world.abandon(h);
     world.crash(0);
     let h = world.attach();
@@ -286,11 +290,7 @@ fn a_good_copy_of_what_was_lost_is_taken_when_its_member_is_back() {
 fn a_good_copy_of_what_was_lost_is_taken_when_its_device_takes_a_place_again() {
     let (mut world, h) = lost_on_the_only_member_that_has_it();
     let late = std::mem::replace(&mut world.devices[2], Device::new(3));
-    replace(&mut world, h, 2);
-    world.connect(h, 2);
-    world.run_until("the new device is in sync", |world| {
-        world.is_complete(h) && world.meta.configs.iter().all(|config| config.in_sync.len() == 3)
-    });
+    fill_a_new_member_2(&mut world, h);
     assert!(read_is_damaged(&mut world, h));
     world.abandon(h);
     world.devices.push(late);
@@ -339,6 +339,23 @@ fn a_read_of_a_lost_block_waits_for_a_member_that_is_away_for_a_moment() {
         assert!(!world.results.contains_key("damaged"), "member 0 was not asked");
     }
     world.history.check().unwrap();
+}
+
+#[test]
+fn a_read_of_a_lost_block_fails_when_the_member_stays_away() {
+    let (mut world, h) = lost_on_the_only_member_that_has_it();
+    assert!(read_is_damaged(&mut world, h));
+    fill_a_new_member_2(&mut world, h);
+    // Two members confirm the read, and meta can't eject the third.
+    world.meta.down = true;
+    world.crash(0);
+    let began = world.now;
+    assert!(read_is_damaged(&mut world, h));
+    let waited = world.now.saturating_since(began);
+    assert!(
+        waited >= usual().eject_after && waited < usual().eject_after * 2,
+        "{waited:?}"
+    );
 }
 
 /// Of two members both know that the block is lost, and one hangs.

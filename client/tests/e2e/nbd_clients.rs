@@ -197,6 +197,15 @@ fn shake_hands(socket: &mut UnixStream) -> std::io::Result<Option<(Negotiated, V
     }
 }
 
+/// A Python program that writes block 0 of the disk in its argument, and breaks its connection. It lives on until its
+/// input ends.
+pub(crate) const GUEST_WITHOUT_GOODBYE: &str = "import nbd, os, sys
+h = nbd.NBD()
+h.connect_uri(sys.argv[1])
+h.pwrite(b'last' * 1024, 0)
+os.close(h.aio_get_fd())
+sys.stdin.read()";
+
 /// The Python that has libnbd's module: the system's own, whatever else stands first in the path.
 pub(crate) fn python_with_libnbd() -> Option<&'static str> {
     let has = |python: &&str| {

@@ -160,7 +160,12 @@ impl State {
         self.names.insert(new.name.clone(), id);
         self.volumes.insert(id, new.clone());
         for (kind, words) in events {
-            self.note(Event::new(time_ms, kind, format!("volume `{old_name}` {words}")).of_volume(id, &new.name));
+            let name = if kind == EventKind::VolumeRenamed {
+                &old_name
+            } else {
+                &new.name
+            };
+            self.note(Event::new(time_ms, kind, format!("volume `{name}` {words}")).of_volume(id, &new.name));
         }
         Ok(Outcome::Volume(id, new))
     }
@@ -192,12 +197,10 @@ impl Volume {
     /// *Why not in use:* 1. Another volume gets the old name. 2. The export restarts. 3. The guest connects again by
     /// name, and writes its cache into the other volume.
     fn check_may_rename(&self, force: bool) -> Result<(), Refusal> {
-        let advice = ", or say --force and give its old name to no volume while that guest runs";
-        match &self.holder {
-            _ if force => Ok(()),
-            Some(holder) if !holder.repair_worker => Err(self.in_use(&holder.address, advice)),
-            _ => self.check_no_guest(advice),
+        if force {
+            return Ok(());
         }
+        self.check_unused(", or say --force and give its old name to no volume while that guest runs")
     }
 }
 

@@ -294,25 +294,33 @@ impl Guests {
 }
 
 impl Volume {
-    /// Refuses while a guest may come back to the volume. `advice` says what else the caller can do.
-    pub(super) fn check_no_guest(&self, advice: &str) -> Result<(), Refusal> {
+    /// Refuses while the volume is in use. `advice` says what else the caller can do.
+    pub(super) fn check_unused(&self, advice: &str) -> Result<(), Refusal> {
+        self.check_no_holder(None, advice)?;
+        self.check_no_guest(advice)
+    }
+
+    /// Refuses while a guest may come back to the volume.
+    fn check_no_guest(&self, advice: &str) -> Result<(), Refusal> {
         match self.guests.named() {
             Some(guest) => Err(self.in_use(&format!("{}, which has not said goodbye", guest.words), advice)),
             None => Ok(()),
         }
     }
 
-    /// Refuses while a client other than `own` holds the volume.
-    fn check_no_holder(&self, own: Option<ClientId>) -> Result<(), Refusal> {
+    /// Refuses while a client other than `own` holds the volume. A repair worker gives way to everybody.
+    fn check_no_holder(&self, own: Option<ClientId>, advice: &str) -> Result<(), Refusal> {
         match &self.holder {
             Some(holder) if !holder.repair_worker && Some(holder.client) != own => {
-                Err(self.in_use(&holder.address, ""))
+                // An export serves many guests, so its address does not tell which one to stop.
+                let by = self.guests.named().map_or(&holder.address, |guest| &guest.words);
+                Err(self.in_use(by, advice))
             }
             _ => Ok(()),
         }
     }
 
-    pub(super) fn in_use(&self, by: &str, advice: &str) -> Refusal {
+    fn in_use(&self, by: &str, advice: &str) -> Refusal {
         let words = format!("volume `{}` is in use by {by}: stop its guest first{advice}", self.name);
         Refusal::new(Code::VolumeAttached, words)
     }
@@ -350,7 +358,7 @@ impl State {
             return Err(Refusal::new(Code::Recovering, words));
         }
         if claim.want == Want::Unused {
-            volume.check_no_holder(Some(claim.run))?;
+            volume.check_no_holder(Some(claim.run), "")?;
             volume.check_no_guest("")?;
         }
         let holder = volume.holder.as_ref();
@@ -382,16 +390,18 @@ impl State {
             return Ok(Outcome::Volume(id, volume.clone()));
         }
         // Force does not help here: a holder would go on under the old setting.
-        volume.check_no_holder(None)?;
+        volume.check_no_holder(None, "")?;
         if !command.force {
             volume.check_no_guest(", or take the disk from it with --force")?;
         }
+        let loser = volume.guests.named().map(|guest| guest.words.clone());
         volume.guests.take_disk("`cairn volume set --force`", time_ms);
         volume.guests.shared = shared;
         volume.revise_at_once();
         let volume = volume.clone();
         let now = if shared { "shared" } else { "for one guest" };
-        let message = format!("volume `{}` is {now} now", volume.name);
+        let lost = loser.map_or(String::new(), |loser| format!("; {loser} has lost the disk"));
+        let message = format!("volume `{}` is {now} now{lost}", volume.name);
         self.note(Event::new(time_ms, EventKind::VolumeSet, message).of_volume(id, &volume.name));
         Ok(Outcome::Volume(id, volume))
     }

@@ -227,21 +227,8 @@ impl State {
     pub(crate) fn check_may_delete(&self, id: VolumeId, force: bool) -> Result<(), Refusal> {
         let volume = &self.volumes[&id];
         self.check_not_cloned(volume, force || volume.trash.is_some())?;
-        // A repair worker gives way to an operator as it does to a guest: it learns that from the answer to its next
-        // report.
-        let in_the_way = |holder: &&Holder| !force && !holder.repair_worker;
-        if let Some(holder) = volume.holder.as_ref().filter(in_the_way) {
-            return Err(Refusal::new(
-                Code::VolumeAttached,
-                format!(
-                    "volume `{}` is in use by {}: detach it there first, or force the deletion",
-                    volume.name,
-                    say(holder)
-                ),
-            ));
-        }
         if !force {
-            volume.check_no_guest(", or force the deletion")?;
+            volume.check_unused(", or take the disk from it with --force")?;
         }
         Ok(())
     }
@@ -429,7 +416,7 @@ fn attached(time_ms: u64, command: &Attach, former: Option<&Holder>, volume: &Vo
         Some(former) if former.repair_worker => "a repair worker gives way to a client",
         Some(_) => "by force",
         None if command.repair_worker => {
-            "nobody holds it, and it needs a repair, a flattening or a change of snapshots"
+            "no guest holds the volume, and its copies must be repaired, flattened, or told of changed snapshots"
         }
         None => "",
     };

@@ -1,6 +1,14 @@
 //! Import and export.
 
+use std::process::Command;
+
+use cairn_chaos::live::process::Guarded;
+use cairn_chaos::live::tools;
+use cairn_chaos::live::wait::wait_until;
+
 use super::{Shell, share_a_cluster};
+use crate::nbd_clients::{GUEST_WITHOUT_GOODBYE, python_with_libnbd};
+use crate::support::PROGRAM_BOUND;
 
 #[test]
 fn images_go_in_and_out_unchanged() {
@@ -9,6 +17,7 @@ fn images_go_in_and_out_unchanged() {
         slow_transfers_show_progress,
         bad_images_leave_nothing,
         each_increment_equals_its_snapshot,
+        an_import_says_how_to_free_a_volume_from_a_silent_guest,
     ]);
 }
 
@@ -145,4 +154,36 @@ fn each_increment_equals_its_snapshot(sh: &Shell) {
     sh.ok("cairn snapshot rollback r@1 -y");
     sh.fails("cairn volume import 3.qcow2 --onto r", 6, "may have changed");
     sh.ok("cairn snapshot rollback r@2 -y; cairn volume import 3.qcow2 --onto r --force; same v.raw r");
+}
+
+fn an_import_says_how_to_free_a_volume_from_a_silent_guest(sh: &Shell) {
+    let Some(python) = python_with_libnbd() else {
+        tools::skip("needs the package python3-libnbd");
+        return;
+    };
+    let uri = sh.ok(
+        "{ cairn volume create w 1M; truncate -s 1M w.raw; cairn snapshot create w@0
+           io w 'write -P1 0 64k'; cairn snapshot create w@1
+           cairn volume export w@0 -o w0.qcow2; cairn volume export w@1 --since 0 --base w0.qcow2 -o w1.qcow2
+           cairn volume import w0.qcow2 back; } >&2; uri back",
+    );
+    let mut guest = Command::new(python);
+    guest.args(["-c", GUEST_WITHOUT_GOODBYE, uri.trim()]);
+    let _guest = Guarded::new(guest.stdin(std::process::Stdio::piped()).spawn().unwrap());
+    assert!(wait_until(PROGRAM_BOUND, || {
+        let volume = sh.json("volume show back");
+        let has_come = volume["guest"].as_str().is_some_and(|guest| guest.contains("python"));
+        has_come && volume["holder"]["repair_worker"] != false
+    }));
+    let free = "cairn volume set back --shared=false";
+    sh.fails(
+        "cairn volume import w1.qcow2 --onto back",
+        6,
+        &format!("{free} --force"),
+    );
+    assert!(sh.ok(free).contains("nothing has changed"));
+    assert!(sh.ok(&format!("{free} --force")).contains("has lost the disk"));
+    assert!(sh.ok("cairn events --volume back").contains("has lost the disk"));
+    sh.fails("cairn volume import w1.qcow2 --onto back", 6, "may have changed");
+    sh.ok("cairn volume import w1.qcow2 --onto back --force; same w.raw back");
 }

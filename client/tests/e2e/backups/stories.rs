@@ -33,7 +33,11 @@ fn a_newcomer_follows_the_help(sh: &Shell) {
     assert!(sh.ok(list).contains("demo@monday"));
     sh.fails("cairn volume rename demo other", 6, "--force");
     sh.fails(roll_back, 6, "--yes");
-    sh.fails(&format!("{roll_back} -y"), 6, "in use");
+    let names_the_guest = format!("(process {}) at cairn export", std::process::id());
+    sh.fails(&format!("{roll_back} -y"), 6, &names_the_guest);
+    sh.fails("cairn snapshot restore demo@monday -y", 6, "--force");
+    sh.fails("cairn volume delete demo -y", 6, &names_the_guest);
+    sh.fails("cairn volume delete demo@monday -y", 3, "cairn snapshot --help");
     sh.fails("cairn volume export demo -o head.raw", 6, "cairn snapshot create");
     let said = sh.ok(&format!("{roll_back} -y --force"));
     assert!(!matches!(guest.try_write(0, &[8; 4096]), Ok(Ok(()))));
@@ -47,6 +51,7 @@ fn a_newcomer_follows_the_help(sh: &Shell) {
         "{clone}; {export}; same demo.raw test; same monday.qcow2 test; qemu-img check monday.qcow2"
     ));
     assert!(sh.ok("cairn volume show test").contains("demo@monday"));
+    sh.ok("cairn snapshot clone demo@monday test2; same demo.raw test2; cairn volume delete test2 --now -y");
     sh.fails(&format!("{delete} -y"), 6, "test");
     sh.fails("cairn volume delete demo -y", 6, "test");
     sh.ok(&format!(

@@ -187,10 +187,10 @@ fn a_volume_lives_from_its_creation_to_its_deletion() {
     assert_eq!(shown["group_list"][0]["in_sync"].as_array().unwrap().len(), 3);
     assert_eq!((&shown["name"], &shown["holder"]), (&"demo".into(), &Value::Null));
 
-    assert_eq!(
-        cluster.succeeds(&["volume", "grow", "demo", "2GiB"]),
-        "volume demo has 2 GiB now\n"
-    );
+    for (size, now) in [("1.5GiB", "1.5 GiB"), ("+512M", "2 GiB")] {
+        let said = cluster.succeeds(&["volume", "grow", "demo", size]);
+        assert_eq!(said, format!("volume demo has {now} now\n"));
+    }
     assert_eq!(cluster.json(&["volume", "list"])["volumes"][0]["size_bytes"], 2 * GIB);
     let text = cluster.fails(&["volume", "grow", "demo", "1GiB"], 2);
     assert!(text.contains("cairn volume copy demo NEW --size 1GiB"), "{text}");

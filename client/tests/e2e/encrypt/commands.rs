@@ -71,7 +71,7 @@ pub(super) fn a_copy_that_fails_leaves_nothing(dev: &Dev) {
     fs::write(go, "").unwrap();
     assert_failed(&copy.join().unwrap(), 6, "came during the copy");
 
-    assert_failed(&ask(dev, "volume copy c0 c4 --encrypt"), 6, "in use by cairn export");
+    assert_failed(&ask(dev, "volume copy c0 c4 --encrypt"), 6, ") at cairn export");
     assert!(!must(dev, "volume list").contains("c4"));
     guest.write(0, &block("undisturbed"));
 }

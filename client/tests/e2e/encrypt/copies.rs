@@ -7,7 +7,7 @@ use cairn_chaos::live::{process, tools};
 use rustix::process::Signal;
 
 use super::*;
-use crate::nbd_clients::python_with_libnbd;
+use crate::nbd_clients::{GUEST_WITHOUT_GOODBYE, python_with_libnbd};
 
 /// Bytes of data in the source: six stages of a copy.
 const DATA_BYTES: u64 = 96 << 20;
@@ -78,19 +78,15 @@ fn an_interrupted_copy_resumes_unless_somebody_has_written_since() {
 /// An export releases the volume when the connection breaks, and says goodbye only when the process has ended.
 #[test]
 fn a_copy_waits_for_the_end_of_a_guest_whose_connection_has_broken() {
-    const GUEST: &str = "import nbd, os, sys
-h = nbd.NBD()
-h.connect_uri(sys.argv[1])
-h.pwrite(b'last' * 1024, 0)
-os.close(h.aio_get_fd())
-sys.stdin.read()";
     let Some(python) = python_with_libnbd() else {
         tools::skip("needs the package python3-libnbd");
         return;
     };
     let dev = &start(&["vm:8M"]);
     let mut command = Command::new(python);
-    command.args(["-c", GUEST, &dev.uri("vm")]).stdin(Stdio::piped());
+    command
+        .args(["-c", GUEST_WITHOUT_GOODBYE, &dev.uri("vm")])
+        .stdin(Stdio::piped());
     let guest = Guarded::new(command.spawn().unwrap());
     let is_away = |volume: Value| {
         !volume["guest"].is_null() && volume["holder"]["repair_worker"] != false && volume["generation"] != 0

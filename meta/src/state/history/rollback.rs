@@ -96,11 +96,7 @@ impl State {
                 return Err(Refusal::new(Code::StaleGeneration, words));
             }
             if !command.force {
-                let advice = ", or take the disk from it with --force";
-                if let Some(holder) = volume.holder.as_ref().filter(|holder| !holder.repair_worker) {
-                    return Err(volume.in_use(&holder.address, advice));
-                }
-                volume.check_no_guest(advice)?;
+                volume.check_unused(", or take the disk from it with --force")?;
             }
             if command.keep_undone {
                 volume.check_snapshot_count()?;

@@ -1,6 +1,7 @@
 //! The arguments of commands that ask the cluster, or change it. `commands` has what they do.
 
 use std::path::PathBuf;
+use std::str::FromStr;
 
 use cairn_proto::limits::REPLICAS_MAX;
 use cairn_proto::units::ByteSize;
@@ -18,11 +19,19 @@ pub(crate) enum VolumeCommand {
     /// Create a volume
     Create(CreateVolume),
     /// List all volumes
-    #[command(visible_alias = "ls", after_help = "Example:\n  cairn volume list --json")]
+    #[command(
+        visible_alias = "ls",
+        after_help = "\
+DATA counts one copy with its snapshots, and follows a change with a delay.
+
+Example:
+  cairn volume list --json"
+    )]
     List,
     /// Show one volume and where its copies are
     Show(ShowVolume),
     /// Make a volume larger
+    #[command(alias = "resize")]
     Grow(GrowVolume),
     /// Give a volume another name
     Rename(RenameVolume),
@@ -97,12 +106,30 @@ pub(crate) struct ShowVolume {
 }
 
 #[derive(Args, Debug)]
-#[command(after_help = "Example:\n  cairn volume grow demo 20GiB")]
+#[command(after_help = "Example:\n  cairn volume grow demo 20GiB\n  cairn volume grow demo +5GiB")]
 pub(crate) struct GrowVolume {
     /// Which
     pub(crate) name: String,
-    /// Its new size, as 20GiB; it can't become smaller
-    pub(crate) size: ByteSize,
+    /// Its new size, as 20GiB, or what to add, as +5GiB; it can't become smaller
+    pub(crate) size: Growth,
+}
+
+/// How far a volume grows.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Growth {
+    To(ByteSize),
+    By(ByteSize),
+}
+
+impl FromStr for Growth {
+    type Err = <ByteSize as FromStr>::Err;
+
+    fn from_str(text: &str) -> Result<Growth, Self::Err> {
+        match text.trim_start().starts_with('+') {
+            true => text.parse().map(Growth::By),
+            false => text.parse().map(Growth::To),
+        }
+    }
 }
 
 #[derive(Args, Debug)]

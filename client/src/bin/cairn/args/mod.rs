@@ -20,7 +20,7 @@ pub(crate) use access::{AccessCommand, AssignDevice, CreateAccess, Destination, 
 pub(crate) use attach::{Attach, Attachment, Detach};
 pub(crate) use catalog::*;
 pub(crate) use cluster::{
-    CreateVolume, DeleteVolume, DrainNode, Events, FirstServer, GrowVolume, InitMeta, MetaCommand, NodeCommand,
+    CreateVolume, DeleteVolume, DrainNode, Events, FirstServer, GrowVolume, Growth, InitMeta, MetaCommand, NodeCommand,
     RemoveMeta, ScrubNode, ShowNode, ShowVolume, SpreadArg, Status, UndrainNode, VolumeCommand,
 };
 pub(crate) use device::{FormatDevice, InspectDevice};

@@ -41,7 +41,7 @@ pub(crate) struct Dev {
     /// Threads of the export [default: one for two cores, at most 4]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=THREADS_MAX as i64))]
     pub(crate) export_threads: Option<u8>,
-    /// Size of each new device file; it takes space only as it is written [default: 8GiB]
+    /// Size of each new device file; it takes space only as it is written, and never gives that back [default: 8GiB]
     #[arg(long, value_name = "SIZE")]
     pub(crate) device_size: Option<ByteSize>,
     /// Make the metadata anew from the devices, when it is lost, damaged or an old copy

@@ -93,7 +93,10 @@ Example:
         volume: Option<String>,
     },
     /// Set a volume back to a snapshot; newer snapshots stay
+    #[command(aliases = ["restore", "revert"])]
     Rollback(RollBack),
+    /// Make a new volume of a snapshot at once; the same as `cairn volume clone`
+    Clone(CloneVolume),
     /// Delete snapshots; the volume and its other snapshots stay as they are
     #[command(visible_alias = "rm")]
     Delete(DeleteSnapshots),

@@ -26,6 +26,7 @@ pub(crate) fn run(global: &Global, command: &SnapshotCommand) -> Result<(), Fail
                 show(global, &snapshots, table(&snapshots))
             }
             SnapshotCommand::Rollback(args) => roll_back(global, &meta, args).await,
+            SnapshotCommand::Clone(args) => super::clone::clone(global, &meta, args).await,
             SnapshotCommand::Delete(args) => delete(global, &meta, args).await,
         }
     })

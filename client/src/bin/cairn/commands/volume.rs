@@ -19,7 +19,8 @@ use serde::Serialize;
 use super::health::{self, HealthRecord};
 use super::{ago, block_on, device_id, since, size_if_known, uuid_text};
 use crate::args::{
-    CreateVolume, Global, GrowVolume, RekeyVolume, RenameVolume, SetVolume, ShowVolume, SpreadArg, VolumeCommand,
+    CreateVolume, Global, GrowVolume, Growth, RekeyVolume, RenameVolume, SetVolume, ShowVolume, SpreadArg,
+    VolumeCommand,
 };
 use crate::context::{command_config, meta_client};
 use crate::failure::{Failure, Kind};
@@ -210,11 +211,12 @@ pub(super) fn by_id(id: u64) -> Option<v1::VolumeSelector> {
 /// The volume of this name. `verb` completes "can't … volume" in the failure.
 pub(super) async fn look_up(meta: &MetaClient, verb: &str, name: &str) -> Result<v1::Volume, Failure> {
     let answer = meta.get_volume(by_name_request(name)).await;
-    present(
-        answer
-            .map_err(|error| failed(meta, format!("{verb} volume `{name}`"), &error))?
-            .volume,
-    )
+    match answer.map_err(|error| failed(meta, format!("{verb} volume `{name}`"), &error)) {
+        Err(failure) if failure.kind == Kind::NotFound && name.contains('@') => {
+            Err(failure.hint("A name with `@` is a snapshot: see `cairn snapshot --help`."))
+        }
+        answer => present(answer?.volume),
+    }
 }
 
 pub(super) async fn look_up_if_there(meta: &MetaClient, verb: &str, name: &str) -> Result<Option<v1::Volume>, Failure> {
@@ -560,11 +562,15 @@ fn describe(volume: &VolumeRecord, groups: &[GroupRecord], health: Option<&Healt
 }
 
 async fn grow(global: &Global, meta: &MetaClient, args: &GrowVolume) -> Result<(), Failure> {
-    let request = v1::GrowVolumeRequest {
-        volume: by_name(&args.name),
-        size_bytes: args.size.0,
+    // Meta gets the new size in both cases, so a request that is sent twice adds once.
+    let (volume, size_bytes) = match args.size {
+        Growth::To(size) => (by_name(&args.name), size.0),
+        Growth::By(more) => {
+            let before = look_up(meta, "grow", &args.name).await?;
+            (by_id(before.id), before.size_bytes.saturating_add(more.0))
+        }
     };
-    let answer = meta.grow_volume(request).await;
+    let answer = meta.grow_volume(v1::GrowVolumeRequest { volume, size_bytes }).await;
     let answer = answer.map_err(|error| failed(meta, format!("grow volume `{}`", args.name), &error))?;
     let volume = VolumeRecord::from(present(answer.volume)?);
     output::show(global.json, &volume, || {
@@ -609,8 +615,9 @@ pub(super) async fn update(
 }
 
 async fn share(global: &Global, meta: &MetaClient, args: &SetVolume) -> Result<(), Failure> {
+    let before = look_up(meta, "change", &args.name).await?;
     let request = v1::SetVolumeRequest {
-        volume: by_name(&args.name),
+        volume: by_id(before.id),
         shared: args.shared,
         force: args.force,
     };
@@ -618,8 +625,13 @@ async fn share(global: &Global, meta: &MetaClient, args: &SetVolume) -> Result<(
     let answer = answer.map_err(|error| failed(meta, format!("change volume `{}`", args.name), &error))?;
     let volume = VolumeRecord::from(present(answer.volume)?);
     let now = if volume.shared { "shared" } else { "for one guest" };
+    let outcome = match before.guest.filter(|_| args.force && volume.guest.is_none()) {
+        Some(loser) => format!("now; {} has lost the disk", loser.words),
+        None if before.shared == volume.shared => "already: nothing has changed".to_string(),
+        None => "now".to_string(),
+    };
     output::show(global.json, &volume, || {
-        format!("volume {} is {now} now\n", volume.name)
+        format!("volume {} is {now} {outcome}\n", volume.name)
     })
 }
 

@@ -203,7 +203,11 @@ async fn apply(
         );
     };
     let (meta, between) = (&session.meta, format!("{since}..{snapshot}"));
-    let before = session.look_up_unused(name, "Stop its guest first.").await?;
+    let hint = format!(
+        "Stop its guest first. If the guest's host has died, wait a minute, and free the volume:\n  \
+         cairn volume set {name} --shared=false --force"
+    );
+    let before = session.look_up_unused(name, &hint).await?;
     let label = |key| label_of(&before, key).unwrap_or("none");
     let has = label(SNAPSHOT_LABEL);
     if has == snapshot.to_string() {

@@ -137,8 +137,9 @@ impl Session {
             let volume = look_up(&self.meta, self.verb, name).await?;
             match volume.holder.as_ref().filter(|holder| !holder.repair_worker) {
                 None => return Ok(volume),
-                Some(guest) if began.elapsed() > IN_USE_PATIENCE => {
-                    return Err(self.in_use(name, &guest.address).hint(hint));
+                Some(holder) if began.elapsed() > IN_USE_PATIENCE => {
+                    let by = volume.guest.as_ref().map_or(&holder.address, |guest| &guest.words);
+                    return Err(self.in_use(name, by).hint(hint));
                 }
                 Some(_) => tokio::time::sleep(POLL_INTERVAL).await,
             }

@@ -24,8 +24,9 @@ const TOUCH_BOUND: Duration = Duration::from_secs(60);
 pub struct Library {
     // In this order: the volume is given back before the runtime that speaks to the metadata servers ends.
     volume: Arc<Volume>,
+    client: Client,
     load: Runtime,
-    _metas: Runtime,
+    metas: Arc<Runtime>,
 }
 
 impl Library {
@@ -36,32 +37,35 @@ impl Library {
 
     /// Opens a volume, or a snapshot as `VOLUME@NAME`, in a new client.
     pub fn open_as(credential: &Credential, name: &str) -> Result<Library, String> {
-        let words = |error: std::io::Error| format!("no runtime for the library: {error}");
         // A thread that speaks to the metadata servers also while no load runs; the load has the thread of whoever measures.
         let metas = Builder::new_multi_thread().worker_threads(1).enable_all().build();
-        let metas = metas.map_err(words)?;
-        let load = Builder::new_current_thread().build().map_err(words)?;
-        let volume = metas.block_on(async {
-            let client = Client::start(credential, "bench").await;
-            let client = client.map_err(|error| error.to_string())?;
-            let opened = if name.contains('@') {
-                client.open_read_only(name).await
-            } else {
-                client.open(name).await
-            };
-            opened.map_err(|error| error.to_string())
-        })?;
+        let metas = metas.map_err(no_runtime)?;
+        let client = metas.block_on(Client::start(credential, "bench"));
+        Library::open_in(client.map_err(|error| error.to_string())?, Arc::new(metas), name)
+    }
+
+    /// Opens another volume or snapshot in the same client. They share its cache.
+    pub fn open_beside(&self, name: &str) -> Result<Library, String> {
+        Library::open_in(self.client.clone(), self.metas.clone(), name)
+    }
+
+    fn open_in(client: Client, metas: Arc<Runtime>, name: &str) -> Result<Library, String> {
+        let volume = match name.contains('@') {
+            true => metas.block_on(client.open_read_only(name)),
+            false => metas.block_on(client.open(name)),
+        };
         Ok(Library {
-            volume: Arc::new(volume),
-            load,
-            _metas: metas,
+            volume: Arc::new(volume.map_err(|error| error.to_string())?),
+            client,
+            load: Builder::new_current_thread().build().map_err(no_runtime)?,
+            metas,
         })
     }
 
     /// Takes the attachment of all of it, from whoever has it.
     pub fn attach(&self) -> Result<(), String> {
         let size = self.volume.size().0;
-        self._metas.block_on(async {
+        self.metas.block_on(async {
             for offset in (0..size).step_by(TOUCH_EVERY as usize) {
                 let read = self.volume.read(offset, BLOCK_BYTES as u32);
                 let read = tokio::time::timeout(TOUCH_BOUND, read).await;
@@ -74,13 +78,23 @@ impl Library {
 
     /// Runs one case for so long; `seed` chooses the places. An I/O error ends it.
     pub fn run(&self, load: &Load, seed: u64) -> Result<Figures, String> {
+        self.run_from(0, load, seed)
+    }
+
+    /// Runs a load whose span begins at byte `start` of the volume.
+    pub fn run_from(&self, start: u64, load: &Load, seed: u64) -> Result<Figures, String> {
         let mut target = Driving {
             library: self,
+            start,
             operations: JoinSet::new(),
             content: Content::new(),
         };
         work::run(&mut target, load, seed).map(figures)
     }
+}
+
+fn no_runtime(error: std::io::Error) -> String {
+    format!("no runtime for the library: {error}")
 }
 
 /// The figures of a load in this process, as fio would report them.
@@ -122,6 +136,8 @@ pub fn load(write: bool, random: bool, bytes: u32, depth: usize, span_bytes: u64
 /// The operations of one load.
 struct Driving<'a> {
     library: &'a Library,
+    /// The byte at which the load's span begins.
+    start: u64,
     operations: JoinSet<(usize, Result<(), String>)>,
     content: Content,
 }
@@ -129,7 +145,7 @@ struct Driving<'a> {
 impl Target for Driving<'_> {
     fn submit(&mut self, id: usize, work: Work) {
         let volume = self.library.volume.clone();
-        let offset = work.block * BLOCK_BYTES as u64;
+        let offset = self.start + work.block * BLOCK_BYTES as u64;
         let length = work.blocks * BLOCK_BYTES as u32;
         let data = work.write.then(|| self.content.next(work.blocks));
         let operation = async move {

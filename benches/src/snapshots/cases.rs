@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use cairn_chaos::live::fio::Figures;
 use cairn_client::Client;
+use cairn_client::core::limits::CoreLimits;
+use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::units::ByteSize;
 
 use super::Aim::{AtLeast, AtMost};
@@ -14,12 +16,13 @@ use crate::store::work::{Load, Stop};
 
 type Case = fn(&Rig<'_>) -> Result<(), String>;
 
-pub(super) const ALL: [(&str, Case); 7] = [
+pub(super) const ALL: [(&str, Case); 8] = [
     ("take", take),
     ("overwrite", overwrite),
     ("many", many),
     ("delete", delete),
     ("clone", clone),
+    ("full-cache", full_cache),
     ("boot", boot),
     ("increment", increment),
 ];
@@ -30,6 +33,8 @@ const TAKEN_PER_ROUND: u32 = 5;
 const WINDOW: Duration = Duration::from_millis(300);
 /// How long a load runs before something happens beside it.
 const LEAD: Duration = Duration::from_millis(20);
+/// Passes in order after which compaction has moved what it can.
+const COMPACTING_PASSES: u32 = 4;
 /// Clients among which the clones are dealt out.
 const HOSTS: u64 = 10;
 
@@ -103,17 +108,8 @@ fn many(rig: &Rig<'_>) -> Result<(), String> {
         many.run(&between, !number)?;
         plain.run(&between, !number)?;
     }
-    // Later passes find the plain volume compacted. Blocks that many snapshots share are not moved (rule V7).
-    let first_pass = |volume| iops(volume, &in_order(false, size), 0);
-    report(
-        &format!("first pass in order: with {count} snapshots / none"),
-        AtLeast(0.95),
-        [first_pass(&many)? / first_pass(&plain)?],
-    );
-    let reads = [
-        ("random reads", few_reads(rig)),
-        ("reads in order", in_order(false, size)),
-    ];
+    first_passes(rig, &many, &plain)?;
+    let reads = both_reads(rig);
     for (what, load) in reads.into_iter().chain([("random writes", writes)]) {
         let load = Load {
             stop: writes.stop,
@@ -138,6 +134,32 @@ fn many(rig: &Rig<'_>) -> Result<(), String> {
         )?;
         report(&format!("{what}: oldest snapshot / head"), AtLeast(0.9), ratios(rates));
     }
+    Ok(())
+}
+
+/// Reads both volumes in order for the first time, a part in each round. Then compaction has its turn.
+fn first_passes(rig: &Rig<'_>, many: &Library, plain: &Library) -> Result<(), String> {
+    let (size, count) = (rig.options.size.0, rig.options.snapshots);
+    let parts = u64::from(rig.options.rounds).min(size / MIB);
+    let part = size / MIB / parts * MIB;
+    let read = |volume: &Library, round| Ok(volume.run_from(round * part, &in_order(false, part), 0)?.iops);
+    let rates = pairs(parts as u32, |round| read(many, round), |round| read(plain, round))?;
+    report(
+        &format!("first pass in order: with {count} snapshots / none"),
+        AtLeast(0.95),
+        ratios(rates),
+    );
+    let moved = |volume| {
+        let passes = || (0..COMPACTING_PASSES).try_for_each(|_| iops(volume, &in_order(false, size), 0).map(drop));
+        let blocks = rig.counted("cairn_node_moved_blocks_total", passes)?;
+        Ok::<_, String>(blocks * BLOCK_BYTES as f64 / size as f64)
+    };
+    // Compaction does not move blocks that many snapshots share (rule V7).
+    println!(
+        "  moved by compaction in the next passes / size: {:.2} with {count} snapshots, {:.2} with none",
+        moved(many)?,
+        moved(plain)?
+    );
     Ok(())
 }
 
@@ -171,10 +193,7 @@ fn clone(rig: &Rig<'_>) -> Result<(), String> {
     let image = rig.filled("image", size)?;
     rig.snapshot(&["image"], "v1")?;
     let new_clone = |name: String| rig.clone_of("image", "v1", &name).and_then(|_| rig.open(&name));
-    for (what, load) in [
-        ("random reads", few_reads(rig)),
-        ("reads in order", in_order(false, size)),
-    ] {
+    for (what, load) in both_reads(rig) {
         let of_clone = |round| iops(&new_clone(format!("read-{}-{round}", load.blocks))?, &load, round);
         let rates = pairs(rounds, of_clone, |round| iops(&image, &load, round))?;
         report(&format!("{what}: new clone / volume"), AtLeast(0.9), ratios(rates));
@@ -188,6 +207,38 @@ fn clone(rig: &Rig<'_>) -> Result<(), String> {
         iops(&rig.create(&format!("new-{round}"), size)?, &load, round)
     })?;
     report("first writes: clone / volume", AtLeast(0.95), ratios(rates));
+    Ok(())
+}
+
+/// One client reads the image and all clones, as an export that has run for long. Its cache needs no new memory.
+/// Each clone has a snapshot of its own, so no read finds its blocks in the cache.
+fn full_cache(rig: &Rig<'_>) -> Result<(), String> {
+    let (size, rounds) = (rig.options.size.0, rig.options.rounds);
+    let image = rig.filled("image", size)?;
+    let new_clone = |name: String| {
+        rig.snapshot(&["image"], &name)?;
+        rig.clone_of("image", &name, &name)?;
+        let clone = image.open_beside(&name)?;
+        clone.attach().map(|()| clone)
+    };
+    let cache_bytes = CoreLimits::DEFAULT.snapshots.cache_bytes;
+    for (what, load) in both_reads(rig) {
+        let once = Load {
+            stop: Stop::Once,
+            span: load.span.min(cache_bytes / BLOCK_BYTES as u64),
+            ..load
+        };
+        for number in 0..cache_bytes.div_ceil(size) {
+            new_clone(format!("fill-{}-{number}", load.blocks))?.run(&once, 0)?;
+        }
+        let of_clone = |round| iops(&new_clone(format!("read-{}-{round}", load.blocks))?, &load, round);
+        let rates = pairs(rounds, of_clone, |round| iops(&image, &load, round))?;
+        report(
+            &format!("{what}: new clone, full cache / volume"),
+            AtLeast(0.9),
+            ratios(rates),
+        );
+    }
     Ok(())
 }
 
@@ -258,6 +309,13 @@ fn few_reads(rig: &Rig<'_>) -> Load {
         stop: Stop::Operations(load.span / 4),
         ..load
     }
+}
+
+fn both_reads(rig: &Rig<'_>) -> [(&'static str, Load); 2] {
+    [
+        ("random reads", few_reads(rig)),
+        ("reads in order", in_order(false, rig.options.size.0)),
+    ]
 }
 
 fn iops(volume: &Library, load: &Load, seed: u64) -> Result<f64, String> {

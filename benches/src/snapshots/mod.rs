@@ -11,8 +11,10 @@ use self::rig::Rig;
 use crate::store::stats::Spread;
 use crate::targets::build_cairn;
 
-/// The smallest volume, and the unit of all sizes.
+/// The unit of all sizes.
 const MIB: u64 = 1 << 20;
+/// A smaller image would need more snapshots than a volume may have, to fill the client's cache.
+const SIZE_MIN: ByteSize = ByteSize(4 * MIB);
 
 /// What to measure.
 #[derive(Clone, Debug, clap::Args)]
@@ -61,6 +63,9 @@ pub fn run(options: &SnapshotsOptions) -> Result<(), String> {
     let (size, boot) = (options.size.0, options.boot.0);
     if !size.is_multiple_of(MIB) || !boot.is_multiple_of(MIB) || !(MIB..=size).contains(&boot) {
         return Err("give --size and --boot in whole MiB, with --boot no larger than --size".to_string());
+    }
+    if size < SIZE_MIN.0 {
+        return Err(format!("give --size as {SIZE_MIN} or more"));
     }
     let cairn = options.cairn.clone().map_or_else(build_cairn, Ok)?;
     let mut failures = Vec::new();

@@ -104,11 +104,12 @@ impl Rig<'_> {
 
     /// Bytes that nodes read for clients while `work` runs.
     pub(super) fn bytes_read(&self, work: impl FnOnce() -> Result<(), String>) -> Result<f64, String> {
-        let of = |node: String| {
-            self.cluster
-                .metrics(&node)
-                .map(|text| scrape::sum(&text, "cairn_node_read_bytes_total", ""))
-        };
+        self.counted("cairn_node_read_bytes_total", work)
+    }
+
+    /// By how much a counter of all nodes grows while `work` runs.
+    pub(super) fn counted(&self, counter: &str, work: impl FnOnce() -> Result<(), String>) -> Result<f64, String> {
+        let of = |node: String| self.cluster.metrics(&node).map(|text| scrape::sum(&text, counter, ""));
         let total = || {
             let nodes = self.cluster.pids().into_keys().filter(|part| part.starts_with("node"));
             nodes

@@ -182,7 +182,7 @@ fn an_import_says_how_to_free_a_volume_from_a_silent_guest(sh: &Shell) {
         &format!("{free} --force"),
     );
     assert!(sh.ok(free).contains("nothing has changed"));
-    assert!(sh.ok(&format!("{free} --force")).contains("has lost the disk"));
+    assert!(sh.ok(&format!("{free} --force")).contains("no longer has the disk"));
     assert!(sh.ok("cairn events --volume back").contains("has lost the disk"));
     sh.fails("cairn volume import w1.qcow2 --onto back", 6, "may have changed");
     sh.ok("cairn volume import w1.qcow2 --onto back --force; same w.raw back");

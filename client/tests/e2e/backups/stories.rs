@@ -33,6 +33,7 @@ fn a_newcomer_follows_the_help(sh: &Shell) {
     assert!(sh.ok(list).contains("demo@monday"));
     sh.fails("cairn volume rename demo other", 6, "--force");
     sh.fails(roll_back, 6, "--yes");
+    sh.fails(&format!("{roll_back} -y"), 6, "in use");
     let names_the_guest = format!("(process {}) at cairn export", std::process::id());
     sh.fails(&format!("{roll_back} -y"), 6, &names_the_guest);
     sh.fails("cairn snapshot restore demo@monday -y", 6, "--force");

@@ -187,8 +187,8 @@ fn a_volume_lives_from_its_creation_to_its_deletion() {
     assert_eq!(shown["group_list"][0]["in_sync"].as_array().unwrap().len(), 3);
     assert_eq!((&shown["name"], &shown["holder"]), (&"demo".into(), &Value::Null));
 
-    for (size, now) in [("1.5GiB", "1.5 GiB"), ("+512M", "2 GiB")] {
-        let said = cluster.succeeds(&["volume", "grow", "demo", size]);
+    for (verb, size, now) in [("resize", "1.5GiB", "1.5 GiB"), ("grow", "+512M", "2 GiB")] {
+        let said = cluster.succeeds(&["volume", verb, "demo", size]);
         assert_eq!(said, format!("volume demo has {now} now\n"));
     }
     assert_eq!(cluster.json(&["volume", "list"])["volumes"][0]["size_bytes"], 2 * GIB);

@@ -71,7 +71,13 @@ pub(super) fn a_copy_that_fails_leaves_nothing(dev: &Dev) {
     fs::write(go, "").unwrap();
     assert_failed(&copy.join().unwrap(), 6, "came during the copy");
 
-    assert_failed(&ask(dev, "volume copy c0 c4 --encrypt"), 6, ") at cairn export");
+    let refused = ask(dev, "volume copy c0 c4 --encrypt");
+    assert_failed(&refused, 6, "is in use by ");
+    assert_failed(
+        &refused,
+        6,
+        &format!("(process {}) at cairn export", std::process::id()),
+    );
     assert!(!must(dev, "volume list").contains("c4"));
     guest.write(0, &block("undisturbed"));
 }

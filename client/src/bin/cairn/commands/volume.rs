@@ -626,7 +626,8 @@ async fn share(global: &Global, meta: &MetaClient, args: &SetVolume) -> Result<(
     let volume = VolumeRecord::from(present(answer.volume)?);
     let now = if volume.shared { "shared" } else { "for one guest" };
     let outcome = match before.guest.filter(|_| args.force && volume.guest.is_none()) {
-        Some(loser) => format!("now; {} has lost the disk", loser.words),
+        // The guest may have said goodbye meanwhile. Only meta's event tells whether it has lost the disk.
+        Some(former) => format!("now; {} no longer has the disk", former.words),
         None if before.shared == volume.shared => "already: nothing has changed".to_string(),
         None => "now".to_string(),
     };

@@ -110,7 +110,12 @@ fn what_was_acknowledged_survives_power_cuts_of_all_nodes() {
     let _turn = heavy();
     let mut cluster = Cluster::start("demo:128M");
     let mut regions: Vec<Stamped> = (0..4).map(|i| Stamped::new(i * 1000, 200, 100 + i)).collect();
-    for round in 0..6u64 {
+    let lost = |cluster: &Cluster| -> u64 { cluster.shims.iter().map(|shim| shim.counters().cut_lost).sum() };
+    // A cut loses a sector only between a write and its flush. Slow programs spend little of their time there.
+    for round in 0..40u64 {
+        if round >= 6 && lost(&cluster) > 0 {
+            break;
+        }
         let mut nbd = cluster.attach();
         for _ in 0..30 {
             regions[0].step(&mut nbd).unwrap();
@@ -127,8 +132,7 @@ fn what_was_acknowledged_survives_power_cuts_of_all_nodes() {
             region.check(&mut nbd);
         }
     }
-    let lost: u64 = cluster.shims.iter().map(|shim| shim.counters().cut_lost).sum();
-    assert!(lost > 0, "no power cut lost a sector: they showed nothing");
+    assert!(lost(&cluster) > 0, "no power cut lost a sector: they showed nothing");
 }
 
 /// Calls `then` while all regions are written to, which ends when their connections break.

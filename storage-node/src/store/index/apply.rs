@@ -296,7 +296,7 @@ impl Index {
         let newest = entries.clone().map(|entry| entry.version).max().unwrap_or_default();
         let changed = self.chunks.get_mut(&key).and_then(|chunk| {
             chunk.newest = chunk.newest.max(newest);
-            chunk.changed_page(at.range, epoch)
+            chunk.changed_page(at.only_page()?.page, epoch)
         });
         if let Some(page) = changed {
             // The next checkpoint writes the page and its leaf already, and neither becomes larger.

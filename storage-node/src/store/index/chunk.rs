@@ -6,7 +6,6 @@ use std::ops::RangeInclusive;
 use cairn_proto::codec::{DecodeError, Put, Reader};
 use cairn_proto::ids::{ChunkIndex, GroupId, GroupIndex, Layer, Version, VolumeId};
 use cairn_proto::limits::BLOCK_BYTES;
-use cairn_proto::units::BlockRange;
 
 use crate::store::format::entry::{Entry, Uniform, check_place};
 use crate::store::format::fill::Fill;
@@ -135,13 +134,10 @@ impl Chunk {
         }
     }
 
-    /// The page that has all of a range, if it is in memory and was changed in this epoch.
-    pub(crate) fn changed_page(&mut self, range: BlockRange, epoch: u64) -> Option<&mut Resident> {
-        let page = page_of(range.start());
+    /// A page, if it is in memory and was changed in this epoch.
+    pub(crate) fn changed_page(&mut self, page: u8, epoch: u64) -> Option<&mut Resident> {
         match self.pages.get_mut(&page) {
-            Some(Page::Resident(resident)) if resident.epoch == epoch && page == page_of(range.end() - 1) => {
-                Some(resident)
-            }
+            Some(Page::Resident(resident)) if resident.epoch == epoch => Some(resident),
             _ => None,
         }
     }

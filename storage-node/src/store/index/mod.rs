@@ -182,6 +182,12 @@ impl Target {
         let chunk = self.key();
         (page_of(self.range.start())..=page_of(self.range.end() - 1)).map(move |page| PageKey { chunk, page })
     }
+
+    /// The page that it lies on; `None` if it lies on several.
+    pub(crate) fn only_page(&self) -> Option<PageKey> {
+        let page = page_of(self.range.start());
+        (page == page_of(self.range.end() - 1)).then(|| self.key().page(page))
+    }
 }
 
 impl Record {

@@ -107,6 +107,9 @@ impl Index {
     pub(super) fn put(&mut self, at: &Target, put: Put<'_>, effects: &mut Effects) {
         let table = self.views(at.group.volume).clone();
         for put in PagePut::all(&table, *at, put) {
+            if self.put_in_place(&put, effects) {
+                continue;
+            }
             let Some(stack) = self.prepare(&table, put.at, put.put.takes_back(), effects) else {
                 continue;
             };
@@ -119,6 +122,33 @@ impl Index {
                 }
             }
         }
+    }
+
+    /// The short way of data into the head's own page, if the next checkpoint writes that page already. Returns false
+    /// for any other put.
+    fn put_in_place(&mut self, put: &PagePut<'_>, effects: &mut Effects) -> bool {
+        let Put::Entries(entries) = put.put else { return false };
+        let is_data = !put.put.takes_back() && entries.iter().all(|entry| entry.data_place().is_some());
+        if !is_data || !self.is_plain_head(put.table, put.at) {
+            return false;
+        }
+        let Some(chunk) = self.chunks.get_mut(&put.at.chunk) else {
+            return false;
+        };
+        let Some(page) = chunk.changed_page(put.at.page, self.epoch) else {
+            return false;
+        };
+        let exchanged = put.slots.clone().zip(entries).map(|(slot, &new)| Replaced {
+            slots: slot..slot + 1,
+            old: std::mem::replace(&mut page.entries[slot], new),
+            new,
+        });
+        let replaced: Few<Replaced> = exchanged.filter(|one| one.old != one.new).collect();
+        chunk.newest = entries
+            .iter()
+            .fold(chunk.newest, |newest, entry| newest.max(entry.version));
+        self.account(put, &replaced, effects);
+        true
     }
 
     /// Removes the dead pages of a stack that is about to change (rule V5). `None` if one of its leaves is lost.

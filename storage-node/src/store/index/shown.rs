@@ -5,7 +5,7 @@ use std::ops::{Range, RangeInclusive};
 use cairn_proto::ids::{Layer, Version};
 use cairn_proto::units::BlockRange;
 use cairn_proto::views::ViewTable;
-use smallvec::SmallVec;
+use smallvec::{SmallVec, smallvec};
 
 use crate::store::api::StoreError;
 use crate::store::format::entry::Entry;
@@ -169,6 +169,13 @@ impl Index {
                 born_above: Version::ZERO,
             });
         };
+        if let Some(page) = self.head_page_at_hand(&held.table, at) {
+            return Ok(Shown {
+                range,
+                pages: smallvec![Entries::Listed(&page.entries)],
+                born_above: held.table.born_above(at.layer),
+            });
+        }
         let (mut needs, mut pages) = (Needs::default(), SmallVec::new());
         for key in at.pages() {
             let (page, searched) = self.find(&held.table, key);

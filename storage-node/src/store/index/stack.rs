@@ -9,10 +9,10 @@ use std::ops::RangeInclusive;
 
 use cairn_proto::ids::{ChunkIndex, GroupId, Layer};
 use cairn_proto::views::ViewTable;
-use smallvec::SmallVec;
+use smallvec::{SmallVec, smallvec};
 
 use crate::store::format::record::Target;
-use crate::store::index::chunk::{Chunk, ChunkKey, Page, PageKey};
+use crate::store::index::chunk::{Chunk, ChunkKey, Page, PageKey, Resident};
 use crate::store::index::leaf::{Leaf, LeafState};
 use crate::store::index::{Index, Unknown, unknown_page};
 use crate::store::limits::PAGES_PER_CHUNK;
@@ -153,10 +153,44 @@ impl Index {
         stack
     }
 
+    /// Whether `at` names the head, and its stack has no dead pages. If the layer of `at` then has the page, that page is
+    /// the head's own, and no other view reads it. So most reads and writes need no search.
+    pub(super) fn is_plain_head(&self, table: &ViewTable, at: PageKey) -> bool {
+        at.chunk.layer == table.head() && !self.awaits_removal(at)
+    }
+
+    /// The chunk with the head's own page, if that is found [without a search](Self::is_plain_head). A lost page is left
+    /// to the search, because it may be a dead one.
+    ///
+    /// No change in a batch takes the page from this chunk. So a plan and its record both do without other leaves.
+    fn head_chunk(&self, table: &ViewTable, at: PageKey) -> Option<&Chunk> {
+        let chunk = self.is_plain_head(table, at).then(|| self.chunks.get(&at.chunk))??;
+        let is_own = chunk.has(at.page) && !matches!(chunk.pages.get(&at.page), Some(Page::Broken));
+        debug_assert!(!is_own || self.find(table, at).0 == Some(at), "{at:?} is dead");
+        is_own.then_some(chunk)
+    }
+
+    /// The head's own page, if it has all these blocks and is in memory. It stays there for a while, with its leaf.
+    pub(crate) fn head_page_at_hand(&self, table: &ViewTable, at: &Target) -> Option<&Resident> {
+        let key = at.only_page()?;
+        let Page::Resident(resident) = self.head_chunk(table, key)?.pages.get(&key.page)? else {
+            return None;
+        };
+        resident.used.set(true);
+        Some(resident)
+    }
+
     /// As much of a stack as a change of the view that `at` names looks at.
     pub(super) fn stack_to_change(&self, table: &ViewTable, at: PageKey, takes_back: bool) -> Stack {
         if takes_back || self.awaits_removal(at) {
             return self.stack(table, at);
+        }
+        if self.head_chunk(table, at).is_some() {
+            return Stack {
+                live: smallvec![(at.chunk.layer, at)],
+                dead: Vec::new(),
+                searched: at.chunk..=at.chunk,
+            };
         }
         let mut stack = Stack {
             live: SmallVec::new(),

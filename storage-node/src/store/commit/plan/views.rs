@@ -8,6 +8,7 @@ use crate::store::api::{StoreError, StoreRequest};
 use crate::store::format::record::{Record, Target};
 use crate::store::format::views::{VIEWS_ENTRY_BYTES_MAX, table_bytes_max};
 use crate::store::index::counts::recounted_views;
+use crate::store::index::stack::Needs;
 use crate::store::index::tables::merged_views;
 use crate::store::limits::LEAVES_PER_CHANGE;
 
@@ -66,12 +67,17 @@ impl Planner<'_> {
         if request.versions().any(is_foreign) {
             return Verdict::Answer(Err(StoreError::UnknownView));
         }
-        let needs = index.needs_to_change(&at, request.versions().any(|version| version == Version::ZERO));
+        let takes_back = request.versions().any(|version| version == Version::ZERO);
+        let is_at_hand = !takes_back && index.head_page_at_hand(table, &at).is_some();
+        let needs = match is_at_hand {
+            true => Needs::default(),
+            false => index.needs_to_change(&at, takes_back),
+        };
         let planned = index.has_all(&needs).and_then(|()| self.plan_content(request, at));
         let mut verdict = planned.unwrap_or_else(|missing| self.wait_for(missing));
         if let Verdict::Take(plan) = &mut verdict {
-            // Pages that move or are removed leave these leaves.
-            plan.pages += needs.leaves.len() as u32;
+            // Pages that move or are removed leave these leaves. The head's own page has one leaf.
+            plan.pages += needs.leaves.len().max(1) as u32;
             if matches!(plan.change, Change::Runs(_)) {
                 let others = needs.pages.iter().filter(|page| page.chunk.layer != at.layer).count() as u32;
                 plan.pages += others * LEAVES_PER_CHANGE;

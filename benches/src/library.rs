@@ -22,7 +22,6 @@ const TOUCH_BOUND: Duration = Duration::from_secs(60);
 /// A volume that this process has opened.
 #[derive(Debug)]
 pub struct Library {
-    // In this order: the volume is given back before the runtime that speaks to the metadata servers ends.
     volume: Arc<Volume>,
     client: Client,
     load: Runtime,
@@ -90,6 +89,16 @@ impl Library {
             content: Content::new(),
         };
         work::run(&mut target, load, seed).map(figures)
+    }
+}
+
+impl Drop for Library {
+    /// The last volume of a client waits for the client's end. Without its runtime the client could release nothing, and
+    /// its thread would keep its memory for some seconds.
+    fn drop(&mut self) {
+        if Arc::strong_count(&self.metas) == 1 {
+            let _ = self.metas.block_on(self.client.clone().shut_down());
+        }
     }
 }
 

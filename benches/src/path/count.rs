@@ -85,7 +85,7 @@ fn taken(options: &PathOptions) -> Result<Taken, String> {
 fn valgrind(tool: &[&str], options: &PathOptions) -> Result<String, String> {
     let own = std::env::current_exe().map_err(|error| format!("the path of this program is not known: {error}"))?;
     let mut command = Command::new("valgrind");
-    command.args(tool).arg(own).arg("path");
+    command.args(tool).arg(own);
     command.arg(if options.write { "--write" } else { "--read" });
     for (name, value) in [
         ("--depth", options.depth as u64),

@@ -29,6 +29,8 @@ pub(super) const ALL: [(&str, Case); 8] = [
 
 /// Snapshots that are timed in each round.
 const TAKEN_PER_ROUND: u32 = 5;
+/// The most that are timed for one figure. One volume keeps those of three figures.
+const TAKEN_MAX: u32 = 50;
 /// The time in which the longest write is looked for.
 const WINDOW: Duration = Duration::from_millis(300);
 /// How long a load runs before something happens beside it.
@@ -39,7 +41,7 @@ const COMPACTING_PASSES: u32 = 4;
 const HOSTS: u64 = 10;
 
 fn take(rig: &Rig<'_>) -> Result<(), String> {
-    let (size, count) = (rig.options.size, rig.options.rounds * TAKEN_PER_ROUND);
+    let (size, count) = (rig.options.size, TAKEN_MAX.min(rig.options.rounds * TAKEN_PER_ROUND));
     let small = ByteSize((size.0 / MIB / 100).max(1) * MIB);
     let names = ["large", "b", "c", "d", "e", "f", "g", "h"];
     let large = rig.filled("large", size.0)?;

@@ -19,8 +19,8 @@ const SIZE_MIN: ByteSize = ByteSize(4 * MIB);
 /// What to measure.
 #[derive(Clone, Debug, clap::Args)]
 pub struct SnapshotsOptions {
-    /// How often each ratio is measured; the spread is over the rounds.
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=10))]
+    /// How often each ratio is measured; the spread is over the rounds. A busy machine needs 30 to tell 0.9 from 0.95.
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=40))]
     rounds: u32,
     /// Seconds of each load.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=3600))]

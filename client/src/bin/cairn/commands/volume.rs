@@ -176,10 +176,9 @@ impl VolumeRecord {
     }
 
     fn used_by(&self) -> String {
-        match &self.holder {
-            Some(holder) => holder.address.clone(),
-            None => self.guest.as_deref().unwrap_or("-").to_string(),
-        }
+        // An export serves many guests, so the guest's name tells more.
+        let holder = self.holder.as_ref().map(|holder| holder.address.as_str());
+        self.guest.as_deref().or(holder).unwrap_or("-").to_string()
     }
 }
 
@@ -710,6 +709,9 @@ mod tests {
              a     10 GiB     ?       3  -    export on host-1\n"
         );
         assert!(table(&[]).contains("cairn volume create"));
+        let mut with_guest = volume("a", Some("export on host-1"));
+        with_guest.guest = Some("qemu on host-1".to_string());
+        assert_eq!(with_guest.used_by(), "qemu on host-1");
     }
 
     #[test]

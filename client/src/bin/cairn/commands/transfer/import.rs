@@ -203,10 +203,14 @@ async fn apply(
         );
     };
     let (meta, between) = (&session.meta, format!("{since}..{snapshot}"));
-    let hint = format!(
-        "Stop its guest first. If the guest's host has died, wait a minute, and free the volume:\n  \
-         cairn volume set {name} --shared=false --force"
-    );
+    // A shared volume keeps no guest's name, and the command that frees a volume would end the sharing.
+    let hint = match look_up(meta, session.verb, name).await?.shared {
+        true => "Stop its guests first. If their host has died, wait a minute.".to_string(),
+        false => format!(
+            "Stop its guest first. If the guest's host has died, wait a minute, and free the volume:\n  \
+             cairn volume set {name} --shared=false --force"
+        ),
+    };
     let before = session.look_up_unused(name, &hint).await?;
     let label = |key| label_of(&before, key).unwrap_or("none");
     let has = label(SNAPSHOT_LABEL);

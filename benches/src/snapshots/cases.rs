@@ -153,7 +153,7 @@ fn first_passes(rig: &Rig<'_>, many: &Library, plain: &Library) -> Result<(), St
     );
     let moved = |volume| {
         let passes = || (0..COMPACTING_PASSES).try_for_each(|_| iops(volume, &in_order(false, size), 0).map(drop));
-        let blocks = rig.counted("cairn_node_moved_blocks_total", passes)?;
+        let blocks = rig.counted("cairn_node_moved_blocks_total", "", passes)?;
         Ok::<_, String>(blocks * BLOCK_BYTES as f64 / size as f64)
     };
     // Compaction does not move blocks that many snapshots share (rule V7).

@@ -102,14 +102,24 @@ impl Rig<'_> {
         }))
     }
 
-    /// Bytes that nodes read for clients while `work` runs.
+    /// Bytes that nodes read for clients while `work` runs. Repairs do not count: a slow copy may still catch up with the
+    /// writes from before.
     pub(super) fn bytes_read(&self, work: impl FnOnce() -> Result<(), String>) -> Result<f64, String> {
-        self.counted("cairn_node_read_bytes_total", work)
+        self.counted("cairn_node_read_bytes_total", "class=\"guest\"", work)
     }
 
-    /// By how much a counter of all nodes grows while `work` runs.
-    pub(super) fn counted(&self, counter: &str, work: impl FnOnce() -> Result<(), String>) -> Result<f64, String> {
-        let of = |node: String| self.cluster.metrics(&node).map(|text| scrape::sum(&text, counter, ""));
+    /// By how much a counter of all nodes grows while `work` runs. Only series with this label count.
+    pub(super) fn counted(
+        &self,
+        counter: &str,
+        label: &str,
+        work: impl FnOnce() -> Result<(), String>,
+    ) -> Result<f64, String> {
+        let of = |node: String| {
+            self.cluster
+                .metrics(&node)
+                .map(|text| scrape::sum(&text, counter, label))
+        };
         let total = || {
             let nodes = self.cluster.pids().into_keys().filter(|part| part.starts_with("node"));
             nodes

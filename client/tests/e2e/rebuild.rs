@@ -14,7 +14,7 @@ use crate::support::cluster::{
     WHOLE_BOUND, assert_on_device, events, held_on, is_held, json, log_of, metric, settled_hosts, wait_healthy,
 };
 use crate::support::nbd::Nbd;
-use crate::support::stamped::{BLOCK, Stamped};
+use crate::support::stamped::{BLOCK, SPAN_MAX, Stamped};
 use crate::support::{cairn, heavy, run, start_with};
 
 /// What data was copied through the holder of a volume.
@@ -209,6 +209,7 @@ fn a_short_absence_moves_no_copy_and_the_node_gets_only_what_it_missed() {
     for region in &mut regions {
         region.write_all(&mut nbd).unwrap();
     }
+    wait_for_all_copies(&dev, REGIONS.iter().map(|(_, count)| count.div_ceil(SPAN_MAX)).sum());
     let line = dev.kill(&away);
     let before = metric(&dev, "export", COPIED_BYTES);
     const MISSED: u64 = 150;
@@ -239,6 +240,14 @@ fn a_short_absence_moves_no_copy_and_the_node_gets_only_what_it_missed() {
     assert_equal_copies(&mut dev, &mut regions, &hosts, &away);
     dev.kill(&spare);
     assert!(held_on(&dev, &spare).is_empty());
+}
+
+/// Waits until all copies have answered so many writes. Two copies acknowledge a write, so the third may still lack it.
+fn wait_for_all_copies(dev: &Dev, writes: u64) {
+    // The export publishes both figures together, now and then. The first one shows that the second one is new.
+    let is_new = || metric(dev, "export", "cairn_client_operation_seconds_count") >= writes as f64;
+    let is_idle = || is_new() && metric(dev, "export", "cairn_client_device_requests") == 0.0;
+    assert!(wait_until(WHOLE_BOUND, is_idle), "a copy does not answer");
 }
 
 /// The copies in sync that the groups of the volume have at the least; 3 while that can't be asked.

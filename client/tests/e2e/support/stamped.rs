@@ -10,7 +10,7 @@ use super::nbd::Nbd;
 /// Bytes of a block.
 pub(crate) const BLOCK: u64 = 4096;
 /// Blocks that one write or trim covers at the most.
-const SPAN_MAX: u64 = 16;
+pub(crate) const SPAN_MAX: u64 = 16;
 /// The stamp of a block that reads as zeroes.
 const ZERO: u64 = 0;
 

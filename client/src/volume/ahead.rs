@@ -13,7 +13,7 @@ use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::replication::OpToken;
 
 use super::api::AheadBytes;
-use super::limits::{AheadLimits, WINDOWS_READING_MAX};
+use super::limits::{AHEAD_PAUSE_FACTOR, AheadLimits, WINDOWS_READING_MAX};
 use super::piece::Span;
 
 /// The scan of one volume.
@@ -26,6 +26,8 @@ pub(super) struct ReadAhead {
     scanned: u64,
     /// Where the next window begins at the earliest.
     planned: u64,
+    /// No window begins until `scanned` has reached this.
+    paused_until: u64,
     /// Whether the scan has gone on since [`age`](Self::age).
     has_moved: bool,
     /// In order. None is further from the scan than `bytes_max` and a window.
@@ -59,6 +61,7 @@ impl ReadAhead {
             next: None,
             scanned: 0,
             planned: 0,
+            paused_until: 0,
             has_moved: false,
             windows: VecDeque::new(),
             reading: 0,
@@ -94,7 +97,7 @@ impl ReadAhead {
     }
 
     fn end_scan(&mut self) {
-        (self.next, self.scanned, self.planned) = (None, 0, 0);
+        (self.next, self.scanned, self.planned, self.paused_until) = (None, 0, 0, 0);
         self.windows.clear();
     }
 
@@ -111,6 +114,15 @@ impl ReadAhead {
         }
         self.next = Some(offset + length);
         self.is_allowed && self.is_scanning()
+    }
+
+    /// Whether a guest with so many bytes in flight needs windows. With more than `bytes_max` it keeps the devices busy by
+    /// itself. Its queue also runs empty for moments, and windows would then only add requests. So read-ahead pauses.
+    pub(super) fn is_needed(&mut self, bytes_in_flight: u64) -> bool {
+        if bytes_in_flight > self.limits.bytes_max {
+            self.paused_until = self.scanned + AHEAD_PAUSE_FACTOR * self.limits.bytes_max;
+        }
+        self.scanned >= self.paused_until
     }
 
     /// The next window that is due in a volume of this size. It never returns a window twice.

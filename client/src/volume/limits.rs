@@ -60,6 +60,8 @@ impl Default for VolumeLimits {
 
 /// Reads ahead of one volume that are under way at a time.
 pub const WINDOWS_READING_MAX: usize = 8;
+/// After a guest had a deep queue, read-ahead pauses for so many times [`AheadLimits::bytes_max`] of its scan.
+pub const AHEAD_PAUSE_FACTOR: u64 = 8;
 
 /// Chunks that one block-status answer covers at the most.
 pub const STATUS_CHUNKS_MAX: u64 = 64;

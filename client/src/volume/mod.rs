@@ -432,8 +432,7 @@ impl VolumeLayer {
             let goes_on = matches!(request, VolumeOp::Read { offset, .. } if self.ahead.note_read(offset, bytes));
             self.start_op(id, request, bytes);
             self.pump();
-            // A guest with more than `bytes_max` in flight keeps the devices busy by itself.
-            if goes_on && self.op_bytes <= self.limits.ahead.bytes_max {
+            if goes_on && self.ahead.is_needed(self.op_bytes) {
                 self.read_ahead();
             }
         }

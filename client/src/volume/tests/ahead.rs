@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::*;
-use crate::volume::limits::{AheadLimits, WINDOWS_READING_MAX};
+use crate::volume::limits::{AHEAD_PAUSE_FACTOR, AheadLimits, WINDOWS_READING_MAX};
 
 const READ: u32 = 128 << 10;
 
@@ -69,6 +69,30 @@ fn nothing_is_read_ahead_of_random_reads_nor_beside_another_holder() {
     let mut probing = Bench::new(VolumeLimits::DEFAULT);
     scan(&mut probing, 20);
     assert_eq!(probing.layer.take_ahead_bytes().read, 0);
+}
+
+#[test]
+fn a_deep_queue_gets_no_windows_when_it_runs_empty_for_a_moment() {
+    const LONG: u32 = 1 << 20;
+    let mut bench = attached(VolumeLimits::DEFAULT);
+    let at = |read: u64| read * u64::from(LONG);
+    for read in 0..2 {
+        bench.submit(
+            read,
+            VolumeOp::Read {
+                offset: at(read),
+                length: LONG,
+            },
+        );
+    }
+    bench.run(&[]);
+    let last = 1 + AHEAD_PAUSE_FACTOR;
+    for read in 2..last {
+        bench.read(at(read), LONG);
+    }
+    assert_eq!(bench.layer.take_ahead_bytes().read, 0);
+    bench.read(at(last), LONG);
+    assert_eq!(bench.layer.take_ahead_bytes().read, at(1), "the queue has stayed short");
 }
 
 #[test]

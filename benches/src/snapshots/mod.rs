@@ -19,7 +19,7 @@ const SIZE_MIN: ByteSize = ByteSize(4 * MIB);
 /// What to measure.
 #[derive(Clone, Debug, clap::Args)]
 pub struct SnapshotsOptions {
-    /// How often each ratio is measured; the spread is over the rounds. A busy machine needs 30 to tell 0.9 from 0.95.
+    /// How often each ratio is measured; the spread is over the rounds. A busy machine needs 30 or more.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=40))]
     rounds: u32,
     /// Seconds of each load.

@@ -105,7 +105,12 @@ impl Rig<'_> {
     /// Bytes that nodes read for clients while `work` runs. Repairs do not count: a slow copy may still catch up with the
     /// writes from before.
     pub(super) fn bytes_read(&self, work: impl FnOnce() -> Result<(), String>) -> Result<f64, String> {
-        self.counted("cairn_node_read_bytes_total", "class=\"guest\"", work)
+        let bytes = self.counted("cairn_node_read_bytes_total", "class=\"guest\"", work)?;
+        // Zero would meet every aim.
+        match bytes > 0.0 {
+            true => Ok(bytes),
+            false => Err("the nodes count no reads: check the name and the labels of their metric".to_string()),
+        }
     }
 
     /// By how much a counter of all nodes grows while `work` runs. Only series with this label count.

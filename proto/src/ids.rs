@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::limits::{GROUPS_PER_VOLUME_MAX, SEQ_BITS};
+use crate::limits::{GROUPS_PER_VOLUME_MAX, SEQ_BITS, VERSION_BITS};
 
 macro_rules! number {
     ($(#[$doc:meta])* $name:ident($inner:ty)) => {
@@ -159,7 +159,7 @@ impl Generation {
     /// No grant yet: what an unsealed device holds.
     pub const NONE: Generation = Generation(0);
     /// The last generation that exists: it must fit beside [`Seq`] in a [`Version`].
-    pub const MAX: Generation = Generation((1 << (64 - SEQ_BITS)) - 1);
+    pub const MAX: Generation = Generation((1 << (VERSION_BITS - SEQ_BITS)) - 1);
 
     /// `None` when the number does not fit.
     pub fn new(number: u32) -> Option<Generation> {
@@ -189,7 +189,8 @@ impl fmt::Display for Generation {
     }
 }
 
-/// A group's write number within one generation. At most 2⁴⁰ − 1: long before that the holder goes on under another generation.
+/// A group's write number within one generation. At most 2³⁶ − 1: long before that the holder goes on under
+/// another generation.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
 pub struct Seq(u64);
 
@@ -209,7 +210,8 @@ impl Seq {
 }
 
 /// `(g, s)`: generation and write number, packed so that the order of the numbers is the order of the versions.
-/// Stored with every block; on wire and disk a little-endian `u64` with `g` in the upper 24 bits.
+/// Stored with every block; on wire and disk a little-endian `u64` with `s` in the lowest 36 bits, and `g` in
+/// the next 24.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Version(u64);
 
@@ -231,7 +233,7 @@ impl Version {
         Version((u64::from(generation.0) << SEQ_BITS) | seq.0)
     }
 
-    /// From its packed form. Every `u64` is a version.
+    /// From its packed form. Every `u64` is a cut; not every one [is storable](Version::is_storable).
     pub fn from_bits(bits: u64) -> Version {
         Version(bits)
     }
@@ -241,9 +243,14 @@ impl Version {
         self.0
     }
 
-    /// The grant under which it was written.
+    /// Whether a block can have it: it is made of a generation and a write number.
+    pub fn is_storable(self) -> bool {
+        self.0 >> VERSION_BITS == 0
+    }
+
+    /// The grant under which it was written; the last one for a cut that no block can have.
     pub fn generation(self) -> Generation {
-        Generation((self.0 >> SEQ_BITS) as u32)
+        Generation((self.0 >> SEQ_BITS) as u32).min(Generation::MAX)
     }
 
     /// The write number within that grant.
@@ -354,7 +361,8 @@ mod tests {
         assert_eq!(v(7, 9).seq().get(), 9);
         assert_eq!(Version::from_bits(v(7, 9).to_bits()), v(7, 9));
         assert!(Generation::new(1 << 24).is_none());
-        assert!(Seq::new(1 << 40).is_none());
+        assert!(Seq::new(1 << 36).is_none());
+        assert!(Version::end_of(Generation::MAX).is_storable() && !Version::from_bits(1 << 60).is_storable());
         assert_eq!(Generation::MAX.next(), None);
     }
 

@@ -47,8 +47,10 @@ pub const SPANS_MAX: usize = 1024;
 /// A table in which so many spans belong to no view takes no rollback. That leaves room for snapshots.
 pub const DEAD_SPANS_MAX: usize = (SPANS_MAX - VIEWS_MAX) / 2;
 
-/// Bits of a version that hold the write number; the others hold the generation.
-pub const SEQ_BITS: u32 = 40;
+/// Bits of a version that hold the write number.
+pub const SEQ_BITS: u32 = 36;
+/// Bits of a version: generation and write number. An index entry of the store needs the other four for its place.
+pub const VERSION_BITS: u32 = 60;
 
 /// Bytes of a frame's header.
 pub const FRAME_HEADER_BYTES: usize = 64;

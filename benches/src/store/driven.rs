@@ -244,7 +244,7 @@ pub(crate) fn range(block: u64, blocks: u32) -> BlockRange {
 
 pub(crate) fn version(seq: u64) -> Version {
     let generation = Generation::new(1).expect("not zero");
-    Version::new(generation, Seq::new(seq).expect("a bench writes less than 2^40 times"))
+    Version::new(generation, Seq::new(seq).expect("a bench writes less than 2^36 times"))
 }
 
 /// A fresh store on a device that does nothing, with its replica.

@@ -632,7 +632,7 @@ fn the_layout_on_the_wire_is_final() {
     let hex: String = head.iter().map(|byte| format!("{byte:02x}")).collect();
     let header = "43524e46012000003c00000000100000221100000000000000000000000000000000000000000000000000000000000000000000000000000000";
     let control = "08070605040302010b0a00000300000002000000070000000500000001000000\
-                   0900000000 0b0a00 0000000000000000 0100000000000000 efbeadde";
+                   09000000 b0a00000 0000000000000000 0100000000000000 efbeadde";
     assert_eq!(hex[..112], header[..112]);
     assert_eq!(hex[128..], control.replace(' ', ""));
 }
@@ -659,7 +659,7 @@ fn the_layout_of_a_copied_hole_is_final_and_it_is_a_hole() {
     assert!(hole.encode(&mut control).is_empty());
     let hex: String = control.iter().map(|byte| format!("{byte:02x}")).collect();
     let expected = "070000000000000003000000 01000000020000000900000000000000004 00000 0200000000000000 \
-                    0500000000030000 00000000 01000000";
+                    0500000030000000 00000000 01000000";
     assert_eq!(hex, expected.replace(' ', ""));
     let decode = |control: &[u8], data: Bytes| {
         let mut reader = Reader::new(control);

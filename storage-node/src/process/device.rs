@@ -132,6 +132,9 @@ impl Device {
         tracing::info!(
             path = %path.display(), %address, advertised, blocks = geometry.blocks, %write_cache, "device"
         );
+        if let Some(unused) = crate::store::Unused::of(geometry, identity) {
+            tracing::warn!(path = %path.display(), "{unused}");
+        }
         if write_cache.by_operator && !write_cache.volatile {
             let found = if write_cache.detected_volatile {
                 "a volatile one"

@@ -59,9 +59,9 @@ pub(crate) struct Engine {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Opening {
     /// The file system promises room for the log and a checkpoint. The checkpoint header at this place is to be erased.
-    Room(Option<u32>),
+    Room(Option<u64>),
     /// What was read becomes durable. Nothing is written before. The same.
-    Flush(Option<u32>),
+    Flush(Option<u64>),
     /// The batch that ends recovery becomes durable.
     Batch,
     Done,
@@ -94,7 +94,7 @@ impl Engine {
     }
 
     /// Begins to write. The checkpoint header at `erase`, if there is one, was not chosen.
-    pub(crate) fn open(&mut self, now: Time, erase: Option<u32>) {
+    pub(crate) fn open(&mut self, now: Time, erase: Option<u64>) {
         if self.cx.limits.takes_room && !self.cx.space.limit_to_room() {
             self.opening = Opening::Room(erase);
         } else {
@@ -105,7 +105,7 @@ impl Engine {
     /// First makes durable what recovery believed: if only the process had ended, it may have read a header or a record
     /// that the device has in its cache alone. Were it lost with the power after what follows it was written, the
     /// device would have no checkpoint, or a record whose predecessor is missing.
-    fn make_durable(&mut self, now: Time, erase: Option<u32>) {
+    fn make_durable(&mut self, now: Time, erase: Option<u64>) {
         if self.cx.has_volatile_cache {
             self.opening = Opening::Flush(erase);
             self.cx.io.begin_flush(Purpose::BelievedFlush);
@@ -114,7 +114,7 @@ impl Engine {
         }
     }
 
-    fn end_recovery(&mut self, now: Time, erase: Option<u32>) {
+    fn end_recovery(&mut self, now: Time, erase: Option<u64>) {
         self.opening = Opening::Batch;
         self.log.end_recovery(now, &mut self.cx, &self.checkpoints, erase);
     }

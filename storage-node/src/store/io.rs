@@ -61,18 +61,18 @@ impl Io {
         self.unflushed.is_none()
     }
 
-    pub(crate) fn begin_read(&mut self, purpose: Purpose, place: u32, blocks: u32) {
-        let token = self.read_at(DeviceBlock(place.into()), blocks);
+    pub(crate) fn begin_read(&mut self, purpose: Purpose, place: u64, blocks: u32) {
+        let token = self.read_at(DeviceBlock(place), blocks);
         self.in_flight.insert(token, purpose);
     }
 
-    pub(crate) fn begin_write(&mut self, purpose: Purpose, place: u32, buffers: Vec<Bytes>) {
+    pub(crate) fn begin_write(&mut self, purpose: Purpose, place: u64, buffers: Vec<Bytes>) {
         let token = self.write(place, buffers, false);
         self.in_flight.insert(token, purpose);
     }
 
     /// The one write of a batch, durable when it ends.
-    pub(crate) fn begin_durable_batch(&mut self, place: u32, buffers: Vec<Bytes>) {
+    pub(crate) fn begin_durable_batch(&mut self, place: u64, buffers: Vec<Bytes>) {
         let token = self.write(place, buffers, true);
         self.in_flight.insert(token, Purpose::DurableBatch);
     }
@@ -114,13 +114,13 @@ impl Io {
     }
 
     /// A write; with `durable` it is durable when it ends, without a flush.
-    pub(crate) fn write(&mut self, place: u32, buffers: Vec<Bytes>, durable: bool) -> u64 {
+    pub(crate) fn write(&mut self, place: u64, buffers: Vec<Bytes>, durable: bool) -> u64 {
         let token = self.token();
         debug_assert!(buffers.iter().all(|buffer| cairn_proto::buffer::is_aligned(buffer)));
         self.counters.device_writes += 1;
         self.actions.push_back(StoreAction::Disk(DiskOp::Write {
             token,
-            at: DeviceBlock(place.into()),
+            at: DeviceBlock(place),
             buffers,
             durable,
         }));
@@ -142,13 +142,13 @@ impl Io {
 /// Buffers that go to the device, put together into as few writes as possible.
 #[derive(Debug, Default)]
 pub(crate) struct WriteList {
-    writes: Vec<(u32, Vec<Bytes>)>,
-    end: u32,
+    writes: Vec<(u64, Vec<Bytes>)>,
+    end: u64,
 }
 
 impl WriteList {
-    pub(crate) fn push(&mut self, place: u32, buffer: Bytes) {
-        let blocks = (buffer.len() / BLOCK_BYTES) as u32;
+    pub(crate) fn push(&mut self, place: u64, buffer: Bytes) {
+        let blocks = (buffer.len() / BLOCK_BYTES) as u64;
         match self.writes.last_mut() {
             Some((_, buffers)) if self.end == place && buffers.len() < WRITE_BUFFERS_MAX => buffers.push(buffer),
             _ => self.writes.push((place, vec![buffer])),
@@ -156,7 +156,7 @@ impl WriteList {
         self.end = place + blocks;
     }
 
-    pub(crate) fn into_writes(self) -> Vec<(u32, Vec<Bytes>)> {
+    pub(crate) fn into_writes(self) -> Vec<(u64, Vec<Bytes>)> {
         self.writes
     }
 }

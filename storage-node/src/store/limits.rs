@@ -89,9 +89,9 @@ pub const REPLAY_BATCHES_MAX: usize = 64;
 pub const MAP_PAGE_BLOCKS: u64 = BLOCK_BYTES as u64 * 8;
 /// The shortest device that can be formatted, in blocks (1 MiB).
 pub const DEVICE_BLOCKS_MIN: u64 = 256;
-/// The longest part of a device that is used, in blocks (just under 16 TiB): places are 32 bits, the last of which are
-/// reserved.
-pub const DEVICE_BLOCKS_MAX: u64 = 0xffff_ff00;
+/// The longest part of a device that is used, in blocks (just under 256 TiB): an index entry has 36 bits for a place,
+/// and the last numbers are reserved.
+pub const DEVICE_BLOCKS_MAX: u64 = (1 << 36) - 256;
 
 /// Changed index pages that there may be however little memory the index has.
 const DIRTY_PAGES_MIN: usize = 64;
@@ -247,7 +247,6 @@ const _: () = assert!(
     MOVE_RUNS_MAX <= PAGE_ENTRIES / MOVE_EXTENT_BLOCKS,
     "what was moved is not fragmented"
 );
-const _: () = assert!(DEVICE_BLOCKS_MAX < u32::MAX as u64 - 16);
 
 #[cfg(test)]
 mod tests {

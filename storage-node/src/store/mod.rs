@@ -4,7 +4,7 @@ pub mod api;
 mod commit;
 mod context;
 mod engine;
-mod format;
+pub(crate) mod format;
 mod index;
 pub mod inspect;
 mod io;
@@ -26,7 +26,7 @@ use cairn_proto::views::StampedTable;
 pub use api::{Note, StoreAction, StoreError, StoreReply, StoreRequest, Subject, Ticket, ViewUsage};
 pub use format::formatter::Formatter;
 pub use format::scrub_state::{ScrubCursor, ScrubState};
-pub use format::superblock::{self, Identity, Probe, Superblock, probe};
+pub use format::superblock::{self, Identity, Probe, Superblock, Unused, probe};
 pub use limits::StoreLimits;
 pub use status::{Counters, FormatParams, OpenError, OpenExpectation, Progress, ReplicaInfo, Space, StoreState};
 

@@ -59,7 +59,7 @@ pub(super) struct Recovery {
     /// Whether blocks that nobody needs are looked for.
     sweeps: bool,
     /// Superblock copies that are to be written anew.
-    mends: Vec<(u32, Bytes)>,
+    mends: Vec<(u64, Bytes)>,
     loaded: Loaded,
 }
 
@@ -76,14 +76,14 @@ struct Loaded {
     /// A page or leaf was found broken while the log was read: what it gave back is not known.
     index_lost: bool,
     lost_parts: LostParts,
-    directory: Vec<u32>,
+    directory: Vec<u64>,
     /// Blocks of metadata of the checkpoint.
-    metadata: Vec<u32>,
+    metadata: Vec<u64>,
     /// Where the log is read on.
     place: LogPlace,
     log: LogRead,
-    log_pages: Vec<(u64, Vec<u32>)>,
-    stale: Vec<u32>,
+    log_pages: Vec<(u64, Vec<u64>)>,
+    stale: Vec<u64>,
     /// Copies of pages of the map that are not what was written, though the other ones are.
     map_copies_damaged: u64,
 }
@@ -108,7 +108,7 @@ enum Phase {
     /// First copies of all pages of the map, then the second ones.
     Map(Vec<(MapPage, MapHome)>),
     RecordFirst,
-    RecordRest(Vec<u32>, Bytes),
+    RecordRest(Vec<u64>, Bytes),
     /// Leaves and index pages for records that are to be applied.
     Pages(Vec<Wanted>, VecDeque<ReadRecord>, After),
     /// The places where a record may stand that was written after a damaged one.
@@ -123,7 +123,7 @@ pub(super) enum Outcome {
     Working,
     Refused(OpenError),
     /// The engine, and the checkpoint slot to be erased.
-    Ready(Box<Engine>, Option<u32>),
+    Ready(Box<Engine>, Option<u64>),
 }
 
 impl Recovery {
@@ -309,13 +309,13 @@ impl Recovery {
         let expected = Superblock { copy, ..*found };
         if is_damaged(block, &expected) {
             let place = Superblock::copies(found.identity.blocks)[usize::from(copy)];
-            self.mends.push((place.0 as u32, expected.encode()));
+            self.mends.push((place.0, expected.encode()));
         }
     }
 
     /// The first block after the space.
-    fn end(&self) -> u32 {
-        (self.identity.expect("the superblock was read").blocks - 1) as u32
+    fn end(&self) -> u64 {
+        self.identity.expect("the superblock was read").blocks - 1
     }
 
     fn try_checkpoint(&mut self, words: &str) -> Result<(), OpenError> {
@@ -339,7 +339,7 @@ impl Recovery {
         };
         self.loaded.header = Some(header);
         self.phase = Phase::Directory;
-        let first = (header.directory_blocks > 0).then_some(u64::from(header.directory));
+        let first = (header.directory_blocks > 0).then_some(header.directory);
         self.read(first.into_iter().collect());
         Ok(())
     }
@@ -352,7 +352,7 @@ impl Recovery {
         let (header, end) = (self.header(), self.end());
         if let Some(result) = results.pop() {
             let index = self.loaded.directory.len() as u32;
-            let place = self.reads.first_place() as u32;
+            let place = self.reads.first_place();
             let block = result
                 .ok()
                 .and_then(|block| decode_block(&block, header.root_of(), index, end).ok());
@@ -367,7 +367,7 @@ impl Recovery {
             }
             if block.next != 0 && index + 1 < header.directory_blocks {
                 self.phase = Phase::Directory;
-                self.read(vec![block.next.into()]);
+                self.read(vec![block.next]);
                 return Ok(());
             }
         }
@@ -386,11 +386,10 @@ impl Recovery {
                 .try_checkpoint("the checkpoint's directory counts blocks of layers that their replica does not have");
         }
         let places = (0..2).flat_map(|copy| homes.iter().map(move |(_, home)| home.places[copy]));
-        let places: Vec<u32> = places.collect();
-        let wanted = places.iter().map(|place| u64::from(*place)).collect();
-        self.loaded.metadata.extend(places);
+        let places: Vec<u64> = places.collect();
+        self.loaded.metadata.extend(&places);
         self.phase = Phase::Map(homes);
-        self.read(wanted);
+        self.read(places);
         Ok(())
     }
 
@@ -409,16 +408,14 @@ impl Recovery {
                 }
             }
         }
-        let end = u64::from(self.end());
+        let end = self.end();
         let bits = self.loaded.map.marked().words().len() as u64 * 64;
         let outside = (0..SPACE_START).chain(end..bits);
         let header = self.header();
         let expected = header.data_blocks.checked_add(header.index_blocks);
         self.loaded.data_blocks = header.data_blocks;
         if expected != Some(self.loaded.map.marked().count())
-            || outside
-                .into_iter()
-                .any(|block| self.loaded.map.marked().get(block as u32))
+            || outside.into_iter().any(|block| self.loaded.map.marked().get(block))
         {
             return self.try_checkpoint("the free-space map does not agree with its checkpoint");
         }
@@ -427,7 +424,7 @@ impl Recovery {
     }
 
     /// `swept` were in the map, and nobody needs them; `None` if that is not known.
-    fn finish(&mut self, discarded: bool, swept: Option<BTreeSet<u32>>) -> Outcome {
+    fn finish(&mut self, discarded: bool, swept: Option<BTreeSet<u64>>) -> Outcome {
         let identity = self.identity.expect("the superblock was read");
         let header = self.header();
         let mut loaded = std::mem::replace(&mut self.loaded, Loaded::empty(0, &self.limits));
@@ -436,20 +433,17 @@ impl Recovery {
         if loaded.index_lost {
             loaded.forget_reused();
         }
-        let mut allocator = Allocator::with_taken(
-            SPACE_START..u64::from(self.end()),
-            loaded.map.marked(),
-            self.limits.region_blocks,
-        );
+        let mut allocator =
+            Allocator::with_taken(SPACE_START..self.end(), loaded.map.marked(), self.limits.region_blocks);
         let log_pages = loaded.log_pages.iter().flat_map(|(_, pages)| pages);
         let metadata = loaded.metadata.iter().chain(&loaded.stale);
         for place in metadata.chain(log_pages) {
             // A page may be listed more than once: it is taken once.
             allocator.take(*place);
-            used_end = used_end.max(u64::from(*place) + 1);
+            used_end = used_end.max(*place + 1);
         }
         used_end = used_end.max(loaded.map.marked().end());
-        used_end = used_end.max(orphans.last().map_or(0, |place| u64::from(*place) + 1));
+        used_end = used_end.max(orphans.last().map_or(0, |place| *place + 1));
         // The header counts zeroes too: were they taken for used, each start would write more beyond them.
         let written_end = header.used_end.max(used_end);
         if self.limits.zero_ahead {
@@ -504,7 +498,7 @@ impl Recovery {
             lost_parts: loaded.lost_parts,
         });
         let other = header.slot().other();
-        let erase = self.slots_used.contains(&other).then_some(other.place().0 as u32);
+        let erase = self.slots_used.contains(&other).then_some(other.place().0);
         Outcome::Ready(Box::new(engine), erase)
     }
 }
@@ -589,7 +583,7 @@ impl Loaded {
     }
 
     /// Accounts for what changes did to space. Fails with a block that is counted twice.
-    fn account(&mut self, effects: Effects) -> Result<(), u32> {
+    fn account(&mut self, effects: Effects) -> Result<(), u64> {
         let used = effects.used.into_iter().map(|place| (place, true, 1));
         let freed = effects.freed.into_iter().map(|place| (place, false, -1));
         let stale = effects.stale.iter().map(|place| (*place, false, 0));

@@ -69,14 +69,14 @@ pub enum OpenError {
     /// A block of the log can't be read: acknowledged writes may stand there.
     LogUnreadable {
         /// The block of the device.
-        place: u32,
+        place: u64,
         /// What the device said.
         error: DiskError,
     },
     /// A commit of the log is gone that was acknowledged: a later one is there.
     LogDamaged {
         /// The block of the device where it should stand.
-        place: u32,
+        place: u64,
         /// The commit.
         commit: u64,
         /// The later commit that was found.
@@ -206,11 +206,11 @@ pub struct LostParts {
     pub count: u64,
     /// The blocks of the device where they stand, with what the device says to a read; nothing where what it reads is
     /// not what was written.
-    pub noted: Vec<(u32, Option<DiskError>)>,
+    pub noted: Vec<(u64, Option<DiskError>)>,
 }
 
 impl LostParts {
-    pub(super) fn note(&mut self, place: u32, error: Option<DiskError>) {
+    pub(super) fn note(&mut self, place: u64, error: Option<DiskError>) {
         self.count += 1;
         if self.noted.len() < LOST_PARTS_NOTED_MAX {
             self.noted.push((place, error));

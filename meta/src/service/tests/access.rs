@@ -521,7 +521,7 @@ async fn only_the_holder_gets_a_task_and_only_its_answer_counts() {
         tokio::spawn(async move { client.attend_as(cairn_proto::ids::ClientId([1; 16]), sender).await });
         tasks
     });
-    let cut = (1 << 40) + 9;
+    let cut = (1 << cairn_proto::limits::SEQ_BITS) + 9;
     let answering = tokio::time::timeout(Duration::from_secs(60), async {
         let task = tasks.recv().await.unwrap().remove(0);
         for (client, cut) in [(&admin, cut + 1), (&holder, cut)] {

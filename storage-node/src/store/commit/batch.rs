@@ -46,7 +46,7 @@ pub(crate) struct Log {
 struct Batch {
     requests: Vec<(Ticket, Time)>,
     records: PendingRecords,
-    record_pages: Vec<u32>,
+    record_pages: Vec<u64>,
     /// Blocks of data in it.
     blocks: u32,
     log: LogPosition,
@@ -183,7 +183,7 @@ impl Log {
     /// Sends the batch that ends recovery. What was not believed can't come back after it, and the checkpoint that was
     /// not chosen, whose header stands at `erase` if there is one, can't be chosen once its blocks are used for
     /// something else.
-    pub(crate) fn end_recovery(&mut self, now: Time, cx: &mut Context, checkpoints: &Checkpoints, erase: Option<u32>) {
+    pub(crate) fn end_recovery(&mut self, now: Time, cx: &mut Context, checkpoints: &Checkpoints, erase: Option<u64>) {
         // The erasing belongs to the batch, and goes first: so the batch sees that one flush is to cover both.
         if let Some(place) = erase {
             let zeroes = vec![BlockBuf::zeroed(1).freeze()];
@@ -343,7 +343,7 @@ impl Log {
 }
 
 /// Sends the writes of a batch.
-fn send_writes(cx: &mut Context, writes: Vec<(u32, Vec<Bytes>)>) {
+fn send_writes(cx: &mut Context, writes: Vec<(u64, Vec<Bytes>)>) {
     // One write is durable by itself in less time than a write and then a flush take, and with fewer wake-ups. Whatever
     // else the batch relies on must be durable already: only a flush would take care of that.
     let planted = cx.limits.planted;
@@ -368,7 +368,7 @@ fn free_early(cx: &mut Context, drafts: &[Draft]) -> bool {
             Draft::Ready(_) => return false,
         };
         let shown = cx.index.shown(at).expect("the batch was planned");
-        let places: Vec<u32> = shown.entries(true).filter_map(|entry| entry.data_place()).collect();
+        let places: Vec<u64> = shown.entries(true).filter_map(|entry| entry.data_place()).collect();
         drop(shown);
         places.iter().for_each(|place| cx.space.allocator.release(*place));
         cx.space.mark_data(&places, false);
@@ -396,7 +396,7 @@ impl Extents {
                 place: front.place,
                 count: count.min(front.count),
             };
-            front.place += piece.count;
+            front.place = piece.end();
             front.count -= piece.count;
             if front.count == 0 {
                 self.left.pop();
@@ -409,7 +409,7 @@ impl Extents {
 }
 
 /// Gives each draft its place. Returns the records, and the data with where it goes.
-fn place_drafts(drafts: Vec<Draft>, extents: &mut Extents) -> (Vec<Record>, Few<(u32, Bytes)>) {
+fn place_drafts(drafts: Vec<Draft>, extents: &mut Extents) -> (Vec<Record>, Few<(u64, Bytes)>) {
     let mut data = Few::with_capacity(drafts.len());
     let mut records = Vec::with_capacity(drafts.len());
     for draft in drafts {
@@ -431,9 +431,7 @@ fn place_drafts(drafts: Vec<Draft>, extents: &mut Extents) -> (Vec<Record>, Few<
                 });
             }
             Draft::Copy { at, blocks, bytes } => {
-                let mut places = taken
-                    .iter()
-                    .flat_map(|extent| extent.place..extent.place + extent.count);
+                let mut places = taken.iter().flat_map(|extent| extent.places());
                 let entry = |block: &BlockState| match block.content {
                     Content::Data(checksum) => {
                         let place = places.next().expect("a place for each block of data");
@@ -456,7 +454,7 @@ fn hole_entry(hole: Hole, version: Version) -> Entry {
     Uniform { hole, version }.entry()
 }
 
-fn place_bytes(data: &mut Few<(u32, Bytes)>, extents: &[Extent], bytes: Bytes) {
+fn place_bytes(data: &mut Few<(u64, Bytes)>, extents: &[Extent], bytes: Bytes) {
     let mut bytes = align(bytes);
     for extent in extents {
         data.push((extent.place, bytes.split_to(extent.count as usize * BLOCK_BYTES)));
@@ -464,11 +462,11 @@ fn place_bytes(data: &mut Few<(u32, Bytes)>, extents: &[Extent], bytes: Bytes) {
 }
 
 /// Record pages, each run of places as one buffer.
-fn push_pages(writes: &mut WriteList, places: &[u32], content: &Bytes) {
+fn push_pages(writes: &mut WriteList, places: &[u64], content: &Bytes) {
     let mut first = 0;
     while first < places.len() {
         let run = (first..places.len())
-            .take_while(|i| places[*i] == places[first] + (*i - first) as u32)
+            .take_while(|i| places[*i] == places[first] + (*i - first) as u64)
             .count();
         writes.push(
             places[first],

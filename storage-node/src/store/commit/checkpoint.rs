@@ -39,22 +39,22 @@ struct Checkpoint {
     /// Blocks of the root beyond those that every checkpoint has room for.
     spare_blocks: u64,
     /// Blocks of the root that were encoded.
-    directory: Vec<u32>,
+    directory: Vec<u64>,
     /// Where the next one goes.
-    directory_next: Option<u32>,
+    directory_next: Option<u64>,
     /// Pages of the map that were encoded and have no places yet: number, CRC, content.
     map_pages: Vec<(MapPage, u32, Bytes)>,
     to_write: VecDeque<ToWrite>,
     in_flight: usize,
     blocks: u64,
     /// Metadata of the checkpoint before it that it does without.
-    stale: Vec<u32>,
+    stale: Vec<u64>,
 }
 
 /// A block on its way to the device.
 #[derive(Debug)]
 struct ToWrite {
-    place: u32,
+    place: u64,
     block: Bytes,
     /// It begins a write of its own: what was queued before it must not share one with it.
     apart: bool,
@@ -85,11 +85,11 @@ pub(crate) struct Checkpoints {
     /// The last commit that it has.
     covered: u64,
     /// Its directory's blocks.
-    directory: Vec<u32>,
+    directory: Vec<u64>,
     /// Metadata that only the one before the last has.
-    held: Vec<u32>,
+    held: Vec<u64>,
     /// Record pages that are not free yet, by commit.
-    log_pages: VecDeque<(u64, Vec<u32>)>,
+    log_pages: VecDeque<(u64, Vec<u64>)>,
     log_page_count: u64,
     /// Record pages since the last checkpoint began.
     log_pages_since: u64,
@@ -112,9 +112,9 @@ pub(crate) struct FoundCheckpoint {
     /// The last commit that it has.
     pub(crate) covered: u64,
     /// Its directory's blocks.
-    pub(crate) directory: Vec<u32>,
+    pub(crate) directory: Vec<u64>,
     /// Record pages after it, by commit.
-    pub(crate) log_pages: Vec<(u64, Vec<u32>)>,
+    pub(crate) log_pages: Vec<(u64, Vec<u64>)>,
 }
 
 /// Blocks for the log that are never given to anything else: a batch's record and what comes after it.
@@ -160,17 +160,17 @@ impl Checkpoints {
     }
 
     /// Its directory's blocks.
-    pub(crate) fn directory(&self) -> &[u32] {
+    pub(crate) fn directory(&self) -> &[u64] {
         &self.directory
     }
 
     /// Metadata that only the one before the last has.
-    pub(crate) fn held(&self) -> &[u32] {
+    pub(crate) fn held(&self) -> &[u64] {
         &self.held
     }
 
     /// Record pages that are not free yet.
-    pub(crate) fn log_pages(&self) -> impl Iterator<Item = u32> {
+    pub(crate) fn log_pages(&self) -> impl Iterator<Item = u64> {
         self.log_pages.iter().flat_map(|(_, pages)| pages.iter().copied())
     }
 
@@ -262,7 +262,7 @@ impl Checkpoints {
     }
 
     /// The batch with these record pages is durable.
-    pub(crate) fn note_batch(&mut self, commit: u64, record_pages: Vec<u32>) {
+    pub(crate) fn note_batch(&mut self, commit: u64, record_pages: Vec<u64>) {
         let pages = record_pages.len() as u64;
         self.log_page_count += pages;
         self.log_pages_since += pages;
@@ -285,9 +285,7 @@ impl Checkpoints {
         let parts = cx.index.parts();
         let page_places = take_metadata(&mut cx.space, parts.pages_dirty);
         let leaf_places = take_metadata(&mut cx.space, parts.leaves_dirty);
-        let places = page_places
-            .iter()
-            .flat_map(|extent| extent.place..extent.place + extent.count);
+        let places = page_places.iter().flat_map(|extent| extent.places());
         cx.space.mark_index(places);
         cx.space.map_mut().freeze();
         let mut writer = DirectoryWriter::default();
@@ -380,7 +378,7 @@ impl Checkpoints {
     /// All that the header will point to is durable.
     pub(crate) fn flushed(&mut self, cx: &mut Context) {
         let header = self.being_written().header;
-        let place = header.slot().place().0 as u32;
+        let place = header.slot().place().0;
         cx.io.begin_write(Purpose::HeaderWrite, place, vec![header.encode()]);
     }
 
@@ -415,13 +413,13 @@ fn take_metadata(space: &mut SpaceMap, count: usize) -> Vec<Extent> {
     while left > 0 {
         let extent = space.take_elsewhere(left);
         left -= extent.count;
-        space.note_used(u64::from(extent.place + extent.count));
+        space.note_used(extent.end());
         extents.push(extent);
     }
     extents
 }
 
-fn take_one(space: &mut SpaceMap) -> u32 {
+fn take_one(space: &mut SpaceMap) -> u64 {
     take_metadata(space, 1)[0].place
 }
 
@@ -505,7 +503,7 @@ impl Checkpoint {
     fn place_map_pages(&mut self, space: &mut SpaceMap) {
         let pages = std::mem::take(&mut self.map_pages);
         let mut places: [VecDeque<Extent>; 2] = [(); 2].map(|()| take_metadata(space, pages.len()).into());
-        let homes: Vec<[u32; 2]> = pages
+        let homes: Vec<[u64; 2]> = pages
             .iter()
             .map(|_| {
                 places
@@ -549,7 +547,7 @@ impl Checkpoint {
         self.header.directory_blocks = self.directory.len() as u32;
     }
 
-    fn queue(&mut self, place: u32, block: Bytes) {
+    fn queue(&mut self, place: u64, block: Bytes) {
         self.to_write.push_back(ToWrite {
             place,
             block,
@@ -558,12 +556,12 @@ impl Checkpoint {
     }
 
     /// The next write: blocks that follow each other.
-    fn next_write(&mut self) -> Option<(u32, Vec<Bytes>)> {
+    fn next_write(&mut self) -> Option<(u64, Vec<Bytes>)> {
         let ToWrite { place, block, .. } = self.to_write.pop_front()?;
         let mut buffers = vec![block];
         while buffers.len() < CHECKPOINT_WRITE_BLOCKS_MAX {
             match self.to_write.front() {
-                Some(next) if !next.apart && next.place == place + buffers.len() as u32 => {}
+                Some(next) if !next.apart && next.place == place + buffers.len() as u64 => {}
                 _ => break,
             }
             buffers.extend(self.to_write.pop_front().map(|next| next.block));

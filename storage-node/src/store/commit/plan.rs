@@ -186,6 +186,7 @@ pub(crate) fn check_request(request: &StoreRequest) -> Result<(), StoreError> {
             if *version == Version::ZERO {
                 return Err(StoreError::Invalid("a write has a version"));
             }
+            check_version(*version)?;
             match content {
                 WriteContent::Data { bytes, checksums } => {
                     check_blocks(range)?;
@@ -233,6 +234,13 @@ pub(crate) fn check_request(request: &StoreRequest) -> Result<(), StoreError> {
 fn check_copied(block: &BlockState) -> Result<(), StoreError> {
     if block.version == Version::ZERO && matches!(block.content, Content::Data(_) | Content::Zero) {
         return Err(StoreError::Invalid("content has a version"));
+    }
+    check_version(block.version)
+}
+
+fn check_version(version: Version) -> Result<(), StoreError> {
+    if !version.is_storable() {
+        return Err(StoreError::Invalid("a version has 60 bits"));
     }
     Ok(())
 }
@@ -433,7 +441,7 @@ impl Planner<'_> {
     /// Whether what the index says of these blocks can't be true: a block of the device holds two of them, or is not in
     /// the map. To give it back would harm whoever else has it.
     fn contradicts(&self, shown: &Shown<'_>) -> bool {
-        let is_known = |place: u32| self.cx.space.marked().get(place);
+        let is_known = |place: u64| self.cx.space.marked().get(place);
         let (mut last, mut is_rising) = (None, true);
         for place in shown.places() {
             if !is_known(place) {
@@ -445,7 +453,7 @@ impl Planner<'_> {
     }
 
     fn plan_data(&self, shown: &Shown<'_>, at: Target, version: Version) -> Option<Plan> {
-        let applies = |_, held: &Entry| Apply::IfNewer.applies(held.version, version);
+        let applies = |_, held: &Entry| Apply::IfNewer.applies(held.version(), version);
         let cost = |run: &BlockRange| {
             (
                 run.count(),
@@ -543,7 +551,7 @@ impl Planner<'_> {
     }
 }
 
-fn has_twice(mut places: Vec<u32>) -> bool {
+fn has_twice(mut places: Vec<u64>) -> bool {
     places.sort_unstable();
     places.windows(2).any(|pair| pair[0] == pair[1])
 }

@@ -10,7 +10,7 @@ use cairn_proto::limits::BLOCK_BYTES;
 
 use super::crc;
 use crate::store::format::directory::RootOf;
-use crate::store::format::entry::check_place;
+use crate::store::format::place::{check_place, get_place, put_place};
 use crate::store::format::record::LogAhead;
 use crate::store::format::superblock::CHECKPOINT_PLACES;
 
@@ -34,7 +34,7 @@ pub(crate) struct CheckpointHeader {
     /// Where the log goes on.
     pub(crate) ahead: LogAhead,
     /// The first directory block; zero if there is none.
-    pub(crate) directory: u32,
+    pub(crate) directory: u64,
     pub(crate) directory_blocks: u32,
     /// Entries of the directory, by kind.
     pub(crate) seals: u64,
@@ -101,8 +101,8 @@ impl CheckpointHeader {
         out.put_u64(self.sequence);
         out.put_u64(self.covered);
         out.put_u32(self.covered_crc);
-        out.put_u32(self.ahead.next);
-        out.put_u32(self.directory);
+        put_place(&mut out, self.ahead.next);
+        put_place(&mut out, self.directory);
         out.put_u32(self.directory_blocks);
         out.put_u64(self.seals);
         out.put_u64(self.replicas);
@@ -111,7 +111,7 @@ impl CheckpointHeader {
         out.put_u64(self.data_blocks);
         out.put_u64(self.index_blocks);
         out.put_u64(self.used_end);
-        out.put_u32(self.ahead.next_run);
+        put_place(&mut out, self.ahead.next_run);
         out.put_u32(self.ahead.run_left);
         let mut block = BlockBuf::copied_from(&out);
         crc::put(&mut block, CRC_FIELD);
@@ -119,7 +119,7 @@ impl CheckpointHeader {
     }
 
     /// Reads the header in a slot; `None` if it is not a valid one of this device.
-    pub(crate) fn decode(block: &[u8], slot: HeaderSlot, device: DeviceId, end: u32) -> Option<CheckpointHeader> {
+    pub(crate) fn decode(block: &[u8], slot: HeaderSlot, device: DeviceId, end: u64) -> Option<CheckpointHeader> {
         if block.len() != BLOCK_BYTES || !block.starts_with(&MAGIC) || !crc::matches(block, CRC_FIELD) {
             return None;
         }
@@ -127,7 +127,7 @@ impl CheckpointHeader {
         (header.device == device).then_some(header)
     }
 
-    fn decode_fields(block: &[u8], slot: HeaderSlot, end: u32) -> Result<CheckpointHeader, DecodeError> {
+    fn decode_fields(block: &[u8], slot: HeaderSlot, end: u64) -> Result<CheckpointHeader, DecodeError> {
         let mut reader = Reader::new(block);
         reader.array::<8>()?;
         if reader.u16()? != FORMAT {
@@ -147,11 +147,11 @@ impl CheckpointHeader {
             covered: reader.u64()?,
             covered_crc: reader.u32()?,
             ahead: LogAhead {
-                next: reader.u32()?,
+                next: get_place(&mut reader)?,
                 run_left: 0,
                 next_run: 0,
             },
-            directory: reader.u32()?,
+            directory: get_place(&mut reader)?,
             directory_blocks: reader.u32()?,
             seals: reader.u64()?,
             replicas: reader.u64()?,
@@ -161,7 +161,7 @@ impl CheckpointHeader {
             index_blocks: reader.u64()?,
             used_end: reader.u64()?,
         };
-        (header.ahead.next_run, header.ahead.run_left) = (reader.u32()?, reader.u32()?);
+        (header.ahead.next_run, header.ahead.run_left) = (get_place(&mut reader)?, reader.u32()?);
         reader.zeroes(reader.remaining())?;
         header.ahead.check(end)?;
         if header.directory_blocks > 0 {
@@ -171,7 +171,7 @@ impl CheckpointHeader {
         if !counted.contains(&header.sequence) || header.covered >= SEQUENCE_END {
             return Err(DecodeError::Invalid("sequence"));
         }
-        if header.slot() != slot || header.directory_blocks > end || header.used_end > end.into() {
+        if header.slot() != slot || u64::from(header.directory_blocks) > end || header.used_end > end {
             return Err(DecodeError::Invalid("count"));
         }
         Ok(header)

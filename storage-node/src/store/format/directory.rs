@@ -10,8 +10,8 @@ use cairn_proto::ids::{DeviceId, DeviceUuid, Epoch, Generation, GroupId, Incarna
 use cairn_proto::limits::BLOCK_BYTES;
 
 use super::crc;
-use crate::store::format::entry::check_place;
 use crate::store::format::note::{Note, Subject};
+use crate::store::format::place::{check_place, get_place, put_place};
 use crate::store::format::record::{GROUP_BYTES, get_group, put_group};
 use crate::store::format::scrub_state::ScrubState;
 use crate::store::format::views::{VIEWS_ENTRY_BYTES_MAX, ViewsEntry, get_flag};
@@ -139,8 +139,8 @@ impl DirectoryWriter {
         self.add(3, |out| {
             key.encode(out);
             out.put_u8(kind);
-            out.put_bytes(&[0; 3]);
-            out.put_u32(home.place);
+            out.put_u8(0);
+            put_place(out, home.place);
             out.put_u32(home.crc);
         });
     }
@@ -148,7 +148,7 @@ impl DirectoryWriter {
     pub(crate) fn map_page(&mut self, page: MapPage, home: MapHome) {
         self.add(4, |out| {
             out.put_u32(page.0);
-            home.places.iter().for_each(|place| out.put_u32(*place));
+            home.places.iter().for_each(|place| put_place(out, *place));
             out.put_u32(home.crc);
         });
     }
@@ -178,7 +178,7 @@ impl DirectoryWriter {
     }
 
     /// Takes the first of them, for its place in the chain.
-    pub(crate) fn encode_first(&mut self, of: RootOf, index: u32, next: u32) -> Bytes {
+    pub(crate) fn encode_first(&mut self, of: RootOf, index: u32, next: u64) -> Bytes {
         let (payload, count) = self.payloads.pop_front().expect("a block is left");
         encode_block(of, index, next, &payload, count)
     }
@@ -195,7 +195,7 @@ pub(crate) struct RootOf {
     pub(crate) covered: u64,
 }
 
-fn encode_block(of: RootOf, index: u32, next: u32, payload: &[u8], entries: u32) -> Bytes {
+fn encode_block(of: RootOf, index: u32, next: u64, payload: &[u8], entries: u32) -> Bytes {
     let mut out = Vec::with_capacity(BLOCK_BYTES);
     out.put_bytes(&MAGIC);
     out.put_u16(FORMAT);
@@ -205,8 +205,8 @@ fn encode_block(of: RootOf, index: u32, next: u32, payload: &[u8], entries: u32)
     out.put_u64(of.device.incarnation.0);
     out.put_u64(of.sequence);
     out.put_u32(index);
-    out.put_u32(next);
-    out.put_u32(payload.len() as u32);
+    put_place(&mut out, next);
+    out.put_u16(payload.len() as u16);
     out.put_u32(entries);
     out.put_u64(of.covered);
     out.put_bytes(payload);
@@ -219,12 +219,12 @@ fn encode_block(of: RootOf, index: u32, next: u32, payload: &[u8], entries: u32)
 #[derive(Clone, Debug)]
 pub(crate) struct DirectoryBlock {
     /// Zero at the end.
-    pub(crate) next: u32,
+    pub(crate) next: u64,
     pub(crate) entries: Vec<DirectoryEntry>,
 }
 
 /// Reads block `index` of the directory of a checkpoint. `end` is the first block after the space.
-pub(crate) fn decode_block(block: &[u8], of: RootOf, index: u32, end: u32) -> Result<DirectoryBlock, DecodeError> {
+pub(crate) fn decode_block(block: &[u8], of: RootOf, index: u32, end: u64) -> Result<DirectoryBlock, DecodeError> {
     if block.len() != BLOCK_BYTES || !block.starts_with(&MAGIC) {
         return Err(DecodeError::Invalid("magic"));
     }
@@ -245,11 +245,11 @@ pub(crate) fn decode_block(block: &[u8], of: RootOf, index: u32, end: u32) -> Re
     if written_by != of.device || (reader.u64()?, reader.u32()?) != (of.sequence, index) {
         return Err(DecodeError::Invalid("place in the chain"));
     }
-    let next = reader.u32()?;
+    let next = get_place(&mut reader)?;
     if next != 0 {
         check_place(next, end)?;
     }
-    let bytes = reader.count("payload", PAYLOAD_BYTES)?;
+    let bytes = usize::from(reader.u16()?);
     let count = reader.u32()?;
     if reader.u64()? != of.covered {
         return Err(DecodeError::Invalid("commit of the checkpoint"));
@@ -266,7 +266,7 @@ pub(crate) fn decode_block(block: &[u8], of: RootOf, index: u32, end: u32) -> Re
     Ok(DirectoryBlock { next, entries })
 }
 
-fn decode_entry(reader: &mut Reader<'_>, end: u32) -> Result<DirectoryEntry, DecodeError> {
+fn decode_entry(reader: &mut Reader<'_>, end: u64) -> Result<DirectoryEntry, DecodeError> {
     let number = reader.u8()?;
     reader.zeroes(1)?;
     let bytes = usize::from(reader.u16()?);
@@ -282,8 +282,8 @@ fn decode_entry(reader: &mut Reader<'_>, end: u32) -> Result<DirectoryEntry, Dec
         3 => {
             let key = ChunkKey::decode(&mut body)?;
             let kind = body.u8()?;
-            body.zeroes(3)?;
-            let (place, crc) = (body.u32()?, body.u32()?);
+            body.zeroes(1)?;
+            let (place, crc) = (get_place(&mut body)?, body.u32()?);
             let state = match kind {
                 1 => {
                     check_place(place, end)?;
@@ -296,7 +296,7 @@ fn decode_entry(reader: &mut Reader<'_>, end: u32) -> Result<DirectoryEntry, Dec
         }
         4 => {
             let page = MapPage(body.u32()?);
-            let places = [body.u32()?, body.u32()?];
+            let places = [get_place(&mut body)?, get_place(&mut body)?];
             places.iter().try_for_each(|place| check_place(*place, end))?;
             if places[0] == places[1] {
                 return Err(DecodeError::Invalid("both copies of a page at one place"));
@@ -386,7 +386,7 @@ const KNOWN_ENTRY_BYTES: usize = HEAD_BYTES + 12 + Known::BYTES;
 const CHANGED_ENTRY_BYTES: usize = HEAD_BYTES + KEY_BYTES + Changed::BYTES;
 const LEAF_ENTRY_BYTES: usize = HEAD_BYTES + KEY_BYTES + 12;
 const REPLICA_ENTRY_BYTES: usize = HEAD_BYTES + GROUP_BYTES + 32;
-const MAP_ENTRY_BYTES: usize = HEAD_BYTES + 16;
+const MAP_ENTRY_BYTES: usize = HEAD_BYTES + 20;
 /// The largest entry, notes and tables aside.
 const ENTRY_BYTES_MAX: usize = REPLICA_ENTRY_BYTES;
 
@@ -398,7 +398,7 @@ mod tests {
     use crate::store::limits::StoreLimits;
     use cairn_proto::ids::{ChunkIndex, GroupIndex};
 
-    const END: u32 = 10_000;
+    const END: u64 = 10_000;
 
     fn device() -> DeviceId {
         DeviceId {
@@ -459,7 +459,7 @@ mod tests {
                 0 => None,
                 1 => Some(LeafState::Broken),
                 _ => Some(LeafState::OnDisk(Home {
-                    place: prng.between(4, u64::from(END) - 1) as u32,
+                    place: prng.between(4, END - 1),
                     crc: prng.next_u64() as u32,
                 })),
             };
@@ -492,7 +492,7 @@ mod tests {
             writer.blocks()
         );
         let count = writer.blocks() as u32;
-        let next = |i| if i + 1 < count { 101 + i } else { 0 };
+        let next = |i| if i + 1 < count { 101 + u64::from(i) } else { 0 };
         (0..count).map(|i| writer.encode_first(root(), i, next(i))).collect()
     }
 
@@ -507,7 +507,7 @@ mod tests {
             let mut map_pages = 0;
             for (i, block) in blocks.iter().enumerate() {
                 let read = decode_block(block, root(), i as u32, END).unwrap();
-                prop_assert_eq!(read.next, if i + 1 < blocks.len() { 101 + i as u32 } else { 0 });
+                prop_assert_eq!(read.next, if i + 1 < blocks.len() { 101 + i as u64 } else { 0 });
                 for entry in read.entries {
                     match entry {
                         DirectoryEntry::MapPage(page, home) => {

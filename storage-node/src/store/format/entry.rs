@@ -1,79 +1,100 @@
 //! What the index says of one block: sixteen bytes, the same in index pages and in copy records.
 
+use std::fmt;
+
 use cairn_proto::block::{BlockState, Content};
 use cairn_proto::checksum::Checksum;
 use cairn_proto::codec::{DecodeError, Put, Reader};
 use cairn_proto::ids::Version;
+use cairn_proto::limits::VERSION_BITS;
 
+use crate::store::format::place::check_place;
 use crate::store::format::superblock::SPACE_START;
 
-/// What a block is and where it stands.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+/// What a block is and where it stands. Its place is a device block, or one of the reserved values below.
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Entry {
-    pub(crate) version: Version,
+    /// The version, and above it the upper four bits of the place.
+    head: u64,
     /// Zero unless there is data.
     pub(crate) checksum: u32,
-    /// A device block, or one of the reserved values below.
-    pub(crate) place: u32,
+    place_low: u32,
 }
 
 /// Absent: never written with version zero, else a tombstone.
-const ABSENT: u32 = 0;
+const ABSENT: u64 = 0;
 /// Acknowledged, and found unreadable: on this device, or on all that had it.
-const DAMAGED: u32 = 0xffff_fffe;
+const DAMAGED: u64 = ZERO - 1;
 /// Zeroes.
-const ZERO: u32 = 0xffff_ffff;
+const ZERO: u64 = (1 << (32 + 64 - VERSION_BITS)) - 1;
 
-const _: () = assert!(crate::store::limits::DEVICE_BLOCKS_MAX <= DAMAGED as u64);
+const _: () = assert!(crate::store::limits::DEVICE_BLOCKS_MAX <= DAMAGED);
+const _: () = assert!(size_of::<Entry>() == crate::store::limits::ENTRY_BYTES);
 
 impl Entry {
     pub(crate) const ABSENT: Entry = Entry {
-        version: Version::ZERO,
+        head: 0,
         checksum: 0,
-        place: ABSENT,
+        place_low: 0,
     };
 
-    pub(crate) fn data(version: Version, checksum: Checksum, place: u32) -> Entry {
-        debug_assert!(
-            u64::from(place) >= SPACE_START && place < DAMAGED,
-            "data at block {place}"
-        );
+    fn new(version: Version, checksum: u32, place: u64) -> Entry {
+        assert!(version.is_storable(), "a block of {version:?}");
         Entry {
-            version,
-            checksum: checksum.0,
-            place,
+            head: version.to_bits() | (place >> 32) << VERSION_BITS,
+            checksum,
+            place_low: place as u32,
         }
+    }
+
+    pub(crate) fn data(version: Version, checksum: Checksum, place: u64) -> Entry {
+        debug_assert!((SPACE_START..DAMAGED).contains(&place), "data at block {place}");
+        Entry::new(version, checksum.0, place)
     }
 
     pub(crate) fn damaged(version: Version) -> Entry {
-        Entry {
-            version,
-            checksum: 0,
-            place: DAMAGED,
-        }
+        Entry::new(version, 0, DAMAGED)
+    }
+
+    /// The same data at another place.
+    pub(crate) fn moved_to(self, place: u64) -> Entry {
+        Entry::data(self.version(), Checksum(self.checksum), place)
+    }
+
+    pub(crate) fn with_version(self, version: Version) -> Entry {
+        Entry::new(version, self.checksum, self.place())
+    }
+
+    pub(crate) fn version(&self) -> Version {
+        Version::from_bits(self.head & ((1 << VERSION_BITS) - 1))
+    }
+
+    /// Where its data is; a reserved value if it has none.
+    pub(crate) fn place(&self) -> u64 {
+        (self.head >> VERSION_BITS) << 32 | u64::from(self.place_low)
     }
 
     /// Where its data is, if it has any.
-    pub(crate) fn data_place(&self) -> Option<u32> {
-        (!matches!(self.place, ABSENT | ZERO | DAMAGED)).then_some(self.place)
+    pub(crate) fn data_place(&self) -> Option<u64> {
+        Some(self.place()).filter(|place| !matches!(*place, ABSENT | ZERO | DAMAGED))
     }
 
     /// Itself if it is newer than a cut, else never written.
     pub(crate) fn if_above(self, cut: Version) -> Entry {
-        if self.version > cut { self } else { Entry::ABSENT }
+        if self.version() > cut { self } else { Entry::ABSENT }
     }
 
     /// Whether it is known to be lost.
     pub(crate) fn is_damaged(&self) -> bool {
-        self.place == DAMAGED
+        self.place() == DAMAGED
     }
 
     pub(crate) fn is_absent(&self) -> bool {
-        self.place == ABSENT
+        self.place() == ABSENT
     }
 
     pub(crate) fn state(&self) -> BlockState {
-        let content = match self.place {
+        let content = match self.place() {
             ABSENT => Content::Absent,
             ZERO => Content::Zero,
             DAMAGED => Content::Damaged,
@@ -81,22 +102,22 @@ impl Entry {
         };
         BlockState {
             content,
-            version: self.version,
+            version: self.version(),
         }
     }
 
     pub(crate) fn encode(&self, out: &mut impl Put) {
-        out.put_u64(self.version.to_bits());
+        out.put_u64(self.head);
         out.put_u32(self.checksum);
-        out.put_u32(self.place);
+        out.put_u32(self.place_low);
     }
 
     /// Reads an entry. `end` is the first block after the space.
-    pub(crate) fn decode(reader: &mut Reader<'_>, end: u32) -> Result<Entry, DecodeError> {
+    pub(crate) fn decode(reader: &mut Reader<'_>, end: u64) -> Result<Entry, DecodeError> {
         let entry = Entry {
-            version: Version::from_bits(reader.u64()?),
+            head: reader.u64()?,
             checksum: reader.u32()?,
-            place: reader.u32()?,
+            place_low: reader.u32()?,
         };
         match entry.data_place() {
             Some(place) => check_place(place, end)?,
@@ -107,13 +128,16 @@ impl Entry {
     }
 }
 
-/// A place of data or metadata must lie in the space.
-pub(crate) fn check_place(place: u32, end: u32) -> Result<(), DecodeError> {
-    if u64::from(place) >= SPACE_START && place < end {
-        Ok(())
-    } else {
-        Err(DecodeError::Invalid("place"))
+impl fmt::Debug for Entry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?} at {:?}", self.state(), self.data_place())
     }
+}
+
+/// Reads a version that blocks have, or get.
+pub(crate) fn get_version(reader: &mut Reader<'_>) -> Result<Version, DecodeError> {
+    let version = Some(Version::from_bits(reader.u64()?)).filter(|version| version.is_storable());
+    version.ok_or(DecodeError::Invalid("version"))
 }
 
 /// What takes no space and so can be run-length.
@@ -137,26 +161,23 @@ impl Uniform {
     };
 
     pub(crate) fn entry(self) -> Entry {
-        Entry {
-            version: self.version,
-            checksum: 0,
-            place: match self.hole {
-                Hole::Absent => ABSENT,
-                Hole::Zero => ZERO,
-            },
-        }
+        let place = match self.hole {
+            Hole::Absent => ABSENT,
+            Hole::Zero => ZERO,
+        };
+        Entry::new(self.version, 0, place)
     }
 
     /// The hole that an entry is, if it is one.
     pub(crate) fn of(entry: &Entry) -> Option<Uniform> {
-        let hole = match entry.place {
+        let hole = match entry.place() {
             ABSENT => Hole::Absent,
             ZERO => Hole::Zero,
             _ => return None,
         };
         Some(Uniform {
             hole,
-            version: entry.version,
+            version: entry.version(),
         })
     }
 
@@ -176,7 +197,27 @@ impl Uniform {
         reader.zeroes(3)?;
         Ok(Uniform {
             hole,
-            version: Version::from_bits(reader.u64()?),
+            version: get_version(reader)?,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cairn_proto::ids::Generation;
+
+    use super::*;
+    use crate::store::limits::DEVICE_BLOCKS_MAX;
+
+    #[test]
+    fn no_place_of_a_large_device_passes_for_a_reserved_one_or_changes_the_version() {
+        let version = Version::end_of(Generation::MAX);
+        for place in [1 << 32, (1 << 32) - 1, (1 << 35) - 2, DEVICE_BLOCKS_MAX - 1] {
+            let mut bytes = Vec::new();
+            Entry::data(version, Checksum(7), place).encode(&mut bytes);
+            let entry = Entry::decode(&mut Reader::new(&bytes), DEVICE_BLOCKS_MAX).unwrap();
+            assert_eq!((entry.version(), entry.data_place()), (version, Some(place)));
+            assert!(Entry::decode(&mut Reader::new(&bytes), place).is_err());
+        }
     }
 }

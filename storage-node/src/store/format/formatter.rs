@@ -96,7 +96,7 @@ impl Formatter {
         };
         for (place, block) in writes {
             self.in_flight += 1;
-            self.io.write(place as u32, vec![block], false);
+            self.io.write(place, vec![block], false);
         }
     }
 
@@ -107,9 +107,9 @@ impl Formatter {
             covered: 0,
             covered_crc: 0,
             ahead: LogAhead {
-                next: SPACE_START as u32,
+                next: SPACE_START,
                 run_left: 0,
-                next_run: SPACE_START as u32 + 1,
+                next_run: SPACE_START + 1,
             },
             directory: 0,
             directory_blocks: 0,

@@ -51,6 +51,40 @@ pub struct Identity {
     pub blocks: u64,
 }
 
+/// The end of a device that its store does not use. Its `Display` says why, and what to do.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Unused {
+    /// Blocks that are used.
+    used: u64,
+    /// Blocks of the device.
+    blocks: u64,
+}
+
+impl Unused {
+    /// What is left over of a device that has this identity, or is yet to be formatted; `None` if all is used.
+    pub fn of(geometry: DiskGeometry, identity: Option<Identity>) -> Option<Unused> {
+        let blocks = geometry.blocks;
+        let used = identity.map_or(DEVICE_BLOCKS_MAX, |identity| identity.blocks);
+        (used < blocks).then_some(Unused { used, blocks })
+    }
+
+    /// How much it is.
+    pub fn bytes(&self) -> u64 {
+        (self.blocks - self.used) * BLOCK_BYTES as u64
+    }
+}
+
+impl fmt::Display for Unused {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let why = match self.used {
+            DEVICE_BLOCKS_MAX => "a device holds just under 256 TiB at the most. Split it into partitions",
+            _ => "it has grown since it was formatted. Drain it and format it again",
+        };
+        let size = cairn_proto::units::ByteSize(self.bytes());
+        write!(f, "the last {size} of the device are not used: {why} to use all of it")
+    }
+}
+
 /// One copy of the superblock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Superblock {
@@ -392,6 +426,18 @@ fn foreign_words(first: &[u8]) -> &'static str {
 
 #[cfg(test)]
 mod tests {
+    #[test]
+    fn a_device_that_is_not_used_whole_says_so() {
+        let geometry = |blocks| DiskGeometry {
+            blocks,
+            volatile_cache: true,
+        };
+        assert_eq!(Unused::of(geometry(1 << 35), None), None);
+        let unused = Unused::of(geometry(DEVICE_BLOCKS_MAX + (1 << 28)), None).unwrap();
+        assert_eq!(unused.bytes(), 1 << 40);
+        assert!(unused.to_string().contains("partitions"), "{unused}");
+    }
+
     use super::*;
 
     const BLOCKS: u64 = 1024;

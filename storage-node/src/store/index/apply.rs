@@ -42,9 +42,7 @@ impl Index {
                 checksums,
                 extents,
             } => {
-                let places = extents
-                    .iter()
-                    .flat_map(|extent| extent.place..extent.place + extent.count);
+                let places = extents.iter().flat_map(|extent| extent.places());
                 let entries = places.zip(checksums);
                 let entries = entries.map(|(place, checksum)| Entry::data(*version, *checksum, place));
                 self.set(at, entries, effects);
@@ -110,7 +108,7 @@ impl Index {
                 Some(mut entry)
                     if entry.data_place() == Some(moved.from) || self.planted.is(Planted::MoveUnchecked) =>
                 {
-                    entry.place = moved.to;
+                    entry = entry.moved_to(moved.to);
                     let one = BlockRange::new(at.range.chunk(), block, 1).expect("a block of the range");
                     self.set(&Target { range: one, ..*at }, [entry].into_iter(), effects);
                 }
@@ -141,7 +139,7 @@ impl Index {
             Record::ResyncHole { at, hole, .. } => self.note_written(at.key(), pages_mask(at.range), hole.version),
             Record::Copy { at, entries } => {
                 let pages = pages_mask(at.range);
-                let newest = entries.iter().map(|entry| entry.version).max();
+                let newest = entries.iter().map(|entry| entry.version()).max();
                 self.note_written(at.key(), pages, newest.unwrap_or_default());
                 if entries.iter().any(Entry::is_damaged) {
                     self.recent.note_damage(at.key(), pages);
@@ -293,7 +291,7 @@ impl Index {
             return self.put(at, Put::Entries(&entries.collect::<Few<_>>()), effects);
         }
         let (key, epoch) = (at.key(), self.epoch);
-        let newest = entries.clone().map(|entry| entry.version).max().unwrap_or_default();
+        let newest = entries.clone().map(|entry| entry.version()).max().unwrap_or_default();
         let changed = self.chunks.get_mut(&key).and_then(|chunk| {
             chunk.newest = chunk.newest.max(newest);
             chunk.changed_page(at.only_page()?.page, epoch)
@@ -407,7 +405,7 @@ impl Pages<'_> {
             Page::Resident(resident)
                 if !resident.entries[slots.clone()]
                     .iter()
-                    .any(|held| gives_way(held.version)) =>
+                    .any(|held| gives_way(held.version())) =>
             {
                 return 0;
             }
@@ -418,7 +416,7 @@ impl Pages<'_> {
         };
         let mut delta = 0;
         for entry in &mut resident.entries[slots] {
-            if gives_way(entry.version) {
+            if gives_way(entry.version()) {
                 delta += count(*entry, to.entry(), self.effects);
                 *entry = to.entry();
             }
@@ -482,7 +480,7 @@ fn raise(chunk: &mut Chunk, version: Version, pages: &mut Pages<'_>) -> i64 {
         },
         Hole::Zero => uniform,
     };
-    let lower = |entry: &Entry| entry.is_absent() && entry.version < version;
+    let lower = |entry: &Entry| entry.is_absent() && entry.version() < version;
     for page in chunk.pages.keys() {
         match chunk.pages.get_mut(&page).expect("a page of the chunk") {
             Page::Uniform(uniform) => *uniform = raised(*uniform),
@@ -492,7 +490,7 @@ fn raise(chunk: &mut Chunk, version: Version, pages: &mut Pages<'_>) -> i64 {
                 if resident.entries.iter().any(lower) {
                     pages.begin_change(page, resident);
                     let entries = resident.entries.iter_mut().filter(|entry| lower(entry));
-                    entries.for_each(|entry| entry.version = version);
+                    entries.for_each(|entry| *entry = entry.with_version(version));
                     pages.collapse(chunk, page);
                 }
             }

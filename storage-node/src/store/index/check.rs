@@ -56,7 +56,7 @@ impl Index {
     /// Panics if two entries claim a block, or the map disagrees with them.
     fn check_places(&self, space: &SpaceMap) {
         let mut blocks = BTreeMap::new();
-        let mut own = |place: u32, key: &ChunkKey| {
+        let mut own = |place: u64, key: &ChunkKey| {
             assert!(space.marked().get(place), "block {place} of {key:?} is not in the map");
             let other = blocks.insert(place, *key);
             assert!(other.is_none(), "block {place} belongs to {key:?} and {other:?}");
@@ -72,8 +72,8 @@ impl Index {
                     Page::Resident(page) => {
                         page.home.iter().for_each(|home| own(home.place, key));
                         for (slot, entry) in page.entries.iter().enumerate() {
-                            assert!(entry.version <= chunk.newest, "{key:?} has {entry:?}");
-                            let name = (key.group, key.chunk, number, slot, entry.version);
+                            assert!(entry.version() <= chunk.newest, "{key:?} has {entry:?}");
+                            let name = (key.group, key.chunk, number, slot, entry.version());
                             if let Some(place) = entry.data_place().filter(|place| shared.insert((*place, name))) {
                                 own(place, key);
                             }

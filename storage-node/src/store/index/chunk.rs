@@ -7,8 +7,9 @@ use cairn_proto::codec::{DecodeError, Put, Reader};
 use cairn_proto::ids::{ChunkIndex, GroupId, GroupIndex, Layer, Version, VolumeId};
 use cairn_proto::limits::BLOCK_BYTES;
 
-use crate::store::format::entry::{Entry, Uniform, check_place};
+use crate::store::format::entry::{Entry, Uniform};
 use crate::store::format::fill::Fill;
+use crate::store::format::place::{PLACE_BYTES, check_place, get_place, put_place};
 use crate::store::format::record::{get_group, put_group};
 use crate::store::index::page_table::PageTable;
 use crate::store::limits::{PAGE_ENTRIES, PAGES_PER_CHUNK};
@@ -32,7 +33,7 @@ pub(crate) struct PageKey {
 /// Where an index page stands on the device, and the CRC of its content.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Home {
-    pub(crate) place: u32,
+    pub(crate) place: u64,
     pub(crate) crc: u32,
 }
 
@@ -180,14 +181,14 @@ impl Chunk {
                             chunk: key,
                             page: number,
                         };
-                        unknown(page, out.len() - 8);
+                        unknown(page, out.len() - PLACE_BYTES - 4);
                     }
                 }
             }
         }
     }
 
-    pub(crate) fn decode(reader: &mut Reader<'_>, end: u32) -> Result<(ChunkKey, Chunk), DecodeError> {
+    pub(crate) fn decode(reader: &mut Reader<'_>, end: u64) -> Result<(ChunkKey, Chunk), DecodeError> {
         let key = ChunkKey::decode(reader)?;
         let floor = Uniform::decode(reader)?;
         let (off_floor, newest) = (reader.u64()?, Version::from_bits(reader.u64()?));
@@ -280,19 +281,19 @@ impl ChunkKey {
 
 fn put_home(out: &mut Vec<u8>, home: Home) {
     out.put_u8(2);
-    out.put_bytes(&[0; 3]);
-    out.put_u32(home.place);
+    out.put_u8(0);
+    put_place(out, home.place);
     out.put_u32(home.crc);
 }
 
-fn decode_page(reader: &mut Reader<'_>, end: u32) -> Result<Page, DecodeError> {
+fn decode_page(reader: &mut Reader<'_>, end: u64) -> Result<Page, DecodeError> {
     match reader.clone().u8()? {
         0 | 1 => Uniform::decode(reader).map(Page::Uniform),
         2 => {
             reader.u8()?;
-            reader.zeroes(3)?;
+            reader.zeroes(1)?;
             let home = Home {
-                place: reader.u32()?,
+                place: get_place(reader)?,
                 crc: reader.u32()?,
             };
             check_place(home.place, end)?;
@@ -345,7 +346,7 @@ impl Resident {
     }
 
     /// Reads a page that was at `home`; `None` if it is not what was written there.
-    pub(crate) fn decode(block: &[u8], home: Home, end: u32) -> Option<Resident> {
+    pub(crate) fn decode(block: &[u8], home: Home, end: u64) -> Option<Resident> {
         if block.len() != BLOCK_BYTES || crc32fast::hash(block) != home.crc {
             return None;
         }
@@ -376,7 +377,7 @@ mod tests {
     use cairn_proto::checksum::Checksum;
     use cairn_proto::ids::Version;
 
-    const END: u32 = 1000;
+    const END: u64 = 1000;
 
     fn page() -> Resident {
         let mut page = Resident::new(Uniform::NEVER);

@@ -74,7 +74,7 @@ impl Index {
     pub(super) fn put_damage_back(&mut self, blocks: Vec<(ChunkKey, u32, Entry)>) {
         for (key, block, entry) in blocks {
             if let Some(key) = self
-                .birth_key(key, entry.version)
+                .birth_key(key, entry.version())
                 .filter(|key| self.entry(*key, block) == Some(entry))
             {
                 self.note_damaged(key, block);

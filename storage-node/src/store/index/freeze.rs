@@ -30,7 +30,7 @@ pub(crate) struct Frozen {
     /// Leaves that were changed since, as they were.
     skeletons: BTreeMap<ChunkKey, Skeleton>,
     /// Pages that were encoded and not taken yet.
-    encoded: VecDeque<(u32, Bytes)>,
+    encoded: VecDeque<(u64, Bytes)>,
 }
 
 /// A leaf as the root lists it.
@@ -116,7 +116,7 @@ impl Index {
     }
 
     /// Pages that were encoded, and where they go.
-    pub(crate) fn take_encoded_pages(&mut self) -> impl Iterator<Item = (u32, Bytes)> {
+    pub(crate) fn take_encoded_pages(&mut self) -> impl Iterator<Item = (u64, Bytes)> {
         self.frozen.encoded.drain(..)
     }
 

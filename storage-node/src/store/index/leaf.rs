@@ -7,6 +7,7 @@ use cairn_proto::buffer::BlockBuf;
 use cairn_proto::codec::{DecodeError, Put, Reader};
 use cairn_proto::limits::BLOCK_BYTES;
 
+use crate::store::format::place::{PLACE_BYTES, place_bytes};
 use crate::store::index::chunk::{CHUNK_BYTES_MAX, Chunk, ChunkKey, Home, PageKey};
 
 const MAGIC: [u8; 8] = *b"CAIRNLEF";
@@ -133,8 +134,8 @@ impl Skeleton {
     pub(crate) fn finish(mut self, home: impl Fn(&PageKey) -> Home) -> (BlockBuf, u32) {
         for (page, at) in self.missing {
             let home = home(&page);
-            self.content[at..at + 4].copy_from_slice(&home.place.to_le_bytes());
-            self.content[at + 4..at + 8].copy_from_slice(&home.crc.to_le_bytes());
+            self.content[at..][..PLACE_BYTES].copy_from_slice(&place_bytes(home.place));
+            self.content[at + PLACE_BYTES..][..4].copy_from_slice(&home.crc.to_le_bytes());
         }
         let block = BlockBuf::copied_from(&self.content);
         let crc = crc32fast::hash(&block);
@@ -148,7 +149,7 @@ pub(crate) fn decode_leaf(
     block: &[u8],
     home: Home,
     (from, to): (ChunkKey, Option<ChunkKey>),
-    end: u32,
+    end: u64,
 ) -> Option<Vec<(ChunkKey, Chunk)>> {
     if block.len() != BLOCK_BYTES || crc32fast::hash(block) != home.crc {
         return None;
@@ -159,7 +160,7 @@ pub(crate) fn decode_leaf(
     (ascending && chunks.iter().all(|(key, _)| inside(key))).then_some(chunks)
 }
 
-fn decode_chunks(block: &[u8], end: u32) -> Result<Vec<(ChunkKey, Chunk)>, DecodeError> {
+fn decode_chunks(block: &[u8], end: u64) -> Result<Vec<(ChunkKey, Chunk)>, DecodeError> {
     let mut reader = Reader::new(block);
     if reader.array::<8>()? != MAGIC || reader.u16()? != FORMAT {
         return Err(DecodeError::Invalid("leaf"));
@@ -189,7 +190,7 @@ pub(crate) mod tests {
     use crate::testing::Prng;
     use cairn_proto::ids::{ChunkIndex, GroupId, GroupIndex, Layer, Version, VolumeId};
 
-    const END: u32 = 10_000;
+    const END: u64 = 10_000;
 
     fn key(chunk: u32) -> ChunkKey {
         ChunkKey {
@@ -210,16 +211,16 @@ pub(crate) mod tests {
         let mut bytes = 0;
         loop {
             let mut chunk = Chunk::NEVER;
-            chunk.floor.version = Version::from_bits(prng.next_u64() | 1);
+            chunk.floor.version = Version::from_bits(prng.next_u64() >> 4 | 1);
             for page in 0..PAGES_PER_CHUNK as u8 {
                 let state = match prng.below(3 + sparse) {
                     0 => Page::Broken,
                     1 => Page::Uniform(Uniform {
                         hole: Hole::Zero,
-                        version: Version::from_bits(prng.next_u64()),
+                        version: Version::from_bits(prng.next_u64() >> 4),
                     }),
                     2 => Page::OnDisk(Home {
-                        place: prng.between(4, u64::from(END) - 1) as u32,
+                        place: prng.between(4, END - 1),
                         crc: prng.next_u64() as u32,
                     }),
                     _ => continue,

@@ -198,7 +198,7 @@ impl Index {
     }
 
     /// Puts a leaf that was loaded into memory, or notes that it is broken. `block` is what was read.
-    pub(crate) fn loaded_leaf(&mut self, from: ChunkKey, home: Home, block: &[u8], end: u32, effects: &mut Effects) {
+    pub(crate) fn loaded_leaf(&mut self, from: ChunkKey, home: Home, block: &[u8], end: u64, effects: &mut Effects) {
         let range = (from, self.leaf_end(from));
         let Some(leaf) = self.leaves.get_mut(&from) else { return };
         if leaf.state != LeafState::OnDisk(home) {

@@ -62,13 +62,13 @@ pub(crate) struct Replica {
 #[derive(Debug, Default)]
 pub(crate) struct Effects {
     /// Blocks that hold data now.
-    pub(crate) used: super::Few<u32>,
+    pub(crate) used: super::Few<u64>,
     /// Blocks whose data nobody needs any more.
-    pub(crate) freed: Vec<u32>,
+    pub(crate) freed: Vec<u64>,
     /// Index pages on the device that the next checkpoint will not have.
-    pub(crate) stale: Vec<u32>,
+    pub(crate) stale: Vec<u64>,
     /// Leaves on the device that the next checkpoint will not have.
-    pub(crate) stale_leaves: Vec<u32>,
+    pub(crate) stale_leaves: Vec<u64>,
     /// A replica that would have fewer blocks than none.
     pub(crate) miscounted: Option<GroupId>,
 }
@@ -563,7 +563,7 @@ impl Index {
     ) -> Option<GivesWay> {
         let never = Chunk::NEVER;
         let chunk = self.chunks.get(&key).unwrap_or(&never);
-        let gives = |entry: &Entry| apply.applies(entry.version, version);
+        let gives = |entry: &Entry| apply.applies(entry.version(), version);
         let mut way = GivesWay::default();
         let mut any = false;
         for (page, blocks) in pages_of(range) {
@@ -593,7 +593,7 @@ impl Index {
     pub(crate) fn has_lower(&self, key: ChunkKey, version: Version) -> bool {
         let never = Chunk::NEVER;
         let chunk = self.chunks.get(&key).unwrap_or(&never);
-        let lower = |entry: &Entry| entry.is_absent() && entry.version < version;
+        let lower = |entry: &Entry| entry.is_absent() && entry.version() < version;
         let in_page = |page: &Page| match page {
             Page::Uniform(uniform) => lower(&uniform.entry()),
             Page::Resident(resident) => resident.entries.iter().any(lower),

@@ -114,7 +114,7 @@ fn ones(mut mask: u64) -> impl Iterator<Item = u8> {
     })
 }
 
-const _: () = assert!(size_of::<Page>() == 16);
+const _: () = assert!(size_of::<Page>() == 24);
 const _: () = assert!(PAGES_PER_CHUNK == u64::BITS);
 
 #[cfg(test)]
@@ -126,14 +126,14 @@ mod tests {
     use super::*;
     use crate::store::index::chunk::Home;
 
-    fn place(page: &Page) -> u32 {
+    fn place(page: &Page) -> u64 {
         match page {
             Page::OnDisk(home) => home.place,
             other => panic!("{other:?}"),
         }
     }
 
-    fn page(place: u32) -> Page {
+    fn page(place: u64) -> Page {
         Page::OnDisk(Home { place, crc: 0 })
     }
 
@@ -141,7 +141,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
         #[test]
-        fn it_is_a_map(ops in prop::collection::vec((0..64u8, any::<u32>(), any::<bool>()), 0..200), from in 0..64u8, to in 0..64u8) {
+        fn it_is_a_map(ops in prop::collection::vec((0..64u8, any::<u64>(), any::<bool>()), 0..200), from in 0..64u8, to in 0..64u8) {
             let mut table = PageTable::default();
             let mut model = BTreeMap::new();
             for (number, value, insert) in ops {
@@ -155,7 +155,7 @@ mod tests {
                 prop_assert_eq!(table.is_empty(), model.is_empty());
                 prop_assert_eq!(table.get(&number).map(place), model.get(&number).copied());
             }
-            let all: Vec<(u8, u32)> = table.iter().map(|(number, page)| (number, place(page))).collect();
+            let all: Vec<(u8, u64)> = table.iter().map(|(number, page)| (number, place(page))).collect();
             prop_assert_eq!(all, model.iter().map(|(number, value)| (*number, *value)).collect::<Vec<_>>());
             if from <= to {
                 let some: Vec<u8> = table.range(from..=to).map(|(number, _)| number).collect();

@@ -25,7 +25,7 @@ impl Index {
             pages.materialise(chunk, to.page).expect("the page is new").entries = entries;
             chunk.newest = entries
                 .iter()
-                .fold(chunk.newest, |newest, entry| newest.max(entry.version));
+                .fold(chunk.newest, |newest, entry| newest.max(entry.version()));
             0
         });
     }
@@ -38,7 +38,7 @@ impl Index {
         self.change(key.chunk, effects, |chunk, pages| {
             chunk.newest = edits
                 .iter()
-                .fold(chunk.newest, |newest, (_, entry)| newest.max(entry.version));
+                .fold(chunk.newest, |newest, (_, entry)| newest.max(entry.version()));
             let mut hole = Uniform::of(first);
             if first_slots.len() < PAGE_ENTRIES as usize {
                 let page = pages.materialise(chunk, key.page).expect("the page is not lost");

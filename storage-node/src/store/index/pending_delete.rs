@@ -66,7 +66,7 @@ impl Index {
                 .entries_of(Some(key))
                 .into_iter()
                 .flat_map(|entries| entries.data());
-            freed.extend(data.map(|(slot, entry)| (key.page, slot, entry.place)));
+            freed.extend(data.map(|(slot, entry)| (key.page, slot, entry.place())));
             self.drop_page(key, effects);
         }
         freed.sort_unstable();

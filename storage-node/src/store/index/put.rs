@@ -53,7 +53,7 @@ struct PagePut<'a> {
 impl Put<'_> {
     pub(crate) fn takes_back(self) -> bool {
         match self {
-            Put::Entries(entries) => entries.iter().any(|entry| entry.version == Version::ZERO),
+            Put::Entries(entries) => entries.iter().any(|entry| entry.version() == Version::ZERO),
             Put::Hole(hole, _) => hole.version == Version::ZERO,
         }
     }
@@ -88,10 +88,12 @@ impl<'a> PagePut<'a> {
             let old = held.get(slots.start);
             let new = match self.put {
                 Put::Entries(entries) => entries[slots.start - self.slots.start],
-                Put::Hole(hole, apply) if apply.applies(old.if_above(born_above).version, hole.version) => hole.entry(),
+                Put::Hole(hole, apply) if apply.applies(old.if_above(born_above).version(), hole.version) => {
+                    hole.entry()
+                }
                 Put::Hole(..) => return None,
             };
-            let new = if new.version == Version::ZERO {
+            let new = if new.version() == Version::ZERO {
                 inherited.get(slots.start)
             } else {
                 new
@@ -146,7 +148,7 @@ impl Index {
         let replaced: Few<Replaced> = exchanged.filter(|one| one.old != one.new).collect();
         chunk.newest = entries
             .iter()
-            .fold(chunk.newest, |newest, entry| newest.max(entry.version));
+            .fold(chunk.newest, |newest, entry| newest.max(entry.version()));
         self.account(put, &replaced, effects);
         true
     }
@@ -182,7 +184,7 @@ impl Index {
         let own = |entry: Entry| entry.if_above(born_above).data_place();
         let of_parent = |entry: Entry| {
             let is_inherited = entry.data_place().is_some() && own(entry).is_none();
-            i64::from(is_inherited && put.table.view_of_version(entry.version) == put.table.parent(put.view()))
+            i64::from(is_inherited && put.table.view_of_version(entry.version()) == put.table.parent(put.view()))
         };
         let (mut blocks, mut hidden) = (0, 0);
         for &Replaced { old, new, .. } in replaced {
@@ -244,13 +246,7 @@ impl Index {
                 for ((slot, moved), is_found) in (slot_of(blocks.start)..).zip(moves).zip(&mut is_found) {
                     if held.get(slot).data_place() == Some(moved.from) {
                         *is_found = true;
-                        edits.push((
-                            slot..slot + 1,
-                            Entry {
-                                place: moved.to,
-                                ..held.get(slot)
-                            },
-                        ));
+                        edits.push((slot..slot + 1, held.get(slot).moved_to(moved.to)));
                     }
                 }
                 self.edit_page(page, &edits, effects);

@@ -50,7 +50,7 @@ impl Index {
             );
             return false;
         }
-        let mut freed: Vec<(Option<Layer>, u32)> = Vec::new();
+        let mut freed: Vec<(Option<Layer>, u64)> = Vec::new();
         for dead in &stack.dead {
             let view = table.view_of_layer(dead.chunk.layer);
             match self
@@ -59,9 +59,9 @@ impl Index {
             {
                 Some((dead, live)) => {
                     let gone = dead.data().filter(|(slot, entry)| {
-                        live.get(*slot) != *entry && table.view_of_version(entry.version) == view
+                        live.get(*slot) != *entry && table.view_of_version(entry.version()) == view
                     });
-                    freed.extend(gone.map(|(_, entry)| (view, entry.place)));
+                    freed.extend(gone.map(|(_, entry)| (view, entry.place())));
                 }
                 None => self.has_orphans = true,
             }
@@ -125,7 +125,7 @@ impl Index {
                 let born_above = table.born_above(table.parent(view).expect("it has the parent's page"));
                 let hidden = parent
                     .data()
-                    .filter(|(slot, entry)| entry.version > born_above && own.get(*slot) != *entry);
+                    .filter(|(slot, entry)| entry.version() > born_above && own.get(*slot) != *entry);
                 let hidden = hidden.count() as i64;
                 self.count_hidden(at.in_layer(view), hidden);
             }

@@ -98,7 +98,7 @@ impl<'a> Shown<'a> {
     }
 
     /// Where the data stands.
-    pub(crate) fn places(&self) -> impl Iterator<Item = u32> {
+    pub(crate) fn places(&self) -> impl Iterator<Item = u64> {
         let listed = self.pages().filter(|(page, _)| !page.is_uniform());
         listed.flat_map(|(page, blocks)| blocks.filter_map(move |block| page.get(slot_of(block)).data_place()))
     }

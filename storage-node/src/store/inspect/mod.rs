@@ -274,8 +274,7 @@ impl Ends {
             let content = match block {
                 Err(error) => CheckpointContent::Damaged(error.to_string()),
                 Ok(block) if is_zero(block) => CheckpointContent::Empty,
-                Ok(block) => match CheckpointHeader::decode(block, slot, identity.device, (identity.blocks - 1) as u32)
-                {
+                Ok(block) => match CheckpointHeader::decode(block, slot, identity.device, identity.blocks - 1) {
                     Some(header) => CheckpointContent::Valid(summary(&header, used)),
                     None => CheckpointContent::Damaged("it is not a valid header of this device".to_string()),
                 },

@@ -45,11 +45,7 @@ pub(super) fn audit(engine: &Engine, mut seen: Bitmap, damage: &mut DamageList) 
             None
         };
         if let Some((kind, words)) = wrong {
-            damage.add_own(
-                kind,
-                Some(DeviceBlock(place.into())),
-                format!("{} {words}", owner.words()),
-            );
+            damage.add_own(kind, Some(DeviceBlock(place)), format!("{} {words}", owner.words()));
         }
     }
     // Listed more than once perhaps; what the checkpoint needs and its successor will not.
@@ -57,7 +53,7 @@ pub(super) fn audit(engine: &Engine, mut seen: Bitmap, damage: &mut DamageList) 
     for place in engine.cx.space.stale().iter().chain(engine.checkpoints.held()) {
         if seen.get(*place) && !stale.get(*place) {
             let words = "metadata that waits for the next checkpoint stands where something else does".to_string();
-            damage.add_own(DamageKind::Double, Some(DeviceBlock((*place).into())), words);
+            damage.add_own(DamageKind::Double, Some(DeviceBlock(*place)), words);
         }
         seen.set(*place, true);
         stale.set(*place, true);
@@ -65,9 +61,9 @@ pub(super) fn audit(engine: &Engine, mut seen: Bitmap, damage: &mut DamageList) 
     let mut nobody = 0;
     let mut first = None;
     for place in allocator.space() {
-        if allocator.is_taken(place as u32) && !seen.get(place as u32) {
+        if allocator.is_taken(place) && !seen.get(place) {
             // Of data that nobody needs there is a word already.
-            if !engine.cx.space.marked().get(place as u32) {
+            if !engine.cx.space.marked().get(place) {
                 first = first.or(Some(place));
                 nobody += 1;
             }
@@ -80,7 +76,7 @@ pub(super) fn audit(engine: &Engine, mut seen: Bitmap, damage: &mut DamageList) 
 }
 
 /// What the store keeps for itself beside the pages of the index.
-fn owners(engine: &Engine) -> Vec<(Owner, u32)> {
+fn owners(engine: &Engine) -> Vec<(Owner, u64)> {
     let leaf = |leaf: &Leaf| match leaf.state {
         LeafState::OnDisk(home) => Some(home.place),
         LeafState::Loaded => leaf.home.map(|home| home.place),
@@ -92,7 +88,7 @@ fn owners(engine: &Engine) -> Vec<(Owner, u32)> {
     let directory = engine.checkpoints.directory().iter().copied();
     let log = engine.checkpoints.log_pages();
     let ahead = engine.cx.space.log_runs().into_iter();
-    let ahead = ahead.flat_map(|run| run.place..run.place + run.count);
+    let ahead = ahead.flat_map(|run| run.places());
     let leaves = leaves.map(|place| (Owner::Leaf, place));
     leaves
         .chain(map.map(|place| (Owner::Map, place)))

@@ -282,12 +282,12 @@ fn walked(device: &mut MemoryDevice, change: impl FnOnce(&mut Engine)) -> Vec<Da
 #[test]
 fn a_map_that_does_not_agree_with_the_index_is_reported() {
     let rig = used();
-    let data = place(&rig, 1).0 as u32;
+    let data = place(&rig, 1).0;
     let mut device = rig.device;
     assert_eq!(walked(&mut device, |_| {}), []);
     let free = |engine: &Engine| {
-        let places = 4..engine.cx.identity.blocks as u32 - 1;
-        let homes: Vec<u32> = places.filter(|place| !engine.cx.space.marked().get(*place)).collect();
+        let places = 4..engine.cx.identity.blocks - 1;
+        let homes: Vec<u64> = places.filter(|place| !engine.cx.space.marked().get(*place)).collect();
         *homes.last().expect("it is not full")
     };
     let found = walked(&mut device, |engine| {
@@ -311,7 +311,7 @@ fn a_damaged_copy_of_a_map_page_is_reported_and_the_contents_are_read_from_the_o
     let home = map_homes(&rig)[0];
     for place in home.places {
         let mut device = rig.device.clone();
-        device.rot(DeviceBlock(place.into()), 77);
+        device.rot(DeviceBlock(place), 77);
         let inspection = look(&mut device, VERIFY);
         let kinds: Vec<DamageKind> = inspection.damage.listed.iter().map(|damage| damage.kind).collect();
         assert_eq!(kinds, [DamageKind::MapPage]);

@@ -16,7 +16,7 @@ const READ_BLOCKS_MAX: u32 = 64;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct BlockCheck {
     pub(super) at: DamagedBlocks,
-    pub(super) place: u32,
+    pub(super) place: u64,
     pub(super) checksum: u32,
 }
 
@@ -89,17 +89,16 @@ impl DataCheck {
         let results = reader.read(&reads);
         let mut left = blocks.as_slice();
         for ((start, count), result) in reads.into_iter().zip(results) {
-            let (these, rest) =
-                left.split_at(left.partition_point(|block| u64::from(block.place) < start.0 + u64::from(count)));
+            let (these, rest) = left.split_at(left.partition_point(|block| block.place < start.0 + u64::from(count)));
             left = rest;
             match result {
                 Ok(content) => these.iter().for_each(|block| {
-                    let at = (u64::from(block.place) - start.0) as usize * BLOCK_BYTES;
+                    let at = (block.place - start.0) as usize * BLOCK_BYTES;
                     compare(block, &content[at..at + BLOCK_BYTES], damage);
                 }),
                 // One bad block fails the read of its neighbours too.
                 Err(_) => {
-                    let single: Vec<_> = these.iter().map(|block| (DeviceBlock(block.place.into()), 1)).collect();
+                    let single: Vec<_> = these.iter().map(|block| (DeviceBlock(block.place), 1)).collect();
                     for (block, result) in these.iter().zip(reader.read(&single)) {
                         match result {
                             Ok(content) => compare(block, &content, damage),
@@ -118,7 +117,7 @@ impl DataCheck {
 fn reads(blocks: &[BlockCheck]) -> Vec<(DeviceBlock, u32)> {
     let mut reads: Vec<(DeviceBlock, u32)> = Vec::new();
     for block in blocks {
-        let place = u64::from(block.place);
+        let place = block.place;
         match reads.last_mut() {
             Some((start, count)) if place < start.0 + u64::from(*count) => {}
             Some((start, count)) if place == start.0 + u64::from(*count) && *count < READ_BLOCKS_MAX => *count += 1,
@@ -134,7 +133,7 @@ fn compare(block: &BlockCheck, content: &[u8], damage: &mut DamageList) {
         damage.add(Damage {
             kind: DamageKind::Checksum,
             blocks: Some(block.at),
-            place: Some(DeviceBlock(block.place.into())),
+            place: Some(DeviceBlock(block.place)),
             words: format!("its checksum is {:08x}, it should be {:08x}", found.0, block.checksum),
         });
     }
@@ -144,7 +143,7 @@ fn unreadable(block: &BlockCheck, error: DiskError, damage: &mut DamageList) {
     damage.add(Damage {
         kind: DamageKind::Unreadable,
         blocks: Some(block.at),
-        place: Some(DeviceBlock(block.place.into())),
+        place: Some(DeviceBlock(block.place)),
         words: error.to_string(),
     });
 }

@@ -32,7 +32,7 @@ pub(super) struct Walk<'a> {
     /// Places that an entry, or the index itself, was found to need.
     seen: Bitmap,
     /// The chunk that is being walked, and the data that its lower layers have: place, block, version and checksum.
-    shared: (ChunkKey, BTreeSet<(u32, u32, Version, u32)>),
+    shared: (ChunkKey, BTreeSet<(u64, u32, Version, u32)>),
     data: DataCheck,
     pages_read: u64,
     pages_in_all: u64,
@@ -55,7 +55,7 @@ type ChunkPage = (ChunkKey, Option<(u8, Found)>);
 struct Extents {
     chunk: Option<ChunkKey>,
     /// The place after the last one.
-    end: u32,
+    end: u64,
 }
 
 impl<'a> Walk<'a> {
@@ -130,7 +130,7 @@ impl<'a> Walk<'a> {
 
     /// Reads leaves that are not in memory. Returns those.
     fn load(&mut self, leaves: &[ChunkKey]) -> Vec<ChunkKey> {
-        let end = (self.engine.cx.identity.blocks - 1) as u32;
+        let end = self.engine.cx.identity.blocks - 1;
         let mut homes: Vec<(ChunkKey, Home)> = Vec::new();
         for key in leaves {
             match self.engine.cx.index.leaves()[key].state {
@@ -141,7 +141,7 @@ impl<'a> Walk<'a> {
                 LeafState::Loaded => {}
             }
         }
-        let wanted = homes.iter().map(|(_, home)| (DeviceBlock(home.place.into()), 1));
+        let wanted = homes.iter().map(|(_, home)| (DeviceBlock(home.place), 1));
         let wanted: Vec<(DeviceBlock, u32)> = wanted.collect();
         let mut loaded = Vec::new();
         for ((key, home), block) in homes.into_iter().zip(self.reader.read(&wanted)) {
@@ -172,7 +172,7 @@ impl<'a> Walk<'a> {
     /// Nothing is known of its chunks. A leaf may have chunks of several groups: it is reported once.
     fn lost_leaf(&mut self, key: ChunkKey, home: Option<Home>, words: &str) {
         if self.lost_leaves.insert(key) {
-            let place = home.map(|home| DeviceBlock(home.place.into()));
+            let place = home.map(|home| DeviceBlock(home.place));
             self.damage.add_own(DamageKind::IndexPage, place, words.to_string());
         }
     }
@@ -216,7 +216,7 @@ impl<'a> Walk<'a> {
             let wanted: Vec<(DeviceBlock, u32)> = together
                 .iter()
                 .filter_map(|(_, page)| match page {
-                    Some((_, Found::OnDisk(home))) => Some((DeviceBlock(home.place.into()), 1)),
+                    Some((_, Found::OnDisk(home))) => Some((DeviceBlock(home.place), 1)),
                     _ => None,
                 })
                 .collect();
@@ -250,7 +250,7 @@ impl<'a> Walk<'a> {
         home: Home,
         block: Result<bytes::Bytes, DiskError>,
     ) -> Result<(Box<[Entry; PAGE_ENTRIES as usize]>, Option<Home>), String> {
-        let end = (self.engine.cx.identity.blocks - 1) as u32;
+        let end = self.engine.cx.identity.blocks - 1;
         match block.map(|block| Resident::decode(&block, home, end)) {
             Ok(Some(resident)) => Ok((Box::new(resident.entries), Some(home))),
             Ok(None) => Err(format!("index page at device block {}: its CRC is wrong", home.place)),
@@ -291,7 +291,7 @@ impl<'a> Walk<'a> {
                 .engine
                 .cx
                 .index
-                .birth_key(key.chunk, entry.version)
+                .birth_key(key.chunk, entry.version())
                 .unwrap_or(key.chunk);
             let at = blocks_at(born.page(key.page), slot, Some(entry));
             match entry.data_place() {
@@ -322,16 +322,16 @@ impl<'a> Walk<'a> {
             self.shared = (chunk, BTreeSet::new());
         }
         let name = (
-            entry.place,
+            entry.place(),
             u32::from(key.page) * PAGE_ENTRIES + slot,
-            entry.version,
+            entry.version(),
             entry.checksum,
         );
         self.engine.cx.index.may_share(chunk.group) && !self.shared.1.insert(name)
     }
 
     /// A place of the index itself.
-    fn own(&mut self, key: PageKey, place: u32) {
+    fn own(&mut self, key: PageKey, place: u64) {
         let (kind, words) = if self.seen.set(place, true) {
             (DamageKind::Double, "its index page stands where something else does")
         } else if !self.engine.cx.space.marked().get(place) {
@@ -345,13 +345,13 @@ impl<'a> Walk<'a> {
                 count: PAGE_ENTRIES,
                 ..blocks_at(key, 0, None)
             }),
-            place: Some(DeviceBlock(place.into())),
+            place: Some(DeviceBlock(place)),
             words: words.to_string(),
         });
     }
 
     /// A place of data.
-    fn block(&mut self, at: DamagedBlocks, place: u32) {
+    fn block(&mut self, at: DamagedBlocks, place: u64) {
         let (kind, words) = if self.seen.set(place, true) {
             (DamageKind::Double, "its data stands where something else does")
         } else if !self.engine.cx.space.marked().get(place) {
@@ -362,7 +362,7 @@ impl<'a> Walk<'a> {
         self.damage.add(Damage {
             kind,
             blocks: Some(at),
-            place: Some(DeviceBlock(place.into())),
+            place: Some(DeviceBlock(place)),
             words: words.to_string(),
         });
     }
@@ -425,7 +425,7 @@ impl<'a> Walk<'a> {
 }
 
 impl Extents {
-    fn add(&mut self, chunk: ChunkKey, place: u32, layer: &mut LayerSummary) {
+    fn add(&mut self, chunk: ChunkKey, place: u64, layer: &mut LayerSummary) {
         if self.chunk != Some(chunk) {
             layer.data_chunks += 1;
             layer.extents += 1;
@@ -459,6 +459,6 @@ fn blocks_at(key: PageKey, slot: u32, entry: Option<&Entry>) -> DamagedBlocks {
         chunk: key.chunk.chunk,
         block: u32::from(key.page) * PAGE_ENTRIES + slot,
         count: 1,
-        version: entry.map(|entry| entry.version),
+        version: entry.map(|entry| entry.version()),
     }
 }

@@ -64,7 +64,7 @@ struct Piece {
     /// Which block of the range each of them is.
     indices: Few<u32>,
     /// Where the first one stands.
-    place: u32,
+    place: u64,
     content: Found,
 }
 
@@ -190,7 +190,7 @@ impl Reads {
                 read.left += count - 1;
                 for block in 0..count as u32 {
                     let purpose = Purpose::ReadBlock(key, number, block);
-                    cx.io.begin_read(purpose, piece.place + block, 1);
+                    cx.io.begin_read(purpose, piece.place + u64::from(block), 1);
                 }
             }
             Err(_) => {
@@ -235,7 +235,7 @@ fn pieces_of(shown: &Shown<'_>, born_only: bool) -> (Vec<BlockState>, Few<Piece>
     let blocks = (0..).zip(shown.entries(born_only)).map(|(index, entry)| {
         match (entry.data_place(), pieces.last_mut()) {
             (None, _) => {}
-            (Some(place), Some(piece)) if piece.place + piece.indices.len() as u32 == place => {
+            (Some(place), Some(piece)) if piece.place + piece.indices.len() as u64 == place => {
                 piece.indices.push(index)
             }
             (Some(place), _) => pieces.push(Piece {
@@ -290,7 +290,7 @@ impl ReadInFlight {
                 };
                 let now = cx.index.entry(key, block);
                 // Nobody needs a block that was overwritten meanwhile.
-                if now.is_none_or(|now| now.version == state.version) {
+                if now.is_none_or(|now| now.version() == state.version) {
                     cx.note_damaged(key, block);
                 }
             }

@@ -33,9 +33,9 @@ pub(super) struct LogRead {
     /// The last record read.
     last: Option<ReadRecord>,
     /// Blocks read ahead.
-    cache: BTreeMap<u32, Bytes>,
+    cache: BTreeMap<u64, Bytes>,
     /// The block after those that were last read ahead.
-    read_to: Option<u32>,
+    read_to: Option<u64>,
 }
 
 #[derive(Clone, Debug)]
@@ -51,7 +51,7 @@ pub(super) struct ReadRecord {
 pub(super) struct DataBlock {
     volume: VolumeId,
     volume_block: u64,
-    place: u32,
+    place: u64,
     checksum: Checksum,
 }
 
@@ -89,17 +89,17 @@ impl Recovery {
         }
         let near = log
             .read_to
-            .is_some_and(|end| (end..end + RECOVERY_READ_BLOCKS_MAX).contains(&next));
+            .is_some_and(|end| (end..end + u64::from(RECOVERY_READ_BLOCKS_MAX)).contains(&next));
         let ahead = if near {
             RECOVERY_READ_BLOCKS_MAX
         } else {
             READ_AHEAD_AFTER_JUMP
         };
-        let end = next.saturating_add(ahead).min(self.end());
+        let end = next.saturating_add(ahead.into()).min(self.end());
         let log = &mut self.loaded.log;
         log.cache.clear();
         log.read_to = Some(end);
-        self.read((next..end).map(u64::from).collect());
+        self.read((next..end).collect());
     }
 
     pub(super) fn record_first(&mut self, results: Vec<BlockRead>) -> Step {
@@ -129,13 +129,13 @@ impl Recovery {
             let pages = [&[&first[..]][..], &cached].concat().concat();
             return self.record_read(&pages);
         }
-        let wanted = rest.iter().map(|place| u64::from(*place)).collect();
+        let wanted = rest.to_vec();
         self.phase = Phase::RecordRest(peek.places, first);
         self.read(wanted);
         Ok(None)
     }
 
-    pub(super) fn record_rest(&mut self, places: &[u32], first: &Bytes, results: Vec<BlockRead>) -> Step {
+    pub(super) fn record_rest(&mut self, places: &[u64], first: &Bytes, results: Vec<BlockRead>) -> Step {
         let mut pages = Vec::with_capacity(places.len() * BLOCK_BYTES);
         pages.extend_from_slice(first);
         for (place, result) in places[1..].iter().zip(results) {
@@ -204,7 +204,7 @@ impl Recovery {
     }
 
     /// What of the index is not in memory and a record needs: leaves, then pages.
-    fn wanted_by<'a>(&self, records: impl IntoIterator<Item = &'a ReadRecord>) -> BTreeMap<u32, Wanted> {
+    fn wanted_by<'a>(&self, records: impl IntoIterator<Item = &'a ReadRecord>) -> BTreeMap<u64, Wanted> {
         let records = records.into_iter().flat_map(|record| &record.records);
         let unknown = records.flat_map(|record| self.loaded.index.unknown_of(record));
         let wanted = unknown.filter_map(|unknown| match unknown {
@@ -217,7 +217,7 @@ impl Recovery {
 
     fn load_pages(&mut self, records: VecDeque<ReadRecord>, after: After) {
         let wanted = self.wanted_by(&records);
-        let places = wanted.keys().map(|place| u64::from(*place)).collect();
+        let places = wanted.keys().copied().collect();
         self.phase = Phase::Pages(wanted.into_values().collect(), records, after);
         self.read(places);
     }
@@ -287,9 +287,9 @@ impl Recovery {
     fn look_beyond(&mut self) {
         let before = self.loaded.log.last.as_ref().map(|last| last.before);
         let ahead = before.iter().chain([&self.loaded.place]).map(|from| &from.ahead);
-        let places: BTreeSet<u32> = ahead.flat_map(|ahead| ahead.places().chain([ahead.next])).collect();
+        let places: BTreeSet<u64> = ahead.flat_map(|ahead| ahead.places().chain([ahead.next])).collect();
         self.phase = Phase::Beyond;
-        self.read(places.into_iter().map(u64::from).collect());
+        self.read(places.into_iter().collect());
     }
 
     pub(super) fn beyond(&mut self, results: Vec<BlockRead>) -> Step {
@@ -318,7 +318,7 @@ impl Recovery {
         Ok(None)
     }
 
-    fn log_damaged(&self, commit: u64, place: u32, seen: u64) -> OpenError {
+    fn log_damaged(&self, commit: u64, place: u64, seen: u64) -> OpenError {
         OpenError::LogDamaged { place, commit, seen }
     }
 
@@ -336,7 +336,7 @@ impl Recovery {
                 });
             });
         }
-        let wanted = blocks.iter().map(|block| block.place.into()).collect();
+        let wanted = blocks.iter().map(|block| block.place).collect();
         self.phase = Phase::LastData(blocks);
         self.read(wanted);
     }

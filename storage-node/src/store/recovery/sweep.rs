@@ -17,7 +17,7 @@ use crate::store::space::bitmap::Bitmap;
 pub(super) struct Sweep {
     /// Whether the last batch of the log was dropped.
     discarded: bool,
-    end: u32,
+    end: u64,
     pass: Pass,
     /// The first leaf that was not looked at; `None` after the last.
     next: Option<ChunkKey>,
@@ -46,7 +46,7 @@ enum Pass {
 struct Unsure;
 
 impl Sweep {
-    fn new(discarded: bool, end: u32) -> Sweep {
+    fn new(discarded: bool, end: u64) -> Sweep {
         Sweep {
             discarded,
             end,
@@ -55,13 +55,13 @@ impl Sweep {
             leaves: Vec::new(),
             pages: VecDeque::new(),
             reading: Vec::new(),
-            needed: Bitmap::new(u64::from(end) + 1),
+            needed: Bitmap::new(end + 1),
             index_pages: 0,
             pages_in_all: 0,
         }
     }
 
-    fn need(&mut self, map: &Bitmap, place: u32) -> Result<(), Unsure> {
+    fn need(&mut self, map: &Bitmap, place: u64) -> Result<(), Unsure> {
         if !map.get(place) || self.needed.set(place, true) {
             return Err(Unsure);
         }
@@ -129,7 +129,7 @@ impl Sweep {
                 let count = self.pages.len().min(SWEEP_PAGES);
                 self.pages.make_contiguous()[..count].sort_by_key(|(home, _)| home.place);
                 self.reading = self.pages.drain(..count).collect();
-                return Ok(Some(self.reading.iter().map(|(home, _)| home.place.into()).collect()));
+                return Ok(Some(self.reading.iter().map(|(home, _)| home.place).collect()));
             }
             let Some(from) = self.next else {
                 if self.pass == Pass::All {
@@ -142,7 +142,7 @@ impl Sweep {
             };
             self.look_at_leaves(loaded, from)?;
             if !self.leaves.is_empty() {
-                return Ok(Some(self.leaves.iter().map(|(_, home)| home.place.into()).collect()));
+                return Ok(Some(self.leaves.iter().map(|(_, home)| home.place).collect()));
             }
         }
     }
@@ -198,16 +198,16 @@ impl Recovery {
 
 impl Loaded {
     /// Takes out of the map what nobody needs. Returns these places.
-    fn forget_orphans(&mut self, sweep: &Sweep) -> BTreeSet<u32> {
+    fn forget_orphans(&mut self, sweep: &Sweep) -> BTreeSet<u64> {
         let words = self.map.marked().words().iter().zip(sweep.needed.words());
-        let words = (0u32..)
+        let words = (0u64..)
             .zip(words)
             .map(|(word, (marked, needed))| (word, marked & !needed));
         let orphans = words.filter(|(_, bits)| *bits != 0).flat_map(|(word, bits)| {
             let set = (0..64).filter(move |bit| bits >> bit & 1 == 1);
             set.map(move |bit| word * 64 + bit)
         });
-        let mut orphans: BTreeSet<u32> = orphans.take(SWEEP_BLOCKS_MAX + 1).collect();
+        let mut orphans: BTreeSet<u64> = orphans.take(SWEEP_BLOCKS_MAX + 1).collect();
         // What is too much stays for the next opening.
         let are_left = orphans.len() > SWEEP_BLOCKS_MAX;
         self.index.set_has_orphans(are_left);

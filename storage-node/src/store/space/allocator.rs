@@ -55,7 +55,7 @@ impl Longest {
     }
 
     fn touch(&mut self, region: Region) {
-        if !self.is_stale.set(region.0, true) {
+        if !self.is_stale.set(region.0.into(), true) {
             self.stale.push(region);
         }
     }
@@ -236,7 +236,7 @@ impl Allocator {
     /// Closes a region that is open.
     pub(crate) fn close(&mut self, region: Region) {
         self.closed_free += u64::from(self.region_free(region));
-        assert!(!self.closed.set(region.0, true), "{region:?} is closed already");
+        assert!(!self.closed.set(region.0.into(), true), "{region:?} is closed already");
         self.closed_count += 1;
         self.closed_hint = 0;
         self.longest.touch(region);
@@ -246,7 +246,7 @@ impl Allocator {
     pub(crate) fn open_all(&mut self) {
         let mut from = 0;
         while let Some(region) = self.closed.find(from, self.regions_end().0.into(), true) {
-            self.closed.set(region as u32, false);
+            self.closed.set(region, false);
             self.longest.touch(Region(region as u32));
             from = region + 1;
         }
@@ -258,8 +258,8 @@ impl Allocator {
         self.closed_count
     }
 
-    pub(crate) fn is_closed(&self, block: u32) -> bool {
-        self.closed_count > 0 && self.closed.get(self.region_of(block.into()).0)
+    pub(crate) fn is_closed(&self, block: u64) -> bool {
+        self.closed_count > 0 && self.closed.get(self.region_of(block).0.into())
     }
 
     pub(crate) fn space(&self) -> Range<u64> {
@@ -271,35 +271,31 @@ impl Allocator {
     pub(crate) fn first_free(&self, range: Range<u64>, want: u32) -> Option<Extent> {
         let place = self.taken.find(range.start, range.end, false)?;
         let count = self.free_from(place, self.end.min(place + u64::from(want)));
-        let place = place as u32;
         Some(Extent { place, count })
     }
 
-    pub(crate) fn is_taken(&self, block: u32) -> bool {
+    pub(crate) fn is_taken(&self, block: u64) -> bool {
         self.taken.get(block)
     }
 
     /// Takes this block; returns whether it was free.
-    pub(crate) fn take(&mut self, block: u32) -> bool {
+    pub(crate) fn take(&mut self, block: u64) -> bool {
         let was_free = !self.taken.set(block, true);
         self.free -= u64::from(was_free);
-        self.beyond -= u64::from(was_free && u64::from(block) >= self.end);
+        self.beyond -= u64::from(was_free && block >= self.end);
         self.closed_free -= u64::from(was_free && self.is_closed(block));
-        self.longest.touch(self.region_of(block.into()));
+        self.longest.touch(self.region_of(block));
         was_free
     }
 
     /// Gives a block back. Panics if it is free already: something counted it twice.
-    pub(crate) fn release(&mut self, block: u32) {
-        assert!(
-            self.space.contains(&u64::from(block)),
-            "block {block} is not in the space"
-        );
+    pub(crate) fn release(&mut self, block: u64) {
+        assert!(self.space.contains(&block), "block {block} is not in the space");
         assert!(self.taken.set(block, false), "block {block} was freed twice");
         self.free += 1;
-        self.beyond += u64::from(u64::from(block) >= self.end);
+        self.beyond += u64::from(block >= self.end);
         self.closed_free += u64::from(self.is_closed(block));
-        self.longest.touch(self.region_of(block.into()));
+        self.longest.touch(self.region_of(block));
     }
 
     /// Takes a run of `want` blocks, or else one of the longest there are; `None` if nothing is free. Opens all regions
@@ -331,7 +327,7 @@ impl Allocator {
             let count = self.free_from(start, end);
             self.closed_hint = start + u64::from(count);
             if count >= least {
-                let place = start as u32;
+                let place = start;
                 let run = Extent { place, count };
                 self.mark(run);
                 return Some(run);
@@ -355,7 +351,7 @@ impl Allocator {
         let (from, end) = (self.region_of(hint), self.region_of(self.end - 1).next());
         let here = self.region(from);
         let hole = match self.taken.find(hint, here.end, false) {
-            Some(hole) if !self.is_closed(hole as u32) => hole,
+            Some(hole) if !self.is_closed(hole) => hole,
             _ => {
                 let region = self.longest.first(from.next(), end, 1);
                 let region = region.or_else(|| self.longest.first(Region(0), from.next(), 1))?;
@@ -364,7 +360,7 @@ impl Allocator {
             }
         };
         let end = self.same_until(hole, (hole + u64::from(want)).min(self.end), false);
-        let (place, count) = (hole as u32, self.free_from(hole, end));
+        let (place, count) = (hole, self.free_from(hole, end));
         let (run, hint) = (Extent { place, count }, self.hint);
         self.mark(run);
         // The log goes on where it was.
@@ -392,14 +388,14 @@ impl Allocator {
     }
 
     /// Extends a run that ends at `end` by free blocks after it; returns how many were taken.
-    pub(crate) fn extend(&mut self, end: u32, want: u32) -> u32 {
-        let count = self.free_from(end.into(), (u64::from(end) + u64::from(want)).min(self.space.end));
+    pub(crate) fn extend(&mut self, end: u64, want: u32) -> u32 {
+        let count = self.free_from(end, (end + u64::from(want)).min(self.space.end));
         self.mark(Extent { place: end, count });
         count
     }
 
     fn mark(&mut self, run: Extent) {
-        let end = u64::from(run.place) + u64::from(run.count);
+        let end = run.end();
         assert!(
             end <= self.end,
             "{run:?} is not to be given out: that ends at {}",
@@ -412,7 +408,7 @@ impl Allocator {
         } else {
             self.hint = end;
         }
-        let (first, last) = (self.region_of(run.place.into()), self.region_of(end.max(1) - 1));
+        let (first, last) = (self.region_of(run.place), self.region_of(end.max(1) - 1));
         first.until(last.next()).for_each(|region| self.longest.touch(region));
     }
 
@@ -436,7 +432,7 @@ impl Allocator {
         let mut from = range.start;
         loop {
             let found = self.taken.find(from, range.end, false)?;
-            if !self.is_closed(found as u32) {
+            if !self.is_closed(found) {
                 return Some(found);
             }
             from = self.region(self.region_of(found)).end;
@@ -456,7 +452,7 @@ impl Allocator {
         let (mut free, mut closed_free, mut closed) = (0, 0, 0);
         for region in Region(0).until(self.region_of(self.end - 1).next()) {
             let count = u64::from(self.region_free(region));
-            let is_closed = self.closed.get(region.0);
+            let is_closed = self.closed.get(region.0.into());
             free += count;
             closed += u64::from(is_closed);
             closed_free += if is_closed { count } else { 0 };
@@ -473,9 +469,9 @@ impl Allocator {
     /// Brings the tree up to date with the blocks taken and given back since.
     fn refresh(&mut self) {
         while let Some(region) = self.longest.stale.pop() {
-            self.longest.is_stale.set(region.0, false);
+            self.longest.is_stale.set(region.0.into(), false);
             // In a closed one none is found.
-            let longest = match self.closed.get(region.0) {
+            let longest = match self.closed.get(region.0.into()) {
                 true => 0,
                 false => self.taken.longest_clear(&self.region(region)),
             };
@@ -499,7 +495,7 @@ impl Allocator {
         let hint = self.hint.clamp(range.start, range.end - 1);
         // Most often the last run goes on.
         let here = Extent {
-            place: hint as u32,
+            place: hint,
             count: self.open_from(hint, (hint + u64::from(want)).min(range.end)),
         };
         if here.count == want {
@@ -532,7 +528,7 @@ impl Allocator {
         let start = start.or_else(|| self.find_open(&range))?;
         // It may go on in the next region.
         let count = self.open_from(start, (start + u64::from(want)).min(range.end));
-        let place = start as u32;
+        let place = start;
         Some(Extent { place, count })
     }
 }
@@ -554,7 +550,7 @@ mod tests {
             let mut longest = 0;
             let mut run = 0;
             for block in allocator.region(region) {
-                run = if allocator.is_taken(block as u32) { 0 } else { run + 1 };
+                run = if allocator.is_taken(block) { 0 } else { run + 1 };
                 longest = longest.max(run);
             }
             longest
@@ -569,12 +565,12 @@ mod tests {
     #[test]
     fn a_fresh_device_is_given_out_in_order_and_in_full() {
         let mut allocator = allocator(10_000);
-        let mut at = START as u32;
+        let mut at = START;
         while let Some(run) = allocator.take_run(2048) {
             assert_eq!(run.place, at);
-            at += run.count;
+            at = run.end();
         }
-        assert_eq!((u64::from(at), allocator.free()), (10_000, 0));
+        assert_eq!((at, allocator.free()), (10_000, 0));
     }
 
     #[test]
@@ -582,7 +578,7 @@ mod tests {
         for seed in 0..20 {
             let mut prng = Prng::new(seed);
             let mut allocator = allocator(prng.between(300, 9000));
-            let mut held: Vec<u32> = Vec::new();
+            let mut held: Vec<u64> = Vec::new();
             for _ in 0..600 {
                 if prng.chance(1, 2) {
                     let want = prng.between(1, 1500) as u32;
@@ -597,7 +593,7 @@ mod tests {
                         "{run:?} of {want}, longest {most}"
                     );
                     assert_eq!(allocator.free(), free - u64::from(run.count));
-                    held.extend(run.place..run.place + run.count);
+                    held.extend(run.places());
                 } else {
                     for _ in 0..prng.below(400).min(held.len() as u64) {
                         let at = prng.below(held.len() as u64) as usize;
@@ -613,14 +609,14 @@ mod tests {
     fn what_was_written_before_is_preferred_unless_it_is_much_shorter() {
         let mut allocator = allocator(8192);
         allocator.frontier = 2000;
-        assert_eq!(allocator.take_run(500).map(|run| run.place), Some(START as u32));
+        assert_eq!(allocator.take_run(500).map(|run| run.place), Some(START));
         assert_eq!(
             allocator.take_run(2000).map(|run| run.place),
             Some(504),
             "most of the rest"
         );
         let beyond = allocator.take_run(100).expect("there is space beyond");
-        assert!(u64::from(beyond.place) >= allocator.frontier, "{beyond:?}");
+        assert!(beyond.place >= allocator.frontier, "{beyond:?}");
         allocator.release(700);
         assert_eq!(allocator.take_run(4), Some(Extent { place: 700, count: 1 }));
     }
@@ -632,7 +628,7 @@ mod tests {
             let blocks = prng.between(200, 3000);
             let region_blocks = prng.between(10, 200) as u32;
             let mut allocator = Allocator::with_taken(START..blocks, &Bitmap::new(blocks), region_blocks);
-            let mut held: Vec<u32> = Vec::new();
+            let mut held: Vec<u64> = Vec::new();
             for _ in 0..400 {
                 let want = prng.between(1, 150) as u32;
                 let free = allocator.free();
@@ -652,8 +648,8 @@ mod tests {
                     }
                 };
                 assert_eq!(run.is_some(), free > 0, "seed {seed}");
-                held.extend(run.into_iter().flat_map(|run| run.place..run.place + run.count));
-                assert!(run.is_none_or(|run| u64::from(run.place + run.count) <= allocator.end()));
+                held.extend(run.into_iter().flat_map(|run| run.places()));
+                assert!(run.is_none_or(|run| run.end() <= allocator.end()));
                 assert_eq!(
                     allocator.free() + allocator.beyond() + held.len() as u64,
                     blocks - START
@@ -670,7 +666,7 @@ mod tests {
             let blocks = prng.between(200, 3000);
             let region_blocks = prng.between(10, 200) as u32;
             let mut allocator = Allocator::with_taken(START..blocks, &Bitmap::new(blocks), region_blocks);
-            let mut held: Vec<u32> = Vec::new();
+            let mut held: Vec<u64> = Vec::new();
             for _ in 0..400 {
                 let regions = allocator.regions_end().0.into();
                 let want = prng.between(1, 150) as u32;
@@ -678,7 +674,7 @@ mod tests {
                 let run = match prng.below(8) {
                     0 => {
                         let region = Region(prng.below(regions) as u32);
-                        if !allocator.closed.get(region.0) {
+                        if !allocator.closed.get(region.0.into()) {
                             allocator.close(region);
                         }
                         None
@@ -691,12 +687,12 @@ mod tests {
                         let least = prng.between(1, want.into()) as u32;
                         let run = allocator.take_closed(want, least);
                         assert!(run.is_none_or(|run| run.count >= least), "{run:?}, least {least}");
-                        run.inspect(|run| assert!((run.place..run.place + run.count).all(|b| allocator.is_closed(b))))
+                        run.inspect(|run| assert!(run.places().all(|b| allocator.is_closed(b))))
                     }
                     3 => {
                         let hole = allocator.take_hole(want);
                         assert_eq!(hole.is_some(), open > 0);
-                        hole.inspect(|run| assert!((run.place..run.place + run.count).all(|b| !allocator.is_closed(b))))
+                        hole.inspect(|run| assert!(run.places().all(|b| !allocator.is_closed(b))))
                     }
                     4..6 => {
                         let free = allocator.free();
@@ -704,7 +700,7 @@ mod tests {
                         assert_eq!(run.is_some(), free > 0);
                         let opened = closed > 0 && allocator.closed() == 0;
                         assert_eq!(opened, closed > 0 && open == 0, "seed {seed}");
-                        run.inspect(|run| assert!((run.place..run.place + run.count).all(|b| !allocator.is_closed(b))))
+                        run.inspect(|run| assert!(run.places().all(|b| !allocator.is_closed(b))))
                     }
                     _ => {
                         for _ in 0..prng.below(200).min(held.len() as u64) {
@@ -714,7 +710,7 @@ mod tests {
                         None
                     }
                 };
-                held.extend(run.into_iter().flat_map(|run| run.place..run.place + run.count));
+                held.extend(run.into_iter().flat_map(|run| run.places()));
                 assert_eq!(allocator.free() + held.len() as u64, blocks - START);
                 allocator.check_invariants();
             }

@@ -16,12 +16,12 @@ impl Bitmap {
         }
     }
 
-    pub(crate) fn get(&self, block: u32) -> bool {
+    pub(crate) fn get(&self, block: u64) -> bool {
         self.words[block as usize / 64] >> (block % 64) & 1 == 1
     }
 
     /// Sets a bit; returns what it was.
-    pub(crate) fn set(&mut self, block: u32, value: bool) -> bool {
+    pub(crate) fn set(&mut self, block: u64, value: bool) -> bool {
         let word = &mut self.words[block as usize / 64];
         let bit = 1 << (block % 64);
         let old = *word & bit != 0;
@@ -52,8 +52,8 @@ impl Bitmap {
     }
 
     /// Sets bits that must be clear.
-    pub(crate) fn take(&mut self, place: u32, count: u32) {
-        let (mut at, end) = (u64::from(place), u64::from(place) + u64::from(count));
+    pub(crate) fn take(&mut self, place: u64, count: u32) {
+        let (mut at, end) = (place, place + u64::from(count));
         while at < end {
             let stop = end.min((at / 64 + 1) * 64);
             let bits = (u64::MAX >> (64 - (stop - at))) << (at % 64);

@@ -18,7 +18,7 @@ pub(crate) struct MapPage(pub(crate) u32);
 /// checkpoints while it is not changed, so one copy would not do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct MapHome {
-    pub(crate) places: [u32; 2],
+    pub(crate) places: [u64; 2],
     pub(crate) crc: u32,
 }
 
@@ -42,8 +42,8 @@ pub(crate) struct FreeSpaceMap {
 
 impl MapPage {
     /// The page that describes a block.
-    pub(crate) fn of(place: u32) -> MapPage {
-        MapPage(place / MAP_PAGE_BLOCKS as u32)
+    pub(crate) fn of(place: u64) -> MapPage {
+        MapPage((place / MAP_PAGE_BLOCKS) as u32)
     }
 }
 
@@ -69,7 +69,7 @@ impl FreeSpaceMap {
     }
 
     /// Marks a block, or clears it. Returns what it was.
-    pub(crate) fn set(&mut self, place: u32, value: bool) -> bool {
+    pub(crate) fn set(&mut self, place: u64, value: bool) -> bool {
         let page = MapPage::of(place);
         if self.frozen.remove(&page) {
             self.encode(page);

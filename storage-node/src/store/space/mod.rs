@@ -41,7 +41,7 @@ pub(crate) struct SpaceMap {
     /// What the last record built says of where the log goes on.
     promised: LogAhead,
     /// Where the next record goes. Taken.
-    next: u32,
+    next: u64,
     /// What is left of the log's run after `next`. Taken.
     run: Extent,
     /// Where the log goes on when the run is used up. Taken; never empty.
@@ -50,12 +50,12 @@ pub(crate) struct SpaceMap {
     /// Reads in flight: blocks that were given back are not reused before those end.
     reads: ReadFence,
     /// Blocks to be freed when all reads before the number have ended.
-    quarantine: VecDeque<(ReadNumber, Vec<u32>)>,
+    quarantine: VecDeque<(ReadNumber, Vec<u64>)>,
     quarantined: u64,
     /// Metadata that the last checkpoint has and the next will not.
-    stale: Vec<u32>,
+    stale: Vec<u64>,
     /// A block that was given back twice: the index contradicts itself, and nothing can be said of what stands there.
-    claimed_twice: Option<u32>,
+    claimed_twice: Option<u64>,
     room: Room,
     zero_ahead: ZeroAhead,
 }
@@ -69,7 +69,7 @@ pub(crate) struct FoundSpace {
     /// So many of its blocks are data, the others are index pages.
     pub(crate) data_blocks: u64,
     /// Metadata that the next checkpoint will not have.
-    pub(crate) stale: Vec<u32>,
+    pub(crate) stale: Vec<u64>,
     /// Where the log goes on.
     pub(crate) ahead: LogAhead,
     /// The block after the highest one used.
@@ -115,8 +115,8 @@ impl SpaceMap {
     }
 
     /// The first block after the space.
-    pub(crate) fn end(&self) -> u32 {
-        self.allocator.space().end as u32
+    pub(crate) fn end(&self) -> u64 {
+        self.allocator.space().end
     }
 
     /// Blocks that the index points to: data, and index pages.
@@ -161,7 +161,7 @@ impl SpaceMap {
 
     /// The end of the two places where the log goes on for certain.
     pub(crate) fn log_end(&self) -> u64 {
-        u64::from(self.next.max(self.reserved.place)) + 1
+        self.next.max(self.reserved.place) + 1
     }
 
     /// Gives back what the log has taken from `end` on. Returns whether the places where it goes on lie before that.
@@ -170,16 +170,16 @@ impl SpaceMap {
             return false;
         }
         for run in [&mut self.run, &mut self.reserved] {
-            while run.count > 0 && u64::from(run.place + run.count) > end {
+            while run.count > 0 && run.end() > end {
                 run.count -= 1;
-                self.allocator.release(run.place + run.count);
+                self.allocator.release(run.end());
             }
         }
         true
     }
 
     /// Where the next record goes.
-    pub(crate) fn next(&self) -> u32 {
+    pub(crate) fn next(&self) -> u64 {
         self.next
     }
 
@@ -202,7 +202,7 @@ impl SpaceMap {
             place: self.run.place,
             count: want.min(self.run.count),
         };
-        self.run.place += taken.count;
+        self.run.place = taken.end();
         self.run.count -= taken.count;
         taken
     }
@@ -244,7 +244,7 @@ impl SpaceMap {
     }
 
     /// These blocks hold data from now on, or do so no more.
-    pub(crate) fn mark_data(&mut self, places: &[u32], value: bool) {
+    pub(crate) fn mark_data(&mut self, places: &[u64], value: bool) {
         places.iter().for_each(|place| self.mark(*place, value));
         let count = places.len() as u64;
         self.data_blocks = if value {
@@ -256,7 +256,7 @@ impl SpaceMap {
 
     /// These blocks are given back: of data, or else of index pages. Takes those out that are not in the map, and
     /// returns one of them: two parts of the index have claimed it, and the other one has given it back already.
-    fn unmark(&mut self, places: &mut Vec<u32>, is_data: bool) -> Option<u32> {
+    fn unmark(&mut self, places: &mut Vec<u64>, is_data: bool) -> Option<u64> {
         let mut twice = None;
         places.retain(|place| {
             let is_there = self.marked().get(*place);
@@ -276,14 +276,14 @@ impl SpaceMap {
     }
 
     /// These blocks are index pages of the next checkpoint from now on.
-    pub(crate) fn mark_index(&mut self, places: impl IntoIterator<Item = u32>) {
+    pub(crate) fn mark_index(&mut self, places: impl IntoIterator<Item = u64>) {
         for place in places {
             self.mark(place, true);
             self.index_blocks += 1;
         }
     }
 
-    fn mark(&mut self, place: u32, value: bool) {
+    fn mark(&mut self, place: u64, value: bool) {
         let old = self.map.set(place, value);
         assert_ne!(old, value, "block {place} is in the map: {old}, and again");
     }
@@ -319,21 +319,21 @@ impl SpaceMap {
     }
 
     /// Metadata that the next checkpoint does without.
-    pub(crate) fn stale(&self) -> &[u32] {
+    pub(crate) fn stale(&self) -> &[u64] {
         &self.stale
     }
 
-    pub(crate) fn add_stale(&mut self, places: impl IntoIterator<Item = u32>) {
+    pub(crate) fn add_stale(&mut self, places: impl IntoIterator<Item = u64>) {
         self.stale.extend(places);
     }
 
     /// A checkpoint begins that does without these.
-    pub(crate) fn take_stale(&mut self) -> Vec<u32> {
+    pub(crate) fn take_stale(&mut self) -> Vec<u64> {
         std::mem::take(&mut self.stale)
     }
 
     /// Nobody needs these blocks any more, but reads may be on their way to them.
-    pub(crate) fn free_after_reads(&mut self, places: Vec<u32>) {
+    pub(crate) fn free_after_reads(&mut self, places: Vec<u64>) {
         let after = self.reads.cut();
         if !places.is_empty() {
             self.quarantined += places.len() as u64;
@@ -360,7 +360,7 @@ impl SpaceMap {
     pub(crate) fn check_invariants(&self) {
         self.allocator.check_invariants();
         let log = [self.run, self.reserved].into_iter();
-        for place in log.flat_map(|run| run.place..run.place + run.count).chain([self.next]) {
+        for place in log.flat_map(|run| run.places()).chain([self.next]) {
             assert!(
                 self.allocator.is_taken(place),
                 "block {place} of the log's runs is free"
@@ -372,7 +372,7 @@ impl SpaceMap {
             data += u64::from(bits.count_ones());
             let mut bits = *bits;
             while bits != 0 {
-                let place = word as u32 * 64 + bits.trailing_zeros();
+                let place = word as u64 * 64 + u64::from(bits.trailing_zeros());
                 assert!(self.allocator.is_taken(place), "block {place} holds data and is free");
                 bits &= bits - 1;
             }
@@ -394,7 +394,7 @@ fn take_last(run: &mut Extent, count: u32) -> Extent {
     assert!(count > 0 && count <= run.count, "the reserve keeps blocks for the log");
     run.count -= count;
     Extent {
-        place: run.place + run.count,
+        place: run.end(),
         count,
     }
 }

@@ -46,10 +46,10 @@ impl SpaceMap {
     }
 
     /// These writes use blocks.
-    pub(crate) fn note_writes(&mut self, writes: &[(u32, Vec<Bytes>)]) {
+    pub(crate) fn note_writes(&mut self, writes: &[(u64, Vec<Bytes>)]) {
         for (place, buffers) in writes {
             let bytes: usize = buffers.iter().map(Bytes::len).sum();
-            self.note_used(u64::from(*place) + (bytes / BLOCK_BYTES) as u64);
+            self.note_used(*place + (bytes / BLOCK_BYTES) as u64);
         }
     }
 
@@ -76,17 +76,17 @@ impl SpaceMap {
         let run = self.allocator.first_free(from..end, want);
         let whole = run.filter(|run| run.count == want);
         if whole.is_none() {
-            self.allocator.frontier = run.map_or(end, |run| u64::from(run.place) + u64::from(run.count));
+            self.allocator.frontier = run.map_or(end, |run| run.end());
         }
         whole
     }
 
     /// Writes zeroes there. The blocks are taken until that has ended.
     pub(crate) fn write_zeroes(&mut self, run: Extent, io: &mut Io) {
-        for block in run.place..run.place + run.count {
+        for block in run.places() {
             self.allocator.take(block);
         }
-        self.allocator.frontier = run.place.into();
+        self.allocator.frontier = run.place;
         let bytes = run.count as usize * BLOCK_BYTES;
         if self.zero_ahead.zeroes.len() < bytes {
             self.zero_ahead.zeroes = BlockBuf::zeroed(run.count as usize).freeze();
@@ -101,7 +101,7 @@ impl SpaceMap {
         let blocks = self.zero_ahead.in_flight.take().expect("zeroes were being written");
         let from = self.allocator.frontier;
         for block in from..from + u64::from(blocks) {
-            self.allocator.release(block as u32);
+            self.allocator.release(block);
         }
         self.allocator.frontier = from + u64::from(blocks);
         blocks.into()

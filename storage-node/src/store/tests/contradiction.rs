@@ -30,7 +30,7 @@ fn claimed_twice() -> Rig {
     let Some(Page::Resident(page)) = chunk.pages.get_mut(&0) else {
         panic!("its page is in memory")
     };
-    page.entries[1].place = page.entries[0].place;
+    page.entries[1] = page.entries[1].moved_to(page.entries[0].place());
     let checkpoints = rig.store.counters().checkpoints + 2;
     for seq in 2.. {
         rig.write(0, 100, 1, seq);

@@ -449,7 +449,7 @@ fn an_index_page_that_can_not_be_read_for_good_is_lost_and_named() {
     assert_eq!(rig.store.state(), StoreState::Open);
     let lost = rig.store.lost_parts().expect("it is open").clone();
     assert_eq!((lost.count, lost.noted.len()), (1, 1), "{lost}");
-    assert_eq!(u64::from(lost.noted[0].0), page.0);
+    assert_eq!(lost.noted[0].0, page.0);
     assert!(lost.to_string().contains("can't be read"), "{lost}");
     let reply = rig.read(0, 0, 1);
     assert!(

@@ -187,7 +187,7 @@ fn a_leaf_that_can_not_be_read_holds_up_no_other_drop() {
     rig.settle();
     let index = &rig.store.engine().expect("it is open").cx.index;
     let bad = index.leaves().iter().find_map(|(from, leaf)| match leaf.state {
-        LeafState::OnDisk(home) if index.leaf_end(*from)?.group == GROUP => Some(u64::from(home.place)),
+        LeafState::OnDisk(home) if index.leaf_end(*from)?.group == GROUP => Some(home.place),
         _ => None,
     });
     let bad = bad.expect("the first replica has a leaf for itself");

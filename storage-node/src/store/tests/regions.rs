@@ -22,7 +22,7 @@ fn limits() -> StoreLimits {
 }
 
 /// Where the first blocks of the volume stand.
-fn places(rig: &Rig, blocks: u32) -> Vec<u32> {
+fn places(rig: &Rig, blocks: u32) -> Vec<u64> {
     let engine = rig.store.engine().expect("it is open");
     let key = ChunkKey {
         group: GROUP,
@@ -85,7 +85,7 @@ fn what_is_known_to_be_damaged_stays_known_while_room_is_made() {
     let mut rig = Rig::new(1200, limits(), 2);
     scattered(&mut rig, 512);
     for place in places(&rig, 512).into_iter().step_by(16) {
-        rig.device.rot(DeviceBlock(place.into()), 3);
+        rig.device.rot(DeviceBlock(place), 3);
     }
     for start in [0, 256] {
         rig.read(0, start, 256);

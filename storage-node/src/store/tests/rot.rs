@@ -611,9 +611,7 @@ fn damage_of_a_checkpoint_soon_after_opening_is_survived() {
 /// The places of the copies of each page of the free-space map.
 fn map_copies(rig: &Rig) -> Vec<[DeviceBlock; 2]> {
     let places = map_homes(rig).into_iter().map(|home| home.places);
-    places
-        .map(|copies| copies.map(|place| DeviceBlock(place.into())))
-        .collect()
+    places.map(|copies| copies.map(DeviceBlock)).collect()
 }
 
 /// A page of the free-space map that does not change is needed by both checkpoints: it stands on the device twice.
@@ -657,7 +655,7 @@ fn no_write_has_both_copies_of_a_map_page() {
     let Inner::Running(engine) = &mut rig.store.inner else {
         panic!("it is open")
     };
-    let places: Vec<u32> = (0..PAGES).map(|page| (page * MAP_PAGE_BLOCKS + 9000) as u32).collect();
+    let places: Vec<u64> = (0..PAGES).map(|page| page * MAP_PAGE_BLOCKS + 9000).collect();
     for place in &places {
         assert!(engine.cx.space.allocator.take(*place));
     }

@@ -453,7 +453,7 @@ fn a_damaged_copy_of_a_map_page_is_found_and_written_anew_by_the_next_checkpoint
         let mut rig = filled(StoreLimits::tiny());
         rig.settle();
         let home = map_homes(&rig)[0];
-        let at = DeviceBlock(home.places[copy].into());
+        let at = DeviceBlock(home.places[copy]);
         rig.device.rot(at, 99);
         let found = pass(&mut rig);
         let named: Vec<_> = found.metadata.iter().map(|m| (m.kind, m.place, m.is_mended)).collect();
@@ -483,14 +483,14 @@ fn the_free_space_map_is_looked_at_a_few_pages_at_a_time() {
         };
         let blocks = (page * MAP_PAGE_BLOCKS).max(SPACE_START)..(page + 1) * MAP_PAGE_BLOCKS;
         for block in blocks {
-            engine.cx.space.allocator.take(block as u32);
+            engine.cx.space.allocator.take(block);
         }
     }
     let mut rig = rig.reopen(false);
     rig.settle();
     let homes = map_homes(&rig);
     assert!(homes.len() > 2 * SCRUB_MAP_PAGES_MAX);
-    let last = DeviceBlock(homes.last().expect("some are").places[1].into());
+    let last = DeviceBlock(homes.last().expect("some are").places[1]);
     rig.device.rot(last, 99);
     let (from, blocks_max) = (ScrubCursor::START, 1);
     let mut found = Vec::new();

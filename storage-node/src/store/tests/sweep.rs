@@ -105,7 +105,7 @@ fn keep_busy(rig: &mut Rig, seq: u64, checkpoints: u64) {
 }
 
 /// Leaves that lie within the range of [`GROUP`], and the index pages that they list.
-fn parts(device: &MemoryDevice) -> (Vec<u32>, Vec<u32>) {
+fn parts(device: &MemoryDevice) -> (Vec<u64>, Vec<u64>) {
     let mut rig = Rig::opening(device.clone(), limits(), 1);
     rig.settle();
     let index = &rig.store.engine().expect("it is open").cx.index;
@@ -117,8 +117,8 @@ fn parts(device: &MemoryDevice) -> (Vec<u32>, Vec<u32>) {
             continue;
         }
         leaves.push(home.place);
-        let block = device.peek(DeviceBlock(home.place.into()));
-        for (key, chunk) in decode_leaf(block, home, (*from, end), BLOCKS as u32 - 1).expect("it is whole") {
+        let block = device.peek(DeviceBlock(home.place));
+        for (key, chunk) in decode_leaf(block, home, (*from, end), BLOCKS - 1).expect("it is whole") {
             let homes = chunk.pages.values().filter_map(|page| match page {
                 Page::OnDisk(home) => Some(home.place),
                 _ => None,
@@ -172,8 +172,8 @@ fn check_nothing_leaks(rig: &Rig) {
         "it is idle"
     );
     let space = &engine.cx.space;
-    let mut known: BTreeSet<u32> = BTreeSet::new();
-    let words = (0u32..).zip(space.marked().words());
+    let mut known: BTreeSet<u64> = BTreeSet::new();
+    let words = (0u64..).zip(space.marked().words());
     known.extend(words.flat_map(|(at, word)| {
         (0..64)
             .filter(move |bit| word >> bit & 1 == 1)
@@ -273,7 +273,7 @@ fn what_a_rotten_leaf_or_index_page_had_is_free_after_the_next_opening() {
     let (leaves, pages) = parts(&whole);
     for place in leaves.into_iter().chain(pages) {
         let mut device = whole.clone();
-        device.rot(DeviceBlock(place.into()), 77);
+        device.rot(DeviceBlock(place), 77);
         let mut rig = drop_group(device, |_| false);
         assert!(orphans(&rig), "block {place} was lost");
         check_content(&mut rig);
@@ -290,8 +290,7 @@ fn what_a_rotten_leaf_or_index_page_had_is_free_after_the_next_opening() {
     }
 }
 
-fn reads(op: &DiskOp, place: u32) -> bool {
-    let place = u64::from(place);
+fn reads(op: &DiskOp, place: u64) -> bool {
     matches!(op, DiskOp::Read { at, blocks, .. } if (at.0..at.0 + u64::from(*blocks)).contains(&place))
 }
 
@@ -317,7 +316,7 @@ fn nothing_is_swept_while_a_part_of_the_index_can_not_be_read() {
     let whole = device();
     let (_, pages) = parts(&whole);
     let mut device = whole;
-    device.rot(DeviceBlock(pages[0].into()), 77);
+    device.rot(DeviceBlock(pages[0]), 77);
     let mut rig = drop_group(device, |_| false);
     assert!(orphans(&rig));
     keep_busy(&mut rig, 500, 2);
@@ -325,9 +324,9 @@ fn nothing_is_swept_while_a_part_of_the_index_can_not_be_read() {
     // Each page and leaf that is left, in turn.
     let index = &rig.store.engine().expect("it is open").cx.index;
     let homes = index.leaves().values().filter_map(|leaf| leaf.home);
-    let leaves: Vec<u32> = homes.map(|home| home.place).collect();
+    let leaves: Vec<u64> = homes.map(|home| home.place).collect();
     let map = rig.store.engine().expect("it is open").cx.space.marked().clone();
-    for place in (0..BLOCKS as u32).filter(|place| leaves.contains(place) || map.get(*place)) {
+    for place in (0..BLOCKS).filter(|place| leaves.contains(place) || map.get(*place)) {
         let mut rig = Rig::opening(rig.device.clone(), limits(), 4);
         while rig.step_with(|op| reads(op, place).then(Fault::default)) {}
         assert_eq!(rig.store.state(), StoreState::Open);
@@ -378,7 +377,7 @@ fn power_may_fail_at_any_operation_of_the_opening_that_sweeps_and_after_it() {
     let mut long = 0;
     for (seed, place) in (5..).zip(leaves.into_iter().chain(pages)) {
         let mut device = whole.clone();
-        device.rot(DeviceBlock(place.into()), 77);
+        device.rot(DeviceBlock(place), 77);
         let before = drop_group(device, |_| false);
         let opened = reopen(Rig::opening(before.device.clone(), limits(), 1));
         let swept = opened.store.counters().blocks_swept;
@@ -417,7 +416,7 @@ fn what_is_swept_is_not_used_before_a_checkpoint_does_without_it() {
     let mut long = 0;
     for place in pages {
         let mut device = whole.clone();
-        device.rot(DeviceBlock(place.into()), 77);
+        device.rot(DeviceBlock(place), 77);
         let before = drop_group(device, |_| false);
         let mut rig = Rig::opening(before.device, limits(), 7);
         while rig.store.state() != StoreState::Open {
@@ -487,7 +486,7 @@ fn a_block_given_back_under_a_lost_page_belongs_to_the_log_that_took_it() {
         rig.settle();
         let key = chunk_key(0);
         let index = &rig.store.engine().expect("it is open").cx.index;
-        let places: Vec<u32> = (0..64)
+        let places: Vec<u64> = (0..64)
             .filter_map(|block| index.entry(key, block)?.data_place())
             .collect();
         // All of it at once, so that long runs are free.
@@ -508,7 +507,7 @@ fn a_block_given_back_under_a_lost_page_belongs_to_the_log_that_took_it() {
             continue;
         }
         met += 1;
-        rig.device.rot(DeviceBlock(home.into()), 77);
+        rig.device.rot(DeviceBlock(home), 77);
         let mut rig = rig.reopen(true);
         rig.settle();
         assert_eq!(rig.store.state(), StoreState::Open, "seed {seed}");
@@ -537,10 +536,10 @@ fn chunk_key(chunk: u32) -> crate::store::index::chunk::ChunkKey {
 }
 
 /// Where the last checkpoint has the first page of chunk 0: its place in the list of metadata that is to be given back.
-fn home_of(rig: &Rig) -> u32 {
+fn home_of(rig: &Rig) -> u64 {
     let engine = rig.store.engine().expect("it is open");
-    let page = |place: &&u32| {
-        let block = rig.device.peek(DeviceBlock(u64::from(**place)));
+    let page = |place: &&u64| {
+        let block = rig.device.peek(DeviceBlock(**place));
         let entries = block
             .chunks_exact(16)
             .filter(|entry| entry.iter().any(|byte| *byte != 0))

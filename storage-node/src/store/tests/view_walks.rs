@@ -121,7 +121,7 @@ impl Walk {
         });
         pages
             .chain(index.leaves().values().filter_map(|leaf| leaf.home))
-            .map(|home| DeviceBlock(home.place.into()))
+            .map(|home| DeviceBlock(home.place))
             .collect()
     }
 }

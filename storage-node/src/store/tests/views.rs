@@ -78,7 +78,7 @@ impl Rig {
         self.read_view(layer, 16000, false).unwrap();
         let key = ChunkKey::lowest(GROUP, ChunkIndex(0)).in_layer(Layer(layer));
         match self.store.engine().unwrap().cx.index.chunk(key).unwrap().pages.get(&0) {
-            Some(Page::OnDisk(home)) => DeviceBlock(home.place.into()),
+            Some(Page::OnDisk(home)) => DeviceBlock(home.place),
             other => panic!("{other:?}"),
         }
     }

@@ -12,14 +12,14 @@ use crate::store::upkeep::scrub::{DamagedMetadata, MetadataKind};
 #[derive(Debug, Default)]
 pub(super) struct Mends {
     /// Places, and what should stand there.
-    waiting: Vec<(u32, Bytes)>,
+    waiting: Vec<(u64, Bytes)>,
     in_flight: usize,
     /// Written and not flushed yet.
     written: u64,
 }
 
 impl Mends {
-    pub(super) fn new(waiting: Vec<(u32, Bytes)>) -> Mends {
+    pub(super) fn new(waiting: Vec<(u64, Bytes)>) -> Mends {
         Mends {
             waiting,
             ..Mends::default()
@@ -33,8 +33,7 @@ impl Mends {
             let damaged = |found: &&mut DamagedMetadata| found.kind == MetadataKind::Superblock && found.place == place;
             if let Some(found) = found.iter_mut().find(damaged) {
                 found.is_mended = true;
-                self.waiting
-                    .push((place.0 as u32, Superblock { copy, ..good }.encode()));
+                self.waiting.push((place.0, Superblock { copy, ..good }.encode()));
             }
         }
     }

@@ -140,7 +140,7 @@ enum Expected {
 
 impl Scrub {
     /// `mends` has superblock copies that opening has found damaged, and their places.
-    pub(crate) fn new(mends: Vec<(u32, Bytes)>) -> Scrub {
+    pub(crate) fn new(mends: Vec<(u64, Bytes)>) -> Scrub {
         Scrub {
             active: None,
             map_from: MapPage(0),
@@ -245,7 +245,7 @@ impl Scrub {
                 to_read.push_back((other.place(), Expected::OtherHeader(other)));
             }
             for (page, home) in pages {
-                let copies = home.places.map(|place| DeviceBlock(place.into()));
+                let copies = home.places.map(DeviceBlock);
                 to_read.extend(copies.map(|place| (place, Expected::Map(page, home.crc))));
             }
         }
@@ -403,7 +403,7 @@ impl MetadataCheck {
                 break;
             };
             let purpose = Purpose::Walk(Walker::Scrub, self.next_piece);
-            cx.io.begin_read(purpose, place.0 as u32, 1);
+            cx.io.begin_read(purpose, place.0, 1);
             self.in_flight.insert(self.next_piece, (place, expected));
             self.next_piece += 1;
         }
@@ -463,13 +463,13 @@ fn damaged_leaf(from: ChunkKey, home: Option<Home>, why: Why) -> DamagedMetadata
             layer: from.layer,
             chunk: from.chunk,
         },
-        place: DeviceBlock(home.map_or(0, |home| home.place.into())),
+        place: DeviceBlock(home.map_or(0, |home| home.place)),
         why,
         is_mended: false,
     }
 }
 
-fn damaged_index(key: PageKey, place: u32, why: Why, is_mended: bool) -> DamagedMetadata {
+fn damaged_index(key: PageKey, place: u64, why: Why, is_mended: bool) -> DamagedMetadata {
     DamagedMetadata {
         kind: MetadataKind::IndexPage {
             group: key.chunk.group,
@@ -477,7 +477,7 @@ fn damaged_index(key: PageKey, place: u32, why: Why, is_mended: bool) -> Damaged
             chunk: key.chunk.chunk,
             block: page_range(key).start(),
         },
-        place: DeviceBlock(place.into()),
+        place: DeviceBlock(place),
         why,
         is_mended,
     }

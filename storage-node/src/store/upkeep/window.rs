@@ -132,7 +132,7 @@ pub(crate) enum Step {
 /// Places that follow each other, with the block of the page that each holds.
 #[derive(Debug)]
 struct Run {
-    place: u32,
+    place: u64,
     slots: Vec<u8>,
 }
 
@@ -200,9 +200,9 @@ impl Window {
     }
 
     /// Puts the blocks that hold data, at places that are wanted, in the order of their places.
-    fn plan(&mut self, wanted: impl Fn(u32) -> bool) {
+    fn plan(&mut self, wanted: impl Fn(u64) -> bool) {
         let entries = self.entries();
-        let mut places: Vec<(u32, u8)> = entries
+        let mut places: Vec<(u64, u8)> = entries
             .iter()
             .zip(0u8..=255)
             .filter_map(|(entry, slot)| Some((entry.data_place()?, slot)))
@@ -212,7 +212,7 @@ impl Window {
         let mut runs: VecDeque<Run> = VecDeque::new();
         for (place, slot) in places {
             match runs.back_mut() {
-                Some(run) if run.place + run.slots.len() as u32 == place => run.slots.push(slot),
+                Some(run) if run.place + run.slots.len() as u64 == place => run.slots.push(slot),
                 _ => runs.push_back(Run {
                     place,
                     slots: vec![slot],
@@ -250,7 +250,7 @@ impl Window {
             Err(_) if run.slots.len() > 1 => {
                 for (i, slot) in run.slots.iter().enumerate().rev() {
                     self.runs.push_front(Run {
-                        place: run.place + i as u32,
+                        place: run.place + i as u64,
                         slots: vec![*slot],
                     });
                 }
@@ -413,7 +413,7 @@ impl Window {
     }
 
     /// Begins to read the data that stands at wanted places. Its index page is known.
-    pub(crate) fn read(&mut self, cx: &mut Context, wanted: impl Fn(&SpaceMap, u32) -> bool) -> Step {
+    pub(crate) fn read(&mut self, cx: &mut Context, wanted: impl Fn(&SpaceMap, u64) -> bool) -> Step {
         self.plan(|place| wanted(&cx.space, place));
         self.send_reads(cx)
     }
@@ -456,7 +456,7 @@ impl Window {
         for (slot, why) in self.damaged.iter().copied().chain(lost) {
             let block = first + u32::from(slot);
             let entry = self.entry(slot);
-            let Some(key) = cx.index.birth_key(key, entry.version) else {
+            let Some(key) = cx.index.birth_key(key, entry.version()) else {
                 continue;
             };
             // Nobody needs a block that was overwritten meanwhile.
@@ -469,7 +469,7 @@ impl Window {
                 layer: key.layer,
                 chunk: key.chunk,
                 block,
-                version: entry.version,
+                version: entry.version(),
                 why,
             });
         }

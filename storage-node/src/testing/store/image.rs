@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use cairn_proto::block::{Content, Cursor};
 use cairn_proto::checksum::block_checksum;
+use cairn_proto::codec::Reader;
 use cairn_proto::disk::{DeviceBlock, DiskGeometry};
 use cairn_proto::ids::{Epoch, Layer, Version};
 use cairn_proto::limits::BLOCK_BYTES;
@@ -17,6 +18,7 @@ use super::workload::Workload;
 #[cfg(test)]
 use crate::store::OpenError;
 use crate::store::api::{StoreReply, StoreRequest};
+use crate::store::format::place::{PLACE_BYTES, get_place};
 use crate::store::inspect::{InspectOptions, inspect};
 use crate::store::{ScrubCursor, StoreLimits, StoreState};
 use crate::testing::{MemoryDevice, Prng};
@@ -59,7 +61,7 @@ const HEAD_CRC_FIELD: usize = 188;
 const HEAD_BYTES: usize = 192;
 /// Where a record has its number of pages, and their places.
 const RECORD_PAGES_FIELD: usize = 10;
-const RECORD_PLACES_FIELD: usize = 72;
+const RECORD_PLACES_FIELD: usize = 74;
 /// Structures whose CRCs are made right for one change at the most: a change to an old record goes through all later ones.
 const MENDED_MAX: usize = 400;
 /// Steps of opening and reading a device at the most: more is taken for an endless loop.
@@ -248,10 +250,9 @@ fn structures(device: &MemoryDevice) -> Vec<Structure> {
         };
         let mut places = vec![place];
         if kind == Kind::Record {
-            let pages = block[RECORD_PLACES_FIELD..].chunks_exact(4);
+            let pages = block[RECORD_PLACES_FIELD..].chunks_exact(PLACE_BYTES);
             let pages = pages.take(block[RECORD_PAGES_FIELD].into()).skip(1);
-            let number = |bytes: &[u8]| u32::from_le_bytes(bytes.try_into().expect("four bytes"));
-            places.extend(pages.map(|bytes| u64::from(number(bytes))));
+            places.extend(pages.map(|bytes| get_place(&mut Reader::new(bytes)).expect("a whole place")));
             later_pages.extend(places[1..].iter().copied());
         }
         let blocks = places.iter().map(|place| &device.peek(DeviceBlock(*place))[..]);

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use cairn_proto::codec::DecodeError;
 
-use crate::store::format::entry::check_place;
+use crate::store::format::place::check_place;
 use crate::store::limits::{BATCH_BLOCKS_MAX, RECORD_PAGES_MAX};
 
 /// The next record, its data, and the first page of the record after it lie within this many blocks, unless the log
@@ -15,35 +15,35 @@ const LOG_WINDOW_BLOCKS: u32 = RECORD_PAGES_MAX as u32 + BATCH_BLOCKS_MAX;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct LogAhead {
     /// Where the next record stands.
-    pub(crate) next: u32,
+    pub(crate) next: u64,
     /// Blocks of the run after `next`. If the record after the next one stands in this run, it is one of these.
     pub(crate) run_left: u32,
     /// Where the record after the next one stands otherwise.
-    pub(crate) next_run: u32,
+    pub(crate) next_run: u64,
 }
 
 impl LogAhead {
     /// Whether the record after the next one may stand there.
-    pub(crate) fn allows(&self, place: u32) -> bool {
+    pub(crate) fn allows(&self, place: u64) -> bool {
         self.window().contains(&place) || place == self.next_run
     }
 
     /// The places in this run where the record after the next one may stand.
-    pub(crate) fn window(&self) -> Range<u32> {
+    pub(crate) fn window(&self) -> Range<u64> {
         let first = self.next + 1;
-        first..first + self.run_left.min(LOG_WINDOW_BLOCKS)
+        first..first + u64::from(self.run_left.min(LOG_WINDOW_BLOCKS))
     }
 
     /// All places where the record after the next one may stand.
-    pub(crate) fn places(&self) -> impl Iterator<Item = u32> {
+    pub(crate) fn places(&self) -> impl Iterator<Item = u64> {
         self.window().chain([self.next_run])
     }
 
     /// Whether it lies in the space, which ends before `end`.
-    pub(crate) fn check(&self, end: u32) -> Result<(), DecodeError> {
+    pub(crate) fn check(&self, end: u64) -> Result<(), DecodeError> {
         check_place(self.next, end)?;
         check_place(self.next_run, end)?;
-        let run = self.next..=self.next.saturating_add(self.run_left);
+        let run = self.next..=self.next.saturating_add(self.run_left.into());
         if *run.end() >= end || run.contains(&self.next_run) {
             return Err(DecodeError::Invalid("run of the log"));
         }
@@ -62,7 +62,7 @@ mod tests {
             run_left: 3,
             next_run: 50,
         };
-        let places: Vec<u32> = ahead.places().collect();
+        let places: Vec<u64> = ahead.places().collect();
         assert_eq!(places, [11, 12, 13, 50]);
         assert!((0..100).all(|place| ahead.allows(place) == places.contains(&place)));
         let long = LogAhead {

@@ -17,7 +17,7 @@ pub(crate) fn encode(out: &mut impl Put, at: &Target, entries: &[Entry]) {
     entries.iter().for_each(|entry| entry.encode(out));
 }
 
-pub(crate) fn decode(reader: &mut Reader<'_>, end: u32) -> Result<Record, DecodeError> {
+pub(crate) fn decode(reader: &mut Reader<'_>, end: u64) -> Result<Record, DecodeError> {
     let at = get_target(reader)?;
     let blocks = check_blocks(&at.range)?;
     let entries = (0..blocks)

@@ -10,8 +10,8 @@ use cairn_proto::limits::BLOCK_BYTES;
 
 use super::{LogAhead, Record};
 use crate::store::format::crc;
-use crate::store::format::entry::check_place;
 use crate::store::format::fill::Fill;
+use crate::store::format::place::{PLACE_BYTES, check_place, get_place, put_place};
 use crate::store::limits::RECORD_PAGES_MAX;
 
 const MAGIC: [u8; 8] = *b"CAIRNREC";
@@ -43,7 +43,7 @@ pub(crate) struct BatchHeader {
     /// Where the log goes on.
     pub(crate) ahead: LogAhead,
     /// Where its pages are; the first is its own place.
-    pub(crate) places: Vec<u32>,
+    pub(crate) places: Vec<u64>,
 }
 
 /// What the first page of a record says about it.
@@ -52,7 +52,7 @@ pub(crate) struct Peek {
     /// The commit.
     pub(crate) seq: u64,
     /// Where its pages are.
-    pub(crate) places: Vec<u32>,
+    pub(crate) places: Vec<u64>,
 }
 
 /// Why a block is not the record that was expected.
@@ -109,10 +109,10 @@ impl BatchHeader {
         out.put_u32(self.previous_crc);
         out.put_u32(body as u32);
         out.put_u32(records as u32);
-        out.put_u32(self.ahead.next);
-        self.places.iter().for_each(|place| out.put_u32(*place));
+        put_place(&mut out, self.ahead.next);
+        self.places.iter().for_each(|place| put_place(&mut out, *place));
         let mut out = Fill(&mut head[AHEAD_FIELD..]);
-        out.put_u32(self.ahead.next_run);
+        put_place(&mut out, self.ahead.next_run);
         out.put_u32(self.ahead.run_left);
         crc::put(head, HEAD_CRC_FIELD);
     }
@@ -120,7 +120,7 @@ impl BatchHeader {
     /// From the first page alone: the commit and the places of the pages, if it is the first page of a record that this
     /// device wrote. The first of the places is where it should stand. The rest of the record may be torn: see
     /// [`BatchHeader::decode`].
-    pub(crate) fn peek(page: &[u8], device: DeviceId, end: u32) -> Option<Peek> {
+    pub(crate) fn peek(page: &[u8], device: DeviceId, end: u64) -> Option<Peek> {
         let head = page.get(..HEADER_BYTES)?;
         if !head.starts_with(&MAGIC) || !head_crc_matches(head) {
             return None;
@@ -134,17 +134,19 @@ impl BatchHeader {
             incarnation: Incarnation(reader.u64().ok()?),
         };
         let seq = reader.u64().ok()?;
-        reader.bytes(24).ok()?;
+        reader.bytes(20 + PLACE_BYTES).ok()?;
         if format != FORMAT || written_by != device || !(1..=RECORD_PAGES_MAX).contains(&pages) {
             return None;
         }
-        let places = (0..pages).map(|_| reader.u32().ok()).collect::<Option<Vec<_>>>()?;
+        let places = (0..pages)
+            .map(|_| get_place(&mut reader).ok())
+            .collect::<Option<Vec<_>>>()?;
         let valid = places.iter().all(|place| check_place(*place, end).is_ok());
         valid.then_some(Peek { seq, places })
     }
 
     /// Reads a whole record. Returns its CRC too. `end` is the first block after the space.
-    pub(crate) fn decode(pages: &[u8], end: u32) -> Result<(BatchHeader, u32, Vec<Record>), HeaderError> {
+    pub(crate) fn decode(pages: &[u8], end: u64) -> Result<(BatchHeader, u32, Vec<Record>), HeaderError> {
         let valid = pages.len().is_multiple_of(BLOCK_BYTES)
             && (1..=RECORD_PAGES_MAX).contains(&(pages.len() / BLOCK_BYTES))
             && pages.starts_with(&MAGIC)
@@ -168,21 +170,21 @@ impl BatchHeader {
         let (seq, checkpoint, previous_crc) = (reader.u64()?, reader.u64()?, reader.u32()?);
         let body = reader.count("body", body_capacity(count.clamp(1, RECORD_PAGES_MAX)))?;
         let records = reader.u32()?;
-        let next = reader.u32()?;
+        let next = get_place(&mut reader)?;
         if count * BLOCK_BYTES != pages.len() {
             return Err(DecodeError::Invalid("pages").into());
         }
-        let places: Vec<u32> = (0..count).map(|_| reader.u32()).collect::<Result<_, _>>()?;
+        let places: Vec<u64> = (0..count).map(|_| get_place(&mut reader)).collect::<Result<_, _>>()?;
         places.iter().try_for_each(|place| check_place(*place, end))?;
-        reader.zeroes(AHEAD_FIELD - PLACES_FIELD - count * 4)?;
-        let (next_run, run_left) = (reader.u32()?, reader.u32()?);
+        reader.zeroes(AHEAD_FIELD - PLACES_FIELD - count * PLACE_BYTES)?;
+        let (next_run, run_left) = (get_place(&mut reader)?, reader.u32()?);
         let ahead = LogAhead {
             next,
             run_left,
             next_run,
         };
         ahead.check(end)?;
-        reader.zeroes(HEAD_CRC_FIELD - AHEAD_FIELD - 8)?;
+        reader.zeroes(HEAD_CRC_FIELD - AHEAD_FIELD - AHEAD_BYTES)?;
         reader.u32()?;
         let records = decode_records(reader.bytes(body)?, records, end)?;
         reader.zeroes(reader.remaining())?;
@@ -198,7 +200,7 @@ impl BatchHeader {
     }
 }
 
-fn decode_records(body: &[u8], count: u32, end: u32) -> Result<Vec<Record>, DecodeError> {
+fn decode_records(body: &[u8], count: u32, end: u64) -> Result<Vec<Record>, DecodeError> {
     let mut reader = Reader::new(body);
     let mut records = Vec::new();
     while reader.remaining() > 0 {
@@ -217,6 +219,7 @@ fn head_crc_matches(head: &[u8]) -> bool {
     crc::matches(&head, HEAD_CRC_FIELD)
 }
 
-const PLACES_FIELD: usize = 72;
-const AHEAD_FIELD: usize = PLACES_FIELD + RECORD_PAGES_MAX * 4;
-const _: () = assert!(AHEAD_FIELD + 8 <= HEAD_CRC_FIELD && HEAD_CRC_FIELD + 4 == HEADER_BYTES);
+const PLACES_FIELD: usize = 74;
+const AHEAD_BYTES: usize = PLACE_BYTES + 4;
+const AHEAD_FIELD: usize = PLACES_FIELD + RECORD_PAGES_MAX * PLACE_BYTES;
+const _: () = assert!(AHEAD_FIELD + AHEAD_BYTES <= HEAD_CRC_FIELD && HEAD_CRC_FIELD + 4 == HEADER_BYTES);

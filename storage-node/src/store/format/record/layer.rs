@@ -3,6 +3,8 @@
 use cairn_proto::codec::{DecodeError, Put, Reader};
 use cairn_proto::ids::{ChunkIndex, GroupId, Layer, Version};
 
+use crate::store::format::entry::get_version;
+
 use super::{Record, get_group, put_group};
 
 /// Group, layer, chunk, four zero bytes, version.
@@ -24,6 +26,6 @@ pub(crate) fn decode_floor(reader: &mut Reader<'_>) -> Result<Record, DecodeErro
         group,
         layer,
         chunk,
-        version: Version::from_bits(reader.u64()?),
+        version: get_version(reader)?,
     })
 }

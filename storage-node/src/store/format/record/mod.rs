@@ -27,7 +27,7 @@ mod views;
 mod write;
 
 use std::collections::VecDeque;
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 
 use cairn_proto::checksum::{Checksum, Checksums};
 use cairn_proto::codec::{DecodeError, Put, Reader};
@@ -40,8 +40,9 @@ pub(crate) use header::{BatchHeader, HeaderError, body_capacity};
 pub(crate) use marker::MarkerKind;
 
 use crate::store::Few;
-use crate::store::format::entry::{Entry, Uniform, check_place};
+use crate::store::format::entry::{Entry, Uniform};
 use crate::store::format::note::{Note, Subject};
+use crate::store::format::place::check_place;
 use crate::store::format::scrub_state::ScrubState;
 use crate::store::index::chunk::ChunkKey;
 
@@ -62,12 +63,23 @@ impl Target {
 /// Device blocks that follow each other.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Extent {
-    pub(crate) place: u32,
+    pub(crate) place: u64,
     pub(crate) count: u32,
 }
 
+impl Extent {
+    /// The block after its last.
+    pub(crate) fn end(self) -> u64 {
+        self.place + u64::from(self.count)
+    }
+
+    pub(crate) fn places(self) -> Range<u64> {
+        self.place..self.end()
+    }
+}
+
 /// The first place of these extents, taken out of them.
-pub(crate) fn take_first(extents: &mut VecDeque<Extent>) -> Option<u32> {
+pub(crate) fn take_first(extents: &mut VecDeque<Extent>) -> Option<u64> {
     let extent = extents.front_mut()?;
     let place = extent.place;
     extent.place += 1;
@@ -81,8 +93,8 @@ pub(crate) fn take_first(extents: &mut VecDeque<Extent>) -> Option<u32> {
 /// A block that was copied to another place on the device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Moved {
-    pub(crate) from: u32,
-    pub(crate) to: u32,
+    pub(crate) from: u64,
+    pub(crate) to: u64,
     pub(crate) checksum: Checksum,
 }
 
@@ -257,7 +269,7 @@ impl Record {
     }
 
     /// Reads a record. `end` is the first block after the space.
-    pub(crate) fn decode(reader: &mut Reader<'_>, end: u32) -> Result<Record, DecodeError> {
+    pub(crate) fn decode(reader: &mut Reader<'_>, end: u64) -> Result<Record, DecodeError> {
         let number = reader.u8()?;
         reader.zeroes(1)?;
         let bytes = usize::from(reader.u16()?);
@@ -303,14 +315,12 @@ impl Record {
     }
 
     /// The blocks of data that it says stand on the device: volume, block of the volume, place, checksum.
-    pub(crate) fn data(&self, mut visit: impl FnMut(VolumeId, u64, u32, Checksum)) {
+    pub(crate) fn data(&self, mut visit: impl FnMut(VolumeId, u64, u64, Checksum)) {
         match self {
             Record::Data {
                 at, checksums, extents, ..
             } => {
-                let places = extents
-                    .iter()
-                    .flat_map(|extent| extent.place..extent.place + extent.count);
+                let places = extents.iter().flat_map(|extent| extent.places());
                 for (i, (place, checksum)) in (0..).zip(places.zip(checksums)) {
                     visit(at.group.volume, at.range.volume_block(i), place, *checksum);
                 }
@@ -369,11 +379,11 @@ pub(crate) fn get_group(reader: &mut Reader<'_>) -> Result<GroupId, DecodeError>
     Ok(group)
 }
 
-fn check_extent(extent: Extent, end: u32) -> Result<(), DecodeError> {
+fn check_extent(extent: Extent, end: u64) -> Result<(), DecodeError> {
     let last = extent
         .count
         .checked_sub(1)
-        .and_then(|more| extent.place.checked_add(more));
+        .and_then(|more| extent.place.checked_add(more.into()));
     check_place(extent.place, end)?;
     check_place(last.ok_or(DecodeError::Invalid("extent"))?, end)
 }

@@ -4,29 +4,29 @@ use cairn_proto::checksum::Checksum;
 use cairn_proto::codec::{DecodeError, Put, Reader};
 
 use super::{Moved, Record, TARGET_BYTES, Target, check_blocks, get_target, put_target};
-use crate::store::format::entry::check_place;
+use crate::store::format::place::{PLACE_BYTES, check_place, get_place, put_place};
 
 /// Target, for each block where it was, where it is, its checksum.
 pub(crate) fn bytes(blocks: usize) -> usize {
-    TARGET_BYTES + blocks * 12
+    TARGET_BYTES + blocks * (2 * PLACE_BYTES + 4)
 }
 
 pub(crate) fn encode(out: &mut impl Put, at: &Target, moves: &[Moved]) {
     assert_eq!(moves.len(), at.range.count() as usize, "moves of {}", at.range);
     put_target(out, at);
     for moved in moves {
-        out.put_u32(moved.from);
-        out.put_u32(moved.to);
+        put_place(out, moved.from);
+        put_place(out, moved.to);
         out.put_u32(moved.checksum.0);
     }
 }
 
-pub(crate) fn decode(reader: &mut Reader<'_>, end: u32) -> Result<Record, DecodeError> {
+pub(crate) fn decode(reader: &mut Reader<'_>, end: u64) -> Result<Record, DecodeError> {
     let at = get_target(reader)?;
     let blocks = check_blocks(&at.range)?;
     let moves = (0..blocks)
         .map(|_| {
-            let (from, to, checksum) = (reader.u32()?, reader.u32()?, Checksum(reader.u32()?));
+            let (from, to, checksum) = (get_place(reader)?, get_place(reader)?, Checksum(reader.u32()?));
             check_place(from, end)?;
             check_place(to, end)?;
             Ok(Moved { from, to, checksum })

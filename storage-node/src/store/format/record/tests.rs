@@ -13,7 +13,7 @@ use crate::store::format::note::{Note, Subject};
 use crate::store::format::scrub_state::{ScrubCursor, ScrubState};
 use cairn_proto::ids::DeviceId;
 
-const END: u32 = 10_000;
+const END: u64 = 10_000;
 
 fn group() -> impl Strategy<Value = GroupId> {
     (any::<u64>(), any::<u8>()).prop_map(|(volume, index)| GroupId {
@@ -31,10 +31,10 @@ fn target(blocks: u32) -> impl Strategy<Value = Target> {
 }
 
 fn version() -> impl Strategy<Value = Version> {
-    any::<u64>().prop_map(Version::from_bits)
+    (0..1u64 << cairn_proto::limits::VERSION_BITS).prop_map(Version::from_bits)
 }
 
-fn place() -> impl Strategy<Value = u32> {
+fn place() -> impl Strategy<Value = u64> {
     4..END
 }
 
@@ -223,7 +223,7 @@ fn decoded(bytes: &[u8]) -> Result<Record, DecodeError> {
     Ok(record)
 }
 
-fn header(places: Vec<u32>) -> BatchHeader {
+fn header(places: Vec<u64>) -> BatchHeader {
     BatchHeader {
         device: DeviceId {
             uuid: DeviceUuid([5; 16]),
@@ -290,7 +290,7 @@ proptest! {
         while body_capacity(pages) < bytes {
             pages += 1;
         }
-        let header = header((0..pages as u32).map(|i| 1000 - 3 * i).collect());
+        let header = header((0..pages as u64).map(|i| 1000 - 3 * i).collect());
         let (bytes, crc) = header.encode(&records);
         prop_assert_eq!(bytes.len(), pages * BLOCK_BYTES);
         let peek = BatchHeader::peek(&bytes[..BLOCK_BYTES], header.device, END).unwrap();

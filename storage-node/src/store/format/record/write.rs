@@ -6,7 +6,8 @@ use cairn_proto::ids::{Generation, Version};
 
 use super::{Extent, Record, TARGET_BYTES, Target, check_blocks, check_extent, get_target, put_target};
 use crate::store::Few;
-use crate::store::format::entry::Uniform;
+use crate::store::format::entry::{Uniform, get_version};
+use crate::store::format::place::{get_place, put_place};
 
 /// Zeroes and absence: target, version.
 pub(crate) const HOLE_BYTES: usize = TARGET_BYTES + 8;
@@ -29,14 +30,14 @@ pub(crate) fn encode_data(out: &mut impl Put, at: &Target, version: Version, sum
     out.put_u32(0);
     sums.iter().for_each(|checksum| out.put_u32(checksum.0));
     for extent in extents {
-        out.put_u32(extent.place);
-        out.put_u32(extent.count);
+        put_place(out, extent.place);
+        out.put_u16(u16::try_from(extent.count).expect("an extent is bounded by its request"));
     }
 }
 
-pub(crate) fn decode_data(reader: &mut Reader<'_>, end: u32) -> Result<Record, DecodeError> {
+pub(crate) fn decode_data(reader: &mut Reader<'_>, end: u64) -> Result<Record, DecodeError> {
     let at = get_target(reader)?;
-    let version = Version::from_bits(reader.u64()?);
+    let version = get_version(reader)?;
     let blocks = check_blocks(&at.range)?;
     let extents = reader.count("extents", blocks)?;
     reader.zeroes(4)?;
@@ -46,8 +47,8 @@ pub(crate) fn decode_data(reader: &mut Reader<'_>, end: u32) -> Result<Record, D
     let extents = (0..extents)
         .map(|_| {
             let extent = Extent {
-                place: reader.u32()?,
-                count: reader.u32()?,
+                place: get_place(reader)?,
+                count: reader.u16()?.into(),
             };
             check_extent(extent, end).map(|()| extent)
         })
@@ -70,7 +71,7 @@ pub(crate) fn encode_hole(out: &mut impl Put, at: &Target, version: Version) {
 }
 
 pub(crate) fn decode_hole(reader: &mut Reader<'_>) -> Result<(Target, Version), DecodeError> {
-    Ok((get_target(reader)?, Version::from_bits(reader.u64()?)))
+    Ok((get_target(reader)?, get_version(reader)?))
 }
 
 pub(crate) fn encode_resync_hole(out: &mut impl Put, at: &Target, hole: Uniform, generation: Generation) {

@@ -46,7 +46,7 @@ impl Compaction {
         }
         let mut job = Job::new(ticket, ScrubCursor::START, true);
         let blocks = unchanged(&cx.index, at, states, bytes);
-        let (count, before) = extents(blocks.iter().map(|(_, was, _)| was.place));
+        let (count, before) = extents(blocks.iter().map(|(_, was, _)| was.place()));
         let runs = match is_fragmented(count, before) && !at.pages().any(|page| is_widely_shared(&cx.index, page)) {
             true => self.take_long_runs(cx, checkpoints, (count, before), &mut job.result),
             false => Vec::new(),
@@ -56,7 +56,7 @@ impl Compaction {
         }
         job.result.extents_before = before;
         job.result.extents_after = runs.len() as u32;
-        let places = runs.iter().flat_map(|run| run.place..run.place + run.count);
+        let places = runs.iter().flat_map(|run| run.places());
         let mut writes = WriteList::default();
         let blocks = blocks.into_iter().zip(places).map(|((block, was, content), to)| {
             writes.push(to, content);

@@ -85,7 +85,7 @@ enum Stage {
     /// Checkpoints give back what was freed.
     Checkpoint,
     /// The index page is being read, and then, into the places that were taken for it, the data.
-    Reading(Box<Window>, VecDeque<u32>),
+    Reading(Box<Window>, VecDeque<u64>),
     /// The data is being written, by so many writes.
     Writing(Move, usize),
     /// It waits for a batch that has room for it; so many have gone without it.
@@ -107,7 +107,7 @@ struct MovedBlock {
     block: u32,
     /// What the index said when the block was read.
     was: Entry,
-    to: u32,
+    to: u64,
 }
 
 impl Job {
@@ -304,10 +304,7 @@ impl Compaction {
         if runs.is_empty() {
             return window.close(cx);
         }
-        let places = runs
-            .into_iter()
-            .flat_map(|run| run.place..run.place + run.count)
-            .collect();
+        let places = runs.into_iter().flat_map(|run| run.places()).collect();
         window.keep_intact();
         let step = window.read(cx, |space, place| !clears || space.allocator.is_closed(place));
         assert_eq!(step, Step::Working, "what is to be moved is to be read");
@@ -370,7 +367,7 @@ impl Compaction {
         cx: &mut Context,
         checkpoints: &mut Checkpoints,
         mut job: Job,
-        (mut window, mut places): (Window, VecDeque<u32>),
+        (mut window, mut places): (Window, VecDeque<u64>),
     ) {
         job.result.damaged.extend(window.note_found(cx));
         let first = window.range().start();
@@ -555,7 +552,7 @@ fn take_runs(
         runs.push(run);
     }
     if left > 0 {
-        let places = runs.drain(..).flat_map(|run| run.place..run.place + run.count);
+        let places = runs.drain(..).flat_map(|run| run.places());
         places.for_each(|place| space.allocator.release(place));
     }
     runs
@@ -567,10 +564,10 @@ fn is_fragmented(blocks: u32, extents: u32) -> bool {
 }
 
 /// Blocks, and runs of places that follow each other.
-fn extents(places: impl Iterator<Item = u32>) -> (u32, u32) {
+fn extents(places: impl Iterator<Item = u64>) -> (u32, u32) {
     let (mut blocks, mut extents, mut last) = (0, 0, None);
     for place in places {
-        extents += u32::from(last.is_none_or(|last: u32| last + 1 != place));
+        extents += u32::from(last.is_none_or(|last: u64| last + 1 != place));
         last = Some(place);
         blocks += 1;
     }

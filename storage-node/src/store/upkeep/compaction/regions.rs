@@ -323,8 +323,8 @@ fn regions_to_clear(cx: &Context, checkpoints: &Checkpoints, need: u64) -> u64 {
 fn may_close(space: &SpaceMap, region: Region) -> bool {
     let allocator = &space.allocator;
     let has = |run: &Extent| {
-        let last = run.place + run.count.max(1) - 1;
-        (allocator.region_of(run.place.into())..=allocator.region_of(last.into())).contains(&region)
+        let last = run.place + u64::from(run.count.max(1)) - 1;
+        (allocator.region_of(run.place)..=allocator.region_of(last)).contains(&region)
     };
     let is_written = allocator.region_of(allocator.frontier.max(1) - 1) >= region;
     is_written && allocator.may_close(region) && !space.log_runs().iter().any(has)

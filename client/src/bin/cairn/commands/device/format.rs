@@ -7,7 +7,7 @@ use cairn_proto::units::ByteSize;
 use cairn_storage_node::driver::DeviceError;
 use cairn_storage_node::process::NodeError;
 use cairn_storage_node::process::format::{FormatPlan, Formatted, Loss};
-use cairn_storage_node::store::Identity;
+use cairn_storage_node::store::{Identity, Unused};
 use serde::Serialize;
 
 use super::{failure_of, patiently};
@@ -39,6 +39,7 @@ pub(crate) fn run(global: &Global, args: &FormatDevice) -> Result<(), Failure> {
     consent(args, plan.loss(), |question| {
         (!args.yes).then(|| ask(question)).flatten()
     })?;
+    let unused = Unused::of(plan.geometry(), None);
     let cluster = match plan.loss() {
         _ if args.blank => None,
         Loss::Device(former) => Some(args.cluster.unwrap_or(former.cluster)),
@@ -48,8 +49,10 @@ pub(crate) fn run(global: &Global, args: &FormatDevice) -> Result<(), Failure> {
         Some(cluster) => plan.format(cluster),
         None => plan.clear(),
     };
-    let record = Record::new(args, bytes, formatted.map_err(failure)?);
-    output::show(global.json, &record, || record.words())
+    let record = Record::new(args, bytes, unused, formatted.map_err(failure)?);
+    output::show(global.json, &record, || {
+        record.words() + &unused.map_or(String::new(), |unused| format!("warning: {unused}\n"))
+    })
 }
 
 /// It works on the device alone. Whoever names a configuration means a cluster, and would have it formatted for another.
@@ -149,6 +152,7 @@ fn ask(question: &str) -> Option<String> {
 struct Record {
     path: String,
     bytes: u64,
+    unused_bytes: u64,
     blank: bool,
     cluster_id: Option<String>,
     uuid: Option<String>,
@@ -156,7 +160,7 @@ struct Record {
 }
 
 impl Record {
-    fn new(args: &FormatDevice, bytes: u64, formatted: Formatted) -> Record {
+    fn new(args: &FormatDevice, bytes: u64, unused: Option<Unused>, formatted: Formatted) -> Record {
         let identity = match formatted {
             Formatted::Device(identity) => Some(identity),
             Formatted::Blank => None,
@@ -165,6 +169,7 @@ impl Record {
         Record {
             path: args.path.display().to_string(),
             bytes,
+            unused_bytes: unused.map_or(0, |unused| unused.bytes()),
             blank: identity.is_none(),
             cluster_id: text(|identity| identity.cluster.to_string()),
             uuid: text(|identity| identity.device.uuid.to_string()),

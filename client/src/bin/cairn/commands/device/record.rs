@@ -7,6 +7,7 @@ use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::message::ReplicaRole;
 use cairn_proto::replication::GroupConfig;
 use cairn_storage_node::driver::DeviceReader;
+use cairn_storage_node::store::Unused;
 use cairn_storage_node::store::inspect::{
     CheckpointContent, CheckpointSlot, Contents, Damage, Inspection, LogSummary, ReplicaSummary, SuperblockCopy,
 };
@@ -21,6 +22,9 @@ pub(super) struct Record {
     pub(super) path: String,
     pub(super) kind: &'static str,
     pub(super) bytes: u64,
+    pub(super) unused_bytes: u64,
+    #[serde(skip)]
+    pub(super) unused: Option<Unused>,
     pub(super) volatile_cache: bool,
     pub(super) state: &'static str,
     pub(super) message: Option<String>,
@@ -188,6 +192,7 @@ impl Record {
             .iter()
             .flat_map(|all| all.replicas.iter().map(|found| replica(found, all)))
             .collect();
+        let unused = Unused::of(found.geometry, found.identity);
         let card = contents.and_then(|all| all.notes.get(&Subject::Cluster)?.read(IncarnationCard::decode));
         Record {
             path: args.path.display().to_string(),
@@ -197,6 +202,8 @@ impl Record {
                 "file"
             },
             bytes: device.bytes(),
+            unused_bytes: unused.map_or(0, |unused| unused.bytes()),
+            unused,
             volatile_cache: found.geometry.volatile_cache,
             state: state(found),
             message: found.contents.as_ref().err().map(ToString::to_string),

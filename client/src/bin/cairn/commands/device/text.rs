@@ -38,6 +38,9 @@ fn head(record: &Record) -> String {
         "device".to_string(),
         format!("{} ({kind}, {})", record.path, ByteSize(record.bytes)),
     ]);
+    if let Some(unused) = record.unused {
+        table.row(["warning".to_string(), unused.to_string()]);
+    }
     let cache = if record.volatile_cache {
         "volatile: every commit is flushed"
     } else {

@@ -4,12 +4,14 @@ use std::time::Duration;
 
 use cairn_proto::frame::Class;
 use cairn_proto::ids::DeviceUuid;
+use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::message::{Envelope, Message};
 use cairn_wire::metrics::Seconds;
 use metrics::{Counter, Gauge, Label, counter, gauge};
 
 use super::budget::Budget;
 use crate::host::HostStatus;
+use crate::store::Counters;
 
 /// The metrics of one device, looked up once.
 pub(super) struct Meters {
@@ -18,6 +20,11 @@ pub(super) struct Meters {
     bytes_read: [Counter; 3],
     bytes_written: [Counter; 3],
     fetched: Counter,
+    copied: Counter,
+    /// By class, and last what opening has read.
+    device_bytes_read: [Total; 4],
+    index_loads: Total,
+    index_memory: Gauge,
     calls: [Total; 2],
     accepted: Counter,
     connections: Gauge,
@@ -100,6 +107,12 @@ impl Meters {
             bytes_read: bytes("cairn_node_read_bytes_total"),
             bytes_written: bytes("cairn_node_write_bytes_total"),
             fetched: counter!("cairn_node_fetched_bytes_total", "device" => device.clone()),
+            copied: counter!("cairn_node_copied_bytes_total", "device" => device.clone()),
+            device_bytes_read: ["guest", "repair", "scrub", "opening"]
+                .map(|class| counter!("cairn_node_device_read_bytes_total", "device" => device.clone(), "class" => class))
+                .map(Total::new),
+            index_loads: Total::new(counter!("cairn_node_index_loads_total", "device" => device.clone())),
+            index_memory: gauge("cairn_node_index_memory_bytes"),
             calls: ["io_uring_enter", "sendmsg"]
                 .map(|call| counter!("cairn_node_system_calls_total", "device" => device.clone(), "call" => call))
                 .map(Total::new),
@@ -136,6 +149,7 @@ impl Meters {
     /// Data came from another device.
     pub(super) fn fetched(&self, bytes: u64) {
         self.fetched.increment(bytes);
+        self.copied.increment(bytes);
     }
 
     /// A frame came in.
@@ -145,7 +159,10 @@ impl Meters {
                 cairn_proto::message::WriteData::Data { bytes, .. } => bytes.len(),
                 _ => 0,
             },
-            Message::Copy(copy) => copy.bytes.len(),
+            Message::Copy(copy) => {
+                self.copied.increment(copy.bytes.len() as u64);
+                copy.bytes.len()
+            }
             _ => return,
         };
         self.bytes_written[class(envelope.class)].increment(bytes as u64);
@@ -179,6 +196,17 @@ impl Meters {
         let [enter, send] = &mut self.calls;
         enter.set(ring_enters);
         send.set(sends);
+    }
+
+    /// What the store has done, now and then.
+    pub(super) fn store(&mut self, counters: &Counters) {
+        let [guest, repair, scrub] = counters.device_blocks_read_for;
+        let opening = counters.device_blocks_read - guest - repair - scrub;
+        for (total, blocks) in self.device_bytes_read.iter_mut().zip([guest, repair, scrub, opening]) {
+            total.set(blocks * BLOCK_BYTES as u64);
+        }
+        self.index_loads.set(counters.index_loads);
+        self.index_memory.set(counters.index_bytes_resident as f64);
     }
 
     /// A connection was closed because of what its peer did.

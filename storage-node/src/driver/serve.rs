@@ -396,6 +396,7 @@ impl Serving {
         self.try_disk();
         self.sweep_gate();
         self.meters.status(&self.status(), &self.budget);
+        self.meters.store(&self.host.counters());
         self.meters.system_calls(self.ring.enters(), self.sends);
         let others_wait = self.budget.waiting() > 0;
         let slow: Vec<_> = self

@@ -570,6 +570,9 @@ impl<S: ReplicaStore> DeviceHost<S> {
             permit,
         };
         self.working.insert(ticket, working);
+        if let Some(request) = request {
+            self.store.note_class(ticket, request.class);
+        }
         self.store.submit(self.now, ticket, work);
     }
 }

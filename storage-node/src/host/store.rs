@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use cairn_proto::disk::{DiskDone, DiskError};
+use cairn_proto::frame::Class;
 use cairn_proto::ids::{CommitSeq, Epoch, Generation, GroupId, Layer, Version, VolumeId};
 use cairn_proto::time::Time;
 use cairn_proto::units::BlockRange;
@@ -11,7 +12,7 @@ use cairn_proto::views::StampedTable;
 use super::DeviceHost;
 use super::api::HeldReplica;
 use crate::store::api::{DamagedBlock, Note, ScrubState, Subject};
-use crate::store::{ReplicaInfo, Store, StoreAction, StoreRequest, StoreState, Ticket, ViewUsage};
+use crate::store::{Counters, ReplicaInfo, Store, StoreAction, StoreRequest, StoreState, Ticket, ViewUsage};
 
 /// What a configuration made of a replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -26,6 +27,8 @@ pub struct Membership {
 pub trait ReplicaStore {
     /// Does a request, which is answered with exactly one [`StoreAction::Reply`].
     fn submit(&mut self, now: Time, ticket: Ticket, request: StoreRequest);
+    /// See [`Store::note_class`].
+    fn note_class(&mut self, _ticket: Ticket, _class: Class) {}
     /// The device has finished an operation.
     fn disk_done(&mut self, now: Time, done: DiskDone);
     /// The time of [`poll_timeout`](Self::poll_timeout) has come.
@@ -92,6 +95,11 @@ impl DeviceHost {
         self.store.room_wanted(now)
     }
 
+    /// See [`Store::counters`].
+    pub fn counters(&self) -> Counters {
+        self.store.counters()
+    }
+
     /// See [`Store::set_room`].
     pub fn set_room(&mut self, now: Time, end: u64) -> bool {
         self.store.set_room(now, end)
@@ -101,6 +109,10 @@ impl DeviceHost {
 impl ReplicaStore for Store {
     fn submit(&mut self, now: Time, ticket: Ticket, request: StoreRequest) {
         Store::submit(self, now, ticket, request);
+    }
+
+    fn note_class(&mut self, ticket: Ticket, class: Class) {
+        Store::note_class(self, ticket, class);
     }
 
     fn disk_done(&mut self, now: Time, done: DiskDone) {

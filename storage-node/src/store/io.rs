@@ -9,6 +9,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use cairn_proto::collections::Map;
 use cairn_proto::disk::{DeviceBlock, DiskDone, DiskError, DiskOp, DiskToken, WRITE_BUFFERS_MAX};
+use cairn_proto::frame::Class;
 use cairn_proto::limits::BLOCK_BYTES;
 
 use crate::store::api::{StoreAction, StoreError, StoreReply, Ticket};
@@ -30,6 +31,10 @@ pub(crate) struct Io {
     unflushed: Unflushed,
     /// The first write or flush that failed. Nothing is written any more.
     failed: Option<DiskError>,
+    /// The class of each unanswered request that is not a guest's.
+    background: Map<u64, Class>,
+    /// Who is charged for the reads that begin now. Whoever changes it sets it back to the guests.
+    pub(crate) payer: Class,
     pub(crate) counters: Counters,
 }
 
@@ -38,7 +43,22 @@ impl Io {
         self.actions.pop_front()
     }
 
+    /// See [`Store::note_class`](super::Store::note_class).
+    pub(crate) fn note_class(&mut self, ticket: Ticket, class: Class) {
+        if class != Class::Guest {
+            self.background.insert(ticket.0, class);
+        }
+    }
+
+    /// Charges the reads that begin from now on to the class of this request.
+    pub(crate) fn charge(&mut self, ticket: Ticket) {
+        self.payer = self.background.get(&ticket.0).copied().unwrap_or_default();
+    }
+
     pub(crate) fn reply(&mut self, ticket: Ticket, reply: StoreReply) {
+        if !self.background.is_empty() {
+            self.background.remove(&ticket.0);
+        }
         self.actions.push_back(StoreAction::Reply(ticket, reply));
     }
 
@@ -62,6 +82,11 @@ impl Io {
     }
 
     pub(crate) fn begin_read(&mut self, purpose: Purpose, place: u64, blocks: u32) {
+        let payer = match purpose {
+            Purpose::Walk(..) => Class::Scrub,
+            _ => self.payer,
+        };
+        self.counters.device_blocks_read_for[payer as usize] += u64::from(blocks);
         let token = self.read_at(DeviceBlock(place), blocks);
         self.in_flight.insert(token, purpose);
     }
@@ -108,6 +133,7 @@ impl Io {
     pub(crate) fn read_at(&mut self, at: DeviceBlock, blocks: u32) -> u64 {
         let token = self.token();
         self.counters.device_reads += 1;
+        self.counters.device_blocks_read += u64::from(blocks);
         self.actions
             .push_back(StoreAction::Disk(DiskOp::Read { token, at, blocks }));
         token.0

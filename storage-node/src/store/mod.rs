@@ -18,6 +18,7 @@ mod upkeep;
 use std::ops::Range;
 
 use cairn_proto::disk::{DiskDone, DiskGeometry};
+use cairn_proto::frame::Class;
 use cairn_proto::ids::{CommitSeq, Generation, GroupId, Layer, Version, VolumeId};
 use cairn_proto::time::Time;
 use cairn_proto::units::BlockRange;
@@ -90,6 +91,14 @@ impl Store {
             Inner::Refused(refused) => &mut refused.io,
         };
         io.reply(ticket, StoreReply::Failed(StoreError::Opening));
+    }
+
+    /// Names the class of the request that is submitted next, for [`Counters::device_blocks_read_for`]. Without this
+    /// call it counts as a guest's.
+    pub fn note_class(&mut self, ticket: Ticket, class: Class) {
+        if let Inner::Running(engine) = &mut self.inner {
+            engine.cx.io.note_class(ticket, class);
+        }
     }
 
     /// An operation has completed.

@@ -274,6 +274,11 @@ pub struct Counters {
     pub device_flushes: u64,
     /// Device reads submitted.
     pub device_reads: u64,
+    /// Blocks of these reads.
+    pub device_blocks_read: u64,
+    /// Those of them that requests caused, data and index, by [`Class`](cairn_proto::frame::Class). Compaction counts
+    /// as scrub, and what serves no request as the guests'. Opening has read the rest.
+    pub device_blocks_read_for: [u64; 3],
     /// Blocks read for requests.
     pub blocks_read: u64,
     /// Blocks given back by overwrites, discards and drops.

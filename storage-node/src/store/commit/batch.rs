@@ -9,6 +9,7 @@ use bytes::Bytes;
 use cairn_proto::block::{BlockState, Content};
 use cairn_proto::buffer::{BlockBuf, align};
 use cairn_proto::disk::DiskError;
+use cairn_proto::frame::Class;
 use cairn_proto::ids::{CommitSeq, Version};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::planted::Planted;
@@ -159,6 +160,7 @@ impl Log {
         let mut kept = Vec::new();
         for _ in 0..looked_at {
             let mut queued = self.queue.pop_front().expect("counted above");
+            planner.cx.io.charge(queued.ticket);
             match planner.judge(&building, &mut queued) {
                 Verdict::Wait => {
                     building.keep_order(&queued.request);
@@ -176,6 +178,7 @@ impl Log {
                 Verdict::Take(plan) => building.take(queued, plan),
             }
         }
+        planner.cx.io.payer = Class::Guest;
         kept.into_iter().rev().for_each(|queued| self.queue.push_front(queued));
         building
     }

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use cairn_proto::block::{BlockState, Content};
 use cairn_proto::checksum::block_checksum;
 use cairn_proto::disk::DiskError;
+use cairn_proto::frame::Class;
 use cairn_proto::limits::BLOCK_BYTES;
 use slab::Slab;
 use smallvec::smallvec;
@@ -80,10 +81,14 @@ enum Found {
 impl Waiting {
     /// Returns whether it was sent or answered; else it waits for parts of the index.
     fn try_now(&mut self, reads: &mut Reads, cx: &mut Context) -> bool {
-        match self {
+        let (Waiting::Read(ticket, ..) | Waiting::Collect(ticket, _)) = self;
+        cx.io.charge(*ticket);
+        let is_done = match self {
             Waiting::Read(ticket, at, born_only) => reads.try_read(cx, *ticket, *at, *born_only),
             Waiting::Collect(ticket, collect) => collect.try_answer(cx, *ticket),
-        }
+        };
+        cx.io.payer = Class::Guest;
+        is_done
     }
 }
 

@@ -1,11 +1,12 @@
 //! What each request does.
 
 use cairn_proto::block::{BlockState, Content, Cursor};
+use cairn_proto::frame::Class;
 use cairn_proto::ids::{Epoch, Generation};
 use cairn_proto::limits::BLOCK_BYTES;
 
 use super::rig::*;
-use crate::store::api::{StoreError, StoreReply, StoreRequest, WriteContent};
+use crate::store::api::{StoreError, StoreReply, StoreRequest, Ticket, WriteContent};
 use crate::store::{StoreLimits, StoreState};
 
 fn read_back(rig: &mut Rig, chunk: u32, start: u32, blocks: u32) -> (Vec<BlockState>, Vec<u8>) {
@@ -168,4 +169,25 @@ fn a_listing_that_finds_nothing_for_long_comes_to_its_end() {
         panic!("{reply:?}")
     };
     assert_eq!((runs.len(), next), (0, None));
+}
+
+#[test]
+fn device_reads_are_charged_to_the_class_of_their_request() {
+    let mut rig = Rig::new(2048, StoreLimits::tiny(), 1);
+    rig.create();
+    rig.write(0, 0, 8, 1);
+    let mut rig = rig.reopen(true);
+    rig.settle();
+    let opened = rig.store.counters();
+    assert!(opened.device_blocks_read > 0);
+    assert_eq!(opened.device_blocks_read_for, [0; 3]);
+
+    rig.store.note_class(Ticket(rig.next_ticket + 1), Class::Repair);
+    rig.read(0, 0, 8);
+    rig.read(0, 0, 3);
+    let counters = rig.store.counters();
+    let [guest, repair, scrub] = counters.device_blocks_read_for;
+    assert_eq!((guest, scrub), (3, 0));
+    assert!(repair >= 8, "{repair} blocks");
+    assert_eq!(counters.device_blocks_read, opened.device_blocks_read + guest + repair);
 }

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use cairn_proto::block::Cursor;
 use cairn_proto::checksum::{Checksum, block_checksum};
 use cairn_proto::disk::DiskError;
+use cairn_proto::frame::Class;
 use cairn_proto::ids::{Layer, Version};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::units::BlockRange;
@@ -280,7 +281,7 @@ impl Walk {
                     return Found::Over(Walked::Enough);
                 }
                 Next::Window(key) => key,
-                Next::Leaf(key, home) => match cx.load([Unknown::Leaf(key, home)], For::Read) {
+                Next::Leaf(key, home) => match load_for_walk(cx, Unknown::Leaf(key, home)) {
                     Ok(_) => {
                         // The leaves before it may leave memory meanwhile. A walk that went back to them might never end.
                         let (now, there) = (self.cursor, cursor(key, 0));
@@ -312,6 +313,14 @@ impl Walk {
         }
         Found::LostLeaf(from, home, why)
     }
+}
+
+/// [`Context::load`], at the cost of the class scrub.
+fn load_for_walk(cx: &mut Context, part: Unknown) -> Result<bool, DiskError> {
+    cx.io.payer = Class::Scrub;
+    let loaded = cx.load([part], For::Read);
+    cx.io.payer = Class::Guest;
+    loaded
 }
 
 /// The first page from a place on whose blocks are listed one by one.

@@ -175,7 +175,7 @@ pub struct Run {
     pub layer: Layer,
     /// Where.
     pub range: BlockRange,
-    /// What: `Data`'s checksum is that of the first block and means nothing for the others.
+    /// What: `Data`'s checksum means nothing here.
     pub state: BlockState,
 }
 

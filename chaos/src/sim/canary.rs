@@ -49,6 +49,8 @@ const HIDDEN: &[Planted] = &[
     Planted::FetchIgnoresGeneration,
     Planted::MoveUnchecked,
     Planted::FlushNothingElse,
+    Planted::RecentKeepsFloor,
+    Planted::RecentTrustsCopies,
     Planted::NodesObeyEmptyServer,
     Planted::GoOnEarly,
     Planted::LeftRefusing,

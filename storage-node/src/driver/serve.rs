@@ -607,7 +607,8 @@ impl Serving {
         }
     }
 
-    /// Whether it was asked to end and has: first requests in flight and their answers, then the connections.
+    /// Whether it was asked to end and has: first requests in flight and their answers, then the connections and a
+    /// checkpoint.
     fn is_over(&mut self) -> bool {
         let Some(end_by) = self.end_by else {
             return false;
@@ -628,9 +629,10 @@ impl Serving {
         for conn in open {
             self.broken(conn);
         }
+        let is_kept = self.host.prepare_to_close(self.now);
         self.act();
         self.serve_dirty();
-        self.connections.is_empty() && !self.listeners.is_accepting()
+        is_kept && self.connections.is_empty() && !self.listeners.is_accepting()
     }
 
     fn time_to_wait(&self, now: Time) -> Duration {

@@ -1,6 +1,7 @@
 //! Writes, copies, reads and collects: what waits for its turn at the store.
 
 use bytes::Bytes;
+use cairn_proto::block::Cursor;
 use cairn_proto::checksum::{Checksum, block_checksum};
 use cairn_proto::ids::{Layer, TableNumber, VolumeId};
 use cairn_proto::limits::{BLOCK_BYTES, COLLECT_RUNS_MAX};
@@ -12,9 +13,15 @@ use super::access::{Access, unauthorized};
 use super::views::other_table;
 use super::{DeviceHost, Queued, ReplicaStore, Request, Task};
 use crate::store::api::{Content, StoreRequest, WriteContent};
+use crate::store::limits::{PAGE_ENTRIES, PAGES_PER_CHUNK};
 
 /// What a collect costs in the queues, in blocks: about the index pages that it reads.
-pub(super) const COLLECT_COST_BLOCKS: u32 = 16;
+pub(super) fn collect_cost(from: Cursor, to: Cursor) -> u32 {
+    match from.chunk == to.chunk {
+        true => (to.block.saturating_sub(from.block) / PAGE_ENTRIES + 1).min(PAGES_PER_CHUNK),
+        false => PAGES_PER_CHUNK,
+    }
+}
 
 impl<S: ReplicaStore> DeviceHost<S> {
     pub(super) fn write(&mut self, request: &Request, write: Write) {
@@ -146,7 +153,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             runs_max: COLLECT_RUNS_MAX,
             born_only: collect.blocks != Blocks::Shown,
         };
-        self.enqueue(request, COLLECT_COST_BLOCKS, Task::Collect, work);
+        self.enqueue(request, collect_cost(collect.from, collect.to), Task::Collect, work);
     }
 
     fn check_blocks(&self, request: &Request, blocks: Blocks) -> Result<(), Failed> {

@@ -7,7 +7,7 @@ use cairn_proto::message::{CollectSnapshot, Failed, FailureKind, Message, Read, 
 use cairn_proto::planted::Planted;
 use cairn_proto::units::BlockRange;
 
-use super::data::COLLECT_COST_BLOCKS;
+use super::data::collect_cost;
 use super::views::other_table;
 use super::{DeviceHost, Queued, ReplicaStore, Request, Task};
 use crate::store::api::StoreRequest;
@@ -92,7 +92,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
                 runs_max: COLLECT_RUNS_MAX,
                 born_only: false,
             };
-            self.enqueue_reader(request, reads, COLLECT_COST_BLOCKS, Task::Collect, work);
+            self.enqueue_reader(request, reads, collect_cost(from, to), Task::Collect, work);
         }
     }
 

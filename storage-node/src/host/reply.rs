@@ -107,7 +107,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
                 let known = self.stables.entry(group).or_default();
                 if stable > *known {
                     *known = stable;
-                    self.store.note_stable(group, stable);
+                    self.store.note_stable(self.now, group, stable);
                 }
                 Some(Message::Durable(durable))
             }

@@ -78,7 +78,7 @@ pub trait ReplicaStore {
     /// Whether this block is still known to be damaged.
     fn is_damaged(&self, block: &DamagedBlock) -> bool;
     /// All members of a group hold every version up to this one: lists of what is newer are what is asked for from now on.
-    fn note_stable(&mut self, _group: GroupId, _stable: Version) {}
+    fn note_stable(&mut self, _now: Time, _group: GroupId, _stable: Version) {}
     /// What was noted so, and kept while the device was closed.
     fn stables(&self) -> impl Iterator<Item = (GroupId, Version)> {
         std::iter::empty()
@@ -98,6 +98,11 @@ impl DeviceHost {
     /// See [`Store::counters`].
     pub fn counters(&self) -> Counters {
         self.store.counters()
+    }
+
+    /// See [`Store::prepare_to_close`].
+    pub fn prepare_to_close(&mut self, now: Time) -> bool {
+        self.store.prepare_to_close(now)
     }
 
     /// See [`Store::set_room`].
@@ -225,8 +230,8 @@ impl ReplicaStore for Store {
         Store::is_damaged(self, block)
     }
 
-    fn note_stable(&mut self, group: GroupId, stable: Version) {
-        Store::note_stable(self, group, stable);
+    fn note_stable(&mut self, now: Time, group: GroupId, stable: Version) {
+        Store::note_stable(self, now, group, stable);
     }
 
     fn stables(&self) -> impl Iterator<Item = (GroupId, Version)> {

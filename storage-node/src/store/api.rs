@@ -257,9 +257,10 @@ pub enum StoreReply {
     },
     /// What was listed.
     Collected {
-        /// In order.
+        /// In order, and without checksums.
         runs: Vec<Run>,
-        /// Where to continue; `None` at the end of the group.
+        /// Where to continue; `None` at the end of the group. A request does a bounded amount of work, so there may
+        /// be more also after few runs, or none.
         next: Option<Cursor>,
     },
     /// What was moved.

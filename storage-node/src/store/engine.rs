@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use cairn_proto::disk::{DiskDone, DiskError};
+use cairn_proto::ids::{GroupId, Version};
 use cairn_proto::time::Time;
 
 use crate::store::api::{StoreAction, StoreRequest, Ticket};
@@ -316,7 +317,25 @@ impl Engine {
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Time> {
-        self.log.confirm_at()
+        self.log
+            .confirm_at()
+            .into_iter()
+            .chain(self.checkpoints.stable_due())
+            .min()
+    }
+
+    /// See [`Store::note_stable`](super::Store::note_stable).
+    pub(crate) fn note_stable(&mut self, now: Time, group: GroupId, stable: Version) {
+        if self.cx.index.has_replica(group) && self.cx.io.failed().is_none() {
+            self.cx.index.recent_mut().set_stable(group, stable);
+            self.checkpoints.watch_stables(now, &self.cx);
+        }
+    }
+
+    /// See [`Store::prepare_to_close`](super::Store::prepare_to_close).
+    pub(crate) fn prepare_to_close(&mut self, now: Time) -> bool {
+        self.stirred = Some(now);
+        self.cx.io.failed().is_some() || self.checkpoints.want_stables(&self.cx)
     }
 
     /// Begins what can begin now.
@@ -331,6 +350,7 @@ impl Engine {
         if !self.is_open() {
             return;
         }
+        self.checkpoints.watch_stables(now, &self.cx);
         if self.log.in_flight().is_none() {
             self.evict_between_batches();
             let position = self.log.position();

@@ -47,12 +47,21 @@ pub const WHOLE_MARKS_MAX: usize = 256;
 pub(super) const LEAVES_PER_CHANGE: u32 = 2;
 /// Index pages that one listing of what is new looks at: some milliseconds of the device's thread.
 pub(super) const COLLECT_PAGES_MAX: usize = 4096;
+/// Parts of the index that one listing loads in all (1 MiB): then it answers, and says where to continue.
+pub(super) const COLLECT_LOADS_MAX: usize = 256;
 /// Parts of the index that one listing loads at a time.
-pub(super) const COLLECT_PARTS_AHEAD: usize = 64;
+pub(super) const COLLECT_PARTS_AHEAD: usize = 16;
 /// Index pages that it looks at to find those that it will need.
 pub(super) const COLLECT_LOOKS_AHEAD: usize = 256;
-/// Parts of the index on their way with which listings still load ahead.
-pub(super) const COLLECT_LOADS_MAX: usize = 256;
+/// Index pages that listings have loaded and are done with, of which the index remembers so many: they leave memory
+/// first.
+pub(super) const COLLECT_PASSED_MAX: usize = 256;
+/// Blocks of a segment of the list of recent changes: sorting one takes less than a millisecond.
+pub(super) const RECENT_SEGMENT_BLOCKS_MAX: usize = 64;
+/// Changes of a chunk that a listing takes from that list. With more of them it reads the chunk's index pages.
+pub(super) const RECENT_CHUNK_CHANGES_MAX: usize = 8192;
+/// Bytes of memory, and of the device, for an entry of that list.
+pub const RECENT_CHANGE_BYTES: usize = crate::store::index::recent::CHANGE_BYTES;
 /// Index pages of a chunk.
 pub const PAGES_PER_CHUNK: u32 = BLOCKS_PER_CHUNK / PAGE_ENTRIES;
 /// Bytes of an index entry.
@@ -139,10 +148,11 @@ pub struct StoreLimits {
     /// index pages than they give back blocks, and repair copies, may use half of them; so at least twice
     /// [`REQUEST_BLOCKS_MAX`].
     pub overwrite_reserve_blocks: u64,
-    /// Writes by which members of a group may be behind each other with what they know to be on all of them: after a
-    /// loss of power each knows what its last checkpoint has. What is older need not be found quickly when they are
-    /// compared.
-    pub stable_lag_writes: u64,
+    /// Entries in the list of recent changes at the most, for all groups together: one for each write or copy, of
+    /// [`RECENT_CHANGE_BYTES`] each. A member that is further behind is compared by a walk over the index.
+    pub recent_changes_max: usize,
+    /// How long after a new stable watermark a checkpoint begins at the latest.
+    pub stable_checkpoint_after: Duration,
     /// How long the log must be idle before the last batch is confirmed by an empty one.
     pub confirm_after: Duration,
     /// The device is a file that takes its room from a file system bit by bit: nothing is written where that was not
@@ -180,7 +190,8 @@ impl Default for StoreLimits {
             index_memory_max: 64 << 20,
             reclaim_pages_max: 64,
             overwrite_reserve_blocks: 1024,
-            stable_lag_writes: 1 << 18,
+            recent_changes_max: 1 << 21,
+            stable_checkpoint_after: Duration::from_secs(10),
             confirm_after: Duration::from_millis(100),
             takes_room: false,
             room_ahead_blocks: 8 << 10,
@@ -234,7 +245,7 @@ impl StoreLimits {
             room_ahead_blocks: 128,
             zero_ahead_blocks: 16,
             zero_ahead_runs: 4,
-            stable_lag_writes: 64,
+            recent_changes_max: 64,
             ..StoreLimits::default()
         }
     }

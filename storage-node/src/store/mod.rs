@@ -212,11 +212,20 @@ impl Store {
         }
     }
 
-    /// All members of a group hold every version up to this one: nobody asks for a list of those any more.
-    pub fn note_stable(&mut self, group: GroupId, stable: Version) {
+    /// All members of a group hold every version up to this one. A checkpoint keeps that within
+    /// [`StoreLimits::stable_checkpoint_after`].
+    pub fn note_stable(&mut self, now: Time, group: GroupId, stable: Version) {
         if let Inner::Running(engine) = &mut self.inner {
-            let lag = engine.cx.limits.stable_lag_writes;
-            engine.cx.index.recent_mut().set_stable(group, stable, lag);
+            engine.note_stable(now, group, stable);
+        }
+    }
+
+    /// The device is about to be closed: a checkpoint keeps its watermarks. Returns whether that is done; until then
+    /// the caller goes on taking actions, and asks again. Closing earlier loses no data.
+    pub fn prepare_to_close(&mut self, now: Time) -> bool {
+        match &mut self.inner {
+            Inner::Running(engine) => engine.prepare_to_close(now),
+            Inner::Opening(_) | Inner::Refused(_) => true,
         }
     }
 
@@ -395,6 +404,7 @@ impl Store {
                 Counters {
                     index_pages_resident: parts.pages_resident as u64,
                     index_pages_dirty: parts.pages_dirty as u64,
+                    recent_changes: index.recent().len() as u64,
                     leaves: parts.leaves as u64,
                     leaves_resident: parts.leaves_resident as u64,
                     leaves_dirty: parts.leaves_dirty as u64,
@@ -425,7 +435,8 @@ fn space_of(engine: &Engine) -> Space {
     let all = space.allocator.space();
     Space {
         capacity: all.end - all.start,
-        free: space.free() + space.to_be_promised(),
+        // The list of recent changes gives way to data.
+        free: space.free() + space.to_be_promised() + engine.cx.index.recent().blocks(),
         reserved: engine.reserve() + engine.cx.limits.overwrite_reserve_blocks,
         data: space.data_blocks(),
     }

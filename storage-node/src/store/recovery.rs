@@ -107,6 +107,8 @@ enum Phase {
     Directory,
     /// First copies of all pages of the map, then the second ones.
     Map(Vec<(MapPage, MapHome)>),
+    /// The list of recent changes.
+    Recent,
     RecordFirst,
     RecordRest(Vec<u64>, Bytes),
     /// Leaves and index pages for records that are to be applied.
@@ -235,6 +237,11 @@ impl Recovery {
             Phase::LastCopy(superblock) => self.last_copy(&superblock, results).map(|()| None),
             Phase::Directory => self.directory(results).map(|()| None),
             Phase::Map(pages) => self.map(pages, results).map(|()| None),
+            Phase::Recent => {
+                self.loaded.index.restore_recent(results.into_iter().map(Result::ok));
+                self.read_record();
+                Ok(None)
+            }
             Phase::RecordFirst => self.record_first(results),
             Phase::RecordRest(places, first) => self.record_rest(&places, &first, results),
             Phase::Pages(keys, records, after) => self.pages(keys, records, after, results),
@@ -419,7 +426,10 @@ impl Recovery {
         {
             return self.try_checkpoint("the free-space map does not agree with its checkpoint");
         }
-        self.read_record();
+        let recent: Vec<u64> = self.loaded.index.recent().places().collect();
+        self.loaded.metadata.extend(&recent);
+        self.phase = Phase::Recent;
+        self.read(recent);
         Ok(())
     }
 
@@ -477,7 +487,6 @@ impl Recovery {
         io.counters.superblocks_damaged = self.mends.len() as u64;
         io.counters.map_copies_damaged = loaded.map_copies_damaged;
         io.counters.index_parts_lost = loaded.lost_parts.count;
-        loaded.index.opened();
         let engine = Engine::new(Found {
             cx: Context {
                 identity,

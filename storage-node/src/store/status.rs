@@ -327,6 +327,8 @@ pub struct Counters {
     pub leaves_dirty: u64,
     /// Bytes of memory that the index takes now: pages, leaves, and the table of the leaves.
     pub index_bytes_resident: u64,
+    /// Entries in the list of recent changes now.
+    pub recent_changes: u64,
     /// Batches replayed when it was opened.
     pub replayed: u64,
     /// Whether the last batch was dropped when it was opened, because not all of it had reached the device.

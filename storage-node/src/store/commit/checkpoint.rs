@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use cairn_proto::limits::BLOCK_BYTES;
+use cairn_proto::time::Time;
 
 use crate::store::commit::LogPosition;
 use crate::store::context::Context;
@@ -103,6 +104,10 @@ pub(crate) struct Checkpoints {
     wanted_commit: u64,
     /// Index pages that removals have looked at since the last one began. Replay has all of them in memory.
     pages_read: usize,
+    /// When one begins for the sake of watermarks that have risen, if none does before.
+    stable_due: Option<Time>,
+    /// That time has come, or the device is about to be closed.
+    wanted_for_stable: bool,
 }
 
 /// The checkpoint that a device was opened from.
@@ -146,6 +151,8 @@ impl Checkpoints {
             wanted_for_memory: false,
             wanted_commit: 0,
             pages_read: 0,
+            stable_due: None,
+            wanted_for_stable: false,
         }
     }
 
@@ -233,6 +240,26 @@ impl Checkpoints {
         self.wanted_commit = commit;
     }
 
+    /// A restarted device names the watermarks of its last checkpoint, and is compared above them. So a checkpoint
+    /// follows a new watermark soon, however little is written.
+    pub(crate) fn watch_stables(&mut self, now: Time, cx: &Context) {
+        if cx.index.recent().has_new_stable() && !self.wanted_for_stable {
+            self.stable_due.get_or_insert(now + cx.limits.stable_checkpoint_after);
+            self.wanted_for_stable = self.stable_due.take_if(|due| *due <= now).is_some();
+        }
+    }
+
+    /// When [`Checkpoints::watch_stables`] is to be called.
+    pub(crate) fn stable_due(&self) -> Option<Time> {
+        self.stable_due
+    }
+
+    /// The device is about to be closed. Returns whether a checkpoint with the latest watermarks is durable.
+    pub(crate) fn want_stables(&mut self, cx: &Context) -> bool {
+        self.wanted_for_stable |= cx.index.recent().has_new_stable();
+        !self.wanted_for_stable && !self.is_writing()
+    }
+
     /// A record looks at so many index pages without changing them.
     pub(crate) fn note_pages_read(&mut self, pages: usize) {
         self.pages_read += pages;
@@ -248,6 +275,7 @@ impl Checkpoints {
             || self.is_alone
             || self.wanted_for_space
             || self.wanted_for_memory
+            || self.wanted_for_stable
             || self.wanted_commit > self.covered
             || self.pages_read >= cx.limits.dirty_pages_max()
     }
@@ -280,8 +308,11 @@ impl Checkpoints {
         }
         self.wanted_for_space = false;
         self.wanted_for_memory = false;
+        self.wanted_for_stable = false;
         self.log_pages_since = 0;
         self.pages_read = 0;
+        self.stable_due = None;
+        let (recent, spare_blocks) = self.store_recent(cx);
         let parts = cx.index.parts();
         let page_places = take_metadata(&mut cx.space, parts.pages_dirty);
         let leaf_places = take_metadata(&mut cx.space, parts.leaves_dirty);
@@ -290,13 +321,8 @@ impl Checkpoints {
         cx.space.map_mut().freeze();
         let mut writer = DirectoryWriter::default();
         writer.index(&cx.index);
-        let recent = cx.index.recent_mut().worth_keeping();
-        let recent_blocks = recent_blocks_max(cx.index.recent(), &recent);
-        // A device that is nearly full does without: it only takes longer to compare it with others then.
-        let room = self.reserve(&cx.index, &cx.space) + 2 * recent_blocks + cx.limits.overwrite_reserve_blocks;
-        let has_room = cx.space.free() >= room;
-        if has_room {
-            writer.recent(cx.index.recent(), &recent);
+        if spare_blocks.is_some() {
+            writer.recent(cx.index.recent());
         }
         let leaves = cx.index.freeze(page_places);
         cx.space.add_stale(std::mem::take(&mut self.directory));
@@ -323,15 +349,43 @@ impl Checkpoints {
             leaves: leaves.into(),
             homes: BTreeMap::new(),
             writer,
-            spare_blocks: if has_room { recent_blocks } else { 0 },
+            spare_blocks: spare_blocks.unwrap_or(0),
             directory: Vec::new(),
             directory_next: None,
             map_pages: Vec::new(),
-            to_write: VecDeque::new(),
+            to_write: recent,
             in_flight: 0,
             blocks: 0,
             stale: cx.space.take_stale(),
         }));
+    }
+
+    /// Gives what is new in the list of recent changes its places. Returns these blocks, and how many the list takes
+    /// in the root at the most. A device that is nearly full does without the list: it only takes longer to compare it
+    /// with others after a restart.
+    fn store_recent(&self, cx: &mut Context) -> (VecDeque<ToWrite>, Option<u64>) {
+        // Compaction clears these regions.
+        cx.index
+            .recent_mut()
+            .rewrite(|place| cx.space.allocator.is_closed(place));
+        let (blocks, in_root) = (
+            cx.index.recent().blocks_to_write(),
+            recent_blocks_max(cx.index.recent()),
+        );
+        let others = self.reserve(&cx.index, &cx.space) + cx.limits.overwrite_reserve_blocks;
+        let has_room =
+            cx.space.free() >= others + u64::from(cx.limits.batch_blocks_max) + 2 * (blocks as u64 + in_root);
+        let mut to_write = VecDeque::new();
+        if has_room {
+            let places = take_metadata(&mut cx.space, blocks);
+            let blocks = cx.index.recent_mut().store(places.iter().flat_map(|run| run.places()));
+            let apart = false;
+            to_write.extend(blocks.into_iter().map(|(place, block)| ToWrite { place, block, apart }));
+        } else {
+            cx.index.recent_mut().give_up_blocks();
+        }
+        cx.space.add_stale(cx.index.recent_mut().take_stale());
+        (to_write, has_room.then_some(in_root))
     }
 
     /// Continues with the checkpoint: encodes a few blocks and sends them, while not too many writes are in flight.
@@ -404,6 +458,7 @@ impl Checkpoints {
     /// The device takes no writes any more.
     pub(crate) fn stop(&mut self) {
         self.written = None;
+        self.stable_due = None;
     }
 }
 

@@ -539,7 +539,11 @@ impl Planner<'_> {
             return Ok(false);
         }
         space.note_needed(keep + batch);
-        let soon = unread + self.checkpoints.to_be_freed(space) + space.being_zeroed() + space.to_be_promised();
+        let soon = unread
+            + self.checkpoints.to_be_freed(space)
+            + self.cx.index.recent().blocks()
+            + space.being_zeroed()
+            + space.to_be_promised();
         let since = *queued
             .waits_since_checkpoint
             .get_or_insert(self.cx.io.counters.checkpoints);

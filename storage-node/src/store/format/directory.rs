@@ -19,7 +19,7 @@ use crate::store::index::chunk::{ChunkKey, Home, KEY_BYTES};
 use crate::store::index::counts::Counts;
 use crate::store::index::freeze::LeafRef;
 use crate::store::index::leaf::LeafState;
-use crate::store::index::recent::{Changed, Known, Recent};
+use crate::store::index::recent::{Recent, RecentEntry};
 use crate::store::index::{Index, Replica};
 use crate::store::limits::NOTE_BYTES_MAX;
 use crate::store::space::map::{MapHome, MapPage};
@@ -50,10 +50,7 @@ pub(crate) enum DirectoryEntry {
     PendingDelete(GroupId),
     /// The free-space map may have blocks that nobody needs.
     Orphans,
-    /// Where the blocks of a group have changed lately: what holds for all of it,
-    Known(GroupId, Known),
-    /// and each chunk.
-    Changed(ChunkKey, Changed),
+    Recent(RecentEntry),
 }
 
 /// Entries packed into blocks, before the blocks have places.
@@ -111,20 +108,10 @@ impl DirectoryWriter {
         }
     }
 
-    /// What is known of these groups' latest changes.
-    pub(crate) fn recent(&mut self, recent: &Recent, groups: &[GroupId]) {
-        for group in groups {
-            let (known, chunks) = recent.known(*group);
-            self.add(9, |out| {
-                put_group(out, *group);
-                known.encode(out);
-            });
-            for (key, changed) in chunks {
-                self.add(10, |out| {
-                    key.encode(out);
-                    changed.encode(out);
-                });
-            }
+    /// The list of recent changes.
+    pub(crate) fn recent(&mut self, recent: &Recent) {
+        for entry in recent.entries() {
+            self.add(entry.number(), |out| entry.encode(out));
         }
     }
 
@@ -312,8 +299,9 @@ fn decode_entry(reader: &mut Reader<'_>, end: u64) -> Result<DirectoryEntry, Dec
         6 => decode_counts(&mut body)?,
         7 => DirectoryEntry::PendingDelete(get_group(&mut body)?),
         8 => DirectoryEntry::Orphans,
-        9 => DirectoryEntry::Known(get_group(&mut body)?, Known::decode(&mut body)?),
-        10 => DirectoryEntry::Changed(ChunkKey::decode(&mut body)?, Changed::decode(&mut body)?),
+        RecentEntry::GROUP | RecentEntry::DAMAGED | RecentEntry::SEGMENT => {
+            DirectoryEntry::Recent(RecentEntry::decode(number, &mut body, end)?)
+        }
         11 => DirectoryEntry::Note(Subject::decode(&mut body)?, Note::decode(&mut body)?),
         5 => DirectoryEntry::Scrub(ScrubState::decode(&mut body)?),
         _ => DirectoryEntry::Views(ViewsEntry::decode(number, &mut body)?),
@@ -375,15 +363,11 @@ pub(crate) fn growth_blocks_max(bytes: usize) -> u64 {
 
 const _: () = assert!(HEAD_BYTES + Subject::BYTES + Note::HEAD_BYTES + NOTE_BYTES_MAX <= PAYLOAD_BYTES);
 
-/// Blocks that the latest changes of these groups take in it at the most.
-pub(crate) fn recent_blocks_max(recent: &Recent, groups: &[GroupId]) -> u64 {
-    let of = |group: &GroupId| KNOWN_ENTRY_BYTES + recent.known(*group).1.count() * CHANGED_ENTRY_BYTES;
-    let bytes: usize = groups.iter().map(of).sum();
-    (bytes / (PAYLOAD_BYTES - CHANGED_ENTRY_BYTES) + 1) as u64
+/// Blocks that the list of recent changes takes in it at the most.
+pub(crate) fn recent_blocks_max(recent: &Recent) -> u64 {
+    (recent.root_bytes(HEAD_BYTES) / (PAYLOAD_BYTES - HEAD_BYTES - RecentEntry::BYTES_MAX) + 1) as u64
 }
 
-const KNOWN_ENTRY_BYTES: usize = HEAD_BYTES + 12 + Known::BYTES;
-const CHANGED_ENTRY_BYTES: usize = HEAD_BYTES + KEY_BYTES + Changed::BYTES;
 const LEAF_ENTRY_BYTES: usize = HEAD_BYTES + KEY_BYTES + 12;
 const REPLICA_ENTRY_BYTES: usize = HEAD_BYTES + GROUP_BYTES + 32;
 const MAP_ENTRY_BYTES: usize = HEAD_BYTES + 20;

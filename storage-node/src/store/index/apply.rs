@@ -17,7 +17,6 @@ use crate::store::index::chunk::{Chunk, ChunkKey, Page, PageKey, Resident, slot_
 use crate::store::index::freeze::Frozen;
 use crate::store::index::leaf::{LEAF_CAPACITY, Leaf, LeafSize, LeafState};
 use crate::store::index::put::Put;
-use crate::store::index::recent::pages_mask;
 use crate::store::index::{Effects, Index, pages_of};
 use crate::store::limits::PAGE_ENTRIES;
 
@@ -127,55 +126,6 @@ impl Index {
         } else {
             let held = self.seals.entry(volume).or_default();
             *held = (*held).max(generation);
-        }
-    }
-
-    /// Notes where a record puts blocks, and up to which version.
-    fn note_recent(&mut self, record: &Record) {
-        match record {
-            Record::Data { at, version, .. } | Record::Zero { at, version } | Record::Discard { at, version } => {
-                self.note_written(at.key(), pages_mask(at.range), *version);
-            }
-            Record::ResyncHole { at, hole, .. } => self.note_written(at.key(), pages_mask(at.range), hole.version),
-            Record::Copy { at, entries } => {
-                let pages = pages_mask(at.range);
-                let newest = entries.iter().map(|entry| entry.version()).max();
-                self.note_written(at.key(), pages, newest.unwrap_or_default());
-                if entries.iter().any(Entry::is_damaged) {
-                    self.recent.note_damage(at.key(), pages);
-                }
-            }
-            Record::Floor {
-                group,
-                layer,
-                chunk,
-                version,
-            } => {
-                let (group, layer, chunk) = (*group, *layer, *chunk);
-                self.note_written(ChunkKey { group, chunk, layer }, u64::MAX, *version);
-            }
-            Record::DropReplica { group } => {
-                self.recent.dropped(*group);
-                self.drops += 1;
-            }
-            Record::Seal { .. }
-            | Record::Replica { .. }
-            | Record::Note { .. }
-            | Record::Views { .. }
-            | Record::Remove { .. }
-            | Record::Removed { .. }
-            | Record::Reclaim { .. }
-            | Record::Reclaimed { .. }
-            | Record::Move { .. }
-            | Record::Marker { .. }
-            | Record::Scrub(_) => {}
-        }
-    }
-
-    fn note_written(&mut self, key: ChunkKey, pages: u64, version: Version) {
-        self.recent.note(key, pages, version);
-        if let Some(replica) = self.replicas.get_mut(&key.group) {
-            (replica.newest, replica.top) = (replica.newest.max(version), replica.top.max(key.layer));
         }
     }
 

@@ -1,7 +1,7 @@
 //! Index pages and leaves come into memory when they are needed, and leave it when they take too much.
 
 use std::cell::OnceCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::{Bound, RangeBounds};
 
 use bytes::Bytes;
@@ -14,6 +14,7 @@ use crate::store::index::chunk::{ChunkKey, Home, Page, PageKey, Resident};
 use crate::store::index::leaf::{LeafSize, LeafState, decode_leaf};
 use crate::store::index::{Effects, Index, Unknown, pages_between};
 use crate::store::io::{Io, Purpose};
+use crate::store::limits::COLLECT_PASSED_MAX;
 use crate::store::space::{ReadNumber, SpaceMap};
 use crate::store::status::Counters;
 
@@ -50,6 +51,8 @@ pub(super) struct Loads {
     hand: Option<PageKey>,
     /// The leaf that eviction looked at last.
     leaf_hand: Option<ChunkKey>,
+    /// Pages that listings have loaded and are done with, the oldest first.
+    passed: VecDeque<PageKey>,
 }
 
 /// Which requests wait for a part.
@@ -264,11 +267,6 @@ impl Index {
         true
     }
 
-    /// Parts on their way.
-    pub(crate) fn loads_in_flight(&self) -> usize {
-        self.loads.in_flight.len()
-    }
-
     /// Whether a part has yet to come. It stays until the read that waits for it has had a try.
     pub(crate) fn is_on_its_way(&mut self, part: Unknown) -> bool {
         let is_on_its_way = Part::of(part).is_some_and(|(part, _)| self.loads.parts.contains(&part));
@@ -312,6 +310,11 @@ impl Index {
         pending: Option<&PendingRecords>,
         counters: &mut Counters,
     ) {
+        while self.memory() > memory_max
+            && let Some(key) = self.loads.passed.pop_front()
+        {
+            self.evict_passed(key, pending, counters);
+        }
         let parts = self.resident.len() + self.loaded.len();
         let mut looks = 2 * parts.min(looks_max);
         while looks > 0 && self.memory() > memory_max {
@@ -320,6 +323,35 @@ impl Index {
             if self.memory() > memory_max {
                 counters.leaf_evictions += u64::from(self.evict_next_leaf(pending));
             }
+        }
+    }
+
+    /// A listing has loaded this page, and is done with it. Unless somebody uses it, it leaves memory before all others:
+    /// so a walk over the index does not push out the pages of guests.
+    pub(crate) fn note_passed(&mut self, key: PageKey) {
+        let Some(Page::Resident(page)) = self.chunks.get(&key.chunk).and_then(|chunk| chunk.pages.get(&key.page))
+        else {
+            return;
+        };
+        page.used.set(false);
+        if self.loads.passed.len() == COLLECT_PASSED_MAX {
+            self.loads.passed.pop_front();
+        }
+        self.loads.passed.push_back(key);
+    }
+
+    /// Drops such a page, and the leaf before its own: the walk has left that one.
+    fn evict_passed(&mut self, key: PageKey, pending: Option<&PendingRecords>, counters: &mut Counters) {
+        if self.resident.contains(&key) && !self.is_pinned(key..=key, pending) {
+            counters.index_evictions += u64::from(self.evict(key));
+        }
+        let (own, _) = self.leaf_of(key.chunk);
+        let Some((&from, leaf)) = self.leaves.range(..own).next_back() else {
+            return;
+        };
+        if leaf.state == LeafState::Loaded && !self.is_pinned(pages_between(from, Some(own)), pending) {
+            leaf.used.set(false);
+            counters.leaf_evictions += u64::from(self.evict_leaf(from));
         }
     }
 

@@ -238,7 +238,7 @@ impl Index {
             scrub: None,
             leaves: BTreeMap::from([(ChunkKey::MIN, Leaf::empty())]),
             chunks: BTreeMap::new(),
-            recent: Recent::default(),
+            recent: Recent::new(limits),
             drops: 0,
             loaded: BTreeSet::from([ChunkKey::MIN]),
             resident: BTreeSet::new(),
@@ -269,20 +269,11 @@ impl Index {
             DirectoryEntry::Views(entry) => self.tables.restore(entry),
             DirectoryEntry::PendingDelete(pending) => self.pending_deletes.insert(pending),
             DirectoryEntry::Orphans => !std::mem::replace(&mut self.has_orphans, true),
-            DirectoryEntry::Known(group, known) => self.recent.restore(group, known),
-            DirectoryEntry::Changed(key, changed) => self.recent.restore_chunk(key, changed),
+            DirectoryEntry::Recent(entry) => self.recent.restore(entry),
             DirectoryEntry::Scrub(state) => self.scrub.replace(state).is_none(),
             // It belongs to the space.
             DirectoryEntry::MapPage(..) => false,
         }
-    }
-
-    /// The device was opened: all that a checkpoint and the log say is known.
-    pub(crate) fn opened(&mut self) {
-        let seals = &self.seals;
-        let replicas = self.replicas.keys();
-        let sealed = replicas.map(|group| (*group, seals.get(&group.volume).copied().unwrap_or_default()));
-        self.recent.opened(sealed);
     }
 
     /// The highest generation seen of each volume.

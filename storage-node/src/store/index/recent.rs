@@ -1,402 +1,394 @@
-//! Where the index has changed lately, so that a list of what is new needs no walk over the whole index.
+//! The list of recent changes: the newest writes of the device, so that a list of what is new reads no index page.
 //!
-//! Of each group it is known which pages have blocks in newer versions than a floor. Who asks for less than the floor
-//! has the whole index walked through. A page may be noted though nothing in it is new, never the other way round.
-//! Checkpoints keep what is known, as far as that is worth its room. Of a group of which they have nothing, the floor
-//! is what its blocks had when the device was opened: nothing that was found there is of a later generation than the
-//! seal of its volume.
+//! Invariant, for each group: a block whose version is above the group's *floor* has a change of that version in the
+//! list, or a [`Kind::Look`] on its page whose version is no lower. An exact change that no longer holds is overruled
+//! by one of a higher version, or by a look whose version is no lower. So the order of the changes does not matter,
+//! and any change may leave the list if the floor rises to its version.
+//!
+//! The list is a queue of segments. Writes are appended to the last one, which is sorted when it is full. When the list
+//! is full the oldest segment goes, so all groups reach equally far back in time.
 
-use std::collections::BTreeMap;
+mod change;
+mod stored;
 
-use cairn_proto::codec::{DecodeError, Put, Reader};
-use cairn_proto::ids::{ChunkIndex, Generation, GroupId, Layer, Seq, Version};
+use std::borrow::Cow;
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::RangeInclusive;
+
+use cairn_proto::collections::Map;
+use cairn_proto::ids::{ChunkIndex, GroupId, Layer, Version};
+use cairn_proto::planted::Planted;
 use cairn_proto::units::BlockRange;
 
-use crate::store::index::chunk::{ChunkKey, page_of};
+pub(crate) use self::change::{CHANGE_BYTES, Change, Kind, newest_of, pages_mask};
+use self::change::{CHANGES_PER_BLOCK, GroupNumber};
+pub(crate) use self::stored::RecentEntry;
+use crate::store::format::entry::Entry;
+use crate::store::format::record::{Record, Target};
+use crate::store::index::Index;
+use crate::store::index::chunk::{ChunkKey, Home};
+use crate::store::limits::{DAMAGED_KNOWN_MAX, RECENT_CHUNK_CHANGES_MAX, RECENT_SEGMENT_BLOCKS_MAX, StoreLimits};
 
-/// Chunks noted for one group: those of 1 TiB that is written all over. With more of them the floor is raised instead.
-const CHUNKS_MAX: usize = 16_384;
-
-/// Chunks noted for all groups of a device, which take some 5 MiB. With more of them each group keeps no more than an
-/// equal share of half as many.
-const CHUNKS_OF_ALL: usize = 65_536;
-
-/// Chunks of which a checkpoint tells at the most: a MiB of it.
-const CHUNKS_KEPT_MAX: usize = 16_384;
+/// A sorted segment notes the highest version of each group that has more changes in it than this.
+const LONG_RUN: usize = 64;
 
 /// What has changed, of all groups.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Recent {
-    groups: BTreeMap<GroupId, Group>,
-    /// Chunks noted in all of them.
-    chunks: usize,
-    /// How many there may be before every group makes room.
-    room: usize,
+    /// A replica that is not here has never had a block.
+    numbers: BTreeMap<GroupId, GroupNumber>,
+    groups: Map<GroupNumber, Group>,
+    next_number: u32,
+    /// The oldest first, each by group and chunk.
+    sorted: VecDeque<Segment>,
+    open: Segment,
+    changes_max: usize,
+    /// Pages that may have damaged blocks, whatever their version: a bit for each, by view.
+    damaged: BTreeMap<ChunkKey, u64>,
+    /// Blocks of segments that are gone. The last checkpoint has them.
+    stale: Vec<u64>,
+    /// A watermark has risen since the last checkpoint began.
+    has_new_stable: bool,
+    planted: Planted,
 }
 
-#[derive(Debug, Default)]
-struct Group {
-    /// All blocks above this are in `chunks`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Group {
+    /// The list knows all blocks above this version.
     floor: Version,
     /// All members of the group hold every version up to this one, as this one was told.
     stable: Version,
-    /// The checkpoint had it.
-    was_kept: bool,
-    /// What is not above this may be forgotten, which raises the floor.
-    settled: Version,
-    chunks: BTreeMap<(ChunkIndex, Layer), Changed>,
-    /// How many there may be before those that are stable are looked for.
-    room: usize,
 }
 
-/// Pages of a chunk that have changed. In two parts, so that a chunk that is written all the time does not keep them
-/// for ever.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Changed {
-    older: Pages,
-    newer: Pages,
-    /// Those with blocks that are damaged, whatever their version.
-    damaged: u64,
+#[derive(Debug, Default)]
+struct Segment {
+    changes: Vec<Change>,
+    /// See [`LONG_RUN`]; ascending.
+    newest: Vec<(GroupNumber, Version)>,
+    /// Its blocks in the last checkpoint that began.
+    homes: Vec<Home>,
+    /// How many of the first changes these blocks have.
+    stored: usize,
 }
 
-/// Pages, and the highest version that one of them has got.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-struct Pages {
-    newest: Version,
-    mask: u64,
+/// The chunks of a group that have changes above a version or damage, in order.
+pub(crate) struct ChangedChunks<'a> {
+    /// The group's changes in each segment, and how many of them were taken.
+    sources: Vec<(Cow<'a, [Change]>, usize)>,
+    damaged: std::iter::Peekable<std::collections::btree_map::Range<'a, ChunkKey, u64>>,
+    above: Version,
 }
 
-impl Pages {
-    fn above(&self, version: Version) -> u64 {
-        if self.newest > version { self.mask } else { 0 }
-    }
-}
-
-/// What a checkpoint tells of a group beside its chunks.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Known {
-    pub(crate) floor: Version,
-    pub(crate) stable: Version,
-}
-
-impl Known {
-    pub(crate) const BYTES: usize = 16;
-
-    pub(crate) fn encode(self, out: &mut Vec<u8>) {
-        out.put_u64(self.floor.to_bits());
-        out.put_u64(self.stable.to_bits());
-    }
-
-    pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Known, DecodeError> {
-        Ok(Known {
-            floor: Version::from_bits(reader.u64()?),
-            stable: Version::from_bits(reader.u64()?),
-        })
-    }
-}
-
-impl Changed {
-    pub(crate) const BYTES: usize = 40;
-
-    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
-        for pages in [self.older, self.newer] {
-            out.put_u64(pages.newest.to_bits());
-            out.put_u64(pages.mask);
-        }
-        out.put_u64(self.damaged);
-    }
-
-    pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Changed, DecodeError> {
-        let mut pages = || {
-            Ok(Pages {
-                newest: Version::from_bits(reader.u64()?),
-                mask: reader.u64()?,
-            })
-        };
-        Ok(Changed {
-            older: pages()?,
-            newer: pages()?,
-            damaged: reader.u64()?,
-        })
-    }
-
-    fn newest(&self) -> Version {
-        self.older.newest.max(self.newer.newest)
-    }
-}
-
-/// The pages that a range lies on, a bit for each.
-pub(crate) fn pages_mask(range: BlockRange) -> u64 {
-    let (first, last) = (page_of(range.start()), page_of(range.end() - 1));
-    (u64::MAX >> (63 - (last - first))) << first
+/// What is new in a chunk.
+pub(crate) struct ChangedChunk {
+    pub(crate) chunk: ChunkIndex,
+    /// In no order. `None` if they are so many that the index pages tell it sooner.
+    pub(crate) changes: Option<Vec<Change>>,
+    /// Views, and their pages that may have damaged blocks.
+    pub(crate) damaged: Vec<(Layer, u64)>,
 }
 
 impl Recent {
-    /// A checkpoint tells of a group. False if it did already.
-    pub(crate) fn restore(&mut self, group: GroupId, known: Known) -> bool {
-        let Known { floor, stable } = known;
-        let group = self.groups.entry(group).or_default();
-        (group.floor, group.stable) = (floor, stable);
-        !std::mem::replace(&mut group.was_kept, true)
-    }
-
-    /// A checkpoint tells of a chunk of such a group. False if it did already, or has not told of the group.
-    pub(crate) fn restore_chunk(&mut self, key: ChunkKey, changed: Changed) -> bool {
-        let Some(group) = self.groups.get_mut(&key.group) else {
-            return false;
-        };
-        self.chunks += 1;
-        group.chunks.insert((key.chunk, key.layer), changed).is_none()
-    }
-
-    /// The device was opened, with replicas of these groups, under these seals of their volumes.
-    pub(crate) fn opened(&mut self, groups: impl Iterator<Item = (GroupId, Generation)>) {
-        for (group, seal) in groups {
-            let group = self.groups.entry(group).or_default();
-            if !group.was_kept {
-                group.floor = match seal {
-                    Generation::NONE => Version::from_bits(u64::MAX),
-                    seal => Version::new(seal, Seq::MAX),
-                };
-            }
+    pub(crate) fn new(limits: &StoreLimits) -> Recent {
+        Recent {
+            numbers: BTreeMap::new(),
+            groups: Map::default(),
+            next_number: 0,
+            sorted: VecDeque::new(),
+            open: Segment::default(),
+            changes_max: limits.recent_changes_max,
+            damaged: BTreeMap::new(),
+            stale: Vec::new(),
+            has_new_stable: false,
+            planted: limits.planted,
         }
     }
 
-    /// The groups of which a checkpoint tells: none where it would help nobody, and rather many small ones than a large
-    /// one.
-    pub(crate) fn worth_keeping(&mut self) -> Vec<GroupId> {
-        let mut groups: Vec<(usize, GroupId)> = Vec::new();
-        for (id, group) in &mut self.groups {
-            group.forget(group.settled);
-            if group.floor <= group.stable {
-                groups.push((group.chunks.len(), *id));
-            }
-        }
-        self.chunks = self.groups.values().map(|group| group.chunks.len()).sum();
-        groups.sort_unstable();
-        let mut left = CHUNKS_KEPT_MAX;
-        let fits = |(chunks, _): &(usize, GroupId)| {
-            left = left.saturating_sub(*chunks);
-            left > 0
-        };
-        groups.into_iter().take_while(fits).map(|(_, group)| group).collect()
+    /// With it, each list of the group is a walk over all pages.
+    #[cfg(test)]
+    pub(crate) fn knowing_nothing(limits: &StoreLimits, group: GroupId) -> Recent {
+        let mut recent = Recent::new(limits);
+        recent.group_mut(group).1.floor = Version::MAX;
+        recent
     }
 
-    /// What is known of a group, and of its chunks.
-    pub(crate) fn known(&self, id: GroupId) -> (Known, impl Iterator<Item = (ChunkKey, &Changed)>) {
-        let group = &self.groups[&id];
-        let chunks = group.chunks.iter().map(move |((chunk, layer), changed)| {
-            let (group, chunk, layer) = (id, *chunk, *layer);
-            (ChunkKey { group, chunk, layer }, changed)
+    /// Changes in the list.
+    pub(crate) fn len(&self) -> usize {
+        self.segments().map(|segment| segment.changes.len()).sum()
+    }
+
+    fn segments(&self) -> impl Iterator<Item = &Segment> {
+        self.sorted.iter().chain([&self.open])
+    }
+
+    fn segment_changes(&self) -> usize {
+        (self.changes_max / 8).clamp(1, RECENT_SEGMENT_BLOCKS_MAX * CHANGES_PER_BLOCK)
+    }
+
+    fn group_mut(&mut self, id: GroupId) -> (GroupNumber, &mut Group) {
+        let number = *self.numbers.entry(id).or_insert_with(|| {
+            self.next_number = self.next_number.checked_add(1).expect("numbers of replicas are left");
+            GroupNumber(self.next_number)
         });
-        let Group { floor, stable, .. } = *group;
-        (Known { floor, stable }, chunks)
+        (number, self.groups.entry(number).or_default())
+    }
+
+    fn note(&mut self, at: &Target, kind: Kind, version: Version) {
+        let (number, group) = self.group_mut(at.group);
+        if version <= group.floor {
+            return;
+        }
+        if self.open.changes.len() >= self.segment_changes() {
+            self.sort_open();
+            self.make_room();
+        }
+        self.open.changes.push(Change::new(number, at, kind, version));
+    }
+
+    fn sort_open(&mut self) {
+        let mut segment = std::mem::take(&mut self.open);
+        if segment.stored < segment.changes.len() {
+            segment.stored = 0;
+        }
+        segment.sort();
+        self.sorted.push_back(segment);
+    }
+
+    /// Drops the oldest segments until another one fits.
+    fn make_room(&mut self) {
+        while self.len() - self.open.changes.len() + self.segment_changes() > self.changes_max {
+            let Some(oldest) = self.sorted.pop_front() else { return };
+            self.stale.extend(oldest.homes.iter().map(|home| home.place));
+            self.drop_changes(&oldest.changes);
+        }
+    }
+
+    /// Changes above their group's watermark are appended again, as far as they fit. Otherwise:
+    ///
+    /// 1. A guest stops writing. Its last writes are above the watermark, since no later write tells a higher one.
+    /// 2. Other guests fill the list, and the floor rises above the watermark.
+    /// 3. Each later attach of the idle volume walks its whole index.
+    ///
+    /// Groups with few such changes come first. An eighth of the segment stays for new changes.
+    fn drop_changes(&mut self, changes: &[Change]) {
+        let mut unstable: Vec<Vec<Change>> = Vec::new();
+        for run in changes.chunk_by(|one, other| one.group == other.group) {
+            let Some(group) = self.groups.get_mut(&run[0].group) else {
+                continue;
+            };
+            let stable = run.iter().map(|change| change.version);
+            let stable = stable.filter(|version| *version <= group.stable);
+            group.floor = stable.fold(group.floor, Version::max);
+            unstable.push(run.iter().copied().filter(|one| one.version > group.floor).collect());
+        }
+        unstable.sort_by_key(Vec::len);
+        for run in unstable.into_iter().filter(|run| !run.is_empty()) {
+            if self.open.changes.len() + run.len() <= self.segment_changes() * 7 / 8 {
+                self.open.changes.extend(run);
+            } else if !self.planted.is(Planted::RecentKeepsFloor) {
+                let group = self.groups.get_mut(&run[0].group).expect("it was just found");
+                group.floor = run.iter().map(|change| change.version).fold(group.floor, Version::max);
+            }
+        }
+    }
+
+    /// A block of these pages is damaged. With too much damage to note, all lists of the group walk its index.
+    pub(crate) fn note_damage(&mut self, key: ChunkKey, pages: u64) {
+        if self.damaged.len() < DAMAGED_KNOWN_MAX || self.damaged.contains_key(&key) {
+            self.group_mut(key.group);
+            *self.damaged.entry(key).or_default() |= pages;
+        } else {
+            self.group_mut(key.group).1.floor = Version::MAX;
+        }
+    }
+
+    /// A replica was dropped, with all that it had. Its changes stay until their segments go, under a number that no
+    /// group gets again.
+    fn dropped(&mut self, group: GroupId) {
+        if let Some(number) = self.numbers.remove(&group) {
+            self.groups.remove(&number);
+            self.damaged.retain(|key, _| key.group != group);
+        }
+    }
+
+    /// Views of a group are gone: the damage of each layer now belongs to `view_of` it.
+    pub(crate) fn merge(&mut self, group: GroupId, view_of: impl Fn(Layer) -> Option<Layer>) {
+        let all = self.damaged.range(keys_of(group, ChunkIndex(0)..=ChunkIndex(u32::MAX)));
+        for (key, pages) in all.map(|(key, pages)| (*key, *pages)).collect::<Vec<_>>() {
+            let view = view_of(key.layer);
+            if view != Some(key.layer) {
+                self.damaged.remove(&key);
+                view.into_iter()
+                    .for_each(|view| *self.damaged.entry(key.in_layer(view)).or_default() |= pages);
+            }
+        }
+    }
+
+    /// All members of the group have every version up to this one.
+    pub(crate) fn set_stable(&mut self, group: GroupId, stable: Version) {
+        let (_, group) = self.group_mut(group);
+        if group.stable < stable {
+            group.stable = stable;
+            self.has_new_stable = true;
+        }
+    }
+
+    /// Whether a watermark has risen since the last checkpoint began.
+    pub(crate) fn has_new_stable(&self) -> bool {
+        self.has_new_stable
     }
 
     /// What all members of each group are known to hold, where anything is.
     pub(crate) fn stables(&self) -> impl Iterator<Item = (GroupId, Version)> {
-        let groups = self.groups.iter().map(|(id, group)| (*id, group.stable));
-        groups.filter(|(_, stable)| *stable != Version::ZERO)
+        let stables = self
+            .numbers
+            .iter()
+            .map(|(id, number)| (*id, self.groups[number].stable));
+        stables.filter(|(_, stable)| *stable != Version::ZERO)
     }
 
-    /// A replica was dropped, with all that it had.
-    pub(crate) fn dropped(&mut self, group: GroupId) {
-        let had = self.groups.remove(&group).map_or(0, |group| group.chunks.len());
-        self.chunks -= had;
+    /// Whether the list knows all blocks of a group above a version.
+    pub(crate) fn knows(&self, group: GroupId, above: Version) -> bool {
+        self.floor(group) <= above && self.floor(group) != Version::MAX
     }
 
-    /// Views of a group are gone: what was noted of each layer now belongs to `view_of` it.
-    pub(crate) fn merge(&mut self, group: GroupId, view_of: impl Fn(Layer) -> Option<Layer>) {
-        let Some(group) = self.groups.get_mut(&group) else {
-            return;
-        };
-        self.chunks -= group.chunks.len();
-        for ((chunk, layer), old) in std::mem::take(&mut group.chunks) {
-            let Some(view) = view_of(layer) else { continue };
-            let both = group.chunks.entry((chunk, view)).or_default();
-            both.damaged |= old.damaged;
-            for (both, old) in [(&mut both.older, old.older), (&mut both.newer, old.newer)] {
-                both.newest = both.newest.max(old.newest);
-                both.mask |= old.mask;
+    fn floor(&self, group: GroupId) -> Version {
+        let number = self.numbers.get(&group);
+        number.map_or(Version::ZERO, |number| self.groups[number].floor)
+    }
+
+    /// The pages of a view's chunk that may have damaged blocks, a bit for each.
+    pub(crate) fn damaged_pages(&self, key: ChunkKey) -> u64 {
+        match self.floor(key.group) {
+            Version::MAX => u64::MAX,
+            _ => self.damaged.get(&key).copied().unwrap_or(0),
+        }
+    }
+
+    /// What is new in these chunks of a group. `chunks` is not empty.
+    pub(crate) fn changed(&self, id: GroupId, chunks: RangeInclusive<ChunkIndex>, above: Version) -> ChangedChunks<'_> {
+        let mut sources = Vec::new();
+        if let Some(&group) = self.numbers.get(&id) {
+            let (first, last) = ((group, *chunks.start()), (group, *chunks.end()));
+            for segment in self.sorted.iter().filter(|segment| segment.may_have(group, above)) {
+                let changes = &segment.changes[segment.changes.partition_point(|change| change.key() < first)..];
+                let changes = &changes[..changes.partition_point(|change| change.key() <= last)];
+                sources.push((Cow::Borrowed(changes), 0));
+            }
+            let is_wanted = |change: &Change| (first..=last).contains(&change.key()) && change.version > above;
+            let mut open: Vec<Change> = self.open.changes.iter().copied().filter(is_wanted).collect();
+            open.sort_unstable_by_key(Change::key);
+            sources.push((Cow::Owned(open), 0));
+        }
+        ChangedChunks {
+            sources,
+            damaged: self.damaged.range(keys_of(id, chunks)).peekable(),
+            above,
+        }
+    }
+}
+
+fn keys_of(group: GroupId, chunks: RangeInclusive<ChunkIndex>) -> RangeInclusive<ChunkKey> {
+    ChunkKey::lowest(group, *chunks.start())..=*ChunkKey::lowest(group, *chunks.end()).all_layers().end()
+}
+
+impl Segment {
+    fn sort(&mut self) {
+        self.changes.sort_unstable_by_key(Change::key);
+        self.changes.shrink_to_fit();
+        let runs = self.changes.chunk_by(|one, other| one.group == other.group);
+        let newest = |run: &[Change]| run.iter().map(|change| change.version).max().unwrap_or_default();
+        let long = runs.filter(|run| run.len() > LONG_RUN);
+        self.newest = long.map(|run| (run[0].group, newest(run))).collect();
+    }
+
+    fn may_have(&self, group: GroupNumber, above: Version) -> bool {
+        let found = self.newest.binary_search_by_key(&group, |(group, _)| *group);
+        found.ok().is_none_or(|at| self.newest[at].1 > above)
+    }
+}
+
+impl Iterator for ChangedChunks<'_> {
+    type Item = ChangedChunk;
+
+    fn next(&mut self) -> Option<ChangedChunk> {
+        let above = self.above;
+        self.sources.retain_mut(|(changes, taken)| {
+            *taken += changes[*taken..].iter().take_while(|one| one.version <= above).count();
+            *taken < changes.len()
+        });
+        let heads = self.sources.iter().map(|(changes, taken)| changes[*taken].chunk);
+        let chunk = heads.chain(self.damaged.peek().map(|(key, _)| key.chunk)).min()?;
+        let mut found = Some(Vec::new());
+        for (changes, taken) in &mut self.sources {
+            let rest = &changes[*taken..];
+            if rest[0].chunk == chunk {
+                let count = rest.partition_point(|change| change.chunk == chunk);
+                *taken += count;
+                if let Some(found) = &mut found {
+                    found.extend(rest[..count].iter().filter(|change| change.version > above));
+                }
+                found.take_if(|found| found.len() > RECENT_CHUNK_CHANGES_MAX);
             }
         }
-        self.chunks += group.chunks.len();
-    }
-
-    /// Pages of a chunk have got blocks in versions up to this one.
-    pub(crate) fn note(&mut self, key: ChunkKey, pages: u64, version: Version) {
-        let group = self.groups.entry(key.group).or_default();
-        let had = group.chunks.len();
-        let changed = group.chunks.entry((key.chunk, key.layer)).or_default();
-        if changed.older.newest <= group.settled {
-            group.floor = group.floor.max(changed.older.newest);
-            changed.older = std::mem::take(&mut changed.newer);
-        }
-        changed.newer.newest = changed.newer.newest.max(version);
-        changed.newer.mask |= pages;
-        if group.chunks.len() > group.room {
-            group.make_room(CHUNKS_MAX);
-        }
-        self.chunks = self.chunks + group.chunks.len() - had;
-        if self.chunks > self.room {
-            self.make_room();
-        }
-    }
-
-    /// Groups forget so much that it is long until they have to again.
-    fn make_room(&mut self) {
-        if self.chunks > CHUNKS_OF_ALL {
-            let share = CHUNKS_OF_ALL / 2 / self.groups.len();
-            self.groups.values_mut().for_each(|group| group.make_room(share));
-            self.chunks = self.groups.values().map(|group| group.chunks.len()).sum();
-        }
-        self.room = CHUNKS_OF_ALL.max(self.chunks * 2);
-    }
-
-    /// A block of a page is damaged.
-    pub(crate) fn note_damage(&mut self, key: ChunkKey, pages: u64) {
-        let group = self.groups.entry(key.group).or_default();
-        let had = group.chunks.len();
-        group.chunks.entry((key.chunk, key.layer)).or_default().damaged |= pages;
-        self.chunks += group.chunks.len() - had;
-    }
-
-    /// All members of the group have every version up to this one. Others may know that so many writes later.
-    pub(crate) fn set_stable(&mut self, group: GroupId, stable: Version, lag: u64) {
-        let Some(group) = self.groups.get_mut(&group) else {
-            return;
-        };
-        group.stable = group.stable.max(stable);
-        if let Some(settled) = stable.seq().get().checked_sub(lag).and_then(Seq::new) {
-            group.settled = group.settled.max(Version::new(stable.generation(), settled));
-        }
-    }
-
-    /// Whether all blocks of a group above a version are among those noted.
-    pub(crate) fn knows(&self, group: GroupId, above: Version) -> bool {
-        self.groups.get(&group).is_some_and(|group| group.floor <= above)
-    }
-
-    /// Chunks of a group from one on, with the pages that may have damaged blocks or some above a version.
-    pub(crate) fn changed(&self, from: ChunkKey, above: Version) -> impl Iterator<Item = (ChunkKey, u64)> {
-        let group = self.groups.get(&from.group).into_iter();
-        let chunks = group.flat_map(move |group| group.chunks.range((from.chunk, from.layer)..));
-        chunks.filter_map(move |((chunk, layer), changed)| {
-            let pages = changed.damaged | changed.older.above(above) | changed.newer.above(above);
-            let (chunk, layer) = (*chunk, *layer);
-            (pages != 0).then_some((ChunkKey { chunk, layer, ..from }, pages))
+        let damaged = std::iter::from_fn(|| self.damaged.next_if(|(key, _)| key.chunk == chunk));
+        Some(ChangedChunk {
+            chunk,
+            changes: found,
+            damaged: damaged.map(|(key, pages)| (key.layer, *pages)).collect(),
         })
     }
 }
 
-impl Group {
-    /// Forgets what is settled; or all that there is, if more than so many chunks are left.
-    fn make_room(&mut self, chunks_max: usize) {
-        self.forget(self.settled);
-        if self.chunks.len() > chunks_max {
-            self.forget(Version::from_bits(u64::MAX));
-        }
-        self.room = (self.chunks.len() * 2).clamp(64, CHUNKS_MAX.max(self.chunks.len()));
-    }
-
-    /// Forgets chunks with nothing above a version. What is damaged stays.
-    fn forget(&mut self, settled: Version) {
-        self.chunks.retain(|_, changed| {
-            if changed.newest() <= settled {
-                self.floor = self.floor.max(changed.newest());
-                (changed.older, changed.newer) = Default::default();
+impl Index {
+    /// Notes where a record puts blocks, and up to which version. The record is not applied yet.
+    pub(super) fn note_recent(&mut self, record: &Record) {
+        let (at, kind, version) = match record {
+            Record::Data { at, version, .. } => (*at, Kind::Data, *version),
+            Record::Zero { at, version } => (*at, Kind::Zero, *version),
+            Record::Discard { at, version } => (*at, Kind::Absent, *version),
+            Record::ResyncHole { at, hole, .. } => (*at, Kind::Look, hole.version),
+            Record::Copy { at, entries } => {
+                if entries.iter().any(Entry::is_damaged) {
+                    self.recent.note_damage(at.key(), pages_mask(at.range));
+                }
+                let newest = entries.iter().map(Entry::version).max();
+                (*at, Kind::Look, newest.unwrap_or_default())
             }
-            changed.newest() > settled || changed.damaged != 0
-        });
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use cairn_proto::ids::{GroupIndex, VolumeId};
-
-    use super::*;
-
-    fn key(chunk: u32) -> ChunkKey {
-        ChunkKey {
-            group: GroupId {
-                volume: VolumeId(1),
-                index: GroupIndex(0),
-            },
-            chunk: ChunkIndex(chunk),
-            layer: Layer(0),
-        }
-    }
-
-    fn version(seq: u64) -> Version {
-        Version::new(Generation::new(2).unwrap(), Seq::new(seq).unwrap())
-    }
-
-    #[test]
-    fn a_chunk_that_is_written_all_the_time_names_its_last_pages_only() {
-        let mut recent = Recent::default();
-        let last = 1000;
-        for seq in 1..=last {
-            recent.set_stable(key(0).group, version(seq), 1);
-            recent.note(key(0), 1 << (seq % 64), version(seq));
-        }
-        let (_, pages) = recent.changed(key(0), version(last - 1)).next().unwrap();
-        assert!(pages & 1 << (last % 64) != 0 && pages.count_ones() <= 2, "{pages:b}");
-        assert!(recent.changed(key(0), version(last)).next().is_none());
-        // A list from below the floor looks at everything.
-        assert!(recent.knows(key(0).group, version(last - 1)) && !recent.knows(key(0).group, version(last - 4)));
-    }
-
-    #[test]
-    fn with_too_many_chunks_less_is_known_and_nothing_wrong() {
-        let mut recent = Recent::default();
-        recent.note_damage(key(3), 1);
-        let many = CHUNKS_MAX as u64 * 3;
-        (1..=many).for_each(|seq| recent.note(key(seq as u32 - 1), 1, version(seq)));
-        let group = key(0).group;
-        assert!(recent.groups[&group].chunks.len() <= CHUNKS_MAX + 1);
-        assert!(!recent.knows(group, Version::ZERO) && recent.knows(group, version(many)));
-        let floor = recent.groups[&group].floor;
-        let named: Vec<u32> = recent.changed(key(0), floor).map(|(key, _)| key.chunk.0).collect();
-        let newer = (floor.seq().get()..many).map(|chunk| chunk as u32);
-        assert_eq!(named, [3].into_iter().chain(newer).collect::<Vec<_>>());
-    }
-
-    #[test]
-    fn thousands_of_volumes_written_here_and_there_share_what_is_noted() {
-        let mut recent = Recent::default();
-        let in_volume = |volume, chunk| ChunkKey {
-            group: GroupId {
-                volume: VolumeId(volume),
-                index: GroupIndex(0),
-            },
-            ..key(chunk)
+            Record::Floor {
+                group,
+                layer,
+                chunk,
+                version,
+            } => {
+                let whole = BlockRange::whole(*chunk);
+                (Target::new(*group, *layer, whole), Kind::Look, *version)
+            }
+            Record::DropReplica { group } => {
+                self.recent.dropped(*group);
+                self.drops += 1;
+                return;
+            }
+            Record::Seal { .. }
+            | Record::Replica { .. }
+            | Record::Note { .. }
+            | Record::Views { .. }
+            | Record::Remove { .. }
+            | Record::Removed { .. }
+            | Record::Reclaim { .. }
+            | Record::Reclaimed { .. }
+            | Record::Move { .. }
+            | Record::Marker { .. }
+            | Record::Scrub(_) => return,
         };
-        recent.note_damage(in_volume(1, 70_000), 1);
-        for seq in 1..=100 {
-            for volume in 1..=2000 {
-                recent.note(in_volume(volume, seq), 1, version(seq.into()));
-                assert!(recent.chunks <= CHUNKS_OF_ALL);
-            }
+        if let Some(replica) = self.replicas.get_mut(&at.group) {
+            (replica.newest, replica.top) = (replica.newest.max(version), replica.top.max(at.layer));
         }
-        assert_eq!(
-            recent.chunks,
-            recent.groups.values().map(|group| group.chunks.len()).sum::<usize>()
-        );
-        // The last writes of all are known, and so is damage.
-        assert!((1..=2000).all(|volume| recent.knows(in_volume(volume, 0).group, version(99))));
-        assert_eq!(recent.changed(in_volume(1, 70_000), version(100)).count(), 1);
-        (1..=2000).for_each(|volume| recent.dropped(in_volume(volume, 0).group));
-        assert_eq!(recent.chunks, 0);
-    }
-
-    #[test]
-    fn what_was_there_at_the_start_is_not_known_until_a_later_generation() {
-        let mut recent = Recent::default();
-        let group = key(0).group;
-        recent.opened([(group, Generation::new(2).unwrap())].into_iter());
-        assert!(!recent.knows(group, version(7)));
-        let next = Version::new(Generation::new(3).unwrap(), Seq::MAX);
-        assert!(recent.knows(group, next));
+        // A copy may replace a higher version. Its look must overrule that change, and stay as long.
+        let replaced = match kind == Kind::Look && !self.planted.is(Planted::RecentTrustsCopies) {
+            true => self.layers_of(at.key()).map(|(_, chunk)| chunk.newest).max(),
+            false => None,
+        };
+        self.recent.note(&at, kind, version.max(replaced.unwrap_or_default()));
     }
 }

@@ -15,6 +15,7 @@ enum Owner {
     Leaf,
     Map,
     Directory,
+    Recent,
     Log,
     LogAhead,
 }
@@ -25,6 +26,7 @@ impl Owner {
             Owner::Leaf => "a leaf of the directory",
             Owner::Map => "a page of the free-space map",
             Owner::Directory => "a block of the checkpoint's directory",
+            Owner::Recent => "a block of the list of recent changes",
             Owner::Log => "a record page of the log",
             Owner::LogAhead => "a block that the log goes on in",
         }
@@ -93,6 +95,7 @@ fn owners(engine: &Engine) -> Vec<(Owner, u64)> {
     leaves
         .chain(map.map(|place| (Owner::Map, place)))
         .chain(directory.map(|place| (Owner::Directory, place)))
+        .chain(engine.cx.index.recent().places().map(|place| (Owner::Recent, place)))
         .chain(log.map(|place| (Owner::Log, place)))
         .chain(ahead.map(|place| (Owner::LogAhead, place)))
         .collect()

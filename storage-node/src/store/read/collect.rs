@@ -1,22 +1,26 @@
 //! Listing what a replica holds.
+//!
+//! A walk over the index reads each page once, however little memory there is: a listing loads only pages for whose
+//! runs its answer has room, and keeps them in memory until it has passed them.
 
+mod recent;
 mod views;
 
 use std::ops::Range;
 
 use cairn_proto::block::{BlockState, Content, Cursor, Run};
+use cairn_proto::checksum::Checksum;
 use cairn_proto::ids::{GroupId, Layer, Version};
 use cairn_proto::limits::BLOCKS_PER_CHUNK;
 use cairn_proto::units::BlockRange;
 
 use crate::store::api::{StoreError, StoreReply, Ticket};
 use crate::store::context::Context;
-use crate::store::index::chunk::{Chunk, ChunkKey, PAGE_MEMORY, Page, PageKey};
+use crate::store::index::chunk::{Chunk, ChunkKey, Page, PageKey};
 use crate::store::index::load::For;
 use crate::store::index::{Index, Unknown};
 use crate::store::limits::{
     COLLECT_LOADS_MAX, COLLECT_LOOKS_AHEAD, COLLECT_PAGES_MAX, COLLECT_PARTS_AHEAD, PAGE_ENTRIES, PAGES_PER_CHUNK,
-    StoreLimits,
 };
 
 /// What is asked.
@@ -70,6 +74,10 @@ pub(crate) struct Collect {
     awaits: Option<Unknown>,
     /// What it needs beside that.
     pins: Vec<PageKey>,
+    /// Pages that it has had loaded, and has not passed yet.
+    ahead: Vec<PageKey>,
+    /// Parts of the index that it may have loaded yet.
+    loads_left: usize,
 }
 
 /// Runs that grow block by block.
@@ -89,17 +97,24 @@ struct Listing<'a> {
     at: Option<Cursor>,
     /// That part, and the others.
     missing: Vec<Unknown>,
-    missing_max: usize,
     /// The leaves of the chunk where it stopped.
     pins: Vec<PageKey>,
     /// Pages that may be looked at beyond that part.
     looks_left: usize,
+    /// Runs for which the answer surely has room after all that was looked at beyond that part.
+    room_ahead: usize,
+    /// Pages in memory that it has listed.
+    passed: Vec<PageKey>,
 }
 
 impl Listing<'_> {
     /// Adds blocks; returns whether there was room.
     fn push(&mut self, run: Run) -> bool {
-        self.at.is_some() || self.found.push(run)
+        if self.at.is_none() {
+            return self.found.push(run);
+        }
+        self.room_ahead = self.room_ahead.saturating_sub(1);
+        self.room_ahead > 0
     }
 
     /// Looks at a page; returns whether it may.
@@ -113,13 +128,23 @@ impl Listing<'_> {
         may
     }
 
-    fn lacks(&mut self, at: Cursor, part: Unknown) -> Result<(), Stop> {
-        self.at.get_or_insert(at);
+    /// A part is not in memory, which may add so many runs. It is loaded only if the answer has room for them.
+    fn lacks(&mut self, at: Cursor, part: Unknown, runs: u32) -> Result<(), Stop> {
+        let (runs, is_page) = (runs as usize, matches!(part, Unknown::OnDisk(..)));
+        if self.at.is_none() {
+            self.room_ahead = self.found.max - self.found.runs.len();
+            if self.room_ahead < runs && !self.found.runs.is_empty() {
+                return Err(Stop::Full(at));
+            }
+            self.at = Some(at);
+        } else if self.room_ahead < runs || !is_page {
+            return Err(Stop::Enough);
+        }
+        self.room_ahead = self.room_ahead.saturating_sub(runs);
         self.missing.push(part);
-        if self.missing.len() < self.missing_max {
-            Ok(())
-        } else {
-            Err(Stop::Enough)
+        match is_page && self.missing.len() < COLLECT_PARTS_AHEAD {
+            true => Ok(()),
+            false => Err(Stop::Enough),
         }
     }
 }
@@ -137,7 +162,11 @@ impl Runs {
     }
 
     /// Adds blocks; returns whether there was room.
-    fn push(&mut self, run: Run) -> bool {
+    fn push(&mut self, mut run: Run) -> bool {
+        if let Content::Data(checksum) = &mut run.state.content {
+            // The list of recent changes has none, and an answer is the same wherever it comes from.
+            *checksum = Checksum::default();
+        }
         let kind = |state: &BlockState| std::mem::discriminant(&state.content);
         if let Some(last) = self.runs.last_mut() {
             let follows = last.layer == run.layer
@@ -179,6 +208,8 @@ impl Collect {
             drops: index.drops(),
             awaits: None,
             pins: Vec::new(),
+            ahead: Vec::new(),
+            loads_left: COLLECT_LOADS_MAX,
             request,
         })
     }
@@ -186,7 +217,7 @@ impl Collect {
     /// Returns whether it was answered; else it waits for parts of the index.
     pub(super) fn try_answer(&mut self, cx: &mut Context, ticket: Ticket) -> bool {
         if self.awaits.is_some_and(|part| cx.index.is_on_its_way(part)) {
-            cx.index.pin(For::Read, self.pins.iter().copied());
+            cx.index.pin(For::Read, self.pins.iter().chain(&self.ahead).copied());
             return false;
         }
         let request = self.request;
@@ -208,32 +239,16 @@ impl Collect {
             self.at = request.from;
             self.found = Runs::new(&request);
         }
-        let mut listing = Listing {
-            missing_max: parts_ahead(&cx.limits),
-            found: &mut self.found,
-            at: None,
-            missing: Vec::new(),
-            pins: Vec::new(),
-            looks_left: COLLECT_LOOKS_AHEAD,
-        };
-        let request = CollectRequest {
-            from: self.at,
-            ..request
-        };
-        let stopped = listing.list(&cx.index, &request).err();
-        let next = match (listing.at, stopped) {
-            (None, Some(Stop::Full(cursor))) => Some(cursor),
-            (None, _) => None,
-            (Some(at), _) => match load_missing(cx, &listing.missing) {
-                Ok(()) => {
-                    self.awaits = listing.missing.first().copied();
-                    self.at = at;
-                    self.pins = listing.pins;
-                    cx.index.pin(For::Read, self.pins.iter().copied());
-                    return false;
-                }
+        let next = match self.list_on(cx) {
+            Ok(next) => next,
+            // It has read enough. But each answer gets further, also if a chunk has very many layers.
+            Err(missing) if self.loads_left == 0 && !self.is_ahead(missing[0]) && self.at > request.from => {
+                Some(self.at)
+            }
+            Err(missing) => match self.load(cx, &missing) {
+                Ok(()) => return false,
                 // The next request, which continues from here, gets the error.
-                Err(_) if !self.found.runs.is_empty() => Some(at),
+                Err(_) if !self.found.runs.is_empty() => Some(self.at),
                 Err(error) => {
                     cx.io.fail(ticket, error);
                     return true;
@@ -244,27 +259,63 @@ impl Collect {
         cx.io.reply(ticket, StoreReply::Collected { runs, next });
         true
     }
-}
 
-/// Parts of the index that one listing loads at a time: one after the other they would take a read's time each.
-fn parts_ahead(limits: &StoreLimits) -> usize {
-    let room = limits.index_memory_max / 8 / PAGE_MEMORY;
-    COLLECT_PARTS_AHEAD.min(room).max(1)
-}
+    /// Lists what is in memory. Returns where the next request continues, or else the parts that are needed next.
+    fn list_on(&mut self, cx: &mut Context) -> Result<Option<Cursor>, Vec<Unknown>> {
+        let mut listing = Listing {
+            found: &mut self.found,
+            at: None,
+            missing: Vec::new(),
+            pins: Vec::new(),
+            looks_left: COLLECT_LOOKS_AHEAD,
+            room_ahead: 0,
+            passed: Vec::new(),
+        };
+        let request = CollectRequest {
+            from: self.at,
+            ..self.request
+        };
+        let stopped = listing.list(&cx.index, &request).err();
+        for page in self.ahead.extract_if(.., |page| listing.passed.contains(page)) {
+            cx.index.note_passed(page);
+        }
+        match (listing.at, stopped) {
+            (None, Some(Stop::Full(cursor))) => Ok(Some(cursor)),
+            (None, _) => Ok(None),
+            (Some(at), _) => {
+                (self.at, self.pins) = (at, listing.pins);
+                Err(listing.missing)
+            }
+        }
+    }
 
-/// Loads the first part, without which a listing can't go on, and those that it will need after that.
-fn load_missing(cx: &mut Context, parts: &[Unknown]) -> Result<(), StoreError> {
-    let (first, others) = parts.split_first().expect("something is missing");
-    if *first == Unknown::Broken {
-        return Err(StoreError::IndexDamaged);
+    fn is_ahead(&self, part: Unknown) -> bool {
+        matches!(part, Unknown::OnDisk(page, _) if self.ahead.contains(&page))
     }
-    cx.load([*first], For::Read).map_err(StoreError::Unreadable)?;
-    cx.index.pin_part(*first);
-    if cx.index.loads_in_flight() < COLLECT_LOADS_MAX {
-        // One that can't be read is reported when its turn comes.
-        others.iter().for_each(|part| _ = cx.load([*part], For::Read));
+
+    /// Loads the first part, without which it can't go on, and those that it will need after that.
+    fn load(&mut self, cx: &mut Context, parts: &[Unknown]) -> Result<(), StoreError> {
+        let first = *parts.first().expect("something is missing");
+        if first == Unknown::Broken {
+            return Err(StoreError::IndexDamaged);
+        }
+        cx.load([first], For::Read).map_err(StoreError::Unreadable)?;
+        for &part in parts {
+            match part {
+                _ if self.is_ahead(part) => continue,
+                _ if self.loads_left == 0 && part != first => break,
+                Unknown::OnDisk(page, _) => self.ahead.push(page),
+                _ => {}
+            }
+            self.loads_left = self.loads_left.saturating_sub(1);
+            // One that can't be read is reported when its turn comes.
+            let _ = cx.load([part], For::Read);
+        }
+        self.awaits = Some(first);
+        cx.index.pin_part(first);
+        cx.index.pin(For::Read, self.pins.iter().chain(&self.ahead).copied());
+        Ok(())
     }
-    Ok(())
 }
 
 impl Listing<'_> {
@@ -285,9 +336,9 @@ impl Listing<'_> {
         if request.born_only && index.recent().knows(request.group, request.above) {
             // Nobody can say what it holds there, new or old.
             if request.from == Cursor::default() && index.is_index_lost(request.group) {
-                return self.lacks(request.from, Unknown::Broken);
+                return self.lacks(request.from, Unknown::Broken, 0);
             }
-            return self.list_changed(index, request, (first, last));
+            return self.list_recent(index, request);
         }
         if !request.born_only || index.has_table(request.group) {
             return self.list_views(index, request);
@@ -298,8 +349,7 @@ impl Listing<'_> {
                 let at = first.max(*from);
                 let block = if at == first { request.from.block } else { 0 };
                 let (chunk, layer) = (at.chunk, at.layer);
-                self.lacks(Cursor { chunk, layer, block }, unknown)?;
-                continue;
+                return self.lacks(Cursor { chunk, layer, block }, unknown, 0);
             }
             let chunks = index.chunks_in(*from).skip_while(|(key, _)| **key < first);
             let chunks = chunks.take_while(|(key, _)| **key <= last);
@@ -311,44 +361,6 @@ impl Listing<'_> {
                     BLOCKS_PER_CHUNK
                 };
                 self.list_chunk(index, key, chunk, from..to, Wanted::of(index, request, key.layer))?;
-            }
-        }
-        Ok(())
-    }
-
-    /// The same where it is known which pages may have anything to list.
-    fn list_changed(
-        &mut self,
-        index: &Index,
-        request: &CollectRequest,
-        (first, last): (ChunkKey, ChunkKey),
-    ) -> Result<(), Stop> {
-        let changed = index.recent().changed(first, request.above);
-        for (key, pages) in changed.take_while(|(key, _)| *key <= last) {
-            let from = if key == first { request.from.block } else { 0 };
-            let to = if key == last {
-                request.to.block
-            } else {
-                BLOCKS_PER_CHUNK
-            };
-            if index.has_table(key.group) {
-                self.list_changed_view(index, request, key, pages)?;
-                continue;
-            }
-            if let Some(unknown) = index.unknown_chunk(key) {
-                let (chunk, layer) = (key.chunk, key.layer);
-                let block = from;
-                self.lacks(Cursor { chunk, layer, block }, unknown)?;
-                continue;
-            }
-            let Some(chunk) = index.chunk(key) else {
-                continue;
-            };
-            for page in (0..PAGES_PER_CHUNK).filter(|page| pages & (1 << page) != 0) {
-                let blocks = (page * PAGE_ENTRIES).max(from)..((page + 1) * PAGE_ENTRIES).min(to);
-                if !blocks.is_empty() {
-                    self.list_chunk(index, &key, chunk, blocks, Wanted::of(index, request, key.layer))?;
-                }
             }
         }
         Ok(())
@@ -386,11 +398,24 @@ impl Listing<'_> {
                 Err(Stop::Full(cursor(start)))
             }
         };
-        let mut block = blocks.start;
+        // In an old chunk only damage is listed.
+        let (is_old, mut block) = (chunk.newest <= wanted.above, blocks.start);
+        let wanted_pages = if is_old {
+            index.recent().damaged_pages(in_view)
+        } else {
+            u64::MAX
+        };
+        if is_old && !self.look() {
+            return Err(Stop::Full(cursor(block)));
+        }
         while block < blocks.end {
             let page = (block / PAGE_ENTRIES) as u8;
             let end = ((u32::from(page) + 1) * PAGE_ENTRIES).min(blocks.end);
             let state = chunk.pages.get(&page);
+            if wanted_pages >> page & 1 == 0 && !matches!(state, Some(Page::Broken)) {
+                block = end;
+                continue;
+            }
             let is_known = !matches!(state, Some(Page::OnDisk(_) | Page::Broken));
             if is_known && !self.look() {
                 return Err(Stop::Full(cursor(block)));
@@ -404,6 +429,7 @@ impl Listing<'_> {
                         }
                         add(self, block, 1, state)?;
                     }
+                    self.passed.extend(self.at.is_none().then(|| key.page(page)));
                     block = end;
                 }
                 Some(Page::Uniform(uniform)) => {
@@ -418,11 +444,11 @@ impl Listing<'_> {
                     block = end;
                 }
                 Some(Page::OnDisk(home)) => {
-                    self.lacks(cursor(block), Unknown::OnDisk(key.page(page), *home))?;
+                    self.lacks(cursor(block), Unknown::OnDisk(key.page(page), *home), end - block)?;
                     block = end;
                 }
                 Some(Page::Broken) => {
-                    self.lacks(cursor(block), Unknown::Broken)?;
+                    self.lacks(cursor(block), Unknown::Broken, 0)?;
                     block = end;
                 }
             }

@@ -45,7 +45,7 @@ pub(crate) struct PieceNumber(u32);
 enum Waiting {
     /// With whether it wants only the blocks that were born in its view.
     Read(Ticket, Target, bool),
-    Collect(Ticket, Collect),
+    Collect(Ticket, Box<Collect>),
 }
 
 #[derive(Debug)]
@@ -102,7 +102,7 @@ impl Reads {
 
     pub(crate) fn submit_collect(&mut self, cx: &mut Context, ticket: Ticket, request: CollectRequest) {
         match Collect::new(request, &cx.index) {
-            Ok(collect) => self.try_or_wait(cx, Waiting::Collect(ticket, collect)),
+            Ok(collect) => self.try_or_wait(cx, Waiting::Collect(ticket, Box::new(collect))),
             Err(error) => cx.io.fail(ticket, error),
         }
     }

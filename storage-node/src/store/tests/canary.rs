@@ -75,6 +75,14 @@ fn relying_on_what_was_moved_and_not_flushed_is_caught() {
 }
 
 #[test]
+fn a_list_of_recent_changes_that_lies_is_caught() {
+    for planted in [Planted::RecentKeepsFloor, Planted::RecentTrustsCopies] {
+        let caught = (0..6).any(|seed| catch_unwind(|| super::recent::story(seed, planted)).is_err());
+        assert!(caught, "{planted} is not caught");
+    }
+}
+
+#[test]
 fn without_a_planted_bug_nothing_is_caught() {
     for seed in 0..2 {
         crash_run(300, &limits(Planted::Nothing), seed, 100).unwrap();

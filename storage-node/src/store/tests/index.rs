@@ -1,6 +1,6 @@
 //! The index beside its memory: leaves that come and go, checkpoints in small steps, long discards.
 
-use cairn_proto::block::{Apply, BlockState, Content, Cursor};
+use cairn_proto::block::{Apply, BlockState, Content};
 use cairn_proto::disk::{DeviceBlock, DiskOp};
 use cairn_proto::ids::{ChunkIndex, Epoch, Generation, Layer, Version};
 use cairn_proto::limits::BLOCK_BYTES;
@@ -376,92 +376,4 @@ fn a_rotten_leaf_makes_its_chunks_damaged_until_the_replica_is_dropped_and_no_ot
         rig.store.check_invariants();
     }
     assert!(in_all > 10, "{in_all} chunks were found damaged");
-}
-
-#[test]
-fn a_listing_reads_many_index_pages_at_a_time_and_answers_when_it_has_enough() {
-    let limits = StoreLimits {
-        checkpoint_log_pages: 16,
-        ..StoreLimits::default()
-    };
-    let mut rig = Rig::new(16384, limits, 1);
-    rig.create();
-    let pages = 200;
-    for page in 0..pages {
-        rig.submit(write_request(page / 60, page % 60 * 256, 1, 1));
-    }
-    rig.settle();
-    (2..40).for_each(|seq| drop(rig.write(0, 0, 1, seq)));
-    let mut rig = rig.reopen(true);
-    rig.settle();
-    let loads = rig.store.counters().index_loads;
-    let ticket = rig.submit(StoreRequest::Collect {
-        group: GROUP,
-        from: Cursor::default(),
-        to: Cursor::END,
-        above: Version::ZERO,
-        runs_max: 1000,
-        born_only: true,
-    });
-    let mut together = 0;
-    while rig.step() {
-        let reads = rig.device.in_flight().filter(|op| matches!(op, DiskOp::Read { .. }));
-        together = together.max(reads.count());
-    }
-    let Some(StoreReply::Collected { runs, next }) = rig.replies.get(&ticket) else {
-        panic!("it is listed")
-    };
-    assert!(
-        runs.len() == pages as usize && next.is_none(),
-        "{} runs, {next:?}",
-        runs.len()
-    );
-    assert!(rig.store.counters().index_loads - loads >= u64::from(pages) - 2);
-    assert!(together > 50, "{together} pages at a time");
-}
-
-#[test]
-fn after_a_loss_of_power_a_list_of_what_is_new_needs_no_look_at_all_there_is() {
-    let limits = StoreLimits {
-        checkpoint_log_pages: 16,
-        ..StoreLimits::default()
-    };
-    let mut rig = Rig::new(16384, limits, 1);
-    rig.create();
-    let pages = 200;
-    for page in 0..pages {
-        rig.submit(write_request(page / 60, page % 60 * 256, 1, 1 + u64::from(page)));
-    }
-    rig.settle();
-    rig.store.note_stable(GROUP, version(190));
-    // Until a checkpoint knows it; and some that none has.
-    let checkpoints = rig.store.counters().checkpoints;
-    let mut last = 300;
-    while rig.store.counters().checkpoints < checkpoints + 2 {
-        last += 1;
-        rig.write(0, 0, 1, last);
-    }
-    rig.write(3, 16000, 2, last + 1);
-    let mut rig = rig.reopen(true);
-    rig.settle();
-    assert_eq!(rig.store.stables().collect::<Vec<_>>(), [(GROUP, version(190))]);
-    assert!(rig.store.knows_recent(GROUP, version(190)));
-    let loads = rig.store.counters().index_loads;
-    let reply = rig.call(StoreRequest::Collect {
-        group: GROUP,
-        from: Cursor::default(),
-        to: Cursor::END,
-        above: version(190),
-        runs_max: 1000,
-        born_only: true,
-    });
-    let StoreReply::Collected { runs, next: None } = reply else {
-        panic!("{reply:?}")
-    };
-    let versions: Vec<u64> = runs.iter().map(|run| run.state.version.seq().get()).collect();
-    let expected: Vec<u64> = [last].into_iter().chain(191..=200).chain([last + 1]).collect();
-    assert_eq!(versions, expected);
-    let loads = rig.store.counters().index_loads - loads;
-    // Those of the first chunk and of the last, which have got blocks since.
-    assert!(loads <= 60 + 20, "{loads} pages of {pages} were looked at");
 }

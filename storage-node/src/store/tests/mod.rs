@@ -16,6 +16,7 @@ mod model;
 mod notes;
 mod opening;
 mod property;
+mod recent;
 mod regions;
 pub(crate) mod rig;
 mod room;

@@ -268,7 +268,7 @@ impl Story {
         let newest = all.values().map(|state| state.version).max().unwrap_or_default();
         let stable = Version::from_bits(newest.to_bits().saturating_sub(self.prng.below(400)));
         if self.prng.chance(1, 2) {
-            self.rig.store.note_stable(GROUP, stable);
+            self.rig.store.note_stable(self.rig.now, GROUP, stable);
         }
         let above = Version::from_bits(newest.to_bits().saturating_sub(self.prng.below(200)));
         let listed = self.list(above);

@@ -1,5 +1,8 @@
 //! Lists of views: their own blocks, or all that one of them shows.
 
+use std::cmp::Ordering;
+use std::ops::Range;
+
 use cairn_proto::block::Cursor;
 use cairn_proto::ids::{ChunkIndex, Layer};
 use cairn_proto::limits::BLOCKS_PER_CHUNK;
@@ -30,7 +33,7 @@ impl Listing<'_> {
     }
 
     /// Lists the own blocks in some pages of the view that the key names.
-    pub(super) fn list_changed_view(
+    pub(super) fn list_own_pages(
         &mut self,
         index: &Index,
         request: &CollectRequest,
@@ -59,7 +62,10 @@ impl Listing<'_> {
             self.pins = needs.pins().collect();
         }
         if let Err(missing) = index.has_all(needs) {
-            missing.unknown.into_iter().try_for_each(|part| self.lacks(at, part))?;
+            missing
+                .unknown
+                .into_iter()
+                .try_for_each(|part| self.lacks(at, part, 0))?;
             return Err(Stop::Enough);
         }
         if self.look() { Ok(()) } else { Err(Stop::Full(at)) }
@@ -87,12 +93,8 @@ impl Listing<'_> {
         }
         runs.sort_unstable_by_key(|(start, ..)| *start);
         for (start, end, (view, key, chunk)) in runs {
-            let bound = |cursor: Cursor| match (cursor.chunk, cursor.layer).cmp(&(key.chunk, view)) {
-                std::cmp::Ordering::Less => 0,
-                std::cmp::Ordering::Equal => cursor.block,
-                std::cmp::Ordering::Greater => BLOCKS_PER_CHUNK,
-            };
-            let blocks = start.max(bound(request.from))..end.min(bound(request.to));
+            let asked = request.blocks_in(key.in_layer(view));
+            let blocks = start.max(asked.start)..end.min(asked.end);
             if !blocks.is_empty() {
                 self.list_chunk(index, key, chunk, blocks, Wanted::of(index, request, view))?;
             }
@@ -102,6 +104,16 @@ impl Listing<'_> {
 }
 
 impl CollectRequest {
+    /// The blocks of a view's chunk that the list is about.
+    pub(super) fn blocks_in(&self, key: ChunkKey) -> Range<u32> {
+        let bound = |cursor: Cursor| match (cursor.chunk, cursor.layer).cmp(&(key.chunk, key.layer)) {
+            Ordering::Less => 0,
+            Ordering::Equal => cursor.block,
+            Ordering::Greater => BLOCKS_PER_CHUNK,
+        };
+        bound(self.from)..bound(self.to)
+    }
+
     /// Where the list begins in a chunk.
     fn start_of(&self, chunk: ChunkIndex) -> Cursor {
         let layer = if self.born_only { Layer(0) } else { self.from.layer };

@@ -1,0 +1,97 @@
+//! Lists that come from the list of recent changes.
+
+use std::collections::BTreeMap;
+
+use cairn_proto::block::{Cursor, Run};
+use cairn_proto::ids::Layer;
+use cairn_proto::units::BlockRange;
+use cairn_proto::views::ViewTable;
+
+use super::{CollectRequest, Listing, Stop};
+use crate::store::index::Index;
+use crate::store::index::chunk::ChunkKey;
+use crate::store::index::recent::{Change, ChangedChunk, Kind, newest_of, pages_mask};
+use crate::store::limits::{PAGE_ENTRIES, PAGES_PER_CHUNK};
+
+/// What is new in one view of a chunk.
+#[derive(Default)]
+struct News {
+    /// Pages about which only the index can tell, a bit for each.
+    looks: u64,
+    /// These tell about all other pages.
+    exact: Vec<Change>,
+}
+
+impl Listing<'_> {
+    /// Lists the own blocks of all views. The list of recent changes reaches down to the request's version.
+    pub(super) fn list_recent(&mut self, index: &Index, request: &CollectRequest) -> Result<(), Stop> {
+        let chunks = request.from.chunk..=request.to.chunk;
+        for changed in index.recent().changed(request.group, chunks, request.above) {
+            let key = ChunkKey::lowest(request.group, changed.chunk);
+            for (view, news) in by_view(index.views(request.group.volume), changed) {
+                self.list_news(index, request, key.in_layer(view), news)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn list_news(&mut self, index: &Index, request: &CollectRequest, key: ChunkKey, news: News) -> Result<(), Stop> {
+        let (chunk, layer, asked) = (key.chunk, key.layer, request.blocks_in(key));
+        let cursor = |block| Cursor { chunk, layer, block };
+        let exact = newest_of(news.exact);
+        let mut page = 0;
+        while page < PAGES_PER_CHUNK {
+            let rest = news.looks >> page;
+            let pages = rest
+                .trailing_ones()
+                .max(rest.trailing_zeros())
+                .min(PAGES_PER_CHUNK - page);
+            let (start, end) = (page * PAGE_ENTRIES, (page + pages) * PAGE_ENTRIES);
+            let (start, end) = (start.max(asked.start), end.min(asked.end));
+            page += pages;
+            let Some(part) = BlockRange::new(chunk, start, end.saturating_sub(start)) else {
+                continue;
+            };
+            if rest & 1 == 1 {
+                let from = cursor(start);
+                self.list_own_pages(index, &CollectRequest { from, ..*request }, key, pages_mask(part))?;
+                continue;
+            }
+            let later = &exact[exact.partition_point(|(range, _)| range.end() <= start)..];
+            for (range, state) in later
+                .iter()
+                .map_while(|(range, state)| Some((range.intersection(&part)?, *state)))
+            {
+                if !self.push(Run { layer, range, state }) {
+                    return Err(Stop::Full(cursor(range.start())));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Sorts what is new in a chunk by view. A change of a deleted view is a look in its heir, which may hide its blocks.
+fn by_view(table: &ViewTable, changed: ChangedChunk) -> BTreeMap<Layer, News> {
+    let mut views: BTreeMap<Layer, News> = BTreeMap::new();
+    for (view, pages) in changed.damaged {
+        views.entry(view).or_default().looks |= pages;
+    }
+    let Some(changes) = changed.changes else {
+        for view in table.views() {
+            views.entry(view.layer).or_default().looks = u64::MAX;
+        }
+        return views;
+    };
+    for change in changes {
+        let owners = [table.view_of_layer(change.layer), table.view_of_version(change.version)];
+        if change.kind() != Kind::Look && owners == [Some(change.layer); 2] {
+            views.entry(change.layer).or_default().exact.push(change);
+            continue;
+        }
+        for view in owners.into_iter().flatten() {
+            views.entry(view).or_default().looks |= pages_mask(change.range());
+        }
+    }
+    views
+}

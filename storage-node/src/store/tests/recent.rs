@@ -1,0 +1,364 @@
+//! Lists of what is new: from the list of recent changes, and by a walk where that does not reach.
+
+use cairn_proto::block::{Apply, BlockState, Content, Cursor, Run};
+use cairn_proto::disk::{DeviceBlock, DiskOp};
+use cairn_proto::ids::{ChunkIndex, Epoch, Generation, GroupId, Layer, Version, VolumeId};
+use cairn_proto::planted::Planted;
+
+use super::rig::*;
+use crate::store::api::{StoreReply, StoreRequest, WriteContent};
+use crate::store::index::recent::Recent;
+use crate::store::limits::{COLLECT_LOADS_MAX, RECENT_CHUNK_CHANGES_MAX};
+use crate::store::{Inner, StoreLimits};
+use crate::testing::Prng;
+use crate::testing::store::workload::Workload;
+
+fn collect(group: GroupId, (from, to): (Cursor, Cursor), above: Version, runs_max: usize) -> StoreRequest {
+    StoreRequest::Collect {
+        group,
+        from,
+        to,
+        above,
+        runs_max,
+        born_only: true,
+    }
+}
+
+/// All answers to a list. No request reads more than its bound.
+fn list_part(rig: &mut Rig, group: GroupId, part: (Cursor, Cursor), above: Version, runs_max: usize) -> Vec<Run> {
+    let (mut found, mut from) = (Vec::new(), Some(part.0));
+    while let Some(cursor) = from {
+        let before = loads(rig);
+        let reply = rig.call(collect(group, (cursor, part.1), above, runs_max));
+        let StoreReply::Collected { runs, next } = reply else {
+            panic!("{reply:?}")
+        };
+        assert!(loads(rig) - before <= COLLECT_LOADS_MAX as u64);
+        assert!(next.is_none_or(|next| next > cursor), "{next:?} after {cursor:?}");
+        for run in runs {
+            join(&mut found, run);
+        }
+        from = next;
+    }
+    found
+}
+
+/// Appends a run. The end of an answer may have split it from the one before.
+fn join(runs: &mut Vec<Run>, run: Run) {
+    let ends_at = |last: &Run| (last.layer, last.range.chunk(), last.range.end(), last.state);
+    match runs.last_mut() {
+        Some(last) if ends_at(last) == (run.layer, run.range.chunk(), run.range.start(), run.state) => {
+            last.range = range(
+                run.range.chunk().0,
+                last.range.start(),
+                last.range.count() + run.range.count(),
+            );
+        }
+        _ => runs.push(run),
+    }
+}
+
+fn list(rig: &mut Rig, above: Version) -> Vec<Run> {
+    list_part(rig, GROUP, (Cursor::default(), Cursor::END), above, 1920)
+}
+
+fn seqs(runs: &[Run]) -> Vec<u64> {
+    runs.iter().map(|run| run.state.version.seq().get()).collect()
+}
+
+/// Index pages and leaves that were read.
+fn loads(rig: &Rig) -> u64 {
+    let counters = rig.store.counters();
+    counters.index_loads + counters.leaf_loads
+}
+
+fn swap_recent(rig: &mut Rig, recent: Recent) -> Recent {
+    let Inner::Running(engine) = &mut rig.store.inner else {
+        panic!("it is open")
+    };
+    std::mem::replace(engine.cx.index.recent_mut(), recent)
+}
+
+fn reopened(rig: Rig) -> Rig {
+    let mut rig = rig.reopen(true);
+    rig.settle();
+    rig
+}
+
+/// Tells a watermark, and waits for the checkpoint that keeps it.
+fn keep_stable(rig: &mut Rig, seq: u64) {
+    rig.store.note_stable(rig.now, GROUP, version(seq));
+    while rig.store.poll_timeout().is_some() {
+        rig.pass_time();
+    }
+}
+
+/// A store with little memory, and a block in each of so many index pages. Page `n` has version `n + 1`.
+fn scattered(pages: u32, recent_changes_max: usize) -> Rig {
+    let limits = StoreLimits {
+        recent_changes_max,
+        index_memory_max: 1 << 20,
+        ..StoreLimits::default()
+    };
+    let mut rig = Rig::new(32768, limits, 1);
+    rig.create();
+    for page in 0..pages {
+        rig.write(page / 64, page % 64 * 256, 1, 1 + u64::from(page));
+    }
+    rig
+}
+
+/// Random requests, with snapshots on odd seeds, and power cuts. Each list must be what a walk finds.
+pub(super) fn story(seed: u64, planted: Planted) -> u32 {
+    let mut prng = Prng::new(seed);
+    let limits = StoreLimits {
+        recent_changes_max: [8, 64, 4000][seed as usize % 3],
+        planted,
+        ..StoreLimits::tiny()
+    };
+    let mut rig = Rig::new(8192, limits.clone(), seed);
+    let (mut workload, mut known) = (Workload::new(600, 12), 0);
+    let mut versions = vec![Version::ZERO];
+    for _ in 0..400 {
+        if rig.store.replica_of(GROUP).is_none() {
+            rig.create();
+        }
+        let request = match seed % 2 {
+            0 => workload.request(&mut prng, true),
+            _ => workload.request_with_views(&mut prng, &rig.store, true, true),
+        };
+        if let StoreRequest::Write { version, .. } = &request {
+            versions.push(*version);
+        }
+        rig.call(request);
+        let mut recent = |back: u64| versions[versions.len().saturating_sub(1 + prng.below(back) as usize)];
+        let (stable, above) = (recent(60), recent(40));
+        match prng.below(20) {
+            0 => rig = reopened(rig),
+            1..=3 => rig.store.note_stable(rig.now, GROUP, stable),
+            _ => {}
+        }
+        if rig.store.replica_of(GROUP).is_none() || rig.store.is_index_lost(GROUP) {
+            continue;
+        }
+        known += u32::from(rig.store.knows_recent(GROUP, above));
+        let from = Cursor {
+            chunk: ChunkIndex(prng.below(2) as u32 * 3),
+            layer: rig.store.table(GROUP.volume).map_or(Layer(0), |held| held.table.head()),
+            block: prng.below(600) as u32,
+        };
+        let block = from.block + prng.between(1, 600) as u32;
+        let part = [(from, Cursor { block, ..from }), (Cursor::default(), Cursor::END)][prng.below(2) as usize];
+        let listed = list_part(&mut rig, GROUP, part, above, prng.between(1, 600) as usize);
+        let recent = swap_recent(&mut rig, Recent::knowing_nothing(&limits, GROUP));
+        let walked = list_part(&mut rig, GROUP, part, above, 50);
+        swap_recent(&mut rig, recent);
+        let differs = (0..=listed.len()).find(|at| listed.get(*at) != walked.get(*at));
+        let differs = differs.map(|at| (listed.get(at), walked.get(at)));
+        assert_eq!(differs, None, "seed {seed}, above {above}");
+    }
+    rig.store.check_invariants();
+    known
+}
+
+#[test]
+fn the_list_of_recent_changes_says_what_a_walk_says() {
+    let known: u32 = (0..12).map(|seed| story(seed, Planted::Nothing)).sum();
+    assert!(known > 2000, "{known} lists came from it");
+}
+
+#[test]
+fn after_a_power_cut_a_list_of_what_is_new_reads_nothing() {
+    let mut rig = scattered(1000, 1 << 20);
+    keep_stable(&mut rig, 990);
+    rig.write(3, 16000, 2, 2000);
+    let mut rig = reopened(reopened(rig));
+    assert_eq!(rig.store.stables().collect::<Vec<_>>(), [(GROUP, version(990))]);
+    let reads = rig.store.counters().device_reads;
+    // A member that was away is far behind the watermark.
+    let found = seqs(&list(&mut rig, version(300)));
+    assert_eq!(found, [2000].into_iter().chain(301..=1000).collect::<Vec<_>>());
+    assert_eq!(rig.store.counters().device_reads, reads);
+}
+
+#[test]
+fn a_checkpoint_writes_only_the_new_end_of_the_list() {
+    let mut rig = scattered(0, 1 << 20);
+    let mut written = Vec::new();
+    for (seqs, stable) in [(1..=30_000, 1), (30_001..=30_005, 2)] {
+        let before = rig.store.counters().checkpoint_blocks;
+        for seq in seqs {
+            rig.submit(hole_request(seq as u32 % 64, 0, 256, seq, WriteContent::Zero));
+            if seq % 64 == 0 {
+                rig.settle();
+            }
+        }
+        rig.settle();
+        keep_stable(&mut rig, stable);
+        written.push(rig.store.counters().checkpoint_blocks - before);
+    }
+    assert!(written[0] > 30_000 / 170 && written[1] < 10, "{written:?} blocks");
+    assert_eq!(reopened(rig).store.counters().recent_changes, 30_005);
+}
+
+#[test]
+fn a_device_keeps_a_new_watermark_when_it_is_idle_and_when_it_is_closed() {
+    let mut rig = scattered(10, 64);
+    keep_stable(&mut rig, 5);
+    let mut rig = reopened(rig);
+    assert_eq!(rig.store.stables().collect::<Vec<_>>(), [(GROUP, version(5))]);
+    assert_eq!(rig.store.poll_timeout(), None, "nothing is new");
+    rig.store.note_stable(rig.now, GROUP, version(9));
+    assert!(!rig.store.prepare_to_close(rig.now));
+    rig.take_actions();
+    rig.settle();
+    assert!(rig.store.prepare_to_close(rig.now));
+    assert_eq!(reopened(rig).store.stables().collect::<Vec<_>>(), [(GROUP, version(9))]);
+}
+
+#[test]
+fn the_last_writes_of_idle_volumes_stay_in_a_list_that_another_volume_fills() {
+    let mut rig = scattered(0, 4096);
+    let idle = (100..1100).map(|volume| GroupId {
+        volume: VolumeId(volume),
+        ..GROUP
+    });
+    for group in idle.clone() {
+        let (role, epoch, config) = (1, Epoch(1), Default::default());
+        rig.call(StoreRequest::CreateReplica {
+            group,
+            role,
+            epoch,
+            config,
+        });
+        for seq in 1..=3 {
+            rig.call(StoreRequest::Write {
+                group,
+                layer: Layer(0),
+                range: range(seq as u32, 0, 256),
+                version: version(seq),
+                content: WriteContent::Zero,
+                puts_back: false,
+            });
+        }
+        rig.store.note_stable(rig.now, group, version(2));
+    }
+    for seq in 1..=12_000 {
+        rig.call(hole_request(seq as u32 % 64, 0, 256, seq, WriteContent::Zero));
+        rig.store.note_stable(rig.now, GROUP, version(seq));
+    }
+    let mut rig = reopened(rig);
+    assert!(rig.store.counters().recent_changes <= 4096);
+    assert!(rig.store.knows_recent(GROUP, version(10_000)) && !rig.store.knows_recent(GROUP, version(7000)));
+    for group in idle {
+        assert!(rig.store.knows_recent(group, version(2)), "{group}");
+        let runs = list_part(&mut rig, group, (Cursor::default(), Cursor::END), version(2), 10);
+        assert_eq!(seqs(&runs), [3]);
+    }
+}
+
+#[test]
+fn a_rotten_block_of_the_list_costs_a_walk_and_nothing_else() {
+    let mut rig = scattered(100, 1 << 20);
+    keep_stable(&mut rig, 90);
+    let blocks = (0..rig.device.geometry().blocks).map(DeviceBlock);
+    let blocks: Vec<_> = blocks
+        .filter(|at| rig.device.peek(*at).starts_with(b"CAIRNCHG"))
+        .collect();
+    blocks.into_iter().for_each(|at| rig.device.rot(at, 20));
+    let mut rig = reopened(rig);
+    assert!(!rig.store.knows_recent(GROUP, version(90)) && rig.store.knows_recent(GROUP, version(100)));
+    assert_eq!(rig.store.stables().collect::<Vec<_>>(), [(GROUP, version(90))]);
+    assert_eq!(seqs(&list(&mut rig, version(90))), (91..=100).collect::<Vec<_>>());
+}
+
+#[test]
+fn a_copy_that_replaces_a_newer_block_shows_in_the_list() {
+    let mut rig = scattered(3, 64);
+    rig.call(StoreRequest::CopyHole {
+        group: GROUP,
+        layer: Layer(0),
+        range: range(0, 512, 1),
+        block: BlockState {
+            content: Content::Zero,
+            version: version(1),
+        },
+        apply: Apply::Resync(Generation::new(2).unwrap()),
+    });
+    assert_eq!(seqs(&list(&mut rig, version(1))), [2]);
+}
+
+#[test]
+fn a_chunk_with_very_many_changes_is_listed_from_its_pages() {
+    let mut rig = scattered(0, 1 << 20);
+    let last = RECENT_CHUNK_CHANGES_MAX as u64 + 2;
+    for seq in 1..=last {
+        rig.call(hole_request(0, seq as u32 % 2 * 256, 256, seq, WriteContent::Zero));
+    }
+    assert_eq!(seqs(&list(&mut rig, Version::ZERO)), [last, last - 1]);
+}
+
+/// A store that was just opened, whose list of recent changes is too short for its 1000 pages.
+fn beyond_the_list(index_memory_max: usize) -> Rig {
+    let mut rig = scattered(1000, 8);
+    keep_stable(&mut rig, 1000);
+    let limits = StoreLimits {
+        index_memory_max,
+        ..rig.store.limits().clone()
+    };
+    let mut rig = Rig::opening(rig.device, limits, 1);
+    rig.settle();
+    rig
+}
+
+#[test]
+fn a_walk_reads_each_index_page_once_however_little_memory_there_is() {
+    for (memory, runs_max) in [(0, 1920), (0, 300), (40 << 10, 1920), (1 << 30, 1920)] {
+        let mut rig = beyond_the_list(memory);
+        let runs = list_part(&mut rig, GROUP, (Cursor::default(), Cursor::END), version(1), runs_max);
+        assert_eq!(seqs(&runs), (2..=1000).collect::<Vec<_>>());
+        let loads = rig.store.counters().index_loads;
+        assert!(loads <= 1000, "{loads} reads with {memory} bytes");
+    }
+}
+
+#[test]
+fn a_walk_reads_several_pages_at_a_time_and_none_that_it_does_not_need() {
+    let mut rig = beyond_the_list(1 << 30);
+    let at = |block| Cursor {
+        chunk: ChunkIndex(2),
+        layer: Layer(0),
+        block,
+    };
+    assert_eq!(
+        seqs(&list_part(&mut rig, GROUP, (at(250), at(260)), version(1), 1920)),
+        [130]
+    );
+    assert!(loads(&rig) <= 3, "two pages and their leaf");
+    let before = rig.store.counters().index_loads;
+    assert_eq!(list(&mut rig, version(900)).len(), 100);
+    assert!(
+        rig.store.counters().index_loads - before <= 104,
+        "the pages of two chunks"
+    );
+    rig.submit(collect(GROUP, (Cursor::default(), Cursor::END), version(1), 1920));
+    let mut together = 0;
+    while rig.step() {
+        let reads = rig.device.in_flight().filter(|op| matches!(op, DiskOp::Read { .. }));
+        together = together.max(reads.count());
+    }
+    assert!(together > 1, "{together} pages at a time");
+}
+
+#[test]
+fn a_walk_leaves_the_pages_of_guests_in_memory() {
+    let mut rig = beyond_the_list(256 << 10);
+    let guest = |rig: &mut Rig| {
+        let before = rig.store.counters().index_loads;
+        (0..40).for_each(|page| drop(rig.read(0, page * 256, 1)));
+        rig.store.counters().index_loads - before
+    };
+    assert!(guest(&mut rig) > 0 && guest(&mut rig) == 0);
+    assert_eq!(list(&mut rig, version(1)).len(), 999);
+    assert_eq!(guest(&mut rig), 0);
+}

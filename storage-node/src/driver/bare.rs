@@ -29,8 +29,8 @@ impl BareDevice {
     /// No io_uring is to be had.
     pub fn new(device: DeviceFile) -> Result<BareDevice, DriverError> {
         let geometry = device.geometry();
-        let file = Rc::new(device.into_fd());
-        let ring = Ring::new().map_err(no_ring)?;
+        let mut ring = Ring::new().map_err(no_ring)?;
+        let file = device.into_fd(&mut ring);
         Ok(BareDevice { ring, file, geometry })
     }
 

@@ -6,14 +6,18 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 
 use bytes::Bytes;
 use cairn_proto::buffer::BlockBuf;
 use cairn_proto::disk::{DeviceBlock, DiskGeometry};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::units::ByteSize;
-use rustix::fs::{FlockOperation, OFlags, SeekFrom, flock, seek};
+use rustix::fs::{FlockOperation, OFlags, SeekFrom, seek};
 
+use super::limits::{CLAIM_PAUSE, CLAIM_TRIES};
+use super::lock::DeviceLock;
+use super::ring::Ring;
 use crate::store::limits::DEVICE_BLOCKS_MIN;
 use crate::store::superblock::{EDGE_BLOCKS, Probe, probe_edges, probe_places, probe_read};
 
@@ -55,6 +59,7 @@ impl fmt::Display for WriteCache {
 pub struct DeviceFile {
     path: PathBuf,
     file: File,
+    lock: DeviceLock,
     geometry: DiskGeometry,
     is_block_device: bool,
     write_cache: WriteCache,
@@ -152,13 +157,7 @@ impl DeviceFile {
             },
             opened => opened?,
         };
-        flock(&file, FlockOperation::NonBlockingLockExclusive).map_err(|errno| {
-            if errno == rustix::io::Errno::WOULDBLOCK {
-                DeviceError::InUse
-            } else {
-                io_error("locking it")(errno.into())
-            }
-        })?;
+        let lock = DeviceLock::take(&file, FlockOperation::NonBlockingLockExclusive)?;
         let metadata = file.metadata().map_err(io_error("looking at it"))?;
         let is_block_device = metadata.file_type().is_block_device();
         if !is_block_device && is_name_of_disk(&device.path) {
@@ -188,6 +187,7 @@ impl DeviceFile {
         Ok(DeviceFile {
             path: device.path.clone(),
             file,
+            lock,
             geometry,
             is_block_device,
             write_cache,
@@ -226,9 +226,10 @@ impl DeviceFile {
         &self.file
     }
 
-    /// For the ring.
-    pub(super) fn into_fd(self) -> OwnedFd {
-        self.file.into()
+    /// For this ring, which keeps the device locked.
+    pub(super) fn into_fd(self, ring: &mut Ring) -> Rc<OwnedFd> {
+        ring.keep_lock(self.lock);
+        Rc::new(self.file.into())
     }
 }
 
@@ -257,6 +258,7 @@ fn is_name_of_disk(path: &Path) -> bool {
     place.is_some_and(|place| place.starts_with("/dev") && !place.starts_with("/dev/shm"))
 }
 
+#[allow(clippy::disallowed_methods, reason = "the kernel takes real time to let go")]
 fn open_existing(path: &Path) -> Result<File, DeviceError> {
     let kind = metadata_of(path)?.file_type();
     // On a block device O_EXCL keeps off file systems that are mounted from it.
@@ -265,12 +267,16 @@ fn open_existing(path: &Path) -> Result<File, DeviceError> {
     } else {
         OFlags::empty()
     };
-    open_direct(
-        OpenOptions::new().write(true),
-        path,
-        exclusive,
-        "opening it for reading and writing",
-    )
+    let doing = "opening it for reading and writing";
+    let open = || open_direct(OpenOptions::new().write(true), path, exclusive, doing);
+    // Unlike a lock, that claim can't be given up: it lasts until the kernel has let go of the last user's file.
+    for _ in 1..CLAIM_TRIES {
+        match open() {
+            Err(DeviceError::InUse) => std::thread::sleep(CLAIM_PAUSE),
+            opened => return opened,
+        }
+    }
+    open()
 }
 
 fn open_direct(
@@ -358,10 +364,14 @@ pub(super) fn has_volatile_cache(rdev: u64) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use cairn_proto::disk::{DiskOp, DiskToken};
+    use cairn_proto::time::Time;
+
     use super::super::reader::DeviceReader;
     use super::*;
     use crate::store::inspect::BlockReader as _;
     use crate::testing::MemoryDevice;
+    use crate::testing::store::content::params;
     use crate::testing::store::rig::formatted;
 
     fn path(dir: &tempfile::TempDir, name: &str, size: Option<u64>) -> DevicePath {
@@ -398,6 +408,33 @@ mod tests {
         assert!(matches!(DeviceFile::open(&place), Err(DeviceError::InUse)));
         drop(readers);
         DeviceFile::open(&place).unwrap();
+    }
+
+    #[test]
+    fn a_device_is_free_when_it_is_closed_though_the_kernel_still_has_its_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let place = path(&dir, "device", Some(64 << 20));
+        let device = DeviceFile::open(&place).unwrap();
+        let _of_a_child = device.file().try_clone().unwrap();
+        drop(device);
+        let device = DeviceFile::open(&place).unwrap();
+        let _of_a_worker = device.file().try_clone().unwrap();
+        super::super::format(device, params()).unwrap();
+        DeviceReader::open(&place.path).unwrap();
+    }
+
+    #[test]
+    fn a_device_stays_locked_while_an_operation_may_be_under_way() {
+        let dir = tempfile::tempdir().unwrap();
+        let place = path(&dir, "device", Some(64 << 20));
+        let device = DeviceFile::open(&place).unwrap();
+        let of_the_kernel = device.file().try_clone().unwrap();
+        let mut ring = Ring::new().unwrap();
+        let file = device.into_fd(&mut ring);
+        ring.disk(Time::ZERO, &file, DiskOp::Flush { token: DiskToken(1) });
+        drop((ring, file));
+        assert!(matches!(DeviceFile::open(&place), Err(DeviceError::InUse)));
+        drop(of_the_kernel);
     }
 
     #[test]

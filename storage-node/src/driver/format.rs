@@ -1,7 +1,6 @@
 //! Formatting or clearing a device that no node serves, on the caller's thread.
 
 use std::os::unix::fs::FileExt;
-use std::rc::Rc;
 
 use cairn_proto::buffer::BlockBuf;
 use cairn_proto::limits::BLOCK_BYTES;
@@ -21,7 +20,7 @@ use crate::store::{FormatParams, Identity};
 pub fn format(device: DeviceFile, params: FormatParams) -> Result<Identity, DriverError> {
     let mut ring = Ring::new().map_err(no_ring)?;
     let geometry = device.geometry();
-    let file = Rc::new(device.into_fd());
+    let file = device.into_fd(&mut ring);
     open::format(&mut ring, &file, params, geometry)
 }
 

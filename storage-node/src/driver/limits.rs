@@ -47,6 +47,10 @@ pub(super) const ACCEPT_PAUSE: Duration = Duration::from_millis(200);
 pub(super) const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
 /// How long requests in flight may take to end when the process is asked to end.
 pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often a block device that is claimed is tried before it counts as in use…
+pub(super) const CLAIM_TRIES: u32 = 20;
+/// … with so long a pause between.
+pub(super) const CLAIM_PAUSE: Duration = Duration::from_millis(25);
 
 /// Bounds of one device's driver that depend on the machine.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -11,6 +11,7 @@ mod format;
 mod gate;
 mod limits;
 mod listeners;
+mod lock;
 mod medium;
 mod meters;
 mod open;

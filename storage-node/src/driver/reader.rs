@@ -11,10 +11,11 @@ use bytes::Bytes;
 use cairn_proto::buffer::BlockBuf;
 use cairn_proto::disk::{DeviceBlock, DiskError, DiskGeometry};
 use cairn_proto::limits::BLOCK_BYTES;
-use rustix::fs::{FlockOperation, OFlags, SeekFrom, flock, seek};
+use rustix::fs::{FlockOperation, OFlags, SeekFrom, seek};
 
 use super::device::{DeviceError, has_volatile_cache, io_error, metadata_of};
 use super::limits::READ_THREADS;
+use super::lock::DeviceLock;
 use crate::store::inspect::BlockReader;
 
 const EIO: i32 = 5;
@@ -23,6 +24,7 @@ const EIO: i32 = 5;
 #[derive(Debug)]
 pub struct DeviceReader {
     file: File,
+    _lock: DeviceLock,
     bytes: u64,
     is_block_device: bool,
     volatile_cache: bool,
@@ -47,14 +49,12 @@ impl DeviceReader {
             _ => Err(error),
         });
         let file = opened.map_err(io_error("opening it for reading"))?;
-        flock(&file, FlockOperation::NonBlockingLockShared).map_err(|errno| match errno {
-            rustix::io::Errno::WOULDBLOCK => DeviceError::InUse,
-            errno => io_error("locking it")(errno.into()),
-        })?;
+        let lock = DeviceLock::take(&file, FlockOperation::NonBlockingLockShared)?;
         let bytes = seek(&file, SeekFrom::End(0)).map_err(|errno| io_error("asking for its size")(errno.into()))?;
         let is_block_device = metadata.file_type().is_block_device();
         Ok(DeviceReader {
             file,
+            _lock: lock,
             bytes,
             is_block_device,
             volatile_cache: !is_block_device || has_volatile_cache(metadata.rdev()),

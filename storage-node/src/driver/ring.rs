@@ -24,6 +24,7 @@ use slab::Slab;
 use super::connection::Target;
 use super::limits::{RING_COMPLETIONS, RING_ENTRIES};
 use super::listeners::Way;
+use super::lock::DeviceLock;
 use crate::host::ConnId;
 
 const EIO: i32 = 5;
@@ -129,6 +130,7 @@ pub(super) struct Ring {
     overflow: VecDeque<squeue::Entry>,
     /// Calls of `io_uring_enter`.
     enters: u64,
+    lock: Option<DeviceLock>,
 }
 
 impl Ring {
@@ -147,7 +149,13 @@ impl Ring {
             in_flight: Slab::with_capacity(64),
             overflow: VecDeque::new(),
             enters: 0,
+            lock: None,
         })
+    }
+
+    /// The device is unlocked when the ring goes, or when what is in flight then has ended.
+    pub(super) fn keep_lock(&mut self, lock: DeviceLock) {
+        self.lock = Some(lock);
     }
 
     /// How often the kernel was called, with `io_uring_enter`.
@@ -377,6 +385,11 @@ impl Drop for Ring {
         // What is still in flight may be written to by the kernel after the ring is closed: its memory is given up. Its
         // files are closed: the kernel has them open for as long as it is at them, and begins nothing more. So a device
         // is locked, and a port is taken, until the last operation is over, and no longer.
+        if self.disk_owes_since().is_some()
+            && let Some(lock) = self.lock.take()
+        {
+            lock.leave_to_kernel();
+        }
         if !self.in_flight.is_empty() {
             tracing::debug!(operations = self.in_flight.len(), "leaving operations in flight");
             self.in_flight.drain().for_each(InFlight::give_up);

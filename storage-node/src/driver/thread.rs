@@ -3,7 +3,6 @@
 use std::fmt;
 use std::io;
 use std::net::TcpListener;
-use std::rc::Rc;
 use std::sync::Arc;
 
 use cairn_proto::disk::DiskError;
@@ -220,7 +219,7 @@ pub(super) fn no_ring(error: io::Error) -> DriverError {
 fn run(config: ThreadConfig, control: &Arc<ControlQueue>, opened: oneshot::Sender<Opened>) -> Result<(), DriverError> {
     let mut ring = Ring::new().map_err(no_ring)?;
     let geometry = config.device.geometry();
-    let file = Rc::new(config.device.into_fd());
+    let file = config.device.into_fd(&mut ring);
     let mut expect = OpenExpectation {
         cluster: None,
         device: config.expect,

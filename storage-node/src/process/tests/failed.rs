@@ -9,12 +9,14 @@ use rustix::fs::OFlags;
 use super::*;
 use crate::driver::replace_file;
 
-/// The file as the node's thread has it open.
-fn open_at(path: &Path) -> RawFd {
+/// Puts another file in the place of each descriptor that the node has of this one.
+fn replace_open(path: &Path, with: &File) {
     let open = std::fs::read_dir("/proc/self/fd").unwrap().flatten();
     let is_it = |entry: &std::fs::DirEntry| std::fs::read_link(entry.path()).is_ok_and(|file| file == path);
-    let entry = open.into_iter().find(is_it).expect("it is open");
-    entry.file_name().to_str().unwrap().parse().unwrap()
+    let number = |entry: std::fs::DirEntry| entry.file_name().to_str().unwrap().parse().unwrap();
+    let open: Vec<RawFd> = open.filter(is_it).map(number).collect();
+    assert!(!open.is_empty(), "it is open");
+    open.into_iter().for_each(|fd| replace_file(fd, with));
 }
 
 fn disk(path: &Path, takes_writes: bool) -> File {
@@ -54,7 +56,7 @@ async fn a_device_that_fails_writes_is_read_from_until_it_takes_them_and_is_open
     let mut client = Client::attached(served.address, whom, 1);
     assert!(matches!(client.write(1, 1, range(0, 1), 7), Message::Durable(_)));
 
-    replace_file(open_at(&path), &disk(&path, false));
+    replace_open(&path, &disk(&path, false));
     let failed = client.write(1, 2, range(0, 1), 8);
     assert!(
         matches!(&failed, Message::Failed(failed) if failed.kind == FailureKind::DeviceFailed),
@@ -65,7 +67,7 @@ async fn a_device_that_fails_writes_is_read_from_until_it_takes_them_and_is_open
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 
-    replace_file(open_at(&path), &disk(&path, true));
+    replace_open(&path, &disk(&path, true));
     let address = moved_from(&meta, served.address).await;
     let mut client = Client::attached(address, whom, 2);
     assert_eq!(client.read(2, range(0, 1)), [7]);

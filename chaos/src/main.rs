@@ -100,6 +100,9 @@ enum Command {
         /// Each seed is about split holders, whose requests arrive late on connections that have ended
         #[arg(long, conflicts_with = "vhost")]
         strays: bool,
+        /// Each seed has a volume that is far larger than the devices' memory, and counts what faults cost
+        #[arg(long, conflicts_with_all = ["store", "copies", "recover", "vhost", "snapshots", "scans", "strays"])]
+        size: bool,
         /// With a planted bug, in a build with the feature `canary`; prints the trace
         #[arg(long, value_name = "BUG", value_parser = Planted::named)]
         planted: Option<Planted>,
@@ -220,6 +223,7 @@ fn main() -> ExitCode {
             snapshots,
             scans,
             strays,
+            size,
             planted,
             json,
             trace,
@@ -236,6 +240,7 @@ fn main() -> ExitCode {
                 snapshots,
                 scans,
                 strays,
+                size,
             };
             if trace {
                 return trace_one(seed, given);
@@ -351,11 +356,12 @@ fn replay(seed: u64, given: Given) -> String {
     let vhost = if given.vhost { " --vhost" } else { "" };
     let scans = if given.scans { " --scans" } else { "" };
     let strays = if given.strays { " --strays" } else { "" };
+    let size = if given.size { " --size" } else { "" };
     let snapshots = given
         .snapshots
         .map(|are_used| format!(" --snapshots {are_used}"))
         .unwrap_or_default();
-    format!("chaos sim --seed {seed}{store}{copies}{recover}{vhost}{snapshots}{scans}{strays} --trace")
+    format!("chaos sim --seed {seed}{store}{copies}{recover}{vhost}{snapshots}{scans}{strays}{size} --trace")
 }
 
 fn print_verdict(report: &Report) {

@@ -7,8 +7,8 @@
 
 mod guests;
 mod recovery;
-mod rings;
 mod snapshots;
+mod walked;
 
 use std::io::{IsTerminal as _, Write as _};
 use std::ops::ControlFlow;
@@ -64,12 +64,19 @@ pub(crate) fn run(args: &ModelArgs) -> ExitCode {
         list();
         guests::list();
         recovery::list();
-        rings::list();
+        walked::RINGS.list();
+        walked::WATERMARK.list();
         snapshots::list();
         return ExitCode::SUCCESS;
     }
     if let Some(name) = &args.without {
-        let models = [recovery::without, guests::without, rings::without, snapshots::without];
+        let models = [
+            recovery::without,
+            guests::without,
+            snapshots::without,
+            |args: &_, name: &_| walked::RINGS.without(args, name),
+            |args: &_, name: &_| walked::WATERMARK.without(args, name),
+        ];
         if let Some(is_found) = models.iter().find_map(|without| without(args, name)) {
             return crate::exit_code(is_found);
         }
@@ -88,8 +95,9 @@ pub(crate) fn run(args: &ModelArgs) -> ExitCode {
     let has_guests = args.scope.as_ref().is_none_or(|name| name == guests::SCOPE);
     let has_recovery = args.scope.as_ref().is_none_or(|name| name == recovery::SCOPE);
     let has_snapshots = args.scope.as_ref().is_none_or(|name| name == snapshots::SCOPE);
-    let has_rings = args.scope.as_ref().is_none_or(|name| name == rings::SCOPE);
-    if chosen.is_empty() && !has_rings && !has_snapshots && !has_recovery && !has_guests {
+    let has_rings = args.scope.as_ref().is_none_or(|name| name == walked::RINGS.scope);
+    let has_watermark = args.scope.as_ref().is_none_or(|name| name == walked::WATERMARK.scope);
+    if chosen.is_empty() && !has_rings && !has_watermark && !has_snapshots && !has_recovery && !has_guests {
         eprintln!("there is no such scope: `chaos model --list` names them");
         return ExitCode::from(2);
     }
@@ -113,7 +121,9 @@ pub(crate) fn run(args: &ModelArgs) -> ExitCode {
     }
     let (is_kept, guests) = has_guests.then(|| guests::check(args)).unzip();
     good &= is_kept != Some(false);
-    let (is_kept, rings) = has_rings.then(|| rings::check(args)).unzip();
+    let (is_kept, rings) = has_rings.then(|| walked::RINGS.check(args)).unzip();
+    good &= is_kept != Some(false);
+    let (is_kept, watermark) = has_watermark.then(|| walked::WATERMARK.check(args)).unzip();
     good &= is_kept != Some(false);
     let (is_kept, snapshots) = has_snapshots.then(|| snapshots::check(args)).unzip();
     good &= is_kept != Some(false);
@@ -126,6 +136,7 @@ pub(crate) fn run(args: &ModelArgs) -> ExitCode {
             json!({
                 "kept": good, "scopes": result, "walks": walks, "canaries": canaries,
                 "recovery": recovery, "guests": guests, "rings": rings, "snapshots": snapshots,
+                "watermark": watermark,
             })
         );
     }

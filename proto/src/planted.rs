@@ -119,6 +119,22 @@ planted! {
     ReturnedIgnored = ("returned-ignored", "coordinator"),
     /// Members are compared anew without the source of a repair copy that may still arrive.
     LateRepairIgnored = ("late-repair-ignored", "coordinator"),
+    /// Guests wait for the whole comparison.
+    NoEarlyIo = ("no-early-io", "coordinator"),
+    /// An early read returns what members disagree on, and does not write it back.
+    NoWriteBack = ("no-write-back", "coordinator"),
+    /// An early read is content with the answer of one member.
+    EarlyReadOfOne = ("early-read-of-one", "coordinator"),
+    /// A comparison passes over blocks that an open write has reached on some member.
+    OpenWriteNotCompared = ("open-write-not-compared", "coordinator"),
+    /// Members that are being filled are told the stable watermark too.
+    JoinerToldStable = ("joiner-told-stable", "coordinator"),
+    /// A member that returns is compared above its watermark, though older blocks have changed since.
+    OldWatermarkTrusted = ("old-watermark-trusted", "coordinator"),
+    /// A member that returns lists all that it holds.
+    WholeRejoin = ("whole-rejoin", "coordinator"),
+    /// Members are judged by the time to their answer, not by their progress, and also while the holder does not run.
+    Impatient = ("impatient", "coordinator"),
     /// Who gives a volume back says that all its copies are equal, whether they are or not.
     SettledUnseen = ("settled-unseen", "client"),
     /// A guest gets a new name whenever its export restarts.

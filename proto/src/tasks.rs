@@ -20,6 +20,11 @@ pub struct VolumeViews {
     pub last_number: Layer,
     /// No view has data beyond this offset. After a rollback it may be above the size of the volume.
     pub extent_bytes: u64,
+    /// Whether the devices lack something that only a holder can tell them. Readers of snapshots may wait for that.
+    pub is_untold: bool,
+    /// The last generation in which blocks changed without getting a newer version: by flattening, by the closing of
+    /// dead spans, or by a recovery. A watermark up to it says nothing of a device that was away then (rule 72).
+    pub rewritten: Generation,
 }
 
 /// The snapshot from which a clone reads what it has not written.

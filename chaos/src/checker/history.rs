@@ -2,7 +2,7 @@
 
 pub mod images;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use bytes::Bytes;
@@ -146,6 +146,8 @@ pub struct History {
     ops: Vec<Op>,
     instant: Instant,
     sessions: BTreeMap<u32, Attachments>,
+    /// Sessions whose reads may have written their blocks back (rule 70).
+    writing_back: BTreeSet<u32>,
     images: images::Images,
 }
 
@@ -253,6 +255,11 @@ impl History {
         let first = self.sessions.get(&session).map_or(generation, |had| had.first);
         let latest = generation;
         self.sessions.insert(session, Attachments { first, latest });
+    }
+
+    /// The client of a session says that its reads write blocks back. Lists of changes may have these blocks.
+    pub fn writes_back(&mut self, session: u32) {
+        self.writing_back.insert(session);
     }
 
     /// It was done. Fails when a read shows what nobody wrote there.

@@ -135,6 +135,7 @@ fn scope_of(rule: Rule) -> Scope {
             reads: Reads::Confirmed,
             ..plain
         },
+        Rule::EarlyQuorum | Rule::WriteBack | Rule::OpenCompared => Scope { early: true, ..reading },
         Rule::BaseStays => Scope {
             writes: [1, 0, 0, 0],
             ..reading

@@ -180,7 +180,8 @@ impl State {
         if self.holder(g).phase == Phase::Attaching {
             self.reconcile(rules, g);
         }
-        if self.holder(g).phase == Phase::Serving {
+        // Operations are under way before that only where holders serve early (rule 69).
+        if matches!(self.holder(g).phase, Phase::Attaching | Phase::Serving) {
             for block in 0..BLOCKS as u8 {
                 broken = broken.or(self.acknowledge(rules, g, block));
                 broken = broken.or(self.finish_read(rules, g, block));
@@ -201,7 +202,14 @@ impl State {
         let counted = holder.counted();
         for block in 0..BLOCKS {
             let versions = counted.iter().map(|d| holder.known[d as usize][block]);
-            holder.newest[block] = versions.max_by_key(|cell| cell.version()).unwrap_or(Cell::EMPTY);
+            let is_open = |cell: Cell| matches!(holder.ops[block], Op::Write { cell: open, .. } if open == cell);
+            let base = match !rules.has(Rule::OpenCompared)
+                && counted.iter().any(|d| is_open(holder.known[d as usize][block]))
+            {
+                true => versions.min_by_key(|cell| cell.version()),
+                false => versions.max_by_key(|cell| cell.version()),
+            };
+            holder.newest[block] = base.unwrap_or(Cell::EMPTY);
         }
         if !holder.complete {
             return;

@@ -35,3 +35,4 @@ pub mod step;
 pub mod story;
 pub mod visited;
 pub mod walk;
+pub mod watermark;

@@ -178,12 +178,19 @@ impl State {
 
     /// A read was answered; `seen` and `top` are those of its beginning.
     pub fn returned(&mut self, g: u8, block: u8, cell: Cell, seen: Version, top: u8) -> Option<Broken> {
-        let mut found = self.worth(block, cell);
-        if cell.is_absent() && (seen == Version::ZERO || self.is_discard(block, seen)) {
-            // Absence, as before: nothing tells which discard made it.
-            found = seen;
-        }
-        self.completed(g, block, found);
+        self.completed(g, block, self.found(block, cell, seen));
+        self.judge_read(block, cell, seen, top)
+    }
+
+    fn found(&self, block: u8, cell: Cell, seen: Version) -> Version {
+        // Absence, as before: nothing tells which discard made it.
+        let is_as_before = cell.is_absent() && (seen == Version::ZERO || self.is_discard(block, seen));
+        if is_as_before { seen } else { self.worth(block, cell) }
+    }
+
+    /// Whether a read may return this, or write it back.
+    pub fn judge_read(&self, block: u8, cell: Cell, seen: Version, top: u8) -> Option<Broken> {
+        let found = self.found(block, cell, seen);
         if found < seen {
             Some(Broken::Stale { block, found, seen })
         } else if found > seen && found.generation() < top {

@@ -110,6 +110,12 @@ rules! {
     AheadConfirmed = ("67-confirm", "what was read ahead is returned without a confirmation"),
     /// Rule 68: under one generation the base does not fall below a repair copy.
     BaseStays = ("68", "members are compared anew without the source of a repair copy that is under way"),
+    /// Rule 69: an early read hears `S(I)` members.
+    EarlyQuorum = ("69", "an early read hears one member"),
+    /// Rule 70: what an early read returns is written back, unless all members agree.
+    WriteBack = ("70", "an early read writes nothing back"),
+    /// Rule 71: an open write counts in a comparison.
+    OpenCompared = ("71", "a comparison passes over a block that an open write has reached on some member"),
 }
 
 impl Rule {

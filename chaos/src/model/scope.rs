@@ -28,6 +28,8 @@ pub struct Scope {
     pub reads: Reads,
     /// Holders read ahead.
     pub reads_ahead: bool,
+    /// Holders read and write before the members are equal.
+    pub early: bool,
     /// Holders, with the first, which serves from the start.
     pub holders: u8,
     /// Configuration changes.
@@ -76,6 +78,26 @@ pub const SCOPES: &[(Scope, &str)] = &[
             ..Scope::plain("read-ahead")
         },
         "a second holder takes over; both read ahead; a member is ejected",
+    ),
+    (
+        Scope {
+            ejects: true,
+            changes: 1,
+            reads: Reads::Confirmed,
+            early: true,
+            ..Scope::plain("early")
+        },
+        "a second holder reads and writes before the members are equal; a member is ejected",
+    ),
+    (
+        Scope {
+            holders: 3,
+            writes: [1, 0, 0, 0],
+            reads: Reads::Confirmed,
+            early: true,
+            ..Scope::plain("early-readers")
+        },
+        "two holders in turn read early, and write back",
     ),
     (
         Scope {
@@ -209,6 +231,18 @@ pub const DEEP: &[(Scope, &str)] = &[
     ),
     (
         Scope {
+            ejects: true,
+            changes: 1,
+            holders: 3,
+            writes: [1, 1, 0, 0],
+            reads: Reads::Confirmed,
+            early: true,
+            ..Scope::plain("deep-early")
+        },
+        "two take-overs and an ejection, with early reads and writes",
+    ),
+    (
+        Scope {
             discards: true,
             ejects: true,
             joins: true,
@@ -254,6 +288,7 @@ impl Scope {
             discards: false,
             reads: Reads::No,
             reads_ahead: false,
+            early: false,
             holders: 2,
             changes: 0,
             ejects: false,

@@ -6,7 +6,7 @@ use super::message::{End, Message};
 use super::promises::Broken;
 use super::rules::{Rule, Rules};
 use super::scope::{Reads, Scope};
-use super::state::{BLOCKS, Cell, Config, DEVICES, Op, Phase, Set, State, Version};
+use super::state::{BLOCKS, Cell, Config, DEVICES, Op, Phase, Set, State, Version, WRITES};
 
 /// What becomes of a device's answer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -56,6 +56,15 @@ pub enum Action {
         block: u8,
         /// The device.
         device: u8,
+    },
+    /// A holder that does not serve yet reads from several members (rules 69 and 70).
+    ReadEarly {
+        /// The holder.
+        holder: u8,
+        /// Where.
+        block: u8,
+        /// The members that answer.
+        from: Set,
     },
     /// A read begins that is answered with what was read ahead.
     ReadKept {
@@ -237,6 +246,9 @@ impl Model {
                     out.extend(heard.iter().map(|device| Action::Lose { holder: g, device }));
                 }
                 self.changes(state, g, out);
+                if self.scope.early && holder.complete {
+                    self.operations(state, g, out);
+                }
             }
             Phase::Serving => {
                 self.changes(state, g, out);
@@ -309,6 +321,10 @@ impl Model {
                         }
                     }
                 }
+                if holder.phase != Phase::Serving {
+                    self.early_reads(state, g, block, out);
+                    continue;
+                }
                 if self.scope.reads != Reads::No {
                     for device in holder.readable(self.rules, block).iter() {
                         out.push(Action::Read {
@@ -343,6 +359,24 @@ impl Model {
                 out.push(Action::GiveGrant { holder: g, device });
             }
         }
+    }
+
+    /// Rule 69: any `S(I)` or more of the sealed members may be those that answer in time.
+    fn early_reads(&self, state: &State, g: u8, block: u8, out: &mut Vec<Action>) {
+        let holder = state.holder(g);
+        // Each read may write back. One more write than the scope has keeps the number of states finite.
+        let has_number = holder.issued < WRITES.min(self.scope.writes[g as usize - 1] + 1);
+        if self.scope.reads == Reads::No || !has_number || !state.net.has_room(DEVICES) {
+            return;
+        }
+        let needed = match self.rules.has(Rule::EarlyQuorum) {
+            true => seal_quorum(holder.config.insync),
+            false => 1,
+        };
+        let sealed = holder.sealed.and(holder.config.insync);
+        let sets = (1..1 << DEVICES).map(Set);
+        let sets = sets.filter(|from| from.minus(sealed).is_empty() && from.len() >= needed);
+        out.extend(sets.map(|from| Action::ReadEarly { holder: g, block, from }));
     }
 
     /// Rule 24: whether a tombstone is on all of `I ∪ J`, and everything that is older as well.
@@ -411,6 +445,7 @@ impl Model {
             Action::ReadAhead { holder, block, device } => {
                 state.holder_mut(holder).ahead[block as usize] = self.answer_read(state, holder, block, device)?;
             }
+            Action::ReadEarly { holder, block, from } => return self.read_early(state, holder, block, from),
             Action::ReadKept { holder, block } => return self.read_kept(state, holder, block),
             Action::Confirm { holder, device } => return self.confirm(state, holder, device),
             Action::GiveGrant { holder, device } => {
@@ -570,6 +605,23 @@ impl Model {
         let found = self.answer_read(state, g, block, device)?;
         // The device that answers the read confirms it by that, too.
         self.hold_read(state, g, block, found, Set::NONE.with(device))
+    }
+
+    /// Rule 70. The content of a write-back is judged at once. From then on it is a write like any other.
+    fn read_early(&self, state: &mut State, g: u8, block: u8, from: Set) -> Option<Option<Broken>> {
+        let answers = from.iter().map(|device| self.answer_read(state, g, block, device));
+        let answers: Vec<Cell> = answers.collect::<Option<_>>()?;
+        let found = answers.iter().copied().max_by_key(|cell| cell.version())?;
+        let holder = state.holder(g);
+        let next = holder.proposed.map_or(Set::NONE, |next| next.insync);
+        let is_agreed = holder.config.insync.or(next) == from && answers.iter().all(|cell| *cell == found);
+        if is_agreed || found.version().generation() == g || !self.rules.has(Rule::WriteBack) {
+            return self.hold_read(state, g, block, found, from);
+        }
+        let (seen, top) = (state.watch.seen[block as usize], state.watch.top[block as usize]);
+        let broken = state.judge_read(block, found, seen, top);
+        self.write(state, g, block, found.is_absent());
+        Some(broken)
     }
 
     /// Rule 67.

@@ -88,6 +88,22 @@ fn line(before: &State, after: &State, action: Action) -> String {
             let found = cell(after.holder(holder).ahead[block as usize]);
             format!("h{holder} reads block {block} ahead from {}: {found}", name(device))
         }
+        Action::ReadEarly { holder, block, from } => {
+            let found: Vec<String> = from
+                .iter()
+                .map(|d| cell(before.device(d).cells[block as usize]))
+                .collect();
+            let goes_on = match after.holder(holder).ops[block as usize] {
+                Op::Write { cell, .. } => format!("it writes the newest back, as {}", cell.version()),
+                Op::Read { .. } => "it waits for confirmations".to_string(),
+                Op::Idle => "the read is ANSWERED with the newest".to_string(),
+            };
+            format!(
+                "h{holder} reads block {block} early from {}: {}; {goes_on}",
+                names(from),
+                found.join(", ")
+            )
+        }
         Action::ReadKept { holder, block } => {
             let found = cell(before.holder(holder).ahead[block as usize]);
             format!("h{holder} begins a read of block {block}, of which it has kept {found}")

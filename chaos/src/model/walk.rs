@@ -60,7 +60,8 @@ pub fn model_of(rules: Rules, seed: u64) -> Model {
     } else {
         Reads::Confirmed
     };
-    let scope = Scope { reads, ..WIDE };
+    let early = seed % 4 >= 2;
+    let scope = Scope { reads, early, ..WIDE };
     Model { rules, scope }
 }
 
@@ -121,7 +122,7 @@ fn weight(action: Action) -> u32 {
         Action::Commit { heard: true, .. } | Action::Hear(_) | Action::DropTombstones { .. } => 6,
         Action::Arrive(..) | Action::Invite { .. } | Action::GiveGrant { .. } => 4,
         Action::Read { .. } | Action::Commit { .. } | Action::Forget(_) | Action::GrantEnds { .. } => 3,
-        Action::ReadAhead { .. } | Action::ReadKept { .. } => 3,
+        Action::ReadAhead { .. } | Action::ReadKept { .. } | Action::ReadEarly { .. } => 3,
         Action::Eject { .. } | Action::Settle(_) | Action::Recall(_) | Action::Lose { .. } => 2,
         Action::Flush(_) | Action::Crash(_) => 2,
         Action::Grant(_) | Action::Release(_) | Action::Refusal { .. } => 1,

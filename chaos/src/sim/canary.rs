@@ -56,6 +56,8 @@ const HIDDEN: &[Planted] = &[
     Planted::LeftRefusing,
     Planted::FoundStaysLost,
     Planted::OnlyCopySwapped,
+    Planted::OpenWriteNotCompared,
+    Planted::OldWatermarkTrusted,
 ];
 
 /// Bugs that show only where all metadata is lost.
@@ -128,6 +130,7 @@ fn known_seed(planted: Planted) -> Option<u64> {
 pub fn options_of(planted: Planted, seed: u64) -> Options {
     let mut options = match planted {
         Planted::LateRepairIgnored => Options::with_strays(seed),
+        Planted::NoEarlyIo | Planted::WholeRejoin | Planted::Impatient => Options::at_size(seed),
         _ => Options::of_seed(seed),
     };
     options.planted = planted;

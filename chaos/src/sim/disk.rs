@@ -32,6 +32,8 @@ pub enum Lie {
 pub struct Disk {
     /// What is stored.
     pub device: MemoryDevice,
+    /// How many reads it was given.
+    pub reads: u64,
     options: DiskOptions,
     rng: Rng,
     prng: Prng,
@@ -65,6 +67,7 @@ impl Disk {
         };
         Disk {
             device: MemoryDevice::new(geometry),
+            reads: 0,
             options,
             prng: Prng::new(rng.word()),
             rng,
@@ -90,6 +93,7 @@ impl Disk {
             DiskOp::Read { .. } | DiskOp::Write { .. } => self.options.latency,
             DiskOp::Flush { .. } => self.options.flush_latency,
         };
+        self.reads += u64::from(matches!(op, DiskOp::Read { .. }));
         self.device.submit(op);
         let mean = mean * if self.slow > 0 { 40 } else { 1 };
         (token, self.rng.spread(mean))

@@ -57,6 +57,15 @@ impl Plan {
         }
     }
 
+    /// Writes a run of blocks.
+    pub fn write(first_block: u64, blocks: u64) -> Plan {
+        Plan {
+            kind: OpKind::Write,
+            how: How::Write,
+            ..Plan::read(first_block, blocks)
+        }
+    }
+
     /// As the volume takes it.
     pub fn request(&self, volume: VolumeId, number: OpNumber) -> VolumeOp {
         let offset = self.sector * SECTOR_BYTES as u64;

@@ -142,7 +142,13 @@ pub fn theft(attempt: u64, capability: Capability, cluster: ClusterId, device: D
         ),
         _ => (
             node,
-            vec![hello(Some(capability)), Message::Release(Release { holder })],
+            vec![
+                hello(Some(capability)),
+                Message::Release(Release {
+                    holder,
+                    stable: Vec::new(),
+                }),
+            ],
         ),
     }
 }

@@ -233,7 +233,7 @@ impl World {
 
     /// Whether nobody is about to be ejected, as far as holders know. Who is ejected just when another one is lost,
     /// before that is noticed, leaves a group that can't go on by itself: that is for seeds with `race`.
-    fn all_is_well(&self) -> bool {
+    pub(super) fn all_is_well(&self) -> bool {
         self.open_statuses().all(|status| {
             let mut groups = status.groups.iter();
             groups

@@ -29,6 +29,7 @@ mod room;
 pub mod run;
 pub mod schedule;
 mod setup;
+mod size;
 mod snapshots;
 mod split;
 pub mod trace;

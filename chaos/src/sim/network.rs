@@ -19,6 +19,9 @@ use crate::rng::Rng;
 const KIND_AT: usize = 5;
 const COPY: u8 = 0x22;
 const READ_ANSWER: u8 = 0x25;
+const COLLECTED: u8 = 0x27;
+/// Bytes of a list without runs, and of each run.
+const LIST_BYTES: (usize, usize) = (96, 32);
 
 /// A connection.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -167,6 +170,20 @@ pub struct Network<M> {
     pub counts: NetworkCounts,
 }
 
+impl NetworkOptions {
+    /// A network that only delays.
+    pub const fn calm(delay: Duration) -> NetworkOptions {
+        NetworkOptions {
+            reset_ppm: 0,
+            flip_ppm: 0,
+            loss_permille: 0,
+            double_permille: 0,
+            late_permille: 0,
+            delay,
+        }
+    }
+}
+
 /// What the network did.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct NetworkCounts {
@@ -176,6 +193,8 @@ pub struct NetworkCounts {
     pub copies: u64,
     /// Answers to reads among them that came to a node: what it has fetched from another one.
     pub fetched: u64,
+    /// Runs of blocks in the lists among them.
+    pub listed: u64,
     /// Messages that arrived.
     pub messages: u64,
     /// Messages that were lost.
@@ -545,6 +564,9 @@ impl<M: Clone> Network<M> {
                 let kind = frame.head.get(KIND_AT).copied();
                 self.counts.copies += u64::from(kind == Some(COPY));
                 self.counts.fetched += u64::from(kind == Some(READ_ANSWER) && matches!(to, Process::Node(_)));
+                if kind == Some(COLLECTED) {
+                    self.counts.listed += (frame.len().saturating_sub(LIST_BYTES.0) / LIST_BYTES.1) as u64;
+                }
                 Some((to, Delivery::Frame { link, frame }))
             }
             Item::End | Item::Refusal => {

@@ -172,6 +172,8 @@ pub struct Options {
     pub vhost: bool,
     /// Plays of split holders make requests arrive late, on connections that have ended.
     pub strays: bool,
+    /// The volume is far larger than the devices' memory, and the costs of faults are counted.
+    pub size: bool,
     /// Users work with snapshots, clones and rollbacks.
     pub snapshots: bool,
     /// What they do most.
@@ -239,6 +241,7 @@ impl Options {
             recoveries: 0,
             vhost: false,
             strays,
+            size: false,
             snapshots: false,
             focus: Focus::Mixed,
             planted: Planted::Nothing,
@@ -266,7 +269,7 @@ impl Options {
     /// The nodes that count as silent while the volumes are created. In every tenth seed only a write quorum is left,
     /// so that the faults meet volumes that lack a copy. Seeds that allow only one fault at a time have none.
     pub fn silent_at_creation(&self) -> std::ops::Range<u8> {
-        let is_chosen = self.seed % 10 == 7 && !self.lonely && !self.rot && !self.loss && self.racks == 0;
+        let is_chosen = self.seed % 10 == 7 && !self.lonely && !self.rot && !self.loss && self.racks == 0 && !self.size;
         let quorum = self.volumes.iter().map(|volume| volume.write_quorum).max();
         quorum.filter(|_| is_chosen).unwrap_or(self.nodes)..self.nodes
     }
@@ -638,6 +641,9 @@ impl fmt::Display for Options {
             self.ending,
             self.rebuild_after
         )?;
+        if self.size {
+            return write!(f, "  about size: {:?}", self.disk);
+        }
         for volume in &self.volumes {
             writeln!(f, "  {volume:?}")?;
         }

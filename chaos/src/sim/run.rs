@@ -122,7 +122,7 @@ pub enum StoreKind {
 }
 
 /// What is so whatever a seed chooses.
-#[derive(Clone, Copy, Default, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Given {
     /// The store that nodes run on.
     pub store: Option<StoreKind>,
@@ -138,6 +138,8 @@ pub struct Given {
     pub scans: bool,
     /// Whether requests of split holders arrive late.
     pub strays: bool,
+    /// Whether the seed is about size. Nothing else is given then.
+    pub size: bool,
 }
 
 /// Runs a seed. The trace is given back with as much text as was asked for.
@@ -151,6 +153,9 @@ pub fn run_seed_with(seed: u64, given: Given, keep: Keep) -> (Report, Trace) {
         true => Options::with_strays(seed),
         false => Options::of_seed(seed),
     };
+    if given.size || (given == Given::default() && options.draws_size()) {
+        return run(Options::at_size(seed), keep);
+    }
     if !given.vhost && (given.recover || options.draws_recovery()) {
         options.lose_metadata();
     } else if given.vhost || options.draws_vhost() {
@@ -310,6 +315,9 @@ impl World {
     }
 
     fn load(&mut self) -> Result<(), Broken> {
+        if self.options.size {
+            return self.load_at_size();
+        }
         self.busy = true;
         self.begin_faults();
         self.begin_snapshots();
@@ -553,14 +561,7 @@ mod tests {
         assert_eq!(report.broken.map(|broken| broken.promise), Some("a cluster gets up"));
     }
 
-    const CALM: NetworkOptions = NetworkOptions {
-        reset_ppm: 0,
-        flip_ppm: 0,
-        loss_permille: 0,
-        double_permille: 0,
-        late_permille: 0,
-        delay: Duration::from_micros(100),
-    };
+    const CALM: NetworkOptions = NetworkOptions::calm(Duration::from_micros(100));
 
     #[test]
     fn a_full_device_keeps_no_volume_from_being_used_while_the_others_have_room() {

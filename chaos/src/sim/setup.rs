@@ -390,6 +390,9 @@ fn store_limits(options: &Options, rng: &mut Rng) -> StoreLimits {
 
 fn host_limits(options: &Options, rng: &mut Rng) -> HostLimits {
     let mut limits = HostLimits::default();
+    if options.size {
+        return limits;
+    }
     if options.tiny_limits && rng.permille(500) {
         limits.store_requests = rng.within(1, 8) as usize;
         limits.requests_in_flight = rng.within(4, 64) as u32;
@@ -407,11 +410,15 @@ fn host_limits(options: &Options, rng: &mut Rng) -> HostLimits {
 
 fn core_limits(options: &Options, rng: &mut Rng) -> CoreLimits {
     let mut limits = CoreLimits::default();
+    if options.size {
+        limits.replication.planted = options.planted;
+        return limits;
+    }
     if options.tiny_limits {
         let replication = &mut limits.replication;
         replication.lag_bytes_max = rng.within(1, 64) << 10;
         replication.lag_ops_max = rng.within(1, 32) as usize;
-        replication.lack_chunks_exact_max = rng.within(1, 3) as usize;
+        replication.dirty_runs_max = [2, 8, 32][rng.within(1, 3) as usize - 1];
         replication.copy_blocks = *rng.pick(&[16, 64]);
         replication.copies_in_flight = rng.within(1, 3) as usize;
         limits.volume.ops_max = rng.within(1, 6) as usize;
@@ -425,6 +432,10 @@ fn core_limits(options: &Options, rng: &mut Rng) -> CoreLimits {
         replication.rejoin_min = Duration::from_millis(rng.within(100, 1000));
         replication.rejoin_max = Duration::from_secs(rng.within(1, 8));
         replication.well_after = Duration::from_millis(rng.within(100, 1000));
+    }
+    // Comparisons of small volumes are short. Half of the seeds serve guests early all the same.
+    if Rng::stream(options.seed, "early").permille(500) {
+        limits.replication.early_after = Duration::ZERO;
     }
     // Ways between nodes are cut for seconds: some seeds try them again while the cut lasts.
     let mut rng = Rng::stream(options.seed, "fetches");

@@ -431,6 +431,11 @@ impl World {
                     self.history.attached(number, generation);
                 }
             }
+            Output::WritesBack(handle) => {
+                if let Some(number) = self.session_mut(process, handle).map(|session| session.guest.session) {
+                    self.history.writes_back(number);
+                }
+            }
             Output::HoldsBack(id, number) => self.hold_begins(process, id, number),
             Output::LetsGo(id, number) => self.recoveries.seen.hold_ends(process, id, number),
             Output::OrderEnded(number, result) => self.order_ended(number, result)?,

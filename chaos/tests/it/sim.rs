@@ -437,3 +437,21 @@ fn a_forced_rollback_ends_though_the_guest_has_just_taken_the_volume_from_a_repa
 fn a_snapshot_may_lose_a_growth_that_no_guest_has_used_in_a_recovery() {
     with_snapshots(49_000_279, true);
 }
+
+#[test]
+fn with_one_node_at_fault_no_read_waits_for_a_lost_grant_or_a_confirmation() {
+    // In the first, a client closed a volume while meta granted it. Nobody told the devices that a snapshot was whole,
+    // and its clone waited. In the second, reads waited for a member's confirmation, which did not count as trouble.
+    for seed in [17_983_481_169, 17_983_483_810] {
+        assert_kept(&run_seed(seed, Keep::Hash).0);
+    }
+}
+
+#[test]
+fn a_volume_far_larger_than_the_memory_of_its_devices_comes_back_at_a_bounded_cost() {
+    for seed in 1..4 {
+        let (report, _) = run(Options::at_size(seed), Keep::Hash);
+        assert_kept(&report);
+        assert_eq!(report.stats.faults.get("size"), Some(&3));
+    }
+}

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use cairn_proto::ids::{DeviceId, Revision};
+use cairn_proto::ids::{DeviceId, Generation, Revision, TableRevision};
 use cairn_proto::planted::Planted;
 use cairn_proto::replication::{self, Coordinator, MetaAsk, MetaTold, OpToken, Operation, Renewal};
 use cairn_proto::units::ByteSize;
@@ -13,6 +13,7 @@ use super::api::{
 };
 use super::backoff::Backoff;
 use super::keys::Capabilities;
+use super::limits::GRANT_PATIENCE;
 use super::phase::{Asker, Asking, Attachment, Phase};
 use super::recovery::Reported;
 use super::volume::{Closing, ClosingStep};
@@ -114,6 +115,9 @@ impl ClientCore {
             unreachable!("the answer is to a question for the attachment")
         };
         match result {
+            Ok(MetaReply::Attached { grant, .. }) if volume.closing.is_some() => {
+                self.detach(handle, grant.generation, None, None);
+            }
             Ok(MetaReply::Attached {
                 grant,
                 described,
@@ -475,6 +479,13 @@ impl ClientCore {
                 attachment.coordinator.handle(now, replication::Event::Release);
                 while self.step(handle) {}
             }
+            // Meta may grant it. Then the volume would count as held, and nobody would look after it for a while.
+            Phase::Asking(asking) if asking.request.is_some() => {
+                closing.by = closing.by.min(now + GRANT_PATIENCE);
+                asking.held.clear();
+                volume.layer.close(&VolumeError::Shutdown);
+                while self.step(handle) {}
+            }
             Phase::Detaching { .. } => {}
             Phase::Idle | Phase::Probing(_) | Phase::Asking(_) | Phase::Fenced | Phase::Gone(_) => {
                 self.closed(handle);
@@ -492,20 +503,25 @@ impl ClientCore {
         let told = attachment.coordinator.told();
         let copies_equal =
             attachment.has_equal_copies() || self.config.limits.replication.planted.is(Planted::SettledUnseen);
-        let revision = if copies_equal {
-            attachment.revision()
-        } else {
-            Revision(0)
+        let equal_at = copies_equal.then(|| attachment.revision());
+        self.detach(handle, generation, equal_at, told);
+    }
+
+    /// Tells meta that a grant is over. `equal_at` is the revision of the descriptor, if the copies are equal.
+    fn detach(
+        &mut self,
+        handle: VolumeHandle,
+        generation: Generation,
+        equal_at: Option<Revision>,
+        told: Option<TableRevision>,
+    ) {
+        let question = MetaQuestion::Detach {
+            generation,
+            copies_equal: equal_at.is_some(),
+            revision: equal_at.unwrap_or_default(),
+            told,
         };
-        let request = self.ask_meta(
-            handle,
-            MetaQuestion::Detach {
-                generation,
-                copies_equal,
-                revision,
-                told,
-            },
-        );
+        let request = self.ask_meta(handle, question);
         self.enter(handle, Phase::Detaching { request });
     }
 

@@ -89,6 +89,9 @@ pub struct SnapshotLimits {
     pub requests_max: usize,
 }
 
+/// How long a volume that is closed waits for a grant that it has asked for, to give it back.
+pub const GRANT_PATIENCE: Duration = Duration::from_secs(2);
+
 /// Maps that one clone fills at a time.
 pub const MAP_FILLS_MAX: usize = 4;
 /// A clone's read of its origin that takes longer goes to another member too. Others wait [`SNAPSHOT_PATIENCE`].

@@ -436,7 +436,7 @@ impl Node {
                 Message::Failed(Failed::new(FailureKind::NoReplica, "only a join makes one"))
             }
             Message::Confirm(confirm) if confirm.holder.generation >= self.seal => Message::Confirmed(*confirm),
-            Message::Release(release) => Message::Released(*release),
+            Message::Release(release) => Message::Released(cairn_proto::message::Confirm { holder: release.holder }),
             Message::Collect(collect) if collect.holder.generation >= self.seal => {
                 Message::Collected(Collected::default())
             }
@@ -705,6 +705,24 @@ fn what_was_not_begun_for_a_guest_that_has_gone_takes_the_volume_from_nobody() {
     assert!(bench.closed && matches!(bench.replies[&OpId(1)], Err(VolumeError::Shutdown)));
     assert_eq!(bench.asked, [MetaQuestion::Attach], "once, when the guest was there");
     assert!(bench.nodes.values().all(|node| node.blocks.is_empty()));
+}
+
+#[test]
+fn a_grant_that_comes_after_the_close_is_given_back_at_once() {
+    let mut bench = Bench::new();
+    let request = VolumeOp::Write {
+        offset: 0,
+        data: Bytes::from(vec![1; 4096]),
+    };
+    let (volume, op) = (V, OpId(1));
+    bench.core.handle(bench.now, Event::Submit { volume, op, request });
+    bench.tell(Event::CloseVolume { volume });
+    assert!(bench.closed && matches!(bench.replies[&op], Err(VolumeError::Shutdown)));
+    assert!(matches!(
+        bench.asked[..],
+        [MetaQuestion::Attach, MetaQuestion::Detach { .. }]
+    ));
+    assert!(bench.sent.is_empty(), "no device hears of it");
 }
 
 #[test]

@@ -14,6 +14,8 @@ impl From<&VolumeViews> for v1::VolumeViews {
             table: views.table.to_bytes(),
             last_number: views.last_number.0,
             extent_bytes: views.extent_bytes,
+            untold: views.is_untold,
+            rewritten: views.rewritten.get(),
         }
     }
 }
@@ -26,6 +28,8 @@ impl TryFrom<&v1::VolumeViews> for VolumeViews {
             table: ViewTable::from_bytes(&views.table)?,
             last_number: Layer(views.last_number),
             extent_bytes: views.extent_bytes,
+            is_untold: views.untold,
+            rewritten: Generation::new(views.rewritten).ok_or(DecodeError::Invalid("generation"))?,
         })
     }
 }
@@ -162,6 +166,8 @@ mod tests {
             table: ViewTable::first().snapshot(Layer(2), cut).unwrap(),
             last_number: number,
             extent_bytes: 512,
+            is_untold: true,
+            rewritten: generation,
         };
         let hold = Some(Duration::from_millis(20));
         for step in [

@@ -774,6 +774,10 @@ pub struct VolumeViews {
     pub last_number: u32,
     #[prost(uint64, tag = "3")]
     pub extent_bytes: u64,
+    #[prost(bool, tag = "4")]
+    pub untold: bool,
+    #[prost(uint32, tag = "5")]
+    pub rewritten: u32,
 }
 /// `Task` in `cairn-proto` explains the fields.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

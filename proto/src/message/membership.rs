@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 
+use super::views::{get_group_versions, put_group_versions};
 use super::{Holder, get_group_index, no_data};
 use crate::capability::Capability;
 use crate::codec::{DecodeError, Put, Reader};
@@ -177,16 +178,19 @@ impl Confirm {
     }
 }
 
-/// The holder is done: it will use no read grant of this generation any more. The same layout asks and answers.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+/// The holder is done: it will use no read grant of this generation any more.
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Release {
     /// Who leaves.
     pub holder: Holder,
+    /// The last stable watermark of each of these groups (rule 30), which no write has told. At most 32.
+    pub stable: Vec<(GroupIndex, Version)>,
 }
 
 impl Release {
     pub(super) fn encode(&self, out: &mut Vec<u8>) -> DataPart {
         self.holder.encode(out);
+        put_group_versions(out, &self.stable);
         DataPart::new()
     }
 
@@ -194,6 +198,7 @@ impl Release {
         no_data(&data)?;
         Ok(Release {
             holder: Holder::decode(reader)?,
+            stable: get_group_versions(reader)?,
         })
     }
 }

@@ -114,7 +114,7 @@ messages! {
     /// The holder is done with the volume: its read grants end at once.
     Release(Release) = 0x16,
     /// The grants have ended.
-    Released(Release) = 0x17,
+    Released(Confirm) = 0x17,
     /// Keep the volume's descriptor.
     Describe(Describe) = 0x18,
     /// The descriptor is durable, or a newer one is.

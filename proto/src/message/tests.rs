@@ -334,7 +334,10 @@ fn membership() -> impl Strategy<Value = Message> {
                     IncarnationCard::sign(&root, ClusterId::default(), incarnation, &["a:1".into()]).into(),
                 )
             }
-            _ => Message::Release(Release { holder }),
+            _ => Message::Release(Release {
+                holder,
+                stable: vec![(GroupIndex(3), Version::from_bits(77))],
+            }),
         },
     )
 }

@@ -39,11 +39,7 @@ impl Views {
         self.holder.encode(out);
         out.put_u32(self.number.0);
         out.put_u32(self.wants_checkpoint.into());
-        out.put_u32(self.whole.len() as u32);
-        for (group, version) in &self.whole {
-            out.put_u32(group.0.into());
-            out.put_u64(version.to_bits());
-        }
+        put_group_versions(out, &self.whole);
         self.table.encode(out);
         DataPart::new()
     }
@@ -53,9 +49,7 @@ impl Views {
         let (holder, number) = (Holder::decode(reader)?, TableNumber(reader.u32()?));
         let wants_checkpoint = reader.bool("checkpoint")?;
         reader.zeroes(3)?;
-        let whole = (0..reader.count("groups", GROUPS_PER_VOLUME_MAX.into())?)
-            .map(|_| Ok((get_group_index(reader)?, Version::from_bits(reader.u64()?))))
-            .collect::<Result<_, DecodeError>>()?;
+        let whole = get_group_versions(reader)?;
         let table = ViewTable::decode(reader)?;
         Ok(Views {
             holder,
@@ -65,6 +59,21 @@ impl Views {
             wants_checkpoint,
         })
     }
+}
+
+/// Appends a count `u32`, and for each group its index `u8`, three zero bytes and a version `u64`.
+pub(super) fn put_group_versions(out: &mut Vec<u8>, versions: &[(GroupIndex, Version)]) {
+    out.put_u32(versions.len() as u32);
+    for (group, version) in versions {
+        out.put_u32(group.0.into());
+        out.put_u64(version.to_bits());
+    }
+}
+
+pub(super) fn get_group_versions(reader: &mut Reader<'_>) -> Result<Vec<(GroupIndex, Version)>, DecodeError> {
+    (0..reader.count("groups", GROUPS_PER_VOLUME_MAX.into())?)
+        .map(|_| Ok((get_group_index(reader)?, Version::from_bits(reader.u64()?))))
+        .collect()
 }
 
 /// The table is durable, and so is what [`Views::whole`] said of the copies that the device has.

@@ -375,11 +375,11 @@ pub enum ChangeOutcome {
 pub enum GroupPhase {
     /// Too few members are sealed for the attachment to be complete (rule 6).
     Sealing,
-    /// The attachment is complete, but members that the group needs are missing (rule 11).
+    /// The attachment is complete, but members are missing (rule 11). A write quorum serves guests early (rule 69).
     Waiting,
-    /// The members are compared and made equal (rules 9 to 11).
+    /// The members are compared and made equal (rules 9 to 11). A write quorum serves guests early (rule 69).
     Reconciling,
-    /// I/O is served.
+    /// The members were compared, and I/O is served.
     Serving,
     /// A newer attachment has taken over.
     Fenced,
@@ -400,7 +400,11 @@ pub struct GroupStatus {
     pub reads: usize,
     /// Operations that wait for the group to be served.
     pub queued: usize,
-    /// The stable watermark: every member has everything up to this version (rule 30).
+    /// While members are compared: the comparison has passed the volume's chunks below this one.
+    pub compared_chunks: Option<u32>,
+    /// Blocks that early reads have written back since the attachment began (rule 70).
+    pub written_back_blocks: u64,
+    /// The stable watermark: every in-sync member has everything up to this version (rule 30).
     pub stable: Version,
     /// The number of its configuration.
     pub epoch: Epoch,
@@ -485,6 +489,11 @@ pub enum Notice {
         group: GroupIndex,
         /// Which member.
         device: DeviceId,
+    },
+    /// Early reads have begun to write blocks back (rule 70). These blocks count as changed.
+    WritesBack {
+        /// Which group.
+        group: GroupIndex,
     },
     /// A member holds everything again.
     CaughtUp {
@@ -588,6 +597,11 @@ impl fmt::Display for Notice {
             Notice::Skipped { group, device } => write!(
                 f,
                 "group {group}: {device} has not answered while the others have: comparing the others without it"
+            ),
+            Notice::WritesBack { group } => write!(
+                f,
+                "group {group}: reads write their blocks again until all replicas are compared; the next increment of a \
+                 backup has these blocks"
             ),
             Notice::CaughtUp { group, device } => write!(f, "group {group}: {device} holds everything again"),
             Notice::Forgot {

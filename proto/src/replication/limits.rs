@@ -13,9 +13,8 @@ pub struct ReplicationLimits {
     pub lag_bytes_max: u64,
     /// The same, counted in writes.
     pub lag_ops_max: usize,
-    /// Chunks that a member's dirty map notes block by block, with 2 KiB for each. Further chunks count as lacking as a
-    /// whole.
-    pub lack_chunks_exact_max: usize,
+    /// Runs of blocks that a member's dirty map notes, with some 30 bytes for each. Further blocks count as whole chunks.
+    pub dirty_runs_max: usize,
     /// Blocks of one copy.
     pub copy_blocks: u32,
     /// Copies to one member of a group at a time.
@@ -44,7 +43,9 @@ pub struct ReplicationLimits {
     /// The same for one that is connected and has not answered the seal: it may wait for an older holder's read grants
     /// (rule 8).
     pub seal_patience: Duration,
-    /// How long a member may hold up the comparison at attach before it is skipped (rule 31).
+    /// How long guests wait for a comparison before they are served early (rule 69). A short one spares write-backs.
+    pub early_after: Duration,
+    /// How long a member may hold up an early read, or a comparison that somebody waits for (rule 31).
     pub reconcile_patience: Duration,
     /// How often a comparison may begin anew because a member came late.
     pub reconcile_restarts_max: u32,
@@ -90,7 +91,7 @@ impl ReplicationLimits {
     pub const DEFAULT: ReplicationLimits = ReplicationLimits {
         lag_bytes_max: 16 << 20,
         lag_ops_max: 1024,
-        lack_chunks_exact_max: 4096,
+        dirty_runs_max: 1 << 18,
         copy_blocks: 64,
         copies_in_flight: 4,
         fetch_pause: Duration::from_secs(30),
@@ -104,6 +105,7 @@ impl ReplicationLimits {
         silent_patience_min: Duration::from_millis(100),
         silent_patience_max: Duration::from_millis(300),
         seal_patience: Duration::from_millis(READ_GRANT_MS + 300),
+        early_after: Duration::from_millis(250),
         reconcile_patience: Duration::from_millis(500),
         reconcile_restarts_max: 2,
         health_interval: Duration::from_millis(250),
@@ -140,8 +142,24 @@ pub(super) const BLANK_RUNS_MAX: usize = 32;
 /// Pairs of devices that an attachment remembers as unable to connect.
 pub(super) const CUT_PAIRS_MAX: usize = 256;
 
-/// Chunks whose lost blocks are noted one by one. A further chunk counts as lost as a whole.
-pub(super) const LOST_CHUNKS_EXACT_MAX: usize = 4096;
+/// Runs of lost blocks that are noted exactly. Further blocks count as whole chunks.
+pub(super) const LOST_RUNS_MAX: usize = 1 << 18;
+
+/// Guests do not wait for a comparison in which a member lacks so many blocks.
+pub(super) const EARLY_REPAIRS_MIN: u64 = 256;
+
+/// For how long of early I/O a list or a block status waits for the comparison. Then the list makes the group impatient,
+/// and the status says "data".
+pub(super) const LIST_PATIENCE: Duration = Duration::from_secs(2);
+
+/// A member that leaves one request unanswered for so long counts as silent, whatever else it answers.
+pub(super) const HANG_MAX: Duration = Duration::from_secs(60);
+
+/// A timer that is handled so late shows that the holder did not run.
+pub(super) const PAUSE_MIN: Duration = Duration::from_millis(50);
+
+/// Such pauses that are remembered.
+pub(super) const PAUSES_MAX: usize = 256;
 
 /// For how long after its last refusal a member is expected to be full.
 pub(super) const FULL_REMEMBERED: Duration = Duration::from_secs(300);
@@ -208,6 +226,14 @@ planted! {
     stable_too_early: StableTooEarly,
     returned_ignored: ReturnedIgnored,
     late_repair_ignored: LateRepairIgnored,
+    no_early_io: NoEarlyIo,
+    no_write_back: NoWriteBack,
+    early_read_of_one: EarlyReadOfOne,
+    open_write_not_compared: OpenWriteNotCompared,
+    joiner_told_stable: JoinerToldStable,
+    old_watermark_trusted: OldWatermarkTrusted,
+    whole_rejoin: WholeRejoin,
+    impatient: Impatient,
     answer_without_config: AnswerWithoutConfig,
     write_before_describe: WriteBeforeDescribe,
     reused_number: ReusedNumber,

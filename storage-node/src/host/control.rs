@@ -1,6 +1,6 @@
 //! Hello, ping, and who holds a volume: what is answered without waiting behind data.
 
-use cairn_proto::ids::{ClientId, GroupId};
+use cairn_proto::ids::{ClientId, GroupId, Version};
 use cairn_proto::message::{
     Confirm, Envelope, Failed, FailureKind, Hello, Holder, Join, Joined, Message, PeerLimits, Release, ReplicaRole,
     Seal,
@@ -232,6 +232,14 @@ impl<S: ReplicaStore> DeviceHost<S> {
         self.answer(request, Message::Joined(joined));
     }
 
+    /// Keeps the stable watermark of a replica, unless a higher one is known.
+    pub(super) fn note_stable(&mut self, group: GroupId, stable: Version) {
+        if self.stables.get(&group).is_none_or(|known| stable > *known) && self.store.membership(group).is_some() {
+            self.stables.insert(group, stable);
+            self.store.note_stable(self.now, group, stable);
+        }
+    }
+
     pub(super) fn confirm(&mut self, request: &Request, confirm: &Confirm) {
         let message = match self.authorize(request, Access::Probe) {
             Ok(_) => Message::Confirmed(*confirm),
@@ -253,8 +261,14 @@ impl<S: ReplicaStore> DeviceHost<S> {
             return self.answer(request, Message::Failed(failed));
         }
         connection.release(holder);
+        // A later holder may have made the replicas anew since.
+        if self.rules.admit(holder).is_ok() {
+            for (index, stable) in &release.stable {
+                self.note_stable(holder.group(*index), *stable);
+            }
+        }
         self.rules.release(holder);
-        self.answer(request, Message::Released(*release));
+        self.answer(request, Message::Released(Confirm { holder }));
         self.try_open(holder.volume);
     }
 

@@ -104,11 +104,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             Task::Views(stamp) => Some(self.viewed(request.holder, stamp)),
             Task::Describe => Some(Message::Described(Empty)),
             Task::Write { group, stable } => {
-                let known = self.stables.entry(group).or_default();
-                if stable > *known {
-                    *known = stable;
-                    self.store.note_stable(self.now, group, stable);
-                }
+                self.note_stable(group, stable);
                 Some(Message::Durable(durable))
             }
             _ => Some(Message::Durable(durable)),

@@ -311,7 +311,10 @@ impl History {
         let wrong = if listed.has_changed {
             let is_between =
                 |op: &&Op| op.called.0 < to.answered.0 && op.done().is_none_or(|(at, _)| at > from.asked.0);
-            let is_write = |op: &&Op| op.volume == to.volume && matches!(op.kind, OpKind::Write | OpKind::Zero);
+            let may_write_back = |op: &Op| op.kind == OpKind::Read && self.writing_back.contains(&op.session);
+            let is_write = |op: &&Op| {
+                op.volume == to.volume && (matches!(op.kind, OpKind::Write | OpKind::Zero) || may_write_back(op))
+            };
             let writes: Vec<Range<u64>> = self
                 .ops
                 .iter()

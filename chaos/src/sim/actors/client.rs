@@ -285,7 +285,12 @@ impl ClientActor {
                 }
                 Action::Answer(answer) => self.answer_task(ctx, answer),
                 Action::Closed { volume } => ctx.out.push(Output::Closed(volume)),
-                Action::Notice { volume, notice } => ctx.note(format_args!("{volume:?}: {notice}")),
+                Action::Notice { volume, notice } => {
+                    ctx.note(format_args!("{volume:?}: {notice}"));
+                    if matches!(notice, cairn_proto::replication::Notice::WritesBack { .. }) {
+                        ctx.out.push(Output::WritesBack(volume));
+                    }
+                }
                 Action::DeviceNotice { device, words } => ctx.note(format_args!("{device}: {words}")),
             }
         }

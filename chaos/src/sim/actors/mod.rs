@@ -79,6 +79,8 @@ pub enum Output {
     Opened(VolumeHandle),
     /// A volume's attachment has this generation.
     Attached(VolumeHandle, Generation),
+    /// Reads of this attachment have begun to write blocks back (rule 70).
+    WritesBack(VolumeHandle),
     /// A volume is closed.
     Closed(VolumeHandle),
     /// An operation has ended.

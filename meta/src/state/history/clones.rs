@@ -175,6 +175,7 @@ impl State {
         }
         let (_, volume) = self.find_mut(&command.volume)?;
         (volume.history.origin, volume.history.flatten) = (None, false);
+        volume.note_rewritten();
         volume.revise_at_once();
         self.note_of(
             id,

@@ -140,6 +140,7 @@ impl State {
             return Err(Refusal::new(Code::StaleTable, words));
         }
         volume.set_table(volume.history.table.close_spans()?);
+        volume.note_rewritten();
         Ok(self.outcome_of(id))
     }
 }

@@ -64,6 +64,8 @@ record! {
         pub evicted: Option<GuestTurn>,
         /// The revision of the table that the last recovery has found.
         pub found_revision: TableRevision,
+        /// See [`VolumeViews::rewritten`].
+        pub rewritten: Generation,
     }
 }
 
@@ -185,7 +187,16 @@ impl Volume {
             table: self.history.table.clone(),
             last_number: self.history.last_number,
             extent_bytes: self.extent_bytes(),
+            is_untold: self.history.is_untold(),
+            rewritten: self.history.rewritten,
         }
+    }
+
+    /// Blocks have changed without getting a newer version, in the current generation or in one that a recovery has
+    /// not seen.
+    pub(in crate::state) fn note_rewritten(&mut self) {
+        let unseen = Generation::new(self.generation_floor).unwrap_or(Generation::MAX);
+        self.history.rewritten = self.generation.max(unseen);
     }
 
     /// No view has data beyond this offset.

@@ -83,6 +83,7 @@ impl State {
             snapshots: surviving(found.snapshots, &table),
             ..volume.history.lasting()
         };
+        volume.note_rewritten();
         // The table may be older than a clone, and all copies of that clone may be on devices that were given up.
         let may_hide_clones = self.recovery.lost.len() >= usize::from(volume.replicas);
         for view in table

@@ -60,6 +60,7 @@ impl State {
         let floor = &mut volume.generation_floor;
         if *floor > 0 && report.sealed > volume.generation && (*floor..end).contains(&sealed) {
             *floor = sealed + self.recovery.generation_step;
+            volume.note_rewritten();
         }
         let record = report.descriptor.as_ref().and_then(Volume::described);
         let head = report.table.as_ref().map(|shown| shown.table.head());

@@ -82,6 +82,9 @@ impl Coordinator {
         if number != self.cx.views.lineage.views.last_number {
             return;
         }
+        if task.step != Step::Refresh {
+            self.hurry();
+        }
         let ended = self.attempts.ended.filter(|(ended, _)| *ended >= number);
         match (task.step, self.attempts.open, ended) {
             (Step::Refresh | Step::Settle, ..) => {}

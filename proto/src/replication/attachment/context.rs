@@ -6,6 +6,7 @@ use super::Timer;
 use super::members::Members;
 use super::meta::MetaContact;
 use super::pace::CopyPace;
+use super::pauses::Pauses;
 use super::release::Release;
 use super::requests::{Purpose, Requests};
 use super::views::ViewState;
@@ -28,6 +29,7 @@ pub(crate) struct Context {
     /// How the attachment names itself in each message.
     pub(crate) holder: Holder,
     pub(crate) now: Time,
+    pub(super) pauses: Pauses,
     /// When the first event came.
     pub(crate) began: Option<Time>,
     pub(crate) members: Members,
@@ -58,6 +60,7 @@ impl Context {
                 generation: grant.generation,
             },
             now: Time::ZERO,
+            pauses: Pauses::default(),
             began: None,
             members: Members::default(),
             requests: Requests::default(),

@@ -133,6 +133,8 @@ pub(crate) struct Member {
     pub(crate) write_latency: Latency,
     /// When it last answered a write.
     pub(crate) write_sampled: Option<Time>,
+    /// When it last gave an answer that shows its disk at work.
+    pub(crate) progressed: Time,
 }
 
 impl Member {
@@ -157,6 +159,7 @@ impl Member {
             latency: Latency::default(),
             write_latency: Latency::default(),
             write_sampled: None,
+            progressed: Time::ZERO,
         }
     }
 
@@ -186,9 +189,9 @@ impl Member {
         self.grant_until = grant_until.map_or(self.grant_until, |until| self.grant_until.max(until));
     }
 
-    /// It has answered a write that was sent at `at`.
-    pub(crate) fn wrote(&mut self, now: Time, at: Time) {
-        self.write_latency.sample(now.saturating_since(at));
+    /// It has answered a write after so long.
+    pub(crate) fn wrote(&mut self, now: Time, took: Duration) {
+        self.write_latency.sample(took);
         self.write_sampled = Some(now);
     }
 

@@ -14,6 +14,7 @@ pub(crate) mod describe;
 pub(crate) mod members;
 mod meta;
 pub(crate) mod pace;
+mod pauses;
 mod release;
 pub(crate) mod requests;
 mod views;
@@ -55,6 +56,8 @@ pub(crate) enum Timer {
     Group(GroupIndex),
     /// A group has waited long enough for members that are missing at attach, or that hold up the comparison.
     Patience(GroupIndex),
+    /// A group begins to serve early, or an early read has waited long enough for a member.
+    Early(GroupIndex),
     /// The health of all members is checked.
     Health,
     /// Meta is asked again.
@@ -194,6 +197,7 @@ impl Coordinator {
                 Timer::Member(m) => self.retry_member(m),
                 Timer::Group(g) => self.groups[g].retry(&mut self.cx),
                 Timer::Patience(g) => self.groups[g].patience_over(&mut self.cx),
+                Timer::Early(g) => self.groups[g].touch(&mut self.cx),
                 Timer::Health => self.look_at_members(),
                 Timer::Meta => {}
                 Timer::Views => self.look_at_views(),
@@ -216,6 +220,9 @@ impl Coordinator {
 
     fn advance(&mut self, now: Time) {
         assert!(now >= self.cx.now, "time went back from {:?} to {now:?}", self.cx.now);
+        if let Some(due) = self.cx.timers.next_at().filter(|_| !self.cx.limits.impatient()) {
+            self.cx.pauses.note(due.max(self.cx.now), now);
+        }
         self.cx.now = now;
         self.cx.began.get_or_insert(now);
     }
@@ -246,6 +253,11 @@ impl Coordinator {
         g
     }
 
+    /// Somebody waits until all groups are served.
+    fn hurry(&mut self) {
+        self.groups.values_mut().for_each(Group::hurry);
+    }
+
     /// Checks the health of all members.
     fn look_at_members(&mut self) {
         self.note_silence();
@@ -268,9 +280,9 @@ impl Coordinator {
         for g in self.groups.keys() {
             self.groups[g].forgive_silence(&mut self.cx);
         }
-        for (_, purpose, to) in late {
-            if let requests::Purpose::Group(g, ask) = purpose {
-                self.groups[g].note_silence(&mut self.cx, ask, to);
+        for (_, sent) in late {
+            if let requests::Purpose::Group(g, ask) = sent.purpose {
+                self.groups[g].note_silence(&mut self.cx, ask, sent.to, sent.at);
             }
         }
     }

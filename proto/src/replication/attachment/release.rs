@@ -47,7 +47,11 @@ impl Coordinator {
                 self.cx.members[m].grant_until = Time::ZERO;
                 if self.cx.members[m].sealed && self.cx.fenced.is_none() {
                     let holder = self.cx.holder;
-                    self.cx.ask(m, Message::Release(Done { holder }), DeviceAsk::Release);
+                    let groups = self.cx.members[m].groups.iter();
+                    let stable = groups.filter_map(|(g, slot)| Some((*g, self.groups[*g].stable_for(*slot)?)));
+                    let stable = stable.collect();
+                    self.cx
+                        .ask(m, Message::Release(Done { holder, stable }), DeviceAsk::Release);
                 }
             }
         }

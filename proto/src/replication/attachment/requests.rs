@@ -37,6 +37,7 @@ pub(crate) enum DeviceAsk {
 }
 
 /// A request that some device has not answered.
+#[derive(Clone, Copy)]
 pub(crate) struct Sent {
     pub(crate) purpose: Purpose,
     pub(crate) at: Time,
@@ -80,6 +81,11 @@ impl Requests {
         })
     }
 
+    /// When a request was sent, if it has no answer yet.
+    pub(crate) fn sent_at(&self, request: RequestId) -> Option<Time> {
+        self.sent.get(&request).map(|sent| sent.at)
+    }
+
     /// Whether such a request has no answer yet.
     pub(super) fn is_asked(&self, is_meant: impl Fn(Purpose) -> bool) -> bool {
         self.sent.values().any(|sent| is_meant(sent.purpose))
@@ -112,12 +118,12 @@ impl Requests {
     }
 
     /// Requests that have been open for so long, in order.
-    pub(super) fn late(&self, now: Time, patience: std::time::Duration) -> Vec<(RequestId, Purpose, Mask)> {
+    pub(super) fn late(&self, now: Time, patience: std::time::Duration) -> Vec<(RequestId, Sent)> {
         let late = self
             .sent
             .iter()
             .filter(|(_, sent)| now.saturating_since(sent.at) >= patience);
-        let mut late: Vec<_> = late.map(|(request, sent)| (*request, sent.purpose, sent.to)).collect();
+        let mut late: Vec<_> = late.map(|(request, sent)| (*request, *sent)).collect();
         late.sort_unstable_by_key(|(request, ..)| *request);
         late
     }

@@ -113,6 +113,9 @@ impl Coordinator {
         if !self.cx.limits.reused_number() {
             self.attempts.forbid(lineage.views.last_number);
         }
+        if lineage.views.is_untold {
+            self.hurry();
+        }
         self.cx.views = ViewState {
             incarnation: self.groups[GroupIndex(0)].config().origin.incarnation,
             number: TableNumber((!table.is_first()).into()),
@@ -187,7 +190,9 @@ impl Coordinator {
             return self.leave_to_next_attachment();
         }
         self.cx.views.closes_spans &= views.table.revision() == known.revision();
-        self.cx.views.lineage.views = views;
+        // Answers may overtake each other.
+        let rewritten = views.rewritten.max(self.cx.views.lineage.views.rewritten);
+        self.cx.views.lineage.views = VolumeViews { rewritten, ..views };
         let table = self.table_with_attempt();
         self.switch_table(table);
     }

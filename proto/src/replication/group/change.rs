@@ -123,7 +123,10 @@ impl Group {
                 let joiners = change.in_sync.minus(self.in_sync);
                 level.len() + joiners.iter().filter(|slot| self.is_equal_joiner(cx, *slot)).count() >= needed
             });
-            return stands_in || self.reconciled_in_sync(cx) == Some(change.in_sync);
+            // These members have all that was compared. Early writes may still be on their way to them.
+            let mut acknowledged = self.io.writes.values().filter(|write| write.acknowledged);
+            let has_writes = acknowledged.all(|write| change.in_sync.minus(write.pending).len() >= needed);
+            return has_writes && (stands_in || self.reconciled_in_sync(cx) == Some(change.in_sync));
         }
         let sound: Mask = change
             .in_sync
@@ -263,6 +266,7 @@ impl Group {
         let (was_in_sync, was_writers) = (self.in_sync, self.writers());
         self.change = None;
         self.config = config;
+        self.queue_early_reads();
         if !cx.limits.answer_without_config() {
             // First of all: a member that leaves may end writes and reads.
             self.forget_informed();
@@ -415,7 +419,7 @@ impl Group {
 
     /// The quorums have changed: open writes and reads may end, or need other members.
     pub(super) fn requorum(&mut self, cx: &mut Context) {
-        if !self.phase.is_serving() || cx.fenced.is_some() {
+        if cx.fenced.is_some() {
             return;
         }
         let writes: Vec<u64> = self.io.writes.keys().copied().collect();
@@ -424,6 +428,9 @@ impl Group {
         }
         self.send_open_writes(cx);
         self.ask_idle_reads(cx);
+        if !self.io.queued.is_empty() {
+            self.touch(cx);
+        }
     }
 
     fn tell_config(&mut self, cx: &mut Context) {

@@ -1,19 +1,24 @@
-//! Comparison (rules 9 to 11): before a group's first I/O its members are compared block by block, and a member that
-//! lacks the highest version of a block gets a copy. Members that hold this up are skipped (rule 31).
+//! Comparison (rules 9 to 11): at attach the members of a group are compared block by block, and a member that lacks
+//! the highest version of a block gets a copy. Members that hold this up are skipped (rule 31). Guests wait only for a
+//! short comparison; `early` serves them during a long one.
 //!
 //! Members list what they hold in pages, in order; one page of each is held at a time. What a member lacks goes into
 //! its dirty map. Comparing pauses while that is full, so memory is bounded whatever the size of the group.
 
-use super::listing::{Stream, is_ended, names_views, next_segment};
+use std::time::Duration;
+
+use super::listing::{Segment, Stream, is_ended, names_views, next_segment};
 use super::replica::Skipped;
-use super::{Ask, Group, Lost, Mask, Phase, Replica, Slot, Step};
+use super::{Ask, Group, Lost, Mask, Phase, Replica, Role, Slot, Step};
 use crate::block::{BlockState, Content, Cursor};
 use crate::frame::Class;
-use crate::ids::Version;
+use crate::ids::{ChunkIndex, Seq, Version};
 use crate::message::{Blocks, Collect, Collected, Message};
 use crate::replication::api::Notice;
 use crate::replication::attachment::Timer;
 use crate::replication::attachment::context::Context;
+use crate::replication::limits::{EARLY_REPAIRS_MIN, HANG_MAX};
+use crate::time::Time;
 
 /// The comparison of the sealed members of a group.
 pub(super) struct Comparison {
@@ -24,8 +29,13 @@ pub(super) struct Comparison {
     /// All of them hold every version up to here, and list only newer or damaged blocks (rule 30). Only a
     /// copy of flatten may be missing, while the origin stands in for it.
     above: Version,
+    /// Writes above this version began after it did.
+    cut: Version,
+    had_open_writes: bool,
     /// In the order of `slots`.
     streams: Vec<Stream>,
+    /// All chunks before this one are merged.
+    chunk: ChunkIndex,
     merged: bool,
 }
 
@@ -33,6 +43,11 @@ impl Comparison {
     /// Whether the lists of all members were merged to the end.
     pub(super) fn is_merged(&self) -> bool {
         self.merged
+    }
+
+    /// The chunk that is being merged.
+    pub(super) fn chunk(&self) -> ChunkIndex {
+        self.chunk
     }
 
     /// The compared members.
@@ -63,14 +78,11 @@ impl Group {
             participants.len() >= cx.settings.quorums.seal(self.in_sync.len()),
             "an acknowledged version may be on none of {participants:?}"
         );
-        assert!(
-            self.io.writes.is_empty() && self.io.reads.is_empty(),
-            "no I/O is in flight during a comparison"
-        );
         assert!(self.change.is_none(), "no change is under way when a comparison starts");
         self.io.draining = false;
         self.lost = Lost::new();
         for replica in self.replicas.values_mut() {
+            replica.has_forgotten |= replica.resync && replica.role == Role::InSync;
             replica.forget_blocks(&cx.limits);
         }
         let id = self.next_job;
@@ -86,12 +98,18 @@ impl Group {
             id,
             slots: participants.iter().collect(),
             above: stable.min().unwrap_or_default().max(floor),
+            cut: self.last_version(cx),
+            had_open_writes: !self.io.open_writes.is_empty(),
             streams: participants.iter().map(|_| Stream::new()).collect(),
+            chunk: ChunkIndex(0),
             merged: false,
         });
         self.tell_phase(cx);
         self.ask_pages(cx);
         self.arm_patience(cx);
+        self.serve_early_from(cx, cx.now + cx.limits.early_after);
+        // Members that were behind get the open writes now.
+        self.send_open_writes(cx);
     }
 
     fn arm_patience(&mut self, cx: &mut Context) {
@@ -99,7 +117,7 @@ impl Group {
         cx.timers.set(Timer::Patience(self.index), at);
     }
 
-    /// Skips members whose answers have not come for long while the others answer (rule 31). A device that is stuck, or
+    /// Skips members that have made no progress for long while the others answer (rule 31). A device that is stuck, or
     /// a host that is frozen, must not hold up the volume (promise 4), even while its connection still stands.
     pub(super) fn skip_stalled(&mut self, cx: &mut Context) {
         let Some(reconcile) = self.phase.comparison() else {
@@ -113,15 +131,22 @@ impl Group {
             .of_group(self.index)
             .filter(|(ask, _)| holds_up(*ask, reconcile.id))
         {
-            let waited = cx.now.saturating_since(sent.at);
-            if waited >= patience {
-                stalled = stalled.or(sent.to.and(participants));
-            } else if waited * 2 >= patience {
-                late = late.or(sent.to.and(participants));
+            for slot in sent.to.and(participants).iter() {
+                let silent = self.silent_for(cx, slot, sent.at);
+                if silent >= patience {
+                    stalled.insert(slot);
+                } else if silent * 2 >= patience {
+                    late.insert(slot);
+                }
+                if silent >= cx.limits.eject_after {
+                    hanging.insert(slot);
+                }
             }
-            if waited >= cx.limits.eject_after {
-                hanging = hanging.or(sent.to);
-            }
+        }
+        if !self.is_awaited(cx, stalled) {
+            // Guests are served early, so the others have all the time that members of a served group have.
+            late = late.or(stalled);
+            stalled = stalled.and(hanging);
         }
         let others_answer = late.minus(stalled).is_empty();
         // A silent member may answer in a moment. It is worth waiting for, because a device that stands in must be
@@ -135,6 +160,15 @@ impl Group {
         if !skipped {
             cx.meta.is_wanted |= !cx.is_meta_fresh() && !late.is_empty();
             self.arm_patience(cx);
+        }
+    }
+
+    /// For how long a member has made no progress on a request that was sent at `at`. Other work that it does for this
+    /// attachment counts as progress (rule 73), but not for ever: one sector may hang.
+    pub(super) fn silent_for(&self, cx: &Context, slot: Slot, at: Time) -> Duration {
+        match cx.waited(at) {
+            waited if waited >= HANG_MAX || cx.limits.impatient() => waited,
+            _ => cx.waited(at.max(cx.members[self.member_at(slot)].progressed)),
         }
     }
 
@@ -229,7 +263,7 @@ impl Group {
             above,
             blocks: Blocks::Born(cx.views.number),
         });
-        self.send(cx, Mask::one(slot), Class::Guest, collect, ask);
+        self.send(cx, Mask::one(slot), Class::Repair, collect, ask);
     }
 
     /// A page of what a member holds.
@@ -240,10 +274,14 @@ impl Group {
         };
         let i = reconcile.slots.iter().position(|other| *other == slot);
         let i = i.expect("only compared members were asked");
+        let is_long = page.next.is_some();
         if !names_views(&page, &cx.views.table) || !reconcile.streams[i].take(page) {
             let m = self.replicas[slot].member;
             cx.refused(m, "it listed its blocks out of order, or in unknown views".to_string());
             return self.reconcile_lost(cx);
+        }
+        if is_long {
+            self.serve_early_from(cx, cx.now);
         }
         self.touch(cx);
     }
@@ -251,56 +289,26 @@ impl Group {
     /// Continues the comparison. While a dirty map is full, copies go first. At the end the group is served, or the
     /// ejection of the other members is wanted.
     pub(super) fn go_on_reconcile(&mut self, cx: &mut Context) {
-        let room = cx.limits.lack_chunks_exact_max.max(2) - 1;
-        let lost_too_early = cx.limits.lost_too_early();
-        let Some(reconcile) = self.phase.comparison_mut() else {
+        let has_room =
+            |group: &Group, participants: Mask| participants.iter().all(|slot| group.replicas[slot].dirty.has_room());
+        let Some(participants) = self.phase.comparison().map(Comparison::participants) else {
             return;
         };
-        let mut rotten = Vec::new();
-        while !reconcile.merged
-            && self
-                .replicas
-                .values()
-                .all(|replica| replica.dirty.exact_chunks() < room)
+        while has_room(self, participants)
+            && let Some(reconcile) = self.phase.comparison_mut().filter(|reconcile| !reconcile.merged)
         {
             let Some(segment) = next_segment(&mut reconcile.streams) else {
                 reconcile.merged = is_ended(&reconcile.streams);
                 break;
             };
-            let states = &segment.states[..reconcile.slots.len()];
-            let base = states
-                .iter()
-                .map(|state| state.version)
-                .max()
-                .expect("some member is compared");
-            // Up to the watermark only damage is listed: a member that does not list a block has the base's version of
-            // it.
-            let is_unlisted_base = |state: &BlockState| base <= reconcile.above && *state == BlockState::ABSENT;
-            let is_base = |state: &BlockState| {
-                (state.version == base && state.content != Content::Damaged) || is_unlisted_base(state)
-            };
-            for (slot, state) in reconcile.slots.iter().zip(states) {
-                if state.content == Content::Damaged {
-                    rotten.push((*slot, [(segment.layer, segment.range)]));
-                }
-            }
-            let damaged = |state: &BlockState| state.content == Content::Damaged;
-            let is_lost = !states.iter().any(is_base) || (lost_too_early && states.iter().any(damaged));
-            if is_lost {
-                self.lost.insert(segment.layer, segment.range);
-            }
-            for (slot, state) in reconcile.slots.iter().zip(states) {
-                // The version of a lost block is copied, so that it stays lost whichever members are left (rule 37).
-                let has = is_base(state) || (is_lost && state.version == base);
-                if !has {
-                    self.replicas[*slot].dirty.insert(segment.layer, segment.range);
-                }
-            }
+            reconcile.chunk = segment.range.chunk();
+            self.note_differences(cx, &segment);
         }
-        let (merged, participants) = (reconcile.merged, reconcile.participants());
-        for (slot, found) in rotten {
-            self.tell_damages(cx, slot, &found);
+        let lacks_much = |slot: Slot| self.replicas[slot].dirty.blocks() >= EARLY_REPAIRS_MIN;
+        if participants.iter().any(lacks_much) || !has_room(self, participants) {
+            self.serve_early_from(cx, cx.now);
         }
+        let merged = self.phase.comparison().is_some_and(Comparison::is_merged);
         if !merged {
             return self.ask_pages(cx);
         }
@@ -311,6 +319,47 @@ impl Group {
         } else if cx.limits.propose_before_repair() {
             self.reconsider(cx);
         }
+    }
+
+    /// Puts a segment into the dirty maps of the members that lack its base.
+    fn note_differences(&mut self, cx: &mut Context, segment: &Segment) {
+        let reconcile = self.phase.comparison().expect("the caller merges its lists");
+        let (above, cut, participants) = (reconcile.above, reconcile.cut, reconcile.participants());
+        let (layer, range, states) = (segment.layer, segment.range, &segment.states[..participants.len()]);
+        let base = states.iter().map(|state| state.version).max();
+        let base = base.expect("some member is compared");
+        let is_damaged = |state: &BlockState| state.content == Content::Damaged;
+        let has_damage = states.iter().any(is_damaged);
+        if !has_damage && Group::is_tracked(&self.io.writes, cx, base, cut) {
+            return;
+        }
+        // Up to the watermark only damage is listed: a member that does not list a block has the base's version of it.
+        let is_base = |state: &BlockState| {
+            (state.version == base && !is_damaged(state)) || (base <= above && *state == BlockState::ABSENT)
+        };
+        let is_lost = !states.iter().any(is_base) || (cx.limits.lost_too_early() && has_damage);
+        if is_lost && self.has_written_early() {
+            // A write may have ended the loss since the lists were made.
+            let before_writes = Version::new(cx.holder.generation, Seq::default());
+            self.lost.bury(base.max(before_writes), layer, range);
+        } else if is_lost {
+            self.lost.insert(layer, range);
+        }
+        for (slot, state) in participants.iter().zip(states) {
+            // The version of a lost block is copied, so that it stays lost whichever members are left (rule 37).
+            if !(is_base(state) || (is_lost && state.version == base)) {
+                self.replicas[slot].dirty.insert(layer, range);
+            }
+            if is_damaged(state) {
+                self.tell_damages(cx, slot, &[(layer, range)]);
+            }
+        }
+    }
+
+    /// Whether writes have been under way during this comparison.
+    pub(super) fn has_written_early(&self) -> bool {
+        let has_written = |it: &Comparison| it.had_open_writes || it.cut.seq().get() + 1 < self.next_seq;
+        self.phase.comparison().is_some_and(has_written)
     }
 
     /// These members are equal now.

@@ -6,106 +6,27 @@ use crate::ids::{ChunkIndex, Layer};
 use crate::limits::BLOCKS_PER_CHUNK;
 use crate::units::BlockRange;
 
-const WORDS: usize = (BLOCKS_PER_CHUNK / 64) as usize;
-
-/// A set of blocks. It always has every block that was put in; without room for exact chunks it has whole chunks
-/// instead.
+/// A set of blocks, kept as runs. So scattered writes cost the same on a volume of any size. It always has every block
+/// that was put in; without room for more runs it has whole chunks instead.
 #[derive(Clone, Debug)]
 pub(super) struct DirtyMap {
-    chunks: BTreeMap<(ChunkIndex, Layer), Blocks>,
-    exact: usize,
-    exact_max: usize,
+    /// The end of each run, by its start. Runs neither overlap nor touch.
+    runs: BTreeMap<(ChunkIndex, Layer, u32), u32>,
+    runs_max: usize,
     blocks: u64,
 }
 
-#[derive(Clone, Debug)]
-enum Blocks {
-    Exact(Box<Bits>),
-    All,
-}
-
-#[derive(Clone, Debug)]
-struct Bits {
-    words: [u64; WORDS],
-    count: u32,
-}
-
-impl Bits {
-    fn new(value: u64) -> Box<Bits> {
-        Box::new(Bits {
-            words: [value; WORDS],
-            count: if value == 0 { 0 } else { BLOCKS_PER_CHUNK },
-        })
-    }
-
-    /// Calls `f` with each word that the range touches and the mask of its bits.
-    fn for_words(range: BlockRange, mut f: impl FnMut(usize, u64)) {
-        let (mut block, end) = (range.start(), range.end());
-        while block < end {
-            let bit = block % 64;
-            let bits = (64 - bit).min(end - block);
-            let mask = (u64::MAX >> (64 - bits)) << bit;
-            f((block / 64) as usize, mask);
-            block += bits;
-        }
-    }
-
-    fn set(&mut self, range: BlockRange) {
-        let (words, mut count) = (&mut self.words, self.count);
-        Bits::for_words(range, |word, mask| {
-            count += (mask & !words[word]).count_ones();
-            words[word] |= mask;
-        });
-        self.count = count;
-    }
-
-    fn clear(&mut self, range: BlockRange) {
-        let (words, mut count) = (&mut self.words, self.count);
-        Bits::for_words(range, |word, mask| {
-            count -= (mask & words[word]).count_ones();
-            words[word] &= !mask;
-        });
-        self.count = count;
-    }
-
-    fn intersects(&self, range: BlockRange) -> bool {
-        let mut any = false;
-        Bits::for_words(range, |word, mask| any |= self.words[word] & mask != 0);
-        any
-    }
-
-    fn get(&self, block: u32) -> bool {
-        self.words[(block / 64) as usize] >> (block % 64) & 1 != 0
-    }
-
-    /// The first run from a block on, of at most `max` blocks.
-    fn run_from(&self, from: u32, max: u32) -> Option<(u32, u32)> {
-        let mut start = from;
-        while start < BLOCKS_PER_CHUNK && !self.get(start) {
-            // To the next bit of this word, or to the next word.
-            let rest = self.words[(start / 64) as usize] >> (start % 64);
-            start += rest.trailing_zeros().min(64 - start % 64);
-        }
-        let mut end = start;
-        while end < BLOCKS_PER_CHUNK && end - start < max && self.get(end) {
-            end += 1;
-        }
-        (end > start).then_some((start, end - start))
-    }
-}
-
 impl DirtyMap {
-    pub(super) fn new(exact_max: usize) -> DirtyMap {
+    pub(super) fn new(runs_max: usize) -> DirtyMap {
         DirtyMap {
-            chunks: BTreeMap::new(),
-            exact: 0,
-            exact_max,
+            runs: BTreeMap::new(),
+            runs_max,
             blocks: 0,
         }
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.chunks.is_empty()
+        self.runs.is_empty()
     }
 
     /// How many blocks are in it.
@@ -113,81 +34,82 @@ impl DirtyMap {
         self.blocks
     }
 
-    /// How many chunks are noted block by block.
-    pub(super) fn exact_chunks(&self) -> usize {
-        self.exact
+    /// Whether further blocks count as whole chunks.
+    pub(super) fn is_full(&self) -> bool {
+        self.runs.len() >= self.runs_max
+    }
+
+    /// Whether a comparison may add more. It leaves half of the room to the writes that the member misses meanwhile.
+    pub(super) fn has_room(&self) -> bool {
+        self.runs.len() < self.runs_max.div_ceil(2)
     }
 
     pub(super) fn clear(&mut self) {
-        self.chunks.clear();
-        self.exact = 0;
+        self.runs.clear();
         self.blocks = 0;
     }
 
     pub(super) fn insert(&mut self, layer: Layer, range: BlockRange) {
-        self.insert_within(layer, range, self.exact_max);
+        let needs_run = || self.touching(layer, range).next().is_none();
+        match self.is_full() && needs_run() {
+            true => self.put_back(layer, BlockRange::whole(range.chunk())),
+            false => self.put_back(layer, range),
+        }
     }
 
-    /// Puts back blocks that were taken out of an exact chunk, and keeps the chunk exact even without room. If it
-    /// became a whole chunk instead, taking out and putting back might never end. The caller bounds how much is out at
-    /// a time.
+    /// Puts back blocks that were [taken](Self::take), even without room. If they became a whole chunk instead, taking
+    /// and putting back might never end.
     pub(super) fn put_back(&mut self, layer: Layer, range: BlockRange) {
-        self.insert_within(layer, range, usize::MAX);
+        let (mut start, mut end) = (range.start(), range.end());
+        while let Some((from, to)) = { self.touching(layer, range).next() } {
+            self.drop_run((range.chunk(), layer, from), to);
+            (start, end) = (start.min(from), end.max(to));
+        }
+        self.add_run((range.chunk(), layer, start), end);
     }
 
-    fn insert_within(&mut self, layer: Layer, range: BlockRange, exact_max: usize) {
-        let key = (range.chunk(), layer);
-        if !self.chunks.contains_key(&key) {
-            let whole = range == BlockRange::whole(range.chunk());
-            if whole || self.exact >= exact_max {
-                self.chunks.insert(key, Blocks::All);
-                self.blocks += u64::from(BLOCKS_PER_CHUNK);
-                return;
-            }
-            self.exact += 1;
-            self.chunks.insert(key, Blocks::Exact(Bits::new(0)));
-        }
-        if let Some(Blocks::Exact(bits)) = self.chunks.get_mut(&key) {
-            let before = bits.count;
-            bits.set(range);
-            self.blocks += u64::from(bits.count - before);
+    /// Takes blocks out. They stay if that would split a run, and there is no room for another one.
+    pub(super) fn remove(&mut self, layer: Layer, range: BlockRange) {
+        let is_split = |(start, end)| start < range.start() && range.end() < end;
+        if !(self.is_full() && self.overlapping(layer, range).any(is_split)) {
+            self.take(layer, range);
         }
     }
 
-    /// Moves the blocks of each layer to another one, or drops them. Exact chunks stay exact.
+    /// Takes blocks out, even without room. The caller bounds how much is out at a time.
+    pub(super) fn take(&mut self, layer: Layer, range: BlockRange) {
+        let chunk = range.chunk();
+        while let Some((start, end)) = { self.overlapping(layer, range).next() } {
+            self.drop_run((chunk, layer, start), end);
+            self.add_run((chunk, layer, start), range.start());
+            self.add_run((chunk, layer, range.end()), end);
+        }
+    }
+
+    /// Moves the blocks of each layer to another one, or drops them.
     pub(super) fn move_layers(&mut self, to: impl Fn(Layer) -> Option<Layer>) {
-        for ((chunk, layer), blocks) in std::mem::take(&mut self.chunks) {
-            let Some(layer) = to(layer) else { continue };
-            let both = match (blocks, self.chunks.remove(&(chunk, layer))) {
-                (blocks, None) => blocks,
-                (Blocks::Exact(mut bits), Some(Blocks::Exact(more))) => {
-                    bits.words
-                        .iter_mut()
-                        .zip(more.words)
-                        .for_each(|(word, more)| *word |= more);
-                    bits.count = bits.words.iter().map(|word| word.count_ones()).sum();
-                    Blocks::Exact(bits)
-                }
-                _ => Blocks::All,
-            };
-            self.chunks.insert((chunk, layer), both);
+        self.blocks = 0;
+        for ((chunk, layer, start), end) in std::mem::take(&mut self.runs) {
+            if let Some((layer, range)) = to(layer).zip(BlockRange::new(chunk, start, end - start)) {
+                self.put_back(layer, range);
+            }
         }
-        (self.exact, self.blocks) = self.chunks.values().fold((0, 0), |(exact, sum), blocks| match blocks {
-            Blocks::Exact(bits) => (exact + 1, sum + u64::from(bits.count)),
-            Blocks::All => (exact, sum + u64::from(BLOCKS_PER_CHUNK)),
-        });
     }
 
-    /// The layers that have blocks, once for each chunk.
+    /// The layers that have blocks, once for each run.
     pub(super) fn layers(&self) -> impl Iterator<Item = Layer> {
-        self.chunks.keys().map(|(_, layer)| *layer)
+        self.runs.keys().map(|(_, layer, _)| *layer)
     }
 
     /// The layers that have blocks in this chunk.
     pub(super) fn layers_of(&self, chunk: ChunkIndex) -> impl Iterator<Item = Layer> {
-        self.chunks
-            .range((chunk, Layer(0))..=(chunk, Layer::HEAD))
-            .map(|((_, layer), _)| *layer)
+        let first_from = move |key| {
+            let ((found, layer, _), _) = self.runs.range(key..).next()?;
+            (*found == chunk).then_some(*layer)
+        };
+        std::iter::successors(first_from((chunk, Layer(0), 0)), move |layer| {
+            first_from((chunk, *layer, BLOCKS_PER_CHUNK))
+        })
     }
 
     /// Whether one of several layers has a block of the range.
@@ -198,77 +120,57 @@ impl DirtyMap {
                 .any(|layer| self.intersects(layer, range) && is_meant(layer))
     }
 
-    /// Takes blocks out. A chunk that is not exact stays whole if there is no room to make it exact.
-    pub(super) fn remove(&mut self, layer: Layer, range: BlockRange) {
-        let key = (range.chunk(), layer);
-        let Some(blocks) = self.chunks.get_mut(&key) else {
-            return;
-        };
-        if let Blocks::All = blocks {
-            if range == BlockRange::whole(range.chunk()) {
-                self.chunks.remove(&key);
-                self.blocks -= u64::from(BLOCKS_PER_CHUNK);
-                return;
-            }
-            if self.exact >= self.exact_max {
-                return;
-            }
-            self.exact += 1;
-            *blocks = Blocks::Exact(Bits::new(u64::MAX));
-        }
-        if let Blocks::Exact(bits) = blocks {
-            let before = bits.count;
-            bits.clear(range);
-            self.blocks -= u64::from(before - bits.count);
-            if bits.count == 0 {
-                self.chunks.remove(&key);
-                self.exact -= 1;
-            }
-        }
-    }
-
     pub(super) fn intersects(&self, layer: Layer, range: BlockRange) -> bool {
-        match self.chunks.get(&(range.chunk(), layer)) {
-            None => false,
-            Some(Blocks::All) => true,
-            Some(Blocks::Exact(bits)) => bits.intersects(range),
-        }
+        self.overlapping(layer, range).next().is_some()
     }
 
     /// Sets `left` to false for each block of the range that is in the set.
     pub(super) fn take_out(&self, layer: Layer, range: BlockRange, left: &mut [bool]) {
-        match self.chunks.get(&(range.chunk(), layer)) {
-            None => {}
-            Some(Blocks::All) => left.fill(false),
-            Some(Blocks::Exact(bits)) => {
-                for (block, left) in (range.start()..range.end()).zip(left) {
-                    *left &= !bits.get(block);
-                }
-            }
+        let index = |block: u32| (block.clamp(range.start(), range.end()) - range.start()) as usize;
+        for (start, end) in self.overlapping(layer, range) {
+            left[index(start)..index(end)].fill(false);
         }
     }
 
-    /// The first run of at most `max` blocks at or after a position. Its chunk is exact from then on, so that the run
-    /// can be taken out.
+    /// The first run of at most `max` blocks at or after a position.
     pub(super) fn run_from(
-        &mut self,
+        &self,
         chunk: ChunkIndex,
         layer: Layer,
         block: u32,
         max: u32,
     ) -> Option<(Layer, BlockRange)> {
-        for ((c, l), blocks) in self.chunks.range_mut((chunk, layer)..) {
-            let start = if (*c, *l) == (chunk, layer) { block } else { 0 };
-            if let Blocks::All = blocks {
-                self.exact += 1;
-                *blocks = Blocks::Exact(Bits::new(u64::MAX));
-            }
-            let Blocks::Exact(bits) = blocks else { continue };
-            if let Some((start, count)) = bits.run_from(start, max) {
-                return BlockRange::new(*c, start, count).map(|range| (*l, range));
-            }
+        let around = BlockRange::new(chunk, block, 1).and_then(|first| self.overlapping(layer, first).next());
+        let around = around.map(|(_, end)| ((chunk, layer, block), end));
+        let later = || self.runs.range((chunk, layer, block)..).next();
+        let ((chunk, layer, start), end) = around.or_else(|| later().map(|(key, end)| (*key, *end)))?;
+        BlockRange::new(chunk, start, max.min(end - start)).map(|range| (layer, range))
+    }
+
+    /// Start and end of each run that overlaps or touches the range, the last one first.
+    fn touching(&self, layer: Layer, range: BlockRange) -> impl Iterator<Item = (u32, u32)> {
+        let chunk = range.chunk();
+        let runs = self.runs.range((chunk, layer, 0)..=(chunk, layer, range.end())).rev();
+        runs.map(|((_, _, start), end)| (*start, *end))
+            .take_while(move |(_, end)| *end >= range.start())
+    }
+
+    fn overlapping(&self, layer: Layer, range: BlockRange) -> impl Iterator<Item = (u32, u32)> {
+        self.touching(layer, range)
+            .filter(move |(start, end)| *start < range.end() && *end > range.start())
+    }
+
+    /// Adds a run, unless it is empty.
+    fn add_run(&mut self, key @ (_, _, start): (ChunkIndex, Layer, u32), end: u32) {
+        if start < end {
+            self.runs.insert(key, end);
+            self.blocks += u64::from(end - start);
         }
-        None
+    }
+
+    fn drop_run(&mut self, key @ (_, _, start): (ChunkIndex, Layer, u32), end: u32) {
+        self.runs.remove(&key);
+        self.blocks -= u64::from(end - start);
     }
 }
 
@@ -306,7 +208,14 @@ mod tests {
         dirty.remove(Layer(0), range(0, 5, 1));
         dirty.remove(Layer(0), BlockRange::whole(ChunkIndex(1)));
         assert!(dirty.is_empty());
-        assert_eq!((dirty.exact_chunks(), dirty.blocks()), (0, 0));
+        assert_eq!(dirty.blocks(), 0);
+    }
+
+    #[test]
+    fn writes_that_are_scattered_over_terabytes_are_noted_exactly() {
+        let mut dirty = DirtyMap::new(crate::replication::ReplicationLimits::DEFAULT.dirty_runs_max);
+        (0..100_000).for_each(|chunk| dirty.insert(Layer(0), range(chunk, chunk % 1000, 1)));
+        assert_eq!(dirty.blocks(), 100_000);
     }
 
     proptest! {
@@ -314,7 +223,7 @@ mod tests {
         fn with_room_it_is_the_set_that_was_put_in(
             steps in prop::collection::vec((any::<bool>(), 0u32..3, 0u32..200, 1u32..130), 1..40)
         ) {
-            let mut dirty = DirtyMap::new(8);
+            let mut dirty = DirtyMap::new(80);
             let mut model = BTreeSet::new();
             for (insert, chunk, start, count) in steps {
                 let range = range(chunk, start, count);
@@ -335,9 +244,6 @@ mod tests {
                 prop_assert!(dirty.intersects(Layer(1), run));
                 found.extend((run.start()..run.end()).map(|block| (run.chunk().0, block)));
                 (chunk, block) = (run.chunk(), run.end());
-                if block == BLOCKS_PER_CHUNK {
-                    break;
-                }
             }
             prop_assert_eq!(found, model);
         }

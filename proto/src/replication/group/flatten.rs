@@ -145,7 +145,7 @@ impl Group {
         self.flatten.step = Some(Step {
             id,
             range,
-            holes: DirtyMap::new(1),
+            holes: DirtyMap::new(BLOCKS_PER_CHUNK as usize),
             awaited,
             reading: None,
         });
@@ -207,8 +207,11 @@ impl Group {
         read
     }
 
-    /// Blocks of the origin are there, for the walk or for a refused write.
+    /// Blocks of the origin are there, for the walk, for an early read or for a refused write.
     pub(crate) fn origin_read(&mut self, cx: &mut Context, read: OriginRead, blocks: Option<OriginBlocks>) {
+        if let Some(asker) = self.early_asker(read) {
+            return self.early_origin_read(cx, asker, blocks);
+        }
         let to = self.members_to_fill(cx);
         let can_send = to.minus(self.joined()).is_empty() && cx.is_active();
         let is_asker = |step: &&mut Step| step.reading.is_some_and(|(asked, _)| asked == read);

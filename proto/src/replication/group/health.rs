@@ -33,8 +33,8 @@ impl Group {
                 || health.troubled_since.is_some()
                 || health.refuses.is_some()
         };
-        // A member that leaves an open write unanswered may be the one that its quorum waits for.
-        let open = !self.io.open_writes.is_empty();
+        // A member that leaves an open write or a confirmation unanswered may be the one that its quorum waits for.
+        let open = !self.io.open_writes.is_empty() || !self.io.held_reads.is_empty();
         open || few
             || self.flatten.is_busy()
             || self.has_surplus(cx)
@@ -57,11 +57,25 @@ impl Group {
         match self.phase {
             // A device may be well enough by now to stand in.
             Phase::Waiting => self.update_phase(cx),
-            Phase::Comparing(_) => self.call_back(cx),
+            Phase::Comparing(_) => {
+                self.call_back(cx);
+                self.skip_troubled(cx);
+            }
             Phase::Serving if self.has_starved_read(cx) => self.touch(cx),
             Phase::Sealing | Phase::Serving | Phase::Fenced => {}
         }
         self.want_returned(cx);
+    }
+
+    /// A member that can't keep up with early writes never becomes equal. The comparison goes on without it, at the time
+    /// when a served group would eject it (rule 14).
+    fn skip_troubled(&mut self, cx: &mut Context) {
+        let compared = self.phase.comparison().map(Comparison::participants);
+        let is_slow = |slot: &Slot| self.is_late(cx, *slot) && (self.replicas[*slot].behind || self.is_slow(cx, *slot));
+        if let Some(slot) = compared.and_then(|compared| compared.iter().find(is_slow)) {
+            let enough = self.compared_min(cx);
+            self.go_on_comparing_without(cx, Mask::one(slot), Skipped::Refused, enough);
+        }
     }
 
     fn is_troubled(&self, cx: &Context, slot: Slot) -> bool {
@@ -121,8 +135,10 @@ impl Group {
             _ => 0,
         };
         let late = self.io.writes.values().filter(|write| write.pending.contains(slot));
-        let late = late.map(|write| cx.now.saturating_since(write.began)).max();
-        let late = late.map_or(0, |late| u64::try_from(late.as_nanos()).unwrap_or(u64::MAX));
+        // Reads that wait for its confirmation hold back the writes behind them, so no write may be left to show it.
+        let confirming = member.confirming.and_then(|request| cx.requests.sent_at(request));
+        let late = late.map(|write| write.began).chain(confirming).min();
+        let late = late.map_or(0, |at| u64::try_from(cx.waited(at).as_nanos()).unwrap_or(u64::MAX));
         measured.max(late) > bound
     }
 
@@ -182,7 +198,7 @@ impl Group {
     /// Whether a joiner has been in trouble for too long.
     pub(super) fn is_late(&self, cx: &Context, slot: Slot) -> bool {
         let health = &self.replicas[slot].health;
-        health.is_troubled_for(cx.now, cx.limits.eject_after)
+        health.is_troubled_for(cx, cx.limits.eject_after)
     }
 
     /// Whether there are `R` members, joining ones included.
@@ -207,13 +223,12 @@ impl Group {
         let mut troubled: Vec<(Time, Slot)> = Vec::new();
         for slot in self.in_sync.iter() {
             let replica = &self.replicas[slot];
-            let inexact = replica.dirty.exact_chunks() >= cx.limits.lack_chunks_exact_max;
-            let patience = if inexact {
+            let patience = if replica.dirty.is_full() {
                 cx.limits.eject_inexact_after
             } else {
                 cx.limits.eject_after
             };
-            if replica.health.is_troubled_for(cx.now, patience) {
+            if replica.health.is_troubled_for(cx, patience) {
                 troubled.push((replica.health.troubled_since.unwrap_or_default(), slot));
             }
         }
@@ -246,7 +261,10 @@ impl Group {
     /// it is full. That may pass, so it is asked again, but the group waits no longer for it than for a silent one.
     /// During a comparison it is skipped (rule 31); later it counts as in trouble.
     pub(super) fn could_not(&mut self, cx: &mut Context, slot: Slot, ask: Ask) {
-        if matches!(ask, Ask::Read { .. } | Ask::Write { .. } | Ask::UndoRead { .. }) {
+        if matches!(
+            ask,
+            Ask::Read { .. } | Ask::EarlyRead { .. } | Ask::Write { .. } | Ask::UndoRead { .. }
+        ) {
             return;
         }
         let (now, patience) = (cx.now, cx.limits.reconcile_patience);
@@ -280,13 +298,15 @@ impl Group {
     ///
     /// Only reading is given up: a copy that may still be written stays open (rule 43). Guests' reads are sent to other
     /// members too, and writes need only a quorum.
-    pub(crate) fn note_silence(&mut self, cx: &mut Context, ask: Ask, silent: Mask) {
+    pub(crate) fn note_silence(&mut self, cx: &mut Context, ask: Ask, to: Mask, at: Time) {
         let fills = matches!(
             ask,
             Ask::Compare { .. } | Ask::Survey { .. } | Ask::CopyRead { .. } | Ask::Holes { .. } | Ask::Fill { .. }
         );
         // A member that holds up the comparison of all is skipped instead (rule 31).
-        if !fills || !self.phase.is_serving() {
+        let is_silent = |slot: &Slot| self.silent_for(cx, *slot, at) >= cx.limits.source_patience;
+        let silent: Mask = to.iter().filter(is_silent).collect();
+        if !fills || !self.phase.is_serving() || silent.is_empty() {
             return;
         }
         for slot in silent.iter() {
@@ -305,7 +325,7 @@ impl Group {
         let is_given_up = |slot: &Slot| {
             let replica = &self.replicas[*slot];
             let is_out_of_reach = !replica.joined || self.is_refusing(cx, *slot);
-            is_out_of_reach && replica.health.is_troubled_for(cx.now, cx.limits.eject_after)
+            is_out_of_reach && replica.health.is_troubled_for(cx, cx.limits.eject_after)
         };
         self.in_sync.iter().filter(is_given_up).collect()
     }
@@ -326,9 +346,13 @@ impl Health {
     }
 
     /// Whether it is in trouble now, and has been for so long.
-    pub(super) fn is_troubled_for(&self, now: Time, span: Duration) -> bool {
-        let long = |since: Time| now.saturating_since(since) >= span;
-        self.well_since.is_none() && self.troubled_since.is_some_and(long)
+    pub(super) fn is_troubled_for(&self, cx: &Context, span: Duration) -> bool {
+        self.trouble().is_some_and(|since| cx.waited(since) >= span)
+    }
+
+    /// Since when it has been in trouble, if it is now.
+    fn trouble(&self) -> Option<Time> {
+        self.troubled_since.filter(|_| self.well_since.is_none())
     }
 }
 
@@ -339,14 +363,14 @@ mod tests {
     #[test]
     fn a_member_that_flaps_is_in_trouble_all_the_time() {
         let at = |ms: u64| Time::from_nanos(ms * 1_000_000);
-        let (well_after, patience) = (Duration::from_secs(1), Duration::from_secs(10));
+        let well_after = Duration::from_secs(1);
         let mut health = Health::default();
         for ms in (0..=10_000).step_by(250) {
             health.note(at(ms), ms % 1000 != 250, well_after);
         }
-        assert!(health.is_troubled_for(at(10_000), patience));
+        assert_eq!(health.trouble(), Some(at(0)));
         health.note(at(10_250), false, well_after);
-        assert!(!health.is_troubled_for(at(10_250), patience), "not while it is well");
+        assert_eq!(health.trouble(), None, "not while it is well");
         health.note(at(11_250), false, well_after);
         assert_eq!(health.troubled_since, None);
     }

@@ -2,10 +2,11 @@
 //!
 //! When a view merges with a later one, the later one may have a good version of a lost block. The holder does not
 //! know that. So the block stays *buried*: it counts as lost until a member shows a version above the old cut.
+//! The same holds for a block that a comparison finds lost, while early writes may have replaced it.
 
 use super::DirtyMap;
 use crate::ids::{Layer, Version};
-use crate::replication::limits::{BURIED_MAX, LOST_CHUNKS_EXACT_MAX};
+use crate::replication::limits::{BURIED_MAX, LOST_RUNS_MAX};
 use crate::units::BlockRange;
 use crate::views::ViewTable;
 
@@ -19,7 +20,7 @@ pub(super) struct Lost {
 impl Lost {
     pub(super) fn new() -> Lost {
         Lost {
-            sure: DirtyMap::new(LOST_CHUNKS_EXACT_MAX),
+            sure: DirtyMap::new(LOST_RUNS_MAX),
             buried: Vec::new(),
         }
     }
@@ -34,6 +35,15 @@ impl Lost {
 
     pub(super) fn insert(&mut self, layer: Layer, range: BlockRange) {
         self.sure.insert(layer, range);
+    }
+
+    /// These blocks are lost, unless they were written since with a version above the cut.
+    pub(super) fn bury(&mut self, cut: Version, layer: Layer, range: BlockRange) {
+        if self.buried.len() < BURIED_MAX && self.buried.iter().all(|(known, _)| *known != cut) {
+            self.buried.push((cut, DirtyMap::new(LOST_RUNS_MAX)));
+        }
+        let buried = self.buried.iter_mut().find(|(known, _)| *known == cut);
+        buried.map_or(&mut self.sure, |(_, blocks)| blocks).insert(layer, range);
     }
 
     pub(super) fn remove(&mut self, layer: Layer, range: BlockRange) {

@@ -6,6 +6,7 @@
 //!
 //! What is decided where:
 //! - `seal`: when members are compared, and when the group is served; `compare`: what they get to be equal
+//! - `early`: how guests are served meanwhile
 //! - `write`: when a write is acknowledged (`acknowledge`); `undo`: when it fails
 //! - `read`: which member is read, and when no copy can be read (`read_out_of_members`); `vouch`: whether the result
 //!   may be returned; `blank`: whether zeroes must be written
@@ -17,8 +18,10 @@
 mod blank;
 mod change;
 mod compare;
+mod content;
 mod copy;
 mod dirty;
+mod early;
 mod flatten;
 mod health;
 mod inform;
@@ -95,7 +98,9 @@ pub(crate) struct Group {
     damage_found: u64,
     /// Damaged blocks that were repaired.
     damage_repaired: u64,
-    /// The stable watermark: every member has everything up to this version (rule 30).
+    /// Blocks that early reads have written back (rule 70).
+    written_back: u64,
+    /// The stable watermark: every member of `I` has everything up to this version (rule 30).
     stable: Version,
     next_job: u64,
     /// The phase and the missing members that the log knows.
@@ -131,6 +136,7 @@ impl Group {
             lost: Lost::new(),
             damage_found: 0,
             damage_repaired: 0,
+            written_back: 0,
             stable: Version::ZERO,
             next_job: 0,
             told: None,
@@ -172,7 +178,8 @@ impl Group {
 
     /// Whether some operation has not ended.
     pub(crate) fn is_busy(&self) -> bool {
-        !self.io.queued.is_empty() || !self.io.reads.is_empty() || !self.io.open_writes.is_empty()
+        let io = &self.io;
+        io.queued.len() + io.early.len() + io.reads.len() + io.open_writes.len() > 0
     }
 
     /// Whether members are filled while guests are served.
@@ -181,9 +188,9 @@ impl Group {
             && (self.flatten.is_copying() || self.replicas.values().any(|replica| !replica.jobs.is_empty()))
     }
 
-    /// Takes an operation. It waits until the group is served.
+    /// Takes an operation. It waits until the group is served, or serves early.
     pub(crate) fn submit(&mut self, cx: &mut Context, op: OpToken, operation: Operation) {
-        let is_served = self.phase.is_serving() && !self.io.draining;
+        let is_served = self.phase.is_serving() && !self.io.draining && !self.io.early.overlaps(operation.range());
         // A lost block may be found again in another version.
         if matches!(operation, Operation::ReadAhead { range } if !is_served || self.lost.touches(range)) {
             return cx.done(op, Ok(Outcome::Skipped));
@@ -196,6 +203,7 @@ impl Group {
             "more operations are queued than are ever admitted"
         );
         self.io.queued.push_back((op, operation));
+        self.touch(cx);
     }
 
     fn start(&mut self, cx: &mut Context, op: OpToken, operation: Operation) {
@@ -206,8 +214,8 @@ impl Group {
         }
     }
 
-    /// Copies may continue after this event.
-    fn touch(&self, cx: &mut Context) {
+    /// Copies and early I/O may continue after this event.
+    pub(crate) fn touch(&self, cx: &mut Context) {
         cx.touched.insert(self.index);
     }
 
@@ -226,10 +234,10 @@ impl Group {
         let writes = io.writes.into_values().filter(|write| !write.acknowledged);
         let writes = writes.filter_map(|write| match write.waiter {
             Waiter::Op(op) => Some(op),
-            Waiter::Undo(_) => None,
+            Waiter::Undo(_) | Waiter::Read(_) => None,
         });
         let queued = io.queued.into_iter().map(|(op, _)| op);
-        for op in reads.chain(writes).chain(queued) {
+        for op in reads.chain(writes).chain(queued).chain(io.early.into_ops()) {
             cx.done(op, Err(error));
         }
     }
@@ -410,21 +418,26 @@ impl Group {
         }
     }
 
-    /// The stable watermark that a write tells the members (rule 30). A member that is told one must have everything up
-    /// to it for good. So none is told while a member is incomplete, because it joins or has forgotten something.
-    fn told_stable(&self) -> Version {
-        let mut writers = self.writers().iter().map(|slot| &self.replicas[slot]);
-        match writers.all(Replica::is_complete) {
-            true => self.stable,
-            false => Version::ZERO,
+    /// The members that may be told the stable watermark (rule 30). A member that is told one must have everything up
+    /// to it for good. So none is told that is incomplete, because it joins or has forgotten something.
+    fn stable_members(&self) -> Mask {
+        match self.phase.is_serving() {
+            true => self.slots(Replica::is_complete).and(self.in_sync),
+            false => Mask::NONE,
         }
     }
 
-    /// Raises the stable watermark to just below the first write that some member has not answered.
+    /// The stable watermark, if this member may be told it.
+    pub(crate) fn stable_for(&self, slot: Slot) -> Option<Version> {
+        self.stable_members().contains(slot).then_some(self.stable)
+    }
+
+    /// Raises the stable watermark to just below the first write that some member has not answered. It does not
+    /// wait for a joining member to be filled.
     fn advance_stable(&mut self, generation: crate::ids::Generation) {
         let all_in_sync = self.phase.is_serving()
             && self
-                .writers()
+                .in_sync
                 .iter()
                 .all(|slot| self.replicas[slot].is_complete() && !self.replicas[slot].behind);
         if !all_in_sync {

@@ -4,6 +4,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use super::blank::Finding;
 use super::compare::Comparison;
+use super::early::Early;
 use super::read::ReadState;
 use super::repairs::Repairs;
 use super::write::WriteState;
@@ -41,6 +42,11 @@ impl Phase {
         matches!(self, Phase::Serving)
     }
 
+    /// Whether the attachment is complete (rule 6), and not over.
+    pub(super) fn is_complete(&self) -> bool {
+        !matches!(self, Phase::Sealing | Phase::Fenced)
+    }
+
     pub(super) fn is_comparing(&self) -> bool {
         matches!(self, Phase::Comparing(_))
     }
@@ -69,13 +75,18 @@ pub(super) struct Opening {
     /// How often the comparison began anew because a member came late.
     pub(super) restarts: u32,
     pub(super) repairs: Repairs,
+    /// From when on guests are served early (rule 69).
+    pub(super) early_at: Option<Time>,
+    /// Whether somebody waits for what can't be done early.
+    pub(super) is_awaited: bool,
 }
 
-/// Guests' operations. They are in flight only while the group is served, and queued otherwise.
+/// Guests' operations.
 #[derive(Default)]
 pub(super) struct Io {
-    /// Operations that wait until the group is served.
+    /// Operations that wait until the group is served or serves early, or until an early read of their blocks ends.
     pub(super) queued: VecDeque<(OpToken, Operation)>,
+    pub(super) early: Early,
     /// Writes by number, until they are acknowledged and answered by every member that got them.
     pub(super) writes: Numbered<WriteState>,
     /// The ranges of writes that are not acknowledged.

@@ -59,6 +59,29 @@ pub(super) struct ReadState {
 }
 
 impl ReadState {
+    fn new(op: OpToken, range: BlockRange, began: RequestId, now: Time) -> ReadState {
+        ReadState {
+            op,
+            range,
+            began,
+            asked: Mask::NONE,
+            tried: Mask::NONE,
+            damaged: Mask::NONE,
+            doubts: 0,
+            submitted_at: now,
+            asked_at: now,
+            hedge_at: None,
+            good: None,
+            lost: Vec::new(),
+            parts: BTreeMap::new(),
+            status: None,
+            above: None,
+            is_ahead: false,
+            blank: None,
+            result: None,
+        }
+    }
+
     /// Whether it is known to need a lost block. Only an answer tells whether the head inherits one.
     fn is_lost(&self, cx: &Context, lost: &Lost) -> bool {
         let is_still_lost = |(layer, block): &(Layer, BlockRange)| {
@@ -144,7 +167,10 @@ impl StatusSoFar {
 impl Group {
     pub(super) fn start_read(&mut self, cx: &mut Context, op: OpToken, operation: &Operation) {
         let range = operation.range();
-        assert!(self.phase.is_serving(), "reads start in a served group only");
+        assert!(
+            self.phase.is_serving() || matches!(operation, Operation::Confirm { .. }),
+            "one member is read only in a served group"
+        );
         let above = match operation {
             Operation::List { above, .. } => Some(*above),
             _ => None,
@@ -153,28 +179,15 @@ impl Group {
             above.is_some() || !self.is_written(range),
             "a read of {range} was submitted while a write to it was in flight"
         );
-        let status = matches!(operation, Operation::Status { .. } | Operation::List { .. }).then(BTreeMap::new);
         let read = self.io.next_read;
         self.io.next_read += 1;
         let state = ReadState {
-            op,
-            range,
-            began: cx.requests.next(),
-            asked: Mask::NONE,
-            tried: Mask::NONE,
-            damaged: Mask::NONE,
-            doubts: 0,
-            submitted_at: cx.now,
-            asked_at: cx.now,
-            hedge_at: None,
-            good: None,
-            lost: Vec::new(),
-            parts: BTreeMap::new(),
-            status,
+            status: matches!(operation, Operation::Status { .. } | Operation::List { .. }).then(BTreeMap::new),
             above,
             is_ahead: matches!(operation, Operation::ReadAhead { .. }),
             blank: matches!(operation, Operation::Blank { .. }).then(|| Check::new(self.next_seq)),
             result: matches!(operation, Operation::Confirm { .. }).then_some(Ok(Outcome::Confirmed)),
+            ..ReadState::new(op, range, cx.requests.next(), cx.now)
         };
         let is_known = state.result.is_some();
         self.io.reads.insert(read, state);
@@ -182,6 +195,25 @@ impl Group {
             return self.finish_read(cx, read);
         }
         self.ask_read(cx, read);
+    }
+
+    /// Returns what an early read has found, once enough members vouch for a read that began with this request number.
+    pub(super) fn return_read(
+        &mut self,
+        cx: &mut Context,
+        op: OpToken,
+        range: BlockRange,
+        began: RequestId,
+        found: ReadOutcome,
+    ) {
+        let read = self.io.next_read;
+        self.io.next_read += 1;
+        let state = ReadState {
+            result: Some(Ok(Outcome::Read(found))),
+            ..ReadState::new(op, range, began, cx.now)
+        };
+        self.io.reads.insert(read, state);
+        self.finish_read(cx, read);
     }
 
     /// Asks the fastest member that may answer and was not asked yet.
@@ -660,6 +692,7 @@ impl Group {
         let began = state.began;
         if !state.is_ahead && !self.is_vouched(cx, began) {
             self.io.held_reads.insert(read);
+            self.watch(cx);
             return self.ask_to_vouch(cx, began, None);
         }
         assert!(cx.fenced.is_none(), "nothing is read after a newer attachment was seen");

@@ -45,7 +45,7 @@ impl Repairs {
     }
 
     /// Whether a comparison of these members finds a base that no late copy can raise.
-    fn are_covered_by(&self, members: Mask) -> bool {
+    pub(super) fn are_covered_by(&self, members: Mask) -> bool {
         !self.has_source_forgotten && self.sources().minus(members).is_empty()
     }
 }

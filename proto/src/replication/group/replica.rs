@@ -9,7 +9,7 @@ use crate::replication::limits::ReplicationLimits;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::ids::{Layer, Version};
+use crate::ids::{ChunkIndex, Layer, Version};
 use crate::limits::BLOCKS_PER_CHUNK;
 use crate::time::Time;
 use crate::units::BlockRange;
@@ -43,18 +43,24 @@ pub(super) struct Replica {
     pub(super) stale: bool,
     /// Whether it gets resync copies, because it may have writes that nobody was told of (rule 21).
     pub(super) resync: bool,
+    /// Whether it has lost something that it had acknowledged, and was not compared since (rule 27).
+    pub(super) has_forgotten: bool,
+    /// Whether an early read has gone on without it, and it has answered none since.
+    pub(super) is_late: bool,
     /// Whether a joiner that stands in has such writes, and they must still be replaced (rule 34).
     pub(super) higher: bool,
     /// Its comparison with a complete member, while `stale`.
     pub(super) compare: Option<Compare>,
+    /// All chunks before this one were compared. A comparison that is interrupted goes on here.
+    pub(super) compared: ChunkIndex,
     /// Copies on their way to it. It lacks their blocks, though they are no longer in `dirty`.
     pub(super) jobs: BTreeMap<u64, Job>,
     /// No copies to it until then, because one failed.
     pub(super) copy_paused: Option<Time>,
     /// Where in `dirty` the next copy is looked for.
-    pub(super) copy_from: (crate::ids::ChunkIndex, Layer, u32),
+    pub(super) copy_from: (ChunkIndex, Layer, u32),
     /// Up to this block of a chunk the long holes are known and on their way; the rest is copied as data.
-    pub(super) surveyed: Option<(crate::ids::ChunkIndex, Layer, u32)>,
+    pub(super) surveyed: Option<(ChunkIndex, Layer, u32)>,
     /// Blocks that were copied to it since it was last compared.
     pub(super) copied_blocks: u64,
     /// Blocks that it holds and can't read (rule 36).
@@ -125,11 +131,14 @@ impl Replica {
             stable: Version::ZERO,
             whole: Version::ZERO,
             skipped: None,
-            dirty: DirtyMap::new(limits.lack_chunks_exact_max),
+            dirty: DirtyMap::new(limits.dirty_runs_max),
             stale: role == Role::Joining,
             resync: role == Role::Joining,
+            has_forgotten: false,
+            is_late: false,
             higher: false,
             compare: None,
+            compared: ChunkIndex(0),
             jobs: BTreeMap::new(),
             copy_paused: None,
             copy_from: Default::default(),
@@ -163,6 +172,8 @@ impl Replica {
             joined: self.joined,
             stable: self.stable,
             skipped: self.skipped,
+            has_forgotten: self.has_forgotten,
+            is_late: self.is_late,
             copy_from: self.copy_from,
             surveyed: self.surveyed,
             copied_blocks: if self.role == Role::Joining {
@@ -185,13 +196,13 @@ impl Replica {
     /// Its content is unknown from now on: it must be compared with a complete member.
     pub(super) fn distrust(&mut self) {
         (self.stale, self.resync, self.higher) = (true, true, false);
-        self.compare = None;
+        (self.compare, self.compared) = (None, ChunkIndex(0));
         self.whole = Version::ZERO;
         self.copied_blocks = 0;
     }
 
     /// The next run of blocks to copy to it: at most `max` blocks where the long holes are known, else the whole run.
-    pub(super) fn next_run(&mut self, max: u32) -> Option<(Layer, BlockRange)> {
+    pub(super) fn next_run(&self, max: u32) -> Option<(Layer, BlockRange)> {
         let (chunk, layer, block) = self.copy_from;
         let (layer, range) = self.dirty.run_from(chunk, layer, block, max)?;
         let surveyed = |(chunk, of, end): (_, Layer, u32)| (chunk, of) == (range.chunk(), layer) && range.start() < end;

@@ -1,7 +1,5 @@
 //! What members of a group were asked, and where their answers go.
 
-use std::time::Duration;
-
 use super::{Group, Mask, ReadFailure, Slot};
 use crate::frame::Class;
 use crate::message::{Failed, FailureKind, Message};
@@ -22,6 +20,8 @@ pub(crate) enum Ask {
     UndoRead { seq: u64 },
     /// For a guest's read.
     Read { read: u64 },
+    /// For a guest's read before the group is served.
+    EarlyRead { read: u64 },
     /// What it has, for the comparison of all members.
     Reconcile { id: u64 },
     /// What it has, for the comparison of one member with another.
@@ -56,19 +56,24 @@ impl Group {
     /// A member has answered what it was asked at `at`.
     pub(crate) fn answered(&mut self, cx: &mut Context, slot: Slot, ask: Ask, at: Time, message: Message) {
         let m = self.member_at(slot);
+        // Other answers may come from a process whose disk hangs.
+        if matches!(message, Message::Durable(_)) || matches!(ask, Ask::Reconcile { .. } | Ask::Compare { .. }) {
+            cx.members[m].progressed = cx.now;
+        }
         match (ask, message) {
             (Ask::Join, Message::Joined(joined)) => self.member_joined(cx, slot, &joined),
             (Ask::Write { seq, .. }, Message::Durable(_)) => {
-                let now = cx.now;
-                cx.members[m].wrote(now, at);
+                let (now, took) = (cx.now, cx.waited(at));
+                cx.members[m].wrote(now, took);
                 self.write_durable(cx, seq, slot);
             }
             (Ask::Read { read }, Message::ReadAnswer(answer)) => {
-                let took: Duration = cx.now.saturating_since(at);
+                let took = cx.waited(at);
                 cx.members[m].latency.sample(took);
                 self.read_answered(cx, read, slot, answer);
             }
             (Ask::Read { read }, Message::Collected(page)) => self.status_answered(cx, read, slot, &page),
+            (Ask::EarlyRead { read }, Message::ReadAnswer(answer)) => self.early_answered(cx, read, slot, Some(answer)),
             (Ask::UndoRead { seq }, Message::ReadAnswer(answer)) => self.undo_read(cx, seq, Some(answer)),
             (Ask::Reconcile { id }, Message::Collected(page)) => self.reconcile_page(cx, id, slot, page),
             (Ask::Compare { target, id }, Message::Collected(page)) => self.compare_page(cx, target, id, slot, page),
@@ -95,7 +100,7 @@ impl Group {
             (FailureKind::NoSpace, _) => {
                 self.tell_full(cx, slot);
                 if self.phase.is_comparing() {
-                    // Guests wait for the comparison, and can't free space before they are served.
+                    // The comparison can't end with it.
                     self.could_not(cx, slot, ask);
                 }
                 self.request_lost(cx, slot, ask, ReadFailure::Later);
@@ -147,6 +152,7 @@ impl Group {
             }
             Ask::UndoRead { seq } => self.undo_read(cx, seq, None),
             Ask::Read { read } => self.read_failed(cx, read, slot, failure),
+            Ask::EarlyRead { read } => self.early_answered(cx, read, slot, None),
             Ask::Reconcile { id } => {
                 // A skipped member leaves its list unanswered until it is ejected. That must not end a later
                 // comparison.

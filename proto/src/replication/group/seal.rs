@@ -66,6 +66,7 @@ impl Group {
             return self.member_joined_again(cx, slot, answer);
         }
         (replica.joined, replica.behind, replica.skipped) = (true, false, None);
+        replica.is_late = false;
         replica.stable = answer.stable;
         self.join_answered(cx, slot);
         if self.phase.is_serving() {
@@ -73,8 +74,11 @@ impl Group {
                 self.replicas[slot].distrust();
                 self.tell_behind(cx, slot);
             }
-            self.requorum(cx);
+        } else {
+            // It may have had early writes.
+            self.replicas[slot].has_forgotten |= answer.created && self.next_seq > 1;
         }
+        self.requorum(cx);
         self.touch(cx);
         self.take_late(cx, slot);
         self.update_phase(cx);
@@ -149,9 +153,17 @@ impl Group {
         }
         let since = *self.opening.enough_since.get_or_insert(cx.now);
         let missing = self.in_sync.minus(self.joined());
-        let until = missing.iter().map(|slot| self.patience(cx, slot, since)).max();
+        let usual = missing.iter().map(|slot| self.patience(cx, slot, since)).max();
+        self.serve_early_from(cx, usual.unwrap_or_default().max(cx.now) + cx.limits.early_after);
+        // A member that has not refused the connection may just be slow (rule 73).
+        let may_work = |slot: Slot| !cx.members[self.replicas[slot].member].refused;
+        let is_patient = missing.iter().any(may_work) && !self.is_awaited(cx, missing);
+        let until = usual.max(is_patient.then(|| cx.after_waiting(since, cx.limits.eject_after)));
         if let Some(until) = until.filter(|until| *until > cx.now) {
-            cx.timers.set(Timer::Patience(self.index), until);
+            // Somebody may begin to wait meanwhile.
+            let next = usual.filter(|usual| *usual > cx.now);
+            let next = next.unwrap_or(until.min(cx.now + cx.limits.health_interval));
+            cx.timers.set(Timer::Patience(self.index), next);
             return;
         }
         // The planted bug spares a comparison that stalled copies have asked for: they would ask again without end.
@@ -169,18 +181,19 @@ impl Group {
         self.update_phase(cx);
     }
 
-    /// How long to wait for a member that is missing at attach. Enough others have been there since `since`.
+    /// How long guests wait for a member that is missing at attach. Enough others have been there since `since`.
     fn patience(&self, cx: &Context, slot: Slot, since: Time) -> Time {
         let limits = &cx.limits;
         let member = &cx.members[self.replicas[slot].member];
         if member.connected {
-            return since.max(member.since) + limits.seal_patience;
+            return cx.after_waiting(since.max(member.since), limits.seal_patience);
         }
         if member.refused {
-            return since + limits.refused_patience;
+            return cx.after_waiting(since, limits.refused_patience);
         }
         let took = since.saturating_since(cx.began.unwrap_or(since));
-        since + (took * 4).clamp(limits.silent_patience_min, limits.silent_patience_max)
+        let patience = (took * 4).clamp(limits.silent_patience_min, limits.silent_patience_max);
+        cx.after_waiting(since, patience)
     }
 
     /// Every member is known to be equal to the base: from now on I/O is served (rule 11).
@@ -196,16 +209,18 @@ impl Group {
             self.change.is_none(),
             "a group is served before its configuration is known"
         );
+        for slot in self.in_sync.iter() {
+            self.replicas[slot].has_forgotten = false;
+        }
         self.opening = Opening::default();
         self.phase = Phase::Serving;
         cx.look_at_views_soon();
         self.io.draining = false;
         self.advance_stable(cx.holder.generation);
         self.tell_phase(cx);
-        let queued = std::mem::take(&mut self.io.queued);
-        for (op, operation) in queued {
-            self.start(cx, op, operation);
-        }
+        self.queue_early_reads();
+        self.queue_deferred();
+        self.go_on_early(cx);
         self.touch(cx);
         self.watch(cx);
     }
@@ -235,11 +250,14 @@ impl Group {
     pub(crate) fn member_forgot(&mut self, cx: &mut Context, slot: Slot) {
         self.opening.repairs.forgot(slot);
         let replica = &mut self.replicas[slot];
-        if !self.phase.is_serving() || replica.role == Role::Out {
+        if replica.role == Role::Out {
             return;
         }
-        replica.distrust();
-        replica.jobs.clear();
+        replica.has_forgotten = true;
+        if self.phase.is_serving() {
+            replica.distrust();
+            replica.jobs.clear();
+        }
         for write in self.io.writes.values_mut().filter(|write| !write.acknowledged) {
             if write.durable.remove(slot) {
                 write.owed.insert(slot);
@@ -280,6 +298,9 @@ impl Group {
                 }
             }
             Phase::Sealing | Phase::Waiting | Phase::Fenced => {}
+        }
+        if !self.phase.is_serving() {
+            self.requorum(cx);
         }
         self.update_phase(cx);
     }

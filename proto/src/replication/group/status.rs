@@ -1,7 +1,7 @@
 //! The status of a group for metrics and logs, and what must hold after each event.
 
-use super::{Group, Phase, Role, Slot};
-use crate::replication::api::{GroupStatus, MemberRole, MemberStatus};
+use super::{Group, Role, Slot};
+use crate::replication::api::{GroupStatus, MemberRole, MemberStatus, Operation};
 use crate::replication::attachment::context::Context;
 
 impl Group {
@@ -17,8 +17,10 @@ impl Group {
             phase: self.phase.name(),
             members: members.map(|slot| self.member_status(cx, slot)).collect(),
             writes: self.io.open_writes.len(),
-            reads: self.io.reads.len(),
+            reads: self.io.reads.len() + self.io.early.len(),
             queued: self.io.queued.len(),
+            compared_chunks: self.compared_chunks(),
+            written_back_blocks: self.written_back,
             stable: self.stable,
             epoch: self.config.epoch,
             changing: self.change.is_some(),
@@ -26,6 +28,13 @@ impl Group {
             damage_found: self.damage_found,
             damage_repaired: self.damage_repaired,
         }
+    }
+
+    /// How far the slowest comparison is; `None` without one.
+    fn compared_chunks(&self) -> Option<u32> {
+        let stale = self.replicas.values().filter(|replica| replica.stale);
+        let all = self.phase.comparison().map(|comparison| comparison.chunk());
+        all.or(stale.map(|replica| replica.compared).min()).map(|chunk| chunk.0)
     }
 
     fn member_status(&self, cx: &Context, slot: Slot) -> MemberStatus {
@@ -57,23 +66,17 @@ impl Group {
 
     /// What must hold between two events.
     pub(crate) fn check(&self, cx: &Context) {
-        match self.phase {
-            Phase::Serving => {
-                assert!(
-                    self.io.queued.is_empty() || self.io.draining,
-                    "group {} leaves I/O waiting",
-                    self.index
-                );
-            }
-            Phase::Sealing | Phase::Waiting | Phase::Comparing(_) | Phase::Fenced => {
-                assert!(
-                    self.io.writes.is_empty() && self.io.reads.is_empty(),
-                    "group {} has I/O in flight while it is {:?}",
-                    self.index,
-                    self.phase.name()
-                );
-            }
+        if self.phase.is_serving() && !self.io.draining {
+            let waits_for_turn = |(_, operation): &(_, Operation)| self.io.early.overlaps(operation.range());
+            let is_idle = !self.io.queued.iter().all(waits_for_turn);
+            assert!(!is_idle, "group {} leaves I/O waiting", self.index);
         }
+        assert!(
+            self.phase.is_serving() || self.io.reads.values().all(|read| read.result.is_some()),
+            "group {} reads single members while it is {:?}",
+            self.index,
+            self.phase.name()
+        );
         assert!(
             self.io.open_writes.len() <= self.io.writes.len(),
             "every open write is known"

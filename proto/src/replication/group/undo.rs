@@ -5,17 +5,10 @@
 //! when the write shows nowhere. Either no member took it, or the old content was written over it again, durable on a
 //! quorum, before anyone could read. DESIGN.md, "Full devices", has the steps.
 
-use bytes::Bytes;
-
-use super::flatten::{covered, of_origin, within_origin};
+use super::content::OldContent;
 use super::read::bad_blocks;
-use super::write::block_of;
 use super::{Ask, Group, Mask, Slot, Waiter, WriteState};
-use crate::block::{BlockState, Content};
-use crate::buffer::BlockBuf;
-use crate::checksum::Checksum;
 use crate::frame::Class;
-use crate::limits::BLOCK_BYTES;
 use crate::message::{Blocks, Message, Read, ReadAnswer, WriteData};
 use crate::replication::api::{Notice, OpError};
 use crate::replication::attachment::Timer;
@@ -24,17 +17,13 @@ use crate::replication::limits::FULL_REMEMBERED;
 use crate::replication::lineage::{OriginBlocks, OriginRead};
 use crate::units::BlockRange;
 
-/// A run of the old content; `None` where nothing was ever written.
-pub(super) type Part = (BlockRange, Option<WriteData>);
-
 /// How far the old content of a refused write is back in place.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Undo {
     /// The old content is read from a member that refused the write.
     Reading,
-    /// The part at this place was never written in the clone, and is read from the origin. A discard would not do:
-    /// flattening would leave it absent.
-    Origin(OriginRead, usize),
+    /// These blocks were never written in the clone, and are read from the origin.
+    Origin(OriginRead, BlockRange),
     /// It is written again, as a newer version.
     Writing {
         /// Parts that are not durable yet.
@@ -53,7 +42,7 @@ impl Group {
         if !inherits
             || cx.now >= write.began + cx.limits.retry_pause
             || write.bytes == 0
-            || matches!(write.waiter, Waiter::Undo(_))
+            || !matches!(write.waiter, Waiter::Op(_))
         {
             return None;
         }
@@ -84,6 +73,10 @@ impl Group {
             self.tell_behind(cx, slot);
         } else {
             write.refused.insert(slot);
+            if let (Waiter::Read(_), Some(message)) = (write.waiter, &mut write.message) {
+                // A read must not fail for lack of space. No further write-back begins, so the reserve is enough.
+                message.puts_back = true;
+            }
             // A member that is behind gets the data too, if the others can't be a quorum any more.
             self.send_write(cx, seq);
         }
@@ -104,6 +97,11 @@ impl Group {
         };
         if write.durable.is_empty() && write.doubtful.is_empty() && !write.left_with {
             return self.give_up_write(cx, seq, op);
+        }
+        if !self.phase.is_serving() {
+            // Members that were not compared may have older content than the write has replaced (rule 71).
+            self.hurry();
+            return self.arm_retry(cx);
         }
         let (layer, range) = (write.layer, write.range);
         let is_data = matches!(write.message.as_ref().map(|m| &m.data), Some(WriteData::Data { .. }));
@@ -155,50 +153,42 @@ impl Group {
                 && answer.blocks.iter().all(|block| block.version < version)
         });
         let Some(answer) = good else { return self.arm_retry(cx) };
-        self.put_back(cx, seq, parts_of(range, &answer.blocks, &answer.bytes));
+        let mut old = OldContent::default();
+        old.add(range, &answer.blocks, &answer.bytes);
+        self.put_back(cx, seq, old);
     }
 
     /// Writes the old content, or first asks the origin for a part of it.
-    fn put_back(&mut self, cx: &mut Context, seq: u64, parts: Vec<Part>) {
-        let mut unwritten = parts.iter().enumerate().filter(|(_, (_, data))| data.is_none());
-        let wanted = unwritten.find_map(|(place, (range, _))| Some((place, within_origin(cx, *range)?)));
-        let asked = wanted.map(|(place, range)| Undo::Origin(self.read_origin(cx, range), place));
+    fn put_back(&mut self, cx: &mut Context, seq: u64, old: OldContent) {
+        let wanted = old.wanted(cx);
+        let asked = wanted.map(|range| Undo::Origin(self.read_origin(cx, range), range));
         let write = self.io.writes.get_mut(&seq).expect("the caller has it");
         if asked.is_some() {
-            (write.undo, write.old) = (asked, parts);
+            (write.undo, write.old) = (asked, old);
             return;
         }
+        let (parts, layer) = (old.into_writes(), write.layer);
         write.undo = Some(Undo::Writing { left: parts.len() });
-        let layer = write.layer;
         for (part, data) in parts {
-            self.start_write(cx, Waiter::Undo(seq), layer, part, data.unwrap_or(WriteData::Discard));
+            self.start_write(cx, Waiter::Undo(seq), layer, part, data);
         }
     }
 
     /// The origin has answered. A refused write may have waited for that.
     pub(super) fn undo_origin_read(&mut self, cx: &mut Context, read: OriginRead, blocks: Option<OriginBlocks>) {
         let asker = self.io.writes.iter().find_map(|(seq, write)| match write.undo {
-            Some(Undo::Origin(asked, place)) if asked == read => Some((*seq, place)),
+            Some(Undo::Origin(asked, range)) if asked == read => Some((*seq, range)),
             _ => None,
         });
-        let Some((seq, place)) = asker else { return };
+        let Some((seq, range)) = asker else { return };
         let write = self.io.writes.get_mut(&seq).expect("it was there");
-        let mut parts = std::mem::take(&mut write.old);
+        let mut old = std::mem::take(&mut write.old);
         write.undo = None;
         let Some(blocks) = blocks else {
             return self.arm_retry(cx);
         };
-        let (part, _) = parts.swap_remove(place);
-        let range = covered(part, &blocks);
-        parts.extend(BlockRange::new(part.chunk(), range.end(), part.end() - range.end()).map(|rest| (rest, None)));
-        match blocks {
-            OriginBlocks::Zeroes(_) => parts.push((range, Some(WriteData::Zero))),
-            OriginBlocks::Read(read) => {
-                let blocks: Vec<BlockState> = read.blocks.iter().map(of_origin).collect();
-                parts.extend(parts_of(range, &blocks, &read.bytes));
-            }
-        }
-        self.put_back(cx, seq, parts);
+        old.take_origin(range, blocks);
+        self.put_back(cx, seq, old);
     }
 
     /// A part of the old content is durable on a quorum again.
@@ -241,6 +231,7 @@ impl Group {
         }
         self.send_open_writes(cx);
         self.retry_reads(cx);
+        self.queue_deferred();
         self.update_phase(cx);
         self.touch(cx);
     }
@@ -258,50 +249,5 @@ impl Group {
             let group = self.index;
             cx.notice(Notice::Full { group, device });
         }
-    }
-}
-
-/// The blocks of an answer as writes, one for each run of one kind.
-fn parts_of(range: BlockRange, blocks: &[BlockState], bytes: &[Bytes]) -> Vec<Part> {
-    let kind = |block: &BlockState| match block.content {
-        Content::Absent if *block == BlockState::ABSENT => 3,
-        Content::Absent => 0,
-        Content::Zero => 1,
-        Content::Data(_) => 2,
-        Content::Damaged => unreachable!("checked before"),
-    };
-    let (mut parts, mut start, mut data_before) = (Vec::new(), 0, 0);
-    for run in blocks.chunk_by(|a, b| kind(a) == kind(b)) {
-        let count = run.len();
-        let part = BlockRange::new(range.chunk(), range.start() + start as u32, count as u32);
-        let data = match run[0].content {
-            Content::Absent => WriteData::Discard,
-            Content::Zero => WriteData::Zero,
-            _ => {
-                let mut buffer = BlockBuf::zeroed(count);
-                for i in 0..count {
-                    let block = block_of(bytes, data_before + i).expect("as many as the states say");
-                    buffer[i * BLOCK_BYTES..][..BLOCK_BYTES].copy_from_slice(&block);
-                }
-                data_before += count;
-                WriteData::Data {
-                    bytes: buffer.freeze(),
-                    checksums: run.iter().map(checksum_of).collect(),
-                }
-            }
-        };
-        parts.push((
-            part.expect("a part of a range"),
-            Some(data).filter(|_| run[0] != BlockState::ABSENT),
-        ));
-        start += count;
-    }
-    parts
-}
-
-fn checksum_of(block: &BlockState) -> Checksum {
-    match block.content {
-        Content::Data(checksum) => checksum,
-        _ => unreachable!("only data has a checksum"),
     }
 }

@@ -97,7 +97,7 @@ impl Group {
             replica.damaged.keep_views(&table);
             replica.surveyed = None;
             if let Some(compare) = &mut replica.compare {
-                compare.repeat_chunk(self.next_job);
+                compare.repeat_chunk(self.next_job, replica.compared);
                 self.next_job += 1;
             }
         }

@@ -1,12 +1,14 @@
 //! Writes (rules 12 to 14). A write goes to all members at once, and is acknowledged when a quorum has it durably: see
 //! `acknowledge`. What the other members lack goes into their dirty maps.
 
-use super::undo::{Part, Undo};
+use super::content::OldContent;
+use super::undo::Undo;
 use super::{Ask, Group, Mask, Role, Slot};
 use crate::replication::api::{Action, Notice, OpError, OpToken, Operation, Outcome};
 use crate::replication::attachment::context::Context;
 use bytes::Bytes;
 
+use crate::collections::Numbered;
 use crate::frame::Class;
 use crate::ids::{Layer, Seq, Version};
 use crate::message::{Message, Write, WriteData};
@@ -20,6 +22,8 @@ pub(super) enum Waiter {
     Op(OpToken),
     /// A refused write, whose old content this one restores in part.
     Undo(u64),
+    /// An early read, whose content this one writes back in part.
+    Read(u64),
 }
 
 /// A write that some member has not answered.
@@ -47,7 +51,7 @@ pub(super) struct WriteState {
     pub(super) left_with: bool,
     pub(super) undo: Option<Undo>,
     /// The old content, while a part of it is read from the origin.
-    pub(super) old: Vec<Part>,
+    pub(super) old: OldContent,
 }
 
 impl WriteState {
@@ -98,7 +102,10 @@ impl Group {
         data: WriteData,
     ) {
         let generation = cx.holder.generation;
-        assert!(self.phase.is_serving(), "writes start in a served group only");
+        assert!(
+            self.phase.is_complete(),
+            "a write starts before the attachment is complete"
+        );
         let is_in_head = layer == cx.head();
         let seq = match is_in_head {
             true => self.next_seq,
@@ -141,7 +148,7 @@ impl Group {
             doubtful: Mask::NONE,
             left_with: false,
             undo: None,
-            old: Vec::new(),
+            old: OldContent::default(),
         };
         match is_in_head {
             true => self.io.writes.insert(seq, state),
@@ -173,17 +180,22 @@ impl Group {
             return;
         }
         // As things are now: a member that comes back may have forgotten what it was told before.
-        let stable = match Seq::new(seq - 1).filter(|_| cx.limits.stable_too_early()) {
-            Some(last) => Version::new(cx.holder.generation, last),
-            None => self.told_stable(),
+        let (told, stable) = match Seq::new(seq - 1).filter(|_| cx.limits.stable_too_early()) {
+            Some(last) => (to, Version::new(cx.holder.generation, last)),
+            None if cx.limits.joiner_told_stable() => (to, self.stable),
+            None => (to.and(self.stable_members()), self.stable),
         };
-        let message = Message::Write(Write {
-            stable,
-            layer: cx.views.late_head.unwrap_or(write.layer),
-            ..message.clone()
-        });
-        let bytes = write.bytes;
-        self.send(cx, to, Class::Guest, message, Ask::Write { seq, bytes });
+        let (layer, bytes) = (cx.views.late_head.unwrap_or(write.layer), write.bytes);
+        for (to, stable) in [(told, stable), (to.minus(told), Version::ZERO)] {
+            if !to.is_empty() {
+                let message = Message::Write(Write {
+                    stable,
+                    layer,
+                    ..message.clone()
+                });
+                self.send(cx, to, Class::Guest, message, Ask::Write { seq, bytes });
+            }
+        }
         let write = self.io.writes.get_mut(&seq).expect("it was there");
         write.owed = write.owed.minus(to);
         write.pending = write.pending.or(to);
@@ -356,6 +368,7 @@ impl Group {
         match waiter {
             Waiter::Op(op) => cx.done(op, result.map(|()| Outcome::Written)),
             Waiter::Undo(of) => self.undone_part(cx, of),
+            Waiter::Read(read) => self.written_back_part(cx, read),
         }
         if self.io.draining {
             self.touch(cx);
@@ -386,6 +399,27 @@ impl Group {
             (0, 0),
             "no acknowledged write is awaited any more"
         );
+    }
+
+    /// The version below all writes that are still to come.
+    pub(super) fn last_version(&self, cx: &Context) -> Version {
+        let last = Seq::new(self.next_seq - 1).expect("write numbers are bounded");
+        Version::new(cx.holder.generation, last)
+    }
+
+    /// Whether a comparison may pass over a version, because the dirty maps say who lacks it: it is a write that
+    /// has ended, and began after the comparison did, above `cut`.
+    ///
+    /// An open write counts like any other version (rule 71). Otherwise: 1. `u` is acknowledged by a and c. 2. `v`
+    /// replaces it on a, and is on its way to b. 3. The comparison passes over the block, and c is ejected. 4. The
+    /// holder dies. The next one hears b alone, which has neither.
+    pub(super) fn is_tracked(writes: &Numbered<WriteState>, cx: &Context, version: Version, cut: Version) -> bool {
+        let is_open = || {
+            writes
+                .get(&version.seq().get())
+                .is_some_and(|write| !write.acknowledged)
+        };
+        version > cut && (!is_open() || cx.limits.open_write_not_compared())
     }
 
     /// Tells the log once that a member lacks something.

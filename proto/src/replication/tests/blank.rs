@@ -67,6 +67,8 @@ fn a_write_that_only_an_absent_member_has_never_shows_after_the_answer() {
     assert_eq!(world.devices[2].blocks.len(), 1);
     let h = world.attach();
     (0..2).for_each(|d| world.connect(h, d));
+    assert_eq!(answer(&mut world, h, range(0, 1)), "not blank", "before the ejection");
+    world.run_until("served", |world| super::stories::is_served(world, h));
     assert_eq!(answer(&mut world, h, range(0, 1)), "blank");
     world.connect(h, 2);
     world.run_until("complete", |world| world.is_complete(h));

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::model::Device;
 use super::replacement::{check_exchanged, exchange, knows_configs, replace, with_one_of_two_lost};
-use super::stories::{attached, range};
+use super::stories::{attached, is_served, range};
 use super::world::{Link, World};
 use super::{GROUPS, usual};
 use crate::block::Content;
@@ -424,7 +424,7 @@ fn a_member_that_can_not_say_what_it_holds_is_skipped_and_comes_back_when_it_can
     let (mut world, h) = attached_unlisted(false);
     let began = world.now;
     world.submit(h, range(2, 4), true);
-    world.run_until("the write is done", |world| world.is_idle(h));
+    world.run_until("the write is done", |world| world.is_idle(h) && is_served(world, h));
     assert!(world.now.saturating_since(began) < Duration::from_secs(2));
     let damaged = world.devices[2].id;
     assert!(world.meta.configs.iter().all(|config| config.stale == [damaged]));
@@ -457,9 +457,10 @@ fn with_meta_away_a_member_that_can_not_say_what_it_holds_is_asked_again() {
         while world.deliver_any() {}
         world.pass(Duration::from_millis(100));
     }
-    assert!(!world.is_idle(h), "it can't be ejected");
+    assert!(world.is_idle(h), "the write does not wait for its list");
+    assert!(!is_served(&world, h), "it can't be ejected");
     world.devices[2].unlisted = false;
-    world.run_until("all three are compared", |world| world.is_idle(h));
+    world.run_until("all three are compared", |world| is_served(world, h));
     assert!(world.meta.configs.iter().all(|config| config.in_sync.len() == 3));
     reads_well(&mut world, h);
 }

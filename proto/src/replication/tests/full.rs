@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::stories::{attached, range};
+use super::stories::{attached, is_served, range};
 use super::world::World;
 use super::{ReplicationLimits, tiny, usual};
 use crate::replication::Notice;
@@ -36,7 +36,9 @@ fn is_served_without_the_full_one(world: &mut World, message_takes: Duration) {
     (0..3).for_each(|d| world.connect(h, d));
     world.submit(h, range(0, 1), false);
     world.submit(h, range(1, 1), true);
-    world.run_slowly_until("it is served", message_takes, |world| world.is_idle(h));
+    world.run_slowly_until("it is served", message_takes, |world| {
+        world.is_idle(h) && is_served(world, h)
+    });
     let full = world.devices[1].id;
     assert!(world.meta.configs[0].stale.contains(&full) || world.meta.configs[0].joining.contains(&full));
     let told = |notice: &&Notice| matches!(notice, Notice::Skipped { device, .. } if *device == full);
@@ -75,10 +77,12 @@ fn who_comes_back_takes_the_place_of_a_full_one_in_a_comparison_that_could_not_d
         while world.deliver_any() {}
         world.pass(Duration::from_millis(100));
     }
-    assert!(!world.is_idle(h), "one copy is not enough");
+    assert!(!is_served(&world, h), "one copy is not enough");
     world.restart(2);
     world.connect(h, 2);
-    world.run_until("the two others are served", |world| world.is_idle(h));
+    world.run_until("the two others are served", |world| {
+        world.is_idle(h) && is_served(world, h)
+    });
     assert_eq!(world.meta.configs[0].in_sync, [0, 2].map(|d| world.devices[d].id));
     world.history.check().unwrap();
 }
@@ -98,7 +102,7 @@ fn attach_with_one_of_two_full(world: &mut World) -> usize {
     world.restart(2);
     let h = world.attach();
     (0..3).for_each(|d| world.connect(h, d));
-    world.submit(h, range(1, 1), false);
+    world.submit(h, range(2, 1), false);
     h
 }
 
@@ -109,7 +113,7 @@ fn with_two_in_sync_one_that_was_ejected_stands_in_for_a_full_one() {
     world.run_until("written", |world| world.is_idle(0));
     let h = attach_with_one_of_two_full(&mut world);
     assert_eq!((world.devices[0].blocks.len(), world.devices[1].blocks.len()), (2, 1));
-    world.run_until("it is served", |world| world.is_idle(h));
+    world.run_until("it is served", |world| world.is_idle(h) && is_served(world, h));
     assert!(!world.meta.configs[0].in_sync.contains(&world.devices[1].id));
     world.devices[1].full = false;
     world.run_until("all are in sync", |world| world.is_complete(h));
@@ -126,7 +130,9 @@ fn a_full_member_is_asked_again_when_who_was_to_stand_in_for_it_is_lost() {
     world.run_until("skipped", |world| world.notices.iter().any(is_skipped));
     world.crash(2);
     world.devices[1].full = false;
-    world.run_until("the two that are left are served", |world| world.is_idle(h));
+    world.run_until("the two that are left are served", |world| {
+        world.is_idle(h) && is_served(world, h)
+    });
     world.history.check().unwrap();
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::damage::tell_for_a_while;
 use super::replacement::{check_exchanged, exchange, with_both_needed};
-use super::stories::{attached, range};
+use super::stories::{attached, is_served, range};
 use super::usual;
 use super::world::{Faults, World};
 use crate::replication::{GroupPhase, Notice, ReplicationLimits};
@@ -115,7 +115,7 @@ fn a_member_that_hangs_while_all_are_compared_costs_one_more_comparison_and_not_
     world.run_until("comparing", |world| world.status(h)[0].phase == GroupPhase::Reconciling);
     world.frozen = Some(2);
     world.submit(h, range(0, 1), false);
-    world.run_until("read", |world| world.is_idle(h));
+    world.run_until("read", |world| world.is_idle(h) && is_served(world, h));
     assert_eq!(compared(&world) - before, 2, "with all, and without the one that hangs");
 }
 
@@ -161,7 +161,7 @@ fn with_two_in_sync_one_that_is_silent_for_a_moment_is_waited_for() {
 #[test]
 fn with_two_in_sync_another_one_stands_in_for_one_that_hangs_for_long() {
     let (mut world, h) = hanging_where_another_could_stand_in(usual());
-    world.run_until("read", |world| world.is_idle(h));
+    world.run_until("read", |world| world.is_idle(h) && is_served(world, h));
     assert_eq!(
         world.meta.configs[0].in_sync,
         [world.devices[0].id, world.devices[2].id]

@@ -4,6 +4,7 @@ mod ahead;
 mod blank;
 mod checker;
 mod damage;
+mod early;
 mod fetch;
 mod fetching;
 mod full;
@@ -35,7 +36,8 @@ fn tiny() -> ReplicationLimits {
     ReplicationLimits {
         lag_bytes_max: 8 * 4096,
         lag_ops_max: 3,
-        lack_chunks_exact_max: 1,
+        dirty_runs_max: 4,
+        early_after: Duration::ZERO,
         copy_blocks: 2,
         copies_in_flight: 2,
         ..usual()

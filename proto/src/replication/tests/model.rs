@@ -224,7 +224,13 @@ impl Device {
                 }))
             }
             Message::Confirm(confirm) => Ok(Message::Confirmed(*confirm)),
-            Message::Release(release) => Ok(Message::Released(*release)),
+            Message::Release(release) => {
+                for (group, stable) in &release.stable {
+                    let known = self.stables.entry(*group).or_default();
+                    *known = (*stable).max(*known);
+                }
+                Ok(Message::Released(crate::message::Confirm { holder: release.holder }))
+            }
             Message::Write(write) => {
                 self.write(write)?;
                 let stable = self.stables.entry(write.group).or_default();

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::stories::{range, with_a_joiner};
+use super::stories::{is_served, range, with_a_joiner};
 use super::world::World;
 use crate::block::BlockState;
 use crate::ids::DeviceId;
@@ -74,7 +74,7 @@ fn a_stale_device_is_taken_in_to_stand_in() {
     let h = world.attach();
     (1..3).for_each(|d| world.connect(h, d));
     world.submit(h, range(1, 1), false);
-    world.run_until("served", |world| world.is_idle(h));
+    world.run_until("served", |world| world.is_idle(h) && is_served(world, h));
     assert!(in_sync(&world, &[1, 2]), "{:?}", world.meta.configs);
     world.history.check().unwrap();
 }

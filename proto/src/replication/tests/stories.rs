@@ -24,10 +24,13 @@ pub(super) fn attached_with(faults: Faults, limits: ReplicationLimits) -> World 
     for d in 0..3 {
         world.connect(h, d);
     }
-    world.run_until("served", |world| {
-        world.status(h).iter().all(|group| group.phase == GroupPhase::Serving)
-    });
+    world.run_until("served", |world| is_served(world, h));
     world
+}
+
+/// Whether the members of all groups were compared.
+pub(super) fn is_served(world: &World, h: usize) -> bool {
+    world.status(h).iter().all(|group| group.phase == GroupPhase::Serving)
 }
 
 #[test]
@@ -61,7 +64,7 @@ fn with_one_member_away_a_fresh_attachment_serves_within_half_a_second_and_fills
     let h = world.attach();
     (0..3).for_each(|d| world.connect(h, d));
     world.submit(h, range(2, 4), true);
-    world.run_until("the write is done", |world| world.is_idle(h));
+    world.run_until("the write is done", |world| world.is_idle(h) && is_served(world, h));
     assert!(world.now.saturating_since(began) < Duration::from_millis(500));
     assert!(
         world
@@ -102,6 +105,7 @@ fn a_member_that_falls_silent_in_mid_comparison_does_not_hold_up_the_others() {
     world.submit(h, range(2, 4), true);
     world.run_until("the write is done", |world| world.is_idle(h));
     assert!(world.now.saturating_since(began) < Duration::from_secs(1));
+    world.run_until("served without it", |world| is_served(world, h));
     let silent = world.devices[2].id;
     assert!(world.meta.configs.iter().all(|config| config.stale == [silent]));
     let told = |notice: &Notice| matches!(notice, Notice::Skipped { device, .. } if *device == silent);
@@ -120,10 +124,11 @@ fn with_meta_away_a_member_that_falls_silent_in_mid_comparison_is_waited_for() {
         while world.deliver_any() {}
         world.pass(Duration::from_millis(100));
     }
-    assert!(!world.is_idle(h), "it can't be ejected");
+    assert!(world.is_idle(h), "the others take the write");
+    assert!(!is_served(&world, h), "it can't be ejected");
     world.frozen = None;
     let began = world.now;
-    world.run_until("all three are compared", |world| world.is_idle(h));
+    world.run_until("all three are compared", |world| is_served(world, h));
     assert!(world.now.saturating_since(began) < Duration::from_secs(1));
     assert!(world.meta.configs.iter().all(|config| config.in_sync.len() == 3));
 }
@@ -140,9 +145,13 @@ fn with_meta_away_nobody_is_ejected_and_whoever_is_there_in_full_is_served() {
         while world.deliver_any() {}
         world.pass(Duration::from_secs(1));
     }
-    assert!(!world.is_idle(h), "two of three are equal, and meta does not know it");
+    assert!(world.is_idle(h), "they take the write");
+    assert!(
+        !is_served(&world, h),
+        "two of three are equal, and meta does not know it"
+    );
     world.connect(h, 2);
-    world.run_until("all three are compared", |world| world.is_idle(h));
+    world.run_until("all three are compared", |world| is_served(world, h));
     assert!(world.meta.configs.iter().all(|config| config.epoch.0 == 1));
 }
 
@@ -228,7 +237,7 @@ pub(super) fn who_is_lost_stays_in_sync_until_the_others_have_what_it_had(limits
     assert_eq!(world.meta.configs[0].in_sync.len(), 3, "one copy is not enough");
     world.devices[2].full = false;
     world.submit(h, range(0, 1), false);
-    world.run_until("read", |world| world.is_idle(h));
+    world.run_until("read", |world| world.is_idle(h) && is_served(world, h));
     assert_eq!(world.meta.configs[0].in_sync.len(), 2);
     world.history.check().unwrap();
 }
@@ -565,7 +574,7 @@ fn a_discard_of_a_chunk_that_nobody_was_told_of_gives_way_as_a_hole_when_its_mem
         let h = world.attach();
         (0..2).for_each(|d| world.connect(h, d));
         world.submit(h, range(0, 1), false);
-        world.run_until("read", |world| world.is_idle(h));
+        world.run_until("read", |world| world.is_idle(h) && is_served(world, h));
         world.restart(2);
         world.connect(h, 2);
         world.run_until("it is in sync again", |world| world.is_complete(h));

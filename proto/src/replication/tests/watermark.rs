@@ -1,14 +1,19 @@
 //! Stories of the stable watermark: what a new holder need not be told.
 
-use super::stories::{attached, range};
+use super::stories::{attached, is_served, range};
 use super::usual;
 use super::world::World;
 use crate::block::Content;
-use crate::replication::GroupPhase;
+use crate::ids::Version;
+use crate::replication::{MemberRole, MemberStatus, Pace, ReplicationLimits};
 
 /// Attached, with blocks on all members, which know that all others have most of them.
 fn settled() -> World {
-    let mut world = attached(usual());
+    settled_with(usual())
+}
+
+fn settled_with(limits: ReplicationLimits) -> World {
+    let mut world = attached(limits);
     for block in (0..32).chain(0..2) {
         world.submit(0, range(block, 1), true);
         world.run_until("written on all", |world| world.is_idle(0) && world.is_complete(0));
@@ -22,9 +27,7 @@ fn take_over(world: &mut World) -> (usize, [u32; 3]) {
     world.devices.iter().for_each(|device| device.listed.set(0));
     let h = world.attach();
     (0..3).for_each(|d| world.connect(h, d));
-    world.run_until("served", |world| {
-        world.status(h).iter().all(|group| group.phase == GroupPhase::Serving)
-    });
+    world.run_until("served", |world| is_served(world, h));
     (h, [0, 1, 2].map(|d| world.devices[d].listed.get()))
 }
 
@@ -77,7 +80,7 @@ fn old_damage_is_listed_and_repaired_and_what_others_have_is_not_lost() {
         let mut held = world.devices[1].blocks.values();
         held.any(|held| held.state.content == Content::Damaged)
     };
-    assert!(!is_damaged(&world), "repaired before the first I/O");
+    assert!(!is_damaged(&world), "repaired by the comparison");
     reads_as_written(&mut world, h);
 }
 
@@ -109,4 +112,113 @@ fn who_has_forgotten_all_is_not_told_again_that_it_has_all() {
     let versions = |d: usize| world.devices[d].blocks.values().map(|held| held.state.version);
     assert!(versions(0).eq(versions(2)), "it has everything again");
     reads_as_written(&mut world, h);
+}
+
+/// Member 2 is ejected, and misses three writes.
+fn with_one_ejected(limits: ReplicationLimits) -> World {
+    let mut world = settled_with(limits);
+    world.disconnect(0, 2);
+    world.run_until("ejected", |world| {
+        world.meta.configs.iter().all(|config| config.in_sync.len() == 2)
+    });
+    for block in [5, 9, 40] {
+        world.submit(0, range(block, 1), true);
+        world.run_until("written without it", |world| world.is_idle(0));
+    }
+    world.devices.iter().for_each(|device| device.listed.set(0));
+    world
+}
+
+fn assert_equal(world: &World) {
+    let versions = |d: usize| world.devices[d].blocks.values().map(|held| held.state.version);
+    assert!(versions(0).eq(versions(2)), "member 2 has what it had missed");
+}
+
+fn a_member_that_returns_lists_what_is_new(limits: ReplicationLimits) {
+    let mut world = with_one_ejected(limits);
+    world.connect(0, 2);
+    world.run_until("it is in sync again", |world| world.is_complete(0));
+    let listed: u32 = world.devices.iter().map(|device| device.listed.get()).sum();
+    assert!(listed <= 8, "{listed} blocks were listed, and 3 of 33 missed");
+    assert_equal(&world);
+}
+
+/// While member 2 is away, the others get a block in version 1.
+fn a_member_that_has_missed_a_flattening_lists_all(limits: ReplicationLimits) {
+    let mut world = with_one_ejected(limits);
+    for d in 0..2 {
+        let (key, mut held) = world.devices[d]
+            .blocks
+            .iter()
+            .next()
+            .map(|(key, held)| (*key, held.clone()))
+            .unwrap();
+        (held.state.version, held.state.content) = (Version::OF_ORIGIN, Content::Zero);
+        world.devices[d].blocks.insert((key.0, key.1, 50), held);
+    }
+    world.meta.lineage.views.rewritten = world.meta.generation;
+    assert!(world.release(0));
+    let (h, _) = take_over(&mut world);
+    world.run_until("it is in sync again", |world| world.is_complete(h));
+    assert_equal(&world);
+}
+
+/// Member 2 joins, gets a write and no copy, and its holder dies.
+fn a_joining_member_keeps_its_own_watermark(limits: ReplicationLimits) {
+    let mut world = with_one_ejected(limits);
+    world.pace(0, Pace::Paused);
+    world.connect(0, 2);
+    let joins = |member: &MemberStatus| member.role == MemberRole::Joining && member.joined;
+    world.run_until("it joins", |world| world.status(0)[0].members.iter().any(joins));
+    let before = world.status(0)[0].stable;
+    for _ in 0..2 {
+        world.submit(0, range(41, 1), true);
+        while world.deliver_any() {}
+    }
+    assert!(world.status(0)[0].stable > before, "the others do not wait for it");
+    world.abandon(0);
+    let (h, _) = take_over(&mut world);
+    world.run_until("it is in sync again", |world| world.is_complete(h));
+    assert_equal(&world);
+}
+
+#[test]
+fn catching_up_costs_what_was_missed() {
+    a_member_that_returns_lists_what_is_new(usual());
+}
+
+#[test]
+fn a_watermark_from_before_a_flattening_does_not_count() {
+    a_member_that_has_missed_a_flattening_lists_all(usual());
+}
+
+#[test]
+fn the_watermark_does_not_wait_for_a_joining_member() {
+    a_joining_member_keeps_its_own_watermark(usual());
+}
+
+#[test]
+fn after_a_release_nothing_is_left_to_compare() {
+    let mut world = settled();
+    assert!(world.release(0));
+    assert_eq!(take_over(&mut world).1, [0; 3]);
+}
+
+#[cfg(feature = "canary")]
+#[test]
+fn each_planted_bug_is_found() {
+    use crate::planted::Planted;
+
+    let stories: [(fn(ReplicationLimits), Planted); 3] = [
+        (a_member_that_returns_lists_what_is_new, Planted::WholeRejoin),
+        (
+            a_member_that_has_missed_a_flattening_lists_all,
+            Planted::OldWatermarkTrusted,
+        ),
+        (a_joining_member_keeps_its_own_watermark, Planted::JoinerToldStable),
+    ];
+    for (story, planted) in stories {
+        let is_found = std::panic::catch_unwind(|| story(ReplicationLimits { planted, ..usual() })).is_err();
+        assert!(is_found, "{planted:?}");
+    }
 }

@@ -26,7 +26,7 @@ use crate::units::BlockRange;
 #[derive(Default)]
 pub(super) struct Link {
     up: bool,
-    to_device: VecDeque<(RequestId, Message)>,
+    pub(super) to_device: VecDeque<(RequestId, Message)>,
     pub(super) to_holder: VecDeque<(RequestId, Message, bool)>,
     /// Sealings that wait for a grant to run out.
     deferred: Vec<(Time, RequestId, Message)>,

@@ -242,6 +242,26 @@ fn the_stable_watermark_is_told_to_who_joins() {
 }
 
 #[test]
+fn a_release_tells_the_last_watermark_unless_another_holder_has_come() {
+    let stable = Version::new(holder(1).generation, Seq::new(3).unwrap());
+    for (is_late, expected) in [(false, stable), (true, Version::ZERO)] {
+        let mut world = World::new();
+        let first = world.take(1);
+        let second = is_late.then(|| world.peer());
+        second.inspect(|second| world.send(*second, seal(2)));
+        let (holder, stable) = (holder(1), vec![(join_of(1).group, stable)]);
+        let answer = world.ask(first, Message::Release(Release { holder, stable }));
+        assert!(matches!(answer, Some(Message::Released(_))));
+        let second = second.unwrap_or_else(|| world.peer());
+        world.send(second, seal(2));
+        world.store_ends();
+        while world.answer(second).is_some() {}
+        let answer = world.ask(second, join(2));
+        assert!(matches!(answer, Some(Message::Joined(joined)) if joined.stable == expected));
+    }
+}
+
+#[test]
 fn a_block_that_is_not_what_its_checksum_says_is_not_stored() {
     let mut world = World::new();
     let conn = world.take(1);

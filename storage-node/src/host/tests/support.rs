@@ -293,7 +293,10 @@ pub(super) fn confirm(generation: u32) -> Message {
 
 pub(super) fn release(generation: u32) -> Message {
     let holder = holder(generation);
-    Message::Release(Release { holder })
+    Message::Release(Release {
+        holder,
+        stable: Vec::new(),
+    })
 }
 
 pub(super) fn seal(generation: u32) -> Message {

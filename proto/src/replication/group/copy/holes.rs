@@ -98,7 +98,7 @@ impl Group {
         let job = self.add_job(target, Job::new(layer, range, source));
         let replica = &mut self.replicas[target];
         // A block that enters the dirty map from here on may be newer than the list, and stays in the map.
-        replica.dirty.remove(layer, range);
+        replica.dirty.take(layer, range);
         replica.jobs.get_mut(&job).expect("it was just added").is_survey = true;
         let what = Ask::Survey { target, job };
         self.send(cx, Mask::one(source), Class::Repair, Message::Collect(collect), what);

@@ -46,6 +46,7 @@ impl Group {
         self.go_on_flatten(cx);
         let found = !self.finders(cx).is_empty();
         self.io.draining |= found;
+        self.go_on_early(cx);
         match self.phase {
             Phase::Serving if self.io.draining && self.io.open_writes.is_empty() => return self.end_drain(cx),
             Phase::Serving if self.joining.is_empty() && self.is_caught_up() => {
@@ -61,8 +62,12 @@ impl Group {
         let mut stalled = holds_back;
         for target in self.writers().iter() {
             let replica = &self.replicas[target];
-            let early = replica.role == Role::Joining && !self.phase.is_serving() && self.level(cx).is_none();
-            if !replica.joined || replica.behind || early {
+            let waits = match (self.phase.comparison(), replica.role) {
+                (None, _) => !self.phase.is_serving(),
+                (Some(_), Role::Joining) => self.level(cx).is_none(),
+                (Some(comparison), _) => !comparison.participants().contains(target),
+            };
+            if !replica.joined || replica.behind || waits {
                 continue;
             }
             let in_sync = replica.role == Role::InSync;
@@ -91,7 +96,7 @@ impl Group {
         if !self.phase.is_serving() {
             return;
         }
-        replica.resync = false;
+        (replica.resync, replica.has_forgotten) = (false, false);
         if std::mem::take(&mut replica.told_behind) {
             let (group, device) = (self.index, cx.members[replica.member].device);
             cx.notice(Notice::CaughtUp { group, device });
@@ -110,7 +115,7 @@ impl Group {
         let mut found_source = false;
         let useless = self.given_up(cx).or(Mask::one(target));
         for _ in 0..SKIPS_MAX {
-            let replica = &mut self.replicas[target];
+            let replica = &self.replicas[target];
             if replica.jobs.len() >= cx.limits.copies_in_flight || replica.dirty.is_empty() || !self.may_copy(cx) {
                 return true;
             }
@@ -160,7 +165,7 @@ impl Group {
         let job = self.next_job;
         self.next_job += 1;
         let replica = &mut self.replicas[target];
-        replica.dirty.remove(layer, range);
+        replica.dirty.take(layer, range);
         replica.jobs.insert(job, Job::new(layer, range, source));
         if !self.start_fetch(cx, target, job) {
             self.read_for_copy(cx, target, job);
@@ -304,6 +309,8 @@ impl Group {
         if self.phase.is_serving() && !self.io.draining {
             self.io.draining = true;
             self.touch(cx);
+        } else if self.has_written_early() && self.change.is_none() {
+            self.reconcile_lost(cx);
         }
     }
 

@@ -1,19 +1,21 @@
 //! A member that joins, or has forgotten something, is compared with a complete one (rules 21, 22 and 27).
 
 use super::damage::blocks_of;
-use crate::block::{Content, Cursor};
+use crate::block::{BlockState, Content, Cursor};
 use crate::ids::{ChunkIndex, Version};
 use crate::message::Collected;
 use crate::replication::attachment::context::Context;
-use crate::replication::group::listing::{Stream, is_ended, names_views, next_segment};
-use crate::replication::group::{Ask, Group, Replica, Slot};
+use crate::replication::group::listing::{Segment, Stream, is_ended, names_views, next_segment};
+use crate::replication::group::{Ask, Group, Replica, Role, Slot};
 
 /// The comparison of such a member with a complete one.
 pub(crate) struct Compare {
     id: u64,
     source: Slot,
-    /// All chunks before this one are compared.
-    chunk: ChunkIndex,
+    /// Both have the same versions up to here, and list only newer or damaged blocks (rule 72).
+    above: Version,
+    /// Writes above this version began after it did.
+    cut: Version,
     /// What the source holds, and what the member holds.
     streams: [Stream; 2],
 }
@@ -25,9 +27,9 @@ impl Compare {
     }
 
     /// Views have merged, so the lists begin anew (rule V16). Chunks that were equal in each view are still equal.
-    pub(crate) fn repeat_chunk(&mut self, id: u64) {
+    pub(crate) fn repeat_chunk(&mut self, id: u64, chunk: ChunkIndex) {
         self.id = id;
-        self.streams = [Stream::from_chunk(self.chunk), Stream::from_chunk(self.chunk)];
+        self.streams = [Stream::from_chunk(chunk), Stream::from_chunk(chunk)];
     }
 }
 
@@ -37,14 +39,11 @@ impl Group {
         let refusing = self.slots(|replica| replica.health.refuses.is_some());
         let (silent, given_up) = (self.slots(|replica| replica.silent), self.given_up(cx));
         let usable = |replica: &Replica| replica.joined && replica.is_complete() && !replica.behind;
-        let settled = self.is_base_final();
         let complete = self.slots(usable).and(self.readable()).and(self.sources());
         let sources = complete.minus(silent);
-        if let Some(compare) = &self.replicas[target].compare
-            && !sources.contains(compare.source)
-        {
-            self.replicas[target].compare = None;
-        }
+        self.replicas[target]
+            .compare
+            .take_if(|compare| !sources.contains(compare.source));
         if self.replicas[target].compare.is_none() {
             let willing = sources.minus(refusing);
             let Some(source) = willing.iter().chain(sources.iter()).next() else {
@@ -52,76 +51,106 @@ impl Group {
                 let copies = self.replicas.values().any(|replica| !replica.jobs.is_empty());
                 return copies || !complete.minus(given_up).is_empty();
             };
-            let id = self.next_job;
-            self.next_job += 1;
-            // The source may list a block before it gets an acknowledged write of it: such blocks count as lacking.
-            for write in self.io.writes.values() {
-                if write.acknowledged && !write.pending.contains(target) {
-                    self.replicas[target].dirty.insert(write.layer, write.range);
-                }
-            }
-            self.replicas[target].compare = Some(Compare {
-                id,
-                source,
-                chunk: ChunkIndex(0),
-                streams: [Stream::new(), Stream::new()],
-            });
+            self.start_compare(cx, target, source);
         }
-        let replica = &mut self.replicas[target];
-        let compare = replica.compare.as_mut().expect("made above");
-        let mut rotten = Vec::new();
-        let (generation, by_highest) = (cx.holder.generation, cx.limits.resync_by_highest());
-        while replica.dirty.exact_chunks() < cx.limits.lack_chunks_exact_max.max(2) - 1
+        let mut compare = self.replicas[target].compare.take().expect("made above");
+        while self.replicas[target].dirty.has_room()
             && let Some(segment) = next_segment(&mut compare.streams)
         {
-            let (source, own) = (segment.states[0], segment.states[1]);
-            compare.chunk = segment.range.chunk();
-            self.lost.saw(segment.layer, segment.range, source.version);
-            // A higher version of this generation is a write that came after the source was asked. Any other higher
-            // version is a write that nobody was told of, and is replaced (rule 21).
-            if source.content == Content::Damaged && self.lost.intersects(segment.layer, segment.range) {
-                // No member has the block, except perhaps this one.
-                if own.version < source.version {
-                    replica.dirty.insert(segment.layer, segment.range);
-                } else if own.version > source.version || own.content != Content::Damaged {
-                    replica.may_have_lost = true;
-                }
-                continue;
-            }
-            let live = own.version.generation() == generation;
-            let higher = own.version > source.version.max(Version::OF_ORIGIN) && !live && !by_highest;
-            if higher && self.lost.intersects(segment.layer, segment.range) {
-                // The source has an older version of a lost block, and this one may be the newest. It is kept until all
-                // members are compared.
-                for block in blocks_of(segment.range).filter(|block| !self.lost.intersects(segment.layer, *block)) {
-                    replica.dirty.insert(segment.layer, block);
-                }
-                replica.may_have_lost = true;
-            } else if higher && !settled {
-                replica.higher = true;
-            } else if own.version < source.version || higher || own.content == Content::Damaged {
-                replica.dirty.insert(segment.layer, segment.range);
-                if own.content == Content::Damaged {
-                    rotten.push((segment.layer, segment.range));
-                }
+            self.replicas[target].compared = segment.range.chunk();
+            self.note_difference(cx, target, &compare, &segment);
+        }
+        for (slot, stream) in [compare.source, target].into_iter().zip(&mut compare.streams) {
+            if let Some(from) = stream.ask() {
+                let what = Ask::Compare { target, id: compare.id };
+                self.collect(cx, slot, (from, Cursor::END), compare.above, what);
             }
         }
-        let (id, source) = (compare.id, compare.source);
-        let ended = is_ended(&compare.streams);
-        let asks = [(source, compare.streams[0].ask()), (target, compare.streams[1].ask())];
-        if ended {
-            replica.compare = None;
-            replica.stale = false;
+        if is_ended(&compare.streams) {
+            self.replicas[target].stale = false;
             self.touch(cx);
-        }
-        self.tell_damages(cx, target, &rotten);
-        for (slot, from) in asks {
-            if let Some(from) = from {
-                let what = Ask::Compare { target, id };
-                self.collect(cx, slot, (from, Cursor::END), Version::ZERO, what);
-            }
+        } else {
+            self.replicas[target].compare = Some(compare);
         }
         true
+    }
+
+    /// Begins a comparison, or goes on with one that was interrupted.
+    fn start_compare(&mut self, cx: &Context, target: Slot, source: Slot) {
+        let id = self.next_job;
+        self.next_job += 1;
+        // The source may list a block before it gets an acknowledged write of it: such blocks count as lacking.
+        for write in self.io.writes.values() {
+            if write.acknowledged && !write.pending.contains(target) {
+                self.replicas[target].dirty.insert(write.layer, write.range);
+            }
+        }
+        let chunk = self.replicas[target].compared;
+        self.replicas[target].compare = Some(Compare {
+            id,
+            source,
+            above: self.shared_until(cx, target),
+            cut: self.last_version(cx),
+            streams: [Stream::from_chunk(chunk), Stream::from_chunk(chunk)],
+        });
+    }
+
+    /// The version up to which a member that returns has what the others have: its own watermark, unless blocks below
+    /// that may have changed since (rule 72).
+    fn shared_until(&self, cx: &Context, target: Slot) -> Version {
+        let replica = &self.replicas[target];
+        let is_rewritten = cx.flattens()
+            || replica.stable.generation() <= cx.views.lineage.views.rewritten
+            || self.config.origin.loss_accepted;
+        let is_trusted = replica.role == Role::Joining && !replica.has_forgotten;
+        match is_trusted && (!is_rewritten || cx.limits.old_watermark_trusted()) {
+            true if !cx.limits.whole_rejoin() => replica.stable,
+            _ => Version::ZERO,
+        }
+    }
+
+    /// Puts a segment into the member's dirty map, if the member lacks what the source has there.
+    fn note_difference(&mut self, cx: &mut Context, target: Slot, compare: &Compare, segment: &Segment) {
+        let (layer, range, source, mut own) = (segment.layer, segment.range, segment.states[0], segment.states[1]);
+        if own == BlockState::ABSENT && source.version <= compare.above {
+            // Only the source's damage has listed the block. The member has that version.
+            own.version = source.version;
+        }
+        self.lost.saw(layer, range, source.version);
+        let (is_lost, is_settled) = (self.lost.intersects(layer, range), self.is_base_final());
+        let replica = &mut self.replicas[target];
+        if source.content == Content::Damaged && is_lost {
+            // No member has the block, except perhaps this one.
+            if own.version < source.version {
+                replica.dirty.insert(layer, range);
+            } else if own.version > source.version || own.content != Content::Damaged {
+                replica.may_have_lost = true;
+            }
+            return;
+        }
+        // A higher version of this generation is a write that came after the source was asked. Any other higher version
+        // is a write that nobody was told of, and is replaced (rule 21).
+        let is_live = own.version.generation() == cx.holder.generation;
+        let is_higher = own.version > source.version.max(compare.above).max(Version::OF_ORIGIN)
+            && !is_live
+            && !cx.limits.resync_by_highest();
+        let lacks =
+            own.version < source.version && !Group::is_tracked(&self.io.writes, cx, source.version, compare.cut);
+        if is_higher && is_lost {
+            // The source has an older version of a lost block, and this one may be the newest. It is kept until all
+            // members are compared.
+            for block in blocks_of(range).filter(|block| !self.lost.intersects(layer, *block)) {
+                replica.dirty.insert(layer, block);
+            }
+            replica.may_have_lost = true;
+        } else if is_higher && !is_settled {
+            replica.higher = true;
+        } else if lacks || is_higher || own.content == Content::Damaged {
+            replica.dirty.insert(layer, range);
+            if own.content == Content::Damaged {
+                self.tell_damages(cx, target, &[(layer, range)]);
+            }
+        }
     }
 
     /// A page of one of the two lists.
@@ -139,7 +168,7 @@ impl Group {
         self.touch(cx);
     }
 
-    /// This comparison can't continue: it starts anew.
+    /// This comparison can't continue: another one goes on where it was.
     pub(crate) fn compare_lost(&mut self, cx: &mut Context, target: Slot, id: u64) {
         let compare = &mut self.replicas[target].compare;
         compare.take_if(|compare| compare.id == id);

@@ -1,0 +1,72 @@
+//! The part of `chaos model` about the small models that only take random walks.
+
+use std::ops::Range;
+
+use cairn_chaos::model::{rings, watermark};
+use serde_json::{Value, json};
+
+use super::ModelArgs;
+
+/// Walks in which a missing rule must show.
+const HUNT_WALKS: u64 = 1000;
+
+/// Takes a walk for each seed, perhaps without a rule. Returns the first seed that does harm, and the harm.
+type Search<R> = fn(Range<u64>, Option<R>) -> Option<(u64, String)>;
+
+/// Such a model, with rules of type `R`.
+pub(super) struct Walked<R: 'static> {
+    /// Its name for `--scope`.
+    pub(super) scope: &'static str,
+    rules: &'static [(R, &'static str, &'static str)],
+    search: Search<R>,
+    /// It takes one walk for so many that `--walks` asks for.
+    walks_divisor: u64,
+}
+
+/// The rings of vhost-user-blk. Their walks are long.
+pub(super) const RINGS: Walked<rings::Rule> = Walked {
+    scope: "rings",
+    rules: rings::RULES,
+    search: rings::search,
+    walks_divisor: 10,
+};
+
+/// The stable watermark.
+pub(super) const WATERMARK: Walked<watermark::Rule> = Walked {
+    scope: "watermark",
+    rules: watermark::RULES,
+    search: watermark::search,
+    walks_divisor: 1,
+};
+
+impl<R: Copy> Walked<R> {
+    pub(super) fn list(&self) {
+        super::list_rules(self.scope, self.rules);
+    }
+
+    /// Tells what goes wrong without a rule. Returns whether something does; `None` if this model has no such rule.
+    pub(super) fn without(&self, args: &ModelArgs, name: &str) -> Option<bool> {
+        let (rule, _, left_out) = self.rules.iter().find(|(_, known, _)| *known == name)?;
+        let harm = (self.search)(args.seed..args.seed.saturating_add(HUNT_WALKS), Some(*rule)).map(|(_, harm)| harm);
+        match args.json {
+            true => println!(
+                "{}",
+                json!({ "without": name, "found": harm.is_some(), "story": [harm] })
+            ),
+            false => println!("if {left_out}: {}", harm.as_deref().unwrap_or("nothing goes wrong")),
+        }
+        Some(harm.is_some())
+    }
+
+    /// Takes random walks with all rules, then without each one. Returns whether all is as it must be.
+    pub(super) fn check(&self, args: &ModelArgs) -> (bool, Value) {
+        let walks = args.walks.div_ceil(self.walks_divisor);
+        let find = |walks, without| {
+            let (seed, harm) = (self.search)(args.seed..args.seed.saturating_add(walks), without)?;
+            Some((seed, format!("walk {seed}: {harm}")))
+        };
+        let hunts = self.rules.iter();
+        let hunts = hunts.map(|(rule, name, _)| (*name, find(HUNT_WALKS, Some(*rule)).map(|found| found.1)));
+        super::report_walks(args, self.scope, walks, find(walks, None), hunts.collect())
+    }
+}

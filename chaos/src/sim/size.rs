@@ -1,0 +1,274 @@
+//! Seeds about size (promises 6 to 8). The volume has hundreds of times more index than its devices have memory for,
+//! and far more writes than their lists of changes reach. One fault comes at a time, so that its costs can be counted:
+//! in frames and in reads of devices, never in time.
+
+use std::time::Duration;
+
+use super::guest::Plan;
+use super::nemesis::FaultKind;
+use super::network::NetworkOptions;
+use super::options::{Options, VolumeOptions};
+use super::process::Process;
+use super::world::{SessionPhase, World};
+use crate::checker::history::Broken;
+use crate::rng::Rng;
+
+/// Blocks that the volume holds, each in an index page of its own.
+const HELD: u64 = 600;
+/// From one of them to the next.
+const STRIDE_BLOCKS: u64 = 4099;
+/// Blocks that are written before a fault, or while a node is away.
+const WRITTEN: u64 = 150;
+/// Faults of a seed.
+const ROUNDS: u32 = 3;
+/// Operations at once.
+const DEPTH: usize = 8;
+
+/// Frames that may arrive anywhere from an attach to its first answer.
+const FIRST_ANSWER_FRAMES_MAX: u64 = 200;
+/// Reads of one device in that time, those of the comparison beside it included.
+const FIRST_ANSWER_READS_MAX: u64 = 100;
+/// Virtual time in which a step must end.
+const STEP_BOUND: Duration = Duration::from_secs(120);
+/// For how long a node is away, or a holder is frozen: longer than all patience.
+const ABSENCE: Duration = Duration::from_secs(30);
+
+const FIRST_IO: &str = "the first I/O does not wait for the past";
+const CATCHING_UP: &str = "catching up costs what was missed";
+const NO_EJECTION: &str = "a member that works is not ejected";
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Fault {
+    /// The volume is closed and opened.
+    Reopened,
+    ExportKilled,
+    /// All nodes and the client lose their power.
+    PowerCut,
+    /// A node is ejected, and returns.
+    NodeAway,
+    /// A node misses writes, and the client is killed before it has ejected the node.
+    NodeAwayThenExport {
+        returns: bool,
+    },
+    /// The client does not run for a while.
+    HolderFrozen,
+    /// All disks are slow during an attach, and for a while after it.
+    AllSlow,
+    /// One disk stands still for two seconds during an attach.
+    OneLate,
+}
+
+const FAULTS: [Fault; 9] = [
+    Fault::Reopened,
+    Fault::ExportKilled,
+    Fault::PowerCut,
+    Fault::NodeAway,
+    Fault::NodeAwayThenExport { returns: true },
+    Fault::NodeAwayThenExport { returns: false },
+    Fault::HolderFrozen,
+    Fault::AllSlow,
+    Fault::OneLate,
+];
+
+const CLIENT: Process = Process::Client(0);
+
+impl Options {
+    /// Whether this is one of the ordinary seeds that are about size.
+    pub(super) fn draws_size(&self) -> bool {
+        self.seed % 50 == 49
+    }
+
+    /// A seed about size.
+    pub fn at_size(seed: u64) -> Options {
+        let mut options = Options::of_seed(seed);
+        (options.size, options.tiny_limits, options.model_store) = (true, true, false);
+        (options.nodes, options.late_nodes, options.racks, options.clients) = (3, 0, 0, 1);
+        (options.lonely, options.loss, options.race, options.rot) = (false, false, false, false);
+        (options.names, options.rebuild_after) = (false, Duration::from_secs(600));
+        options.faults.weights = [0; FaultKind::COUNT];
+        options.network = NetworkOptions::calm(Duration::from_micros(100));
+        // A device that reads much faster than it flushes would get far with the comparison during the seal alone.
+        (options.disk.latency, options.disk.flush_latency) = (Duration::from_millis(2), Duration::from_millis(1));
+        options.volumes = vec![VolumeOptions {
+            bytes: (HELD * STRIDE_BLOCKS * 4096).next_multiple_of(1 << 20),
+            regions: (0..HELD).map(|block| (block * STRIDE_BLOCKS, 1)).collect(),
+            copies: 3,
+            write_quorum: 2,
+            min_copies_one: false,
+            ..options.volumes[0].clone()
+        }];
+        options
+    }
+}
+
+impl World {
+    /// Takes the place of the load with faults.
+    pub(super) fn load_at_size(&mut self) -> Result<(), Broken> {
+        let rng = &mut Rng::stream(self.options.seed, "size");
+        let mut session = self.open(0, 0)?;
+        self.write_blocks(session, 0..HELD)?;
+        for _ in 0..ROUNDS {
+            self.become_equal(session)?;
+            let (fault, node) = (*rng.pick(&FAULTS), rng.below(3) as u8);
+            let now = self.now();
+            self.trace
+                .event(now, &[70], format_args!("fault: {fault:?}, node {node}"));
+            *self.faulting.counts.entry("size").or_default() += 1;
+            let first = rng.below(HELD - WRITTEN);
+            let epoch = self.epoch()?;
+            session = self.suffer(session, fault, node, first..first + WRITTEN)?;
+            self.become_equal(session)?;
+            let was_stopped = matches!(fault, Fault::NodeAway | Fault::NodeAwayThenExport { .. });
+            // An ejection, a join and an admission.
+            let changes = self.epoch()? - epoch;
+            if changes > if was_stopped { 3 } else { 0 } {
+                return Err(self.broken(NO_EJECTION, format!("{fault:?} has cost {changes} changes of members")));
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes these blocks around a fault. Returns the session that has the volume then.
+    fn suffer(
+        &mut self,
+        session: usize,
+        fault: Fault,
+        node: u8,
+        blocks: std::ops::Range<u64>,
+    ) -> Result<usize, Broken> {
+        let nodes = || (0..3).map(Process::Node);
+        if matches!(fault, Fault::NodeAway | Fault::NodeAwayThenExport { .. }) {
+            self.kill(Process::Node(node), false);
+        }
+        self.write_blocks(session, blocks.clone())?;
+        // It stays open, on some members or on none.
+        self.submit(session, Plan::write(blocks.start * STRIDE_BLOCKS, 1))?;
+        self.collect_network();
+        match fault {
+            Fault::NodeAway => {
+                self.pass(ABSENCE)?;
+                return self.catch_up(session, node).map(|()| session);
+            }
+            Fault::HolderFrozen => {
+                self.pass(Duration::from_millis(2))?;
+                self.slots.get_mut(&CLIENT).expect("it runs").frozen += 1;
+                self.pass(ABSENCE)?;
+                self.slots.get_mut(&CLIENT).expect("it runs").frozen -= 1;
+                return self.thaw(CLIENT).map(|()| session);
+            }
+            Fault::Reopened => {
+                self.close(session)?;
+                self.finish(session)?;
+            }
+            Fault::PowerCut => nodes().chain([CLIENT]).for_each(|process| self.kill(process, true)),
+            _ => self.kill(CLIENT, false),
+        }
+        let stays_away =
+            |process| fault == Fault::NodeAwayThenExport { returns: false } && process == Process::Node(node);
+        for process in nodes().chain([CLIENT]).filter(|process| !stays_away(*process)) {
+            self.start(process)?;
+        }
+        // Devices open, and old read grants run out.
+        self.pass(Duration::from_secs(5))?;
+        let session = self.attach_under(fault, node, blocks.end - 1)?;
+        self.start(Process::Node(node))?;
+        Ok(session)
+    }
+
+    /// Attaches the volume by reading a block, and counts what that costs.
+    fn attach_under(&mut self, fault: Fault, node: u8, block: u64) -> Result<usize, Broken> {
+        let (frames, reads) = (self.net.counts.frames, self.disks.iter().map(|disk| disk.reads));
+        let reads: Vec<u64> = reads.collect();
+        if fault == Fault::AllSlow {
+            self.disks.iter_mut().for_each(|disk| disk.slow(true));
+        }
+        let session = self.open(0, 0)?;
+        self.finish(session)?;
+        // Only a write attaches at once: the first reads of a guest may be probes.
+        self.submit(session, Plan::write(block * STRIDE_BLOCKS + 1, 1))?;
+        self.submit(session, Plan::read(block * STRIDE_BLOCKS, 1))?;
+        self.collect_network();
+        if fault == Fault::OneLate {
+            self.disks[usize::from(node)].stuck(true);
+            self.pass(Duration::from_secs(2))?;
+            let tokens = self.disks[usize::from(node)].stuck(false);
+            self.unstick(node, tokens);
+        }
+        self.finish(session)?;
+        let frames = self.net.counts.frames - frames;
+        let reads = self.disks.iter().zip(reads).map(|(disk, before)| disk.reads - before);
+        let reads = reads.max().unwrap_or_default();
+        if frames > FIRST_ANSWER_FRAMES_MAX || reads > FIRST_ANSWER_READS_MAX {
+            let words = format!("after {fault:?} it took {frames} frames, and {reads} reads of one device");
+            return Err(self.broken(FIRST_IO, words));
+        }
+        if fault == Fault::AllSlow {
+            self.write_blocks(session, 0..WRITTEN)?;
+            self.disks.iter_mut().for_each(|disk| disk.slow(false));
+        }
+        Ok(session)
+    }
+
+    /// Starts a node that has missed [`WRITTEN`] blocks, and counts what it costs until the node is in sync.
+    fn catch_up(&mut self, session: usize, node: u8) -> Result<(), Broken> {
+        let before = self.net.counts;
+        self.start(Process::Node(node))?;
+        self.become_equal(session)?;
+        let after = self.net.counts;
+        let copies = after.copies + after.fetched - before.copies - before.fetched;
+        let listed = after.listed - before.listed;
+        // Its watermark is that of its last checkpoint. So the writes of the fault before may be listed too, twice.
+        if copies > WRITTEN * 11 / 10 || listed > WRITTEN * 4 {
+            let words = format!("{WRITTEN} blocks of {HELD} were missed; {copies} were copied, and {listed} listed");
+            return Err(self.broken(CATCHING_UP, words));
+        }
+        Ok(())
+    }
+
+    fn write_blocks(&mut self, session: usize, blocks: std::ops::Range<u64>) -> Result<(), Broken> {
+        self.finish(session)?;
+        for block in blocks {
+            let has_room = |world: &mut World| world.sessions[session].guest.in_flight.len() < DEPTH;
+            self.reach_in_time("a write ends", has_room)?;
+            self.submit(session, Plan::write(block * STRIDE_BLOCKS, 1))?;
+            self.collect_network();
+        }
+        self.finish(session)
+    }
+
+    /// Waits until all three members are in sync and equal, and their devices have had time for a checkpoint.
+    fn become_equal(&mut self, session: usize) -> Result<(), Broken> {
+        self.reach_in_time("all members become equal", |world| {
+            let is_in_sync = |group: &&cairn_meta::state::model::Group| group.in_sync.len() == 3;
+            let groups = world.newest_groups();
+            world.sessions[session].phase == SessionPhase::Open
+                && world.all_is_well()
+                && groups.is_some_and(|groups| groups.values().all(is_in_sync))
+        })?;
+        // Only a write tells the watermark.
+        self.write_blocks(session, 0..1)?;
+        self.pass(Duration::from_secs(15))
+    }
+
+    /// Waits until a session is open or closed, and its operations have ended.
+    fn finish(&mut self, session: usize) -> Result<(), Broken> {
+        self.reach_in_time("all operations end", |world| {
+            let session = &world.sessions[session];
+            matches!(session.phase, SessionPhase::Open | SessionPhase::Over) && session.guest.in_flight.is_empty()
+        })
+    }
+
+    fn reach_in_time(&mut self, what: &str, is_done: impl FnMut(&mut World) -> bool) -> Result<(), Broken> {
+        match self.run_until(STEP_BOUND, is_done)? {
+            true => Ok(()),
+            false => Err(self.broken("a large volume gets well", format!("it never happened that {what}"))),
+        }
+    }
+
+    /// The epoch of the volume's only group.
+    fn epoch(&mut self) -> Result<u64, Broken> {
+        self.reach_in_time("all metadata servers run", |world| world.newest_groups().is_some())?;
+        let groups = self.newest_groups().unwrap_or_default();
+        Ok(groups.values().map(|group| group.epoch.0).sum())
+    }
+}

@@ -1,0 +1,87 @@
+//! Content that was read, and is written again under a new version: by a write-back (rule 70), or to undo a refused
+//! write (rule 40).
+
+use bytes::Bytes;
+
+use super::flatten::{covered, of_origin, within_origin};
+use super::write::block_of;
+use crate::block::{BlockState, Content};
+use crate::buffer::BlockBuf;
+use crate::checksum::Checksum;
+use crate::limits::BLOCK_BYTES;
+use crate::message::WriteData;
+use crate::replication::attachment::context::Context;
+use crate::replication::lineage::OriginBlocks;
+use crate::units::BlockRange;
+
+/// Runs of content, each for one write. `None` stands where nothing was ever written.
+///
+/// In a clone such a run is read from the origin first. A discard would not do: flattening would leave it absent.
+#[derive(Default)]
+pub(super) struct OldContent {
+    parts: Vec<(BlockRange, Option<WriteData>)>,
+}
+
+impl OldContent {
+    /// Adds the blocks of a range, none of them damaged. `bytes` has the content of those that are data.
+    pub(super) fn add(&mut self, range: BlockRange, blocks: &[BlockState], bytes: &[Bytes]) {
+        let kind = |block: &BlockState| (std::mem::discriminant(&block.content), *block == BlockState::ABSENT);
+        let (mut start, mut data_before) = (range.start(), 0);
+        for run in blocks.chunk_by(|a, b| kind(a) == kind(b)) {
+            let data = match run[0].content {
+                Content::Absent => WriteData::Discard,
+                Content::Zero => WriteData::Zero,
+                Content::Data(_) | Content::Damaged => {
+                    let mut buffer = BlockBuf::zeroed(run.len());
+                    for place in buffer.chunks_exact_mut(BLOCK_BYTES) {
+                        place.copy_from_slice(&block_of(bytes, data_before).expect("as many as the states say"));
+                        data_before += 1;
+                    }
+                    WriteData::Data {
+                        bytes: buffer.freeze(),
+                        checksums: run.iter().map(checksum_of).collect(),
+                    }
+                }
+            };
+            let part = BlockRange::new(range.chunk(), start, run.len() as u32).expect("a part of a range");
+            self.parts
+                .push((part, Some(data).filter(|_| run[0] != BlockState::ABSENT)));
+            start = part.end();
+        }
+    }
+
+    /// The next blocks that must be read from the origin.
+    pub(super) fn wanted(&self, cx: &Context) -> Option<BlockRange> {
+        let mut unwritten = self.parts.iter().filter(|(_, data)| data.is_none());
+        unwritten.find_map(|(range, _)| within_origin(cx, *range))
+    }
+
+    /// Takes what the origin has at the start of a range that was [wanted](Self::wanted).
+    pub(super) fn take_origin(&mut self, wanted: BlockRange, blocks: OriginBlocks) {
+        let place = self.parts.iter().position(|(part, _)| part.overlaps(&wanted));
+        let (part, _) = self.parts.swap_remove(place.expect("it was wanted"));
+        let range = covered(part, &blocks);
+        let rest = BlockRange::new(part.chunk(), range.end(), part.end() - range.end());
+        self.parts.extend(rest.map(|rest| (rest, None)));
+        match blocks {
+            OriginBlocks::Zeroes(_) => self.parts.push((range, Some(WriteData::Zero))),
+            OriginBlocks::Read(read) => {
+                let blocks: Vec<BlockState> = read.blocks.iter().map(of_origin).collect();
+                self.add(range, &blocks, &read.bytes);
+            }
+        }
+    }
+
+    /// The writes, once nothing is wanted of the origin.
+    pub(super) fn into_writes(self) -> impl ExactSizeIterator<Item = (BlockRange, WriteData)> {
+        let write = |(range, data): (BlockRange, Option<WriteData>)| (range, data.unwrap_or(WriteData::Discard));
+        self.parts.into_iter().map(write)
+    }
+}
+
+fn checksum_of(block: &BlockState) -> Checksum {
+    match block.content {
+        Content::Data(checksum) => checksum,
+        _ => unreachable!("damaged blocks are not written again"),
+    }
+}

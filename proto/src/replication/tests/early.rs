@@ -1,0 +1,227 @@
+//! Stories of early I/O (rules 69 to 71), and of patience with members that work (rule 73).
+
+use std::time::Duration;
+
+use super::stories::{attached, is_served, range};
+use super::usual;
+use super::world::World;
+use crate::ids::ChunkIndex;
+use crate::message::Message;
+use crate::replication::{Notice, ReplicationLimits};
+use crate::units::BlockRange;
+
+/// Lets all arrive that is under way, for so many milliseconds.
+fn wait(world: &mut World, ms: u64) {
+    for _ in 0..ms / 10 {
+        while world.deliver_any() {}
+        world.pass(Duration::from_millis(10));
+    }
+}
+
+/// Another holder takes over, and reaches these devices.
+fn take_over(world: &mut World, devices: &[usize]) -> usize {
+    world.abandon(world.holders.len() - 1);
+    let h = world.attach();
+    devices.iter().for_each(|d| world.connect(h, *d));
+    h
+}
+
+fn complete(world: &mut World, h: usize, range: BlockRange, write: bool) {
+    assert!(world.submit(h, range, write));
+    world.run_until("the operation has ended", |world| world.is_idle(h));
+}
+
+/// Messages that arrive at devices from an attach to its first answer, after member 2 has missed so many writes.
+fn messages_until_the_first_read(limits: ReplicationLimits, missed: u32) -> u64 {
+    let mut world = attached(limits);
+    world.meta.down = true;
+    world.disconnect(0, 2);
+    (0..missed).for_each(|block| complete(&mut world, 0, range(block * 2, 1), true));
+    wait(&mut world, 2000);
+    let h = take_over(&mut world, &[0, 1, 2]);
+    world.arrived.clear();
+    complete(&mut world, h, range(missed * 2 - 2, 1), false);
+    let messages = world.arrived.values().sum();
+    world.run_until("compared", |world| world.is_complete(h));
+    assert_eq!(world.devices[2].blocks.len(), missed as usize);
+    world.history.check().unwrap();
+    messages
+}
+
+fn the_first_read_does_not_wait_for_the_past(limits: ReplicationLimits) {
+    let messages = messages_until_the_first_read(limits, 500);
+    assert!(messages < 80, "{messages} messages");
+}
+
+/// Member 2 alone has a write that nobody was told of. No holder can eject anybody.
+fn what_an_early_read_has_returned_stays(limits: ReplicationLimits) {
+    let mut world = attached(limits);
+    complete(&mut world, 0, range(0, 1), true);
+    while world.deliver_any() {}
+    world.submit(0, range(0, 1), true);
+    while world.deliver_to(0, 2) {}
+    (0..3).for_each(|d| world.disconnect(0, d));
+    world.meta.down = true;
+    for devices in [[1, 2], [0, 1], [0, 2]] {
+        let h = take_over(&mut world, &devices);
+        complete(&mut world, h, range(0, 1), false);
+        assert!(!is_served(&world, h));
+    }
+    world.history.check().unwrap();
+}
+
+/// Members 0 and 1 have a write. The next holder hears member 2 at once, and member 0 late.
+fn an_early_read_waits_for_enough_members(limits: ReplicationLimits) {
+    let mut world = attached(limits);
+    world.meta.down = true;
+    world.disconnect(0, 2);
+    complete(&mut world, 0, range(0, 1), true);
+    let h = take_over(&mut world, &[0, 2]);
+    // The comparison gets no further than this.
+    world.catch(h, [0], |message| matches!(message, Message::Collect(_)));
+    world.frozen = Some(0);
+    world.submit(h, range(0, 1), false);
+    wait(&mut world, 3000);
+    world.frozen = None;
+    world.run_until("read", |world| world.is_idle(h));
+    world.history.check().unwrap();
+}
+
+/// Members 0 and 2 have a write. An early write replaces it on member 0, and never reaches member 1.
+fn nobody_is_ejected_while_an_open_write_hides_what_a_member_lacks(limits: ReplicationLimits) {
+    let mut world = attached(limits);
+    world.disconnect(0, 1);
+    complete(&mut world, 0, range(0, 1), true);
+    world.crash(2);
+    let h = take_over(&mut world, &[0, 1, 2]);
+    let is_list = |message: &Message| matches!(message, Message::Collect(list) if list.group.0 == 0);
+    let list = loop {
+        world.run_until("asked", |world| !world.addressed(h).is_empty());
+        let sent = &mut world.holders[h].links[0].to_device;
+        if let Some(at) = sent.iter().position(|(_, message)| is_list(message)) {
+            break sent.remove(at).unwrap();
+        }
+        world.deliver_any();
+    };
+    world.submit(h, range(0, 1), true);
+    world.catch(h, [1], |message| matches!(message, Message::Write(_)));
+    while world.deliver_any() {}
+    world.holders[h].links[0].to_device.push_back(list);
+    world.run_until("ejected", |world| world.meta.configs[0].in_sync.len() == 2);
+    assert_eq!(world.devices[1].blocks.len(), 1, "member 1 has one of the two writes");
+}
+
+/// Member 2 answers the lists of the comparison only after 5 s, and takes writes all the time.
+fn a_member_that_works_is_not_skipped(limits: ReplicationLimits) {
+    let mut world = attached(limits);
+    let h = take_over(&mut world, &[0, 1, 2]);
+    let mut lists = Vec::new();
+    for step in 0..700 {
+        if step % 10 == 0 && world.is_idle(h) {
+            world.submit(h, BlockRange::new(ChunkIndex(step % 2), 0, 1).unwrap(), true);
+        }
+        loop {
+            let sent = &mut world.holders[h].links[2].to_device;
+            while let Some(at) = sent.iter().position(|sent| matches!(sent.1, Message::Collect(_))) {
+                lists.extend(sent.remove(at));
+            }
+            if !world.deliver_any() {
+                break;
+            }
+        }
+        world.pass(Duration::from_millis(10));
+    }
+    assert!(world.results["written"] > 40, "{:?}", world.results);
+    world.holders[h].links[2].to_device.extend(lists);
+    world.run_until("compared", |world| world.is_complete(h));
+    assert!(world.meta.configs.iter().all(|config| config.epoch.0 == 1));
+}
+
+/// A member owes an answer, and the holder's process is stopped for a minute.
+fn a_pause_of_the_holder_counts_against_nobody(limits: ReplicationLimits) {
+    let mut world = attached(limits);
+    world.frozen = Some(2);
+    world.submit(0, range(0, 1), true);
+    world.run_slowly_until("written", Duration::from_millis(1), |world| world.is_idle(0));
+    wait(&mut world, 300);
+    world.pass(Duration::from_secs(60));
+    wait(&mut world, 100);
+    assert!(world.meta.configs.iter().all(|config| config.epoch.0 == 1));
+    world.run_until("it is ejected in the end", |world| {
+        world.meta.configs[0].in_sync.len() == 2
+    });
+}
+
+#[test]
+fn the_first_read_after_a_long_absence_costs_few_messages() {
+    the_first_read_does_not_wait_for_the_past(usual());
+}
+
+#[test]
+fn an_early_read_is_never_taken_back() {
+    what_an_early_read_has_returned_stays(usual());
+}
+
+#[test]
+fn an_early_read_finds_what_was_acknowledged() {
+    an_early_read_waits_for_enough_members(usual());
+}
+
+#[test]
+fn an_open_write_counts_in_a_comparison() {
+    nobody_is_ejected_while_an_open_write_hides_what_a_member_lacks(usual());
+}
+
+#[test]
+fn progress_counts_and_not_the_time_to_the_end() {
+    a_member_that_works_is_not_skipped(usual());
+}
+
+#[test]
+fn time_in_which_the_holder_did_not_run_does_not_count() {
+    a_pause_of_the_holder_counts_against_nobody(usual());
+}
+
+#[test]
+fn early_reads_write_back_only_what_members_disagree_on() {
+    let mut world = attached(usual());
+    complete(&mut world, 0, range(0, 4), true);
+    while world.deliver_any() {}
+    world.disconnect(0, 2);
+    complete(&mut world, 0, range(1, 1), true);
+    let h = take_over(&mut world, &[0, 1, 2]);
+    let is_list = |message: &Message| matches!(message, Message::Collect(list) if list.group.0 == 0);
+    world.catch(h, [0], is_list);
+    for _ in 0..2 {
+        complete(&mut world, h, range(0, 8), false);
+        assert_eq!(world.status(h)[0].written_back_blocks, 1);
+    }
+    let told = world
+        .notices
+        .iter()
+        .filter(|notice| matches!(notice, Notice::WritesBack { .. }));
+    assert_eq!(told.count(), 1);
+    world.history.check().unwrap();
+}
+
+#[cfg(feature = "canary")]
+#[test]
+fn each_planted_bug_is_found() {
+    use crate::planted::Planted;
+
+    let stories: [(fn(ReplicationLimits), Planted); 6] = [
+        (the_first_read_does_not_wait_for_the_past, Planted::NoEarlyIo),
+        (what_an_early_read_has_returned_stays, Planted::NoWriteBack),
+        (an_early_read_waits_for_enough_members, Planted::EarlyReadOfOne),
+        (
+            nobody_is_ejected_while_an_open_write_hides_what_a_member_lacks,
+            Planted::OpenWriteNotCompared,
+        ),
+        (a_member_that_works_is_not_skipped, Planted::Impatient),
+        (a_pause_of_the_holder_counts_against_nobody, Planted::Impatient),
+    ];
+    for (story, planted) in stories {
+        let is_found = std::panic::catch_unwind(|| story(ReplicationLimits { planted, ..usual() })).is_err();
+        assert!(is_found, "{planted:?}");
+    }
+}

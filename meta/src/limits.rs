@@ -191,6 +191,12 @@ pub const SILENCE_NOTED_MS: (u64, u64) = (10_000, 10_000);
 pub const ATTACHMENT_REPORTS_MAX: usize = 64;
 /// Members of a group in one report at the most.
 pub const REPORTED_MEMBERS_MAX: usize = 16;
+/// A guest counts as waiting for so long after the last report of its wait.
+pub const WAIT_SILENCE_MS: u64 = 5000;
+/// Guests whose waits get an event of their own at a time; one more event counts the others.
+pub const WAIT_EVENTS_MAX: usize = 8;
+/// The shortest time between two such lots of events.
+pub const WAIT_EVENTS_PAUSE_MS: u64 = 10_000;
 /// Attachments of which the leader keeps what was reported, at the most.
 pub const ATTACHMENTS_HEARD_MAX: usize = VOLUMES_MAX;
 /// Attachments in one heartbeat of a node at the most.

@@ -11,12 +11,11 @@ use cairn_wire::metrics::HttpPort;
 use crate::driver::DriverLimits;
 use crate::host::BackgroundConfig;
 use crate::host::limits::HostLimits;
+use crate::process::memory;
 use crate::store::StoreLimits;
 
 /// Devices of one node at the most.
 pub const DEVICES_MAX: usize = 64;
-/// Bytes of index that the stores of all devices of a node keep in memory at the most, unless told otherwise.
-const INDEX_BYTES: usize = 64 << 20;
 
 /// One storage node.
 #[derive(Clone, Debug)]
@@ -39,6 +38,8 @@ pub struct NodeConfig {
     pub metrics_listen: Option<HttpPort>,
     /// What its devices do when nobody asks. The wall clock is the machine's, whatever it says here.
     pub background: BackgroundConfig,
+    /// For the indexes and the lists of recent changes of all its devices: see [`memory`].
+    pub memory: ByteSize,
     /// Bounds, for tests and unusual machines.
     pub limits: NodeLimits,
 }
@@ -85,9 +86,8 @@ pub struct NodeLimits {
     pub retry_interval: Duration,
     /// Of each device's host.
     pub host: HostLimits,
-    /// Of each device's store. `index_memory_max` is lowered so that all devices together keep a bounded part of
-    /// their index in memory, `takes_room` and `zero_ahead` are set for files and cleared for
-    /// block devices.
+    /// Of each device's store. Its memory comes from [`NodeConfig::memory`]. `takes_room` and `zero_ahead` are set for
+    /// files and cleared for block devices.
     pub store: StoreLimits,
     /// Of each device's driver.
     pub driver: DriverLimits,
@@ -104,14 +104,15 @@ impl Default for NodeLimits {
     }
 }
 
-impl NodeLimits {
-    /// For one of so many devices.
-    pub(crate) fn store_of(&self, devices: usize, is_block_device: bool) -> StoreLimits {
-        StoreLimits {
-            index_memory_max: self.store.index_memory_max.min(INDEX_BYTES / devices.max(1)),
+impl NodeConfig {
+    /// For one of its devices, until the node shares its memory by how busy they are.
+    pub(crate) fn store_limits(&self, is_block_device: bool) -> StoreLimits {
+        let mut limits = StoreLimits {
             takes_room: !is_block_device,
             zero_ahead: !is_block_device,
-            ..self.store.clone()
-        }
+            ..self.limits.store.clone()
+        };
+        limits.set_memory(memory::even_share(self.memory, self.devices.len()));
+        limits
     }
 }

@@ -413,6 +413,11 @@ fn report_of(device: &Device, disks: &Disks) -> Option<v1::DeviceHeartbeat> {
         hardware: disks.hardware(&id_of(device)?),
         write_cache: write_cache(device.write_cache).into(),
         scrub: Some(wire_scrub(&status.scrub)),
+        memory: Some(v1::DeviceMemory {
+            used_bytes: status.memory.used_bytes,
+            limit_bytes: status.memory.limit_bytes,
+            hits_per_mille: device.load.hits_per_mille(),
+        }),
     };
     let mut end = report.trouble.len().min(TROUBLE_BYTES_MAX);
     while !report.trouble.is_char_boundary(end) {
@@ -471,6 +476,7 @@ fn wire_scrub(scrub: &ScrubStatus) -> v1::DeviceScrub {
         damaged_blocks: scrub.damaged_blocks,
         damaged_metadata: scrub.damaged_metadata,
         moved_blocks: scrub.moved_blocks,
+        overdue: scrub.is_overdue,
     }
 }
 
@@ -519,6 +525,7 @@ mod tests {
             opened: None,
             trouble: trouble.map(str::to_string),
             last_status: Some(last_status),
+            load: Default::default(),
             silent_since: None,
         }
     }
@@ -545,6 +552,7 @@ mod tests {
             held: vec![Holder { volume, generation }],
             damaged_volumes: vec![volume],
             scrub: ScrubStatus::default(),
+            memory: Default::default(),
         }
     }
 

@@ -5,6 +5,7 @@ pub(crate) mod device;
 mod error;
 pub mod format;
 mod late;
+pub mod memory;
 mod reload;
 
 use std::future::Future;
@@ -144,6 +145,7 @@ impl Node {
             }
             self.set_aside_failed();
             reporter.report(&mut self.devices).await;
+            memory::share_out(self.config.memory, self.places().len(), &mut self.devices);
             let pause = if self.devices.iter().any(Device::is_opening) {
                 OPENING_PAUSE
             } else {
@@ -220,6 +222,7 @@ fn check(config: &NodeConfig) -> Result<(), NodeError> {
             config.devices.len()
         ));
     }
+    memory::check(config.memory, config.devices.len(), memory::of_host()).map_err(NodeError::Config)?;
     if config.meta.endpoints().is_empty() {
         return refuse("no metadata server is given: give the address of at least one".to_string());
     }

@@ -150,6 +150,7 @@ impl Cluster {
                 Action::Disconnect { .. } => self.failed = Some("a node was given up".to_string()),
                 Action::Closed { .. }
                 | Action::Report(_)
+                | Action::Waits(_)
                 | Action::Answer(_)
                 | Action::Incarnation(_)
                 | Action::Notice { .. }

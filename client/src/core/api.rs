@@ -215,6 +215,8 @@ pub enum Action {
     },
     /// Tell meta how volumes are: at most 64 of them. It is answered with [`Event::Advice`], or not at all.
     Report(Vec<AttachmentReport>),
+    /// Tell meta of guests that wait for long, or no longer. Nothing comes back.
+    Waits(Vec<WaitReport>),
     /// Answer an [`Event::Task`] without delay. The answer may be lost.
     Answer(TaskAnswer),
     /// Something that a log should have.
@@ -537,8 +539,43 @@ pub struct AttachmentReport {
     pub is_repair_worker: bool,
     /// How far the flattening of a clone is.
     pub flattened_bytes: u64,
+    /// For each group, how much of its comparison is done, in percent.
+    pub compared_percents: Vec<u8>,
     /// All of its groups.
     pub groups: Vec<GroupStatus>,
+}
+
+/// A guest's oldest open operation, for meta.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct WaitReport {
+    /// Of which volume.
+    pub id: VolumeId,
+    /// Its age.
+    pub waited: std::time::Duration,
+    /// What it waits for; `None` when the wait that was reported has ended.
+    pub reason: Option<WaitReason>,
+}
+
+/// What a guest waits for.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum WaitReason {
+    /// The right to use the volume.
+    Attachment,
+    /// The key of an encrypted volume.
+    Key,
+    /// Too few replicas are within reach.
+    Replicas,
+    /// The replicas are compared, or made equal.
+    Comparison {
+        /// How much of it is done.
+        percent: u8,
+    },
+    /// A change of a group's members.
+    Metadata,
+    /// Answers of devices that are within reach.
+    Devices,
+    /// A snapshot, or the origin of a clone.
+    Origin,
 }
 
 /// What meta says to the holder of a volume.

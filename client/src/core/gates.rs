@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use cairn_proto::guests::{Ruling, Verdict};
 use cairn_proto::ids::{ClaimNumber, Generation, GuestName, GuestTurn, VolumeId};
 use cairn_proto::planted::Planted;
+use cairn_proto::time::Time;
 use cairn_proto::timers::Timers;
 
 use super::ClientCore;
@@ -38,6 +39,12 @@ struct Entry {
 }
 
 impl Gates {
+    /// The volumes with operations that wait at their gates, and since when.
+    pub(super) fn waiting(&self) -> impl Iterator<Item = (VolumeId, Time)> {
+        let gates = self.by_id.iter();
+        gates.filter_map(|(id, entry)| Some((*id, entry.gate.waits_since()?)))
+    }
+
     /// A guest's write has ended.
     pub(super) fn written(&mut self, id: VolumeId, session: SessionId) {
         let entry = self.by_id.get_mut(&id).expect("a gate outlives its writes");
@@ -121,7 +128,10 @@ impl ClientCore {
         entry.handle = Some(handle);
         match entry.gate.submit(self.now, session, need, (handle, op, request)) {
             Some(request) => self.start_request(session, need, request),
-            None => self.gates.touched.extend([id]),
+            None => {
+                self.gates.touched.insert(id);
+                self.watch_waits();
+            }
         }
     }
 

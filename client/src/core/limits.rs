@@ -126,3 +126,10 @@ pub const ROTATION_PATIENCE: Duration = Duration::from_secs(2);
 
 /// How often a holder reports again while a recovery lasts. Another recovery may have begun unnoticed.
 pub const HOLDING_INTERVAL: Duration = Duration::from_secs(20);
+
+/// How soon meta hears that a group is compared. Groups that end together share the report.
+pub const REPORT_SOON: Duration = Duration::from_millis(50);
+/// A guest that has waited for so long is reported to meta (promise 9).
+pub const WAIT_REPORTED_AFTER: Duration = Duration::from_secs(5);
+/// How often that is repeated.
+pub const WAIT_REPORT_INTERVAL: Duration = Duration::from_secs(1);

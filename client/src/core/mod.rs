@@ -3,7 +3,7 @@
 //! Reading order: [`api`] (the seam to the driver), this file (where events go), `attachment` (what is asked of meta),
 //! `link` (connections), `probe` and `probing` (reads beside another holder), `pace` (of copies), `volume` and `device`
 //! (state), `keys` (capabilities and rotation), `recovery` (lost metadata), `gates` (which guest is served),
-//! `tasks` (snapshots of a held volume).
+//! `tasks` (snapshots of a held volume), `waits` (guests that wait for long).
 //! `snapshot` reads snapshots and the origins of clones.
 
 pub mod api;
@@ -24,6 +24,7 @@ mod report;
 mod snapshot;
 mod tasks;
 mod volume;
+mod waits;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::iter;
@@ -67,6 +68,7 @@ pub struct ClientCore {
     pacing: Pacing,
     gates: gates::Gates,
     rotation: keys::Rotation,
+    waits: waits::Waits,
     /// The highest incarnation of the cluster that the client has heard of.
     card: Option<IncarnationCard>,
 }
@@ -78,6 +80,7 @@ impl ClientCore {
             pacing: Pacing::new(config.limits.pace),
             gates: gates::Gates::default(),
             rotation: keys::Rotation::default(),
+            waits: waits::Waits::default(),
             card: None,
             snapshots: snapshot::Snapshots::new(&config.limits),
             config,
@@ -167,6 +170,7 @@ impl ClientCore {
         self.snapshots.handle_timeout();
         self.gates_due();
         self.report_due();
+        self.waits_due();
         self.pace_due();
         self.run_touched();
         self.set_all_timers();
@@ -197,6 +201,7 @@ impl ClientCore {
             .chain(self.snapshots.timeout())
             .chain(self.pacing.tick_at)
             .chain(self.rotation.tick_at)
+            .chain(self.waits.timeout(!self.volumes.is_empty()))
             .min()
     }
 
@@ -252,11 +257,13 @@ impl ClientCore {
             }
             Some(volume) if volume.closing.is_none() => {
                 let before = volume.layer.operations();
+                volume.layer.set_time(self.now);
                 volume.layer.submit(op, request);
                 // A flush or a refused operation has ended already. It does not show whether the client wants the
                 // volume.
                 if volume.layer.operations() > before {
                     self.choose_phase(handle, is_probe);
+                    self.watch_waits();
                 }
                 self.touched.insert(handle);
                 return;
@@ -400,6 +407,13 @@ impl ClientCore {
 
     fn notice(&mut self, handle: VolumeHandle, notice: Notice) {
         let fenced = matches!(notice, Notice::Fenced { .. });
+        if let Notice::Phase {
+            phase: replication::GroupPhase::Serving,
+            ..
+        } = notice
+        {
+            self.report_soon(handle);
+        }
         self.actions.push_back(Action::Notice { volume: handle, notice });
         let has_guests = fenced && self.tell_gate(handle, Gate::detached);
         let volume = &self.volumes[&handle];

@@ -6,9 +6,10 @@ use cairn_proto::replication;
 
 use super::ClientCore;
 use super::api::{Action, Advice, AttachmentReport, VolumeDescription, VolumeHandle};
-use super::limits::REPORTS_MAX;
+use super::limits::{REPORT_SOON, REPORTS_MAX};
 use super::phase::Phase;
 use super::volume::Volume;
+use super::waits::compared_percent;
 
 impl ClientCore {
     /// Opens a volume in order to repair it.
@@ -47,12 +48,15 @@ impl ClientCore {
                 continue;
             }
             reporting.last_at = Some(now);
+            let groups = attachment.coordinator.status();
+            let compared = |group| compared_percent(group, volume.layer.size());
             reports.push(AttachmentReport {
+                compared_percents: groups.iter().map(compared).collect(),
                 id: volume.description.id,
                 generation: attachment.coordinator.generation(),
                 is_repair_worker: volume.is_repair,
                 flattened_bytes: attachment.coordinator.flattened_bytes(),
-                groups: attachment.coordinator.status(),
+                groups,
             });
         }
         for reports in reports.chunks(REPORTS_MAX) {
@@ -60,6 +64,14 @@ impl ClientCore {
         }
         for handle in repaired {
             self.close(handle);
+        }
+    }
+
+    /// A group is compared. Until meta hears of that, it does not call the volume healthy.
+    pub(super) fn report_soon(&mut self, handle: VolumeHandle) {
+        if let Some(attachment) = self.volumes.get_mut(&handle).and_then(Volume::attachment) {
+            let next_at = &mut attachment.reporting.next_at;
+            *next_at = (*next_at).min(self.now + REPORT_SOON);
         }
     }
 

@@ -66,6 +66,7 @@ struct Bench {
     words: Vec<String>,
     closed: bool,
     reports: Vec<(Time, AttachmentReport)>,
+    waits: Vec<super::api::WaitReport>,
     classes: BTreeSet<u8>,
     /// A guest holds the volume, so no repair worker gets it.
     held: bool,
@@ -154,6 +155,7 @@ impl Bench {
             words: Vec::new(),
             closed: false,
             reports: Vec::new(),
+            waits: Vec::new(),
             classes: BTreeSet::new(),
             held: false,
             unknown: false,
@@ -210,6 +212,7 @@ impl Bench {
                 }
                 Action::Guest(_, action) => self.words.push(format!("{action:?}")),
                 Action::Meta(request) => self.meta(&request),
+                Action::Waits(waits) => self.waits.extend(waits),
                 Action::Report(reports) => {
                     let now = self.now;
                     self.reports.extend(reports.into_iter().map(|report| (now, report)));
@@ -527,6 +530,35 @@ fn while_meta_is_unreachable_operations_wait_and_it_is_asked_again() {
     bench.meta_down = false;
     bench.pass(Duration::from_secs(5));
     assert!(bench.replies[&OpId(1)].is_ok());
+}
+
+#[test]
+fn a_wait_is_reported_from_its_fifth_second_until_it_ends() {
+    let mut bench = Bench::new();
+    bench.write(1, 0);
+    bench.pass(Duration::from_secs(3));
+    for number in [2, 3] {
+        bench.nodes.get_mut(&device(number)).unwrap().cluster = ClusterId([7; 16]);
+        bench.lose(device(number));
+    }
+    bench.write(2, 0);
+    bench.pass(Duration::from_secs(2));
+    bench.write(3, 4096);
+    bench.pass(Duration::from_millis(2999));
+    assert_eq!(bench.waits, []);
+    bench.pass(Duration::from_millis(1001));
+    let told: Vec<_> = bench
+        .waits
+        .iter()
+        .map(|wait| (wait.waited.as_secs(), wait.reason))
+        .collect();
+    let reason = Some(super::api::WaitReason::Replicas);
+    assert_eq!(told, [(5, reason), (6, reason)]);
+    bench.nodes.values_mut().for_each(|node| node.cluster = CLUSTER);
+    bench.pass(Duration::from_secs(60));
+    assert!(bench.replies[&OpId(2)].is_ok());
+    let ends = bench.waits.iter().position(|wait| wait.reason.is_none());
+    assert_eq!(ends, Some(bench.waits.len() - 1));
 }
 
 #[test]

@@ -3,6 +3,7 @@
 mod recovery;
 pub(super) mod snapshots;
 mod tasks;
+mod waits;
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -38,7 +39,7 @@ use super::volumes::Wanted;
 use crate::core::api::{
     Advice, AttachmentReport, ChangeOutcome, ConfigChange, ConnId, Described, DeviceEntry, DiskKind, Grant,
     GroupConfig, GroupStatus, HeldVolume, MemberRole, MemberStatus, MetaAnswer, MetaError, MetaQuestion, MetaReply,
-    MetaRequest, VolumeDescription,
+    MetaRequest, VolumeDescription, WaitReport,
 };
 use crate::keys::Keks;
 use crate::nbd::limits::LISTED_EXPORTS_MAX;
@@ -128,6 +129,8 @@ pub(super) enum Job {
     Follow(IncarnationCard),
     /// Tell how volumes are.
     Report(Vec<AttachmentReport>),
+    /// Tells of guests that wait.
+    Waits(Vec<WaitReport>),
     /// Answer a task of the leader.
     Answer(TaskAnswer),
 }
@@ -145,7 +148,7 @@ impl Job {
             Job::Answer(_) => 4,
             Job::Follow(_) | Job::Reading(_) | Job::Resolve { .. } => 0,
             Job::Describe { .. } | Job::DescribeId { .. } | Job::Bases(_) => 1,
-            Job::Catalogue { .. } | Job::Core(..) | Job::Claim(..) | Job::Report(_) => 2,
+            Job::Catalogue { .. } | Job::Core(..) | Job::Claim(..) | Job::Report(_) | Job::Waits(_) => 2,
             Job::Unlock { .. } => 3,
         }
     }
@@ -304,6 +307,7 @@ async fn answer(client: MetaClient, identity: &Identity, job: Job) -> Command {
             Command::Incarnation(card)
         }
         Job::Report(reports) => Command::Advice(report(&client, identity, &reports).await),
+        Job::Waits(waits) => waits::report(&client, &waits).await,
         Job::Answer(answer) => tasks::answer(client, answer).await,
         Job::Claim(id, asked) => Command::Ruled(id, claim(client, identity, id, asked).await),
         Job::Resolve { conn, addresses } => Command::Resolved {
@@ -332,7 +336,10 @@ async fn report(client: &MetaClient, identity: &Identity, reports: &[AttachmentR
         .map(|report| wire_report(identity.node_id, report))
         .collect();
     let answer = client
-        .report_attachments(v1::ReportAttachmentsRequest { reports })
+        .report_attachments(v1::ReportAttachmentsRequest {
+            reports,
+            waits: Vec::new(),
+        })
         .await;
     recovery::note_cluster(identity, answer.as_ref().err());
     match answer {
@@ -364,7 +371,12 @@ fn wire_report(node_id: u64, report: &AttachmentReport) -> v1::AttachmentReport 
         volume_id: report.id.0,
         generation: report.generation.get(),
         repair_worker: report.is_repair_worker,
-        groups: report.groups.iter().map(wire_group).collect(),
+        groups: report
+            .groups
+            .iter()
+            .zip(&report.compared_percents)
+            .map(wire_group)
+            .collect(),
         flattened_bytes: report.flattened_bytes,
         damaged_blocks: sum(|group| group.damage_found),
         repaired_blocks: sum(|group| group.damage_repaired),
@@ -372,7 +384,7 @@ fn wire_report(node_id: u64, report: &AttachmentReport) -> v1::AttachmentReport 
     }
 }
 
-fn wire_group(group: &GroupStatus) -> v1::GroupReport {
+fn wire_group((group, compared_percent): (&GroupStatus, &u8)) -> v1::GroupReport {
     let role = |role: MemberRole| match role {
         MemberRole::InSync => v1::MemberRole::InSync,
         MemberRole::Joining => v1::MemberRole::Joining,
@@ -395,6 +407,7 @@ fn wire_group(group: &GroupStatus) -> v1::GroupReport {
     v1::GroupReport {
         index: group.group.0.into(),
         epoch: group.epoch.0,
+        compared_percent: (*compared_percent).into(),
         phase: v1::GroupPhase::from(group.phase).into(),
         members: members.into_iter().map(member).collect(),
     }

@@ -470,6 +470,7 @@ impl<C: Core> Driver<C> {
             }
             // When the channel is full it is told again soon.
             Action::Report(reports) => drop(self.ask(Job::Report(reports))),
+            Action::Waits(waits) => drop(self.ask(Job::Waits(waits))),
             // When the channel is full, the leader repeats its task.
             Action::Answer(answer) => drop(self.ask(Job::Answer(answer))),
             Action::Incarnation(card) => {

@@ -61,6 +61,8 @@ struct Session<T> {
     arrival: Arrival,
     stage: Stage,
     waiting: VecDeque<(Need, T)>,
+    /// Since when some of its operations have waited without a break.
+    waits_since: Time,
     /// Its writes that run.
     writes: usize,
     /// When its read stops waiting for meta.
@@ -181,11 +183,20 @@ impl<T> Gate<T> {
         if session.waiting.is_empty() && need == Need::Read && session.arrival.rings.is_none() {
             session.mark_at = Some(now + READER_PATIENCE);
         }
+        if session.waiting.is_empty() {
+            session.waits_since = now;
+        }
         session.waiting.push_back((need, op));
         let name = session.arrival.guest.name;
         self.known(name).is_answered = true;
         self.advance();
         None
+    }
+
+    /// Since when an operation has waited here.
+    pub fn waits_since(&self) -> Option<Time> {
+        let waiting = self.sessions.values().filter(|session| !session.waiting.is_empty());
+        waiting.map(|session| session.waits_since).min()
     }
 
     /// A write of this session has ended, in success or not. Returns whether there may be new effects.
@@ -288,6 +299,7 @@ impl<T> Gate<T> {
             arrival,
             stage: Stage::Fresh,
             waiting: VecDeque::new(),
+            waits_since: Time::ZERO,
             writes: 0,
             mark_at: None,
         };

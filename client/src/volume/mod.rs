@@ -25,6 +25,7 @@ use cairn_proto::ids::VolumeId;
 use cairn_proto::limits::{BLOCK_BYTES, CHUNK_BYTES};
 use cairn_proto::planted::Planted;
 use cairn_proto::replication::{Listed, OpError, OpToken, Operation, Outcome, ReadOutcome};
+use cairn_proto::time::Time;
 use cairn_proto::units::BlockRange;
 use slab::Slab;
 use smallvec::SmallVec;
@@ -54,8 +55,10 @@ pub struct VolumeLayer {
     encryption: Encryption,
     /// Pieces that wait for the volume's key before they write.
     keyless: Vec<PieceKey>,
-    /// Operations without a permit, in order.
-    waiting: VecDeque<(OpId, VolumeOp)>,
+    /// When the operations that are submitted now have come.
+    now: Time,
+    /// Operations without a permit, in order, and when they came.
+    waiting: VecDeque<(OpId, VolumeOp, Time)>,
     ops: Slab<Op>,
     /// Operations of which some pieces are not made yet, in order.
     unsplit: VecDeque<OpKey>,
@@ -84,6 +87,7 @@ struct PieceKey(usize);
 /// An operation that has its permit.
 struct Op {
     id: OpId,
+    since: Time,
     work: Work,
     start: u64,
     end: u64,
@@ -141,6 +145,7 @@ impl VolumeLayer {
             limits,
             encryption,
             keyless: Vec::new(),
+            now: Time::ZERO,
             waiting: VecDeque::new(),
             ops: Slab::new(),
             unsplit: VecDeque::new(),
@@ -212,6 +217,16 @@ impl VolumeLayer {
         self.waiting.len() + self.ops.len()
     }
 
+    /// Operations that are submitted from now on have come at this time.
+    pub fn set_time(&mut self, now: Time) {
+        self.now = now;
+    }
+
+    /// When the oldest operation without a reply has come. Operations get their permits in order.
+    pub fn waits_since(&self) -> Option<Time> {
+        self.ops.iter().map(|(_, op)| op.since).min()
+    }
+
     /// Whether it waits for nothing, not even for a read ahead.
     pub fn is_idle(&self) -> bool {
         self.operations() == 0 && self.parts.is_empty()
@@ -276,7 +291,7 @@ impl VolumeLayer {
             }
             _ => {}
         }
-        self.waiting.push_back((id, request));
+        self.waiting.push_back((id, request, self.now));
         self.admit();
     }
 
@@ -368,7 +383,7 @@ impl VolumeLayer {
         self.op_bytes = 0;
         self.output.retain(|output| matches!(output, Output::Reply(..)));
         let ops = std::mem::take(&mut self.ops).into_iter().map(|(_, op)| op.id);
-        let ids: Vec<OpId> = ops.chain(self.waiting.drain(..).map(|(id, _)| id)).collect();
+        let ids: Vec<OpId> = ops.chain(self.waiting.drain(..).map(|(id, ..)| id)).collect();
         for id in ids {
             self.reply(id, Err(error.clone()));
         }
@@ -418,7 +433,7 @@ impl VolumeLayer {
 
     /// Gives permits to waiting operations, in order.
     fn admit(&mut self) {
-        while let Some((_, request)) = self.waiting.front() {
+        while let Some((_, request, _)) = self.waiting.front() {
             let bytes = match request {
                 VolumeOp::Read { length, .. } => u64::from(*length),
                 VolumeOp::Write { data, .. } => data.len() as u64,
@@ -428,9 +443,9 @@ impl VolumeLayer {
             if !room && !self.ops.is_empty() {
                 return;
             }
-            let (id, request) = self.waiting.pop_front().expect("it was just seen");
+            let (id, request, since) = self.waiting.pop_front().expect("it was just seen");
             let goes_on = matches!(request, VolumeOp::Read { offset, .. } if self.ahead.note_read(offset, bytes));
-            self.start_op(id, request, bytes);
+            self.start_op(id, request, since, bytes);
             self.pump();
             if goes_on && self.ahead.is_needed(self.op_bytes) {
                 self.read_ahead();
@@ -466,7 +481,7 @@ impl VolumeLayer {
         }
     }
 
-    fn start_op(&mut self, id: OpId, request: VolumeOp, permit_bytes: u64) {
+    fn start_op(&mut self, id: OpId, request: VolumeOp, since: Time, permit_bytes: u64) {
         let listed_max = |offset| STATUS_CHUNKS_MAX * CHUNK_BYTES - offset % CHUNK_BYTES;
         let (work, start, length) = match request {
             VolumeOp::Read { offset, length } => (Work::Read, offset, u64::from(length)),
@@ -489,6 +504,7 @@ impl VolumeLayer {
         self.op_bytes += permit_bytes;
         let op = Op {
             id,
+            since,
             work,
             start,
             end: start + length,

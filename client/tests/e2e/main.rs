@@ -42,5 +42,6 @@ mod stand_in;
 mod support;
 mod threads;
 mod vhost;
+mod waits;
 mod week;
 mod wrong_cluster;

@@ -104,6 +104,7 @@ fn sighup_changes_what_can_change_and_ends_nothing() {
     region.write_all(&mut guest).unwrap();
     devices_come_and_go(&dev);
     a_scrub_begins_when_it_gets_a_rate(&dev);
+    memory_changes_within_its_range(&dev);
     parts
         .iter()
         .for_each(|part| takes_a_log_a_filter_and_a_token(&dev, part));
@@ -179,6 +180,24 @@ fn a_scrub_begins_when_it_gets_a_rate(dev: &Dev) {
     });
     hang_up(dev, "node-1", TAKEN);
     assert!(wait_until(WHOLE_BOUND, || passes() > before));
+}
+
+fn memory_changes_within_its_range(dev: &Dev) {
+    let set = |bytes, message| {
+        edit(dev, "node-2", |config| {
+            config.node.as_mut().unwrap().memory = Some(ByteSize(bytes));
+        });
+        hang_up(dev, "node-2", message);
+    };
+    set(1 << 20, "write at least 16 MiB");
+    set(1 << 50, "`memory` is 1 PiB");
+    set(1 << 30, TAKEN);
+    // The list of recent changes has the rest.
+    let index_bytes = (1024u64 - 48) << 20;
+    let shown = || json(dev, &["node", "show", "node-2"])["devices"][0]["memory"]["limit_bytes"].clone();
+    assert!(wait_until(WHOLE_BOUND, || shown() == index_bytes), "{}", shown());
+    let limit = || metric(dev, "node-2", "cairn_node_index_memory_limit_bytes");
+    assert!(wait_until(WHOLE_BOUND, || limit() == index_bytes as f64));
 }
 
 fn opens(address: SocketAddr, token: &str) -> bool {

@@ -35,6 +35,8 @@ pub struct GroupCondition {
     pub below_quorum: bool,
     /// What its coordinator has reported, if it has.
     pub phase: Option<GroupPhase>,
+    /// While its holder has not compared its replicas: how much of that is done, in percent.
+    pub compared_percent: Option<u8>,
 }
 
 impl GroupCondition {
@@ -43,9 +45,9 @@ impl GroupCondition {
         self.reachable < self.wanted
     }
 
-    /// Whether it has all its copies, and nobody is to be filled.
+    /// Whether it has all its copies, they were compared, and nobody is to be filled.
     pub fn is_whole(&self) -> bool {
-        !self.is_degraded() && self.joining == 0 && self.stale == 0
+        !self.is_degraded() && self.joining == 0 && self.stale == 0 && self.compared_percent.is_none()
     }
 }
 
@@ -224,6 +226,10 @@ impl<'a> Conditions<'a> {
             stale: group.stale.len(),
             below_quorum: answering.count() < volume.quorums().write(in_sync),
             phase: said.map(|said| said.phase),
+            // A release with equal replicas is newer than any report.
+            compared_percent: said
+                .filter(|said| said.is_comparing() && !volume.copies_equal)
+                .map(|said| said.compared_percent),
         }
     }
 
@@ -297,7 +303,7 @@ impl<'a> Conditions<'a> {
 }
 
 /// Milliseconds for so many blocks at so many a second; `None` if it would never end.
-fn time_for(blocks: u64, blocks_per_second: u64) -> Option<u64> {
+pub(crate) fn time_for(blocks: u64, blocks_per_second: u64) -> Option<u64> {
     let ms = (u128::from(blocks) * 1000).checked_div(u128::from(blocks_per_second))?;
     u64::try_from(ms).ok()
 }

@@ -191,6 +191,7 @@ impl Story {
         };
         let members = self.group().stale.iter().map(|device| (*device, progress)).collect();
         let report = GroupReport {
+            compared_percent: 100,
             epoch: self.group().epoch,
             phase: GroupPhase::Serving,
             members,

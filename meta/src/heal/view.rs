@@ -44,11 +44,18 @@ pub struct GroupReport {
     pub epoch: Epoch,
     /// How far it is.
     pub phase: GroupPhase,
+    /// How much of its comparison is done, in percent.
+    pub compared_percent: u8,
     /// Its members.
     pub members: BTreeMap<DeviceId, Progress>,
 }
 
 impl GroupReport {
+    /// Whether its holder has yet to compare its replicas.
+    pub(super) fn is_comparing(&self) -> bool {
+        !matches!(self.phase, GroupPhase::Serving | GroupPhase::Fenced)
+    }
+
     fn lacks(&self, device: &DeviceId) -> bool {
         let is_served = self.phase == GroupPhase::Serving;
         self.members
@@ -262,7 +269,8 @@ impl View {
             }
         }
         let mut members = report.groups.values().flat_map(|group| group.members.values());
-        let has_trouble = members.any(|member| !member.connected || !member.complete || member.lacking_blocks > 0);
+        let has_trouble = members.any(|member| !member.connected || !member.complete || member.lacking_blocks > 0)
+            || report.groups.values().any(GroupReport::is_comparing);
         let moved = match &before {
             Some(before) if before.report.groups == report.groups => before.moved,
             _ => now,

@@ -628,7 +628,7 @@ impl Control for ControlService {
         request: Request<ReportAttachmentsRequest>,
     ) -> Answered<ReportAttachmentsResponse> {
         let (call, request) = self.calls.begin(Rpc::ReportAttachments, request)?;
-        if request.reports.len() > ATTACHMENT_REPORTS_MAX {
+        if request.reports.len().max(request.waits.len()) > ATTACHMENT_REPORTS_MAX {
             return Err(refuse(invalid(format!(
                 "at most {ATTACHMENT_REPORTS_MAX} attachments can be reported at a time"
             ))));
@@ -637,6 +637,9 @@ impl Control for ControlService {
         let reports = reports.map_err(refuse)?;
         let answer = call.look(move |world, access| {
             world.check_leads()?;
+            for wait in request.waits {
+                super::waits::heard(world, access, wait);
+            }
             let advice = reports
                 .into_iter()
                 .zip(request.reports)

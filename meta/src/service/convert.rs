@@ -154,6 +154,7 @@ fn group_report(report: &v1::GroupReport) -> Result<(GroupIndex, GroupReport), R
     };
     let described = GroupReport {
         epoch: Epoch(report.epoch),
+        compared_percent: report.compared_percent.min(100) as u8,
         phase: phase.ok_or_else(|| invalid("say how far the group is"))?,
         members: report.members.iter().map(member).collect::<Result<_, _>>()?,
     };
@@ -226,6 +227,8 @@ pub(super) fn to_volume_health(condition: &VolumeCondition, state: &State, whole
         groups_whole: count(|group| group.is_whole()),
         groups_degraded: count(|group| group.is_degraded()),
         groups_below_quorum: count(|group| group.below_quorum),
+        groups_comparing: count(|group| group.compared_percent.is_some()),
+        wait: None,
         groups: groups.map(to_group_health).collect(),
         damaged: condition.damaged,
         repair_worker: condition.repair_worker,
@@ -253,6 +256,7 @@ fn to_group_health(group: &GroupCondition) -> v1::GroupHealth {
         stale: group.stale as u32,
         below_quorum: group.below_quorum,
         phase: phase.into(),
+        compared_percent: group.compared_percent.map(u32::from),
     }
 }
 
@@ -349,6 +353,7 @@ pub(super) fn to_device(id: &DeviceId, world: &World<'_>, groups: u64) -> Option
         trouble: trouble.unwrap_or(&device.trouble).clone(),
         write_cache: world.soft.write_cache(id).into(),
         scrub: world.soft.scrub(id),
+        memory: world.soft.memory(id),
         keys: keys.map(|key| key.0.to_vec()).collect(),
         card: Vec::new(),
     })

@@ -667,6 +667,9 @@ impl Driver {
         if let Some(expire) = state.due_expiry(unix_ms()) {
             return Some(expire.into());
         }
+        if let Some(waits) = self.soft.waits.due(now, unix_ms()) {
+            return Some(waits);
+        }
         let devices = self.soft.due_reports(state, now);
         match devices.is_empty() {
             true => self.soft.keys.due(state, now).or_else(|| self.soft.disks.due()),

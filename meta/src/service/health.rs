@@ -7,7 +7,7 @@ use cairn_proto::ids::{ClientId, DeviceId, NodeId, VolumeId};
 use cairn_proto::units::ByteSize;
 
 use super::driver::World;
-use super::{convert, life};
+use super::{convert, life, remaining, waits};
 use crate::heal::HealSettings;
 use crate::heal::condition::{Conditions, RepairState, Totals, VolumeCondition};
 use crate::limits::UNHEALTHY_MAX;
@@ -72,9 +72,17 @@ pub(super) fn status(world: &World<'_>, access: &Access) -> StatusResponse {
     }
     let (totals, mut unwell) = conditions(world).survey();
     answer.volumes_unhealthy = unwell.len() as u64;
+    unwell
+        .iter_mut()
+        .for_each(|condition| remaining::estimate(world, condition));
+    let repairs = unwell.iter().flat_map(|condition| &condition.repairs);
+    (answer.repair_remaining_bytes, answer.repair_remaining_ms) = remaining::of_all(repairs);
     let clones = clone_problem(world, access, &unwell);
     unwell.retain(|condition| world.reaches(access, Rpc::GetVolume, condition.volume));
     answer.problems = problems(world, &totals, &unwell);
+    answer.waits = waits::all(world, access);
+    answer.problems.extend(waits::problems(&answer.waits));
+    answer.waits.truncate(UNHEALTHY_MAX);
     answer.problems.extend(clones);
     answer.problems.extend(super::catalog::problem(world, access));
     answer.groups = totals.groups;
@@ -308,7 +316,13 @@ fn device_problem(world: &World<'_>, id: &DeviceId, device: &Device) -> Option<(
             ),
         ));
     }
-    None
+    let scrub = scrub.filter(|scrub| scrub.overdue)?;
+    let percent = (scrub.checked_blocks.saturating_mul(100) / scrub.data_blocks.max(1)).min(99);
+    let message = format!(
+        "the scrub of device {id} of node `{node}` has not ended within its interval ({percent} % done). Raise \
+         `scrub_rate` or `scrub_interval_days`, or check the disk"
+    );
+    Some(("scrub-overdue", message))
 }
 
 pub(super) fn is_full(device: &cairn_proto::control::v1::Device) -> bool {
@@ -317,10 +331,12 @@ pub(super) fn is_full(device: &cairn_proto::control::v1::Device) -> bool {
 
 /// How a volume is, all its groups included.
 pub(super) fn volume(world: &World<'_>, id: VolumeId) -> Option<VolumeHealth> {
-    let condition = conditions(world).volume(id)?;
+    let mut condition = conditions(world).volume(id)?;
+    remaining::estimate(world, &mut condition);
     let devices = convert::devices_of(world.state.groups_of(id).map(|(_, group)| group), world);
     Some(VolumeHealth {
         not_known_yet: world.is_volume_unknown(id),
+        wait: waits::of_volume(world, id),
         device_full: devices.iter().any(|device| device.seems_alive && is_full(device)),
         ..convert::to_volume_health(&condition, world.state, true)
     })
@@ -425,5 +441,8 @@ pub(super) fn gauge(world: &World<'_>) {
         .filter_map(|repair| repair.bytes_per_second)
         .fold(0, u64::saturating_add);
     set("cairn_meta_repair_bytes_per_second", rate);
+    let (waiting, longest) = world.soft.waits.totals();
+    set("cairn_meta_volumes_waiting", waiting as u64);
+    set("cairn_meta_longest_wait_seconds", longest.as_secs());
     set("cairn_meta_events", world.state.last_event());
 }

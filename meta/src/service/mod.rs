@@ -24,6 +24,7 @@ mod nodes;
 mod principals;
 mod readers;
 mod recovery;
+mod remaining;
 mod search;
 mod snapshots;
 mod soft;
@@ -33,6 +34,7 @@ mod tasks;
 #[cfg(test)]
 mod tests;
 mod transport;
+mod waits;
 
 use std::fmt;
 use std::future::Future;

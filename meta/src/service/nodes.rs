@@ -226,6 +226,7 @@ impl Nodes for NodesService {
                 send_usage.extend((!world.soft.usage.knows(&id)).then(|| id.into()));
                 send_found.extend(world.state.wants_found(&id).then(|| id.into()));
                 world.soft.heard_write_cache(&id, device.write_cache());
+                world.soft.heard_memory(&id, device.memory);
                 if world.soft.heard_scrub(&id, device.scrub) {
                     scrub.push(id.into());
                 }

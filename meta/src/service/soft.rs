@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cairn_proto::control::Code;
-use cairn_proto::control::v1::{DeviceScrub, WriteCache};
+use cairn_proto::control::v1::{DeviceMemory, DeviceScrub, WriteCache};
 use cairn_proto::ids::{DeviceId, NodeId};
 use cairn_proto::time::Time;
 
@@ -14,6 +14,7 @@ use super::disks::Disks;
 use super::key_use::KeyUse;
 use super::readers::Readers;
 use super::tasks::Listeners;
+use super::waits::Waits;
 use crate::conductor::Conductor;
 use crate::heal::View;
 use crate::limits::{MEMBER_SILENCE_MS, RELEASE_INTERVAL_MS, REPORT_INTERVAL_MS, REPORTS_MAX};
@@ -29,6 +30,7 @@ struct SoftDevice {
     report: DeviceReport,
     write_cache: WriteCache,
     scrub: Option<DeviceScrub>,
+    memory: Option<DeviceMemory>,
     /// What was known when its inventory was last read completely, and when that was.
     inventory: Option<(Looked, Time)>,
     /// The page of its inventory that is expected next, and what was known at the first page.
@@ -78,6 +80,7 @@ pub(super) struct Soft {
     pub(super) usage: Usage,
     pub(super) upkeep: Upkeep,
     pub(super) keys: KeyUse,
+    pub(super) waits: Waits,
     devices: BTreeMap<DeviceId, SoftDevice>,
     /// Devices that an operator wants to be verified, with the pass that they were at, until they begin.
     wanted_scrubs: BTreeMap<DeviceId, u64>,
@@ -122,6 +125,7 @@ impl Soft {
     pub(super) fn reset(&mut self, now: Time) {
         self.heal.reset(now);
         self.keys = KeyUse::default();
+        self.waits = Waits::default();
         self.devices.clear();
         self.evidence = Evidence::default();
         self.disks = Disks::default();
@@ -171,6 +175,7 @@ impl Soft {
             report: report.clone(),
             write_cache: WriteCache::Unspecified,
             scrub: None,
+            memory: None,
             inventory: None,
             pages: (0, now_is),
             written: Time::ZERO,
@@ -189,6 +194,18 @@ impl Soft {
         if let Some(device) = self.devices.get_mut(device) {
             device.write_cache = write_cache;
         }
+    }
+
+    /// Notes what a device that was heard of says about its memory.
+    pub(super) fn heard_memory(&mut self, device: &DeviceId, memory: Option<DeviceMemory>) {
+        if let Some(device) = self.devices.get_mut(device) {
+            device.memory = memory;
+        }
+    }
+
+    /// What a device has said about its memory.
+    pub(super) fn memory(&self, device: &DeviceId) -> Option<DeviceMemory> {
+        self.devices.get(device)?.memory
     }
 
     /// An operator wants the device to be verified.

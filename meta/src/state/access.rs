@@ -371,6 +371,7 @@ impl State {
             | Command::ReplaceMember(_)
             | Command::NoteDevices(_)
             | Command::NoteHardware(_)
+            | Command::NoteWaits(_)
             | Command::Expire(_)
             | Command::MoveMember(_)
             | Command::NumberLayers(_)

@@ -11,6 +11,7 @@ use crate::limits::COMMAND_BYTES_MAX;
 use crate::state::access::Caller;
 pub use crate::state::catalog::{ChangeSchedules, UpdateVolume};
 use crate::state::codec::{Code, record};
+pub use crate::state::events::NoteWaits;
 pub use crate::state::guests::{ClaimVolume, SetVolume};
 pub use crate::state::history::{
     CloneVolume, CloseSpans, CreateSnapshots, DeleteSnapshots, EndAttempt, EndOrigin, EvictGuests, FlattenVolume,
@@ -497,6 +498,8 @@ commands! {
     Expire = 104,
     /// Writes down which disks devices are.
     NoteHardware = 105,
+    /// Writes down that guests wait.
+    NoteWaits = 107,
     /// Changes settings of the cluster.
     ChangeSettings = 106,
     /// Stores the key of an encrypted volume.

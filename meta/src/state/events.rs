@@ -3,6 +3,7 @@
 //! One command writes one event for each thing that people would name, not one for each group: a node that dies with
 //! thousands of groups must not push everything else out of the ring.
 
+use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use cairn_proto::ids::*;
@@ -11,6 +12,7 @@ use crate::limits::{EVENTS_KEPT, TEXT_BYTES_MAX};
 use crate::state::access::Caller;
 use crate::state::codec::{numbered, record};
 use crate::state::model::State;
+use crate::state::{Outcome, Refusal};
 
 numbered! {
     /// What an event is about. Numbers and texts are stable.
@@ -109,6 +111,8 @@ numbered! {
         DeviceAssigned = 35,
         /// Somebody reads a volume beside its holder.
         Probed = 36,
+        /// A guest has waited for over 5 s.
+        GuestWaits = 37,
         /// A recovery of the metadata has begun.
         RecoveryBegan = 60,
         /// A recovery of the metadata is finished.
@@ -158,6 +162,7 @@ impl EventKind {
             EventKind::VolumeCloned => "volume-cloned",
             EventKind::FlattenBegan => "flatten-began",
             EventKind::Flattened => "flattened",
+            EventKind::GuestWaits => "guest-waits",
             EventKind::Probed => "probed",
             EventKind::Attached => "attached",
             EventKind::TakenOver => "taken-over",
@@ -228,6 +233,19 @@ record! {
     }
 }
 
+record! {
+    /// Guests have begun to wait for long. The leader has bounded them.
+    #[derive(Default)]
+    pub struct NoteWaits {
+        /// Their volumes, each with the message of its event.
+        pub volumes: BTreeMap<VolumeId, String>,
+        /// How many more there are.
+        pub more: u64,
+        /// Unix time of the proposer, in milliseconds.
+        pub time_ms: u64,
+    }
+}
+
 impl Event {
     /// An event about nothing in particular yet.
     pub(super) fn new(time_ms: u64, kind: EventKind, message: impl Into<String>) -> Event {
@@ -270,6 +288,19 @@ fn bounded(mut text: String) -> String {
 }
 
 impl State {
+    pub(super) fn note_waits(&mut self, command: &NoteWaits) -> Result<Outcome, Refusal> {
+        let event = |message: String| Event::new(command.time_ms, EventKind::GuestWaits, message);
+        for (id, message) in &command.volumes {
+            if let Some(volume) = self.volumes.get(id) {
+                self.note(event(message.clone()).of_volume(*id, &volume.name));
+            }
+        }
+        if command.more > 0 {
+            self.note(event(format!("guests of {} more volumes wait", command.more)));
+        }
+        Ok(Outcome::Done)
+    }
+
     /// Writes an event down; the oldest one goes when there are too many.
     pub(super) fn note(&mut self, mut event: Event) {
         event.message = bounded(event.message);

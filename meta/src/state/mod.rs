@@ -187,6 +187,7 @@ impl State {
             Command::RemoveDevice(command) => self.remove_device(time_ms, command),
             Command::SetMaintenance(command) => self.set_maintenance(time_ms, command),
             Command::Expire(command) => self.expire(time_ms, command),
+            Command::NoteWaits(command) => self.note_waits(command),
             Command::NoteHardware(command) => self.note_hardware(command),
             Command::ChangeSettings(command) => self.change_settings(time_ms, command),
             Command::CreatePrincipal(command) => self.create_principal(time_ms, command),

@@ -68,6 +68,12 @@ impl Usage {
         Some(self.sum(state, volume, None, None)?.new)
     }
 
+    /// The bytes of a group with all its snapshots; `None` while it is not reported.
+    pub fn of_group(&self, id: GroupId) -> Option<u64> {
+        let views = self.groups.get(&id)?.iter().map(|(_, bytes)| *bytes);
+        Some(views.sum::<ViewBytes>().new)
+    }
+
     /// The bytes of one view; `None` while a group is not reported.
     pub fn of_view(&self, state: &State, volume: VolumeId, view: Layer) -> Option<ViewBytes> {
         self.sum(state, volume, Some(view), None)

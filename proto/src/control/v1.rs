@@ -82,6 +82,9 @@ pub struct Device {
     /// Its signed device card; only beside groups, and only if it has keys.
     #[prost(bytes = "vec", tag = "21")]
     pub card: ::prost::alloc::vec::Vec<u8>,
+    /// As its node said to this leader; absent while it has said nothing.
+    #[prost(message, optional, tag = "15")]
+    pub memory: ::core::option::Option<DeviceMemory>,
 }
 /// The disk behind a device. Each text has at most 256 bytes, and is empty if unknown.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -146,6 +149,9 @@ pub struct DeviceScrub {
     /// Blocks moved together since the node was started.
     #[prost(uint64, tag = "10")]
     pub moved_blocks: u64,
+    /// The pass has not ended within the interval of scrubs.
+    #[prost(bool, tag = "11")]
+    pub overdue: bool,
 }
 /// A storage node.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -425,6 +431,17 @@ pub struct Member {
     /// Drawn when its directory was made; 0 while the cluster has not learned it.
     #[prost(fixed64, tag = "5")]
     pub directory: u64,
+}
+/// The share of its node's memory that a device has for its index.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeviceMemory {
+    #[prost(uint64, tag = "1")]
+    pub used_bytes: u64,
+    #[prost(uint64, tag = "2")]
+    pub limit_bytes: u64,
+    /// Of 1000 recent reads, how many found their part of the index in memory. Absent if there were none.
+    #[prost(uint32, optional, tag = "3")]
+    pub hits_per_mille: ::core::option::Option<u32>,
 }
 /// What meta thinks of a device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -1876,6 +1893,9 @@ pub struct GroupReport {
     /// At most 16.
     #[prost(message, repeated, tag = "4")]
     pub members: ::prost::alloc::vec::Vec<MemberReport>,
+    /// How much of its comparison is done, 0 to 100.
+    #[prost(uint32, tag = "5")]
+    pub compared_percent: u32,
 }
 /// A volume as its holder sees it.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1909,6 +1929,9 @@ pub struct ReportAttachmentsRequest {
     /// At most 64.
     #[prost(message, repeated, tag = "1")]
     pub reports: ::prost::alloc::vec::Vec<AttachmentReport>,
+    /// At most 64. The sender need not hold these volumes.
+    #[prost(message, repeated, tag = "2")]
+    pub waits: ::prost::alloc::vec::Vec<WaitReport>,
 }
 /// What the leader says to the holder of a volume.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2041,6 +2064,9 @@ pub struct GroupHealth {
     /// Its coordinator's word; unspecified while nobody holds the volume, or nothing was heard.
     #[prost(enumeration = "GroupPhase", tag = "8")]
     pub phase: i32,
+    /// Set while its holder has not compared the replicas: how much of that is done, 0 to 100.
+    #[prost(uint32, optional, tag = "9")]
+    pub compared_percent: ::core::option::Option<u32>,
 }
 /// How a volume is.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2082,6 +2108,12 @@ pub struct VolumeHealth {
     /// A device with a copy is at least 90 % full. Only from `GetGroups`.
     #[prost(bool, tag = "101")]
     pub device_full: bool,
+    /// Groups whose replicas the holder has not compared yet. They do not count as whole.
+    #[prost(uint32, tag = "12")]
+    pub groups_comparing: u32,
+    /// Set while a guest has waited for over 5 s. Only from `GetGroups`.
+    #[prost(message, optional, tag = "102")]
+    pub wait: ::core::option::Option<GuestWait>,
 }
 /// A copy of a group that is not as it should be, and what is done about it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2221,6 +2253,47 @@ pub struct StatusResponse {
     /// How many such clients there are.
     #[prost(uint64, tag = "27")]
     pub holder_count: u64,
+    /// Volumes whose guest has waited for over 5 s, the longest wait first; at most 100.
+    #[prost(message, repeated, tag = "28")]
+    pub waits: ::prost::alloc::vec::Vec<GuestWait>,
+    /// About how many bytes all repairs and rebuilds have yet to copy.
+    #[prost(uint64, tag = "29")]
+    pub repair_remaining_bytes: u64,
+    /// About how long that takes at the present rate; absent when that is not known.
+    #[prost(uint64, optional, tag = "30")]
+    pub repair_remaining_ms: ::core::option::Option<u64>,
+}
+/// A client says that a guest's operation has been open for over 5 s. It repeats that each second, and says when it ends.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WaitReport {
+    #[prost(fixed64, tag = "1")]
+    pub volume_id: u64,
+    /// The age of the oldest open operation.
+    #[prost(uint64, tag = "2")]
+    pub waited_ms: u64,
+    #[prost(enumeration = "WaitReason", tag = "3")]
+    pub reason: i32,
+    /// How much of what it waits for is done, 0 to 100; absent when that is not known.
+    #[prost(uint32, optional, tag = "4")]
+    pub progress_percent: ::core::option::Option<u32>,
+}
+/// A guest that has waited for over 5 s.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GuestWait {
+    #[prost(fixed64, tag = "1")]
+    pub volume_id: u64,
+    #[prost(string, tag = "2")]
+    pub volume: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "3")]
+    pub waited_ms: u64,
+    #[prost(enumeration = "WaitReason", tag = "4")]
+    pub reason: i32,
+    /// How much of what it waits for is done, 0 to 100; absent when that is not known.
+    #[prost(uint32, optional, tag = "5")]
+    pub progress_percent: ::core::option::Option<u32>,
+    /// All of this, for people.
+    #[prost(string, tag = "6")]
+    pub message: ::prost::alloc::string::String,
 }
 /// How far apart the copies of a group must stand at least; further apart is taken where there is a choice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -2386,6 +2459,63 @@ impl RepairState {
             "REPAIR_STATE_WAITING" => Some(Self::Waiting),
             "REPAIR_STATE_COMPARING" => Some(Self::Comparing),
             "REPAIR_STATE_COPYING" => Some(Self::Copying),
+            _ => None,
+        }
+    }
+}
+/// What a guest waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum WaitReason {
+    /// The guest waits no more.
+    Unspecified = 0,
+    /// The right to use the volume.
+    Attachment = 1,
+    /// Too few replicas are within reach.
+    Replicas = 2,
+    /// The replicas are compared, or made equal.
+    Comparison = 3,
+    /// A device is full. Only the leader says this.
+    Space = 4,
+    /// A change of a group's members.
+    Metadata = 5,
+    /// The key of an encrypted volume.
+    Key = 6,
+    /// A snapshot, or the origin of a clone.
+    Origin = 7,
+    /// Answers of devices that are within reach.
+    Devices = 8,
+}
+impl WaitReason {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "WAIT_REASON_UNSPECIFIED",
+            Self::Attachment => "WAIT_REASON_ATTACHMENT",
+            Self::Replicas => "WAIT_REASON_REPLICAS",
+            Self::Comparison => "WAIT_REASON_COMPARISON",
+            Self::Space => "WAIT_REASON_SPACE",
+            Self::Metadata => "WAIT_REASON_METADATA",
+            Self::Key => "WAIT_REASON_KEY",
+            Self::Origin => "WAIT_REASON_ORIGIN",
+            Self::Devices => "WAIT_REASON_DEVICES",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "WAIT_REASON_UNSPECIFIED" => Some(Self::Unspecified),
+            "WAIT_REASON_ATTACHMENT" => Some(Self::Attachment),
+            "WAIT_REASON_REPLICAS" => Some(Self::Replicas),
+            "WAIT_REASON_COMPARISON" => Some(Self::Comparison),
+            "WAIT_REASON_SPACE" => Some(Self::Space),
+            "WAIT_REASON_METADATA" => Some(Self::Metadata),
+            "WAIT_REASON_KEY" => Some(Self::Key),
+            "WAIT_REASON_ORIGIN" => Some(Self::Origin),
+            "WAIT_REASON_DEVICES" => Some(Self::Devices),
             _ => None,
         }
     }
@@ -7425,6 +7555,9 @@ pub struct DeviceHeartbeat {
     /// The highest id of a volume that it has a replica of. It shows that the metadata is an old copy.
     #[prost(fixed64, tag = "60")]
     pub last_volume_id: u64,
+    /// Its share of the node's memory.
+    #[prost(message, optional, tag = "10")]
+    pub memory: ::core::option::Option<DeviceMemory>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct HeartbeatResponse {

@@ -14,6 +14,7 @@ use rustix::event::{EventfdFlags, eventfd};
 use tokio::sync::oneshot;
 
 use crate::host::{BackgroundConfig, HeldReplica, HostStatus, PeerId, Usage};
+use crate::store::MemoryShare;
 
 /// What a device's thread is told.
 pub(super) enum Control {
@@ -29,6 +30,8 @@ pub(super) enum Control {
     Scrub,
     /// Go on with these rates.
     Background(BackgroundConfig),
+    /// Go on with this much memory.
+    Memory(MemoryShare),
     /// Say how the device is.
     Status(oneshot::Sender<HostStatus>),
     /// Say which groups it holds.

@@ -37,6 +37,9 @@ pub(super) struct Meters {
     used: Gauge,
     capacity: Gauge,
     failed: Gauge,
+    index_memory_limit: Gauge,
+    index_hits: Total,
+    index_misses: Total,
     scrub: ScrubMeters,
 }
 
@@ -51,6 +54,7 @@ struct Stages {
 
 /// Of the device's background work.
 struct ScrubMeters {
+    overdue: Gauge,
     pass: Gauge,
     progress: Gauge,
     checked: Gauge,
@@ -127,7 +131,11 @@ impl Meters {
             used: gauge("cairn_node_used_blocks"),
             capacity: gauge("cairn_node_capacity_blocks"),
             failed: gauge("cairn_node_device_failed"),
+            index_memory_limit: gauge("cairn_node_index_memory_limit_bytes"),
+            index_hits: Total::new(counter!("cairn_node_index_hits_total", "device" => device.clone())),
+            index_misses: Total::new(counter!("cairn_node_index_misses_total", "device" => device.clone())),
             scrub: ScrubMeters {
+                overdue: gauge("cairn_node_scrub_overdue"),
                 pass: gauge("cairn_node_scrub_pass"),
                 progress: gauge("cairn_node_scrub_progress_ratio"),
                 checked: gauge("cairn_node_scrub_checked_blocks"),
@@ -236,7 +244,11 @@ impl Meters {
         self.used.set(status.used_blocks as f64);
         self.capacity.set(status.capacity_blocks as f64);
         self.failed.set(if status.failed.is_some() { 1.0 } else { 0.0 });
+        self.index_memory_limit.set(status.memory.limit_bytes as f64);
+        self.index_hits.set(status.memory.hits);
+        self.index_misses.set(status.memory.misses);
         let (meters, scrub) = (&mut self.scrub, &status.scrub);
+        meters.overdue.set(f64::from(u8::from(scrub.is_overdue)));
         meters.pass.set(scrub.state.pass as f64);
         // Between passes all is done.
         meters

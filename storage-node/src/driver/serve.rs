@@ -348,6 +348,7 @@ impl Serving {
                 Control::Drop(_, replicas) => self.host.handle(self.now, HostEvent::Drop { replicas }),
                 Control::Reached(peer, result) => self.reached(peer, result),
                 Control::Background(config) => self.host.handle(self.now, HostEvent::Background(config)),
+                Control::Memory(share) => self.host.set_memory(self.now, share),
                 Control::Scrub => self.host.handle(self.now, HostEvent::Scrub),
                 // Whoever asked may have given up meanwhile.
                 Control::Status(reply) => drop(reply.send(self.status())),

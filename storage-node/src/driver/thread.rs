@@ -21,7 +21,7 @@ use super::ring::Ring;
 use super::serve::Serving;
 use crate::host::limits::HostLimits;
 use crate::host::{BackgroundConfig, DeviceHost, HeldReplica, HostConfig, HostStatus, Usage};
-use crate::store::{FormatParams, Identity, OpenError, OpenExpectation, StoreLimits};
+use crate::store::{FormatParams, Identity, MemoryShare, OpenError, OpenExpectation, StoreLimits};
 
 /// What a device's thread needs.
 pub struct ThreadConfig {
@@ -168,6 +168,11 @@ impl DeviceThread {
     /// Changes the rates of scrub and compaction, and the time between two scrubs.
     pub fn set_background(&self, config: BackgroundConfig) {
         self.control.push_always(Control::Background(config));
+    }
+
+    /// Changes how much memory its store may take. False when the thread is stuck.
+    pub fn set_memory(&self, share: MemoryShare) -> bool {
+        self.control.push(Control::Memory(share))
     }
 
     /// Has it end by a bug.

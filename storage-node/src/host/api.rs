@@ -278,4 +278,21 @@ pub struct HostStatus {
     pub damaged_volumes: Vec<VolumeId>,
     /// How the scrub and compaction are.
     pub scrub: ScrubStatus,
+    /// How it uses its memory.
+    pub memory: MemoryStatus,
+}
+
+/// How a store uses its memory. Counts are since it was opened.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct MemoryStatus {
+    /// Bytes of index in memory.
+    pub used_bytes: u64,
+    /// How many there may be.
+    pub limit_bytes: u64,
+    /// Reads that found their part of the index in memory.
+    pub hits: u64,
+    /// Reads that had to wait for it.
+    pub misses: u64,
+    /// Requests that changed something.
+    pub writes: u64,
 }

@@ -3,7 +3,8 @@
 //! what is scattered (see `compact_read.rs`).
 //!
 //! The pass of the scrub is kept by the device, so it goes on after a restart. When the next one begins is counted from
-//! the end of the last one by the wall clock that was passed in at the start; without it, from the start.
+//! the begin of the last one by the wall clock that was passed in at the start; without it, from the start. A pass paces
+//! itself to end within that interval.
 
 use std::time::Duration;
 
@@ -13,8 +14,8 @@ use cairn_proto::time::Time;
 
 use super::limits::{
     COMPACT_GUEST_REQUESTS_MAX, COMPACT_PAUSE, COMPACT_READ_PAUSE, DAMAGE_MAX, MOVE_RATE_DEFAULT, RETRY_PAUSE,
-    SCRUB_INTERVAL_DEFAULT, SCRUB_RATE_DEFAULT, SCRUB_SAVE_BLOCKS, SCRUB_START_DELAY, SCRUB_STEP_BLOCKS,
-    STEP_BLOCKS_MIN,
+    SCRUB_INTERVAL_DEFAULT, SCRUB_PLANNED_PERCENT, SCRUB_RATE_DEFAULT, SCRUB_RATE_LOW, SCRUB_SAVE_BLOCKS,
+    SCRUB_START_DELAY, SCRUB_STEP_BLOCKS, STEP_BLOCKS_MIN,
 };
 use crate::store::api::{DamagedBlock, DamagedMetadata, ScrubCursor, ScrubState, StoreError, StoreReply, StoreRequest};
 use crate::store::limits::COMPACT_READS_MAX;
@@ -24,7 +25,7 @@ use crate::store::limits::COMPACT_READS_MAX;
 pub struct BackgroundConfig {
     /// Bytes a second that the scrub verifies at the most; zero for no scrub.
     pub scrub_rate: u64,
-    /// From the end of a pass to the begin of the next.
+    /// From the begin of a pass to the begin of the next.
     pub scrub_interval: Duration,
     /// Bytes a second that are moved at the most while guests ask for little; zero for nothing at any time.
     pub move_rate: u64,
@@ -69,6 +70,8 @@ pub struct ScrubStatus {
     pub damaged_metadata: u64,
     /// Blocks moved together since the start.
     pub moved_blocks: u64,
+    /// The pass has not ended within the interval.
+    pub is_overdue: bool,
 }
 
 impl ScrubStatus {
@@ -127,9 +130,13 @@ impl Pace {
 
     /// The step under way has ended and has done so many blocks: the next may be when the rate allows for it.
     fn ended(&mut self, now: Time, blocks: u64) {
+        self.ended_at_rate(now, blocks, self.rate);
+    }
+
+    fn ended_at_rate(&mut self, now: Time, blocks: u64, rate: u64) {
         let since = self.since.take().expect("a step is under way");
         let bytes = blocks.max(STEP_BLOCKS_MIN) * BLOCK_BYTES as u64;
-        let nanos = u128::from(bytes) * 1_000_000_000 / u128::from(self.rate.max(1));
+        let nanos = u128::from(bytes) * 1_000_000_000 / u128::from(rate.max(1));
         let cost = Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX));
         self.next = now.max(since + cost);
     }
@@ -148,6 +155,10 @@ pub(super) struct Background {
     save: bool,
     /// A pass was asked for.
     wanted: bool,
+    /// An operator waits for the pass under way: it goes at the highest rate.
+    is_hurried: bool,
+    /// When the last pass began, or the start if that was later.
+    pass_began: Time,
     damage: Vec<DamagedBlock>,
     metadata: Vec<DamagedMetadata>,
     compaction: Pace,
@@ -180,6 +191,8 @@ impl Background {
             saved_checked: state.checked,
             save: false,
             wanted: false,
+            is_hurried: false,
+            pass_began: now,
             damage: Vec::new(),
             metadata: Vec::new(),
             compaction: Pace::new(config.move_rate, now + COMPACT_PAUSE),
@@ -224,20 +237,33 @@ impl Background {
         } else if self.state.finished_pass == 0 {
             self.started + SCRUB_START_DELAY.min(interval)
         } else {
-            // A clock that went back makes nobody wait longer than the interval.
-            let ago = match (self.wall(now), self.state.finished_s) {
-                (0, _) | (_, 0) => now.saturating_since(self.started),
-                (wall, finished) => Duration::from_secs(wall.saturating_sub(finished)),
-            };
-            now + interval.saturating_sub(ago)
+            now + interval.saturating_sub(self.pass_age(now))
         };
+    }
+
+    /// How long ago the last pass began. A clock that went back makes nobody wait longer than the interval.
+    fn pass_age(&self, now: Time) -> Duration {
+        match (self.wall(now), self.state.begun_s) {
+            (0, _) | (_, 0) => now.saturating_since(self.pass_began),
+            (wall, begun) => Duration::from_secs(wall.saturating_sub(begun)),
+        }
+    }
+
+    /// Bytes a second at which the pass ends as planned, within the bounds.
+    fn scrub_rate(&self, now: Time, data_blocks: u64) -> u64 {
+        let planned = self.config.scrub_interval / 100 * SCRUB_PLANNED_PERCENT;
+        let left = data_blocks.saturating_sub(self.state.checked) * BLOCK_BYTES as u64;
+        let needed = left.checked_div(planned.saturating_sub(self.pass_age(now)).as_secs());
+        let needed = needed.filter(|_| !self.is_hurried).unwrap_or(u64::MAX);
+        needed.max(SCRUB_RATE_LOW).min(self.scrub.rate)
     }
 
     /// A pass begins now, unless one is under way.
     pub(super) fn want_scrub(&mut self, now: Time) {
-        // Without a rate of its own it goes at the usual one. So does one that a restart has cut off.
+        self.is_hurried = true;
+        // Without a rate of its own it goes at a low one. So does one that a restart has cut off.
         if self.scrub.rate == 0 {
-            self.scrub.rate = SCRUB_RATE_DEFAULT;
+            self.scrub.rate = SCRUB_RATE_LOW;
         }
         if self.state.cursor.is_none() {
             self.wanted = true;
@@ -307,6 +333,7 @@ impl Background {
 
     fn begin_pass(&mut self, now: Time) -> ScrubCursor {
         self.wanted = false;
+        self.pass_began = now;
         self.metadata.clear();
         self.state = ScrubState {
             pass: self.state.pass + 1,
@@ -329,8 +356,8 @@ impl Background {
             .min()
     }
 
-    /// The store has answered.
-    pub(super) fn replied(&mut self, now: Time, chore: Chore, reply: StoreReply) {
+    /// The store has answered. It holds so many blocks of data.
+    pub(super) fn replied(&mut self, now: Time, chore: Chore, reply: StoreReply, data_blocks: u64) {
         match (chore, reply) {
             (
                 Chore::Scrub,
@@ -341,7 +368,8 @@ impl Background {
                     next,
                 },
             ) => {
-                self.scrub.ended(now, checked.into());
+                self.scrub
+                    .ended_at_rate(now, checked.into(), self.scrub_rate(now, data_blocks));
                 self.state.checked += u64::from(checked);
                 self.state.damaged += damaged.len() as u64;
                 self.state.cursor = next;
@@ -412,7 +440,8 @@ impl Background {
             ..self.state
         };
         self.save = true;
-        self.scrub.next = now + self.config.scrub_interval;
+        self.is_hurried = false;
+        self.scrub.next = now + self.config.scrub_interval.saturating_sub(self.pass_age(now));
         // A pass that was asked for on a device without scrub is the only one.
         self.scrub.rate = self.config.scrub_rate;
     }
@@ -451,13 +480,15 @@ impl Background {
     }
 
     /// What it knows; the caller fills in the counts of the device.
-    pub(super) fn status(&self) -> ScrubStatus {
+    pub(super) fn status(&self, now: Time) -> ScrubStatus {
         // A pass that was interrupted on a device without scrub waits for an operator: it does not count as under way.
         let cursor = self.state.cursor.filter(|_| self.scrub.rate > 0);
+        let has_interval = self.config.scrub_rate > 0 && !self.config.scrub_interval.is_zero();
         ScrubStatus {
             state: ScrubState { cursor, ..self.state },
             damaged_metadata: self.metadata.iter().filter(|found| !found.is_mended).count() as u64,
             moved_blocks: self.moved_blocks,
+            is_overdue: cursor.is_some() && has_interval && self.pass_age(now) > self.config.scrub_interval,
             ..ScrubStatus::default()
         }
     }

@@ -154,8 +154,13 @@ pub const BASELINE_KEPT: Duration = Duration::from_secs(60);
 pub const SPARE_REQUESTS_MAX: usize = 256;
 
 /// Bytes a second that the scrub verifies at the most, unless told otherwise.
-pub const SCRUB_RATE_DEFAULT: u64 = 16 << 20;
-/// From the end of a pass of the scrub to the begin of the next, unless told otherwise.
+/// That is enough for 128 TiB in a week.
+pub const SCRUB_RATE_DEFAULT: u64 = 256 << 20;
+/// Bytes a second at which the scrub goes though it has time, unless its highest rate is lower.
+pub const SCRUB_RATE_LOW: u64 = 16 << 20;
+/// A pass plans to end when so many percent of the interval have passed: the rest is for restarts and busy hours.
+pub const SCRUB_PLANNED_PERCENT: u32 = 75;
+/// From the begin of a pass of the scrub to the begin of the next, unless told otherwise.
 pub const SCRUB_INTERVAL_DEFAULT: Duration = Duration::from_secs(7 * 24 * 3600);
 /// Bytes a second that are moved together at the most, unless told otherwise.
 pub const MOVE_RATE_DEFAULT: u64 = 8 << 20;

@@ -23,7 +23,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::time::Duration;
 
-pub use api::{CloseReason, ConnId, HeldReplica, HostAction, HostConfig, HostEvent, HostStatus, PeerId, Remote};
+pub use api::{
+    CloseReason, ConnId, HeldReplica, HostAction, HostConfig, HostEvent, HostStatus, MemoryStatus, PeerId, Remote,
+};
 use background::{Background, Chore};
 pub use background::{BackgroundConfig, ScrubStatus};
 use cairn_proto::collections::Map;
@@ -275,11 +277,12 @@ impl<S: ReplicaStore> DeviceHost<S> {
             fetched_bytes: self.fetches.fetched(),
             held: self.held(),
             damaged_volumes: self.damaged_volumes(),
+            memory: self.store.memory(),
             scrub: ScrubStatus {
                 blocks: self.store.data_blocks(),
                 damaged_blocks: self.store.damaged_blocks(),
                 mended_blocks: self.store.mended_blocks(),
-                ..self.background.status()
+                ..self.background.status(self.now)
             },
         }
     }

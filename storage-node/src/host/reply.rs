@@ -23,7 +23,8 @@ impl<S: ReplicaStore> DeviceHost<S> {
             Task::Seal(holder) => return self.seal_stored(holder, reply),
             Task::Card => return self.card_stored(&reply),
             Task::Chore(chore) => {
-                self.background.replied(self.now, chore, reply);
+                self.background
+                    .replied(self.now, chore, reply, self.store.data_blocks());
                 let store = &self.store;
                 return self.background.forget_mended(|found| store.is_damaged(found));
             }

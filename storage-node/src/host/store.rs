@@ -10,9 +10,11 @@ use cairn_proto::units::BlockRange;
 use cairn_proto::views::StampedTable;
 
 use super::DeviceHost;
-use super::api::HeldReplica;
+use super::api::{HeldReplica, MemoryStatus};
 use crate::store::api::{DamagedBlock, Note, ScrubState, Subject};
-use crate::store::{Counters, ReplicaInfo, Store, StoreAction, StoreRequest, StoreState, Ticket, ViewUsage};
+use crate::store::{
+    Counters, MemoryShare, ReplicaInfo, Store, StoreAction, StoreRequest, StoreState, Ticket, ViewUsage,
+};
 
 /// What a configuration made of a replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -83,6 +85,10 @@ pub trait ReplicaStore {
     fn stables(&self) -> impl Iterator<Item = (GroupId, Version)> {
         std::iter::empty()
     }
+    /// How it uses its memory.
+    fn memory(&self) -> MemoryStatus {
+        MemoryStatus::default()
+    }
     /// Whether a part of the index of a group's replica is known to be lost: nobody can say any more what it holds.
     fn is_index_lost(&self, _group: GroupId) -> bool {
         false
@@ -103,6 +109,11 @@ impl DeviceHost {
     /// See [`Store::prepare_to_close`].
     pub fn prepare_to_close(&mut self, now: Time) -> bool {
         self.store.prepare_to_close(now)
+    }
+
+    /// See [`Store::set_memory`].
+    pub fn set_memory(&mut self, now: Time, share: MemoryShare) {
+        self.store.set_memory(now, share);
     }
 
     /// See [`Store::set_room`].
@@ -236,6 +247,17 @@ impl ReplicaStore for Store {
 
     fn stables(&self) -> impl Iterator<Item = (GroupId, Version)> {
         Store::stables(self)
+    }
+
+    fn memory(&self) -> MemoryStatus {
+        let counters = self.counters();
+        MemoryStatus {
+            used_bytes: counters.index_bytes_resident,
+            limit_bytes: self.limits().index_memory_max as u64,
+            hits: counters.index_hits,
+            misses: counters.index_misses,
+            writes: counters.batch_requests,
+        }
     }
 
     fn is_index_lost(&self, group: GroupId) -> bool {

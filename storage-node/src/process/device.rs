@@ -12,6 +12,7 @@ use tokio::sync::oneshot::error::TryRecvError;
 
 use super::NodeError;
 use super::late::pause;
+use super::memory::Load;
 use crate::config::NodeConfig;
 use crate::driver::{
     DeviceError, DeviceFile, DevicePath, DeviceThread, DriverError, DriverLimits, Opened, ThreadConfig, WriteCache,
@@ -76,6 +77,8 @@ pub(crate) struct Device {
     pub(crate) trouble: Option<String>,
     /// How it was when its thread answered last.
     pub(crate) last_status: Option<HostStatus>,
+    /// How busy it was lately.
+    pub(crate) load: Load,
     /// Since when its thread has not answered.
     pub(crate) silent_since: Option<tokio::time::Instant>,
 }
@@ -160,6 +163,7 @@ impl Device {
             opened: None,
             trouble: None,
             last_status: None,
+            load: Load::default(),
             silent_since: None,
         })
     }
@@ -288,7 +292,7 @@ fn start_thread(
     format: Option<FormatParams>,
     expect: Option<DeviceUuid>,
 ) -> Phase {
-    let store = config.limits.store_of(config.devices.len(), device.is_block_device());
+    let store = config.store_limits(device.is_block_device());
     let started = DeviceThread::start(ThreadConfig {
         device,
         format,

@@ -1,4 +1,4 @@
-//! What changes while a node runs: which devices it has, and the rates of their background work.
+//! What changes while a node runs: which devices it has, its memory, and the rates of their background work.
 //!
 //! A device keeps its place in [`NodeConfig::devices`], and so its port, for as long as the operator wants it. A new
 //! device takes the first vacant place.
@@ -45,7 +45,7 @@ fn find<'a>(devices: &'a [DeviceConfig], path: &Path) -> Option<&'a DeviceConfig
 }
 
 impl Node {
-    /// The node takes `devices` and `background` from each configuration that is sent here, with its next heartbeat.
+    /// The node takes `devices`, `background` and `memory` from each configuration that is sent here, with its next heartbeat.
     /// The sender calls [`check_change`] first.
     pub fn follow(&mut self, wanted: watch::Receiver<NodeConfig>) {
         self.changes.wanted = Some(wanted);
@@ -64,6 +64,7 @@ impl Node {
                 }
             }
         }
+        self.config.memory = wanted.memory;
         let has_lost = self.take_out(&wanted.devices);
         let has_gained = self.put_in(&wanted.devices);
         if has_lost || has_gained {
@@ -73,7 +74,7 @@ impl Node {
     }
 
     /// The places that have a device.
-    fn places(&self) -> Vec<usize> {
+    pub(super) fn places(&self) -> Vec<usize> {
         (0..self.config.devices.len())
             .filter(|place| !self.changes.vacant.contains(place))
             .collect()

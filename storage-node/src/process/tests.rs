@@ -69,6 +69,7 @@ fn config(dir: &Path, meta: &str) -> NodeConfig {
         },
         metrics_listen: None,
         background: BackgroundConfig::default(),
+        memory: ByteSize(64 << 20),
         limits: NodeLimits::default(),
     }
 }

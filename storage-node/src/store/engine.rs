@@ -14,6 +14,7 @@ use crate::store::context::Context;
 use crate::store::format::record::Target;
 use crate::store::index::load::{EVICTION_LOOKS_MAX, EVICTION_LOOKS_PER_LOAD, For, LoadKey};
 use crate::store::io::Purpose;
+use crate::store::limits::{MemoryShare, SHRINK_PAUSE};
 use crate::store::read::{CollectRequest, Reads};
 use crate::store::space::RoomFor;
 use crate::store::status::LostParts;
@@ -54,6 +55,9 @@ pub(crate) struct Engine {
     lost_parts: LostParts,
     /// When something last came in, if nobody has looked since what could begin.
     stirred: Option<Time>,
+    /// While the index has more memory than it has just been given: when eviction goes on, and for how many more steps
+    /// at the most.
+    shrinking: Option<(Time, usize)>,
 }
 
 /// What has to happen before requests are served.
@@ -91,6 +95,7 @@ impl Engine {
             opening: Opening::Batch,
             lost_parts: found.lost_parts,
             stirred: None,
+            shrinking: None,
         }
     }
 
@@ -321,7 +326,27 @@ impl Engine {
             .confirm_at()
             .into_iter()
             .chain(self.checkpoints.stable_due())
+            .chain(self.shrinking.map(|(at, _)| at))
             .min()
+    }
+
+    /// See [`Store::set_memory`](super::Store::set_memory).
+    pub(crate) fn set_memory(&mut self, now: Time, share: MemoryShare) {
+        self.cx.limits.set_memory(share);
+        self.cx.index.recent_mut().set_changes_max(share.recent_changes);
+        // Eviction passes each part twice: the first time only clears its mark of use.
+        let parts = self.cx.index.parts();
+        let steps = 2 * (parts.pages_resident + parts.leaves_resident) / EVICTION_LOOKS_MAX + 2;
+        self.shrinking = (self.cx.index.memory() > share.index_bytes).then_some((now, steps));
+    }
+
+    /// Plans the next step of eviction that no request causes.
+    fn shrink_on(&mut self, now: Time) {
+        if let Some((_, steps)) = self.shrinking.take_if(|(at, _)| *at <= now)
+            && self.cx.index.memory() > self.cx.limits.index_memory_max
+        {
+            self.shrinking = steps.checked_sub(1).map(|steps| (now + SHRINK_PAUSE, steps));
+        }
     }
 
     /// See [`Store::note_stable`](super::Store::note_stable).
@@ -340,6 +365,7 @@ impl Engine {
 
     /// Begins what can begin now.
     fn pump(&mut self, now: Time) {
+        self.shrink_on(now);
         if self.cx.space.take_contradiction() {
             self.stop(CONTRADICTION);
         }

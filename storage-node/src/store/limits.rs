@@ -105,6 +105,20 @@ pub const DEVICE_BLOCKS_MAX: u64 = (1 << 36) - 256;
 /// Changed index pages that there may be however little memory the index has.
 const DIRTY_PAGES_MIN: usize = 64;
 
+/// Entries in the list of recent changes unless memory is short: 100 s at 20,000 writes a second.
+pub const RECENT_CHANGES_MAX: usize = 1 << 21;
+/// The pause between two steps of eviction after the index has got less memory.
+pub(super) const SHRINK_PAUSE: Duration = Duration::from_millis(1);
+
+/// The bounds of a store's memory that may change while it runs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct MemoryShare {
+    /// See [`StoreLimits::index_memory_max`].
+    pub index_bytes: usize,
+    /// See [`StoreLimits::recent_changes_max`].
+    pub recent_changes: usize,
+}
+
 /// What one store may use and how it paces itself.
 #[derive(Clone, Debug)]
 pub struct StoreLimits {
@@ -190,7 +204,7 @@ impl Default for StoreLimits {
             index_memory_max: 64 << 20,
             reclaim_pages_max: 64,
             overwrite_reserve_blocks: 1024,
-            recent_changes_max: 1 << 21,
+            recent_changes_max: RECENT_CHANGES_MAX,
             stable_checkpoint_after: Duration::from_secs(10),
             confirm_after: Duration::from_millis(100),
             takes_room: false,
@@ -204,6 +218,11 @@ impl Default for StoreLimits {
 }
 
 impl StoreLimits {
+    /// Takes both bounds.
+    pub fn set_memory(&mut self, share: MemoryShare) {
+        (self.index_memory_max, self.recent_changes_max) = (share.index_bytes, share.recent_changes);
+    }
+
     /// Changed index pages, or leaves, at which a checkpoint starts.
     pub(super) fn dirty_pages_max(&self) -> usize {
         let half = self.index_memory_max / 2 / PAGE_MEMORY;

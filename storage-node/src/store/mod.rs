@@ -28,7 +28,7 @@ pub use api::{Note, StoreAction, StoreError, StoreReply, StoreRequest, Subject, 
 pub use format::formatter::Formatter;
 pub use format::scrub_state::{ScrubCursor, ScrubState};
 pub use format::superblock::{self, Identity, Probe, Superblock, Unused, probe};
-pub use limits::StoreLimits;
+pub use limits::{MemoryShare, StoreLimits};
 pub use status::{Counters, FormatParams, OpenError, OpenExpectation, Progress, ReplicaInfo, Space, StoreState};
 
 use engine::Engine;
@@ -417,7 +417,15 @@ impl Store {
         }
     }
 
-    /// The limits it was opened with.
+    /// Changes how much memory an open store may take. What is too much goes bit by bit, also while it is idle.
+    pub fn set_memory(&mut self, now: Time, share: MemoryShare) {
+        if let Inner::Running(engine) = &mut self.inner {
+            self.limits.set_memory(share);
+            engine.set_memory(now, share);
+        }
+    }
+
+    /// Its limits.
     pub fn limits(&self) -> &StoreLimits {
         &self.limits
     }

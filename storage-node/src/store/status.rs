@@ -327,6 +327,10 @@ pub struct Counters {
     pub leaves_dirty: u64,
     /// Bytes of memory that the index takes now: pages, leaves, and the table of the leaves.
     pub index_bytes_resident: u64,
+    /// Reads that found their part of the index in memory.
+    pub index_hits: u64,
+    /// Reads that had to wait for it.
+    pub index_misses: u64,
     /// Entries in the list of recent changes now.
     pub recent_changes: u64,
     /// Batches replayed when it was opened.

@@ -275,6 +275,8 @@ impl ClientActor {
                 }
                 Action::Meta(request) => self.ask(ctx, request),
                 Action::Guest(id, action) => self.do_for_gate(ctx, id, *action),
+                // Only people hear of them.
+                Action::Waits(_) => {}
                 Action::Report(reports) => {
                     let call = self.call(ctx, Request::Report(self.node, reports));
                     self.reporting.insert(call);

@@ -272,6 +272,7 @@ fn describe_group(group: &GroupStatus) -> heal::GroupReport {
         (member.device, progress)
     };
     heal::GroupReport {
+        compared_percent: 0,
         epoch: group.epoch,
         phase: group.phase,
         members: group.members.iter().map(member).collect(),

@@ -21,6 +21,8 @@ pub(crate) const RATE_MIN: ByteSize = ByteSize(64 << 10);
 pub(crate) const SCRUB_INTERVAL_DAYS_MAX: u32 = 3650;
 /// Storage nodes that `cairn dev` starts at the most.
 pub(crate) const DEV_NODES_MAX: i64 = 32;
+/// The `memory` of all nodes of `cairn dev` together, unless told otherwise.
+pub(crate) const DEV_MEMORY: ByteSize = ByteSize(512 << 20);
 /// Metadata servers that `cairn dev` starts at the most.
 pub(crate) const DEV_METAS_MAX: u32 = 5;
 /// How long a process may take to stop in good order. `cairn dev` waits longer than this before it kills.

@@ -81,6 +81,7 @@ impl Operator {
             Tamperer::start().await,
         );
         let config = NodeConfig {
+            memory: cairn_proto::units::ByteSize(64 << 20),
             name: name.to_string(),
             devices: vec![DeviceConfig {
                 create_size: Some(ByteSize(512 << 20)),

@@ -50,6 +50,7 @@ fn tell(story: &mut Story, epoch: Epoch, count: usize) {
         groups: [(
             FIRST.index,
             GroupReport {
+                compared_percent: 100,
                 epoch,
                 phase: GroupPhase::Serving,
                 members,

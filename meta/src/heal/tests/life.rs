@@ -102,6 +102,7 @@ fn a_member_that_lacks_blocks_is_no_whole_copy() {
         ..Progress::default()
     };
     let group = GroupReport {
+        compared_percent: 100,
         epoch: story.group().epoch,
         phase: GroupPhase::Serving,
         members: [(device(3), progress)].into(),

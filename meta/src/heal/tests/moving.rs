@@ -381,6 +381,7 @@ fn hear_refuses(story: &mut Story, refuses: bool) {
         ..Progress::default()
     };
     let group = GroupReport {
+        compared_percent: 100,
         epoch: story.group().epoch,
         phase: GroupPhase::Waiting,
         members: [(device(2), progress)].into(),

@@ -17,6 +17,7 @@ async fn a_holder_that_reports_hears_what_has_changed() {
         generation,
         repair_worker,
         groups: vec![GroupReport {
+            compared_percent: 100,
             index: 0,
             epoch,
             phase: GroupPhase::Serving.into(),
@@ -26,7 +27,9 @@ async fn a_holder_that_reports_hears_what_has_changed() {
     };
     let advice = async |report| {
         let reports = vec![report];
-        let answer = client.report_attachments(ReportAttachmentsRequest { reports }).await;
+        let answer = client
+            .report_attachments(ReportAttachmentsRequest { reports, waits: vec![] })
+            .await;
         answer.unwrap().advice.remove(0)
     };
     let quiet = AttachmentAdvice {
@@ -58,7 +61,10 @@ async fn a_holder_that_reports_hears_what_has_changed() {
         groups: vec![GroupReport::default()],
         ..report(1, 1, false)
     };
-    let odd = ReportAttachmentsRequest { reports: vec![odd] };
+    let odd = ReportAttachmentsRequest {
+        reports: vec![odd],
+        waits: vec![],
+    };
     assert_eq!(code(client.report_attachments(odd).await), Code::InvalidArgument);
     cluster.stop(1).await.unwrap();
 }
@@ -155,6 +161,7 @@ async fn a_device_that_is_gone_is_replaced_and_all_of_it_is_told() {
         volume_id,
         generation: 1,
         groups: vec![GroupReport {
+            compared_percent: 100,
             index: 0,
             epoch: 2,
             phase: GroupPhase::Serving.into(),
@@ -171,7 +178,9 @@ async fn a_device_that_is_gone_is_replaced_and_all_of_it_is_told() {
         ..AttachmentReport::default()
     };
     let reports = vec![report(50)];
-    let advice = client.report_attachments(ReportAttachmentsRequest { reports }).await;
+    let advice = client
+        .report_attachments(ReportAttachmentsRequest { reports, waits: vec![] })
+        .await;
     assert_eq!(advice.unwrap().advice[0].look, [0]);
     let health = groups().await.unwrap().health.unwrap();
     let (group, repair) = (&health.groups[0], &health.repairs[0]);

@@ -5,7 +5,9 @@ use std::time::Duration;
 use cairn_proto::block::Cursor;
 use cairn_proto::ids::{ChunkIndex, Layer, Version};
 use cairn_proto::message::WriteData;
+use cairn_proto::time::Time;
 
+use super::super::background::{Background, Chore};
 use super::support::*;
 use crate::host::limits::*;
 use crate::host::*;
@@ -130,11 +132,39 @@ fn a_pass_keeps_to_its_rate_and_the_next_begins_after_the_interval() {
         (1, 1, 1 << 18)
     );
     let (waited, _) = wait_for(&mut world, 8 * DAY, scrub).expect("the next pass begins");
-    assert!(
-        waited >= 7 * DAY && waited < 7 * DAY + Duration::from_secs(2),
-        "{waited:?}"
-    );
+    let apart = waited.as_secs_f64() + took;
+    assert!((apart - (7 * DAY).as_secs_f64()).abs() < 2.0, "{apart} s");
     assert_eq!(world.host.status().scrub.state.pass, 2);
+}
+
+#[test]
+fn a_pass_paces_itself_to_end_within_its_interval_and_is_overdue_if_it_can_not() {
+    let pass = |highest: u64, data_blocks: u64, interval_s: u64| {
+        let config = BackgroundConfig {
+            scrub_interval: Duration::from_secs(interval_s),
+            ..background(highest, 0)
+        };
+        let mut background = Background::new(Time::ZERO, config, ScrubState::default());
+        let first = background.wake().expect("a pass begins");
+        let (mut done, mut now, mut was_overdue) = (0, first, false);
+        loop {
+            now = now.max(background.wake().expect("the pass goes on"));
+            was_overdue |= background.status(now).is_overdue;
+            let (chore, _) = background.poll(now, true).expect("it is due");
+            done += 256 * u64::from(chore == Chore::Scrub);
+            let next = (done < data_blocks).then(|| cursor(done));
+            background.replied(now, chore, scrubbed(256, next), data_blocks);
+            if next.is_none() {
+                assert!(!background.status(now).is_overdue);
+                return ((now - first).as_secs(), was_overdue);
+            }
+        }
+    };
+    let (highest, gib) = (16 * RATE, 1 << 18);
+    assert_eq!(pass(highest, gib, 1000), (63, false), "it has time");
+    let (took, was_overdue) = pass(highest, 64 * gib, 1000);
+    assert!((740..=751).contains(&took) && !was_overdue, "{took} s");
+    assert_eq!(pass(highest, 64 * gib, 100), (255, true), "at its highest rate");
 }
 
 #[test]
@@ -184,18 +214,18 @@ fn a_pass_goes_on_where_it_was_after_a_restart() {
 
 #[test]
 fn the_interval_is_counted_over_restarts_by_the_wall_clock_and_from_the_start_without_one() {
-    let finished = |finished_s| ScrubState {
+    let finished = |begun_s| ScrubState {
         pass: 4,
         finished_pass: 4,
-        finished_s,
+        begun_s,
         ..ScrubState::default()
     };
-    let begins = |wall_clock: Option<u64>, finished_s| {
+    let begins = |wall_clock: Option<u64>, begun_s| {
         let config = BackgroundConfig {
             wall_clock: wall_clock.map(Duration::from_secs),
             ..background(RATE, 0)
         };
-        let mut world = world(config, finished(finished_s));
+        let mut world = world(config, finished(begun_s));
         let (waited, _) = wait_for(&mut world, 8 * DAY, scrub).expect("it begins");
         waited.as_secs() / (24 * 3600)
     };

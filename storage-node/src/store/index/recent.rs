@@ -112,6 +112,12 @@ impl Recent {
         recent
     }
 
+    /// Takes another bound.
+    pub(crate) fn set_changes_max(&mut self, changes_max: usize) {
+        self.changes_max = changes_max;
+        self.make_room();
+    }
+
     /// Changes in the list.
     pub(crate) fn len(&self) -> usize {
         self.segments().map(|segment| segment.changes.len()).sum()

@@ -97,7 +97,12 @@ impl Reads {
         if at.range.count() > REQUEST_BLOCKS_MAX {
             return cx.io.fail(ticket, StoreError::Invalid("a read has at most 256 blocks"));
         }
+        let waiting = self.waiting.len();
         self.try_or_wait(cx, Waiting::Read(ticket, at, born_only));
+        match self.waiting.len() > waiting {
+            true => cx.io.counters.index_misses += 1,
+            false => cx.io.counters.index_hits += 1,
+        }
     }
 
     pub(crate) fn submit_collect(&mut self, cx: &mut Context, ticket: Ticket, request: CollectRequest) {

@@ -9,7 +9,7 @@ use super::rig::*;
 use crate::store::api::{StoreReply, StoreRequest, WriteContent};
 use crate::store::index::recent::Recent;
 use crate::store::limits::{COLLECT_LOADS_MAX, RECENT_CHUNK_CHANGES_MAX};
-use crate::store::{Inner, StoreLimits};
+use crate::store::{Inner, MemoryShare, StoreLimits};
 use crate::testing::Prng;
 use crate::testing::store::workload::Workload;
 
@@ -361,4 +361,32 @@ fn a_walk_leaves_the_pages_of_guests_in_memory() {
     assert!(guest(&mut rig) > 0 && guest(&mut rig) == 0);
     assert_eq!(list(&mut rig, version(1)).len(), 999);
     assert_eq!(guest(&mut rig), 0);
+}
+
+#[test]
+fn an_idle_store_gives_memory_back_when_its_share_falls_and_uses_more_when_it_rises() {
+    let mut rig = beyond_the_list(1 << 30);
+    let misses = |rig: &mut Rig| {
+        let before = rig.store.counters();
+        (0..1000).for_each(|page| drop(rig.read(page / 64, page % 64 * 256, 1)));
+        let after = rig.store.counters();
+        assert_eq!(
+            after.index_hits + after.index_misses,
+            before.index_hits + before.index_misses + 1000
+        );
+        after.index_misses - before.index_misses
+    };
+    let share = |index_bytes| MemoryShare {
+        index_bytes,
+        recent_changes: 8,
+    };
+    assert!(misses(&mut rig) > 0 && misses(&mut rig) == 0);
+    let all = rig.store.counters().index_bytes_resident;
+    rig.store.set_memory(rig.now, share(all as usize / 4));
+    while rig.store.poll_timeout().is_some() {
+        rig.pass_time();
+    }
+    assert!(rig.store.counters().index_bytes_resident < all / 3);
+    rig.store.set_memory(rig.now, share(1 << 30));
+    assert!(misses(&mut rig) > 0 && misses(&mut rig) == 0);
 }

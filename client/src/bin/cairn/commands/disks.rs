@@ -7,7 +7,7 @@ use cairn_proto::units::ByteSize;
 use serde::Serialize;
 use serde_json::json;
 
-use super::node::{self, DeviceRecord};
+use super::node::{self, DeviceRecord, MemoryRecord};
 use super::{call, explain, percent};
 use crate::args::{DeviceCommand, Global};
 use crate::failure::{Failure, Kind};
@@ -189,6 +189,10 @@ impl Listed {
         table.row([
             "used",
             &format!("{} of {}", ByteSize(device.used_bytes), ByteSize(device.capacity_bytes)),
+        ]);
+        table.row([
+            "index memory",
+            or_dash(&device.memory.as_ref().map(MemoryRecord::message)),
         ]);
         table.row(["groups", &device.groups.to_string()]);
         table.row(["trouble", or_dash(&device.trouble)]);

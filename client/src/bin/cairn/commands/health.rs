@@ -16,6 +16,9 @@ pub(crate) struct HealthRecord {
     pub(crate) groups_whole: u32,
     pub(crate) groups_degraded: u32,
     pub(crate) groups_below_quorum: u32,
+    pub(crate) groups_comparing: u32,
+    /// Only `volume show` tells it.
+    pub(crate) wait: Option<WaitRecord>,
     pub(crate) damaged: bool,
     pub(crate) not_known_yet: bool,
     pub(crate) device_full: bool,
@@ -38,6 +41,42 @@ pub(crate) struct GroupRecord {
     pub(crate) below_quorum: bool,
     /// What its holder says; nothing while nobody holds it.
     pub(crate) phase: Option<&'static str>,
+    /// Nothing once its replicas are compared.
+    pub(crate) compared_percent: Option<u32>,
+}
+
+/// A guest that has waited for over 5 s, for programs.
+#[derive(Serialize, Clone, PartialEq, Eq, Debug)]
+pub(crate) struct WaitRecord {
+    volume_id: u64,
+    volume: String,
+    waited_ms: u64,
+    reason: &'static str,
+    progress_percent: Option<u32>,
+    message: String,
+}
+
+impl From<v1::GuestWait> for WaitRecord {
+    fn from(wait: v1::GuestWait) -> WaitRecord {
+        WaitRecord {
+            reason: match wait.reason() {
+                v1::WaitReason::Unspecified => "unknown",
+                v1::WaitReason::Attachment => "attachment",
+                v1::WaitReason::Replicas => "replicas",
+                v1::WaitReason::Comparison => "comparison",
+                v1::WaitReason::Space => "space",
+                v1::WaitReason::Metadata => "metadata",
+                v1::WaitReason::Key => "key",
+                v1::WaitReason::Origin => "origin",
+                v1::WaitReason::Devices => "devices",
+            },
+            volume_id: wait.volume_id,
+            volume: wait.volume,
+            waited_ms: wait.waited_ms,
+            progress_percent: wait.progress_percent,
+            message: wait.message,
+        }
+    }
 }
 
 /// A copy that is not as it should be, for programs.
@@ -64,6 +103,8 @@ impl From<v1::VolumeHealth> for HealthRecord {
             groups_whole: health.groups_whole,
             groups_degraded: health.groups_degraded,
             groups_below_quorum: health.groups_below_quorum,
+            groups_comparing: health.groups_comparing,
+            wait: health.wait.map(WaitRecord::from),
             damaged: health.damaged,
             not_known_yet: health.not_known_yet,
             device_full: health.device_full,
@@ -86,6 +127,7 @@ impl From<&v1::GroupHealth> for GroupRecord {
             joining: group.joining,
             stale: group.stale,
             below_quorum: group.below_quorum,
+            compared_percent: group.compared_percent,
             phase: match group.phase() {
                 v1::GroupPhase::Unspecified => None,
                 v1::GroupPhase::Sealing => Some("sealing"),
@@ -143,7 +185,7 @@ impl RepairRecord {
 
     fn left(&self) -> String {
         match (self.state, self.remaining_ms) {
-            ("copying", Some(ms)) => format!("about {}", ago(ms.next_multiple_of(1000))),
+            ("copying" | "comparing", Some(ms)) => format!("about {}", ago(ms.next_multiple_of(1000))),
             ("copying" | "comparing", _) => "unknown".to_string(),
             _ => "-".to_string(),
         }
@@ -204,7 +246,7 @@ pub(crate) fn table<'a>(volumes: impl Iterator<Item = &'a HealthRecord>, lines_m
 
 /// How a volume is, in a few words.
 pub(crate) fn words(health: &HealthRecord) -> String {
-    let mut parts = Vec::new();
+    let mut parts = Vec::from_iter(health.wait.iter().map(|wait| wait.message.clone()));
     if health.groups_below_quorum > 0 {
         parts.push(format!(
             "I/O waits in {}: too few copies within reach",
@@ -216,6 +258,10 @@ pub(crate) fn words(health: &HealthRecord) -> String {
             "{} with fewer copies than they should have",
             count(health.groups_degraded.into(), "group")
         ));
+    }
+    if let Some(percent) = health.groups.iter().filter_map(|group| group.compared_percent).min() {
+        let groups = count(health.groups_comparing.into(), "group");
+        parts.push(format!("replicas of {groups} are not compared yet ({percent} % done)"));
     }
     if health.damaged {
         parts.push("damage that is not repaired yet".to_string());
@@ -265,6 +311,7 @@ pub(crate) mod tests {
             stale,
             below_quorum: false,
             phase: v1::GroupPhase::Serving.into(),
+            compared_percent: None,
         };
         let repair = |group, n| v1::Repair {
             volume_id: 7,
@@ -347,12 +394,12 @@ pub(crate) mod tests {
         };
         assert_eq!(
             keys(&json),
-            "damaged damaged_blocks device_full groups groups_below_quorum groups_degraded groups_whole \
-             not_known_yet repair_worker repaired_blocks repairs volume volume_id"
+            "damaged damaged_blocks device_full groups groups_below_quorum groups_comparing groups_degraded groups_whole \
+             not_known_yet repair_worker repaired_blocks repairs volume volume_id wait"
         );
         assert_eq!(
             keys(&json["groups"][0]),
-            "below_quorum copies_in_sync copies_reachable copies_wanted index joining phase stale"
+            "below_quorum compared_percent copies_in_sync copies_reachable copies_wanted index joining phase stale"
         );
         assert_eq!(
             keys(&json["repairs"][0]),
@@ -360,5 +407,21 @@ pub(crate) mod tests {
         );
         assert_eq!(json["repairs"][1]["state"], "awaiting_return");
         assert!(json["repairs"][1]["bytes_per_second"].is_null());
+    }
+
+    #[test]
+    fn replicas_are_not_called_in_sync_before_they_are_compared() {
+        let comparing = v1::VolumeHealth {
+            groups_comparing: 1,
+            groups: vec![v1::GroupHealth {
+                compared_percent: Some(40),
+                ..Default::default()
+            }],
+            ..Default::default()
+        };
+        assert_eq!(
+            words(&comparing.into()),
+            "replicas of 1 group are not compared yet (40 % done)"
+        );
     }
 }

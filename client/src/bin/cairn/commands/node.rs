@@ -150,7 +150,36 @@ pub(super) struct DeviceRecord {
     write_cache: Option<&'static str>,
     /// Not known while its node is silent.
     scrub: Option<ScrubRecord>,
+    /// Not known while its node is silent.
+    pub(super) memory: Option<MemoryRecord>,
     pub(super) trouble: Option<String>,
+}
+
+/// The memory that a device has for its index.
+#[derive(Serialize, Clone, PartialEq, Eq, Debug)]
+pub(super) struct MemoryRecord {
+    used_bytes: u64,
+    limit_bytes: u64,
+    /// Of the last minute's reads.
+    hits_per_mille: Option<u32>,
+}
+
+impl From<v1::DeviceMemory> for MemoryRecord {
+    fn from(memory: v1::DeviceMemory) -> MemoryRecord {
+        MemoryRecord {
+            used_bytes: memory.used_bytes,
+            limit_bytes: memory.limit_bytes,
+            hits_per_mille: memory.hits_per_mille,
+        }
+    }
+}
+
+impl MemoryRecord {
+    pub(super) fn message(&self) -> String {
+        let hits = |part: u32| format!(", hit rate {}.{} %", part / 10, part % 10);
+        let hits = self.hits_per_mille.map(hits).unwrap_or_default();
+        format!("{} of {}{hits}", ByteSize(self.used_bytes), ByteSize(self.limit_bytes))
+    }
 }
 
 /// How the verification of a device is.
@@ -158,6 +187,7 @@ pub(super) struct DeviceRecord {
 struct ScrubRecord {
     pass: u64,
     under_way: bool,
+    overdue: bool,
     /// Not known, or never.
     begun_unix_ms: Option<u64>,
     checked_blocks: u64,
@@ -178,6 +208,7 @@ impl From<v1::DeviceScrub> for ScrubRecord {
         ScrubRecord {
             pass: scrub.pass,
             under_way: scrub.under_way,
+            overdue: scrub.overdue,
             begun_unix_ms: unix_ms(scrub.begun_s),
             checked_blocks: scrub.checked_blocks,
             data_blocks: scrub.data_blocks,
@@ -264,6 +295,7 @@ impl From<v1::Device> for DeviceRecord {
             groups: device.groups,
             write_cache,
             scrub: device.scrub.map(ScrubRecord::from),
+            memory: device.memory.map(MemoryRecord::from),
             trouble: Some(device.trouble).filter(|trouble| !trouble.is_empty()),
         }
     }
@@ -534,7 +566,7 @@ mod tests {
         );
         assert_eq!(
             keys(&json["devices"][0]),
-            "addresses alive by_id capacity_bytes draining groups incarnation medium model not_known_yet path scrub \
+            "addresses alive by_id capacity_bytes draining groups incarnation medium memory model not_known_yet path scrub \
              serial size_bytes state trouble used_bytes uuid write_cache"
         );
     }

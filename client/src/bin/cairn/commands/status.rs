@@ -8,9 +8,9 @@ use cairn_proto::units::ByteSize;
 use serde::Serialize;
 
 use super::drain::{self, DrainRecord};
-use super::health::{self, HealthRecord};
+use super::health::{self, HealthRecord, WaitRecord};
 use super::life::MaintenanceRecord;
-use super::{call, percent, uuid_text};
+use super::{ago, call, percent, uuid_text};
 use crate::args::{Global, Status};
 use crate::failure::{Failure, Kind};
 use crate::limits::{ASK_INTERVAL, HOLDERS_SHOWN_MAX, KNOWN_BOUND, REPAIRS_SHOWN_MAX};
@@ -67,7 +67,10 @@ struct StatusRecord {
     groups_degraded: u64,
     groups_below_quorum: u64,
     repairs: u64,
+    repair_remaining_bytes: u64,
+    repair_remaining_ms: Option<u64>,
     unhealthy: Vec<HealthRecord>,
+    waits: Vec<WaitRecord>,
     rebuild_after_ms: Option<u64>,
     drains: Vec<DrainRecord>,
     holders: Vec<HolderRecord>,
@@ -175,6 +178,9 @@ impl From<v1::StatusResponse> for StatusRecord {
             groups_degraded: status.groups_degraded,
             groups_below_quorum: status.groups_below_quorum,
             repairs: status.repairs,
+            repair_remaining_bytes: status.repair_remaining_bytes,
+            repair_remaining_ms: status.repair_remaining_ms,
+            waits: status.waits.into_iter().map(WaitRecord::from).collect(),
             unhealthy: status.unhealthy.into_iter().map(HealthRecord::from).collect(),
             drains: status.drains.into_iter().map(DrainRecord::from).collect(),
             holders: status.holders.into_iter().map(HolderRecord::from).collect(),
@@ -226,6 +232,14 @@ fn describe(status: &StatusRecord) -> String {
         ),
     ]);
     table.row(["volumes".to_string(), volumes(status)]);
+    if status.repair_remaining_bytes > 0 {
+        let time = |ms: u64| format!(", about {} left", ago(ms.next_multiple_of(1000)));
+        let time = status.repair_remaining_ms.map(time).unwrap_or_default();
+        table.row([
+            "repairs",
+            &format!("{} to copy{time}", ByteSize(status.repair_remaining_bytes)),
+        ]);
+    }
     if status.problems.is_empty() {
         table.row(["problems", "none"]);
     }
@@ -271,7 +285,12 @@ fn devices(status: &StatusRecord) -> String {
 /// How the volumes are, in a line.
 fn volumes(status: &StatusRecord) -> String {
     let mut text = status.volumes.to_string();
-    if status.volumes_unhealthy > 0 {
+    let comparing = status.unhealthy.iter().filter(|volume| volume.groups_comparing > 0);
+    if let comparing @ 1.. = comparing.count() {
+        text.push_str(&format!(", {comparing} not compared yet"));
+    }
+    let is_only_comparing = |volume: &HealthRecord| volume.repairs.is_empty() && !volume.damaged;
+    if status.groups_degraded > 0 || !status.unhealthy.iter().all(is_only_comparing) {
         text.push_str(&format!(
             ", {} not whole: {} of {} with fewer copies than they should have",
             status.volumes_unhealthy,
@@ -374,12 +393,15 @@ mod tests {
             groups: 3,
             groups_degraded: 2,
             repairs: 2,
+            repair_remaining_bytes: 10 << 20,
+            repair_remaining_ms: Some(9500),
             unhealthy: vec![health::tests::health()],
             ..status()
         };
         let text = describe(&status.into());
         let line = "volumes   1, 1 not whole: 2 of 3 groups with fewer copies than they should have\n";
         assert!(text.contains(line), "{text}");
+        assert!(text.contains("repairs   10 MiB to copy, about 10 s left\n"), "{text}");
         assert!(
             text.contains("\nrepairs:\nVOLUME") && text.contains("about 10 s"),
             "{text}"
@@ -394,8 +416,8 @@ mod tests {
             keys.join(" "),
             "answered_by capacity_bytes cluster_id devices devices_alive devices_not_known drains groups \
              groups_below_quorum groups_degraded holder_count holders leader_address leader_id maintenance members \
-             nodes not_known_yet problems rebuild_after_ms repairs term unhealthy used_bytes version volumes \
-             volumes_unhealthy"
+             nodes not_known_yet problems rebuild_after_ms repair_remaining_bytes repair_remaining_ms repairs term unhealthy used_bytes version volumes \
+             volumes_unhealthy waits"
         );
         assert_eq!(json["members"][2]["alive"], false);
     }

@@ -23,13 +23,14 @@ use std::time::{Duration, Instant};
 
 use cairn_meta::client::MetaClient;
 use cairn_proto::units::ByteSize;
+use cairn_storage_node::process::memory::{DEVICE_MEMORY_MIN, of_host};
 use tokio::task::JoinHandle;
 
 use crate::args::{Dev, Global};
 use crate::commands::block_on;
 use crate::context::client_of;
 use crate::failure::{Failure, Kind};
-use crate::limits::{LOG_FOLLOW_INTERVAL, PATIENCE_INTERVAL, RESTART_CALM, RESTART_PAUSES, START_BOUND};
+use crate::limits::{DEV_MEMORY, LOG_FOLLOW_INTERVAL, PATIENCE_INTERVAL, RESTART_CALM, RESTART_PAUSES, START_BOUND};
 use crate::output::{self, count};
 use crate::process::export::socket_access;
 use crate::process::{StopSignals, refuse_canary};
@@ -71,6 +72,7 @@ pub(crate) fn run(global: &Global, args: &Dev) -> Result<(), Failure> {
     for part in memory.assign(metas, nodes)? {
         say!("a port of {part} was taken by another process: it has another one now");
     }
+    let node_memory = node_memory(args.memory.unwrap_or(DEV_MEMORY), memory.counts().1)?;
     memory.store(&layout.state())?;
     let meta = client_of(&credentials::prepare(&layout, &memory, args.recover)?);
     if memory.was_ready() && args.device_size.is_some() {
@@ -83,6 +85,7 @@ pub(crate) fn run(global: &Global, args: &Dev) -> Result<(), Failure> {
     }
     let wishes = Wishes {
         device_size: args.device_size.unwrap_or(DEVICE_SIZE),
+        node_memory,
         nbd_tcp: args.nbd_tcp,
         plain_tcp: is_plain_tcp(args),
         socket: args.socket.clone(),
@@ -114,6 +117,19 @@ pub(crate) fn run(global: &Global, args: &Dev) -> Result<(), Failure> {
 /// Whether TCP clients may do without TLS. On loopback they may, so that there is nothing to set up.
 fn is_plain_tcp(args: &Dev) -> bool {
     args.plain_tcp || args.nbd_tcp.is_some_and(|address| address.ip().is_loopback())
+}
+
+/// What each of so many nodes gets of --memory.
+fn node_memory(all: ByteSize, nodes: u32) -> Result<ByteSize, Failure> {
+    let least = ByteSize(DEVICE_MEMORY_MIN.0 * u64::from(nodes));
+    let most = of_host().unwrap_or(all);
+    if !(least.0..=most.0).contains(&all.0) {
+        let failure = Failure::usage(format!(
+            "--memory is {all}, but {nodes} nodes on this host can have {least} to {most}"
+        ));
+        return Err(failure.hint("Give --memory a size in that range."));
+    }
+    Ok(ByteSize((all.0 / u64::from(nodes)) >> 20 << 20))
 }
 
 /// How many metadata servers and storage nodes there are to be. A cluster can get more nodes; what it has it needs.

@@ -33,6 +33,8 @@ const DEVICE_FILE: &str = "device-1";
 pub(crate) struct Wishes {
     /// The size of device files that do not exist yet.
     pub(crate) device_size: ByteSize,
+    /// The `memory` of each node.
+    pub(crate) node_memory: ByteSize,
     /// Where NBD is served over TCP.
     pub(crate) nbd_tcp: Option<SocketAddr>,
     /// Whether its clients may do without TLS.
@@ -92,6 +94,7 @@ pub(crate) fn write_configs(layout: &Layout, memory: &Memory, wishes: &Wishes) -
                     listen: memory.listen(part),
                     devices: vec![data.join(DEVICE_FILE).into()],
                     device_size: Some(wishes.device_size),
+                    memory: Some(wishes.node_memory),
                     ..NodeSection::default()
                 });
             }
@@ -303,6 +306,7 @@ mod tests {
         memory.assign(3, 2).unwrap();
         let wishes = Wishes {
             device_size: ByteSize(1 << 30),
+            node_memory: ByteSize(64 << 20),
             nbd_tcp: None,
             plain_tcp: false,
             export_threads: None,

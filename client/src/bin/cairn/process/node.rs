@@ -10,7 +10,7 @@ use cairn_proto::ids::{Generation, VolumeId};
 use cairn_proto::units::ByteSize;
 use cairn_storage_node::config::{DeviceConfig, FailureDomain, NodeConfig, NodeLimits};
 use cairn_storage_node::host::BackgroundConfig;
-use cairn_storage_node::process::{Node, NodeError, RepairTasks, check_change};
+use cairn_storage_node::process::{Node, NodeError, RepairTasks, check_change, memory};
 use cairn_trust::Role;
 use cairn_wire::metrics::MetricsError;
 use tokio::sync::watch;
@@ -141,6 +141,7 @@ fn node_config(
     let mut limits = NodeLimits::default();
     limits.driver.busy_poll = settings.busy_poll;
     Ok(NodeConfig {
+        memory: section.memory.unwrap_or_else(|| memory::by_default(devices.len())),
         devices: devices.into_iter().map(device).collect(),
         listen,
         advertise: args.advertise.clone().or(section.advertise).unwrap_or_default(),
@@ -245,7 +246,7 @@ mod tests {
             parse("cairn node", &file).map(|config| config.background)
         };
         let usual = told("").unwrap();
-        assert_eq!((usual.scrub_rate, usual.move_rate), (16 << 20, 8 << 20));
+        assert_eq!((usual.scrub_rate, usual.move_rate), (256 << 20, 8 << 20));
         assert_eq!(usual.scrub_interval, Duration::from_secs(7 * 24 * 3600));
         let config = told("scrub_rate = '100MiB'\nscrub_interval_days = 30\nmove_rate = '0'\n").unwrap();
         assert_eq!((config.scrub_rate, config.move_rate), (100 << 20, 0));

@@ -16,12 +16,13 @@ use crate::failure::Failure;
 use crate::limits::CREDENTIAL_INTERVAL;
 
 /// The keys that take effect without a restart.
-const LIVE_KEYS: [&str; 8] = [
+const LIVE_KEYS: [&str; 9] = [
     "cluster.meta",
     "process.log",
     "process.http_token_file",
     "node.devices",
     "node.device_size",
+    "node.memory",
     "node.scrub_rate",
     "node.scrub_interval_days",
     "node.move_rate",

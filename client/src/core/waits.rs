@@ -1,0 +1,115 @@
+//! Guests that wait for long: meta hears which volume it is, what it waits for, and the progress (promise 9).
+//!
+//! Operations only note when they came. One timer looks at all volumes, when the oldest operation is due.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use cairn_proto::ids::VolumeId;
+use cairn_proto::limits::CHUNK_BYTES;
+use cairn_proto::replication::{GroupPhase, GroupStatus, MemberRole};
+use cairn_proto::time::Time;
+
+use super::ClientCore;
+use super::api::{Action, WaitReason, WaitReport};
+use super::limits::{REPORTS_MAX, WAIT_REPORT_INTERVAL, WAIT_REPORTED_AFTER};
+use super::phase::Phase;
+use super::volume::Volume;
+
+#[derive(Default)]
+pub(super) struct Waits {
+    /// `None` while no operation is open.
+    tick_at: Option<Time>,
+    /// The volumes of the last report.
+    reported: BTreeSet<VolumeId>,
+}
+
+impl Waits {
+    /// When the next look is due. Without open volumes only the ends of waits are left to report.
+    pub(super) fn timeout(&self, has_volumes: bool) -> Option<Time> {
+        self.tick_at.filter(|_| has_volumes || !self.reported.is_empty())
+    }
+}
+
+impl ClientCore {
+    /// An operation is open.
+    pub(super) fn watch_waits(&mut self) {
+        self.waits.tick_at.get_or_insert(self.now + WAIT_REPORTED_AFTER);
+    }
+
+    /// Reports the long waits, and the end of those that were reported, if that is due.
+    pub(super) fn waits_due(&mut self) {
+        let now = self.now;
+        if self.waits.tick_at.is_none_or(|at| at > now) {
+            return;
+        }
+        let running = self.volumes.values();
+        let running = running.filter_map(|it| Some((it.description.id, it.layer.waits_since()?, Some(it))));
+        let mut open: Vec<_> = running
+            .chain(self.gates.waiting().map(|(id, since)| (id, since, None)))
+            .collect();
+        // The oldest wait of a volume counts.
+        open.sort_by_key(|(_, since, _)| std::cmp::Reverse(*since));
+        let (long, short) = open
+            .iter()
+            .partition::<Vec<_>, _>(|(_, since, _)| *since + WAIT_REPORTED_AFTER <= now);
+        let mut reports: BTreeMap<VolumeId, WaitReport> = BTreeMap::new();
+        for &id in &self.waits.reported {
+            let (waited, reason) = (Duration::ZERO, None);
+            reports.insert(id, WaitReport { id, waited, reason });
+        }
+        for &&(id, since, volume) in &long {
+            let reason = Some(volume.map_or(WaitReason::Attachment, Volume::wait_reason));
+            let waited = now.saturating_since(since);
+            reports.insert(id, WaitReport { id, waited, reason });
+        }
+        self.waits.reported = long.iter().map(|(id, ..)| *id).collect();
+        self.waits.tick_at = match long.is_empty() {
+            true => short.last().map(|(_, since, _)| *since + WAIT_REPORTED_AFTER),
+            false => Some(now + WAIT_REPORT_INTERVAL),
+        };
+        for reports in reports.into_values().collect::<Vec<_>>().chunks(REPORTS_MAX) {
+            self.actions.push_back(Action::Waits(reports.to_vec()));
+        }
+    }
+}
+
+impl Volume {
+    /// The gravest of the reasons that its open operations have.
+    fn wait_reason(&self) -> WaitReason {
+        let groups = match &self.phase {
+            Phase::Asking(_) => return WaitReason::Attachment,
+            _ if self.layer.lacks_key() => return WaitReason::Key,
+            Phase::Attached(attachment) => attachment.coordinator.status(),
+            _ => Vec::new(),
+        };
+        let reason = |group: &GroupStatus| {
+            let in_sync = group.members.iter().filter(|member| member.role == MemberRole::InSync);
+            let needed = self.description.quorums.write(in_sync.clone().count());
+            let percent = compared_percent(group, self.layer.size());
+            match group.phase {
+                _ if in_sync.filter(|member| member.connected).count() < needed => WaitReason::Replicas,
+                GroupPhase::Sealing | GroupPhase::Waiting => WaitReason::Replicas,
+                _ if group.changing => WaitReason::Metadata,
+                GroupPhase::Reconciling => WaitReason::Comparison { percent },
+                GroupPhase::Serving | GroupPhase::Fenced => WaitReason::Devices,
+            }
+        };
+        let busy = groups
+            .iter()
+            .filter(|group| group.writes + group.reads + group.queued > 0);
+        busy.map(reason).min().unwrap_or(match self.resolver {
+            Some(_) => WaitReason::Origin,
+            None => WaitReason::Devices,
+        })
+    }
+}
+
+/// How much of a group's comparison is done, in a volume of so many bytes.
+pub(super) fn compared_percent(group: &GroupStatus, bytes: u64) -> u8 {
+    let chunks = bytes.div_ceil(CHUNK_BYTES).max(1);
+    match group.phase {
+        GroupPhase::Serving => 100,
+        _ => (u64::from(group.compared_chunks.unwrap_or(0)) * 100 / chunks).min(99) as u8,
+    }
+}

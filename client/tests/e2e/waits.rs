@@ -1,0 +1,46 @@
+//! A guest that waits is a problem, with its reason (promise 9).
+
+use cairn_chaos::live::wait::wait_until;
+
+use crate::support::cluster::{WHOLE_BOUND, events, json, metric, wait_healthy};
+use crate::support::nbd::Nbd;
+use crate::support::{run, start};
+
+#[test]
+fn status_names_the_volume_of_a_guest_that_waits_until_it_is_answered() {
+    let mut dev = start(&["stuck:8M", "idle:8M"]);
+    let mut nbd = Nbd::connect(&dev.socket(), "stuck").unwrap();
+    nbd.write(0, &[1; 4096]);
+    let lines = ["node-2", "node-3"].map(|node| (node, dev.kill(node)));
+    let guest = std::thread::spawn(move || nbd.write(0, &[2; 4096]));
+
+    assert!(wait_until(WHOLE_BOUND, || json(&dev, &["status"])["waits"][0].is_object()));
+    let waits = json(&dev, &["status"])["waits"].clone();
+    assert!(
+        waits[0]["volume"] == "stuck" && waits[0]["reason"] == "replicas",
+        "{waits}"
+    );
+    assert!(
+        waits[0]["waited_ms"].as_u64() >= Some(5000) && waits[1].is_null(),
+        "{waits}"
+    );
+    let checked = run(&mut dev.cairn(&["status", "--check"]));
+    let problem = "guest-waits: a guest of `stuck` has waited";
+    assert!(
+        !checked.status.success() && checked.out.contains(problem),
+        "{checked:?}"
+    );
+    let shown = run(&mut dev.cairn(&["volume", "show", "stuck"])).expect_success();
+    assert!(shown.out.contains("s for replicas: too few"), "{shown:?}");
+    assert!(wait_until(WHOLE_BOUND, || events(&dev).get("guest-waits") == Some(&1)));
+    let waiting = |meta| metric(&dev, meta, "cairn_meta_volumes_waiting");
+    let waiting = || ["meta-1", "meta-2", "meta-3"].into_iter().map(waiting).sum::<f64>();
+    assert!(wait_until(WHOLE_BOUND, || waiting() == 1.0));
+
+    for (node, line) in lines {
+        dev.restart(node, &line);
+    }
+    guest.join().unwrap();
+    wait_healthy(&dev);
+    assert!(json(&dev, &["status"])["waits"][0].is_null());
+}

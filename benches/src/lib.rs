@@ -5,7 +5,7 @@
 //! and whether it was met. [`library`] runs the cases without NBD. [`scale`] is what an idle cluster costs, and what an
 //! I/O costs as work grows. [`stall`] and [`rebuild`] are what guests feel of failures and of their repair. [`store`]
 //! is the store of one device beside the device itself; [`path`] all that is computed for an I/O, in one process and
-//! without I/O.
+//! without I/O. [`size`] is a cluster with a terabyte on each device.
 
 #![allow(clippy::disallowed_methods, reason = "this crate measures real time")]
 
@@ -24,6 +24,7 @@ pub mod path;
 pub mod rebuild;
 pub mod report;
 pub mod scale;
+pub mod size;
 pub mod snapshots;
 pub mod stall;
 pub mod store;

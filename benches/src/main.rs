@@ -10,6 +10,7 @@ use cairn_benches::migrate::{self, MigrateOptions};
 use cairn_benches::neighbours::{self, NeighboursOptions};
 use cairn_benches::rebuild::{self, RebuildOptions};
 use cairn_benches::scale::{self, ScaleOptions};
+use cairn_benches::size::{self, SizeOptions};
 use cairn_benches::snapshots::{self, SnapshotsOptions};
 use cairn_benches::stall::{self, StallOptions};
 use cairn_benches::store::spin::{self, SpinOptions};
@@ -43,6 +44,8 @@ enum Benches {
     Meta(MetaOptions),
     /// How guests and copies share a device. Example: cargo run --release -p cairn-benches -- neighbours
     Neighbours(NeighboursOptions),
+    /// A full volume of 1 TiB on hollow devices; needs root. Example: cargo run --release -p cairn-benches -- size
+    Size(SizeOptions),
     /// What snapshots and clones cost. Example: cargo run --release -p cairn-benches -- snapshots
     Snapshots(SnapshotsOptions),
     /// Two volumes on two threads of an export, beside one. Example: cargo run --release -p cairn-benches -- threads
@@ -265,6 +268,7 @@ fn main() -> ExitCode {
         }),
         Benches::Meta(options) => meta::run(&options),
         Benches::Neighbours(options) => neighbours::run(&options),
+        Benches::Size(options) => size::run(&options).map_err(|error| error.to_string()),
         Benches::Snapshots(options) => snapshots::run(&options),
         Benches::Stall(arguments) => stall::run(&StallOptions {
             runtime_s: arguments.runtime,

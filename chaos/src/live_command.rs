@@ -9,10 +9,13 @@ use cairn_chaos::live::operators;
 use cairn_chaos::live::report::{FailureKind, Timeline};
 use cairn_chaos::live::run::{RunOptions, VolumeOptions};
 use cairn_chaos::live::scenario::{self, Outcome, Plan, Scenario, quantiles};
+use cairn_chaos::live::size;
 use cairn_chaos::live::stop;
 use cairn_chaos::live::tools;
 use cairn_client::planted::{Planted, VARIABLE};
 use clap::{Args, ValueEnum};
+
+use crate::size_command::{self, Play, SizeArgs};
 
 /// Bytes of each node's device; it takes space only as it is written.
 const DEVICE_BYTES: u64 = 1 << 30;
@@ -46,6 +49,8 @@ pub(crate) struct LiveArgs {
     planted: Option<Planted>,
     #[command(flatten)]
     place: PlaceArgs,
+    #[command(flatten)]
+    size: SizeArgs,
 }
 
 /// Where, and how it is told.
@@ -88,10 +93,10 @@ pub(crate) struct PlaceArgs {
     pub(crate) keep: bool,
     /// Says nothing while it runs
     #[arg(long)]
-    quiet: bool,
+    pub(crate) quiet: bool,
     /// The result as one JSON object
     #[arg(long)]
-    json: bool,
+    pub(crate) json: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -112,6 +117,14 @@ enum Story {
     Operators,
     /// Strangers at every socket, for three minutes or as told
     Garbage,
+    /// Faults on three hollow devices with the index of a full volume, judged by counts. It needs root and loop devices
+    Size,
+    /// `cairn dev`: random writes all over a thin volume, then everything is killed
+    LargeVolume,
+    /// `cairn dev`: many guests write a little each, then everything is killed
+    ManyGuests,
+    /// `cairn dev`: random writes beside busy loops
+    Busy,
 }
 
 /// Arguments of `chaos nightly`.
@@ -235,7 +248,7 @@ fn operators(place: &PlaceArgs, seed: u64, steps: usize) -> Result<(), ExitCode>
     }
 }
 
-fn new_dir(place: &PlaceArgs, prefix: &str) -> Result<PathBuf, ExitCode> {
+pub(crate) fn new_dir(place: &PlaceArgs, prefix: &str) -> Result<PathBuf, ExitCode> {
     if let Some(dir) = &place.dir {
         let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.clone());
         return Ok(if prefix.is_empty() {
@@ -251,7 +264,7 @@ fn new_dir(place: &PlaceArgs, prefix: &str) -> Result<PathBuf, ExitCode> {
     })
 }
 
-fn cluster_options(place: &PlaceArgs, dir: PathBuf) -> Result<ClusterOptions, ExitCode> {
+pub(crate) fn cluster_options(place: &PlaceArgs, dir: PathBuf) -> Result<ClusterOptions, ExitCode> {
     let Some(program) = place.program.clone().or_else(beside).or_else(|| tools::find("cairn")) else {
         eprintln!("there is no `cairn` beside this program or on PATH: build it, or say --program FILE");
         return Err(ExitCode::from(2));
@@ -268,6 +281,22 @@ fn cluster_options(place: &PlaceArgs, dir: PathBuf) -> Result<ClusterOptions, Ex
 }
 
 pub(crate) fn run(args: &LiveArgs) -> ExitCode {
+    let code = |result: Result<(), ExitCode>| result.err().unwrap_or(ExitCode::SUCCESS);
+    let at_size = |play: Play| code(size_command::run(play, &args.size, &args.place, args.seed, &args.only));
+    let scenario = match args.scenario {
+        Story::Faults => Scenario::Faults,
+        Story::Random => Scenario::Random,
+        Story::Recover => Scenario::Recover,
+        Story::Snapshots => Scenario::Snapshots,
+        Story::Rekey => Scenario::Rekey,
+        Story::Power => Scenario::Power(args.cuts),
+        Story::Garbage => Scenario::Garbage,
+        Story::Operators => return code(operators(&args.place, args.seed, args.steps)),
+        Story::Size => return at_size(size::faults::play),
+        Story::LargeVolume => return at_size(size::dev::large_volume),
+        Story::ManyGuests => return at_size(size::dev::many_guests),
+        Story::Busy => return at_size(size::dev::busy),
+    };
     if let Err(name) = scenario::chosen(&args.only) {
         eprintln!("there is no fault `{name}`: `chaos live --help` and `chaos list` name them");
         return ExitCode::from(2);
@@ -276,21 +305,8 @@ pub(crate) fn run(args: &LiveArgs) -> ExitCode {
         eprintln!("--scenario random needs --minutes");
         return ExitCode::from(2);
     }
-    if args.scenario == Story::Operators {
-        return operators(&args.place, args.seed, args.steps)
-            .err()
-            .unwrap_or(ExitCode::SUCCESS);
-    }
     let plan = Plan {
-        scenario: match args.scenario {
-            Story::Faults | Story::Operators => Scenario::Faults,
-            Story::Random => Scenario::Random,
-            Story::Recover => Scenario::Recover,
-            Story::Snapshots => Scenario::Snapshots,
-            Story::Rekey => Scenario::Rekey,
-            Story::Power => Scenario::Power(args.cuts),
-            Story::Garbage => Scenario::Garbage,
-        },
+        scenario,
         only: args.only.clone(),
         span: args.minutes.map(|minutes| Duration::from_secs_f64(minutes * 60.0)),
     };
@@ -357,7 +373,7 @@ fn end(place: &PlaceArgs, outcome: &Outcome, dir: &Path) -> ExitCode {
 }
 
 /// From now on signals end all that runs, in order.
-fn listen() -> Result<(), ExitCode> {
+pub(crate) fn listen() -> Result<(), ExitCode> {
     stop::listen().map_err(|words| {
         eprintln!("{words}");
         ExitCode::from(2)

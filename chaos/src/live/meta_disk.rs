@@ -7,9 +7,9 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 
 use super::inject::shim::{Cut, CutBy, Shim};
+use super::tools::run;
 
 /// Bytes of it; it takes space only as it is written.
 const BYTES: u64 = 256 << 20;
@@ -20,17 +20,6 @@ pub struct MetaDisk {
     mount: PathBuf,
     /// The loop device while there is one.
     device: Option<String>,
-}
-
-/// Runs a program to its end; what it printed.
-fn run(program: &str, args: &[&str]) -> Result<String, String> {
-    let output = Command::new(program).args(args).stdin(Stdio::null()).output();
-    let output = output.map_err(|error| format!("{program} can't be run: {error}"))?;
-    if output.status.success() {
-        return Ok(String::from_utf8_lossy(&output.stdout).trim().to_string());
-    }
-    let words = String::from_utf8_lossy(&output.stderr).trim().to_string();
-    Err(format!("{program} {}: {words} ({})", args.join(" "), output.status))
 }
 
 impl MetaDisk {

@@ -5,7 +5,7 @@
 //! wrong around the processes). Then what `chaos live` is made of: [`cluster`] (processes started one by one), [`nbd`],
 //! [`guest`] and [`ledger`] (load of which each sector says who wrote it, and what is known of it), [`run`] (faults,
 //! and what must be true after each), [`steps`] and [`scenarios`] (the faults), [`scenario`], [`operators`],
-//! [`report`], [`stop`].
+//! [`report`], [`stop`]. [`size`] has the scenarios at a user's size.
 
 #![allow(
     clippy::disallowed_methods,
@@ -33,6 +33,7 @@ pub mod run;
 pub mod scenario;
 pub mod scenarios;
 pub mod scrape;
+pub mod size;
 mod snapshots;
 pub mod steps;
 pub mod stop;

@@ -27,6 +27,8 @@ pub enum FailureKind {
     Memory,
     /// An operator's command did something else than it must do.
     Operation,
+    /// Something cost more than it may: reads before an answer, copies, ejections.
+    Cost,
     /// The run itself could not go on: no program, no directory, no cluster.
     Setup,
     /// A signal asked the run to stop; nothing had gone wrong until then.
@@ -44,6 +46,7 @@ impl FailureKind {
             FailureKind::Died => 14,
             FailureKind::Memory => 15,
             FailureKind::Operation => 16,
+            FailureKind::Cost => 17,
             FailureKind::Setup => 20,
             FailureKind::Stopped => 21,
         }
@@ -59,6 +62,7 @@ impl FailureKind {
             FailureKind::Died => "died",
             FailureKind::Memory => "memory",
             FailureKind::Operation => "operation",
+            FailureKind::Cost => "cost",
             FailureKind::Setup => "setup",
             FailureKind::Stopped => "stopped",
         }
@@ -239,7 +243,7 @@ mod tests {
     #[test]
     fn every_kind_of_failure_has_an_exit_code_of_its_own() {
         use FailureKind::*;
-        let kinds = [Data, GuestError, Stall, Unhealed, Died, Memory, Operation, Setup];
+        let kinds = [Data, GuestError, Stall, Unhealed, Died, Memory, Operation, Cost, Setup];
         let mut codes = kinds.map(FailureKind::exit_code).to_vec();
         codes.sort_unstable();
         codes.dedup();

@@ -2,6 +2,7 @@
 
 use std::io::Write as _;
 use std::path::PathBuf;
+use std::process::{Command, Stdio};
 
 /// Set to `1`, an absent program fails a test instead of skipping it.
 pub const REQUIRE_TOOLS: &str = "CAIRN_REQUIRE_TOOLS";
@@ -11,6 +12,17 @@ pub fn find(program: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let places = std::env::split_paths(&path).chain(["/usr/sbin".into(), "/sbin".into()]);
     places.map(|place| place.join(program)).find(|file| file.is_file())
+}
+
+/// Runs a program to its end; what it printed.
+pub(super) fn run(program: &str, args: &[&str]) -> Result<String, String> {
+    let output = Command::new(program).args(args).stdin(Stdio::null()).output();
+    let output = output.map_err(|error| format!("{program} can't be run: {error}"))?;
+    if output.status.success() {
+        return Ok(String::from_utf8_lossy(&output.stdout).trim().to_string());
+    }
+    let words = String::from_utf8_lossy(&output.stderr).trim().to_string();
+    Err(format!("{program} {}: {words} ({})", args.join(" "), output.status))
 }
 
 /// Whether everything that a test needs is there: pairs of a program and the Debian package that has it. When not, says

@@ -258,6 +258,19 @@ impl Cluster {
         self.racks.insert(node, rack.to_string());
     }
 
+    /// From their next start on all nodes have these lines in the section `[node]` of a configuration file.
+    ///
+    /// # Errors
+    /// The file can't be written.
+    pub fn configure_nodes(&self, lines: &str) -> Result<(), ClusterError> {
+        let written = fs::write(self.node_config(), format!("version = 1\n[node]\n{lines}\n"));
+        written.map_err(|error| ClusterError(format!("the configuration of nodes can't be written: {error}")))
+    }
+
+    fn node_config(&self) -> PathBuf {
+        self.options.dir.join("node.toml")
+    }
+
     /// Its directory.
     pub fn dir(&self) -> &Path {
         &self.options.dir
@@ -467,6 +480,9 @@ impl Cluster {
                 command.args(["node", "--name", &part.to_string(), "--listen", &address]);
                 command.arg("--device").arg(self.device(k));
                 command.args(["--device-size", &self.options.device_bytes.to_string()]);
+                if self.node_config().exists() {
+                    command.arg("--config").arg(self.node_config());
+                }
                 if let Some(rack) = self.racks.get(&k) {
                     command.args(["--rack", rack]);
                 }

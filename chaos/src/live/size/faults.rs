@@ -1,0 +1,346 @@
+//! `--scenario size`: faults in a cluster on hollow devices, judged by what the devices count.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use cairn_proto::limits::BLOCK_BYTES;
+use cairn_proto::units::ByteSize;
+use serde_json::Value;
+
+use super::SizeOptions;
+use super::events::{self, Events};
+use super::figures::{Figures, mib};
+use super::guest::{Guest, Load, under_load};
+use super::rig::{Counts, EXPORT, NODES, Rig, RigOptions, setup};
+use crate::live::cluster::Part;
+use crate::live::process;
+use crate::live::report::{Failure, FailureKind};
+use crate::live::run::IO_BOUND;
+use crate::live::wait::wait_until;
+
+const VOLUME: &str = "large";
+const SIZE: ByteSize = ByteSize(1 << 40);
+/// Writes a second. They take real room.
+const RATE: u32 = 2000;
+/// How long a node is away in `node-away`. All other times are parts of it.
+const AWAY: Duration = Duration::from_secs(60);
+/// Writes that a node misses at least: of fewer, those in flight would be too large a part.
+const MISSED_MIN: u64 = 10_000;
+
+/// What a first answer may wait for on one device (promise 6).
+const FIRST_ANSWER_READ_BYTES_MAX: u64 = 32 << 20;
+const OPENING_READ_BYTES_MAX: u64 = 512 << 20;
+/// Promise 7.
+const COPIES_PER_MISSED_MAX: f64 = 1.1;
+/// What a node with one device may take beside its setting `memory`, as the guide states it.
+const MEMORY_OVERHEAD_BYTES: u64 = (64 + 192) << 20;
+
+type Fault = fn(&mut Run<'_>) -> Result<(), Failure>;
+
+/// In the order in which they are played. Only the first holder walks, and the rebuild is never finished.
+const FAULTS: [(&str, Fault); 8] = [
+    ("walk", |run| run.walk()),
+    ("reopen", |run| run.reopen()),
+    ("export-killed", |run| run.export_killed()),
+    ("all-killed", |run| run.all_killed()),
+    ("node-away", |run| run.node_away()),
+    ("node-back-export-killed", |run| run.node_and_export(true)),
+    ("node-gone-export-killed", |run| run.node_and_export(false)),
+    ("rebuild", |run| run.rebuild()),
+];
+
+/// The names of all faults.
+pub fn names() -> [&'static str; FAULTS.len()] {
+    FAULTS.map(|(name, _)| name)
+}
+
+/// Plays the faults that the options choose.
+///
+/// # Errors
+/// A guest reads a wrong block, gets an error or no answer; a process ends; the cluster does not heal.
+pub fn play(options: &SizeOptions, figures: &mut Figures) -> Result<(), Failure> {
+    let is_chosen = |name: &str| options.only.is_empty() || options.only.iter().any(|only| only == name);
+    let (size, begun) = (options.size.unwrap_or(SIZE), Instant::now());
+    figures.begin("fill");
+    let rig = Rig::new(&RigOptions {
+        program: options.program.clone(),
+        dir: options.dir.clone(),
+        volumes: vec![(VOLUME, size)],
+        memory: options.memory,
+        is_stable: !is_chosen("walk"),
+    })?;
+    figures.report("took_s", begun.elapsed().as_secs_f64());
+    figures.report("index_and_log_mib", mib(rig.index_bytes));
+    let mut run = Run {
+        guest: Guest::new(VOLUME, rig.volumes[VOLUME], size.0, options.seed),
+        rig,
+        figures,
+        size,
+        memory: options.memory,
+        away: options.span.unwrap_or(AWAY),
+        events: Events::default(),
+        stopped: BTreeSet::new(),
+        resident_peak: 0,
+    };
+    run.judge_opening(&NODES)?;
+    if !is_chosen("walk") {
+        run.guest.attach(&run.rig.cluster.socket(1))?;
+        run.rig.wait_healed()?;
+    }
+    for (name, fault) in FAULTS.into_iter().filter(|(name, _)| is_chosen(name)) {
+        run.figures.begin(name);
+        fault(&mut run)?;
+        run.finish_step()?;
+    }
+    Ok(())
+}
+
+struct Run<'a> {
+    guest: Guest,
+    rig: Rig,
+    figures: &'a mut Figures,
+    size: ByteSize,
+    memory: ByteSize,
+    away: Duration,
+    events: Events,
+    /// Parts that were stopped in this step.
+    stopped: BTreeSet<Part>,
+    /// The most that a node has had in memory in this step, in bytes.
+    resident_peak: u64,
+}
+
+/// The faults.
+impl Run<'_> {
+    /// No device knows a watermark, and nobody disturbs the comparison.
+    fn walk(&mut self) -> Result<(), Failure> {
+        let (before, begun) = (self.rig.all_counts()?, Instant::now());
+        self.attach(1, &[])?;
+        self.rig.wait_healed()?;
+        self.figures.report("walk_s", begun.elapsed().as_secs_f64());
+        let read = most(&before, &self.rig.all_counts()?, |it| it.guest_read + it.repair_read);
+        self.figures
+            .judge("walk_read_mib", mib(read), mib(self.rig.index_bytes));
+        Ok(())
+    }
+
+    fn reopen(&mut self) -> Result<(), Failure> {
+        self.write(|_, _| Ok(()))?;
+        self.guest.expect_connected()?;
+        self.guest.detach();
+        let is_free = || self.rig.cluster.ask(&["volume", "show", VOLUME]).json.get("holder") == Some(&Value::Null);
+        if !wait_until(IO_BOUND, is_free) {
+            return Err(Failure::new(FailureKind::Stall, "the export does not detach"));
+        }
+        self.attach(1, &[])?;
+        self.heal()
+    }
+
+    fn export_killed(&mut self) -> Result<(), Failure> {
+        self.kill_under_load(&[EXPORT])?;
+        self.attach(1, &[EXPORT])?;
+        self.heal()
+    }
+
+    fn all_killed(&mut self) -> Result<(), Failure> {
+        let all = self.rig.cluster.running();
+        self.kill_under_load(&all)?;
+        self.attach(1, &all)?;
+        self.judge_opening(&NODES)?;
+        self.heal()
+    }
+
+    fn node_away(&mut self) -> Result<(), Failure> {
+        let (node, away) = (NODES[0], self.away);
+        self.note_stopped(&[node]);
+        let writes = self.write(|rig, load| {
+            let before = leave(rig, load, node, away)?;
+            rig.start(&[node])?;
+            rig.wait_healed()?;
+            Ok(before)
+        })?;
+        self.judge_return(node, writes.1 - writes.0)
+    }
+
+    /// A node is away, and then the export is killed. The node returns with the export, or only after the attach.
+    fn node_and_export(&mut self, returns_with_export: bool) -> Result<(), Failure> {
+        let (node, away) = (NODES[1], self.away / 5);
+        self.note_stopped(&[node]);
+        let (before, after) = self.write(|rig, load| {
+            let before = leave(rig, load, node, away)?;
+            rig.cluster.kill(&[EXPORT]);
+            Ok(before)
+        })?;
+        let ((), more) = if returns_with_export {
+            self.attach(1, &[node, EXPORT])?;
+            self.write(|rig, _| rig.wait_healed())?
+        } else {
+            self.attach(1, &[EXPORT])?;
+            self.write(|rig, _| rig.start(&[node]).and_then(|()| rig.wait_healed()))?
+        };
+        self.judge_return(node, after - before + more)
+    }
+
+    fn rebuild(&mut self) -> Result<(), Failure> {
+        let (lost, span) = (NODES[2], self.away / 6);
+        self.note_stopped(&[lost]);
+        let ((spare, rate), _) = self.write(|rig, _| {
+            rig.cluster.kill(&[lost]);
+            let spare = rig.begin_rebuild()?;
+            let rate = rig.rate(spare, span, |it| it.copied)?;
+            rig.cluster.kill(&[EXPORT]);
+            Ok((spare, rate))
+        })?;
+        self.figures.report("rebuild_mib_per_s", mib(rate));
+        let hours = self.size.0 as f64 / rate as f64 / 3600.0;
+        self.figures.report("rebuild_would_take_h", hours);
+        self.attach(1, &[EXPORT])?;
+        self.expect_copies(spare)?;
+
+        self.figures.begin("rebuild-migration");
+        // The second export tells guests apart by this suffix.
+        self.guest.name = format!("{VOLUME}:migrated");
+        self.rig.start(&[Part::Export(2)])?;
+        self.attach(2, &[])?;
+        self.expect_copies(spare)?;
+        // Or the copies fill the disk.
+        self.judge_ejections()?;
+        self.note_stopped(&[lost, spare]);
+        self.rig.cluster.kill(&[spare]);
+        Ok(())
+    }
+}
+
+/// What the faults are made of.
+impl Run<'_> {
+    /// The guest writes for a while, and goes on while `fault` runs. Also returns how many writes were acknowledged.
+    fn write<T>(&mut self, fault: impl FnOnce(&mut Rig, &Load) -> Result<T, Failure>) -> Result<(T, u64), Failure> {
+        under_load(std::slice::from_mut(&mut self.guest), RATE, |load| {
+            load.wait_for(self.away / 12)?;
+            Ok((fault(&mut self.rig, load)?, load.writes()))
+        })
+    }
+
+    fn kill_under_load(&mut self, parts: &[Part]) -> Result<(), Failure> {
+        self.note_stopped(parts);
+        let kill = |rig: &mut Rig, _: &Load| {
+            rig.cluster.kill(parts);
+            Ok(())
+        };
+        self.write(kill).map(drop)
+    }
+
+    fn heal(&mut self) -> Result<(), Failure> {
+        self.write(|rig, _| rig.wait_healed()).map(drop)
+    }
+
+    /// These parts are about to be killed.
+    fn note_stopped(&mut self, parts: &[Part]) {
+        self.stopped.extend(parts);
+        let cluster = &self.rig.cluster;
+        let nodes = cluster.nodes().filter(|node| cluster.is_running(*node));
+        let peaks = nodes.filter_map(|node| process::resident(cluster.pid(node)));
+        self.resident_peak = peaks.fold(self.resident_peak, |most, it| most.max(it.peak));
+    }
+
+    /// Starts parts, attaches at an export, and judges what the first answers have waited for.
+    fn attach(&mut self, export: u8, starts: &[Part]) -> Result<(), Failure> {
+        let (before, begun) = (self.rig.all_counts()?, Instant::now());
+        self.rig.start(starts)?;
+        self.guest.attach(&self.rig.cluster.socket(export))?;
+        self.figures.report("first_answer_s", begun.elapsed().as_secs_f64());
+        let after = self.rig.all_counts()?;
+        let read = most(&before, &after, |it| it.guest_read);
+        self.figures
+            .judge("first_answer_read_mib", mib(read), mib(FIRST_ANSWER_READ_BYTES_MAX));
+        let background = most(&before, &after, |it| it.repair_read + it.scrub_read);
+        self.figures.report("background_read_mib", mib(background));
+        Ok(())
+    }
+
+    /// The rebuild goes on under the new holder, while the guest writes.
+    fn expect_copies(&mut self, spare: Part) -> Result<(), Failure> {
+        let (before, begun) = (self.rig.counts(spare)?.copied, Instant::now());
+        if before >= self.size.0 {
+            return Err(setup("the rebuild was over too soon: choose a larger --size"));
+        }
+        under_load(std::slice::from_mut(&mut self.guest), RATE, |_| {
+            while self.rig.counts(spare)?.copied == before {
+                if begun.elapsed() > IO_BOUND {
+                    let message = format!("the rebuild has stood still for {IO_BOUND:?}");
+                    return Err(Failure::new(FailureKind::Unhealed, message));
+                }
+            }
+            Ok(())
+        })?;
+        self.figures.report("rebuild_resumed_s", begun.elapsed().as_secs_f64());
+        Ok(())
+    }
+
+    fn judge_opening(&mut self, nodes: &[Part]) -> Result<(), Failure> {
+        let counts = self.rig.all_counts()?;
+        let read = nodes.iter().map(|node| counts[node].opening_read).max().unwrap_or(0);
+        self.figures
+            .judge("opening_read_mib", mib(read), mib(OPENING_READ_BYTES_MAX));
+        Ok(())
+    }
+
+    /// A node is back and in sync. It has missed those of the `writes` since its end that it did not get itself.
+    fn judge_return(&mut self, node: Part, writes: u64) -> Result<(), Failure> {
+        let (counts, block) = (self.rig.counts(node)?, BLOCK_BYTES as u64);
+        let (missed, copied) = (writes.saturating_sub(counts.written / block), counts.copied / block);
+        self.figures.report("missed_blocks", missed as f64);
+        self.figures
+            .judge("copied_blocks", copied as f64, missed as f64 * COPIES_PER_MISSED_MAX);
+        self.judge_opening(&[node])
+    }
+
+    fn judge_ejections(&mut self) -> Result<(), Failure> {
+        let listed = self.rig.cluster.ask(&["node", "list"]).json;
+        let is_stopped = |node: &&Value| self.stopped.iter().any(|part| node["name"] == part.to_string());
+        let stopped: Vec<_> = listed["nodes"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter(is_stopped)
+            .collect();
+        let ejections = self.events.ejections(&self.rig.cluster.ask(&events::LIST).json)?;
+        let was_stopped = |event: &&Value| stopped.iter().any(|node| node["id"] == event["node_id"]);
+        let (allowed, wrong): (Vec<_>, Vec<_>) = ejections.iter().partition(was_stopped);
+        wrong.iter().for_each(|it| self.figures.timeline.note(&it["message"]));
+        self.figures.report("stopped_members_ejected", allowed.len() as f64);
+        self.figures.judge("running_members_ejected", wrong.len() as f64, 0.0);
+        Ok(())
+    }
+
+    /// What must hold after every fault.
+    fn finish_step(&mut self) -> Result<(), Failure> {
+        self.guest.verify()?;
+        self.rig.expect_alive()?;
+        let stall = std::mem::take(&mut self.guest.longest_stall);
+        self.figures.report("longest_stall_s", stall.as_secs_f64());
+        if let Some((node, _)) = self.rig.all_counts()?.iter().find(|(_, it)| it.damaged > 0) {
+            return Err(Failure::new(FailureKind::Data, format!("{node} has damaged blocks")));
+        }
+        self.judge_ejections()?;
+        self.note_stopped(&[]);
+        self.stopped.clear();
+        let peak = mib(std::mem::take(&mut self.resident_peak));
+        let max = mib(self.memory.0 + MEMORY_OVERHEAD_BYTES);
+        self.figures.judge("node_resident_mib", peak, max);
+        Ok(())
+    }
+}
+
+/// Kills a node, and lets it miss enough. Returns how many writes were acknowledged before.
+fn leave(rig: &mut Rig, load: &Load, node: Part, away: Duration) -> Result<u64, Failure> {
+    let (before, end) = (load.writes(), Instant::now() + away);
+    rig.cluster.kill(&[node]);
+    load.wait(|| Instant::now() >= end && load.writes() >= before + MISSED_MIN)?;
+    Ok(before)
+}
+
+/// The most by which a count has risen on any device. A node that did not run before began at zero.
+fn most(before: &BTreeMap<Part, Counts>, after: &BTreeMap<Part, Counts>, count: impl Fn(&Counts) -> u64) -> u64 {
+    let risen = |(node, counts)| count(counts) - before.get(node).map_or(0, &count);
+    after.iter().map(risen).max().unwrap_or(0)
+}

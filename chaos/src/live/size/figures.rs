@@ -1,0 +1,121 @@
+//! What a run at size has measured, and which of it is out of bounds.
+
+use std::fmt;
+
+use serde_json::{Value, json};
+
+use crate::live::report::{Failure, FailureKind, Timeline};
+
+/// One measurement.
+#[derive(Clone, Debug)]
+struct Figure {
+    step: &'static str,
+    /// With its unit last.
+    name: &'static str,
+    value: f64,
+    max: Option<f64>,
+}
+
+impl Figure {
+    fn is_over(&self) -> bool {
+        self.max.is_some_and(|max| self.value > max)
+    }
+}
+
+impl fmt::Display for Figure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let rounded = |value: f64| (value * 100.0).round() / 100.0;
+        write!(f, "{:<24} {:<28} {:>10}", self.step, self.name, rounded(self.value))?;
+        match self.max {
+            Some(max) if self.is_over() => write!(f, "   MORE THAN {}", rounded(max)),
+            Some(max) => write!(f, "   at most {}", rounded(max)),
+            None => Ok(()),
+        }
+    }
+}
+
+/// All measurements of a run. One that is out of bounds does not end the run, so that one run shows all of them.
+pub struct Figures {
+    /// What happened when.
+    pub timeline: Timeline,
+    step: &'static str,
+    all: Vec<Figure>,
+}
+
+impl Figures {
+    /// None yet.
+    pub fn new(timeline: Timeline) -> Figures {
+        let (step, all) = ("", Vec::new());
+        Figures { timeline, step, all }
+    }
+
+    /// What follows belongs to this step.
+    pub fn begin(&mut self, step: &'static str) {
+        self.timeline.note(format!("== {step}"));
+        self.step = step;
+    }
+
+    /// Notes what is only reported. Times are never judged.
+    pub fn report(&mut self, name: &'static str, value: f64) {
+        self.push(name, value, None);
+    }
+
+    /// Notes a count that must not exceed `max`.
+    pub fn judge(&mut self, name: &'static str, value: f64, max: f64) {
+        self.push(name, value, Some(max));
+    }
+
+    fn push(&mut self, name: &'static str, value: f64, max: Option<f64>) {
+        let step = self.step;
+        let figure = Figure { step, name, value, max };
+        self.timeline.note(&figure);
+        self.all.push(figure);
+    }
+
+    /// Whether all counts are within their bounds.
+    ///
+    /// # Errors
+    /// Those that are not.
+    pub fn verdict(&self) -> Result<(), Failure> {
+        let over = self.all.iter().filter(|figure| figure.is_over());
+        let story: Vec<String> = over.map(ToString::to_string).collect();
+        if story.is_empty() {
+            return Ok(());
+        }
+        let failure = Failure::new(FailureKind::Cost, "counts are out of bounds");
+        Err(Failure { story, ..failure })
+    }
+
+    /// As an array.
+    pub fn json(&self) -> Value {
+        let object = |it: &Figure| json!({"step": it.step, "name": it.name, "value": it.value, "max": it.max});
+        self.all.iter().map(object).collect()
+    }
+}
+
+impl fmt::Display for Figures {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.all.iter().try_for_each(|figure| writeln!(f, "{figure}"))
+    }
+}
+
+/// Bytes as MiB.
+pub fn mib(bytes: u64) -> f64 {
+    bytes as f64 / f64::from(1 << 20)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_count_above_its_bound_fails() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut figures = Figures::new(Timeline::new(dir.path(), false));
+        figures.report("first_answer_s", 1e9);
+        figures.judge("ejections", 0.0, 0.0);
+        assert!(figures.verdict().is_ok());
+        figures.judge("opening_read_mib", 513.0, 512.0);
+        assert_eq!(figures.verdict().unwrap_err().story.len(), 1);
+    }
+}

@@ -1,0 +1,391 @@
+//! Hollow devices: a sparse file with the true, dense index of terabytes, but without their data.
+//!
+//! The store itself writes the file, through its public interface, so this code knows no format. All data is zeroes,
+//! and is left out: a hole reads back the same, with the right checksum.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use bytes::Bytes;
+use cairn_proto::buffer::BlockBuf;
+use cairn_proto::checksum::{Checksum, Checksums, block_checksum};
+use cairn_proto::disk::{DiskDone, DiskGeometry, DiskOp};
+use cairn_proto::ids::{ChunkIndex, CommitSeq, Generation, GroupCount, GroupId, Layer, Seq, Version, VolumeId};
+use cairn_proto::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK};
+use cairn_proto::time::Time;
+use cairn_proto::units::BlockRange;
+use cairn_storage_node::store::api::WriteContent;
+use cairn_storage_node::store::{
+    OpenExpectation, Store, StoreAction, StoreLimits, StoreReply, StoreRequest, StoreState, Ticket,
+};
+use rustix::fs::{FallocateFlags, fallocate};
+
+use crate::live::{stop, tools};
+
+const BLOCK: u64 = BLOCK_BYTES as u64;
+/// Blocks of one write: 1 MiB.
+const WRITE_BLOCKS: u32 = 256;
+/// What the store is told that one operation takes.
+const OPERATION_TIME: Duration = Duration::from_micros(100);
+
+/// A volume that is to be written in full. The device has a replica of each of its groups.
+#[derive(Clone, Copy, Debug)]
+pub struct Filling {
+    /// Which volume.
+    pub volume: VolumeId,
+    /// Its groups.
+    pub groups: GroupCount,
+    /// Its length in chunks.
+    pub chunks: u32,
+    /// A generation that meta has granted, and that has written nothing.
+    pub generation: Generation,
+    /// Whether the device is told that all members have these writes. If not, the next holder compares everything.
+    pub is_stable: bool,
+}
+
+/// Writes volumes into the store in this file, which no node serves. Returns the bytes that the store then needs beside
+/// the data: nearly all of them are its index.
+///
+/// # Errors
+/// The file can't be used, the store refuses, or a signal asks to stop.
+pub fn fill(path: &Path, fillings: &[Filling]) -> io::Result<u64> {
+    let chunks: u32 = fillings.iter().map(|filling| filling.chunks).sum();
+    let writes = chunks as usize * (BLOCKS_PER_CHUNK / WRITE_BLOCKS) as usize;
+    let mut limits = StoreLimits::default();
+    // As on a device that is years old, the list of recent changes does not reach back to the first write.
+    limits.recent_changes_max = limits.recent_changes_max.min(writes / 2);
+    let mut filler = Filler::open(File::options().read(true).write(true).open(path)?, limits)?;
+    for filling in fillings {
+        let checksums = ZeroChecksums::new(filling.volume);
+        for chunk in 0..filling.chunks {
+            stop::check().map_err(io::Error::other)?;
+            filler.write_chunk(filling, ChunkIndex(chunk), &checksums)?;
+        }
+    }
+    filler.finish()
+}
+
+/// The checksums of blocks of zeroes. CRC-32 is affine: `c(a ^ b) = c(a) ^ c(b) ^ c(0)`. So one CRC serves a whole
+/// write.
+struct ZeroChecksums {
+    volume: VolumeId,
+    /// `c(i) ^ c(0)` for each block of a write.
+    offsets: Vec<u32>,
+}
+
+impl ZeroChecksums {
+    fn new(volume: VolumeId) -> ZeroChecksums {
+        let of = |block| block_checksum(volume, block, &[0; BLOCK_BYTES]).0;
+        let offsets = (0..WRITE_BLOCKS.into()).map(|block| of(block) ^ of(0)).collect();
+        ZeroChecksums { volume, offsets }
+    }
+
+    fn of_write(&self, first_block: u64) -> Checksums {
+        assert_eq!(first_block % u64::from(WRITE_BLOCKS), 0, "adding must equal XOR");
+        let first = block_checksum(self.volume, first_block, &[0; BLOCK_BYTES]).0;
+        let checksums: Vec<Checksum> = self.offsets.iter().map(|offset| Checksum(first ^ offset)).collect();
+        checksums.into()
+    }
+}
+
+/// A store on a file that drops the data.
+struct Filler {
+    store: Store,
+    now: Time,
+    file: File,
+    /// The data of every write. Its address tells it from what the store writes for itself.
+    zeroes: Bytes,
+    /// Blocks that take room in the file.
+    written: BTreeSet<u64>,
+    /// The log, which comes in the same operations as the data, with its commits. It would take more room than the
+    /// index, so only the end reaches the file: what the last two checkpoints need.
+    log: BTreeMap<u64, (CommitSeq, Bytes)>,
+    checkpointed: CommitSeq,
+    unanswered: u32,
+}
+
+impl Filler {
+    fn open(file: File, limits: StoreLimits) -> io::Result<Filler> {
+        let geometry = DiskGeometry {
+            blocks: file.metadata()?.len() / BLOCK,
+            volatile_cache: false,
+        };
+        let mut filler = Filler {
+            store: Store::open(OpenExpectation::default(), geometry, limits, Time::ZERO),
+            now: Time::ZERO,
+            written: allocated_blocks(&file)?,
+            file,
+            zeroes: BlockBuf::zeroed(WRITE_BLOCKS as usize).freeze(),
+            log: BTreeMap::new(),
+            checkpointed: CommitSeq(0),
+            unanswered: 0,
+        };
+        filler.settle()?;
+        match filler.store.state() {
+            StoreState::Open => Ok(filler),
+            state => Err(io::Error::other(format!("the store does not open: {state:?}"))),
+        }
+    }
+
+    fn write_chunk(&mut self, filling: &Filling, chunk: ChunkIndex, checksums: &ZeroChecksums) -> io::Result<()> {
+        let group = GroupId {
+            volume: filling.volume,
+            index: filling.groups.group_of(chunk),
+        };
+        let mut version = Version::ZERO;
+        for start in (0..BLOCKS_PER_CHUNK).step_by(WRITE_BLOCKS as usize) {
+            let range = BlockRange::new(chunk, start, WRITE_BLOCKS).expect("within the chunk");
+            let number = 1 + range.volume_block(0) / u64::from(WRITE_BLOCKS);
+            version = Version::new(filling.generation, Seq::new(number).expect("a volume has fewer"));
+            let content = WriteContent::Data {
+                bytes: self.zeroes.clone(),
+                checksums: checksums.of_write(range.volume_block(0)),
+            };
+            let request = StoreRequest::Write {
+                group,
+                layer: Layer(0),
+                range,
+                version,
+                content,
+                puts_back: false,
+            };
+            self.store.submit(self.now, Ticket(number), request);
+            self.unanswered += 1;
+        }
+        self.settle()?;
+        if filling.is_stable {
+            self.store.note_stable(self.now, group, version);
+        }
+        Ok(())
+    }
+
+    /// Does what the store wants until it has answered everything and is idle.
+    fn settle(&mut self) -> io::Result<()> {
+        loop {
+            match self.store.poll_action() {
+                Some(StoreAction::Disk(op)) => {
+                    let done = self.operate(op)?;
+                    self.now += OPERATION_TIME;
+                    self.store.handle_disk(self.now, done);
+                }
+                Some(StoreAction::Reply(_, StoreReply::Durable { .. })) => self.unanswered -= 1,
+                Some(StoreAction::Reply(_, reply)) => return Err(io::Error::other(format!("a write got {reply:?}"))),
+                None if self.unanswered == 0 => break,
+                None => {
+                    let at = self.store.poll_timeout();
+                    self.now = at.ok_or_else(|| io::Error::other("the store is idle, but writes wait"))?;
+                    self.store.handle_timeout(self.now);
+                }
+            }
+        }
+        if self.store.checkpointed() != self.checkpointed {
+            let older = std::mem::replace(&mut self.checkpointed, self.store.checkpointed());
+            self.log.retain(|_, (commit, _)| *commit >= older);
+        }
+        Ok(())
+    }
+
+    fn operate(&mut self, op: DiskOp) -> io::Result<DiskDone> {
+        let (token, content) = match op {
+            DiskOp::Flush { token } => (token, Bytes::new()),
+            DiskOp::Read { token, at, blocks } => {
+                let mut content = BlockBuf::zeroed(blocks as usize);
+                self.file.read_exact_at(&mut content, at.0 * BLOCK)?;
+                (token, content.freeze())
+            }
+            DiskOp::Write { token, at, buffers, .. } => {
+                self.write(at.0, &buffers)?;
+                (token, Bytes::new())
+            }
+        };
+        let result = Ok(content);
+        Ok(DiskDone { token, result })
+    }
+
+    fn write(&mut self, start: u64, buffers: &[Bytes]) -> io::Result<()> {
+        let is_data = |buffer: &Bytes| self.zeroes.as_ptr_range().contains(&buffer.as_ptr());
+        let blocks = start..start + buffers.iter().map(|buffer| buffer.len() as u64 / BLOCK).sum::<u64>();
+        while let Some((&block, _)) = self.log.range(blocks.clone()).next() {
+            self.log.remove(&block);
+        }
+        if !buffers.iter().any(is_data) {
+            self.written.extend(blocks);
+            return self.file.write_all_at(&buffers.concat(), start * BLOCK);
+        }
+        let (mut at, commit) = (start, CommitSeq(self.store.commit_seq().0 + 1));
+        for buffer in buffers {
+            if !is_data(buffer) {
+                let pages = buffer.chunks(BLOCK_BYTES).map(|page| (commit, buffer.slice_ref(page)));
+                self.log.extend((at..).zip(pages));
+            }
+            at += buffer.len() as u64 / BLOCK;
+        }
+        self.punch(blocks)
+    }
+
+    fn punch(&mut self, blocks: Range<u64>) -> io::Result<()> {
+        let written: Vec<u64> = self.written.range(blocks.clone()).copied().collect();
+        if written.is_empty() {
+            return Ok(());
+        }
+        written.iter().for_each(|block| _ = self.written.remove(block));
+        let (flags, count) = (
+            FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE,
+            blocks.end - blocks.start,
+        );
+        Ok(fallocate(&self.file, flags, blocks.start * BLOCK, count * BLOCK)?)
+    }
+
+    fn finish(self) -> io::Result<u64> {
+        for (block, (_, page)) in &self.log {
+            self.file.write_all_at(page, block * BLOCK)?;
+        }
+        self.file.sync_all()?;
+        let space = self.store.space();
+        Ok((space.capacity - space.free - space.data) * BLOCK)
+    }
+}
+
+/// The blocks of a sparse file that are no holes.
+fn allocated_blocks(file: &File) -> io::Result<BTreeSet<u64>> {
+    use rustix::fs::{SeekFrom, seek};
+    let (mut blocks, mut at) = (BTreeSet::new(), 0);
+    loop {
+        let start = match seek(file, SeekFrom::Data(at)) {
+            Err(rustix::io::Errno::NXIO) => return Ok(blocks),
+            start => start?,
+        };
+        at = seek(file, SeekFrom::Hole(start))?;
+        blocks.extend(start / BLOCK..at.div_ceil(BLOCK));
+    }
+}
+
+/// A sparse file as a block device: there a node reserves no room. It needs root.
+pub struct LoopDevice {
+    /// Where the device is.
+    pub path: PathBuf,
+    /// The kernel removes the device when its last user has closed it, however this process ends.
+    _open: File,
+}
+
+impl LoopDevice {
+    /// Attaches the file, which is made with this length if it does not exist.
+    ///
+    /// # Errors
+    /// Of the file, or of `losetup`.
+    pub fn attach(file: &Path, bytes: u64) -> io::Result<LoopDevice> {
+        File::options().create(true).append(true).open(file)?.set_len(bytes)?;
+        let losetup = |args: &[&str]| tools::run("losetup", args).map_err(io::Error::other);
+        let path = losetup(&["--direct-io=on", "--find", "--show", &file.display().to_string()])?;
+        let open = File::open(&path);
+        losetup(&["--detach", &path])?;
+        let (path, _open) = (path.into(), open?);
+        Ok(LoopDevice { path, _open })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::MetadataExt as _;
+
+    use cairn_proto::block::Content;
+    use cairn_proto::checksum::range_checksums;
+    use cairn_proto::ids::Epoch;
+    use cairn_storage_node::store::Note;
+    use cairn_storage_node::testing::store::content::params;
+
+    use super::*;
+
+    const VOLUME: VolumeId = VolumeId(7);
+
+    #[test]
+    fn combined_checksums_are_the_true_ones() {
+        let range = BlockRange::new(ChunkIndex(70_001), 768, WRITE_BLOCKS).unwrap();
+        assert_eq!(
+            ZeroChecksums::new(VOLUME).of_write(range.volume_block(0)),
+            range_checksums(VOLUME, range, &vec![0; range.bytes()])
+        );
+    }
+
+    /// A formatted file with a replica of the volume's only group.
+    fn device(path: &Path, bytes: u64, group: GroupId) {
+        let file = File::create_new(path).unwrap();
+        file.set_len(bytes).unwrap();
+        let geometry = DiskGeometry {
+            blocks: bytes / BLOCK,
+            volatile_cache: false,
+        };
+        let mut formatter = Store::format(params(), geometry).unwrap();
+        while let Some(op) = formatter.poll_op() {
+            if let DiskOp::Write { at, buffers, .. } = &op {
+                file.write_all_at(&buffers.concat(), at.0 * BLOCK).unwrap();
+            }
+            let (DiskOp::Read { token, .. } | DiskOp::Write { token, .. } | DiskOp::Flush { token }) = op;
+            let result = Ok(Bytes::new());
+            formatter.handle_disk(DiskDone { token, result });
+        }
+        let mut filler = Filler::open(file, StoreLimits::default()).unwrap();
+        let create = StoreRequest::CreateReplica {
+            group,
+            role: 1,
+            epoch: Epoch(1),
+            config: Note::default(),
+        };
+        filler.store.submit(filler.now, Ticket(0), create);
+        filler.unanswered += 1;
+        filler.settle().unwrap();
+    }
+
+    #[test]
+    fn a_hollow_device_takes_little_room_and_reads_back_with_right_checksums() {
+        const CHUNKS: u32 = 512;
+        let dir = tempfile::tempdir().unwrap();
+        let (path, groups) = (dir.path().join("device"), GroupCount::new(1).unwrap());
+        let group = GroupId {
+            volume: VOLUME,
+            index: groups.group_of(ChunkIndex(0)),
+        };
+        device(&path, 40 << 30, group);
+        let filling = Filling {
+            volume: VOLUME,
+            groups,
+            chunks: CHUNKS,
+            generation: Generation::new(1).unwrap(),
+            is_stable: true,
+        };
+        fill(&path, &[filling]).unwrap();
+        let taken = std::fs::metadata(&path).unwrap().blocks() * 512;
+        assert!(taken < 320 << 20, "32 GiB take {taken} bytes");
+
+        let file = File::options().read(true).write(true).open(&path).unwrap();
+        let mut filler = Filler::open(file, StoreLimits::default()).unwrap();
+        assert_eq!(filler.store.space().data, u64::from(CHUNKS * BLOCKS_PER_CHUNK));
+        for chunk in 0..CHUNKS {
+            let read = StoreRequest::Read {
+                group,
+                layer: Layer(0),
+                range: BlockRange::new(ChunkIndex(chunk), chunk * 31, 16).unwrap(),
+                born_only: false,
+            };
+            filler.store.submit(filler.now, Ticket(0), read);
+            let reply = loop {
+                match filler.store.poll_action().unwrap() {
+                    StoreAction::Reply(_, reply) => break reply,
+                    StoreAction::Disk(op) => {
+                        let done = filler.operate(op).unwrap();
+                        filler.store.handle_disk(filler.now, done);
+                    }
+                }
+            };
+            let StoreReply::Read { blocks, .. } = reply else {
+                panic!("{reply:?}")
+            };
+            assert!(blocks.iter().all(|block| matches!(block.content, Content::Data(_))));
+        }
+    }
+}

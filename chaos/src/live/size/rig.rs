@@ -1,0 +1,326 @@
+//! A cluster of real processes whose three nodes have hollow devices, and what these devices count.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use cairn_proto::ids::{Generation, GroupCount, VolumeId};
+use cairn_proto::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK};
+use cairn_proto::units::ByteSize;
+use serde_json::Value;
+
+use super::hollow::{self, Filling, LoopDevice};
+use crate::live::cluster::{Cluster, ClusterOptions, Part};
+use crate::live::nbd::{Command, Connection};
+use crate::live::report::{Failure, FailureKind};
+use crate::live::run::IO_BOUND;
+use crate::live::wait::wait_for;
+use crate::live::{scrape, stop};
+
+/// The nodes that have the replicas.
+pub const NODES: [Part; 3] = [Part::Node(1), Part::Node(2), Part::Node(3)];
+/// The export that runs from the start.
+pub const EXPORT: Part = Part::Export(1);
+/// Room on a device for what guests write, beside a quarter of its data.
+const SPARE_BYTES: u64 = 8 << 30;
+/// No rebuild begins unless it is wanted.
+const REBUILD_AFTER: Duration = Duration::from_secs(3600);
+/// How long the cluster may take to compare and repair everything.
+const HEAL_BOUND: Duration = Duration::from_secs(600);
+/// Bytes over which a rate is measured at the most: those of a rebuild take real room.
+const RATE_SAMPLE_BYTES: u64 = 1 << 30;
+/// The pause between two looks at the metrics. Nodes publish them every 500 ms.
+const SCRAPE_PAUSE: Duration = Duration::from_millis(100);
+
+/// What to build.
+#[derive(Clone, Debug)]
+pub struct RigOptions {
+    /// The `cairn` program.
+    pub program: PathBuf,
+    /// Where everything is kept. Its file system must take sparse files of the devices' length.
+    pub dir: PathBuf,
+    /// Names and sizes of the volumes, in whole chunks. Each is full of zeroes that were written in requests of 1 MiB.
+    pub volumes: Vec<(&'static str, ByteSize)>,
+    /// The setting `memory` of each node.
+    pub memory: ByteSize,
+    /// Whether the devices know that they are equal. If not, the first holder walks over their whole indexes.
+    pub is_stable: bool,
+}
+
+/// What one device has counted since its node was started. All are bytes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Counts {
+    /// Read from the device by opening.
+    pub opening_read: u64,
+    /// Read from it for guests, and for what they wait for.
+    pub guest_read: u64,
+    /// Read from it for comparisons and copies in the background.
+    pub repair_read: u64,
+    /// Read from it by the scrub and by compaction.
+    pub scrub_read: u64,
+    /// Data that it got in guests' writes.
+    pub written: u64,
+    /// Data that it got as copies.
+    pub copied: u64,
+    /// Data that it holds and can't read.
+    pub damaged: u64,
+    /// What its index takes in memory now.
+    pub index_memory: u64,
+}
+
+/// The cluster. Dropping it kills everything and leaves the directory.
+pub struct Rig {
+    /// Its processes. They end before their devices go.
+    pub cluster: Cluster,
+    devices: Vec<LoopDevice>,
+    /// The id of each volume.
+    pub volumes: BTreeMap<&'static str, VolumeId>,
+    /// What each store needed beside the data when it was filled: nearly all of it is index.
+    pub index_bytes: u64,
+}
+
+/// Parses the size of a volume that can be filled.
+///
+/// # Errors
+/// It is no size, or no multiple of a chunk.
+pub fn whole_chunks(text: &str) -> Result<ByteSize, String> {
+    let size = text.parse::<ByteSize>().map_err(|error| error.to_string())?;
+    let is_whole = size.0 > 0 && size.0.is_multiple_of(u64::from(BLOCKS_PER_CHUNK) * BLOCK_BYTES as u64);
+    is_whole
+        .then_some(size)
+        .ok_or_else(|| "write a multiple of 64MiB".to_string())
+}
+
+pub(super) fn setup(message: impl std::fmt::Display) -> Failure {
+    Failure::new(FailureKind::Setup, message.to_string())
+}
+
+impl Rig {
+    /// Makes the cluster and fills its devices. Then everything runs, and no volume is attached.
+    ///
+    /// # Errors
+    /// Something does not start, or the devices can't be made: that needs root and `losetup`.
+    pub fn new(options: &RigOptions) -> Result<Rig, Failure> {
+        let data: u64 = options.volumes.iter().map(|(_, size)| size.0).sum();
+        let mut rig = Rig {
+            cluster: Cluster::new(ClusterOptions {
+                program: options.program.clone(),
+                dir: options.dir.clone(),
+                metas: 3,
+                nodes: NODES.len() as u8,
+                device_bytes: data + data / 4 + SPARE_BYTES,
+                rebuild_after: REBUILD_AFTER,
+                env: Vec::new(),
+            })?,
+            devices: Vec::new(),
+            volumes: BTreeMap::new(),
+            index_bytes: 0,
+        };
+        rig.cluster
+            .configure_nodes(&format!("memory = \"{}\"", options.memory.0))?;
+        NODES.iter().try_for_each(|_| rig.add_device())?;
+        rig.cluster.begin()?;
+        rig.cluster.start(EXPORT)?;
+        let create = |&(name, size): &(&'static str, ByteSize)| rig.create(name, size, options.is_stable);
+        let fillings: Vec<Filling> = options.volumes.iter().map(create).collect::<Result<_, _>>()?;
+        for part in [EXPORT].into_iter().chain(NODES) {
+            rig.cluster.stop(part, IO_BOUND);
+        }
+        rig.index_bytes = rig.fill(&fillings)?;
+        rig.start(&NODES)?;
+        rig.cluster.start(EXPORT)?;
+        rig.wait_healed()?;
+        Ok(rig)
+    }
+
+    fn file(&self, node: usize) -> PathBuf {
+        self.cluster.dir().join(format!("node-{node}.hollow"))
+    }
+
+    fn add_device(&mut self) -> Result<(), Failure> {
+        let node = self.devices.len() + 1;
+        let device = LoopDevice::attach(&self.file(node), self.cluster.device_bytes());
+        let device = device.map_err(|error| setup(format!("no loop device for node-{node}: {error}")))?;
+        self.cluster.use_device(node as u8, device.path.clone());
+        self.devices.push(device);
+        Ok(())
+    }
+
+    /// Creates a volume and attaches it once. So meta grants a generation, and the devices get their replicas.
+    fn create(&mut self, name: &'static str, size: ByteSize, is_stable: bool) -> Result<Filling, Failure> {
+        self.cluster.create_volume(name, &size.0.to_string())?;
+        let connection = wait_for(IO_BOUND, || Connection::open(&self.cluster.socket(1), name).ok());
+        let mut connection = connection.ok_or_else(|| setup(format!("volume {name} is not exported")))?;
+        let block = BLOCK_BYTES as u32;
+        let read = connection.ask(Command::Read, size.0 - u64::from(block), block, &[], IO_BOUND);
+        read.map_err(setup)?;
+        let is_served = |shown: &Value| {
+            let groups = shown["health"]["groups"].as_array();
+            groups.is_some_and(|groups| groups.iter().all(|group| group["phase"] == "serving"))
+        };
+        let filling = wait_for(IO_BOUND, || {
+            let shown = Some(self.cluster.ask(&["volume", "show", name]).json).filter(is_served)?;
+            Some(Filling {
+                volume: VolumeId(shown["id"].as_u64()?),
+                groups: GroupCount::new(shown["groups"].as_u64()?.try_into().ok()?)?,
+                chunks: size.chunks().try_into().ok()?,
+                generation: Generation::new(shown["generation"].as_u64()?.try_into().ok()?)?,
+                is_stable,
+            })
+        });
+        let filling = filling.ok_or_else(|| setup(format!("volume {name} is not served")))?;
+        self.volumes.insert(name, filling.volume);
+        Ok(filling)
+    }
+
+    fn fill(&self, fillings: &[Filling]) -> Result<u64, Failure> {
+        std::thread::scope(|scope| {
+            let files = (1..=NODES.len()).map(|node| self.file(node));
+            let fill = |file: PathBuf| scope.spawn(move || hollow::fill(&file, fillings));
+            let threads: Vec<_> = files.map(fill).collect();
+            let mut filled = threads.into_iter().map(|it| it.join().expect("filling does not panic"));
+            let most = filled.try_fold(0, |most, bytes| bytes.map(|bytes| bytes.max(most)));
+            most.map_err(|error| setup(format!("a hollow device can't be filled: {error}")))
+        })
+    }
+
+    /// Starts these parts, and waits for none.
+    ///
+    /// # Errors
+    /// One can't be started.
+    pub fn start(&mut self, parts: &[Part]) -> Result<(), Failure> {
+        Ok(parts.iter().try_for_each(|part| self.cluster.start(*part))?)
+    }
+
+    /// Adds a node with an empty device, and has the replicas of a dead node rebuilt there. Returns the new node when
+    /// the first copy has reached it. These copies take real room.
+    ///
+    /// # Errors
+    /// The node does not start, or no copy comes.
+    pub fn begin_rebuild(&mut self) -> Result<Part, Failure> {
+        let node = self.cluster.add_node()?;
+        self.add_device()?;
+        self.cluster.start(node)?;
+        let said = self.cluster.ask(&["setting", "set", "rebuild-after", "5s"]);
+        if !said.is_success() {
+            return Err(setup(said.err));
+        }
+        let end = Instant::now() + HEAL_BOUND;
+        while self.counts(node)?.copied == 0 {
+            if Instant::now() > end {
+                return Err(Failure::new(FailureKind::Unhealed, "the rebuild does not begin"));
+            }
+        }
+        Ok(node)
+    }
+
+    /// What a node's device has counted, up to a moment after this call began.
+    ///
+    /// # Errors
+    /// The node does not serve its device, or a signal asks to stop.
+    pub fn counts(&self, node: Part) -> Result<Counts, Failure> {
+        // A node publishes this counter after the others, and it rises each time.
+        let turns = |text: &str| scrape::sum(text, "cairn_node_system_calls_total", "io_uring_enter");
+        let (before, end) = (turns(&self.cluster.metrics(node)), Instant::now() + IO_BOUND);
+        while turns(&self.cluster.metrics(node)) <= before {
+            stop::check()?;
+            if Instant::now() > end {
+                return Err(Failure::new(FailureKind::Stall, format!("{node} serves no device")));
+            }
+            std::thread::sleep(SCRAPE_PAUSE);
+        }
+        let text = self.cluster.metrics(node);
+        // A metric that was renamed must not pass for zero.
+        let sum = |name: &str, label: &str| match text.contains(&format!("\n{name}{{")) {
+            true => Ok(scrape::sum(&text, name, label) as u64),
+            false => Err(setup(format!("{node} has no metric {name}"))),
+        };
+        let read = |class: &str| sum("cairn_node_device_read_bytes_total", &format!("class=\"{class}\""));
+        Ok(Counts {
+            opening_read: read("opening")?,
+            guest_read: read("guest")?,
+            repair_read: read("repair")?,
+            scrub_read: read("scrub")?,
+            written: sum("cairn_node_write_bytes_total", "class=\"guest\"")?,
+            copied: sum("cairn_node_copied_bytes_total", "")?,
+            damaged: sum("cairn_node_damaged_blocks", "")? * BLOCK_BYTES as u64,
+            index_memory: sum("cairn_node_index_memory_bytes", "")?,
+        })
+    }
+
+    /// The same of all nodes that run.
+    ///
+    /// # Errors
+    /// See [`Rig::counts`].
+    pub fn all_counts(&self) -> Result<BTreeMap<Part, Counts>, Failure> {
+        std::thread::scope(|scope| {
+            let nodes = self.cluster.nodes().filter(|node| self.cluster.is_running(*node));
+            let count = |node| scope.spawn(move || Ok((node, self.counts(node)?)));
+            let threads: Vec<_> = nodes.map(count).collect();
+            let counts = threads
+                .into_iter()
+                .map(|it| it.join().expect("scraping does not panic"));
+            counts.collect()
+        })
+    }
+
+    /// By how many bytes a second a node's count rises, over `span` or the first GiB.
+    ///
+    /// # Errors
+    /// See [`Rig::counts`].
+    pub fn rate(&self, node: Part, span: Duration, bytes: impl Fn(&Counts) -> u64) -> Result<u64, Failure> {
+        let (before, begun) = (bytes(&self.counts(node)?), Instant::now());
+        loop {
+            let (risen, took) = (bytes(&self.counts(node)?) - before, begun.elapsed());
+            if took >= span || risen >= RATE_SAMPLE_BYTES {
+                return Ok((risen as f64 / took.as_secs_f64()) as u64);
+            }
+        }
+    }
+
+    /// Fails if a process has ended by itself.
+    ///
+    /// # Errors
+    /// One has.
+    pub fn expect_alive(&mut self) -> Result<(), Failure> {
+        let ended = self.cluster.ended().into_iter().next();
+        let died = |(part, status)| Failure::new(FailureKind::Died, format!("{part} has ended: {status}"));
+        ended.map(died).map_or(Ok(()), Err)
+    }
+
+    /// Waits until the cluster has no problem, all replicas are in sync, and no device reads or copies for a repair.
+    ///
+    /// # Errors
+    /// That takes too long, or a process ends.
+    pub fn wait_healed(&mut self) -> Result<(), Failure> {
+        let (end, mut before) = (Instant::now() + HEAL_BOUND, Vec::new());
+        loop {
+            self.expect_alive()?;
+            let counts = self.all_counts()?.into_values();
+            let work: Vec<_> = counts.map(|it| (it.repair_read, it.copied)).collect();
+            let problems = match std::mem::replace(&mut before, work) == before {
+                true => self.problems(),
+                false => vec!["devices still compare or copy".to_string()],
+            };
+            if problems.is_empty() {
+                return Ok(());
+            }
+            if Instant::now() > end {
+                let message = format!("after {HEAL_BOUND:?}: {}", problems.join("; "));
+                return Err(Failure::new(FailureKind::Unhealed, message));
+            }
+        }
+    }
+
+    fn problems(&self) -> Vec<String> {
+        let mut problems = self.cluster.problems();
+        for name in self.volumes.keys() {
+            let shown = self.cluster.ask(&["volume", "show", name]).json;
+            let health = &shown["health"];
+            if health["groups_whole"] != shown["groups"] || health["repairs"] != Value::Array(Vec::new()) {
+                problems.push(format!("volume {name} is not healthy: {health}"));
+            }
+        }
+        problems
+    }
+}

@@ -77,7 +77,9 @@ pub(crate) fn run(play: Play, args: &SizeArgs, place: &PlaceArgs, seed: u64, onl
         );
     } else if let Some(failure) = &failure {
         println!("{figures}seed {seed}: FAILED after {minutes:.1} minutes: {failure}");
-        println!("  everything that is known of it is in {}", dir.display());
+        if is_kept {
+            println!("  everything that is known of it is in {}", dir.display());
+        }
     } else {
         println!("{figures}seed {seed}: {minutes:.1} minutes, all promises kept");
     }

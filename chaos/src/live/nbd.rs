@@ -99,6 +99,8 @@ pub struct Connection {
     next: u64,
     /// Bytes to come with the answer, by handle.
     under_way: BTreeMap<u64, usize>,
+    /// What the socket is read into. Zeroing as much for each read would cost more than the read.
+    buffer: Vec<u8>,
     inbox: Vec<u8>,
     /// How much of the inbox was used up.
     taken: usize,
@@ -123,6 +125,7 @@ impl Connection {
             flags,
             next: 1,
             under_way: BTreeMap::new(),
+            buffer: vec![0; READ_BYTES],
             inbox: Vec::new(),
             taken: 0,
         })
@@ -162,14 +165,10 @@ impl Connection {
             }
             self.inbox.drain(..self.taken);
             self.taken = 0;
-            let had = self.inbox.len();
-            self.inbox.resize(had + READ_BYTES, 0);
             self.stream.set_read_timeout(Some(bound))?;
-            let got = self.stream.read(&mut self.inbox[had..]);
-            self.inbox.truncate(had + got.as_ref().copied().unwrap_or(0));
-            match got {
+            match self.stream.read(&mut self.buffer) {
                 Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
-                Ok(_) => {}
+                Ok(count) => self.inbox.extend_from_slice(&self.buffer[..count]),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(None),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),

@@ -159,7 +159,7 @@ impl Bench<'_> {
         }
         // The node hears of it with its next heartbeat.
         std::thread::sleep(Duration::from_secs(2));
-        self.extrapolate("scrub at its default pace", NODES[2], |it| it.scrub_read)
+        self.extrapolate("scrub on request, at most scrub_rate", NODES[2], |it| it.scrub_read)
     }
 
     fn rebuild(&mut self) -> Result<()> {

@@ -58,6 +58,8 @@ enum Benches {
     Rebuild(RebuildArguments),
     /// The store of one device beside the device itself. Example: cargo run --release -p cairn-benches -- store --rounds 5
     Store(StoreArguments),
+    /// What the index of a dense TiB costs, in counts. Example: cargo run --release -p cairn-benches -- index
+    Index(store::index::IndexOptions),
     /// Layouts of a commit and ways to flush it, on the device itself.
     Layouts(LayoutArguments),
     /// The store on a device that does nothing: what it costs itself. Prints JSON.
@@ -298,6 +300,7 @@ fn main() -> ExitCode {
             arguments.size,
             arguments.dir.as_deref(),
         ),
+        Benches::Index(options) => store::index::run(&options),
         Benches::Threads(options) => threads::run(&options),
         Benches::Migrate(options) => migrate::run(&options),
         Benches::Spin(arguments) => run_spin(&arguments),

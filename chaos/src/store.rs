@@ -55,6 +55,8 @@ impl StoreTotals {
             "no_space": self.done.no_space,
             "blocks_moved": self.done.moved,
             "blocks_moved_for_room": self.done.moved_for_room,
+            "writes_buffered": self.done.buffered,
+            "merges": self.done.merges,
             "cuts_while_formatting": self.done.formatted,
             "blocks_written": self.done.blocks_written,
             "moments": self.done.moments,

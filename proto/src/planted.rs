@@ -167,6 +167,10 @@ planted! {
     SharedBlockFreed = ("shared-block-freed", "store"),
     /// A page changes before the pages of deleted views are removed (rule V5).
     ChangeBeforeRemove = ("change-before-remove", "store"),
+    /// A write is buffered although its chunk has a newer one (rule B1).
+    LateWriteBuffered = ("late-write-buffered", "store"),
+    /// A merge frees a replaced block although a snapshot shows it (rule B3).
+    MergeFreesInherited = ("merge-frees-inherited", "store"),
     /// A device goes back to an older table (rule V8).
     OlderTableTaken = ("older-table-taken", "host"),
     /// A device takes lists and copies whatever table they name (rule V16).

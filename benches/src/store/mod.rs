@@ -4,6 +4,7 @@ pub mod cases;
 pub mod content;
 pub mod disk;
 pub mod driven;
+pub mod index;
 pub mod layouts;
 pub mod raw;
 pub mod report;

@@ -84,7 +84,7 @@ pub fn run(options: &SpinOptions) -> Result<Value, String> {
 }
 
 /// Bytes of memory that this process holds.
-fn resident_bytes() -> u64 {
+pub(super) fn resident_bytes() -> u64 {
     let statm = fs::read_to_string("/proc/self/statm").unwrap_or_default();
     let pages = statm
         .split_whitespace()

@@ -36,7 +36,9 @@ fn is_about(planted: Planted, options: &Options) -> bool {
         Planted::LeftOnDrained => options.faults.weights[FaultKind::Drain as usize] > 0,
         Planted::AheadUnconfirmed => options.faults.weights[FaultKind::TakeOver as usize] > 0 && options.clients > 1,
         Planted::LeftLost => options.loss && options.volumes.iter().any(VolumeOptions::needs_all_copies),
-        Planted::ChangeBeforeRemove => options.tiny_limits && !options.model_store,
+        Planted::ChangeBeforeRemove | Planted::LateWriteBuffered | Planted::MergeFreesInherited => {
+            options.tiny_limits && !options.model_store
+        }
         _ if focus_of(planted).is_some() => {
             options.has_faults() && !options.lonely && !options.loss && !options.model_store
         }
@@ -77,6 +79,7 @@ fn focus_of(planted: Planted) -> Option<Focus> {
         P::RepairSkipsDescendants
         | P::SharedBlockFreed
         | P::ChangeBeforeRemove
+        | P::MergeFreesInherited
         | P::OlderTableTaken
         | P::CopyAcrossMerge
         | P::LateTable

@@ -25,6 +25,8 @@ pub(super) struct Meters {
     device_bytes_read: [Total; 4],
     index_loads: Total,
     index_memory: Gauge,
+    index_on_device: Gauge,
+    changes_buffered: Gauge,
     calls: [Total; 2],
     accepted: Counter,
     connections: Gauge,
@@ -117,6 +119,8 @@ impl Meters {
                 .map(Total::new),
             index_loads: Total::new(counter!("cairn_node_index_loads_total", "device" => device.clone())),
             index_memory: gauge("cairn_node_index_memory_bytes"),
+            index_on_device: gauge("cairn_node_index_device_bytes"),
+            changes_buffered: gauge("cairn_node_index_buffered_changes"),
             calls: ["io_uring_enter", "sendmsg"]
                 .map(|call| counter!("cairn_node_system_calls_total", "device" => device.clone(), "call" => call))
                 .map(Total::new),
@@ -215,6 +219,9 @@ impl Meters {
         }
         self.index_loads.set(counters.index_loads);
         self.index_memory.set(counters.index_bytes_resident as f64);
+        self.index_on_device
+            .set((counters.index_blocks * BLOCK_BYTES as u64) as f64);
+        self.changes_buffered.set(counters.changes_buffered as f64);
     }
 
     /// A connection was closed because of what its peer did.

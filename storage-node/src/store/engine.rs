@@ -12,6 +12,7 @@ use crate::store::commit::batch::Log;
 use crate::store::commit::checkpoint::{Checkpoints, FoundCheckpoint};
 use crate::store::context::Context;
 use crate::store::format::record::Target;
+
 use crate::store::index::load::{EVICTION_LOOKS_MAX, EVICTION_LOOKS_PER_LOAD, For, LoadKey};
 use crate::store::io::Purpose;
 use crate::store::limits::{MemoryShare, SHRINK_PAUSE};
@@ -167,7 +168,13 @@ impl Engine {
             StoreRequest::Scrub { from, blocks_max } => {
                 self.scrub.submit(cx, checkpoints, ticket, (from, blocks_max));
             }
-            StoreRequest::Compact { from } => self.compaction.submit(cx, checkpoints, ticket, from),
+            StoreRequest::Compact { from } => {
+                // The blocks that buffered changes have replaced belong to no window, and would keep regions from becoming free.
+                if self.compaction.begins_round(from) && cx.index.changes_buffered() > 0 {
+                    self.log.merges.begin_pass();
+                }
+                self.compaction.submit(cx, checkpoints, ticket, from);
+            }
             StoreRequest::CompactRead {
                 group,
                 layer,
@@ -283,9 +290,9 @@ impl Engine {
     fn evict_between_batches(&mut self) {
         self.evict(EVICTION_LOOKS_MAX);
         let (index, max) = (&self.cx.index, self.cx.limits.index_memory_max);
-        let is_full = index.memory() > max && !self.checkpoints.is_writing();
+        let is_full = index.excess_memory(max) > 0 && !self.checkpoints.is_writing();
         self.checkpoints
-            .set_wanted_for_memory(is_full && index.dirty_memory() > max / 2);
+            .set_wanted_for_memory(is_full && index.dirty_memory() > (max - index.table_memory().min(max / 2)) / 2);
     }
 
     /// Stops acknowledging, for good. Nothing is known any more about what the device holds of the writes that had not

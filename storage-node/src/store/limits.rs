@@ -6,7 +6,7 @@ use cairn_proto::ids::DeviceUuid;
 use cairn_proto::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, FRAME_BLOCKS_MAX};
 use cairn_proto::planted::Planted;
 
-use crate::store::index::chunk::PAGE_MEMORY;
+use crate::store::index::resident::PAGE_MEMORY;
 
 /// Blocks of data in one write, copy or read at the most.
 pub const REQUEST_BLOCKS_MAX: u32 = FRAME_BLOCKS_MAX;
@@ -43,8 +43,20 @@ pub const MOVE_PAGES_MAX: usize = 8;
 pub const REMOVE_READ_TRIES: u32 = 3;
 /// Marks that come with a table at the most: one for each group that a volume can have.
 pub const WHOLE_MARKS_MAX: usize = 256;
-/// A change of a chunk changes its leaf, and may split it.
-pub(super) const LEAVES_PER_CHANGE: u32 = 2;
+/// A change of a chunk changes its leaf, and may split it: in three, if the chunk fills most of a leaf.
+pub(super) const LEAVES_PER_CHANGE: u32 = 3;
+/// After so many checkpoints all that can be given back is given back.
+pub(super) const CHECKPOINTS_FOR_SPACE: u64 = 3;
+/// Buffered changes of a chunk at the most: as many as fit a leaf beside its pages.
+pub const CHUNK_CHANGES_MAX: usize = 180;
+/// Blocks of a write that is buffered at the most. A larger one pays for its index page.
+pub const BUFFERED_BLOCKS_MAX: u32 = 8;
+/// Nearly full buffers that one batch merges at the most.
+pub(super) const MERGES_PER_BATCH_MAX: usize = 64;
+/// Index pages that stay in their plain form after a change, at the most. A checkpoint begins with a look at each.
+const OPEN_PAGES_MAX: usize = 4096;
+/// How many times longer the log may become between two checkpoints, if these are large.
+pub(super) const LOG_STRETCH_MAX: u64 = 4;
 /// Index pages that one listing of what is new looks at: some milliseconds of the device's thread.
 pub(super) const COLLECT_PAGES_MAX: usize = 4096;
 /// Parts of the index that one listing loads in all (1 MiB): then it answers, and says where to continue.
@@ -135,15 +147,23 @@ pub struct StoreLimits {
     /// Blocks of a region of the device, `1 ..= 65535`: free space is looked for, and cleared by compaction, region by
     /// region.
     pub region_blocks: u32,
-    /// A checkpoint starts when this many record pages were written since the last one.
+    /// A checkpoint starts when this many record pages were written since the last one. A checkpoint that writes more
+    /// leaves and blocks of the root waits for as many record pages, up to four times this number.
     pub checkpoint_log_pages: u64,
-    /// A checkpoint starts when this many index pages, or leaves of the directory, were changed, or fewer if those fill
-    /// half of the index's memory: the other half is left for what they become while the checkpoint is written. The
-    /// more there may be, the more writes share a page that a checkpoint writes, and the more pages opening reads.
+    /// A checkpoint starts when this many blocks of index pages, or leaves of the directory, were changed, or fewer if
+    /// those fill half of the index's memory: the other half is left for what they become while the checkpoint is
+    /// written. The more there may be, the more writes share a checkpoint, and the more blocks opening reads.
     pub checkpoint_dirty_pages: usize,
     /// Bytes of chunks above which a leaf of the directory is split; at most what fits a block. One chunk is never
     /// split.
     pub leaf_bytes_max: usize,
+    /// Index pages that share a block at the most.
+    pub block_pages_max: u32,
+    /// Index pages from which on small writes are buffered. A smaller index is cheap to write whole, and its counts of
+    /// blocks stay exact.
+    pub buffer_from_pages: usize,
+    /// Buffered changes of a chunk at the most, `0 ..= CHUNK_CHANGES_MAX`.
+    pub chunk_changes_max: usize,
     /// Blocks of a checkpoint that are encoded at a time.
     pub checkpoint_step_blocks: usize,
     /// Writes of a checkpoint in flight at the most.
@@ -152,8 +172,8 @@ pub struct StoreLimits {
     pub recovery_reads_in_flight: usize,
     /// Reads in flight at the most of the scrub, and as many of compaction.
     pub walk_reads_in_flight: usize,
-    /// Bytes of memory that the index may take before what the device has as well is evicted: index pages (4 KiB and
-    /// 200 bytes each), and leaves of the directory. The table of the leaves comes on top.
+    /// Bytes of memory that the index may take before what the device has as well is evicted: index pages, leaves with
+    /// their buffered changes, the table of the leaves, and what a checkpoint keeps of them.
     pub index_memory_max: usize,
     /// Index pages of dropped replicas and deleted views that one batch looks at; an eighth of it beside requests. The
     /// pages that all layers have for the same blocks go together, also if they are more.
@@ -195,8 +215,11 @@ impl Default for StoreLimits {
             run_blocks: 2048,
             region_blocks: 1024,
             checkpoint_log_pages: 4096,
-            checkpoint_dirty_pages: 8192,
+            checkpoint_dirty_pages: 32 << 10,
             leaf_bytes_max: crate::store::index::leaf::LEAF_CAPACITY,
+            block_pages_max: PAGES_PER_CHUNK,
+            buffer_from_pages: OPEN_PAGES_MAX + 1,
+            chunk_changes_max: CHUNK_CHANGES_MAX,
             checkpoint_step_blocks: 32,
             checkpoint_writes_in_flight: 8,
             recovery_reads_in_flight: 32,
@@ -229,6 +252,20 @@ impl StoreLimits {
         self.checkpoint_dirty_pages.min(half.max(DIRTY_PAGES_MIN))
     }
 
+    /// Bytes of the index that may wait for a checkpoint in memory, also for the one being written.
+    pub(super) fn unstored_memory_max(&self) -> usize {
+        self.index_memory_max.max(2 * DIRTY_PAGES_MIN * PAGE_MEMORY)
+    }
+
+    /// Index pages that stay in their plain form after a change.
+    pub(super) fn open_pages_max(&self) -> usize {
+        OPEN_PAGES_MAX.min(self.index_memory_max / 4 / PAGE_MEMORY)
+    }
+
+    pub(super) fn chunk_changes_max(&self) -> usize {
+        self.chunk_changes_max.min(CHUNK_CHANGES_MAX)
+    }
+
     /// The same, with checkpoints up to a quarter more often, by a measure of the device's own. The copies of a group
     /// get the same writes: they would begin their checkpoints at the same moment, and a write that waits for two of
     /// three would feel each of them.
@@ -254,6 +291,9 @@ impl StoreLimits {
             checkpoint_log_pages: 12,
             checkpoint_dirty_pages: 4,
             leaf_bytes_max: 200,
+            block_pages_max: 3,
+            buffer_from_pages: 0,
+            chunk_changes_max: 8,
             checkpoint_step_blocks: 2,
             checkpoint_writes_in_flight: 2,
             recovery_reads_in_flight: 4,

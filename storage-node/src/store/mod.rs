@@ -17,7 +17,7 @@ mod upkeep;
 
 use std::ops::Range;
 
-use cairn_proto::disk::{DiskDone, DiskGeometry};
+use cairn_proto::disk::{DeviceBlock, DiskDone, DiskGeometry};
 use cairn_proto::frame::Class;
 use cairn_proto::ids::{CommitSeq, Generation, GroupId, Layer, Version, VolumeId};
 use cairn_proto::time::Time;
@@ -328,6 +328,15 @@ impl Store {
             .map_or_else(Vec::new, |engine| engine.cx.index.usage(group))
     }
 
+    /// Begins to merge all buffered changes, as a full device does by itself. Until they are merged, the blocks that
+    /// they have replaced count in [`Store::usage`], [`Store::space`] and [`Store::replicas`].
+    pub fn merge_buffered(&mut self, now: Time) {
+        if let Inner::Running(engine) = &mut self.inner {
+            engine.log.merges.begin_pass();
+            engine.handle_timeout(now);
+        }
+    }
+
     /// Dropped replicas that still take space, which is given back in the background.
     pub fn reclaiming(&self) -> impl Iterator<Item = GroupId> {
         self.engine()
@@ -342,6 +351,12 @@ impl Store {
             return Space::default();
         };
         space_of(engine)
+    }
+
+    /// Whether a block of the device is known to be free, so that its content does not matter.
+    pub fn is_free(&self, block: DeviceBlock) -> bool {
+        let allocator = self.engine().map(|engine| &engine.cx.space.allocator);
+        allocator.is_some_and(|allocator| allocator.space().contains(&block.0) && !allocator.is_taken(block.0))
     }
 
     /// How far the scrub is, as the device knows it. All zero if there never was one.
@@ -408,7 +423,9 @@ impl Store {
                     leaves: parts.leaves as u64,
                     leaves_resident: parts.leaves_resident as u64,
                     leaves_dirty: parts.leaves_dirty as u64,
-                    index_bytes_resident: (index.memory() + index.table_memory()) as u64,
+                    index_bytes_resident: index.memory() as u64,
+                    changes_buffered: index.changes_buffered(),
+                    index_blocks: engine.cx.space.index_blocks() + parts.leaves as u64,
                     ..engine.cx.io.counters
                 }
             }

@@ -544,7 +544,7 @@ impl Loaded {
     fn add(&mut self, entry: DirectoryEntry) -> bool {
         match entry {
             DirectoryEntry::MapPage(page, home) => self.map.list_home(page, home),
-            DirectoryEntry::Leaf(key, state) => {
+            DirectoryEntry::Leaf(key, state, _) => {
                 if let Some(LeafState::OnDisk(home)) = state {
                     self.metadata.push(home.place);
                 }

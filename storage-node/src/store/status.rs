@@ -307,7 +307,15 @@ pub struct Counters {
     pub confirmations: u64,
     /// Blocks of zeroes written ahead.
     pub zeroed_ahead: u64,
-    /// Index pages loaded.
+    /// Writes that went into the buffer of their chunk, without a look at their index page.
+    pub writes_buffered: u64,
+    /// Merges of buffered changes in the background.
+    pub merges: u64,
+    /// Buffered changes now. Each may hold one replaced block, which counts as data until it is merged.
+    pub changes_buffered: u64,
+    /// Blocks of the device that index pages and leaves take now.
+    pub index_blocks: u64,
+    /// Blocks of index pages loaded.
     pub index_loads: u64,
     /// Index pages evicted.
     pub index_evictions: u64,

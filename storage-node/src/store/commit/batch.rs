@@ -26,7 +26,9 @@ use crate::store::format::record::{BatchHeader, Extent, MarkerKind, Record, body
 use crate::store::index::Effects;
 use crate::store::index::load::{For, PendingRecords};
 use crate::store::io::{Purpose, WriteList};
+use crate::store::status::Counters;
 use crate::store::upkeep::compaction::Compaction;
+use crate::store::upkeep::merge::Merges;
 use crate::store::upkeep::reclaim::Reclaim;
 
 /// The log: what waits for a batch, and the batch in flight.
@@ -40,6 +42,7 @@ pub(crate) struct Log {
     recovered: u64,
     /// When to write an empty batch, so that the last one is confirmed.
     confirm_at: Option<Time>,
+    pub(crate) merges: Merges,
 }
 
 /// A batch in flight.
@@ -73,6 +76,7 @@ impl Log {
             position,
             recovered: position.seq,
             confirm_at: None,
+            merges: Merges::default(),
         }
     }
 
@@ -116,6 +120,7 @@ impl Log {
             since: now,
             request,
             waits_since_checkpoint: None,
+            waits_since_pass: None,
         });
     }
 
@@ -132,6 +137,7 @@ impl Log {
         let mut building = self.take_requests(now, cx, checkpoints, reclaim);
         compaction.add_to_batch(cx, checkpoints, &mut building);
         reclaim.add_to_batch(cx, checkpoints, &mut building);
+        self.merges.add_to_batch(cx, checkpoints, &mut building);
         cx.index.forget_failed(For::Write);
         if !building.drafts.is_empty() {
             return self.send(now, cx, checkpoints, building);
@@ -152,15 +158,17 @@ impl Log {
     ) -> Building {
         let looked_at = self.queue.len().min(cx.limits.batch_requests_max);
         let mut building = Building::with_capacity(looked_at);
-        let mut planner = Planner {
-            cx,
-            checkpoints,
-            reclaim,
-        };
         let mut kept = Vec::new();
         for _ in 0..looked_at {
             let mut queued = self.queue.pop_front().expect("counted above");
-            planner.cx.io.charge(queued.ticket);
+            cx.io.charge(queued.ticket);
+            let merges = &mut self.merges;
+            let mut planner = Planner {
+                cx,
+                checkpoints,
+                reclaim,
+                merges,
+            };
             match planner.judge(&building, &mut queued) {
                 Verdict::Wait => {
                     building.keep_order(&queued.request);
@@ -171,14 +179,14 @@ impl Log {
                     break;
                 }
                 Verdict::Answer(Ok(())) => {
-                    planner.cx.io.counters.superseded += 1;
-                    self.answer_superseded(now, planner.cx, queued.ticket, queued.since);
+                    cx.io.counters.superseded += 1;
+                    self.answer_superseded(now, cx, queued.ticket, queued.since);
                 }
-                Verdict::Answer(Err(error)) => planner.cx.io.fail(queued.ticket, error),
+                Verdict::Answer(Err(error)) => cx.io.fail(queued.ticket, error),
                 Verdict::Take(plan) => building.take(queued, plan),
             }
         }
-        planner.cx.io.payer = Class::Guest;
+        cx.io.payer = Class::Guest;
         kept.into_iter().rev().for_each(|queued| self.queue.push_front(queued));
         building
     }
@@ -294,6 +302,8 @@ impl Log {
         let records = batch.records.records();
         let mut effects = Effects::with_capacity(batch.blocks as usize);
         records.iter().for_each(|record| cx.index.apply(record, &mut effects));
+        cx.index.pack_opened(cx.limits.open_pages_max());
+        count_buffered(records, &mut cx.io.counters);
         if batch.freed_early {
             effects.freed.clear();
         }
@@ -345,6 +355,13 @@ impl Log {
     }
 }
 
+fn count_buffered(records: &[Record], counters: &mut Counters) {
+    for record in records {
+        counters.writes_buffered += u64::from(matches!(record, Record::Data { is_buffered: true, .. }));
+        counters.merges += u64::from(matches!(record, Record::Merge { .. }));
+    }
+}
+
 /// Sends the writes of a batch.
 fn send_writes(cx: &mut Context, writes: Vec<(u64, Vec<Bytes>)>) {
     // One write is durable by itself in less time than a write and then a flush take, and with fewer wake-ups. Whatever
@@ -367,8 +384,8 @@ fn send_writes(cx: &mut Context, writes: Vec<(u64, Vec<Bytes>)>) {
 fn free_early(cx: &mut Context, drafts: &[Draft]) -> bool {
     for draft in drafts {
         let at = match draft {
+            Draft::Ready(_) | Draft::Data { is_buffered: true, .. } => return false,
             Draft::Data { at, .. } | Draft::Copy { at, .. } => at,
-            Draft::Ready(_) => return false,
         };
         let shown = cx.index.shown(at).expect("the batch was planned");
         let places: Vec<u64> = shown.entries(true).filter_map(|entry| entry.data_place()).collect();
@@ -424,6 +441,7 @@ fn place_drafts(drafts: Vec<Draft>, extents: &mut Extents) -> (Vec<Record>, Few<
                 version,
                 checksums,
                 bytes,
+                is_buffered,
             } => {
                 place_bytes(&mut data, &taken, bytes);
                 records.push(Record::Data {
@@ -431,6 +449,7 @@ fn place_drafts(drafts: Vec<Draft>, extents: &mut Extents) -> (Vec<Record>, Few<
                     version,
                     checksums,
                     extents: taken,
+                    is_buffered,
                 });
             }
             Draft::Copy { at, blocks, bytes } => {

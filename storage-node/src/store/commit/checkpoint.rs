@@ -20,8 +20,9 @@ use crate::store::format::record::{Extent, take_first};
 use crate::store::index::Index;
 use crate::store::index::chunk::{ChunkKey, Home};
 use crate::store::index::freeze::LeafRef;
+
 use crate::store::io::Purpose;
-use crate::store::limits::RECORD_PAGES_MAX;
+use crate::store::limits::{LOG_STRETCH_MAX, RECORD_PAGES_MAX};
 use crate::store::space::SpaceMap;
 use crate::store::space::map::{MapHome, MapPage};
 
@@ -32,9 +33,7 @@ struct Checkpoint {
     stage: Stage,
     /// Places for its leaves.
     leaf_places: VecDeque<Extent>,
-    /// All leaves as of its commit, those that were changed without their homes.
-    leaves: VecDeque<(ChunkKey, LeafRef)>,
-    /// The homes of those that were changed.
+    /// The homes of the leaves that it writes.
     homes: BTreeMap<ChunkKey, Home>,
     writer: DirectoryWriter,
     /// Blocks of the root beyond those that every checkpoint has room for.
@@ -67,8 +66,8 @@ enum Stage {
     Pages,
     Leaves,
     Map,
-    /// The part of the root that lists leaves.
-    ListLeaves,
+    /// The part of the root that lists leaves, from this one on.
+    ListLeaves(ChunkKey),
     /// The part that lists pages of the map, from this one on.
     ListMap(MapPage),
     /// All is encoded.
@@ -188,8 +187,18 @@ impl Checkpoints {
 
     /// Blocks that the log and the next checkpoint need, so that they always can be written; and what the one being
     /// written still needs.
+    ///
+    /// Overwrites make packed pages grow, until each has a block of its own. A full device must take them, so these
+    /// blocks are kept too.
     pub(crate) fn reserve(&self, index: &Index, space: &SpaceMap) -> u64 {
-        self.blocks_max(index, space) + LOG_RESERVE_BLOCKS
+        let parts = index.parts();
+        let growth = (parts.pages.saturating_sub(parts.pages_dirty) as u64).saturating_sub(space.index_blocks());
+        self.blocks_max(index, space) + growth + LOG_RESERVE_BLOCKS
+    }
+
+    /// Free blocks beyond the reserve, with those for which a file will get room.
+    pub(crate) fn spare_blocks(&self, cx: &Context) -> u64 {
+        (cx.space.free() + cx.space.to_be_promised()).saturating_sub(self.reserve(&cx.index, &cx.space))
     }
 
     /// Whether there is enough of that for a device to be opened. One that was full has it: a few blocks of the log may
@@ -269,9 +278,13 @@ impl Checkpoints {
     pub(crate) fn is_wanted(&self, cx: &Context) -> bool {
         let log_pages = self.log_pages_since;
         let parts = cx.index.parts();
-        log_pages >= cx.limits.checkpoint_log_pages
+        // A large checkpoint is spread over more writes.
+        let least = cx.limits.checkpoint_log_pages;
+        let large = (parts.leaves_dirty + self.directory.len()) as u64;
+        log_pages >= large.clamp(least, least.saturating_mul(LOG_STRETCH_MAX))
             || (log_pages > 0 && cx.space.free() < self.reserve(&cx.index, &cx.space))
-            || parts.pages_dirty.max(parts.leaves_dirty) >= cx.limits.dirty_pages_max()
+            || parts.blocks_dirty.max(parts.leaves_dirty) >= cx.limits.dirty_pages_max()
+            || cx.index.dirty_memory() >= cx.limits.unstored_memory_max() / 2
             || self.is_alone
             || self.wanted_for_space
             || self.wanted_for_memory
@@ -284,9 +297,9 @@ impl Checkpoints {
     /// stays in memory until the next one has it, and a slow device may take a batch many times while it writes a
     /// checkpoint.
     pub(crate) fn is_late(&self, cx: &Context) -> bool {
-        let parts = cx.index.parts();
-        let changed = parts.pages_dirty.max(parts.leaves_dirty);
-        self.written.is_some() && changed >= 2 * cx.limits.dirty_pages_max()
+        let is_much = cx.index.unstored_blocks() >= 3 * cx.limits.dirty_pages_max()
+            || cx.index.unstored_memory() >= cx.limits.unstored_memory_max();
+        self.written.is_some() && is_much
     }
 
     /// The batch with these record pages is durable.
@@ -314,7 +327,8 @@ impl Checkpoints {
         self.stable_due = None;
         let (recent, spare_blocks) = self.store_recent(cx);
         let parts = cx.index.parts();
-        let page_places = take_metadata(&mut cx.space, parts.pages_dirty);
+        let page_blocks = cx.index.dirty_blocks();
+        let page_places = take_metadata(&mut cx.space, page_blocks.len());
         let leaf_places = take_metadata(&mut cx.space, parts.leaves_dirty);
         let places = page_places.iter().flat_map(|extent| extent.places());
         cx.space.mark_index(places);
@@ -324,7 +338,7 @@ impl Checkpoints {
         if spare_blocks.is_some() {
             writer.recent(cx.index.recent());
         }
-        let leaves = cx.index.freeze(page_places);
+        cx.index.freeze(page_blocks, page_places);
         cx.space.add_stale(std::mem::take(&mut self.directory));
         let header = CheckpointHeader {
             device: cx.identity.device,
@@ -336,7 +350,7 @@ impl Checkpoints {
             directory_blocks: 0,
             seals: cx.index.seals().len() as u64,
             replicas: cx.index.replicas().len() as u64,
-            leaves: leaves.len() as u64,
+            leaves: 0,
             map_pages: 0,
             data_blocks: cx.space.data_blocks(),
             index_blocks: cx.space.index_blocks(),
@@ -346,7 +360,7 @@ impl Checkpoints {
             header,
             stage: Stage::Pages,
             leaf_places: leaf_places.into(),
-            leaves: leaves.into(),
+
             homes: BTreeMap::new(),
             writer,
             spare_blocks: spare_blocks.unwrap_or(0),
@@ -483,7 +497,7 @@ impl Checkpoint {
     fn encode_step(&mut self, cx: &mut Context) -> bool {
         match self.stage {
             Stage::Pages => {
-                if !cx.index.encode_next_page() {
+                if !cx.index.encode_next_pages() {
                     self.stage = Stage::Leaves;
                 }
                 for (place, block) in cx.index.take_encoded_pages() {
@@ -520,23 +534,10 @@ impl Checkpoint {
                 }
                 None => {
                     self.place_map_pages(&mut cx.space);
-                    self.stage = Stage::ListLeaves;
+                    self.stage = Stage::ListLeaves(ChunkKey::MIN);
                 }
             },
-            Stage::ListLeaves => {
-                let count = self.leaves.len().min(LIST_STEP);
-                for (key, listed) in self.leaves.drain(..count) {
-                    let listed = match listed {
-                        LeafRef::Frozen => LeafRef::Stored(self.homes[&key]),
-                        listed => listed,
-                    };
-                    self.writer.leaf(key, listed);
-                }
-                self.write_root(&mut cx.space, false);
-                if self.leaves.is_empty() {
-                    self.stage = Stage::ListMap(MapPage(0));
-                }
-            }
+            Stage::ListLeaves(from) => self.list_leaves(cx, from),
             Stage::ListMap(from) => {
                 let map = cx.space.map();
                 let to = MapPage(from.0 + LIST_STEP as u32);
@@ -551,6 +552,24 @@ impl Checkpoint {
             Stage::Writing | Stage::Ending => return false,
         }
         true
+    }
+
+    /// Puts some leaves into the root.
+    fn list_leaves(&mut self, cx: &mut Context, from: ChunkKey) {
+        let mut leaves = cx.index.frozen_leaves(from);
+        for (key, found) in leaves.by_ref().take(LIST_STEP) {
+            let Some((listed, size)) = found else { continue };
+            let listed = match listed {
+                LeafRef::Frozen => LeafRef::Stored(self.homes[&key]),
+                listed => listed,
+            };
+            self.writer.leaf(key, listed, size);
+            self.header.leaves += 1;
+        }
+        self.stage = leaves
+            .next()
+            .map_or(Stage::ListMap(MapPage(0)), |(key, _)| Stage::ListLeaves(key));
+        self.write_root(&mut cx.space, false);
     }
 
     /// Gives the pages of the map that were encoded their places, two for each. No write has both copies of a page: one

@@ -1,5 +1,6 @@
 //! Which requests a batch takes: what is looked at before anything gets a place.
 
+mod buffered;
 mod ranges;
 mod views;
 
@@ -25,9 +26,10 @@ use crate::store::index::Replica;
 use crate::store::index::load::For;
 use crate::store::index::shown::{Missing, Shown};
 use crate::store::limits::{
-    BATCH_BLOCKS_MAX, LEAVES_PER_CHANGE, NOTE_BYTES_MAX, PAGE_ENTRIES, PAGES_PER_CHUNK, REQUEST_BLOCKS_MAX,
-    StoreLimits, WHOLE_MARKS_MAX,
+    BATCH_BLOCKS_MAX, CHECKPOINTS_FOR_SPACE, LEAVES_PER_CHANGE, NOTE_BYTES_MAX, PAGE_ENTRIES, PAGES_PER_CHUNK,
+    REQUEST_BLOCKS_MAX, StoreLimits, WHOLE_MARKS_MAX,
 };
+use crate::store::upkeep::merge::Merges;
 use crate::store::upkeep::reclaim::Reclaim;
 
 /// A request that waits.
@@ -38,6 +40,8 @@ pub(crate) struct Queued {
     pub(crate) request: StoreRequest,
     /// How many checkpoints there were when it was first found that the device is too full for it.
     pub(crate) waits_since_checkpoint: Option<u64>,
+    /// The same for passes that merge all buffered changes.
+    pub(crate) waits_since_pass: Option<u64>,
 }
 
 /// A record whose data has no place yet.
@@ -48,6 +52,7 @@ pub(crate) enum Draft {
         version: Version,
         checksums: Checksums,
         bytes: Bytes,
+        is_buffered: bool,
     },
     Copy {
         at: Target,
@@ -121,6 +126,8 @@ enum Change {
     Record(Box<Record>),
     /// The request's data goes to these blocks of its range; the others hold something newer.
     Runs(Few<BlockRange>),
+    /// The same, into the buffer of their chunk.
+    Buffered(Few<BlockRange>),
 }
 
 /// A batch being built.
@@ -257,6 +264,7 @@ pub(crate) struct Planner<'a> {
     pub(crate) cx: &'a mut Context,
     pub(crate) checkpoints: &'a mut Checkpoints,
     pub(crate) reclaim: &'a mut Reclaim,
+    pub(crate) merges: &'a mut Merges,
 }
 
 impl Planner<'_> {
@@ -392,10 +400,13 @@ impl Planner<'_> {
         if building.touches(&at) {
             return Verdict::Wait;
         }
-        match self.cx.index.check_view(at.key()) {
-            Err(error) => Verdict::Answer(Err(error)),
-            Ok(()) if self.cx.index.has_table(at.group) => self.plan_in_view(request, at),
-            Ok(()) => self
+        if let Err(error) = self.cx.index.check_view(at.key()) {
+            return Verdict::Answer(Err(error));
+        }
+        match self.plan_buffered(building, request, at) {
+            Some(plan) => Verdict::Take(plan),
+            None if self.cx.index.has_table(at.group) => self.plan_in_view(request, at),
+            None => self
                 .plan_content(request, at)
                 .unwrap_or_else(|missing| self.wait_for(missing)),
         }
@@ -523,31 +534,42 @@ impl Planner<'_> {
         if plan.pages > 0 && self.checkpoints.is_late(self.cx) {
             return Ok(false);
         }
-        let record_bytes = building.bytes_max + plan.bytes_max;
-        let batch = u64::from(building.blocks + plan.blocks) + pages_for(record_bytes) as u64;
         let spared = plan.spares(self.cx.limits.overwrite_reserve_blocks);
-        let reserve = self.checkpoints.reserve(&self.cx.index, &self.cx.space);
-        let root = growth_blocks_max(building.root_bytes + plan.root_bytes);
-        let keep = reserve + root + building.pages + u64::from(plan.pages) + spared;
+        let needed = self.checkpoints.reserve(&self.cx.index, &self.cx.space) + building.blocks_with(plan) + spared;
         let space = &mut self.cx.space;
-        if space.free() >= keep + batch {
+        if space.free() >= needed {
             return Ok(true);
         }
         // That comes back without a checkpoint, and as late as the reads end that it waits for.
         let unread = space.free() + space.quarantined();
-        if unread >= keep + batch {
+        if unread >= needed {
             return Ok(false);
         }
-        space.note_needed(keep + batch);
+        // What the batch has so far is counted at its worst, so a later batch judges the request alone. Checkpoints whose
+        // space earlier requests have used do not count against it.
+        if !building.drafts.is_empty() {
+            queued.waits_since_checkpoint = None;
+            return Ok(false);
+        }
+        space.note_needed(needed);
         let soon = unread
             + self.checkpoints.to_be_freed(space)
             + self.cx.index.recent().blocks()
             + space.being_zeroed()
             + space.to_be_promised();
+        // What buffered changes have replaced comes back by merges. A pass under way may be beyond some of them.
+        let passes = self.merges.passes();
+        if soon < needed
+            && self.cx.index.changes_buffered() > 0
+            && passes < *queued.waits_since_pass.get_or_insert(passes) + 2
+        {
+            self.merges.begin_pass();
+            return Ok(false);
+        }
         let since = *queued
             .waits_since_checkpoint
             .get_or_insert(self.cx.io.counters.checkpoints);
-        if soon < keep + batch || self.cx.io.counters.checkpoints >= since + CHECKPOINTS_FOR_SPACE {
+        if soon < needed || self.cx.io.counters.checkpoints >= since + CHECKPOINTS_FOR_SPACE {
             return Err(StoreError::NoSpace);
         }
         self.checkpoints.want_for_space();
@@ -559,9 +581,6 @@ fn has_twice(mut places: Vec<u64>) -> bool {
     places.sort_unstable();
     places.windows(2).any(|pair| pair[0] == pair[1])
 }
-
-/// After so many checkpoints all that can be given back is given back.
-const CHECKPOINTS_FOR_SPACE: u64 = 3;
 
 /// Record pages for so many bytes of records.
 pub(crate) fn pages_for(bytes: usize) -> usize {
@@ -670,6 +689,12 @@ impl Plan {
 }
 
 impl Building {
+    /// Blocks that the batch takes with this plan, and by which it makes the next checkpoint grow.
+    fn blocks_with(&self, plan: &Plan) -> u64 {
+        let batch = u64::from(self.blocks + plan.blocks) + pages_for(self.bytes_max + plan.bytes_max) as u64;
+        batch + growth_blocks_max(self.root_bytes + plan.root_bytes) + self.pages + u64::from(plan.pages)
+    }
+
     fn has_room(&self, plan: &Plan, limits: &StoreLimits) -> bool {
         self.drafts.is_empty()
             || (self.blocks + plan.blocks <= limits.batch_blocks_max.min(BATCH_BLOCKS_MAX)
@@ -708,12 +733,13 @@ impl Building {
         }
         match plan.change {
             Change::Record(record) => self.drafts.push(Draft::Ready(*record)),
-            Change::Runs(runs) => self.add_runs(queued.request, &runs),
+            Change::Runs(runs) => self.add_runs(queued.request, &runs, false),
+            Change::Buffered(runs) => self.add_runs(queued.request, &runs, true),
         }
     }
 
     /// Drafts for the parts of a request that apply.
-    fn add_runs(&mut self, request: StoreRequest, runs: &[BlockRange]) {
+    fn add_runs(&mut self, request: StoreRequest, runs: &[BlockRange], is_buffered: bool) {
         match request {
             StoreRequest::Write {
                 group,
@@ -730,6 +756,7 @@ impl Building {
                         version,
                         checksums,
                         bytes,
+                        is_buffered,
                     });
                 }
                 self.drafts.extend(runs.iter().map(|run| {
@@ -739,6 +766,7 @@ impl Building {
                         version,
                         checksums: checksums[part.clone()].into(),
                         bytes: bytes.slice(part.start * BLOCK_BYTES..part.end * BLOCK_BYTES),
+                        is_buffered,
                     }
                 }));
             }

@@ -18,7 +18,7 @@ use crate::store::format::views::{VIEWS_ENTRY_BYTES_MAX, ViewsEntry, get_flag};
 use crate::store::index::chunk::{ChunkKey, Home, KEY_BYTES};
 use crate::store::index::counts::Counts;
 use crate::store::index::freeze::LeafRef;
-use crate::store::index::leaf::LeafState;
+use crate::store::index::leaf::{LeafSize, LeafState};
 use crate::store::index::recent::{Recent, RecentEntry};
 use crate::store::index::{Index, Replica};
 use crate::store::limits::NOTE_BYTES_MAX;
@@ -40,7 +40,7 @@ pub(crate) enum DirectoryEntry {
     /// It follows the seal or replica that it is about.
     Note(Subject, Note),
     /// A leaf, under the lowest key that it may have; `None` is an empty one.
-    Leaf(ChunkKey, Option<LeafState>),
+    Leaf(ChunkKey, Option<LeafState>, LeafSize),
     MapPage(MapPage, MapHome),
     Scrub(ScrubState),
     /// Blocks of data of a view.
@@ -116,7 +116,7 @@ impl DirectoryWriter {
     }
 
     /// `listed` is not `Frozen`.
-    pub(crate) fn leaf(&mut self, key: ChunkKey, listed: LeafRef) {
+    pub(crate) fn leaf(&mut self, key: ChunkKey, listed: LeafRef, size: LeafSize) {
         let (kind, home) = match listed {
             LeafRef::Empty => (0, Home { place: 0, crc: 0 }),
             LeafRef::Stored(home) => (1, home),
@@ -129,6 +129,8 @@ impl DirectoryWriter {
             out.put_u8(0);
             put_place(out, home.place);
             out.put_u32(home.crc);
+            out.put_u16(size.pages as u16);
+            out.put_u16(size.changes as u16);
         });
     }
 
@@ -271,15 +273,20 @@ fn decode_entry(reader: &mut Reader<'_>, end: u64) -> Result<DirectoryEntry, Dec
             let kind = body.u8()?;
             body.zeroes(1)?;
             let (place, crc) = (get_place(&mut body)?, body.u32()?);
+            let size = LeafSize {
+                pages: body.u16()?.into(),
+                changes: body.u16()?.into(),
+                ..LeafSize::default()
+            };
             let state = match kind {
                 1 => {
                     check_place(place, end)?;
                     Some(LeafState::OnDisk(Home { place, crc }))
                 }
-                0 | 2 if (place, crc) == (0, 0) => (kind == 2).then_some(LeafState::Broken),
+                0 | 2 if (place, crc, size) == (0, 0, LeafSize::default()) => (kind == 2).then_some(LeafState::Broken),
                 _ => return Err(DecodeError::Invalid("leaf kind")),
             };
-            DirectoryEntry::Leaf(key, state)
+            DirectoryEntry::Leaf(key, state, size)
         }
         4 => {
             let page = MapPage(body.u32()?);
@@ -368,7 +375,7 @@ pub(crate) fn recent_blocks_max(recent: &Recent) -> u64 {
     (recent.root_bytes(HEAD_BYTES) / (PAYLOAD_BYTES - HEAD_BYTES - RecentEntry::BYTES_MAX) + 1) as u64
 }
 
-const LEAF_ENTRY_BYTES: usize = HEAD_BYTES + KEY_BYTES + 12;
+const LEAF_ENTRY_BYTES: usize = HEAD_BYTES + KEY_BYTES + 16;
 const REPLICA_ENTRY_BYTES: usize = HEAD_BYTES + GROUP_BYTES + 32;
 const MAP_ENTRY_BYTES: usize = HEAD_BYTES + 20;
 /// The largest entry, notes and tables aside.
@@ -437,7 +444,7 @@ mod tests {
             pass: 3,
             ..ScrubState::default()
         }));
-        restore(DirectoryEntry::Leaf(ChunkKey::MIN, None));
+        restore(DirectoryEntry::Leaf(ChunkKey::MIN, None, LeafSize::default()));
         for chunk in 0..leaves {
             let state = match prng.below(5) {
                 0 => None,
@@ -452,7 +459,13 @@ mod tests {
                 chunk: ChunkIndex(chunk),
                 layer: Layer(3),
             };
-            restore(DirectoryEntry::Leaf(key, state));
+            let is_stored = usize::from(matches!(state, Some(LeafState::OnDisk(_))));
+            let size = LeafSize {
+                pages: 64 * is_stored,
+                changes: 180 * is_stored,
+                ..LeafSize::default()
+            };
+            restore(DirectoryEntry::Leaf(key, state, size));
         }
         index
     }
@@ -461,12 +474,7 @@ mod tests {
         let mut writer = DirectoryWriter::default();
         writer.index(index);
         for (key, leaf) in index.leaves() {
-            let listed = match (leaf.state, leaf.home) {
-                (LeafState::Broken, _) => LeafRef::Broken,
-                (_, Some(home)) => LeafRef::Stored(home),
-                (_, None) => LeafRef::Empty,
-            };
-            writer.leaf(*key, listed);
+            writer.leaf(*key, LeafRef::of(leaf), leaf.size);
         }
         let places = [55, 77];
         writer.map_page(MapPage(2), MapHome { places, crc: 66 });

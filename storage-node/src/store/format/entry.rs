@@ -21,6 +21,9 @@ pub(crate) struct Entry {
     place_low: u32,
 }
 
+/// Bytes of an entry without its checksum.
+pub(crate) const SPOT_BYTES: usize = 12;
+
 /// Absent: never written with version zero, else a tombstone.
 const ABSENT: u64 = 0;
 /// Acknowledged, and found unreadable: on this device, or on all that had it.
@@ -103,6 +106,37 @@ impl Entry {
         BlockState {
             content,
             version: self.version(),
+        }
+    }
+
+    /// Whether it belongs to a run that began with `first`, so many slots before it.
+    pub(crate) fn continues(self, first: Entry, behind: usize) -> bool {
+        match first.data_place() {
+            Some(place) => self.version() == first.version() && self.data_place() == Some(place + behind as u64),
+            None => self == first,
+        }
+    }
+
+    /// The entry so many slots behind this one in its run of data.
+    pub(crate) fn continued(self, behind: usize, checksum: u32) -> Entry {
+        Entry::new(self.version(), checksum, self.place() + behind as u64)
+    }
+
+    /// Its version and place, as a packed page has them.
+    pub(crate) fn spot(self) -> [u8; SPOT_BYTES] {
+        let mut spot = [0; SPOT_BYTES];
+        spot[..8].copy_from_slice(&self.head.to_le_bytes());
+        spot[8..].copy_from_slice(&self.place_low.to_le_bytes());
+        spot
+    }
+
+    /// The entry with this version and place, and without a checksum.
+    pub(crate) fn of_spot(spot: [u8; SPOT_BYTES]) -> Entry {
+        let [head @ .., a, b, c, d] = spot;
+        Entry {
+            head: u64::from_le_bytes(head),
+            checksum: 0,
+            place_low: u32::from_le_bytes([a, b, c, d]),
         }
     }
 

@@ -8,6 +8,7 @@ pub(crate) mod entry;
 pub(crate) mod fill;
 pub(crate) mod formatter;
 pub(crate) mod note;
+pub(crate) mod page;
 pub(crate) mod place;
 pub(crate) mod record;
 pub(crate) mod scrub_state;

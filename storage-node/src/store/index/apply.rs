@@ -1,6 +1,5 @@
 //! What each record does to the index.
 
-use std::collections::BTreeSet;
 use std::ops::Range;
 
 use cairn_proto::block::Apply;
@@ -12,23 +11,16 @@ use cairn_proto::units::BlockRange;
 use crate::store::Few;
 use crate::store::format::entry::{Entry, Hole, Uniform};
 use crate::store::format::note::Subject;
+use crate::store::format::page::Plain;
 use crate::store::format::record::{Moved, Record, Target};
-use crate::store::index::chunk::{Chunk, ChunkKey, Page, PageKey, Resident, slot_of};
-use crate::store::index::freeze::Frozen;
+use crate::store::index::change::{MergeCounts, Pages};
+use crate::store::index::chunk::{Chunk, ChunkKey, Page, PageKey, slot_of};
 use crate::store::index::leaf::{LEAF_CAPACITY, Leaf, LeafSize, LeafState};
 use crate::store::index::put::Put;
+use crate::store::index::resident::{Resident, uniform};
+use crate::store::index::shown::Entries;
 use crate::store::index::{Effects, Index, pages_of};
 use crate::store::limits::PAGE_ENTRIES;
-
-/// What is at hand while the pages of a chunk are changed.
-pub(crate) struct Pages<'a> {
-    chunk: ChunkKey,
-    epoch: u64,
-    resident: &'a mut BTreeSet<PageKey>,
-    dirty: &'a mut BTreeSet<PageKey>,
-    frozen: &'a mut Frozen,
-    pub(crate) effects: &'a mut Effects,
-}
 
 impl Index {
     /// Applies a record. All pages that it needs must be in memory, or broken: those stay as they are.
@@ -40,12 +32,17 @@ impl Index {
                 version,
                 checksums,
                 extents,
+                is_buffered,
             } => {
                 let places = extents.iter().flat_map(|extent| extent.places());
                 let entries = places.zip(checksums);
                 let entries = entries.map(|(place, checksum)| Entry::data(*version, *checksum, place));
-                self.set(at, entries, effects);
+                match is_buffered {
+                    true => self.buffer(at, entries, effects),
+                    false => self.set(at, entries, effects),
+                }
             }
+            Record::Merge { key, pages } => self.merge(*key, *pages, effects),
             Record::Copy { at, entries } => self.set(at, entries.iter().copied(), effects),
             Record::Zero { at, version } => {
                 let (hole, version) = (Hole::Zero, *version);
@@ -151,11 +148,13 @@ impl Index {
         );
         let chunk = self.chunks.entry(key).or_insert(Chunk::NEVER);
         let before = LeafSize::of(chunk);
+        let mut merges = MergeCounts::default();
         let mut pages = Pages {
             chunk: key,
             epoch: self.epoch,
-            resident: &mut self.resident,
-            dirty: &mut self.dirty,
+            planted: self.planted,
+            cache: &mut self.cache,
+            merges: &mut merges,
             frozen: &mut self.frozen,
             effects,
         };
@@ -166,19 +165,32 @@ impl Index {
             self.chunks.remove(&key);
         }
         leaf.size.replace(before, after);
-        self.chunk_memory = self.chunk_memory + after.memory - before.memory;
+        self.totals.replace(before, after);
+        self.dirty_chunk_memory = self.dirty_chunk_memory + after.memory - before.memory;
         let (from, size) = (*from, leaf.size);
+        self.count_merges(key, merges, effects);
         self.count_blocks(key, delta, effects);
         if size.bytes > self.leaf_bytes_max && size.chunks > 1 {
             self.split(from, key);
         }
     }
 
+    /// Packs the pages that were opened longest ago, until so many are left.
+    pub(crate) fn pack_opened(&mut self, open_max: usize) {
+        while self.cache.opened.len() > open_max {
+            let key = self.cache.opened.pop_front().expect("it is not empty");
+            let chunk = self.chunks.get_mut(&key.chunk);
+            if let Some(Page::Resident(page)) = chunk.and_then(|chunk| chunk.pages.get_mut(&key.page)) {
+                self.cache.reform(page, self.epoch, Resident::pack);
+            }
+        }
+    }
+
     /// The next checkpoint writes a page in memory anew, as it is.
     pub(crate) fn rewrite(&mut self, key: PageKey, effects: &mut Effects) {
         self.change(key.chunk, effects, |chunk, pages| {
-            if let Some(Page::Resident(resident)) = chunk.pages.get_mut(&key.page) {
-                pages.begin_change(key.page, resident);
+            if let Some(Page::Resident(_)) = chunk.pages.get(&key.page) {
+                pages.begin_change(chunk, key.page);
             }
             0
         });
@@ -197,6 +209,7 @@ impl Index {
         let leaf = self.leaves.get_mut(&from).expect("it was just found");
         leaf.used.set(true);
         leaf.epoch = self.epoch;
+        self.dirty_chunk_memory += leaf.size.memory;
         effects.stale_leaves.extend(leaf.home.take().map(|home| home.place));
         self.dirty_leaves.insert(from);
         true
@@ -226,7 +239,6 @@ impl Index {
         let mut both = [Leaf::empty().size; 2];
         for (size, key) in both.iter_mut().zip([from, right]) {
             self.chunks_in(key).for_each(|(_, chunk)| size.add(chunk));
-            assert!(size.bytes <= LEAF_CAPACITY, "half of a leaf has {} bytes", size.bytes);
         }
         self.leaves.get_mut(&from).expect("it is split").size = both[0];
         let leaf = self.leaves.get_mut(&right).expect("it was just made");
@@ -234,9 +246,14 @@ impl Index {
         leaf.epoch = self.epoch;
         self.dirty_leaves.insert(right);
         self.loaded.insert(right);
+        for (size, key) in both.into_iter().zip([from, right]) {
+            if size.bytes > LEAF_CAPACITY {
+                self.split(key, changed);
+            }
+        }
     }
 
-    fn set(&mut self, at: &Target, mut entries: impl Iterator<Item = Entry> + Clone, effects: &mut Effects) {
+    pub(super) fn set(&mut self, at: &Target, mut entries: impl Iterator<Item = Entry> + Clone, effects: &mut Effects) {
         if self.has_table(at.group) {
             return self.put(at, Put::Entries(&entries.collect::<Few<_>>()), effects);
         }
@@ -296,46 +313,6 @@ impl Index {
 }
 
 impl Pages<'_> {
-    fn key(&self, page: u8) -> PageKey {
-        PageKey {
-            chunk: self.chunk,
-            page,
-        }
-    }
-
-    /// A page in memory is about to be changed, or to go.
-    fn begin_change(&mut self, page: u8, resident: &mut Resident) {
-        resident.used.set(true);
-        if resident.epoch == self.epoch {
-            return;
-        }
-        let key = self.key(page);
-        if self.frozen.pages.remove(&key) {
-            self.frozen.encode_page(key, resident);
-        }
-        self.effects.stale.extend(resident.home.take().map(|home| home.place));
-        resident.epoch = self.epoch;
-        self.dirty.insert(key);
-    }
-
-    /// The page in memory and about to be changed, whatever it was; `None` if it is broken.
-    pub(super) fn materialise<'c>(&mut self, chunk: &'c mut Chunk, page: u8) -> Option<&'c mut Resident> {
-        let key = self.key(page);
-        let state = chunk.pages.get_or_insert(page, Page::Uniform(chunk.floor));
-        if let Page::Uniform(uniform) = state {
-            *state = Page::Resident(Box::new(Resident::new(*uniform)));
-            self.resident.insert(key);
-        }
-        match state {
-            Page::Resident(resident) => {
-                self.begin_change(page, resident);
-                Some(resident)
-            }
-            Page::Broken => None,
-            Page::OnDisk(_) | Page::Uniform(_) => panic!("{key:?} is loaded before it is used"),
-        }
-    }
-
     /// Makes a hole of what gives way in some slots of a page; returns the change in blocks of data.
     fn punch(
         &mut self,
@@ -352,69 +329,46 @@ impl Pages<'_> {
                 return 0;
             }
             Page::Uniform(uniform) if whole || !gives_way(uniform.version) => return 0,
-            Page::Resident(resident)
-                if !resident.entries[slots.clone()]
-                    .iter()
-                    .any(|held| gives_way(held.version())) =>
-            {
-                return 0;
-            }
             _ => {}
         }
-        let Some(resident) = self.materialise(chunk, page) else {
+        let is_changed =
+            |held: Entries<'_>| held.is_uniform() || slots.clone().any(|slot| gives_way(held.get(slot).version()));
+        if !Entries::of(chunk, page).is_none_or(is_changed) {
+            return 0;
+        }
+        let Some(entries) = self.materialise(chunk, page) else {
             return 0;
         };
         let mut delta = 0;
-        for entry in &mut resident.entries[slots] {
+        for entry in &mut entries[slots] {
             if gives_way(entry.version()) {
                 delta += count(*entry, to.entry(), self.effects);
                 *entry = to.entry();
             }
         }
-        self.collapse(chunk, page);
+        let hole = uniform(entries);
+        self.collapse(chunk, page, hole);
         delta
     }
 
     /// A page that is all one hole needs no page.
-    fn collapse(&mut self, chunk: &mut Chunk, page: u8) {
-        let Some(Page::Resident(resident)) = chunk.pages.get(&page) else {
-            return;
-        };
-        if let Some(uniform) = resident.uniform() {
-            self.release(page, chunk.pages.remove(page));
-            chunk.pages.get_or_insert(page, Page::Uniform(uniform));
-        }
-    }
-
-    /// The layer does not have a page any more. Its data is not freed.
-    pub(super) fn take_out(&mut self, chunk: &mut Chunk, page: u8) {
-        self.release(page, chunk.take(page));
-    }
-
-    /// Gives back the memory and the home of a page that has left its chunk.
-    fn release(&mut self, page: u8, state: Option<Page>) {
-        match state {
-            None | Some(Page::Uniform(_) | Page::Broken) => {}
-            Some(Page::OnDisk(home)) => self.effects.stale.push(home.place),
-            Some(Page::Resident(mut resident)) => {
-                let key = self.key(page);
-                self.begin_change(page, &mut resident);
-                self.resident.remove(&key);
-                self.dirty.remove(&key);
-            }
+    fn collapse(&mut self, chunk: &mut Chunk, page: u8, hole: Option<Uniform>) {
+        if let Some(hole) = hole {
+            self.release(chunk, page);
+            *chunk.pages.get_or_insert(page, Page::Broken) = Page::Uniform(hole);
         }
     }
 }
 
 /// Gives blocks of a page new entries; returns the change in blocks of data.
 fn replace(
-    page: &mut Resident,
+    page: &mut Plain,
     blocks: Range<u32>,
     entries: &mut impl Iterator<Item = Entry>,
     effects: &mut Effects,
 ) -> i64 {
     let mut delta = 0;
-    for held in &mut page.entries[slot_of(blocks.start)..=slot_of(blocks.end - 1)] {
+    for held in &mut page[slot_of(blocks.start)..=slot_of(blocks.end - 1)] {
         let entry = entries.next().expect("one entry per block");
         delta += count(std::mem::replace(held, entry), entry, effects);
     }
@@ -434,14 +388,18 @@ fn raise(chunk: &mut Chunk, version: Version, pages: &mut Pages<'_>) -> i64 {
     for page in chunk.pages.keys() {
         match chunk.pages.get_mut(&page).expect("a page of the chunk") {
             Page::Uniform(uniform) => *uniform = raised(*uniform),
-            Page::OnDisk(_) => panic!("{:?} is loaded before it is used", pages.key(page)),
+            Page::OnDisk(_) => panic!("{:?} is loaded before it is used", pages.chunk.page(page)),
             Page::Broken => {}
-            Page::Resident(resident) => {
-                if resident.entries.iter().any(lower) {
-                    pages.begin_change(page, resident);
-                    let entries = resident.entries.iter_mut().filter(|entry| lower(entry));
-                    entries.for_each(|entry| *entry = entry.with_version(version));
-                    pages.collapse(chunk, page);
+            Page::Resident(_) => {
+                if Entries::of(chunk, page).is_some_and(|held| held.any(lower)) {
+                    let entries = pages.materialise(chunk, page).expect("it is in memory");
+
+                    entries
+                        .iter_mut()
+                        .filter(|entry| lower(entry))
+                        .for_each(|entry| *entry = entry.with_version(version));
+                    let hole = uniform(entries);
+                    pages.collapse(chunk, page, hole);
                 }
             }
         }

@@ -2,9 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::store::format::entry::Entry;
 use crate::store::index::Index;
 use crate::store::index::chunk::{ChunkKey, Page, PageKey};
 use crate::store::index::leaf::{LEAF_CAPACITY, LeafSize, LeafState};
+use crate::store::index::page_table::ones;
 use crate::store::space::SpaceMap;
 
 impl Index {
@@ -12,30 +14,48 @@ impl Index {
     pub(crate) fn check_invariants(&self, space: &SpaceMap) {
         self.check_places(space);
         assert!(self.layers_are_counted(), "{:?} of {:?}", self.layers, self.replicas);
-        let mut resident = 0;
+        let (mut resident, mut memory, mut dirty_memory) = (0, 0, 0);
         for (key, chunk) in &self.chunks {
             assert!(!chunk.is_never(), "{key:?} says nothing");
+            assert!(
+                ones(chunk.buffer.mask()).all(|page| chunk.is_listed(page)),
+                "{key:?} has changes of a hole"
+            );
             for (page, state) in chunk.pages.iter() {
                 let Page::Resident(page_state) = state else { continue };
                 let key = PageKey { chunk: *key, page };
                 resident += 1;
-                assert!(self.resident.contains(&key), "{key:?} is listed as resident");
+                assert!(self.cache.resident.contains(&key), "{key:?} is listed as resident");
                 let dirty = page_state.epoch == self.epoch;
-                assert_eq!(dirty, self.dirty.contains(&key), "{key:?} is dirty");
-                let waits = self.frozen.pages.contains(&key);
+                assert_eq!(dirty, self.cache.dirty.contains(&key), "{key:?} is dirty");
+                memory += page_state.memory();
+                dirty_memory += usize::from(dirty) * page_state.memory();
+                let waits = self.frozen.block_of(key).is_some();
                 assert_eq!(page_state.home.is_none(), dirty || waits, "the home of {key:?}");
             }
         }
-        assert_eq!(resident, self.resident.len(), "pages in memory");
-        assert!(self.dirty.is_subset(&self.resident), "dirty pages are in memory");
+        assert_eq!(resident, self.cache.resident.len(), "pages in memory");
+        assert_eq!(
+            (memory, dirty_memory),
+            (self.cache.memory, self.cache.dirty_memory),
+            "bytes of pages in memory"
+        );
+        assert!(
+            self.cache.dirty.is_subset(&self.cache.resident),
+            "dirty pages are in memory"
+        );
         assert!(self.leaves.contains_key(&ChunkKey::MIN), "leaves cover all keys");
-        let mut memory = 0;
+        let (mut totals, mut dirty_memory) = (LeafSize::default(), 0);
         for (from, leaf) in &self.leaves {
-            let mut size = LeafSize::default();
+            let mut size = match leaf.state {
+                LeafState::OnDisk(_) => leaf.size.stored(),
+                LeafState::Loaded | LeafState::Broken => LeafSize::default(),
+            };
             self.chunks_in(*from).for_each(|(_, chunk)| size.add(chunk));
             assert_eq!(size, leaf.size, "the size of leaf {from:?}");
             assert!(size.bytes <= LEAF_CAPACITY, "leaf {from:?} has {} bytes", size.bytes);
-            memory += size.memory;
+            totals.replace(LeafSize::default(), size);
+            dirty_memory += usize::from(leaf.epoch == self.epoch) * size.memory;
             assert_eq!(
                 leaf.state == LeafState::Loaded,
                 self.loaded.contains(from),
@@ -47,10 +67,14 @@ impl Index {
                 "leaf {from:?} is dirty"
             );
         }
-        assert_eq!(memory, self.chunk_memory, "bytes of chunks in memory");
+        assert_eq!(
+            (totals, dirty_memory),
+            (self.totals, self.dirty_chunk_memory),
+            "the sizes of all leaves"
+        );
         assert!(self.dirty_leaves.is_subset(&self.loaded), "dirty leaves are in memory");
         let covered = |page: &PageKey| self.dirty_leaves.contains(&self.leaf_of(page.chunk).0);
-        assert!(self.dirty.iter().all(covered), "a dirty page has a dirty leaf");
+        assert!(self.cache.dirty.iter().all(covered), "a dirty page has a dirty leaf");
     }
 
     /// Panics if two entries claim a block, or the map disagrees with them.
@@ -66,27 +90,38 @@ impl Index {
         // What a forgotten part of the index pointed to stays in the map until it is swept.
         let mut is_all_known = !self.has_orphans && self.leaves.len() == self.loaded.len();
         for (key, chunk) in &self.chunks {
+            let homes: BTreeSet<u64> = chunk
+                .pages
+                .values()
+                .filter_map(|page| Some(page.home()?.place))
+                .collect();
+            homes.into_iter().for_each(|place| own(place, key));
             for (number, page) in chunk.pages.iter() {
+                let mut shown: Vec<(usize, Entry)> = Vec::new();
                 match page {
-                    Page::OnDisk(home) => own(home.place, key),
+                    Page::OnDisk(_) => {
+                        shown.extend(chunk.buffer.of_page(number).iter().map(|one| (one.slot(), one.entry)))
+                    }
                     Page::Resident(page) => {
-                        page.home.iter().for_each(|home| own(home.place, key));
-                        for (slot, entry) in page.entries.iter().enumerate() {
-                            assert!(entry.version() <= chunk.newest, "{key:?} has {entry:?}");
-                            let name = (key.group, key.chunk, number, slot, entry.version());
-                            if let Some(place) = entry.data_place().filter(|place| shared.insert((*place, name))) {
-                                own(place, key);
-                            }
-                        }
+                        let merged = chunk.buffer.merged(number, page);
+                        merged.replaced.into_iter().for_each(|place| own(place, key));
+                        shown.extend(merged.entries.into_iter().enumerate());
                     }
                     Page::Uniform(_) | Page::Broken => {}
+                }
+                for (slot, entry) in shown {
+                    assert!(entry.version() <= chunk.newest, "{key:?} has {entry:?}");
+                    let name = (key.group, key.chunk, number, slot, entry.version());
+                    if let Some(place) = entry.data_place().filter(|place| shared.insert((*place, name))) {
+                        own(place, key);
+                    }
                 }
                 is_all_known &= !matches!(page, Page::OnDisk(_) | Page::Broken);
             }
         }
         if is_all_known {
             assert_eq!(
-                (blocks.len() + self.frozen.pages.len()) as u64,
+                (blocks.len() + self.frozen.blocks.len()) as u64,
                 space.data_blocks() + space.index_blocks(),
                 "blocks in the map that belong to nobody"
             );

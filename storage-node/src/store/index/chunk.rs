@@ -1,19 +1,19 @@
 //! The index of one chunk in one layer: a floor, and pages where it is more than that.
 
-use std::cell::Cell;
 use std::ops::RangeInclusive;
 
 use cairn_proto::codec::{DecodeError, Put, Reader};
 use cairn_proto::ids::{ChunkIndex, GroupId, GroupIndex, Layer, Version, VolumeId};
-use cairn_proto::limits::BLOCK_BYTES;
 
 use crate::store::format::entry::{Entry, Uniform};
-use crate::store::format::fill::Fill;
+use crate::store::format::page::Plain;
 use crate::store::format::place::{PLACE_BYTES, check_place, get_place, put_place};
 use crate::store::format::record::{get_group, put_group};
-use crate::store::index::page_table::PageTable;
+use crate::store::index::buffer::{BUFFER_BYTES_MAX, Buffer};
+use crate::store::index::page_table::{PageTable, ones};
+use crate::store::index::resident::Resident;
+use crate::store::index::shown::Entries;
 use crate::store::limits::{PAGE_ENTRIES, PAGES_PER_CHUNK};
-use crate::store::space::bitmap::Bitmap;
 
 /// Names a chunk; in the order in which blocks are listed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -30,23 +30,11 @@ pub(crate) struct PageKey {
     pub(crate) page: u8,
 }
 
-/// Where an index page stands on the device, and the CRC of its content.
+/// The block in which a leaf or an index page stands, and its CRC. Pages of one chunk may share a block.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Home {
     pub(crate) place: u64,
     pub(crate) crc: u32,
-}
-
-/// An index page in memory.
-#[derive(Clone, Debug)]
-pub(crate) struct Resident {
-    pub(crate) entries: [Entry; PAGE_ENTRIES as usize],
-    /// Where the device has it as it is here; `None` once it differs.
-    pub(crate) home: Option<Home>,
-    /// The epoch in which it was changed last; zero if it was not since it was read.
-    pub(crate) epoch: u64,
-    /// Whether it was used since eviction last looked at it.
-    pub(crate) used: Cell<bool>,
 }
 
 /// One page of a chunk. A page that is not listed is uniform at the floor, if the layer has it.
@@ -59,6 +47,17 @@ pub(crate) enum Page {
     Broken,
 }
 
+impl Page {
+    /// Where the device has it as it is.
+    pub(crate) fn home(&self) -> Option<Home> {
+        match self {
+            Page::OnDisk(home) => Some(*home),
+            Page::Resident(resident) => resident.home,
+            Page::Uniform(_) | Page::Broken => None,
+        }
+    }
+}
+
 /// All that is known of a chunk in one layer.
 #[derive(Clone, Debug)]
 pub(crate) struct Chunk {
@@ -68,6 +67,8 @@ pub(crate) struct Chunk {
     off_floor: u64,
     /// No block has a higher version.
     pub(crate) newest: Version,
+    /// Changes that its listed pages do not have yet.
+    pub(crate) buffer: Buffer,
 }
 
 impl Chunk {
@@ -76,6 +77,7 @@ impl Chunk {
         pages: PageTable::EMPTY,
         off_floor: 0,
         newest: Version::ZERO,
+        buffer: Buffer::EMPTY,
     };
 
     /// A bit for each page that is at the floor.
@@ -127,20 +129,30 @@ impl Chunk {
 
     /// The entry of a block; `None` if its page is not in memory.
     pub(crate) fn entry(&self, block: u32) -> Option<Entry> {
-        match self.pages.get(&page_of(block)) {
-            None => Some(self.floor.entry()),
-            Some(Page::Uniform(uniform)) => Some(uniform.entry()),
-            Some(Page::Resident(resident)) => Some(resident.entries[slot_of(block)]),
-            Some(Page::OnDisk(_) | Page::Broken) => None,
+        Some(Entries::of(self, page_of(block))?.get(slot_of(block)))
+    }
+
+    /// The entries of a page that was changed in this epoch, is open, and has no buffered changes.
+    pub(crate) fn changed_page(&mut self, page: u8, epoch: u64) -> Option<&mut Plain> {
+        let has_changes = !self.buffer.of_page(page).is_empty();
+        match self.pages.get_mut(&page) {
+            Some(Page::Resident(resident)) if resident.epoch == epoch && !has_changes => resident.entries_mut(),
+            _ => None,
         }
     }
 
-    /// A page, if it is in memory and was changed in this epoch.
-    pub(crate) fn changed_page(&mut self, page: u8, epoch: u64) -> Option<&mut Resident> {
+    /// A page that is known to be in memory.
+    pub(super) fn resident_mut(&mut self, page: u8) -> &mut Resident {
         match self.pages.get_mut(&page) {
-            Some(Page::Resident(resident)) if resident.epoch == epoch => Some(resident),
-            _ => None,
+            Some(Page::Resident(resident)) => resident,
+            other => panic!("page {page} is in memory, not {other:?}"),
         }
+    }
+
+    /// A bit for each page that stands in this block.
+    pub(crate) fn pages_at(&self, home: Home) -> u64 {
+        let pages = self.pages.iter().filter(|(_, page)| page.home() == Some(home));
+        pages.fold(0, |mask, (number, _)| mask | 1 << number)
     }
 
     /// Whether nothing is known of it: such a chunk is not listed.
@@ -150,12 +162,12 @@ impl Chunk {
 
     /// Bytes that it takes in a leaf.
     pub(crate) fn encoded_bytes(&self) -> usize {
-        CHUNK_BYTES + self.pages.len() * PAGE_BYTES
+        CHUNK_BYTES + self.pages.len() * PAGE_BYTES + self.buffer.encoded_bytes()
     }
 
     /// Bytes that it takes in memory, without its resident pages.
     pub(crate) fn memory(&self) -> usize {
-        CHUNK_MEMORY + self.pages.memory()
+        CHUNK_MEMORY + self.pages.memory() + self.buffer.memory()
     }
 
     /// Appends its leaf entry: see DESIGN.md, "Leaf of the directory". `unknown` is told which pages have no home yet,
@@ -186,6 +198,7 @@ impl Chunk {
                 }
             }
         }
+        self.buffer.encode(out);
     }
 
     pub(crate) fn decode(reader: &mut Reader<'_>, end: u64) -> Result<(ChunkKey, Chunk), DecodeError> {
@@ -202,8 +215,9 @@ impl Chunk {
             pages,
             off_floor,
             newest,
+            buffer: Buffer::decode(reader, end)?,
         };
-        if chunk.is_never() {
+        if chunk.is_never() || !ones(chunk.buffer.mask()).all(|page| chunk.is_listed(page)) {
             return Err(DecodeError::Invalid("chunk"));
         }
         Ok((key, chunk))
@@ -217,11 +231,9 @@ const CHUNK_BYTES: usize = KEY_BYTES + 12 + 3 * 8;
 /// Bytes of a page of a chunk in a leaf.
 const PAGE_BYTES: usize = 12;
 /// The largest chunk in a leaf.
-pub(crate) const CHUNK_BYTES_MAX: usize = CHUNK_BYTES + PAGES_PER_CHUNK as usize * PAGE_BYTES;
-/// Memory of a chunk: it stands in a B-tree, whose nodes are taken to be two thirds full.
-const CHUNK_MEMORY: usize = (size_of::<ChunkKey>() + size_of::<Chunk>()) * 3 / 2;
-/// Memory of a resident page: it stands in two sets beside itself at the most.
-pub(crate) const PAGE_MEMORY: usize = size_of::<Resident>() + 2 * size_of::<PageKey>() * 3 / 2;
+pub(crate) const CHUNK_BYTES_MAX: usize = CHUNK_BYTES + PAGES_PER_CHUNK as usize * PAGE_BYTES + BUFFER_BYTES_MAX;
+/// Memory of a chunk: it stands in a B-tree, whose nodes are half full when keys come in order.
+const CHUNK_MEMORY: usize = (size_of::<ChunkKey>() + size_of::<Chunk>()) * 2;
 
 impl PageKey {
     /// The page of another layer in the same stack.
@@ -308,58 +320,6 @@ fn decode_page(reader: &mut Reader<'_>, end: u64) -> Result<Page, DecodeError> {
     }
 }
 
-impl Resident {
-    /// A page that was never on the device.
-    pub(crate) fn new(uniform: Uniform) -> Resident {
-        Resident {
-            entries: [uniform.entry(); PAGE_ENTRIES as usize],
-            home: None,
-            epoch: 0,
-            used: Cell::new(true),
-        }
-    }
-
-    /// The hole that the whole page is, if it is one.
-    pub(crate) fn uniform(&self) -> Option<Uniform> {
-        let first = Uniform::of(&self.entries[0])?;
-        self.entries
-            .iter()
-            .all(|entry| *entry == self.entries[0])
-            .then_some(first)
-    }
-
-    /// Writes the page as it stands on the device; returns its CRC.
-    pub(crate) fn encode(&self, block: &mut [u8]) -> u32 {
-        let mut out = Fill(block);
-        self.entries.iter().for_each(|entry| entry.encode(&mut out));
-        assert!(out.0.is_empty(), "entries fill a page");
-        crc32fast::hash(block)
-    }
-
-    /// Whether the map has the page and all of its data: a page whose CRC is right and that contradicts the map is as
-    /// good as broken.
-    pub(crate) fn agrees_with(&self, map: &Bitmap) -> bool {
-        let places = self.entries.iter().filter_map(Entry::data_place);
-        places
-            .chain(self.home.map(|home| home.place))
-            .all(|place| map.get(place))
-    }
-
-    /// Reads a page that was at `home`; `None` if it is not what was written there.
-    pub(crate) fn decode(block: &[u8], home: Home, end: u64) -> Option<Resident> {
-        if block.len() != BLOCK_BYTES || crc32fast::hash(block) != home.crc {
-            return None;
-        }
-        let mut reader = Reader::new(block);
-        let mut resident = Resident::new(Uniform::NEVER);
-        for entry in &mut resident.entries {
-            *entry = Entry::decode(&mut reader, end).ok()?;
-        }
-        resident.home = Some(home);
-        Some(resident)
-    }
-}
-
 /// The page of a block.
 pub(crate) fn page_of(block: u32) -> u8 {
     (block / PAGE_ENTRIES) as u8
@@ -368,49 +328,4 @@ pub(crate) fn page_of(block: u32) -> u8 {
 /// The block's place in its page.
 pub(crate) fn slot_of(block: u32) -> usize {
     (block % PAGE_ENTRIES) as usize
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::store::format::entry::Hole;
-    use cairn_proto::checksum::Checksum;
-    use cairn_proto::ids::Version;
-
-    const END: u64 = 1000;
-
-    fn page() -> Resident {
-        let mut page = Resident::new(Uniform::NEVER);
-        page.entries[3] = Entry::data(Version::from_bits(8), Checksum(9), 77);
-        page.entries[4] = Entry::damaged(Version::from_bits(7));
-        page.entries[5] = Uniform {
-            hole: Hole::Zero,
-            version: Version::from_bits(6),
-        }
-        .entry();
-        page
-    }
-
-    #[test]
-    fn a_page_comes_back_as_it_was_written_and_no_flipped_bit_passes() {
-        let mut block = vec![0; BLOCK_BYTES];
-        let crc = page().encode(&mut block);
-        let home = Home { place: 9, crc };
-        let read = Resident::decode(&block, home, END).unwrap();
-        assert_eq!(read.entries, page().entries);
-        assert!(read.epoch == 0 && read.home == Some(home));
-        for byte in 0..BLOCK_BYTES {
-            let mut bad = block.clone();
-            bad[byte] ^= 1 << (byte % 8);
-            assert!(Resident::decode(&bad, home, END).is_none(), "byte {byte}");
-        }
-        assert!(Resident::decode(&block[..512], home, END).is_none());
-        assert!(Resident::decode(&block, home, 50).is_none(), "a place after the end");
-    }
-
-    #[test]
-    fn a_page_of_one_hole_needs_no_page() {
-        assert_eq!(page().uniform(), None);
-        assert_eq!(Resident::new(Uniform::NEVER).uniform(), Some(Uniform::NEVER));
-    }
 }

@@ -6,6 +6,7 @@ use cairn_proto::ids::{GroupId, Layer};
 use cairn_proto::views::ViewTable;
 
 use crate::store::api::ViewUsage;
+use crate::store::index::change::MergeCounts;
 use crate::store::index::chunk::{ChunkKey, PageKey};
 use crate::store::index::{Effects, Index};
 
@@ -57,6 +58,24 @@ impl Index {
         };
         add(&mut replica.blocks);
         self.change_counts(key.group, key.layer, |counts| add(&mut counts.new));
+    }
+
+    /// Merges in a chunk have freed blocks of its view, and found inherited ones hidden. The table may have changed
+    /// since the writes. Merges run unasked, so a wrong count must not stop them.
+    pub(super) fn count_merges(&mut self, key: ChunkKey, merges: MergeCounts, effects: &mut Effects) {
+        if merges.freed == 0 && merges.hidden.is_empty() {
+            return;
+        }
+        let table = self.views(key.group.volume).clone();
+        let Some(view) = table.view_of_layer(key.layer).filter(|_| self.has_replica(key.group)) else {
+            return;
+        };
+        let (key, freed) = (key.in_layer(view), merges.freed.min(self.counts(key.group, view).new));
+        self.count_blocks(key, -(freed as i64), effects);
+        for (page, version) in merges.hidden {
+            let is_of_parent = table.parent(view).is_some() && table.view_of_version(version) == table.parent(view);
+            self.count_hidden(key.page(page), is_of_parent.into());
+        }
     }
 
     /// The page of a view hides more blocks of its parent, or fewer. Lost pages may have left the count too low.

@@ -8,7 +8,7 @@ use cairn_proto::codec::{DecodeError, Put, Reader};
 use cairn_proto::limits::BLOCK_BYTES;
 
 use crate::store::format::place::{PLACE_BYTES, place_bytes};
-use crate::store::index::chunk::{CHUNK_BYTES_MAX, Chunk, ChunkKey, Home, PageKey};
+use crate::store::index::chunk::{CHUNK_BYTES_MAX, Chunk, ChunkKey, Home, Page, PageKey};
 
 const MAGIC: [u8; 8] = *b"CAIRNLEF";
 const FORMAT: u16 = 1;
@@ -17,9 +17,9 @@ const HEADER_BYTES: usize = 16;
 pub(crate) const LEAF_CAPACITY: usize = BLOCK_BYTES - HEADER_BYTES;
 
 /// A leaf's memory beside its chunks: it stands in the table of leaves and in two sets at the most.
-pub(crate) const LEAF_MEMORY: usize = (size_of::<Leaf>() + 3 * size_of::<ChunkKey>()) * 3 / 2;
+pub(crate) const LEAF_MEMORY: usize = (size_of::<Leaf>() + 3 * size_of::<ChunkKey>()) * 2;
 
-const _: () = assert!(CHUNK_BYTES_MAX * 2 <= LEAF_CAPACITY);
+const _: () = assert!(CHUNK_BYTES_MAX <= LEAF_CAPACITY);
 
 /// Where the chunks of a leaf are.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -43,16 +43,22 @@ pub(crate) struct Leaf {
     /// Whether it was used since eviction last looked at it. Uses of its pages do not count: while one is in memory,
     /// the leaf stays anyway.
     pub(crate) used: Cell<bool>,
-    /// Chunks, their bytes in a block, and their bytes in memory; of a loaded leaf.
+    /// Unless the leaf is loaded, only its pages and changes are counted.
     pub(crate) size: LeafSize,
 }
 
-/// How large a loaded leaf is.
+/// How large a leaf is, or all leaves together.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(crate) struct LeafSize {
     pub(crate) chunks: usize,
+    /// Bytes of the chunks in a block.
     pub(crate) bytes: usize,
+    /// Bytes of the chunks in memory, without their resident pages.
     pub(crate) memory: usize,
+    /// Pages that are more than one hole.
+    pub(crate) pages: usize,
+    /// Buffered changes.
+    pub(crate) changes: usize,
 }
 
 impl Leaf {
@@ -68,8 +74,8 @@ impl Leaf {
     }
 
     /// A leaf as the root lists it: `None` is an empty one.
-    pub(crate) fn listed(state: Option<LeafState>) -> Leaf {
-        let mut leaf = Leaf::empty();
+    pub(crate) fn listed(state: Option<LeafState>, size: LeafSize) -> Leaf {
+        let mut leaf = Leaf { size, ..Leaf::empty() };
         leaf.used.set(false);
         leaf.state = state.unwrap_or(LeafState::Loaded);
         if let LeafState::OnDisk(home) = leaf.state {
@@ -89,6 +95,21 @@ impl LeafSize {
             chunks: 1,
             bytes: chunk.encoded_bytes(),
             memory: chunk.memory(),
+            pages: chunk
+                .pages
+                .values()
+                .filter(|page| !matches!(page, Page::Uniform(_)))
+                .count(),
+            changes: chunk.buffer.len(),
+        }
+    }
+
+    /// What is known of it while the leaf is not in memory: the root keeps that.
+    pub(crate) fn stored(self) -> LeafSize {
+        LeafSize {
+            pages: self.pages,
+            changes: self.changes,
+            ..LeafSize::default()
         }
     }
 
@@ -101,6 +122,8 @@ impl LeafSize {
         self.chunks = self.chunks + after.chunks - before.chunks;
         self.bytes = self.bytes + after.bytes - before.bytes;
         self.memory = self.memory + after.memory - before.memory;
+        self.pages = self.pages + after.pages - before.pages;
+        self.changes = self.changes + after.changes - before.changes;
     }
 }
 
@@ -185,7 +208,7 @@ pub(crate) mod tests {
 
     use super::*;
     use crate::store::format::entry::{Hole, Uniform};
-    use crate::store::index::chunk::{Page, Resident};
+    use crate::store::index::resident::Resident;
     use crate::store::limits::PAGES_PER_CHUNK;
     use crate::testing::Prng;
     use cairn_proto::ids::{ChunkIndex, GroupId, GroupIndex, Layer, Version, VolumeId};

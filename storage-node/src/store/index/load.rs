@@ -9,9 +9,12 @@ use cairn_proto::disk::DiskError;
 use slab::Slab;
 
 use crate::store::format::entry::Entry;
+use crate::store::format::page::PageBlock;
 use crate::store::format::record::Record;
-use crate::store::index::chunk::{ChunkKey, Home, Page, PageKey, Resident};
+use crate::store::index::chunk::{ChunkKey, Home, Page, PageKey};
 use crate::store::index::leaf::{LeafSize, LeafState, decode_leaf};
+use crate::store::index::page_table::ones;
+use crate::store::index::resident::Resident;
 use crate::store::index::{Effects, Index, Unknown, pages_between};
 use crate::store::io::{Io, Purpose};
 use crate::store::limits::COLLECT_PASSED_MAX;
@@ -22,7 +25,8 @@ use crate::store::status::Counters;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Part {
     Leaf(ChunkKey),
-    Page(PageKey),
+    /// The pages of a chunk in the block at this place.
+    Pages(ChunkKey, u64),
 }
 
 impl Part {
@@ -30,7 +34,7 @@ impl Part {
     fn of(unknown: Unknown) -> Option<(Part, Home)> {
         match unknown {
             Unknown::Leaf(key, home) => Some((Part::Leaf(key), home)),
-            Unknown::OnDisk(key, home) => Some((Part::Page(key), home)),
+            Unknown::OnDisk(key, home) => Some((Part::Pages(key.chunk, home.place), home)),
             Unknown::Broken => None,
         }
     }
@@ -134,7 +138,7 @@ impl Index {
             io.begin_read(Purpose::Load(LoadKey(key)), home.place, 1);
             match part {
                 Part::Leaf(_) => io.counters.leaf_loads += 1,
-                Part::Page(_) => io.counters.index_loads += 1,
+                Part::Pages(..) => io.counters.index_loads += 1,
             }
         }
         Ok(is_all_there)
@@ -154,10 +158,9 @@ impl Index {
         let end = space.end();
         let mut effects = Effects::default();
         match (result, part) {
-            (Ok(block), Part::Page(key)) => {
+            (Ok(block), Part::Pages(key, _)) => {
                 let map = space.marked();
-                let page = Resident::decode(&block, home, end).filter(|page| page.agrees_with(map));
-                self.loaded_page(key, home, page, &mut effects);
+                self.loaded_pages((key, home), &block, end, |place| map.get(place), &mut effects);
                 // A broken page gives its place back only if the map knows that it was there.
                 effects.stale.retain(|place| map.get(*place));
             }
@@ -170,34 +173,57 @@ impl Index {
         effects
     }
 
-    /// Puts a page that was loaded into memory, or notes that it is broken.
-    pub(crate) fn loaded_page(&mut self, key: PageKey, home: Home, content: Option<Resident>, effects: &mut Effects) {
-        let view = self.views(key.chunk.group.volume).view_of_layer(key.chunk.layer);
-        let chunk = self.chunks.get_mut(&key.chunk);
-        let Some(page) = chunk.and_then(|chunk| chunk.pages.get_mut(&key.page)) else {
-            return;
+    /// Puts the pages of a block that was loaded into memory, or notes that they are lost. Returns whether any is.
+    ///
+    /// A page whose CRC is right is as good as lost if the map does not know its block and all of its data.
+    pub(crate) fn loaded_pages(
+        &mut self,
+        (key, home): (ChunkKey, Home),
+        block: &[u8],
+        end: u64,
+        is_marked: impl Fn(u64) -> bool,
+        effects: &mut Effects,
+    ) -> bool {
+        let view = self.views(key.group.volume).view_of_layer(key.layer);
+        let Some(chunk) = self.chunks.get_mut(&key) else {
+            return false;
         };
-        if !matches!(page, Page::OnDisk(there) if *there == home) {
-            return;
-        }
-        match content {
-            Some(resident) => {
-                // Lists of what is new name all damage, also what was known before the device was opened.
-                if let Some(view) = view
-                    && resident.entries.iter().any(Entry::is_damaged)
-                {
-                    self.recent.note_damage(key.chunk.in_layer(view), 1 << key.page);
-                }
-                *page = Page::Resident(Box::new(resident));
-                self.resident.insert(key);
+        let block = PageBlock::decode(block, home.crc).filter(|_| is_marked(home.place));
+        let mut lost = 0;
+        for number in chunk.pages.keys() {
+            let Some(page @ Page::OnDisk(_)) = chunk.pages.get_mut(&number) else {
+                continue;
+            };
+            if page.home() != Some(home) {
+                continue;
             }
-            // The leaf is written anew, so that it stays known.
-            None => self.change(key.chunk, effects, |chunk, pages| {
-                *chunk.pages.get_mut(&key.page).expect("it was just found") = Page::Broken;
-                pages.effects.stale.push(home.place);
-                0
-            }),
+            let found = block
+                .as_ref()
+                .and_then(|block| Resident::in_block(block, home, number, end));
+            let found = found.map(|found| (chunk.buffer.merged(number, &found), found));
+            let Some((merged, resident)) = found.filter(|(merged, _)| merged.places().all(&is_marked)) else {
+                lost |= 1 << number;
+                continue;
+            };
+            // Lists of what is new name all damage, also what was known before the device was opened.
+            if let Some(view) = view
+                && merged.entries.iter().any(Entry::is_damaged)
+            {
+                self.recent.note_damage(key.in_layer(view), 1 << number);
+            }
+            self.cache.add(key.page(number), &resident);
+            *page = Page::Resident(Box::new(resident));
         }
+        if lost != 0 {
+            // The leaf is written anew, so that it stays known. Buffered changes stay: replay may be able to read the
+            // page, and must find no more of them than there is room for.
+            self.change(key, effects, |chunk, pages| {
+                ones(lost).for_each(|page| *chunk.pages.get_or_insert(page, Page::Broken) = Page::Broken);
+                pages.leave(chunk, home);
+                0
+            });
+        }
+        lost != 0
     }
 
     /// Puts a leaf that was loaded into memory, or notes that it is broken. `block` is what was read.
@@ -207,6 +233,7 @@ impl Index {
         if leaf.state != LeafState::OnDisk(home) {
             return;
         }
+        self.totals.replace(std::mem::take(&mut leaf.size), LeafSize::default());
         let Some(chunks) = decode_leaf(block, home, range, end) else {
             leaf.state = LeafState::Broken;
             leaf.home = None;
@@ -215,9 +242,8 @@ impl Index {
         };
         leaf.state = LeafState::Loaded;
         leaf.used.set(true);
-        leaf.size = LeafSize::default();
         chunks.iter().for_each(|(_, chunk)| leaf.size.add(chunk));
-        self.chunk_memory += leaf.size.memory;
+        self.totals.replace(LeafSize::default(), leaf.size);
         self.chunks.extend(chunks);
         self.loaded.insert(from);
     }
@@ -235,8 +261,8 @@ impl Index {
         if resident.used.take() {
             return false;
         }
+        self.cache.remove(key, resident);
         *page = Page::OnDisk(home);
-        self.resident.remove(&key);
         // While it had a page in memory, nobody said that it was used.
         self.leaf_of(key.chunk).1.used.set(true);
         true
@@ -250,12 +276,12 @@ impl Index {
         let (Some(home), true) = (leaf.home, leaf.epoch <= self.stored) else {
             return false;
         };
-        if leaf.used.take() || self.resident.range(pages_between(from, end)).next().is_some() {
+        if leaf.used.take() || self.cache.resident.range(pages_between(from, end)).next().is_some() {
             return false;
         }
         leaf.state = LeafState::OnDisk(home);
-        self.chunk_memory -= leaf.size.memory;
-        leaf.size = LeafSize::default();
+        self.totals.replace(leaf.size, leaf.size.stored());
+        leaf.size = leaf.size.stored();
         let last = end.map_or(Bound::Unbounded, Bound::Excluded);
         let keys: Vec<ChunkKey> = self
             .chunks
@@ -303,6 +329,9 @@ impl Index {
     /// Drops pages and leaves from memory while they take more than `memory_max`: those that the device has as they
     /// are, that were not used since eviction last came by, and that nobody waits for. Looks at so many of them at the
     /// most.
+    ///
+    /// Leaves stay while unchanged pages take more than they do: a read that misses its leaf costs three accesses of the
+    /// device.
     pub(crate) fn make_room(
         &mut self,
         looks_max: usize,
@@ -310,17 +339,18 @@ impl Index {
         pending: Option<&PendingRecords>,
         counters: &mut Counters,
     ) {
-        while self.memory() > memory_max
+        while self.excess_memory(memory_max) > 0
             && let Some(key) = self.loads.passed.pop_front()
         {
             self.evict_passed(key, pending, counters);
         }
-        let parts = self.resident.len() + self.loaded.len();
+        let parts = self.cache.resident.len() + self.loaded.len();
         let mut looks = 2 * parts.min(looks_max);
-        while looks > 0 && self.memory() > memory_max {
+        while looks > 0 && self.excess_memory(memory_max) > 0 {
             looks -= 1;
             counters.index_evictions += u64::from(self.evict_next_page(pending));
-            if self.memory() > memory_max {
+            let clean = self.cache.memory - self.cache.dirty_memory;
+            if self.excess_memory(memory_max) > 0 && self.totals.memory > clean {
                 counters.leaf_evictions += u64::from(self.evict_next_leaf(pending));
             }
         }
@@ -342,7 +372,7 @@ impl Index {
 
     /// Drops such a page, and the leaf before its own: the walk has left that one.
     fn evict_passed(&mut self, key: PageKey, pending: Option<&PendingRecords>, counters: &mut Counters) {
-        if self.resident.contains(&key) && !self.is_pinned(key..=key, pending) {
+        if self.cache.resident.contains(&key) && !self.is_pinned(key..=key, pending) {
             counters.index_evictions += u64::from(self.evict(key));
         }
         let (own, _) = self.leaf_of(key.chunk);
@@ -364,7 +394,7 @@ impl Index {
     }
 
     fn evict_next_page(&mut self, pending: Option<&PendingRecords>) -> bool {
-        let Some(key) = next_of(&self.resident, self.loads.hand) else {
+        let Some(key) = next_of(&self.cache.resident, self.loads.hand) else {
             return false;
         };
         self.loads.hand = Some(key);

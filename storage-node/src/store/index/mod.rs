@@ -2,6 +2,8 @@
 //! when a batch has become durable and when it is replayed.
 
 pub(crate) mod apply;
+pub(crate) mod buffer;
+mod change;
 mod check;
 pub(crate) mod chunk;
 pub(crate) mod counts;
@@ -9,6 +11,7 @@ mod damage;
 mod pages;
 mod put;
 mod remove;
+pub(crate) mod resident;
 pub(crate) mod shown;
 pub(crate) mod stack;
 pub(crate) mod tables;
@@ -33,14 +36,17 @@ use crate::store::format::directory::DirectoryEntry;
 use crate::store::format::entry::Entry;
 use crate::store::format::record::{Record, Target};
 use crate::store::format::scrub_state::ScrubState;
-use crate::store::index::chunk::{Chunk, ChunkKey, Home, PAGE_MEMORY, Page, PageKey, Resident, page_of, slot_of};
+use crate::store::index::change::Cache;
+use crate::store::index::chunk::{Chunk, ChunkKey, Home, Page, PageKey, page_of, slot_of};
 use crate::store::index::counts::Counts;
 use crate::store::index::damage::Damage;
 use crate::store::index::freeze::Frozen;
-use crate::store::index::leaf::{LEAF_CAPACITY, LEAF_MEMORY, Leaf, LeafState};
+use crate::store::index::leaf::{LEAF_CAPACITY, LEAF_MEMORY, Leaf, LeafSize, LeafState};
 use crate::store::index::load::Loads;
 use crate::store::index::put::Put;
 use crate::store::index::recent::Recent;
+use crate::store::index::resident::Resident;
+use crate::store::index::shown::Entries;
 use crate::store::index::stack::Needs;
 use crate::store::limits::{PAGE_ENTRIES, PAGES_PER_CHUNK, StoreLimits};
 
@@ -114,10 +120,12 @@ pub(crate) struct Index {
     /// Leaves in memory.
     loaded: BTreeSet<ChunkKey>,
     /// Pages in memory.
-    resident: BTreeSet<PageKey>,
-    /// Pages that were changed since the last checkpoint began.
-    dirty: BTreeSet<PageKey>,
-    /// Leaves that were changed since then, or that have such a page.
+    cache: Cache,
+    /// Chunks whose buffers are nearly full.
+    crowded: BTreeSet<ChunkKey>,
+    /// Changes from which on a buffer counts as that.
+    crowded_from: usize,
+    /// Leaves that were changed since the last checkpoint began, or that have such a page.
     dirty_leaves: BTreeSet<ChunkKey>,
     /// Counts the checkpoints that have begun. What is changed is of this epoch.
     epoch: u64,
@@ -125,8 +133,12 @@ pub(crate) struct Index {
     stored: u64,
     /// What the checkpoint being written has yet to encode.
     frozen: Frozen,
-    /// Bytes of the chunks in memory, without their resident pages.
-    chunk_memory: usize,
+    /// The sizes of all leaves together.
+    totals: LeafSize,
+    /// Bytes of the chunks in dirty leaves.
+    dirty_chunk_memory: usize,
+    /// Pages that share a block at the most.
+    block_pages_max: u32,
     /// Bytes of chunks above which a leaf is split, if it has more than one.
     leaf_bytes_max: usize,
     planted: Planted,
@@ -144,6 +156,10 @@ pub(crate) struct IndexParts {
     pub(crate) leaves_dirty: usize,
     pub(crate) pages_resident: usize,
     pub(crate) pages_dirty: usize,
+    /// Blocks that the dirty pages have left, and new pages.
+    pub(crate) blocks_dirty: usize,
+    /// All pages, also those that are not in memory.
+    pub(crate) pages: usize,
 }
 
 /// What a hole replaces.
@@ -218,6 +234,7 @@ impl Record {
             | Record::Reclaim { .. }
             | Record::Remove { .. }
             | Record::Removed { .. }
+            | Record::Merge { .. }
             | Record::Reclaimed { .. }
             | Record::Marker { .. }
             | Record::Scrub(_) => None,
@@ -241,13 +258,17 @@ impl Index {
             recent: Recent::new(limits),
             drops: 0,
             loaded: BTreeSet::from([ChunkKey::MIN]),
-            resident: BTreeSet::new(),
-            dirty: BTreeSet::new(),
+            cache: Cache::default(),
+            crowded: BTreeSet::new(),
+            // The rest is for the writes that come while the pages are loaded.
+            crowded_from: (limits.chunk_changes_max() * 31 / 32).max(1),
             dirty_leaves: BTreeSet::new(),
             epoch: 1,
             stored: 0,
             frozen: Frozen::default(),
-            chunk_memory: 0,
+            totals: LeafSize::default(),
+            dirty_chunk_memory: 0,
+            block_pages_max: limits.block_pages_max,
             leaf_bytes_max: limits.leaf_bytes_max.min(LEAF_CAPACITY),
             planted: limits.planted,
             damage: Damage::default(),
@@ -261,8 +282,8 @@ impl Index {
             DirectoryEntry::Seal(volume, generation) => self.seals.insert(volume, generation).is_none(),
             DirectoryEntry::Replica(group, replica) => self.replicas.insert(group, replica).is_none(),
             DirectoryEntry::Note(subject, note) => self.keep_note(subject, &note),
-            DirectoryEntry::Leaf(key, state) => {
-                self.list_leaf(key, Leaf::listed(state));
+            DirectoryEntry::Leaf(key, state, size) => {
+                self.list_leaf(key, Leaf::listed(state, size));
                 true
             }
             DirectoryEntry::Layer(group, layer, counts) => self.layers.insert((group, layer), counts).is_none(),
@@ -353,8 +374,10 @@ impl Index {
             leaves: self.leaves.len(),
             leaves_resident: self.loaded.len(),
             leaves_dirty: self.dirty_leaves.len(),
-            pages_resident: self.resident.len(),
-            pages_dirty: self.dirty.len(),
+            pages_resident: self.cache.resident.len(),
+            pages_dirty: self.cache.dirty.len(),
+            blocks_dirty: self.cache.dirty_blocks,
+            pages: self.totals.pages,
         }
     }
 
@@ -370,17 +393,25 @@ impl Index {
         } else {
             self.loaded.remove(&from);
         }
-        self.leaves.insert(from, leaf);
+        let size = leaf.size;
+        let old = self.leaves.insert(from, leaf);
+        self.totals.replace(old.map(|old| old.size).unwrap_or_default(), size);
     }
 
     pub(crate) fn seal_of(&self, volume: VolumeId) -> Generation {
         self.seals.get(&volume).copied().unwrap_or(Generation::NONE)
     }
 
-    /// Bytes of memory that the index takes, without the table of the leaves. That always stays: were it counted, a
-    /// large device would have no room for pages.
+    /// Bytes of memory that the index takes.
     pub(crate) fn memory(&self) -> usize {
-        self.resident.len() * PAGE_MEMORY + self.chunk_memory
+        self.cache.memory + self.totals.memory + self.table_memory() + self.frozen.memory()
+    }
+
+    /// Bytes by which the index takes more than it may. The table of the leaves always stays. So it counts for half of
+    /// the memory at the most: else a large device would have no room for pages.
+    pub(crate) fn excess_memory(&self, memory_max: usize) -> usize {
+        let table = self.table_memory();
+        (self.memory() - table).saturating_sub(memory_max - table.min(memory_max / 2))
     }
 
     /// Bytes of memory that the table of the leaves takes.
@@ -390,8 +421,17 @@ impl Index {
 
     /// Bytes of it that can't be given back before the next checkpoint.
     pub(crate) fn dirty_memory(&self) -> usize {
-        let leaves = self.dirty_leaves.iter().map(|from| self.leaves[from].size.memory);
-        self.dirty.len() * PAGE_MEMORY + leaves.sum::<usize>()
+        self.cache.dirty_memory + self.dirty_chunk_memory
+    }
+
+    /// Blocks of pages, and leaves, that were changed since the last durable checkpoint: replay may read as many.
+    pub(crate) fn unstored_blocks(&self) -> usize {
+        self.frozen.changed + self.cache.dirty_blocks + self.dirty_leaves.len()
+    }
+
+    /// Bytes of memory that can't be given back before the checkpoint being written, or the next one, has ended.
+    pub(crate) fn unstored_memory(&self) -> usize {
+        self.dirty_memory() + self.frozen.held_memory + self.frozen.memory()
     }
 
     /// The leaf that has a key, and where it begins.
@@ -490,6 +530,10 @@ impl Index {
         let (at, takes_back) = match record {
             Record::Reclaim { key, pages } => return Some(self.needs_to_reclaim(*key, pages.clone())),
             Record::Remove { key, pages } => return Some(self.needs_to_remove(*key, pages.clone())),
+            Record::Merge { key, pages } => return Some(self.needs_to_merge(*key, *pages)),
+            Record::Data {
+                at, is_buffered: true, ..
+            } => return Some(self.needs_to_merge(at.key(), 0)),
             Record::Reclaimed { group } => {
                 let leaves = self.leaves_of(*group).map(|(from, _)| *from).collect();
                 return Some(Needs {
@@ -559,22 +603,22 @@ impl Index {
         let mut any = false;
         for (page, blocks) in pages_of(range) {
             let part = blocks.len() < PAGE_ENTRIES as usize;
-            match chunk.pages.get(&page) {
-                None | Some(Page::Uniform(_)) => {
-                    let gives = chunk.entry(blocks.start).is_some_and(|entry| gives(&entry));
+            match Entries::of(chunk, page).expect("pages are loaded before they are used") {
+                Entries::Uniform(entry) => {
+                    let gives = gives(&entry);
                     any |= gives;
                     way.pages += u32::from(gives && part);
                     way.new_pages += u32::from(gives && part);
                 }
-                Some(Page::Resident(resident)) => {
-                    let entries = &resident.entries[slot_of(blocks.start)..=slot_of(blocks.end - 1)];
+                listed => {
+                    let entries = listed.plain();
+                    let entries = &entries[slot_of(blocks.start)..=slot_of(blocks.end - 1)];
                     let giving = || entries.iter().filter(|entry| gives(entry));
                     way.data += giving().filter(|entry| entry.data_place().is_some()).count() as u32;
                     let found = giving().count();
                     any |= found > 0;
                     way.pages += u32::from(found > 0 && (part || found < entries.len()));
                 }
-                Some(Page::OnDisk(_) | Page::Broken) => panic!("pages are loaded before they are used"),
             }
         }
         any.then_some(way)
@@ -585,12 +629,12 @@ impl Index {
         let never = Chunk::NEVER;
         let chunk = self.chunks.get(&key).unwrap_or(&never);
         let lower = |entry: &Entry| entry.is_absent() && entry.version() < version;
-        let in_page = |page: &Page| match page {
-            Page::Uniform(uniform) => lower(&uniform.entry()),
-            Page::Resident(resident) => resident.entries.iter().any(lower),
-            Page::OnDisk(_) | Page::Broken => panic!("pages are loaded before they are used"),
+        let in_page = |page| {
+            Entries::of(chunk, page)
+                .expect("pages are loaded before they are used")
+                .any(lower)
         };
-        lower(&chunk.floor.entry()) || chunk.pages.values().any(in_page)
+        lower(&chunk.floor.entry()) || chunk.pages.keys().any(in_page)
     }
 
     /// Whether the blocks of each replica are those of its layers, and there are no others.

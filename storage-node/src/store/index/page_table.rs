@@ -1,6 +1,7 @@
 //! The pages of a chunk: sixteen bytes each, found by a bit mask.
 
 use crate::store::index::chunk::Page;
+use crate::store::index::resident::allocated;
 use crate::store::limits::PAGES_PER_CHUNK;
 
 /// Pages by number, ascending. Those that are missing are uniform at the chunk's floor.
@@ -94,7 +95,7 @@ impl PageTable {
 
     /// Bytes of memory that it takes beside itself.
     pub(crate) fn memory(&self) -> usize {
-        self.pages.capacity() * size_of::<Page>()
+        allocated(self.pages.capacity() * size_of::<Page>())
     }
 
     /// Gives back memory that is much more than it needs.
@@ -106,7 +107,7 @@ impl PageTable {
 }
 
 /// The numbers of the bits that are set, ascending.
-fn ones(mut mask: u64) -> impl Iterator<Item = u8> {
+pub(super) fn ones(mut mask: u64) -> impl Iterator<Item = u8> {
     std::iter::from_fn(move || {
         let next = (mask != 0).then(|| mask.trailing_zeros() as u8);
         mask &= mask.wrapping_sub(1);

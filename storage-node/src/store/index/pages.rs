@@ -6,6 +6,7 @@ use cairn_proto::ids::Version;
 
 use crate::store::format::entry::{Entry, Uniform};
 use crate::store::index::chunk::{Page, PageKey};
+use crate::store::index::resident::uniform;
 use crate::store::index::shown::Entries;
 use crate::store::index::{Effects, Index};
 use crate::store::limits::PAGE_ENTRIES;
@@ -18,11 +19,11 @@ impl Index {
     pub(super) fn copy_page(&mut self, from: Option<PageKey>, to: PageKey, effects: &mut Effects) {
         let entries = match self.entries_of(from).expect("the page is in memory") {
             Entries::Uniform(hole) => return self.edit_page(to, &[(0..PAGE_ENTRIES as usize, hole)], effects),
-            Entries::Listed(entries) => *entries,
+            listed => listed.plain(),
         };
         self.change(to.chunk, effects, |chunk, pages| {
             pages.take_out(chunk, to.page);
-            pages.materialise(chunk, to.page).expect("the page is new").entries = entries;
+            *pages.materialise(chunk, to.page).expect("the page is new") = entries;
             chunk.newest = entries
                 .iter()
                 .fold(chunk.newest, |newest, entry| newest.max(entry.version()));
@@ -42,10 +43,8 @@ impl Index {
             let mut hole = Uniform::of(first);
             if first_slots.len() < PAGE_ENTRIES as usize {
                 let page = pages.materialise(chunk, key.page).expect("the page is not lost");
-                edits
-                    .iter()
-                    .for_each(|(slots, entry)| page.entries[slots.clone()].fill(*entry));
-                hole = hole.and_then(|_| page.uniform());
+                edits.iter().for_each(|(slots, entry)| page[slots.clone()].fill(*entry));
+                hole = hole.and_then(|_| uniform(page));
             }
             if let Some(hole) = hole {
                 pages.take_out(chunk, key.page);

@@ -124,6 +124,9 @@ impl Index {
                 true => start,
                 false => from,
             };
+            if self.leaves.contains_key(&from) {
+                self.preserve_leaf(from);
+            }
             self.leaves.insert(from, empty);
             self.loaded.insert(from);
             self.dirty_leaves.insert(from);

@@ -142,7 +142,7 @@ impl Index {
         };
         let exchanged = put.slots.clone().zip(entries).map(|(slot, &new)| Replaced {
             slots: slot..slot + 1,
-            old: std::mem::replace(&mut page.entries[slot], new),
+            old: std::mem::replace(&mut page[slot], new),
             new,
         });
         let replaced: Few<Replaced> = exchanged.filter(|one| one.old != one.new).collect();
@@ -201,6 +201,15 @@ impl Index {
         self.count_hidden(put.at, hidden);
     }
 
+    /// The entries of a page whose inherited blocks may change. It is merged first: else what its changes hide would
+    /// differ from the parent's page, and be counted wrong (rule B5).
+    fn merged_entries(&mut self, page: PageKey, effects: &mut Effects) -> Option<Entries<'_>> {
+        if self.entries_of(Some(page))?.has_changes() {
+            self.merge(page.chunk, 1 << page.page, effects);
+        }
+        self.entries_of(Some(page))
+    }
+
     /// Replaces the blocks that a descendant's page has inherited (rule V1).
     fn hand_down(
         &mut self,
@@ -209,7 +218,7 @@ impl Index {
         replaced: &[Replaced],
         effects: &mut Effects,
     ) {
-        let Some(held) = self.entries_of(Some(page)) else {
+        let Some(held) = self.merged_entries(page, effects) else {
             return self.lose_pages([page], effects);
         };
         let born_above = put.table.born_above(put.view());
@@ -238,7 +247,7 @@ impl Index {
                 .map(|(_, page)| page)
                 .chain(stack.own(at.layer))
             {
-                let Some(held) = self.entries_of(Some(page)) else {
+                let Some(held) = self.merged_entries(page, effects) else {
                     self.lose_pages([page], effects);
                     continue;
                 };
@@ -296,7 +305,7 @@ impl Index {
                     .filter(|(_, new)| *new == edits[0].1)
                     .map(|(slots, _)| slots.len());
                 let stays_page = (1..PAGE_ENTRIES as usize).contains(&same.sum());
-                cost.pages += u32::from(stays_page);
+                cost.pages += u32::from(stays_page || held.has_changes());
                 cost.new_pages += u32::from(stays_page && (held.is_uniform() || !is_own));
                 layers.push(page.filter(|_| view != at.layer).map_or(view, |page| page.chunk.layer));
             }

@@ -384,6 +384,7 @@ impl Index {
             | Record::Reclaim { .. }
             | Record::Reclaimed { .. }
             | Record::Move { .. }
+            | Record::Merge { .. }
             | Record::Marker { .. }
             | Record::Scrub(_) => return,
         };

@@ -122,6 +122,8 @@ impl Index {
                 let [Some(own), Some(parent)] = pages.map(|page| self.entries_of(Some(page))) else {
                     continue;
                 };
+                // What buffered changes hide is counted when they are merged (rule B5).
+                let own = own.without_changes();
                 let born_above = table.born_above(table.parent(view).expect("it has the parent's page"));
                 let hidden = parent
                     .data()

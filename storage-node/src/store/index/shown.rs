@@ -9,8 +9,11 @@ use smallvec::{SmallVec, smallvec};
 
 use crate::store::api::StoreError;
 use crate::store::format::entry::Entry;
+use crate::store::format::page::Plain;
 use crate::store::format::record::Target;
+use crate::store::index::buffer::Change;
 use crate::store::index::chunk::{Chunk, ChunkKey, Page, PageKey, page_of, slot_of};
+use crate::store::index::resident::Resident;
 use crate::store::index::stack::Needs;
 use crate::store::index::{Index, Unknown, pages_of};
 use crate::store::limits::PAGE_ENTRIES;
@@ -20,7 +23,8 @@ use crate::store::limits::PAGE_ENTRIES;
 pub(crate) enum Entries<'a> {
     /// All are this hole.
     Uniform(Entry),
-    Listed(&'a [Entry; PAGE_ENTRIES as usize]),
+    /// A page, and the buffered changes that replace some of its entries.
+    Listed(&'a Resident, &'a [Change]),
 }
 
 /// The blocks of a range as a view shows them.
@@ -43,11 +47,11 @@ impl<'a> Entries<'a> {
     const ABSENT: Entries<'static> = Entries::Uniform(Entry::ABSENT);
 
     /// A page of a chunk; `None` if it is not in memory.
-    fn of(chunk: &'a Chunk, page: u8) -> Option<Entries<'a>> {
+    pub(crate) fn of(chunk: &'a Chunk, page: u8) -> Option<Entries<'a>> {
         match chunk.pages.get(&page) {
             None => Some(Entries::Uniform(chunk.floor.entry())),
             Some(Page::Uniform(uniform)) => Some(Entries::Uniform(uniform.entry())),
-            Some(Page::Resident(resident)) => Some(Entries::Listed(&resident.entries)),
+            Some(Page::Resident(resident)) => Some(Entries::Listed(resident, chunk.buffer.of_page(page))),
             Some(Page::OnDisk(_) | Page::Broken) => None,
         }
     }
@@ -55,8 +59,42 @@ impl<'a> Entries<'a> {
     pub(crate) fn get(self, slot: usize) -> Entry {
         match self {
             Entries::Uniform(entry) => entry,
-            Entries::Listed(entries) => entries[slot],
+            Entries::Listed(page, changes) => match changes.binary_search_by_key(&slot, Change::slot) {
+                Ok(found) => changes[found].entry,
+                Err(_) => page.get(slot),
+            },
         }
+    }
+
+    /// All of them. That is quicker than one by one.
+    pub(crate) fn plain(self) -> Plain {
+        match self {
+            Entries::Uniform(entry) => [entry; PAGE_ENTRIES as usize],
+            Entries::Listed(page, changes) => {
+                let mut entries = page.entries();
+                changes.iter().for_each(|change| entries[change.slot()] = change.entry);
+                entries
+            }
+        }
+    }
+
+    pub(super) fn any(self, test: impl Fn(&Entry) -> bool) -> bool {
+        match self {
+            Entries::Uniform(entry) => test(&entry),
+            listed => listed.plain().iter().any(test),
+        }
+    }
+
+    /// The page as it was before its buffered changes.
+    pub(super) fn without_changes(self) -> Entries<'a> {
+        match self {
+            Entries::Listed(page, _) => Entries::Listed(page, &[]),
+            uniform => uniform,
+        }
+    }
+
+    pub(super) fn has_changes(self) -> bool {
+        matches!(self, Entries::Listed(_, [_, ..]))
     }
 
     pub(crate) fn is_uniform(self) -> bool {
@@ -65,13 +103,10 @@ impl<'a> Entries<'a> {
 
     /// The entries with data, and their slots.
     pub(crate) fn data(self) -> impl Iterator<Item = (usize, Entry)> {
-        let entries: &[Entry] = match self {
-            Entries::Uniform(_) => &[],
-            Entries::Listed(entries) => entries,
-        };
+        let entries = (!self.is_uniform()).then(|| self.plain());
         entries
-            .iter()
-            .copied()
+            .into_iter()
+            .flatten()
             .enumerate()
             .filter(|(_, entry)| entry.data_place().is_some())
     }
@@ -172,7 +207,7 @@ impl Index {
         if let Some(page) = self.head_page_at_hand(&held.table, at) {
             return Ok(Shown {
                 range,
-                pages: smallvec![Entries::Listed(&page.entries)],
+                pages: smallvec![page],
                 born_above: held.table.born_above(at.layer),
             });
         }

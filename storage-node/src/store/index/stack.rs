@@ -12,8 +12,9 @@ use cairn_proto::views::ViewTable;
 use smallvec::{SmallVec, smallvec};
 
 use crate::store::format::record::Target;
-use crate::store::index::chunk::{Chunk, ChunkKey, Page, PageKey, Resident};
+use crate::store::index::chunk::{Chunk, ChunkKey, Page, PageKey};
 use crate::store::index::leaf::{Leaf, LeafState};
+use crate::store::index::shown::Entries;
 use crate::store::index::{Index, Unknown, unknown_page};
 use crate::store::limits::PAGES_PER_CHUNK;
 
@@ -171,13 +172,14 @@ impl Index {
     }
 
     /// The head's own page, if it has all these blocks and is in memory. It stays there for a while, with its leaf.
-    pub(crate) fn head_page_at_hand(&self, table: &ViewTable, at: &Target) -> Option<&Resident> {
+    pub(crate) fn head_page_at_hand(&self, table: &ViewTable, at: &Target) -> Option<Entries<'_>> {
         let key = at.only_page()?;
-        let Page::Resident(resident) = self.head_chunk(table, key)?.pages.get(&key.page)? else {
+        let entries = Entries::of(self.head_chunk(table, key)?, key.page)?;
+        let Entries::Listed(resident, _) = entries else {
             return None;
         };
         resident.used.set(true);
-        Some(resident)
+        Some(entries)
     }
 
     /// As much of a stack as a change of the view that `at` names looks at.

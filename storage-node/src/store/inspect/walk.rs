@@ -12,8 +12,10 @@ use super::{BlockReader, InspectOptions, InspectProgress};
 use crate::store::engine::Engine;
 use crate::store::format::entry::Entry;
 use crate::store::index::Effects;
-use crate::store::index::chunk::{ChunkKey, Home, Page, PageKey, Resident};
+use crate::store::index::buffer::{Buffer, Merged};
+use crate::store::index::chunk::{ChunkKey, Home, Page, PageKey};
 use crate::store::index::leaf::LeafState;
+use crate::store::index::resident::Resident;
 use crate::store::limits::PAGE_ENTRIES;
 use crate::store::space::bitmap::Bitmap;
 
@@ -33,6 +35,8 @@ pub(super) struct Walk<'a> {
     seen: Bitmap,
     /// The chunk that is being walked, and the data that its lower layers have: place, block, version and checksum.
     shared: (ChunkKey, BTreeSet<(u64, u32, Version, u32)>),
+    /// The chunk that is being walked, and the blocks that its pages share.
+    homes: (ChunkKey, Vec<Home>),
     data: DataCheck,
     pages_read: u64,
     pages_in_all: u64,
@@ -42,8 +46,9 @@ pub(super) struct Walk<'a> {
 
 /// What is known of a page before it is read.
 enum Found {
-    Entries(Box<[Entry; PAGE_ENTRIES as usize]>, Option<Home>),
-    OnDisk(Home),
+    Entries(Box<Merged>, Option<Home>),
+    /// With its buffered changes.
+    OnDisk(Home, Buffer),
     Lost,
 }
 
@@ -66,7 +71,7 @@ impl<'a> Walk<'a> {
         damage: &'a mut DamageList,
         progress: &'a mut dyn FnMut(InspectProgress),
     ) -> Walk<'a> {
-        let pages_in_all = engine.cx.space.index_blocks();
+        let pages_in_all = engine.cx.index.parts().pages as u64;
         Walk {
             seen: Bitmap::new(engine.cx.identity.blocks),
             data: DataCheck::new(options.verify, engine.cx.space.data_blocks()),
@@ -76,6 +81,7 @@ impl<'a> Walk<'a> {
             damage,
             progress,
             shared: (ChunkKey::MIN, BTreeSet::new()),
+            homes: (ChunkKey::MIN, Vec::new()),
             pages_read: 0,
             pages_in_all,
             lost_pages: 0,
@@ -187,8 +193,10 @@ impl<'a> Walk<'a> {
             for (number, page) in chunk.pages.iter() {
                 let found = match page {
                     Page::Uniform(_) => continue,
-                    Page::Resident(resident) => Found::Entries(Box::new(resident.entries), resident.home),
-                    Page::OnDisk(home) => Found::OnDisk(*home),
+                    Page::Resident(resident) => {
+                        Found::Entries(Box::new(chunk.buffer.merged(number, resident)), resident.home)
+                    }
+                    Page::OnDisk(home) => Found::OnDisk(*home, chunk.buffer.only(number)),
                     Page::Broken => Found::Lost,
                 };
                 pages.push((*key, Some((number, found))));
@@ -216,7 +224,7 @@ impl<'a> Walk<'a> {
             let wanted: Vec<(DeviceBlock, u32)> = together
                 .iter()
                 .filter_map(|(_, page)| match page {
-                    Some((_, Found::OnDisk(home))) => Some((DeviceBlock(home.place), 1)),
+                    Some((_, Found::OnDisk(home, _))) => Some((DeviceBlock(home.place), 1)),
                     _ => None,
                 })
                 .collect();
@@ -231,7 +239,11 @@ impl<'a> Walk<'a> {
                 let content = match found {
                     Found::Lost => Err("the device knows that it has lost this part of its index".to_string()),
                     Found::Entries(entries, home) => Ok((entries, home)),
-                    Found::OnDisk(home) => self.decode(home, blocks.next().expect("one per page that is read")),
+                    Found::OnDisk(home, changes) => self.decode(
+                        (home, number),
+                        &changes,
+                        blocks.next().expect("one per page that is read"),
+                    ),
                 };
                 layer.index_pages += 1;
                 self.pages_read += 1;
@@ -247,12 +259,13 @@ impl<'a> Walk<'a> {
 
     fn decode(
         &self,
-        home: Home,
+        (home, page): (Home, u8),
+        changes: &Buffer,
         block: Result<bytes::Bytes, DiskError>,
-    ) -> Result<(Box<[Entry; PAGE_ENTRIES as usize]>, Option<Home>), String> {
+    ) -> Result<(Box<Merged>, Option<Home>), String> {
         let end = self.engine.cx.identity.blocks - 1;
-        match block.map(|block| Resident::decode(&block, home, end)) {
-            Ok(Some(resident)) => Ok((Box::new(resident.entries), Some(home))),
+        match block.map(|block| Resident::decode(&block, home, page, end)) {
+            Ok(Some(resident)) => Ok((Box::new(changes.merged(page, &resident)), Some(home))),
             Ok(None) => Err(format!("index page at device block {}: its CRC is wrong", home.place)),
             Err(error) => Err(format!("index page at device block {}: {error}", home.place)),
         }
@@ -275,15 +288,24 @@ impl<'a> Walk<'a> {
     fn page(
         &mut self,
         key: PageKey,
-        entries: &[Entry; PAGE_ENTRIES as usize],
+        page: &Merged,
         home: Option<Home>,
         layer: &mut LayerSummary,
         extents: &mut Extents,
     ) {
-        if let Some(home) = home {
+        if self.homes.0 != key.chunk {
+            self.homes = (key.chunk, Vec::new());
+        }
+        if let Some(home) = home.filter(|home| !self.homes.1.contains(home)) {
+            self.homes.1.push(home);
             self.own(key, home.place);
         }
-        for (slot, entry) in (0..).zip(entries) {
+        // Nobody reads what buffered changes have replaced, but it takes space until they are merged.
+        for place in &page.replaced {
+            layer.data_blocks += 1;
+            self.block(blocks_at(key, 0, None), *place);
+        }
+        for (slot, entry) in (0..).zip(&page.entries) {
             if (entry.data_place().is_none() && !entry.is_damaged()) || self.is_inherited(key, slot, entry) {
                 continue;
             }

@@ -422,8 +422,9 @@ impl Listing<'_> {
             }
             match state {
                 Some(Page::Resident(resident)) => {
+                    let entries = chunk.buffer.merged(page, resident).entries;
                     for block in block..end {
-                        let mut state = resident.entries[(block % PAGE_ENTRIES) as usize].state();
+                        let mut state = entries[(block % PAGE_ENTRIES) as usize].state();
                         if has_damage && index.is_damaged(in_view, block) {
                             state.content = Content::Damaged;
                         }

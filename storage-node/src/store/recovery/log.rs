@@ -12,7 +12,7 @@ use super::reads::BlockRead;
 use super::{Outcome, Phase, Recovery};
 use crate::store::commit::LogPosition;
 use crate::store::format::record::{BatchHeader, HeaderError, LogAhead, Record};
-use crate::store::index::chunk::{ChunkKey, Home, PageKey, Resident};
+use crate::store::index::chunk::{ChunkKey, Home, PageKey};
 use crate::store::index::{Effects, Unknown};
 use crate::store::limits::{RECOVERY_READ_BLOCKS_MAX, REPLAY_BATCHES_MAX};
 use crate::store::status::OpenError;
@@ -34,8 +34,6 @@ pub(super) struct LogRead {
     last: Option<ReadRecord>,
     /// Blocks read ahead.
     cache: BTreeMap<u64, Bytes>,
-    /// The block after those that were last read ahead.
-    read_to: Option<u64>,
 }
 
 #[derive(Clone, Debug)]
@@ -73,8 +71,9 @@ pub(super) enum After {
     Finish,
 }
 
-/// Blocks read when the log goes on far from where it was read last: its batches may be long.
-const READ_AHEAD_AFTER_JUMP: u32 = 4;
+/// The log is read ahead only behind a batch of at most so many blocks: data stands between the records, and would
+/// be read with them.
+const SHORT_BATCH_BLOCKS: u64 = 4;
 
 type Step = Result<Option<Outcome>, OpenError>;
 
@@ -87,18 +86,15 @@ impl Recovery {
         if log.cache.contains_key(&next) {
             return self.read(Vec::new());
         }
-        let near = log
-            .read_to
-            .is_some_and(|end| (end..end + u64::from(RECOVERY_READ_BLOCKS_MAX)).contains(&next));
-        let ahead = if near {
-            RECOVERY_READ_BLOCKS_MAX
-        } else {
-            READ_AHEAD_AFTER_JUMP
+        let last = log.last.as_ref().map(|last| &last.header.places);
+        let ahead = match last {
+            Some(pages) if (pages[0]..=pages[0] + SHORT_BATCH_BLOCKS).contains(&next) => RECOVERY_READ_BLOCKS_MAX,
+            _ => last.map_or(1, |pages| pages.len() as u32),
         };
         let end = next.saturating_add(ahead.into()).min(self.end());
         let log = &mut self.loaded.log;
         log.cache.clear();
-        log.read_to = Some(end);
+
         self.read((next..end).collect());
     }
 
@@ -174,7 +170,7 @@ impl Recovery {
         };
         let log = &mut self.loaded.log;
         log.confirmed.extend(log.last.replace(record));
-        if log.confirmed.len() >= REPLAY_BATCHES_MAX || !log.cache.contains_key(&self.loaded.place.ahead.next) {
+        if log.confirmed.len() >= REPLAY_BATCHES_MAX {
             return self.apply_confirmed(After::Next);
         }
         self.read_record();
@@ -245,13 +241,12 @@ impl Recovery {
                 }
                 Wanted::Page(key, home) => {
                     let error = result.as_ref().err().copied();
-                    let page = result.ok().and_then(|block| Resident::decode(&block, home, end));
-                    let page = page.filter(|page| page.agrees_with(self.loaded.map.marked()));
-                    if page.is_none() {
+                    let (block, map) = (result.unwrap_or_default(), self.loaded.map.marked());
+                    let index = &mut self.loaded.index;
+                    if index.loaded_pages((key.chunk, home), &block, end, |place| map.get(place), &mut effects) {
                         self.loaded.index_lost = true;
                         self.loaded.lost_parts.note(home.place, error);
                     }
-                    self.loaded.index.loaded_page(key, home, page, &mut effects);
                 }
             }
         }
@@ -268,6 +263,7 @@ impl Recovery {
             }
             let record = records.pop_front().expect("it has a front");
             self.loaded.apply(&record.header, &record.records)?;
+            self.loaded.index.pack_opened(self.limits.open_pages_max());
             self.progress.batches += 1;
         }
         match after {

@@ -6,9 +6,10 @@ use std::ops::Bound;
 
 use super::reads::BlockRead;
 use super::{Loaded, Outcome, Phase, Recovery};
-use crate::store::format::entry::Entry;
-use crate::store::index::chunk::{Chunk, ChunkKey, Home, Page, Resident};
+use crate::store::index::buffer::{Buffer, Merged};
+use crate::store::index::chunk::{Chunk, ChunkKey, Home, Page};
 use crate::store::index::leaf::{LeafState, decode_leaf};
+use crate::store::index::resident::Resident;
 use crate::store::limits::{SWEEP_BLOCKS_MAX, SWEEP_LEAVES, SWEEP_PAGES};
 use crate::store::space::bitmap::Bitmap;
 
@@ -24,9 +25,9 @@ pub(super) struct Sweep {
     /// Leaves being read.
     leaves: Vec<(ChunkKey, Home)>,
     /// Pages yet to be read, of leaves that were looked at; and whether each may share blocks.
-    pages: VecDeque<(Home, bool)>,
+    pages: VecDeque<(Home, bool, u8, Buffer)>,
     /// Pages being read.
-    reading: Vec<(Home, bool)>,
+    reading: Vec<(Home, bool, u8, Buffer)>,
     /// Places that something was found to need.
     needed: Bitmap,
     /// Index pages on the device.
@@ -68,8 +69,8 @@ impl Sweep {
         Ok(())
     }
 
-    fn entries(&mut self, map: &Bitmap, page: &Resident, may_share: bool) -> Result<(), Unsure> {
-        let mut places = page.entries.iter().filter_map(Entry::data_place);
+    fn entries(&mut self, map: &Bitmap, page: &Merged, may_share: bool) -> Result<(), Unsure> {
+        let mut places = page.places();
         places.try_for_each(|place| {
             if may_share && self.needed.get(place) {
                 Ok(())
@@ -81,23 +82,27 @@ impl Sweep {
 
     fn chunk(&mut self, loaded: &Loaded, key: &ChunkKey, chunk: &Chunk) -> Result<(), Unsure> {
         let (map, may_share) = (loaded.map.marked(), loaded.index.may_share(key.group));
-        for page in chunk.pages.values() {
+        let mut homes = BTreeSet::new();
+        for (number, page) in chunk.pages.iter() {
             let (home, resident) = match page {
                 Page::Uniform(_) => continue,
                 Page::Broken => return Err(Unsure),
                 Page::OnDisk(home) => (Some(*home), None),
                 Page::Resident(page) => (page.home, Some(page)),
             };
-            self.index_pages += u64::from(home.is_some());
+            let block = home.filter(|home| homes.insert(home.place));
+            self.index_pages += u64::from(block.is_some());
             if self.pass == Pass::Leaves {
                 continue;
             }
-            if let Some(home) = home {
+            if let Some(home) = block {
                 self.need(map, home.place)?;
             }
             match (resident, home) {
-                (Some(page), _) => self.entries(map, page, may_share)?,
-                (None, home) => self.pages.extend(home.map(|home| (home, may_share))),
+                (Some(page), _) => self.entries(map, &chunk.buffer.merged(number, page), may_share)?,
+                (None, home) => self
+                    .pages
+                    .extend(home.map(|home| (home, may_share, number, chunk.buffer.only(number)))),
             }
         }
         Ok(())
@@ -114,10 +119,10 @@ impl Sweep {
                 .iter()
                 .try_for_each(|(key, chunk)| self.chunk(loaded, key, chunk))?;
         }
-        for (home, may_share) in std::mem::take(&mut self.reading) {
+        for (home, may_share, number, changes) in std::mem::take(&mut self.reading) {
             let block = results.next().and_then(Result::ok).ok_or(Unsure)?;
-            let page = Resident::decode(&block, home, self.end).ok_or(Unsure)?;
-            self.entries(loaded.map.marked(), &page, may_share)?;
+            let page = Resident::decode(&block, home, number, self.end).ok_or(Unsure)?;
+            self.entries(loaded.map.marked(), &changes.merged(number, &page), may_share)?;
         }
         Ok(())
     }
@@ -127,9 +132,9 @@ impl Sweep {
         loop {
             if !self.pages.is_empty() {
                 let count = self.pages.len().min(SWEEP_PAGES);
-                self.pages.make_contiguous()[..count].sort_by_key(|(home, _)| home.place);
+                self.pages.make_contiguous()[..count].sort_by_key(|(home, ..)| home.place);
                 self.reading = self.pages.drain(..count).collect();
-                return Ok(Some(self.reading.iter().map(|(home, _)| home.place).collect()));
+                return Ok(Some(self.reading.iter().map(|(home, ..)| home.place).collect()));
             }
             let Some(from) = self.next else {
                 if self.pass == Pass::All {

@@ -130,3 +130,12 @@ fn each_broken_rule_of_views_is_caught() {
         assert!(caught, "{planted} is not caught");
     }
 }
+
+#[test]
+fn each_broken_rule_of_buffered_changes_is_caught() {
+    use super::buffered::{a_late_write_changes_nothing, a_merge_keeps_what_a_snapshot_shows};
+    assert!(catch_unwind(|| a_late_write_changes_nothing(Planted::LateWriteBuffered)).is_err());
+    assert!(catch_unwind(|| a_merge_keeps_what_a_snapshot_shows(Planted::MergeFreesInherited)).is_err());
+    let is_caught = |seed| catch_unwind(|| super::view_walks::walk(seed, Planted::MergeFreesInherited)).is_err();
+    assert!((0..12).any(is_caught));
+}

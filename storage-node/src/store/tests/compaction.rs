@@ -253,7 +253,7 @@ pub(super) fn move_run(limits: &StoreLimits, seed: u64, operations: u32, scatter
         if found != acknowledged && found != with_write {
             return Err(words(difference(&acknowledged, &found)));
         }
-        if after.store.space().data != found.data_blocks() {
+        if !after.counts_data(found.data_blocks()) {
             return Err(words(format!("{} blocks hold data", after.store.space().data)));
         }
         after.store.check_invariants();

@@ -13,7 +13,7 @@ use crate::store::{Inner, StoreLimits, StoreState};
 fn claimed_twice() -> Rig {
     let limits = StoreLimits {
         index_memory_max: 1 << 20,
-        ..StoreLimits::tiny()
+        ..page_by_page()
     };
     let mut rig = Rig::new(1000, limits, 1);
     rig.create();
@@ -30,7 +30,8 @@ fn claimed_twice() -> Rig {
     let Some(Page::Resident(page)) = chunk.pages.get_mut(&0) else {
         panic!("its page is in memory")
     };
-    page.entries[1] = page.entries[1].moved_to(page.entries[0].place());
+    let entries = page.entries_mut().expect("it was just changed");
+    entries[1] = entries[1].moved_to(entries[0].place());
     let checkpoints = rig.store.counters().checkpoints + 2;
     for seq in 2.. {
         rig.write(0, 100, 1, seq);

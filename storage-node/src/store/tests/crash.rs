@@ -93,12 +93,7 @@ fn check_recovered(device: &MemoryDevice, limits: &StoreLimits, seed: u64, histo
     history.check(&found)?;
     rig.store.check_invariants();
     let data = rig.store.space().data;
-    if data != found.data_blocks()
-        || rig
-            .store
-            .replica_of(GROUP)
-            .is_some_and(|replica| replica.blocks_used != data)
-    {
+    if !rig.counts_data(found.data_blocks()) {
         return Err(format!("{data} blocks hold data, {} are listed", found.data_blocks()));
     }
     Ok(rig)

@@ -352,8 +352,8 @@ fn nothing_is_served_before_it_is_open() {
 #[test]
 fn an_index_page_that_can_not_be_read_fails_who_needs_it_and_may_come_back() {
     let limits = StoreLimits {
-        index_memory_max: 5 << 10,
-        ..StoreLimits::tiny()
+        index_memory_max: 1 << 10,
+        ..page_by_page()
     };
     let mut rig = Rig::new(1024, limits, 1);
     rig.create();
@@ -380,18 +380,15 @@ fn an_index_page_that_can_not_be_read_fails_who_needs_it_and_may_come_back() {
 /// A device whose log, when it is replayed, needs the first two index pages that a checkpoint has written; with their
 /// places.
 fn replay_needs_two_pages() -> (Rig, [DeviceBlock; 2]) {
-    let mut rig = Rig::new(1024, StoreLimits::tiny(), 1);
+    let mut rig = Rig::new(1024, page_by_page(), 1);
     rig.create();
     for page in 0..8 {
         rig.write(0, page * 256, 1, u64::from(page) + 1);
     }
     let place_of = |rig: &Rig, seq| {
-        let is_page = |block: &[u8; BLOCK_BYTES]| {
-            block[..8] == version(seq).to_bits().to_le_bytes() && block[16..].iter().all(|byte| *byte == 0)
-        };
         let mut places = (4..1023).map(DeviceBlock);
         places
-            .find(|at| is_page(rig.device.peek(*at)))
+            .find(|at| has_page_with(rig.device.peek(*at), seq))
             .expect("it was written by a checkpoint")
     };
     let pages = [1, 2].map(|seq| place_of(&rig, seq));
@@ -503,19 +500,17 @@ fn two_index_pages_that_can_not_be_read_for_good_are_given_up_after_as_many_trie
 #[test]
 fn blocks_whose_index_page_is_rotten_are_neither_read_nor_written_and_the_others_are() {
     let limits = StoreLimits {
-        index_memory_max: 5 << 10,
-        ..StoreLimits::tiny()
+        index_memory_max: 1 << 10,
+        ..page_by_page()
     };
     let mut rig = Rig::new(1024, limits, 1);
     rig.create();
     for page in 0..8 {
         rig.write(0, page * 256, 1, u64::from(page) + 1);
     }
-    // An index page is recognised by its first entry: the version that was written.
-    let page = (4..1023).map(DeviceBlock).find(|at| {
-        let block = rig.device.peek(*at);
-        block[..8] == version(1).to_bits().to_le_bytes() && block[16..].iter().all(|byte| *byte == 0)
-    });
+    let page = (4..1023)
+        .map(DeviceBlock)
+        .find(|at| has_page_with(rig.device.peek(*at), 1));
     rig.device.rot(page.expect("it was written by a checkpoint"), 3);
     for round in 0..2 {
         let damaged = |reply| matches!(reply, StoreReply::Failed(StoreError::IndexDamaged));

@@ -247,8 +247,8 @@ fn trimming_a_fresh_tebibyte_takes_no_space_and_little_memory() {
 #[test]
 fn index_pages_leave_memory_and_come_back() {
     let limits = StoreLimits {
-        index_memory_max: 20 << 10,
-        ..StoreLimits::tiny()
+        index_memory_max: 4 << 10,
+        ..page_by_page()
     };
     let mut rig = Rig::new(4096, limits, 1);
     rig.create();

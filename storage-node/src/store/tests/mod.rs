@@ -1,6 +1,7 @@
 //! The store as a whole, on a device in memory.
 
 mod basic;
+mod buffered;
 #[cfg(feature = "canary")]
 mod canary;
 mod compact_read;

@@ -250,13 +250,8 @@ impl Story {
             panic!("{words}");
         }
         self.rig.store.check_invariants();
-        let replica = self.rig.store.replica_of(GROUP);
-        assert_eq!(
-            replica.map_or(0, |replica| replica.blocks_used),
-            self.model.data_blocks(),
-            "blocks of the replica"
-        );
-        assert_eq!(self.rig.store.space().data, self.model.data_blocks(), "blocks of data");
+        let (listed, space) = (self.model.data_blocks(), self.rig.store.space());
+        assert!(self.rig.counts_data(listed), "{listed} blocks of data, {space:?}");
         if self.model.replica.is_some() {
             self.compare_lists();
         }

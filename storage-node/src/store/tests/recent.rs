@@ -97,7 +97,8 @@ fn keep_stable(rig: &mut Rig, seq: u64) {
 fn scattered(pages: u32, recent_changes_max: usize) -> Rig {
     let limits = StoreLimits {
         recent_changes_max,
-        index_memory_max: 1 << 20,
+        index_memory_max: 64 << 10,
+        block_pages_max: 1,
         ..StoreLimits::default()
     };
     let mut rig = Rig::new(32768, limits, 1);
@@ -352,7 +353,7 @@ fn a_walk_reads_several_pages_at_a_time_and_none_that_it_does_not_need() {
 
 #[test]
 fn a_walk_leaves_the_pages_of_guests_in_memory() {
-    let mut rig = beyond_the_list(256 << 10);
+    let mut rig = beyond_the_list(48 << 10);
     let guest = |rig: &mut Rig| {
         let before = rig.store.counters().index_loads;
         (0..40).for_each(|page| drop(rig.read(0, page * 256, 1)));

@@ -17,7 +17,7 @@ fn limits() -> StoreLimits {
         overwrite_reserve_blocks: 32,
         // All of the index stays in memory, so that it can be looked at.
         index_memory_max: 1 << 20,
-        ..StoreLimits::tiny()
+        ..page_by_page()
     }
 }
 

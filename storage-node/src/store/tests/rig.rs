@@ -6,6 +6,7 @@ use cairn_proto::disk::DeviceBlock;
 use cairn_proto::ids::{Epoch, Generation, Layer, Seq, Version};
 use cairn_proto::views::{StampedTable, ViewTable};
 
+use crate::store::StoreLimits;
 use crate::store::api::{BlockState, StoreReply, StoreRequest, WriteContent};
 use crate::store::space::map::{MapHome, MapPage};
 
@@ -36,6 +37,21 @@ impl Rig {
     pub(crate) fn read(&mut self, chunk: u32, start: u32, blocks: u32) -> StoreReply {
         self.call(read_request(chunk, start, blocks))
     }
+}
+
+/// Tiny limits with which each page has a block of its own, and each write needs its page.
+pub(crate) fn page_by_page() -> StoreLimits {
+    StoreLimits {
+        block_pages_max: 1,
+        chunk_changes_max: 0,
+        ..StoreLimits::tiny()
+    }
+}
+
+/// Whether a block holds packed index pages, of which one has a block with this write number.
+pub(crate) fn has_page_with(block: &[u8], seq: u64) -> bool {
+    let version = version(seq).to_bits().to_le_bytes();
+    block[8..12] == *b"PAGE" && block.windows(8).any(|bytes| bytes == version)
 }
 
 pub(crate) fn version(seq: u64) -> Version {

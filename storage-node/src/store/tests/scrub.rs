@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use cairn_proto::block::{Apply, BlockState, Content, Cursor};
-use cairn_proto::checksum::range_checksums;
+
 use cairn_proto::disk::{DeviceBlock, DiskError, DiskOp};
 use cairn_proto::ids::{ChunkIndex, Epoch, Generation, Layer, Seq, Version};
 
@@ -513,7 +513,8 @@ fn the_free_space_map_is_looked_at_a_few_pages_at_a_time() {
 fn many_pages(checkpoint_dirty_pages: usize) -> Rig {
     let limits = StoreLimits {
         checkpoint_dirty_pages,
-        ..StoreLimits::tiny()
+        index_memory_max: 6 << 10,
+        ..page_by_page()
     };
     let mut rig = Rig::new(2048, limits, 1);
     rig.create();
@@ -550,18 +551,11 @@ fn rotten_index_pages_are_written_anew_beside_a_checkpoint_too() {
 
 fn rotten_index_pages(checkpoint_dirty_pages: usize) {
     let mut rig = many_pages(checkpoint_dirty_pages);
-    // An index page is known by its first entry: the version and checksum of the page's first block.
-    let mut homes = Vec::new();
-    for page in 0..40u32 {
-        let range = range(page / 20, page % 20 * 256, 1);
-        let version = version(1 + u64::from(page));
-        let checksum = range_checksums(GROUP.volume, range, &contents(range, version))[0];
-        let entry = [&version.to_bits().to_le_bytes()[..], &checksum.0.to_le_bytes()[..]].concat();
-        let blocks = (4..rig.device.geometry().blocks).map(DeviceBlock);
-        let found = blocks.into_iter().filter(|at| rig.device.peek(*at).starts_with(&entry));
-        homes.push(found.collect::<Vec<_>>());
+    for at in (4..rig.device.geometry().blocks).map(DeviceBlock) {
+        if (1..=40).any(|seq| has_page_with(rig.device.peek(at), seq)) {
+            rig.device.rot(at, 12_345);
+        }
     }
-    homes.iter().flatten().for_each(|at| rig.device.rot(*at, 12_345));
     let found = pass(&mut rig);
     assert!(found.damaged.is_empty());
     let (mended, lost): (Vec<DamagedMetadata>, Vec<_>) = found.metadata.iter().partition(|m| m.is_mended);

@@ -538,13 +538,6 @@ fn chunk_key(chunk: u32) -> crate::store::index::chunk::ChunkKey {
 /// Where the last checkpoint has the first page of chunk 0: its place in the list of metadata that is to be given back.
 fn home_of(rig: &Rig) -> u64 {
     let engine = rig.store.engine().expect("it is open");
-    let page = |place: &&u64| {
-        let block = rig.device.peek(DeviceBlock(**place));
-        let entries = block
-            .chunks_exact(16)
-            .filter(|entry| entry.iter().any(|byte| *byte != 0))
-            .count();
-        entries == 64
-    };
+    let page = |place: &&u64| has_page_with(rig.device.peek(DeviceBlock(**place)), 1);
     *engine.cx.space.stale().iter().rfind(page).expect("its page was stored")
 }

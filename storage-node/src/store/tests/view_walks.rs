@@ -141,6 +141,9 @@ pub(super) fn walk(seed: u64, planted: Planted) -> u32 {
     for round in 0..30 {
         walk.pause_removal(round % 10 < 6);
         (0..4).for_each(|_| walk.step());
+        if round % 10 == 9 {
+            walk.rig.merge();
+        }
         walk.rig.only_reads = true;
         let found = Model::observe(&mut walk.rig).unwrap_or_else(|words| panic!("seed {seed}: {words}"));
         walk.rig.only_reads = false;
@@ -149,6 +152,7 @@ pub(super) fn walk(seed: u64, planted: Planted) -> u32 {
         with_pages_left += u32::from(walk.rig.store.pages_left(GROUP.volume));
     }
     walk.rig.settle();
+    walk.rig.merge();
     assert!(!walk.rig.store.pages_left(GROUP.volume));
     Model::observe(&mut walk.rig).unwrap_or_else(|words| panic!("seed {seed}: {words}"));
     assert_eq!(walk.rig.store.space().data, walk.model.data_blocks(), "seed {seed}");

@@ -11,7 +11,7 @@ use super::rig::*;
 use crate::store::api::{StoreError, StoreReply, StoreRequest, WriteContent};
 use crate::store::index::chunk::{ChunkKey, Page};
 use crate::store::limits::{MOVE_PAGES_MAX, REMOVE_READ_TRIES};
-use crate::store::{ScrubCursor, StoreLimits, StoreState};
+use crate::store::{ScrubCursor, StoreState};
 use crate::testing::{Fault, Prng};
 
 impl Rig {
@@ -34,7 +34,7 @@ impl Rig {
         ));
     }
 
-    fn delete(&mut self, view: u32) {
+    pub(crate) fn delete(&mut self, view: u32) {
         self.commit(views_request(self.views().delete(Layer(view)).unwrap()));
     }
 
@@ -56,7 +56,7 @@ impl Rig {
         }
     }
 
-    fn counts(&self) -> Vec<(u64, u64)> {
+    pub(crate) fn counts(&self) -> Vec<(u64, u64)> {
         self.store
             .usage(GROUP)
             .iter()
@@ -83,7 +83,7 @@ impl Rig {
         }
     }
 
-    fn call_without(&mut self, bad: DeviceBlock, request: StoreRequest) -> StoreReply {
+    pub(crate) fn call_without(&mut self, bad: DeviceBlock, request: StoreRequest) -> StoreReply {
         let ticket = self.submit(request);
         while self.step_with(|op| matches!(op, DiskOp::Read { at, .. } if *at == bad).then(Fault::default)) {}
         self.replies.remove(&ticket).unwrap()
@@ -96,7 +96,7 @@ fn put_request(start: u32, blocks: u32, seq: u64) -> StoreRequest {
 }
 
 fn empty(blocks: u64) -> Rig {
-    let mut rig = Rig::new(blocks, StoreLimits::tiny(), 1);
+    let mut rig = Rig::new(blocks, page_by_page(), 1);
     rig.create();
     rig
 }

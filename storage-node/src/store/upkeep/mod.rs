@@ -2,6 +2,7 @@
 
 pub(crate) mod compaction;
 pub(crate) mod mend;
+pub(crate) mod merge;
 pub(crate) mod reclaim;
 pub(crate) mod scrub;
 pub(crate) mod window;

@@ -18,7 +18,7 @@ use crate::store::index::chunk::{ChunkKey, PageKey};
 use crate::store::index::load::For;
 use crate::store::index::stack::{Needs, StackNumber};
 use crate::store::index::{Effects, Index, Unknown};
-use crate::store::limits::{LEAVES_PER_CHANGE, PAGES_PER_CHUNK, REMOVE_READ_TRIES};
+use crate::store::limits::{CHECKPOINTS_FOR_SPACE, LEAVES_PER_CHANGE, PAGES_PER_CHUNK, REMOVE_READ_TRIES};
 
 /// How far giving back is. Nothing of it need outlive the process: what was given back is not found again.
 #[derive(Debug, Default)]
@@ -54,8 +54,6 @@ struct Step {
 
 /// Beside requests of others, a batch gives back this part of what it may.
 const BESIDE_OTHERS: usize = 8;
-/// After so many checkpoints all that can be given back is given back.
-const CHECKPOINTS_FOR_SPACE: u64 = 3;
 const LAST_PAGE: u8 = PAGES_PER_CHUNK as u8 - 1;
 
 impl Reclaim {
@@ -243,7 +241,8 @@ impl Reclaim {
                     Ok(is_there) => is_all_there &= is_there,
                     Err(_) if is_dropped => {
                         let mut effects = Effects::default();
-                        cx.index.loaded_page(key, home, None, &mut effects);
+                        cx.index
+                            .loaded_pages((key.chunk, home), &[], cx.space.end(), |_| true, &mut effects);
                         cx.settle(effects);
                     }
                     Err(error) => {

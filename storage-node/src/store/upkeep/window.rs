@@ -20,9 +20,11 @@ use cairn_proto::units::BlockRange;
 use crate::store::context::Context;
 use crate::store::format::entry::Entry;
 use crate::store::format::scrub_state::ScrubCursor;
-use crate::store::index::chunk::{ChunkKey, Home, Page, PageKey, Resident, page_of};
+use crate::store::index::buffer::Buffer;
+use crate::store::index::chunk::{ChunkKey, Home, Page, PageKey, page_of};
 use crate::store::index::leaf::LeafState;
 use crate::store::index::load::For;
+use crate::store::index::resident::Resident;
 use crate::store::index::{Index, Unknown};
 use crate::store::io::Purpose;
 use crate::store::limits::{PAGE_ENTRIES, PAGES_PER_CHUNK, WALK_CHUNKS_MAX, WALK_WINDOWS_MAX};
@@ -151,6 +153,8 @@ pub(crate) struct Window {
     home: Option<Home>,
     /// What the page said; `None` until it is read.
     entries: Option<Vec<Entry>>,
+    /// The buffered changes of the page when the window was opened.
+    changes: Buffer,
     /// What is wrong with the device's copy of a page that is in memory.
     pub(crate) home_damaged: Option<(Home, Why)>,
     keep: bool,
@@ -368,6 +372,7 @@ impl Window {
         };
         let born_above = table.born_above(view);
         let chunk = cx.index.chunk(key.chunk);
+        let changes = chunk.map_or(Buffer::EMPTY, |chunk| chunk.buffer.only(key.page));
         let (entries, home) = match chunk.and_then(|chunk| chunk.pages.get(&key.page)) {
             None | Some(Page::Uniform(_)) => return Opened::Nothing,
             Some(Page::Broken) => return Opened::Lost,
@@ -375,7 +380,10 @@ impl Window {
             Some(Page::Resident(resident)) => {
                 // What a checkpoint that is being written has may not be on the device yet.
                 let is_there = walker == Walker::Scrub && cx.index.is_stored(resident);
-                (Some(born(resident, born_above)), resident.home.filter(|_| is_there))
+                (
+                    Some(born(key, resident, &changes, born_above)),
+                    resident.home.filter(|_| is_there),
+                )
             }
         };
         let window = Box::new(Window {
@@ -386,6 +394,7 @@ impl Window {
             number: cx.space.begin_read(),
             home,
             entries,
+            changes,
             home_damaged: None,
             keep: false,
             runs: VecDeque::new(),
@@ -409,13 +418,13 @@ impl Window {
         }
         let home = self.home.take().expect("the index page was being read");
         let page = match result {
-            Ok(block) => Resident::decode(&block, home, cx.space.end()).ok_or(Why::Mismatch),
+            Ok(block) => Resident::decode(&block, home, self.key.page, cx.space.end()).ok_or(Why::Mismatch),
             Err(error) => Err(Why::Unreadable(error)),
         };
         match (&mut self.entries, page) {
             (Some(_), Ok(_)) => {}
             (Some(_), Err(why)) => self.home_damaged = Some((home, why)),
-            (entries, Ok(page)) => *entries = Some(born(&page, self.born_above)),
+            (entries, Ok(page)) => *entries = Some(born(self.key, &page, &self.changes, self.born_above)),
             (None, Err(why)) => return Step::IndexDamaged(home, why),
         }
         Step::Indexed
@@ -494,8 +503,9 @@ impl Window {
 }
 
 /// The entries of a page, without the inherited ones.
-fn born(page: &Resident, above: Version) -> Vec<Entry> {
-    page.entries.iter().map(|entry| entry.if_above(above)).collect()
+fn born(key: PageKey, page: &Resident, changes: &Buffer, above: Version) -> Vec<Entry> {
+    let merged = changes.merged(key.page, page);
+    merged.entries.iter().map(|entry| entry.if_above(above)).collect()
 }
 
 /// The blocks of a page.

@@ -81,6 +81,10 @@ pub struct CrashTotals {
     pub formatted: u64,
     /// Blocks that were moved only to make room for others.
     pub moved_for_room: u64,
+    /// Writes that were buffered.
+    pub buffered: u64,
+    /// Merges of buffered changes in the background.
+    pub merges: u64,
 }
 
 impl std::ops::AddAssign for CrashTotals {
@@ -96,6 +100,8 @@ impl std::ops::AddAssign for CrashTotals {
         self.nested += other.nested;
         self.formatted += other.formatted;
         self.moved_for_room += other.moved_for_room;
+        self.buffered += other.buffered;
+        self.merges += other.merges;
     }
 }
 
@@ -173,6 +179,8 @@ impl CrashRun {
             // Views are to have the same blocks.
             run.span = 24;
         }
+        run.limits.block_pages_max = prng.between(1, 3) as u32;
+        run.limits.chunk_changes_max = prng.between(0, 16) as usize;
         run
     }
 
@@ -459,6 +467,8 @@ impl Learned {
         self.totals.commits = rig.store.commit_seq().0;
         self.totals.checkpoints += rig.store.counters().checkpoints;
         self.totals.moved_for_room += rig.store.counters().blocks_moved_for_room;
+        self.totals.buffered += rig.store.counters().writes_buffered;
+        self.totals.merges += rig.store.counters().merges;
         self.totals.blocks_written = rig.device.blocks_written();
     }
 }
@@ -503,6 +513,11 @@ impl Checker<'_> {
         let commit = self.check(&mut rig, acknowledged)?;
         if turn.is_multiple_of(self.run.works_on_every) {
             self.works_on(rig, commit, prng)?;
+        } else if turn % self.run.works_on_every == 1 && rig.store.counters().changes_buffered > 0 {
+            // Without buffered changes all counts are exact.
+            rig.merge();
+            self.holds(&mut rig, &self.learned.after(commit))
+                .map_err(|words| format!("after a merge: {words}"))?;
         }
         if turn.is_multiple_of(self.run.nested_every) {
             self.cut_recovery(device, acknowledged, commit, prng)?;
@@ -539,7 +554,7 @@ impl Checker<'_> {
         rig.store.check_invariants();
         let (data, listed) = (rig.store.space().data, found.data_blocks());
         let replica = rig.store.replica_of(GROUP).map_or(data, |replica| replica.blocks_used);
-        if data != listed || replica != listed {
+        if !rig.counts_data(listed) {
             return Err(format!(
                 "{listed} blocks of data are listed, {data} are taken, and {replica} are counted for the replica"
             ));

@@ -6,7 +6,7 @@ use std::time::Duration;
 use cairn_proto::disk::{DiskGeometry, DiskOp, DiskToken};
 use cairn_proto::time::Time;
 
-use super::content::params;
+use super::content::{GROUP, params};
 use crate::store::api::{StoreAction, StoreReply, StoreRequest, Ticket};
 use crate::store::{OpenExpectation, Store, StoreLimits, StoreState};
 use crate::testing::{Fault, MemoryDevice, Prng};
@@ -265,6 +265,23 @@ impl Rig {
     pub fn settle(&mut self) {
         let only_reads = self.only_reads;
         while self.step_among(|op| !only_reads || matches!(op, DiskOp::Read { .. }), |_| None) {}
+    }
+
+    /// Whether the store counts so many blocks of data, on the device and for the replica. Each buffered change may keep
+    /// one more.
+    pub fn counts_data(&self, blocks: u64) -> bool {
+        let data = self.store.space().data;
+        let replica = self.store.replica_of(GROUP).map_or(data, |replica| replica.blocks_used);
+        replica == data && (blocks..=blocks + self.store.counters().changes_buffered).contains(&data)
+    }
+
+    /// Has the store merge its buffered changes, so that its counts of blocks are exact.
+    pub fn merge(&mut self) {
+        if self.store.counters().changes_buffered > 0 {
+            self.store.merge_buffered(self.now);
+            self.take_actions();
+            self.settle();
+        }
     }
 
     /// Lets the store's timer run out.

@@ -58,7 +58,14 @@ impl Model {
         }
         let expected: Vec<_> = table.views().iter().map(|view| self.usage(view.layer)).collect();
         let found = rig.store.usage(GROUP);
-        if found != expected && !rig.store.pages_left(GROUP.volume) {
+        // Each buffered change may count one block too many as new, and one too few as hidden.
+        let buffered = rig.store.counters().changes_buffered;
+        let is_near = |(found, expected): (&ViewUsage, &ViewUsage)| {
+            (expected.new..=expected.new + buffered).contains(&found.new)
+                && found.exclusive.abs_diff(expected.exclusive) <= buffered
+        };
+        let is_right = found.len() == expected.len() && found.iter().zip(&expected).all(is_near);
+        if !is_right && !rig.store.pages_left(GROUP.volume) {
             return Err(format!("{found:?} is counted, expected {expected:?}; {table:?}"));
         }
         Ok(())

@@ -55,6 +55,15 @@ impl Ranges {
         })
     }
 
+    /// How many blocks they have in the chunk of this one.
+    pub(super) fn blocks_in_chunk(&self, at: &Target) -> usize {
+        let first = BlockKey::new(at, 0);
+        let ranges = self.0[self.before(first)..]
+            .iter()
+            .take_while(|(start, _)| start.is_in_chunk_of(first));
+        ranges.map(|(start, end)| (end - start.place as u32) as usize).sum()
+    }
+
     pub(super) fn add(&mut self, at: &Target) {
         let start = BlockKey::new(at, at.range.start());
         self.0.insert(self.before(start), (start, at.range.end()));

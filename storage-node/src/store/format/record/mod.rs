@@ -16,6 +16,7 @@ mod copy;
 mod header;
 mod layer;
 mod marker;
+mod merge;
 mod moved;
 mod reclaim;
 mod replica;
@@ -107,6 +108,8 @@ pub(crate) enum Record {
         version: Version,
         checksums: Checksums,
         extents: Few<Extent>,
+        /// They go into the buffer of their chunk, and lie on one page.
+        is_buffered: bool,
     },
     /// Zeroes where what is there is older.
     Zero { at: Target, version: Version },
@@ -160,6 +163,8 @@ pub(crate) enum Record {
     Remove { key: ChunkKey, pages: RangeInclusive<u8> },
     /// A replica has no dead pages any more.
     Removed { group: GroupId },
+    /// Pages of a chunk, a bit for each, get their buffered changes.
+    Merge { key: ChunkKey, pages: u64 },
 }
 
 const HEAD_BYTES: usize = 4;
@@ -187,6 +192,7 @@ impl Record {
             Record::Views { .. } => 17,
             Record::Remove { .. } => 18,
             Record::Removed { .. } => 19,
+            Record::Merge { .. } => 20,
         }
     }
 
@@ -209,6 +215,7 @@ impl Record {
                 Record::Scrub(_) => scrub::BYTES,
                 Record::Reclaim { .. } | Record::Remove { .. } => reclaim::BYTES,
                 Record::Reclaimed { .. } | Record::Removed { .. } => GROUP_BYTES,
+                Record::Merge { .. } => merge::BYTES,
             }
     }
 
@@ -234,7 +241,8 @@ impl Record {
                 version,
                 checksums,
                 extents,
-            } => write::encode_data(out, at, *version, checksums, extents),
+                is_buffered,
+            } => write::encode_data(out, at, *version, checksums, extents, *is_buffered),
             Record::Zero { at, version } | Record::Discard { at, version } => write::encode_hole(out, at, *version),
             Record::ResyncHole { at, hole, generation } => write::encode_resync_hole(out, at, *hole, *generation),
             Record::Copy { at, entries } => copy::encode(out, at, entries),
@@ -265,6 +273,7 @@ impl Record {
             Record::Scrub(state) => scrub::encode(out, state),
             Record::Reclaim { key, pages } | Record::Remove { key, pages } => reclaim::encode(out, *key, pages),
             Record::Reclaimed { group } | Record::Removed { group } => put_group(out, *group),
+            Record::Merge { key, pages } => merge::encode(out, *key, *pages),
         }
     }
 
@@ -308,6 +317,7 @@ impl Record {
             17 => views::decode(&mut body),
             18 => reclaim::decode(&mut body).map(|(key, pages)| Record::Remove { key, pages }),
             19 => get_group(&mut body).map(|group| Record::Removed { group }),
+            20 => merge::decode(&mut body),
             _ => Err(DecodeError::Invalid("record type")),
         }?;
         body.finish()?;

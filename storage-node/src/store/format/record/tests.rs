@@ -78,6 +78,7 @@ fn data() -> impl Strategy<Value = Record> {
         let checksums = vec(any::<u32>().prop_map(Checksum), blocks as usize).prop_map(Into::into);
         (target(blocks), version(), checksums, extents(blocks)).prop_map(|(at, version, checksums, extents)| {
             Record::Data {
+                is_buffered: at.only_page().is_some() && version.to_bits() % 2 == 0,
                 at,
                 version,
                 checksums,
@@ -164,6 +165,10 @@ fn record() -> impl Strategy<Value = Record> {
         hole(),
         resync_hole(),
         scrub(),
+        (group(), any::<u32>(), any::<u64>()).prop_map(|(group, chunk, pages)| Record::Merge {
+            key: ChunkKey::lowest(group, ChunkIndex(chunk)),
+            pages
+        }),
         (group(), 0..3usize, note()).prop_map(|(group, kind, note)| Record::Note {
             subject: [Subject::Cluster, Subject::Volume(group.volume), Subject::Group(group)][kind],
             note
@@ -268,7 +273,7 @@ proptest! {
     }
 
     #[test]
-    fn garbage_is_refused_without_panic(number in 0..16u8, mut bytes in vec(any::<u8>(), 4..600)) {
+    fn garbage_is_refused_without_panic(number in 0..22u8, mut bytes in vec(any::<u8>(), 4..600)) {
         let len = bytes.len() as u16;
         bytes[0] = number;
         bytes[1] = 0;

@@ -15,19 +15,26 @@ pub(crate) const HOLE_BYTES: usize = TARGET_BYTES + 8;
 /// A hole of a resync copy: target, hole (twelve bytes), generation.
 pub(crate) const RESYNC_HOLE_BYTES: usize = TARGET_BYTES + 12 + 4;
 
-/// Target, version, number of extents, four zero bytes, checksums, extents (place, count).
+/// Target, version, number of extents, whether it is buffered, checksums, extents (place, count).
 pub(crate) fn data_bytes(blocks: usize, extents: usize) -> usize {
     TARGET_BYTES + 8 + 8 + blocks * 4 + extents * 8
 }
 
-pub(crate) fn encode_data(out: &mut impl Put, at: &Target, version: Version, sums: &[Checksum], extents: &[Extent]) {
+pub(crate) fn encode_data(
+    out: &mut impl Put,
+    at: &Target,
+    version: Version,
+    sums: &[Checksum],
+    extents: &[Extent],
+    is_buffered: bool,
+) {
     assert_eq!(sums.len(), at.range.count() as usize, "checksums of {}", at.range);
     let covered: u32 = extents.iter().map(|extent| extent.count).sum();
     assert_eq!(covered, at.range.count(), "extents of {}", at.range);
     put_target(out, at);
     out.put_u64(version.to_bits());
     out.put_u32(extents.len() as u32);
-    out.put_u32(0);
+    out.put_u32(u32::from(is_buffered));
     sums.iter().for_each(|checksum| out.put_u32(checksum.0));
     for extent in extents {
         put_place(out, extent.place);
@@ -40,7 +47,7 @@ pub(crate) fn decode_data(reader: &mut Reader<'_>, end: u64) -> Result<Record, D
     let version = get_version(reader)?;
     let blocks = check_blocks(&at.range)?;
     let extents = reader.count("extents", blocks)?;
-    reader.zeroes(4)?;
+    let is_buffered = reader.count("flag", usize::from(at.only_page().is_some()))? == 1;
     let checksums = (0..blocks)
         .map(|_| reader.u32().map(Checksum))
         .collect::<Result<_, _>>()?;
@@ -62,6 +69,7 @@ pub(crate) fn decode_data(reader: &mut Reader<'_>, end: u64) -> Result<Record, D
         version,
         checksums,
         extents,
+        is_buffered,
     })
 }
 

@@ -202,6 +202,11 @@ impl Compaction {
         self.advance(cx, checkpoints, Job::new(ticket, from, false));
     }
 
+    /// Whether a request that begins there begins a walk that compacts.
+    pub(crate) fn begins_round(&self, from: ScrubCursor) -> bool {
+        from == ScrubCursor::START && matches!(self.phase, Phase::Compact)
+    }
+
     /// Takes out the jobs that are at such a stage.
     fn take(&mut self, which: impl Fn(&Stage) -> bool) -> Vec<Job> {
         if self.walking.is_none() && self.from_reads.is_empty() {

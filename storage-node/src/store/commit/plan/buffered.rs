@@ -1,0 +1,44 @@
+//! Plans for writes that are buffered: they need no index page.
+
+use smallvec::smallvec;
+
+use super::{Building, Change, Plan, Planner};
+use crate::store::api::{StoreRequest, WriteContent};
+use crate::store::format::record::{Record, Target};
+use crate::store::limits::{BUFFERED_BLOCKS_MAX, LEAVES_PER_CHANGE};
+
+impl Planner<'_> {
+    /// The plan of a write that can be buffered.
+    ///
+    /// Nobody knows yet what such a write gives back, so it counts as new data. A device that is nearly full buffers
+    /// nothing: it would have to refuse an overwrite (rule B4).
+    pub(super) fn plan_buffered(&self, building: &Building, request: &StoreRequest, at: Target) -> Option<Plan> {
+        let StoreRequest::Write {
+            version,
+            content: WriteContent::Data { .. },
+            ..
+        } = request
+        else {
+            return None;
+        };
+        let (blocks, limits) = (at.range.count(), &self.cx.limits);
+        let beside = || building.ranges.blocks_in_chunk(&at);
+        if blocks > BUFFERED_BLOCKS_MAX || !self.cx.index.may_buffer(&at, *version, limits, beside) {
+            return None;
+        }
+        let plan = Plan {
+            change: Change::Buffered(smallvec![at.range]),
+            bytes_max: Record::data_bytes(blocks as usize, blocks as usize),
+            blocks,
+            gives_back: 0,
+            new_pages: 0,
+            pages: LEAVES_PER_CHANGE,
+            is_repair: false,
+            puts_back: false,
+            root_bytes: 0,
+            is_new_subject: false,
+        };
+        let needed = building.blocks_with(&plan) + 2 * limits.overwrite_reserve_blocks;
+        (self.checkpoints.spare_blocks(self.cx) >= needed).then_some(plan)
+    }
+}

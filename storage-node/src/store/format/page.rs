@@ -1,0 +1,348 @@
+//! Index pages in their packed form, and the blocks that hold them. The layout is in DESIGN.md, "Index page".
+//!
+//! Blocks that were written together share their version, and their places follow each other: they are a *run*. A
+//! block that was overwritten within a run is an *exception*. So a page that was written in one request takes little
+//! more than its checksums. Memory holds the same bytes as the device.
+
+use cairn_proto::codec::{DecodeError, Put, Reader};
+use cairn_proto::limits::BLOCK_BYTES;
+
+use crate::store::format::entry::{Entry, SPOT_BYTES};
+use crate::store::format::fill::Fill;
+use crate::store::format::place::check_place;
+use crate::store::limits::PAGE_ENTRIES;
+
+const SLOTS: usize = PAGE_ENTRIES as usize;
+/// Runs, exceptions, and a bit for each slot with data.
+const HEAD_BYTES: usize = 2 + SLOTS / 8;
+/// Begins a block of packed pages. A plain page never begins so: an absent block has no checksum.
+const MAGIC: [u8; 16] = *b"\0\0\0\0\0\0\0\0PAGE\0\0\0\0";
+/// Bytes of packed pages that fit a block.
+pub(crate) const PACKED_CAPACITY: usize = BLOCK_BYTES - MAGIC.len() - 8;
+
+/// The entries of a page, one for each slot.
+pub(crate) type Plain = [Entry; SLOTS];
+
+/// A page as runs and exceptions.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Packed(Box<[u8]>);
+
+/// What a block holds of index pages.
+#[derive(Debug)]
+pub(crate) enum PageBlock<'a> {
+    /// One page that does not pack.
+    Plain(&'a [u8]),
+    /// A bit for each page, and the bytes of each.
+    Packed(u64, Vec<&'a [u8]>),
+}
+
+/// The parts of a packed page.
+struct Parts<'a> {
+    has_data: &'a [u8],
+    runs: Spots<'a>,
+    exceptions: Spots<'a>,
+    checksums: &'a [u8],
+}
+
+/// Slots, ascending, and the version and place of each.
+struct Spots<'a> {
+    slots: &'a [u8],
+    spots: &'a [u8],
+}
+
+/// Calls `visit` for each slot that does not continue a run, and tells it whether the slot begins one.
+fn find_runs(entries: &Plain, mut visit: impl FnMut(usize, bool)) {
+    let mut start = 0;
+    visit(0, true);
+    for slot in 1..SLOTS {
+        if entries[slot].continues(entries[start], slot - start) {
+            continue;
+        }
+        let is_run = slot + 1 < SLOTS && entries[slot + 1].continues(entries[slot], 1);
+        visit(slot, is_run);
+        start = if is_run { slot } else { start };
+    }
+}
+
+fn bytes_of(spots: usize, data: usize) -> usize {
+    HEAD_BYTES + spots * (1 + SPOT_BYTES) + data * 4
+}
+
+fn count_ones(bytes: &[u8]) -> usize {
+    bytes.iter().map(|byte| byte.count_ones() as usize).sum()
+}
+
+impl Packed {
+    /// Bytes that a page takes when it is packed; `None` if that does not fit a block.
+    pub(crate) fn bytes_of(entries: &Plain) -> Option<usize> {
+        let mut spots = 0;
+        find_runs(entries, |_, _| spots += 1);
+        let data = entries.iter().filter_map(Entry::data_place).count();
+        Some(bytes_of(spots, data)).filter(|bytes| *bytes <= PACKED_CAPACITY)
+    }
+
+    /// `None` if the page does not fit a block in this form.
+    pub(crate) fn of(entries: &Plain) -> Option<Packed> {
+        let (mut slots, mut counts) = ([[0u8; SLOTS]; 2], [0usize; 2]);
+        find_runs(entries, |slot, is_run| {
+            let list = usize::from(!is_run);
+            slots[list][counts[list]] = slot as u8;
+            counts[list] += 1;
+        });
+        let (mut has_data, mut checksums, mut data) = ([0u8; SLOTS / 8], [[0u8; 4]; SLOTS], 0);
+        for (slot, entry) in entries.iter().enumerate() {
+            if entry.data_place().is_some() {
+                has_data[slot / 8] |= 1 << (slot % 8);
+                checksums[data] = entry.checksum.to_le_bytes();
+                data += 1;
+            }
+        }
+        let bytes = Some(bytes_of(counts[0] + counts[1], data)).filter(|bytes| *bytes <= PACKED_CAPACITY)?;
+        let mut out = Vec::with_capacity(bytes);
+        out.put_bytes(&counts.map(|count| u8::try_from(count).expect("the first slot is no exception")));
+        out.put_bytes(&has_data);
+        for (slots, count) in slots.iter().zip(counts) {
+            out.put_bytes(&slots[..count]);
+            for slot in &slots[..count] {
+                out.put_bytes(&entries[usize::from(*slot)].spot());
+            }
+        }
+        out.put_bytes(checksums[..data].as_flattened());
+        Some(Packed(out.into()))
+    }
+
+    pub(crate) fn bytes(&self) -> &[u8] {
+        &self.0
+    }
+
+    pub(crate) fn get(&self, slot: usize) -> Entry {
+        let parts = Parts::of(&self.0);
+        let (first, behind) = match parts.exceptions.slots.binary_search(&(slot as u8)) {
+            Ok(found) => (parts.exceptions.get(found), 0),
+            Err(_) => {
+                let run = parts.runs.slots.partition_point(|start| usize::from(*start) <= slot) - 1;
+                (parts.runs.get(run), slot - usize::from(parts.runs.slots[run]))
+            }
+        };
+        if first.data_place().is_none() {
+            return first;
+        }
+        let below = parts.has_data[slot / 8] & ((1 << (slot % 8)) - 1);
+        let rank = count_ones(&parts.has_data[..slot / 8]) + below.count_ones() as usize;
+        first.continued(behind, parts.checksum(rank))
+    }
+
+    pub(crate) fn unpack(&self) -> Plain {
+        let (parts, mut entries, mut rank) = (Parts::of(&self.0), [Entry::ABSENT; SLOTS], 0);
+        parts.for_each(|slot, first, behind| {
+            entries[slot] = first;
+            if first.data_place().is_some() {
+                entries[slot] = first.continued(behind, parts.checksum(rank));
+                rank += 1;
+            }
+        });
+        entries
+    }
+
+    /// Checks the bytes of a page that [`PageBlock::decode`] has found. `end` is the first block after the space.
+    pub(crate) fn decode(bytes: &[u8], end: u64) -> Option<Packed> {
+        let parts = Parts::of(bytes);
+        let ascends = |list: &Spots<'_>| list.slots.is_sorted_by(|one, next| one < next);
+        if parts.runs.slots.first() != Some(&0) || !ascends(&parts.runs) || !ascends(&parts.exceptions) {
+            return None;
+        }
+        let mut is_sound = true;
+        parts.for_each(|slot, first, behind| {
+            let has_data = parts.has_data[slot / 8] >> (slot % 8) & 1 == 1;
+            is_sound &= match first.data_place() {
+                Some(place) => has_data && check_place(place + behind as u64, end).is_ok(),
+                None => !has_data,
+            };
+        });
+        is_sound.then(|| Packed(bytes.into()))
+    }
+}
+
+impl<'a> Parts<'a> {
+    /// The bytes are as many as their head says.
+    fn of(bytes: &'a [u8]) -> Parts<'a> {
+        let (head, rest) = bytes.split_at(HEAD_BYTES);
+        let (runs, rest) = Spots::split(rest, head[0]);
+        let (exceptions, checksums) = Spots::split(rest, head[1]);
+        Parts {
+            has_data: &head[2..],
+            runs,
+            exceptions,
+            checksums,
+        }
+    }
+
+    /// Of the block with data that has so many of these before it.
+    fn checksum(&self, rank: usize) -> u32 {
+        u32::from_le_bytes(self.checksums.as_chunks().0[rank])
+    }
+
+    /// Calls `visit` with each slot, the first entry of its run, and how far it is behind that.
+    fn for_each(&self, mut visit: impl FnMut(usize, Entry, usize)) {
+        let mut exception = 0;
+        for (run, start) in self.runs.slots.iter().enumerate() {
+            let (first, start) = (self.runs.get(run), usize::from(*start));
+            for slot in start..self.runs.slots.get(run + 1).map_or(SLOTS, |end| usize::from(*end)) {
+                if self.exceptions.slots.get(exception) == Some(&(slot as u8)) {
+                    visit(slot, self.exceptions.get(exception), 0);
+                    exception += 1;
+                } else {
+                    visit(slot, first, slot - start);
+                }
+            }
+        }
+    }
+}
+
+impl<'a> Spots<'a> {
+    fn split(bytes: &'a [u8], count: u8) -> (Spots<'a>, &'a [u8]) {
+        let (slots, rest) = bytes.split_at(count.into());
+        let (spots, rest) = rest.split_at(usize::from(count) * SPOT_BYTES);
+        (Spots { slots, spots }, rest)
+    }
+
+    fn get(&self, index: usize) -> Entry {
+        Entry::of_spot(self.spots.as_chunks().0[index])
+    }
+}
+
+impl<'a> PageBlock<'a> {
+    /// Writes the pages of a mask, ascending, into a block.
+    pub(crate) fn encode_packed<'p>(block: &mut [u8], mask: u64, pages: impl Iterator<Item = &'p Packed>) {
+        let mut out = Fill(block);
+        out.put_bytes(&MAGIC);
+        out.put_u64(mask);
+        pages.for_each(|page| out.put_bytes(page.bytes()));
+        out.0.fill(0);
+    }
+
+    pub(crate) fn encode_plain(block: &mut [u8], entries: &Plain) {
+        let mut out = Fill(block);
+        entries.iter().for_each(|entry| entry.encode(&mut out));
+        assert!(out.0.is_empty(), "entries fill a block");
+    }
+
+    /// Finds the pages in a block; `None` if it is not the block with this CRC, or makes no sense.
+    pub(crate) fn decode(block: &'a [u8], crc: u32) -> Option<PageBlock<'a>> {
+        if block.len() != BLOCK_BYTES || crc32fast::hash(block) != crc {
+            return None;
+        }
+        match block.strip_prefix(&MAGIC) {
+            Some(rest) => PageBlock::decode_packed(Reader::new(rest)).ok(),
+            None => Some(PageBlock::Plain(block)),
+        }
+    }
+
+    fn decode_packed(mut reader: Reader<'a>) -> Result<PageBlock<'a>, DecodeError> {
+        let mask = reader.u64()?;
+        let mut pages = Vec::with_capacity(mask.count_ones() as usize);
+        for _ in 0..mask.count_ones() {
+            let head = reader.clone().array::<HEAD_BYTES>()?;
+            let spots = usize::from(head[0]) + usize::from(head[1]);
+            pages.push(reader.bytes(bytes_of(spots, count_ones(&head[2..])))?);
+        }
+        reader.zeroes(reader.remaining())?;
+        Ok(PageBlock::Packed(mask, pages))
+    }
+}
+
+/// Reads a plain page. `end` is the first block after the space.
+pub(crate) fn decode_plain(block: &[u8], end: u64) -> Option<Box<Plain>> {
+    let (mut reader, mut entries) = (Reader::new(block), Box::new([Entry::ABSENT; SLOTS]));
+    for entry in entries.iter_mut() {
+        *entry = Entry::decode(&mut reader, end).ok()?;
+    }
+    Some(entries)
+}
+
+#[cfg(test)]
+mod tests {
+    use cairn_proto::checksum::Checksum;
+    use cairn_proto::ids::Version;
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::store::format::entry::{Hole, Uniform};
+    use crate::store::limits::DEVICE_BLOCKS_MAX;
+    use crate::testing::Prng;
+
+    const END: u64 = DEVICE_BLOCKS_MAX;
+
+    fn write(entries: &mut [Entry], prng: &mut Prng) {
+        let version = Version::from_bits(prng.next_u64() >> 4);
+        // Some runs cross the lower 32 bits of a place, and some end with the device.
+        let last = END - entries.len() as u64;
+        let first = [prng.between(4, last), (1 << 32) - prng.below(9), last][prng.below(3) as usize];
+        for (place, entry) in (first..).zip(entries) {
+            *entry = Entry::data(version, Checksum(prng.next_u64() as u32), place);
+        }
+    }
+
+    /// A page after so many changes of every kind.
+    fn page(seed: u64, changes: u32) -> Plain {
+        let (mut prng, mut entries) = (Prng::new(seed), [Entry::ABSENT; SLOTS]);
+        for _ in 0..changes {
+            let start = prng.below(SLOTS as u64) as usize;
+            let longest = if prng.chance(1, 8) { SLOTS - start } else { 1 };
+            let slots = &mut entries[start..start + prng.between(1, longest as u64) as usize];
+            let version = Version::from_bits(prng.below(3));
+            let hole = |hole| Uniform { hole, version }.entry();
+            match prng.below(8) {
+                0 => slots.fill(Entry::damaged(version)),
+                1 => slots.fill(hole(Hole::Zero)),
+                2 => slots.fill(hole(Hole::Absent)),
+                _ => write(slots, &mut prng),
+            }
+        }
+        entries
+    }
+
+    proptest! {
+        #[test]
+        fn a_packed_page_has_the_entries_of_the_plain_one(seed in any::<u64>(), changes in 0..200u32) {
+            let entries = page(seed, changes);
+            let packed = Packed::of(&entries).unwrap();
+            prop_assert_eq!(Packed::bytes_of(&entries), Some(packed.bytes().len()));
+            prop_assert_eq!(packed.unpack(), entries);
+            prop_assert!((0..SLOTS).all(|slot| packed.get(slot) == entries[slot]));
+            prop_assert_eq!(Packed::decode(packed.bytes(), END), Some(packed));
+        }
+
+        #[test]
+        fn nonsense_with_a_right_crc_is_refused_or_can_be_used(seed in any::<u64>(), at in 0..300usize, byte in any::<u8>()) {
+            let pages = [seed, !seed].map(|seed| Packed::of(&page(seed, 12)).unwrap());
+            let mut block = vec![0; BLOCK_BYTES];
+            PageBlock::encode_packed(&mut block, 0b101, pages.iter());
+            block[at] = byte;
+            if let Some(PageBlock::Packed(_, pages)) = PageBlock::decode(&block, crc32fast::hash(&block)) {
+                for page in pages.into_iter().filter_map(|bytes| Packed::decode(bytes, END)) {
+                    let entries = page.unpack();
+                    prop_assert!((0..SLOTS).all(|slot| page.get(slot) == entries[slot]));
+                    prop_assert!(entries.iter().filter_map(Entry::data_place).all(|place| (4..END).contains(&place)));
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn an_overwritten_block_takes_thirteen_bytes_until_the_page_is_plain() {
+        let (mut prng, mut entries) = (Prng::new(1), [Entry::ABSENT; SLOTS]);
+        write(&mut entries, &mut prng);
+        assert_eq!(Packed::bytes_of(&entries), Some(1071));
+        (1..=22).for_each(|step| write(&mut entries[step * 11..][..1], &mut prng));
+        assert_eq!(Packed::bytes_of(&entries), Some(1071 + 22 * 13));
+        const { assert!(3 * (1071 + 22 * 13) <= PACKED_CAPACITY) };
+        entries.chunks_mut(1).for_each(|one| write(one, &mut prng));
+        assert_eq!((Packed::bytes_of(&entries), Packed::of(&entries)), (None, None));
+    }
+
+    #[test]
+    fn no_plain_page_begins_like_a_packed_one() {
+        assert!(Entry::decode(&mut Reader::new(&MAGIC), END).is_err());
+    }
+}

@@ -1,0 +1,21 @@
+//! Type 20: pages of a chunk get their buffered changes.
+
+use cairn_proto::codec::{DecodeError, Put, Reader};
+
+use super::Record;
+use crate::store::index::chunk::{ChunkKey, KEY_BYTES};
+
+/// Key, a bit for each page.
+pub(crate) const BYTES: usize = KEY_BYTES + 8;
+
+pub(crate) fn encode(out: &mut impl Put, key: ChunkKey, pages: u64) {
+    key.encode(out);
+    out.put_u64(pages);
+}
+
+pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Record, DecodeError> {
+    Ok(Record::Merge {
+        key: ChunkKey::decode(reader)?,
+        pages: reader.u64()?,
+    })
+}

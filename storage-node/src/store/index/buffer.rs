@@ -1,0 +1,333 @@
+//! Buffered changes: small writes that stand in the leaf of their chunk, and not in their index page yet. This is the
+//! buffer of a Bε-tree. DESIGN.md, "Buffered changes", has the rules B1 to B5.
+
+use std::ops::Range;
+
+use cairn_proto::codec::{DecodeError, Put, Reader};
+use cairn_proto::ids::Version;
+use cairn_proto::limits::BLOCKS_PER_CHUNK;
+use cairn_proto::planted::Planted;
+
+use crate::store::format::entry::Entry;
+use crate::store::format::page::Plain;
+use crate::store::format::record::Target;
+use crate::store::index::chunk::{Chunk, ChunkKey, Page, page_of, slot_of};
+use crate::store::index::page_table::ones;
+use crate::store::index::resident::{Resident, allocated};
+use crate::store::index::stack::Needs;
+use crate::store::index::{Effects, Index};
+use crate::store::limits::{CHUNK_CHANGES_MAX, ENTRY_BYTES, PAGES_PER_CHUNK, StoreLimits};
+
+/// A block's newest entry. It has data.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Change {
+    block: u16,
+    pub(crate) entry: Entry,
+}
+
+/// The buffered changes of a chunk.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Buffer {
+    /// The cut above which the chunk's view was born when the changes were written. Later tables do not alter what a
+    /// merge frees (rule B3).
+    born_above: Version,
+    /// Ascending by block.
+    changes: Vec<Change>,
+}
+
+/// A page with its changes.
+#[derive(Debug)]
+pub(crate) struct Merged {
+    pub(crate) entries: Plain,
+    /// Places of the data that the changes have replaced, and that stays in the map until they are merged.
+    pub(crate) replaced: Vec<u64>,
+}
+
+/// Bytes of a buffer in a leaf at the most.
+pub(super) const BUFFER_BYTES_MAX: usize = 2 + 8 + CHUNK_CHANGES_MAX * CHANGE_BYTES;
+const CHANGE_BYTES: usize = 2 + ENTRY_BYTES;
+/// Changes by which a buffer's memory grows and shrinks.
+const GROWTH: usize = 16;
+
+impl Change {
+    pub(crate) fn slot(&self) -> usize {
+        slot_of(self.block.into())
+    }
+
+    fn page(&self) -> u8 {
+        page_of(self.block.into())
+    }
+}
+
+impl Buffer {
+    pub(crate) const EMPTY: Buffer = Buffer {
+        born_above: Version::ZERO,
+        changes: Vec::new(),
+    };
+
+    pub(crate) fn len(&self) -> usize {
+        self.changes.len()
+    }
+
+    /// A bit for each page that has changes.
+    pub(crate) fn mask(&self) -> u64 {
+        self.changes.iter().fold(0, |mask, change| mask | 1 << change.page())
+    }
+
+    fn range_of(&self, page: u8) -> Range<usize> {
+        let start = self.changes.partition_point(|change| change.page() < page);
+        let changes = self.changes[start..].iter().take_while(|change| change.page() == page);
+        start..start + changes.count()
+    }
+
+    pub(crate) fn of_page(&self, page: u8) -> &[Change] {
+        &self.changes[self.range_of(page)]
+    }
+
+    /// A copy with the changes of one page, for somebody who reads that page later.
+    pub(crate) fn only(&self, page: u8) -> Buffer {
+        Buffer {
+            born_above: self.born_above,
+            changes: self.of_page(page).to_vec(),
+        }
+    }
+
+    /// Takes the changes of a page out.
+    pub(super) fn take(&mut self, page: u8) -> Vec<Change> {
+        let taken = self.changes.drain(self.range_of(page)).collect();
+        self.changes.shrink_to(self.len().next_multiple_of(GROWTH));
+        taken
+    }
+
+    /// Whether the entry that a change hides is the view's own, so that the merge frees its data. Any other one is
+    /// inherited, and its place may belong to somebody else by now.
+    pub(super) fn owns(&self, hidden: Entry) -> bool {
+        hidden.version() > self.born_above
+    }
+
+    /// What a page is with its changes.
+    pub(crate) fn merged(&self, page: u8, base: &Resident) -> Merged {
+        let (mut entries, mut replaced) = (base.entries(), Vec::new());
+        for change in self.of_page(page) {
+            let hidden = std::mem::replace(&mut entries[change.slot()], change.entry);
+            replaced.extend(hidden.data_place().filter(|_| self.owns(hidden)));
+        }
+        Merged { entries, replaced }
+    }
+
+    /// Whether it can take so many more changes of a view that was born above this cut.
+    fn takes(&self, count: usize, born_above: Version, changes_max: usize) -> bool {
+        self.len() + count <= changes_max && (self.changes.is_empty() || self.born_above == born_above)
+    }
+
+    /// Returns the change of the same block that was there.
+    fn insert(&mut self, block: u32, entry: Entry) -> Option<Entry> {
+        let block = u16::try_from(block).expect("a block of a chunk");
+        match self.changes.binary_search_by_key(&block, |change| change.block) {
+            Ok(found) => Some(std::mem::replace(&mut self.changes[found].entry, entry)),
+            Err(at) => {
+                if self.len() == self.changes.capacity() {
+                    self.changes.reserve_exact(GROWTH);
+                }
+                self.changes.insert(at, Change { block, entry });
+                None
+            }
+        }
+    }
+
+    /// Bytes of memory that it takes beside itself.
+    pub(super) fn memory(&self) -> usize {
+        allocated(self.changes.capacity() * size_of::<Change>())
+    }
+
+    pub(super) fn encoded_bytes(&self) -> usize {
+        2 + if self.changes.is_empty() { 0 } else { 8 } + self.len() * CHANGE_BYTES
+    }
+
+    pub(super) fn encode(&self, out: &mut impl Put) {
+        out.put_u16(self.len() as u16);
+        if !self.changes.is_empty() {
+            out.put_u64(self.born_above.to_bits());
+        }
+        for change in &self.changes {
+            out.put_u16(change.block);
+            change.entry.encode(out);
+        }
+    }
+
+    pub(super) fn decode(reader: &mut Reader<'_>, end: u64) -> Result<Buffer, DecodeError> {
+        let count = usize::from(reader.u16()?);
+        if count == 0 {
+            return Ok(Buffer::EMPTY);
+        }
+        if count > CHUNK_CHANGES_MAX {
+            return Err(DecodeError::Invalid("number of changes"));
+        }
+        let born_above = Version::from_bits(reader.u64()?);
+        let mut changes: Vec<Change> = Vec::with_capacity(count);
+        for _ in 0..count {
+            let (block, entry) = (reader.u16()?, Entry::decode(reader, end)?);
+            let ascends = changes.last().is_none_or(|last| last.block < block);
+            if !ascends || u32::from(block) >= BLOCKS_PER_CHUNK || entry.data_place().is_none() {
+                return Err(DecodeError::Invalid("change"));
+            }
+            changes.push(Change { block, entry });
+        }
+        Ok(Buffer { born_above, changes })
+    }
+}
+
+impl Merged {
+    /// The places of all data that the page keeps in the map.
+    pub(crate) fn places(&self) -> impl Iterator<Item = u64> {
+        let shown = self.entries.iter().filter_map(Entry::data_place);
+        shown.chain(self.replaced.iter().copied())
+    }
+}
+
+impl Chunk {
+    /// The pages whose merge pays best: those of the block with the most changes, and those that have no block now.
+    ///
+    /// A page that is alone in its block takes a second such page along. Else blocks would only ever split.
+    pub(crate) fn pages_to_merge(&self) -> u64 {
+        let mut counts = [0; PAGES_PER_CHUNK as usize];
+        for change in &self.buffer.changes {
+            counts[usize::from(change.page())] += 1;
+        }
+        let (mut homeless, mut homes) = (0, Vec::with_capacity(self.pages.len()));
+        for (number, page) in self.pages.iter() {
+            match page.home() {
+                Some(home) => homes.push((home.place, number)),
+                None => homeless |= u64::from(counts[usize::from(number)] > 0) << number,
+            }
+        }
+        homes.sort_unstable();
+        let blocks = homes.chunk_by(|one, other| one.0 == other.0).map(|pages| {
+            let add = |(count, mask), (_, page): &(u64, u8)| (count + counts[usize::from(*page)], mask | 1 << page);
+            pages.iter().fold((0u32, 0u64), add)
+        });
+        let blocks = blocks.filter(|(count, _)| *count > 0);
+        let fullest = blocks.clone().max().map_or(0, |(_, mask)| mask);
+        let single = |(_, mask): &(u32, u64)| *mask != fullest && (mask | fullest).count_ones() == 2;
+        homeless | fullest | blocks.filter(single).max().map_or(0, |(_, mask)| mask)
+    }
+}
+
+impl Index {
+    /// Buffered changes, also those in leaves that are not in memory.
+    pub(crate) fn changes_buffered(&self) -> u64 {
+        self.totals.changes as u64
+    }
+
+    /// Whether a write of data may be buffered (rule B1), and whether that pays. `beside` says how many more changes
+    /// the chunk may get before this one.
+    pub(crate) fn may_buffer(
+        &self,
+        at: &Target,
+        version: Version,
+        limits: &StoreLimits,
+        beside: impl FnOnce() -> usize,
+    ) -> bool {
+        // Leaves that changes have pushed out of memory would cost each read a third access.
+        if self.totals.pages < limits.buffer_from_pages || self.totals.memory > limits.index_memory_max / 8 * 3 {
+            return false;
+        }
+        let Some((key, chunk)) = at.only_page().zip(self.chunks.get(&at.key())) else {
+            return false;
+        };
+        let is_clean = match chunk.pages.get(&key.page) {
+            Some(Page::OnDisk(_)) => true,
+            Some(Page::Resident(page)) => page.epoch != self.epoch,
+            None | Some(Page::Uniform(_) | Page::Broken) => false,
+        };
+        let table = self.views(at.group.volume);
+        let count = at.range.count() as usize;
+        is_clean
+            && (version > chunk.newest || self.planted.is(Planted::LateWriteBuffered))
+            && self.is_plain_head(table, key)
+            && table.view_of_version(version) == Some(at.layer)
+            && chunk
+                .buffer
+                .takes(count + beside(), table.born_above(at.layer), limits.chunk_changes_max())
+    }
+
+    /// Applies a buffered write. Its leaf is in memory, its page need not be.
+    pub(super) fn buffer(&mut self, at: &Target, entries: impl Iterator<Item = Entry> + Clone, effects: &mut Effects) {
+        let key = at.only_page().expect("a buffered write lies on one page");
+        let born_above = self.views(at.group.volume).born_above(at.layer);
+        let chunk = self.chunks.get(&key.chunk);
+        let fits = chunk.is_some_and(|chunk| {
+            let count = at.range.count() as usize;
+            chunk.buffer.takes(count, born_above, CHUNK_CHANGES_MAX)
+        });
+        match chunk.and_then(|chunk| chunk.pages.get(&key.page)) {
+            Some(Page::OnDisk(_) | Page::Resident(_)) if fits => {}
+            // An earlier record of the batch has made one hole of the page.
+            None | Some(Page::Uniform(_) | Page::Resident(_)) => return self.set(at, entries, effects),
+            // The page was lost since the write was planned, or replay has kept the changes of another lost page. The
+            // data stays taken: a later replay may lose nothing.
+            Some(Page::OnDisk(_) | Page::Broken) => {
+                effects.used.extend(entries.filter_map(|entry| entry.data_place()));
+                return self.lose_pages([key], effects);
+            }
+        }
+        let mut len = 0;
+        self.change(key.chunk, effects, |chunk, pages| {
+            chunk.buffer.born_above = born_above;
+            let mut delta = 0;
+            for (block, entry) in (at.range.start()..).zip(entries) {
+                chunk.newest = chunk.newest.max(entry.version());
+                pages.effects.used.extend(entry.data_place());
+                match chunk.buffer.insert(block, entry) {
+                    Some(old) => pages.effects.freed.extend(old.data_place()),
+                    None => delta += 1,
+                }
+            }
+            len = chunk.buffer.len();
+            delta
+        });
+        if len >= self.crowded_from {
+            self.crowded.insert(key.chunk);
+        }
+    }
+
+    /// What a record of type merge needs; without pages, what a buffered write needs.
+    pub(super) fn needs_to_merge(&self, key: ChunkKey, pages: u64) -> Needs {
+        let mut needs = Needs::default();
+        needs.add_leaves(self, key..=key);
+        needs.for_freeing.extend(ones(pages).map(|page| key.page(page)));
+        needs
+    }
+
+    /// Applies a record of type merge. The changes of a lost page are dropped.
+    pub(super) fn merge(&mut self, key: ChunkKey, pages: u64, effects: &mut Effects) {
+        let changed = self.chunks.get(&key).map_or(0, |chunk| chunk.buffer.mask() & pages);
+        if changed != 0 {
+            self.change(key, effects, |chunk, pages| {
+                ones(changed).for_each(|page| _ = pages.materialise(chunk, page));
+                0
+            });
+        }
+        if self
+            .chunks
+            .get(&key)
+            .is_none_or(|chunk| chunk.buffer.len() < self.crowded_from)
+        {
+            self.crowded.remove(&key);
+        }
+    }
+
+    /// Takes out the first chunks whose buffers are nearly full. Who cannot merge one yet puts it back.
+    pub(crate) fn take_crowded(&mut self, count_max: usize) -> Vec<ChunkKey> {
+        let crowded = std::iter::from_fn(|| self.crowded.pop_first()).take(count_max);
+        let is_crowded = |key: &ChunkKey| {
+            let chunk = self.chunks.get(key);
+            chunk.is_some_and(|chunk| chunk.buffer.len() >= self.crowded_from)
+        };
+        crowded.filter(is_crowded).collect()
+    }
+
+    pub(crate) fn put_crowded_back(&mut self, key: ChunkKey) {
+        self.crowded.insert(key);
+    }
+}

@@ -1,0 +1,187 @@
+//! An index page in memory: packed, or plain while it is being changed.
+
+use std::cell::Cell;
+
+use crate::store::format::entry::{Entry, Uniform};
+use crate::store::format::page::{Packed, PageBlock, Plain, decode_plain};
+use crate::store::index::chunk::{Home, PageKey};
+use crate::store::limits::PAGE_ENTRIES;
+
+/// An index page in memory, without the changes that its chunk has buffered.
+#[derive(Clone, Debug)]
+pub(crate) struct Resident {
+    form: Form,
+    /// Where the device has it as it is here; `None` once it differs.
+    pub(crate) home: Option<Home>,
+    /// The epoch in which it was changed last; zero if it was not since it was read.
+    pub(crate) epoch: u64,
+    /// Whether it was used since eviction last looked at it.
+    pub(crate) used: Cell<bool>,
+}
+
+#[derive(Clone, Debug)]
+enum Form {
+    /// It was changed lately, and nobody has tried to pack it since.
+    Open(Box<Plain>),
+    /// It does not pack.
+    Plain(Box<Plain>),
+    Packed(Packed),
+}
+
+/// Memory of a page beside its entries. It stands in a B-tree, whose nodes are half full when keys come in order.
+const OWN_MEMORY: usize = allocated(size_of::<Resident>()) + 2 * size_of::<PageKey>();
+/// Memory of a page at the most.
+pub(crate) const PAGE_MEMORY: usize = OWN_MEMORY + size_of::<Plain>();
+
+impl Resident {
+    /// A page that was never on the device.
+    pub(crate) fn new(uniform: Uniform) -> Resident {
+        let entries = Box::new([uniform.entry(); PAGE_ENTRIES as usize]);
+        Resident::of(Form::Plain(entries), None)
+    }
+
+    fn of(form: Form, home: Option<Home>) -> Resident {
+        Resident {
+            form,
+            home,
+            epoch: 0,
+            used: Cell::new(false),
+        }
+    }
+
+    /// Reads a page from the block at its home; `None` if that is not what was written there.
+    pub(crate) fn decode(block: &[u8], home: Home, page: u8, end: u64) -> Option<Resident> {
+        Resident::in_block(&PageBlock::decode(block, home.crc)?, home, page, end)
+    }
+
+    /// One of the pages of a block; `None` if the block does not have it, or if it makes no sense.
+    pub(crate) fn in_block(block: &PageBlock<'_>, home: Home, page: u8, end: u64) -> Option<Resident> {
+        let form = match block {
+            PageBlock::Plain(block) => Form::Plain(decode_plain(block, end)?),
+            PageBlock::Packed(mask, _) if mask >> page & 1 == 0 => return None,
+            PageBlock::Packed(mask, pages) => {
+                let before = (mask & ((1 << page) - 1)).count_ones();
+                Form::Packed(Packed::decode(pages[before as usize], end)?)
+            }
+        };
+        Some(Resident::of(form, Some(home)))
+    }
+
+    pub(crate) fn get(&self, slot: usize) -> Entry {
+        match &self.form {
+            Form::Open(entries) | Form::Plain(entries) => entries[slot],
+            Form::Packed(packed) => packed.get(slot),
+        }
+    }
+
+    pub(crate) fn entries(&self) -> Plain {
+        match &self.form {
+            Form::Open(entries) | Form::Plain(entries) => **entries,
+            Form::Packed(packed) => packed.unpack(),
+        }
+    }
+
+    /// The entries, if the page is open.
+    pub(crate) fn entries_mut(&mut self) -> Option<&mut Plain> {
+        match &mut self.form {
+            Form::Open(entries) => Some(entries),
+            Form::Plain(_) | Form::Packed(_) => None,
+        }
+    }
+
+    /// Gives it the form in which it can be changed.
+    pub(super) fn open(&mut self) {
+        self.form = Form::Open(Box::new(self.entries()));
+    }
+
+    /// Gives it its smallest form.
+    pub(super) fn pack(&mut self) {
+        if let Form::Open(entries) = &self.form {
+            self.form = Packed::of(entries).map_or_else(|| Form::Plain(entries.clone()), Form::Packed);
+        }
+    }
+
+    pub(super) fn packed(&self) -> Option<&Packed> {
+        match &self.form {
+            Form::Packed(packed) => Some(packed),
+            Form::Open(_) | Form::Plain(_) => None,
+        }
+    }
+
+    /// Bytes that it takes of a shared block; `None` if it needs a block of its own.
+    pub(super) fn packed_bytes(&self) -> Option<usize> {
+        match &self.form {
+            Form::Open(entries) => Packed::bytes_of(entries),
+            Form::Plain(_) => None,
+            Form::Packed(packed) => Some(packed.bytes().len()),
+        }
+    }
+
+    /// Bytes of memory that it takes.
+    pub(crate) fn memory(&self) -> usize {
+        self.packed()
+            .map_or(PAGE_MEMORY, |packed| OWN_MEMORY + allocated(packed.bytes().len()))
+    }
+}
+
+/// Bytes that an allocation takes. The allocator (mimalloc) has four sizes between two powers of two.
+pub(super) const fn allocated(bytes: usize) -> usize {
+    bytes.next_multiple_of(if bytes <= 64 { 16 } else { bytes.next_power_of_two() / 8 })
+}
+
+/// The hole that a whole page is, if it is one.
+pub(super) fn uniform(entries: &Plain) -> Option<Uniform> {
+    Uniform::of(&entries[0]).filter(|_| entries.iter().all(|entry| *entry == entries[0]))
+}
+
+#[cfg(test)]
+mod tests {
+    use cairn_proto::checksum::Checksum;
+    use cairn_proto::ids::Version;
+    use cairn_proto::limits::BLOCK_BYTES;
+
+    use super::*;
+
+    const END: u64 = 1000;
+
+    fn entries() -> Plain {
+        let mut entries = Resident::new(Uniform::NEVER).entries();
+        entries[3] = Entry::data(Version::from_bits(8), Checksum(9), 77);
+        entries[4] = Entry::damaged(Version::from_bits(7));
+        entries
+    }
+
+    #[test]
+    fn a_page_of_either_form_comes_back_as_it_was_written_and_no_flipped_bit_passes() {
+        let (mut plain, mut packed) = (vec![0; BLOCK_BYTES], vec![0; BLOCK_BYTES]);
+        let pages = [Resident::new(Uniform::NEVER).entries(), entries()].map(|page| Packed::of(&page).unwrap());
+        PageBlock::encode_plain(&mut plain, &entries());
+        PageBlock::encode_packed(&mut packed, 1 << 2 | 1 << 63, pages.iter());
+        let home_of = |block: &[u8]| Home {
+            place: 9,
+            crc: crc32fast::hash(block),
+        };
+        assert!(Resident::decode(&packed, home_of(&packed), 5, END).is_none());
+        for block in [plain, packed] {
+            let home = home_of(&block);
+            let read = Resident::decode(&block, home, 63, END).unwrap();
+            assert_eq!((read.entries(), read.epoch, read.home), (entries(), 0, Some(home)));
+            for byte in 0..BLOCK_BYTES {
+                let mut bad = block.clone();
+                bad[byte] ^= 1 << (byte % 8);
+                assert!(Resident::decode(&bad, home, 63, END).is_none(), "byte {byte}");
+            }
+            assert!(Resident::decode(&block[..512], home, 63, END).is_none());
+            assert!(
+                Resident::decode(&block, home, 63, 50).is_none(),
+                "a place after the end"
+            );
+        }
+    }
+
+    #[test]
+    fn a_page_of_one_hole_needs_no_page() {
+        assert_eq!(uniform(&entries()), None);
+        assert_eq!(uniform(&Resident::new(Uniform::NEVER).entries()), Some(Uniform::NEVER));
+    }
+}

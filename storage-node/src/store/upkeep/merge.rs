@@ -1,0 +1,169 @@
+//! Merges buffered changes into their index pages, in the background: where a chunk's buffer is nearly full, and
+//! everywhere when the device is.
+
+use crate::store::commit::checkpoint::Checkpoints;
+use crate::store::commit::plan::{Building, Draft, pages_for};
+use crate::store::context::Context;
+use crate::store::format::record::{Record, body_capacity};
+use crate::store::index::chunk::{ChunkKey, PageKey};
+use crate::store::index::leaf::LeafState;
+use crate::store::index::load::For;
+use crate::store::index::{Index, Unknown};
+use crate::store::limits::{CHECKPOINTS_FOR_SPACE, MERGES_PER_BATCH_MAX, PAGES_PER_CHUNK};
+
+/// How far merging is. Nothing of it need outlive the process.
+#[derive(Debug, Default)]
+pub(crate) struct Merges {
+    /// Where the pass over all buffered changes continues, if there is one.
+    pass: Option<PageKey>,
+    /// Passes that have ended.
+    passes: u64,
+    /// A pass has begun since the device became full. What it has left cannot be read, so no other begins unasked.
+    has_tried: bool,
+    /// How many checkpoints there were when the pass found no space for its next merge.
+    waits_since: Option<u64>,
+}
+
+/// Whether a batch takes a merge.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Added {
+    Yes,
+    /// Its pages are being loaded, or the batch is full.
+    Later,
+    NoSpace,
+    Unreadable,
+}
+
+impl Merges {
+    /// Passes over all buffered changes that have ended.
+    pub(crate) fn passes(&self) -> u64 {
+        self.passes
+    }
+
+    /// Begins a pass over all buffered changes, unless one is under way.
+    pub(crate) fn begin_pass(&mut self) {
+        self.pass.get_or_insert(ChunkKey::MIN.page(0));
+    }
+
+    /// Adds the merges that are due to the batch.
+    pub(crate) fn add_to_batch(&mut self, cx: &mut Context, checkpoints: &mut Checkpoints, building: &mut Building) {
+        if self.pass.is_none() && cx.index.changes_buffered() == 0 {
+            return;
+        }
+        let is_full = checkpoints.spare_blocks(cx) < cx.limits.overwrite_reserve_blocks;
+        if is_full && !self.has_tried {
+            self.begin_pass();
+        }
+        self.has_tried = is_full;
+        if checkpoints.is_late(cx) {
+            return;
+        }
+        for key in cx.index.take_crowded(MERGES_PER_BATCH_MAX) {
+            let pages = cx.index.chunk(key).expect("it is crowded").pages_to_merge();
+            // A write that finds the buffer full merges its own page, so nothing depends on this merge.
+            if add(cx, checkpoints, building, key, pages) == Added::Later {
+                cx.index.put_crowded_back(key);
+            }
+        }
+        self.continue_pass(cx, checkpoints, building);
+    }
+
+    fn continue_pass(&mut self, cx: &mut Context, checkpoints: &mut Checkpoints, building: &mut Building) {
+        let mut pages_left = cx.limits.reclaim_pages_max;
+        while let Some(from) = self.pass.filter(|_| pages_left > 0) {
+            self.pass = match next_changes(&cx.index, from) {
+                Next::End => None,
+                Next::Leaf(leaf, unknown) => {
+                    cx.index.pin(For::Write, [leaf.page(0)]);
+                    if cx.load([unknown], For::Write).is_ok() {
+                        return;
+                    }
+                    cx.index.leaf_end(leaf).map(|end| end.page(0))
+                }
+                Next::Pages(key, pages) => {
+                    // One page at a time needs the least space.
+                    let pages = lowest(pages, if self.waits_since.is_some() { 1 } else { pages_left });
+                    match add(cx, checkpoints, building, key, pages) {
+                        Added::Later => return,
+                        Added::NoSpace if self.waits_for_space(cx, checkpoints) => return,
+                        Added::NoSpace => None,
+                        Added::Unreadable => Some(key.page(pages.ilog2() as u8 + 1)),
+                        Added::Yes => {
+                            self.waits_since = None;
+                            pages_left -= pages.count_ones() as usize;
+                            Some(key.page(pages.ilog2() as u8 + 1))
+                        }
+                    }
+                }
+            };
+            if self.pass.is_none() {
+                (self.passes, self.waits_since) = (self.passes + 1, None);
+                // The old homes of the merged pages come free by checkpoints. One also wakes whoever waits for the pass.
+                checkpoints.want_for_space();
+            }
+        }
+    }
+
+    /// Asks for a checkpoint, unless enough of them have given nothing back.
+    fn waits_for_space(&mut self, cx: &Context, checkpoints: &mut Checkpoints) -> bool {
+        let count = cx.io.counters.checkpoints;
+        checkpoints.want_for_space();
+        count < *self.waits_since.get_or_insert(count) + CHECKPOINTS_FOR_SPACE
+    }
+}
+
+/// What a pass comes to next.
+enum Next {
+    /// Pages of a chunk that have changes.
+    Pages(ChunkKey, u64),
+    /// A leaf with changes that is not in memory.
+    Leaf(ChunkKey, Unknown),
+    End,
+}
+
+/// The first changes from a page on. That may be the page behind the last one of its chunk.
+fn next_changes(index: &Index, from: PageKey) -> Next {
+    let leaves = index.leaves().range(index.leaf_of(from.chunk).0..);
+    for (start, leaf) in leaves.filter(|(_, leaf)| leaf.size.changes > 0) {
+        if let LeafState::OnDisk(home) = leaf.state {
+            return Next::Leaf(*start, Unknown::Leaf(*start, home));
+        }
+        for (key, chunk) in index.chunks_in(*start).filter(|(key, _)| **key >= from.chunk) {
+            let first = if *key == from.chunk { from.page.into() } else { 0 };
+            let pages = chunk.buffer.mask() & u64::MAX.checked_shl(first).unwrap_or(0);
+            if pages != 0 {
+                return Next::Pages(*key, pages);
+            }
+        }
+    }
+    Next::End
+}
+
+/// The lowest bits of a mask that are set, so many at the most.
+fn lowest(mask: u64, count_max: usize) -> u64 {
+    let rest = (0..count_max.min(PAGES_PER_CHUNK as usize)).fold(mask, |rest, _| rest & rest.wrapping_sub(1));
+    mask & !rest
+}
+
+/// Adds a merge to the batch if its pages are in memory. Like an overwrite it may use all of the reserve for these.
+fn add(cx: &mut Context, checkpoints: &Checkpoints, building: &mut Building, key: ChunkKey, pages: u64) -> Added {
+    let record = Record::Merge { key, pages };
+    cx.index.pin(For::Write, cx.index.needed_by(&record));
+    match cx.load(cx.index.unknown_of(&record), For::Write) {
+        Ok(true) => {}
+        Ok(false) => return Added::Later,
+        Err(_) => return Added::Unreadable,
+    }
+    let bytes = building.bytes_max + record.encoded_bytes();
+    if bytes > body_capacity(cx.limits.batch_record_pages_max) {
+        return Added::Later;
+    }
+    let dirty = building.pages + u64::from(pages.count_ones()) + 1;
+    let batch = u64::from(building.blocks) + pages_for(bytes) as u64;
+    if cx.space.free() < checkpoints.reserve(&cx.index, &cx.space) + dirty + batch {
+        return Added::NoSpace;
+    }
+    (building.bytes_max, building.pages) = (bytes, dirty);
+    building.drafts.push(Draft::Ready(record));
+    Added::Yes
+}

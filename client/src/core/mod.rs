@@ -69,6 +69,8 @@ pub struct ClientCore {
     gates: gates::Gates,
     rotation: keys::Rotation,
     waits: waits::Waits,
+    /// See [`ClientCore::take_written_back_blocks`].
+    written_back_blocks: u64,
     /// The highest incarnation of the cluster that the client has heard of.
     card: Option<IncarnationCard>,
 }
@@ -81,6 +83,7 @@ impl ClientCore {
             gates: gates::Gates::default(),
             rotation: keys::Rotation::default(),
             waits: waits::Waits::default(),
+            written_back_blocks: 0,
             card: None,
             snapshots: snapshot::Snapshots::new(&config.limits),
             config,
@@ -242,6 +245,11 @@ impl ClientCore {
             read: sum.read + more.read,
             used: sum.used + more.used,
         })
+    }
+
+    /// Blocks that early reads have written back (rule 70) since the last call, as far as reports have counted them.
+    pub fn take_written_back_blocks(&mut self) -> u64 {
+        std::mem::take(&mut self.written_back_blocks)
     }
 
     fn advance(&mut self, now: Time) {

@@ -93,6 +93,8 @@ pub(super) struct Reporting {
     pub(super) last_at: Option<Time>,
     /// Since when all groups have been whole.
     pub(super) whole_since: Option<Time>,
+    /// Blocks that early reads had written back at the last report.
+    pub(super) written_back_blocks: u64,
 }
 
 /// Whose question meta has answered.
@@ -152,6 +154,7 @@ impl Attachment {
                 next_at: now,
                 last_at: None,
                 whole_since: None,
+                written_back_blocks: 0,
             },
         }
     }

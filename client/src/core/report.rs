@@ -49,6 +49,9 @@ impl ClientCore {
             }
             reporting.last_at = Some(now);
             let groups = attachment.coordinator.status();
+            let written_back: u64 = groups.iter().map(|group| group.written_back_blocks).sum();
+            let counted = std::mem::replace(&mut reporting.written_back_blocks, written_back);
+            self.written_back_blocks += written_back.saturating_sub(counted);
             let compared = |group| compared_percent(group, volume.layer.size());
             reports.push(AttachmentReport {
                 compared_percents: groups.iter().map(compared).collect(),

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::message::Message;
 use cairn_wire::metrics::Seconds;
 use metrics::{Counter, Gauge, Label, counter, gauge};
@@ -104,6 +105,7 @@ pub(super) struct Metrics {
     io_uring_enter: Counter,
     read_ahead_bytes: Counter,
     read_ahead_used_bytes: Counter,
+    written_back_bytes: Counter,
     copied_bytes: Counter,
     copied_hole_blocks: Counter,
     pub(super) meta_questions: Counter,
@@ -154,6 +156,7 @@ impl Metrics {
             io_uring_enter: counter!("cairn_client_system_calls_total", "call" => "io_uring_enter"),
             read_ahead_bytes: counter!("cairn_client_read_ahead_bytes_total"),
             read_ahead_used_bytes: counter!("cairn_client_read_ahead_used_bytes_total"),
+            written_back_bytes: counter!("cairn_client_written_back_bytes_total"),
             copied_bytes: counter!("cairn_client_copied_bytes_total"),
             copied_hole_blocks: counter!("cairn_client_copied_hole_blocks_total"),
             meta_questions: counter!("cairn_client_meta_questions_total"),
@@ -190,6 +193,10 @@ impl Metrics {
     pub(super) fn read_ahead(&self, bytes: AheadBytes) {
         self.read_ahead_bytes.increment(bytes.read);
         self.read_ahead_used_bytes.increment(bytes.used);
+    }
+
+    pub(super) fn written_back(&self, blocks: u64) {
+        self.written_back_bytes.increment(blocks * BLOCK_BYTES as u64);
     }
 
     /// Something has happened to a volume.

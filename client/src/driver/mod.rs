@@ -78,6 +78,8 @@ pub trait Core: Send + 'static {
     fn device_load(&self) -> DeviceLoad;
     /// How much was read ahead and used since the last call, for metrics.
     fn take_ahead_bytes(&mut self) -> AheadBytes;
+    /// Blocks that early reads have written back since the last call, for metrics.
+    fn take_written_back_blocks(&mut self) -> u64;
 }
 
 impl Core for ClientCore {
@@ -121,6 +123,10 @@ impl Core for ClientCore {
 
     fn take_ahead_bytes(&mut self) -> AheadBytes {
         self.take_ahead_bytes()
+    }
+
+    fn take_written_back_blocks(&mut self) -> u64 {
+        self.take_written_back_blocks()
     }
 }
 

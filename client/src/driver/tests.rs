@@ -188,6 +188,10 @@ impl Core for TestCore {
     fn take_ahead_bytes(&mut self) -> AheadBytes {
         AheadBytes::default()
     }
+
+    fn take_written_back_blocks(&mut self) -> u64 {
+        0
+    }
 }
 
 pub(super) fn description(name: &str) -> Option<VolumeDescription> {

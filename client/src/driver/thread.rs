@@ -732,6 +732,7 @@ impl<C: Core> Driver<C> {
         self.check_vhost();
         self.report_reading();
         self.metrics.read_ahead(self.core.take_ahead_bytes());
+        self.metrics.written_back(self.core.take_written_back_blocks());
         self.metrics.publish();
         self.metrics.in_flight.set(self.pending.len() as f64);
         self.metrics.guests.set(self.guests as f64);

@@ -185,8 +185,10 @@ pub struct StoreLimits {
     /// Entries in the list of recent changes at the most, for all groups together: one for each write or copy, of
     /// [`RECENT_CHANGE_BYTES`] each. A member that is further behind is compared by a walk over the index.
     pub recent_changes_max: usize,
-    /// How long after a new stable watermark a checkpoint begins at the latest.
+    /// How long after a new stable watermark a checkpoint begins on a device that is idle…
     pub stable_checkpoint_after: Duration,
+    /// … and a busy one waits that long for each so many blocks of its last checkpoint.
+    pub stable_checkpoint_blocks: u64,
     /// How long the log must be idle before the last batch is confirmed by an empty one.
     pub confirm_after: Duration,
     /// The device is a file that takes its room from a file system bit by bit: nothing is written where that was not
@@ -229,6 +231,7 @@ impl Default for StoreLimits {
             overwrite_reserve_blocks: 1024,
             recent_changes_max: RECENT_CHANGES_MAX,
             stable_checkpoint_after: Duration::from_secs(10),
+            stable_checkpoint_blocks: 1024,
             confirm_after: Duration::from_millis(100),
             takes_room: false,
             room_ahead_blocks: 8 << 10,

@@ -212,7 +212,7 @@ impl Store {
         }
     }
 
-    /// All members of a group hold every version up to this one. A checkpoint keeps that within
+    /// All members of a group hold every version up to this one. A checkpoint keeps that soon: see
     /// [`StoreLimits::stable_checkpoint_after`].
     pub fn note_stable(&mut self, now: Time, group: GroupId, stable: Version) {
         if let Inner::Running(engine) = &mut self.inner {

@@ -104,9 +104,21 @@ pub(crate) struct Checkpoints {
     /// Index pages that removals have looked at since the last one began. Replay has all of them in memory.
     pages_read: usize,
     /// When one begins for the sake of watermarks that have risen, if none does before.
-    stable_due: Option<Time>,
+    stable_due: Option<StableDue>,
+    /// Blocks of the last one.
+    last_blocks: u64,
     /// That time has come, or the device is about to be closed.
     wanted_for_stable: bool,
+}
+
+/// When it is decided next whether new watermarks get a checkpoint of their own.
+#[derive(Clone, Copy, Debug)]
+struct StableDue {
+    at: Time,
+    /// Which period of waiting ends then, from 1.
+    period: u64,
+    /// Record pages since the last checkpoint when that period began.
+    log_pages: u64,
 }
 
 /// The checkpoint that a device was opened from.
@@ -151,6 +163,7 @@ impl Checkpoints {
             wanted_commit: 0,
             pages_read: 0,
             stable_due: None,
+            last_blocks: 0,
             wanted_for_stable: false,
         }
     }
@@ -250,17 +263,29 @@ impl Checkpoints {
     }
 
     /// A restarted device names the watermarks of its last checkpoint, and is compared above them. So a checkpoint
-    /// follows a new watermark soon, however little is written.
+    /// follows a new watermark soon, however little is written. A busy device waits the longer the more its checkpoints
+    /// cost: else those of a large one would outweigh the writes of its guests.
     pub(crate) fn watch_stables(&mut self, now: Time, cx: &Context) {
-        if cx.index.recent().has_new_stable() && !self.wanted_for_stable {
-            self.stable_due.get_or_insert(now + cx.limits.stable_checkpoint_after);
-            self.wanted_for_stable = self.stable_due.take_if(|due| *due <= now).is_some();
+        let is_waiting = self.stable_due.is_some_and(|due| due.at > now);
+        if is_waiting || self.wanted_for_stable || !cx.index.recent().has_new_stable() {
+            return;
         }
+        let ended = self.stable_due.take();
+        self.wanted_for_stable = ended.is_some_and(|due| {
+            // One batch confirms the last write.
+            let is_idle = self.log_pages_since <= due.log_pages + 1;
+            is_idle || self.last_blocks <= due.period * cx.limits.stable_checkpoint_blocks
+        });
+        self.stable_due = (!self.wanted_for_stable).then(|| StableDue {
+            at: now + cx.limits.stable_checkpoint_after,
+            period: ended.map_or(1, |due| due.period + 1),
+            log_pages: self.log_pages_since,
+        });
     }
 
     /// When [`Checkpoints::watch_stables`] is to be called.
     pub(crate) fn stable_due(&self) -> Option<Time> {
-        self.stable_due
+        self.stable_due.map(|due| due.at)
     }
 
     /// The device is about to be closed. Returns whether a checkpoint with the latest watermarks is durable.
@@ -463,6 +488,7 @@ impl Checkpoints {
         self.covered = checkpoint.header.covered;
         self.directory = checkpoint.directory;
         self.is_alone = false;
+        self.last_blocks = checkpoint.blocks;
         cx.index.checkpoint_stored();
         cx.space.free_after_reads(free);
         cx.io.counters.checkpoints += 1;

@@ -218,6 +218,34 @@ fn a_device_keeps_a_new_watermark_when_it_is_idle_and_when_it_is_closed() {
 }
 
 #[test]
+fn a_busy_device_makes_the_fewer_checkpoints_for_watermarks_the_more_they_cost() {
+    let checkpoints = |stable_checkpoint_blocks| {
+        let limits = StoreLimits {
+            stable_checkpoint_blocks,
+            ..StoreLimits::default()
+        };
+        let mut rig = Rig::new(8192, limits, 1);
+        rig.create();
+        let before = rig.store.counters().checkpoints;
+        // A write each second.
+        for seq in 1..=200 {
+            rig.now += std::time::Duration::from_secs(1);
+            rig.write(0, 0, 1, seq);
+            rig.store.note_stable(rig.now, GROUP, version(seq));
+        }
+        let made = rig.store.counters().checkpoints - before;
+        keep_stable(&mut rig, 200);
+        assert_eq!(
+            reopened(rig).store.stables().collect::<Vec<_>>(),
+            [(GROUP, version(200))]
+        );
+        made
+    };
+    let (cheap, dear) = (checkpoints(1024), checkpoints(1));
+    assert!(cheap >= 18 && (1..cheap / 2).contains(&dear), "{cheap} and {dear}");
+}
+
+#[test]
 fn the_last_writes_of_idle_volumes_stay_in_a_list_that_another_volume_fills() {
     let mut rig = scattered(0, 4096);
     let idle = (100..1100).map(|volume| GroupId {

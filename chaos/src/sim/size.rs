@@ -26,8 +26,8 @@ const DEPTH: usize = 8;
 
 /// Frames that may arrive anywhere from an attach to its first answer.
 const FIRST_ANSWER_FRAMES_MAX: u64 = 200;
-/// Reads of one device in that time, those of the comparison beside it included.
-const FIRST_ANSWER_READS_MAX: u64 = 100;
+/// Reads of one device in that time. The comparison runs beside it, and its first list may take 256.
+const FIRST_ANSWER_READS_MAX: u64 = 300;
 /// Virtual time in which a step must end.
 const STEP_BOUND: Duration = Duration::from_secs(120);
 /// For how long a node is away, or a holder is frozen: longer than all patience.

@@ -17,7 +17,7 @@ pub struct ReplicationLimits {
     pub dirty_runs_max: usize,
     /// Blocks of one copy.
     pub copy_blocks: u32,
-    /// Copies to one member of a group at a time.
+    /// Copies of that size to one member of a group at a time.
     pub copies_in_flight: usize,
     /// How long a member that could not reach another one is not told to fetch from it.
     pub fetch_pause: Duration,
@@ -139,6 +139,9 @@ pub(super) const BLANK_AHEAD_CHUNKS: u32 = 16;
 /// Runs of earlier zeroes that still count as blank. More are written over, which makes the device's index smaller.
 pub(super) const BLANK_RUNS_MAX: usize = 32;
 
+/// So many copies of single blocks may be under way in the place of a whole one.
+pub(super) const SMALL_COPIES_PER_COPY: u32 = 8;
+
 /// Pairs of devices that an attachment remembers as unable to connect.
 pub(super) const CUT_PAIRS_MAX: usize = 256;
 
@@ -147,6 +150,9 @@ pub(super) const LOST_RUNS_MAX: usize = 1 << 18;
 
 /// Guests do not wait for a comparison in which a member lacks so many blocks.
 pub(super) const EARLY_REPAIRS_MIN: u64 = 256;
+
+/// While a member is missing, further early writes of data wait when so many blocks of a group are open.
+pub(super) const EARLY_WRITE_BLOCKS_MAX: u32 = 128;
 
 /// For how long of early I/O a list or a block status waits for the comparison. Then the list makes the group impatient,
 /// and the status says "data".

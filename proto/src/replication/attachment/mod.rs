@@ -197,7 +197,7 @@ impl Coordinator {
                 Timer::Member(m) => self.retry_member(m),
                 Timer::Group(g) => self.groups[g].retry(&mut self.cx),
                 Timer::Patience(g) => self.groups[g].patience_over(&mut self.cx),
-                Timer::Early(g) => self.groups[g].touch(&mut self.cx),
+                Timer::Early(g) => self.groups[g].look_at_early(&mut self.cx),
                 Timer::Health => self.look_at_members(),
                 Timer::Meta => {}
                 Timer::Views => self.look_at_views(),

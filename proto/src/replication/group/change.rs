@@ -284,6 +284,10 @@ impl Group {
             let replica = &mut self.replicas[slot];
             replica.role = Role::InSync;
             replica.health.admitted_at = Some(cx.now);
+            match replica.is_complete() {
+                true => replica.trust(),
+                false => replica.has_forgotten |= replica.stale,
+            }
         }
         for slot in writers.iter() {
             self.join(cx, slot);

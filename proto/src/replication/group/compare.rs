@@ -9,16 +9,17 @@ use std::time::Duration;
 
 use super::listing::{Segment, Stream, is_ended, names_views, next_segment};
 use super::replica::Skipped;
-use super::{Ask, Group, Lost, Mask, Phase, Replica, Role, Slot, Step};
+use super::{Ask, Group, Lost, Mask, Phase, Replica, Slot, Step};
 use crate::block::{BlockState, Content, Cursor};
 use crate::frame::Class;
-use crate::ids::{ChunkIndex, Seq, Version};
+use crate::ids::{ChunkIndex, Layer, Seq, Version};
 use crate::message::{Blocks, Collect, Collected, Message};
 use crate::replication::api::Notice;
 use crate::replication::attachment::Timer;
 use crate::replication::attachment::context::Context;
 use crate::replication::limits::{EARLY_REPAIRS_MIN, HANG_MAX};
 use crate::time::Time;
+use crate::units::BlockRange;
 
 /// The comparison of the sealed members of a group.
 pub(super) struct Comparison {
@@ -82,7 +83,6 @@ impl Group {
         self.io.draining = false;
         self.lost = Lost::new();
         for replica in self.replicas.values_mut() {
-            replica.has_forgotten |= replica.resync && replica.role == Role::InSync;
             replica.forget_blocks(&cx.limits);
         }
         let id = self.next_job;
@@ -94,10 +94,14 @@ impl Group {
             0 => Version::ZERO,
             _ => Version::OF_ORIGIN,
         };
+        let above = stable.min().unwrap_or_default();
+        if self.stable == Version::ZERO {
+            self.compared_above = above;
+        }
         self.phase = Phase::Comparing(Comparison {
             id,
             slots: participants.iter().collect(),
-            above: stable.min().unwrap_or_default().max(floor),
+            above: above.max(floor),
             cut: self.last_version(cx),
             had_open_writes: !self.io.open_writes.is_empty(),
             streams: participants.iter().map(|_| Stream::new()).collect(),
@@ -338,12 +342,8 @@ impl Group {
             (state.version == base && !is_damaged(state)) || (base <= above && *state == BlockState::ABSENT)
         };
         let is_lost = !states.iter().any(is_base) || (cx.limits.lost_too_early() && has_damage);
-        if is_lost && self.has_written_early() {
-            // A write may have ended the loss since the lists were made.
-            let before_writes = Version::new(cx.holder.generation, Seq::default());
-            self.lost.bury(base.max(before_writes), layer, range);
-        } else if is_lost {
-            self.lost.insert(layer, range);
+        if is_lost {
+            self.note_lost(cx, layer, range, base);
         }
         for (slot, state) in participants.iter().zip(states) {
             // The version of a lost block is copied, so that it stays lost whichever members are left (rule 37).
@@ -353,6 +353,15 @@ impl Group {
             if is_damaged(state) {
                 self.tell_damages(cx, slot, &[(layer, range)]);
             }
+        }
+    }
+
+    /// No member can read this version of these blocks. An early write may have replaced it since members were asked.
+    pub(super) fn note_lost(&mut self, cx: &Context, layer: Layer, range: BlockRange, version: Version) {
+        let before_writes = Version::new(cx.holder.generation, Seq::default());
+        match self.has_written_early() {
+            true => self.lost.bury(version.max(before_writes), layer, range),
+            false => self.lost.insert(layer, range),
         }
     }
 

@@ -1,5 +1,5 @@
-//! Content that was read, and is written again under a new version: by a write-back (rule 70), or to undo a refused
-//! write (rule 40).
+//! Content that is read from several members, and written again under a new version: by a write-back (rule 70), or to
+//! undo a refused write (rule 40).
 
 use bytes::Bytes;
 
@@ -9,10 +9,82 @@ use crate::block::{BlockState, Content};
 use crate::buffer::BlockBuf;
 use crate::checksum::Checksum;
 use crate::limits::BLOCK_BYTES;
-use crate::message::WriteData;
+use crate::message::{ReadAnswer, WriteData};
+use crate::replication::api::ReadOutcome;
 use crate::replication::attachment::context::Context;
 use crate::replication::lineage::OriginBlocks;
 use crate::units::BlockRange;
+
+/// The newest version of each block of a range, in the answers so far.
+#[derive(Default)]
+pub(super) struct Answers(Vec<Newest>);
+
+/// The newest version of one block.
+pub(super) struct Newest {
+    pub(super) state: BlockState,
+    /// Empty unless it is data.
+    bytes: Bytes,
+    /// Whether all answers were the same.
+    pub(super) is_agreed: bool,
+}
+
+impl Answers {
+    /// Adds an answer whose checksums are right.
+    pub(super) fn add(&mut self, answer: &ReadAnswer) {
+        let mut data = 0..;
+        for (i, state) in answer.blocks.iter().copied().enumerate() {
+            let bytes = match state.content {
+                Content::Data(_) => data.next().and_then(|index| block_of(&answer.bytes, index)),
+                _ => None,
+            };
+            let (bytes, is_agreed) = (bytes.unwrap_or_default(), true);
+            let Some(known) = self.0.get_mut(i) else {
+                self.0.push(Newest {
+                    state,
+                    bytes,
+                    is_agreed,
+                });
+                continue;
+            };
+            known.is_agreed &= state == known.state;
+            let rank = |state: BlockState| (state.version, state.content != Content::Damaged);
+            if rank(state) > rank(known.state) {
+                (known.state, known.bytes) = (state, bytes);
+            }
+        }
+    }
+
+    /// Whether no member could read the newest version of some block.
+    pub(super) fn has_damage(&self) -> bool {
+        self.0.iter().any(|block| block.state.content == Content::Damaged)
+    }
+
+    pub(super) fn outcome(&self) -> ReadOutcome {
+        outcome(&self.0)
+    }
+
+    /// The content of those blocks of the range that are to be written again.
+    pub(super) fn content(&self, range: BlockRange, is_wanted: impl Fn(&Newest) -> bool) -> OldContent {
+        let (mut content, mut start) = (OldContent::default(), range.start());
+        for run in self.0.chunk_by(|a, b| is_wanted(a) == is_wanted(b)) {
+            let part = BlockRange::new(range.chunk(), start, run.len() as u32).expect("a part of the range");
+            start = part.end();
+            if is_wanted(&run[0]) {
+                let ReadOutcome { blocks, bytes } = outcome(run);
+                content.add(part, &blocks, &bytes);
+            }
+        }
+        content
+    }
+}
+
+fn outcome(blocks: &[Newest]) -> ReadOutcome {
+    let data = blocks.iter().filter(|block| !block.bytes.is_empty());
+    ReadOutcome {
+        blocks: blocks.iter().map(|block| block.state).collect(),
+        bytes: data.map(|block| block.bytes.clone()).collect(),
+    }
+}
 
 /// Runs of content, each for one write. `None` stands where nothing was ever written.
 ///
@@ -24,7 +96,7 @@ pub(super) struct OldContent {
 
 impl OldContent {
     /// Adds the blocks of a range, none of them damaged. `bytes` has the content of those that are data.
-    pub(super) fn add(&mut self, range: BlockRange, blocks: &[BlockState], bytes: &[Bytes]) {
+    fn add(&mut self, range: BlockRange, blocks: &[BlockState], bytes: &[Bytes]) {
         let kind = |block: &BlockState| (std::mem::discriminant(&block.content), *block == BlockState::ABSENT);
         let (mut start, mut data_before) = (range.start(), 0);
         for run in blocks.chunk_by(|a, b| kind(a) == kind(b)) {
@@ -48,6 +120,10 @@ impl OldContent {
                 .push((part, Some(data).filter(|_| run[0] != BlockState::ABSENT)));
             start = part.end();
         }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.parts.is_empty()
     }
 
     /// The next blocks that must be read from the origin.

@@ -39,9 +39,9 @@ impl DirtyMap {
         self.runs.len() >= self.runs_max
     }
 
-    /// Whether a comparison may add more. It leaves half of the room to the writes that the member misses meanwhile.
+    /// Whether a comparison may add more. It leaves most of the room to the writes that the member misses meanwhile.
     pub(super) fn has_room(&self) -> bool {
-        self.runs.len() < self.runs_max.div_ceil(2)
+        self.runs.len() < self.runs_max.div_ceil(32)
     }
 
     pub(super) fn clear(&mut self) {

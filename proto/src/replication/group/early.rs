@@ -12,19 +12,16 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use bytes::Bytes;
-
-use super::content::OldContent;
+use super::content::{Answers, Newest, OldContent};
 use super::read::bad_blocks;
-use super::write::block_of;
 use super::{Ask, Group, Mask, Phase, Slot, Waiter};
-use crate::block::{BlockState, Content};
+use crate::block::Content;
 use crate::frame::Class;
 use crate::message::{Blocks, Message, Read, ReadAnswer};
-use crate::replication::api::{Notice, OpToken, Operation, Outcome, ReadOutcome, RequestId};
+use crate::replication::api::{Notice, OpToken, Operation, Outcome, RequestId};
 use crate::replication::attachment::Timer;
 use crate::replication::attachment::context::Context;
-use crate::replication::limits::LIST_PATIENCE;
+use crate::replication::limits::{EARLY_WRITE_BLOCKS_MAX, LIST_PATIENCE};
 use crate::replication::lineage::{OriginBlocks, OriginRead};
 use crate::time::Time;
 use crate::units::BlockRange;
@@ -68,18 +65,8 @@ struct EarlyRead {
     awaited: Mask,
     /// Those of them that gave a good answer.
     heard: Mask,
-    /// For each block, once a member was heard.
-    newest: Vec<Newest>,
+    answers: Answers,
     stage: Stage,
-}
-
-/// The newest version of a block in the answers so far.
-struct Newest {
-    state: BlockState,
-    /// Empty unless it is data.
-    bytes: Bytes,
-    /// Whether all answers were the same.
-    is_agreed: bool,
 }
 
 enum Stage {
@@ -89,56 +76,6 @@ enum Stage {
     Origin(OriginRead, BlockRange, OldContent),
     /// So many writes of the write-back are not acknowledged yet.
     Writing { left: usize },
-}
-
-impl EarlyRead {
-    /// Adds an answer whose checksums are right.
-    fn hear(&mut self, slot: Slot, answer: &ReadAnswer) {
-        self.heard.insert(slot);
-        let mut data = 0..;
-        for (i, state) in answer.blocks.iter().copied().enumerate() {
-            let bytes = match state.content {
-                Content::Data(_) => data.next().and_then(|index| block_of(&answer.bytes, index)),
-                _ => None,
-            };
-            let (bytes, is_agreed) = (bytes.unwrap_or_default(), true);
-            let Some(known) = self.newest.get_mut(i) else {
-                self.newest.push(Newest {
-                    state,
-                    bytes,
-                    is_agreed,
-                });
-                continue;
-            };
-            known.is_agreed &= state == known.state;
-            let rank = |state: BlockState| (state.version, state.content != Content::Damaged);
-            if rank(state) > rank(known.state) {
-                (known.state, known.bytes) = (state, bytes);
-            }
-        }
-    }
-
-    /// The content of the blocks that are not settled.
-    fn unsettled(&self, is_settled: impl Fn(&Newest) -> bool) -> Option<OldContent> {
-        let (mut content, mut start) = (None::<OldContent>, self.range.start());
-        for run in self.newest.chunk_by(|a, b| is_settled(a) == is_settled(b)) {
-            let part = BlockRange::new(self.range.chunk(), start, run.len() as u32).expect("a part of the range");
-            start = part.end();
-            if !is_settled(&run[0]) {
-                let ReadOutcome { blocks, bytes } = outcome(run);
-                content.get_or_insert_default().add(part, &blocks, &bytes);
-            }
-        }
-        content
-    }
-}
-
-fn outcome(blocks: &[Newest]) -> ReadOutcome {
-    let data = blocks.iter().filter(|block| !block.bytes.is_empty());
-    ReadOutcome {
-        blocks: blocks.iter().map(|block| block.state).collect(),
-        bytes: data.map(|block| block.bytes.clone()).collect(),
-    }
 }
 
 impl Group {
@@ -170,13 +107,18 @@ impl Group {
         self.opening.is_awaited |= !self.phase.is_serving();
     }
 
-    /// Continues early reads, and starts the queued operations that can start.
-    pub(super) fn go_on_early(&mut self, cx: &mut Context) {
-        if self.io.early.reads.is_empty() && self.io.queued.is_empty() {
-            return;
-        }
+    /// Some early read has waited long enough, or can ask another member. Or early I/O begins.
+    pub(crate) fn look_at_early(&mut self, cx: &mut Context) {
         let reads: Vec<u64> = self.io.early.reads.keys().copied().collect();
         reads.into_iter().for_each(|read| self.decide_early(cx, read));
+        self.touch(cx);
+    }
+
+    /// Starts the queued operations that can start.
+    pub(super) fn go_on_early(&mut self, cx: &mut Context) {
+        if self.io.queued.is_empty() {
+            return;
+        }
         let is_served = self.phase.is_serving() && !self.io.draining;
         if !is_served && !self.is_early(cx) {
             if let Some(at) = self.opening.early_at.filter(|at| *at > cx.now) {
@@ -189,10 +131,19 @@ impl Group {
                 self.io.queued.push_back((op, operation));
             } else if is_served {
                 self.start(cx, op, operation);
+            } else if matches!(operation, Operation::Write { .. }) && !self.takes_early_data() {
+                self.io.queued.push_back((op, operation));
             } else {
                 self.start_early(cx, op, operation);
             }
         }
+    }
+
+    /// While a member is missing, a write that another one refuses can't be undone. The comparison must copy it there,
+    /// out of that device's small reserve. So few blocks are open at a time.
+    fn takes_early_data(&self) -> bool {
+        let open = || self.io.open_writes.iter().map(|range| range.count()).sum::<u32>();
+        self.witnesses() == self.in_sync || open() < EARLY_WRITE_BLOCKS_MAX
     }
 
     fn start_early(&mut self, cx: &mut Context, op: OpToken, operation: Operation) {
@@ -200,7 +151,7 @@ impl Group {
         let is_long = self.opening.early_at.is_some_and(is_long);
         match operation {
             Operation::Read { range } if !self.lost.touches(range) => self.start_early_read(cx, op, range),
-            // If a full member refuses data, only a comparison tells what must be put back (rule 40).
+            // Each refused write may cost a full member some of its reserve.
             Operation::Write { .. } if !self.has_full_member(cx) => self.start(cx, op, operation),
             Operation::Zero { .. } | Operation::Discard { .. } | Operation::Confirm { .. } => {
                 self.start(cx, op, operation);
@@ -253,10 +204,13 @@ impl Group {
         });
     }
 
-    /// Members of `I` whose answers count: they have not lost anything that they had acknowledged (rule 27).
-    fn witnesses(&self) -> Mask {
-        let trusted = self.slots(|replica| replica.joined && !replica.resync && !replica.has_forgotten);
-        trusted.and(self.in_sync)
+    /// Members of `I` whose answers count: they have not lost anything that they had acknowledged (rule 27). A copy that
+    /// was made at this attach counts only if all are so: then the volume is new.
+    pub(super) fn witnesses(&self) -> Mask {
+        let joined = self.joined().and(self.in_sync);
+        let with_past = joined.minus(self.slots(|replica| replica.is_new));
+        let trusted = if with_past.is_empty() { joined } else { with_past };
+        trusted.minus(self.slots(|replica| replica.has_forgotten))
     }
 
     fn start_early_read(&mut self, cx: &mut Context, op: OpToken, range: BlockRange) {
@@ -270,7 +224,7 @@ impl Group {
             asked: Mask::NONE,
             awaited: Mask::NONE,
             heard: Mask::NONE,
-            newest: Vec::new(),
+            answers: Answers::default(),
             stage: Stage::Asking,
         };
         self.io.early.reads.insert(read, state);
@@ -311,9 +265,10 @@ impl Group {
                 && bad_blocks(cx.settings.id, state.range, answer).iter().all(is_damaged)
         };
         if let Some(answer) = answer.filter(is_good) {
-            state.hear(slot, &answer);
+            state.heard.insert(slot);
+            state.answers.add(&answer);
         }
-        self.touch(cx);
+        self.decide_early(cx, read);
     }
 
     /// Goes on with a read whose members have all answered, or were waited for long enough.
@@ -349,7 +304,7 @@ impl Group {
     /// Returns the newest versions if no later holder can find others. Else writes them back first (rule 70).
     fn settle(&mut self, cx: &mut Context, read: u64) {
         let state = &self.io.early.reads[&read];
-        if state.newest.iter().any(|block| block.state.content == Content::Damaged) {
+        if state.answers.has_damage() {
             // Only a comparison tells whether the block is lost (rule 37).
             return self.defer_read(cx, read);
         }
@@ -361,9 +316,9 @@ impl Group {
                 || block.state.version.generation() == cx.holder.generation
                 || cx.limits.no_write_back()
         };
-        match state.unsettled(is_settled) {
-            None => self.end_early(cx, read),
-            Some(content) => self.write_back(cx, read, content),
+        match state.answers.content(state.range, |block| !is_settled(block)) {
+            content if content.is_empty() => self.end_early(cx, read),
+            content => self.write_back(cx, read, content),
         }
     }
 
@@ -422,7 +377,7 @@ impl Group {
 
     fn end_early(&mut self, cx: &mut Context, read: u64) {
         let state = self.io.early.reads.remove(&read).expect("the caller has it");
-        self.return_read(cx, state.op, state.range, state.began, outcome(&state.newest));
+        self.return_read(cx, state.op, state.range, state.began, state.answers.outcome());
         self.touch(cx);
     }
 }

@@ -102,6 +102,8 @@ pub(crate) struct Group {
     written_back: u64,
     /// The stable watermark: every member of `I` has everything up to this version (rule 30).
     stable: Version,
+    /// The watermark above which the members were compared at attach.
+    compared_above: Version,
     next_job: u64,
     /// The phase and the missing members that the log knows.
     told: Option<(GroupPhase, Mask)>,
@@ -138,6 +140,7 @@ impl Group {
             damage_repaired: 0,
             written_back: 0,
             stable: Version::ZERO,
+            compared_above: Version::ZERO,
             next_job: 0,
             told: None,
         };
@@ -215,7 +218,7 @@ impl Group {
     }
 
     /// Copies and early I/O may continue after this event.
-    pub(crate) fn touch(&self, cx: &mut Context) {
+    fn touch(&self, cx: &mut Context) {
         cx.touched.insert(self.index);
     }
 
@@ -421,8 +424,10 @@ impl Group {
     /// The members that may be told the stable watermark (rule 30). A member that is told one must have everything up
     /// to it for good. So none is told that is incomplete, because it joins or has forgotten something.
     fn stable_members(&self) -> Mask {
+        // An open join may make the copy anew.
+        let known = self.in_sync.and(self.informed);
         match self.phase.is_serving() {
-            true => self.slots(Replica::is_complete).and(self.in_sync),
+            true => self.slots(|replica| replica.joined && replica.is_complete()).and(known),
             false => Mask::NONE,
         }
     }

@@ -5,7 +5,7 @@ use super::copy::damage::Noted;
 use super::copy::job::Job;
 use super::copy::resync::Compare;
 use crate::replication::attachment::members::MemberId;
-use crate::replication::limits::ReplicationLimits;
+use crate::replication::limits::{ReplicationLimits, SMALL_COPIES_PER_COPY};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -45,6 +45,8 @@ pub(super) struct Replica {
     pub(super) resync: bool,
     /// Whether it has lost something that it had acknowledged, and was not compared since (rule 27).
     pub(super) has_forgotten: bool,
+    /// Whether this attachment has made its copy, and has not compared it since.
+    pub(super) is_new: bool,
     /// Whether an early read has gone on without it, and it has answered none since.
     pub(super) is_late: bool,
     /// Whether a joiner that stands in has such writes, and they must still be replaced (rule 34).
@@ -135,6 +137,7 @@ impl Replica {
             stale: role == Role::Joining,
             resync: role == Role::Joining,
             has_forgotten: false,
+            is_new: false,
             is_late: false,
             higher: false,
             compare: None,
@@ -173,6 +176,7 @@ impl Replica {
             stable: self.stable,
             skipped: self.skipped,
             has_forgotten: self.has_forgotten,
+            is_new: self.is_new,
             is_late: self.is_late,
             copy_from: self.copy_from,
             surveyed: self.surveyed,
@@ -193,6 +197,11 @@ impl Replica {
         };
     }
 
+    /// It was compared, and has what the others have.
+    pub(super) fn trust(&mut self) {
+        (self.has_forgotten, self.is_new) = (false, false);
+    }
+
     /// Its content is unknown from now on: it must be compared with a complete member.
     pub(super) fn distrust(&mut self) {
         (self.stale, self.resync, self.higher) = (true, true, false);
@@ -211,6 +220,14 @@ impl Replica {
         }
         self.dirty
             .run_from(range.chunk(), layer, range.start(), BLOCKS_PER_CHUNK)
+    }
+
+    /// Whether another copy to it may begin. Small ones count as a part of a whole copy, so that scattered blocks do not
+    /// wait for each other's round trips.
+    pub(super) fn takes_copy(&self, limits: &ReplicationLimits) -> bool {
+        let least = limits.copy_blocks.div_ceil(SMALL_COPIES_PER_COPY);
+        let weight = |job: &Job| job.range.count().clamp(least, limits.copy_blocks) as usize;
+        self.jobs.values().map(weight).sum::<usize>() < limits.copies_in_flight * limits.copy_blocks as usize
     }
 
     /// Whether it is known to hold the newest acknowledged version of every block, except for writes on their way.

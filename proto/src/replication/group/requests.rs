@@ -74,7 +74,7 @@ impl Group {
             }
             (Ask::Read { read }, Message::Collected(page)) => self.status_answered(cx, read, slot, &page),
             (Ask::EarlyRead { read }, Message::ReadAnswer(answer)) => self.early_answered(cx, read, slot, Some(answer)),
-            (Ask::UndoRead { seq }, Message::ReadAnswer(answer)) => self.undo_read(cx, seq, Some(answer)),
+            (Ask::UndoRead { seq }, Message::ReadAnswer(answer)) => self.undo_read(cx, seq, slot, Some(answer)),
             (Ask::Reconcile { id }, Message::Collected(page)) => self.reconcile_page(cx, id, slot, page),
             (Ask::Compare { target, id }, Message::Collected(page)) => self.compare_page(cx, target, id, slot, page),
             (Ask::Survey { target, job }, Message::Collected(page)) => self.surveyed(cx, target, job, &page),
@@ -150,7 +150,7 @@ impl Group {
                     self.arm_retry(cx);
                 }
             }
-            Ask::UndoRead { seq } => self.undo_read(cx, seq, None),
+            Ask::UndoRead { seq } => self.undo_read(cx, seq, slot, None),
             Ask::Read { read } => self.read_failed(cx, read, slot, failure),
             Ask::EarlyRead { read } => self.early_answered(cx, read, slot, None),
             Ask::Reconcile { id } => {

@@ -69,14 +69,18 @@ impl Group {
         replica.is_late = false;
         replica.stable = answer.stable;
         self.join_answered(cx, slot);
-        if self.phase.is_serving() {
-            if answer.created {
-                self.replicas[slot].distrust();
+        if answer.created {
+            let replica = &mut self.replicas[slot];
+            // Without a write of this attachment, the volume may be new.
+            replica.is_new = true;
+            replica.has_forgotten |= self.next_seq > 1 || self.phase.is_serving();
+            if self.phase.is_serving() {
+                replica.distrust();
                 self.tell_behind(cx, slot);
             }
-        } else {
-            // It may have had early writes.
-            self.replicas[slot].has_forgotten |= answer.created && self.next_seq > 1;
+        }
+        if self.io.early.len() > 0 {
+            self.look_at_early(cx);
         }
         self.requorum(cx);
         self.touch(cx);
@@ -210,7 +214,7 @@ impl Group {
             "a group is served before its configuration is known"
         );
         for slot in self.in_sync.iter() {
-            self.replicas[slot].has_forgotten = false;
+            self.replicas[slot].trust();
         }
         self.opening = Opening::default();
         self.phase = Phase::Serving;

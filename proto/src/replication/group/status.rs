@@ -3,6 +3,7 @@
 use super::{Group, Role, Slot};
 use crate::replication::api::{GroupStatus, MemberRole, MemberStatus, Operation};
 use crate::replication::attachment::context::Context;
+use crate::replication::limits::SMALL_COPIES_PER_COPY;
 
 impl Group {
     /// The group as metrics and logs see it.
@@ -97,7 +98,8 @@ impl Group {
                 !replica.behind || replica.unanswered > 0,
                 "a member is behind, and no answer is left that would end that"
             );
-            assert!(replica.jobs.len() <= cx.limits.copies_in_flight, "copies are bounded");
+            let copies_max = cx.limits.copies_in_flight * SMALL_COPIES_PER_COPY as usize;
+            assert!(replica.jobs.len() <= copies_max, "copies are bounded");
             assert!(
                 !replica.joined || cx.members[replica.member].sealed,
                 "joined before sealed"

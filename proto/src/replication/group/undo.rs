@@ -5,7 +5,7 @@
 //! when the write shows nowhere. Either no member took it, or the old content was written over it again, durable on a
 //! quorum, before anyone could read. DESIGN.md, "Full devices", has the steps.
 
-use super::content::OldContent;
+use super::content::{Answers, OldContent};
 use super::read::bad_blocks;
 use super::{Ask, Group, Mask, Slot, Waiter, WriteState};
 use crate::frame::Class;
@@ -20,8 +20,8 @@ use crate::units::BlockRange;
 /// How far the old content of a refused write is back in place.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Undo {
-    /// The old content is read from a member that refused the write.
-    Reading,
+    /// The old content is read from members that refused the write. These have not answered yet.
+    Reading(Mask),
     /// These blocks were never written in the clone, and are read from the origin.
     Origin(OriginRead, BlockRange),
     /// It is written again, as a newer version.
@@ -98,24 +98,14 @@ impl Group {
         if write.durable.is_empty() && write.doubtful.is_empty() && !write.left_with {
             return self.give_up_write(cx, seq, op);
         }
-        if !self.phase.is_serving() {
-            // Members that were not compared may have older content than the write has replaced (rule 71).
+        let (layer, range) = (write.layer, write.range);
+        let is_data = matches!(write.message.as_ref().map(|m| &m.data), Some(WriteData::Data { .. }));
+        let sources = self.old_sources(cx, seq);
+        if !is_data || sources.is_empty() {
+            // No member has the old content for sure: the write waits for its quorum.
             self.hurry();
             return self.arm_retry(cx);
         }
-        let (layer, range) = (write.layer, write.range);
-        let is_data = matches!(write.message.as_ref().map(|m| &m.data), Some(WriteData::Data { .. }));
-        let others = self.io.writes.iter().filter(|(other, _)| **other != seq);
-        let awaited = others
-            .filter(|(_, write)| write.range.overlaps(&range))
-            .fold(Mask::NONE, |mask, (_, write)| mask.or(write.awaited()));
-        let untouched = write.refused.minus(write.doubtful).minus(awaited).and(self.readable());
-        let holds = self.slots(|replica| replica.joined && replica.holds_all(range, |born| cx.inherits(layer, born)));
-        let source = untouched.and(holds).iter().next();
-        let Some(source) = source.filter(|_| is_data) else {
-            // No member has the old content for sure: the write waits for its quorum.
-            return self.arm_retry(cx);
-        };
         let read = Message::Read(Read {
             holder: cx.holder,
             group: self.index,
@@ -123,9 +113,28 @@ impl Group {
             range,
             blocks: Blocks::Shown,
         });
-        self.io.writes.get_mut(&seq).expect("it was there").undo = Some(Undo::Reading);
-        let what = Ask::UndoRead { seq };
-        self.send(cx, Mask::one(source), Class::Guest, read, what);
+        let write = self.io.writes.get_mut(&seq).expect("it was there");
+        (write.undo, write.answers) = (Some(Undo::Reading(sources)), Answers::default());
+        self.send(cx, sources, Class::Guest, read, Ask::UndoRead { seq });
+    }
+
+    /// Members whose newest version is what a refused write has replaced; none if that is not sure. Before the group is
+    /// served it takes `S(I)` of them, as for an early read (rule 71).
+    fn old_sources(&self, cx: &Context, seq: u64) -> Mask {
+        let write = &self.io.writes[&seq];
+        let (layer, range, untouched) = (write.layer, write.range, write.refused.minus(write.doubtful));
+        if !self.phase.is_serving() {
+            let sources = untouched.and(self.witnesses());
+            let is_enough = sources.len() >= cx.settings.quorums.seal(self.in_sync.len());
+            return if is_enough { sources } else { Mask::NONE };
+        }
+        let others = self.io.writes.iter().filter(|(other, _)| **other != seq);
+        let awaited = others
+            .filter(|(_, write)| write.range.overlaps(&range))
+            .fold(Mask::NONE, |mask, (_, write)| mask.or(write.awaited()));
+        let holds = self.slots(|replica| replica.joined && replica.holds_all(range, |born| cx.inherits(layer, born)));
+        let sources = untouched.minus(awaited).and(self.readable()).and(holds);
+        sources.iter().take(1).collect()
     }
 
     fn give_up_write(&mut self, cx: &mut Context, seq: u64, op: super::OpToken) {
@@ -135,13 +144,16 @@ impl Group {
         self.touch(cx);
     }
 
-    /// The old content of a refused write was read: writes it again, as a newer version.
-    pub(super) fn undo_read(&mut self, cx: &mut Context, seq: u64, answer: Option<ReadAnswer>) {
+    /// A member has answered with the old content of a refused write. After the last one it is written again.
+    pub(super) fn undo_read(&mut self, cx: &mut Context, seq: u64, slot: Slot, answer: Option<ReadAnswer>) {
         let volume = cx.settings.id;
         let Some(write) = self.io.writes.get_mut(&seq) else {
             return;
         };
-        if write.undo != Some(Undo::Reading) {
+        let Some(Undo::Reading(mut awaited)) = write.undo else {
+            return;
+        };
+        if !awaited.remove(slot) {
             return;
         }
         write.undo = None;
@@ -153,8 +165,12 @@ impl Group {
                 && answer.blocks.iter().all(|block| block.version < version)
         });
         let Some(answer) = good else { return self.arm_retry(cx) };
-        let mut old = OldContent::default();
-        old.add(range, &answer.blocks, &answer.bytes);
+        write.answers.add(&answer);
+        if !awaited.is_empty() {
+            write.undo = Some(Undo::Reading(awaited));
+            return;
+        }
+        let old = std::mem::take(&mut write.answers).content(range, |_| true);
         self.put_back(cx, seq, old);
     }
 

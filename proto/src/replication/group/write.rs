@@ -1,7 +1,7 @@
 //! Writes (rules 12 to 14). A write goes to all members at once, and is acknowledged when a quorum has it durably: see
 //! `acknowledge`. What the other members lack goes into their dirty maps.
 
-use super::content::OldContent;
+use super::content::{Answers, OldContent};
 use super::undo::Undo;
 use super::{Ask, Group, Mask, Role, Slot};
 use crate::replication::api::{Action, Notice, OpError, OpToken, Operation, Outcome};
@@ -50,6 +50,8 @@ pub(super) struct WriteState {
     /// Whether a member that may have it has left the group: if it joins again, it may show what no other has.
     pub(super) left_with: bool,
     pub(super) undo: Option<Undo>,
+    /// The old content, while members are asked for it.
+    pub(super) answers: Answers,
     /// The old content, while a part of it is read from the origin.
     pub(super) old: OldContent,
 }
@@ -103,7 +105,7 @@ impl Group {
     ) {
         let generation = cx.holder.generation;
         assert!(
-            self.phase.is_complete(),
+            self.phase.is_complete() || matches!(waiter, Waiter::Undo(_)),
             "a write starts before the attachment is complete"
         );
         let is_in_head = layer == cx.head();
@@ -148,6 +150,7 @@ impl Group {
             doubtful: Mask::NONE,
             left_with: false,
             undo: None,
+            answers: Answers::default(),
             old: OldContent::default(),
         };
         match is_in_head {

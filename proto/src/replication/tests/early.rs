@@ -5,9 +5,9 @@ use std::time::Duration;
 use super::stories::{attached, is_served, range};
 use super::usual;
 use super::world::World;
-use crate::ids::ChunkIndex;
+use crate::ids::{ChunkIndex, Layer};
 use crate::message::Message;
-use crate::replication::{Notice, ReplicationLimits};
+use crate::replication::{Notice, Operation, ReplicationLimits};
 use crate::units::BlockRange;
 
 /// Lets all arrive that is under way, for so many milliseconds.
@@ -26,8 +26,15 @@ fn take_over(world: &mut World, devices: &[usize]) -> usize {
     h
 }
 
+fn read(world: &mut World, h: usize, range: BlockRange) {
+    world.submit_unseen(h, range, Operation::Read { range });
+}
+
 fn complete(world: &mut World, h: usize, range: BlockRange, write: bool) {
-    assert!(world.submit(h, range, write));
+    match write {
+        true => assert!(world.submit(h, range, true)),
+        false => read(world, h, range),
+    }
     world.run_until("the operation has ended", |world| world.is_idle(h));
 }
 
@@ -62,10 +69,13 @@ fn what_an_early_read_has_returned_stays(limits: ReplicationLimits) {
     while world.deliver_to(0, 2) {}
     (0..3).for_each(|d| world.disconnect(0, d));
     world.meta.down = true;
-    for devices in [[1, 2], [0, 1], [0, 2]] {
+    let old = world.devices[0].value(Layer(0), range(0, 1));
+    for devices in [[0, 1], [1, 2], [0, 2]] {
         let h = take_over(&mut world, &devices);
         complete(&mut world, h, range(0, 1), false);
+        wait(&mut world, 2000);
         assert!(!is_served(&world, h));
+        assert_eq!(world.devices[devices[0]].value(Layer(0), range(0, 1)), old);
     }
     world.history.check().unwrap();
 }
@@ -80,7 +90,7 @@ fn an_early_read_waits_for_enough_members(limits: ReplicationLimits) {
     // The comparison gets no further than this.
     world.catch(h, [0], |message| matches!(message, Message::Collect(_)));
     world.frozen = Some(0);
-    world.submit(h, range(0, 1), false);
+    read(&mut world, h, range(0, 1));
     wait(&mut world, 3000);
     world.frozen = None;
     world.run_until("read", |world| world.is_idle(h));
@@ -201,6 +211,57 @@ fn early_reads_write_back_only_what_members_disagree_on() {
         .iter()
         .filter(|notice| matches!(notice, Notice::WritesBack { .. }));
     assert_eq!(told.count(), 1);
+    world.history.check().unwrap();
+}
+
+/// Members 0 and 1 have the last write of a block, and member 2 the one before. The next holder's comparison hangs.
+fn with_one_lagging(before_the_attach: impl FnOnce(&mut World)) -> (World, usize) {
+    let mut world = attached(usual());
+    complete(&mut world, 0, range(0, 1), true);
+    while world.deliver_any() {}
+    world.disconnect(0, 2);
+    complete(&mut world, 0, range(0, 1), true);
+    world.meta.down = true;
+    before_the_attach(&mut world);
+    let h = take_over(&mut world, &[0, 1, 2]);
+    world.catch(
+        h,
+        [2],
+        |message| matches!(message, Message::Collect(list) if list.group.0 == 0),
+    );
+    (world, h)
+}
+
+#[test]
+fn an_early_write_that_full_members_refuse_is_undone_with_the_newest_of_their_contents() {
+    let (mut world, h) = with_one_lagging(|_| {});
+    let old = world.devices[1].value(Layer(0), range(0, 1));
+    (world.devices[1].full, world.devices[2].full) = (true, true);
+    complete(&mut world, h, range(0, 2), true);
+    assert_eq!(world.results.get("no space"), Some(&1));
+    while world.deliver_any() {}
+    assert!(
+        world
+            .devices
+            .iter()
+            .all(|device| device.value(Layer(0), range(0, 1)) == old)
+    );
+}
+
+#[test]
+fn a_copy_that_was_made_anew_has_no_say_in_an_early_read() {
+    let (mut world, h) = with_one_lagging(|world| {
+        world.devices[0].groups.clear();
+        world.devices[0].blocks.clear();
+        // It is not the holder's fault that the write is on one member only.
+        world.acked.clear();
+    });
+    world.frozen = Some(1);
+    read(&mut world, h, range(0, 1));
+    wait(&mut world, 3000);
+    assert!(!world.is_idle(h), "only member 1 has what was acknowledged");
+    world.frozen = None;
+    world.run_until("read", |world| world.is_idle(h));
     world.history.check().unwrap();
 }
 

@@ -6,6 +6,7 @@ use super::stories::{is_served, range, with_a_joiner};
 use super::world::World;
 use crate::block::BlockState;
 use crate::ids::DeviceId;
+use crate::replication::GroupPhase;
 use crate::replication::{MemberRole, MemberStatus};
 
 fn state(world: &World, d: usize, block: usize) -> BlockState {
@@ -49,7 +50,9 @@ fn who_was_ejected_and_is_back_stands_in_for_a_member_that_is_lost() {
     [0, 2].into_iter().for_each(|d| world.connect(h, d));
     world.submit(h, range(1, 1), false);
     world.submit(h, range(0, 1), true);
-    world.run_until("served", |world| world.is_idle(h));
+    world.run_until("served", |world| {
+        world.is_idle(h) && world.status(h)[0].phase == GroupPhase::Serving
+    });
     assert_eq!(world.meta.configs[0].in_sync, [0, 2].map(|d| world.devices[d].id));
     world.run_until("the other group follows", |world| in_sync(world, &[0, 2]));
     world.history.check().unwrap();

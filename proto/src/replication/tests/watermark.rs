@@ -198,6 +198,21 @@ fn the_watermark_does_not_wait_for_a_joining_member() {
 }
 
 #[test]
+fn scattered_blocks_are_copied_many_at_a_time() {
+    let mut world = settled();
+    world.meta.down = true;
+    world.disconnect(0, 2);
+    for block in 0..100 {
+        world.submit(0, range(block * 2, 1), true);
+        world.run_until("written without it", |world| world.is_idle(0));
+    }
+    world.connect(0, 2);
+    while world.deliver_to(0, 2) || world.deliver_back(0, 2) {}
+    let asked: usize = world.holders[0].links.iter().map(|link| link.to_device.len()).sum();
+    assert_eq!(asked, 32);
+}
+
+#[test]
 fn after_a_release_nothing_is_left_to_compare() {
     let mut world = settled();
     assert!(world.release(0));

@@ -88,7 +88,7 @@ pub(super) struct World {
     /// Requests to meta without an asker, which may still arrive.
     ghosts: Vec<(Generation, MetaAsk)>,
     /// The newest version of each block that was acknowledged.
-    acked: BTreeMap<(ChunkIndex, Layer, u32), Version>,
+    pub(super) acked: BTreeMap<(ChunkIndex, Layer, u32), Version>,
     pub(super) results: BTreeMap<&'static str, u64>,
     pub(super) notices: Vec<Notice>,
     remembered: Option<BTreeMap<(ChunkIndex, Layer, u32), Held>>,

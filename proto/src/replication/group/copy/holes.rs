@@ -124,7 +124,7 @@ impl Group {
         let asked = replica.jobs.remove(&job).expect("it was just there");
         let mut from = range.start();
         for (hole, state) in holes.into_iter().filter(|(hole, _)| hole.count() >= limits.copy_blocks) {
-            if self.replicas[target].jobs.len() >= limits.copies_in_flight {
+            if !self.replicas[target].takes_copy(&limits) {
                 // The rest is listed again later.
                 end = hole.start();
                 break;

@@ -12,7 +12,7 @@ pub(super) mod resync;
 use crate::block::Content;
 use crate::buffer::joined;
 use crate::frame::Class;
-use crate::ids::{ChunkIndex, Layer};
+use crate::ids::{ChunkIndex, Layer, Version};
 use crate::message::{Blocks, Copy, CopySource, Message, Read, ReadAnswer};
 use crate::replication::api::Notice;
 use crate::replication::attachment::context::Context;
@@ -96,7 +96,8 @@ impl Group {
         if !self.phase.is_serving() {
             return;
         }
-        (replica.resync, replica.has_forgotten) = (false, false);
+        replica.resync = false;
+        replica.trust();
         if std::mem::take(&mut replica.told_behind) {
             let (group, device) = (self.index, cx.members[replica.member].device);
             cx.notice(Notice::CaughtUp { group, device });
@@ -116,7 +117,7 @@ impl Group {
         let useless = self.given_up(cx).or(Mask::one(target));
         for _ in 0..SKIPS_MAX {
             let replica = &self.replicas[target];
-            if replica.jobs.len() >= cx.limits.copies_in_flight || replica.dirty.is_empty() || !self.may_copy(cx) {
+            if !replica.takes_copy(&cx.limits) || replica.dirty.is_empty() || !self.may_copy(cx) {
                 return true;
             }
             let replica = &mut self.replicas[target];
@@ -209,7 +210,10 @@ impl Group {
             let (damaged, spoilt): (Vec<u32>, Vec<u32>) = bad
                 .into_iter()
                 .partition(|block| answer.blocks[*block as usize].content == Content::Damaged);
-            self.source_is_damaged(cx, target, source, layer, range, &damaged);
+            let damaged = damaged
+                .into_iter()
+                .map(|block| (block, answer.blocks[block as usize].version));
+            self.source_is_damaged(cx, target, source, layer, range, damaged);
             let source = &mut self.replicas[source];
             source.spoilt += u64::from(!spoilt.is_empty());
             return self.copy_lost(cx, target, job);
@@ -248,10 +252,10 @@ impl Group {
         source: Slot,
         layer: Layer,
         range: BlockRange,
-        bad: &[u32],
+        bad: impl Iterator<Item = (u32, Version)>,
     ) {
         let last = self.is_last(cx, source);
-        for block in bad {
+        for (block, version) in bad {
             let block = BlockRange::new(range.chunk(), range.start() + block, 1).expect("within the range");
             let others = self
                 .slots(|replica| replica.holds(layer, block))
@@ -259,7 +263,7 @@ impl Group {
                 .minus(Mask::one(source));
             let compared = self.phase.is_comparing() && others.minus(Mask::one(target)).is_empty();
             if compared || last {
-                self.lost.insert(layer, block);
+                self.note_lost(cx, layer, block, version);
                 for other in self.writers().minus(Mask::one(source)).iter() {
                     self.replicas[other].may_have_lost |= !compared;
                 }

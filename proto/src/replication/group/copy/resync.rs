@@ -104,8 +104,11 @@ impl Group {
             || self.config.origin.loss_accepted;
         let is_trusted = replica.role == Role::Joining && !replica.has_forgotten;
         match is_trusted && (!is_rewritten || cx.limits.old_watermark_trusted()) {
-            true if !cx.limits.whole_rejoin() => replica.stable,
-            _ => Version::ZERO,
+            _ if cx.limits.whole_rejoin() => Version::ZERO,
+            true if replica.stable.generation() == cx.holder.generation => replica.stable,
+            // Disks that lied may have lost what is above their own watermarks, before this holder could notice it.
+            true => replica.stable.min(self.compared_above),
+            false => Version::ZERO,
         }
     }
 

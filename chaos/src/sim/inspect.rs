@@ -113,10 +113,14 @@ impl Inspected {
         }
     }
 
-    /// What production's store counts for each view of a group.
-    pub fn usage(&self, group: GroupId) -> Option<Vec<ViewUsage>> {
+    /// What production's store counts for each view of a group, once it has merged its buffered changes.
+    pub fn usage(&mut self, group: GroupId) -> Option<Vec<ViewUsage>> {
         match self {
-            Inspected::Device(opened) => Some(opened.store.usage(group)),
+            Inspected::Device(opened) => {
+                opened.store.merge_buffered(Time::ZERO);
+                opened.pump(None);
+                Some(opened.store.usage(group))
+            }
             Inspected::Model(_) => None,
         }
     }

@@ -247,7 +247,7 @@ impl World {
         &self,
         node: u8,
         group: GroupId,
-        opened: &Inspected,
+        opened: &mut Inspected,
         held: &Held,
     ) -> Option<String> {
         let table = &self

@@ -53,6 +53,10 @@ planted! {
     ForgetTombstones = ("forget-tombstones", "store"),
     /// A block is moved although it was written since it was read.
     MoveUnchecked = ("move-unchecked", "store"),
+    /// A page of the free-space map leaves memory before the checkpoint that writes it is durable.
+    MapPageLeavesEarly = ("map-page-leaves-early", "store"),
+    /// Blocks leave the journal of the free-space map before every page was restated.
+    MapJournalCutShort = ("map-journal-cut-short", "store"),
     /// A batch in one write takes care of itself alone, whatever else is not flushed.
     FlushNothingElse = ("flush-nothing-else", "store"),
     /// Changes leave the list of recent changes, and it claims to reach as far as before.

@@ -22,6 +22,8 @@ const DEPTHS: [usize; 3] = [1, 16, 64];
 const FULL_PERCENT: u64 = 90;
 /// How full it is when data is moved together for the last time.
 const MOVED_PERCENT: u64 = 80;
+/// How full the aged device is.
+const AGED_PERCENT: u64 = 86;
 /// How many times smaller than the index its memory is in the case that says so.
 const SMALL_INDEX: u64 = 10;
 
@@ -130,7 +132,8 @@ pub fn round(setup: &Setup, number: u32, out: &mut Outcome) -> Result<(), String
     round.recovery()?;
     round.small_index()?;
     round.rewritten_full()?;
-    round.full()
+    round.full()?;
+    round.aged()
 }
 
 /// A file that was written in full.
@@ -281,6 +284,72 @@ impl Round<'_> {
         self.compare("rewritten80-seqread-1m", &READS, &read)?;
         self.move_all("80")?;
         self.compare("rewritten80-moved-seqread-1m", &READS, &read)
+    }
+
+    /// A fresh store that is filled to 86 %, and the same after its data was overwritten twice at random.
+    fn aged(&mut self) -> Result<(), String> {
+        if !self.setup.wants("aged") {
+            return Ok(());
+        }
+        let mut disk = self.store.take().expect("the store is open").kill()?;
+        let mut params = format_params();
+        params.incarnation.0 += 1;
+        disk.format(params).map_err(|error| error.to_string())?;
+        let store = disk.open(StoreLimits::default()).map_err(|error| error.to_string())?;
+        self.store.insert(Driven::new(disk, store)).create_replica()?;
+        let capacity = self.store().store.space().capacity;
+        let span = capacity * AGED_PERCENT / 100 / 256 * 256;
+        let load = |random, operations| Load {
+            write: true,
+            random,
+            blocks: if random { 1 } else { 256 },
+            depth: if random { 64 } else { SEQUENTIAL_DEPTH },
+            span,
+            stop: Stop::Operations(operations),
+        };
+        // The long runs that are kept hold 1/32 of the device.
+        let burst = load(false, (capacity / 40 / 256).max(1));
+        self.count_writes(
+            ["aged-fresh-seqwrite-1m", "aged-fresh-seq-ops-per-write"],
+            &load(false, span / 256),
+        )?;
+        self.count_writes(
+            ["aged-fresh-randwrite-qd64", "aged-fresh-rand-ops-per-write"],
+            &load(true, capacity / 16),
+        )?;
+        work::run(self.store(), &load(true, 2 * span), 0)?;
+        self.count_writes(
+            ["aged-randwrite-qd64", "aged-rand-ops-per-write"],
+            &load(true, capacity / 4),
+        )?;
+        self.count_writes(["aged-burst-seqwrite-1m", "aged-burst-ops-per-write"], &burst)?;
+        self.count_writes(
+            ["aged-long-seqwrite-1m", "aged-long-ops-per-write"],
+            &load(false, span / 256 / 4),
+        )?;
+        while self.store().store.wants_regions_cleared().is_some() {
+            self.store().alone(StoreRequest::ClearRegions)?;
+        }
+        let counters = self.store().store.counters();
+        let gained = counters.long_run_blocks.max(1) as f64;
+        self.fact(
+            "aged-moved-per-block-of-long-runs",
+            counters.blocks_moved as f64 / gained,
+        );
+        self.count_writes(["aged-cleared-seqwrite-1m", "aged-cleared-ops-per-write"], &burst)
+    }
+
+    /// Runs a case on the store, and notes the device's writes for each of its own.
+    fn count_writes(&mut self, [case, fact]: [&'static str; 2], load: &Load) -> Result<(), String> {
+        let before = self.store().store.counters();
+        self.measure(case, Side::Store, load)?;
+        let after = self.store().store.counters();
+        let requests = (after.batch_requests - before.batch_requests).max(1);
+        self.fact(
+            fact,
+            (after.device_writes - before.device_writes) as f64 / requests as f64,
+        );
+        Ok(())
     }
 
     /// Moves everything that is fragmented, as fast as it goes.

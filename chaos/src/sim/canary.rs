@@ -50,6 +50,8 @@ fn is_about(planted: Planted, options: &Options) -> bool {
 const HIDDEN: &[Planted] = &[
     Planted::FetchIgnoresGeneration,
     Planted::MoveUnchecked,
+    Planted::MapPageLeavesEarly,
+    Planted::MapJournalCutShort,
     Planted::FlushNothingElse,
     Planted::RecentKeepsFloor,
     Planted::RecentTrustsCopies,

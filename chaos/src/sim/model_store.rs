@@ -245,6 +245,7 @@ impl Kept {
             | StoreRequest::Collect { .. }
             | StoreRequest::Scrub { .. }
             | StoreRequest::Compact { .. }
+            | StoreRequest::ClearRegions
             | StoreRequest::CompactRead { .. } => {
                 unreachable!("they change nothing")
             }

@@ -27,6 +27,8 @@ pub(super) struct Meters {
     index_memory: Gauge,
     index_on_device: Gauge,
     changes_buffered: Gauge,
+    map_memory: Gauge,
+    long_runs: Gauge,
     calls: [Total; 2],
     accepted: Counter,
     connections: Gauge,
@@ -121,6 +123,8 @@ impl Meters {
             index_memory: gauge("cairn_node_index_memory_bytes"),
             index_on_device: gauge("cairn_node_index_device_bytes"),
             changes_buffered: gauge("cairn_node_index_buffered_changes"),
+            map_memory: gauge("cairn_node_map_memory_bytes"),
+            long_runs: gauge("cairn_node_long_runs_bytes"),
             calls: ["io_uring_enter", "sendmsg"]
                 .map(|call| counter!("cairn_node_system_calls_total", "device" => device.clone(), "call" => call))
                 .map(Total::new),
@@ -222,6 +226,9 @@ impl Meters {
         self.index_on_device
             .set((counters.index_blocks * BLOCK_BYTES as u64) as f64);
         self.changes_buffered.set(counters.changes_buffered as f64);
+        self.map_memory.set(counters.map_bytes_resident as f64);
+        self.long_runs
+            .set((counters.long_run_blocks * BLOCK_BYTES as u64) as f64);
     }
 
     /// A connection was closed because of what its peer did.

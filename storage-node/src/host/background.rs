@@ -1,6 +1,6 @@
 //! What a device does when nobody asks: it verifies all it holds (the scrub), and moves fragmented data together
 //! (compaction). Both at a bounded rate, in queues of class scrub; compaction only while guests ask for little, or for
-//! what is scattered (see `compact_read.rs`).
+//! what is scattered (see `compact_read.rs`). When long writes lack long free runs, it clears regions at their pace.
 //!
 //! The pass of the scrub is kept by the device, so it goes on after a restart. When the next one begins is counted from
 //! the begin of the last one by the wall clock that was passed in at the start; without it, from the start. A pass paces
@@ -13,8 +13,8 @@ use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::time::Time;
 
 use super::limits::{
-    COMPACT_GUEST_REQUESTS_MAX, COMPACT_PAUSE, COMPACT_READ_PAUSE, DAMAGE_MAX, MOVE_RATE_DEFAULT, RETRY_PAUSE,
-    SCRUB_INTERVAL_DEFAULT, SCRUB_PLANNED_PERCENT, SCRUB_RATE_DEFAULT, SCRUB_RATE_LOW, SCRUB_SAVE_BLOCKS,
+    CLEAR_CREDIT_BLOCKS, COMPACT_GUEST_REQUESTS_MAX, COMPACT_PAUSE, COMPACT_READ_PAUSE, DAMAGE_MAX, MOVE_RATE_DEFAULT,
+    RETRY_PAUSE, SCRUB_INTERVAL_DEFAULT, SCRUB_PLANNED_PERCENT, SCRUB_RATE_DEFAULT, SCRUB_RATE_LOW, SCRUB_SAVE_BLOCKS,
     SCRUB_START_DELAY, SCRUB_STEP_BLOCKS, STEP_BLOCKS_MIN,
 };
 use crate::store::api::{DamagedBlock, DamagedMetadata, ScrubCursor, ScrubState, StoreError, StoreReply, StoreRequest};
@@ -90,13 +90,14 @@ pub(super) enum Chore {
     SaveScrub,
     Compact,
     CompactRead,
+    ClearRegions,
 }
 
 /// The queue of a chore: of no volume.
 pub(super) fn queue_of(chore: Chore) -> VolumeId {
     match chore {
         Chore::Scrub | Chore::SaveScrub => VolumeId(u64::MAX),
-        Chore::Compact | Chore::CompactRead => VolumeId(u64::MAX - 1),
+        Chore::Compact | Chore::CompactRead | Chore::ClearRegions => VolumeId(u64::MAX - 1),
     }
 }
 
@@ -162,6 +163,12 @@ pub(super) struct Background {
     damage: Vec<DamagedBlock>,
     metadata: Vec<DamagedMetadata>,
     compaction: Pace,
+    /// Clearing regions, for long writes. Not beside compaction, and before it.
+    clearing: Pace,
+    /// Blocks that the store has written, while it wants regions cleared.
+    written: Option<u64>,
+    /// Beside busy guests the next step waits until so many were written.
+    clears_from: u64,
     cursor: ScrubCursor,
     /// Whether the next step begins a round. A round may come back to the start, when room was made for what is to be
     /// moved.
@@ -196,6 +203,9 @@ impl Background {
             damage: Vec::new(),
             metadata: Vec::new(),
             compaction: Pace::new(config.move_rate, now + COMPACT_PAUSE),
+            clearing: Pace::new(config.move_rate, now),
+            written: None,
+            clears_from: 0,
             cursor: ScrubCursor::START,
             begins_round: true,
             round_moved: false,
@@ -215,6 +225,7 @@ impl Background {
         let wall_clock = self.config.wall_clock;
         let old = std::mem::replace(&mut self.config, BackgroundConfig { wall_clock, ..config });
         self.compaction.rate = config.move_rate;
+        self.clearing.rate = config.move_rate;
         // A pass that the operator has asked for may have a rate that the configuration lacks.
         if (old.scrub_rate, old.scrub_interval) != (config.scrub_rate, config.scrub_interval) {
             self.scrub.rate = config.scrub_rate;
@@ -301,10 +312,12 @@ impl Background {
             let blocks_max = SCRUB_STEP_BLOCKS;
             return Some((Chore::Scrub, StoreRequest::Scrub { from, blocks_max }));
         }
+        if self.begin_clearing(now, is_quiet) {
+            return Some((Chore::ClearRegions, StoreRequest::ClearRegions));
+        }
         if self.compaction.is_due(now) {
-            self.turn_guest(now);
-            let is_free = is_quiet && self.compacting_reads == 0;
-            if !is_free || self.guest.0 + self.guest.1 > COMPACT_GUEST_REQUESTS_MAX {
+            let is_free = self.compacting_reads == 0 && self.written.is_none() && self.clearing.since.is_none();
+            if !is_free || !self.is_idle(now, is_quiet) {
                 self.compaction.next = now + Duration::from_secs(1);
                 return None;
             }
@@ -323,9 +336,37 @@ impl Background {
         None
     }
 
+    /// Whether guests ask for little.
+    fn is_idle(&mut self, now: Time, is_quiet: bool) -> bool {
+        self.turn_guest(now);
+        is_quiet && self.guest.0 + self.guest.1 <= COMPACT_GUEST_REQUESTS_MAX
+    }
+
+    /// Takes the answer of [`Store::wants_regions_cleared`](crate::store::Store::wants_regions_cleared).
+    pub(super) fn note_clearing_wanted(&mut self, written: Option<u64>) {
+        self.written = written;
+    }
+
+    /// Whether a step of clearing regions begins now. It does not wait for idle guests, who may never be. Beside busy
+    /// ones it moves a block for each that is written, so that it keeps up with them and costs nothing else.
+    fn begin_clearing(&mut self, now: Time, is_quiet: bool) -> bool {
+        let Some(written) = self.written.filter(|_| self.clearing.is_due(now)) else {
+            return false;
+        };
+        self.clears_from = self.clears_from.max(written.saturating_sub(CLEAR_CREDIT_BLOCKS));
+        if self.compaction.since.is_some() || (written < self.clears_from && !self.is_idle(now, is_quiet)) {
+            self.clearing.next = now + Duration::from_secs(1);
+            return false;
+        }
+        self.clears_from = self.clears_from.min(written);
+        self.clearing.since = Some(now);
+        true
+    }
+
     /// Whether something that a read has found scattered may be moved now: begins with it.
     pub(super) fn begin_compact_read(&mut self, now: Time) -> bool {
-        let is_allowed = self.compaction.rate > 0 && self.compaction.since.is_none() && self.compact_reads_next <= now;
+        let is_free = self.compaction.since.is_none() && self.written.is_none();
+        let is_allowed = self.compaction.rate > 0 && is_free && self.compact_reads_next <= now;
         let begins = is_allowed && self.compacting_reads < COMPACT_READS_MAX;
         self.compacting_reads += usize::from(begins);
         begins
@@ -350,10 +391,15 @@ impl Background {
     /// When [`poll`](Self::poll) wants to be called.
     pub(super) fn wake(&self) -> Option<Time> {
         let save = (self.save && self.scrub.since.is_none()).then_some(self.started);
-        [save, self.scrub.wake(), self.compaction.wake()]
-            .into_iter()
-            .flatten()
-            .min()
+        [
+            save,
+            self.scrub.wake(),
+            self.compaction.wake(),
+            self.written.and(self.clearing.wake()),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     /// The store has answered. It holds so many blocks of data.
@@ -407,6 +453,7 @@ impl Background {
                     self.compaction.next = now + COMPACT_PAUSE;
                 }
             }
+            (Chore::ClearRegions, reply) => self.cleared(now, reply),
             (Chore::CompactRead, reply) => {
                 self.compacting_reads -= 1;
                 match reply {
@@ -424,6 +471,25 @@ impl Background {
                 }
             }
         }
+    }
+
+    fn cleared(&mut self, now: Time, reply: StoreReply) {
+        let StoreReply::Compacted {
+            windows,
+            moved,
+            damaged,
+            ..
+        } = reply
+        else {
+            self.clearing.ended(now, 0);
+            self.clearing.next = now + RETRY_PAUSE;
+            return;
+        };
+        let blocks = u64::from(windows) + u64::from(moved);
+        self.clearing.ended(now, blocks);
+        self.clears_from += blocks.max(1);
+        self.moved_blocks += u64::from(moved);
+        self.note_damage(damaged);
     }
 
     fn failed_scrub(&mut self, now: Time) {
@@ -468,7 +534,8 @@ impl Background {
 
     /// Steps under way: what the device does for nobody.
     pub(super) fn chores(&self) -> usize {
-        usize::from(self.scrub.since.is_some()) + usize::from(self.compaction.since.is_some()) + self.compacting_reads
+        let steps = [&self.scrub, &self.compaction, &self.clearing];
+        steps.iter().filter(|pace| pace.since.is_some()).count() + self.compacting_reads
     }
 
     pub(super) fn damage(&self) -> &[DamagedBlock] {

@@ -174,6 +174,8 @@ pub const SCRUB_SAVE_BLOCKS: u64 = 64 << 10;
 pub const SCRUB_START_DELAY: Duration = Duration::from_secs(3600);
 /// How long compaction rests after a round that moved nothing, or when there is no space.
 pub const COMPACT_PAUSE: Duration = Duration::from_secs(600);
+/// Blocks that clearing regions may move in a row beside busy guests, for as many that were written before.
+pub const CLEAR_CREDIT_BLOCKS: u64 = 16 << 10;
 /// Requests of guests in the last second or two above which nothing is moved.
 pub const COMPACT_GUEST_REQUESTS_MAX: u64 = 100;
 /// Blocks that a guest's read has at the least, for what it finds scattered to be moved together…

@@ -533,6 +533,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
     fn pump(&mut self) {
         self.advance_barriers();
         let is_quiet = self.queues.len() == 0;
+        self.background.note_clearing_wanted(self.store.wants_regions_cleared());
         while let Some((chore, work)) = self.background.poll(self.now, is_quiet) {
             let queued = Queued {
                 request: None,

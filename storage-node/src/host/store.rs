@@ -89,6 +89,10 @@ pub trait ReplicaStore {
     fn memory(&self) -> MemoryStatus {
         MemoryStatus::default()
     }
+    /// See [`Store::wants_regions_cleared`].
+    fn wants_regions_cleared(&self) -> Option<u64> {
+        None
+    }
     /// Whether a part of the index of a group's replica is known to be lost: nobody can say any more what it holds.
     fn is_index_lost(&self, _group: GroupId) -> bool {
         false
@@ -123,6 +127,10 @@ impl DeviceHost {
 }
 
 impl ReplicaStore for Store {
+    fn wants_regions_cleared(&self) -> Option<u64> {
+        Store::wants_regions_cleared(self)
+    }
+
     fn submit(&mut self, now: Time, ticket: Ticket, request: StoreRequest) {
         Store::submit(self, now, ticket, request);
     }

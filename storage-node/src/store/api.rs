@@ -186,6 +186,9 @@ pub enum StoreRequest {
         /// Where to begin; [`ScrubCursor::START`], or where the last one says: that may be the start again.
         from: ScrubCursor,
     },
+    /// One step of making long free runs, while [they are wanted](super::Store::wants_regions_cleared): moves at most
+    /// the blocks of one index page. Answered as [`StoreRequest::Compact`], and not beside it.
+    ClearRegions,
     /// Move data together that a read has found scattered, if there are long runs for it, from what the read has
     /// returned. Blocks that were written since stay where they are. Answered as [`StoreRequest::Compact`];
     /// `COMPACT_READS_MAX` at a time.

@@ -9,7 +9,7 @@ use crate::store::index::load::For;
 use crate::store::index::shown::Missing;
 use crate::store::index::{Effects, Index, Unknown};
 use crate::store::io::Io;
-use crate::store::limits::StoreLimits;
+use crate::store::limits::{MAP_MEMORY_UNCOUNTED, StoreLimits};
 use crate::store::space::SpaceMap;
 
 /// What every part needs and none owns. A part borrows it for the length of a call, and keeps nothing of it.
@@ -39,6 +39,12 @@ impl Context {
         self.load(missing.unknown, purpose).map_err(StoreError::Unreadable)?;
         self.index.pin(purpose, missing.pins);
         Ok(())
+    }
+
+    /// Bytes of memory that the index may take beside the free-space map; at least half of what both may.
+    pub(crate) fn index_memory_max(&self) -> usize {
+        let both = self.limits.index_memory_max;
+        both - self.space.memory().saturating_sub(MAP_MEMORY_UNCOUNTED).min(both / 2)
     }
 
     /// Accounts for what a change of the index did to space.

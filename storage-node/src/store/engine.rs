@@ -17,7 +17,7 @@ use crate::store::index::load::{EVICTION_LOOKS_MAX, EVICTION_LOOKS_PER_LOAD, For
 use crate::store::io::Purpose;
 use crate::store::limits::{MemoryShare, SHRINK_PAUSE};
 use crate::store::read::{CollectRequest, Reads};
-use crate::store::space::RoomFor;
+use crate::store::space::{PageRead, RoomFor};
 use crate::store::status::LostParts;
 use crate::store::upkeep::compaction::Compaction;
 use crate::store::upkeep::reclaim::Reclaim;
@@ -68,6 +68,8 @@ enum Opening {
     Room(Option<u64>),
     /// What was read becomes durable. Nothing is written before. The same.
     Flush(Option<u64>),
+    /// Pages of the free-space map are loaded, until the log has blocks at hand. The same.
+    Map(Option<u64>),
     /// The batch that ends recovery becomes durable.
     Batch,
     Done,
@@ -122,6 +124,11 @@ impl Engine {
     }
 
     fn end_recovery(&mut self, now: Time, erase: Option<u64>) {
+        self.balance_map();
+        if !self.cx.space.is_at_hand(0) {
+            self.opening = Opening::Map(erase);
+            return;
+        }
         self.opening = Opening::Batch;
         self.log.end_recovery(now, &mut self.cx, &self.checkpoints, erase);
     }
@@ -175,6 +182,7 @@ impl Engine {
                 }
                 self.compaction.submit(cx, checkpoints, ticket, from);
             }
+            StoreRequest::ClearRegions => self.compaction.submit_clearing(cx, checkpoints, ticket),
             StoreRequest::CompactRead {
                 group,
                 layer,
@@ -209,6 +217,11 @@ impl Engine {
             Purpose::Walk(Walker::Compaction, piece) => {
                 self.compaction.read_done(cx, checkpoints, piece, done.result);
             }
+            Purpose::MapLoad(page) => {
+                if cx.space.page_read(page, done.result, &mut cx.io) == PageRead::Lost {
+                    cx.index.set_has_orphans(true);
+                }
+            }
             Purpose::Mend => self.scrub.mend_done(cx, done.result.is_ok()),
             purpose => match done.result {
                 Ok(_) if cx.io.failed().is_some() => {}
@@ -242,7 +255,12 @@ impl Engine {
             Purpose::ZeroAhead => cx.io.counters.zeroed_ahead += cx.space.zeroes_written(),
             Purpose::MendFlush => self.scrub.mends_durable(cx),
             Purpose::MoveWrite(ticket) => self.compaction.write_done(ticket),
-            Purpose::Mend | Purpose::Read(..) | Purpose::ReadBlock(..) | Purpose::Load(_) | Purpose::Walk(..) => {
+            Purpose::Mend
+            | Purpose::Read(..)
+            | Purpose::ReadBlock(..)
+            | Purpose::Load(_)
+            | Purpose::MapLoad(_)
+            | Purpose::Walk(..) => {
                 unreachable!("{purpose:?} may fail: it is handled before")
             }
         }
@@ -281,15 +299,15 @@ impl Engine {
 
     /// Drops parts of the index from memory if it takes too much. Looks at so many at the most.
     fn evict(&mut self, looks_max: usize) {
-        let Context { index, limits, io, .. } = &mut self.cx;
-        let pending = self.log.in_flight();
-        index.make_room(looks_max, limits.index_memory_max, pending, &mut io.counters);
+        let (pending, max) = (self.log.in_flight(), self.cx.index_memory_max());
+        let Context { index, io, .. } = &mut self.cx;
+        index.make_room(looks_max, max, pending, &mut io.counters);
     }
 
     /// The same between two batches. What is changed can go only when a checkpoint has it.
     fn evict_between_batches(&mut self) {
         self.evict(EVICTION_LOOKS_MAX);
-        let (index, max) = (&self.cx.index, self.cx.limits.index_memory_max);
+        let (index, max) = (&self.cx.index, self.cx.index_memory_max());
         let is_full = index.excess_memory(max) > 0 && !self.checkpoints.is_writing();
         self.checkpoints
             .set_wanted_for_memory(is_full && index.dirty_memory() > (max - index.table_memory().min(max / 2)) / 2);
@@ -331,6 +349,7 @@ impl Engine {
     pub(crate) fn poll_timeout(&self) -> Option<Time> {
         self.log
             .confirm_at()
+            .filter(|_| self.may_write())
             .into_iter()
             .chain(self.checkpoints.stable_due())
             .chain(self.shrinking.map(|(at, _)| at))
@@ -380,25 +399,67 @@ impl Engine {
         if self.cx.io.failed().is_some() {
             return self.evict_between_batches();
         }
+        if let Opening::Map(erase) = self.opening {
+            self.end_recovery(now, erase);
+        }
         if !self.is_open() {
             return;
         }
         self.checkpoints.watch_stables(now, &self.cx);
-        if self.log.in_flight().is_none() {
-            self.evict_between_batches();
-            let position = self.log.position();
-            self.checkpoints.consider(&mut self.cx, position);
-            let (compaction, reclaim) = (&mut self.compaction, &mut self.reclaim);
-            self.log
-                .build_batch(now, &mut self.cx, &mut self.checkpoints, compaction, reclaim);
-            // A request may have found that it needs one.
-            if self.log.in_flight().is_none() {
-                self.checkpoints.consider(&mut self.cx, position);
-            }
-        }
+        self.balance_map();
+        self.begin_between_batches(now);
         self.checkpoints.advance(&mut self.cx);
         self.write_zeroes_ahead();
         self.scrub.mend(&mut self.cx);
+        // A request may have found that it needs more pages, and some need no read.
+        while self.balance_map() {
+            self.begin_between_batches(now);
+            self.checkpoints.advance(&mut self.cx);
+        }
+    }
+
+    /// Begins a checkpoint and a batch, if none is in flight.
+    fn begin_between_batches(&mut self, now: Time) {
+        if self.log.in_flight().is_some() || !self.cx.space.is_at_hand(0) {
+            return;
+        }
+        self.evict_between_batches();
+        let position = self.log.position();
+        let was_writing = self.checkpoints.is_writing();
+        self.checkpoints.consider(&mut self.cx, position);
+        if self.checkpoints.is_writing() != was_writing {
+            self.balance_map();
+        }
+        if !self.may_write() {
+            return;
+        }
+        let (compaction, reclaim) = (&mut self.compaction, &mut self.reclaim);
+        self.log
+            .build_batch(now, &mut self.cx, &mut self.checkpoints, compaction, reclaim);
+        // A request may have found that it needs one.
+        if self.log.in_flight().is_none() {
+            self.checkpoints.consider(&mut self.cx, position);
+        }
+    }
+
+    /// Whether the free-space map is ready for a batch.
+    fn may_write(&self) -> bool {
+        self.cx.space.is_at_hand(0) && !self.cx.space.is_behind(&self.cx.limits)
+    }
+
+    /// Loads and evicts pages of the free-space map. Returns whether what waits for it may be able to go on.
+    fn balance_map(&mut self) -> bool {
+        let cx = &mut self.cx;
+        let wanted_checkpoint = cx.space.wants_checkpoint(&cx.limits);
+        let mut has_come = false;
+        while cx.space.is_paged(&cx.limits) {
+            let need = self.checkpoints.needs_at_hand(&cx.index, &cx.space);
+            if !cx.space.balance_pages(need, &cx.limits, &mut cx.io) {
+                break;
+            }
+            has_come = true;
+        }
+        has_come || (!wanted_checkpoint && cx.space.wants_checkpoint(&cx.limits))
     }
 
     fn write_zeroes_ahead(&mut self) {
@@ -418,7 +479,9 @@ impl Engine {
             return;
         };
         // What the log and the next checkpoint need is not lent.
-        if space.free() >= self.checkpoints.reserve(index, space) + u64::from(run.count) {
+        if space.free() >= self.checkpoints.reserve(index, space) + u64::from(run.count)
+            && space.is_at_hand(run.count.into())
+        {
             space.write_zeroes(run, io);
         }
     }
@@ -453,6 +516,11 @@ impl Engine {
         }
         self.stirred = Some(now);
         is_full
+    }
+
+    /// See [`Store::wants_regions_cleared`](super::Store::wants_regions_cleared).
+    pub(crate) fn wants_regions_cleared(&self) -> bool {
+        self.compaction.wants_clearing(&self.cx)
     }
 
     /// Blocks that the log and the next checkpoint need.

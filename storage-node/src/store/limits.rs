@@ -33,6 +33,10 @@ pub const MOVE_RUNS_MAX: u32 = 4;
 pub const COMPACT_READS_MAX: usize = 8;
 /// Of a region that is cleared, at least one block in so many is free: emptying fuller ones costs more than it brings.
 pub const CLEAR_FREE_PART: u32 = 16;
+/// Regions that are cleared together at the most: 1 TiB.
+pub const CLEAR_REGIONS_MAX: u64 = 1 << 18;
+/// When clearing regions for long writes has not paid, it rests until this part of the device was written.
+pub const CLEAR_REST_PART: u64 = 16;
 /// Regions that one request of compaction counts, or closes, at the most.
 pub const SURVEY_REGIONS_MAX: u32 = 4096;
 /// Batches that go without a move that waits, before it is given up.
@@ -85,6 +89,10 @@ pub const RECORD_PAGES_MAX: usize = 16;
 pub const BATCH_BLOCKS_MAX: u32 = 1024;
 /// Blocks of one read of opening at the most, and how far it reads the log ahead.
 pub const RECOVERY_READ_BLOCKS_MAX: u32 = 64;
+/// Blocks of an index above which opening does not look for blocks that nobody needs: it would have to read them all.
+pub const SWEEP_INDEX_BLOCKS_MAX: u64 = 16 << 10;
+/// Pages of the free-space map that opening reads for that at the most.
+pub const SWEEP_MAP_PAGES: usize = 1024;
 /// Leaves, and index pages, that opening reads together when it looks for blocks that nobody needs.
 pub const SWEEP_LEAVES: usize = 32;
 /// See [`SWEEP_LEAVES`].
@@ -106,8 +114,34 @@ pub const ROOM_PAUSE: Duration = Duration::from_secs(1);
 pub const LOST_PARTS_NOTED_MAX: usize = 16;
 /// Batches that opening applies at a time at the most, with the index pages that they need read together.
 pub const REPLAY_BATCHES_MAX: usize = 64;
-/// Device blocks that one page of the free-space map describes.
+/// Device blocks that one page of the free-space map describes at the most.
 pub const MAP_PAGE_BLOCKS: u64 = BLOCK_BYTES as u64 * 8;
+/// Pages that the map has at the most.
+pub const MAP_PAGES_MAX: u64 = DEVICE_BLOCKS_MAX.div_ceil(MAP_PAGE_BLOCKS);
+/// A page of the map is written whole when it has more than one edit for so many of its blocks.
+pub const MAP_EDITS_PART: u64 = 32;
+/// Bytes of memory for each page of the map, used or not: its summary, and its places in tables and trees.
+pub const MAP_PAGE_MEMORY: usize = 64;
+/// Bytes of the map's memory that are not taken from that of the index: any device needs a few pages.
+pub const MAP_MEMORY_UNCOUNTED: usize = 2 << 20;
+/// One block in so many of a device stays free, so that a few pages of the map have enough blocks for a checkpoint.
+pub const MAP_SLACK_PART: u64 = 2048;
+/// Pages of the map that are being read at the most, once the store is open.
+pub const MAP_LOADS_MAX: usize = 8;
+/// Pages of the map among which the next to be evicted is chosen, and choices of one to be loaded at a time.
+pub const MAP_LOOKS_MAX: usize = 16;
+/// Pages of the map that opening reads at the most, and that may be in memory however little the index has.
+pub const MAP_PAGES_AT_OPENING: usize = 64;
+/// Blocks of the map's journal that opening reads together. Of a longer one it reads second copies only where needed.
+pub const MAP_JOURNAL_STEP: usize = 1024;
+/// A free run is long if it is at least this part of a region: 1 MiB.
+pub const LONG_RUN_PART: u64 = 4;
+/// A write is long if it is at least this part of a region: 64 KiB.
+pub const LONG_WRITE_PART: u32 = 64;
+/// Long runs are kept for long writes when they are at most this part of what is free, …
+pub const SPARED_FREE_PART: u64 = 4;
+/// … and this part of the device.
+pub const SPARED_DEVICE_PART: u64 = 32;
 /// The shortest device that can be formatted, in blocks (1 MiB).
 pub const DEVICE_BLOCKS_MIN: u64 = 256;
 /// The longest part of a device that is used, in blocks (just under 256 TiB): an index entry has 36 bits for a place,
@@ -144,9 +178,15 @@ pub struct StoreLimits {
     pub batch_record_pages_max: usize,
     /// Blocks that the log takes at a time from free space.
     pub run_blocks: u32,
-    /// Blocks of a region of the device, `1 ..= 65535`: free space is looked for, and cleared by compaction, region by
-    /// region.
+    /// Blocks of a region of the device, a power of two: free space is looked for, and cleared by compaction, region
+    /// by region.
     pub region_blocks: u32,
+    /// Blocks that a page of the free-space map describes: a power of two, `64 ..= MAP_PAGE_BLOCKS`. A device keeps the
+    /// size that its first checkpoint had.
+    pub map_page_blocks: u64,
+    /// Pages of the map in memory, with 8 KiB each, above which some are evicted; fewer if these would take more than
+    /// an eighth of the index's memory.
+    pub map_pages_resident: usize,
     /// A checkpoint starts when this many record pages were written since the last one. A checkpoint that writes more
     /// leaves and blocks of the root waits for as many record pages, up to four times this number.
     pub checkpoint_log_pages: u64,
@@ -216,6 +256,8 @@ impl Default for StoreLimits {
             batch_record_pages_max: RECORD_PAGES_MAX,
             run_blocks: 2048,
             region_blocks: 1024,
+            map_page_blocks: MAP_PAGE_BLOCKS,
+            map_pages_resident: 16 << 10,
             checkpoint_log_pages: 4096,
             checkpoint_dirty_pages: 32 << 10,
             leaf_bytes_max: crate::store::index::leaf::LEAF_CAPACITY,
@@ -247,6 +289,12 @@ impl StoreLimits {
     /// Takes both bounds.
     pub fn set_memory(&mut self, share: MemoryShare) {
         (self.index_memory_max, self.recent_changes_max) = (share.index_bytes, share.recent_changes);
+    }
+
+    /// Pages of the free-space map in memory above which some are evicted.
+    pub(super) fn map_pages_max(&self) -> usize {
+        let eighth = self.index_memory_max / 8 / (2 * BLOCK_BYTES);
+        self.map_pages_resident.min(eighth.max(MAP_PAGES_AT_OPENING))
     }
 
     /// Changed index pages, or leaves, at which a checkpoint starts.

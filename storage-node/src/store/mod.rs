@@ -410,6 +410,13 @@ impl Store {
         self.engine().map(|engine| engine.lost_parts())
     }
 
+    /// Whether long writes have used up the long free runs, and [`StoreRequest::ClearRegions`] can make more. If so,
+    /// the blocks of data written since it was opened: by these the caller sets its pace.
+    pub fn wants_regions_cleared(&self) -> Option<u64> {
+        let engine = self.engine().filter(|engine| engine.wants_regions_cleared())?;
+        Some(engine.cx.io.counters.blocks_written)
+    }
+
     /// What it has done since it was opened.
     pub fn counters(&self) -> Counters {
         match &self.inner {
@@ -426,6 +433,8 @@ impl Store {
                     index_bytes_resident: index.memory() as u64,
                     changes_buffered: index.changes_buffered(),
                     index_blocks: engine.cx.space.index_blocks() + parts.leaves as u64,
+                    long_run_blocks: engine.cx.space.allocator.long_blocks(),
+                    map_bytes_resident: engine.cx.space.memory() as u64,
                     ..engine.cx.io.counters
                 }
             }

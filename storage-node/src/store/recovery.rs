@@ -5,6 +5,7 @@
 //! not acknowledged, and all of it is dropped.
 
 mod log;
+mod map;
 mod reads;
 mod sweep;
 
@@ -17,6 +18,7 @@ use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::time::Time;
 
 use self::log::{After, DataBlock, LogPlace, LogRead, ReadRecord, Wanted};
+use self::map::MapRead;
 use self::reads::{BlockRead, ReadSet};
 use self::sweep::Sweep;
 use crate::store::commit::LogPosition;
@@ -27,15 +29,14 @@ use crate::store::format::checkpoint_header::{CheckpointHeader, HeaderSlot};
 use crate::store::format::directory::{DirectoryEntry, decode_block};
 use crate::store::format::record::{BatchHeader, LogAhead, Record};
 use crate::store::format::superblock::{
-    Identity, PROBE_BLOCKS, Probe, SPACE_START, Superblock, is_damaged, probe_places, probe_read,
+    Identity, PROBE_BLOCKS, Probe, Superblock, is_damaged, probe_places, probe_read,
 };
 use crate::store::index::chunk::ChunkKey;
 use crate::store::index::leaf::LeafState;
 use crate::store::index::{Effects, Index};
 use crate::store::io::Io;
 use crate::store::limits::{REPLAY_READ_PAUSES, StoreLimits};
-use crate::store::space::allocator::Allocator;
-use crate::store::space::map::{FreeSpaceMap, MapHome, MapPage};
+use crate::store::space::map::FreeSpaceMap;
 use crate::store::space::{FoundSpace, SpaceMap};
 use crate::store::status::{LostParts, OpenError, OpenExpectation, Progress};
 use crate::store::upkeep::scrub::Scrub;
@@ -56,8 +57,8 @@ pub(super) struct Recovery {
     candidates: Vec<CheckpointHeader>,
     /// Slots of checkpoint headers that hold anything.
     slots_used: Vec<HeaderSlot>,
-    /// Whether blocks that nobody needs are looked for.
-    sweeps: bool,
+    /// The device is only looked at: all of its map is read, and nothing leaves the map.
+    is_a_look: bool,
     /// Superblock copies that are to be written anew.
     mends: Vec<(u64, Bytes)>,
     loaded: Loaded,
@@ -69,7 +70,8 @@ struct Loaded {
     header: Option<CheckpointHeader>,
     index: Index,
     map: FreeSpaceMap,
-    data_blocks: u64,
+    /// So many blocks of the map are index pages.
+    index_blocks: u64,
     /// The leaf that the root listed last.
     last_leaf: Option<ChunkKey>,
     leaves: u64,
@@ -105,8 +107,7 @@ enum Phase {
     /// The last superblock copy, where it is not at the end of the device.
     LastCopy(Superblock),
     Directory,
-    /// First copies of all pages of the map, then the second ones.
-    Map(Vec<(MapPage, MapHome)>),
+    Map(MapRead),
     /// The list of recent changes.
     Recent,
     RecordFirst,
@@ -145,9 +146,9 @@ impl Recovery {
             },
             candidates: Vec::new(),
             slots_used: Vec::new(),
-            sweeps: true,
+            is_a_look: false,
             mends: Vec::new(),
-            loaded: Loaded::empty(0, &limits),
+            loaded: Loaded::empty(&limits),
             limits,
         };
         if geometry.blocks >= crate::store::limits::DEVICE_BLOCKS_MIN {
@@ -159,7 +160,7 @@ impl Recovery {
     /// The same for a look at a device: what is in the free-space map stays there, and what can't be read is not waited
     /// for.
     pub(super) fn for_a_look(mut self) -> Recovery {
-        self.sweeps = false;
+        self.is_a_look = true;
         self.retry.pauses = &[];
         self
     }
@@ -236,7 +237,7 @@ impl Recovery {
             Phase::Superblocks => self.superblocks(results).map(|()| None),
             Phase::LastCopy(superblock) => self.last_copy(&superblock, results).map(|()| None),
             Phase::Directory => self.directory(results).map(|()| None),
-            Phase::Map(pages) => self.map(pages, results).map(|()| None),
+            Phase::Map(read) => self.map(read, results).map(|()| None),
             Phase::Recent => {
                 self.loaded.index.restore_recent(results.into_iter().map(Result::ok));
                 self.read_record();
@@ -333,10 +334,13 @@ impl Recovery {
             });
         };
         self.progress.metadata_blocks = 0;
-        self.progress.metadata_blocks_in_all =
-            u64::from(header.directory_blocks).saturating_add(header.map_pages.saturating_mul(2));
-        let blocks = self.identity.expect("the superblock was read").blocks;
-        self.loaded = Loaded::empty(blocks, &self.limits);
+        self.progress.metadata_blocks_in_all = u64::from(header.directory_blocks).saturating_add(header.map_blocks);
+        self.loaded = Loaded::empty(&self.limits);
+        let page_blocks = match header.map_page_blocks {
+            0 => self.limits.map_page_blocks,
+            blocks => blocks.into(),
+        };
+        self.loaded.map = FreeSpaceMap::new(self.end(), page_blocks, self.limits.planted);
         self.loaded.place = LogPlace {
             position: LogPosition {
                 seq: header.covered,
@@ -379,12 +383,11 @@ impl Recovery {
             }
         }
         let found = &self.loaded;
-        let homes: Vec<(MapPage, MapHome)> = found.map.homes(MapPage(0), usize::MAX).collect();
         let complete = found.directory.len() as u32 == header.directory_blocks
             && found.index.seals().len() as u64 == header.seals
             && found.index.replicas().len() as u64 == header.replicas
             && found.leaves == header.leaves
-            && homes.len() as u64 == header.map_pages;
+            && found.map.journal.blocks().len() as u64 == header.map_blocks;
         if !complete {
             return self.try_checkpoint("the checkpoint's directory is not complete");
         }
@@ -392,90 +395,49 @@ impl Recovery {
             return self
                 .try_checkpoint("the checkpoint's directory counts blocks of layers that their replica does not have");
         }
-        let places = (0..2).flat_map(|copy| homes.iter().map(move |(_, home)| home.places[copy]));
-        let places: Vec<u64> = places.collect();
-        self.loaded.metadata.extend(&places);
-        self.phase = Phase::Map(homes);
-        self.read(places);
-        Ok(())
+        self.read_journal(0)
     }
 
-    fn map(&mut self, pages: Vec<(MapPage, MapHome)>, mut results: Vec<BlockRead>) -> Result<(), OpenError> {
-        self.progress.metadata_blocks += results.len() as u64;
-        let second = results.split_off(pages.len());
-        for ((page, home), copies) in pages.into_iter().zip(results.into_iter().zip(second)) {
-            let map = &mut self.loaded.map;
-            let mut is_good = |copy: BlockRead| copy.is_ok_and(|block| map.read_page(page, &block, home.crc));
-            match (is_good(copies.0), is_good(copies.1)) {
-                (true, true) => {}
-                (false, false) => return self.try_checkpoint("a page of the free-space map can't be read"),
-                _ => {
-                    self.loaded.map_copies_damaged += 1;
-                    self.loaded.map.rewrite(page);
-                }
-            }
-        }
-        let end = self.end();
-        let bits = self.loaded.map.marked().words().len() as u64 * 64;
-        let outside = (0..SPACE_START).chain(end..bits);
-        let header = self.header();
-        let expected = header.data_blocks.checked_add(header.index_blocks);
-        self.loaded.data_blocks = header.data_blocks;
-        if expected != Some(self.loaded.map.marked().count())
-            || outside.into_iter().any(|block| self.loaded.map.marked().get(block))
-        {
-            return self.try_checkpoint("the free-space map does not agree with its checkpoint");
-        }
+    fn read_recent(&mut self) {
         let recent: Vec<u64> = self.loaded.index.recent().places().collect();
         self.loaded.metadata.extend(&recent);
         self.phase = Phase::Recent;
         self.read(recent);
-        Ok(())
     }
 
     /// `swept` were in the map, and nobody needs them; `None` if that is not known.
     fn finish(&mut self, discarded: bool, swept: Option<BTreeSet<u64>>) -> Outcome {
         let identity = self.identity.expect("the superblock was read");
         let header = self.header();
-        let mut loaded = std::mem::replace(&mut self.loaded, Loaded::empty(0, &self.limits));
-        let mut used_end = 0;
+        let mut loaded = std::mem::replace(&mut self.loaded, Loaded::empty(&self.limits));
         let orphans = swept.unwrap_or_default();
         if loaded.index_lost {
             loaded.forget_reused();
         }
-        let mut allocator =
-            Allocator::with_taken(SPACE_START..self.end(), loaded.map.marked(), self.limits.region_blocks);
-        let log_pages = loaded.log_pages.iter().flat_map(|(_, pages)| pages);
-        let metadata = loaded.metadata.iter().chain(&loaded.stale);
-        for place in metadata.chain(log_pages) {
-            // A page may be listed more than once: it is taken once.
-            allocator.take(*place);
-            used_end = used_end.max(*place + 1);
-        }
-        used_end = used_end.max(loaded.map.marked().end());
-        used_end = used_end.max(orphans.last().map_or(0, |place| *place + 1));
-        // The header counts zeroes too: were they taken for used, each start would write more beyond them.
-        let written_end = header.used_end.max(used_end);
-        if self.limits.zero_ahead {
-            allocator.frontier = written_end;
-        } else {
-            used_end = written_end;
-        }
         let LogPlace { position, ahead } = loaded.place;
+        let mut taken = std::mem::take(&mut loaded.metadata);
+        taken.extend(
+            loaded
+                .log_pages
+                .iter()
+                .flat_map(|(_, pages)| pages)
+                .chain(&loaded.stale),
+        );
         // Not free before two checkpoints do without them: until then, replay still finds them in the map.
-        let log = [ahead.next, ahead.next_run];
-        let waiting = orphans.iter().copied().filter(|place| !log.contains(place));
-        let waiting = waiting.filter(|place| allocator.take(*place));
+        let mut waiting = orphans.clone();
+        (taken.iter().chain(&[ahead.next, ahead.next_run])).for_each(|place| _ = waiting.remove(place));
+        taken.extend(&waiting);
         loaded.stale.extend(waiting);
         let found = FoundSpace {
-            allocator,
+            end: self.end(),
             map: loaded.map,
-            data_blocks: loaded.data_blocks,
+            index_blocks: loaded.index_blocks,
+            taken,
             stale: loaded.stale,
             ahead,
-            used_end,
+            written_end: header.used_end,
         };
-        let Some(space) = SpaceMap::new(found, self.limits.run_blocks) else {
+        let Some(space) = SpaceMap::new(found, &self.limits) else {
             return Outcome::Refused(OpenError::Damaged {
                 words: format!("where its log goes on ({ahead:?}) something else stands"),
             });
@@ -513,12 +475,12 @@ impl Recovery {
 }
 
 impl Loaded {
-    fn empty(blocks: u64, limits: &StoreLimits) -> Loaded {
+    fn empty(limits: &StoreLimits) -> Loaded {
         Loaded {
             header: None,
             index: Index::new(limits),
-            map: FreeSpaceMap::new(blocks),
-            data_blocks: 0,
+            map: FreeSpaceMap::new(0, limits.map_page_blocks, limits.planted),
+            index_blocks: 0,
             last_leaf: None,
             leaves: 0,
             index_lost: false,
@@ -543,7 +505,7 @@ impl Loaded {
     /// Takes an entry of the directory; returns whether it makes sense.
     fn add(&mut self, entry: DirectoryEntry) -> bool {
         match entry {
-            DirectoryEntry::MapPage(page, home) => self.map.list_home(page, home),
+            DirectoryEntry::MapJournal(block) => self.map.journal.restore(block),
             DirectoryEntry::Leaf(key, state, _) => {
                 if let Some(LeafState::OnDisk(home)) = state {
                     self.metadata.push(home.place);
@@ -584,25 +546,23 @@ impl Loaded {
         let ahead = self.place.ahead;
         let log = self.log_pages.iter().flat_map(|(_, pages)| pages);
         for place in log.chain([&ahead.next, &ahead.next_run]) {
-            if self.map.marked().get(*place) {
-                self.map.set(*place, false);
-                self.data_blocks = self.data_blocks.saturating_sub(1);
-            }
+            self.map.forget(*place);
         }
     }
 
-    /// Accounts for what changes did to space. Fails with a block that is counted twice.
+    /// Accounts for what changes did to space. Fails with a block that is known to be counted twice.
     fn account(&mut self, effects: Effects) -> Result<(), u64> {
-        let used = effects.used.into_iter().map(|place| (place, true, 1));
-        let freed = effects.freed.into_iter().map(|place| (place, false, -1));
-        let stale = effects.stale.iter().map(|place| (*place, false, 0));
-        for (place, value, count) in used.chain(freed).chain(stale) {
-            if self.map.set(place, value) != value {
-                self.data_blocks = self.data_blocks.checked_add_signed(count).ok_or(place)?;
-            } else if !(value && self.index_lost) {
+        for place in effects.used {
+            if !self.map.set(place, true) && !self.index_lost {
                 return Err(place);
             }
         }
+        for place in effects.freed.iter().chain(&effects.stale) {
+            if !self.map.set(*place, false) {
+                return Err(*place);
+            }
+        }
+        self.index_blocks = self.index_blocks.saturating_sub(effects.stale.len() as u64);
         self.stale.extend(effects.stale);
         self.stale.extend(effects.stale_leaves);
         Ok(())

@@ -163,7 +163,7 @@ pub enum StoreState {
 /// How far opening is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Progress {
-    /// Directory blocks and pages of the free-space map read.
+    /// Blocks of the directory and of the free-space map's journal read.
     pub metadata_blocks: u64,
     /// How many of them the checkpoint has; zero before one is chosen.
     pub metadata_blocks_in_all: u64,
@@ -341,6 +341,14 @@ pub struct Counters {
     pub index_misses: u64,
     /// Entries in the list of recent changes now.
     pub recent_changes: u64,
+    /// About so many free blocks are in long runs now.
+    pub long_run_blocks: u64,
+    /// Pages of the free-space map read since the store is open.
+    pub map_loads: u64,
+    /// Pages of the free-space map evicted.
+    pub map_evictions: u64,
+    /// Bytes of memory that the free-space map takes now. The index has so much less.
+    pub map_bytes_resident: u64,
     /// Batches replayed when it was opened.
     pub replayed: u64,
     /// Whether the last batch was dropped when it was opened, because not all of it had reached the device.
@@ -354,7 +362,6 @@ pub struct Counters {
     /// Pages and leaves of the index that were lost when it was opened: not what was written, or not to be read,
     /// however often they were tried.
     pub index_parts_lost: u64,
-    /// Copies of pages of the free-space map found damaged when it was opened; the other copy was good. The next
-    /// checkpoint writes the page anew.
+    /// Copies of blocks of the free-space map found damaged when they were needed. A checkpoint writes them anew.
     pub map_copies_damaged: u64,
 }

@@ -344,6 +344,36 @@ fn compaction_waits_for_quiet_goes_round_and_keeps_to_its_rate() {
 }
 
 #[test]
+fn regions_are_cleared_beside_busy_guests_as_fast_as_they_write_and_at_the_full_rate_without_them() {
+    let mut world = world(background(0, 8 << 20), ScrubState::default());
+    let peer = world.take(1);
+    // Steps of 100 blocks in ten seconds, beside so many requests and written blocks in each tenth of a second.
+    let mut steps = |requests: u32, blocks: u64| {
+        let mut steps = 0;
+        for _ in 0..100 {
+            for _ in 0..requests {
+                world.send(peer, read(1));
+                world.store_ends_only(|r| matches!(r, StoreRequest::Read { .. }));
+            }
+            *world.host.store.clearing.get_or_insert(0) += blocks;
+            for _ in 0..10 {
+                world.pass(10);
+                if let Some((ticket, _)) = asked(&world, |r| matches!(r, StoreRequest::ClearRegions)) {
+                    world.store_answers(ticket, moved(99, Some(ScrubCursor::START), false));
+                    steps += 1;
+                }
+            }
+        }
+        steps
+    };
+    let found = [steps(110, 0), steps(110, 50), steps(0, 0)];
+    assert!(
+        found[0] <= 1 && (42..=52).contains(&found[1]) && (160..=210).contains(&found[2]),
+        "{found:?}"
+    );
+}
+
+#[test]
 fn a_round_that_comes_back_to_the_start_goes_on() {
     let mut world = world(background(0, 8 << 20), ScrubState::default());
     let (_, (mut ticket, _)) = wait_for(&mut world, DAY, compact).expect("the first round begins");

@@ -42,10 +42,14 @@ pub(super) struct HeldStore {
     pub(super) scrub: ScrubState,
     pub(super) damaged: Vec<(GroupId, Layer, BlockRange)>,
     pub(super) index_lost: bool,
+    pub(super) clearing: Option<u64>,
     pub(super) actions: VecDeque<StoreAction>,
 }
 
 impl ReplicaStore for HeldStore {
+    fn wants_regions_cleared(&self) -> Option<u64> {
+        self.clearing
+    }
     fn submit(&mut self, _now: Time, ticket: Ticket, request: StoreRequest) {
         assert!(self.asked.insert(ticket, request).is_none(), "{ticket:?} is used twice");
     }

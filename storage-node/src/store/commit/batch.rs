@@ -26,6 +26,7 @@ use crate::store::format::record::{BatchHeader, Extent, MarkerKind, Record, body
 use crate::store::index::Effects;
 use crate::store::index::load::{For, PendingRecords};
 use crate::store::io::{Purpose, WriteList};
+use crate::store::limits::LONG_WRITE_PART;
 use crate::store::status::Counters;
 use crate::store::upkeep::compaction::Compaction;
 use crate::store::upkeep::merge::Merges;
@@ -223,14 +224,7 @@ impl Log {
         let bytes: usize = building.drafts.iter().map(Draft::record_bytes).sum();
         let pages = pages_for(bytes);
         let mut places = vec![cx.space.next()];
-        let mut extents = Few::new();
-        let mut left = building.blocks + pages as u32 - 1;
-        while left > 0 {
-            let extent = cx.space.take(left);
-            left -= extent.count;
-            extents.push(extent);
-        }
-        let mut extents = Extents::new(extents);
+        let mut extents = take_for_batch(cx, pages as u32 - 1, &building);
         (1..pages).for_each(|_| places.push(extents.take(1)[0].place));
         let (records, data) = place_drafts(building.drafts, &mut extents);
 
@@ -360,6 +354,34 @@ fn count_buffered(records: &[Record], counters: &mut Counters) {
         counters.writes_buffered += u64::from(matches!(record, Record::Data { is_buffered: true, .. }));
         counters.merges += u64::from(matches!(record, Record::Merge { .. }));
     }
+}
+
+/// Takes the places of so many further pages of a record, and then those of the data of a batch.
+fn take_for_batch(cx: &mut Context, pages: u32, building: &Building) -> Extents {
+    let long_min = (cx.limits.region_blocks / LONG_WRITE_PART).max(4);
+    let has_long = building.blocks >= long_min && cx.space.spares_long_runs();
+    let mut extents = Few::new();
+    let mut take = |mut left: u32, is_long: bool| {
+        while left > 0 {
+            let extent = if is_long {
+                cx.space.take_long(left)
+            } else {
+                cx.space.take(left)
+            };
+            left -= extent.count;
+            extents.push(extent);
+        }
+    };
+    if has_long {
+        take(pages, false);
+        let is_long = |draft: &Draft| draft.blocks() >= long_min;
+        for alike in building.drafts.chunk_by(|one, next| !is_long(one) && !is_long(next)) {
+            take(alike.iter().map(Draft::blocks).sum(), is_long(&alike[0]));
+        }
+    } else {
+        take(pages + building.blocks, false);
+    }
+    Extents::new(extents)
 }
 
 /// Sends the writes of a batch.

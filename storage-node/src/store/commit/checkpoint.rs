@@ -42,8 +42,8 @@ struct Checkpoint {
     directory: Vec<u64>,
     /// Where the next one goes.
     directory_next: Option<u64>,
-    /// Pages of the map that were encoded and have no places yet: number, CRC, content.
-    map_pages: Vec<(MapPage, u32, Bytes)>,
+    /// Blocks of the map that were encoded and have no places yet: whole pages, and blocks of its journal.
+    map_pages: Vec<(Option<MapPage>, Bytes)>,
     to_write: VecDeque<ToWrite>,
     in_flight: usize,
     blocks: u64,
@@ -66,10 +66,12 @@ enum Stage {
     Pages,
     Leaves,
     Map,
+    /// The map's journal restates pages.
+    Restate,
     /// The part of the root that lists leaves, from this one on.
     ListLeaves(ChunkKey),
-    /// The part that lists pages of the map, from this one on.
-    ListMap(MapPage),
+    /// The part that lists the blocks of that journal, from this one on.
+    ListMap(usize),
     /// All is encoded.
     Writing,
     /// All is written: the flush, and then the header.
@@ -222,20 +224,28 @@ impl Checkpoints {
 
     /// What of the reserve is for checkpoints.
     fn blocks_max(&self, index: &Index, space: &SpaceMap) -> u64 {
-        let map_pages = space.map().pages();
+        self.blocks_with_map(index, space, space.map_reserve())
+    }
+
+    /// Blocks of the reserve that must be at hand: see `space/paging.rs`.
+    pub(crate) fn needs_at_hand(&self, index: &Index, space: &SpaceMap) -> u64 {
+        self.blocks_with_map(index, space, space.map_blocks_next()) + LOG_RESERVE_BLOCKS
+    }
+
+    /// Blocks that checkpoints need if the next one takes so many for the free-space map.
+    fn blocks_with_map(&self, index: &Index, space: &SpaceMap, map_next: u64) -> u64 {
         let parts = index.parts();
         let changed = parts.pages_dirty + parts.leaves_dirty;
-        // Places of index pages make map pages dirty when the checkpoint begins: perhaps all.
-        let map = 2 * map_pages as u64 + self.map_blocks_left(space);
-        let root = 2 * blocks_max(index, map_pages);
+        let map = map_next + self.map_blocks_left(space);
+        let root = 2 * blocks_max(index, space.map().journal_blocks_max());
         let spare = self.written.as_ref().map_or(0, |written| written.spare_blocks);
         changed as u64 + map + root + spare
     }
 
-    /// Blocks that the checkpoint being written still needs for pages of the map.
+    /// Blocks that the checkpoint being written still needs for the map.
     fn map_blocks_left(&self, space: &SpaceMap) -> u64 {
         let waiting = self.written.as_ref().map_or(0, |written| written.map_pages.len());
-        2 * (space.map().frozen_left() + waiting) as u64
+        2 * waiting as u64 + space.map_blocks_left()
     }
 
     /// Blocks that become free by the checkpoint being written and the next two.
@@ -311,6 +321,7 @@ impl Checkpoints {
             || parts.blocks_dirty.max(parts.leaves_dirty) >= cx.limits.dirty_pages_max()
             || cx.index.dirty_memory() >= cx.limits.unstored_memory_max() / 2
             || self.is_alone
+            || cx.space.wants_checkpoint(&cx.limits)
             || self.wanted_for_space
             || self.wanted_for_memory
             || self.wanted_for_stable
@@ -376,7 +387,8 @@ impl Checkpoints {
             seals: cx.index.seals().len() as u64,
             replicas: cx.index.replicas().len() as u64,
             leaves: 0,
-            map_pages: 0,
+            map_blocks: 0,
+            map_page_blocks: cx.space.map().page_blocks() as u32,
             data_blocks: cx.space.data_blocks(),
             index_blocks: cx.space.index_blocks(),
             used_end: cx.space.used_end(&cx.limits),
@@ -412,8 +424,9 @@ impl Checkpoints {
             recent_blocks_max(cx.index.recent()),
         );
         let others = self.reserve(&cx.index, &cx.space) + cx.limits.overwrite_reserve_blocks;
-        let has_room =
-            cx.space.free() >= others + u64::from(cx.limits.batch_blocks_max) + 2 * (blocks as u64 + in_root);
+        let has_room = cx.space.free()
+            >= others + u64::from(cx.limits.batch_blocks_max) + 2 * (blocks as u64 + in_root)
+            && cx.space.want_at_hand(blocks as u64 + in_root);
         let mut to_write = VecDeque::new();
         if has_room {
             let places = take_metadata(&mut cx.space, blocks);
@@ -490,6 +503,7 @@ impl Checkpoints {
         self.is_alone = false;
         self.last_blocks = checkpoint.blocks;
         cx.index.checkpoint_stored();
+        cx.space.map_mut().checkpoint_stored();
         cx.space.free_after_reads(free);
         cx.io.counters.checkpoints += 1;
         cx.io.counters.checkpoint_blocks += checkpoint.blocks + 1;
@@ -548,30 +562,16 @@ impl Checkpoint {
                     self.stage = Stage::Map;
                 }
             },
-            Stage::Map => match cx.space.map_mut().encode_next() {
-                Some((page, content)) => {
-                    match content {
-                        Some((crc, block)) => self.map_pages.push((page, crc, block)),
-                        None => self.set_map_home(&mut cx.space, page, None),
-                    }
-                    if self.map_pages.len() == MAP_PAGES_TOGETHER {
-                        self.place_map_pages(&mut cx.space);
-                    }
-                }
-                None => {
-                    self.place_map_pages(&mut cx.space);
-                    self.stage = Stage::ListLeaves(ChunkKey::MIN);
-                }
-            },
+            Stage::Map | Stage::Restate => self.encode_map(&mut cx.space),
             Stage::ListLeaves(from) => self.list_leaves(cx, from),
             Stage::ListMap(from) => {
-                let map = cx.space.map();
-                let to = MapPage(from.0 + LIST_STEP as u32);
-                for (page, home) in map.homes(from, LIST_STEP) {
-                    self.writer.map_page(page, home);
-                    self.header.map_pages += 1;
-                }
-                let is_end = to.0 as usize >= map.pages();
+                let journal = cx.space.map().journal.blocks();
+                let to = journal.len().min(from + LIST_STEP);
+                journal
+                    .range(from..to)
+                    .for_each(|block| self.writer.map_journal(*block));
+                self.header.map_blocks = to as u64;
+                let is_end = to == journal.len();
                 self.write_root(&mut cx.space, is_end);
                 self.stage = if is_end { Stage::Writing } else { Stage::ListMap(to) };
             }
@@ -594,12 +594,40 @@ impl Checkpoint {
         }
         self.stage = leaves
             .next()
-            .map_or(Stage::ListMap(MapPage(0)), |(key, _)| Stage::ListLeaves(key));
+            .map_or(Stage::ListMap(0), |(key, _)| Stage::ListLeaves(key));
         self.write_root(&mut cx.space, false);
     }
 
-    /// Gives the pages of the map that were encoded their places, two for each. No write has both copies of a page: one
-    /// that is lost or lands elsewhere leaves the other.
+    /// Encodes about a block of the free-space map: first what was changed, then what its journal restates.
+    fn encode_map(&mut self, space: &mut SpaceMap) {
+        let goes_on = match self.stage {
+            Stage::Map => space.map_mut().encode_next(),
+            _ => space.map_mut().restate_next(),
+        };
+        if let Some((page, content)) = space.map_mut().take_encoded() {
+            match content {
+                Some(block) => self.map_pages.push((Some(page), block)),
+                None => self.set_map_home(space, page, None),
+            }
+        }
+        while let Some(block) = space.map_mut().journal.take_block() {
+            self.map_pages.push((None, block));
+        }
+        if !goes_on || self.map_pages.len() >= MAP_PAGES_TOGETHER {
+            self.place_map_pages(space);
+        }
+        match (goes_on, self.stage) {
+            (true, _) => {}
+            (false, Stage::Map) => self.stage = Stage::Restate,
+            (false, _) => {
+                self.stale.extend(space.map_mut().end_journal());
+                self.stage = Stage::ListLeaves(ChunkKey::MIN);
+            }
+        }
+    }
+
+    /// Gives the blocks of the map that were encoded their places, two for each. No write has both copies of one: a
+    /// write that is lost or lands elsewhere leaves the other.
     fn place_map_pages(&mut self, space: &mut SpaceMap) {
         let pages = std::mem::take(&mut self.map_pages);
         let mut places: [VecDeque<Extent>; 2] = [(); 2].map(|()| take_metadata(space, pages.len()).into());
@@ -612,7 +640,7 @@ impl Checkpoint {
             })
             .collect();
         for copy in 0..2 {
-            for (i, (places, (_, _, block))) in homes.iter().zip(&pages).enumerate() {
+            for (i, (places, (_, block))) in homes.iter().zip(&pages).enumerate() {
                 self.to_write.push_back(ToWrite {
                     place: places[copy],
                     block: block.clone(),
@@ -620,8 +648,12 @@ impl Checkpoint {
                 });
             }
         }
-        for (places, (page, crc, _)) in homes.into_iter().zip(pages) {
-            self.set_map_home(space, page, Some(MapHome { places, crc }));
+        for (places, (page, block)) in homes.into_iter().zip(pages) {
+            let crc = crc32fast::hash(&block);
+            match page {
+                Some(page) => self.set_map_home(space, page, Some(MapHome { places, crc })),
+                None => space.map_mut().journal.placed(MapHome { places, crc }),
+            }
         }
     }
 

@@ -340,6 +340,7 @@ impl Planner<'_> {
             | StoreRequest::Collect { .. }
             | StoreRequest::Scrub { .. }
             | StoreRequest::Compact { .. }
+            | StoreRequest::ClearRegions
             | StoreRequest::CompactRead { .. } => unreachable!("these are not queued"),
         }
     }
@@ -538,7 +539,7 @@ impl Planner<'_> {
         let needed = self.checkpoints.reserve(&self.cx.index, &self.cx.space) + building.blocks_with(plan) + spared;
         let space = &mut self.cx.space;
         if space.free() >= needed {
-            return Ok(true);
+            return Ok(space.want_at_hand(u64::from(building.blocks + plan.blocks)));
         }
         // That comes back without a checkpoint, and as late as the reads end that it waits for.
         let unread = space.free() + space.quarantined();

@@ -13,6 +13,7 @@ use crate::store::format::directory::RootOf;
 use crate::store::format::place::{check_place, get_place, put_place};
 use crate::store::format::record::LogAhead;
 use crate::store::format::superblock::CHECKPOINT_PLACES;
+use crate::store::limits::{MAP_PAGE_BLOCKS, MAP_PAGES_MAX};
 
 const MAGIC: [u8; 8] = *b"CAIRNCKP";
 const FORMAT: u16 = 1;
@@ -40,7 +41,9 @@ pub(crate) struct CheckpointHeader {
     pub(crate) seals: u64,
     pub(crate) replicas: u64,
     pub(crate) leaves: u64,
-    pub(crate) map_pages: u64,
+    pub(crate) map_blocks: u64,
+    /// Blocks that a page of the free-space map describes; zero after formatting, when the map is empty.
+    pub(crate) map_page_blocks: u32,
     /// Blocks that hold data.
     pub(crate) data_blocks: u64,
     /// Blocks that are index pages.
@@ -107,12 +110,13 @@ impl CheckpointHeader {
         out.put_u64(self.seals);
         out.put_u64(self.replicas);
         out.put_u64(self.leaves);
-        out.put_u64(self.map_pages);
+        out.put_u64(self.map_blocks);
         out.put_u64(self.data_blocks);
         out.put_u64(self.index_blocks);
         out.put_u64(self.used_end);
         put_place(&mut out, self.ahead.next_run);
         out.put_u32(self.ahead.run_left);
+        out.put_u32(self.map_page_blocks);
         let mut block = BlockBuf::copied_from(&out);
         crc::put(&mut block, CRC_FIELD);
         block.freeze()
@@ -156,12 +160,19 @@ impl CheckpointHeader {
             seals: reader.u64()?,
             replicas: reader.u64()?,
             leaves: reader.u64()?,
-            map_pages: reader.u64()?,
+            map_blocks: reader.u64()?,
+            map_page_blocks: 0,
             data_blocks: reader.u64()?,
             index_blocks: reader.u64()?,
             used_end: reader.u64()?,
         };
         (header.ahead.next_run, header.ahead.run_left) = (get_place(&mut reader)?, reader.u32()?);
+        header.map_page_blocks = reader.u32()?;
+        let page = u64::from(header.map_page_blocks);
+        let fits = page.is_power_of_two() && (64..=MAP_PAGE_BLOCKS).contains(&page) && end / page <= MAP_PAGES_MAX;
+        if !fits && (page, header.map_blocks) != (0, 0) {
+            return Err(DecodeError::Invalid("page of the map"));
+        }
         reader.zeroes(reader.remaining())?;
         header.ahead.check(end)?;
         if header.directory_blocks > 0 {
@@ -203,7 +214,8 @@ mod tests {
             seals: 1,
             replicas: 2,
             leaves: 3,
-            map_pages: 4,
+            map_blocks: 4,
+            map_page_blocks: 64,
             data_blocks: 5,
             index_blocks: 6,
             used_end: 20,

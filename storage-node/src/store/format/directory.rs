@@ -10,6 +10,7 @@ use cairn_proto::ids::{DeviceId, DeviceUuid, Epoch, Generation, GroupId, Incarna
 use cairn_proto::limits::BLOCK_BYTES;
 
 use super::crc;
+use crate::store::format::map_journal::{HOME_BYTES, get_home, put_home};
 use crate::store::format::note::{Note, Subject};
 use crate::store::format::place::{check_place, get_place, put_place};
 use crate::store::format::record::{GROUP_BYTES, get_group, put_group};
@@ -22,7 +23,7 @@ use crate::store::index::leaf::{LeafSize, LeafState};
 use crate::store::index::recent::{Recent, RecentEntry};
 use crate::store::index::{Index, Replica};
 use crate::store::limits::NOTE_BYTES_MAX;
-use crate::store::space::map::{MapHome, MapPage};
+use crate::store::space::journal::JournalBlock;
 
 const MAGIC: [u8; 8] = *b"CAIRNDIR";
 const FORMAT: u16 = 1;
@@ -41,7 +42,8 @@ pub(crate) enum DirectoryEntry {
     Note(Subject, Note),
     /// A leaf, under the lowest key that it may have; `None` is an empty one.
     Leaf(ChunkKey, Option<LeafState>, LeafSize),
-    MapPage(MapPage, MapHome),
+    /// A block of the free-space map's journal, after those before it.
+    MapJournal(JournalBlock),
     Scrub(ScrubState),
     /// Blocks of data of a view.
     Layer(GroupId, Layer, Counts),
@@ -134,11 +136,10 @@ impl DirectoryWriter {
         });
     }
 
-    pub(crate) fn map_page(&mut self, page: MapPage, home: MapHome) {
+    pub(crate) fn map_journal(&mut self, block: JournalBlock) {
         self.add(4, |out| {
-            out.put_u32(page.0);
-            home.places.iter().for_each(|place| put_place(out, *place));
-            out.put_u32(home.crc);
+            put_home(out, block.home);
+            out.put_u64(block.turn);
         });
     }
 
@@ -288,21 +289,10 @@ fn decode_entry(reader: &mut Reader<'_>, end: u64) -> Result<DirectoryEntry, Dec
             };
             DirectoryEntry::Leaf(key, state, size)
         }
-        4 => {
-            let page = MapPage(body.u32()?);
-            let places = [get_place(&mut body)?, get_place(&mut body)?];
-            places.iter().try_for_each(|place| check_place(*place, end))?;
-            if places[0] == places[1] {
-                return Err(DecodeError::Invalid("both copies of a page at one place"));
-            }
-            DirectoryEntry::MapPage(
-                page,
-                MapHome {
-                    places,
-                    crc: body.u32()?,
-                },
-            )
-        }
+        4 => DirectoryEntry::MapJournal(JournalBlock {
+            home: get_home(&mut body, end)?,
+            turn: body.u64()?,
+        }),
         6 => decode_counts(&mut body)?,
         7 => DirectoryEntry::PendingDelete(get_group(&mut body)?),
         8 => DirectoryEntry::Orphans,
@@ -341,7 +331,7 @@ fn decode_counts(body: &mut Reader<'_>) -> Result<DirectoryEntry, DecodeError> {
 }
 
 /// Blocks that the directory of an index takes at the most.
-pub(crate) fn blocks_max(index: &Index, map_pages: usize) -> u64 {
+pub(crate) fn blocks_max(index: &Index, map_blocks: usize) -> u64 {
     let bytes = index.seals().len() * 16
         + index.replicas().len() * REPLICA_ENTRY_BYTES
         + index.notes().root_bytes()
@@ -349,7 +339,7 @@ pub(crate) fn blocks_max(index: &Index, map_pages: usize) -> u64 {
         + index.tables().root_bytes()
         + index.pending_deletes().len() * (HEAD_BYTES + GROUP_BYTES)
         + index.leaves().len() * LEAF_ENTRY_BYTES
-        + map_pages * MAP_ENTRY_BYTES
+        + map_blocks * MAP_ENTRY_BYTES
         + HEAD_BYTES
         + ScrubState::BYTES
         + HEAD_BYTES;
@@ -377,7 +367,7 @@ pub(crate) fn recent_blocks_max(recent: &Recent) -> u64 {
 
 const LEAF_ENTRY_BYTES: usize = HEAD_BYTES + KEY_BYTES + 16;
 const REPLICA_ENTRY_BYTES: usize = HEAD_BYTES + GROUP_BYTES + 32;
-const MAP_ENTRY_BYTES: usize = HEAD_BYTES + 20;
+const MAP_ENTRY_BYTES: usize = HEAD_BYTES + HOME_BYTES + 8;
 /// The largest entry, notes and tables aside.
 const ENTRY_BYTES_MAX: usize = REPLICA_ENTRY_BYTES;
 
@@ -477,7 +467,8 @@ mod tests {
             writer.leaf(*key, LeafRef::of(leaf), leaf.size);
         }
         let places = [55, 77];
-        writer.map_page(MapPage(2), MapHome { places, crc: 66 });
+        let home = crate::store::space::map::MapHome { places, crc: 66 };
+        writer.map_journal(JournalBlock { home, turn: 2 });
         assert!(
             writer.blocks() as u64 <= blocks_max(index, 1),
             "{} blocks",
@@ -502,9 +493,9 @@ mod tests {
                 prop_assert_eq!(read.next, if i + 1 < blocks.len() { 101 + i as u64 } else { 0 });
                 for entry in read.entries {
                     match entry {
-                        DirectoryEntry::MapPage(page, home) => {
+                        DirectoryEntry::MapJournal(JournalBlock { home, turn }) => {
                             map_pages += 1;
-                            prop_assert_eq!((page, home.places, home.crc), (MapPage(2), [55, 77], 66));
+                            prop_assert_eq!((turn, home.places, home.crc), (2, [55, 77], 66));
                         }
                         entry => prop_assert!(found.restore(entry)),
                     }

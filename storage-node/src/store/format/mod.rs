@@ -7,6 +7,7 @@ pub(crate) mod directory;
 pub(crate) mod entry;
 pub(crate) mod fill;
 pub(crate) mod formatter;
+pub(crate) mod map_journal;
 pub(crate) mod note;
 pub(crate) mod page;
 pub(crate) mod place;

@@ -293,7 +293,7 @@ impl Index {
             DirectoryEntry::Recent(entry) => self.recent.restore(entry),
             DirectoryEntry::Scrub(state) => self.scrub.replace(state).is_none(),
             // It belongs to the space.
-            DirectoryEntry::MapPage(..) => false,
+            DirectoryEntry::MapJournal(..) => false,
         }
     }
 

@@ -41,7 +41,7 @@ pub(super) fn audit(engine: &Engine, mut seen: Bitmap, damage: &mut DamageList) 
             Some((DamageKind::Double, "stands where something else does"))
         } else if !allocator.is_taken(place) {
             Some((DamageKind::Unmapped, "is on a block that counts as free"))
-        } else if engine.cx.space.marked().get(place) {
+        } else if engine.cx.space.is_marked(place) {
             Some((DamageKind::Double, "is on a block that counts as data"))
         } else {
             None
@@ -62,13 +62,11 @@ pub(super) fn audit(engine: &Engine, mut seen: Bitmap, damage: &mut DamageList) 
     }
     let mut nobody = 0;
     let mut first = None;
-    for place in allocator.space() {
-        if allocator.is_taken(place) && !seen.get(place) {
-            // Of data that nobody needs there is a word already.
-            if !engine.cx.space.marked().get(place) {
-                first = first.or(Some(place));
-                nobody += 1;
-            }
+    for place in allocator.taken_in_memory() {
+        // Of data that nobody needs there is a word already.
+        if !seen.get(place) && !engine.cx.space.is_marked(place) {
+            first = first.or(Some(place));
+            nobody += 1;
         }
     }
     if let Some(first) = first {
@@ -85,7 +83,7 @@ fn owners(engine: &Engine) -> Vec<(Owner, u64)> {
         LeafState::Broken => None,
     };
     let leaves = engine.cx.index.leaves().values().filter_map(leaf);
-    let map = engine.cx.space.map().homes(MapPage(0), usize::MAX);
+    let map = engine.cx.space.map().homes(MapPage(0));
     let map = map.flat_map(|(_, home)| home.places);
     let directory = engine.checkpoints.directory().iter().copied();
     let log = engine.checkpoints.log_pages();

@@ -356,7 +356,7 @@ impl<'a> Walk<'a> {
     fn own(&mut self, key: PageKey, place: u64) {
         let (kind, words) = if self.seen.set(place, true) {
             (DamageKind::Double, "its index page stands where something else does")
-        } else if !self.engine.cx.space.marked().get(place) {
+        } else if !self.engine.cx.space.is_marked(place) {
             (DamageKind::Unmapped, "the free-space map does not know its index page")
         } else {
             return;
@@ -376,7 +376,7 @@ impl<'a> Walk<'a> {
     fn block(&mut self, at: DamagedBlocks, place: u64) {
         let (kind, words) = if self.seen.set(place, true) {
             (DamageKind::Double, "its data stands where something else does")
-        } else if !self.engine.cx.space.marked().get(place) {
+        } else if !self.engine.cx.space.is_marked(place) {
             (DamageKind::Unmapped, "the free-space map does not know its data")
         } else {
             return;
@@ -425,17 +425,15 @@ impl<'a> Walk<'a> {
 
     /// Blocks that are counted as data, and that no entry of the index needs.
     fn leaks(&mut self) {
-        let mapped = self.engine.cx.space.marked().words().iter().zip(self.seen.words());
-        let mut leaked = 0;
-        let mut first = None;
-        for (word, (mapped, seen)) in (0u64..).zip(mapped) {
-            let only_mapped = mapped & !seen;
-            if only_mapped != 0 {
-                first = first.or(Some(word * 64 + u64::from(only_mapped.trailing_zeros())));
-                leaked += only_mapped.count_ones();
-            }
-        }
-        if let Some(first) = first {
+        let mut leaks = self
+            .engine
+            .cx
+            .space
+            .marked()
+            .ones()
+            .filter(|place| !self.seen.get(*place));
+        if let Some(first) = leaks.next() {
+            let leaked = 1 + leaks.count();
             let swept = match self.engine.cx.index.has_orphans() {
                 true => " (left by a lost part of the index; they are given back when the node starts)",
                 false => "",

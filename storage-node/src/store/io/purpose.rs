@@ -3,6 +3,7 @@
 use crate::store::api::Ticket;
 use crate::store::index::load::LoadKey;
 use crate::store::read::{PieceNumber, ReadKey};
+use crate::store::space::map::MapPage;
 use crate::store::upkeep::window::Walker;
 
 /// What an operation in flight is for: by this its end finds the part that waits for it.
@@ -19,6 +20,8 @@ pub(crate) enum Purpose {
     ReadBlock(ReadKey, PieceNumber, u32),
     /// A page or leaf of the index.
     Load(LoadKey),
+    /// A page of the free-space map.
+    MapLoad(MapPage),
     CheckpointWrite,
     CheckpointFlush,
     HeaderWrite,
@@ -62,6 +65,7 @@ impl Purpose {
             | Purpose::Read(..)
             | Purpose::ReadBlock(..)
             | Purpose::Load(_)
+            | Purpose::MapLoad(_)
             | Purpose::Walk(..) => Durability::None,
         }
     }

@@ -10,7 +10,7 @@ use crate::store::index::buffer::{Buffer, Merged};
 use crate::store::index::chunk::{Chunk, ChunkKey, Home, Page};
 use crate::store::index::leaf::{LeafState, decode_leaf};
 use crate::store::index::resident::Resident;
-use crate::store::limits::{SWEEP_BLOCKS_MAX, SWEEP_LEAVES, SWEEP_PAGES};
+use crate::store::limits::{SWEEP_BLOCKS_MAX, SWEEP_INDEX_BLOCKS_MAX, SWEEP_LEAVES, SWEEP_PAGES};
 use crate::store::space::bitmap::Bitmap;
 
 /// A walk over all leaves and index pages. It changes nothing before its end.
@@ -174,9 +174,17 @@ impl Sweep {
 impl Recovery {
     /// The log was replayed. What remains is to find what nobody needs, if there may be such blocks.
     pub(super) fn replayed(&mut self, discarded: bool) -> Option<Outcome> {
-        let index = &self.loaded.index;
+        // The log goes on in the runs that it has promised; the last page tells how far a file is used.
+        let (map, ahead) = (&self.loaded.map, self.loaded.place.ahead);
+        let used = map.used().rev().take(if self.is_a_look { usize::MAX } else { 1 });
+        let log = [ahead.next, ahead.next_run].map(|place| map.page_of(place));
+        let pages = used.map(|(page, ..)| page).chain(log).collect();
+        self.loaded.page_in_unstored(pages);
+        let (index, map) = (&self.loaded.index, &self.loaded.map);
+        let is_small = self.loaded.index_blocks + index.leaves().len() as u64 <= SWEEP_INDEX_BLOCKS_MAX
+            && map.used().all(|(page, ..)| map.resident().contains(&page));
         let lost = index.leaves().values().any(|leaf| leaf.state == LeafState::Broken);
-        if !self.sweeps || !index.has_orphans() || lost {
+        if self.is_a_look || !is_small || !index.has_orphans() || lost {
             return Some(self.finish(discarded, None));
         }
         self.sweep_on(Box::new(Sweep::new(discarded, self.end())), Vec::new())
@@ -204,14 +212,7 @@ impl Recovery {
 impl Loaded {
     /// Takes out of the map what nobody needs. Returns these places.
     fn forget_orphans(&mut self, sweep: &Sweep) -> BTreeSet<u64> {
-        let words = self.map.marked().words().iter().zip(sweep.needed.words());
-        let words = (0u64..)
-            .zip(words)
-            .map(|(word, (marked, needed))| (word, marked & !needed));
-        let orphans = words.filter(|(_, bits)| *bits != 0).flat_map(|(word, bits)| {
-            let set = (0..64).filter(move |bit| bits >> bit & 1 == 1);
-            set.map(move |bit| word * 64 + bit)
-        });
+        let orphans = self.map.marked().ones().filter(|place| !sweep.needed.get(*place));
         let mut orphans: BTreeSet<u64> = orphans.take(SWEEP_BLOCKS_MAX + 1).collect();
         // What is too much stays for the next opening.
         let are_left = orphans.len() > SWEEP_BLOCKS_MAX;
@@ -223,7 +224,7 @@ impl Loaded {
             self.map.set(*place, false);
         }
         // Whatever was counted while parts were lost: this is what is there.
-        self.data_blocks = self.map.marked().count() - sweep.index_pages;
+        self.index_blocks = sweep.index_pages;
         orphans
     }
 }

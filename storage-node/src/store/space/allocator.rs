@@ -1,16 +1,31 @@
 //! Which blocks of the space are free, in memory. Long runs are given out first, from where the last one was found.
 //!
-//! A bit for each block says whether it is taken. A tree over regions of equal size knows the longest free run within
-//! each, so that a run is found in logarithmic time however scattered free space is.
+//! Only the pages of the map that are in memory are given out: their free blocks are *at hand*. Of the others it
+//! keeps a summary (`away.rs`), and `paging.rs` loads them in time.
+//!
+//! When long runs get scarce they are *spared*: small writes and metadata fill the short ones, so that long writes
+//! still find long runs. Nothing is spared before that, as a batch in short runs takes a write for each.
 //!
 //! Regions can be *closed*: compaction clears them, to make long runs of scattered free blocks. Their blocks are free
-//! like others, but are given out only to who asks for them; or to anybody, when nothing else is free: then all regions
-//! are open again. So closing them never makes a device full.
+//! like others, but are given out only when nothing else is: then all regions are open again. So closing them never
+//! makes a device full.
 
 use std::ops::Range;
 
 use crate::store::format::record::Extent;
-use crate::store::space::bitmap::Bitmap;
+use crate::store::limits::{LONG_RUN_PART, SPARED_DEVICE_PART, SPARED_FREE_PART};
+use crate::store::space::away::{Away, Summary};
+use crate::store::space::bitmap::{Bitmap, Edit, Words, ones};
+use crate::store::space::longest::Longest;
+use crate::store::space::map::MapPage;
+
+/// Which runs somebody takes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Runs {
+    Any,
+    /// Those of regions that have no long one.
+    Short,
+}
 
 /// The number of a region: each has as many blocks, counted from the start of the device.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -27,105 +42,24 @@ impl Region {
     }
 }
 
-/// The longest free run within each region, with the maxima of halves, quarters and so on above: a tree in an array,
-/// its root at 1, its leaves from `leaves` on.
-#[derive(Clone, Debug)]
-struct Longest {
-    nodes: Vec<u16>,
-    leaves: usize,
-    /// Regions whose leaf is out of date, each once.
-    stale: Vec<Region>,
-    is_stale: Bitmap,
-}
-
-impl Longest {
-    /// All out of date.
-    fn new(regions: usize) -> Longest {
-        let leaves = regions.next_power_of_two();
-        let mut longest = Longest {
-            nodes: vec![0; 2 * leaves],
-            leaves,
-            stale: Vec::new(),
-            is_stale: Bitmap::new(regions as u64),
-        };
-        Region(0)
-            .until(Region(regions as u32))
-            .for_each(|region| longest.touch(region));
-        longest
-    }
-
-    fn touch(&mut self, region: Region) {
-        if !self.is_stale.set(region.0.into(), true) {
-            self.stale.push(region);
-        }
-    }
-
-    fn set(&mut self, region: Region, longest: u16) {
-        let mut node = self.leaves + region.0 as usize;
-        self.nodes[node] = longest;
-        while node > 1 {
-            let above = self.nodes[node & !1].max(self.nodes[node | 1]);
-            node /= 2;
-            if self.nodes[node] == above {
-                break;
-            }
-            self.nodes[node] = above;
-        }
-    }
-
-    /// The first region from `from` on, before `end`, with a run of at least `want`.
-    fn first(&self, from: Region, end: Region, want: u16) -> Option<Region> {
-        if from >= end {
-            return None;
-        }
-        let mut node = self.leaves + from.0 as usize;
-        // Up and to the right, until a subtree has one; then down to its first leaf.
-        while self.nodes[node] < want {
-            while node & 1 == 1 {
-                node /= 2;
-            }
-            if node == 0 {
-                return None;
-            }
-            node += 1;
-        }
-        while node < self.leaves {
-            node *= 2;
-            if self.nodes[node] < want {
-                node += 1;
-            }
-        }
-        let found = Region((node - self.leaves) as u32);
-        (found < end).then_some(found)
-    }
-
-    /// The longest run of any region of a range.
-    fn max(&self, from: Region, end: Region) -> u16 {
-        let (left, right) = (from.0 as usize, end.max(from).0 as usize);
-        let (mut left, mut right) = (self.leaves + left, self.leaves + right);
-        let mut max = 0;
-        while left < right {
-            if left & 1 == 1 {
-                max = max.max(self.nodes[left]);
-                left += 1;
-            }
-            if right & 1 == 1 {
-                right -= 1;
-                max = max.max(self.nodes[right]);
-            }
-            (left, right) = (left / 2, right / 2);
-        }
-        max
-    }
-}
-
 /// Gives out blocks and takes them back.
 #[derive(Clone, Debug)]
 pub(crate) struct Allocator {
+    /// All of a page that is not in memory reads as taken.
     taken: Bitmap,
+    away: Away,
+    page_blocks: u64,
+    /// Nothing is found in closed regions.
     longest: Longest,
+    /// Regions of which `longest` is out of date, each once.
+    stale: Vec<Region>,
+    is_stale: Bitmap,
     space: Range<u64>,
     free: u64,
+    /// Free blocks of the pages in memory, before `end`.
+    at_hand: u64,
+    /// Blocks that were ever given out.
+    given_out: u64,
     hint: u64,
     /// Blocks below it were written before: they are preferred.
     pub(crate) frontier: u64,
@@ -137,29 +71,33 @@ pub(crate) struct Allocator {
     /// Regions that are closed.
     closed: Bitmap,
     closed_count: u64,
-    /// Free blocks in them.
+    /// Free blocks at hand in them.
     closed_free: u64,
-    /// Where the next run of closed regions is looked for.
-    closed_hint: u64,
     /// Where the next hole is looked for.
     hole_hint: u64,
 }
 
 impl Allocator {
-    /// What is set in `taken` is taken; it must lie in the space. A region has so many blocks: few enough that looking
-    /// through one is quick.
-    pub(crate) fn with_taken(space: Range<u64>, taken: &Bitmap, region_blocks: u32) -> Allocator {
-        assert!(
-            (1..=u32::from(u16::MAX)).contains(&region_blocks),
-            "regions of {region_blocks} blocks"
-        );
-        let count = taken.count();
-        let region_blocks = u64::from(region_blocks);
-        let regions = space.end.div_ceil(region_blocks);
-        Allocator {
-            taken: taken.clone(),
-            longest: Longest::new(regions as usize),
-            free: space.end - space.start - count,
+    /// No page is in memory yet. `used` has the pages with marked blocks: how many, and about how many blocks are in
+    /// long runs. A region has few enough blocks that looking through one is quick.
+    pub(crate) fn new(
+        space: Range<u64>,
+        (page_blocks, region_blocks): (u64, u32),
+        used: impl Iterator<Item = (MapPage, u16, u16)>,
+    ) -> Allocator {
+        assert!(region_blocks.is_power_of_two(), "regions of {region_blocks} blocks");
+        let region_blocks = u64::from(region_blocks).min(page_blocks);
+        let (regions, pages) = (space.end.div_ceil(region_blocks), space.end.div_ceil(page_blocks));
+        let mut allocator = Allocator {
+            taken: Bitmap::paged(space.end, page_blocks),
+            away: Away::new(pages as usize),
+            page_blocks,
+            longest: Longest::new(regions as u32, region_blocks.div_ceil(LONG_RUN_PART) as u16),
+            stale: Vec::new(),
+            is_stale: Bitmap::new(regions),
+            free: 0,
+            at_hand: 0,
+            given_out: 0,
             hint: space.start,
             frontier: space.end,
             end: space.end,
@@ -168,10 +106,162 @@ impl Allocator {
             closed: Bitmap::new(regions),
             closed_count: 0,
             closed_free: 0,
-            closed_hint: 0,
             hole_hint: space.start,
             space,
+        };
+        let mut used = used.peekable();
+        for page in (0..pages as u32).map(MapPage) {
+            let (_, marked, long) = used.next_if(|used| used.0 == page).unwrap_or((page, 0, u16::MAX));
+            let blocks = allocator.page(page);
+            let free = ((blocks.end - blocks.start) as u16).saturating_sub(marked);
+            allocator.away.set(page, Summary { free, long }, true);
+            allocator.free += u64::from(free);
         }
+        allocator
+    }
+
+    /// The blocks of a page that lie in the space.
+    fn page(&self, page: MapPage) -> Range<u64> {
+        let start = u64::from(page.0) * self.page_blocks;
+        start.max(self.space.start)..(start + self.page_blocks).min(self.space.end)
+    }
+
+    fn page_of(&self, block: u64) -> MapPage {
+        MapPage((block >> self.page_blocks.ilog2()) as u32)
+    }
+
+    fn regions_of(&self, page: MapPage) -> impl Iterator<Item = Region> + use<> {
+        let blocks = self.page(page);
+        self.region_of(blocks.start)
+            .until(self.region_of(blocks.end - 1).next())
+    }
+
+    /// The blocks of a page that is not in memory that are taken and not marked.
+    pub(super) fn busy(&self, page: MapPage) -> Words {
+        let mut words = self.taken.clear_page(page.0);
+        self.away.fill_busy(page, &mut words);
+        words
+    }
+
+    /// A page comes into memory, with these blocks marked. Its bits count from now on, whatever its summary said.
+    pub(super) fn page_in(&mut self, page: MapPage, marked: &[u64]) {
+        let mut words = self.busy(page);
+        words.iter_mut().zip(marked).for_each(|(word, marked)| *word |= marked);
+        let old = self.taken.put_page(page.0, Some(words));
+        assert!(old.is_none(), "{page:?} is in memory already");
+        let [said, free] = [self.away.get(page), self.summary(page)].map(|summary| u64::from(summary.free));
+        self.away.forget(page);
+        self.free = self.free + free - said;
+        if self.page(page).start >= self.end {
+            self.beyond = self.beyond + free - said;
+        } else {
+            self.at_hand += free;
+        }
+        self.closed_free += self.closed_free_of(page);
+        self.regions_of(page).for_each(|region| self.touch(region));
+        self.refresh();
+    }
+
+    /// A page leaves memory, with these blocks marked.
+    pub(super) fn page_out(&mut self, page: MapPage, marked: &[u64]) {
+        assert!(self.may_leave(page), "what is given out ends in {page:?}");
+        let summary = self.summary(page);
+        self.at_hand -= u64::from(summary.free);
+        self.closed_free -= self.closed_free_of(page);
+        let mut busy = self.taken.put_page(page.0, None).expect("it is in memory");
+        busy.iter_mut().zip(marked).for_each(|(word, marked)| *word &= !marked);
+        ones(&busy).for_each(|bit| self.away.edit(page, Edit::new(bit, true)));
+        self.set_summary(page, summary);
+        self.regions_of(page).for_each(|region| self.touch(region));
+        self.refresh();
+    }
+
+    /// Whether all of a page is given out. Else it stays in memory: a summary does not tell where its blocks are.
+    pub(super) fn may_leave(&self, page: MapPage) -> bool {
+        self.page(page).end <= self.end
+    }
+
+    /// The free blocks of a page, wherever it is.
+    pub(super) fn summary(&self, page: MapPage) -> Summary {
+        if self.taken.page(page.0).is_none() {
+            return self.away.get(page);
+        }
+        let longest = |region| self.taken.longest_clear(&self.region(region)) as u16;
+        Summary {
+            free: self.taken.count_clear(&self.page(page)) as u16,
+            long: (self.regions_of(page).map(longest))
+                .map(|run| self.longest.long_part(run))
+                .sum(),
+        }
+    }
+
+    /// A page with a closed region is not loaded for its free blocks.
+    fn set_summary(&mut self, page: MapPage, summary: Summary) {
+        let is_closed = self.closed_count > 0 && self.regions_of(page).any(|region| self.closed.get(region.0.into()));
+        self.away.set(page, summary, !is_closed);
+    }
+
+    fn closed_free_of(&self, page: MapPage) -> u64 {
+        let closed = self.regions_of(page).filter(|region| self.closed.get(region.0.into()));
+        closed.map(|region| u64::from(self.region_at_hand(region))).sum()
+    }
+
+    /// The page that is best to be loaded for who takes such runs. It is not named again while its summary stays.
+    pub(super) fn choose_page(&mut self, runs: Runs) -> Option<(MapPage, Summary)> {
+        let page = self.away.best(MapPage(self.page_of(self.end - 1).0 + 1), runs)?;
+        let summary = self.away.get(page);
+        self.away.set(page, summary, false);
+        Some((page, summary))
+    }
+
+    /// A block that is taken was marked, or is not any more.
+    pub(super) fn note_marked(&mut self, block: u64, is_marked: bool) {
+        if !self.taken.has(block) {
+            let edit = Edit::new(block % self.page_blocks, !is_marked);
+            self.away.edit(self.page_of(block), edit);
+        }
+    }
+
+    /// Free blocks that can be given out without loading a page.
+    pub(super) fn at_hand(&self) -> u64 {
+        self.at_hand
+    }
+
+    /// Those of them outside of closed regions.
+    pub(crate) fn open_at_hand(&self) -> u64 {
+        self.at_hand - self.closed_free
+    }
+
+    /// Those of them in long runs, as of when a run was last looked for.
+    pub(crate) fn long_at_hand(&self) -> u64 {
+        self.longest.long_blocks()
+    }
+
+    pub(super) fn given_out(&self) -> u64 {
+        self.given_out
+    }
+
+    /// About how many free blocks of the device are in long runs, as of when a run was last looked for.
+    pub(crate) fn long_blocks(&self) -> u64 {
+        self.longest.long_blocks() + self.away.long_blocks()
+    }
+
+    /// So many blocks of long runs are kept for long writes.
+    pub(crate) fn spared_max(&self) -> u64 {
+        (self.free / SPARED_FREE_PART).min(self.space.end / SPARED_DEVICE_PART)
+    }
+
+    /// Which runs small writes and metadata take now.
+    pub(crate) fn runs_for_small(&self) -> Runs {
+        match self.long_blocks() {
+            long if (1..=self.spared_max()).contains(&long) => Runs::Short,
+            _ => Runs::Any,
+        }
+    }
+
+    /// Bytes that it takes, without the pages in memory.
+    pub(super) fn memory(&self) -> usize {
+        self.away.memory()
     }
 
     pub(crate) fn free(&self) -> u64 {
@@ -196,19 +286,30 @@ impl Allocator {
         }
         self.open_all();
         let old = std::mem::replace(&mut self.end, end);
-        let moved = u64::from(self.taken.count_clear(&(old.min(end)..old.max(end))));
-        self.beyond = if end < old {
-            self.beyond + moved
-        } else {
-            self.beyond - moved
+        let between = old.min(end)..old.max(end);
+        let (mut at_hand, mut away) = (0, 0);
+        for page in (self.page_of(between.start).0..=self.page_of(between.end - 1).0).map(MapPage) {
+            let blocks = self.page(page);
+            let part = blocks.start.max(between.start)..blocks.end.min(between.end);
+            if self.taken.has(part.start) {
+                at_hand += u64::from(self.taken.count_clear(&part));
+            } else {
+                assert_eq!(part, blocks, "the page in which it ends is in memory");
+                away += u64::from(self.away.get(page).free);
+            }
+        }
+        (self.beyond, self.at_hand) = match end < old {
+            true => (self.beyond + at_hand + away, self.at_hand - at_hand),
+            false => (self.beyond - at_hand - away, self.at_hand + at_hand),
         };
         // Of those that lie on one side of it the longest run is the same.
         for end in [old, end] {
-            self.longest.touch(self.region_of(end - 1));
+            self.touch(self.region_of(end - 1));
         }
+        self.refresh();
     }
 
-    /// Free blocks outside of closed regions.
+    /// Free blocks outside of closed regions; more where these are not in memory.
     pub(crate) fn open_free(&self) -> u64 {
         self.free() - self.closed_free
     }
@@ -220,37 +321,58 @@ impl Allocator {
 
     /// The region of a block.
     pub(crate) fn region_of(&self, block: u64) -> Region {
-        Region((block / self.region_blocks) as u32)
+        Region((block >> self.region_blocks.ilog2()) as u32)
     }
 
-    /// Free blocks of a region.
-    pub(crate) fn region_free(&self, region: Region) -> u32 {
+    /// Free blocks of a region, and whether it has a long run. If it is not in memory, its page's average.
+    pub(crate) fn region_free(&self, region: Region) -> (u32, bool) {
+        let blocks = self.region(region);
+        if self.taken.has(blocks.start.min(self.space.end - 1)) {
+            let longest = self.taken.longest_clear(&blocks) as u16;
+            return (self.region_at_hand(region), self.longest.long_part(longest) > 0);
+        }
+        let page = self.away.get(self.page_of(blocks.start));
+        let free = u64::from(page.free) * self.region_blocks / self.page_blocks;
+        (free as u32, page.long > page.free / 2)
+    }
+
+    fn region_at_hand(&self, region: Region) -> u32 {
         self.taken.count_clear(&self.region(region))
     }
 
-    /// Whether a region can be closed: all of it is given out.
+    /// Whether a region can be closed: all of it is given out, and the device does not end in it.
     pub(crate) fn may_close(&self, region: Region) -> bool {
-        self.region_of(self.end - 1) > region || self.end == self.space.end
+        self.region_of(self.end) > region
     }
 
     /// Closes a region that is open.
     pub(crate) fn close(&mut self, region: Region) {
-        self.closed_free += u64::from(self.region_free(region));
+        self.closed_free += u64::from(self.region_at_hand(region));
         assert!(!self.closed.set(region.0.into(), true), "{region:?} is closed already");
         self.closed_count += 1;
-        self.closed_hint = 0;
-        self.longest.touch(region);
+        self.note_closed(region, true);
     }
 
     /// Opens all regions.
     pub(crate) fn open_all(&mut self) {
-        let mut from = 0;
-        while let Some(region) = self.closed.find(from, self.regions_end().0.into(), true) {
-            self.closed.set(region, false);
-            self.longest.touch(Region(region as u32));
-            from = region + 1;
+        if self.closed_count == 0 {
+            return;
         }
+        let none = Bitmap::new(self.regions_end().0.into());
+        let closed = std::mem::replace(&mut self.closed, none);
         (self.closed_count, self.closed_free) = (0, 0);
+        closed
+            .ones()
+            .for_each(|region| self.note_closed(Region(region as u32), false));
+        self.refresh();
+    }
+
+    fn note_closed(&mut self, region: Region, is_closed: bool) {
+        let page = self.page_of(u64::from(region.0) * self.region_blocks);
+        match self.taken.page(page.0) {
+            Some(_) => self.touch(region),
+            None => self.away.set(page, self.away.get(page), !is_closed),
+        }
     }
 
     /// How many regions are closed.
@@ -274,109 +396,104 @@ impl Allocator {
         Some(Extent { place, count })
     }
 
+    pub(crate) fn taken_in_memory(&self) -> impl Iterator<Item = u64> {
+        self.taken.ones()
+    }
+
+    /// Whether a block is taken, or not in memory.
     pub(crate) fn is_taken(&self, block: u64) -> bool {
         self.taken.get(block)
     }
 
-    /// Takes this block; returns whether it was free.
+    /// Takes this block; returns whether it was free. One that is not in memory must be free.
     pub(crate) fn take(&mut self, block: u64) -> bool {
-        let was_free = !self.taken.set(block, true);
-        self.free -= u64::from(was_free);
-        self.beyond -= u64::from(was_free && block >= self.end);
-        self.closed_free -= u64::from(was_free && self.is_closed(block));
-        self.longest.touch(self.region_of(block));
+        let was_free = match self.taken.has(block) {
+            true => !self.taken.set(block, true),
+            false => true,
+        };
+        if was_free {
+            self.count(block, -1);
+        }
         was_free
     }
 
-    /// Gives a block back. Panics if it is free already: something counted it twice.
+    /// Gives a block back. Panics if it is known to be free already: something counted it twice.
     pub(crate) fn release(&mut self, block: u64) {
         assert!(self.space.contains(&block), "block {block} is not in the space");
-        assert!(self.taken.set(block, false), "block {block} was freed twice");
-        self.free += 1;
-        self.beyond += u64::from(block >= self.end);
-        self.closed_free += u64::from(self.is_closed(block));
-        self.longest.touch(self.region_of(block));
+        if self.taken.has(block) {
+            assert!(self.taken.set(block, false), "block {block} was freed twice");
+        }
+        self.count(block, 1);
     }
 
-    /// Takes a run of `want` blocks, or else one of the longest there are; `None` if nothing is free. Opens all regions
-    /// if there is nothing else.
+    /// A block has become free (1), or was taken (-1).
+    fn count(&mut self, block: u64, mut change: i64) {
+        let add = |count: u64, change| count.checked_add_signed(change).expect("what is taken was counted");
+        if self.taken.has(block) {
+            let at_hand = change * i64::from(block < self.end);
+            self.at_hand = add(self.at_hand, at_hand);
+            self.closed_free = add(self.closed_free, change * i64::from(self.is_closed(block)));
+            self.touch(self.region_of(block));
+        } else {
+            let (page, page_blocks) = (self.page_of(block), self.page_blocks);
+            self.away.edit(page, Edit::new(block % page_blocks, change < 0));
+            let old = self.away.get(page);
+            let free = (old.free.saturating_add_signed(change as i16)).min(page_blocks as u16);
+            self.set_summary(page, Summary { free, ..old });
+            change = i64::from(free) - i64::from(old.free);
+        }
+        self.free = add(self.free, change);
+        self.beyond = add(self.beyond, change * i64::from(block >= self.end));
+    }
+
+    /// Takes a run of `want` blocks, or else one of the longest there are, but none that is spared while there are
+    /// others; `None` if nothing is at hand. Opens all regions if there is nothing else.
     pub(crate) fn take_run(&mut self, want: u32) -> Option<Extent> {
-        let run = self.take_open_run(want);
+        self.refresh();
+        let spares = self.runs_for_small() == Runs::Short;
+        let run = spares.then(|| self.take_open_run(want, Runs::Short)).flatten();
+        let run = run.or_else(|| self.take_open_run(want, Runs::Any));
         if run.is_some() || self.closed_count == 0 {
             return run;
         }
         self.open_all();
-        self.take_open_run(want)
-    }
-
-    /// Takes up to `want` free blocks of closed regions, at least `least` that follow each other; the first ones there
-    /// are after those taken last.
-    pub(crate) fn take_closed(&mut self, want: u32, least: u32) -> Option<Extent> {
-        let mut at = self.closed_hint;
-        while at < self.space.end {
-            let regions = self.regions_end().0.into();
-            let Some(region) = self.closed.find(self.region_of(at).0.into(), regions, true) else {
-                break;
-            };
-            let within = self.region(Region(region as u32));
-            let Some(start) = self.taken.find(at.max(within.start), within.end, false) else {
-                at = within.end;
-                continue;
-            };
-            let end = self.same_until(start, (start + u64::from(want)).min(self.space.end), true);
-            let count = self.free_from(start, end);
-            self.closed_hint = start + u64::from(count);
-            if count >= least {
-                let place = start;
-                let run = Extent { place, count };
-                self.mark(run);
-                return Some(run);
-            }
-            at = self.closed_hint;
-        }
-        self.closed_hint = self.space.end;
-        None
-    }
-
-    /// The next run of closed regions is looked for in all of them again.
-    pub(crate) fn look_again(&mut self) {
-        self.closed_hint = 0;
+        self.take_open_run(want, Runs::Any)
     }
 
     /// Takes up to `want` free blocks that follow each other: the next ones there are, going round, however few. Leaves
-    /// closed regions alone.
+    /// closed regions alone, and those with long runs while there are others.
     pub(crate) fn take_hole(&mut self, want: u32) -> Option<Extent> {
         self.refresh();
-        let hint = self.hole_hint.clamp(self.space.start, self.end - 1);
-        let (from, end) = (self.region_of(hint), self.region_of(self.end - 1).next());
-        let here = self.region(from);
-        let hole = match self.taken.find(hint, here.end, false) {
-            Some(hole) if !self.is_closed(hole) => hole,
-            _ => {
-                let region = self.longest.first(from.next(), end, 1);
-                let region = region.or_else(|| self.longest.first(Region(0), from.next(), 1))?;
-                let within = self.region(region);
-                self.taken.find(within.start, within.end, false)?
-            }
-        };
-        let end = self.same_until(hole, (hole + u64::from(want)).min(self.end), false);
+        let hole = self.find_hole(Runs::Short).or_else(|| self.find_hole(Runs::Any))?;
+        let end = (hole + u64::from(want)).min(self.region(self.region_of(hole)).end);
         let (place, count) = (hole, self.free_from(hole, end));
         let (run, hint) = (Extent { place, count }, self.hint);
         self.mark(run);
         // The log goes on where it was.
         self.hint = hint;
-        self.hole_hint = hole + u64::from(count);
+        self.hole_hint = run.end();
         Some(run)
     }
 
+    fn find_hole(&self, runs: Runs) -> Option<u64> {
+        let hint = self.hole_hint.clamp(self.space.start, self.end - 1);
+        let (from, end) = (self.region_of(hint), self.region_of(self.end - 1).next());
+        let here = self.taken.find(hint, self.region(from).end, false);
+        here.filter(|_| self.longest.get(from, runs) > 0).or_else(|| {
+            let region = self.longest.first(from.next(), end, 1, runs);
+            let within = self.region(region.or_else(|| self.longest.first(Region(0), from.next(), 1, runs))?);
+            self.taken.find(within.start, within.end, false)
+        })
+    }
+
     /// Takes a run of `want` blocks of open regions, or else one of the longest there are.
-    pub(crate) fn take_open_run(&mut self, want: u32) -> Option<Extent> {
+    pub(crate) fn take_open_run(&mut self, want: u32, runs: Runs) -> Option<Extent> {
         self.refresh();
         let (start, end, frontier) = (self.space.start, self.end, self.frontier.min(self.end));
-        let found = self.find_run(start..frontier, want);
+        let found = self.find_run(start..frontier, want, runs);
         let found = match found {
             Some(found) if found.count == want || frontier >= end => Some(found),
-            found => match (found, self.find_run(frontier..end, want)) {
+            found => match (found, self.find_run(frontier..end, want, runs)) {
                 // Blocks never written before are slower to write: they are taken only when they save a seek that
                 // counts.
                 (Some(found), Some(other)) if found.count * 4 >= other.count => Some(found),
@@ -384,6 +501,7 @@ impl Allocator {
             },
         }?;
         self.mark(found);
+        self.refresh();
         Some(found)
     }
 
@@ -402,41 +520,21 @@ impl Allocator {
             self.end
         );
         self.taken.take(run.place, run.count);
-        self.free -= u64::from(run.count);
-        if self.is_closed(run.place) {
-            self.closed_free -= u64::from(run.count);
-        } else {
-            self.hint = end;
-        }
+        let count = u64::from(run.count);
+        self.free -= count;
+        self.at_hand -= count;
+        self.given_out += count;
+        self.hint = end;
         let (first, last) = (self.region_of(run.place), self.region_of(end.max(1) - 1));
-        first.until(last.next()).for_each(|region| self.longest.touch(region));
+        first.until(last.next()).for_each(|region| self.touch(region));
     }
 
-    /// Where a run that begins in a region that is closed, or open, must end, at `end` at the latest.
-    fn same_until(&self, from: u64, end: u64, closed: bool) -> u64 {
-        if self.closed_count == 0 || from >= end {
-            return end;
-        }
-        let regions = end.div_ceil(self.region_blocks);
-        let other = self.closed.find(from / self.region_blocks, regions, !closed);
-        other.map_or(end, |region| (region * self.region_blocks).clamp(from, end))
-    }
-
-    /// Free blocks of open regions from `from` on.
-    fn open_from(&self, from: u64, end: u64) -> u32 {
-        self.free_from(from, self.same_until(from, end, false))
-    }
-
-    /// The first free block of a range that lies in an open region.
-    fn find_open(&self, range: &Range<u64>) -> Option<u64> {
-        let mut from = range.start;
-        loop {
-            let found = self.taken.find(from, range.end, false)?;
-            if !self.is_closed(found) {
-                return Some(found);
-            }
-            from = self.region(self.region_of(found)).end;
-        }
+    /// Free blocks from `from` on, before `end`, as far as their regions have such runs.
+    fn open_from(&self, from: u64, end: u64, runs: Runs) -> u32 {
+        let end = from + u64::from(self.free_from(from, end));
+        let mut regions = self.region_of(from).until(self.region_of(end.max(1) - 1).next());
+        let other = regions.find(|region| self.longest.get(*region, runs) == 0);
+        (other.map_or(end, |region| self.region(region).start.max(from)) - from) as u32
     }
 
     /// Free blocks from `from` on, before `end`, without one that is taken.
@@ -449,28 +547,40 @@ impl Allocator {
 
     /// Panics if free blocks are miscounted.
     pub(crate) fn check_invariants(&self) {
-        let (mut free, mut closed_free, mut closed) = (0, 0, 0);
-        for region in Region(0).until(self.region_of(self.end - 1).next()) {
-            let count = u64::from(self.region_free(region));
-            let is_closed = self.closed.get(region.0.into());
-            free += count;
-            closed += u64::from(is_closed);
-            closed_free += if is_closed { count } else { 0 };
+        let (mut free, mut at_hand, mut beyond, mut closed_free) = (0, 0, 0, 0);
+        for page in (0..=self.page_of(self.space.end - 1).0).map(MapPage) {
+            let blocks = self.page(page);
+            let away = u64::from(self.away.get(page).free);
+            if !self.taken.has(blocks.start) {
+                free += away;
+                beyond += if blocks.start >= self.end { away } else { 0 };
+                continue;
+            }
+            let end = self.end.clamp(blocks.start, blocks.end);
+            let [before, after] = [blocks.start..end, end..blocks.end].map(|part| self.taken.count_clear(&part));
+            free += u64::from(before + after) + away;
+            at_hand += u64::from(before);
+            beyond += u64::from(after);
+            closed_free += self.closed_free_of(page);
         }
         assert_eq!(
-            (free, closed_free, closed),
-            (self.free(), self.closed_free, self.closed_count),
-            "free blocks, those of closed regions, and closed regions"
+            (free, at_hand, beyond, closed_free),
+            (self.free, self.at_hand, self.beyond, self.closed_free),
+            "free blocks, those at hand, those that are not given out, and those of closed regions"
         );
-        let beyond = self.taken.count_clear(&(self.end..self.space.end));
-        assert_eq!(u64::from(beyond), self.beyond, "free blocks that are not given out");
+        assert_eq!(self.closed.ones().count() as u64, self.closed_count, "closed regions");
     }
 
-    /// Brings the tree up to date with the blocks taken and given back since.
-    fn refresh(&mut self) {
-        while let Some(region) = self.longest.stale.pop() {
-            self.longest.is_stale.set(region.0.into(), false);
-            // In a closed one none is found.
+    fn touch(&mut self, region: Region) {
+        if !self.is_stale.set(region.0.into(), true) {
+            self.stale.push(region);
+        }
+    }
+
+    /// Brings the longest runs up to date with the blocks taken and given back since.
+    pub(crate) fn refresh(&mut self) {
+        while let Some(region) = self.stale.pop() {
+            self.is_stale.set(region.0.into(), false);
             let longest = match self.closed.get(region.0.into()) {
                 true => 0,
                 false => self.taken.longest_clear(&self.region(region)),
@@ -488,7 +598,7 @@ impl Allocator {
     }
 
     /// A run of `want` blocks in a range, looked for from the hint on, or one of the longest.
-    fn find_run(&self, range: Range<u64>, want: u32) -> Option<Extent> {
+    fn find_run(&self, range: Range<u64>, want: u32, runs: Runs) -> Option<Extent> {
         if range.is_empty() {
             return None;
         }
@@ -496,40 +606,54 @@ impl Allocator {
         // Most often the last run goes on.
         let here = Extent {
             place: hint,
-            count: self.open_from(hint, (hint + u64::from(want)).min(range.end)),
+            count: self.open_from(hint, (hint + u64::from(want)).min(range.end), runs),
         };
         if here.count == want {
             return Some(here);
         }
-        let found = self.find_in_regions(range, hint, want);
+        let found = self.find_in_regions(range, hint, want, runs);
         found
             .filter(|found| found.count >= here.count)
             .or((here.count > 0).then_some(here))
     }
 
-    fn find_in_regions(&self, range: Range<u64>, hint: u64, want: u32) -> Option<Extent> {
+    fn find_in_regions(&self, range: Range<u64>, hint: u64, want: u32, runs: Runs) -> Option<Extent> {
         let region = |block: u64| self.region_of(block);
         let (first, end, from) = (region(range.start), region(range.end - 1).next(), region(hint));
-        let most = self.longest.max(first, end);
+        let most = self.longest.max(first, end, runs);
         let enough = most.min(want.min(self.region_blocks as u32) as u16);
         if enough == 0 {
             return None;
         }
         // The hint's own region may have it before the hint. A region that the range ends in may have it beyond the
         // end: then anything will do.
-        let found = self.longest.first(from, end, enough);
-        let found = found.or_else(|| self.longest.first(first, from, enough))?;
+        let found = self.longest.first(from, end, enough, runs);
+        let found = found.or_else(|| self.longest.first(first, from, enough, runs))?;
         let blocks = self.region(found);
         let within = blocks.start.max(range.start)..blocks.end.min(range.end);
         let ahead = within.start.max(if found == from { hint } else { 0 })..within.end;
         let enough = u32::from(enough);
         let start = self.taken.find_clear(&ahead, enough);
         let start = start.or_else(|| self.taken.find_clear(&within, enough));
-        let start = start.or_else(|| self.find_open(&range))?;
+        let start = start.or_else(|| self.find_any(&range, runs))?;
         // It may go on in the next region.
-        let count = self.open_from(start, (start + u64::from(want)).min(range.end));
+        let count = self.open_from(start, (start + u64::from(want)).min(range.end), runs);
         let place = start;
         Some(Extent { place, count })
+    }
+
+    /// The first free block of a range in a region that has such runs.
+    fn find_any(&self, range: &Range<u64>, runs: Runs) -> Option<u64> {
+        let (mut from, end) = (self.region_of(range.start), self.region_of(range.end - 1).next());
+        loop {
+            let region = self.longest.first(from, end, 1, runs)?;
+            let blocks = self.region(region);
+            let found = (self.taken).find(blocks.start.max(range.start), blocks.end.min(range.end), false);
+            if found.is_some() {
+                return found;
+            }
+            from = region.next();
+        }
     }
 }
 
@@ -541,7 +665,14 @@ mod tests {
     const START: u64 = 4;
 
     fn allocator(blocks: u64) -> Allocator {
-        Allocator::with_taken(START..blocks, &Bitmap::new(blocks), 1024)
+        with_regions(blocks, 1024)
+    }
+
+    /// All of it is free, and in memory.
+    fn with_regions(blocks: u64, region_blocks: u32) -> Allocator {
+        let mut allocator = Allocator::new(START..blocks, (1024, region_blocks), std::iter::empty());
+        (0..blocks.div_ceil(1024) as u32).for_each(|page| allocator.page_in(MapPage(page), &[]));
+        allocator
     }
 
     /// The longest run of free blocks that lies in one region.
@@ -584,7 +715,7 @@ mod tests {
                     let want = prng.between(1, 1500) as u32;
                     let most = longest(&allocator);
                     let free = allocator.free();
-                    let Some(run) = allocator.take_run(want) else {
+                    let Some(run) = allocator.take_open_run(want, Runs::Any) else {
                         assert_eq!(free, 0, "something is free");
                         continue;
                     };
@@ -626,8 +757,8 @@ mod tests {
         for seed in 0..40 {
             let mut prng = Prng::new(seed);
             let blocks = prng.between(200, 3000);
-            let region_blocks = prng.between(10, 200) as u32;
-            let mut allocator = Allocator::with_taken(START..blocks, &Bitmap::new(blocks), region_blocks);
+            let region_blocks = 1 << prng.between(3, 8);
+            let mut allocator = with_regions(blocks, region_blocks);
             let mut held: Vec<u64> = Vec::new();
             for _ in 0..400 {
                 let want = prng.between(1, 150) as u32;
@@ -660,12 +791,12 @@ mod tests {
     }
 
     #[test]
-    fn closed_regions_are_given_out_to_who_asks_for_them_or_at_the_very_last() {
+    fn closed_regions_are_given_out_at_the_very_last() {
         for seed in 0..40 {
             let mut prng = Prng::new(seed);
             let blocks = prng.between(200, 3000);
-            let region_blocks = prng.between(10, 200) as u32;
-            let mut allocator = Allocator::with_taken(START..blocks, &Bitmap::new(blocks), region_blocks);
+            let region_blocks = 1 << prng.between(3, 8);
+            let mut allocator = with_regions(blocks, region_blocks);
             let mut held: Vec<u64> = Vec::new();
             for _ in 0..400 {
                 let regions = allocator.regions_end().0.into();
@@ -683,13 +814,7 @@ mod tests {
                         allocator.open_all();
                         None
                     }
-                    2 => {
-                        let least = prng.between(1, want.into()) as u32;
-                        let run = allocator.take_closed(want, least);
-                        assert!(run.is_none_or(|run| run.count >= least), "{run:?}, least {least}");
-                        run.inspect(|run| assert!(run.places().all(|b| allocator.is_closed(b))))
-                    }
-                    3 => {
+                    2..4 => {
                         let hole = allocator.take_hole(want);
                         assert_eq!(hole.is_some(), open > 0);
                         hole.inspect(|run| assert!(run.places().all(|b| !allocator.is_closed(b))))

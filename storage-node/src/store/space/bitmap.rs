@@ -1,54 +1,91 @@
-//! A bit for each block of a device.
+//! A bit for each block of a device, in pages that need not be in memory.
 
 use std::ops::Range;
+
+use crate::store::limits::MAP_PAGE_BLOCKS;
+
+/// The bits of one page, 64 blocks in a word, the lowest block in the lowest bit.
+pub(crate) type Words = Box<[u64]>;
 
 /// A bit for each block of the device: set when it is taken.
 #[derive(Clone, Debug)]
 pub(crate) struct Bitmap {
-    words: Vec<u64>,
+    pages: Vec<Option<Words>>,
+    /// A page has two to the power of so many words; the last one may have fewer.
+    shift: u32,
+    words: u64,
+    /// What the words of a page that is not in memory read as.
+    absent: u64,
 }
 
 impl Bitmap {
-    /// All clear.
+    /// All clear. A page takes memory once a bit of it was set.
     pub(crate) fn new(blocks: u64) -> Bitmap {
         Bitmap {
-            words: vec![0; blocks.div_ceil(64) as usize],
+            absent: 0,
+            ..Bitmap::paged(blocks, MAP_PAGE_BLOCKS)
         }
     }
 
+    /// Without any page. The bits of a page read as set, and can't be changed, until it is [put](Bitmap::put_page).
+    pub(crate) fn paged(blocks: u64, page_blocks: u64) -> Bitmap {
+        assert!(page_blocks.is_power_of_two() && page_blocks >= 64);
+        Bitmap {
+            pages: vec![None; blocks.div_ceil(page_blocks) as usize],
+            shift: (page_blocks / 64).ilog2(),
+            words: blocks.div_ceil(64),
+            absent: u64::MAX,
+        }
+    }
+
+    pub(crate) fn page(&self, page: u32) -> Option<&[u64]> {
+        self.pages[page as usize].as_deref()
+    }
+
+    /// As many words as this page has, all clear.
+    pub(crate) fn clear_page(&self, page: u32) -> Words {
+        let first = u64::from(page) << self.shift;
+        vec![0; (self.words - first).min(1 << self.shift) as usize].into()
+    }
+
+    /// Returns what was there.
+    pub(crate) fn put_page(&mut self, page: u32, words: Option<Words>) -> Option<Words> {
+        std::mem::replace(&mut self.pages[page as usize], words)
+    }
+
+    /// Whether the page of a block is in memory.
+    pub(crate) fn has(&self, block: u64) -> bool {
+        self.pages[((block / 64) >> self.shift) as usize].is_some()
+    }
+
+    fn word(&self, word: u64) -> u64 {
+        let page = self.pages[(word >> self.shift) as usize].as_ref();
+        page.map_or(self.absent, |words| words[(word & ((1 << self.shift) - 1)) as usize])
+    }
+
+    fn word_mut(&mut self, word: u64) -> &mut u64 {
+        let page = (word >> self.shift) as usize;
+        if self.pages[page].is_none() && self.absent == 0 {
+            self.pages[page] = Some(self.clear_page(page as u32));
+        }
+        let words = self.pages[page].as_mut().expect("a page that is changed is in memory");
+        &mut words[(word & ((1 << self.shift) - 1)) as usize]
+    }
+
     pub(crate) fn get(&self, block: u64) -> bool {
-        self.words[block as usize / 64] >> (block % 64) & 1 == 1
+        self.word(block / 64) >> (block % 64) & 1 == 1
     }
 
     /// Sets a bit; returns what it was.
     pub(crate) fn set(&mut self, block: u64, value: bool) -> bool {
-        let word = &mut self.words[block as usize / 64];
-        let bit = 1 << (block % 64);
-        let old = *word & bit != 0;
-        *word = if value { *word | bit } else { *word & !bit };
-        old
+        set_bit(std::slice::from_mut(self.word_mut(block / 64)), block % 64, value)
     }
 
-    /// The words, 64 blocks each, lowest block in the lowest bit.
-    pub(crate) fn words(&self) -> &[u64] {
-        &self.words
-    }
-
-    pub(crate) fn words_mut(&mut self) -> &mut [u64] {
-        &mut self.words
-    }
-
-    /// How many are set.
-    pub(crate) fn count(&self) -> u64 {
-        self.words.iter().map(|word| u64::from(word.count_ones())).sum()
-    }
-
-    /// The block after the last one that is set; zero if none is.
-    pub(crate) fn end(&self) -> u64 {
-        let last = self.words.iter().rposition(|word| *word != 0);
-        last.map_or(0, |word| {
-            word as u64 * 64 + 64 - u64::from(self.words[word].leading_zeros())
-        })
+    /// The blocks whose bits are set, of the pages in memory; ascending.
+    pub(crate) fn ones(&self) -> impl Iterator<Item = u64> {
+        let pages = (0u64..).zip(&self.pages);
+        let pages = pages.filter_map(|(page, words)| Some(((page << self.shift) * 64, words.as_ref()?)));
+        pages.flat_map(|(first, words)| ones(words).map(move |bit| first + bit))
     }
 
     /// Sets bits that must be clear.
@@ -57,7 +94,7 @@ impl Bitmap {
         while at < end {
             let stop = end.min((at / 64 + 1) * 64);
             let bits = (u64::MAX >> (64 - (stop - at))) << (at % 64);
-            let word = &mut self.words[(at / 64) as usize];
+            let word = self.word_mut(at / 64);
             assert_eq!(*word & bits, 0, "blocks of a free run at {place} are taken");
             *word |= bits;
             at = stop;
@@ -67,7 +104,7 @@ impl Bitmap {
     /// The bits of a word that are clear and lie in a range.
     fn clear_bits(&self, word: u64, range: &Range<u64>) -> u64 {
         let (first, end) = (word * 64, word * 64 + 64);
-        let mut clear = !self.words[word as usize];
+        let mut clear = !self.word(word);
         if range.start > first {
             clear &= u64::MAX << (range.start - first);
         }
@@ -161,7 +198,11 @@ impl Bitmap {
     pub(crate) fn find(&self, from: u64, end: u64, value: bool) -> Option<u64> {
         let mut at = from;
         while at < end {
-            let word = self.words[(at / 64) as usize];
+            if !self.has(at) && value == (self.absent == 0) {
+                at = (at | ((64 << self.shift) - 1)) + 1;
+                continue;
+            }
+            let word = self.word(at / 64);
             let candidates = if value { word } else { !word } >> (at % 64);
             if candidates != 0 {
                 let found = at + u64::from(candidates.trailing_zeros());
@@ -172,3 +213,50 @@ impl Bitmap {
         None
     }
 }
+
+/// Sets a bit of a page; returns what it was.
+pub(crate) fn set_bit(words: &mut [u64], bit: u64, value: bool) -> bool {
+    let (word, bit) = (&mut words[bit as usize / 64], 1 << (bit % 64));
+    let old = *word & bit != 0;
+    *word = if value { *word | bit } else { *word & !bit };
+    old
+}
+
+/// The bits of a page that are set, ascending.
+pub(crate) fn ones(words: &[u64]) -> impl Iterator<Item = u64> {
+    (0u64..).zip(words).flat_map(|(word, bits)| {
+        let lower = |bits: &u64| Some(bits & (bits - 1)).filter(|bits| *bits != 0);
+        let left = std::iter::successors(Some(*bits).filter(|bits| *bits != 0), lower);
+        left.map(move |bits| word * 64 + u64::from(bits.trailing_zeros()))
+    })
+}
+
+/// How many bits of a page are set.
+pub(crate) fn count_ones(words: &[u64]) -> u32 {
+    words.iter().map(|word| word.count_ones()).sum()
+}
+
+/// A bit of a page, and what it becomes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Edit(pub(crate) u16);
+
+impl Edit {
+    pub(crate) fn new(bit: u64, value: bool) -> Edit {
+        assert!(bit < MAP_PAGE_BLOCKS, "bit {bit} of a page");
+        Edit(bit as u16 | u16::from(value) << 15)
+    }
+
+    pub(crate) fn bit(self) -> u64 {
+        u64::from(self.0 & 0x7fff)
+    }
+
+    pub(crate) fn value(self) -> bool {
+        self.0 >> 15 == 1
+    }
+
+    pub(crate) fn apply(self, words: &mut [u64]) {
+        set_bit(words, self.bit(), self.value());
+    }
+}
+
+const _: () = assert!(MAP_PAGE_BLOCKS == 1 << 15, "an edit has 15 bits for its block");

@@ -5,22 +5,31 @@
 //! checkpoint can be recovered from.
 
 pub(crate) mod allocator;
+mod away;
 pub(crate) mod bitmap;
 mod fence;
+pub(crate) mod journal;
+mod longest;
 pub(crate) mod map;
+mod max_tree;
+mod paging;
 mod room;
 mod zero_ahead;
 
 use std::collections::VecDeque;
 
 use crate::store::format::record::{Extent, LogAhead};
+use crate::store::format::superblock::SPACE_START;
 use crate::store::index::Effects;
+use crate::store::limits::StoreLimits;
 
-use allocator::Allocator;
+use allocator::{Allocator, Runs};
 use bitmap::Bitmap;
 use fence::ReadFence;
 pub(crate) use fence::ReadNumber;
 use map::FreeSpaceMap;
+pub(crate) use paging::PageRead;
+use paging::Paging;
 use room::Room;
 pub(crate) use room::RoomFor;
 use zero_ahead::ZeroAhead;
@@ -34,8 +43,7 @@ use zero_ahead::ZeroAhead;
 pub(crate) struct SpaceMap {
     pub(crate) allocator: Allocator,
     map: FreeSpaceMap,
-    /// Blocks of data.
-    data_blocks: u64,
+    paging: Paging,
     /// Index pages. These and the data are marked in the map.
     index_blocks: u64,
     /// What the last record built says of where the log goes on.
@@ -63,27 +71,44 @@ pub(crate) struct SpaceMap {
 /// What opening has found of the space.
 #[derive(Debug)]
 pub(crate) struct FoundSpace {
-    /// Everything but `ahead` is taken.
-    pub(crate) allocator: Allocator,
+    /// The first block after the space.
+    pub(crate) end: u64,
     pub(crate) map: FreeSpaceMap,
-    /// So many of its blocks are data, the others are index pages.
-    pub(crate) data_blocks: u64,
+    /// So many of its blocks are index pages, the others are data.
+    pub(crate) index_blocks: u64,
+    /// Blocks that are taken though they are not in the map, in any order and any number of times; without `ahead`.
+    pub(crate) taken: Vec<u64>,
     /// Metadata that the next checkpoint will not have.
     pub(crate) stale: Vec<u64>,
     /// Where the log goes on.
     pub(crate) ahead: LogAhead,
-    /// The block after the highest one used.
-    pub(crate) used_end: u64,
+    /// The block after the highest one that the checkpoint knew to be used or zeroed.
+    pub(crate) written_end: u64,
 }
 
 impl SpaceMap {
-    /// Goes on where the last record said. What of the log's run is taken all the same is not used for the log; `None`
-    /// if one of the two places that have to be free is not.
-    pub(crate) fn new(found: FoundSpace, run_blocks: u32) -> Option<SpaceMap> {
-        let FoundSpace {
-            mut allocator, ahead, ..
-        } = found;
-        if !allocator.take(ahead.next) || !allocator.take(ahead.next_run) {
+    /// Goes on where the last record said. What of the log's run is taken all the same, or is not in memory, is not
+    /// used for the log; `None` if one of the two places that have to be free is not.
+    pub(crate) fn new(mut found: FoundSpace, limits: &StoreLimits) -> Option<SpaceMap> {
+        let (ahead, run_blocks) = (found.ahead, limits.run_blocks);
+        let sizes = (found.map.page_blocks(), limits.region_blocks);
+        let mut allocator = Allocator::new(SPACE_START..found.end, sizes, found.map.used());
+        for page in found.map.resident() {
+            allocator.page_in(*page, found.map.marked().page(page.0).expect("it is in memory"));
+        }
+        found.taken.sort_unstable();
+        found.taken.dedup();
+        found.taken.iter().for_each(|place| _ = allocator.take(*place));
+        let mut used_end = (found.map.marked_end()).max(found.taken.last().map_or(0, |place| place + 1));
+        // The header counts zeroes too: were they taken for used, each start would write more beyond them.
+        let written_end = found.written_end.max(used_end);
+        if limits.zero_ahead {
+            allocator.frontier = written_end;
+        } else {
+            used_end = written_end;
+        }
+        let mut take = |place| found.taken.binary_search(&place).is_err() && allocator.take(place);
+        if !take(ahead.next) || !take(ahead.next_run) {
             return None;
         }
         let run = Extent {
@@ -94,11 +119,12 @@ impl SpaceMap {
             place: ahead.next_run,
             count: 1 + allocator.extend(ahead.next_run + 1, run_blocks.saturating_sub(1)),
         };
+        allocator.refresh();
         Some(SpaceMap {
             allocator,
-            index_blocks: found.map.marked().count() - found.data_blocks,
+            index_blocks: found.index_blocks,
             map: found.map,
-            data_blocks: found.data_blocks,
+            paging: Paging::default(),
             promised: ahead,
             next: ahead.next,
             run,
@@ -110,7 +136,7 @@ impl SpaceMap {
             stale: found.stale,
             claimed_twice: None,
             room: Room::default(),
-            zero_ahead: ZeroAhead::new(found.used_end),
+            zero_ahead: ZeroAhead::new(used_end),
         })
     }
 
@@ -119,9 +145,15 @@ impl SpaceMap {
         self.allocator.space().end
     }
 
-    /// Blocks that the index points to: data, and index pages.
+    /// Blocks that the index points to: data, and index pages. All blocks of a page that is not in memory read as
+    /// marked.
     pub(crate) fn marked(&self) -> &Bitmap {
         self.map.marked()
+    }
+
+    /// Whether a block is known to be marked.
+    pub(crate) fn is_marked(&self, place: u64) -> bool {
+        self.map.get(place) == Some(true)
     }
 
     #[cfg(test)]
@@ -130,7 +162,7 @@ impl SpaceMap {
     }
 
     pub(crate) fn data_blocks(&self) -> u64 {
-        self.data_blocks
+        self.map.count().saturating_sub(self.index_blocks)
     }
 
     pub(crate) fn index_blocks(&self) -> u64 {
@@ -145,7 +177,7 @@ impl SpaceMap {
         &mut self.map
     }
 
-    /// Blocks that can be taken now.
+    /// Blocks that can be taken now, or when their pages of the map are in memory.
     pub(crate) fn free(&self) -> u64 {
         self.allocator.free() + u64::from(self.run.count) + u64::from(self.reserved.count - 1)
     }
@@ -243,49 +275,52 @@ impl SpaceMap {
         take_last(&mut self.run, want)
     }
 
-    /// These blocks hold data from now on, or do so no more.
-    pub(crate) fn mark_data(&mut self, places: &[u64], value: bool) {
-        places.iter().for_each(|place| self.mark(*place, value));
-        let count = places.len() as u64;
-        self.data_blocks = if value {
-            self.data_blocks + count
-        } else {
-            self.data_blocks - count
-        };
+    /// Whether long runs are kept for long writes now.
+    pub(crate) fn spares_long_runs(&self) -> bool {
+        self.allocator.runs_for_small() == Runs::Short
     }
 
-    /// These blocks are given back: of data, or else of index pages. Takes those out that are not in the map, and
-    /// returns one of them: two parts of the index have claimed it, and the other one has given it back already.
-    fn unmark(&mut self, places: &mut Vec<u64>, is_data: bool) -> Option<u64> {
+    /// Takes up to `want` blocks for a long write while long runs are spared.
+    pub(crate) fn take_long(&mut self, want: u32) -> Extent {
+        let run = self.allocator.take_open_run(want, Runs::Any);
+        run.unwrap_or_else(|| self.take(want))
+    }
+
+    /// These blocks hold data from now on, or do so no more.
+    pub(crate) fn mark_data(&mut self, places: &[u64], value: bool) {
+        for place in places {
+            let is_change = self.mark(*place, value);
+            assert!(is_change, "block {place} is in the map: {value}, and again");
+        }
+    }
+
+    /// These blocks are given back. Takes those out that are not in the map, and returns one of them: two parts of the
+    /// index have claimed it, and the other one has given it back already.
+    fn unmark(&mut self, places: &mut Vec<u64>) -> Option<u64> {
         let mut twice = None;
         places.retain(|place| {
-            let is_there = self.marked().get(*place);
-            if is_there {
-                self.mark(*place, false);
-            } else {
-                twice = Some(*place);
-            }
-            is_there
+            let was_there = self.mark(*place, false);
+            twice = twice.or((!was_there).then_some(*place));
+            was_there
         });
-        let count = match is_data {
-            true => &mut self.data_blocks,
-            false => &mut self.index_blocks,
-        };
-        *count = count.saturating_sub(places.len() as u64);
         twice
     }
 
     /// These blocks are index pages of the next checkpoint from now on.
     pub(crate) fn mark_index(&mut self, places: impl IntoIterator<Item = u64>) {
         for place in places {
-            self.mark(place, true);
+            self.mark_data(&[place], true);
             self.index_blocks += 1;
         }
     }
 
-    fn mark(&mut self, place: u64, value: bool) {
-        let old = self.map.set(place, value);
-        assert_ne!(old, value, "block {place} is in the map: {old}, and again");
+    /// Returns whether that is a change, as far as is known.
+    fn mark(&mut self, place: u64, value: bool) -> bool {
+        let is_change = self.map.set(place, value);
+        if is_change {
+            self.allocator.note_marked(place, value);
+        }
+        is_change
     }
 
     /// A read is sent. What is given back from now on is not reused before it has ended.
@@ -303,8 +338,9 @@ impl SpaceMap {
         assert!(miscounted.is_none(), "the blocks of {miscounted:?} are miscounted");
         // A block that was used and freed by the same batch is in both lists.
         self.mark_data(&effects.used, true);
-        let freed_twice = self.unmark(&mut effects.freed, true);
-        let stale_twice = self.unmark(&mut effects.stale, false);
+        let freed_twice = self.unmark(&mut effects.freed);
+        let stale_twice = self.unmark(&mut effects.stale);
+        self.index_blocks = self.index_blocks.saturating_sub(effects.stale.len() as u64);
         self.claimed_twice = self.claimed_twice.or(freed_twice).or(stale_twice);
         let freed = effects.freed.len() as u64;
         self.free_after_reads(effects.freed);
@@ -365,19 +401,16 @@ impl SpaceMap {
                 self.allocator.is_taken(place),
                 "block {place} of the log's runs is free"
             );
-            assert!(!self.marked().get(place), "block {place} of the log's runs holds data");
+            assert!(!self.is_marked(place), "block {place} of the log's runs holds data");
         }
-        let mut data = 0;
-        for (word, bits) in self.marked().words().iter().enumerate() {
-            data += u64::from(bits.count_ones());
-            let mut bits = *bits;
-            while bits != 0 {
-                let place = word as u64 * 64 + u64::from(bits.trailing_zeros());
-                assert!(self.allocator.is_taken(place), "block {place} holds data and is free");
-                bits &= bits - 1;
-            }
+        let mut marked = 0;
+        for place in self.marked().ones() {
+            assert!(self.allocator.is_taken(place), "block {place} holds data and is free");
+            marked += 1;
         }
-        assert_eq!(data, self.data_blocks + self.index_blocks, "blocks in the map");
+        let away = self.map.used().filter(|(page, ..)| !self.map.resident().contains(page));
+        let away: u64 = away.map(|(_, marked, _)| u64::from(marked)).sum();
+        assert_eq!(marked + away, self.map.count(), "blocks in the map");
     }
 }
 

@@ -43,7 +43,7 @@ impl SpaceMap {
         if self.room.promised >= self.allocator.space().end {
             return true;
         }
-        self.allocator.set_end(self.room.promised);
+        self.set_end(self.room.promised);
         false
     }
 
@@ -90,7 +90,7 @@ impl SpaceMap {
         self.room.needed = 0;
         self.room.promised = end.clamp(wanted.start, self.allocator.space().end);
         self.room.ask_at = (self.room.promised < wanted.end).then(|| now + ROOM_PAUSE);
-        self.allocator.set_end(self.room.promised);
+        self.set_end(self.room.promised);
         self.room.is_refused() && !was_refused
     }
 

@@ -139,3 +139,14 @@ fn each_broken_rule_of_buffered_changes_is_caught() {
     let is_caught = |seed| catch_unwind(|| super::view_walks::walk(seed, Planted::MergeFreesInherited)).is_err();
     assert!((0..12).any(is_caught));
 }
+
+#[test]
+fn a_page_of_the_map_that_leaves_memory_early_and_a_journal_that_is_cut_short_are_caught() {
+    for planted in [Planted::MapPageLeavesEarly, Planted::MapJournalCutShort] {
+        let limits = StoreLimits {
+            planted,
+            ..super::paging::limits()
+        };
+        assert!(catch_unwind(|| super::paging::churn(limits)).is_err(), "{planted:?}");
+    }
+}

@@ -168,6 +168,7 @@ fn nearly_full(blocks: u64, left: usize, limits: StoreLimits) -> Rig {
     let Inner::Running(engine) = &mut rig.store.inner else {
         panic!("it is open")
     };
+    engine.cx.space.page_in_all();
     let allocator = &mut engine.cx.space.allocator;
     let mut runs = Vec::new();
     while let Some(run) = allocator.take_run(1024) {
@@ -189,7 +190,8 @@ fn a_full_device_is_overwritten_while_a_checkpoint_is_written() {
         overwrite_reserve_blocks: 256,
         ..StoreLimits::default()
     };
-    let mut rig = nearly_full(128 * MAP_PAGE_BLOCKS, 4096, limits);
+    // A quarter of what is left is the slack of the map.
+    let mut rig = nearly_full(128 * MAP_PAGE_BLOCKS, 8192, limits);
     rig.create();
     let place = |page: u32| (page / 60, page % 60 * 256);
     let pages = (0..).take_while(|page| {

@@ -1,5 +1,6 @@
 //! The store as a whole, on a device in memory.
 
+mod aged;
 mod basic;
 mod buffered;
 #[cfg(feature = "canary")]
@@ -12,10 +13,12 @@ mod exhaustive;
 mod faults;
 mod full;
 mod index;
+mod large;
 mod layers;
 mod model;
 mod notes;
 mod opening;
+mod paging;
 mod property;
 mod recent;
 mod regions;

@@ -44,6 +44,9 @@ impl Story {
             ..StoreLimits::tiny()
         };
         limits.takes_room = limits.zero_ahead;
+        if seed % 2 == 1 {
+            (limits.map_page_blocks, limits.map_pages_resident) = (64, 2);
+        }
         let mut rig = Rig::on(prng.between(400, 900), prng.chance(3, 4), limits, seed);
         rig.create();
         Story {

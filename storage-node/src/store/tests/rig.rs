@@ -20,6 +20,22 @@ impl Rig {
         blocks.find(|at| self.device.peek(*at)[..] == *content)
     }
 
+    /// The store's parts.
+    pub(crate) fn engine(&mut self) -> &mut crate::store::engine::Engine {
+        let crate::store::Inner::Running(engine) = &mut self.store.inner else {
+            panic!("it is open")
+        };
+        engine
+    }
+
+    /// Begins a checkpoint, and completes all operations.
+    pub(crate) fn checkpoint(&mut self) {
+        self.engine().checkpoints.want_for_space();
+        self.store.handle_timeout(self.now);
+        self.take_actions();
+        self.settle();
+    }
+
     pub(crate) fn create(&mut self) {
         let reply = self.call(StoreRequest::CreateReplica {
             group: GROUP,
@@ -104,10 +120,10 @@ pub(crate) fn read_request(chunk: u32, start: u32, blocks: u32) -> StoreRequest 
     }
 }
 
-/// Where the last checkpoint has the pages of the free-space map that are not all clear.
+/// Where the last checkpoint has the blocks of the free-space map: whole pages, then its journal.
 pub(crate) fn map_homes(rig: &Rig) -> Vec<MapHome> {
     let engine = rig.store.engine().expect("it is open");
-    let homes = engine.cx.space.map().homes(MapPage(0), usize::MAX);
+    let homes = engine.cx.space.map().homes(MapPage(0));
     homes.map(|(_, home)| home).collect()
 }
 

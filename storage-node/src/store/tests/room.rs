@@ -164,7 +164,9 @@ fn a_file_that_is_used_to_its_last_block_is_opened_again() {
     while !is_used(&rig) {
         seq += 1;
         assert!(seq < 10_000, "nothing stands in the last block");
-        call(&mut rig, write_request(0, seq as u32 * 7 % blocks, 1, seq));
+        // The last long run is spared for a long write.
+        let count = if seq % 2 == 0 { 24 } else { 1 };
+        call(&mut rig, write_request(0, seq as u32 * 7 % (blocks - 24), count, seq));
     }
     let mut rig = rig.reopen(true);
     settle(&mut rig);

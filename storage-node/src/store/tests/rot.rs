@@ -649,7 +649,7 @@ fn damage_of_a_copy_of_a_map_page_is_survived_and_the_page_written_anew() {
 /// A device so large that its map has many pages: what one write has of them is never all there is of a page.
 #[test]
 fn no_write_has_both_copies_of_a_map_page() {
-    const PAGES: u64 = 70;
+    const PAGES: u64 = 60;
     let mut rig = Rig::new(PAGES * MAP_PAGE_BLOCKS, limits(), 1);
     rig.create();
     let Inner::Running(engine) = &mut rig.store.inner else {
@@ -660,6 +660,8 @@ fn no_write_has_both_copies_of_a_map_page() {
         assert!(engine.cx.space.allocator.take(*place));
     }
     engine.cx.space.mark_data(&places, true);
+    let map = engine.cx.space.map_mut();
+    places.iter().for_each(|place| map.rewrite(map.page_of(*place)));
     rig = {
         let before = rig.store.counters().checkpoints;
         for seq in 1.. {
@@ -671,7 +673,7 @@ fn no_write_has_both_copies_of_a_map_page() {
         rig
     };
     let pages = map_copies(&rig);
-    assert_eq!(pages.len() as u64, PAGES);
+    assert!(pages.len() as u64 > PAGES, "each page, and the journal");
     let write_of = |at: DeviceBlock| rig.device.last_write(at).expect("it was written").0;
     assert!(pages.iter().all(|copies| write_of(copies[0]) != write_of(copies[1])));
     let writes: std::collections::BTreeSet<u64> = pages.concat().into_iter().map(write_of).collect();
@@ -684,7 +686,7 @@ fn no_write_has_both_copies_of_a_map_page() {
     let mut rig = Rig::opening(device, limits(), 1);
     rig.settle();
     assert_eq!(rig.store.state(), StoreState::Open);
-    assert_eq!(rig.store.counters().map_copies_damaged, PAGES);
+    assert_eq!(rig.store.counters().map_copies_damaged, pages.len() as u64);
     assert_eq!(rig.store.space().data, PAGES + 1);
 }
 

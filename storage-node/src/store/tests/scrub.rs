@@ -486,6 +486,9 @@ fn the_free_space_map_is_looked_at_a_few_pages_at_a_time() {
             engine.cx.space.allocator.take(block);
         }
     }
+    let map = rig.engine().cx.space.map_mut();
+    (0..PAGES).for_each(|page| map.rewrite(map.page_of(page * MAP_PAGE_BLOCKS)));
+    rig.checkpoint();
     let mut rig = rig.reopen(false);
     rig.settle();
     let homes = map_homes(&rig);

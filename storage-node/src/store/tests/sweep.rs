@@ -173,12 +173,7 @@ fn check_nothing_leaks(rig: &Rig) {
     );
     let space = &engine.cx.space;
     let mut known: BTreeSet<u64> = BTreeSet::new();
-    let words = (0u64..).zip(space.marked().words());
-    known.extend(words.flat_map(|(at, word)| {
-        (0..64)
-            .filter(move |bit| word >> bit & 1 == 1)
-            .map(move |bit| at * 64 + bit)
-    }));
+    known.extend(space.marked().ones());
     known.extend(
         engine
             .cx

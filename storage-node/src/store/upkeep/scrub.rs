@@ -223,12 +223,7 @@ impl Scrub {
     /// each request, for a large device has a gibibyte of them.
     fn check_metadata(&mut self, cx: &mut Context, checkpoints: &Checkpoints, mut active: Active) -> Option<Active> {
         let from = self.map_from;
-        let pages: Vec<(MapPage, MapHome)> = cx
-            .space
-            .map()
-            .homes(from, usize::MAX)
-            .take(SCRUB_MAP_PAGES_MAX)
-            .collect();
+        let pages: Vec<(MapPage, MapHome)> = cx.space.map().homes(from).take(SCRUB_MAP_PAGES_MAX).collect();
         let last = pages.get(SCRUB_MAP_PAGES_MAX - 1);
         self.map_from = last.map_or(MapPage(0), |(page, _)| MapPage(page.0 + 1));
         let mut to_read = VecDeque::new();

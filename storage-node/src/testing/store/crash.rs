@@ -171,6 +171,11 @@ impl CrashRun {
             only: None,
         };
         run.limits.takes_room = run.limits.zero_ahead;
+        if seed % 7 >= 4 {
+            // Pages of the free-space map come and go, as on a large device.
+            run.limits.map_page_blocks = 64;
+            run.limits.map_pages_resident = 1 + seed as usize % 3;
+        }
         if run.has_views {
             // Comparing all views takes about three times as long.
             run.nested_every *= 3;
@@ -377,8 +382,9 @@ impl Learned {
     /// What goes on in the background of a device. What the read finds is moved together if it is scattered.
     fn housekeeping(&self, prng: &mut Prng) -> StoreRequest {
         let from = ScrubCursor::START;
-        match prng.below(4) {
-            0 | 1 => StoreRequest::Compact { from },
+        match prng.below(5) {
+            0 => StoreRequest::ClearRegions,
+            1 | 4 => StoreRequest::Compact { from },
             2 => StoreRequest::Scrub { from, blocks_max: 256 },
             _ => StoreRequest::Read {
                 group: GROUP,

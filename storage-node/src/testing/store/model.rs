@@ -102,6 +102,7 @@ impl Model {
             | StoreRequest::Collect { .. }
             | StoreRequest::Scrub { .. }
             | StoreRequest::Compact { .. }
+            | StoreRequest::ClearRegions
             | StoreRequest::CompactRead { .. }
             | StoreRequest::SaveScrub { .. } => {}
         }

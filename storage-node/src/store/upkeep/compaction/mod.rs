@@ -36,7 +36,7 @@ use crate::store::index::load::For;
 use crate::store::io::{Purpose, WriteList};
 use crate::store::limits::{MOVE_BATCHES_MAX, MOVE_EXTENT_BLOCKS, MOVE_EXTENTS_MIN, MOVE_PAGES_MAX, MOVE_RUNS_MAX};
 use crate::store::space::SpaceMap;
-use crate::store::space::allocator::Allocator;
+use crate::store::space::allocator::Runs;
 use crate::store::upkeep::scrub::DamagedBlock;
 use crate::store::upkeep::window::{Found, Step, Walk, Walked, Walker, Window};
 
@@ -339,7 +339,7 @@ impl Compaction {
     }
 
     /// Takes a few long runs for so many blocks in so many extents, if that is clearly better than what there is and
-    /// leaves enough space: of the regions that were cleared for this, else of what is free.
+    /// leaves enough space.
     fn take_long_runs(
         &mut self,
         cx: &mut Context,
@@ -352,18 +352,7 @@ impl Compaction {
             result.is_full = true;
             return Vec::new();
         }
-        let runs_max = MOVE_RUNS_MAX.min(before / 2);
-        if self.demand.may_take(blocks) {
-            let cleared = take_runs(&mut cx.space, blocks, runs_max, Allocator::take_closed);
-            if !cleared.is_empty() {
-                return cleared;
-            }
-            self.demand.note_too_large(blocks);
-            cx.space.allocator.look_again();
-        }
-        take_runs(&mut cx.space, blocks, runs_max, |allocator, want, _| {
-            allocator.take_open_run(want)
-        })
+        take_runs(&mut cx.space, blocks, MOVE_RUNS_MAX.min(before / 2))
     }
 
     /// All of the data was read: writes what is intact to its new places.
@@ -478,7 +467,7 @@ impl Compaction {
         });
         for place in places {
             assert!(space.allocator.is_taken(place), "block {place} of a move is free");
-            assert!(!space.marked().get(place), "block {place} of a move holds data");
+            assert!(!space.is_marked(place), "block {place} of a move holds data");
         }
     }
 }
@@ -538,19 +527,15 @@ fn reserve(cx: &Context, checkpoints: &Checkpoints) -> u64 {
     reserve + cx.limits.overwrite_reserve_blocks + u64::from(cx.limits.run_blocks)
 }
 
-/// Takes at most so many runs that together have so many blocks; or none. `take` is told how many blocks it takes at
-/// the most and at least.
-fn take_runs(
-    space: &mut SpaceMap,
-    blocks: u32,
-    runs_max: u32,
-    take: impl Fn(&mut Allocator, u32, u32) -> Option<Extent>,
-) -> Vec<Extent> {
+/// Takes at most so many runs that together have so many blocks; or none.
+fn take_runs(space: &mut SpaceMap, blocks: u32, runs_max: u32) -> Vec<Extent> {
+    if !space.want_at_hand(blocks.into()) {
+        return Vec::new();
+    }
     let mut runs: Vec<Extent> = Vec::with_capacity(1);
     let mut left = blocks;
     while left > 0 && (runs.len() as u32) < runs_max {
-        let least = left.div_ceil(runs_max - runs.len() as u32);
-        let Some(run) = take(&mut space.allocator, left, least) else {
+        let Some(run) = space.allocator.take_open_run(left, Runs::Any) else {
             break;
         };
         left -= run.count;

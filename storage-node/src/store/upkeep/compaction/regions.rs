@@ -1,21 +1,23 @@
-//! Makes long runs of scattered free blocks, so that compaction has where to move windows.
+//! Makes long runs of scattered free blocks: for long writes, when these have used up half of what is kept for them,
+//! and for compaction, when it has found windows for which there are none.
 //!
-//! When windows were found for which there are no long runs, it goes through these phases:
 //! 1. *Choose regions*: those with the most free blocks are closed to the allocator: no more than half of what can be
 //!    used, and no more than what is needed. If free space gets short, all are opened at once.
 //! 2. *Clear regions*: a walk over the whole index moves what stands in them into holes elsewhere, window by window.
-//! 3. *Await checkpoints*: two of them give back the metadata that stood there.
-//! 4. *Compact*: a walk moves fragmented windows into the cleared regions. All are opened at its end.
+//!    One walk serves all regions: for long writes that is 1/64 of the device or more, and the index is far smaller.
+//! 3. *Await checkpoints*: two of them give back the metadata that stood there. Then the regions are opened.
+//! 4. *Compact*: a walk moves fragmented windows into long runs.
 //!
 //! This repeats while it pays. The device keeps nothing of it: after a restart it begins anew, with a device that is in
 //! better order than before. A block is moved out of a region like any other (see `mod.rs`), so a crash harms nothing.
 
+use crate::store::api::Ticket;
 use crate::store::commit::checkpoint::Checkpoints;
 use crate::store::context::Context;
 use crate::store::format::entry::Entry;
 use crate::store::format::record::Extent;
 use crate::store::format::scrub_state::ScrubCursor;
-use crate::store::limits::{CLEAR_FREE_PART, PAGE_ENTRIES, SURVEY_REGIONS_MAX};
+use crate::store::limits::{CLEAR_FREE_PART, CLEAR_REGIONS_MAX, CLEAR_REST_PART, PAGE_ENTRIES, SURVEY_REGIONS_MAX};
 use crate::store::space::SpaceMap;
 use crate::store::space::allocator::Region;
 use crate::store::upkeep::compaction::{Compaction, Job, Outcome, Stage, reserve};
@@ -43,8 +45,10 @@ pub(super) struct Demand {
     last: Option<Cleared>,
     /// Blocks that had been written when it did not pay.
     given_up_at: Option<u64>,
-    /// The smallest window for which what was cleared did not do; zero if nothing was cleared.
-    too_large: u32,
+    /// Blocks that were moved out of regions, while they are cleared for long writes.
+    for_writes: Option<u64>,
+    /// None are cleared for long writes before so many blocks were written: it did not pay.
+    rests_until: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -59,16 +63,6 @@ impl Demand {
     /// Nothing was found for a fragmented window of so many blocks.
     pub(super) fn note_stuck(&mut self, blocks: u32) {
         self.stuck += u64::from(blocks);
-    }
-
-    /// Whether what was cleared may do for a window of so many blocks.
-    pub(super) fn may_take(&self, blocks: u32) -> bool {
-        blocks < self.too_large
-    }
-
-    /// What was cleared does not do for a window of so many blocks.
-    pub(super) fn note_too_large(&mut self, blocks: u32) {
-        self.too_large = blocks;
     }
 
     /// Clearing regions has paid if at least one block is in order for every four that it moved.
@@ -163,6 +157,43 @@ impl Choice {
 }
 
 impl Compaction {
+    /// Whether regions are being cleared for long writes, or should be.
+    pub(crate) fn wants_clearing(&self, cx: &Context) -> bool {
+        let (long, spared) = (cx.space.allocator.long_blocks(), cx.space.allocator.spared_max());
+        let is_low = long < spared / 2 && spared >= u64::from(cx.limits.region_blocks);
+        let has_rested = cx.io.counters.blocks_written >= self.demand.rests_until;
+        cx.io.failed().is_none() && (self.demand.for_writes.is_some() || (is_low && has_rested))
+    }
+
+    /// Goes on with clearing regions, for whomever; or begins with it for long writes.
+    pub(crate) fn submit_clearing(&mut self, cx: &mut Context, checkpoints: &mut Checkpoints, ticket: Ticket) {
+        if matches!(self.phase, Phase::Compact) && self.walking.is_none() {
+            cx.space.allocator.refresh();
+            if !self.wants_clearing(cx) {
+                return Job::new(ticket, ScrubCursor::START, false).answer(cx, None);
+            }
+            let need = cx.space.allocator.spared_max() - cx.space.allocator.long_blocks();
+            self.phase = Phase::ChooseRegions(Survey::new(need, cx.limits.region_blocks));
+            self.demand.for_writes = Some(0);
+        }
+        self.submit(cx, checkpoints, ticket, ScrubCursor::START);
+    }
+
+    /// Opens the regions. Clearing them for long writes has paid if that gives a block of long runs for every two that
+    /// were moved.
+    fn end_clearing(&mut self, cx: &mut Context) {
+        let allocator = &mut cx.space.allocator;
+        allocator.refresh();
+        // Cleared regions that are not in memory count as long already. So all long runs there count as gained.
+        let before = allocator.long_at_hand();
+        allocator.open_all();
+        self.phase = Phase::Compact;
+        let gained = allocator.long_blocks().saturating_sub(before);
+        if (self.demand.for_writes.take()).is_some_and(|moved| gained * 2 <= moved || gained == 0) {
+            self.demand.rests_until = cx.io.counters.blocks_written + cx.space.end() / CLEAR_REST_PART;
+        }
+    }
+
     /// Where a request that is to begin at `from` begins in the phase.
     pub(super) fn begin_phase(&mut self, from: ScrubCursor) -> ScrubCursor {
         match self.phase {
@@ -192,13 +223,12 @@ impl Compaction {
     /// A walk has come to its end: begins the next phase, if there is any.
     pub(super) fn phase_over(&mut self, cx: &mut Context, checkpoints: &Checkpoints, job: Job) {
         if matches!(self.phase, Phase::ClearRegions(_)) {
+            cx.space.rewrite_map_in_closed_regions();
             // One that is being written may have begun before the last blocks were moved.
             let under_way = u64::from(checkpoints.is_writing());
             self.phase = Phase::AwaitCheckpoints(cx.io.counters.checkpoints + 2 + under_way);
             return job.answer(cx, Some(ScrubCursor::START));
         }
-        cx.space.allocator.open_all();
-        self.demand.note_too_large(0);
         let next = self.demand.wants_regions(cx.io.counters.blocks_written).then(|| {
             let stuck = self.demand.stuck;
             self.phase = Phase::ChooseRegions(Survey::new(stuck, cx.limits.region_blocks));
@@ -222,7 +252,10 @@ impl Compaction {
             if !may_close(&cx.space, region) {
                 continue;
             }
-            let free = cx.space.allocator.region_free(region);
+            let (free, has_long_run) = cx.space.allocator.region_free(region);
+            if has_long_run && self.demand.for_writes.is_some() {
+                continue;
+            }
             match &mut survey.choice {
                 None => survey.by_free[free as usize] += 1,
                 Some(choice) => {
@@ -255,8 +288,7 @@ impl Compaction {
     }
 
     fn open_regions(&mut self, cx: &mut Context) {
-        cx.space.allocator.open_all();
-        self.phase = Phase::Compact;
+        self.end_clearing(cx);
         self.demand.give_up(cx.io.counters.blocks_written);
     }
 
@@ -279,6 +311,10 @@ impl Compaction {
             return Vec::new();
         }
         let mut holes = Vec::new();
+        // What is not moved now only stands in the way of one long run.
+        if !cx.space.want_at_hand(left.into()) || cx.space.allocator.open_at_hand() < left.into() {
+            return holes;
+        }
         while left > 0 {
             let hole = cx.space.allocator.take_hole(left).expect("open blocks were counted");
             left -= hole.count;
@@ -289,8 +325,11 @@ impl Compaction {
 
     /// So many blocks were moved, perhaps out of closed regions.
     pub(super) fn note_cleared(&mut self, cx: &mut Context, blocks: u32) {
-        if let (Phase::ClearRegions(_), Some(last)) = (&self.phase, &mut self.demand.last) {
-            last.moved += u64::from(blocks);
+        if matches!(self.phase, Phase::ClearRegions(_)) {
+            let last = self.demand.last.as_mut().map(|last| &mut last.moved);
+            if let Some(moved) = self.demand.for_writes.as_mut().or(last) {
+                *moved += u64::from(blocks);
+            }
             cx.io.counters.blocks_moved_for_room += u64::from(blocks);
         }
     }
@@ -301,8 +340,7 @@ impl Compaction {
             unreachable!("it was looked at")
         };
         if cx.io.counters.checkpoints >= count {
-            self.phase = Phase::Compact;
-            self.demand.note_too_large(PAGE_ENTRIES + 1);
+            self.end_clearing(cx);
             return job.answer(cx, Some(ScrubCursor::START));
         }
         checkpoints.want_for_space();
@@ -316,7 +354,7 @@ fn regions_to_clear(cx: &Context, checkpoints: &Checkpoints, need: u64) -> u64 {
     let usable = cx.space.free().saturating_sub(reserve(cx, checkpoints));
     let region = u64::from(cx.limits.region_blocks);
     // Some blocks of a region stay where they are, and runs too short for a window are left.
-    (usable / 2).min(need + need / 4 + region) / region
+    ((usable / 2).min(need + need / 4 + region) / region).min(CLEAR_REGIONS_MAX)
 }
 
 /// Whether a region can be cleared: not where the log goes on, nor where nothing was written yet.

@@ -1,0 +1,82 @@
+//! A block of the free-space map's journal: what became of pages of the map since they were written. The layout is in
+//! DESIGN.md, "Journal of the free-space map".
+
+use cairn_proto::codec::{DecodeError, Put, Reader};
+
+use crate::store::format::place::{PLACE_BYTES, check_place, get_place, put_place};
+use crate::store::space::bitmap::Edit;
+use crate::store::space::map::{MapHome, MapPage};
+
+/// What the edits of an entry apply to.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Base {
+    /// The page as the entries before have left it.
+    Before,
+    /// A page without any marked block.
+    Clear,
+    /// The page that stands there. About so many of its free blocks are in long runs.
+    Stored(MapHome, u16),
+}
+
+/// An entry without its edits.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Head {
+    pub(crate) page: MapPage,
+    pub(crate) base: Base,
+    /// Marked blocks of the page after the edits.
+    pub(crate) marked: u16,
+}
+
+/// Bytes of a head at the most.
+pub(crate) const HEAD_BYTES_MAX: usize = 9 + HOME_BYTES + 2;
+/// Bytes of the places and the CRC of a block that stands on the device twice.
+pub(crate) const HOME_BYTES: usize = 2 * PLACE_BYTES + 4;
+pub(crate) const EDIT_BYTES: usize = 2;
+
+pub(crate) fn encode_entry(out: &mut impl Put, head: Head, edits: &[Edit]) {
+    out.put_u8(match head.base {
+        Base::Before => 1,
+        Base::Clear => 2,
+        Base::Stored(..) => 3,
+    });
+    out.put_u32(head.page.0);
+    out.put_u16(head.marked);
+    out.put_u16(u16::try_from(edits.len()).expect("an entry fits a block"));
+    if let Base::Stored(home, long) = head.base {
+        put_home(out, home);
+        out.put_u16(long);
+    }
+    edits.iter().for_each(|edit| out.put_u16(edit.0));
+}
+
+/// Reads the next entry of a block; `None` at its end. `end` is the first block after the space.
+pub(crate) fn decode_entry(reader: &mut Reader<'_>, end: u64) -> Result<Option<(Head, Vec<Edit>)>, DecodeError> {
+    let kind = if reader.remaining() > 0 { reader.u8()? } else { 0 };
+    if kind == 0 {
+        return reader.zeroes(reader.remaining()).map(|()| None);
+    }
+    let (page, marked, edits) = (MapPage(reader.u32()?), reader.u16()?, reader.u16()?);
+    let base = match kind {
+        1 => Base::Before,
+        2 => Base::Clear,
+        3 => Base::Stored(get_home(reader, end)?, reader.u16()?),
+        _ => return Err(DecodeError::Invalid("kind of entry")),
+    };
+    let edits = (0..edits).map(|_| reader.u16().map(Edit)).collect::<Result<_, _>>()?;
+    Ok(Some((Head { page, base, marked }, edits)))
+}
+
+pub(crate) fn put_home(out: &mut impl Put, home: MapHome) {
+    home.places.iter().for_each(|place| put_place(out, *place));
+    out.put_u32(home.crc);
+}
+
+pub(crate) fn get_home(reader: &mut Reader<'_>, end: u64) -> Result<MapHome, DecodeError> {
+    let places = [get_place(reader)?, get_place(reader)?];
+    places.iter().try_for_each(|place| check_place(*place, end))?;
+    if places[0] == places[1] {
+        return Err(DecodeError::Invalid("both copies at one place"));
+    }
+    let crc = reader.u32()?;
+    Ok(MapHome { places, crc })
+}

@@ -1,0 +1,117 @@
+//! What opening reads of the free-space map: its journal, and a few of its pages.
+
+use super::reads::BlockRead;
+use super::{Phase, Recovery};
+use crate::store::limits::{MAP_JOURNAL_STEP, MAP_PAGES_AT_OPENING, SWEEP_MAP_PAGES};
+use crate::store::space::map::{MapHome, MapPage};
+use crate::store::status::OpenError;
+
+/// Blocks of the map that are being read: all first copies, then perhaps all second ones.
+#[derive(Debug)]
+pub(super) struct MapRead {
+    homes: Vec<(MapPage, MapHome)>,
+    copies: usize,
+}
+
+impl Recovery {
+    /// Reads the journal from one of its blocks on; then the pages.
+    pub(super) fn read_journal(&mut self, from: usize) -> Result<(), OpenError> {
+        let map = &self.loaded.map;
+        let from = MapPage((map.pages() + from) as u32);
+        let homes: Vec<_> = map.homes(from).take(MAP_JOURNAL_STEP).collect();
+        if !homes.is_empty() {
+            let is_long = map.journal.blocks().len() > MAP_JOURNAL_STEP && !self.is_a_look;
+            self.read_map(homes, if is_long { 1 } else { 2 });
+            return Ok(());
+        }
+        let header = self.header();
+        if header.data_blocks.checked_add(header.index_blocks) != Some(map.count()) {
+            return self.try_checkpoint("the free-space map does not agree with its checkpoint");
+        }
+        self.loaded.index_blocks = header.index_blocks;
+        let places = map.homes(MapPage(0)).flat_map(|(_, home)| home.places);
+        self.loaded.metadata.extend(places);
+        self.read_pages(MapPage(0));
+        Ok(())
+    }
+
+    /// Reads the first pages, so all of a small device, and the last one that stands on the device: that tells how far
+    /// a file is used. A look reads all, from this one on.
+    fn read_pages(&mut self, from: MapPage) {
+        let map = &self.loaded.map;
+        let stored = map.homes(from).take_while(|(page, _)| (page.0 as usize) < map.pages());
+        let homes: Vec<_> = if self.is_a_look {
+            stored.take(MAP_JOURNAL_STEP).collect()
+        } else {
+            let last = map.used().rev().find_map(|(page, ..)| Some((page, map.home(page)?)));
+            let first = stored.take_while(|(page, _)| (page.0 as usize) < self.first_pages());
+            let last = last.filter(|(page, _)| *page >= from && page.0 as usize >= self.first_pages());
+            first.chain(last).collect()
+        };
+        if !homes.is_empty() {
+            return self.read_map(homes, 2);
+        }
+        let first = (0..self.first_pages().min(map.pages()) as u32).map(MapPage);
+        self.loaded.page_in_unstored(first.collect());
+        self.read_recent();
+    }
+
+    fn first_pages(&self) -> usize {
+        let pages = if self.loaded.index.has_orphans() {
+            SWEEP_MAP_PAGES
+        } else {
+            MAP_PAGES_AT_OPENING
+        };
+        pages.min(self.limits.map_pages_max())
+    }
+
+    fn read_map(&mut self, homes: Vec<(MapPage, MapHome)>, copies: usize) {
+        let places = (0..copies).flat_map(|copy| homes.iter().map(move |(_, home)| home.places[copy]));
+        self.read(places.collect());
+        self.phase = Phase::Map(MapRead { homes, copies });
+    }
+
+    pub(super) fn map(&mut self, read: MapRead, results: Vec<BlockRead>) -> Result<(), OpenError> {
+        let MapRead { homes, copies } = read;
+        let is_good = |(block, (_, home)): (BlockRead, &(MapPage, MapHome))| block.ok().filter(|block| home.has(block));
+        let blocks: Vec<_> = results.into_iter().zip(homes.iter().cycle()).map(is_good).collect();
+        if copies == 1 && blocks.contains(&None) {
+            self.read_map(homes, 2);
+            return Ok(());
+        }
+        let pages = self.loaded.map.pages();
+        for (i, (number, _)) in homes.iter().enumerate() {
+            let mut good = blocks[i..].iter().step_by(homes.len()).flatten();
+            let Some(block) = good.next() else {
+                return self.try_checkpoint("a block of the free-space map can't be read");
+            };
+            if (number.0 as usize) < pages {
+                self.loaded.map.page_in(*number, Some(block));
+            } else if !self.loaded.map.restore(block) {
+                return self.try_checkpoint("an entry of the free-space map's journal is not allowed");
+            }
+            if 1 + good.count() < copies {
+                self.loaded.map_copies_damaged += 1;
+                self.loaded.map.rewrite(*number);
+            }
+        }
+        let next = homes.last().expect("something was read").0.0 as usize + 1;
+        if next > pages {
+            self.progress.metadata_blocks += homes.len() as u64;
+            return self.read_journal(next - pages);
+        }
+        self.read_pages(MapPage(next as u32));
+        Ok(())
+    }
+}
+
+impl super::Loaded {
+    /// Puts those of these pages into memory that need no read.
+    pub(super) fn page_in_unstored(&mut self, pages: Vec<MapPage>) {
+        for page in pages {
+            if self.map.home(page).is_none() && !self.map.resident().contains(&page) {
+                self.map.page_in(page, None);
+            }
+        }
+    }
+}

@@ -1,0 +1,275 @@
+//! Which pages of the free-space map are in memory.
+//!
+//! A page is loaded for its free blocks, or to be written whole because of its edits. Loads run ahead of the need, so
+//! that a write rarely waits for one. Nothing takes blocks unless the next checkpoint's stay at hand: a checkpoint
+//! can't wait for a page half way.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use cairn_proto::disk::DiskError;
+
+use crate::store::io::{Io, Purpose};
+use crate::store::limits::{MAP_LOADS_MAX, MAP_LOOKS_MAX, MAP_PAGE_MEMORY, MAP_SLACK_PART, StoreLimits};
+use crate::store::space::SpaceMap;
+use crate::store::space::allocator::Runs;
+use crate::store::space::away::Summary;
+use crate::store::space::map::MapPage;
+
+#[derive(Debug, Default)]
+pub(super) struct Paging {
+    /// Blocks that must stay at hand for the log and the checkpoints.
+    need: u64,
+    /// The most that anybody has waited for beyond that.
+    extra: u64,
+    /// Pages being read: which copy, and what they bring.
+    loading: BTreeMap<MapPage, (usize, Summary)>,
+    /// When so many blocks were given out, the pages that were loaded for them are used up.
+    supplied: u64,
+    /// The pages that were last looked at for eviction, and for their edits.
+    hand: MapPage,
+    edits_hand: MapPage,
+}
+
+/// What became of a read of a page.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum PageRead {
+    Done,
+    /// Neither copy can be had. Its blocks count as used: some of them are orphans.
+    Lost,
+}
+
+impl SpaceMap {
+    /// Whether any page is not in memory, or has to leave it.
+    pub(crate) fn is_paged(&self, limits: &StoreLimits) -> bool {
+        let resident = self.map.resident().len();
+        resident < self.map.pages() || resident > limits.map_pages_max()
+    }
+
+    /// Whether so many blocks can be taken without waiting for a page. Whether they are free is another question.
+    pub(crate) fn is_at_hand(&self, blocks: u64) -> bool {
+        let at_hand = self.allocator.at_hand();
+        at_hand >= self.paging.need + blocks || at_hand == self.allocator.free()
+    }
+
+    /// The same; if not, pages are loaded for them.
+    pub(crate) fn want_at_hand(&mut self, blocks: u64) -> bool {
+        let is_at_hand = self.is_at_hand(blocks);
+        if !is_at_hand {
+            self.paging.extra = self.paging.extra.max(blocks);
+        }
+        is_at_hand
+    }
+
+    /// Blocks that the map takes in the next checkpoint at the most, whichever pages are in memory then. With them
+    /// comes a slack: else the last free blocks of a large device might lie in more pages than memory holds.
+    pub(crate) fn map_reserve(&self) -> u64 {
+        let pages = self.map.pages();
+        let slack = if pages > 1 { self.end() / MAP_SLACK_PART } else { 0 };
+        self.map.blocks_max(pages, pages) + slack
+    }
+
+    /// Blocks that it takes at the most in a checkpoint that begins now.
+    pub(crate) fn map_blocks_next(&self) -> u64 {
+        let resident = self.map.resident().len();
+        let used = (self.map.used_pages().0 + resident).min(self.map.pages());
+        self.map.blocks_max(used, resident)
+    }
+
+    /// Blocks that it still takes at the most in the checkpoint being written.
+    pub(crate) fn map_blocks_left(&self) -> u64 {
+        let left = self.map.whole_left();
+        left.map_or(0, |whole| self.map.blocks_max(self.map.used_pages().0, whole))
+    }
+
+    /// Bytes of memory that map and allocator take.
+    pub(crate) fn memory(&self) -> usize {
+        let bits = self.map.resident().len() * 2 * self.map.page_blocks().min(self.end()) as usize / 8;
+        self.map.pages() * MAP_PAGE_MEMORY + bits + self.map.memory() + self.allocator.memory()
+    }
+
+    /// Edits above which pages are loaded only to be written whole. It does not follow the memory that the device has
+    /// at the moment: when that shrinks, batches would wait for minutes.
+    fn edits_max(&self, limits: &StoreLimits) -> usize {
+        limits.map_pages_resident * self.map.edits_max()
+    }
+
+    /// Whether batches wait, because edits come faster than checkpoints write them into their pages.
+    pub(crate) fn is_behind(&self, limits: &StoreLimits) -> bool {
+        self.map.edits().0 > 2 * self.edits_max(limits)
+    }
+
+    /// Whether the map takes too much memory until a checkpoint has written its pages.
+    pub(crate) fn wants_checkpoint(&self, limits: &StoreLimits) -> bool {
+        let (whole, most) = (self.map.used_pages().1, limits.map_pages_max());
+        let is_stuck = whole >= most && self.map.edits().1 > self.edits_max(limits);
+        is_stuck || whole >= 2 * most || (whole > 0 && self.is_behind(limits) && self.paging.loading.is_empty())
+    }
+
+    /// Evicts pages and begins to load others, so that `need` blocks and more are at hand. Returns whether a page came
+    /// into memory at once.
+    pub(crate) fn balance_pages(&mut self, need: u64, limits: &StoreLimits, io: &mut Io) -> bool {
+        self.paging.need = need;
+        let long = 4 * u64::from(limits.run_blocks);
+        let want = need + need / 2 + self.paging.extra + long;
+        while self.map.resident().len() > limits.map_pages_max() && self.evict(want, long) {
+            io.counters.map_evictions += 1;
+        }
+        for _ in 0..MAP_LOOKS_MAX {
+            if self.paging.loading.len() >= MAP_LOADS_MAX {
+                break;
+            }
+            let page = self.page_for_space(want, long);
+            let Some(page) = page.or_else(|| self.page_for_edits(limits)) else {
+                break;
+            };
+            if self.map.home(page).is_none() {
+                self.page_in(page, None);
+                return true;
+            }
+            if !self.paging.loading.contains_key(&page) {
+                self.read_page(page, 0, io);
+            }
+        }
+        false
+    }
+
+    /// The page to be loaded for its free blocks, if too few are at hand or on their way; `long` of them in long runs.
+    fn page_for_space(&mut self, want: u64, long: u64) -> Option<MapPage> {
+        let coming = |of: fn(Summary) -> u16| -> u64 {
+            let loading = self.paging.loading.values();
+            loading.map(|(_, summary)| u64::from(of(*summary))).sum()
+        };
+        let (free_coming, long_coming) = (coming(|page| page.free), coming(|page| page.long));
+        let is_short = self.allocator.open_at_hand() + free_coming < want;
+        // Else the last short runs at hand would be used up before any better page is loaded.
+        let given_out = self.allocator.given_out();
+        let is_due = given_out >= self.paging.supplied;
+        let runs = self.allocator.runs_for_small();
+        let other = if runs == Runs::Any { Runs::Short } else { Runs::Any };
+        let lacks_long = self.allocator.long_at_hand() + long_coming < long;
+        let may_be_short = is_short || self.allocator.long_blocks() == 0;
+        let tries = [
+            (Runs::Any, lacks_long),
+            (runs, is_short || is_due),
+            (other, is_short || (is_due && may_be_short)),
+        ];
+        let mut tries = tries.into_iter().filter(|(_, is_wanted)| *is_wanted);
+        let Some((page, summary)) = tries.find_map(|(runs, _)| self.allocator.choose_page(runs)) else {
+            if self.paging.loading.is_empty() && !self.is_at_hand(self.paging.extra) && self.allocator.closed() > 0 {
+                self.allocator.open_all();
+                return self.page_for_space(want, long);
+            }
+            return None;
+        };
+        self.paging.supplied = given_out + u64::from(summary.free);
+        Some(page)
+    }
+
+    /// The page to be loaded so that a checkpoint writes it whole. One that is in memory needs only be told.
+    fn page_for_edits(&mut self, limits: &StoreLimits) -> Option<MapPage> {
+        let (used, whole) = self.map.used_pages();
+        if whole + self.paging.loading.len() >= limits.map_pages_max() {
+            return None;
+        }
+        let is_idle = |page: &MapPage| !self.paging.loading.contains_key(page);
+        let overdue = self.map.overdue().iter().copied().find(is_idle);
+        let edits = self.map.edits().1;
+        if overdue.is_some() || edits <= self.edits_max(limits) {
+            return overdue;
+        }
+        // Going round, the next page has waited longest. One that has far fewer edits than others waits on.
+        let mut pages = self.map.edits_after(self.paging.edits_hand);
+        let (page, _) = pages.find(|(page, count)| *count > edits / used / 2 && is_idle(page))?;
+        drop(pages);
+        self.paging.edits_hand = page;
+        self.map.write_whole(page);
+        match self.map.resident().contains(&page) {
+            true => self.page_for_edits(limits),
+            false => Some(page),
+        }
+    }
+
+    /// Drops the fullest of the next few pages, if that leaves `want` blocks at hand, and `long` in long runs.
+    fn evict(&mut self, want: u64, long: u64) -> bool {
+        let (resident, hand) = (self.map.resident(), self.paging.hand);
+        let next = resident.range(MapPage(hand.0 + 1)..).chain(resident.range(..=hand));
+        let next = next.take(MAP_LOOKS_MAX).inspect(|page| self.paging.hand = **page);
+        let may_leave = next.filter(|page| self.map.may_leave(**page) && self.allocator.may_leave(**page));
+        let Some(page) = may_leave.copied().max_by_key(|page| self.map.marked_in(*page)) else {
+            return false;
+        };
+        let summary = self.allocator.summary(page);
+        let keeps = |at_hand: u64, leaving: u16, least: u64| leaving == 0 || at_hand >= least + u64::from(leaving);
+        let leaves = keeps(self.allocator.open_at_hand(), summary.free, want)
+            && keeps(self.allocator.long_at_hand(), summary.long, long);
+        if leaves {
+            let marked = self.map.page_out(page);
+            self.allocator.page_out(page, &marked);
+        }
+        leaves
+    }
+
+    /// A page's home stays while the page is not in memory, so the read needs no fence.
+    fn read_page(&mut self, page: MapPage, copy: usize, io: &mut Io) {
+        let home = self.map.home(page).expect("a page that is read has a home");
+        self.paging.loading.insert(page, (copy, self.allocator.summary(page)));
+        io.counters.map_loads += 1;
+        io.begin_read(Purpose::MapLoad(page), home.places[copy], 1);
+    }
+
+    /// A read of a page has ended.
+    pub(crate) fn page_read(&mut self, page: MapPage, result: Result<Bytes, DiskError>, io: &mut Io) -> PageRead {
+        let (copy, _) = self.paging.loading.remove(&page).expect("it was being read");
+        let home = self.map.home(page).expect("a page that is read has a home");
+        if let Some(block) = result.ok().filter(|block| home.has(block)) {
+            self.page_in(page, Some(&block));
+            return PageRead::Done;
+        }
+        io.counters.map_copies_damaged += 1;
+        if copy == 0 {
+            self.map.rewrite(page);
+            self.read_page(page, 1, io);
+            return PageRead::Done;
+        }
+        self.map.page_in_lost(page, &self.allocator.busy(page));
+        self.give_to_allocator(page);
+        PageRead::Lost
+    }
+
+    fn page_in(&mut self, page: MapPage, block: Option<&[u8]>) {
+        self.map.page_in(page, block);
+        self.give_to_allocator(page);
+    }
+
+    fn give_to_allocator(&mut self, page: MapPage) {
+        let marked = self.map.marked().page(page.0).expect("it is in memory");
+        self.allocator.page_in(page, marked);
+    }
+
+    /// Has the blocks of the map that stand in closed regions written elsewhere. Else they might stay for months.
+    pub(crate) fn rewrite_map_in_closed_regions(&mut self) {
+        let homes = self.map.homes(MapPage(0));
+        let closed = homes.filter(|(_, home)| home.places.iter().any(|place| self.allocator.is_closed(*place)));
+        let closed: Vec<MapPage> = closed.map(|(number, _)| number).collect();
+        closed.into_iter().for_each(|number| self.map.rewrite(number));
+    }
+
+    /// Puts all pages of a fresh device into memory.
+    #[cfg(test)]
+    pub(crate) fn page_in_all(&mut self) {
+        for page in (0..self.map.pages() as u32).map(MapPage) {
+            if !self.map.resident().contains(&page) {
+                self.page_in(page, None);
+            }
+        }
+    }
+
+    /// Nothing is given out from this block on. It lies behind all that is marked, so its page needs no read.
+    pub(super) fn set_end(&mut self, end: u64) {
+        if end < self.end() && !end.is_multiple_of(self.map.page_blocks()) && !self.map.marked().has(end) {
+            self.page_in(self.map.page_of(end), None);
+        }
+        self.allocator.set_end(end);
+    }
+}

@@ -110,14 +110,19 @@ impl Index {
 
     /// Applies a record of type remove.
     pub(super) fn remove_stacks(&mut self, key: ChunkKey, pages: RangeInclusive<u8>, effects: &mut Effects) {
-        let Some(removal) = self.tables.removals.get_mut(&key.group) else {
+        if !self.tables.removals.contains_key(&key.group) {
             return;
-        };
-        removal.next = StackNumber::behind(key.page(*pages.end()));
+        }
         let table = self.views(key.group.volume).clone();
-        for at in self.stacks_in(key, pages) {
+        // The position moves on only afterwards: a dead page is merged as it goes, and must count nothing as hidden.
+        for at in self.stacks_in(key, pages.clone()) {
             let stack = self.stack(&table, at);
             self.remove(&table, &stack, effects);
+        }
+        let removal = self.tables.removals.get_mut(&key.group).expect("it was just found");
+        removal.next = StackNumber::behind(key.page(*pages.end()));
+        for at in self.stacks_in(key, pages) {
+            let stack = self.stack(&table, at);
             for (view, pages) in self.recounted(&table, &stack) {
                 let [Some(own), Some(parent)] = pages.map(|page| self.entries_of(Some(page))) else {
                     continue;

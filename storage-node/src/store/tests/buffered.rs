@@ -128,6 +128,15 @@ fn a_block_that_a_deletion_has_freed_is_not_freed_again_by_the_merge() {
 }
 
 #[test]
+fn what_the_changes_of_a_dead_page_hide_is_counted_once() {
+    let mut rig = buffered_over_snapshot(Planted::Nothing);
+    rig.snapshot(2);
+    rig.put(5, 1, 2001);
+    rig.delete(1);
+    assert_eq!(rig.counts(), [(10, 4), (4, 4)]);
+}
+
+#[test]
 fn a_rotten_block_loses_the_pages_that_share_it_and_no_others() {
     let mut rig = Rig::new(2048, limits(Planted::Nothing), 1);
     rig.create();

@@ -31,6 +31,10 @@ fn is_about(planted: Planted, options: &Options) -> bool {
         Planted::WritesOvertakeSeal => options.model_store && options.faults.weights[FaultKind::Split as usize] > 0,
         // A fetch must be under way when the volume is taken over, from somebody who is filling a member.
         Planted::FetchIgnoresGeneration => options.faults.weights[FaultKind::Split as usize] > 0,
+        // A holder must find members that differ.
+        Planted::ProposeBeforeRepair | Planted::NoWriteBack | Planted::EarlyReadOfOne => {
+            options.faults.weights[FaultKind::Split as usize] > 0
+        }
         Planted::SettledUnseen | Planted::LeftUnsettled | Planted::LeftUntold => options.ending != Ending::Held,
         Planted::LeftClose => options.racks > 0 && options.faults.weights[FaultKind::Swapped as usize] > 0,
         Planted::LeftOnDrained => options.faults.weights[FaultKind::Drain as usize] > 0,

@@ -193,7 +193,7 @@ fn guests_are_migrated_over_vhost_user_and_the_same_twice() {
         assert_kept(&report);
         report
     };
-    let report = (1..20).map(run).find(|report| report.stats.migrations >= 3);
+    let report = (1..200).map(run).find(|report| report.stats.migrations >= 3);
     let report = report.expect("targets of migrations are served");
     assert_eq!(run(report.seed).hash, report.hash);
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use cairn_proto::planted::Planted;
 
 use super::nemesis::FaultKind;
-use super::options::{Ending, Focus, Options, VolumeOptions};
+use super::options::{Ending, Focus, Options, Plot, VolumeOptions};
 use super::run;
 use super::trace::Keep;
 
@@ -28,13 +28,11 @@ fn is_about(planted: Planted, options: &Options) -> bool {
         Planted::LostTooEarly => options.rot,
         Planted::NameOfRun | Planted::ReleaseIsGoodbye => options.names && options.clients > 1,
         // Production's store makes a seal durable after the writes that came before it, whatever its host waits for.
-        Planted::WritesOvertakeSeal => options.model_store && options.faults.weights[FaultKind::Split as usize] > 0,
+        Planted::WritesOvertakeSeal => options.model_store,
         // A fetch must be under way when the volume is taken over, from somebody who is filling a member.
         Planted::FetchIgnoresGeneration => options.faults.weights[FaultKind::Split as usize] > 0,
         // A holder must find members that differ.
-        Planted::ProposeBeforeRepair | Planted::NoWriteBack | Planted::EarlyReadOfOne => {
-            options.faults.weights[FaultKind::Split as usize] > 0
-        }
+        Planted::NoWriteBack => options.faults.weights[FaultKind::Split as usize] > 0,
         Planted::SettledUnseen | Planted::LeftUnsettled | Planted::LeftUntold => options.ending != Ending::Held,
         Planted::LeftClose => options.racks > 0 && options.faults.weights[FaultKind::Swapped as usize] > 0,
         Planted::LeftOnDrained => options.faults.weights[FaultKind::Drain as usize] > 0,
@@ -105,9 +103,8 @@ fn known_seed(planted: Planted) -> Option<u64> {
         Planted::SkipDataChecksum => Some(269),
         Planted::GenerationIgnored => Some(18),
         Planted::JoinerCounted => Some(77),
-        Planted::ProposeBeforeRepair => Some(1501),
+        Planted::ProposeBeforeRepair => Some(193),
         Planted::LostTooEarly => Some(747),
-        Planted::ReturnedIgnored => Some(5_006_639),
         Planted::LateRepairIgnored => Some(184),
         Planted::SettledUnseen => Some(59),
         Planted::NameOfRun => Some(61),
@@ -117,7 +114,6 @@ fn known_seed(planted: Planted) -> Option<u64> {
         Planted::LeftLost => Some(27),
         Planted::HandoverIgnored => Some(310),
         Planted::AheadUnconfirmed => Some(112),
-        Planted::WritesOvertakeSeal => Some(4025),
         Planted::StaleReadAfterTakeOver => Some(98),
         Planted::AnswerUnverified => Some(21),
         Planted::SkipReconcile => Some(14),
@@ -138,7 +134,11 @@ fn known_seed(planted: Planted) -> Option<u64> {
 /// A seed with a bug. Volumes have three copies, where most bugs show best, unless the bug is about others.
 pub fn options_of(planted: Planted, seed: u64) -> Options {
     let mut options = match planted {
-        Planted::LateRepairIgnored => Options::with_strays(seed),
+        Planted::LateRepairIgnored | Planted::LateWriteBuffered => Options::with_strays(seed),
+        Planted::ProposeBeforeRepair => Options::with_plot(seed, Plot::MissedRepair),
+        Planted::EarlyReadOfOne => Options::with_plot(seed, Plot::LateWitness),
+        Planted::WritesOvertakeSeal => Options::with_plot(seed, Plot::HeldWrite),
+        Planted::ReturnedIgnored => Options::with_plot(seed, Plot::LostStandIn),
         Planted::NoEarlyIo | Planted::WholeRejoin | Planted::Impatient => Options::at_size(seed),
         _ => Options::of_seed(seed),
     };
@@ -163,7 +163,7 @@ pub fn options_of(planted: Planted, seed: u64) -> Options {
     }
     if OF_RECOVERY.contains(&planted) {
         options.lose_metadata();
-    } else if !matches!(planted, Planted::LeftLost | Planted::ReturnedIgnored) {
+    } else if planted != Planted::LeftLost {
         options.set_copies(3);
     }
     options

@@ -115,6 +115,19 @@ pub enum Focus {
     Rollbacks,
 }
 
+/// A kind of play of split holders that a seed can have alone: its order of events is too rare among other faults.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Plot {
+    /// A holder ends about when it has a member ejected, and the next one hears a member that lags.
+    MissedRepair,
+    /// A write of the older holder waits in one device during the take-over.
+    HeldWrite,
+    /// Of the members that an early read asks, only one that lags answers in time.
+    LateWitness,
+    /// A device that stands in for a missing member is lost, and that member comes back.
+    LostStandIn,
+}
+
 /// All of it.
 #[derive(Clone, Debug)]
 pub struct Options {
@@ -172,6 +185,8 @@ pub struct Options {
     pub vhost: bool,
     /// Plays of split holders make requests arrive late, on connections that have ended.
     pub strays: bool,
+    /// The only fault, if there is only one.
+    pub plot: Option<Plot>,
     /// The volume is far larger than the devices' memory, and the costs of faults are counted.
     pub size: bool,
     /// Users work with snapshots, clones and rollbacks.
@@ -191,6 +206,23 @@ impl Options {
     /// A seed about split holders whose requests arrive late, on connections that have ended.
     pub fn with_strays(seed: u64) -> Options {
         Options::draw(seed, true)
+    }
+
+    /// A seed with plays of one kind on one volume with three replicas, a sound network, and no other fault.
+    pub fn with_plot(seed: u64, plot: Plot) -> Options {
+        let mut options = Options::with_strays(seed);
+        (options.strays, options.plot) = (false, Some(plot));
+        (options.nodes, options.late_nodes) = (3, 0);
+        options.network = network(&mut Rng::stream(seed, "plot"), true);
+        options.faults.weights = FaultKind::ALL.map(|kind| u32::from(kind == FaultKind::Split));
+        options.volumes.truncate(1);
+        options.volumes[0].min_copies_one = false;
+        options.set_copies(3);
+        if plot == Plot::LostStandIn {
+            // The play waits long for an answer. Its guests must not run out of operations meanwhile.
+            (options.faulty, options.ops_max) = (Duration::from_secs(40), 50_000);
+        }
+        options
     }
 
     fn draw(seed: u64, strays: bool) -> Options {
@@ -241,6 +273,7 @@ impl Options {
             recoveries: 0,
             vhost: false,
             strays,
+            plot: None,
             size: false,
             snapshots: false,
             focus: Focus::Mixed,
@@ -649,6 +682,9 @@ impl fmt::Display for Options {
         }
         if self.strays {
             writeln!(f, "  requests arrive late")?;
+        }
+        if let Some(plot) = self.plot {
+            writeln!(f, "  only plays of one kind: {plot:?}")?;
         }
         if self.vhost {
             writeln!(f, "  guests use vhost-user")?;

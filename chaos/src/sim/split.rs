@@ -17,6 +17,7 @@ use cairn_proto::time::Time;
 
 use super::faulting::Strike;
 use super::guest::Aim;
+use super::options::Plot;
 use super::process::Process;
 use super::wire::kinds;
 use super::world::{Event, SessionPhase, World};
@@ -56,6 +57,8 @@ enum Load {
     Reads,
     Writes,
     Both,
+    /// Block status. It writes nothing back, and it makes the holder eject missing members soon (rule 73).
+    Status,
 }
 
 /// One step of a play.
@@ -84,6 +87,8 @@ enum Step {
     /// The next request of one of these types arrives after so long. Its sender loses the connection at once.
     Strand(&'static [u8], Duration),
     Wait(Until, Duration),
+    /// The same, but the seed fails if it does not come in that time. Only for seeds without other faults.
+    Expect(Until, Duration),
 }
 
 /// What is waited for, at the most as long as the step says.
@@ -108,6 +113,7 @@ enum Until {
 struct Waiting {
     until: Until,
     end: Time,
+    is_promised: bool,
     epoch: Epoch,
     done: u64,
 }
@@ -166,9 +172,11 @@ impl World {
         if members.len() < self.volumes[volume].created.volume.replicas.clamp(2, 3).into() {
             return;
         }
-        let steps = match self.options.strays {
-            true => steps_with_strays(&mut self.faulting.rng),
-            false => steps(&mut self.faulting.rng),
+        let rng = &mut self.faulting.rng;
+        let steps = match self.options.plot {
+            Some(plot) => steps_of(plot, rng),
+            None if self.options.strays => steps_with_strays(rng),
+            None => steps(rng),
         };
         self.note_play(format_args!(
             "group {group} blocks {focus:?} members {members:?}: {steps:?}"
@@ -198,7 +206,13 @@ impl World {
         loop {
             if let Some(waiting) = play.waiting {
                 if !self.has_come(&play, &waiting) {
-                    break;
+                    if self.now() < waiting.end {
+                        break;
+                    }
+                    if waiting.is_promised && self.busy {
+                        let words = format!("group {} still waits for {:?}", play.group, waiting.until);
+                        return Err(self.broken("a holder that reaches all members in sync serves", words));
+                    }
                 }
                 play.waiting = None;
             }
@@ -264,10 +278,11 @@ impl World {
                 }
             }
             Step::Strand(kinds, span) => self.net.strand_next(kinds, span),
-            Step::Wait(until, span) => {
+            Step::Wait(until, span) | Step::Expect(until, span) => {
                 play.waiting = Some(Waiting {
                     until,
                     end: self.now() + span,
+                    is_promised: matches!(step, Step::Expect(..)),
                     epoch: self.epoch_of(play.group),
                     done: match until {
                         Until::Done(holder, _) => self.done_by(play, holder),
@@ -280,9 +295,6 @@ impl World {
     }
 
     fn has_come(&self, play: &Play, waiting: &Waiting) -> bool {
-        if self.now() >= waiting.end {
-            return true;
-        }
         let phase_of = |holder: Holder| {
             let session = &self.sessions[*play.holders.get(holder)?];
             let status = self.client(session.client)?.status(session.handle)?;
@@ -321,6 +333,7 @@ impl World {
             Load::Reads => [1, 0, 0, 0, 0, 0, 0],
             Load::Writes => [0, 1, 0, 0, 0, 0, 0],
             Load::Both => [1, 1, 0, 0, 0, 0, 0],
+            Load::Status => [0, 0, 0, 0, 0, 0, 1],
         };
         session.guest.aim = Some(Aim { focus: play.focus, mix });
         let (client, handle) = (session.client, session.handle);
@@ -430,6 +443,79 @@ fn steps(rng: &mut Rng) -> Vec<Step> {
     }
 }
 
+/// The steps of a play in a seed that has only plays of one kind.
+fn steps_of(plot: Plot, rng: &mut Rng) -> Vec<Step> {
+    match plot {
+        Plot::MissedRepair => missed_repair(rng),
+        Plot::HeldWrite => held_write(rng),
+        Plot::LateWitness => late_witness(rng),
+        Plot::LostStandIn => lost_stand_in(rng),
+    }
+}
+
+/// A write reaches one member alone, and waits in its device while the next holder compares the members.
+fn held_write(rng: &mut Rng) -> Vec<Step> {
+    vec![
+        Step::Aim(0, Load::Writes),
+        Step::Wait(Until::Done(0, rng.within(2, 6)), ms(300)),
+        Step::Wait(Until::Busy(0), ms(100)),
+        Step::Wait(Until::Time, ms(rng.within(0, 6))),
+        Step::Hold(C),
+        Step::Wait(Until::Done(0, 1), ms(100)),
+        Step::Cut(0, A_AND_B, Way::There),
+        Step::Wait(Until::Time, ms(rng.within(5, 30))),
+        Step::Kill(0),
+        Step::Take(NOBODY),
+        Step::Aim(1, Load::Status),
+        Step::Wait(Until::Reconciling(1), ms(2500)),
+        Step::Wait(Until::Time, ms(rng.within(5, 200))),
+        Step::LetGo,
+        Step::Aim(1, Load::Reads),
+        Step::Wait(Until::Done(1, 60), ms(2500)),
+    ]
+}
+
+/// What is acknowledged lies on two members. The next holder serves early with one of them and the third. Then only the
+/// third answers in time (rule 70).
+fn late_witness(rng: &mut Rng) -> Vec<Step> {
+    vec![
+        Step::Aim(0, Load::Writes),
+        Step::Cut(0, C, Way::Both),
+        Step::Wait(Until::Done(0, rng.within(4, 12)), ms(500)),
+        Step::Kill(0),
+        Step::Take(B),
+        Step::Wait(Until::Done(1, 1), ms(4000)),
+        Step::Cut(1, A, Way::Back),
+        Step::Aim(1, Load::Reads),
+        Step::Wait(Until::Time, ms(rng.within(300, 1500))),
+        Step::Open(1),
+        Step::Wait(Until::Done(1, 10), ms(2500)),
+    ]
+}
+
+/// A member is ejected with a write that nobody else has. Later it stands in for a missing member, and is lost while
+/// that write is being replaced. The missing member comes back, and is needed (rule 47).
+fn lost_stand_in(rng: &mut Rng) -> Vec<Step> {
+    vec![
+        Step::Aim(0, Load::Writes),
+        Step::Wait(Until::Done(0, rng.within(2, 5)), ms(300)),
+        Step::Cut(0, A_AND_B, Way::Both),
+        Step::Wait(Until::Time, ms(rng.within(20, 60))),
+        Step::Kill(0),
+        Step::Take(C),
+        Step::Aim(1, Load::Status),
+        Step::Wait(Until::Epoch, ms(15_000)),
+        Step::Kill(1),
+        Step::Strand(kinds::COPIES, ms(rng.within(500, 4000))),
+        Step::Take(B),
+        Step::Aim(2, Load::Reads),
+        Step::Wait(Until::Stranded, ms(15_000)),
+        Step::Open(2),
+        Step::Cut(2, C, Way::Both),
+        Step::Expect(Until::Done(2, 1), ms(20_000)),
+    ]
+}
+
 /// The steps of a play in which requests arrive late.
 fn steps_with_strays(rng: &mut Rng) -> Vec<Step> {
     if rng.permille(300) {
@@ -527,7 +613,7 @@ fn missed_repair(rng: &mut Rng) -> Vec<Step> {
         steps.push(Step::Slow(C));
     }
     steps.push(Step::Take(B));
-    steps.push(Step::Aim(1, Load::Reads));
+    steps.push(Step::Aim(1, *rng.pick(&[Load::Reads, Load::Status, Load::Status])));
     steps.push(match rng.below(4) {
         0 => Step::Wait(Until::Reconciling(1), ms(2500)),
         _ => Step::Wait(Until::Epoch, ms(2500)),
@@ -624,9 +710,10 @@ mod tests {
     #[test]
     fn steps_are_about_holders_that_have_come() {
         let mut rng = Rng::new(1);
-        for _ in 0..2000 {
+        let plots = [Plot::HeldWrite, Plot::LateWitness, Plot::LostStandIn].map(|plot| steps_of(plot, &mut rng));
+        for steps in (0..2000).map(|_| steps_with_strays(&mut rng)).chain(plots) {
             let mut holders = 1;
-            for step in steps_with_strays(&mut rng) {
+            for step in steps {
                 let holder = match step {
                     Step::Take(_) => {
                         holders += 1;
@@ -639,13 +726,15 @@ mod tests {
                     | Step::Thaw(holder)
                     | Step::Kill(holder)
                     | Step::Release(holder) => holder,
-                    Step::Wait(Until::Done(holder, _) | Until::Reconciling(holder) | Until::Busy(holder), _) => holder,
+                    Step::Wait(Until::Done(holder, _) | Until::Reconciling(holder) | Until::Busy(holder), _)
+                    | Step::Expect(Until::Done(holder, _), _) => holder,
                     Step::Slow(_)
                     | Step::Hold(_)
                     | Step::LetGo
                     | Step::Power(_)
                     | Step::Strand(..)
-                    | Step::Wait(..) => continue,
+                    | Step::Wait(..)
+                    | Step::Expect(..) => continue,
                 };
                 assert!(holder < holders, "{step:?} is about nobody");
             }

@@ -1,7 +1,7 @@
 //! The simulator itself: seeds run the same twice, and a fixed set of them keeps all promises.
 
 use cairn_chaos::sim::nemesis::FaultKind;
-use cairn_chaos::sim::options::Options;
+use cairn_chaos::sim::options::{Options, Plot};
 use cairn_chaos::sim::run::{Given, Report, StoreKind, run, run_seed, run_seed_with};
 use cairn_chaos::sim::trace::{Keep, first_difference};
 
@@ -180,6 +180,20 @@ fn with_snapshots(seed: u64, recover: bool) -> Report {
     let (report, _) = run_seed_with(seed, given, Keep::Hash);
     assert_kept(&report);
     report
+}
+
+#[test]
+fn each_plot_keeps_all_promises() {
+    for plot in [
+        Plot::MissedRepair,
+        Plot::HeldWrite,
+        Plot::LateWitness,
+        Plot::LostStandIn,
+    ] {
+        for seed in SEEDS {
+            assert_kept(&run(Options::with_plot(seed, plot), Keep::Hash).0);
+        }
+    }
 }
 
 #[test]

@@ -2263,7 +2263,7 @@ pub struct StatusResponse {
     #[prost(uint64, optional, tag = "30")]
     pub repair_remaining_ms: ::core::option::Option<u64>,
 }
-/// A client says that a guest's operation has been open for over 5 s. It repeats that each second, and says when it ends.
+/// A client says each second that a guest's operation has been open for over 5 s, and says when it ends.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WaitReport {
     #[prost(fixed64, tag = "1")]

@@ -13,7 +13,8 @@ pub struct ReplicationLimits {
     pub lag_bytes_max: u64,
     /// The same, counted in writes.
     pub lag_ops_max: usize,
-    /// Runs of blocks that a member's dirty map notes, with some 30 bytes for each. Further blocks count as whole chunks.
+    /// Runs of blocks that a member's dirty map notes, with some 30 bytes for each. Further blocks count as whole
+    /// chunks.
     pub dirty_runs_max: usize,
     /// Blocks of one copy.
     pub copy_blocks: u32,
@@ -154,8 +155,8 @@ pub(super) const EARLY_REPAIRS_MIN: u64 = 256;
 /// While a member is missing, further early writes of data wait when so many blocks of a group are open.
 pub(super) const EARLY_WRITE_BLOCKS_MAX: u32 = 128;
 
-/// For how long of early I/O a list or a block status waits for the comparison. Then the list makes the group impatient,
-/// and the status says "data".
+/// For how long of early I/O a list or a block status waits for the comparison. Then the list makes the group
+/// impatient, and the status says "data".
 pub(super) const LIST_PATIENCE: Duration = Duration::from_secs(2);
 
 /// A member that leaves one request unanswered for so long counts as silent, whatever else it answers.

@@ -3,8 +3,8 @@
 //! what is scattered (see `compact_read.rs`). When long writes lack long free runs, it clears regions at their pace.
 //!
 //! The pass of the scrub is kept by the device, so it goes on after a restart. When the next one begins is counted from
-//! the begin of the last one by the wall clock that was passed in at the start; without it, from the start. A pass paces
-//! itself to end within that interval.
+//! the begin of the last one by the wall clock that was passed in at the start; without it, from the start. A pass
+//! paces itself to end within that interval.
 
 use std::time::Duration;
 

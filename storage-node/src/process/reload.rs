@@ -45,8 +45,8 @@ fn find<'a>(devices: &'a [DeviceConfig], path: &Path) -> Option<&'a DeviceConfig
 }
 
 impl Node {
-    /// The node takes `devices`, `background` and `memory` from each configuration that is sent here, with its next heartbeat.
-    /// The sender calls [`check_change`] first.
+    /// The node takes `devices`, `background` and `memory` from each configuration that is sent here, with its next
+    /// heartbeat. The sender calls [`check_change`] first.
     pub fn follow(&mut self, wanted: watch::Receiver<NodeConfig>) {
         self.changes.wanted = Some(wanted);
     }

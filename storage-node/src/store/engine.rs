@@ -176,7 +176,8 @@ impl Engine {
                 self.scrub.submit(cx, checkpoints, ticket, (from, blocks_max));
             }
             StoreRequest::Compact { from } => {
-                // The blocks that buffered changes have replaced belong to no window, and would keep regions from becoming free.
+                // The blocks that buffered changes have replaced belong to no window, and would keep regions from
+                // becoming free.
                 if self.compaction.begins_round(from) && cx.index.changes_buffered() > 0 {
                     self.log.merges.begin_pass();
                 }

@@ -204,8 +204,8 @@ impl Group {
         });
     }
 
-    /// Members of `I` whose answers count: they have not lost anything that they had acknowledged (rule 27). A copy that
-    /// was made at this attach counts only if all are so: then the volume is new.
+    /// Members of `I` whose answers count: they have not lost anything that they had acknowledged (rule 27). A copy
+    /// that was made at this attach counts only if all are so: then the volume is new.
     pub(super) fn witnesses(&self) -> Mask {
         let joined = self.joined().and(self.in_sync);
         let with_past = joined.minus(self.slots(|replica| replica.is_new));

@@ -67,8 +67,8 @@ impl Group {
         self.want_returned(cx);
     }
 
-    /// A member that can't keep up with early writes never becomes equal. The comparison goes on without it, at the time
-    /// when a served group would eject it (rule 14).
+    /// A member that can't keep up with early writes never becomes equal. The comparison goes on without it, at the
+    /// time when a served group would eject it (rule 14).
     fn skip_troubled(&mut self, cx: &mut Context) {
         let compared = self.phase.comparison().map(Comparison::participants);
         let is_slow = |slot: &Slot| self.is_late(cx, *slot) && (self.replicas[*slot].behind || self.is_slow(cx, *slot));

@@ -546,8 +546,8 @@ impl Planner<'_> {
         if unread >= needed {
             return Ok(false);
         }
-        // What the batch has so far is counted at its worst, so a later batch judges the request alone. Checkpoints whose
-        // space earlier requests have used do not count against it.
+        // What the batch has so far is counted at its worst, so a later batch judges the request alone. Checkpoints
+        // whose space earlier requests have used do not count against it.
         if !building.drafts.is_empty() {
             queued.waits_since_checkpoint = None;
             return Ok(false);

@@ -168,8 +168,8 @@ impl Index {
         self.epoch += 1;
     }
 
-    /// The leaves from a key on, as they were when the checkpoint began; `None` for one that it does not have. Nothing is
-    /// copied for that: a large device has millions.
+    /// The leaves from a key on, as they were when the checkpoint began; `None` for one that it does not have. Nothing
+    /// is copied for that: a large device has millions.
     pub(crate) fn frozen_leaves(
         &self,
         from: ChunkKey,

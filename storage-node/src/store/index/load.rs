@@ -330,8 +330,8 @@ impl Index {
     /// are, that were not used since eviction last came by, and that nobody waits for. Looks at so many of them at the
     /// most.
     ///
-    /// Leaves stay while unchanged pages take more than they do: a read that misses its leaf costs three accesses of the
-    /// device.
+    /// Leaves stay while unchanged pages take more than they do: a read that misses its leaf costs three accesses of
+    /// the device.
     pub(crate) fn make_room(
         &mut self,
         looks_max: usize,
@@ -356,8 +356,8 @@ impl Index {
         }
     }
 
-    /// A listing has loaded this page, and is done with it. Unless somebody uses it, it leaves memory before all others:
-    /// so a walk over the index does not push out the pages of guests.
+    /// A listing has loaded this page, and is done with it. Unless somebody uses it, it leaves memory before all
+    /// others: so a walk over the index does not push out the pages of guests.
     pub(crate) fn note_passed(&mut self, key: PageKey) {
         let Some(Page::Resident(page)) = self.chunks.get(&key.chunk).and_then(|chunk| chunk.pages.get(&key.page))
         else {

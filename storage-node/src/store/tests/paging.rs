@@ -34,7 +34,8 @@ fn filled(limits: StoreLimits) -> Rig {
     rig
 }
 
-/// Overwrites blocks at random, eight for each number, without a pause. Returns the most pages of the map that were in memory.
+/// Overwrites blocks at random, eight for each number, without a pause. Returns the most pages of the map that were in
+/// memory.
 fn overwrite(rig: &mut Rig, seqs: std::ops::Range<u64>) -> usize {
     let (first, mut most) = (rig.next_ticket, 0);
     for seq in seqs {

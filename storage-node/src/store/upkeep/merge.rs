@@ -98,7 +98,8 @@ impl Merges {
             };
             if self.pass.is_none() {
                 (self.passes, self.waits_since) = (self.passes + 1, None);
-                // The old homes of the merged pages come free by checkpoints. One also wakes whoever waits for the pass.
+                // The old homes of the merged pages come free by checkpoints. One also wakes whoever waits for the
+                // pass.
                 checkpoints.want_for_space();
             }
         }

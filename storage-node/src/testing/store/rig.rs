@@ -267,8 +267,8 @@ impl Rig {
         while self.step_among(|op| !only_reads || matches!(op, DiskOp::Read { .. }), |_| None) {}
     }
 
-    /// Whether the store counts so many blocks of data, on the device and for the replica. Each buffered change may keep
-    /// one more.
+    /// Whether the store counts so many blocks of data, on the device and for the replica. Each buffered change may
+    /// keep one more.
     pub fn counts_data(&self, blocks: u64) -> bool {
         let data = self.store.space().data;
         let replica = self.store.replica_of(GROUP).map_or(data, |replica| replica.blocks_used);

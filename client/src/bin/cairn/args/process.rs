@@ -44,7 +44,8 @@ pub(crate) struct Dev {
     /// Size of each new device file; it takes space only as it is written, and never gives that back [default: 8GiB]
     #[arg(long, value_name = "SIZE")]
     pub(crate) device_size: Option<ByteSize>,
-    /// Memory for the indexes of all nodes together; with the default the whole cluster stays within 1GiB [default: 512MiB]
+    /// Memory for the indexes of all nodes together; with the default the whole cluster stays within 1GiB [default:
+    /// 512MiB]
     #[arg(long, value_name = "SIZE")]
     pub(crate) memory: Option<ByteSize>,
     /// Make the metadata anew from the devices, when it is lost, damaged or an old copy

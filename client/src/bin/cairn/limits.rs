@@ -62,8 +62,8 @@ const _: () = assert!(SHUTDOWN_BOUND.as_millis() < STOP_BOUND.as_millis());
 // An operation that never ends does not keep an export from releasing its other volumes, whose next holders would else
 // wait until the read grants have run out.
 const _: () = assert!(DRAIN_DEADLINE.as_millis() + RELEASE_DEADLINE.as_millis() < SHUTDOWN_BOUND.as_millis());
-/// Volumes whose first read is under way at the same time.
-pub(crate) const PROBES_MAX: usize = 16;
+/// Volumes whose first read is under way at the same time. After a crash each waits a second for read grants to end.
+pub(crate) const PROBES_MAX: usize = 256;
 /// How often `cairn dev --foreground-logs` looks for new lines.
 pub(crate) const LOG_FOLLOW_INTERVAL: Duration = Duration::from_millis(100);
 /// How often `cairn events --follow` asks.

@@ -129,6 +129,8 @@ pub(crate) struct Member {
     pub(crate) confirming: Option<RequestId>,
     /// Of its reads.
     pub(crate) latency: Latency,
+    /// Of its confirmations.
+    pub(crate) confirm_latency: Latency,
     /// Of its writes.
     pub(crate) write_latency: Latency,
     /// When it last answered a write.
@@ -157,6 +159,7 @@ impl Member {
             confirmed: None,
             confirming: None,
             latency: Latency::default(),
+            confirm_latency: Latency::default(),
             write_latency: Latency::default(),
             write_sampled: None,
             progressed: Time::ZERO,

@@ -189,7 +189,11 @@ impl Coordinator {
             }
             (Purpose::Device(_, DeviceAsk::Describe), Message::Described(_)) => self.described(m),
             (Purpose::Device(_, DeviceAsk::Views(number)), Message::Viewed(viewed)) => self.viewed(m, number, viewed),
-            (Purpose::Device(_, DeviceAsk::Confirm), Message::Confirmed(_)) => self.cx.members[m].confirming = None,
+            (Purpose::Device(_, DeviceAsk::Confirm), Message::Confirmed(_)) => {
+                let member = &mut self.cx.members[m];
+                member.confirming = None;
+                member.confirm_latency.sample(self.cx.now.saturating_since(at));
+            }
             (Purpose::Device(_, DeviceAsk::Release), Message::Released(_)) => {}
             (purpose, message) => {
                 let words = format!("it answered {purpose:?} with {}", message.name());

@@ -8,6 +8,7 @@ use super::compare::Comparison;
 use super::replica::{Health, Refuses, Skipped};
 use super::{Ask, Group, Mask, Phase, Role, Slot};
 use crate::replication::attachment::context::Context;
+use crate::replication::attachment::members::Member;
 use crate::time::Time;
 
 impl Group {
@@ -101,15 +102,37 @@ impl Group {
             && (refuses || replica.skipped == Some(Skipped::Refused))
     }
 
-    /// Whether a member's writes take much longer than those of a quorum: a grey failure.
+    /// Whether a member takes much longer than a quorum does: a grey failure.
     fn is_slow(&self, cx: &Context, slot: Slot) -> bool {
-        let mut usual: Vec<u64> = self
-            .in_sync
-            .iter()
-            .map(|slot| cx.members[self.replicas[slot].member].write_latency)
-            .filter(|latency| latency.is_known())
-            .map(|latency| latency.expected_ns())
-            .collect();
+        let nanos = |span: Duration| u64::try_from(span.as_nanos()).unwrap_or(u64::MAX);
+        let member = &cx.members[self.replicas[slot].member];
+        let lately = |at: Time| cx.now.saturating_since(at) < cx.limits.well_after * 2;
+        let measured = match member.write_sampled {
+            Some(at) if lately(at) => member.write_latency.expected_ns(),
+            _ => 0,
+        };
+        let late = self.io.writes.values().filter(|write| write.pending.contains(slot));
+        let late = late.map(|write| write.began).min().map_or(0, |at| nanos(cx.waited(at)));
+        let writing = |member: &Member| member.write_latency.expected_ns();
+        // Reads that wait for its confirmation hold back the writes behind them, so no write may be left to show it.
+        let confirming = |member: &Member| {
+            let sent = member.confirming.and_then(|request| cx.requests.sent_at(request));
+            sent.map_or(0, |at| nanos(cx.waited(at)))
+        };
+        // A confirmation queues behind the reads of all volumes. Writes of an idle hour ago are no measure for it.
+        let answering = |member: &Member| {
+            let usual = member.latency.expected_ns().max(member.confirm_latency.expected_ns());
+            writing(member).max(usual).max(confirming(member))
+        };
+        self.is_far_slower(cx, slot, measured.max(late), writing)
+            || self.is_far_slower(cx, slot, confirming(member), answering)
+    }
+
+    /// Whether `took_ns` is far above what a quorum usually takes. Only members that have answered a write count.
+    fn is_far_slower(&self, cx: &Context, slot: Slot, took_ns: u64, usual_ns: impl Fn(&Member) -> u64) -> bool {
+        let members = self.in_sync.iter().map(|slot| &cx.members[self.replicas[slot].member]);
+        let known = members.filter(|member| member.write_latency.is_known());
+        let mut usual: Vec<u64> = known.map(usual_ns).collect();
         usual.sort_unstable();
         let Some(slowest) = usual.last() else {
             return false;
@@ -124,22 +147,10 @@ impl Group {
         let members = self.in_sync.len();
         let bound = bound_among(members, cx.limits.slow_min).min(bound_among(members - 1, cx.limits.slow_needed_min));
         // A slow member must get below half of the bound to count as well again.
-        let bound = match self.replicas[slot].health.troubled_since {
-            Some(_) => bound / 2,
-            None => bound,
-        };
-        let member = &cx.members[self.replicas[slot].member];
-        let lately = |at: Time| cx.now.saturating_since(at) < cx.limits.well_after * 2;
-        let measured = match member.write_sampled {
-            Some(at) if lately(at) => member.write_latency.expected_ns(),
-            _ => 0,
-        };
-        let late = self.io.writes.values().filter(|write| write.pending.contains(slot));
-        // Reads that wait for its confirmation hold back the writes behind them, so no write may be left to show it.
-        let confirming = member.confirming.and_then(|request| cx.requests.sent_at(request));
-        let late = late.map(|write| write.began).chain(confirming).min();
-        let late = late.map_or(0, |at| u64::try_from(cx.waited(at).as_nanos()).unwrap_or(u64::MAX));
-        measured.max(late) > bound
+        match self.replicas[slot].health.troubled_since {
+            Some(_) => took_ns > bound / 2,
+            None => took_ns > bound,
+        }
     }
 
     /// The `I′` and `J′` that a served group wants, one step at a time: first members in trouble leave, then equal ones

@@ -221,3 +221,26 @@ fn a_bad_sector_beside_a_member_that_hangs_costs_its_block_and_not_the_volume() 
         check_exchanged(&mut world, 0, 1 - hangs);
     }
 }
+
+#[test]
+fn members_that_are_all_busy_with_reads_stay() {
+    let mut world = attached(usual());
+    world.submit(0, range(0, 4), true);
+    world.run_slowly_until("written", MESSAGE, |world| world.is_idle(0));
+    while world.deliver_any() {}
+    let (config, end) = (world.meta.configs[0].clone(), world.now + usual().eject_after * 10);
+    // Other volumes fill all queues. Each answer takes longer than a read grant lasts.
+    while world.now < end {
+        world.submit(0, range(0, 1), false);
+        (0..3).for_each(|d| while world.deliver_to(0, d) {});
+        let answers = [0, 1, 2].map(|d| world.hold_answers(0, d));
+        for _ in 0..60 {
+            world.pass(Duration::from_millis(20));
+            world.deliver_meta(0);
+        }
+        for (d, answers) in answers.into_iter().enumerate() {
+            world.give_answers(0, d, answers);
+        }
+        assert_eq!(world.meta.configs[0], config);
+    }
+}

@@ -138,6 +138,10 @@ pub const SCRUB_SHARE: u64 = 1;
 pub const GUEST_TURNAROUND: Duration = Duration::from_millis(2);
 /// How long a guest counts as present after its last request.
 pub const GUEST_KEPT: Duration = Duration::from_secs(1);
+/// Beside guests, the lists of comparisons pause for so many times as long as they have worked.
+pub const LIST_PAUSE_FACTOR: u32 = 3;
+/// The longest of these pauses: far less than a holder waits for a list.
+pub const LIST_PAUSE_MAX: Duration = Duration::from_millis(100);
 /// How often the depth is set anew.
 pub const DEPTH_INTERVAL: Duration = Duration::from_millis(100);
 /// Requests by which the depth grows in an interval.

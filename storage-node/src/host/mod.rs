@@ -597,6 +597,10 @@ impl Job for Queued {
     fn is_write(&self) -> bool {
         matches!(self.task, Task::Write { .. } | Task::Copy)
     }
+
+    fn is_list(&self) -> bool {
+        matches!(self.task, Task::Collect)
+    }
 }
 
 impl Task {

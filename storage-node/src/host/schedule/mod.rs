@@ -1,9 +1,10 @@
 //! Which request the store gets next, and when. DESIGN.md, "Fairness".
 //!
-//! Turns decide only among requests that wait here. [`depth`] and [`pace`] keep requests waiting that would otherwise
-//! fill the device ahead of a guest.
+//! Turns decide only among requests that wait here. [`depth`], [`pace`] and [`listings`] keep requests waiting that
+//! would otherwise fill the device ahead of a guest.
 
 mod depth;
+mod listings;
 mod pace;
 mod queue;
 #[cfg(test)]
@@ -16,6 +17,7 @@ use cairn_proto::time::Time;
 
 use super::limits::{DEPTH_BYTES_PER_REQUEST, GUEST_SHARE, HostLimits, Medium, REPAIR_SHARE, SCRUB_SHARE};
 use depth::Depth;
+use listings::Listings;
 use pace::Pace;
 use queue::Turns;
 
@@ -28,6 +30,8 @@ pub(super) trait Job {
     fn bytes(&self) -> u64;
     /// Whether it waits for a commit.
     fn is_write(&self) -> bool;
+    /// Whether it lists what a replica holds.
+    fn is_list(&self) -> bool;
 }
 
 /// How much one request is, or several together.
@@ -46,6 +50,8 @@ pub(super) struct Permit {
     size: Size,
     since: Time,
     is_write: bool,
+    /// Whether it is a list of a comparison.
+    is_list: bool,
     /// Whether it counts for the depth. Those of quiet guests don't.
     is_limited: bool,
 }
@@ -63,6 +69,7 @@ pub(super) struct Scheduler<T> {
     in_store: Size,
     depth: Depth,
     pace: Pace,
+    listings: Listings,
 }
 
 /// One class.
@@ -102,6 +109,7 @@ impl<T: Job> Scheduler<T> {
             in_store: Size::default(),
             depth: Depth::new(now, medium, limits.store_requests),
             pace: Pace::new(medium),
+            listings: Listings::default(),
         }
     }
 
@@ -166,9 +174,16 @@ impl<T: Job> Scheduler<T> {
         if !is_open {
             return None;
         }
+        let class = lane.class;
+        let is_list = |item: &T| class == Class::Repair && item.is_list();
+        let pauses = |item: &T| is_list(item) && !self.listings.allow(now);
         let next = lane
             .turns
-            .next(|volume, item| (has_room || !self.depth.is_loud(volume)) && !blocked(item))?;
+            .next(|volume, item| (has_room || !self.depth.is_loud(volume)) && !pauses(item) && !blocked(item))?;
+        let is_list = is_list(&next.item);
+        if is_list {
+            self.listings.began(now);
+        }
         let (key, size) = ((next.volume, lane.class), next.size);
         self.clock = lane.finish.max(self.clock);
         lane.finish = self.clock + size.cost * lane.stride;
@@ -184,6 +199,7 @@ impl<T: Job> Scheduler<T> {
             size,
             since: now,
             is_write: next.item.is_write(),
+            is_list,
             is_limited,
         };
         Some((next.item, permit))
@@ -196,7 +212,11 @@ impl<T: Job> Scheduler<T> {
         if permit.is_limited {
             self.lanes[class as usize].limited -= permit.size;
         }
+        if permit.is_list {
+            self.listings.ended(now);
+        }
         if class == Class::Guest {
+            self.listings.guest_ended(now);
             self.pace.guest_ended(now, permit.size.cost);
             self.depth.guest_ended(now, &permit);
         }
@@ -205,7 +225,8 @@ impl<T: Job> Scheduler<T> {
     /// When [`next`](Self::next) may have a request although nothing else has happened.
     pub(super) fn wake(&self, now: Time) -> Option<Time> {
         let copies_wait = !self.lanes[Class::Repair as usize].turns.is_empty();
-        copies_wait.then(|| self.pace.wake(now))?
+        let times = [self.pace.wake(now), self.listings.wake(now)];
+        times.into_iter().flatten().min().filter(|_| copies_wait)
     }
 }
 

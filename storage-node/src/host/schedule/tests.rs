@@ -6,6 +6,9 @@ use std::time::Duration;
 use super::*;
 use crate::testing::Prng;
 
+/// A request of so many blocks stands for a list.
+const LIST: u32 = 255;
+
 #[derive(Clone, Copy, Debug)]
 struct Write {
     /// The position of its sender, which is also its volume.
@@ -21,6 +24,10 @@ impl Job for Write {
 
     fn is_write(&self) -> bool {
         true
+    }
+
+    fn is_list(&self) -> bool {
+        self.blocks == LIST
     }
 }
 
@@ -295,4 +302,17 @@ fn a_blocked_queue_is_passed_over_and_keeps_its_order() {
     assert_eq!(scheduler.take(|it| it == key(0), |write| write.blocks == 2).len(), 1);
     assert_eq!(all_but(&mut scheduler, 1), [1, 16_384]);
     assert_eq!(scheduler.len(), 0);
+}
+
+#[test]
+fn lists_leave_a_quiet_guest_most_of_its_rate_and_take_all_that_is_idle() {
+    let served = |rig: &mut Rig, sender: usize| rig.run(1000).senders[sender].served;
+    let guest_alone = served(Rig::new().add(Class::Guest, 1, 4), 0);
+    let lists_alone = served(Rig::new().add(Class::Repair, LIST, 4), 0);
+    let mut rig = Rig::new();
+    rig.add(Class::Guest, 1, 4).add(Class::Repair, LIST, 4);
+    assert!(served(&mut rig, 0) > guest_alone * 6 / 10);
+    assert!(served(&mut rig, 1) > lists_alone / 6);
+    rig.senders[0].stopped = true;
+    assert!(served(rig.run(200), 1) > lists_alone * 9 / 10);
 }

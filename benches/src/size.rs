@@ -68,6 +68,8 @@ pub fn run(options: &SizeOptions) -> Result<()> {
         is_stable: false,
     })?;
     let mut bench = Bench { options, rig };
+    // This process and fio take turns. Otherwise it would lose the disk to fio for good.
+    bench.cairn(&["volume", "set", LARGE, "--shared"])?;
     println!("{} on each of three devices, memory = {}", options.size, options.memory);
     let index = bench.per_tib(bench.rig.index_bytes);
     println!("index and log on a device: {index:.0} MiB for each TiB");
@@ -153,10 +155,7 @@ impl Bench<'_> {
     }
 
     fn scrub(&self) -> Result<()> {
-        let said = self.rig.cluster.ask(&["node", "scrub", &NODES[2].to_string()]);
-        if !said.is_success() {
-            return Err(said.err.into());
-        }
+        self.cairn(&["node", "scrub", &NODES[2].to_string()])?;
         // The node hears of it with its next heartbeat.
         std::thread::sleep(Duration::from_secs(2));
         self.extrapolate("scrub on request, at most scrub_rate", NODES[2], |it| it.scrub_read)
@@ -175,6 +174,11 @@ impl Bench<'_> {
         let hours = TIB / rate as f64 / 3600.0;
         println!("{what}: {:.0} MiB/s, so {hours:.1} h for each TiB", mib(rate));
         Ok(())
+    }
+
+    fn cairn(&self, args: &[&str]) -> Result<()> {
+        let said = self.rig.cluster.ask(args);
+        said.is_success().then_some(()).ok_or_else(|| said.err.into())
     }
 
     fn attach(&self, volume: &str) -> Result<Connection> {

@@ -543,9 +543,14 @@ fn describe(volume: &VolumeRecord, groups: &[GroupRecord], health: Option<&Healt
         }
     };
     for group in groups {
+        let mut known = health.iter().flat_map(|health| &health.groups);
+        let remark = match known.any(|known| known.index == group.index && known.compared_percent.is_some()) {
+            true => "not compared yet: ",
+            false => "",
+        };
         table.row([
             group.index.to_string(),
-            names(group.index, &group.in_sync),
+            format!("{remark}{}", names(group.index, &group.in_sync)),
             names(group.index, &group.joining),
             names(group.index, &group.stale),
         ]);
@@ -761,12 +766,15 @@ mod tests {
             ),
             "{text}"
         );
-        let health = HealthRecord::from(health::tests::health());
+        let mut health = HealthRecord::from(health::tests::health());
         let text = describe(&volume("demo", None), &groups, Some(&health));
         assert!(
             text.contains("health   2 groups with fewer copies than they should have\n"),
             "{text}"
         );
         assert!(text.contains("\nrepairs:\nVOLUME"), "{text}");
+        health.groups[0].compared_percent = Some(40);
+        let text = describe(&volume("demo", None), &groups, Some(&health));
+        assert!(text.contains("\n0      not compared yet: 09090909"), "{text}");
     }
 }

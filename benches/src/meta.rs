@@ -191,6 +191,7 @@ impl Cluster {
         let (time, created) = timed(|| self.apply(command));
         created?;
         self.apply(Attach {
+            process: Default::default(),
             volume: Selector::Name(name),
             client: ClientId([1; 16]),
             address: "hypervisor".to_string(),

@@ -123,6 +123,7 @@ impl ExportServer {
             threads,
             node_id: 0,
             program: Default::default(),
+            is_command: false,
             busy_poll: config.busy_poll,
         };
         let running = start_client(meta, config.words, settings, listeners, ClientCore::new).await;

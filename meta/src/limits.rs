@@ -65,7 +65,11 @@ pub const SCHEDULE_PATIENCE_MS: u64 = 120_000;
 pub const SCHEDULE_PAUSE_MS: u64 = 60_000;
 /// Deletions that the leader proposes at a time because of age, and again because of space.
 pub const UPKEEP_COMMANDS_MAX: usize = 32;
-/// With less free space on a device, the leader purges the trash and scheduled snapshots.
+/// Wall clocks of metadata servers agree if they differ by at most this.
+pub const CLOCK_TOLERANCE_MS: u64 = 60_000;
+/// What a volume has grown by counts half after this time.
+pub const GROWTH_HALF_LIFE_MS: u64 = 600_000;
+/// With less free space a device is full for the setting `purge-when-full`.
 pub const ROOM_FREE_PERCENT: u64 = 10;
 /// The time between two such purges. Devices must free the space, and report that.
 pub const ROOM_INTERVAL_MS: u64 = 2 * REPORT_INTERVAL_MS;
@@ -210,6 +214,8 @@ pub const HOLDER_SILENCE_MS: u64 = 60_000;
 /// After this long without a report another repair worker may take over from a repair worker. It reports every 10 s at
 /// the least.
 pub const REPAIR_WORKER_SILENCE_MS: u64 = 30_000;
+/// The same for a command, such as an import. It reports every 10 s. An error only makes the command fail.
+pub const COMMAND_SILENCE_MS: u64 = 15_000;
 /// How long a volume must have been given back with copies that are not equal before a repair worker is asked: whoever
 /// gave it back, or somebody else, may attach it at once, and that makes them equal too.
 pub const UNEQUAL_COPIES_PAUSE_MS: u64 = 5000;
@@ -217,8 +223,6 @@ pub const UNEQUAL_COPIES_PAUSE_MS: u64 = 5000;
 pub const RATE_SAMPLE_MS: u64 = 1500;
 /// How often a device's inventory is looked at anew at the most because copies somewhere became superfluous.
 pub const RELEASE_INTERVAL_MS: u64 = 30_000;
-/// For how long a copy whose place is taken is kept because blocks of its volume are damaged.
-pub const LATE_KEPT_MS: u64 = 3_600_000;
 /// How many such copies at the most; the others are dropped.
 pub const LATE_COPIES_MAX: usize = 4096;
 

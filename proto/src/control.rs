@@ -27,6 +27,8 @@ pub const LEADER_KEY: &str = "cairn-leader";
 pub const REVOKED_KEY: &str = "cairn-revoked";
 /// Metadata key of an incarnation card: the highest that a caller knows, or the one that supersedes a server.
 pub const INCARNATION_KEY: &str = "cairn-incarnation-bin";
+/// Metadata key by which a caller asks only whether a change would be made. If so, the answer is [`Code::Checked`].
+pub const CHECK_KEY: &str = "cairn-check";
 
 macro_rules! codes {
     ($($(#[$doc:meta])* $name:ident = $text:literal / $grpc:ident,)*) => {
@@ -60,6 +62,8 @@ macro_rules! codes {
 }
 
 codes! {
+    /// The change would be made. Nothing was changed, because the caller only asked for a check.
+    Checked = "checked" / Aborted,
     /// A field has a value that is not allowed.
     InvalidArgument = "invalid-argument" / InvalidArgument,
     /// A volume's name has other characters than allowed, or too many.

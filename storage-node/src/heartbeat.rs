@@ -527,6 +527,7 @@ mod tests {
             last_status: Some(last_status),
             load: Default::default(),
             silent_since: None,
+            watch: Default::default(),
         }
     }
 

@@ -7,6 +7,7 @@ pub mod format;
 mod late;
 pub mod memory;
 mod reload;
+mod swap;
 
 use std::future::Future;
 use std::net::SocketAddr;

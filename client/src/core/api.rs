@@ -268,6 +268,8 @@ pub enum MetaQuestion {
         revision: Revision,
         /// The table that every in-sync copy has, if each is whole up to every cut and has no pages left to remove.
         told: Option<TableRevision>,
+        /// The write number at which a snapshot would be cut now. It tells meta whether anything was written.
+        next_write: Option<cairn_proto::ids::Seq>,
     },
     /// Commit a change of the lineage. Done or refused, it is answered like a later [`Refresh`](Self::Refresh).
     Amend {

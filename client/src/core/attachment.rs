@@ -515,7 +515,9 @@ impl ClientCore {
         equal_at: Option<Revision>,
         told: Option<TableRevision>,
     ) {
+        let attachment = self.volumes.get_mut(&handle).and_then(|volume| volume.attachment());
         let question = MetaQuestion::Detach {
+            next_write: attachment.and_then(|attachment| attachment.coordinator.next_cut()),
             generation,
             copies_equal: equal_at.is_some(),
             revision: equal_at.unwrap_or_default(),

@@ -63,6 +63,40 @@ impl Stat {
     }
 }
 
+/// Names this process to other processes of its host: see [`has_ended`]. Empty if `/proc` does not show it.
+pub(super) fn own_process() -> String {
+    let process = std::process::id();
+    let named = process_space().zip(Stat::of(process));
+    named.map_or(String::new(), |(space, stat)| {
+        format!("{space} {process} {}", stat.start_ticks)
+    })
+}
+
+/// Whether the process of a volume's holder has ended. `None` if this process can't know: the other one is on another
+/// host or in another container.
+pub fn has_ended(holder_process: &str) -> Option<bool> {
+    let (process, start_ticks) = holder_process.strip_prefix(&process_space()?)?.trim().split_once(' ')?;
+    let (process, start_ticks): (u32, u64) = (process.parse().ok()?, start_ticks.parse().ok()?);
+    Some(match Stat::of(process) {
+        Some(stat) => stat.is_defunct || stat.start_ticks != start_ticks,
+        None => is_gone(process),
+    })
+}
+
+/// Names the set of processes in which an id has one meaning: the boot, and the namespace.
+fn process_space() -> Option<String> {
+    let is_own_proc = fs::read_link("/proc/self").ok()? == Path::new(&std::process::id().to_string());
+    let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+    let namespace = fs::read_link("/proc/self/ns/pid").ok()?;
+    is_own_proc.then(|| format!("{} {}", boot_id.trim(), namespace.display()))
+}
+
+/// Whether no process has this id. One that `/proc` only hides is not gone.
+fn is_gone(process: u32) -> bool {
+    let process = i32::try_from(process).ok().and_then(Pid::from_raw);
+    process.is_some_and(|process| test_kill_process(process) == Err(rustix::io::Errno::SRCH))
+}
+
 impl LocalGuest {
     fn file_name(self) -> String {
         format!("{}.{}.{}", self.volume, self.process, self.name)
@@ -135,10 +169,7 @@ impl Host {
             (Some(boot_id), Some(stat)) => {
                 stat.is_defunct || GuestName::of_process(boot_id, guest.process, stat.start_ticks) != guest.name
             }
-            _ => {
-                let process = i32::try_from(guest.process).ok().and_then(Pid::from_raw);
-                process.is_some_and(|process| test_kill_process(process) == Err(rustix::io::Errno::SRCH))
-            }
+            _ => is_gone(guest.process),
         }
     }
 

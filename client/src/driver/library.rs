@@ -117,6 +117,7 @@ pub(crate) async fn start_client<C: Core>(
                 count => format!("{words}, thread {} of {count}", ThreadIndex(index).number()),
             },
             node_id: settings.node_id,
+            is_command: settings.is_command,
             keys: settings.keys.clone(),
             is_wrong_cluster: is_wrong_cluster.clone(),
         };
@@ -185,6 +186,7 @@ impl Client {
     ) -> Result<Client, StartError> {
         let settings = Settings {
             program,
+            is_command: matches!(program, Program::Command),
             keys,
             busy_poll: BUSY_POLL_DEFAULT,
             ..Settings::default()

@@ -187,6 +187,8 @@ pub(super) struct Identity {
     pub(super) words: String,
     /// Of repair workers: the node that they run on; else 0.
     pub(super) node_id: u64,
+    /// Whether it is a command, which has no guest.
+    pub(super) is_command: bool,
     pub(super) keys: Keks,
     /// Whether servers of another cluster answered the last report.
     pub(super) is_wrong_cluster: Arc<AtomicBool>,
@@ -479,6 +481,7 @@ async fn ask(
             copies_equal,
             revision,
             told,
+            next_write,
         } => {
             let (generation, copies_equal) = (generation.get(), *copies_equal);
             client
@@ -488,6 +491,7 @@ async fn ask(
                     copies_equal,
                     revision: revision.0,
                     told_revision: told.map(|told| told.0),
+                    next_write: next_write.map(|seq| seq.get()),
                 })
                 .await
                 .map_err(failed)?;
@@ -578,6 +582,8 @@ async fn attach(
             repair_worker,
             after: Some(seen.generation),
             guest_turn: question.turn().map(|turn| turn.0),
+            process: super::own_process(),
+            command: identity.is_command,
         };
         match client.attach(request).await {
             Ok(response) => {

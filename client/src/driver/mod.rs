@@ -42,6 +42,8 @@ use cairn_proto::time::Time;
 
 pub use access::{Access, SocketAccess};
 pub use control::{AttachError, CONTROL_SOCKET, attach, detach};
+pub use host::has_ended;
+use host::own_process;
 pub use listen::{Listen, ListenError};
 pub use meta::OpenError;
 pub use running::Died;

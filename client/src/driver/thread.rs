@@ -50,6 +50,8 @@ const RING_SHIFT: u32 = 24;
 /// What is served, and how.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Settings {
+    /// It is a command, which has no guest.
+    pub(crate) is_command: bool,
     /// The volumes that are served; all if there is no list.
     pub(crate) only: Option<BTreeSet<String>>,
     /// Who may open them.

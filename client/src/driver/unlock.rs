@@ -119,6 +119,7 @@ impl Unlocker<'_> {
     async fn give_back(&self, id: VolumeId, generation: Generation) {
         let request = v1::DetachRequest {
             told_revision: None,
+            next_write: None,
             volume: by_id(id),
             generation: generation.get(),
             copies_equal: false,

@@ -1,24 +1,26 @@
-//! Wrong wall clocks. Only a credential with `--expires` may notice them.
+//! Wrong wall clocks. They stop no I/O, and nothing expires unless a majority of the metadata servers agree.
 
 use std::process::Command;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use cairn_chaos::live::dev::{Dev, DevOptions};
 use cairn_chaos::live::tools::available;
+use cairn_chaos::live::wait::wait_until;
 use serde_json::Value;
 
+use crate::support::cluster::{WHOLE_BOUND, json};
 use crate::support::nbd::Nbd;
 use crate::support::stamped::Stamped;
 use crate::support::{Ran, cairn, run, start_with};
 
 const YEAR_MS: u64 = 365 * 24 * 3600 * 1000;
 
-/// The environment of a process whose wall clock is ten years ahead.
-fn ten_years_ahead() -> Vec<(&'static str, String)> {
+/// The environment of a process whose wall clock is wrong by so much, such as `+2d`.
+fn wrong_by(offset: &str) -> Vec<(&'static str, String)> {
     let library = run(Command::new("faketime").args(["-f", "+0", "printenv", "LD_PRELOAD"])).expect_success();
     vec![
         ("LD_PRELOAD", library.out.trim().to_string()),
-        ("FAKETIME", "+10y".to_string()),
+        ("FAKETIME", offset.to_string()),
         ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_string()),
         // A killed process would leave its shared memory behind.
         ("FAKETIME_DISABLE_SHM", "1".to_string()),
@@ -62,7 +64,7 @@ fn only_a_credential_that_expires_notices_clocks_that_are_ten_years_ahead() {
     }
     let today = DevOptions::new(cairn()).volumes(&["demo:8M"]).local_tls(true);
     let ahead = DevOptions {
-        env: ten_years_ahead(),
+        env: wrong_by("+10y"),
         ..today.clone()
     };
     let mut dev = start_with(today.clone());
@@ -97,4 +99,68 @@ fn only_a_credential_that_expires_notices_clocks_that_are_ten_years_ahead() {
     for credential in ["future", "ending"] {
         ask(&dev, credential, "volume show later").expect_success();
     }
+}
+
+#[test]
+fn a_leader_with_a_wrong_clock_is_named_and_nothing_expires() {
+    if !available(&[("faketime", "faketime")]) {
+        return;
+    }
+    let mut dev = start_with(DevOptions::new(cairn()).volumes(&["demo:8M", "old:8M", "new:8M"]));
+    let does = |dev: &Dev, line: &str| ask(dev, "operator.cairn", line).expect_success().out;
+    does(&dev, "volume delete old --yes");
+    does(&dev, "snapshot create demo@month --expire 30d");
+    for (offset, words, line) in [
+        ("+40d", "ahead of", "volume list"),
+        ("-2d", "behind", "volume delete new --yes"),
+    ] {
+        let restarted = dev.kill("meta-1").with_env(&wrong_by(offset));
+        dev.restart("meta-1", &restarted);
+        let is_named = |dev: &Dev| {
+            let status = ask(dev, "operator.cairn", "status").out;
+            status.contains("the clock of metadata server 1") && status.contains(words)
+        };
+        assert!(wait_until(WHOLE_BOUND, || is_named(&dev)));
+        lead(&mut dev, true);
+        assert!(wait_until(WHOLE_BOUND, || is_named(&dev)));
+        does(&dev, line);
+        let_brief_snapshot_expire(&dev);
+    }
+    lead(&mut dev, false);
+    let_brief_snapshot_expire(&dev);
+    assert_eq!(json(&dev, &["trash", "list"])["volumes"].as_array().unwrap().len(), 2);
+    assert!(does(&dev, "snapshot list demo").contains("demo@month"));
+}
+
+/// Restarts leaders until server 1 leads, or until another one does.
+fn lead(dev: &mut Dev, is_first: bool) {
+    for _ in 0..30 {
+        let mut leader = None;
+        assert!(wait_until(WHOLE_BOUND, || {
+            let listed = ask(dev, "operator.cairn", "meta list --json").out;
+            leader = serde_json::from_str::<Value>(&listed)
+                .ok()
+                .and_then(|it| it["leader_id"].as_u64());
+            leader.is_some()
+        }));
+        if (leader == Some(1)) == is_first {
+            return;
+        }
+        let part = format!("meta-{}", leader.unwrap());
+        let line = dev.kill(&part);
+        dev.restart(&part, &line);
+    }
+    panic!("the elections have never had that result");
+}
+
+/// Shows that the leader has looked for what is over.
+fn let_brief_snapshot_expire(dev: &Dev) {
+    ask(dev, "operator.cairn", "snapshot create demo@brief --expire 1s").expect_success();
+    let has_gone = || {
+        !ask(dev, "operator.cairn", "snapshot list demo")
+            .expect_success()
+            .out
+            .contains("brief")
+    };
+    assert!(wait_until(WHOLE_BOUND, has_gone));
 }

@@ -197,3 +197,59 @@ fn a_copy_on_a_full_device_is_not_in_sync() {
     ends(&dev, 0, "volume delete filler --now --force --yes");
     wait_healthy(&dev);
 }
+
+/// Runs the command that `status` advises, once it advises one that begins so.
+#[track_caller]
+fn follow_hint(dev: &Dev, begin: &str) {
+    let hint = |status: &Value| {
+        let problems = status["problems"].to_string();
+        problems.split('`').find(|it| it.starts_with(begin)).map(String::from)
+    };
+    let hint = hint(&wait_status(dev, |status| hint(status).is_some())).unwrap();
+    ends(dev, 0, &format!("{} --yes", hint.strip_prefix("cairn ").unwrap()));
+}
+
+#[test]
+fn a_blank_disk_at_the_path_of_a_pulled_one_is_found_and_the_hints_for_a_lost_one_work() {
+    let (mut dev, mut guest, [a, b, _]) = cluster("4");
+    let uuid = |dev: &Dev, node: &str| {
+        let devices = json(dev, &["node", "show", node])["devices"].clone();
+        let working = devices
+            .as_array()
+            .unwrap()
+            .iter()
+            .find(|it| it["alive"] == true && it["state"] == "active");
+        working.map(|it| it["uuid"].clone())
+    };
+    let (path, old) = (device_file(&dev, &a), uuid(&dev, &a).unwrap());
+    let swap = |path: &std::path::Path| {
+        let blank = path.with_extension("blank");
+        std::fs::File::create(&blank).unwrap().set_len(1 << 30).unwrap();
+        std::fs::rename(blank, path).unwrap();
+    };
+    swap(&path);
+    assert!(wait_until(WHOLE_BOUND, || uuid(&dev, &a).is_some_and(|new| new != old)));
+    says(&dev, 8, "status --check", "another one stands at its path");
+    follow_hint(&dev, "cairn device remove");
+    wait_healthy(&dev);
+
+    // The other disk is lost while its node is down, so it keeps its copy.
+    let (path, line) = (device_file(&dev, &b), dev.kill(&b));
+    swap(&path);
+    dev.restart(&b, &line);
+    follow_hint(&dev, "cairn device drain");
+    wait_healthy(&dev);
+
+    let last = uuid(&dev, &a).unwrap();
+    ends(&dev, 0, &format!("device drain {} --yes", last.as_str().unwrap()));
+    wait_status(&dev, |status| {
+        status["drains"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .all(|it| it["state"] == "empty")
+    });
+    ends(&dev, 0, &format!("device remove {} --yes", last.as_str().unwrap()));
+    says(&dev, 8, "status --check", "node-without-device");
+    assert_eq!(guest.read(0, 8192), [7; 8192]);
+}

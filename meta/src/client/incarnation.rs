@@ -61,6 +61,10 @@ impl MetaClient {
     pub(super) fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         show_card(request.metadata_mut(), lock(&self.shared.state).incarnation.as_ref());
+        if self.is_checking {
+            let yes = tonic::metadata::MetadataValue::from_static("1");
+            request.metadata_mut().insert(cairn_proto::control::CHECK_KEY, yes);
+        }
         request
     }
 }

@@ -83,6 +83,8 @@ impl std::error::Error for ClientError {}
 pub struct MetaClient {
     shared: Arc<Shared>,
     deadline: Duration,
+    /// Its calls change nothing: see [`check`](Self::check).
+    is_checking: bool,
 }
 
 struct Shared {
@@ -134,6 +136,7 @@ impl MetaClient {
                 state: Mutex::default(),
             }),
             deadline: CALL_DEADLINE,
+            is_checking: false,
         }
     }
 
@@ -151,6 +154,27 @@ impl MetaClient {
     pub fn with_deadline(mut self, deadline: Duration) -> MetaClient {
         self.deadline = deadline;
         self
+    }
+
+    /// Asks whether a destructive call would be carried out now, and changes nothing.
+    ///
+    /// # Errors
+    /// The refusal that the call would get.
+    pub async fn check<T>(
+        &self,
+        call: impl AsyncFnOnce(&MetaClient) -> Result<T, ClientError>,
+    ) -> Result<(), ClientError> {
+        let checking = MetaClient {
+            is_checking: true,
+            ..self.clone()
+        };
+        match call(&checking).await {
+            Err(error) if error.code != Code::Checked => Err(ClientError {
+                outcome_unknown: false,
+                ..error
+            }),
+            _ => Ok(()),
+        }
     }
 
     /// The addresses it tries.

@@ -84,7 +84,9 @@ impl Chores {
 
     fn rank(&self, state: &State, id: &VolumeId, volume: &Volume, planted: Planted) -> Option<usize> {
         let is_untold = volume.history.is_untold() && !planted.is(Planted::LeftUntold);
-        if volume.is_evicted() || (self.is_wanted(id) && (is_untold || !volume.copies_equal)) {
+        // Guests wait until an import is undone. A living importer keeps its volume.
+        let is_to_undo = volume.history.import.is_some() && !volume.copies_equal;
+        if volume.is_evicted() || is_to_undo || (self.is_wanted(id) && (is_untold || !volume.copies_equal)) {
             Some(URGENT)
         } else if !volume.is_at_rest() || self.resting.contains_key(id) {
             // Copies that may differ call a repair worker anyway.

@@ -71,6 +71,8 @@ pub(crate) struct Standings {
     unwell: BTreeMap<DeviceId, Standing>,
     /// Copies that can't be compared though their device may be well. Their group is not served.
     refusing: BTreeSet<(GroupId, DeviceId)>,
+    /// Copies that may have blocks which their group has lost.
+    may_mend: BTreeSet<(GroupId, DeviceId)>,
 }
 
 impl Standings {
@@ -89,6 +91,12 @@ impl Standings {
         Standings {
             unwell: all.filter(|(_, standing)| *standing != Standing::Well).collect(),
             refusing: view.refusing(now),
+            may_mend: view
+                .late
+                .iter()
+                .filter(|(_, waits)| **waits)
+                .map(|(key, _)| *key)
+                .collect(),
         }
     }
 
@@ -171,7 +179,7 @@ fn want(state: &State, id: GroupId, volume: &Volume, group: &Group, standings: &
     // A placeholder has no data that is worth waiting for.
     let is_lost = |device: &DeviceId| {
         standings.is_lost(device)
-            || state.is_draining(device)
+            || (state.is_draining(device) && !standings.may_mend.contains(&(id, *device)))
             || (state.may_be_newer(id, device) && !state.wants_found(device))
             || (group.is_placeholder(device) && standings.of(device) == Standing::Away)
     };

@@ -1,21 +1,22 @@
 //! Copies on devices that come back after others have replaced them.
 //!
 //! Such a copy is needed only if the group has lost blocks meanwhile: it may have the last good ones. So it takes the
-//! place of a member once, and the holder compares it with the others.
+//! place of a member once, and the holder compares it with the others. Until then it is never dropped, also not from a
+//! device that is drained. *Why:* 1. A copy moves from c to d, and d loses a block. 2. c has the only good one. 3. c is
+//! to hold nothing, so it gets no place, and drops its copy.
 
 use std::collections::BTreeSet;
-use std::collections::btree_map::Entry;
-use std::time::Duration;
 
 use cairn_proto::ids::{DeviceId, Epoch, GroupId};
 use cairn_proto::time::Time;
 
 use super::decide::Standings;
-use super::moves::{Load, begin, usable, whole_groups};
+use super::moves::{Load, begin, whole_groups};
 use super::view::View;
-use crate::limits::{DAMAGED_VOLUMES_MAX, DRAINS_MAX, LATE_COPIES_MAX, LATE_KEPT_MS};
+use crate::limits::{DAMAGED_VOLUMES_MAX, DRAINS_MAX, LATE_COPIES_MAX};
 use crate::state::command::Command;
 use crate::state::model::State;
+use crate::state::placement::Spares;
 
 impl View {
     /// Whether a device may drop its copy of the group, which a configuration named `last`.
@@ -27,13 +28,10 @@ impl View {
         if !self.may_have_lost(state, id, device, now) {
             return are_told;
         }
-        let has_room = self.late.len() < LATE_COPIES_MAX;
-        let since = match self.late.entry((id, *device)) {
-            Entry::Occupied(known) => *known.get(),
-            Entry::Vacant(free) if has_room => *free.insert(Some(now)),
-            Entry::Vacant(_) => None,
-        };
-        are_told && since.is_none_or(|since| now.saturating_since(since) >= Duration::from_millis(LATE_KEPT_MS))
+        if self.late.len() < LATE_COPIES_MAX {
+            self.late.entry((id, *device)).or_insert(true);
+        }
+        are_told && self.late.get(&(id, *device)) == Some(&false)
     }
 
     /// Whether a write quorum is known to have the group's configuration. Until then no copy may go:
@@ -70,7 +68,19 @@ impl View {
 
     /// Whether the device may have blocks that the group has lost, and was not compared with the others yet.
     pub(super) fn may_mend(&self, id: GroupId, device: &DeviceId) -> bool {
-        self.late.get(&(id, *device)).is_some_and(Option::is_some)
+        self.late.get(&(id, *device)) == Some(&true)
+    }
+
+    /// The device of each copy that is kept, and that no group names.
+    pub fn kept_for_lost_blocks<'a>(&'a self, state: &'a State) -> impl Iterator<Item = &'a DeviceId> {
+        let is_named = |id, device| {
+            state
+                .groups()
+                .get(id)
+                .is_none_or(|group| group.named().any(|it| it == device))
+        };
+        let kept = self.late.iter().filter(|(_, waits)| **waits);
+        kept.filter_map(move |((id, device), _)| (!is_named(id, device)).then_some(device))
     }
 
     /// Forgets copies of groups that have lost nothing.
@@ -83,7 +93,7 @@ impl View {
         let groups: Vec<GroupId> = late.keys().map(|(id, _)| *id).collect();
         for id in groups {
             let members = state.groups()[&id].in_sync.iter();
-            late.extend(members.map(|device| ((id, *device), None)));
+            late.extend(members.map(|device| ((id, *device), false)));
         }
         self.late = late;
     }
@@ -92,11 +102,11 @@ impl View {
 /// Moves by which a copy that came back takes the place of a member.
 pub(super) fn returns(state: &State, view: &View, standings: &Standings, now: Time, load: &mut Load) -> Vec<Command> {
     let mut commands = Vec::new();
-    if view.late.values().all(Option::is_none) {
+    if view.late.values().all(|waits| !waits) {
         return commands;
     }
-    let mut spares = usable(state, view, now);
-    let waiting = view.late.iter().filter(|(_, since)| since.is_some());
+    let mut spares = Spares::with_drained(state, |device| view.served_for(device, now).is_none());
+    let waiting = view.late.iter().filter(|(_, waits)| **waits);
     let ids: BTreeSet<&GroupId> = waiting.map(|((id, _), _)| id).collect();
     for (id, volume, group) in whole_groups(state, standings, ids) {
         if load.moving >= DRAINS_MAX {

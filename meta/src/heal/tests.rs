@@ -102,6 +102,7 @@ impl Story {
                 displace: self.view.displaceable(volume, &self.fixture.0, self.now),
                 after: None,
                 turn: None,
+                process: Default::default(),
             })
             .unwrap();
         self.fixture.0.volumes()[&volume].generation
@@ -116,6 +117,7 @@ impl Story {
             volume: by_name("v"),
             generation,
             copies_equal,
+            next_write: None,
         };
         self.fixture.apply(detach).unwrap();
     }
@@ -156,6 +158,7 @@ impl Story {
                 displace: None,
                 after: None,
                 turn: None,
+                process: Default::default(),
             };
             self.fixture.apply(attach).unwrap();
             if !group.in_sync.contains(&device(number)) {
@@ -601,6 +604,7 @@ fn a_guest_that_comes_and_goes_between_two_looks_leaves_the_volume_to_its_repair
             volume: Selector::Id(VolumeId(1)),
             generation,
             copies_equal: true,
+            next_write: None,
         })
         .unwrap();
     story.pass(1);
@@ -615,6 +619,7 @@ fn a_guest_that_comes_and_goes_between_two_looks_leaves_the_volume_to_its_repair
             volume: Selector::Id(VolumeId(1)),
             generation,
             copies_equal: true,
+            next_write: None,
         })
         .unwrap();
     story.pass(1);

@@ -13,8 +13,8 @@ use cairn_proto::time::Time;
 use super::chores::Chores;
 use super::cursor::Cursor;
 use crate::limits::{
-    ATTACHMENTS_HEARD_MAX, DAMAGED_VOLUMES_MAX, HELD_VOLUMES_MAX, HOLDER_SILENCE_MS, NODE_SILENCE_MS, RATE_SAMPLE_MS,
-    REPAIR_WORKER_SILENCE_MS, UNEQUAL_COPIES_PAUSE_MS,
+    ATTACHMENTS_HEARD_MAX, COMMAND_SILENCE_MS, DAMAGED_VOLUMES_MAX, HELD_VOLUMES_MAX, HOLDER_SILENCE_MS,
+    NODE_SILENCE_MS, RATE_SAMPLE_MS, REPAIR_WORKER_SILENCE_MS, UNEQUAL_COPIES_PAUSE_MS,
 };
 use crate::state::model::{Group, State, Volume};
 
@@ -142,8 +142,8 @@ pub struct View {
     /// The highest generation that a node has said a living connection shows, and when it last did.
     held: BTreeMap<VolumeId, (Generation, Time)>,
     damaged: BTreeMap<NodeId, BTreeSet<VolumeId>>,
-    /// Copies that are kept although others have replaced them, and since when; `None` once they were compared.
-    pub(super) late: BTreeMap<(GroupId, DeviceId), Option<Time>>,
+    /// Copies that are kept although others have replaced them, and whether they have yet to be compared.
+    pub(super) late: BTreeMap<(GroupId, DeviceId), bool>,
     /// When copies that could stand further apart were searched last.
     pub(crate) spread_at: Option<Time>,
     /// The group from which that search goes on.
@@ -445,8 +445,8 @@ impl View {
     /// The generation that a repair worker may displace now. `None` if nobody holds the volume, or its holder may be
     /// alive.
     ///
-    /// A repair worker counts as dead when it has not reported for a while. A client counts as dead when all of this is
-    /// so:
+    /// A repair worker or a command counts as dead when nothing was heard of it for a while. Another client counts as
+    /// dead when all of this is so:
     /// - This leader has known its grant for a minute. A client that was just granted has not reported yet, and a new
     ///   leader has heard nobody.
     /// - For a minute it has sent no report, and no node has named its generation as that of a living connection.
@@ -471,6 +471,8 @@ impl View {
         };
         let is_dead = if is_repair_worker {
             silent_for(REPAIR_WORKER_SILENCE_MS)
+        } else if known.holder.as_ref().is_some_and(|holder| holder.process.is_command) {
+            silent_for(COMMAND_SILENCE_MS)
         } else {
             let mut groups = state.groups_of(volume);
             silent_for(HOLDER_SILENCE_MS) && !groups.any(|(_, group)| self.is_out_of_hearing(known, group, now))

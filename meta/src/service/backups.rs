@@ -53,12 +53,16 @@ impl Backups {
             let state = handle.look(|world| {
                 let is_current =
                     world.status.leader != 0 && world.state.cluster().is_some() && world.check_not_behind().is_ok();
-                Ok((is_current && !world.state.is_recovering()).then(|| Backup::encode(world.state, unix_ms())))
+                // A clock that is far ahead would make all earlier backups seem too old.
+                let now_ms = world.clocks().passed_ms();
+                Ok((is_current && !world.state.is_recovering()).then(|| (now_ms, Backup::encode(world.state, now_ms))))
             });
-            let Ok(Some(bytes)) = state.await else { continue };
+            let Ok(Some((now_ms, bytes))) = state.await else {
+                continue;
+            };
             let backups = self.clone();
             // `store` logs its errors.
-            let _ = tokio::task::spawn_blocking(move || backups.store(unix_ms() / 1000, &bytes)).await;
+            let _ = tokio::task::spawn_blocking(move || backups.store(now_ms / 1000, &bytes)).await;
             tokio::time::sleep(Duration::from_secs(BACKUP_INTERVAL_S - BACKUP_CHECK_S)).await;
         }
     }

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use cairn_proto::control::v1::VolumeSelector;
-use cairn_proto::control::{Code, REVOKED_KEY};
+use cairn_proto::control::{CHECK_KEY, Code, REVOKED_KEY};
 use cairn_proto::ids::VolumeId;
 use cairn_trust::{Distrust, Identity, Peer, Role, Roles};
 use tokio::time::Instant;
@@ -14,18 +14,40 @@ use tonic::service::Interceptor;
 use tonic::{Request, Status};
 
 use super::convert;
-use super::driver::{Failure, Handle, World, unix_ms};
+use super::driver::{Failure, Handle, World};
 use super::gate::Visitor;
 use super::succession::Succession;
 use crate::client::{card_in, code_of, lock};
 use crate::limits::{REFUSAL_LOG_INTERVAL_MS, REFUSED_CALLERS_MAX};
 use crate::state::access::{Access, Caller, Rpc};
-use crate::state::command::{Command, ReadmitPrincipal, Selector};
+use crate::state::command::{Command, Logged, ReadmitPrincipal, Selector};
 use crate::state::{Outcome, Refusal};
 
 /// A refusal as gRPC sends it.
 pub(super) fn refuse(refusal: Refusal) -> Status {
     Failure::from(refusal).into()
+}
+
+/// The calls of which a caller may ask only whether they would be done.
+const CHECKABLE: [Rpc; 13] = [
+    Rpc::TrashVolume,
+    Rpc::DeleteVolume,
+    Rpc::PurgeVolume,
+    Rpc::DeleteSnapshots,
+    Rpc::RollBack,
+    Rpc::DrainNode,
+    Rpc::DrainDevice,
+    Rpc::RemoveNode,
+    Rpc::RemoveDevice,
+    Rpc::RemoveMember,
+    Rpc::FinishRotation,
+    Rpc::RevokePrincipal,
+    Rpc::DiscardFound,
+];
+
+/// The answer to a check that has passed.
+pub(super) fn checked() -> Refusal {
+    Refusal::new(Code::Checked, "it would be done")
 }
 
 /// By caller and reason: when a refusal was last logged, and how many have followed.
@@ -88,6 +110,10 @@ impl Calls {
         let Peer { fingerprint, claims } = self.admit(&visitor, rpc)?;
         self.succession().hear_of(card_in(request.metadata()));
         self.succession().check()?;
+        let is_check = request.metadata().contains_key(CHECK_KEY);
+        if is_check && !CHECKABLE.contains(&rpc) {
+            return Err(refuse(convert::invalid(format!("{rpc:?} can't be checked in advance"))));
+        }
         let caller = Caller {
             name: claims.name.clone(),
             key: *fingerprint,
@@ -101,6 +127,7 @@ impl Calls {
                 caller,
                 rpc,
                 volume: None,
+                is_check,
             },
             request.into_inner(),
         ))
@@ -166,6 +193,8 @@ pub(super) struct Call {
     pub(super) caller: Caller,
     rpc: Rpc,
     volume: Option<Selector>,
+    /// The caller only asks whether the change would be made.
+    pub(super) is_check: bool,
 }
 
 impl Call {
@@ -180,6 +209,17 @@ impl Call {
         make: impl FnOnce(&mut World<'_>, &Access) -> Result<Command, Refusal> + Send + 'static,
         then: impl FnOnce(Outcome, &mut World<'_>) -> T + Send + 'static,
     ) -> Result<T, Status> {
+        if self.is_check {
+            let by = Some(self.caller.clone());
+            let check = self.read(move |world, access| {
+                world.check_leads()?;
+                let (command, time_ms) = (make(world, access)?, world.clocks().stamp_ms());
+                // The code that would decide runs on a copy, so that the check can't differ from it.
+                world.state.clone().apply(&Logged { time_ms, by, command })?;
+                Err(checked())
+            });
+            return check.await;
+        }
         self.readmit().await?;
         let result = self
             .calls
@@ -244,7 +284,7 @@ impl Call {
     }
 
     fn judge(&self, world: &mut World<'_>) -> Result<Access, Refusal> {
-        let access = world.state.access(&self.caller, unix_ms())?;
+        let access = world.state.access(&self.caller, world.clocks().passed_ms())?;
         if world.leads {
             world.soft.keys.heard(world.state, &self.caller);
         }

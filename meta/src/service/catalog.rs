@@ -9,15 +9,15 @@ use cairn_proto::limits::BLOCK_BYTES;
 use prost::Message as _;
 use tonic::Status;
 
-use super::call::Call;
+use super::call::{Call, refuse};
 use super::control::{change_volume, volume_of};
-use super::convert::{group_index, invalid, page, to_volume};
-use super::driver::{World, unix_ms};
+use super::convert::{client_id, group_index, invalid, page, to_volume};
+use super::driver::World;
 use super::recovery;
-use crate::limits::{PAGE_BYTES_MAX, PAGE_MAX, USAGE_PAGE_MAX};
+use crate::limits::{COMMAND_SILENCE_MS, PAGE_BYTES_MAX, PAGE_MAX, UNHEALTHY_MAX, USAGE_PAGE_MAX};
 use crate::state::access::{Access, Rpc};
 use crate::state::catalog::{self, Edits};
-use crate::state::{Refusal, State, command};
+use crate::state::{Refusal, State, command, history};
 use crate::upkeep::{Moment, ViewBytes};
 
 pub(super) async fn list_volumes(call: Call, request: ListVolumesRequest) -> Result<ListVolumesResponse, Status> {
@@ -84,7 +84,16 @@ pub(super) fn with_usage(world: &World<'_>, id: VolumeId) -> Volume {
 
 pub(super) async fn update(mut call: Call, request: UpdateVolumeRequest) -> Result<Volume, Status> {
     let labels = request.set_labels.into_iter().map(|label| (label.key, label.value));
+    let step = |step: ImportStep| {
+        let import = history::Import {
+            client: client_id(&step.client_id)?,
+            undo: step.undo_layer.map(Layer),
+        };
+        let finish = step.finish;
+        Ok(history::ImportStep { import, finish })
+    };
     let update = command::UpdateVolume {
+        import: request.import.map(step).transpose().map_err(refuse)?,
         volume: call.about(request.volume)?,
         name: request.name,
         force: request.force,
@@ -205,7 +214,10 @@ pub(super) fn heard_usage(world: &mut World<'_>, device: DeviceId, request: &Usa
                 [view.new_blocks, view.exclusive_blocks].map(|blocks| blocks.saturating_mul(BLOCK_BYTES as u64));
             (Layer(view.layer), ViewBytes { new, exclusive })
         });
-        world.soft.usage.heard(world.state, &device, id, views.collect());
+        world
+            .soft
+            .usage
+            .heard(world.state, &device, id, views.collect(), world.now);
     }
     world.soft.usage.heard_page(device, request.first, request.last);
     Ok(())
@@ -224,7 +236,7 @@ pub(super) fn upkeep(world: &mut World<'_>) -> Vec<command::Command> {
         is_read: &|id, layer| world.soft.readers.reader_of((id, layer), world.now).is_some(),
         is_in_doubt: &|id| check_not_behind(world, id).is_err(),
         now: world.now,
-        unix_ms: unix_ms(),
+        unix_ms: world.clocks().agreed_ms(),
     };
     let plan = upkeep.plan(&moment, &mut conductor);
     (world.soft.upkeep, world.soft.conductor) = (upkeep, conductor);
@@ -253,6 +265,31 @@ pub(super) fn problem(world: &World<'_>, access: &Access) -> Option<Problem> {
         code: "schedule-failing".to_string(),
         message,
     })
+}
+
+/// Tells of volumes that a command has left unfinished, as far as the caller may look at them.
+pub(super) fn unfinished(world: &World<'_>, access: &Access) -> Vec<Problem> {
+    let settled_ms = world.clocks().passed_ms().saturating_sub(COMMAND_SILENCE_MS);
+    let left = world.state.volumes().iter().filter_map(|(id, volume)| {
+        let name = &volume.name;
+        let is_partial = name.ends_with(".copying") || name.contains(".importing-");
+        let is_marked = volume.history.import.is_some() || (is_partial && volume.created_ms <= settled_ms);
+        if !is_marked || volume.trash.is_some() || !world.reaches(access, Rpc::GetVolume, *id) {
+            return None;
+        }
+        if volume.is_held_for_guest() && world.soft.heal.displaceable(*id, world.state, world.now).is_none() {
+            return None;
+        }
+        let message = match volume.history.import {
+            Some(_) => format!("an import into volume `{name}` has ended before it was complete: it is being undone"),
+            None => format!(
+                "a command has left volume `{name}` unfinished: run it again, or run `cairn volume delete {name} --now`"
+            ),
+        };
+        let code = "volume-unfinished".to_string();
+        Some(Problem { code, message })
+    });
+    left.take(UNHEALTHY_MAX).collect()
 }
 
 /// An old copy of the metadata may lack a restore or a clone, so it must delete nothing.

@@ -254,6 +254,10 @@ impl Control for ControlService {
             repair_worker: request.repair_worker,
             displace: None,
             turn: request.guest_turn.map(GuestTurn),
+            process: crate::state::model::Process {
+                name: request.process,
+                is_command: request.command,
+            },
             after: request.after.map(generation).transpose().map_err(refuse)?,
         };
         let (key, cluster) = (call.caller.key, self.authority.cluster());
@@ -306,6 +310,7 @@ impl Control for ControlService {
             copies_equal: request.copies_equal,
             revision: Revision(request.revision),
             told: request.told_revision.map(TableRevision),
+            next_write: request.next_write,
         };
         let answer = call.propose(|_, _| Ok(detach.into()), |_, _| DetachResponse {});
         answer.await.map(Response::new)

@@ -173,6 +173,8 @@ pub(super) fn to_volume(id: VolumeId, volume: &Volume) -> v1::Volume {
         generation: holder.generation.get(),
         since_unix_ms: holder.since_ms,
         repair_worker: holder.repair_worker,
+        process: holder.process.name.clone(),
+        command: holder.process.is_command,
     };
     v1::Volume {
         id: id.0,
@@ -198,6 +200,14 @@ pub(super) fn to_volume(id: VolumeId, volume: &Volume) -> v1::Volume {
         layer: volume.layer.0,
         origin: volume.history.origin.map(v1::CloneOrigin::from),
         flatten: volume.history.flatten,
+        importing: volume.history.import.is_some(),
+        spread: match volume.spread {
+            Spread::Device => v1::Spread::Device,
+            Spread::Host => v1::Spread::Host,
+            Spread::Rack => v1::Spread::Rack,
+            Spread::Room => v1::Spread::Room,
+        }
+        .into(),
         generation: volume.generation.get(),
         holder: volume.holder.as_ref().map(holder),
         shared: volume.guests.shared,

@@ -100,6 +100,8 @@ pub(super) enum Event {
         from: u64,
         address: String,
         directory: u64,
+        /// Its wall clock.
+        unix_ms: u64,
         bytes: Vec<u8>,
     },
     /// A command, made here of what is known here.
@@ -371,8 +373,9 @@ impl Driver {
                 from,
                 address,
                 directory,
+                unix_ms,
                 bytes,
-            } => self.take_message(from, address, directory, &bytes),
+            } => self.take_message(from, address, directory, unix_ms, &bytes),
             Event::Propose(by, make, then) => self.propose(by, make, then),
             Event::Read(query) => {
                 let ticket = self.ticket();
@@ -389,7 +392,7 @@ impl Driver {
         None
     }
 
-    fn take_message(&mut self, from: u64, address: String, directory: u64, bytes: &[u8]) {
+    fn take_message(&mut self, from: u64, address: String, directory: u64, unix_ms: u64, bytes: &[u8]) {
         if let Some(refusal) = self.reject(from, directory) {
             tracing::warn!(from, "{refusal}");
             self.rejections
@@ -406,6 +409,7 @@ impl Driver {
                 address,
                 directory,
                 heard,
+                unix_ms,
             },
         );
         if let Err(error) = self.node.step(bytes) {
@@ -430,7 +434,7 @@ impl Driver {
     }
 
     fn propose(&mut self, by: Caller, make: Make, then: Then) {
-        let (time_ms, mut world) = (unix_ms(), self.world());
+        let (time_ms, mut world) = (self.stamp_ms(), self.world());
         let made = world.check_leads().and_then(|()| make(&mut world));
         match made.and_then(|command| world.state.authorize(&by, time_ms, &command).map(|()| command)) {
             Ok(command) => {
@@ -451,6 +455,11 @@ impl Driver {
                 then(Err(failure), &mut world);
             }
         }
+    }
+
+    /// The time of a proposal.
+    fn stamp_ms(&mut self) -> u64 {
+        self.world().clocks().stamp_ms()
     }
 
     fn ticket(&mut self) -> Ticket {
@@ -490,7 +499,7 @@ impl Driver {
             match action {
                 Action::Propose { proposal, by, command } => {
                     metrics::counter!("cairn_meta_proposals_total", "command" => command.tag().1).increment(1);
-                    let (ticket, time_ms) = (self.ticket(), unix_ms());
+                    let (ticket, time_ms) = (self.ticket(), self.stamp_ms());
                     self.conducted.insert(ticket, proposal);
                     self.node.propose_logged(ticket, Logged { time_ms, by, command });
                 }
@@ -624,9 +633,9 @@ impl Driver {
             return;
         }
         if let Some(command) = self.due() {
-            let ticket = self.ticket();
+            let (ticket, time_ms) = (self.ticket(), self.stamp_ms());
             self.housekeeping = Some(ticket);
-            self.node.propose(ticket, unix_ms(), command);
+            self.node.propose(ticket, time_ms, command);
         }
     }
 
@@ -642,15 +651,15 @@ impl Driver {
         let commands = heal::decide(self.node.state(), &mut self.soft.heal, now, &settings);
         for command in commands.into_iter().chain(super::catalog::upkeep(&mut self.world())) {
             metrics::counter!("cairn_meta_proposals_total", "command" => command.tag().1).increment(1);
-            let ticket = self.ticket();
+            let (ticket, time_ms) = (self.ticket(), self.stamp_ms());
             self.healing.insert(ticket);
-            self.node.propose(ticket, unix_ms(), command);
+            self.node.propose(ticket, time_ms, command);
         }
     }
 
     /// What the leader should put into the log by itself.
     fn due(&mut self) -> Option<Command> {
-        let state = self.node.state();
+        let (clocks, state) = (self.world().clocks(), self.node.state());
         for id in state.members().keys() {
             let (address, directory) = if *id == self.myself.id {
                 (&self.myself.address, self.myself.directory)
@@ -664,10 +673,10 @@ impl Driver {
             }
         }
         let now = self.now();
-        if let Some(expire) = state.due_expiry(unix_ms()) {
+        if let Some(expire) = clocks.agreed_ms().and_then(|now_ms| state.due_expiry(now_ms)) {
             return Some(expire.into());
         }
-        if let Some(waits) = self.soft.waits.due(now, unix_ms()) {
+        if let Some(waits) = self.soft.waits.due(now, clocks.stamp_ms()) {
             return Some(waits);
         }
         let devices = self.soft.due_reports(state, now);

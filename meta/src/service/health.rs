@@ -1,6 +1,6 @@
 //! How the cluster is, in numbers and in words.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_proto::control::v1::{Drain, HeldVolumes, Problem, StatusResponse, VolumeHealth};
 use cairn_proto::ids::{ClientId, DeviceId, NodeId, VolumeId};
@@ -49,6 +49,7 @@ pub(super) fn status(world: &World<'_>, access: &Access) -> StatusResponse {
         not_known_yet: world.is_anything_unknown(),
         rebuild_after_ms: state.settings().rebuild_after_ms,
         trash_keep_ms: state.settings().trash_keep_ms,
+        purge_when_full: state.settings().purge_when_full,
         maintenance: in_maintenance.map(|(id, _)| life::maintenance_of(state, *id)).collect(),
         version: env!("CARGO_PKG_VERSION").to_string(),
         ..StatusResponse::default()
@@ -85,6 +86,7 @@ pub(super) fn status(world: &World<'_>, access: &Access) -> StatusResponse {
     answer.waits.truncate(UNHEALTHY_MAX);
     answer.problems.extend(clones);
     answer.problems.extend(super::catalog::problem(world, access));
+    answer.problems.extend(super::catalog::unfinished(world, access));
     answer.groups = totals.groups;
     answer.groups_degraded = totals.degraded;
     answer.groups_below_quorum = totals.below_quorum;
@@ -175,7 +177,8 @@ fn drains(world: &World<'_>) -> Vec<Drain> {
         let is_here = |device: &&DeviceId| {
             only.is_none_or(|only| only == **device) && state.device(device).is_ok_and(|device| device.node == id)
         };
-        drain.copies_left += state.kept_copies().filter(is_here).count() as u64;
+        let kept = state.kept_copies().chain(world.soft.heal.kept_for_lost_blocks(state));
+        drain.copies_left += kept.filter(is_here).count() as u64;
         drain
     };
     draining.chain(devices).map(drain).collect()
@@ -209,6 +212,9 @@ fn problems(world: &World<'_>, totals: &Totals, unwell: &[VolumeCondition]) -> V
         return problems;
     }
     super::recovery::problems(world, &mut say);
+    for message in world.clocks().problems() {
+        say("clock-wrong", message);
+    }
     for member in convert::members(world)
         .iter()
         .filter(|member| !member.seems_alive && !world.is_member_unknown(member.id))
@@ -239,6 +245,19 @@ fn problems(world: &World<'_>, totals: &Totals, unwell: &[VolumeCondition]) -> V
             ),
         );
     }
+    let in_use = world.state.devices().values().filter(|device| device.is_in_use());
+    let equipped = BTreeSet::from_iter(in_use.map(|device| device.node));
+    for (id, node) in world.state.nodes() {
+        let is_expected = node.maintenance_until_ms.is_some() || node.draining.is_some();
+        if !equipped.contains(id) && !is_expected && world.soft.is_alive(*id, world.now) {
+            let name = &node.name;
+            let cure = format!("put in a blank disk, or stop the node and run `cairn node remove {name}`");
+            say(
+                "node-without-device",
+                format!("storage node `{name}` has no device: {cure}"),
+            );
+        }
+    }
     for (id, device) in world.state.devices() {
         if let Some((code, message)) = device_problem(world, id, device) {
             say(code, message);
@@ -246,6 +265,18 @@ fn problems(world: &World<'_>, totals: &Totals, unwell: &[VolumeCondition]) -> V
     }
     volume_problems(world, totals, unwell, &mut say);
     problems
+}
+
+/// The next step that gets rid of a lost device. It names a command only if meta would carry it out now.
+fn way_out(world: &World<'_>, id: &DeviceId) -> String {
+    let silent = world.soft.silent(world.state, world.now);
+    if world.state.copies_on_device(*id).next().is_none() {
+        format!("run `cairn device remove {}`", id.uuid)
+    } else if world.state.check_drain(*id, &silent).is_ok() {
+        format!("give it up with `cairn device drain {}`", id.uuid)
+    } else {
+        "put in a blank disk: no other device can take its copies".to_string()
+    }
 }
 
 fn device_problem(world: &World<'_>, id: &DeviceId, device: &Device) -> Option<(&'static str, String)> {
@@ -275,8 +306,10 @@ fn device_problem(world: &World<'_>, id: &DeviceId, device: &Device) -> Option<(
         return Some((
             "device-failed",
             format!(
-                "device {id} of node `{node}` can't acknowledge writes ({}): see to it; its node opens it anew once its disk takes writes",
-                found.trouble
+                "device {id} of node `{node}` can't acknowledge writes ({}). The node opens it anew once its disk \
+                 takes writes. If the disk is lost, {}",
+                found.trouble,
+                way_out(world, id)
             ),
         ));
     }
@@ -285,8 +318,9 @@ fn device_problem(world: &World<'_>, id: &DeviceId, device: &Device) -> Option<(
         !found.draining && !world.state.is_in_maintenance(id) && world.soft.is_alive(device.node, world.now);
     if device.silent && is_expected && !world.soft.is_served(id, world.now) {
         let words = format!(
-            "node `{node}` does not serve device {id} ({}): bring the disk back, or run `cairn device remove {}`",
-            device.life.hardware.path, id.uuid
+            "node `{node}` does not serve device {id} ({}): bring the disk back, or {}",
+            device.life.hardware.path,
+            way_out(world, id)
         );
         return Some(("device-silent", words));
     }
@@ -444,5 +478,13 @@ pub(super) fn gauge(world: &World<'_>) {
     let (waiting, longest) = world.soft.waits.totals();
     set("cairn_meta_volumes_waiting", waiting as u64);
     set("cairn_meta_longest_wait_seconds", longest.as_secs());
+    set(
+        "cairn_meta_clock_problems",
+        if world.leads {
+            world.clocks().problems().len() as u64
+        } else {
+            0
+        },
+    );
     set("cairn_meta_events", world.state.last_event());
 }

@@ -85,12 +85,14 @@ pub(super) async fn change_settings(call: Call, request: Settings) -> Result<Set
     let change = command::ChangeSettings {
         rebuild_after_ms: request.rebuild_after_ms,
         trash_keep_ms: request.trash_keep_ms,
+        purge_when_full: request.purge_when_full,
     };
     let answer = call.propose(
         |_, _| Ok(change.into()),
         |_, world| Settings {
             rebuild_after_ms: Some(world.state.settings().rebuild_after_ms),
             trash_keep_ms: Some(world.state.settings().trash_keep_ms),
+            purge_when_full: Some(world.state.settings().purge_when_full),
         },
     );
     answer.await

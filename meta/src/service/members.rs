@@ -151,6 +151,7 @@ impl Members for MembersService {
                     from,
                     address,
                     directory,
+                    unix_ms: piece.unix_ms,
                     bytes,
                 }) {
                     // Too much to do: the message is lost, and Raft sends again.
@@ -263,6 +264,7 @@ mod tests {
         assert_eq!(ask(&mut soft, 0, 10), Err(Code::NotReady));
         assert_eq!(ask(&mut soft, 0, MEMBER_SILENCE_MS), Err(Code::MemberNeeded));
         let seen = SeenMember {
+            unix_ms: 0,
             address: "m3:1".into(),
             directory: 3,
             heard: begun,

@@ -5,6 +5,7 @@ mod backups;
 mod behind;
 mod call;
 mod catalog;
+mod clocks;
 mod control;
 mod convert;
 mod creation;

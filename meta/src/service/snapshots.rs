@@ -162,6 +162,7 @@ pub(super) async fn create(call: Call, request: CreateSnapshotsRequest) -> Resul
 }
 
 pub(super) async fn roll_back(call: Call, request: RollBackRequest) -> Result<RollBackResponse, Status> {
+    let is_check = call.is_check;
     let read = call.read(move |world, access| {
         check_count(request.targets.len(), VOLUMES_AT_ONCE_MAX)?;
         let mut targets = Vec::new();
@@ -176,12 +177,17 @@ pub(super) async fn roll_back(call: Call, request: RollBackRequest) -> Result<Ro
                 head: Layer(target.head),
             });
         }
-        Ok(command::RollBack {
+        let rollback = command::RollBack {
             id: RequestId(uuid(&request.id, "the request's id")?),
             targets,
             force: request.force,
             keep_undone: !request.discard_undone,
-        })
+        };
+        if is_check {
+            world.state.check_rollback(&rollback)?;
+            return Err(super::call::checked());
+        }
+        Ok(rollback)
     });
     let rollback = read.await?;
     if let Some(waits_for) = pursue(&call, Wish::RollBack(rollback.clone())).await? {

@@ -66,6 +66,8 @@ pub(super) struct SeenMember {
     pub(super) address: String,
     pub(super) directory: u64,
     pub(super) heard: Time,
+    /// Its wall clock then.
+    pub(super) unix_ms: u64,
 }
 
 #[derive(Debug, Default)]
@@ -384,6 +386,7 @@ mod tests {
         soft.members.insert(
             2,
             SeenMember {
+                unix_ms: 0,
                 address: "new:2".into(),
                 directory: 2,
                 heard: at(1),

@@ -172,6 +172,8 @@ fn attach(name: &str, client: u8, force: bool) -> AttachRequest {
         repair_worker: false,
         after: None,
         guest_turn: None,
+        command: false,
+        process: Default::default(),
     }
 }
 
@@ -279,6 +281,7 @@ async fn a_single_server_does_all_that_clients_and_nodes_ask() {
             volume: by_name("a"),
             generation: 2,
             copies_equal: true,
+            next_write: None,
         })
         .await
         .unwrap();

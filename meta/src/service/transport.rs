@@ -16,7 +16,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tonic::transport::Endpoint;
 
-use super::driver::{Event, Handle, Myself};
+use super::driver::{Event, Handle, Myself, unix_ms};
 use super::search::Places;
 use super::succession::Succession;
 use crate::client::{Connector, card_in, code_of, show_card};
@@ -217,6 +217,7 @@ impl Link {
             last: place + 1 == count,
             from_address: self.myself.address.clone(),
             cluster_id: cluster_id.clone(),
+            unix_ms: unix_ms(),
             incarnation: self.handle.succession.incarnation().0,
         };
         chunks

@@ -337,6 +337,8 @@ impl State {
             Command::NoteProbe(probe) => on(Rpc::Attach, &probe.volume, false),
             // A node attaches only as a repair worker, which never fences a living guest.
             Command::Attach(attach) => on(Rpc::Attach, &attach.volume, attach.repair_worker),
+            // An operator may end the grant of a process that it has found dead. It can't speak for the copies.
+            Command::Detach(detach) if access.roles.has(Role::Operator) && detach.claims_nothing() => Ok(()),
             Command::Detach(detach) => as_holder(Rpc::Detach, &detach.volume, detach.generation),
             Command::ConfigureGroups(change) => as_holder(Rpc::ConfigureGroups, &change.volume, change.generation),
             Command::SetVolumeKey(set) => as_holder(Rpc::SetVolumeKey, &set.volume, set.generation),
@@ -375,6 +377,7 @@ impl State {
             | Command::Expire(_)
             | Command::MoveMember(_)
             | Command::NumberLayers(_)
+            | Command::UndoImport(_)
             | Command::NoteKeyUsed(_) => Err(access.denied("do the work of the leader")),
         }
     }

@@ -117,6 +117,7 @@ fn only_the_holders_principal_acts_under_its_grant() {
         volume: by_name("v"),
         generation,
         copies_equal: true,
+        next_write: None,
     };
     let configure = ConfigureGroups {
         volume: by_name("v"),

@@ -72,6 +72,8 @@ record! {
         pub labels: Edits<String>,
         /// See [`Notes::schedules`].
         pub schedules: Edits<Schedule>,
+        /// The begin or the end of an import.
+        pub import: Option<super::history::ImportStep>,
     }
 }
 
@@ -133,6 +135,10 @@ impl State {
                 format!("the schedules of a volume keep at most {SCHEDULE_KEEP_MAX} snapshots together: keep fewer");
             return Err(Refusal::new(Code::TooMany, words));
         }
+        if let Some(step) = command.import {
+            new.step_import(step)?;
+        }
+        let ended = old.history.import.filter(|_| new.history.import.is_none());
         let mut events = Vec::new();
         if new.name != old.name {
             check_name(&new.name, "volume", VOLUME_NAME_BYTES_MAX)?;
@@ -167,7 +173,10 @@ impl State {
             };
             self.note(Event::new(time_ms, kind, format!("volume `{name}` {words}")).of_volume(id, &new.name));
         }
-        Ok(Outcome::Volume(id, new))
+        if let Some(undo) = ended.and_then(|import| import.undo) {
+            self.drop_undo(time_ms, id, undo);
+        }
+        Ok(Outcome::Volume(id, self.volumes[&id].clone()))
     }
 
     pub(super) fn change_schedules(&mut self, time_ms: u64, command: &ChangeSchedules) -> Result<Outcome, Refusal> {
@@ -285,6 +294,7 @@ pub(crate) mod tests {
 
     pub(crate) fn update(name: &str, change: impl FnOnce(&mut UpdateVolume)) -> UpdateVolume {
         let mut update = UpdateVolume {
+            import: None,
             volume: by_name(name),
             name: None,
             force: false,

@@ -7,6 +7,7 @@
 use cairn_proto::codec::{DecodeError, Put, Reader};
 use cairn_proto::ids::*;
 
+pub use super::history::UndoImport;
 use crate::limits::COMMAND_BYTES_MAX;
 use crate::state::access::Caller;
 pub use crate::state::catalog::{ChangeSchedules, UpdateVolume};
@@ -214,6 +215,8 @@ record! {
         pub after: Option<Generation>,
         /// For a guest: the turn in the ruling on its claim. Refused in any other turn.
         pub turn: Option<GuestTurn>,
+        /// Where the client runs.
+        pub process: super::model::Process,
     }
 }
 
@@ -230,6 +233,8 @@ record! {
         pub revision: Revision,
         /// The table for which [`History::told`](super::history::History::told) holds, if any.
         pub told: Option<TableRevision>,
+        /// The write number at which a snapshot would be cut now. Without it the attachment may have written.
+        pub next_write: Option<u64>,
     }
 }
 
@@ -552,6 +557,8 @@ commands! {
     FlattenVolume = 148,
     /// Makes a clone a volume like any other.
     EndOrigin = 149,
+    /// Undoes an import whose client has gone.
+    UndoImport = 180,
 }
 
 /// Why bytes are no command.

@@ -80,11 +80,7 @@ impl State {
         }
         let words = self.device_words(&id);
         if command.drain {
-            self.check_room_elsewhere(
-                self.copies_on_device(id),
-                &words,
-                &[&command.silent[..], &[id]].concat(),
-            )?;
+            self.check_drain(id, &command.silent)?;
         }
         let draining = command.drain.then(|| Drain {
             since_ms: time_ms,
@@ -100,6 +96,15 @@ impl State {
         };
         self.note_device(Event::new(time_ms, kind, format!("{words} {what}")), id);
         Ok(Outcome::Done)
+    }
+
+    /// Checks whether the devices that are not silent can take all copies of this one.
+    pub(crate) fn check_drain(&self, id: DeviceId, silent: &[DeviceId]) -> Result<(), Refusal> {
+        self.check_room_elsewhere(
+            self.copies_on_device(id),
+            &self.device_words(&id),
+            &[silent, &[id]].concat(),
+        )
     }
 
     /// Checks whether other devices have room for these copies. Their own devices must be draining or in `silent`.

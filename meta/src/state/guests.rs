@@ -346,7 +346,7 @@ impl State {
             return Err(Refusal::new(Code::InvalidArgument, words));
         }
         if !claim.want.is_goodbye() {
-            self.find_live(&command.volume)?;
+            self.find_live(&command.volume)?.1.check_no_import(Some(claim.run))?;
         }
         let (id, volume) = self.find_mut(&command.volume)?;
         // A ruling would tell this export that it holds nothing, and end its guest.

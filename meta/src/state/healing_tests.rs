@@ -297,6 +297,7 @@ fn what_happens_to_a_volume_is_told_with_its_cause() {
         volume: by_name("v"),
         generation: Generation::new(3).unwrap(),
         copies_equal: true,
+        next_write: None,
     };
     fixture.apply(detach.clone()).unwrap();
     fixture.apply(detach).unwrap();

@@ -206,6 +206,7 @@ impl State {
             Command::RollBack(command) => self.roll_back(time_ms, by, command),
             Command::CloneVolume(command) => self.clone_volume(time_ms, command),
             Command::FlattenVolume(command) => self.flatten_volume(time_ms, command),
+            Command::UndoImport(command) => self.undo_import(time_ms, command),
             Command::EndOrigin(command) => self.end_origin(time_ms, command),
         }
     }

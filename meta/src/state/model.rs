@@ -62,6 +62,17 @@ numbered! {
 }
 
 record! {
+    /// The process of a client.
+    #[derive(Default)]
+    pub struct Process {
+        /// Only processes of the same host understand it. Empty if it is not known.
+        pub name: String,
+        /// It is a command, such as an import, and has no guest.
+        pub is_command: bool,
+    }
+}
+
+record! {
     /// Who may write a volume.
     pub struct Holder {
         /// One run of a client process.
@@ -70,6 +81,8 @@ record! {
         pub principal: String,
         /// What it says of itself, for people.
         pub address: String,
+        /// Where it runs.
+        pub process: Process,
         /// Under which grant.
         pub generation: Generation,
         /// Unix time of the proposer, in milliseconds.

@@ -50,9 +50,13 @@ struct Candidate<'a> {
 
 impl<'a> Candidate<'a> {
     fn new(state: &'a State, id: &DeviceId, device: &Device, is_silent: bool) -> Option<Candidate<'a>> {
+        Candidate::even_if_drained(state, id, device, is_silent).filter(|_| !state.is_draining(id))
+    }
+
+    fn even_if_drained(state: &'a State, id: &DeviceId, device: &Device, is_silent: bool) -> Option<Candidate<'a>> {
         // A node in maintenance may stop at any moment.
         let is_silent = is_silent || state.is_in_maintenance(id);
-        if !device.is_in_use() || device.forgot || state.is_draining(id) {
+        if !device.is_in_use() || device.forgot {
             return None;
         }
         let duties = state.duties(id);

@@ -153,6 +153,7 @@ fn any_command() -> impl Strategy<Value = Command> {
                 displace: (client == 2 && force).then(|| Generation::new(1).unwrap()),
                 after: (client == 1 && force).then(|| Generation::new(1).unwrap()),
                 turn: None,
+                process: Default::default(),
             }
             .into()
         }),
@@ -163,6 +164,7 @@ fn any_command() -> impl Strategy<Value = Command> {
                 volume,
                 generation,
                 copies_equal,
+                next_write: None,
             }
             .into()
         }),

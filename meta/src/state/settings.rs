@@ -17,6 +17,8 @@ record! {
         pub rebuild_after_ms: u64,
         /// How long a volume stays in the trash.
         pub trash_keep_ms: u64,
+        /// Whether the trash and scheduled snapshots may go before their time when devices are full.
+        pub purge_when_full: bool,
         /// The schedules that stand on labels, by name.
         pub schedules: BTreeMap<String, LabelSchedule>,
     }
@@ -27,6 +29,7 @@ impl Default for Settings {
         Settings {
             rebuild_after_ms: REBUILD_AFTER_MS.0,
             trash_keep_ms: TRASH_KEEP_MS,
+            purge_when_full: false,
             schedules: BTreeMap::new(),
         }
     }
@@ -34,11 +37,14 @@ impl Default for Settings {
 
 record! {
     /// Changes the settings that it names.
+    #[derive(Default)]
     pub struct ChangeSettings {
         /// See [`Settings::rebuild_after_ms`].
         pub rebuild_after_ms: Option<u64>,
         /// See [`Settings::trash_keep_ms`].
         pub trash_keep_ms: Option<u64>,
+        /// See [`Settings::purge_when_full`].
+        pub purge_when_full: Option<bool>,
     }
 }
 
@@ -78,6 +84,10 @@ impl State {
                 after / 1000
             ));
             *setting = after;
+        }
+        if let Some(is_on) = command.purge_when_full.filter(|is_on| *is_on != new.purge_when_full) {
+            messages.push(format!("purge-when-full is {} now", if is_on { "on" } else { "off" }));
+            new.purge_when_full = is_on;
         }
         self.settings = new;
         for message in messages {

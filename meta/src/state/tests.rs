@@ -75,6 +75,7 @@ pub(crate) fn attach(name: &str, client: u8, force: bool) -> Attach {
         displace: None,
         after: None,
         turn: None,
+        process: Default::default(),
     }
 }
 
@@ -300,6 +301,7 @@ fn generations_only_grow_and_the_last_holder_alone_counts() {
         volume: by_name("v"),
         generation: Generation::new(generation).unwrap(),
         copies_equal: true,
+        next_write: None,
     };
     fixture.apply(detach(2)).unwrap();
     assert!(
@@ -730,6 +732,10 @@ fn the_encoding_of_commands_does_not_change() {
         displace: Generation::new(5),
         after: Generation::new(4),
         turn: None,
+        process: super::model::Process {
+            name: "p".into(),
+            is_command: true,
+        },
     };
     let bytes = Logged {
         by: None,
@@ -741,6 +747,7 @@ fn the_encoding_of_commands_does_not_change() {
     let mut expected = vec![1, 7, 0, 3, 0, 0, 0, 0, 0, 0, 0, 0, 1, 2, 1, 0, 0, 0, 0, 0, 0];
     expected.extend([0xcc; 16]);
     expected.extend([2, 0, 0, 0, b'a', b'b', 1, 1, 1, 5, 0, 0, 0, 1, 4, 0, 0, 0, 0]);
+    expected.extend([1, 0, 0, 0, b'p', 1]);
     assert_eq!(bytes, expected);
 }
 

@@ -146,10 +146,15 @@ impl State {
                 force: true,
             },
         )?;
-        if let Some(deleted) = self.events.get_mut(&self.last_event) {
-            deleted.cause.clone_from(&command.cause);
-        }
+        self.give_cause(&command.cause);
         Ok(outcome)
+    }
+
+    /// Says of the last event why it has happened.
+    pub(super) fn give_cause(&mut self, cause: &str) {
+        if let Some(event) = self.events.get_mut(&self.last_event) {
+            event.cause = cause.to_string();
+        }
     }
 }
 

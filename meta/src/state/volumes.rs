@@ -62,6 +62,13 @@ pub(super) fn not_found(selector: &Selector) -> Refusal {
     Refusal::new(Code::VolumeNotFound, words)
 }
 
+impl Detach {
+    /// Whether it ends the grant, and says nothing of what the holder has left.
+    pub(super) fn claims_nothing(&self) -> bool {
+        !self.copies_equal && self.told.is_none() && self.next_write.is_none()
+    }
+}
+
 impl State {
     /// The volume that is meant.
     ///
@@ -259,14 +266,16 @@ impl State {
     }
 
     pub(super) fn attach(&mut self, time_ms: u64, by: &str, command: &Attach) -> Result<Outcome, Refusal> {
-        if command.address.len() > TEXT_BYTES_MAX {
+        if command.address.len().max(command.process.name.len()) > TEXT_BYTES_MAX {
             return Err(Refusal::new(
                 Code::InvalidArgument,
                 format!("a client may say at most {TEXT_BYTES_MAX} bytes of itself"),
             ));
         }
         if !command.repair_worker {
-            self.find_live(&command.volume)?;
+            self.find_live(&command.volume)?
+                .1
+                .check_no_import(Some(command.client))?;
         }
         let (id, volume) = self.find_mut(&command.volume)?;
         volume.check_turn(command.turn)?;
@@ -321,6 +330,7 @@ impl State {
             client: command.client,
             principal: by.to_string(),
             address: command.address.clone(),
+            process: command.process.clone(),
             generation,
             since_ms: time_ms,
             repair_worker: command.repair_worker,
@@ -357,6 +367,9 @@ impl State {
             let is_current = command.generation.get() >= volume.generation_floor;
             volume.copies_equal = command.copies_equal && is_current && command.revision >= volume.revision_needed;
             volume.history.told = is_current && command.told == Some(volume.history.table.revision());
+            if !holder.repair_worker {
+                volume.history.changes.end(command.generation, command.next_write);
+            }
             let name = volume.name.clone();
             let (kind, message) = match holder.repair_worker {
                 true => (

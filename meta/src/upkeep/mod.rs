@@ -2,9 +2,12 @@
 //!
 //! All that is due follows from the state, so a new leader goes on where the old one stopped. Invariants:
 //!
-//! 1. It deletes only volumes in the trash, expired snapshots, and snapshots that a schedule has made.
+//! 1. It deletes only volumes in the trash, expired snapshots, snapshots that a schedule has made, and what an
+//!    abandoned import has written.
 //! 2. It never deletes the newest snapshot of a schedule, or a snapshot that somebody reads.
 //! 3. Each command names one volume or snapshot, so a refusal holds up nothing else.
+//! 4. Nothing expires, and no schedule runs, unless a majority of the metadata servers' clocks agree.
+//! 5. Nothing goes before its time, unless the operator has allowed that and two nodes are full.
 
 mod purge;
 mod schedule;
@@ -36,8 +39,8 @@ pub struct Moment<'a> {
     pub is_in_doubt: &'a dyn Fn(VolumeId) -> bool,
     /// The monotonic clock.
     pub now: Time,
-    /// The wall clock.
-    pub unix_ms: u64,
+    /// The Unix time in milliseconds, if a majority of the clocks agree on it.
+    pub unix_ms: Option<u64>,
 }
 
 /// What the leader shall do.
@@ -79,8 +82,9 @@ impl Upkeep {
         if moment.now < self.begins {
             return Plan::default();
         }
-        let mut commands = Vec::from_iter(moment.outdated().take(UPKEEP_COMMANDS_MAX));
-        if moment.now >= self.makes_room_from {
+        let due = moment.abandoned_imports().chain(moment.outdated());
+        let mut commands = Vec::from_iter(due.take(UPKEEP_COMMANDS_MAX));
+        if moment.now >= self.makes_room_from && moment.state.settings().purge_when_full {
             self.makes_room_from = moment.now + Duration::from_millis(ROOM_INTERVAL_MS);
             commands.extend(moment.make_room());
         }

@@ -1,131 +1,146 @@
 //! What the leader deletes.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_proto::ids::{DeviceId, Layer, VolumeId};
 
 use super::Moment;
 use crate::limits::{ROOM_FREE_PERCENT, UPKEEP_COMMANDS_MAX};
-use crate::state::command::{Command, DeleteSnapshots, PurgeVolume, Selector};
+use crate::state::command::{Command, DeleteSnapshots, PurgeVolume, Selector, UndoImport};
 use crate::state::history::{Kind, Snapshot};
-use crate::state::model::DeviceState;
+use crate::state::model::{Device, DeviceState};
 
 /// A snapshot, or without a layer a volume in the trash.
 type Victim = (VolumeId, Option<Layer>);
 
 impl Moment<'_> {
+    /// Undoes the imports whose clients have gone.
+    pub(super) fn abandoned_imports(&self) -> impl Iterator<Item = Command> {
+        self.state.volumes().iter().filter_map(|(id, volume)| {
+            let import = volume.abandoned_import().filter(|_| !(self.is_in_doubt)(*id))?;
+            Some(UndoImport { volume: *id, import }.into())
+        })
+    }
+
     /// Deletes what has had its time. Snapshots in the trash stay, so that a restore brings all back.
     pub(super) fn outdated(&self) -> impl Iterator<Item = Command> {
         let volumes = self.state.volumes().iter().filter(|(id, volume)| {
             (volume.trash.is_some() || !volume.history.snapshots.is_empty()) && !(self.is_in_doubt)(**id)
         });
         volumes.flat_map(move |(id, volume)| {
-            let is_over = |end: Option<u64>| end.is_some_and(|end| end <= self.unix_ms);
+            let is_over = |end: Option<u64>| end.zip(self.unix_ms).is_some_and(|(end, now)| end <= now);
             if let Some(stay) = volume.trash {
                 return Vec::from_iter(
                     is_over(stay.until_ms).then(|| self.delete((*id, None), "its time in the trash was over")),
                 );
             }
-            let schedules = self.state.schedules_of(volume);
-            let outdated = self.ranked(*id).filter_map(|(layer, snapshot, newer)| {
-                let cause = match schedules.get(snapshot.schedule.as_str()) {
-                    _ if is_over(snapshot.expires_ms) => "it has expired".to_string(),
-                    Some(schedule) if newer >= schedule.keep && !snapshot.is_cloned() => {
-                        format!("schedule `{}` keeps {}", snapshot.schedule, schedule.keep)
-                    }
-                    _ => return None,
-                };
-                (!(self.is_read)(*id, layer)).then(|| self.delete((*id, Some(layer)), &cause))
-            });
-            outdated.collect()
+            let expired = self.deletable(*id).filter(|(_, snapshot)| is_over(snapshot.expires_ms));
+            let mut outdated = BTreeMap::from_iter(expired.map(|(layer, _)| (layer, "it has expired".to_string())));
+            for (name, schedule) in self.state.schedules_of(volume) {
+                let surplus = self.by_worth(*id, name).skip(schedule.keep as usize);
+                let cause = || format!("schedule `{name}` keeps {}", schedule.keep);
+                outdated.extend(
+                    surplus
+                        .filter(|(_, it)| !it.is_cloned())
+                        .map(|(layer, _)| (layer, cause())),
+                );
+            }
+            let unread = outdated.into_iter().filter(|(layer, _)| !(self.is_read)(*id, *layer));
+            unread
+                .map(|(layer, cause)| self.delete((*id, Some(layer)), &cause))
+                .collect()
         })
     }
 
-    /// Deletes just so much that each device has enough free space again.
+    /// Deletes just so much that each full device has enough free space again.
     pub(super) fn make_room(&self) -> Vec<Command> {
-        let (mut chosen, mut commands) = (BTreeSet::new(), Vec::new());
-        let working = self
-            .state
-            .devices()
-            .iter()
-            .filter(|(_, device)| device.state == DeviceState::Active && !device.silent);
-        for (id, device) in working {
+        let lacking = |device: &Device| {
             let free = device.capacity_bytes.saturating_sub(device.used_bytes);
-            let mut lacking = (device.capacity_bytes / 100 * ROOM_FREE_PERCENT).saturating_sub(free);
-            if lacking == 0 {
-                continue;
-            }
-            let cause = format!(
-                "{} had less than {ROOM_FREE_PERCENT} % free",
-                self.state.device_words(id)
-            );
-            for victim @ (volume, layer) in self.victims_on(id) {
+            (device.capacity_bytes / 100 * ROOM_FREE_PERCENT).saturating_sub(free)
+        };
+        let devices = self.state.devices().iter();
+        let working = devices.filter(|(_, device)| device.state == DeviceState::Active && !device.silent);
+        let full = BTreeMap::from_iter(working.filter(|(_, device)| lacking(device) > 0));
+        // One node may be wrong, or broken into. Another one with a copy of the same volume must be full too.
+        let is_confirmed = |volume: VolumeId, first: &Device| {
+            let mut members = self.state.groups_of(volume).flat_map(|(_, group)| &group.in_sync);
+            members.any(|member| full.get(member).is_some_and(|other| other.node != first.node))
+        };
+        let (mut chosen, mut commands) = (BTreeSet::new(), Vec::new());
+        for (id, device) in &full {
+            let (mut lacking, words) = (lacking(device), self.state.device_words(id));
+            let cause = format!("{words} had less than {ROOM_FREE_PERCENT} % free, and purge-when-full is on");
+            for (victim, bytes) in self
+                .victims_on(id)
+                .filter(|((volume, _), _)| is_confirmed(*volume, device))
+            {
                 if lacking == 0 || commands.len() >= UPKEEP_COMMANDS_MAX {
                     break;
                 }
                 commands.extend(chosen.insert(victim).then(|| self.delete(victim, &cause)));
-                // What is not reported may be enough.
-                let bytes = self.usage.sum(self.state, volume, layer, Some(id));
-                lacking = bytes.map_or(0, |bytes| {
-                    lacking.saturating_sub(if layer.is_some() { bytes.exclusive } else { bytes.new })
-                });
+                lacking = lacking.saturating_sub(bytes);
             }
         }
         commands
     }
 
-    /// The trash, then scheduled snapshots, each the oldest first. A volume offers one snapshot at a time, because
-    /// nobody knows what two of them free together.
-    fn victims_on(&self, device: &DeviceId) -> impl Iterator<Item = Victim> {
+    /// What is known to free space on a device, and how much. The snapshots of the volume that grows most come first.
+    /// Then come the trash and other volumes' snapshots, each the oldest first.
+    fn victims_on(&self, device: &DeviceId) -> impl Iterator<Item = (Victim, u64)> {
         let volumes = BTreeSet::from_iter(self.state.groups_on(device).iter().map(|group| group.volume));
-        let by_age = volumes
-            .into_iter()
-            .filter(|id| !(self.is_in_doubt)(*id))
-            .filter_map(|id| match self.state.volumes()[&id].trash {
-                Some(_)
-                    if self
-                        .usage
-                        .sum(self.state, id, None, Some(device))
-                        .is_some_and(|bytes| bytes.new == 0) =>
-                {
-                    None
-                }
-                Some(stay) => stay.until_ms.map(|_| (false, stay.since_ms, (id, None))),
-                // The devices have not carried out the last deletion yet, which may be enough.
-                None if self.state.volumes()[&id].history.is_untold()
-                    && !self.state.volumes()[&id].is_held_for_guest() =>
-                {
-                    None
-                }
-                None => {
-                    let spare = self.ranked(id).filter(|(layer, snapshot, newer)| {
-                        !snapshot.schedule.is_empty()
-                            && *newer > 0
-                            && !snapshot.is_cloned()
-                            && !(self.is_read)(id, *layer)
-                    });
-                    spare
-                        .last()
-                        .map(|(layer, snapshot, _)| (true, snapshot.taken_ms, (id, Some(layer))))
-                }
+        let growth = |id: &VolumeId| (self.usage.growth(self.state, *id, self.now), Reverse(*id));
+        let live = volumes.iter().filter(|id| self.state.volumes()[id].trash.is_none());
+        let growing = live.max_by_key(|id| growth(id)).filter(|id| growth(id).0 > 0).copied();
+        let mut victims = BTreeSet::new();
+        for id in volumes.into_iter().filter(|id| !(self.is_in_doubt)(*id)) {
+            let volume = &self.state.volumes()[&id];
+            let usage = |layer| self.usage.sum(self.state, id, layer, Some(device)).unwrap_or_default();
+            // A volume offers one snapshot at a time, because nobody knows what two of them free together.
+            let spare = self.deletable(id).filter(|(layer, snapshot)| {
+                let is_newest = self
+                    .by_worth(id, &snapshot.schedule)
+                    .next()
+                    .is_some_and(|it| it.0 == *layer);
+                !snapshot.schedule.is_empty() && !is_newest && !snapshot.is_cloned() && !(self.is_read)(id, *layer)
             });
-        BTreeSet::from_iter(by_age).into_iter().map(|(_, _, victim)| victim)
+            let mut spare = spare.map(|(layer, it)| (it.taken_ms, Some(layer), usage(Some(layer)).exclusive));
+            let victim = match volume.trash {
+                Some(stay) => stay.until_ms.map(|_| (stay.since_ms, None, usage(None).new)),
+                // The devices have not carried out the last deletion yet, which may be enough.
+                None if volume.history.is_untold() && !volume.is_held_for_guest() => None,
+                None => spare.find(|(.., bytes)| *bytes > 0),
+            };
+            let Some((time_ms, layer, bytes)) = victim.filter(|(.., bytes)| *bytes > 0) else {
+                continue;
+            };
+            if growing == Some(id) {
+                // Nobody else loses anything while this volume has something to give.
+                return vec![((id, layer), bytes)].into_iter();
+            }
+            victims.insert((layer.is_some(), time_ms, ((id, layer), bytes)));
+        }
+        Vec::from_iter(victims.into_iter().map(|(.., victim)| victim)).into_iter()
     }
 
-    /// The snapshots of a volume, the newest first, each with the number of newer ones from its schedule. Those that
-    /// a recovery protects are left out.
-    fn ranked(&self, id: VolumeId) -> impl Iterator<Item = (Layer, &Snapshot, u32)> {
-        let (volume, mut counts) = (&self.state.volumes()[&id], BTreeMap::new());
-        let all = volume.history.snapshots.iter().rev();
-        let kept =
-            all.filter(|(_, snapshot)| snapshot.kind == Kind::Kept && !snapshot.may_have_clones && !volume.unclaimed);
-        kept.map(move |(layer, snapshot)| {
-            let newer = counts
-                .entry(&snapshot.schedule)
-                .and_modify(|count| *count += 1)
-                .or_insert(0);
-            (*layer, snapshot, *newer)
-        })
+    /// The snapshots of a volume, the oldest first. Those that a recovery protects are left out.
+    fn deletable(&self, id: VolumeId) -> impl DoubleEndedIterator<Item = (Layer, &Snapshot)> {
+        let volume = &self.state.volumes()[&id];
+        let all = volume.history.snapshots.iter().map(|(layer, it)| (*layer, it));
+        all.filter(|(_, snapshot)| snapshot.kind == Kind::Kept && !snapshot.may_have_clones && !volume.unclaimed)
+    }
+
+    /// The snapshots of a schedule, the newest first. Those that equal a newer one come last: otherwise a guest that
+    /// only reads would push out all that differ.
+    fn by_worth(&self, id: VolumeId, schedule: &str) -> impl Iterator<Item = (Layer, &Snapshot)> {
+        let (mut different, mut equal) = (Vec::<(Layer, &Snapshot)>::new(), Vec::new());
+        for (layer, snapshot) in self.deletable(id).rev().filter(|(_, it)| it.schedule == schedule) {
+            match different.last().is_some_and(|(_, newer)| newer.equals(snapshot)) {
+                true => equal.push((layer, snapshot)),
+                false => different.push((layer, snapshot)),
+            }
+        }
+        different.into_iter().chain(equal)
     }
 
     fn delete(&self, (id, layer): Victim, cause: &str) -> Command {

@@ -65,6 +65,7 @@ impl Scheduler {
 }
 
 fn due(moment: &Moment<'_>, id: VolumeId, volume: &Volume) -> Option<Wish> {
+    let now_ms = moment.unix_ms?;
     let (schedule, _) = moment.state.schedules_of(volume).into_iter().find(|(name, schedule)| {
         let last = volume
             .history
@@ -72,17 +73,15 @@ fn due(moment: &Moment<'_>, id: VolumeId, volume: &Volume) -> Option<Wish> {
             .values()
             .rfind(|it| it.kind == Kind::Kept && it.schedule == *name);
         let slot = |unix_ms| slot(id, schedule.every_ms, unix_ms);
-        last.is_none_or(|last| slot(last.taken_ms) != slot(moment.unix_ms) && volume.may_differ_from(last))
+        last.is_none_or(|last| slot(last.taken_ms) != slot(now_ms) && volume.may_differ_from(last))
     })?;
-    if volume.trash.is_some() || (moment.is_in_doubt)(id) {
+    if volume.trash.is_some() || volume.history.import.is_some() || (moment.is_in_doubt)(id) {
         return None;
     }
     // The stamp without its seconds.
-    let name = volume
-        .history
-        .free_name(&format!("auto-{:.13}Z", utc_stamp(moment.unix_ms)));
+    let name = volume.history.free_name(&format!("auto-{:.13}Z", utc_stamp(now_ms)));
     let details = Details {
-        id: RequestId(((u128::from(moment.unix_ms) << 64) | u128::from(scattered(id))).to_be_bytes()),
+        id: RequestId(((u128::from(now_ms) << 64) | u128::from(scattered(id))).to_be_bytes()),
         schedule: schedule.to_string(),
         ..Details::default()
     };

@@ -1,5 +1,6 @@
 //! A leader with a clock that the test moves.
 
+use cairn_proto::control::Code;
 use cairn_proto::ids::{GroupId, GroupIndex};
 
 use super::*;
@@ -7,8 +8,9 @@ use crate::conductor::Action;
 use crate::heal::View;
 use crate::state::catalog::Schedule;
 use crate::state::catalog::tests::update;
-use crate::state::command::Logged;
+use crate::state::command::{ChangeSettings, Detach, Logged, Selector};
 use crate::state::history::tests::{V, clone};
+use crate::state::history::{Import, ImportStep};
 use crate::state::tests::{Fixture, GIB, attach, create, device};
 use crate::state::trash::tests::trash;
 
@@ -22,6 +24,7 @@ struct Leader {
     usage: Usage,
     read: Option<Layer>,
     unix_ms: u64,
+    clocks_agree: bool,
     failures: Vec<String>,
 }
 
@@ -43,6 +46,7 @@ impl Leader {
             usage,
             read: None,
             unix_ms: 0,
+            clocks_agree: true,
             failures,
         }
     }
@@ -64,7 +68,7 @@ impl Leader {
                 is_read: &|_, layer| self.read == Some(layer),
                 is_in_doubt: &|_| false,
                 now,
-                unix_ms,
+                unix_ms: Some(unix_ms).filter(|_| self.clocks_agree),
             };
             let plan = self.upkeep.plan(&moment, &mut self.conductor);
             self.failures.extend(plan.failures);
@@ -85,6 +89,82 @@ impl Leader {
         self.fixture.apply(attach("v", 1, false)).unwrap();
         self.fixture.release(V, true);
         self.pass(ms)
+    }
+
+    /// The same after a guest has only read.
+    fn look(&mut self, ms: u64) -> String {
+        self.fixture.apply(attach("v", 1, false)).unwrap();
+        let volume = &self.fixture.0.volumes[&V];
+        let detach = Detach {
+            volume: Selector::Id(V),
+            generation: volume.generation,
+            copies_equal: true,
+            revision: volume.revision,
+            told: Some(volume.history.table.revision()),
+            next_write: Some(1),
+        };
+        self.fixture.apply(detach).unwrap();
+        self.pass(ms)
+    }
+
+    /// Reports that each of these views has so many bytes of its own.
+    fn report(&mut self, volume: VolumeId, layers: std::ops::Range<u32>, bytes: u64) {
+        let (id, now) = (
+            GroupId {
+                volume,
+                index: GroupIndex(0),
+            },
+            Time::ZERO + Duration::from_millis(self.unix_ms),
+        );
+        let views = layers.map(|layer| {
+            (
+                Layer(layer),
+                ViewBytes {
+                    new: bytes,
+                    exclusive: bytes,
+                },
+            )
+        });
+        self.usage.heard(&self.fixture.0, &device(1), id, views.collect(), now);
+    }
+
+    /// Three scheduled snapshots, and three volumes in the trash. Each frees 20 bytes, but the first volume nothing.
+    fn with_things_to_purge(purge_when_full: bool) -> Leader {
+        let mut leader = Leader::keeping(9);
+        for volume in (2..5).map(VolumeId) {
+            leader.work(HOUR);
+            leader.fixture.apply(create("t", GIB)).unwrap();
+            leader.fixture.apply(trash("t", false)).unwrap();
+            leader.report(volume, 0..1, if volume.0 == 2 { 0 } else { 20 });
+        }
+        leader.report(V, 0..4, 20);
+        let change = ChangeSettings {
+            rebuild_after_ms: None,
+            trash_keep_ms: None,
+            purge_when_full: Some(purge_when_full),
+        };
+        leader.fixture.apply(change).unwrap();
+        leader
+    }
+
+    /// What is left after a look at the free space: the snapshots, and the ids in the trash.
+    fn make_room(&mut self) -> (String, Vec<u64>) {
+        self.fixture.0.volumes.get_mut(&V).unwrap().history.told = true;
+        let snapshots = self.pass(ROOM_INTERVAL_MS);
+        (
+            snapshots,
+            self.fixture.0.volumes.keys().skip(1).map(|id| id.0).collect(),
+        )
+    }
+
+    /// Client 1 holds the volume, and takes a step of an import.
+    fn import(&mut self, name: &str, undo: Option<Layer>, finish: bool) -> Result<(), Code> {
+        let import = Import {
+            client: attach(name, 1, false).client,
+            undo,
+        };
+        let step = update(name, |it| it.import = Some(ImportStep { import, finish }));
+        self.fixture.apply(step).map(drop).map_err(|refusal| refusal.code)
     }
 
     fn set_free(&mut self, bytes_of_1000: u64) {
@@ -122,36 +202,106 @@ fn a_refused_snapshot_is_reported_once_and_tried_again() {
 }
 
 #[test]
-fn short_space_takes_just_enough_of_the_trash_and_then_of_scheduled_snapshots() {
-    let mut leader = Leader::keeping(9);
-    for volume in (2..5).map(VolumeId) {
-        leader.work(HOUR);
-        leader.fixture.apply(create("t", GIB)).unwrap();
-        leader.fixture.apply(trash("t", false)).unwrap();
-        let views = vec![(Layer(0), ViewBytes { new: 20, exclusive: 20 })];
-        leader.usage.heard(
-            &leader.fixture.0,
-            &device(1),
-            GroupId {
-                volume,
-                index: GroupIndex(0),
-            },
-            views,
-        );
+fn a_guest_that_only_reads_pushes_no_snapshot_out() {
+    let mut leader = Leader::keeping(2);
+    leader.pass(0);
+    assert_eq!(leader.work(HOUR), "mine 0000Z 0100Z");
+    for _ in 0..3 {
+        assert_eq!(leader.look(HOUR), "mine 0000Z 0100Z");
     }
-    for (free, told, volumes, snapshots) in [
-        (100, true, 4, "mine 0100Z 0200Z 0300Z"),
-        (70, true, 2, "mine 0100Z 0200Z 0300Z"),
-        (70, true, 1, "mine 0200Z 0300Z"),
-        (70, false, 1, "mine 0200Z 0300Z"),
-        (70, true, 1, "mine 0300Z"),
-        (0, true, 1, "mine 0300Z"),
+    assert_eq!(leader.work(HOUR), "mine 0100Z 0500Z");
+}
+
+const ALL: &str = "mine 0100Z 0200Z 0300Z";
+
+#[test]
+fn nothing_goes_early_without_the_setting_or_on_the_word_of_one_node() {
+    let mut leader = Leader::with_things_to_purge(false);
+    leader.set_free(0);
+    assert_eq!(leader.make_room(), (ALL.into(), vec![2, 3, 4]));
+    let mut leader = Leader::with_things_to_purge(true);
+    leader.set_free(500);
+    leader.fixture.0.devices.get_mut(&device(1)).unwrap().used_bytes = 1000;
+    assert_eq!(leader.make_room(), (ALL.into(), vec![2, 3, 4]));
+}
+
+#[test]
+fn short_space_takes_just_enough_of_what_frees_space() {
+    let mut leader = Leader::with_things_to_purge(true);
+    for (free, snapshots, trash) in [
+        (100, ALL, vec![2, 3, 4]),
+        (90, ALL, vec![2, 4]),
+        (70, "mine 0200Z 0300Z", vec![2]),
+        (0, "mine 0300Z", vec![2]),
+        (0, "mine 0300Z", vec![2]),
     ] {
         leader.set_free(free);
-        leader.fixture.0.volumes.get_mut(&V).unwrap().history.told = told;
-        assert_eq!(leader.pass(ROOM_INTERVAL_MS), snapshots);
-        assert_eq!(leader.fixture.0.volumes.len(), volumes);
+        assert_eq!(leader.make_room(), (snapshots.into(), trash), "{free}");
     }
+}
+
+#[test]
+fn the_volume_that_grows_gives_first() {
+    let mut leader = Leader::with_things_to_purge(true);
+    leader.report(V, 0..5, 25);
+    leader.set_free(0);
+    assert_eq!(leader.make_room(), ("mine 0200Z 0300Z".into(), vec![2, 3, 4]));
+}
+
+#[test]
+fn nothing_expires_while_the_clocks_disagree() {
+    let mut leader = Leader::with_things_to_purge(false);
+    leader.clocks_agree = false;
+    leader.work(48 * HOUR);
+    assert_eq!(leader.make_room(), (ALL.into(), vec![2, 3, 4]));
+    leader.clocks_agree = true;
+    assert!(leader.make_room().1.is_empty());
+}
+
+#[test]
+fn an_import_is_finished_by_its_client_or_undone_before_a_guest_comes() {
+    for finishes in [false, true] {
+        let mut leader = Leader::keeping(1);
+        leader.pass(0);
+        assert_eq!(leader.import("v", Some(Layer(0)), false), Err(Code::StaleGeneration));
+        leader.fixture.apply(attach("v", 1, false)).unwrap();
+        let undo = leader.fixture.take(V, "undo");
+        leader.import("v", Some(undo), false).unwrap();
+        assert_eq!(leader.pass(48 * HOUR), "mine 0000Z undo");
+        let head = leader.fixture.0.volumes[&V].layer;
+        if finishes {
+            (0..2).for_each(|_| leader.import("v", None, true).unwrap());
+        }
+        leader.fixture.release(V, true);
+        let early = leader.fixture.0.clone();
+        let came = Fixture(early)
+            .apply(attach("v", 2, false))
+            .map(drop)
+            .map_err(|it| it.code);
+        assert_eq!(came, if finishes { Ok(()) } else { Err(Code::Recovering) });
+        assert!(!leader.pass(0).contains("undo"));
+        let events = &leader.fixture.0.events;
+        assert_eq!(
+            events.values().any(|it| it.cause.contains("before it was complete")),
+            !finishes
+        );
+        assert!(finishes || leader.fixture.0.volumes[&V].layer != head);
+        assert_eq!(leader.import("v", None, true).is_ok(), finishes);
+        leader.fixture.apply(attach("v", 2, false)).unwrap();
+    }
+}
+
+#[test]
+fn the_new_volume_of_an_abandoned_import_goes() {
+    let mut leader = Leader::keeping(1);
+    leader.fixture.apply(create("n", GIB)).unwrap();
+    leader.fixture.apply(attach("n", 1, false)).unwrap();
+    leader.import("n", None, false).unwrap();
+    leader.pass(48 * HOUR);
+    assert!(!leader.fixture.0.is_deleted(VolumeId(2)));
+    leader.fixture.release(VolumeId(2), false);
+    leader.pass(0);
+    assert!(leader.fixture.0.is_deleted(VolumeId(2)));
 }
 
 #[test]

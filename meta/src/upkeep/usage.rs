@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use cairn_proto::ids::{DeviceId, GroupId, Layer, VolumeId};
+use cairn_proto::time::Time;
 
+use crate::limits::GROWTH_HALF_LIFE_MS;
 use crate::state::State;
 
 /// The data of one view, in one copy.
@@ -24,10 +26,27 @@ impl std::iter::Sum for ViewBytes {
     }
 }
 
+/// By how many bytes a group has grown lately.
+#[derive(Clone, Copy, Debug, Default)]
+struct Growth {
+    bytes: u64,
+    /// When `bytes` was halved last, in half-lives.
+    period: u64,
+}
+
+impl Growth {
+    fn at(self, now: Time) -> Growth {
+        let period = now.saturating_since(Time::ZERO).as_millis() as u64 / GROWTH_HALF_LIFE_MS;
+        let bytes = self.bytes >> period.saturating_sub(self.period).min(63);
+        Growth { bytes, period }
+    }
+}
+
 /// For each group, the last report of an in-sync copy.
 #[derive(Debug, Default)]
 pub struct Usage {
     groups: BTreeMap<GroupId, Vec<(Layer, ViewBytes)>>,
+    growth: BTreeMap<GroupId, Growth>,
     /// The devices that have begun a report of all replicas, and whether they have ended it.
     devices: BTreeMap<DeviceId, bool>,
     /// [`State::deletions`] when deleted volumes were last forgotten.
@@ -36,9 +55,10 @@ pub struct Usage {
 
 impl Usage {
     /// Notes a replica's views. A copy does not count if it is not in sync, or has more views than the table allows.
-    pub fn heard(&mut self, state: &State, device: &DeviceId, id: GroupId, views: Vec<(Layer, ViewBytes)>) {
+    pub fn heard(&mut self, state: &State, device: &DeviceId, id: GroupId, views: Vec<(Layer, ViewBytes)>, now: Time) {
         if std::mem::replace(&mut self.deletions, state.deletions()) != state.deletions() {
             self.groups.retain(|id, _| state.volumes().contains_key(&id.volume));
+            self.growth.retain(|id, _| state.volumes().contains_key(&id.volume));
         }
         if state
             .groups()
@@ -46,8 +66,23 @@ impl Usage {
             .is_some_and(|group| group.in_sync.contains(device))
             && views.len() <= state.volumes()[&id.volume].history.table.views().len() + 1
         {
+            let before = self.of_group(id).or(self.knows(device).then_some(0));
             self.groups.insert(id, views);
+            let grown = self
+                .of_group(id)
+                .zip(before)
+                .map_or(0, |(now, before)| now.saturating_sub(before));
+            let growth = self.growth.entry(id).or_default();
+            *growth = growth.at(now);
+            growth.bytes = growth.bytes.saturating_add(grown);
         }
+    }
+
+    /// By how many bytes a volume has grown lately. What is older counts less.
+    pub(super) fn growth(&self, state: &State, volume: VolumeId, now: Time) -> u64 {
+        let groups = state.groups_of(volume).map(|(index, _)| GroupId { volume, index });
+        let known = groups.filter_map(|id| self.growth.get(&id));
+        known.fold(0, |sum, growth| sum.saturating_add(growth.at(now).bytes))
     }
 
     /// Notes that a page begins or ends a report of all replicas. The begin may have gone to another leader.
@@ -132,6 +167,7 @@ mod tests {
                     index: GroupIndex(0),
                 },
                 views.into(),
+                Time::ZERO,
             );
         }
         assert_eq!(usage.of_volume(state, volume), Some(10));

@@ -211,6 +211,12 @@ pub struct Holder {
     /// The principal that runs the client.
     #[prost(string, tag = "20")]
     pub principal: ::prost::alloc::string::String,
+    /// Names its process to other processes of the same host; at most 256 bytes. Empty if it is not known.
+    #[prost(string, tag = "180")]
+    pub process: ::prost::alloc::string::String,
+    /// Whether it is a command, such as an import. It has no guest, so it counts as dead sooner.
+    #[prost(bool, tag = "181")]
+    pub command: bool,
 }
 /// A note for programs.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -362,6 +368,12 @@ pub struct Volume {
     /// Whether its holders shall copy the origin.
     #[prost(bool, tag = "141")]
     pub flatten: bool,
+    /// An import has begun, and was neither finished nor undone yet. Guests wait meanwhile.
+    #[prost(bool, tag = "180")]
+    pub importing: bool,
+    /// Fixed at creation.
+    #[prost(enumeration = "Spread", tag = "181")]
+    pub spread: i32,
 }
 /// The key of an encrypted volume, wrapped under a key-encryption key (KEK) that only clients have.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -521,6 +533,47 @@ impl WriteCache {
             "WRITE_CACHE_NONE" => Some(Self::None),
             "WRITE_CACHE_VOLATILE_BY_OPERATOR" => Some(Self::VolatileByOperator),
             "WRITE_CACHE_NONE_BY_OPERATOR" => Some(Self::NoneByOperator),
+            _ => None,
+        }
+    }
+}
+/// How far apart the copies of a group must stand at least; further apart is taken where there is a choice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Spread {
+    /// As HOST.
+    Unspecified = 0,
+    /// On distinct devices, perhaps of one host: for trials.
+    Device = 1,
+    /// On distinct hosts.
+    Host = 2,
+    /// In distinct racks.
+    Rack = 3,
+    /// In distinct rooms.
+    Room = 4,
+}
+impl Spread {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "SPREAD_UNSPECIFIED",
+            Self::Device => "SPREAD_DEVICE",
+            Self::Host => "SPREAD_HOST",
+            Self::Rack => "SPREAD_RACK",
+            Self::Room => "SPREAD_ROOM",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "SPREAD_UNSPECIFIED" => Some(Self::Unspecified),
+            "SPREAD_DEVICE" => Some(Self::Device),
+            "SPREAD_HOST" => Some(Self::Host),
+            "SPREAD_RACK" => Some(Self::Rack),
+            "SPREAD_ROOM" => Some(Self::Room),
             _ => None,
         }
     }
@@ -1154,6 +1207,9 @@ pub struct Settings {
     /// How long a volume stays in the trash: at most 366 days. A change does not affect what is there already.
     #[prost(uint64, optional, tag = "170")]
     pub trash_keep_ms: ::core::option::Option<u64>,
+    /// Whether the trash and scheduled snapshots may go before their time when devices are full.
+    #[prost(bool, optional, tag = "180")]
+    pub purge_when_full: ::core::option::Option<bool>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ExplainStopRequest {
@@ -1488,6 +1544,9 @@ pub struct UpdateVolumeRequest {
     /// Renames it even while it is in use.
     #[prost(bool, tag = "9")]
     pub force: bool,
+    /// Begins or finishes an import, together with the other changes.
+    #[prost(message, optional, tag = "180")]
+    pub import: ::core::option::Option<ImportStep>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RestoreVolumeRequest {
@@ -1581,6 +1640,12 @@ pub struct AttachRequest {
     /// For a guest: the turn in the answer to its claim. Refused with `lost-disk` in any other turn.
     #[prost(uint64, optional, tag = "90")]
     pub guest_turn: ::core::option::Option<u64>,
+    /// See Holder.process.
+    #[prost(string, tag = "180")]
+    pub process: ::prost::alloc::string::String,
+    /// See Holder.command.
+    #[prost(bool, tag = "181")]
+    pub command: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AttachResponse {
@@ -1630,6 +1695,9 @@ pub struct DetachRequest {
     /// Of the table, if each in-sync copy has it, is whole up to each cut, and has no pages left to remove.
     #[prost(uint32, optional, tag = "140")]
     pub told_revision: ::core::option::Option<u32>,
+    /// The write number at which a snapshot would be cut now. Without it, the attachment counts as one that has written.
+    #[prost(uint64, optional, tag = "180")]
+    pub next_write: ::core::option::Option<u64>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DetachResponse {}
@@ -2262,6 +2330,9 @@ pub struct StatusResponse {
     /// About how long that takes at the present rate; absent when that is not known.
     #[prost(uint64, optional, tag = "30")]
     pub repair_remaining_ms: ::core::option::Option<u64>,
+    /// See Settings.
+    #[prost(bool, tag = "180")]
+    pub purge_when_full: bool,
 }
 /// A client says each second that a guest's operation has been open for over 5 s, and says when it ends.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2295,46 +2366,18 @@ pub struct GuestWait {
     #[prost(string, tag = "6")]
     pub message: ::prost::alloc::string::String,
 }
-/// How far apart the copies of a group must stand at least; further apart is taken where there is a choice.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum Spread {
-    /// As HOST.
-    Unspecified = 0,
-    /// On distinct devices, perhaps of one host: for trials.
-    Device = 1,
-    /// On distinct hosts.
-    Host = 2,
-    /// In distinct racks.
-    Rack = 3,
-    /// In distinct rooms.
-    Room = 4,
-}
-impl Spread {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "SPREAD_UNSPECIFIED",
-            Self::Device => "SPREAD_DEVICE",
-            Self::Host => "SPREAD_HOST",
-            Self::Rack => "SPREAD_RACK",
-            Self::Room => "SPREAD_ROOM",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "SPREAD_UNSPECIFIED" => Some(Self::Unspecified),
-            "SPREAD_DEVICE" => Some(Self::Device),
-            "SPREAD_HOST" => Some(Self::Host),
-            "SPREAD_RACK" => Some(Self::Rack),
-            "SPREAD_ROOM" => Some(Self::Room),
-            _ => None,
-        }
-    }
+/// The begin or the end of an import. If its client leaves the volume in between, the leader undoes the import.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ImportStep {
+    /// 16 bytes: the client that holds the volume.
+    #[prost(bytes = "vec", tag = "1")]
+    pub client_id: ::prost::alloc::vec::Vec<u8>,
+    /// Whether all data is written.
+    #[prost(bool, tag = "2")]
+    pub finish: bool,
+    /// At the begin: the snapshot that has the state before. Without one, undoing deletes the volume.
+    #[prost(uint32, optional, tag = "3")]
+    pub undo_layer: ::core::option::Option<u32>,
 }
 /// How far the coordinator of a group is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -8258,6 +8301,9 @@ pub struct RaftPiece {
     /// Of the sender's cluster.
     #[prost(fixed64, tag = "60")]
     pub incarnation: u64,
+    /// The sender's wall clock, in milliseconds since 1970.
+    #[prost(uint64, tag = "180")]
+    pub unix_ms: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeliverResponse {}

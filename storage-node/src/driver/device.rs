@@ -13,10 +13,10 @@ use cairn_proto::buffer::BlockBuf;
 use cairn_proto::disk::{DeviceBlock, DiskGeometry};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::units::ByteSize;
-use rustix::fs::{FlockOperation, OFlags, SeekFrom, seek};
+use rustix::fs::{OFlags, SeekFrom, seek};
 
 use super::limits::{CLAIM_PAUSE, CLAIM_TRIES};
-use super::lock::DeviceLock;
+use super::lock::{DeviceLock, Usage};
 use super::ring::Ring;
 use crate::store::limits::DEVICE_BLOCKS_MIN;
 use crate::store::superblock::{EDGE_BLOCKS, Probe, probe_edges, probe_places, probe_read};
@@ -107,7 +107,7 @@ impl fmt::Display for DeviceError {
             DeviceError::Kind(kind) => write!(f, "it is {kind}: a device is a block device or a file"),
             DeviceError::Io { doing, error } => write!(f, "{doing} failed: {error}"),
             DeviceError::InUse => f.write_str(
-                "another process uses it (another node, or a mounted file system): end that, or choose another device",
+                "another process uses it (another node, a VM, or a mounted file system): end that, or choose another device",
             ),
             DeviceError::TooSmall { bytes } => write!(
                 f,
@@ -157,7 +157,7 @@ impl DeviceFile {
             },
             opened => opened?,
         };
-        let lock = DeviceLock::take(&file, FlockOperation::NonBlockingLockExclusive)?;
+        let lock = DeviceLock::take(&file, Usage::Write)?;
         let metadata = file.metadata().map_err(io_error("looking at it"))?;
         let is_block_device = metadata.file_type().is_block_device();
         if !is_block_device && is_name_of_disk(&device.path) {
@@ -222,7 +222,7 @@ impl DeviceFile {
         probe_by(|at, blocks| read_blocks(&self.file, at, blocks), self.geometry)
     }
 
-    pub(super) fn file(&self) -> &File {
+    pub(crate) fn file(&self) -> &File {
         &self.file
     }
 

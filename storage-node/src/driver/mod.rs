@@ -27,6 +27,7 @@ pub use bare::BareDevice;
 pub use device::{DeviceError, DeviceFile, DevicePath, WriteCache};
 pub use format::format;
 pub use limits::DriverLimits;
+pub use lock::{DeviceLock, Usage};
 pub use reader::DeviceReader;
 #[cfg(test)]
 pub(crate) use ring::replace_file;

@@ -68,6 +68,8 @@ pub enum DriverError {
     },
     /// A write or a flush has failed: the device acknowledges nothing until it is opened anew.
     Failed(DiskError),
+    /// Its disk is gone, and another one stands at its path.
+    Replaced,
     /// It was asked to end while it was opening the device.
     Stopped,
     /// It ended without a word: a bug, see the log.
@@ -80,6 +82,7 @@ impl fmt::Display for DriverError {
             DriverError::Store(error) => error.fmt(f),
             DriverError::Io { doing, error } => write!(f, "{doing} failed: {error}"),
             DriverError::Failed(error) => write!(f, "it could not be written to ({error}), and is to be opened anew"),
+            DriverError::Replaced => f.write_str("its disk is gone, and another one stands at its path"),
             DriverError::Stopped => f.write_str("it was stopped while it was opened"),
             DriverError::Panicked => f.write_str("its thread ended by a bug: see the log, and report it"),
         }

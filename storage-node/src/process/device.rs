@@ -13,6 +13,7 @@ use tokio::sync::oneshot::error::TryRecvError;
 use super::NodeError;
 use super::late::pause;
 use super::memory::Load;
+use super::swap::Watch;
 use crate::config::NodeConfig;
 use crate::driver::{
     DeviceError, DeviceFile, DevicePath, DeviceThread, DriverError, DriverLimits, Opened, ThreadConfig, WriteCache,
@@ -69,6 +70,8 @@ pub(crate) struct Device {
     /// Its write cache.
     pub(crate) write_cache: WriteCache,
     pub(crate) phase: Phase,
+    /// While it has a thread.
+    pub(crate) watch: Option<Watch>,
     /// Who it is; `None` while it is blank.
     pub(crate) identity: Option<Identity>,
     /// Once it is served.
@@ -159,6 +162,7 @@ impl Device {
             advertised,
             write_cache,
             phase,
+            watch: None,
             identity,
             opened: None,
             trouble: None,
@@ -191,17 +195,20 @@ impl Device {
         self.opened.is_some() && self.has_failed()
     }
 
-    /// Whether its disk was found to take writes again.
+    /// Whether its disk takes writes again, or another one has its path.
     pub(super) fn can_be_opened(&self) -> bool {
         let error = match &self.phase {
             Phase::Ended(Some(NodeError::Ended { error, .. })) => Some(error),
             _ => None,
         };
-        matches!(error, Some(DriverError::Failed(_)))
+        matches!(error, Some(DriverError::Failed(_) | DriverError::Replaced))
     }
 
     /// Starts its thread, if it has had none. A blank device is formatted for the cluster of the node's credential.
     pub(super) fn start(&mut self, config: &NodeConfig) {
+        if let Phase::Blank(file, _) | Phase::Formatted(file, _) = &self.phase {
+            self.watch = Watch::begin(&self.path, file.file());
+        }
         self.phase = match std::mem::replace(&mut self.phase, Phase::Ended(None)) {
             Phase::Blank(file, listener) => match fresh(config.meta.identity().cluster()) {
                 Ok(params) => {
@@ -240,11 +247,16 @@ impl Device {
                 }
             }
         }
-        if let Phase::Running(thread) = &mut self.phase
-            && let Some(outcome) = thread.try_ended()
-        {
-            self.end(outcome.err().unwrap_or(DriverError::Panicked));
+        if let Phase::Running(thread) = &mut self.phase {
+            let is_replaced = self.watch.as_ref().is_some_and(Watch::is_replaced);
+            match thread.try_ended() {
+                Some(_) if is_replaced => self.end(DriverError::Replaced),
+                Some(outcome) => self.end(outcome.err().unwrap_or(DriverError::Panicked)),
+                None if is_replaced => thread.stop(),
+                None => {}
+            }
         }
+        self.watch.take_if(|_| matches!(self.phase, Phase::Ended(_)));
     }
 
     fn meter(&self, opened: &Opened) {
@@ -259,6 +271,8 @@ impl Device {
     }
 
     fn end(&mut self, error: DriverError) {
+        // Meta keeps only the first words, and knows the path.
+        self.trouble = Some(error.to_string());
         let path = self.path.clone();
         let error = match error {
             DriverError::Store(error) => NodeError::Store { path, error },
@@ -270,7 +284,6 @@ impl Device {
             let device = opened.identity.device.uuid.to_string();
             metrics::gauge!("cairn_node_device_failed", "device" => device).set(1.0);
         }
-        self.trouble = Some(error.to_string());
         self.phase = Phase::Ended(Some(error));
     }
 

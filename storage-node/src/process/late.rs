@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use super::NodeError;
 use super::device::{Device, PREDECESSOR_BOUND, check_together};
+use super::swap::{LOOK_INTERVAL, Medium};
 use crate::config::NodeConfig;
 use crate::driver::DeviceError;
 
@@ -155,6 +156,14 @@ pub(super) fn pause(config: &NodeConfig, failures: u32) -> Duration {
     config.limits.retry_interval * (1 << failures.saturating_sub(1).min(DOUBLINGS_MAX))
 }
 
+/// A new disk need not wait for the pause that the old one has earned.
+async fn until_other_medium(path: &std::path::Path) {
+    let first = Medium::at(path).await;
+    while Medium::at(path).await.is_none_or(|there| Some(there) == first) {
+        tokio::time::sleep(LOOK_INTERVAL).await;
+    }
+}
+
 /// Tries a device until it can be used, or nobody waits for it any more: for the first time after so long.
 async fn look_for(
     config: NodeConfig,
@@ -167,6 +176,7 @@ async fn look_for(
         tokio::select! {
             () = found.closed() => return,
             () = tokio::time::sleep(std::mem::replace(&mut rest, pause(&config, failures))) => {}
+            () = until_other_medium(&config.devices[index].path) => {}
         }
         let config = config.clone();
         let attempt = tokio::task::spawn_blocking(move || Device::prepare(&config, index, Duration::ZERO));

@@ -65,6 +65,7 @@ impl Cluster {
         founding.change_settings(ChangeSettings {
             rebuild_after_ms,
             trash_keep_ms: None,
+            purge_when_full: None,
         })?;
         for part in self
             .nodes()

@@ -333,7 +333,9 @@ impl ClientActor {
                 copies_equal,
                 revision,
                 told,
+                next_write,
             } => Request::Command(Command::Detach(Detach {
+                next_write: next_write.map(|seq| seq.get()),
                 told: *told,
                 volume,
                 generation: *generation,
@@ -405,6 +407,7 @@ impl ClientActor {
                     displace: None,
                     after: Some(placed.volume.generation),
                     turn: request.question.turn(),
+                    process: Default::default(),
                 };
                 let call = self.call(ctx, Request::Command(Command::Attach(attach)));
                 let attaching = Attaching {

@@ -97,6 +97,12 @@ impl Failure {
         }
     }
 
+    /// With one more sentence of what to do.
+    pub(crate) fn add_hint(self, more: String) -> Failure {
+        let first = self.hint.as_ref().map(|hint| format!("{hint} ")).unwrap_or_default();
+        self.hint(first + &more)
+    }
+
     /// What the metadata servers said, or that they said nothing; `endpoints` are those that were asked.
     pub(crate) fn of_meta(doing: &str, endpoints: &[String], error: &ClientError) -> Failure {
         let kind = kind_of(error.code);
@@ -147,6 +153,7 @@ fn kind_of(code: Code) -> Kind {
         Code::NameTaken => Kind::Exists,
         Code::Unreachable | Code::Timeout | Code::NotLeader | Code::NotReady | Code::Busy => Kind::Unreachable,
         Code::VolumeAttached
+        | Code::Checked
         | Code::HasClones
         | Code::SnapshotInUse
         | Code::NoSpace

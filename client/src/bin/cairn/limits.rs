@@ -86,6 +86,16 @@ pub(crate) const COPY_SNAPSHOT_LIFETIME: Duration = Duration::from_secs(3600);
 pub(crate) const IMAGE_RUNS_MAX: usize = 30_000_000;
 /// How far a read from a pipe can go back. QEMU packs compressed data into a cluster before its table.
 pub(crate) const PIPE_LOOK_BACK_BYTES: u64 = 32 << 20;
+/// The largest table of a VMDK, VDI, VHD or VHDX file.
+pub(crate) const IMAGE_TABLE_BYTES_MAX: u64 = 256 << 20;
+/// How much is read of a descriptor or a manifest.
+pub(crate) const IMAGE_TEXT_BYTES_MAX: u64 = 1 << 20;
+/// Files of an OVA that are looked at.
+pub(crate) const OVA_FILES_MAX: usize = 1000;
+/// The longest chain of backing files.
+pub(crate) const CHAIN_FILES_MAX: usize = 10_000;
+/// How long a command waits until the cluster has noticed that another command has died, and has tidied up after it.
+pub(crate) const DEAD_COMMAND_BOUND: Duration = Duration::from_secs(60);
 /// The cluster sizes that QEMU allows, as powers of two.
 pub(crate) const QCOW2_CLUSTER_BITS: std::ops::RangeInclusive<u32> = 9..=21;
 /// The largest L1 table that QEMU opens.

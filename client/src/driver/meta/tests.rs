@@ -81,6 +81,7 @@ async fn a_question_takes_no_grant_after_the_next_one_or_when_its_volume_is_clos
     let cluster = Cluster::start().await;
     let (meta, id) = (&cluster.hosts[0], VolumeId(1));
     let identity = Identity {
+        is_command: false,
         cluster: meta.identity().cluster(),
         client: ClientId([1; 16]),
         words: String::new(),
@@ -119,6 +120,7 @@ async fn a_question_takes_no_grant_after_the_next_one_or_when_its_volume_is_clos
 #[test]
 fn a_grant_is_taken_over_in_the_order_of_its_groups() {
     let identity = Identity {
+        is_command: false,
         cluster: ClusterId([9; 16]),
         client: ClientId([1; 16]),
         words: String::new(),
@@ -203,6 +205,7 @@ fn names_are_looked_up_while_the_metadata_servers_keep_everybody_waiting() {
     let mut founding = cairn_meta::Founding::new(1, &silent.local_addr().unwrap().to_string()).unwrap();
     let client = MetaClient::of(&founding.principal("h", &[cairn_trust::Role::Hypervisor], &[]).unwrap());
     let identity = Identity {
+        is_command: false,
         cluster: ClusterId([9; 16]),
         client: ClientId([1; 16]),
         words: String::new(),

@@ -477,7 +477,15 @@ impl<C: Core> Driver<C> {
 
     fn end_vhost(&mut self, key: usize, mut connection: Box<Connection>, over: &Over) {
         let (socket, from) = (&connection.name, &connection.guest.words);
-        if matches!(over, Over::Closed | Over::Shutdown) {
+        if matches!(over, Over::Closed | Over::Io(_)) && connection.device.is_unused() && self.may_log() {
+            let rings = crate::vhost::limits::RINGS_MAX;
+            tracing::warn!(
+                socket,
+                from,
+                "the hypervisor has left before it used the disk. QEMU wants a queue for each CPU, and a disk has at most \
+                 {rings}: add `num-queues=4` to its device"
+            );
+        } else if matches!(over, Over::Closed | Over::Shutdown) {
             tracing::debug!(socket, from, "a vhost-user connection ended: {over}");
         } else if self.may_log() {
             tracing::warn!(socket, from, "a vhost-user connection was closed: {over}");

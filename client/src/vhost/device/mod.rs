@@ -146,6 +146,12 @@ impl<M: Memory> Device<M> {
         self.actions.pop_front()
     }
 
+    /// Whether the front end has agreed on the protocol, and has not looked at the disk. QEMU leaves at that point if
+    /// it wants more than [`RINGS_MAX`] rings.
+    pub fn is_unused(&self) -> bool {
+        self.protocol != 0 && self.announced_bytes.is_none() && self.awaited.is_none() && self.run == Run::None
+    }
+
     /// Whether the next message may be handled.
     pub fn wants_message(&self) -> bool {
         self.awaited.is_none()
@@ -283,7 +289,10 @@ impl<M: Memory> Device<M> {
         if queue.ring.is_none() {
             let (size, addresses) = (queue.size, queue.addresses.map(|at| self.memory.translate(at)));
             let ([Some(descriptors), Some(used), Some(available)], 1..) = (addresses, size) else {
-                return Err(Violation("it starts a ring that has no size, or no place in memory"));
+                return Err(Violation(
+                    "it starts a ring that has no size, or no place in shared memory. Give QEMU `-object \
+                     memory-backend-memfd,id=m,size=SIZE,share=on -machine memory-backend=m`",
+                ));
             };
             if self.marks.as_ref().is_some_and(|marks| !marks.covers(number, size)) {
                 return Err(Violation("a ring does not fit the memory for requests in flight"));

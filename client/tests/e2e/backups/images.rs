@@ -25,18 +25,22 @@ fn all_formats_and_pipes(sh: &Shell) {
     // The disk ends within a block, and has data there.
     sh.ok("seq 50000 >a.raw; truncate -s 5M a.raw; printf %1536d 7 >>a.raw");
     assert_eq!(sh.json("volume import a.raw a")["copied_bytes"], 71 * 4096 + 1536);
-    for format in ["raw", "qcow2", "vmdk", "vhdx", "vdi"] {
+    for (format, driver) in ["raw", "qcow2", "vmdk", "vhdx", "vdi"]
+        .map(|it| (it, it))
+        .into_iter()
+        .chain([("vhd", "vpc")])
+    {
         sh.ok(&format!(
-            "cairn volume export a -o out.{format}; qemu-img compare -f {format} out.{format} a.raw
-             [ {format} = raw ] || qemu-img check out.{format}
+            "cairn volume export a -o out.{format}; qemu-img compare -f {driver} out.{format} a.raw
+             [[ {format} =~ raw|vhd$ ]] || qemu-img check out.{format}
              mv out.{format} unnamed; cairn volume import unnamed a-{format}; same a.raw a-{format}"
         ));
     }
     let piped = sh.run(
         "cairn volume export a -o sparse.raw; [ $(stat -c %b sparse.raw) -lt 1000 ]
            cairn volume export a -o - | cairn volume import - secret --encrypt
-           cairn volume export secret -o - --format raw | tee piped | cairn volume import - larger --size 1G
-           cmp a.raw piped; same a.raw larger",
+           cairn volume export secret -o - --format raw | tee piped | cairn volume import - piped --size $(stat -c %s a.raw)
+           cmp a.raw piped; same a.raw piped; cairn volume import piped larger --size 1G; same a.raw larger",
     );
     let warnings = Vec::from_iter(piped.err.lines().filter(|line| line.contains("is plaintext")));
     assert!(
@@ -77,7 +81,7 @@ fn slow_transfers_show_progress(sh: &Shell) {
 }
 
 fn bad_images_leave_nothing(sh: &Shell) {
-    sh.ok("seq 50000 >private; truncate -s 1M private; gzip -k private
+    sh.ok("seq 50000 >private; truncate -s 1M private
            qemu-img convert -O qcow2 private whole.qcow2; head -c -70000 whole.qcow2 >short.qcow2
            qemu-img create -f qcow2 -F raw -b private backed.qcow2
            qemu-img create -f qcow2 -F raw -b private -o extended_l2=on backed-sub.qcow2
@@ -94,7 +98,6 @@ fn bad_images_leave_nothing(sh: &Shell) {
         sh.fails(&format!("cairn volume import {file} bad"), 6, "other file");
     }
     sh.fails("cairn volume import short.qcow2 bad", 1, "ends too early");
-    sh.fails("cairn volume import private.gz bad", 2, "gzip");
     sh.fails("cat private | cairn volume import - bad --size 512K", 2, "--size");
     sh.fails("true | cairn volume import - bad --size 1M", 1, "empty");
     assert!(
@@ -144,7 +147,7 @@ fn each_increment_equals_its_snapshot(sh: &Shell) {
     sh.fails(
         "head -c -1 1.qcow2 | cairn volume import - --onto r",
         1,
-        "import it again",
+        "Volume `r` is as before",
     );
     sh.fails("cairn volume import 2.qcow2 --onto r", 6, "in order");
     sh.ok(
@@ -152,8 +155,9 @@ fn each_increment_equals_its_snapshot(sh: &Shell) {
     );
     sh.fails("cairn volume import 2.qcow2 --onto r", 6, "has this increment already");
     sh.ok("cairn snapshot rollback r@1 -y");
-    sh.fails("cairn volume import 3.qcow2 --onto r", 6, "may have changed");
-    sh.ok("cairn snapshot rollback r@2 -y; cairn volume import 3.qcow2 --onto r --force; same v.raw r");
+    sh.fails("cairn volume import 3.qcow2 --onto r", 6, "is not the disk");
+    sh.fails("cairn volume import 3.qcow2 --onto r --force", 1, "is as before");
+    sh.ok("same 1.qcow2 r; cairn snapshot rollback r@2 -y; cairn volume import 3.qcow2 --onto r; same v.raw r");
 }
 
 fn an_import_says_how_to_free_a_volume_from_a_silent_guest(sh: &Shell) {
@@ -164,7 +168,7 @@ fn an_import_says_how_to_free_a_volume_from_a_silent_guest(sh: &Shell) {
     let uri = sh.ok(
         "{ cairn volume create w 1M; truncate -s 1M w.raw; cairn snapshot create w@0
            io w 'write -P1 0 64k'; cairn snapshot create w@1
-           cairn volume export w@0 -o w0.qcow2; cairn volume export w@1 --since 0 --base w0.qcow2 -o w1.qcow2
+           cairn volume export w@1 --since 0 --base w0.qcow2 -o w1.qcow2; cairn volume export w@0 -o w0.qcow2
            cairn volume import w0.qcow2 back; } >&2; uri back",
     );
     let mut guest = Command::new(python);

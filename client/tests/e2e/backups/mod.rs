@@ -1,5 +1,6 @@
 //! What `guide/snapshots.md` says, typed into a shell. `qemu-img` judges all content.
 
+mod hazards;
 mod images;
 mod stories;
 

@@ -32,7 +32,10 @@ fn a_newcomer_follows_the_help(sh: &Shell) {
     guest.write(0, &[9; 8192]);
     assert!(sh.ok(list).contains("demo@monday"));
     sh.fails("cairn volume rename demo other", 6, "--force");
-    sh.fails(roll_back, 6, "--yes");
+    // The check comes before the question.
+    sh.fails(roll_back, 6, "in use");
+    sh.fails("cairn volume delete demo", 6, "in use");
+    sh.fails(&format!("{roll_back} --force"), 6, "--yes");
     sh.fails(&format!("{roll_back} -y"), 6, "in use");
     let names_the_guest = format!("(process {}) at cairn export", std::process::id());
     sh.fails(&format!("{roll_back} -y"), 6, &names_the_guest);
@@ -53,6 +56,7 @@ fn a_newcomer_follows_the_help(sh: &Shell) {
     ));
     assert!(sh.ok("cairn volume show test").contains("demo@monday"));
     sh.ok("cairn snapshot clone demo@monday test2; same demo.raw test2; cairn volume delete test2 --now -y");
+    sh.fails(delete, 6, "test");
     sh.fails(&format!("{delete} -y"), 6, "test");
     sh.fails("cairn volume delete demo -y", 6, "test");
     sh.ok(&format!(

@@ -11,7 +11,7 @@ use cairn_chaos::live::vhost::{Client, Request};
 use cairn_chaos::live::wait::wait_until;
 
 use super::model::{ask, connect_again};
-use crate::support::cluster::json;
+use crate::support::cluster::{json, log_of};
 use crate::support::export::Export;
 use crate::support::nbd::ANSWER_BOUND;
 use crate::support::{run, start};
@@ -105,4 +105,26 @@ fn check_xml(attached: &serde_json::Value, dir: &Path) {
     };
     assert!(is_valid(disk) && disk.contains("/vhost/demo.sock'"), "{disk}");
     assert!(!is_valid(&disk.replace("reconnect", "retry")));
+}
+
+#[test]
+fn the_line_of_the_guide_starts_with_65_cpus_and_mistakes_get_their_cure() {
+    if !tools::available(&[("qemu-system-x86_64", "qemu-system-x86")]) {
+        return;
+    }
+    let dev = start(&["demo:16M"]);
+    let (_, line) = include_str!("../../../guide/vm.md")
+        .split_once("\nqemu-system-x86_64 ")
+        .unwrap();
+    let line = line.split_once("```").unwrap().0.replace("\\\n", "");
+    let line = line.replace("/run/cairn/vhost/vm1.sock", dev.vhost_socket("demo").to_str().unwrap());
+    let starts = |line: &str| {
+        let script =
+            format!("echo quit | qemu-system-x86_64 -S -smp 65 -nodefaults -display none -monitor stdio {line}");
+        run(Command::new("sh").args(["-c", &script])).status.success()
+    };
+    let has_cure = || log_of(&dev, "export").contains("add `num-queues=4`");
+    assert!(starts(&line) && !has_cure());
+    assert!(!starts(&line.replace(",num-queues=4", "")));
+    assert!(wait_until(ANSWER_BOUND, has_cure), "{}", log_of(&dev, "export"));
 }

@@ -99,7 +99,7 @@ fn who_comes_back_late_takes_a_place_once_if_blocks_may_be_lost() {
 }
 
 #[test]
-fn a_copy_that_came_late_is_dropped_when_nothing_is_lost_or_after_a_while() {
+fn a_copy_that_came_late_is_dropped_only_when_nothing_is_lost() {
     let mut story = with_one_back();
     assert!(drops(&mut story, 3));
     damage(&mut story, true);
@@ -109,8 +109,21 @@ fn a_copy_that_came_late_is_dropped_when_nothing_is_lost_or_after_a_while() {
     assert!(drops(&mut story, 3), "it was repaired");
     damage(&mut story, true);
     assert!(!drops(&mut story, 3));
-    story.now += Duration::from_millis(LATE_KEPT_MS);
-    assert!(drops(&mut story, 3), "it had no place for too long");
+    story.now += Duration::from_secs(30 * 86_400);
+    assert!(!drops(&mut story, 3), "time does not bring lost blocks back");
+}
+
+#[test]
+fn a_drained_device_keeps_its_copy_until_it_was_compared_with_a_group_that_has_lost_blocks() {
+    let mut story = with_one_back();
+    let (device, drain, silent) = (device(3), true, vec![]);
+    story.fixture.apply(DrainDevice { device, drain, silent }).unwrap();
+    damage(&mut story, true);
+    assert!(!drops(&mut story, 3));
+    assert!(story.view.kept_for_lost_blocks(&story.fixture.0).eq([&device]));
+    story.pass_with(None, 30);
+    let moving = story.group().moving.expect("it takes a place");
+    assert_eq!((moving.to, story.group().stale), (device, vec![device]));
 }
 
 #[test]

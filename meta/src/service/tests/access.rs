@@ -147,6 +147,7 @@ async fn each_role_may_call_what_the_guide_says() {
                                 volume: by_name(volume),
                                 generation,
                                 copies_equal: false,
+                                next_write: None,
                             },
                         )
                         .await

@@ -101,6 +101,7 @@ async fn a_device_that_is_gone_is_replaced_and_all_of_it_is_told() {
     client
         .change_settings(Settings {
             trash_keep_ms: None,
+            purge_when_full: None,
             rebuild_after_ms: Some(1000),
         })
         .await

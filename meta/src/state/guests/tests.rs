@@ -160,6 +160,7 @@ fn a_released_volume_is_in_use_until_its_guest_says_goodbye() {
             volume: volume(),
             generation,
             copies_equal: true,
+            next_write: None,
         })
         .unwrap();
     let import = story.claim(2, 0, Want::Unused);

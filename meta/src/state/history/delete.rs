@@ -92,6 +92,9 @@ impl State {
             Kind::Mark => return Ok(volume.history.snapshots.remove(&layer).map(|_| "has no mark any more")),
             Kind::Kept => {}
         }
+        if volume.history.import.is_some_and(|import| import.undo == Some(layer)) {
+            volume.check_no_import(None)?;
+        }
         // A holder from before the recovery may still bring a newer table, which would replace this one.
         if volume.unclaimed {
             let words = format!(

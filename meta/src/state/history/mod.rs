@@ -7,8 +7,10 @@
 //!    a task hears of the change in the answer to its next report.
 //! 5. A command with a list computes all new records before it stores one.
 
+mod changes;
 mod clones;
 mod delete;
+mod import;
 mod rollback;
 mod take;
 #[cfg(test)]
@@ -17,13 +19,15 @@ pub(crate) mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_proto::control::Code;
-use cairn_proto::ids::{Generation, GuestTurn, Layer, TableRevision, Version, VolumeId};
+use cairn_proto::ids::{ClientId, Generation, GuestTurn, Layer, TableRevision, Version, VolumeId};
 use cairn_proto::tasks::{CloneOrigin, VolumeViews};
 use cairn_proto::units::utc;
 use cairn_proto::views::{Kept, TableError, ViewTable};
 
+pub use changes::Changes;
 pub use clones::{CloneVolume, EndOrigin, FlattenVolume};
 pub use delete::{CloseSpans, DeleteSnapshots};
+pub use import::{Import, ImportStep, UndoImport};
 pub use rollback::{EvictGuests, LastRollback, RollBack, Target};
 pub use take::{Closed, CreateSnapshots, Details, EndAttempt, NewSnapshot, NumberLayers};
 
@@ -66,6 +70,12 @@ record! {
         pub found_revision: TableRevision,
         /// See [`VolumeViews::rewritten`].
         pub rewritten: Generation,
+        /// What is known of its writes.
+        pub changes: Changes,
+        /// The import that has begun, and has not ended.
+        pub import: Option<Import>,
+        /// Who has finished the last import.
+        pub imported_by: Option<ClientId>,
     }
 }
 
@@ -112,6 +122,8 @@ record! {
         pub clones: BTreeSet<VolumeId>,
         /// It had clones before a recovery, which may not have found them all.
         pub may_have_clones: bool,
+        /// The volume's [`Changes::count`] at the cut, if it is known.
+        pub changes: Option<u64>,
     }
 }
 
@@ -132,12 +144,18 @@ impl Snapshot {
             creator: String::new(),
             clones: BTreeSet::new(),
             may_have_clones: false,
+            changes: None,
         }
     }
 
     /// Its id. A later snapshot under the same name and request id has another layer, and so another id.
     pub fn id(&self, volume: VolumeId, layer: Layer) -> [u8; 16] {
         (u128::from_be_bytes(self.request.0) ^ ((u128::from(volume.0) << 64) | u128::from(layer.0))).to_be_bytes()
+    }
+
+    /// Whether it is known to show the same disk as another snapshot of its volume.
+    pub fn equals(&self, other: &Snapshot) -> bool {
+        self.changes.is_some() && (self.changes, self.size_bytes) == (other.changes, other.size_bytes)
     }
 
     /// Whether a clone may need it.
@@ -168,6 +186,7 @@ impl History {
 
     pub(super) fn granted(&mut self, generation: Generation, is_repair_worker: bool) {
         (self.told, self.evicted) = (false, None);
+        self.changes.begin(generation, is_repair_worker);
         if !is_repair_worker {
             self.guest_generation = generation;
         }
@@ -209,16 +228,10 @@ impl Volume {
         self.holder.is_none() && self.copies_equal
     }
 
-    /// Whether a guest has held the volume since the snapshot, or the volume has grown or was rolled back.
+    /// Whether a guest may have written since the snapshot, or the volume has grown or was rolled back.
     pub fn may_differ_from(&self, snapshot: &Snapshot) -> bool {
-        let History {
-            guest_generation,
-            rollback,
-            ..
-        } = &self.history;
-        Version::end_of(*guest_generation) > snapshot.cut
-            || self.size_bytes != snapshot.size_bytes
-            || rollback.as_ref().is_some_and(|last| Some(last.head) > snapshot.view)
+        let Changes { count, open } = self.history.changes;
+        open.is_some() || snapshot.changes != Some(count) || self.size_bytes != snapshot.size_bytes
     }
 
     /// The snapshot of this layer, if users may still use its data.

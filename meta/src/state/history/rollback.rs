@@ -85,6 +85,7 @@ impl State {
         for target in &command.targets {
             let (_, volume) = self.find_live(&Selector::Id(target.volume))?;
             let history = &volume.history;
+            volume.check_no_import(None)?;
             volume.snapshot(target.snapshot)?;
             // 1. A request is delayed. 2. The VM starts, writes and stops. 3. The request would undo that work too.
             let is_overtaken = history.rollback.as_ref().is_some_and(|last| last.head > target.head);
@@ -209,6 +210,7 @@ impl Volume {
             head: closed.number,
             generation: self.generation,
         });
+        self.history.changes.count += 1;
         self.history.largest_bytes = self.extent_bytes();
         self.size_bytes = self.history.snapshots[&snapshot].size_bytes;
         Ok(())

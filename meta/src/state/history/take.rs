@@ -144,6 +144,7 @@ impl State {
         for (id, name) in names {
             check_name(name, "snapshot", VOLUME_NAME_BYTES_MAX)?;
             let (_, volume) = self.find_live(&Selector::Id(*id))?;
+            volume.check_no_import(None)?;
             if let Some((_, other)) = volume.history.named(name) {
                 let what = if other.kind == Kind::Mark { "mark" } else { "snapshot" };
                 let words = format!(
@@ -212,7 +213,11 @@ impl State {
                 cut,
                 size_bytes,
             } = volume.closed(new)?;
+            if volume.is_held_for_guest() {
+                volume.history.changes.cut(cut.generation(), cut.seq().get());
+            }
             let snapshot = Snapshot {
+                changes: Some(volume.history.changes.count),
                 request: details.id,
                 is_of_several: snapshots.len() > 1,
                 expires_ms: details.lifetime_ms.map(|ms| time_ms.saturating_add(ms)),

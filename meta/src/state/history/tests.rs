@@ -102,6 +102,7 @@ impl Fixture {
             copies_equal,
             revision,
             told,
+            next_write: None,
         })
         .unwrap();
     }

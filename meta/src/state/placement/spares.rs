@@ -45,6 +45,11 @@ struct Vacancy<'a> {
 impl<'a> Spares<'a> {
     /// Chooses among all devices that are not silent.
     pub(crate) fn new(state: &'a State, is_silent: impl Fn(&DeviceId) -> bool) -> Spares<'a> {
+        Spares::with_drained(state, |id| is_silent(id) || state.is_draining(id))
+    }
+
+    /// The same with those that are to hold nothing.
+    pub(crate) fn with_drained(state: &'a State, is_silent: impl Fn(&DeviceId) -> bool) -> Spares<'a> {
         // `used_bytes` of a device does not have the copies yet that are being made there.
         let mut expected: BTreeMap<DeviceId, u64> = BTreeMap::new();
         for (_, volume, group) in state.resolve(state.groups_not_whole()) {
@@ -54,7 +59,7 @@ impl<'a> Spares<'a> {
             }
         }
         let spare = |(id, device): (&DeviceId, &Device)| {
-            let candidate = Candidate::new(state, id, device, is_silent(id) || state.keeps_newer_copy(id))
+            let candidate = Candidate::even_if_drained(state, id, device, is_silent(id) || state.keeps_newer_copy(id))
                 .filter(Candidate::is_good)?;
             let taken_bytes = device.used_bytes.saturating_add(expected.get(id).copied().unwrap_or(0));
             Some(Spare {

@@ -79,6 +79,7 @@ impl State {
         volume.history = History {
             last_number: Layer(last_number),
             guest_generation: volume.generation,
+            changes: crate::state::history::Changes::after_recovery(Layer(last_number)),
             found_revision: table.revision(),
             snapshots: surviving(found.snapshots, &table),
             ..volume.history.lasting()

@@ -179,6 +179,7 @@ impl State {
             client: command.client,
             principal: by.to_string(),
             address: command.address.clone(),
+            process: Default::default(),
             generation,
             since_ms: time_ms,
             repair_worker: command.repair_worker,

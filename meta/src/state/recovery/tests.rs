@@ -367,6 +367,7 @@ fn copies_are_not_equal_until_they_know_the_size() {
             generation,
             copies_equal: true,
             revision,
+            next_write: None,
         })
         .unwrap();
         assert_eq!(old.0.volumes[&V].copies_equal, is_told);

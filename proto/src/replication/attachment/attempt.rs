@@ -129,9 +129,15 @@ impl Coordinator {
             .find(|g| !self.groups[*g].has_ended_writes(cut.seq()))
     }
 
-    fn close_head(&mut self, number: Layer, hold: Option<Duration>, size: ByteSize) {
+    /// The write number at which the head would be closed now; `None` if the numbers are used up. It is one above the
+    /// last cut of this attachment, or 1, only if nothing was written since.
+    pub fn next_cut(&self) -> Option<Seq> {
         let last = self.groups.values().map(|group| group.lowest_cut()).max();
-        let Some(last) = last.filter(|last| *last < self.cx.limits.writes_max).and_then(Seq::new) else {
+        last.filter(|last| *last < self.cx.limits.writes_max).and_then(Seq::new)
+    }
+
+    fn close_head(&mut self, number: Layer, hold: Option<Duration>, size: ByteSize) {
+        let Some(last) = self.next_cut() else {
             return self.give_up(number, TRY_AGAIN);
         };
         let cut = Version::new(self.cx.holder.generation, last);

@@ -83,6 +83,9 @@ pub(crate) struct CreateVolume {
     /// Let all guests of one export write at once: only for cluster file systems
     #[arg(long)]
     pub(crate) shared: bool,
+    /// Succeed if the same volume exists already
+    #[arg(long)]
+    pub(crate) if_missing: bool,
 }
 
 /// How far apart copies stand.

@@ -11,11 +11,13 @@ use crate::image::Format;
 
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Holes and zeroes take no space. vmdk, vhdx and vdi need `qemu-img`. An image that refers to other files is refused.
+The result is the whole image, or no change. The file may be compressed with gzip, xz, zstd or bzip2.
+Holes and zeroes take no space. An image that is in use, or refers to other files, is refused.
 
 Example:
   cairn volume import debian.qcow2 golden
-  xz -dc disk.raw.xz | cairn volume import - vm1 --format raw --size 20GiB
+  cairn volume import disk.raw.xz vm1
+  cairn volume import appliance.ova vm2
   cairn volume import tuesday.qcow2 --onto restored")]
 pub(crate) struct ImportVolume {
     /// An image file or a block device; - for standard input
@@ -26,13 +28,16 @@ pub(crate) struct ImportVolume {
     /// Apply an increment to this volume, into which the file before it was imported
     #[arg(long, value_name = "VOLUME", conflicts_with_all = ["name", "size", "tenant", "copies", "spread", "encrypt"])]
     pub(crate) onto: Option<String>,
-    /// With --onto: even if somebody has used the volume since the last import
+    /// With --onto: even if the volume or the increment may have changed
     #[arg(long, conflicts_with = "name")]
     pub(crate) force: bool,
     /// The format [default: by the end of the file's name, else by its content]
     #[arg(long, value_enum)]
     pub(crate) format: Option<Format>,
-    /// The size of the volume [default: that of the image]
+    /// Which disk of an OVA, if it has several
+    #[arg(long, value_name = "FILE", conflicts_with = "onto")]
+    pub(crate) disk: Option<String>,
+    /// The size of the volume [default: that of the image]; for raw data in a pipe, its exact size
     #[arg(long)]
     pub(crate) size: Option<ByteSize>,
     /// Whose volume it is, for good [default: the only tenant of the credential, else none]
@@ -50,7 +55,7 @@ pub(crate) struct ImportVolume {
 
 #[derive(Args, Debug)]
 #[command(after_help = "\
-The file is sparse, and never encrypted. vmdk, vhdx and vdi need `qemu-img`.
+The file is sparse, and never encrypted. vmdk, vhdx, vhd and vdi need `qemu-img`.
 
 Example:
   cairn volume export demo@monday -o monday.qcow2

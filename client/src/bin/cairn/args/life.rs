@@ -111,7 +111,7 @@ pub(crate) enum SettingCommand {
         #[arg(value_enum)]
         name: Setting,
         /// Its new value
-        value: Span,
+        value: String,
     },
 }
 
@@ -122,4 +122,6 @@ pub(crate) enum Setting {
     RebuildAfter,
     /// How long a deleted volume stays in the trash
     TrashKeep,
+    /// Whether the trash and scheduled snapshots may go early to free a full device: on or off, at first off
+    PurgeWhenFull,
 }

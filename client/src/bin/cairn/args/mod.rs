@@ -182,6 +182,50 @@ mod tests {
         check(&Cli::command(), "cairn");
     }
 
+    /// Checks what a hint may lack too: the names of subcommands and options, but not their values.
+    fn check_hint(hint: &str) -> Result<(), String> {
+        let mut root = Cli::command();
+        root.build();
+        let (mut command, mut takes_value) = (&root, false);
+        for word in hint.split_whitespace().take_while(|word| !["|", ";"].contains(word)) {
+            if let Some(option) = word.strip_prefix("--").filter(|_| !word.contains('{')) {
+                let name = option.split('=').next();
+                let found = command.get_arguments().find(|it| it.get_long() == name).ok_or(word)?;
+                takes_value = found.get_action().takes_values() && !option.contains('=');
+            } else if !std::mem::take(&mut takes_value) && command.has_subcommands() && !word.contains(['{', '|', '…'])
+            {
+                command = command.find_subcommand(word).ok_or(word)?;
+            }
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn each_command_that_a_message_or_a_guide_names_exists() {
+        assert!(check_hint("volume frob").is_err() && check_hint("volume delete {name} --never").is_err());
+        let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR"));
+        let mut paths =
+            Vec::from(["src", "guide", "../meta/src", "../storage-node/src", "../proto/src"].map(|it| root.join(it)));
+        let (mut count, mut wrong) = (0, Vec::new());
+        while let Some(path) = paths.pop() {
+            paths.extend(path.read_dir().into_iter().flatten().map(|entry| entry.unwrap().path()));
+            let text = std::fs::read_to_string(&path).unwrap_or_default().replace("\\\n", "");
+            let hints = text
+                .split("`cairn ")
+                .skip(1)
+                .filter_map(|rest| Some(rest.split_once('`')?.0));
+            for hint in hints.filter(|hint| !hint.contains(['"', '/'])) {
+                count += 1;
+                wrong.extend(
+                    check_hint(hint)
+                        .err()
+                        .map(|word| format!("{}: {word} in {hint}", path.display())),
+                );
+            }
+        }
+        assert!(count > 200 && wrong.is_empty(), "of {count}: {wrong:#?}");
+    }
+
     #[test]
     fn global_options_stand_before_or_after_the_command() {
         for line in [

@@ -19,7 +19,7 @@ use crate::args::{AccessCommand, AssignDevice, CreateAccess, Destination, Global
 use crate::context::{client_of, command_config, credential};
 use crate::failure::{Failure, Kind};
 use crate::limits::{LIST_PAGE, META_DEADLINE};
-use crate::output::{self, Table, confirm};
+use crate::output::{self, Table};
 
 pub(crate) fn run(global: &Global, command: &AccessCommand) -> Result<(), Failure> {
     let own = credential(global, &command_config(global)?)?.credential;
@@ -233,15 +233,13 @@ impl Asker {
 
     async fn finish(&self, args: &RotateAccess) -> Result<(), Failure> {
         let name = &args.name;
-        confirm(
-            &format!("Revoke the old key of `{name}`? Its remaining users are shut out"),
-            args.yes,
-        )?;
-        let answer = self
-            .meta
-            .finish_rotation(v1::FinishRotationRequest { name: name.clone() })
-            .await;
-        let principal = PrincipalRecord::from(answer.map_err(self.failed(format!("finish the rotation of `{name}`")))?);
+        let question = format!("Revoke the old key of `{name}`? Its remaining users are shut out");
+        let doing = format!("finish the rotation of `{name}`");
+        let answer = super::confirmed(&self.meta, &doing, (&question, args.yes), async |meta| {
+            meta.finish_rotation(v1::FinishRotationRequest { name: name.clone() })
+                .await
+        });
+        let principal = PrincipalRecord::from(answer.await?);
         output::show(self.json, &principal, || {
             format!("valid keys of `{name}`: {}\n", principal.keys.join(", "))
         })
@@ -253,18 +251,16 @@ impl Asker {
             let told = super::explain::preview_principal(&self.meta, name).await;
             told.map_err(self.failed(format!("revoke credential `{name}`")))?;
         }
-        confirm(
-            &format!("Revoke `{name}`? Its guests get I/O errors, and its devices count as failed"),
-            args.yes,
-        )?;
-        let answer = self
-            .meta
-            .revoke_principal(v1::RevokePrincipalRequest {
+        let question = format!("Revoke `{name}`? Its guests get I/O errors, and its devices count as failed");
+        let doing = format!("revoke credential `{name}`");
+        let answer = super::confirmed(&self.meta, &doing, (&question, args.yes), async |meta| {
+            meta.revoke_principal(v1::RevokePrincipalRequest {
                 name: name.clone(),
                 force: args.force,
             })
-            .await;
-        let principal = PrincipalRecord::from(answer.map_err(self.failed(format!("revoke credential `{name}`")))?);
+            .await
+        });
+        let principal = PrincipalRecord::from(answer.await?);
         if principal.has(Role::Meta) {
             output::say(format_args!(
                 "cairn: the file of `{name}` also has the cluster key, which is NOT revoked: its owner keeps all rights"

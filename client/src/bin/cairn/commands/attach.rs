@@ -97,8 +97,8 @@ fn failure(verb: &str, socket: &str, dir: &Path, error: AttachError) -> Failure 
 }
 
 fn disk_xml(path: &Path, target: &str) -> String {
-    let path = path.display().to_string();
-    let path = path.replace('&', "&amp;").replace('<', "&lt;").replace('\'', "&apos;");
+    let escaped = |text: &str| text.replace('&', "&amp;").replace('<', "&lt;").replace('\'', "&apos;");
+    let (path, target) = (escaped(&path.display().to_string()), escaped(target));
     format!(
         "<disk type='vhostuser' device='disk'>
   <driver name='qemu' type='raw' queues='4'/>

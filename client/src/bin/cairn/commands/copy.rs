@@ -22,7 +22,7 @@ use crate::output;
 pub(super) struct Copied {
     #[serde(flatten)]
     pub(super) volume: VolumeRecord,
-    /// `None` if the cluster or `qemu-img` has moved the data.
+    /// `None` if the cluster has moved the data.
     pub(super) copied_bytes: Option<u64>,
 }
 
@@ -148,8 +148,7 @@ async fn take_passing(meta: &MetaClient, args: &CopyVolume) -> Result<v1::Snapsh
         labels: vec![passing_label(args)],
         timeout: Span(COPY_IO_BOUND),
     };
-    let taken = snapshot::take(meta, &create).await?.pop();
-    taken.ok_or_else(|| Failure::failed("the metadata server's answer lacks the snapshot"))
+    snapshot::take_one(meta, &create).await
 }
 
 /// The snapshot that an earlier run of the same command has taken, if `earlier` still copies it.

@@ -8,11 +8,11 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::node::{self, DeviceRecord, MemoryRecord};
-use super::{call, explain, percent};
+use super::{call, call_confirmed, explain, percent};
 use crate::args::{DeviceCommand, Global};
 use crate::failure::{Failure, Kind};
 use crate::limits::{ASK_INTERVAL, LOCATE_BOUND};
-use crate::output::{self, Table, confirm, count};
+use crate::output::{self, Table, count};
 
 /// A device with its node.
 #[derive(Serialize, Debug)]
@@ -66,14 +66,14 @@ pub(crate) fn run(global: &Global, command: &DeviceCommand) -> Result<(), Failur
         DeviceCommand::Locate { device, off } => find(&all, device)?.locate(global, !off),
         DeviceCommand::Drain { device, yes } => {
             let found = find(&all, device)?;
-            found.confirm(global, "Empty", *yes)?;
-            found.drain(global, true)
+            found.preview(global)?;
+            found.drain(global, true, *yes)
         }
-        DeviceCommand::Undrain { device } => find(&all, device)?.drain(global, false),
+        DeviceCommand::Undrain { device } => find(&all, device)?.drain(global, false, true),
         DeviceCommand::Remove { device, yes } => {
             let found = find(&all, device)?;
-            found.confirm(global, "Remove", *yes)?;
-            found.remove(global)
+            found.preview(global)?;
+            found.remove(global, *yes)
         }
     }
 }
@@ -102,21 +102,21 @@ impl Listed {
         format!("device {:.8} of node {}", self.device.uuid, self.node)
     }
 
-    fn confirm(&self, global: &Global, verb: &str, yes: bool) -> Result<(), Failure> {
+    fn preview(&self, global: &Global) -> Result<(), Failure> {
         explain::preview(
             global,
             v1::ExplainStopRequest {
                 device: self.id(),
                 ..Default::default()
             },
-        )?;
-        confirm(
-            &format!("{verb} {} ({})?", self.words(), or_dash(&self.device.hardware.path)),
-            yes,
         )
     }
 
-    fn drain(&self, global: &Global, drain: bool) -> Result<(), Failure> {
+    fn question(&self, verb: &str) -> String {
+        format!("{verb} {} ({})?", self.words(), or_dash(&self.device.hardware.path))
+    }
+
+    fn drain(&self, global: &Global, drain: bool, yes: bool) -> Result<(), Failure> {
         let (words, request) = (
             self.words(),
             v1::DrainDeviceRequest {
@@ -125,7 +125,10 @@ impl Listed {
             },
         );
         let doing = format!("{} {words}", if drain { "drain" } else { "undrain" });
-        let copies = call(global, &doing, async |meta| meta.drain_device(request).await)?.copies;
+        let copies = call_confirmed(global, &doing, (&self.question("Empty"), yes), async |meta| {
+            meta.drain_device(request.clone()).await
+        })?
+        .copies;
         let asked = json!({ "device": self.device.uuid, "draining": drain, "copies": copies });
         output::show(global.json, &asked, || match drain {
             true => format!(
@@ -136,11 +139,14 @@ impl Listed {
         })
     }
 
-    fn remove(&self, global: &Global) -> Result<(), Failure> {
+    fn remove(&self, global: &Global, yes: bool) -> Result<(), Failure> {
         let (words, request) = (self.words(), v1::RemoveDeviceRequest { device: self.id() });
-        call(global, &format!("remove {words}"), async |meta| {
-            meta.remove_device(request).await
-        })?;
+        call_confirmed(
+            global,
+            &format!("remove {words}"),
+            (&self.question("Remove"), yes),
+            async |meta| meta.remove_device(request.clone()).await,
+        )?;
         output::show(global.json, &json!({ "device": self.device.uuid }), || {
             format!("removed {words}\n")
         })

@@ -3,27 +3,18 @@
 use cairn_proto::control::v1;
 use serde::Serialize;
 
-use super::{ago, block_on, explain, node, since, uuid_text};
+use super::{ago, call_confirmed, explain, node, since, uuid_text};
 use crate::args::{DrainNode, Global, UndrainNode};
-use crate::context::meta_client;
 use crate::failure::Failure;
-use crate::output::{self, Table, confirm, count};
+use crate::output::{self, Table, count};
 
 /// Has a node emptied.
 pub(crate) fn drain(global: &Global, args: &DrainNode) -> Result<(), Failure> {
     let found = node::find_named(global, &args.node)?;
     if !found.draining {
         explain::preview(global, explain::of_nodes(vec![found.id]))?;
-        let copies = count(found.copies, "group");
-        confirm(
-            &format!(
-                "Have all that node {} holds (copies of {copies}) made elsewhere, and put nothing new on it?",
-                found.name
-            ),
-            args.yes,
-        )?;
     }
-    let asked = ask(global, &found, true)?;
+    let asked = ask(global, &found, true, args.yes || found.draining)?;
     output::show(global.json, &asked, || {
         format!(
             "node {} is being emptied (copies of {}): `cairn status` tells how far that is\n",
@@ -36,7 +27,7 @@ pub(crate) fn drain(global: &Global, args: &DrainNode) -> Result<(), Failure> {
 /// Ends that.
 pub(crate) fn undrain(global: &Global, args: &UndrainNode) -> Result<(), Failure> {
     let found = node::find_named(global, &args.node)?;
-    let asked = ask(global, &found, false)?;
+    let asked = ask(global, &found, false, true)?;
     output::show(global.json, &asked, || {
         format!("node {} may hold copies again\n", asked.node)
     })
@@ -52,15 +43,20 @@ struct DrainAsked {
     copies: u64,
 }
 
-fn ask(global: &Global, found: &node::Named, drain: bool) -> Result<DrainAsked, Failure> {
-    let meta = meta_client(global)?;
+fn ask(global: &Global, found: &node::Named, drain: bool, yes: bool) -> Result<DrainAsked, Failure> {
     let node_id = found.id;
     let doing = match drain {
         true => format!("empty node `{}`", found.name),
         false => format!("let node `{}` hold copies again", found.name),
     };
-    let answer = block_on(meta.drain_node(v1::DrainNodeRequest { node_id, drain }));
-    let answer = answer.map_err(|error| Failure::of_meta(&doing, &meta.endpoints(), &error))?;
+    let question = format!(
+        "Have all that node {} holds (copies of {}) made elsewhere, and put nothing new on it?",
+        found.name,
+        count(found.copies, "group")
+    );
+    let answer = call_confirmed(global, &doing, (&question, yes), async |meta| {
+        meta.drain_node(v1::DrainNodeRequest { node_id, drain }).await
+    })?;
     Ok(DrainAsked {
         node: found.name.clone(),
         node_id,

@@ -5,10 +5,10 @@ use cairn_proto::control::v1;
 use serde::Serialize;
 use serde_json::json;
 
-use super::{call, explain, node, status, utc};
+use super::{call, call_confirmed, explain, node, status, utc};
 use crate::args::{Global, MaintainNode, RemoveNode};
 use crate::failure::Failure;
-use crate::output::{self, confirm};
+use crate::output;
 
 pub(crate) fn maintenance(global: &Global, args: &MaintainNode) -> Result<(), Failure> {
     let found = node::find_named(global, &args.node)?;
@@ -33,11 +33,14 @@ pub(crate) fn maintenance(global: &Global, args: &MaintainNode) -> Result<(), Fa
 pub(crate) fn remove(global: &Global, args: &RemoveNode) -> Result<(), Failure> {
     let node::Named { id, name, .. } = node::find_named(global, &args.node)?;
     explain::preview(global, explain::of_nodes(vec![id]))?;
-    confirm(&format!("Remove node {name} and its devices for good?"), args.yes)?;
+    let question = format!("Remove node {name} and its devices for good?");
     let request = v1::RemoveNodeRequest { node_id: id };
-    call(global, &format!("remove node `{name}`"), async |meta| {
-        meta.remove_node(request).await
-    })?;
+    call_confirmed(
+        global,
+        &format!("remove node `{name}`"),
+        (&question, args.yes),
+        async |meta| meta.remove_node(request).await,
+    )?;
     output::show(global.json, &json!({ "node": name, "node_id": id }), || {
         format!("removed node {name}: its credential stays valid until `cairn access revoke`\n")
     })

@@ -16,7 +16,7 @@ use super::status::{MemberRecord, members_table};
 use crate::args::{FirstServer, Global, InitMeta, RemoveMeta};
 use crate::context::{credential_path, meta_client, named_config};
 use crate::failure::{Failure, Kind};
-use crate::output::{self, confirm, count};
+use crate::output::{self, count};
 use crate::process::meta::failure;
 use crate::process::required;
 
@@ -143,12 +143,10 @@ struct Removed {
 pub(crate) fn remove(global: &Global, args: &RemoveMeta) -> Result<(), Failure> {
     let listing = listing(&meta_client(global)?)?;
     let member = find(&listing, args.id)?.clone();
-    confirm(&question(&listing, &member), args.yes)?;
-    // A client of its own: connections live no longer than what they were made for.
-    let meta = meta_client(global)?;
     let doing = format!("remove metadata server {} at {}", member.id, member.address);
-    let answer = block_on(meta.remove_member(v1::RemoveMemberRequest { id: member.id }));
-    let answer = answer.map_err(|error| Failure::of_meta(&doing, &meta.endpoints(), &error))?;
+    let answer = super::call_confirmed(global, &doing, (&question(&listing, &member), args.yes), async |meta| {
+        meta.remove_member(v1::RemoveMemberRequest { id: member.id }).await
+    })?;
     let removed = Removed {
         id: member.id,
         address: member.address,

@@ -5,6 +5,7 @@ pub(crate) mod attach;
 mod clone;
 pub(crate) mod completion;
 mod copy;
+mod dead;
 pub(crate) mod device;
 pub(crate) mod disks;
 pub(crate) mod drain;
@@ -54,6 +55,33 @@ fn call<T>(
 ) -> Result<T, Failure> {
     let meta = meta_client(global)?;
     block_on(ask(&meta)).map_err(|error| Failure::of_meta(doing, &meta.endpoints(), &error))
+}
+
+/// Makes a destructive call. Unless `yes` answers in advance, it first makes sure that meta would not refuse, and asks.
+async fn confirmed<T>(
+    meta: &MetaClient,
+    doing: &str,
+    (question, yes): (&str, bool),
+    ask: impl AsyncFn(&MetaClient) -> Result<T, ClientError>,
+) -> Result<T, Failure> {
+    let failed = |error| Failure::of_meta(doing, &meta.endpoints(), &error);
+    if !yes {
+        volume::patiently(async || meta.check(&ask).await)
+            .await
+            .map_err(failed)?;
+        crate::output::confirm(question, false)?;
+    }
+    volume::patiently(async || ask(meta).await).await.map_err(failed)
+}
+
+/// The same for a command without a runtime.
+fn call_confirmed<T>(
+    global: &Global,
+    doing: &str,
+    question: (&str, bool),
+    ask: impl AsyncFn(&MetaClient) -> Result<T, ClientError>,
+) -> Result<T, Failure> {
+    block_on(confirmed(&meta_client(global)?, doing, question, ask))
 }
 
 /// A device as it is named everywhere.

@@ -8,13 +8,14 @@ use cairn_proto::units::ByteSize;
 use serde::Serialize;
 use serde_json::json;
 
-use super::volume::{VolumeRecord, by_id, by_name, failed, look_up, patiently};
-use super::{block_on, size_if_known, utc, uuid_text};
+use super::dead::{Obstacle, look_up_settled};
+use super::volume::{VolumeRecord, by_id, by_name, failed};
+use super::{block_on, confirmed, size_if_known, utc, uuid_text};
 use crate::args::{CreateSnapshots, DeleteSnapshots, Global, RollBack, SnapshotCommand, SnapshotName};
 use crate::context::meta_client;
 use crate::failure::{Failure, Kind};
 use crate::limits::PATIENCE_INTERVAL;
-use crate::output::{self, Table, confirm};
+use crate::output::{self, Table};
 
 pub(crate) fn run(global: &Global, command: &SnapshotCommand) -> Result<(), Failure> {
     let meta = meta_client(global)?;
@@ -133,11 +134,19 @@ async fn explained<T>(call: impl Future<Output = T>) -> T {
     if let Ok(answer) = tokio::time::timeout(PATIENCE_INTERVAL, &mut call).await {
         return answer;
     }
-    output::say("waiting for the cluster: this takes a minute if a volume's client has died");
+    output::say("waiting for the volume's client and its replicas: this takes a minute if that client's host has died");
     call.await
 }
 
-pub(super) async fn take(meta: &MetaClient, args: &CreateSnapshots) -> Result<Vec<v1::Snapshot>, Failure> {
+pub(super) async fn take_one(meta: &MetaClient, args: &CreateSnapshots) -> Result<v1::Snapshot, Failure> {
+    let taken = take(meta, args).await?.pop();
+    taken.ok_or_else(|| Failure::failed("the metadata server's answer lacks the snapshot"))
+}
+
+async fn take(meta: &MetaClient, args: &CreateSnapshots) -> Result<Vec<v1::Snapshot>, Failure> {
+    for name in &args.snapshots {
+        look_up_settled(meta, "take a snapshot of", &name.volume, Obstacle::Import).await?;
+    }
     let request = v1::CreateSnapshotsRequest {
         snapshots: args.snapshots.iter().map(named).collect(),
         id: cairn_trust::random::<16>().to_vec(),
@@ -185,7 +194,8 @@ fn table(snapshots: &[v1::Snapshot]) -> String {
 async fn roll_back(global: &Global, meta: &MetaClient, args: &RollBack) -> Result<(), Failure> {
     let (mut snapshots, mut targets) = (Vec::new(), Vec::new());
     for name in &args.snapshots {
-        let (volume, snapshot) = (look_up(meta, "roll back", &name.volume).await?, find(meta, name).await?);
+        let snapshot = find(meta, name).await?;
+        let volume = look_up_settled(meta, "roll back", &name.volume, Obstacle::Both.unless(args.force)).await?;
         targets.push(v1::RollBackTarget {
             snapshot: Some(exactly(&snapshot)),
             generation: volume.generation,
@@ -197,8 +207,11 @@ async fn roll_back(global: &Global, meta: &MetaClient, args: &RollBack) -> Resul
         names(&snapshots),
         if args.no_undo { "is lost" } else { "is kept for a day" },
     );
-    confirm(&format!("Roll back to {to}? The present state {fate}."), args.yes)?;
-    let answer = explained(patiently(async || {
+    let (doing, question) = (
+        format!("roll back to {to}"),
+        format!("Roll back to {to}? The present state {fate}."),
+    );
+    let answer = confirmed(meta, &doing, (&question, args.yes), async |meta| {
         let id = cairn_trust::random::<16>().to_vec();
         let request = v1::RollBackRequest {
             targets: targets.clone(),
@@ -206,11 +219,9 @@ async fn roll_back(global: &Global, meta: &MetaClient, args: &RollBack) -> Resul
             force: args.force,
             discard_undone: args.no_undo,
         };
-        meta.roll_back_and_wait(request, args.timeout.0).await
-    }));
-    let answer = answer
-        .await
-        .map_err(|error| failed(meta, format!("roll back to {to}"), &error))?;
+        explained(meta.roll_back_and_wait(request, args.timeout.0)).await
+    });
+    let answer = answer.await?;
     let volumes = Vec::from_iter(answer.volumes.into_iter().map(VolumeRecord::from));
     let undone = Vec::from_iter(answer.undone.iter().map(record));
     output::show(
@@ -238,15 +249,20 @@ async fn delete(global: &Global, meta: &MetaClient, args: &DeleteSnapshots) -> R
     if snapshots.is_empty() {
         return show(global, &[], table(&[]));
     }
-    confirm(&format!("Delete {} for good?", names(&snapshots)), args.yes)?;
     let request = v1::DeleteSnapshotsRequest {
         snapshots: snapshots.iter().map(exactly).collect(),
         keep_mark: args.keep_mark,
         when_unused: args.when_unused,
         force: args.force,
     };
-    let answer = meta.delete_snapshots(request).await;
-    answer.map_err(|error| failed(meta, format!("delete {}", names(&snapshots)), &error))?;
+    let (doing, question) = (
+        format!("delete {}", names(&snapshots)),
+        format!("Delete {} for good?", names(&snapshots)),
+    );
+    confirmed(meta, &doing, (&question, args.yes), async |meta| {
+        meta.delete_snapshots(request.clone()).await
+    })
+    .await?;
     let lines = snapshots.iter().map(|snapshot| match name(snapshot) {
         name if args.when_unused && snapshot.clones > 0 => format!("{name} will be deleted after its last clone\n"),
         name if args.keep_mark => format!("deleted {name}, and kept its mark\n"),

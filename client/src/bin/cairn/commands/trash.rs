@@ -5,12 +5,13 @@ use cairn_proto::control::v1;
 use cairn_proto::units::ByteSize;
 use serde_json::json;
 
-use super::volume::{VolumeRecord, by_id, failed, look_up, patiently, present};
-use super::{block_on, size_if_known, utc};
+use super::dead::{Obstacle, look_up_settled};
+use super::volume::{VolumeRecord, by_id, failed, present};
+use super::{block_on, confirmed, size_if_known, utc};
 use crate::args::{DeleteVolume, Global, InTrash, TrashCommand};
 use crate::context::meta_client;
 use crate::failure::{Failure, Kind};
-use crate::output::{self, Table, confirm};
+use crate::output::{self, Table};
 
 const EMPTY: &str = "the trash is empty\n";
 
@@ -29,30 +30,29 @@ pub(crate) fn run(global: &Global, command: &TrashCommand) -> Result<(), Failure
 
 pub(super) async fn delete(global: &Global, meta: &MetaClient, args: &DeleteVolume) -> Result<(), Failure> {
     // Nobody should confirm what does not exist, and the size may remind of something.
-    let (name, volume) = (&args.name, look_up(meta, "delete", &args.name).await?);
+    let (name, volume) = (
+        &args.name,
+        look_up_settled(meta, "delete", &args.name, Obstacle::Holder.unless(args.force)).await?,
+    );
     let size = ByteSize(volume.size_bytes);
     let question = match args.now {
         true => format!("Delete volume {name} ({size}) with all its data and snapshots, for good?"),
         false => format!("Put volume {name} ({size}) into the trash?"),
     };
-    confirm(&question, args.yes)?;
     // By id: a volume that took the name in the meantime is not the one that was confirmed.
     let request = || v1::DeleteVolumeRequest {
         volume: by_id(volume.id),
         force: args.force,
     };
-    let answer = patiently(async || match args.now {
+    let doing = format!("delete volume `{name}`");
+    let answer = confirmed(meta, &doing, (&question, args.yes), async |meta| match args.now {
         true => Ok(meta.delete_volume(request()).await?.volume),
         false => meta.trash_volume(request()).await.map(Some),
     });
-    let volume = present(
-        answer
-            .await
-            .map_err(|error| failed(meta, format!("delete volume `{name}`"), &error))?,
-    )?;
+    let volume = present(answer.await?)?;
     let text = match volume.purge_unix_ms.filter(|_| !args.now) {
         Some(until) => format!(
-            "volume {name} is in the trash until {}, or until space is short\n\
+            "volume {name} is in the trash until {}\n\
              `cairn trash restore {name}` brings it back. `cairn trash purge {name}` frees its space now.\n",
             utc(until)
         ),
@@ -143,18 +143,23 @@ async fn purge(global: &Global, meta: &MetaClient, volumes: &[v1::Volume], yes: 
         [one] => format!("volume {}", one.name),
         _ => format!("{} volumes", volumes.len()),
     };
-    confirm(
-        &format!("Delete {what} with all data and snapshots, for good?"),
-        yes || volumes.is_empty(),
-    )?;
+    let question = format!("Delete {what} with all data and snapshots, for good?");
     // A clone has a higher id than its origin, and must go first.
-    for volume in volumes.iter().rev() {
-        let answer = meta
-            .purge_volume(v1::GetVolumeRequest {
+    for (done, volume) in (0..).zip(volumes.iter().rev()) {
+        let doing = format!("purge volume `{}`", volume.name);
+        let answer = confirmed(meta, &doing, (&question, yes || done > 0), async |meta| {
+            meta.purge_volume(v1::GetVolumeRequest {
                 volume: by_id(volume.id),
             })
-            .await;
-        answer.map_err(|error| failed(meta, format!("purge volume `{}`", volume.name), &error))?;
+            .await
+        });
+        answer.await.map_err(|failure| match done {
+            0 => failure,
+            _ => failure.add_hint(format!(
+                "{} went before. `cairn trash list` shows the rest.",
+                output::count(done, "volume")
+            )),
+        })?;
     }
     show(global, volumes, volumes.iter().map(deleted).collect())
 }

@@ -16,6 +16,7 @@ use cairn_proto::ids::{DeviceId, VolumeId};
 use cairn_proto::units::ByteSize;
 use serde::Serialize;
 
+use super::dead::{Obstacle, look_up_settled};
 use super::health::{self, HealthRecord};
 use super::{ago, block_on, device_id, since, size_if_known, uuid_text};
 use crate::args::{
@@ -74,6 +75,7 @@ pub(super) struct VolumeRecord {
     trashed_unix_ms: Option<u64>,
     purge_unix_ms: Option<u64>,
     origin: Option<OriginRecord>,
+    importing: bool,
 }
 
 /// The snapshot that a clone reads.
@@ -151,6 +153,7 @@ impl From<v1::Volume> for VolumeRecord {
                 .collect(),
             description: volume.description,
             public: volume.public,
+            importing: volume.importing,
             trashed_unix_ms: volume.trashed_unix_ms,
             purge_unix_ms: volume.purge_unix_ms,
             origin: volume.origin.map(|origin| OriginRecord {
@@ -267,6 +270,7 @@ async fn create(global: &Global, meta: &MetaClient, args: &CreateVolume) -> Resu
         #[serde(flatten)]
         volume: &'a VolumeRecord,
         copies_missing: u32,
+        created: bool,
     }
     let request = v1::CreateVolumeRequest {
         tenant: args.tenant.clone().unwrap_or_default(),
@@ -277,12 +281,27 @@ async fn create(global: &Global, meta: &MetaClient, args: &CreateVolume) -> Resu
         shared: args.shared,
         ..create_request(&args.name, args.size, args.copies)
     };
-    let answer = meta.create_volume(request).await;
-    let answer = answer.map_err(|error| failed(meta, format!("create volume `{}`", args.name), &error))?;
+    let (answer, is_new) = match meta.create_volume(request.clone()).await {
+        Err(error) if error.code == Code::NameTaken && args.if_missing => {
+            let volume = Some(look_up_same(meta, &request).await?);
+            (
+                v1::CreateVolumeResponse {
+                    volume,
+                    ..Default::default()
+                },
+                false,
+            )
+        }
+        answer => (
+            answer.map_err(|error| failed(meta, format!("create volume `{}`", args.name), &error))?,
+            true,
+        ),
+    };
     let volume = VolumeRecord::from(present(answer.volume)?);
     let created = Created {
         volume: &volume,
         copies_missing: answer.copies_missing,
+        created: is_new,
     };
     output::show(global.json, &created, || {
         let missing = match created.copies_missing {
@@ -297,13 +316,59 @@ async fn create(global: &Global, meta: &MetaClient, args: &CreateVolume) -> Resu
             Some(_) => format!(", {}", volume.encryption()),
             None => String::new(),
         };
+        let done = if is_new { "created" } else { "found" };
         format!(
-            "created volume {} ({}, {} copies{encryption})\n{missing}",
+            "{done} volume {} ({}, {} copies{encryption})\n{missing}",
             volume.name,
             volume.size(),
             volume.copies
         )
     })
+}
+
+/// The volume that has the name of a request, if it is what the request would make.
+async fn look_up_same(meta: &MetaClient, wanted: &v1::CreateVolumeRequest) -> Result<v1::Volume, Failure> {
+    let has = look_up(meta, "create", &wanted.name).await?;
+    let size = |bytes| format!("{} ({bytes} bytes)", ByteSize(bytes));
+    let or_none = |text: Option<&String>| text.filter(|it| !it.is_empty()).map_or("none".into(), String::clone);
+    let quorum = if wanted.write_quorum == 0 {
+        wanted.replicas / 2 + 1
+    } else {
+        wanted.write_quorum
+    };
+    let tenant = if wanted.tenant.is_empty() {
+        &has.tenant
+    } else {
+        &wanted.tenant
+    };
+    let spread = |it: v1::Spread| format!("{it:?}").to_lowercase();
+    let facts = [
+        ("size", [has.size_bytes, wanted.size_bytes].map(size)),
+        ("--copies", [has.replicas, wanted.replicas].map(|it| it.to_string())),
+        ("--write-quorum", [has.write_quorum, quorum].map(|it| it.to_string())),
+        (
+            "--allow-single-copy",
+            [has.min_copies_one, wanted.min_copies_one].map(|it| it.to_string()),
+        ),
+        ("--shared", [has.shared, wanted.shared].map(|it| it.to_string())),
+        ("--spread", [has.spread(), wanted.spread()].map(spread)),
+        ("--tenant", [Some(&has.tenant), Some(tenant)].map(or_none)),
+        (
+            "key",
+            [has.key.as_ref().map(|key| &key.kek), wanted.kek.as_ref()].map(or_none),
+        ),
+    ];
+    let differing = facts.iter().filter(|(_, [has, wanted])| has != wanted);
+    let differing = Vec::from_iter(differing.map(|(what, [has, wanted])| format!("{what} is {has}, not {wanted}")));
+    if differing.is_empty() {
+        return Ok(has);
+    }
+    let words = format!(
+        "there is a volume `{}` already, and it differs: {}",
+        has.name,
+        differing.join("; ")
+    );
+    Err(Failure::new(Kind::Exists, words).hint("Choose another name, or ask for what it is."))
 }
 
 /// All volumes that are served.
@@ -466,6 +531,9 @@ fn facts(volume: &VolumeRecord) -> Table {
         let unnamed = format!("a snapshot of the volume with id {}", origin.volume_id);
         table.row(["origin", origin.name.as_ref().unwrap_or(&unnamed)]);
     }
+    if volume.importing {
+        table.row(["import", "under way, or being undone: guests wait"]);
+    }
     if volume.public {
         table.row(["public", "all tenants may read and clone its snapshots"]);
     }
@@ -583,7 +651,10 @@ async fn grow(global: &Global, meta: &MetaClient, args: &GrowVolume) -> Result<(
 }
 
 async fn rename(global: &Global, meta: &MetaClient, args: &RenameVolume) -> Result<(), Failure> {
-    let (name, volume) = (&args.name, look_up(meta, "rename", &args.name).await?);
+    let (name, volume) = (
+        &args.name,
+        look_up_settled(meta, "rename", &args.name, Obstacle::Holder.unless(args.force)).await?,
+    );
     let request = v1::UpdateVolumeRequest {
         volume: by_id(volume.id),
         name: Some(args.new_name.clone()),
@@ -619,7 +690,7 @@ pub(super) async fn update(
 }
 
 async fn share(global: &Global, meta: &MetaClient, args: &SetVolume) -> Result<(), Failure> {
-    let before = look_up(meta, "change", &args.name).await?;
+    let before = look_up_settled(meta, "change", &args.name, Obstacle::Holder.unless(args.force)).await?;
     let request = v1::SetVolumeRequest {
         volume: by_id(before.id),
         shared: args.shared,
@@ -698,6 +769,7 @@ mod tests {
                 generation: 4,
                 repair_worker: false,
                 since_unix_ms: 1,
+                ..Default::default()
             }),
             created_unix_ms: 1,
             ..v1::Volume::default()
@@ -729,7 +801,7 @@ mod tests {
              \"client_id\":\"abababab-abab-abab-abab-abababababab\",\"principal\":\"\",\"address\":\"here\",\"generation\":4,\
              \"since_unix_ms\":1,\"repair_worker\":false},\"shared\":false,\"guest\":null,\"created_unix_ms\":1,\
              \"used_bytes\":null,\"labels\":{},\"description\":\"\",\"public\":false,\"trashed_unix_ms\":null,\
-             \"purge_unix_ms\":null,\"origin\":null}"
+             \"purge_unix_ms\":null,\"origin\":null,\"importing\":false}"
         );
     }
 

@@ -56,6 +56,10 @@ use say;
 pub(crate) fn run(global: &Global, args: &Dev) -> Result<(), Failure> {
     refuse_canary()?;
     let layout = Layout::new(args.dir.as_deref())?;
+    if !layout.state().exists() {
+        // A start that is refused leaves no directory.
+        node_memory(args.memory.unwrap_or(DEV_MEMORY), args.nodes.unwrap_or(COUNTS.1))?;
+    }
     layout.create()?;
     let _lock = lock::DirLock::acquire(&layout)?;
     let leftovers = lock::stop_leftovers(&layout)?;

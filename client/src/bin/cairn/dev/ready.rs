@@ -100,6 +100,7 @@ impl Start<'_> {
         if let Some(span) = self.rebuild_after {
             let change = cairn_proto::control::v1::Settings {
                 trash_keep_ms: None,
+                purge_when_full: None,
                 rebuild_after_ms: Some(span.as_ms()),
             };
             self.persist("set rebuild-after", || self.meta.change_settings(change), |_| ())

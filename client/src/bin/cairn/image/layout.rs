@@ -67,7 +67,16 @@ impl Layout {
     /// The bytes of the disk that the image needs, in order.
     pub(crate) fn data(&self) -> impl Iterator<Item = Range<u64>> {
         let runs = self.runs.iter().filter(|(_, content)| *content == Content::Data);
-        runs.map(|(run, _)| run.start << self.cluster_bits..self.size_bytes.min(run.end << self.cluster_bits))
+        runs.map(|(run, _)| self.bytes_of(run))
+    }
+
+    /// The bytes of the disk for which the image has data or zeroes, in order.
+    pub(crate) fn covered(&self) -> impl Iterator<Item = Range<u64>> {
+        self.runs.iter().map(|(run, _)| self.bytes_of(run))
+    }
+
+    fn bytes_of(&self, run: &Range<u64>) -> Range<u64> {
+        run.start << self.cluster_bits..self.size_bytes.min(run.end << self.cluster_bits)
     }
 
     /// The sum of [`data`](Self::data).

@@ -1,29 +1,37 @@
-//! Image files: raw and qcow2. This module knows no cluster.
+//! Image files. This module knows no cluster. It reads all formats, and writes qcow2.
 //!
-//! An image is untrusted input. The reader bounds every number in it, and never opens a file that it names.
-//! `docs/interop/qcow2.rst` of QEMU specifies qcow2.
+//! An image is untrusted input. The readers bound every number in it, and never open a file that it names. They fail
+//! for each byte that a table names and the file lacks. `qemu-img` reads zeroes there, so it can't do this work.
 
+mod blocks;
+mod digest;
 mod header;
 mod input;
 mod layout;
+mod open;
+mod ova;
+mod qcow2;
 mod read;
 #[cfg(test)]
 mod tests;
+mod vmdk;
 mod write;
 
+use std::ops::Range;
 use std::path::Path;
 
 use bytes::Bytes;
 use cairn_proto::limits::BLOCK_BYTES;
 use clap::ValueEnum;
 
+pub(crate) use digest::Digest;
 pub(crate) use header::{Header, Lineage, SnapshotId};
 pub(crate) use input::Input;
 pub(crate) use layout::{Content, Layout};
-pub(crate) use read::{read_qcow2, read_raw};
-pub(crate) use write::{Backing, write_tables};
+pub(crate) use open::{Image, Packing, Told};
+pub(crate) use write::{Backing, qcow2_bytes, seal, write_tables};
 
-use crate::failure::Failure;
+use crate::failure::{Failure, Kind};
 
 /// The format of an image file.
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
@@ -33,6 +41,10 @@ pub(crate) enum Format {
     Vmdk,
     Vhdx,
     Vdi,
+    #[value(alias = "vpc")]
+    Vhd,
+    /// An archive with an appliance; only for import
+    Ova,
 }
 
 /// Takes the content of an image, in any order. Ranges do not overlap.
@@ -41,24 +53,21 @@ pub(crate) trait Sink {
     fn data(&mut self, offset: u64, data: Bytes) -> Result<(), Failure>;
     /// The image has zeroes here, whatever its backing file has.
     fn zeroes(&mut self, offset: u64, length: u64) -> Result<(), Failure>;
+    /// Whether it needs any of these bytes. It may get others too.
+    fn wants(&self, _bytes: Range<u64>) -> bool {
+        true
+    }
     /// So many bytes of the file are read.
     fn reached(&mut self, _position: u64) {}
 }
 
-/// Files that would be imported as nonsense if they passed for raw.
-const NOT_RAW: [(&[u8], &str); 8] = [
-    (b"\x1f\x8b\x08", "gzip"),
-    (b"\xfd7zXZ\0", "xz"),
-    (b"\x28\xb5\x2f\xfd", "zstd"),
-    (b"BZh", "bzip2"),
-    (b"PK\x03\x04", "zip"),
-    (b"conectix", "VHD"),
-    (b"QED\0", "QED"),
-    (b"# Disk Descriptor", "VMDK descriptor"),
-];
-
 impl Format {
-    /// Its name, also for `qemu-img`.
+    /// Its name for QEMU.
+    pub(crate) fn driver(self) -> &'static str {
+        if self == Format::Vhd { "vpc" } else { self.name() }
+    }
+
+    /// Its name for people, and at the end of a file's name.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Format::Raw => "raw",
@@ -66,31 +75,14 @@ impl Format {
             Format::Vmdk => "vmdk",
             Format::Vhdx => "vhdx",
             Format::Vdi => "vdi",
+            Format::Vhd => "vhd",
+            Format::Ova => "ova",
         }
     }
 
     /// What the end of a file's name says.
     pub(crate) fn of_name(path: &Path) -> Option<Format> {
         Format::from_str(path.extension()?.to_str()?, true).ok()
-    }
-
-    /// What the first bytes say.
-    pub(crate) fn of_content(input: &mut Input) -> Result<Format, Failure> {
-        let first = input.read_up_to(0, 512)?;
-        if let Some((_, kind)) = NOT_RAW.iter().find(|(magic, _)| first.starts_with(magic)) {
-            return Err(Failure::usage(format!("the image is a {kind} file"))
-                .hint("Unpack or convert it first. If it is a raw disk after all, say --format raw."));
-        }
-        let magics: [(usize, &[u8], Format); 4] = [
-            (0, header::MAGIC, Format::Qcow2),
-            (0, b"KDMV", Format::Vmdk),
-            (0, b"vhdxfile", Format::Vhdx),
-            (64, b"\x7f\x10\xda\xbe", Format::Vdi),
-        ];
-        let found = magics
-            .iter()
-            .find(|(at, magic, _)| first.get(*at..at + magic.len()) == Some(magic));
-        Ok(found.map_or(Format::Raw, |(_, _, format)| *format))
     }
 }
 
@@ -115,4 +107,23 @@ pub(crate) fn split_zeroes(offset: u64, data: &Bytes) -> Vec<(u64, Bytes, Conten
 
 fn damaged(what: &str) -> Failure {
     Failure::failed(format!("the image is damaged: {what}")).hint("Get the file again, or try `qemu-img check`.")
+}
+
+fn cut_off() -> Failure {
+    Failure::failed("the image is cut off: it ends too early").hint("Get the file again.")
+}
+
+/// A file that Cairn can't take as it is, though `qemu-img` may.
+fn unsupported(what: &str) -> Failure {
+    Failure::new(Kind::Refused, format!("the image {what}"))
+        .hint("If you trust it, make one plain file of it: qemu-img convert -O qcow2 IMAGE NEW.qcow2")
+}
+
+pub(crate) fn names_other_files() -> Failure {
+    unsupported("refers to other files, which Cairn does not open")
+}
+
+/// The `N` bytes of a field. The caller has read enough.
+fn field<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
+    *bytes[at..].first_chunk().expect("the field lies within the header")
 }

@@ -8,6 +8,9 @@ use super::*;
 const LINEAGE: Option<Lineage> = Some(Lineage {
     snapshot: SnapshotId(2),
     since: Some(SnapshotId(1)),
+    digest: None,
+    stamp_s: 4,
+    since_digest: Some(Digest(3)),
 });
 /// The content of the disk before the increment.
 const OLD: u8 = 0xee;
@@ -63,12 +66,10 @@ fn increment(changes: &[(usize, usize, u8)], layout: fn(u64) -> Layout) -> (Vec<
 }
 
 fn restored(file: Vec<u8>, size: usize) -> Result<(Vec<u8>, Option<Lineage>), Failure> {
-    let (mut input, mut disk) = (Input::pipe(std::io::Cursor::new(file)), vec![OLD; size]);
-    let header = Header::read(&mut input)?;
-    if !header.needs_qemu {
-        read_qcow2(input, header, &mut disk)?;
-    }
-    Ok((disk, header.lineage))
+    let image = Image::of_format(Input::pipe(std::io::Cursor::new(file)), Format::Qcow2)?;
+    let (lineage, mut disk) = (image.header().and_then(Header::shown), vec![OLD; size]);
+    image.read(&mut disk)?;
+    Ok((disk, lineage))
 }
 
 proptest! {

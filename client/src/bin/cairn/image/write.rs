@@ -1,13 +1,17 @@
 //! Writes qcow2 in one pass: header, refcount table, refcount blocks, L1 table, L2 tables, data.
 
+use std::fs::File;
 use std::io::{self, Write};
+use std::os::unix::fs::FileExt as _;
+use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::BufMut as _;
 
-use super::header::{BACKING_FORMAT, LINEAGE, MAGIC, USED_ONCE, V3_BYTES, ZEROES, l1_entries};
-use super::{Content, Format, Layout, Lineage};
+use super::header::{BACKING_FORMAT, LINEAGE, MAGIC, UNTOUCHED, USED_ONCE, V3_BYTES, ZEROES, l1_entries};
+use super::{Content, Digest, Format, Layout, Lineage};
 
 /// The file that an increment follows.
+#[derive(Clone, Debug)]
 pub(crate) struct Backing {
     /// At most [`crate::limits::QCOW2_BACKING_BYTES_MAX`] bytes.
     pub(crate) name: String,
@@ -70,6 +74,26 @@ pub(crate) fn write_tables(
     Ok(())
 }
 
+/// The length of the file.
+pub(crate) fn qcow2_bytes(layout: &Layout) -> u64 {
+    Places::of(layout, l2_tables(layout).len() as u64).end << layout.cluster_bits
+}
+
+/// Completes the lineage of a file that was written with one. Its digest is known only after its data.
+pub(crate) fn seal(file: &File, lineage: Lineage, digest: Digest) -> io::Result<()> {
+    // The stamp lies in the past, so that each later write changes the time, also on coarse file systems.
+    let stamp_s = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs().saturating_sub(2) & !1;
+    let lineage = Lineage {
+        digest: Some(digest),
+        stamp_s,
+        ..lineage
+    };
+    file.write_all_at(&lineage.encode(), V3_BYTES as u64 + 8)?;
+    // If this fails, the next export reads all of the file.
+    let _ = file.set_modified(UNIX_EPOCH + Duration::from_secs(stamp_s));
+    Ok(())
+}
+
 /// The L1 indexes of the tables that have an entry.
 fn l2_tables(layout: &Layout) -> Vec<u64> {
     let (mut tables, shift) = (Vec::new(), layout.cluster_bits - 3);
@@ -112,14 +136,11 @@ fn header(layout: &Layout, places: &Places, lineage: Option<Lineage>, backing: O
         extensions.put_slice(body);
         extensions.resize(extensions.len().next_multiple_of(8), 0);
     };
-    if let Some(Lineage { snapshot, since }) = lineage {
-        extend(
-            LINEAGE,
-            &Vec::from_iter([snapshot].into_iter().chain(since).flat_map(|id| id.0.to_be_bytes())),
-        );
+    if let Some(lineage) = lineage {
+        extend(LINEAGE, &lineage.encode());
     }
     if let Some(backing) = backing {
-        extend(BACKING_FORMAT, backing.format.name().as_bytes());
+        extend(BACKING_FORMAT, backing.format.driver().as_bytes());
     }
     extend(0, &[]);
     let (bits, name) = (layout.cluster_bits, backing.map_or("", |backing| &backing.name));
@@ -134,7 +155,8 @@ fn header(layout: &Layout, places: &Places, lineage: Option<Lineage>, backing: O
     out.put_u64(places.l1 << bits);
     out.put_u64(1 << bits); // the refcount table
     out.put_u32((places.refcounts - 1) as u32);
-    out.put_bytes(0, 12 + 24); // no internal snapshots, no features
+    out.put_bytes(0, 12 + 16); // no internal snapshots, no incompatible or compatible features
+    out.put_u64(lineage.map_or(0, |_| UNTOUCHED));
     out.put_u32(4); // a refcount has 2^4 bits
     out.put_u32(V3_BYTES as u32);
     out.put_slice(&extensions);

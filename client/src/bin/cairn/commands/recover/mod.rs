@@ -107,12 +107,9 @@ async fn discard(meta: &MetaClient, args: &DiscardFound) -> Result<Report, Failu
     } else {
         "all data"
     };
-    confirm(
-        &format!("Erase {what} of volume {} for good?", report.volume_words(volume_id)),
-        args.yes,
-    )?;
-    let answer = meta.discard_found(v1::DiscardFoundRequest { volume_id }).await;
-    answer
-        .map(Report::from)
-        .map_err(|error| Failure::of_meta("discard the copies", &meta.endpoints(), &error))
+    let question = format!("Erase {what} of volume {} for good?", report.volume_words(volume_id));
+    let answer = super::confirmed(meta, "discard the copies", (&question, args.yes), async |meta| {
+        meta.discard_found(v1::DiscardFoundRequest { volume_id }).await
+    });
+    answer.await.map(Report::from)
 }

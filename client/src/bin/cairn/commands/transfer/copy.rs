@@ -95,7 +95,7 @@ async fn resume(
     snapshot: Option<&v1::Snapshot>,
     request: &v1::CreateVolumeRequest,
 ) -> Result<Start, Failure> {
-    let hint = "If that process has died, try again in a minute.";
+    let hint = "Let that process end first.";
     let partial = session.look_up_free(&request.name, hint).await?;
     let before = match snapshot {
         Some(_) => None,
@@ -184,7 +184,7 @@ async fn fill(
                 meter.reach(read);
                 writer.data(offset, data)
             })?;
-            Ok((meter, read, written + writer.finish()?))
+            Ok((meter, read, written + writer.finish()?.data_bytes))
         });
         (meter, read, written) = copied.await?;
         check_undisturbed(session, source, held).await?;

@@ -13,7 +13,7 @@ use tokio::task::JoinHandle;
 
 use crate::commands::progress::Meter;
 use crate::failure::{Failure, Kind};
-use crate::image::{Content, Layout, Sink, split_zeroes};
+use crate::image::{Content, Digest, Layout, Sink, split_zeroes};
 use crate::limits::{COPY_IO_BOUND, COPY_PIECE_BYTES, COPY_PIECES_MAX};
 
 type Pending<T> = JoinHandle<Result<T, Failure>>;
@@ -115,13 +115,21 @@ impl Disk {
 /// Writes an image into a volume. Blocks of zeroes take no space there.
 pub(crate) struct Writer {
     disk: Disk,
-    /// The volume is new, so zeroes need not be written.
+    /// The volume is new, so zeroes need not be written, and no old data leaves the digest.
     is_blank: bool,
     meter: Option<Meter>,
-    pending: VecDeque<Pending<()>>,
+    pending: VecDeque<Pending<Digest>>,
     /// Zeroes that are gathered for one operation.
     zeroes: Range<u64>,
-    data_bytes: u64,
+    written: Written,
+}
+
+/// What a [`Writer`] has done.
+#[derive(Default)]
+pub(crate) struct Written {
+    pub(crate) data_bytes: u64,
+    /// What it has added to the digest of the disk.
+    pub(crate) change: Digest,
 }
 
 impl Writer {
@@ -132,15 +140,24 @@ impl Writer {
             meter,
             pending: VecDeque::new(),
             zeroes: 0..0,
-            data_bytes: 0,
+            written: Written::default(),
         }
     }
 
-    /// Waits until all is durable. Returns the bytes of data that were written.
-    pub(crate) fn finish(mut self) -> Result<u64, Failure> {
+    /// Waits until all is durable.
+    pub(crate) fn finish(mut self) -> Result<Written, Failure> {
         self.send_zeroes()?;
-        self.pending.into_iter().try_for_each(|write| self.disk.wait(write))?;
-        Ok(self.data_bytes)
+        self.wait_for_all_but(0)?;
+        Ok(self.written)
+    }
+
+    fn wait_for_all_but(&mut self, count: usize) -> Result<(), Failure> {
+        while self.pending.len() > count
+            && let Some(oldest) = self.pending.pop_front()
+        {
+            self.written.change = self.written.change - self.disk.wait(oldest)?;
+        }
+        Ok(())
     }
 
     fn send_zeroes(&mut self) -> Result<(), Failure> {
@@ -148,16 +165,31 @@ impl Writer {
         if self.is_blank || start == end {
             return Ok(());
         }
-        self.send(async move { volume.write_zeroes(start, end - start, true).await })
+        self.send(start..end, async move {
+            volume.write_zeroes(start, end - start, true).await
+        })
     }
 
-    fn send(&mut self, write: impl Future<Output = Result<(), VolumeError>> + Send + 'static) -> Result<(), Failure> {
-        if self.pending.len() >= COPY_PIECES_MAX
-            && let Some(oldest) = self.pending.pop_front()
-        {
-            self.disk.wait(oldest)?;
-        }
-        self.pending.push_back(self.disk.start(write));
+    /// Starts a write of these bytes. It ends with the digest of what they had before.
+    fn send(
+        &mut self,
+        bytes: Range<u64>,
+        write: impl Future<Output = Result<(), VolumeError>> + Send + 'static,
+    ) -> Result<(), Failure> {
+        self.wait_for_all_but(COPY_PIECES_MAX - 1)?;
+        let (volume, bytes) = (self.disk.volume.clone(), if self.is_blank { 0..0 } else { bytes });
+        self.pending.push_back(self.disk.start(async move {
+            let mut old = Digest::default();
+            for offset in bytes.clone().step_by(COPY_PIECE_BYTES as usize) {
+                old += Digest::of(
+                    offset,
+                    &volume
+                        .read(offset, COPY_PIECE_BYTES.min(bytes.end - offset) as u32)
+                        .await?,
+                );
+            }
+            write.await.map(|()| old)
+        }));
         Ok(())
     }
 }
@@ -169,9 +201,12 @@ impl Sink for Writer {
             .try_for_each(|(offset, run, content)| match content {
                 Content::Zeroes => self.zeroes(offset, run.len() as u64),
                 Content::Data => {
-                    self.data_bytes += run.len() as u64;
+                    self.written.data_bytes += run.len() as u64;
+                    self.written.change += Digest::of(offset, &run);
                     let volume = self.disk.volume.clone();
-                    self.send(async move { volume.write(offset, run).await })
+                    self.send(offset..offset + run.len() as u64, async move {
+                        volume.write(offset, run).await
+                    })
                 }
             })
     }

@@ -3,20 +3,20 @@
 use std::fs::File;
 use std::io::{self, BufWriter, Read as _, Write};
 use std::os::unix::fs::FileExt as _;
-use std::path::Path;
 
 use cairn_meta::client::MetaClient;
 use cairn_proto::units::ByteSize;
 use serde::Serialize;
 
-use super::target::{Target, directory, is_stdout};
+use super::base::{Base, Digests};
+use super::target::{Target, is_stdout};
 use super::{Disk, Session, Source, in_thread, qemu};
 use crate::args::{ExportVolume, Global, SnapshotName};
 use crate::commands::snapshot;
 use crate::commands::volume::look_up;
 use crate::failure::{Failure, Kind};
-use crate::image::{self, Backing, Content, Format, Header, Input, Layout, Lineage, SnapshotId};
-use crate::limits::{COPY_PIECE_BYTES, QCOW2_BACKING_BYTES_MAX};
+use crate::image::{self, Backing, Content, Digest, Format, Layout, Lineage, Packing, SnapshotId};
+use crate::limits::COPY_PIECE_BYTES;
 use crate::output;
 
 #[derive(Serialize)]
@@ -30,13 +30,7 @@ struct Exported {
 }
 
 pub(crate) async fn run(global: &Global, meta: &MetaClient, args: &ExportVolume) -> Result<(), Failure> {
-    let format = args.format.or(Format::of_name(&args.output));
-    let format = format
-        .or(is_stdout(&args.output).then_some(Format::Qcow2))
-        .ok_or_else(|| {
-            Failure::usage(format!("the name {} tells no format", args.output.display()))
-                .hint("End it with .qcow2 or .raw, or say --format.")
-        })?;
+    let format = format_of(args)?;
     if args.since.is_some() && (format != Format::Qcow2 || !args.source.contains('@')) {
         return Err(Failure::usage("an increment is a qcow2 file of a snapshot")
             .hint("Write: cairn volume export VOLUME@NEW --since OLD --base OLD.qcow2 -o NEW.qcow2"));
@@ -67,15 +61,41 @@ pub(crate) async fn run(global: &Global, meta: &MetaClient, args: &ExportVolume)
     output::show(global.json, &done, || text + "\n")
 }
 
+/// The name of a file must not lie about it.
+fn format_of(args: &ExportVolume) -> Result<Format, Failure> {
+    let (name, named) = (args.output.display(), Format::of_name(&args.output));
+    match args
+        .format
+        .or(named)
+        .or(is_stdout(&args.output).then_some(Format::Qcow2))
+    {
+        _ if Packing::of_name(&args.output).is_some() => {
+            Err(Failure::usage("an export is not compressed").hint("Say -o - and add a pipe to the compressor."))
+        }
+        Some(Format::Ova) => Err(
+            Failure::usage("an OVA describes a whole VM, and Cairn knows only its disk")
+                .hint("Export a .vmdk file, and let the hypervisor pack it."),
+        ),
+        Some(format) if named.is_some_and(|named| named != format) => Err(Failure::usage(format!(
+            "the name {name} tells another format than {}",
+            format.name()
+        ))
+        .hint(format!("End it with .{} or .img.", format.name()))),
+        Some(format) => Ok(format),
+        None => Err(Failure::usage(format!("the name {name} tells no format"))
+            .hint("End it with .qcow2 or .raw, or say --format.")),
+    }
+}
+
 async fn export(session: &Session, args: &ExportVolume, format: Format) -> Result<Exported, Failure> {
     let lineage = lineage_of(&session.meta, args).await?;
     let since = lineage.and_then(|lineage| lineage.since);
-    let backing = args
+    let base = args
         .base
         .as_ref()
         .zip(since)
-        .map(|(base, since)| backing(base, &args.output, since))
-        .transpose()?;
+        .map(|(base, since)| Base::open(base, &args.output, since));
+    let base = base.transpose()?;
     let (path, force) = (args.output.clone(), args.force);
     let target = in_thread(move || Target::open(path, force)).await?;
     let source = Source::open(session, &args.source).await?;
@@ -90,24 +110,54 @@ async fn export(session: &Session, args: &ExportVolume, format: Format) -> Resul
     if lineage_of(&session.meta, args).await? != lineage {
         return Err(Failure::new(Kind::Refused, "a snapshot was replaced during the export").hint("Export it again."));
     }
-    let (disk, file, data_bytes) = (
-        source.disk.clone(),
-        target.file.try_clone().map_err(unwritable)?,
-        layout.data_bytes(),
-    );
-    match (format, &target.partial) {
-        (Format::Qcow2, _) => in_thread(move || write_qcow2(&disk, &layout, lineage, backing, file)).await?,
-        (Format::Raw, Some(_)) => in_thread(move || write_sparse(&disk, &layout, &file)).await?,
-        (Format::Raw, None) => in_thread(move || write_stream(&disk, &layout, file)).await?,
-        (_, Some(partial)) => qemu::export(session, &args.source, format, partial, &args.output).await?,
-        (_, None) => {
+    let digests = match &base {
+        Some(base) => base.check(session, &source, &layout).await?,
+        None => Digests {
+            whole: None,
+            kept: Some(Digest::default()),
+        },
+    };
+    let (disk, file) = (source.disk.clone(), target.file.try_clone().map_err(unwritable)?);
+    let (data_bytes, is_device) = (layout.data_bytes(), target.is_device());
+    target.check_room(if format == Format::Raw {
+        layout.size_bytes
+    } else {
+        image::qcow2_bytes(&layout)
+    })?;
+    let written = match (format, target.is_file()) {
+        (Format::Qcow2, is_file) => {
+            let lineage = lineage.map(|it| Lineage {
+                since_digest: digests.whole,
+                ..it
+            });
+            let (backing, kept) = (base.map(|base| base.backing), digests.kept.filter(|_| is_file));
+            in_thread(move || write_qcow2(&disk, &layout, lineage, backing, kept, &file)).await
+        }
+        (Format::Raw, true) => in_thread(move || write_sparse(&disk, &layout, &file)).await,
+        (Format::Raw, false) => in_thread(move || write_stream(&disk, &layout, file)).await,
+        (_, true) => qemu::export(session, &args.source, format, &target, &args.output).await,
+        (_, false) => {
             return Err(Failure::usage(
                 "only raw and qcow2 can go to a pipe or a device: name a file",
             ));
         }
-    }
-    source.check_unchanged(session).await?;
-    in_thread(move || target.finish().map_err(unwritable)).await?;
+    };
+    let finished = async {
+        written?;
+        source.check_unchanged(session).await?;
+        in_thread(move || target.finish().map_err(unwritable)).await
+    };
+    finished.await.map_err(|failure| match is_device {
+        true => Failure {
+            what: format!(
+                "{}; {} has only a part of the image now",
+                failure.what,
+                args.output.display()
+            ),
+            ..failure
+        },
+        false => failure,
+    })?;
     Ok(Exported {
         file: args.output.display().to_string(),
         format: format.name(),
@@ -137,65 +187,36 @@ async fn lineage_of(meta: &MetaClient, args: &ExportVolume) -> Result<Option<Lin
     Ok(Some(Lineage {
         snapshot: id(&name)?,
         since,
+        digest: None,
+        since_digest: None,
+        stamp_s: 0,
     }))
 }
 
-/// Checks the base as far as possible. It may be on another host.
-fn backing(name: &str, output: &Path, since: SnapshotId) -> Result<Backing, Failure> {
-    if !(1..=QCOW2_BACKING_BYTES_MAX).contains(&name.len()) {
-        return Err(Failure::usage(format!(
-            "give --base a name of 1 to {QCOW2_BACKING_BYTES_MAX} bytes"
-        )));
-    }
-    let path = directory(output).join(name);
-    if path
-        .canonicalize()
-        .is_ok_and(|base| output.canonicalize().ok() == Some(base))
-    {
-        return Err(Failure::usage(
-            "an increment can't replace its base: give it another name",
-        ));
-    }
-    let format = Format::of_name(&path).unwrap_or(Format::Qcow2);
-    match File::open(&path).and_then(Input::new) {
-        Ok(mut base) if format == Format::Qcow2 => {
-            let header = Header::read(&mut base).map_err(|failure| {
-                failure.hint("That is the file of --base. The name of a raw base must end in .raw.")
-            })?;
-            if header.lineage.is_some_and(|lineage| lineage.snapshot != since) {
-                return Err(Failure::new(
-                    Kind::Refused,
-                    format!("{} has another snapshot than --since names", path.display()),
-                )
-                .hint("Name the file that was exported from that snapshot."));
-            }
-        }
-        Err(_) if Path::new(name).exists() => {
-            return Err(
-                Failure::usage(format!("tools would not find the base at {}", path.display()))
-                    .hint("Write --base relative to the directory of the increment."),
-            );
-        }
-        _ => {}
-    }
-    Ok(Backing {
-        name: name.to_string(),
-        format,
-    })
-}
-
+/// `kept` is the digest of what the backing file adds. With it, the file gets the digest of its disk.
 fn write_qcow2(
     disk: &Disk,
     layout: &Layout,
     lineage: Option<Lineage>,
     backing: Option<Backing>,
-    file: File,
+    kept: Option<Digest>,
+    file: &File,
 ) -> Result<(), Failure> {
-    let mut out = BufWriter::with_capacity(COPY_PIECE_BYTES as usize, file);
+    let (mut out, mut own) = (
+        BufWriter::with_capacity(COPY_PIECE_BYTES as usize, file),
+        Digest::default(),
+    );
     image::write_tables(&mut out, layout, lineage, backing.as_ref()).map_err(unwritable)?;
-    disk.read(layout, |_, data| out.write_all(&data).map_err(unwritable))?;
+    disk.read(layout, |offset, data| {
+        own += Digest::of(offset, &data);
+        out.write_all(&data).map_err(unwritable)
+    })?;
     write_zeroes(&mut out, layout.padding_bytes())?;
-    out.flush().map_err(unwritable)
+    out.flush().map_err(unwritable)?;
+    let Some((lineage, kept)) = lineage.zip(kept) else {
+        return Ok(());
+    };
+    image::seal(file, lineage, kept + own).map_err(unwritable)
 }
 
 fn write_sparse(disk: &Disk, layout: &Layout, file: &File) -> Result<(), Failure> {

@@ -3,10 +3,13 @@
 //! Files and pipes block, so a thread of its own moves the data. The main thread talks to the cluster, and cleans up
 //! after a failure or a signal.
 
+mod base;
 pub(super) mod copy;
 mod disk;
 pub(super) mod export;
+mod file;
 pub(super) mod import;
+mod increment;
 mod qemu;
 mod source;
 mod target;
@@ -14,17 +17,18 @@ mod target;
 use std::time::Instant;
 
 use cairn_client::Client;
-use cairn_client::driver::OpenError;
+use cairn_client::driver::{OpenError, has_ended};
 use cairn_client::keys::Keks;
 use cairn_meta::client::MetaClient;
-use cairn_proto::control::v1;
+use cairn_proto::control::{Code, v1};
 use cairn_trust::Credential;
 
 pub(super) use disk::Disk;
 use disk::Writer;
 use source::Source;
 
-use super::volume::{by_id, failed, look_up, present};
+use super::dead::{Obstacle, look_up_settled};
+use super::volume::{by_id, failed, present, update};
 use crate::args::Global;
 use crate::context::{command_config, credential};
 use crate::failure::{Failure, Kind};
@@ -52,6 +56,8 @@ enum Leftover {
     Useless(Box<v1::Volume>),
     /// The name of an incomplete volume that the same command can complete.
     Resumable(String),
+    /// An import that the cluster undoes: the volume as it was attached, and what was known of its content.
+    Import(Box<v1::Volume>, increment::Known),
 }
 
 impl Session {
@@ -88,26 +94,19 @@ impl Session {
         // All that was written is durable. This only releases the volumes.
         let _ = session.client.shut_down().await;
         match (result, session.leftover) {
-            (Err(failure), Leftover::Resumable(name)) => {
-                let first = failure.hint.as_ref().map(|hint| format!("{hint} ")).unwrap_or_default();
-                Err(failure.hint(format!(
-                    "{first}Run the same command again to resume, or give up: `cairn volume delete {name} --now`."
-                )))
+            (Err(failure), Leftover::Resumable(name)) => Err(failure.add_hint(format!(
+                "Run the same command again to resume, or give up: `cairn volume delete {name} --now`."
+            ))),
+            (Err(failure), Leftover::Import(held, known)) => {
+                Err(failure.add_hint(await_undo(meta, &held, known).await))
             }
             (Err(failure), Leftover::Useless(volume)) => {
-                match meta
-                    .delete_volume(v1::DeleteVolumeRequest {
-                        volume: by_id(volume.id),
-                        // The `qemu-img` of an import may have said no goodbye.
-                        force: verb == "import",
-                    })
-                    .await
-                {
-                    Ok(_) => Err(failure),
-                    Err(_) => Err(failure.hint(format!(
-                        "Delete the incomplete volume: `cairn volume delete {} --now`.",
-                        volume.name
+                let (name, volume, force) = (volume.name, by_id(volume.id), false);
+                match meta.delete_volume(v1::DeleteVolumeRequest { volume, force }).await {
+                    Err(error) if error.code != Code::VolumeNotFound => Err(failure.add_hint(format!(
+                        "Delete the incomplete volume: `cairn volume delete {name} --now`."
                     ))),
+                    _ => Err(failure),
                 }
             }
             (result, _) => result,
@@ -132,12 +131,15 @@ impl Session {
 
     /// Looks up a volume that no guest holds. It waits a moment for one that is just leaving.
     async fn look_up_free(&self, name: &str, hint: &str) -> Result<v1::Volume, Failure> {
-        let began = Instant::now();
+        let mut began = None;
         loop {
-            let volume = look_up(&self.meta, self.verb, name).await?;
+            let volume = look_up_settled(&self.meta, self.verb, name, Obstacle::Both).await?;
             match volume.holder.as_ref().filter(|holder| !holder.repair_worker) {
                 None => return Ok(volume),
-                Some(holder) if began.elapsed() > IN_USE_PATIENCE => {
+                Some(holder) if holder.command && began.is_none() && has_ended(&holder.process).is_none() => {
+                    return Err(self.in_use(name, &holder.address).hint(hint));
+                }
+                Some(holder) if began.get_or_insert_with(Instant::now).elapsed() > IN_USE_PATIENCE => {
                     let by = volume.guest.as_ref().map_or(&holder.address, |guest| &guest.words);
                     return Err(self.in_use(name, by).hint(hint));
                 }
@@ -173,6 +175,26 @@ impl Session {
             format!("can't {}: volume `{name}` is in use by {by}", self.verb),
         )
     }
+}
+
+/// Waits until the cluster has undone an import. Returns what the user should know of the volume.
+async fn await_undo(meta: &MetaClient, held: &v1::Volume, known: increment::Known) -> String {
+    let name = &held.name;
+    let undone = look_up_settled(meta, "import", name, Obstacle::Import).await;
+    let Some(volume) = undone.ok().filter(|volume| !volume.importing) else {
+        return format!("The cluster will roll volume `{name}` back by itself. Guests wait until then.");
+    };
+    // The rollback has raised the turn once, and has taken a new layer. No guest has come since.
+    if (volume.id, volume.guest_turn) == (held.id, held.guest_turn + 1) && volume.layer > held.layer + 1 {
+        let mut request = v1::UpdateVolumeRequest {
+            volume: by_id(held.id),
+            ..Default::default()
+        };
+        known.record(&volume, &mut request);
+        // Without the labels, the next import reads the volume.
+        let _ = update(meta, name, request).await;
+    }
+    format!("Volume `{name}` is as before.")
 }
 
 /// Runs blocking work. Unlike a task of the runtime, the thread does not keep the process from ending.

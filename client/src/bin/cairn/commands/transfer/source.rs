@@ -9,11 +9,12 @@ use cairn_client::volume::api::StatusExtent;
 use cairn_proto::control::v1;
 use cairn_proto::limits::CHUNK_BYTES;
 
-use super::{Disk, Session};
+use super::base::without;
+use super::{Disk, Session, in_thread};
 use crate::commands::progress::Meter;
 use crate::commands::volume::look_up;
 use crate::failure::Failure;
-use crate::image::{Content, Layout};
+use crate::image::{Content, Digest, Layout};
 
 const IN_USE_HINT: &str = "Stop its guest, or take a snapshot with `cairn snapshot create VOLUME@NAME` and name that.";
 
@@ -35,6 +36,14 @@ impl Source {
         }
         session.look_up_unused(name, IN_USE_HINT).await?;
         Source::hold(session, name, Disk::new(session.client.open(name).await?)).await
+    }
+
+    /// A volume that the session has attached for writing.
+    pub(super) fn of(disk: &Disk) -> Source {
+        Source {
+            disk: disk.clone(),
+            held: None,
+        }
     }
 
     async fn hold(session: &Session, name: &str, disk: Disk) -> Result<Source, Failure> {
@@ -93,6 +102,23 @@ impl Source {
         // Beside another holder all holes count as data, and reading them would be in vain.
         self.check_unchanged(session).await?;
         Ok(layout)
+    }
+
+    /// The digest of all but some ranges, which are in order.
+    pub(super) async fn digest(&self, session: &Session, except: &[Range<u64>]) -> Result<Digest, Failure> {
+        let ranges = without(self.list_data(session, self.size_bytes()).await?.data(), except);
+        let (disk, total) = (self.disk.clone(), ranges.iter().map(|it| it.end - it.start).sum());
+        let mut meter = Meter::new(&format!("comparing {}", disk.volume.name()), Some(total));
+        in_thread(move || {
+            let (mut digest, mut done) = (Digest::default(), 0);
+            disk.read_ranges(ranges.into_iter(), |offset, data| {
+                (digest, done) = (digest + Digest::of(offset, &data), done + data.len() as u64);
+                meter.reach(done);
+                Ok(())
+            })?;
+            Ok(digest)
+        })
+        .await
     }
 
     /// Lists what has changed since a snapshot or mark. What has become a hole needs no data.

@@ -1,0 +1,74 @@
+//! A checksum of a whole disk that can follow changes: the sum of a hash of each sector that is not all zeroes.
+//!
+//! It does not depend on the format of an image, or on the order in which that is read. It finds accidents, not
+//! attacks.
+
+use std::fmt;
+use std::ops::{Add, AddAssign, Sub};
+
+use cairn_proto::limits::SECTOR_BYTES;
+
+/// Of a disk, or of parts of one. A blank disk has the default.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Digest(pub(super) u64);
+
+impl Digest {
+    /// Of data that begins at a sector. Zeroes fill its last sector.
+    pub(crate) fn of(offset: u64, data: &[u8]) -> Digest {
+        assert!(
+            offset.is_multiple_of(SECTOR_BYTES as u64),
+            "data begins at byte {offset}"
+        );
+        let zeroes = [0; SECTOR_BYTES];
+        let sectors = data.chunks(SECTOR_BYTES).zip(offset / SECTOR_BYTES as u64..);
+        let hashes = sectors
+            .filter(|(sector, _)| **sector != zeroes[..sector.len()])
+            .map(|(sector, number)| {
+                let mut crc = crc32fast::Hasher::new();
+                crc.update(sector);
+                crc.update(&zeroes[sector.len()..]);
+                mix(mix(number) ^ u64::from(crc.finalize()) ^ 1 << 32)
+            });
+        Digest(hashes.fold(0, u64::wrapping_add))
+    }
+
+    /// Reads what [`Display`](fmt::Display) has written.
+    pub(crate) fn parse(text: &str) -> Option<Digest> {
+        u64::from_str_radix(text, 16).ok().map(Digest)
+    }
+}
+
+/// The last step of SplitMix64.
+fn mix(word: u64) -> u64 {
+    let word = (word ^ word >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let word = (word ^ word >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
+    word ^ word >> 31
+}
+
+impl Add for Digest {
+    type Output = Digest;
+
+    fn add(self, other: Digest) -> Digest {
+        Digest(self.0.wrapping_add(other.0))
+    }
+}
+
+impl AddAssign for Digest {
+    fn add_assign(&mut self, other: Digest) {
+        *self = *self + other;
+    }
+}
+
+impl Sub for Digest {
+    type Output = Digest;
+
+    fn sub(self, other: Digest) -> Digest {
+        Digest(self.0.wrapping_sub(other.0))
+    }
+}
+
+impl fmt::Display for Digest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}

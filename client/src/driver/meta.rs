@@ -42,6 +42,7 @@ use crate::core::api::{
     MetaRequest, VolumeDescription, WaitReport,
 };
 use crate::keys::Keks;
+use crate::keys::get_volume;
 use crate::nbd::limits::LISTED_EXPORTS_MAX;
 use crate::volume::crypt::{Draft, Encryption};
 
@@ -255,11 +256,12 @@ async fn answer(client: MetaClient, identity: &Identity, job: Job) -> Command {
             answer: snapshots::unlock(&unlocker, volume).await,
         },
         Job::Describe { ticket, name, deadline } => {
-            let answer = describe(&client.with_deadline(deadline), &name).await;
+            let answer = describe(&client.with_deadline(deadline), &name, identity.is_command).await;
             Command::Described { ticket, answer }
         }
         Job::DescribeId { ticket, id } => {
-            let answer = describe_id(&client.with_deadline(DESCRIBE_DEADLINE), id).await;
+            let answer = get_volume(&client.with_deadline(DESCRIBE_DEADLINE), id).await;
+            let answer = answer.map_err(failed).and_then(description_for_guest);
             let answer = answer.map_err(|error| match error {
                 MetaError::NotFound(_) => OpenError::NotFound(format!("with id {id}")),
                 other => other.into(),
@@ -417,16 +419,17 @@ fn wire_group((group, compared_percent): (&GroupStatus, &u8)) -> v1::GroupReport
 
 /// What a volume is, by its id.
 pub(crate) async fn describe_id(client: &MetaClient, id: VolumeId) -> Result<VolumeDescription, MetaError> {
-    let by = v1::volume_selector::By::Id(id.0);
-    let volume = Some(v1::VolumeSelector { by: Some(by) });
-    let response = client
-        .get_volume(v1::GetVolumeRequest { volume })
-        .await
-        .map_err(failed)?;
-    description(&response.volume.unwrap_or_default())
+    description(&get_volume(client, id).await.map_err(failed)?)
 }
 
-async fn describe(client: &MetaClient, name: &str) -> Result<VolumeDescription, OpenError> {
+/// A guest waits for the end of an import, which may be undone. So it must not see that the import has grown the
+/// volume.
+fn description_for_guest(mut volume: v1::Volume) -> Result<VolumeDescription, MetaError> {
+    volume.size_bytes = volume.size_before_import.unwrap_or(volume.size_bytes);
+    description(&volume)
+}
+
+async fn describe(client: &MetaClient, name: &str, is_command: bool) -> Result<VolumeDescription, OpenError> {
     if name.contains('@') {
         return snapshots::describe(client, name).await;
     }
@@ -437,7 +440,12 @@ async fn describe(client: &MetaClient, name: &str) -> Result<VolumeDescription, 
         Code::VolumeNotFound | Code::InvalidName => OpenError::NotFound(name.to_string()),
         _ => OpenError::from(failed(error)),
     })?;
-    Ok(description(&response.volume.unwrap_or_default())?)
+    let volume = response.volume.unwrap_or_default();
+    Ok(if is_command {
+        description(&volume)
+    } else {
+        description_for_guest(volume)
+    }?)
 }
 
 async fn catalogue(client: &MetaClient) -> Result<Vec<(String, VolumeId)>, MetaError> {

@@ -89,8 +89,12 @@ pub(super) async fn update(mut call: Call, request: UpdateVolumeRequest) -> Resu
             client: client_id(&step.client_id)?,
             undo: step.undo_layer.map(Layer),
         };
-        let finish = step.finish;
-        Ok(history::ImportStep { import, finish })
+        let (finish, size_bytes) = (step.finish, step.size_bytes);
+        Ok(history::ImportStep {
+            import,
+            finish,
+            size_bytes,
+        })
     };
     let update = command::UpdateVolume {
         import: request.import.map(step).transpose().map_err(refuse)?,

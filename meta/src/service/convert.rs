@@ -201,6 +201,10 @@ pub(super) fn to_volume(id: VolumeId, volume: &Volume) -> v1::Volume {
         origin: volume.history.origin.map(v1::CloneOrigin::from),
         flatten: volume.history.flatten,
         importing: volume.history.import.is_some(),
+        size_before_import: volume
+            .history
+            .import
+            .and_then(|it| Some(volume.history.snapshots.get(&it.undo?)?.size_bytes)),
         spread: match volume.spread {
             Spread::Device => v1::Spread::Device,
             Spread::Host => v1::Spread::Host,

@@ -135,7 +135,9 @@ impl State {
                 format!("the schedules of a volume keep at most {SCHEDULE_KEEP_MAX} snapshots together: keep fewer");
             return Err(Refusal::new(Code::TooMany, words));
         }
+        let growth = command.import.filter(|it| !it.finish && it.size_bytes > old.size_bytes);
         if let Some(step) = command.import {
+            growth.map_or(Ok(()), |it| super::volumes::check_size(it.size_bytes))?;
             new.step_import(step)?;
         }
         let ended = old.history.import.filter(|_| new.history.import.is_none());
@@ -172,6 +174,9 @@ impl State {
                 &new.name
             };
             self.note(Event::new(time_ms, kind, format!("volume `{name}` {words}")).of_volume(id, &new.name));
+        }
+        if let Some(step) = growth {
+            self.grow(time_ms, id, step.size_bytes);
         }
         if let Some(undo) = ended.and_then(|import| import.undo) {
             self.drop_undo(time_ms, id, undo);

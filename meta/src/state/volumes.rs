@@ -202,8 +202,8 @@ impl State {
 
     pub(super) fn grow_volume(&mut self, time_ms: u64, command: &GrowVolume) -> Result<Outcome, Refusal> {
         check_size(command.size_bytes)?;
-        self.find_live(&command.volume)?;
-        let (id, volume) = self.find_mut(&command.volume)?;
+        let (id, volume) = self.find_live(&command.volume)?;
+        volume.check_no_import(None)?;
         if command.size_bytes < volume.size_bytes {
             return Err(Refusal::new(
                 Code::InvalidSize,
@@ -216,18 +216,27 @@ impl State {
                 ),
             ));
         }
-        let before = std::mem::replace(&mut volume.size_bytes, command.size_bytes);
-        if before != command.size_bytes {
-            volume.revise_at_once();
+        if command.size_bytes > volume.size_bytes {
+            self.grow(time_ms, id, command.size_bytes);
         }
-        let volume = volume.clone();
-        if before != command.size_bytes {
-            self.reindex_volume(id);
-            let (name, before, after) = (&volume.name, ByteSize(before), ByteSize(command.size_bytes));
-            let message = format!("volume `{name}` has grown from {before} to {after}");
-            self.note(Event::new(time_ms, EventKind::VolumeGrown, message).of_volume(id, name));
-        }
-        Ok(Outcome::Volume(id, volume))
+        Ok(Outcome::Volume(id, self.volumes[&id].clone()))
+    }
+
+    /// Gives a volume a larger size that was checked.
+    pub(super) fn grow(&mut self, time_ms: u64, id: VolumeId, size_bytes: u64) {
+        let volume = self.volumes.get_mut(&id).expect("the caller has found it");
+        let (name, before) = (
+            volume.name.clone(),
+            std::mem::replace(&mut volume.size_bytes, size_bytes),
+        );
+        volume.revise_at_once();
+        self.reindex_volume(id);
+        let message = format!(
+            "volume `{name}` has grown from {} to {}",
+            ByteSize(before),
+            ByteSize(size_bytes)
+        );
+        self.note(Event::new(time_ms, EventKind::VolumeGrown, message).of_volume(id, &name));
     }
 
     /// Whether a volume that exists may be deleted, or put into the trash.

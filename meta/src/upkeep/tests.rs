@@ -8,7 +8,7 @@ use crate::conductor::Action;
 use crate::heal::View;
 use crate::state::catalog::Schedule;
 use crate::state::catalog::tests::update;
-use crate::state::command::{ChangeSettings, Detach, Logged, Selector};
+use crate::state::command::{ChangeSettings, Detach, GrowVolume, Logged, Selector};
 use crate::state::history::tests::{V, clone};
 use crate::state::history::{Import, ImportStep};
 use crate::state::tests::{Fixture, GIB, attach, create, device};
@@ -163,7 +163,13 @@ impl Leader {
             client: attach(name, 1, false).client,
             undo,
         };
-        let step = update(name, |it| it.import = Some(ImportStep { import, finish }));
+        let step = update(name, |it| {
+            it.import = Some(ImportStep {
+                import,
+                finish,
+                size_bytes: 2 * GIB,
+            })
+        });
         self.fixture.apply(step).map(drop).map_err(|refusal| refusal.code)
     }
 
@@ -269,6 +275,15 @@ fn an_import_is_finished_by_its_client_or_undone_before_a_guest_comes() {
         leader.import("v", Some(undo), false).unwrap();
         assert_eq!(leader.pass(48 * HOUR), "mine 0000Z undo");
         let head = leader.fixture.0.volumes[&V].layer;
+        let (volume, size_bytes) = (Selector::Id(V), 3 * GIB);
+        assert_eq!(
+            leader
+                .fixture
+                .apply(GrowVolume { volume, size_bytes })
+                .unwrap_err()
+                .code,
+            Code::Recovering
+        );
         if finishes {
             (0..2).for_each(|_| leader.import("v", None, true).unwrap());
         }
@@ -284,6 +299,10 @@ fn an_import_is_finished_by_its_client_or_undone_before_a_guest_comes() {
         assert_eq!(
             events.values().any(|it| it.cause.contains("before it was complete")),
             !finishes
+        );
+        assert_eq!(
+            leader.fixture.0.volumes[&V].size_bytes,
+            if finishes { 2 * GIB } else { GIB }
         );
         assert!(finishes || leader.fixture.0.volumes[&V].layer != head);
         assert_eq!(leader.import("v", None, true).is_ok(), finishes);

@@ -374,6 +374,9 @@ pub struct Volume {
     /// Fixed at creation.
     #[prost(enumeration = "Spread", tag = "181")]
     pub spread: i32,
+    /// The size that it will have if the import is undone.
+    #[prost(uint64, optional, tag = "182")]
+    pub size_before_import: ::core::option::Option<u64>,
 }
 /// The key of an encrypted volume, wrapped under a key-encryption key (KEK) that only clients have.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2378,6 +2381,9 @@ pub struct ImportStep {
     /// At the begin: the snapshot that has the state before. Without one, undoing deletes the volume.
     #[prost(uint32, optional, tag = "3")]
     pub undo_layer: ::core::option::Option<u32>,
+    /// At the begin: a smaller volume grows to this size. Nobody else can grow it during the import.
+    #[prost(uint64, tag = "4")]
+    pub size_bytes: u64,
 }
 /// How far the coordinator of a group is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]

@@ -1,5 +1,6 @@
 //! Files that are cut off, changed or in use, and commands that are killed. The result is all, or no change.
 
+use cairn_chaos::live::tools;
 use cairn_chaos::live::wait::wait_until;
 
 use super::{Shell, share_a_cluster};
@@ -46,6 +47,7 @@ fn a_file_that_is_cut_off_gives_the_whole_image_or_no_volume() {
 fn files_are_what_cairn_says_of_them() {
     share_a_cluster(&[
         files_in_use_are_refused,
+        loop_devices_in_use_are_refused,
         guesses_are_told,
         exports_are_as_qemu_reads_them,
         merged_chains_restore_and_changed_bases_do_not,
@@ -55,7 +57,12 @@ fn files_are_what_cairn_says_of_them() {
 
 #[test]
 fn a_killed_command_leaves_all_or_nothing_and_nobody_waits_for_it() {
-    share_a_cluster(&[imports_are_killed, increments_are_killed, exports_and_copies_are_killed]);
+    share_a_cluster(&[
+        imports_are_killed,
+        increments_are_killed,
+        nobody_sees_the_size_of_a_killed_increment,
+        exports_and_copies_are_killed,
+    ]);
 }
 
 /// Writes a raw disk with data at its begin and at its end.
@@ -162,6 +169,30 @@ fn files_in_use_are_refused(sh: &Shell) {
     }
 }
 
+fn loop_devices_in_use_are_refused(sh: &Shell) {
+    if !sh
+        .run("truncate -s 4M fs.raw; losetup -d $(losetup -f --show fs.raw)")
+        .status
+        .success()
+    {
+        tools::skip("needs the right to make loop devices");
+        return;
+    }
+    let said = sh.ok(
+        "trap 'umount mnt || true; losetup -d $first ${second-}' EXIT; mkdir mnt; mkfs.ext4 -q fs.raw
+         first=$(losetup -f --show fs.raw); cairn volume import $first fs; cairn volume export demo -o $first --force \\
+           --format raw 2>&1 || true
+         mount $first mnt; cairn volume import - o <$first 2>&1 || true; second=$(losetup -f --show fs.raw)
+         for file in fs.raw $first $second; do
+           cairn volume import $file o 2>&1 || true; cairn volume export fs -o $file --force --format raw 2>&1 || true
+         done",
+    );
+    assert!(
+        said.matches("is in use").count() == 7 && said.contains("image needs 8 MiB"),
+        "{said}"
+    );
+}
+
 fn guesses_are_told(sh: &Shell) {
     disk(sh, "g");
     assert!(sh.ok("cairn volume import g g 2>&1").contains("counts as a raw disk"));
@@ -256,7 +287,7 @@ const MOMENTS: [&str; 8] = ["0.02", "0.05", "0.1", "0.15", "0.2", "0.3", "0.5", 
 fn kill(sh: &Shell, moment: &str, line: &str, input: &str) {
     sh.ok(&match moment {
         "middle" => format!(
-            "mkfifo {input}.pipe; cairn {line} <{input}.pipe & exec 3>{input}.pipe
+            "mkfifo {input}.pipe; cairn {line} <{input}.pipe & exec 3>{input}.pipe; rm {input}.pipe
              head -c -500k {input} >&3; kill -9 $!; wait $! || true"
         ),
         _ => format!("timeout -s KILL {moment} cairn {line} <{input} || (($? == 137))"),
@@ -265,6 +296,8 @@ fn kill(sh: &Shell, moment: &str, line: &str, input: &str) {
 
 fn imports_are_killed(sh: &Shell) {
     disk(sh, "k.raw");
+    // As a kill before the first write leaves it.
+    sh.ok("cairn volume create k.importing-1 4M");
     for moment in MOMENTS {
         kill(
             sh,
@@ -309,6 +342,21 @@ fn increments_are_killed(sh: &Shell) {
     }
 }
 
+fn nobody_sees_the_size_of_a_killed_increment(sh: &Shell) {
+    sh.ok(&format!(
+        "{FUNCTIONS} base s; cairn volume grow s 9M; cairn snapshot create s@2
+         cairn volume export s@2 --since 0 --base s0.qcow2 -o s2.qcow2"
+    ));
+    for next in [
+        "[ $(nbdinfo --size $(uri s-r)) = $((8 << 20)) ]; cairn volume export s-r -o s-r.raw; same s0.qcow2 s-r",
+        "cairn volume grow s-r 10M; same s0.qcow2 s-r",
+    ] {
+        kill(sh, "middle", "volume import - --onto s-r", "s2.qcow2");
+        sh.ok(next);
+    }
+    assert_eq!(sh.json("volume show s-r")["size_bytes"], 10 << 20);
+}
+
 fn exports_and_copies_are_killed(sh: &Shell) {
     sh.ok(&format!("{FUNCTIONS} base x; mkdir out"));
     for moment in &MOMENTS[..7] {
@@ -316,19 +364,23 @@ fn exports_and_copies_are_killed(sh: &Shell) {
         kill(sh, moment, &format!("volume copy x x{moment} --encrypt"), "/dev/null");
         sh.ok("[ ! -e out/x.raw ] || { cmp out/x.raw x.raw; rm out/x.raw; }; rmdir out; mkdir out");
     }
-    for next in ["snapshot create x@later", "volume rename x y", "volume delete y --yes"] {
-        let source = if next.contains("delete") { "y" } else { "x" };
-        sh.ok(&format!(
+    for (source, next) in [
+        ("x", "snapshot create x@later"),
+        ("x", "volume rename x y"),
+        ("y", "volume delete y -y"),
+    ] {
+        let process = sh.ok(&format!(
             "mkfifo held; cairn volume export {source} -o held --format raw & exec 3<held; rm held
-             head -c 1 <&3; kill -9 $!; wait $! || true"
+             head -c 1 <&3 >/dev/null; kill -9 $!; wait $! || echo -n $!"
         ));
-        assert_eq!(
-            sh.json(&format!("volume show {source}"))["holder"]["repair_worker"],
-            false
+        sh.ok(&format!("cairn {next}"));
+        // The command has ended the grant. The leader would have given it to a repair worker instead.
+        let (events, holder) = (sh.ok("cairn events"), format!("(process {process})"));
+        assert!(
+            events
+                .lines()
+                .any(|it| it.contains(&holder) && it.contains("has given volume")),
+            "{events}"
         );
-        let ran = sh.run(&format!("cairn {next}"));
-        assert!(ran.status.success() && !ran.err.contains("notice its death"), "{ran:?}");
     }
-    // The command has ended the grant. The leader would have displaced the holder.
-    assert!(!sh.ok("cairn events --volume x").contains("is silent"));
 }

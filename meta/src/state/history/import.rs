@@ -1,6 +1,6 @@
 //! Imports: a volume has its old content or the whole new one, whenever the importing process dies. Invariants:
 //!
-//! 1. From the begin of an import to its end, no other client gets the volume, and no snapshot shows it.
+//! 1. From the begin of an import to its end, no other client gets or grows the volume, and no snapshot shows it.
 //! 2. The snapshot with the state before stays until then.
 //! 3. An import is either finished by its client, or undone by the leader.
 //!
@@ -37,6 +37,8 @@ record! {
         pub import: Import,
         /// Whether all data is written.
         pub finish: bool,
+        /// A smaller volume grows to this size.
+        pub size_bytes: u64,
     }
 }
 

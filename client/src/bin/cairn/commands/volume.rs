@@ -634,14 +634,13 @@ fn describe(volume: &VolumeRecord, groups: &[GroupRecord], health: Option<&Healt
 }
 
 async fn grow(global: &Global, meta: &MetaClient, args: &GrowVolume) -> Result<(), Failure> {
+    let before = look_up_settled(meta, "grow", &args.name, Obstacle::Import).await?;
     // Meta gets the new size in both cases, so a request that is sent twice adds once.
-    let (volume, size_bytes) = match args.size {
-        Growth::To(size) => (by_name(&args.name), size.0),
-        Growth::By(more) => {
-            let before = look_up(meta, "grow", &args.name).await?;
-            (by_id(before.id), before.size_bytes.saturating_add(more.0))
-        }
+    let size_bytes = match args.size {
+        Growth::To(size) => size.0,
+        Growth::By(more) => before.size_bytes.saturating_add(more.0),
     };
+    let volume = by_id(before.id);
     let answer = meta.grow_volume(v1::GrowVolumeRequest { volume, size_bytes }).await;
     let answer = answer.map_err(|error| failed(meta, format!("grow volume `{}`", args.name), &error))?;
     let volume = VolumeRecord::from(present(answer.volume)?);

@@ -18,24 +18,33 @@ pub(super) struct Locked {
     path: PathBuf,
     before: Metadata,
     _lock: Option<DeviceLock>,
+    /// The file of a loop device.
+    _below: Option<Box<Locked>>,
 }
 
 impl Locked {
     /// `-` is standard input. A regular file is opened for reading in any case: a writer replaces it.
     pub(super) fn open(path: &Path, usage: Usage) -> Result<Locked, Failure> {
+        Locked::open_for(path, usage, None)
+    }
+
+    /// `above` is the loop device through which this process uses the file.
+    fn open_for(path: &Path, usage: Usage, above: Option<&Path>) -> Result<Locked, Failure> {
+        let is_stdin = path == Path::new("-");
+        let named = if is_stdin { Path::new("/proc/self/fd/0") } else { path };
         let unusable = |error: io::Error| match error.kind() {
             io::ErrorKind::ResourceBusy => in_use(path, "it is mounted, or a part of another device"),
             _ => Failure::usage(format!("can't open {}: {error}", path.display())),
         };
-        let file = if path == Path::new("-") {
-            io::stdin().as_fd().try_clone_to_owned().map(File::from)
-        } else if path.metadata().is_ok_and(|it| it.file_type().is_block_device()) {
+        let file = if named.metadata().is_ok_and(|it| it.file_type().is_block_device()) {
             let (mut options, exclusive) = (File::options(), OFlags::EXCL.bits() as i32);
             options
                 .read(true)
                 .write(usage == Usage::Write)
                 .custom_flags(exclusive)
-                .open(path)
+                .open(named)
+        } else if is_stdin {
+            io::stdin().as_fd().try_clone_to_owned().map(File::from)
         } else {
             File::open(path)
         };
@@ -47,15 +56,24 @@ impl Locked {
             // Some file systems have no locks.
             taken => taken.and_then(Result::ok),
         };
-        if let Some(device) = loop_device_of(&before, usage) {
+        if let Some(device) = loop_device_of(&before, usage, above) {
             return Err(in_use(path, &format!("it is the file of /dev/{device}")));
         }
+        let (major, minor) = (rustix::fs::major(before.rdev()), rustix::fs::minor(before.rdev()));
+        let device = fs::canonicalize(format!("/sys/dev/block/{major}:{minor}")).ok();
+        let below = device
+            .filter(|_| before.file_type().is_block_device())
+            .and_then(|device| {
+                let file = backing_file(&device).filter(|file| file.exists())?;
+                Some(Locked::open_for(&file, usage, Some(&device)).map(Box::new))
+            });
         let path = path.to_path_buf();
         Ok(Locked {
             file,
             path,
             before,
             _lock: lock,
+            _below: below.transpose()?,
         })
     }
 
@@ -84,14 +102,26 @@ pub(super) fn is_same(a: &Metadata, b: &Path) -> bool {
     b.metadata().is_ok_and(|b| (a.dev(), a.ino()) == (b.dev(), b.ino()))
 }
 
-/// A loop device whose use of the file conflicts. The kernel takes no lock for it.
-fn loop_device_of(file: &Metadata, usage: Usage) -> Option<String> {
-    let mut devices = fs::read_dir("/sys/block").ok()?.flatten();
-    let found = devices.find(|device| {
-        let fact = |name| fs::read_to_string(device.path().join(name)).unwrap_or_default();
-        is_same(file, Path::new(fact("loop/backing_file").trim_end())) && (usage == Usage::Write || fact("ro") != "1\n")
-    });
-    Some(found?.file_name().to_string_lossy().into_owned())
+/// The file of the loop device that has this directory in `/sys`.
+fn backing_file(device: &Path) -> Option<PathBuf> {
+    Some(
+        fs::read_to_string(device.join("loop/backing_file"))
+            .ok()?
+            .trim_end()
+            .into(),
+    )
+}
+
+/// A loop device, other than `own`, whose use of the file conflicts. The kernel takes no lock for it.
+fn loop_device_of(file: &Metadata, usage: Usage, own: Option<&Path>) -> Option<String> {
+    let devices = fs::read_dir("/sys/block").ok()?.flatten().map(|device| device.path());
+    let found = devices
+        .filter(|it| it.file_name() != own.and_then(Path::file_name))
+        .find(|device| {
+            let conflicts = || usage == Usage::Write || fs::read(device.join("ro")).is_ok_and(|it| it != b"1\n");
+            backing_file(device).is_some_and(|it| is_same(file, &it)) && conflicts()
+        });
+    Some(found?.file_name()?.to_string_lossy().into_owned())
 }
 
 fn in_use(path: &Path, why: &str) -> Failure {

@@ -102,7 +102,7 @@ async fn create(
     session.create(request).await?;
     let disk = session.attach(&partial).await?;
     let held = look_up(&session.meta, "import", &partial).await?;
-    update(&session.meta, &partial, begin(session, &held, None)?).await?;
+    update(&session.meta, &partial, begin(session, &held, None, held.size_bytes)?).await?;
     let mut writer = Writer::new(disk.clone(), true, Some(Meter::new(name, image.length())));
     let written = in_thread(move || image.read(&mut writer).and_then(|()| writer.finish())).await?;
     file.check_unchanged()?;
@@ -145,30 +145,37 @@ pub(super) fn begin(
     session: &Session,
     held: &v1::Volume,
     undo_layer: Option<u32>,
+    size_bytes: u64,
 ) -> Result<v1::UpdateVolumeRequest, Failure> {
-    step(session, held, false, undo_layer)
+    request(
+        session,
+        held,
+        v1::ImportStep {
+            undo_layer,
+            size_bytes,
+            ..Default::default()
+        },
+    )
 }
 
 pub(super) fn finish(session: &Session, held: &v1::Volume) -> Result<v1::UpdateVolumeRequest, Failure> {
-    step(session, held, true, None)
+    request(
+        session,
+        held,
+        v1::ImportStep {
+            finish: true,
+            ..Default::default()
+        },
+    )
 }
 
-fn step(
-    session: &Session,
-    held: &v1::Volume,
-    finish: bool,
-    undo_layer: Option<u32>,
-) -> Result<v1::UpdateVolumeRequest, Failure> {
+fn request(session: &Session, held: &v1::Volume, step: v1::ImportStep) -> Result<v1::UpdateVolumeRequest, Failure> {
     let holder = held.holder.as_ref().filter(|holder| holder.address == session.words);
     let holder = holder.ok_or_else(|| session.in_use(&held.name, "a client that came just now"))?;
     let client_id = holder.client_id.clone();
     Ok(v1::UpdateVolumeRequest {
         volume: by_id(held.id),
-        import: Some(v1::ImportStep {
-            client_id,
-            finish,
-            undo_layer,
-        }),
+        import: Some(v1::ImportStep { client_id, ..step }),
         ..Default::default()
     })
 }

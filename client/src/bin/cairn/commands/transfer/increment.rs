@@ -8,17 +8,19 @@ use bytes::Bytes;
 use cairn_client::config::Span;
 use cairn_proto::control::v1;
 use cairn_proto::limits::{CHUNK_BYTES, SECTOR_BYTES};
+use cairn_proto::units::ByteSize;
 
 use super::file::Locked;
 use super::import::{begin, finish, open};
-use super::{Disk, Leftover, Session, Source, Writer, in_thread};
+use super::{Leftover, Session, Source, Writer, in_thread};
 use crate::args::{CreateSnapshots, ImportVolume, SnapshotName};
 use crate::commands::progress::Meter;
 use crate::commands::snapshot;
-use crate::commands::volume::{by_id, failed, label_of, look_up, update};
+use crate::commands::volume::{label_of, look_up, update};
 use crate::failure::{Failure, Kind};
 use crate::image::{Digest, Image, Lineage, Sink};
 use crate::limits::{COPY_IO_BOUND, COPY_SNAPSHOT_LIFETIME};
+use crate::output;
 
 const SNAPSHOT_LABEL: &str = "cairn/imported";
 const DIGEST_LABEL: &str = "cairn/imported-digest";
@@ -117,8 +119,15 @@ pub(super) async fn apply(
     let follows = known.admits(&lineage, name, args.force)?;
     let undo = take_undo(session, name).await?;
     session.leftover = Leftover::Import(Box::new(held.clone()), known.clone());
-    update(&session.meta, name, begin(session, &held, Some(undo.layer))?).await?;
-    let (size_bytes, disk) = (image.size_bytes, grown(session, &held, image.size_bytes).await?);
+    let size_bytes = image.size_bytes;
+    update(
+        &session.meta,
+        name,
+        begin(session, &held, Some(undo.layer), size_bytes)?,
+    )
+    .await?;
+    // The volume may have grown.
+    let disk = session.attach(name).await?;
     let mut writer = Writer::new(disk.clone(), false, Some(Meter::new(name, image.length())));
     let written = in_thread(move || {
         // A rollback can make a disk smaller. If it grows again, the later increments count on zeroes there.
@@ -146,6 +155,12 @@ pub(super) async fn apply(
         );
     }
     let held = look_up(&session.meta, "import", name).await?;
+    if size_bytes < held.size_bytes {
+        let (own, kept) = (ByteSize(size_bytes), ByteSize(held.size_bytes));
+        output::say(format_args!(
+            "cairn: the disk has only {own} now. The volume keeps its {kept}, with zeroes at its end"
+        ));
+    }
     let (mut finish, snapshot) = (
         finish(session, &held)?,
         is_snapshot.then(|| lineage.snapshot.to_string()),
@@ -193,16 +208,6 @@ async fn take_undo(session: &Session, volume: &str) -> Result<v1::Snapshot, Fail
         timeout: Span(COPY_IO_BOUND),
     };
     snapshot::take_one(&session.meta, &create).await
-}
-
-/// Opens the volume with at least this size.
-async fn grown(session: &Session, held: &v1::Volume, size_bytes: u64) -> Result<Disk, Failure> {
-    if size_bytes > held.size_bytes {
-        let (meta, volume) = (&session.meta, by_id(held.id));
-        let grown = meta.grow_volume(v1::GrowVolumeRequest { volume, size_bytes }).await;
-        grown.map_err(|error| failed(meta, format!("grow volume `{}`", held.name), &error))?;
-    }
-    session.attach(&held.name).await
 }
 
 /// Takes an image, and keeps nothing of it.

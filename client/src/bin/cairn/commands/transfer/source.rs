@@ -26,6 +26,10 @@ pub(crate) struct Source {
 impl Source {
     /// Opens `VOLUME` or `VOLUME@SNAPSHOT`.
     pub(crate) async fn open(session: &Session, name: &str) -> Result<Source, Failure> {
+        // First, because the end of an import may change the size.
+        if !name.contains('@') {
+            session.look_up_free(name, IN_USE_HINT).await?;
+        }
         Source::hold(session, name, Disk::new(session.client.open_read_only(name).await?)).await
     }
 
@@ -50,7 +54,6 @@ impl Source {
         if name.contains('@') {
             return Ok(Source { disk, held: None });
         }
-        session.look_up_free(name, IN_USE_HINT).await?;
         disk.touch().await?;
         let volume = look_up(&session.meta, session.verb, name).await?;
         let is_held = volume

@@ -506,6 +506,8 @@ fn lost_stand_in(rng: &mut Rng) -> Vec<Step> {
         Step::Aim(1, Load::Status),
         Step::Wait(Until::Epoch, ms(15_000)),
         Step::Kill(1),
+        // The next holder may run where the first one did, and must not inherit its cuts.
+        Step::Open(0),
         Step::Strand(kinds::COPIES, ms(rng.within(500, 4000))),
         Step::Take(B),
         Step::Aim(2, Load::Reads),

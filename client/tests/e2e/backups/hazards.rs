@@ -165,7 +165,7 @@ fn files_in_use_are_refused(sh: &Shell) {
     ] {
         let script = format!("coproc qemu-io {open}; read -n1 <&${{COPROC[0]}}; cairn {line} || exit");
         let ran = sh.run(&script);
-        assert!(!ran.status.success() && ran.err.contains("in use"), "{ran:?}");
+        assert!(!ran.status.success() && ran.err.contains("a VM"), "{ran:?}");
     }
 }
 

@@ -103,6 +103,9 @@ fn images_are_cut(sh: &Shell, raw: &str, formats: &[(&str, &str)]) {
 }
 
 fn archives_are_cut(sh: &Shell) {
+    if !tools::available(&[("xz", "xz-utils"), ("zstd", "zstd"), ("bzip2", "bzip2")]) {
+        return;
+    }
     disk(sh, "z.raw");
     sh.ok("gzip -k z.raw; xz -k -0 z.raw; zstd z.raw; bzip2 -k z.raw
            qemu-img convert -O qcow2 z.raw z.qcow2; gzip z.qcow2
@@ -170,6 +173,9 @@ fn files_in_use_are_refused(sh: &Shell) {
 }
 
 fn loop_devices_in_use_are_refused(sh: &Shell) {
+    if !tools::available(&[("losetup", "mount"), ("mkfs.ext4", "e2fsprogs")]) {
+        return;
+    }
     if !sh
         .run("truncate -s 4M fs.raw; losetup -d $(losetup -f --show fs.raw)")
         .status

@@ -13,16 +13,11 @@ use cairn_chaos::live::{process, tools};
 use cairn_proto::units::ByteSize;
 use rustix::process::Signal;
 
-use crate::aims;
-use crate::attach;
 use crate::calls::{self, CallsPerIo, SystemCalls, WakeUps};
 use crate::cost::{Counted, Cpu, CpuPerIo, Stages};
-use crate::fan_out;
-use crate::library;
-use crate::report;
 use crate::store::work::Load;
 use crate::targets::{Kind, Medium, Up, VOLUME, bring_up, build_cairn, device_size};
-use crate::vhost;
+use crate::{aims, attach, fan_out, library, report, vhost};
 
 /// How much longer than its runtime a case may take.
 const CASE_GRACE: Duration = Duration::from_secs(60);

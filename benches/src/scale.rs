@@ -8,8 +8,7 @@ use std::time::{Duration, Instant};
 use cairn_chaos::live::dev::{Dev, DevDir, DevOptions};
 use cairn_chaos::live::fio::{self, Target};
 use cairn_chaos::live::nbd::Connection;
-use cairn_chaos::live::process;
-use cairn_chaos::live::tools;
+use cairn_chaos::live::{process, tools};
 use cairn_proto::units::ByteSize;
 
 use crate::cost::Cpu;

@@ -13,8 +13,7 @@ use cairn_chaos::live::fio::{self, Report, Target};
 use cairn_chaos::live::inject::proxy::{self, Proxy};
 use cairn_chaos::live::inject::shim::{Effect, Rule, Shim};
 use cairn_chaos::live::nbd::Command;
-use cairn_chaos::live::process;
-use cairn_chaos::live::tools;
+use cairn_chaos::live::{process, tools};
 use cairn_proto::limits::CHUNK_BYTES;
 use cairn_proto::units::ByteSize;
 

@@ -5,13 +5,10 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use cairn_chaos::live::cluster::ClusterOptions;
-use cairn_chaos::live::operators;
 use cairn_chaos::live::report::{FailureKind, Timeline};
 use cairn_chaos::live::run::{RunOptions, VolumeOptions};
 use cairn_chaos::live::scenario::{self, Outcome, Plan, Scenario, quantiles};
-use cairn_chaos::live::size;
-use cairn_chaos::live::stop;
-use cairn_chaos::live::tools;
+use cairn_chaos::live::{operators, size, stop, tools};
 use cairn_client::planted::{Planted, VARIABLE};
 use clap::{Args, ValueEnum};
 

@@ -11,12 +11,11 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use cairn_chaos::batch::Seeds;
-use cairn_chaos::faults;
 use cairn_chaos::sim::batch::{Totals, run_batch};
 use cairn_chaos::sim::canary;
 use cairn_chaos::sim::run::{Given, Report, StoreKind, run, run_seed, run_seed_with};
 use cairn_chaos::sim::trace::{Keep, first_difference};
-use cairn_chaos::store;
+use cairn_chaos::{faults, store};
 use cairn_proto::planted::{self, Planted};
 use clap::{Parser, Subcommand, ValueEnum};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};

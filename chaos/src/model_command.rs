@@ -15,12 +15,11 @@ use std::ops::ControlFlow;
 use std::process::ExitCode;
 use std::time::Instant;
 
-use cairn_chaos::model::canary;
 use cairn_chaos::model::rules::{Rule, Rules};
 use cairn_chaos::model::scope::{DEEP, SCOPES, Scope};
 use cairn_chaos::model::search::{Bounds, End, Found, search};
 use cairn_chaos::model::step::{Action, Model};
-use cairn_chaos::model::{story, walk};
+use cairn_chaos::model::{canary, story, walk};
 use clap::Args;
 use serde_json::json;
 

@@ -8,13 +8,12 @@ use std::time::Duration;
 use cairn_meta::client::MetaClient;
 use cairn_proto::units::ByteSize;
 
-pub use crate::driver::{
-    Access, AttachError, CONTROL_SOCKET, Died, Ended, Listen, ListenError, SocketAccess, attach, detach,
-};
-
 use crate::core::ClientCore;
 use crate::driver::library::{StartError, start_client};
 use crate::driver::limits::{THREADS_DEFAULT_MAX, THREADS_MAX};
+pub use crate::driver::{
+    Access, AttachError, CONTROL_SOCKET, Died, Ended, Listen, ListenError, SocketAccess, attach, detach,
+};
 use crate::driver::{Listener, Running, Settings};
 use crate::keys::Keks;
 

@@ -1,7 +1,8 @@
 //! Time as the cores see it: an argument, never read from a clock.
 
+use std::fmt;
 use std::ops::{Add, AddAssign, Sub};
-use std::{fmt, time::Duration};
+use std::time::Duration;
 
 /// Nanoseconds since an origin that the driver chose (a clock that does not stop in suspend), or virtual nanoseconds in
 /// the simulator.

@@ -5,8 +5,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use cairn_proto::block::Content as BlockContent;
-use cairn_proto::checksum::ChecksumAlgorithm;
-use cairn_proto::checksum::range_checksums;
+use cairn_proto::checksum::{ChecksumAlgorithm, range_checksums};
 use cairn_proto::disk::DiskDone;
 use cairn_proto::ids::{
     ChunkIndex, ClusterId, DeviceUuid, Epoch, Generation, GroupId, GroupIndex, Incarnation, Layer, Seq, Version,

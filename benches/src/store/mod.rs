@@ -17,7 +17,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use cairn_proto::units::ByteSize;
-
 use cases::Setup;
 use report::{Fact, Outcome};
 use spin::SpinOptions;

@@ -1,8 +1,9 @@
 //! What is fuzzed.
 
 use bytes::Bytes;
-use cairn_client::nbd::{ExportInfo, Refusal, TlsMode};
-use cairn_client::nbd::{Handshake, HandshakeAction, Input, Negotiated, Transmission, TransmissionLimits};
+use cairn_client::nbd::{
+    ExportInfo, Handshake, HandshakeAction, Input, Negotiated, Refusal, TlsMode, Transmission, TransmissionLimits,
+};
 use cairn_client::volume::api::{VolumeError, VolumeOp};
 use cairn_proto::block::{BlockState, Content, Cursor, Run};
 use cairn_proto::checksum::Checksum;

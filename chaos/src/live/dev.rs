@@ -1,14 +1,13 @@
 //! A `cairn dev` cluster as a child process, in a directory of its own, of which nothing stays behind.
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::fs;
 use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
+use std::{fmt, fs};
 
 use rustix::process::Signal;
 

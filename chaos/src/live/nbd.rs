@@ -320,8 +320,9 @@ fn chosen(stream: &mut UnixStream) -> io::Result<(u64, u16)> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::os::unix::net::UnixListener;
+
+    use super::*;
 
     const BOUND: Duration = Duration::from_secs(10);
 

@@ -17,11 +17,10 @@ use super::inject::proxy::Proxy;
 use super::inject::shim::{self, Effect, Kind, Rule, Shim};
 use super::ledger::Ledger;
 use super::meta_disk::MetaDisk;
-use super::process;
 use super::report::{Failure, FailureKind, Table, Timeline};
-use super::stop;
 use super::vm::{self, Vm};
 use super::wait::wait_until;
+use super::{process, stop};
 use crate::checker::history::Broken;
 use crate::rng::Rng;
 

@@ -4,15 +4,11 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use super::foreign;
-use super::recover;
-use super::rekey;
 use super::report::{Failure, FailureKind, Table};
 use super::run::{Run, RunOptions};
 use super::scenarios::disk::power_cut as cut;
-use super::snapshots;
 use super::steps::{self, Fault};
-use super::stop;
+use super::{foreign, recover, rekey, snapshots, stop};
 
 /// Load before the first fault.
 const CALM: Duration = Duration::from_secs(2);

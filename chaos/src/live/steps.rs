@@ -4,12 +4,10 @@
 use std::time::Duration;
 
 use super::cluster::Part;
-use super::foreign;
 use super::report::{Failure, FailureKind};
 use super::run::Run;
-use super::scenarios;
 use super::wait::wait_until;
-use super::zombie;
+use super::{foreign, scenarios, zombie};
 use crate::faults::CATALOGUE;
 
 /// What a guest may wait for while a quorum is there all the time, on a busy machine with unoptimised processes.

@@ -2,14 +2,13 @@
 
 use std::ops::ControlFlow;
 
-use cairn_chaos::model::canary;
 use cairn_chaos::model::message::{End, Message};
 use cairn_chaos::model::rules::{Rule, Rules};
 use cairn_chaos::model::scope::{DEEP, Reads, SCOPES, Scope};
 use cairn_chaos::model::search::{self, Bounds, Found, search};
 use cairn_chaos::model::state::State;
 use cairn_chaos::model::step::{Action, Fate, Model};
-use cairn_chaos::model::{story, walk};
+use cairn_chaos::model::{canary, story, walk};
 
 /// One thread, so that the same is found each time.
 const BOUNDS: Bounds = Bounds {

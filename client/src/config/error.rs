@@ -1,8 +1,7 @@
 //! What is wrong with a configuration file, in words for the person who wrote it.
 
-use std::fmt;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fmt, io};
 
 /// Why a configuration file is not used.
 #[derive(Debug)]

@@ -26,12 +26,11 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use serde::{Deserialize, Serialize};
-
 pub use device::{DeviceSection, WriteCache};
 pub use error::ConfigError;
 pub use keys::KeySection;
 pub use sections::{ClusterSection, ExportSection, MetaSection, NodeSection, ProcessSection};
+use serde::{Deserialize, Serialize};
 pub use socket_mode::SocketMode;
 pub use span::{ParseSpanError, Span};
 

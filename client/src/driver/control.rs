@@ -3,10 +3,9 @@
 //! A connection carries one line of JSON each way: `{"attach": NAME}` or `{"detach": NAME}`, and then `{"path": PATH}` or
 //! `{"error": KIND, "words": WORDS}`. Only root and the export's user may ask.
 
-use std::fmt;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{fmt, io};
 
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};

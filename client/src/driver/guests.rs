@@ -6,10 +6,11 @@ mod moving;
 pub(super) mod naming;
 pub(super) mod waiting;
 
-use std::fmt;
-use std::io;
 use std::sync::Arc;
+use std::{fmt, io};
 
+use admission::Caller;
+pub(super) use admission::Strangers;
 use cairn_proto::ids::VolumeId;
 use cairn_proto::time::Time;
 use cairn_trust::Distrust;
@@ -33,8 +34,6 @@ use crate::nbd::{
     Transmission, TransmissionLimits,
 };
 use crate::volume::api::{VolumeError, VolumeOp, VolumeReply};
-use admission::Caller;
-pub(super) use admission::Strangers;
 
 enum Stage {
     Handshake(Box<Handshake>),

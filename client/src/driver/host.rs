@@ -4,11 +4,10 @@
 //! and that meta does not know it (D5). It needs no flush: the process does not outlive the host.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::fs;
-use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use cairn_proto::ids::{ExportId, GuestName, VolumeId};
 use rustix::process::{Pid, geteuid, test_kill_process};

@@ -2,11 +2,10 @@
 
 mod changes;
 
-use std::fmt;
-use std::io;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
+use std::{fmt, io};
 
 use bytes::{Bytes, BytesMut};
 use cairn_meta::client::{ClientError, MetaClient};

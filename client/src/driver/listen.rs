@@ -1,12 +1,10 @@
 //! Where exports listen: unix sockets and TCP.
 
-use std::fmt;
-use std::fs;
-use std::io;
 use std::net::SocketAddr;
 use std::os::fd::AsFd as _;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt, lchown};
 use std::path::{Path, PathBuf};
+use std::{fmt, fs, io};
 
 use mio::net::{TcpListener, TcpStream, UnixListener};
 use mio::{Interest, Registry, Token};

@@ -41,8 +41,7 @@ use crate::core::api::{
     GroupConfig, GroupStatus, HeldVolume, MemberRole, MemberStatus, MetaAnswer, MetaError, MetaQuestion, MetaReply,
     MetaRequest, VolumeDescription, WaitReport,
 };
-use crate::keys::Keks;
-use crate::keys::get_volume;
+use crate::keys::{Keks, get_volume};
 use crate::nbd::limits::LISTED_EXPORTS_MAX;
 use crate::volume::crypt::{Draft, Encryption};
 

@@ -38,21 +38,19 @@ mod unlock;
 mod vhost;
 mod volumes;
 
-use cairn_proto::time::Time;
-
 pub use access::{Access, SocketAccess};
+use cairn_proto::time::Time;
 pub use control::{AttachError, CONTROL_SOCKET, attach, detach};
 pub use host::has_ended;
 use host::own_process;
-pub use listen::{Listen, ListenError};
-pub use meta::OpenError;
-pub use running::Died;
-pub use thread::Ended;
-
 pub(crate) use listen::Listener;
+pub use listen::{Listen, ListenError};
 pub(crate) use mailbox::RepairEnded;
+pub use meta::OpenError;
 pub(crate) use meta::describe_id;
+pub use running::Died;
 pub(crate) use running::{Running, start};
+pub use thread::Ended;
 pub(crate) use thread::Settings;
 
 use crate::core::ClientCore;

@@ -1,9 +1,8 @@
 //! Starts the threads of a client, and tells how they have ended.
 
-use std::fmt;
-use std::io;
 use std::sync::Arc;
 use std::thread::JoinHandle;
+use std::{fmt, io};
 
 use mio::{Poll, Waker};
 use tokio::sync::{oneshot, watch};

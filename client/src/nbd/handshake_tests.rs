@@ -1,6 +1,6 @@
-use super::*;
-
 use proptest::prelude::*;
+
+use super::*;
 
 const INFO: ExportInfo = ExportInfo {
     size: 1 << 30,

@@ -79,9 +79,9 @@ fn string<'a>(data: &mut &'a [u8]) -> Result<&'a str, Malformed> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-
     use proptest::prelude::*;
+
+    use super::*;
 
     #[test]
     fn an_information_request_is_read_as_written() {

@@ -1,11 +1,11 @@
+use bytes::{Buf, BufMut, Bytes};
+use cairn_proto::buffer::is_aligned;
+use proptest::prelude::*;
+
 use super::super::handshake::ExportInfo;
 use super::super::wire::{Errno, SIMPLE_REPLY_MAGIC, STRUCTURED_REPLY_MAGIC, chunk};
 use super::*;
 use crate::volume::api::StatusExtent;
-
-use bytes::{Buf, BufMut, Bytes};
-use cairn_proto::buffer::is_aligned;
-use proptest::prelude::*;
 
 const SIZE: u64 = 64 << 20;
 

@@ -1,14 +1,13 @@
 //! What somebody without any right can do to a cluster whose ports they reach.
 
 use std::convert::Infallible;
-use std::fs;
 use std::net::TcpStream;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll};
-use std::thread;
 use std::time::Duration;
+use std::{fs, thread};
 
 use bytes::Bytes;
 use cairn_chaos::live::dev::{Dev, DevOptions};

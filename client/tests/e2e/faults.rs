@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use cairn_chaos::live::dev::Dev;
 use cairn_chaos::live::fio::{self, Target};
-use cairn_chaos::live::process;
-use cairn_chaos::live::tools;
 use cairn_chaos::live::wait::wait_for;
+use cairn_chaos::live::{process, tools};
 
 use crate::support::cluster::{WHOLE_BOUND, is_healthy, wait_healthy};
 use crate::support::nbd::Nbd;

@@ -1,12 +1,11 @@
 //! The NBD protocol against the clients that people use, on a volume in memory behind a blocking server.
 
-use std::fs;
 use std::io::{IoSlice, IoSliceMut, Read, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::sync::{Arc, Mutex};
-use std::thread;
+use std::{fs, thread};
 
 use bytes::Bytes;
 use cairn_chaos::live::tools;

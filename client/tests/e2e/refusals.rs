@@ -9,10 +9,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use cairn_chaos::live::dev::Dev;
-use cairn_chaos::live::nbd;
-use cairn_chaos::live::process;
 use cairn_chaos::live::tls::{self, TlsStream};
 use cairn_chaos::live::wait::{wait_for, wait_until};
+use cairn_chaos::live::{nbd, process};
 use cairn_chaos::rng::Rng;
 use cairn_proto::capability::{ClusterKey, Grant, Rights};
 use cairn_proto::frame::{FRAME_MAGIC, FRAME_VERSION, FrameHeader};

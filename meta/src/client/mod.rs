@@ -19,17 +19,16 @@ use cairn_proto::control::{CODE_KEY, Code, LEADER_KEY, REVOKED_KEY};
 use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::keys::Fingerprint;
 use cairn_trust::{Credential, Distrust, Identity, OwnKey, tls};
-use prost::Message as _;
-use tokio::time::Instant;
-use tonic::transport::{Channel, Endpoint};
-use tonic::{Request, Response, Status};
-
 #[cfg(feature = "server")]
 pub(crate) use connector::ALPN;
 pub use connector::Connector;
 pub(crate) use incarnation::card_in;
 #[cfg(feature = "server")]
 pub(crate) use incarnation::show_card;
+use prost::Message as _;
+use tokio::time::Instant;
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Request, Response, Status};
 
 /// How long one attempt at one member may take.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);

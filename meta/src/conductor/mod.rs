@@ -18,6 +18,7 @@ use cairn_proto::control::Code;
 use cairn_proto::ids::{ClientId, VolumeId};
 use cairn_proto::tasks::{Step, Task, TaskAnswer};
 use cairn_proto::time::Time;
+use job::Job;
 
 use crate::heal::View;
 use crate::limits::{REFRESHES, TASK_REPEAT_MS, WISH_KEPT_MS, WISHES_MAX};
@@ -26,7 +27,6 @@ use crate::state::command::{Command, RollBack};
 use crate::state::events::EventKind;
 use crate::state::history::{Details, RequestId};
 use crate::state::{Outcome, Refusal, State};
-use job::Job;
 
 /// What somebody wants of the leader.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -8,11 +8,10 @@ mod storage;
 #[cfg(test)]
 mod tests;
 
-pub use api::{Answer, Applied, MetaAction, MetaStatus, NodeConfig, NodeError, PeerProgress, StepError, Ticket};
-pub use node::MetaNode;
-
 use std::collections::BTreeMap;
 
+pub use api::{Answer, Applied, MetaAction, MetaStatus, NodeConfig, NodeError, PeerProgress, StepError, Ticket};
+pub use node::MetaNode;
 use raft::eraftpb::Snapshot;
 
 use crate::log::Stored;

@@ -1,11 +1,10 @@
 //! The backups that a metadata server makes by itself: one an hour for 2 days, and one a day for 30.
 
 use std::collections::BTreeSet;
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use std::{fs, io};
 
 use cairn_proto::control::v1::Problem;
 use cairn_trust::whole_file;

@@ -44,6 +44,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use audit::AuditLog;
+use backups::Backups;
 use cairn_proto::control::Code;
 use cairn_proto::control::v1::AddMemberRequest;
 use cairn_proto::control::v1::control_server::ControlServer;
@@ -51,10 +53,18 @@ use cairn_proto::control::v1::members_server::MembersServer;
 use cairn_proto::control::v1::nodes_server::NodesServer;
 use cairn_trust::{Authority, Role, random};
 use cairn_wire::metrics::{MetricsError, serve_metrics};
+use call::Calls;
+use control::ControlService;
+use driver::{Driver, End, Event, Handle, Myself};
+pub use founding::Founding;
+use members::MembersService;
+use nodes::NodesService;
+use succession::Succession;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::interceptor::InterceptedService;
+use transport::Transport;
 
 use crate::client::{Boxed, MetaClient};
 use crate::config::MetaConfig;
@@ -65,16 +75,6 @@ use crate::raft::{MetaNode, NodeConfig, NodeError};
 use crate::state::Refusal;
 use crate::state::access::Rpc;
 use crate::state::devices::is_address;
-use audit::AuditLog;
-use backups::Backups;
-use call::Calls;
-use control::ControlService;
-use driver::{Driver, End, Event, Handle, Myself};
-pub use founding::Founding;
-use members::MembersService;
-use nodes::NodesService;
-use succession::Succession;
-use transport::Transport;
 
 /// How long requests in work may take to end when the process is to stop.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);

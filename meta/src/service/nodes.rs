@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use cairn_proto::control::Code;
 use cairn_proto::control::v1::nodes_server::Nodes;
 use cairn_proto::control::v1::*;
-use cairn_proto::ids::ClusterIncarnation;
-use cairn_proto::ids::{CommitSeq, DeviceId, DeviceUuid, Epoch, Generation, GroupId, GroupIndex, NodeId, VolumeId};
+use cairn_proto::ids::{
+    ClusterIncarnation, CommitSeq, DeviceId, DeviceUuid, Epoch, Generation, GroupId, GroupIndex, NodeId, VolumeId,
+};
 use cairn_proto::limits::FOUND_PAGE_MAX;
 use tonic::{Request, Response, Status};
 

@@ -352,9 +352,10 @@ impl Soft {
 
 #[cfg(test)]
 mod tests {
+    use cairn_proto::ids::CommitSeq;
+
     use super::*;
     use crate::limits::NODE_SILENCE_MS;
-    use cairn_proto::ids::CommitSeq;
 
     fn at(ms: u64) -> Time {
         Time::ZERO + Duration::from_millis(ms)

@@ -13,11 +13,11 @@ use cairn_proto::control::v1::control_client::ControlClient;
 use cairn_proto::control::v1::*;
 use cairn_proto::control::{CODE_KEY, LEADER_KEY};
 use cairn_proto::ids::ClusterId;
+use support::*;
 use tokio::task::JoinHandle;
 
 use super::*;
 use crate::client::ClientError;
-use support::*;
 
 const KEY: ClusterKey = ClusterKey([7; 32]);
 

@@ -344,4 +344,6 @@ macro_rules! fields {
 
 fields! { CloneOrigin { volume layer cut size_bytes } }
 
-pub(crate) use {fields, numbered, record};
+pub(crate) use fields;
+pub(crate) use numbered;
+pub(crate) use record;

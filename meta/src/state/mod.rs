@@ -43,7 +43,6 @@ use std::fmt;
 
 use cairn_proto::control::Code;
 use cairn_proto::ids::*;
-
 use command::{Command, InitCluster, Logged, RaiseFeatureLevel};
 pub use model::State;
 use model::{Group, Volume};

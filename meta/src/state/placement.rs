@@ -15,13 +15,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_proto::control::Code;
 use cairn_proto::ids::*;
+pub(crate) use site::Site;
+pub(crate) use spares::{Spares, is_apart};
 
 use crate::limits::{COPYSETS_PER_DEVICE, COPYSETS_PER_DEVICE_MIN, PLACEMENT_SAMPLE};
 use crate::state::Refusal;
 use crate::state::command::CreateVolume;
 use crate::state::model::{Device, DeviceState, Spread, State};
-pub(crate) use site::Site;
-pub(crate) use spares::{Spares, is_apart};
 
 /// A device that is fuller than this is chosen only if there is no other.
 const NEARLY_FULL_PERCENT: u64 = 95;

@@ -19,7 +19,6 @@ use std::time::Duration;
 
 use cairn_proto::ids::{Layer, VolumeId};
 use cairn_proto::time::Time;
-
 pub use usage::{Usage, ViewBytes};
 
 use crate::conductor::Conductor;

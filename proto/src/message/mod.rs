@@ -15,7 +15,6 @@ mod views;
 mod write;
 
 use bytes::Bytes;
-
 pub use collect::{Collect, Collected};
 pub use copy::{Copy, CopySource};
 pub use copy_hole::CopyHole;

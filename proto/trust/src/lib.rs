@@ -11,13 +11,13 @@ pub mod secret_file;
 pub mod tls;
 pub mod whole_file;
 
+use cairn_proto::keys::SecretKey;
 pub use certificate::{Authority, Certificate, Claims, Peer};
 pub use credential::Credential;
 pub use identity::{Distrust, Identity, OwnKey};
 pub use role::{Role, Roles};
-pub use {rustls, tokio_rustls};
-
-use cairn_proto::keys::SecretKey;
+pub use rustls;
+pub use tokio_rustls;
 use zeroize::Zeroizing;
 
 /// Random bytes from the kernel, good for keys.

@@ -161,8 +161,6 @@ impl<B: DerefMut<Target = [u8]> + Into<Bytes>> FrameReader<B> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-
     use cairn_proto::buffer::{BlockBuf, is_aligned};
     use cairn_proto::checksum::Checksum;
     use cairn_proto::ids::*;
@@ -170,6 +168,8 @@ mod tests {
     use cairn_proto::message::{Empty, Holder, Message, Write, WriteData};
     use cairn_proto::units::BlockRange;
     use proptest::prelude::*;
+
+    use super::*;
 
     const STAGE_BYTES: usize = FRAME_HEADER_BYTES + FRAME_CONTROL_BYTES_MAX;
 

@@ -130,9 +130,9 @@ impl Outbox {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-
     use proptest::prelude::*;
+
+    use super::*;
 
     #[test]
     fn nothing_is_no_piece() {

@@ -1,12 +1,11 @@
 //! Opening a device: a raw block device or a file, for direct I/O, by nobody else.
 
-use std::fmt;
 use std::fs::{File, Metadata, OpenOptions};
-use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
+use std::{fmt, io};
 
 use bytes::Bytes;
 use cairn_proto::buffer::BlockBuf;

@@ -5,11 +5,10 @@ use std::os::unix::fs::FileExt;
 use cairn_proto::buffer::BlockBuf;
 use cairn_proto::limits::BLOCK_BYTES;
 
-use super::DeviceError;
 use super::device::{DeviceFile, io_error};
-use super::open;
 use super::ring::Ring;
 use super::thread::{DriverError, no_ring};
+use super::{DeviceError, open};
 use crate::store::superblock::EDGE_BLOCKS;
 use crate::store::{FormatParams, Identity};
 

@@ -1,9 +1,8 @@
 //! The thread of a device, as the rest of the process sees it.
 
-use std::fmt;
-use std::io;
 use std::net::TcpListener;
 use std::sync::Arc;
+use std::{fmt, io};
 
 use cairn_proto::disk::DiskError;
 use cairn_proto::found::FoundVolume;

@@ -1,9 +1,8 @@
 //! Why a storage node can't start or go on.
 
-use std::fmt;
-use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::{fmt, io};
 
 use cairn_wire::metrics::MetricsError;
 

@@ -12,7 +12,6 @@ use crate::store::commit::batch::Log;
 use crate::store::commit::checkpoint::{Checkpoints, FoundCheckpoint};
 use crate::store::context::Context;
 use crate::store::format::record::Target;
-
 use crate::store::index::load::{EVICTION_LOOKS_MAX, EVICTION_LOOKS_PER_LOAD, For, LoadKey};
 use crate::store::io::Purpose;
 use crate::store::limits::{MemoryShare, SHRINK_PAUSE};

@@ -11,13 +11,12 @@ use cairn_proto::collections::Map;
 use cairn_proto::disk::{DeviceBlock, DiskDone, DiskError, DiskOp, DiskToken, WRITE_BUFFERS_MAX};
 use cairn_proto::frame::Class;
 use cairn_proto::limits::BLOCK_BYTES;
-
-use crate::store::api::{StoreAction, StoreError, StoreReply, Ticket};
-use crate::store::status::Counters;
-
 use purpose::Durability;
 pub(crate) use purpose::Purpose;
 use unflushed::Unflushed;
+
+use crate::store::api::{StoreAction, StoreError, StoreReply, Ticket};
+use crate::store::status::Counters;
 
 /// The queue of actions, the table of operations in flight, and the counters.
 ///

@@ -17,24 +17,22 @@ mod upkeep;
 
 use std::ops::Range;
 
+pub use api::{Note, StoreAction, StoreError, StoreReply, StoreRequest, Subject, Ticket, ViewUsage};
 use cairn_proto::disk::{DeviceBlock, DiskDone, DiskGeometry};
 use cairn_proto::frame::Class;
 use cairn_proto::ids::{CommitSeq, Generation, GroupId, Layer, Version, VolumeId};
 use cairn_proto::time::Time;
 use cairn_proto::units::BlockRange;
 use cairn_proto::views::StampedTable;
-
-pub use api::{Note, StoreAction, StoreError, StoreReply, StoreRequest, Subject, Ticket, ViewUsage};
+use engine::Engine;
 pub use format::formatter::Formatter;
 pub use format::scrub_state::{ScrubCursor, ScrubState};
 pub use format::superblock::{self, Identity, Probe, Superblock, Unused, probe};
-pub use limits::{MemoryShare, StoreLimits};
-pub use status::{Counters, FormatParams, OpenError, OpenExpectation, Progress, ReplicaInfo, Space, StoreState};
-
-use engine::Engine;
 use index::Replica;
 use io::Io;
+pub use limits::{MemoryShare, StoreLimits};
 use recovery::{Outcome, Recovery};
+pub use status::{Counters, FormatParams, OpenError, OpenExpectation, Progress, ReplicaInfo, Space, StoreState};
 
 /// A list that most often has one element: that one takes no memory of its own.
 type Few<T> = smallvec::SmallVec<[T; 1]>;

@@ -1,8 +1,6 @@
 //! Commands to an injector that runs as a process of its own: lines of text over a Unix socket, each with one line for
 //! an answer, `ok`, `ok WORDS` or `error: WORDS`.
 
-use std::fmt;
-use std::fs;
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
@@ -10,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
+use std::{fmt, fs};
 
 use super::limits::{ANSWER_BOUND, COMMAND_BYTES_MAX, CONTROLLERS_MAX};
 use crate::live::wait::wait_until;

@@ -2,12 +2,11 @@
 
 use std::time::{Duration, Instant};
 
+use super::operation::{holder, unhealed, with_a_spare};
 use crate::live::cluster::Part;
 use crate::live::report::{Failure, FailureKind};
 use crate::live::run::{Run, WELL_BOUND};
 use crate::live::steps::before;
-
-use super::operation::{holder, unhealed, with_a_spare};
 
 /// How long a node may take until it holds nothing: some hundred megabytes at the rate of copies that nobody is in need of.
 const EMPTY_BOUND: Duration = Duration::from_secs(180);

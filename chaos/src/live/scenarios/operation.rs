@@ -12,9 +12,8 @@ use crate::live::process::Guarded;
 use crate::live::report::{Failure, FailureKind};
 use crate::live::run::{Run, WELL_BOUND};
 use crate::live::steps::{Fault, PAUSE_MAX, WAITS, before, fault};
-use crate::live::tools;
 use crate::live::wait::wait_until;
-use crate::live::zombie;
+use crate::live::{tools, zombie};
 
 /// Those of operators.
 pub const FAULTS: &[Fault] = &[

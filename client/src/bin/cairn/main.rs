@@ -19,9 +19,8 @@ mod process;
 
 use std::process::ExitCode;
 
-use clap::Parser as _;
-
 use args::{Cli, Command, MetaCommand, NodeCommand};
+use clap::Parser as _;
 use failure::Failure;
 
 /// Messages are decoded, queued and encoded in small pieces of memory, and freed where others are made: what an I/O

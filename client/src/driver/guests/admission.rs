@@ -3,10 +3,9 @@
 //! A connection without a pass is a *stranger*. Strangers wait in a lobby, within the bounds of
 //! [`cairn_trust::limits`], and take no place from other connections.
 
-use std::fmt;
-use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Weak};
+use std::{fmt, io};
 
 use cairn_proto::time::Time;
 use cairn_trust::limits::{STRANGER_BYTES_MAX, STRANGER_TIMEOUT};

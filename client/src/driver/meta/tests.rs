@@ -1,11 +1,10 @@
 //! What the driver makes of the answers of meta.
 
-use super::*;
-use cairn_proto::ids::Epoch;
-
 use cairn_proto::capability::{self, ClusterKey, Rights};
 use cairn_proto::descriptor::Descriptor;
+use cairn_proto::ids::Epoch;
 
+use super::*;
 use crate::core::api::{MetaRequestId, VolumeHandle};
 use crate::driver::unlock::tests::Cluster;
 use crate::driver::volumes::{User, Volumes};

@@ -11,10 +11,9 @@ mod seat;
 mod sockets;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
-use std::io;
 use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
 use std::sync::Arc;
+use std::{fmt, io};
 
 use cairn_proto::guests;
 use cairn_proto::ids::GuestName;

@@ -1,10 +1,9 @@
 //! The sockets `DIR/vhost/NAME.sock`. Their files are the export's only record of what is attached: they stay when the
 //! export ends, and the next export serves them.
 
-use std::fs;
-use std::io;
 use std::os::unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use super::seat::Seat;
 use crate::driver::Core;

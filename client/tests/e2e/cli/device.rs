@@ -8,8 +8,7 @@ use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use cairn_client::Credential;
-use cairn_client::Volume;
+use cairn_client::{Credential, Volume};
 use rustix::fs::{FlockOperation, flock};
 use serde_json::Value;
 

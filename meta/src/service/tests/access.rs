@@ -322,8 +322,9 @@ async fn attending_processes_hear_of_revocations_from_a_new_leader_too() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stranger_who_does_not_check_the_server_is_refused_in_words() {
+    use cairn_trust::rustls::SignatureScheme;
     use cairn_trust::rustls::client::ResolvesClientCert;
-    use cairn_trust::rustls::{SignatureScheme, sign::CertifiedKey};
+    use cairn_trust::rustls::sign::CertifiedKey;
     use cairn_trust::{Claims, Identity, tls};
 
     #[derive(Debug)]

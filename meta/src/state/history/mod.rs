@@ -23,7 +23,6 @@ use cairn_proto::ids::{ClientId, Generation, GuestTurn, Layer, TableRevision, Ve
 use cairn_proto::tasks::{CloneOrigin, VolumeViews};
 use cairn_proto::units::utc;
 use cairn_proto::views::{Kept, TableError, ViewTable};
-
 pub use changes::Changes;
 pub use clones::{CloneVolume, EndOrigin, FlattenVolume};
 pub use delete::{CloseSpans, DeleteSnapshots};

@@ -23,7 +23,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use cairn_proto::control::Code;
 use cairn_proto::ids::*;
 use cairn_proto::planted::Planted;
-
 pub use describe::BareGuests;
 pub use finish::{AdoptVolume, DiscardFound, FinishRecovery};
 pub use found::{Found, FoundGroup, Shown, Sight};

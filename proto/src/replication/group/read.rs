@@ -1,24 +1,24 @@
 //! Reads (rules 16 and 17). The fastest member that holds the newest acknowledged version of every block is asked, and
 //! another one too if the answer is late. What comes is verified. Whether it may be returned is decided in `vouch`.
 
-use super::blank::Check;
-use super::copy::damage::{birth_view, blocks_of};
-use super::write::block_of;
-use super::{Ask, Group, Lost, Mask, Slot};
-use crate::replication::api::{Listed, OpError, OpToken, Operation, Outcome, ReadOutcome, RequestId};
-use crate::replication::attachment::Timer;
-use crate::replication::attachment::context::Context;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::blank::Check;
+use super::copy::damage::{birth_view, blocks_of};
+use super::write::block_of;
+use super::{Ask, Group, Lost, Mask, Slot};
 use crate::block::{BlockState, Content, Cursor};
 use crate::checksum::block_checksum;
 use crate::frame::Class;
 use crate::ids::{Layer, Version, VolumeId};
 use crate::limits::BLOCK_BYTES;
 use crate::message::{Blocks, Collect, Collected, Message, Read, ReadAnswer};
+use crate::replication::api::{Listed, OpError, OpToken, Operation, Outcome, ReadOutcome, RequestId};
+use crate::replication::attachment::Timer;
+use crate::replication::attachment::context::Context;
 use crate::table::Key;
 use crate::time::Time;
 use crate::units::BlockRange;

@@ -1,16 +1,16 @@
 //! What a group knows of each of its devices.
 
+use std::collections::BTreeMap;
+use std::time::Duration;
+
 use super::DirtyMap;
 use super::copy::damage::Noted;
 use super::copy::job::Job;
 use super::copy::resync::Compare;
-use crate::replication::attachment::members::MemberId;
-use crate::replication::limits::{ReplicationLimits, SMALL_COPIES_PER_COPY};
-use std::collections::BTreeMap;
-use std::time::Duration;
-
 use crate::ids::{ChunkIndex, Layer, Version};
 use crate::limits::BLOCKS_PER_CHUNK;
+use crate::replication::attachment::members::MemberId;
+use crate::replication::limits::{ReplicationLimits, SMALL_COPIES_PER_COPY};
 use crate::time::Time;
 use crate::units::BlockRange;
 

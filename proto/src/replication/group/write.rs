@@ -1,17 +1,17 @@
 //! Writes (rules 12 to 14). A write goes to all members at once, and is acknowledged when a quorum has it durably: see
 //! `acknowledge`. What the other members lack goes into their dirty maps.
 
+use bytes::Bytes;
+
 use super::content::{Answers, OldContent};
 use super::undo::Undo;
 use super::{Ask, Group, Mask, Role, Slot};
-use crate::replication::api::{Action, Notice, OpError, OpToken, Operation, Outcome};
-use crate::replication::attachment::context::Context;
-use bytes::Bytes;
-
 use crate::collections::Numbered;
 use crate::frame::Class;
 use crate::ids::{Layer, Seq, Version};
 use crate::message::{Message, Write, WriteData};
+use crate::replication::api::{Action, Notice, OpError, OpToken, Operation, Outcome};
+use crate::replication::attachment::context::Context;
 use crate::time::Time;
 use crate::units::BlockRange;
 

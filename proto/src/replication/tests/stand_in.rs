@@ -6,8 +6,7 @@ use super::stories::{is_served, range, with_a_joiner};
 use super::world::World;
 use crate::block::BlockState;
 use crate::ids::DeviceId;
-use crate::replication::GroupPhase;
-use crate::replication::{MemberRole, MemberStatus};
+use crate::replication::{GroupPhase, MemberRole, MemberStatus};
 
 fn state(world: &World, d: usize, block: usize) -> BlockState {
     world.devices[d]

@@ -13,13 +13,11 @@ use std::net::SocketAddr;
 use std::sync::OnceLock;
 
 use cairn_trust::Identity;
+pub use port::HttpPort;
+use registry::Registry;
+pub use seconds::Seconds;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
-
-pub use port::HttpPort;
-pub use seconds::Seconds;
-
-use registry::Registry;
 
 /// Upper bounds of the buckets of [`Seconds`].
 const SECONDS_BUCKETS: [f64; 16] = [

@@ -14,12 +14,12 @@ use cairn_proto::frame::Class;
 use cairn_proto::ids::VolumeId;
 use cairn_proto::limits::FRAME_BLOCKS_MAX;
 use cairn_proto::time::Time;
-
-use super::limits::{DEPTH_BYTES_PER_REQUEST, GUEST_SHARE, HostLimits, Medium, REPAIR_SHARE, SCRUB_SHARE};
 use depth::Depth;
 use listings::Listings;
 use pace::Pace;
 use queue::Turns;
+
+use super::limits::{DEPTH_BYTES_PER_REQUEST, GUEST_SHARE, HostLimits, Medium, REPAIR_SHARE, SCRUB_SHARE};
 
 /// Which queue.
 pub(super) type QueueKey = (VolumeId, Class);

@@ -20,7 +20,6 @@ use crate::store::format::record::{Extent, take_first};
 use crate::store::index::Index;
 use crate::store::index::chunk::{ChunkKey, Home};
 use crate::store::index::freeze::LeafRef;
-
 use crate::store::io::Purpose;
 use crate::store::limits::{LOG_STRETCH_MAX, RECORD_PAGES_MAX};
 use crate::store::space::SpaceMap;

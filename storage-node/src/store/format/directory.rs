@@ -373,11 +373,11 @@ const ENTRY_BYTES_MAX: usize = REPLICA_ENTRY_BYTES;
 
 #[cfg(test)]
 mod tests {
+    use cairn_proto::ids::{ChunkIndex, GroupIndex};
     use proptest::prelude::*;
 
     use super::*;
     use crate::store::limits::StoreLimits;
-    use cairn_proto::ids::{ChunkIndex, GroupIndex};
 
     const END: u64 = 10_000;
 

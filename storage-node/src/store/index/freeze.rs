@@ -12,8 +12,7 @@ use cairn_proto::buffer::BlockBuf;
 use cairn_proto::limits::BLOCK_BYTES;
 
 use crate::store::format::page::{PACKED_CAPACITY, PageBlock};
-use crate::store::format::record::Extent;
-use crate::store::format::record::take_first;
+use crate::store::format::record::{Extent, take_first};
 use crate::store::index::Index;
 use crate::store::index::change::Cache;
 use crate::store::index::chunk::{Chunk, ChunkKey, Home, Page, PageKey};

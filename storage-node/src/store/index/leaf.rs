@@ -204,6 +204,7 @@ fn decode_chunks(block: &[u8], end: u64) -> Result<Vec<(ChunkKey, Chunk)>, Decod
 
 #[cfg(test)]
 pub(crate) mod tests {
+    use cairn_proto::ids::{ChunkIndex, GroupId, GroupIndex, Layer, Version, VolumeId};
     use proptest::prelude::*;
 
     use super::*;
@@ -211,7 +212,6 @@ pub(crate) mod tests {
     use crate::store::index::resident::Resident;
     use crate::store::limits::PAGES_PER_CHUNK;
     use crate::testing::Prng;
-    use cairn_proto::ids::{ChunkIndex, GroupId, GroupIndex, Layer, Version, VolumeId};
 
     const END: u64 = 10_000;
 

@@ -17,11 +17,11 @@ use cairn_proto::disk::{DeviceBlock, DiskDone, DiskError, DiskGeometry, DiskOp};
 use cairn_proto::ids::VolumeId;
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::time::Time;
-
 pub use report::{
     CheckpointContent, CheckpointSlot, CheckpointSummary, Contents, Damage, DamageKind, DamageList, DamagedBlocks,
     Inspection, LayerSummary, LogSummary, ReplicaSummary, SuperblockCopy, Verified,
 };
+use walk::Walk;
 
 use crate::store::api::StoreAction;
 use crate::store::engine::Engine;
@@ -32,7 +32,6 @@ use crate::store::format::superblock::{
 use crate::store::limits::{DEVICE_BLOCKS_MAX, DEVICE_BLOCKS_MIN, StoreLimits};
 use crate::store::recovery::{Outcome, Recovery};
 use crate::store::status::{OpenError, OpenExpectation};
-use walk::Walk;
 
 /// Damage that is listed one by one at the most; beyond it, it is counted.
 pub const DAMAGE_LISTED_MAX: usize = 10_000;

@@ -10,6 +10,8 @@ use cairn_proto::checksum::block_checksum;
 use cairn_proto::disk::DiskError;
 use cairn_proto::frame::Class;
 use cairn_proto::limits::BLOCK_BYTES;
+use collect::Collect;
+pub(crate) use collect::CollectRequest;
 use slab::Slab;
 use smallvec::smallvec;
 
@@ -22,9 +24,6 @@ use crate::store::index::shown::Shown;
 use crate::store::io::Purpose;
 use crate::store::limits::REQUEST_BLOCKS_MAX;
 use crate::store::space::ReadNumber;
-
-use collect::Collect;
-pub(crate) use collect::CollectRequest;
 
 /// Requests that read: those whose blocks are on their way from the device, and those that wait for parts of the index.
 #[derive(Debug, Default)]

@@ -18,11 +18,6 @@ mod zero_ahead;
 
 use std::collections::VecDeque;
 
-use crate::store::format::record::{Extent, LogAhead};
-use crate::store::format::superblock::SPACE_START;
-use crate::store::index::Effects;
-use crate::store::limits::StoreLimits;
-
 use allocator::{Allocator, Runs};
 use bitmap::Bitmap;
 use fence::ReadFence;
@@ -33,6 +28,11 @@ use paging::Paging;
 use room::Room;
 pub(crate) use room::RoomFor;
 use zero_ahead::ZeroAhead;
+
+use crate::store::format::record::{Extent, LogAhead};
+use crate::store::format::superblock::SPACE_START;
+use crate::store::index::Effects;
+use crate::store::limits::StoreLimits;
 
 /// All about the blocks of the device.
 ///

@@ -1,6 +1,9 @@
 //! Making long runs where free space is scattered: data is in order afterwards, nothing else changes, and nobody finds
 //! the device full because of it.
 
+use cairn_proto::disk::DeviceBlock;
+use cairn_proto::ids::{ChunkIndex, Layer};
+
 use super::compaction::round;
 use super::model::*;
 use super::rig::*;
@@ -8,8 +11,6 @@ use crate::store::api::{StoreError, StoreReply, StoreRequest};
 use crate::store::index::chunk::ChunkKey;
 use crate::store::{ScrubCursor, StoreLimits, StoreState};
 use crate::testing::{Cut, Prng};
-use cairn_proto::disk::DeviceBlock;
-use cairn_proto::ids::{ChunkIndex, Layer};
 
 fn limits() -> StoreLimits {
     StoreLimits {

@@ -9,7 +9,6 @@ use cairn_proto::views::{StampedTable, ViewTable};
 use crate::store::StoreLimits;
 use crate::store::api::{BlockState, StoreReply, StoreRequest, WriteContent};
 use crate::store::space::map::{MapHome, MapPage};
-
 pub(crate) use crate::testing::store::content::*;
 pub(crate) use crate::testing::store::rig::*;
 

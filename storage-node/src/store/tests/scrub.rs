@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 use cairn_proto::block::{Apply, BlockState, Content, Cursor};
-
 use cairn_proto::disk::{DeviceBlock, DiskError, DiskOp};
 use cairn_proto::ids::{ChunkIndex, Epoch, Generation, Layer, Seq, Version};
 

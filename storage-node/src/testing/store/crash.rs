@@ -9,7 +9,6 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use cairn_proto::disk::DiskGeometry;
-
 use cairn_proto::ids::Epoch;
 
 use super::content::{GROUP, range};

@@ -13,8 +13,6 @@ mod switches;
 mod tests;
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixListener;
@@ -22,6 +20,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
+use std::{fmt, io};
 
 use cairn_wire::local::listen_beside;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};

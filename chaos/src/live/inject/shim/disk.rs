@@ -1,10 +1,9 @@
 //! The device as a state machine: requests in, answers out; time is an argument.
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::io;
 use std::ops::Range;
 use std::time::{Duration, Instant};
+use std::{fmt, io};
 
 use super::super::limits::SHIM_RULES_MAX;
 use super::cache::{Cache, Cut, SECTOR, Taste};

@@ -9,7 +9,6 @@ use fuser::{
     LockOwner, OpenFlags, ReplyAttr, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyWrite,
     Request as FuseRequest, WriteFlags,
 };
-
 use rustix::fs::OFlags;
 
 use super::disk::{Answer, Disk, Request, Trouble};

@@ -14,11 +14,10 @@ mod snapshot;
 
 use std::path::PathBuf;
 
-use clap::{Args, Parser, Subcommand};
-
 pub(crate) use access::{AccessCommand, AssignDevice, CreateAccess, Destination, RevokeAccess, RotateAccess};
 pub(crate) use attach::{Attach, Attachment, Detach};
 pub(crate) use catalog::*;
+use clap::{Args, Parser, Subcommand};
 pub(crate) use cluster::{
     CreateVolume, DeleteVolume, DrainNode, Events, FirstServer, GrowVolume, Growth, InitMeta, MetaCommand, NodeCommand,
     RemoveMeta, ScrubNode, ShowNode, ShowVolume, SpreadArg, Status, UndrainNode, VolumeCommand,

@@ -26,13 +26,12 @@ mod transfer;
 pub(crate) mod trash;
 pub(crate) mod volume;
 
-use cairn_proto::units::utc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use cairn_meta::client::{ClientError, MetaClient};
 use cairn_proto::control::v1;
 use cairn_proto::ids::{DeviceId, DeviceUuid};
-use cairn_proto::units::ByteSize;
+use cairn_proto::units::{ByteSize, utc};
 
 use crate::args::Global;
 use crate::context::meta_client;

@@ -24,6 +24,11 @@ use std::time::{Duration, Instant};
 use cairn_meta::client::MetaClient;
 use cairn_proto::units::ByteSize;
 use cairn_storage_node::process::memory::{DEVICE_MEMORY_MIN, of_host};
+use layout::{Layout, Part};
+use memory::Memory;
+use parts::{Ended, Parts, Wishes, write_configs};
+use ready::{Progress, Start};
+use sockets::Sockets;
 use tokio::task::JoinHandle;
 
 use crate::args::{Dev, Global};
@@ -34,11 +39,6 @@ use crate::limits::{DEV_MEMORY, LOG_FOLLOW_INTERVAL, PATIENCE_INTERVAL, RESTART_
 use crate::output::{self, count};
 use crate::process::export::socket_access;
 use crate::process::{StopSignals, refuse_canary};
-use layout::{Layout, Part};
-use memory::Memory;
-use parts::{Ended, Parts, Wishes, write_configs};
-use ready::{Progress, Start};
-use sockets::Sockets;
 
 /// Metadata servers and storage nodes of a new cluster.
 const COUNTS: (u32, u32) = (3, 3);

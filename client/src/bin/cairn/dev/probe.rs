@@ -1,8 +1,7 @@
 //! Whether a volume can be used: a read through NBD, as a client would do it.
 
-use std::fmt;
-use std::io;
 use std::path::Path;
+use std::{fmt, io};
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;

@@ -3,7 +3,6 @@
 use std::fmt;
 
 use bytes::{Buf as _, BufMut as _};
-
 use clap::ValueEnum as _;
 
 use super::{Backing, Digest, Format, Input, damaged, unsupported};

@@ -23,7 +23,6 @@ use std::path::Path;
 use bytes::Bytes;
 use cairn_proto::limits::BLOCK_BYTES;
 use clap::ValueEnum;
-
 pub(crate) use digest::Digest;
 pub(crate) use header::{Header, Lineage, SnapshotId};
 pub(crate) use input::Input;

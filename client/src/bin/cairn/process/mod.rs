@@ -22,14 +22,13 @@ use cairn_client::config::ProcessSection;
 use cairn_client::planted::{self, Planted};
 use cairn_wire::busy_poll::BUSY_POLL_DEFAULT;
 use cairn_wire::metrics::{HttpPort, MetricsError};
+pub(crate) use parent::PARENT_VARIABLE;
+pub(crate) use signals::StopSignals;
 use tokio::sync::watch;
 
 use crate::args::Process;
 use crate::failure::{Failure, Kind};
 use crate::limits::{SHUTDOWN_BOUND, WORKER_THREADS};
-
-pub(crate) use parent::PARENT_VARIABLE;
-pub(crate) use signals::StopSignals;
 
 /// What is logged unless told otherwise.
 const DEFAULT_LOG: &str = "info";

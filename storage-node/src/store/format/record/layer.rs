@@ -3,9 +3,8 @@
 use cairn_proto::codec::{DecodeError, Put, Reader};
 use cairn_proto::ids::{ChunkIndex, GroupId, Layer, Version};
 
-use crate::store::format::entry::get_version;
-
 use super::{Record, get_group, put_group};
+use crate::store::format::entry::get_version;
 
 /// Group, layer, chunk, four zero bytes, version.
 pub(crate) const FLOOR_BYTES: usize = 32;

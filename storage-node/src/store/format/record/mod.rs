@@ -30,13 +30,12 @@ mod write;
 use std::collections::VecDeque;
 use std::ops::{Range, RangeInclusive};
 
+pub(crate) use ahead::LogAhead;
 use cairn_proto::checksum::{Checksum, Checksums};
 use cairn_proto::codec::{DecodeError, Put, Reader};
 use cairn_proto::ids::{ChunkIndex, Epoch, Generation, GroupId, GroupIndex, Layer, Version, VolumeId};
 use cairn_proto::units::BlockRange;
 use cairn_proto::views::StampedTable;
-
-pub(crate) use ahead::LogAhead;
 pub(crate) use header::{BatchHeader, HeaderError, body_capacity};
 pub(crate) use marker::MarkerKind;
 

@@ -1,7 +1,7 @@
 //! Every record comes back as it was written; nothing that is not one is taken for one.
 
 use cairn_proto::block::Cursor;
-use cairn_proto::ids::{ClusterIncarnation, DeviceUuid, Incarnation, Revision};
+use cairn_proto::ids::{ClusterIncarnation, DeviceId, DeviceUuid, Incarnation, Revision};
 use cairn_proto::limits::BLOCK_BYTES;
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -11,7 +11,6 @@ use super::*;
 use crate::store::format::entry::{Hole, Uniform};
 use crate::store::format::note::{Note, Subject};
 use crate::store::format::scrub_state::{ScrubCursor, ScrubState};
-use cairn_proto::ids::DeviceId;
 
 const END: u64 = 10_000;
 

@@ -22,6 +22,7 @@ use cairn_proto::checksum::Checksum;
 use cairn_proto::disk::DiskError;
 use cairn_proto::planted::Planted;
 use cairn_proto::units::BlockRange;
+use regions::{Demand, Phase};
 
 use crate::store::api::{StoreError, StoreReply, Ticket};
 use crate::store::commit::checkpoint::Checkpoints;
@@ -39,8 +40,6 @@ use crate::store::space::SpaceMap;
 use crate::store::space::allocator::Runs;
 use crate::store::upkeep::scrub::DamagedBlock;
 use crate::store::upkeep::window::{Found, Step, Walk, Walked, Walker, Window};
-
-use regions::{Demand, Phase};
 
 /// The compaction of a store.
 #[derive(Debug, Default)]

@@ -7,11 +7,10 @@ use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::message::ReplicaRole;
 use cairn_proto::replication::GroupConfig;
 use cairn_storage_node::driver::DeviceReader;
-use cairn_storage_node::store::Unused;
 use cairn_storage_node::store::inspect::{
     CheckpointContent, CheckpointSlot, Contents, Damage, Inspection, LogSummary, ReplicaSummary, SuperblockCopy,
 };
-use cairn_storage_node::store::{OpenError, Probe, ScrubState, Subject, superblock};
+use cairn_storage_node::store::{OpenError, Probe, ScrubState, Subject, Unused, superblock};
 use serde::Serialize;
 
 use super::inspect::bytes;

@@ -3,10 +3,9 @@
 mod begin;
 mod report;
 
+pub(crate) use begin::backup;
 use cairn_meta::client::MetaClient;
 use cairn_proto::control::v1;
-
-pub(crate) use begin::backup;
 use report::Report;
 
 use super::block_on;

@@ -22,7 +22,6 @@ use cairn_client::keys::Keks;
 use cairn_meta::client::MetaClient;
 use cairn_proto::control::{Code, v1};
 use cairn_trust::Credential;
-
 pub(super) use disk::Disk;
 use disk::Writer;
 use source::Source;

@@ -181,7 +181,7 @@ pub fn table(samples: &[Sample]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use cairn_chaos::live::fio::Figures;
+    use cairn_testkit::fio::Figures;
 
     use super::*;
     use crate::calls::CallsPerIo;

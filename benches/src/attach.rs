@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use cairn_chaos::live::dev::Dev;
-use cairn_chaos::live::nbd::{Command, Connection};
-use cairn_chaos::live::scrape::sum;
-use cairn_chaos::live::wait::wait_until;
+use cairn_testkit::dev::Dev;
+use cairn_testkit::nbd::{Command, Connection};
+use cairn_testkit::scrape::sum;
+use cairn_testkit::wait::wait_until;
 
 use crate::store::stats::Spread;
 use crate::targets::{Kind, Up, VOLUME};

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::time::Duration;
 
-use cairn_chaos::live::dev::Dev;
-use cairn_chaos::live::scrape;
+use cairn_testkit::dev::Dev;
+use cairn_testkit::scrape;
 
 use crate::cost::Role;
 

@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use cairn_chaos::live::fio::Target;
-use cairn_chaos::live::process::Guarded;
-use cairn_chaos::live::tools;
-use cairn_chaos::live::wait::wait_until;
 use cairn_proto::units::ByteSize;
+use cairn_testkit::fio::Target;
+use cairn_testkit::process::Guarded;
+use cairn_testkit::tools;
+use cairn_testkit::wait::wait_until;
 
 /// Copies of all data, each on an OSD of its own.
 const OSDS: u32 = 3;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::time::Instant;
 
-use cairn_chaos::live::scrape;
+use cairn_testkit::scrape;
 
 /// Ticks a second of the times in `/proc/PID/stat`: the same on every Linux.
 const TICKS_PER_S: f64 = 100.0;

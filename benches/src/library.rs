@@ -4,15 +4,17 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cairn_chaos::live::fio::Figures;
 use cairn_client::config::Config;
 use cairn_client::{Client, Credential, Volume};
 use cairn_proto::limits::BLOCK_BYTES;
+use cairn_testkit::fio::Figures;
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinSet;
 
 use crate::store::content::Content;
-use crate::store::work::{self, Load, Stop, Target, Work};
+use crate::store::work::{
+    Load, Stop, Target, Work, {self},
+};
 
 /// How often it is read from before anything is measured: each group is attached when it is first used.
 const TOUCH_EVERY: u64 = 64 << 20;

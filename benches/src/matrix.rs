@@ -6,14 +6,18 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use cairn_chaos::live::dev::{Dev, STOP_BOUND};
-use cairn_chaos::live::fio::{self, Figures};
-use cairn_chaos::live::wait::wait_until;
-use cairn_chaos::live::{process, tools};
 use cairn_proto::units::ByteSize;
+use cairn_testkit::dev::{Dev, STOP_BOUND};
+use cairn_testkit::fio::{
+    Figures, {self},
+};
+use cairn_testkit::wait::wait_until;
+use cairn_testkit::{process, tools};
 use rustix::process::Signal;
 
-use crate::calls::{self, CallsPerIo, SystemCalls, WakeUps};
+use crate::calls::{
+    CallsPerIo, SystemCalls, WakeUps, {self},
+};
 use crate::cost::{Counted, Cpu, CpuPerIo, Stages};
 use crate::store::work::Load;
 use crate::targets::{Kind, Medium, Up, VOLUME, bring_up, build_cairn, device_size};

@@ -3,7 +3,6 @@
 use std::hint::black_box;
 use std::time::{Duration, Instant};
 
-use cairn_chaos::rng::Rng;
 use cairn_meta::heal::condition::Conditions;
 use cairn_meta::heal::{AttachmentReport, HealSettings, View, decide};
 use cairn_meta::limits::{DEVICES_MAX, VOLUMES_MAX};
@@ -12,6 +11,7 @@ use cairn_meta::state::model::{FailureDomain, Spread};
 use cairn_meta::state::{FEATURE_LEVEL, State};
 use cairn_proto::ids::*;
 use cairn_proto::time::Time;
+use cairn_testkit::rng::Rng;
 
 use crate::store::work::thread_cpu;
 

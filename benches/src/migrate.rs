@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use cairn_chaos::live::dev::{Dev, DevDir, DevOptions};
-use cairn_chaos::live::machine::{Guest, Machine, Monitor, VHOST_USER, said};
-use cairn_chaos::live::process::Guarded;
-use cairn_chaos::live::wait::wait_until;
+use cairn_testkit::dev::{Dev, DevDir, DevOptions};
+use cairn_testkit::machine::{Guest, Machine, Monitor, VHOST_USER, said};
+use cairn_testkit::process::Guarded;
+use cairn_testkit::wait::wait_until;
 use serde_json::json;
 
 use crate::store::stats::Spread;

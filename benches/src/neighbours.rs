@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use cairn_chaos::rng::Rng;
 use cairn_proto::capability::{ClusterKey, Grant, Rights};
 use cairn_proto::checksum::range_checksums;
 use cairn_proto::frame::Class;
@@ -16,6 +15,7 @@ use cairn_proto::units::ByteSize;
 use cairn_storage_node::driver::BareDevice;
 use cairn_storage_node::host::{ConnId, DeviceHost, HostAction, HostConfig, HostEvent};
 use cairn_storage_node::store::StoreLimits;
+use cairn_testkit::rng::Rng;
 
 use crate::store::cases::prepare;
 use crate::store::content::Content;

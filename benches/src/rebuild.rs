@@ -3,12 +3,14 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use cairn_chaos::live::dev::{Dev, DevDir, DevOptions};
-use cairn_chaos::live::fio::{self, Figures, Target};
-use cairn_chaos::live::nbd::{Command, Connection};
-use cairn_chaos::live::tools;
-use cairn_chaos::live::wait::wait_for;
 use cairn_proto::units::ByteSize;
+use cairn_testkit::dev::{Dev, DevDir, DevOptions};
+use cairn_testkit::fio::{
+    Figures, Target, {self},
+};
+use cairn_testkit::nbd::{Command, Connection};
+use cairn_testkit::tools;
+use cairn_testkit::wait::wait_for;
 use serde_json::Value;
 
 use crate::targets::build_cairn;

@@ -217,7 +217,7 @@ pub fn json(samples: &[Sample]) -> Value {
 
 #[cfg(test)]
 mod tests {
-    use cairn_chaos::live::fio::Figures;
+    use cairn_testkit::fio::Figures;
 
     use super::*;
     use crate::calls::CallsPerIo;

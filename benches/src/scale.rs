@@ -5,11 +5,13 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use cairn_chaos::live::dev::{Dev, DevDir, DevOptions};
-use cairn_chaos::live::fio::{self, Target};
-use cairn_chaos::live::nbd::Connection;
-use cairn_chaos::live::{process, tools};
 use cairn_proto::units::ByteSize;
+use cairn_testkit::dev::{Dev, DevDir, DevOptions};
+use cairn_testkit::fio::{
+    Target, {self},
+};
+use cairn_testkit::nbd::Connection;
+use cairn_testkit::{process, tools};
 
 use crate::cost::Cpu;
 use crate::rebuild::hold_of;

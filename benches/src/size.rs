@@ -3,16 +3,18 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use cairn_chaos::live::cluster::Part;
-use cairn_chaos::live::dev::DevDir;
-use cairn_chaos::live::fio::{self, Running, Target};
-use cairn_chaos::live::nbd::{Command, Connection};
 use cairn_chaos::live::size::figures::mib;
 use cairn_chaos::live::size::rig::{Counts, NODES, Rig, RigOptions, whole_chunks};
-use cairn_chaos::live::tools;
-use cairn_chaos::live::wait::wait_for;
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::units::ByteSize;
+use cairn_testkit::cluster::Part;
+use cairn_testkit::dev::DevDir;
+use cairn_testkit::fio::{
+    Running, Target, {self},
+};
+use cairn_testkit::nbd::{Command, Connection};
+use cairn_testkit::tools;
+use cairn_testkit::wait::wait_for;
 
 use crate::store::stats::Spread;
 use crate::targets::build_cairn;

@@ -4,18 +4,24 @@
 use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::{self, RecvTimeoutError};
+use std::sync::mpsc::{
+    RecvTimeoutError, {self},
+};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use cairn_chaos::live::cluster::{Cluster, ClusterOptions, Part};
-use cairn_chaos::live::fio::{self, Report, Target};
-use cairn_chaos::live::inject::proxy::{self, Proxy};
-use cairn_chaos::live::inject::shim::{Effect, Rule, Shim};
-use cairn_chaos::live::nbd::Command;
-use cairn_chaos::live::{process, tools};
 use cairn_proto::limits::CHUNK_BYTES;
 use cairn_proto::units::ByteSize;
+use cairn_testkit::cluster::{Cluster, ClusterOptions, Part};
+use cairn_testkit::fio::{
+    Report, Target, {self},
+};
+use cairn_testkit::inject::proxy::{
+    Proxy, {self},
+};
+use cairn_testkit::inject::shim::{Effect, Rule, Shim};
+use cairn_testkit::nbd::Command;
+use cairn_testkit::{process, tools};
 
 use crate::ceph::Ceph;
 use crate::rebuild::hold;

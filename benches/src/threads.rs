@@ -3,9 +3,11 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use cairn_chaos::live::dev::{Dev, DevDir, DevOptions};
-use cairn_chaos::live::fio::{self, Target};
 use cairn_proto::units::ByteSize;
+use cairn_testkit::dev::{Dev, DevDir, DevOptions};
+use cairn_testkit::fio::{
+    Target, {self},
+};
 
 use crate::store::stats::Spread;
 use crate::targets::{build_cairn, check_room, device_size, stop_flushing};

@@ -3,13 +3,15 @@
 use std::path::Path;
 use std::time::Duration;
 
-use cairn_chaos::live::fio::Figures;
-use cairn_chaos::live::vhost::{Client, Request};
 use cairn_proto::limits::BLOCK_BYTES;
+use cairn_testkit::fio::Figures;
+use cairn_testkit::vhost::{Client, Request};
 
 use crate::library::figures;
 use crate::store::content::Content;
-use crate::store::work::{self, Load, Target, Work};
+use crate::store::work::{
+    Load, Target, Work, {self},
+};
 
 /// How long one operation may take.
 const ANSWER_BOUND: Duration = Duration::from_secs(60);

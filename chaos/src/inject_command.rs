@@ -6,9 +6,13 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::mpsc::channel;
 
-use cairn_chaos::live::inject::control::{self, Control};
-use cairn_chaos::live::inject::proxy::Proxy;
-use cairn_chaos::live::inject::shim::{self, Shim};
+use cairn_testkit::inject::control::{
+    Control, {self},
+};
+use cairn_testkit::inject::proxy::Proxy;
+use cairn_testkit::inject::shim::{
+    Shim, {self},
+};
 use clap::Args;
 
 #[derive(Args)]

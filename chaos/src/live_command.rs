@@ -4,15 +4,20 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use cairn_chaos::live::cluster::ClusterOptions;
 use cairn_chaos::live::report::{FailureKind, Timeline};
 use cairn_chaos::live::run::{RunOptions, VolumeOptions};
-use cairn_chaos::live::scenario::{self, Outcome, Plan, Scenario, quantiles};
-use cairn_chaos::live::{operators, size, stop, tools};
+use cairn_chaos::live::scenario::{
+    Outcome, Plan, Scenario, quantiles, {self},
+};
+use cairn_chaos::live::{operators, size};
 use cairn_client::planted::{Planted, VARIABLE};
+use cairn_testkit::cluster::ClusterOptions;
+use cairn_testkit::tools;
 use clap::{Args, ValueEnum};
 
-use crate::size_command::{self, Play, SizeArgs};
+use crate::size_command::{
+    Play, SizeArgs, {self},
+};
 
 /// Bytes of each node's device; it takes space only as it is written.
 const DEVICE_BYTES: u64 = 1 << 30;
@@ -371,7 +376,7 @@ fn end(place: &PlaceArgs, outcome: &Outcome, dir: &Path) -> ExitCode {
 
 /// From now on signals end all that runs, in order.
 pub(crate) fn listen() -> Result<(), ExitCode> {
-    stop::listen().map_err(|words| {
+    cairn_testkit::signals::listen(FailureKind::Stopped.exit_code()).map_err(|words| {
         eprintln!("{words}");
         ExitCode::from(2)
     })

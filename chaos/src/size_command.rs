@@ -3,13 +3,13 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use cairn_chaos::live::cluster::ClusterOptions;
 use cairn_chaos::live::report::{Failure, FailureKind, Timeline};
 use cairn_chaos::live::size::figures::Figures;
 use cairn_chaos::live::size::rig::whole_chunks;
 use cairn_chaos::live::size::{SizeOptions, faults};
 use cairn_chaos::live::stop;
 use cairn_proto::units::ByteSize;
+use cairn_testkit::cluster::ClusterOptions;
 use clap::Args;
 use serde_json::json;
 

@@ -23,4 +23,10 @@ pub mod state;
 pub mod upkeep;
 
 #[cfg(feature = "server")]
-pub use service::{Founding, MetaError, run, run_on};
+pub use service::Founding;
+#[cfg(feature = "server")]
+pub use service::MetaError;
+#[cfg(feature = "server")]
+pub use service::run;
+#[cfg(feature = "server")]
+pub use service::run_on;

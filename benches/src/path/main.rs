@@ -2,7 +2,9 @@
 
 use std::process::ExitCode;
 
-use cairn_benches::path::{self, PathOptions};
+use cairn_benches::path::{
+    PathOptions, {self},
+};
 use clap::Parser;
 
 /// Measures all that a client and three nodes compute for an I/O, in one process and without a kernel. Prints JSON.

@@ -10,7 +10,9 @@ pub mod count;
 use serde_json::{Value, json};
 
 use self::cluster::Cluster;
-use crate::store::work::{self, Load, Stop};
+use crate::store::work::{
+    Load, Stop, {self},
+};
 
 /// What to do.
 #[derive(Clone, Copy, PartialEq, Debug)]

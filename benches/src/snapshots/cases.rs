@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use cairn_chaos::live::fio::Figures;
 use cairn_client::Client;
 use cairn_client::core::limits::CoreLimits;
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::units::ByteSize;
+use cairn_testkit::fio::Figures;
 
 use super::Aim::{AtLeast, AtMost};
 use super::rig::{Rig, fill, in_order};

@@ -4,15 +4,17 @@ use std::fmt::Display;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use cairn_chaos::live::dev::{Dev, DevDir, DevOptions};
-use cairn_chaos::live::scrape;
 use cairn_client::Credential;
 use cairn_meta::client::MetaClient;
 use cairn_proto::control::v1;
+use cairn_testkit::dev::{Dev, DevDir, DevOptions};
+use cairn_testkit::scrape;
 use tokio::runtime::{Builder, Runtime};
 
 use super::{MIB, SnapshotsOptions};
-use crate::library::{self, Library};
+use crate::library::{
+    Library, {self},
+};
 use crate::store::bench_dir;
 use crate::store::work::{Load, Stop};
 

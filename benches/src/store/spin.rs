@@ -8,7 +8,9 @@ use cairn_storage_node::store::StoreLimits;
 use serde_json::{Value, json};
 
 use super::driven;
-use super::work::{self, Load, Stop};
+use super::work::{
+    Load, Stop, {self},
+};
 
 /// What to do.
 #[derive(Clone, Copy, PartialEq, Debug)]

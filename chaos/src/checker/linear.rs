@@ -501,7 +501,7 @@ mod tests {
 
     #[test]
     fn the_check_agrees_with_trying_all_orders() {
-        let mut rng = crate::rng::Rng::new(1);
+        let mut rng = cairn_testkit::rng::Rng::new(1);
         let mut verdicts = [0; 2];
         for _ in 0..20_000 {
             let count = rng.within(2, 6) as u32;

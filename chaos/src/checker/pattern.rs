@@ -9,8 +9,7 @@ use bytes::Bytes;
 use cairn_proto::buffer::BlockBuf;
 use cairn_proto::ids::VolumeId;
 use cairn_proto::limits::{BLOCK_BYTES, SECTOR_BYTES};
-
-use crate::rng::mix;
+use cairn_testkit::rng::mix;
 
 /// Sectors of a block.
 pub const SECTORS_PER_BLOCK: usize = BLOCK_BYTES / SECTOR_BYTES;

@@ -24,7 +24,7 @@ pub fn targets() -> impl Iterator<Item = &'static Target> {
         .chain([&wrapped_key::TARGET])
 }
 
-use crate::rng::Rng;
+use cairn_testkit::rng::Rng;
 
 /// Something that decodes bytes from outside.
 pub struct Target {

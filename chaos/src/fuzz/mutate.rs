@@ -1,6 +1,6 @@
 //! Breaking an input: the mutations that decoders trip over.
 
-use crate::rng::Rng;
+use cairn_testkit::rng::Rng;
 
 /// Values at the edges of fields and bounds.
 const INTERESTING: [u64; 12] = [

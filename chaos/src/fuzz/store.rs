@@ -6,9 +6,9 @@
 use std::sync::LazyLock;
 
 use cairn_storage_node::testing::store::image::{Image, Kind, examine};
+use cairn_testkit::rng::mix;
 
 use super::Target;
-use crate::rng::mix;
 
 /// Devices that were in use in different ways.
 static IMAGES: LazyLock<Vec<Image>> = LazyLock::new(|| (1..=4).map(Image::new).collect());

@@ -2,13 +2,13 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use cairn_proto::limits::BLOCK_BYTES;
-
-use super::nbd::{Command, Connection, Reply};
-use super::vhost::{Client, Request};
+use cairn_testkit::cluster::export_dir;
+use cairn_testkit::nbd::{Command, Connection, Reply};
+use cairn_testkit::vhost::{Client, Request};
 
 /// Requests under way on one connection at most.
 pub(super) const DEPTH: usize = 4;
@@ -27,11 +27,6 @@ pub enum Door {
     Nbd,
     /// vhost-user-blk. `cairn attach` must have made the socket.
     VhostUser,
-}
-
-/// The directory of the export that has this NBD socket.
-pub(super) fn export_dir(nbd_socket: &Path) -> PathBuf {
-    nbd_socket.with_extension("d")
 }
 
 pub(super) enum Link {

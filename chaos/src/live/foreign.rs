@@ -3,13 +3,15 @@
 
 use std::time::{Duration, Instant};
 
+use cairn_testkit::cluster::Part;
+use cairn_testkit::inject::garbage::{
+    Door, Manner, Memory, {self},
+};
+use cairn_testkit::{process, tls};
 use cairn_trust::{Credential, Identity};
 
-use super::cluster::Part;
-use super::inject::garbage::{self, Door, Manner, Memory};
 use super::report::{Failure, FailureKind};
 use super::run::Run;
-use super::{process, tls};
 
 /// How long one injection lasts.
 const SPAN: Duration = Duration::from_secs(8);

@@ -14,15 +14,15 @@ use std::time::{Duration, Instant};
 
 use cairn_proto::ids::VolumeId;
 use cairn_proto::limits::{BLOCKS_PER_CHUNK, SECTOR_BYTES};
+use cairn_testkit::nbd::{Command, Connection};
+use cairn_testkit::rng::Rng;
 
 use super::door::{DEPTH, Door, Link, REQUEST_BLOCKS_MAX};
 use super::ledger::{Ledger, Sectors};
-use super::nbd::{Command, Connection};
 use super::report::{Failure, FailureKind};
 use crate::checker::history::{OpKind, OpNumber};
 use crate::checker::linear::BlockContent;
 use crate::checker::pattern::{SECTORS_PER_BLOCK, fill};
-use crate::rng::Rng;
 
 /// The mean time between two requests of one connection.
 const PACE: Duration = Duration::from_millis(6);

@@ -13,15 +13,15 @@ use std::time::{Duration, Instant};
 
 use cairn_proto::ids::VolumeId;
 use cairn_proto::limits::BLOCK_BYTES;
+use cairn_testkit::cluster::{Cluster, ClusterOptions, Part, Said};
+use cairn_testkit::nbd::{Command, Connection};
+use cairn_testkit::rng::Rng;
+use cairn_testkit::wait::wait_until;
 use serde_json::Value;
 
-use super::cluster::{Cluster, ClusterOptions, Part, Said};
-use super::nbd::{Command, Connection};
 use super::report::{Failure, FailureKind, Timeline};
 use super::stop;
-use super::wait::wait_until;
 use crate::checker::pattern::{SECTORS_PER_BLOCK, ZEROES, fill, writer_of};
-use crate::rng::Rng;
 
 /// How long one step may take, with a server missing.
 const STEP_BOUND: Duration = Duration::from_secs(60);
@@ -170,7 +170,7 @@ pub fn play_and_shrink(
     let mut tried = 0;
     let shortest = shrink(steps[..failed_at].to_vec(), &mut |candidate| {
         tried += 1;
-        if tried > SHRINK_MAX || stop::asked().is_some() {
+        if tried > SHRINK_MAX || cairn_testkit::signals::asked().is_some() {
             return false;
         }
         timeline.note(format!("is a walk of {} steps enough?", candidate.len()));
@@ -326,7 +326,9 @@ impl World {
             let known = self.cluster.metas().map(|meta| (meta, !self.away.contains(&meta)));
             (seen != known.collect()).then_some(said)
         };
-        if wait_until(STEP_BOUND, || stop::asked().is_some() || differs().is_none()) {
+        if wait_until(STEP_BOUND, || {
+            cairn_testkit::signals::asked().is_some() || differs().is_none()
+        }) {
             return stop::check();
         }
         let known: Vec<Part> = self.cluster.metas().collect();
@@ -400,7 +402,7 @@ impl World {
         let mut others = Vec::new();
         let has_ended = wait_until(STEP_BOUND, || {
             others.extend(self.cluster.ended().into_iter().filter(|(part, _)| *part != meta));
-            !self.cluster.is_running(meta) || stop::asked().is_some()
+            !self.cluster.is_running(meta) || cairn_testkit::signals::asked().is_some()
         });
         stop::check()?;
         if let Some((part, status)) = others.first() {
@@ -424,7 +426,9 @@ impl World {
                 .filter(|words| words.starts_with("groups-") || words.starts_with("status:"))
                 .collect()
         };
-        if wait_until(WHOLE_BOUND, || stop::asked().is_some() || lacks().is_empty()) {
+        if wait_until(WHOLE_BOUND, || {
+            cairn_testkit::signals::asked().is_some() || lacks().is_empty()
+        }) {
             return stop::check();
         }
         let words = format!("{next} can't be taken away for {WHOLE_BOUND:?}: {}", lacks().join("; "));

@@ -6,15 +6,16 @@
 
 use std::time::{Duration, Instant};
 
+use cairn_testkit::cluster::Part;
+use cairn_testkit::scrape;
 use serde_json::Value;
 
-use super::cluster::Part;
 use super::guest::Disk;
+use super::rekey;
 use super::report::{Failure, FailureKind};
 use super::run::{Run, VolumeOptions, WELL_BOUND};
 use super::snapshots::recovered;
 use super::steps::{PAUSE_MAX, before};
-use super::{rekey, scrape};
 
 /// The size of a new volume, and what a volume grows by.
 const STEP_BYTES: u64 = 64 << 20;

@@ -8,9 +8,9 @@ use std::time::Duration;
 use std::{fs, io};
 
 use cairn_crypt::Kek;
+use cairn_testkit::cluster::Part;
 use cairn_trust::whole_file;
 
-use super::cluster::Part;
 use super::report::{Failure, FailureKind};
 use super::run::{Run, RunOptions};
 use super::steps::{PAUSE_MAX, before};

@@ -9,20 +9,25 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use cairn_proto::ids::{GroupCount, VolumeId};
+use cairn_testkit::cluster::{Cluster, ClusterError, ClusterOptions, Part};
+use cairn_testkit::inject::proxy::Proxy;
+use cairn_testkit::inject::shim::{
+    Effect, Kind, Rule, Shim, {self},
+};
+use cairn_testkit::meta_disk::MetaDisk;
+use cairn_testkit::process;
+use cairn_testkit::rng::Rng;
+use cairn_testkit::wait::wait_until;
 
-use super::cluster::{Cluster, ClusterError, ClusterOptions, Part};
 use super::door::Door;
 use super::guest::{Disk, Guest, Held, Place, sweep};
-use super::inject::proxy::Proxy;
-use super::inject::shim::{self, Effect, Kind, Rule, Shim};
 use super::ledger::Ledger;
-use super::meta_disk::MetaDisk;
 use super::report::{Failure, FailureKind, Table, Timeline};
-use super::vm::{self, Vm};
-use super::wait::wait_until;
-use super::{process, stop};
+use super::stop;
+use super::vm::{
+    Vm, {self},
+};
 use crate::checker::history::Broken;
-use crate::rng::Rng;
 
 /// How long operations may take once every fault has ended.
 pub const IO_BOUND: Duration = Duration::from_secs(60);

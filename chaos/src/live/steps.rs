@@ -3,10 +3,11 @@
 
 use std::time::Duration;
 
-use super::cluster::Part;
+use cairn_testkit::cluster::Part;
+use cairn_testkit::wait::wait_until;
+
 use super::report::{Failure, FailureKind};
 use super::run::Run;
-use super::wait::wait_until;
 use super::{foreign, scenarios, zombie};
 use crate::faults::CATALOGUE;
 
@@ -180,7 +181,7 @@ fn any_node(run: &mut Run) -> Part {
 }
 
 fn leader(run: &Run) -> Result<Part, Failure> {
-    super::wait::wait_for(LEADER_BOUND, || run.cluster.leader()).ok_or_else(|| {
+    cairn_testkit::wait::wait_for(LEADER_BOUND, || run.cluster.leader()).ok_or_else(|| {
         let words = format!("nobody has led the metadata servers for {LEADER_BOUND:?}");
         Failure::new(FailureKind::Unhealed, words)
     })

@@ -9,13 +9,13 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use super::cluster::{Cluster, READY_BOUND};
-use super::door::export_dir;
-use super::machine::{Guest, Machine, VHOST_USER, said};
+use cairn_testkit::cluster::{Cluster, READY_BOUND, export_dir};
+use cairn_testkit::machine::{Guest, Machine, VHOST_USER, said};
+use cairn_testkit::rng::Rng;
+use cairn_testkit::wait::wait_for;
+
 use super::report::{Failure, FailureKind};
 use super::stop;
-use super::wait::wait_for;
-use crate::rng::Rng;
 
 /// The volume.
 pub const VOLUME: &str = "vm";

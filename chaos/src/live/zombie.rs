@@ -10,13 +10,14 @@
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use super::cluster::Part;
+use cairn_testkit::cluster::Part;
+use cairn_testkit::nbd::{Command, Connection};
+use cairn_testkit::rng::Rng;
+use cairn_testkit::wait::wait_until;
+
 use super::guest::{Disk, Guest, Place};
-use super::nbd::{Command, Connection};
 use super::report::{Failure, FailureKind};
 use super::run::{IO_BOUND, Run, VolumeOptions};
-use super::wait::wait_until;
-use crate::rng::Rng;
 
 /// The exports that fight; no other guest uses them.
 pub(super) const OLD: u8 = 61;

@@ -2,7 +2,7 @@
 
 use std::hash::Hasher;
 
-use crate::rng::mix;
+use cairn_testkit::rng::mix;
 
 /// An odd number without a pattern: the golden ratio.
 const FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;

@@ -118,8 +118,9 @@ impl Shard {
 
 #[cfg(test)]
 mod tests {
+    use cairn_testkit::rng::mix;
+
     use super::*;
-    use crate::rng::mix;
 
     #[test]
     fn what_was_met_stays_met_with_its_parent_while_the_table_grows() {

@@ -1,13 +1,14 @@
 //! Random walks: far beyond the depth that a search sees whole, with everything that the model knows going on at once.
 //! Each ends with a member dead for good and all else well: then operations must complete (promise 4).
 
+use cairn_testkit::rng::Rng;
+
 use super::message::{End, Message};
 use super::promises::Broken;
 use super::rules::Rules;
 use super::scope::{Reads, Scope};
 use super::state::{HOLDERS, Op, Phase, Set, State, WRITE_QUORUM};
 use super::step::{Action, Fate, Model};
-use crate::rng::Rng;
 
 /// Steps of a walk.
 const STEPS: u32 = 160;

@@ -4,7 +4,7 @@
 //! block by block above its own watermark. Holders come and go, leave open writes behind, and flatten the volume. When
 //! the device is admitted, it must have exactly the versions of the others.
 
-use crate::rng::Rng;
+use cairn_testkit::rng::Rng;
 
 const BLOCKS: usize = 3;
 const STEPS: usize = 60;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use cairn_client::core::api::VolumeHandle;
 use cairn_client::volume::api::{OpId, VolumeError, VolumeReply};
 use cairn_proto::ids::{Generation, VolumeId};
+use cairn_testkit::rng::Rng;
 
 use super::actors::client::{ClientActor, Wish};
 use super::actors::{Actor, Input};
@@ -13,7 +14,6 @@ use super::nemesis::FaultKind;
 use super::process::Process;
 use super::world::{Event, Session, SessionPhase, Slot, World};
 use crate::checker::history::{Broken, OpKind, OpNumber};
-use crate::rng::Rng;
 
 /// Time between an answer and the next operation of a guest that a play is about, at the most.
 const AIMED_THINK: Duration = Duration::from_millis(4);

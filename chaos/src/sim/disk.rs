@@ -5,10 +5,10 @@ use std::time::Duration;
 use cairn_proto::disk::{DeviceBlock, DiskDone, DiskGeometry, DiskOp, DiskToken};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_storage_node::testing::{Fault, MemoryDevice, Prng};
+use cairn_testkit::rng::Rng;
 
 use super::options::DiskOptions;
 use crate::checker::pattern::{Content, content_of};
-use crate::rng::Rng;
 
 /// How often operations fail: per thousand.
 #[derive(Clone, Copy, Default, Debug)]

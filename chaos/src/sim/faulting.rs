@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use cairn_proto::ids::NodeId;
 use cairn_proto::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK};
+use cairn_testkit::rng::{Rng, mix};
 
 use super::actors::{Actor, Input, operator};
 use super::disk::DiskErrors;
@@ -14,7 +15,6 @@ use super::process::Process;
 use super::split::Play;
 use super::world::{Event, GROWN_BLOCKS, SessionPhase, World};
 use crate::checker::history::Broken;
-use crate::rng::{Rng, mix};
 
 /// How often it is looked whether each volume is in use.
 const KEEP_INTERVAL: Duration = Duration::from_millis(150);

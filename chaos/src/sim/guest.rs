@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use cairn_client::volume::api::{OpId, VolumeOp};
 use cairn_proto::ids::VolumeId;
 use cairn_proto::limits::{CHUNK_BYTES, SECTOR_BYTES};
+use cairn_testkit::rng::Rng;
 
 use super::options::VolumeOptions;
 use crate::checker::history::{OpKind, OpNumber};
 use crate::checker::pattern::{SECTORS_PER_BLOCK, fill};
-use crate::rng::Rng;
 
 /// Operations that may be under way on one block: the check of a history takes time exponential in this.
 const OVERLAP_MAX: u32 = 4;

@@ -17,10 +17,10 @@ use cairn_proto::keys::{ClusterKey, Fingerprint, Roots, SecretKey};
 use cairn_proto::message::{Hello, Holder, Message, PeerLimits, Purpose, Release, Seal, features};
 use cairn_proto::units::ByteSize;
 use cairn_storage_node::host::Remote;
+use cairn_testkit::rng::Rng;
 
 use super::actors::node_at;
 use super::process::Process;
-use crate::rng::Rng;
 
 /// Signs what meta's service would sign. It signs nothing twice, because signatures take long.
 #[derive(Debug)]

@@ -17,8 +17,7 @@ use cairn_proto::views::{StampedTable, ViewTable};
 use cairn_storage_node::host::{HeldReplica, Membership, ReplicaStore};
 use cairn_storage_node::store::api::{DamagedBlock, Note, ScrubState, Subject, WriteContent};
 use cairn_storage_node::store::{StoreAction, StoreError, StoreReply, StoreRequest, Ticket, ViewUsage};
-
-use crate::rng::Rng;
+use cairn_testkit::rng::Rng;
 
 type Place = (GroupId, ChunkIndex, Layer, u32);
 

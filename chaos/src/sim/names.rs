@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use cairn_proto::ids::{Generation, VolumeId};
 use cairn_proto::limits::LOST_GUESTS_MAX;
+use cairn_testkit::rng::Rng;
 
 use super::actors::Input;
 use super::actors::client::Wish;
@@ -12,7 +13,6 @@ use super::faulting::Strike;
 use super::process::Process;
 use super::world::{Event, SessionPhase, World};
 use crate::checker::history::Broken;
-use crate::rng::Rng;
 
 /// How long the client of a zombie is down.
 const RESTART_PAUSE: Duration = Duration::from_millis(50);

@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use cairn_proto::frame::EncodedFrame;
 use cairn_proto::time::Time;
+use cairn_testkit::rng::Rng;
 
 use super::process::Process;
-use crate::rng::Rng;
 
 /// Where a frame says what it is, and what those are that are counted.
 const KIND_AT: usize = 5;

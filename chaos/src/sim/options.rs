@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use cairn_proto::limits::{BLOCKS_PER_CHUNK, BYTES_PER_GROUP, CHUNK_BYTES};
 use cairn_proto::planted::Planted;
+use cairn_testkit::rng::Rng;
 
 use super::nemesis::FaultKind;
 use super::network::NetworkOptions;
-use crate::rng::Rng;
 
 /// Seeds that run on the model of a store: they show what of a failure is the protocol's.
 const MODEL_STORE_PERMILLE: u32 = 150;

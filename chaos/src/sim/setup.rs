@@ -24,6 +24,7 @@ use cairn_proto::time::Time;
 use cairn_storage_node::host::limits::HostLimits;
 use cairn_storage_node::store::{FormatParams, Store, StoreLimits};
 use cairn_storage_node::testing::MemoryDevice;
+use cairn_testkit::rng::{Rng, mix};
 
 use super::actors::Actor;
 use super::actors::client::{ClientActor, ClientSetup};
@@ -38,7 +39,6 @@ use super::keys::Signer;
 use super::model_store::{Kept, ModelStore};
 use super::options::Options;
 use super::process::Process;
-use crate::rng::{Rng, mix};
 
 /// What outlives processes, but for the disks.
 pub(super) struct Setup {

@@ -4,6 +4,8 @@
 
 use std::time::Duration;
 
+use cairn_testkit::rng::Rng;
+
 use super::guest::Plan;
 use super::nemesis::FaultKind;
 use super::network::NetworkOptions;
@@ -11,7 +13,6 @@ use super::options::{Options, VolumeOptions};
 use super::process::Process;
 use super::world::{SessionPhase, World};
 use crate::checker::history::Broken;
-use crate::rng::Rng;
 
 /// Blocks that the volume holds, each in an index page of its own.
 const HELD: u64 = 600;

@@ -14,6 +14,7 @@ use cairn_client::core::api::GroupPhase;
 use cairn_proto::ids::{ChunkIndex, Epoch, GroupId};
 use cairn_proto::limits::BLOCKS_PER_CHUNK;
 use cairn_proto::time::Time;
+use cairn_testkit::rng::Rng;
 
 use super::faulting::Strike;
 use super::guest::Aim;
@@ -22,7 +23,6 @@ use super::process::Process;
 use super::wire::kinds;
 use super::world::{Event, SessionPhase, World};
 use crate::checker::history::Broken;
-use crate::rng::Rng;
 
 /// How often it is looked whether what a play waits for has come.
 const LOOK_INTERVAL: Duration = Duration::from_millis(2);

@@ -1,11 +1,12 @@
 //! What happened, as a hash chain that costs little, and as text where somebody reads it.
 
 use std::collections::VecDeque;
-use std::fmt::{self, Write as _};
+use std::fmt::{
+    Write as _, {self},
+};
 
 use cairn_proto::time::Time;
-
-use crate::rng::mix;
+use cairn_testkit::rng::mix;
 
 /// How much of the trace is kept as text.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -9,6 +9,7 @@ use cairn_proto::disk::{DiskOp, DiskToken};
 use cairn_proto::ids::{Generation, VolumeId};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::time::Time;
+use cairn_testkit::rng::{Rng, mix};
 
 use super::actors::client::Wish;
 use super::actors::following::Following;
@@ -25,7 +26,6 @@ use super::schedule::Schedule;
 use super::setup::Setup;
 use super::trace::Trace;
 use crate::checker::history::{Broken, History};
-use crate::rng::{Rng, mix};
 
 /// Timers of one process that may be due at one instant of virtual time before it counts as stuck in a loop.
 const TIMERS_AT_ONCE_MAX: u32 = 10_000;

@@ -6,9 +6,11 @@ use std::process::Stdio;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::Duration;
 
-use cairn_chaos::live::inject::netns::{self, Namespace, Network};
-use cairn_chaos::live::process::Guarded;
-use cairn_chaos::live::tools;
+use cairn_testkit::inject::netns::{
+    Namespace, Network, {self},
+};
+use cairn_testkit::process::Guarded;
+use cairn_testkit::tools;
 
 /// Longer than TCP takes to send again after a cut of a second.
 const BOUND: Duration = Duration::from_secs(30);

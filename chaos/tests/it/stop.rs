@@ -4,10 +4,12 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use cairn_chaos::live::inject::netns;
-use cairn_chaos::live::process::{self, Guarded};
-use cairn_chaos::live::tools;
-use cairn_chaos::live::wait::wait_until;
+use cairn_testkit::inject::netns;
+use cairn_testkit::process::{
+    Guarded, {self},
+};
+use cairn_testkit::tools;
+use cairn_testkit::wait::wait_until;
 use rustix::process::Signal;
 
 /// Much less than a run would last.

@@ -1,6 +1,8 @@
 //! A volume's key under a key-encryption key (KEK). DESIGN.md has the format.
 
-use std::fmt::{self, Write as _};
+use std::fmt::{
+    Write as _, {self},
+};
 
 use cairn_proto::ids::{ClusterId, VolumeId};
 use cairn_proto::limits::WRAPPED_KEY_BYTES_MAX;

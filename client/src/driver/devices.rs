@@ -1,7 +1,9 @@
 //! Connections to devices.
 
 use std::collections::VecDeque;
-use std::io::{self, IoSlice};
+use std::io::{
+    IoSlice, {self},
+};
 use std::net::SocketAddr;
 use std::os::fd::AsFd;
 

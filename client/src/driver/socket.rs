@@ -1,6 +1,8 @@
 //! Non-blocking stream sockets of either kind.
 
-use std::io::{self, IoSlice, IoSliceMut, Read, Write};
+use std::io::{
+    IoSlice, IoSliceMut, Read, Write, {self},
+};
 use std::os::fd::{AsFd, BorrowedFd};
 
 use cairn_wire::outbox::Outbox;

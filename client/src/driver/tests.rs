@@ -9,7 +9,9 @@ mod threads;
 mod tls;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::io::{self, Read, Write};
+use std::io::{
+    Read, Write, {self},
+};
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
@@ -18,7 +20,6 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use bytes::{Buf, BufMut, Bytes};
-use cairn_chaos::live::tools;
 use cairn_proto::buffer::BlockBuf;
 use cairn_proto::checksum::{Checksum, ChecksumAlgorithm};
 use cairn_proto::frame::FrameHeader;
@@ -27,6 +28,7 @@ use cairn_proto::limits::{BLOCK_BYTES, FRAME_HEADER_BYTES};
 use cairn_proto::message::{Empty, Envelope, Message, Purpose};
 use cairn_proto::quorum::Quorums;
 use cairn_proto::units::{BlockRange, ByteSize};
+use cairn_testkit::tools;
 use cairn_wire::local::listen_beside;
 use tokio::sync::mpsc;
 
@@ -544,11 +546,7 @@ fn frames_go_to_every_device_and_come_back() {
     let world = World::start();
     let nodes = [0, 1].map(|_| TcpListener::bind("127.0.0.1:0").unwrap());
     // An address where nobody listens comes first.
-    let dead = TcpListener::bind("127.0.0.1:0")
-        .unwrap()
-        .local_addr()
-        .unwrap()
-        .to_string();
+    let dead = cairn_testkit::addresses::unused().to_string();
     let mut streams = Vec::new();
     for (conn, node) in nodes.iter().enumerate() {
         world.act(connect_action(
@@ -644,11 +642,7 @@ fn a_device_on_this_machine_is_reached_over_its_unix_socket() {
 #[test]
 fn a_refused_connection_is_told_at_once_and_garbage_ends_one() {
     let world = World::start();
-    let dead = TcpListener::bind("127.0.0.1:0")
-        .unwrap()
-        .local_addr()
-        .unwrap()
-        .to_string();
+    let dead = cairn_testkit::addresses::unused().to_string();
     world.act(connect_action(1, &[dead]));
     world.wait_told("disconnected 1 refused=true");
     world.act(connect_action(2, &["no-such-host.invalid:1".to_string()]));

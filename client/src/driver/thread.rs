@@ -33,7 +33,9 @@ use super::peers::Peers;
 use super::sessions::Program;
 use super::snapshots::Reading;
 use super::socket::Calls;
-use super::vhost::{self, Vhost};
+use super::vhost::{
+    Vhost, {self},
+};
 use super::volumes::{User, Volumes};
 use crate::core::api::{Action, ConnId, Event, MetaAnswer, MetaError, Notice, VolumeDescription, VolumeHandle};
 use crate::gate::api::{GuestEvent, SessionId};

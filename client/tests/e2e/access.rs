@@ -2,20 +2,19 @@
 
 use std::fs;
 use std::io::ErrorKind;
-use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use cairn_chaos::live::process::Guarded;
-use cairn_chaos::live::wait::{wait_for, wait_until};
 use cairn_proto::keys::ClusterKey;
+use cairn_testkit::nbd::Connection;
+use cairn_testkit::process::{Guarded, Ran, run};
+use cairn_testkit::wait::{wait_for, wait_until};
 use cairn_trust::{Authority, Claims, Credential, Role};
 use serde_json::Value;
 
-use crate::support::nbd::Nbd;
-use crate::support::{Ran, cairn, cluster_dir, run, start};
+use crate::support::{cairn, cluster_dir, start};
 
 const BOUND: Duration = Duration::from_secs(60);
 
@@ -112,7 +111,7 @@ fn each_wrong_credential_gets_its_code_and_words() {
 fn a_revoked_host_reads_no_more_of_a_snapshot_and_other_readers_go_on() {
     let dev = start(&["demo:8M"]);
     let dir = dev.path();
-    Nbd::connect(&dev.socket(), "demo").unwrap().write(0, &[7; 4096]);
+    Connection::open(&dev.socket(), "demo").unwrap().write(0, &[7; 4096]);
     for line in [
         "snapshot create demo@s",
         "access create host --role hypervisor --out host",
@@ -121,8 +120,8 @@ fn a_revoked_host_reads_no_more_of_a_snapshot_and_other_readers_go_on() {
     }
     let mut export = command(dir, "export --nbd-unix s --credential host");
     let _export = Guarded::new(export.stderr(Stdio::null()).spawn().unwrap());
-    let mut stolen = wait_for(BOUND, || Nbd::connect(&dir.join("s"), "demo@s").ok()).unwrap();
-    let mut other = Nbd::connect(&dev.socket(), "demo@s").unwrap();
+    let mut stolen = wait_for(BOUND, || Connection::open(&dir.join("s"), "demo@s").ok()).unwrap();
+    let mut other = Connection::open(&dev.socket(), "demo@s").unwrap();
     assert_eq!(stolen.read(0, 4096), [7; 4096]);
 
     ask(dir, "--config cairn.toml access revoke host --yes").expect_success();
@@ -138,9 +137,7 @@ fn a_revoked_host_reads_no_more_of_a_snapshot_and_other_readers_go_on() {
 fn a_cluster_is_founded_once_and_each_host_needs_one_file() {
     let dir = cluster_dir();
     let dir = dir.path();
-    let [first, second] = [(); 2]
-        .map(|()| TcpListener::bind("127.0.0.1:0").unwrap())
-        .map(|port| port.local_addr().unwrap());
+    let [first, second] = [(); 2].map(|()| cairn_testkit::addresses::unused());
     let serve = |line: &str| Guarded::new(command(dir, line).stderr(Stdio::null()).spawn().unwrap());
     let soon = |line: &str| {
         assert!(

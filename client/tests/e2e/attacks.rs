@@ -10,17 +10,18 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use bytes::Bytes;
-use cairn_chaos::live::dev::{Dev, DevOptions};
-use cairn_chaos::live::process;
-use cairn_chaos::live::wait::{wait_for, wait_until};
 use cairn_meta::client::Connector;
+use cairn_testkit::dev::{Dev, DevOptions};
+use cairn_testkit::nbd::Connection;
+use cairn_testkit::process;
+use cairn_testkit::process::run;
+use cairn_testkit::wait::{wait_for, wait_until};
 use cairn_trust::{Credential, Identity};
 use http_body::Frame;
 use tonic::codegen::{Service as _, http};
 use tonic::transport::{Channel, Endpoint};
 
-use crate::support::nbd::Nbd;
-use crate::support::{cairn, run, start, start_with};
+use crate::support::{cairn, start, start_with};
 
 const BOUND: Duration = Duration::from_secs(60);
 const MIB: u64 = 1 << 20;
@@ -152,7 +153,7 @@ fn idle_connections_keep_no_guest_from_its_disk() {
     let attackers = occupy(&dev, &over);
     let line = dev.kill("export");
     dev.restart("export", &line);
-    let guest = wait_for(BOUND, || Nbd::connect(&dev.socket(), "demo").ok());
+    let guest = wait_for(BOUND, || Connection::open(&dev.socket(), "demo").ok());
     let mut guest = guest.expect("the export serves");
     guest.write(0, &[7; 4096]);
     assert_eq!(guest.read(0, 4096), [7; 4096]);

@@ -3,15 +3,16 @@
 use std::process::Command;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use cairn_chaos::live::dev::{Dev, DevOptions};
-use cairn_chaos::live::tools::available;
-use cairn_chaos::live::wait::wait_until;
+use cairn_testkit::dev::{Dev, DevOptions};
+use cairn_testkit::nbd::Connection;
+use cairn_testkit::process::{Ran, run};
+use cairn_testkit::stamped::Stamped;
+use cairn_testkit::tools::available;
+use cairn_testkit::wait::wait_until;
 use serde_json::Value;
 
 use crate::support::cluster::{WHOLE_BOUND, json};
-use crate::support::nbd::Nbd;
-use crate::support::stamped::Stamped;
-use crate::support::{Ran, cairn, run, start_with};
+use crate::support::{cairn, start_with};
 
 const YEAR_MS: u64 = 365 * 24 * 3600 * 1000;
 
@@ -36,7 +37,7 @@ fn ask(dev: &Dev, credential: &str, line: &str) -> Ran {
 
 /// Compares what was written before, and writes all of it anew.
 fn work(dev: &Dev, blocks: &mut Stamped) {
-    let mut nbd = Nbd::connect(&dev.socket(), "demo").unwrap();
+    let mut nbd = Connection::open(&dev.socket(), "demo").unwrap();
     blocks.check(&mut nbd);
     blocks.write_all(&mut nbd).unwrap();
     blocks.check(&mut nbd);

@@ -2,16 +2,17 @@
 
 use std::process::Command;
 
-use cairn_chaos::live::dev::Dev;
-use cairn_chaos::live::tools;
-use cairn_chaos::live::wait::wait_until;
 use cairn_client::driver::OpenError;
 use cairn_client::{Client, Credential};
+use cairn_testkit::dev::Dev;
+use cairn_testkit::nbd::Connection;
+use cairn_testkit::process::{Ran, run};
+use cairn_testkit::tools;
+use cairn_testkit::wait::wait_until;
 
 use crate::nbd_clients::python_with_libnbd;
 use crate::support::cluster::{WHOLE_BOUND, is_held};
-use crate::support::nbd::Nbd;
-use crate::support::{Ran, run, start};
+use crate::support::start;
 
 const SIZE: usize = 4 << 20;
 
@@ -96,7 +97,7 @@ assert head["b"] == [(512, 0), (1, 1), (511, 0)], head
         .map(|extent| extent["start"].as_u64().unwrap());
     assert_eq!(dirty.collect::<Vec<_>>(), [4096, 1 << 20]);
     for name in ["vm@none", "vm@", "@a"] {
-        assert!(Nbd::connect(&socket, name).is_err(), "{name}");
+        assert!(Connection::open(&socket, name).is_err(), "{name}");
     }
 }
 
@@ -104,7 +105,7 @@ assert head["b"] == [(512, 0), (1, 1), (511, 0)], head
 async fn the_library_lists_changes_across_a_rollback(dev: &Dev) {
     must(dev, "snapshot create vm@c");
     must(dev, "snapshot rollback vm@a --yes --force");
-    Nbd::connect(&dev.socket(), "vm:second")
+    Connection::open(&dev.socket(), "vm:second")
         .unwrap()
         .write(3 << 20, &[5; 4096]);
     must(dev, "snapshot create vm@d");
@@ -139,9 +140,9 @@ fn a_clone_does_not_open_without_the_key_of_its_origin(dev: &Dev) {
     must(dev, "volume clone secret@a keyless");
     must(dev, "volume rekey secret --kek other");
     std::fs::rename(&kek, &away).unwrap();
-    assert!(Nbd::connect(&dev.socket(), "keyless").is_err());
+    assert!(Connection::open(&dev.socket(), "keyless").is_err());
     std::fs::rename(&away, &kek).unwrap();
-    assert!(Nbd::connect(&dev.socket(), "keyless").is_ok());
+    assert!(Connection::open(&dev.socket(), "keyless").is_ok());
     must(dev, "volume delete keyless --now --yes");
 }
 
@@ -177,14 +178,14 @@ fn a_chain_of_clones_outlives_its_origins(dev: &Dev, origin: &str, image: &[u8],
 
 /// A volume, and what it should hold.
 struct Disk {
-    nbd: Nbd,
+    nbd: Connection,
     image: Vec<u8>,
 }
 
 impl Disk {
     fn open(dev: &Dev, name: &str, image: &[u8]) -> Disk {
         Disk {
-            nbd: Nbd::connect(&dev.socket(), name).unwrap(),
+            nbd: Connection::open(&dev.socket(), name).unwrap(),
             image: image.to_vec(),
         }
     }

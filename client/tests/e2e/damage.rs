@@ -4,13 +4,14 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::Duration;
 
-use cairn_chaos::live::dev::Dev;
-use cairn_chaos::live::wait::{wait_for, wait_until};
-use cairn_chaos::rng::Rng;
+use cairn_testkit::dev::Dev;
+use cairn_testkit::nbd::Connection;
+use cairn_testkit::process::run;
+use cairn_testkit::rng::Rng;
+use cairn_testkit::wait::{wait_for, wait_until};
 
 use crate::support::cluster::{device_file, log_of};
-use crate::support::nbd::Nbd;
-use crate::support::{heavy, run, start};
+use crate::support::start;
 
 /// How long a pass over some megabytes, and the repair, may take.
 const BOUND: Duration = Duration::from_secs(90);
@@ -61,11 +62,10 @@ fn scrub_until_good(dev: &Dev, node: &str) {
 
 #[test]
 fn rot_that_a_scrub_finds_is_repaired_under_a_guest_and_never_read() {
-    let _turn = heavy();
     let dev = start(&["disk:64M"]);
     let mut content = vec![0; BLOCKS * BLOCK];
     Rng::new(7).fill(&mut content);
-    let mut nbd = Nbd::connect(&dev.socket(), "disk").unwrap();
+    let mut nbd = Connection::open(&dev.socket(), "disk").unwrap();
     for (i, piece) in content.chunks(64 * BLOCK).enumerate() {
         nbd.write((i * 64 * BLOCK) as u64, piece);
     }
@@ -93,12 +93,11 @@ fn rot_that_a_scrub_finds_is_repaired_under_a_guest_and_never_read() {
 
 #[test]
 fn rot_of_a_volume_that_nobody_holds_is_repaired_by_a_repair_worker() {
-    let _turn = heavy();
     let dev = start(&["disk:64M"]);
     let mut content = vec![0; BLOCKS * BLOCK];
     Rng::new(8).fill(&mut content);
     {
-        let mut nbd = Nbd::connect(&dev.socket(), "disk").unwrap();
+        let mut nbd = Connection::open(&dev.socket(), "disk").unwrap();
         for (i, piece) in content.chunks(64 * BLOCK).enumerate() {
             nbd.write((i * 64 * BLOCK) as u64, piece);
         }
@@ -113,7 +112,7 @@ fn rot_of_a_volume_that_nobody_holds_is_repaired_by_a_repair_worker() {
     rot(&device_file(&dev, "node-3"), &[block(17), block(1000)]);
     scrub_until_good(&dev, "node-3");
     assert!(wait_until(BOUND, || !is_held()), "the repair worker releases it too");
-    let mut nbd = Nbd::connect(&dev.socket(), "disk").unwrap();
+    let mut nbd = Connection::open(&dev.socket(), "disk").unwrap();
     for (i, piece) in content.chunks(64 * BLOCK).enumerate() {
         let read = nbd.read((i * 64 * BLOCK) as u64, piece.len() as u32);
         assert!(read == piece, "piece {i} differs");

@@ -4,15 +4,15 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use cairn_chaos::live::dev::{Dev, DevOptions};
-use cairn_chaos::live::nbd::{FLAG_FLUSH, FLAG_FUA, FLAG_MULTI_CONN, FLAG_TRIM, FLAG_WRITE_ZEROES};
-use cairn_chaos::live::process;
-use cairn_chaos::live::wait::wait_until;
+use cairn_testkit::dev::{Dev, DevOptions};
+use cairn_testkit::nbd::{Connection, FLAG_FLUSH, FLAG_FUA, FLAG_MULTI_CONN, FLAG_TRIM, FLAG_WRITE_ZEROES};
+use cairn_testkit::process;
+use cairn_testkit::process::run;
+use cairn_testkit::stamped::Stamped;
+use cairn_testkit::wait::wait_until;
 use rustix::process::Signal;
 
-use crate::support::nbd::Nbd;
-use crate::support::stamped::Stamped;
-use crate::support::{cairn, cluster_dir, heavy, run, start, start_with};
+use crate::support::{cairn, cluster_dir, start, start_with};
 
 const BOUND: Duration = Duration::from_secs(60);
 
@@ -44,7 +44,7 @@ fn it_prints_where_each_volume_is_and_leaves_files_that_tools_find() {
     run(&mut dev.cairn(&["status"])).expect_success();
 
     for (volume, bytes) in [("demo", 256 << 20), ("second", 64 << 20)] {
-        let nbd = Nbd::connect(&dev.socket(), volume).unwrap();
+        let nbd = Connection::open(&dev.socket(), volume).unwrap();
         assert_eq!(nbd.size, bytes);
         let wanted = FLAG_FLUSH | FLAG_FUA | FLAG_TRIM | FLAG_WRITE_ZEROES | FLAG_MULTI_CONN;
         assert_eq!(nbd.flags & wanted, wanted);
@@ -57,7 +57,7 @@ fn it_stops_cleanly_and_comes_back_with_all_data() {
     let mut parts = [("demo", Stamped::new(0, 64, 1)), ("second", Stamped::new(100, 64, 2))];
     for signal in [Signal::TERM, Signal::INT] {
         for (volume, stamped) in &mut parts {
-            let mut nbd = Nbd::connect(&dev.socket(), volume).unwrap();
+            let mut nbd = Connection::open(&dev.socket(), volume).unwrap();
             stamped.write_all(&mut nbd).unwrap();
         }
         let (status, dir) = dev.stop(signal);
@@ -70,7 +70,7 @@ fn it_stops_cleanly_and_comes_back_with_all_data() {
         let options = DevOptions::new(cairn()).volumes(&["demo:64M", "second:64M"]);
         dev = Dev::start(options, dir).unwrap();
         for (volume, stamped) in &mut parts {
-            stamped.check(&mut Nbd::connect(&dev.socket(), volume).unwrap());
+            stamped.check(&mut Connection::open(&dev.socket(), volume).unwrap());
         }
     }
 }
@@ -79,7 +79,6 @@ fn it_stops_cleanly_and_comes_back_with_all_data() {
 /// issued later, and goes on holding it.
 #[test]
 fn everything_acknowledged_survives_a_kill_of_everything() {
-    let _turn = heavy();
     let mut dev = start(&["demo:256M"]);
     let mut writers: Vec<Stamped> = (0..4).map(|w| Stamped::new(w * 4096, 256, w + 1)).collect();
     for round in 0..3 {
@@ -90,7 +89,7 @@ fn everything_acknowledged_survives_a_kill_of_everything() {
             for stamped in &mut writers {
                 let (socket, killed, steps) = (&socket, &killed, &steps);
                 handles.push(scope.spawn(move || {
-                    let mut nbd = Nbd::connect(socket, "demo").unwrap();
+                    let mut nbd = Connection::open(socket, "demo").unwrap();
                     while stamped.step(&mut nbd).is_ok() {
                         steps.fetch_add(1, Ordering::SeqCst);
                     }
@@ -109,7 +108,7 @@ fn everything_acknowledged_survives_a_kill_of_everything() {
             }
             Dev::start(DevOptions::new(cairn()).volumes(&["demo:256M"]), dir).unwrap_or_else(|error| panic!("{error}"))
         });
-        let mut nbd = Nbd::connect(&dev.socket(), "demo").unwrap();
+        let mut nbd = Connection::open(&dev.socket(), "demo").unwrap();
         for _ in 0..2 {
             writers.iter_mut().for_each(|stamped| stamped.check(&mut nbd));
         }
@@ -121,7 +120,7 @@ fn a_process_that_dies_is_started_again_only_with_supervise() {
     for supervise in [false, true] {
         let args: &[&str] = if supervise { &["--supervise"] } else { &[] };
         let mut dev = start_with(DevOptions::new(cairn()).volumes(&["demo:64M"]).args(args));
-        let mut nbd = Nbd::connect(&dev.socket(), "demo").unwrap();
+        let mut nbd = Connection::open(&dev.socket(), "demo").unwrap();
         nbd.write(0, &[1; 8192]);
         let before = dev.pid("node-2");
         dev.kill("node-2");
@@ -141,7 +140,7 @@ fn a_process_that_dies_is_started_again_only_with_supervise() {
 #[test]
 fn a_second_one_on_the_same_directory_is_refused_and_does_no_harm() {
     let dev = start(&["demo:64M"]);
-    let mut nbd = Nbd::connect(&dev.socket(), "demo").unwrap();
+    let mut nbd = Connection::open(&dev.socket(), "demo").unwrap();
     nbd.write(0, &[5; 4096]);
     let mut second = std::process::Command::new(cairn());
     let ran = run(second.arg("dev").arg("--dir").arg(dev.path()));

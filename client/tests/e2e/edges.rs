@@ -1,21 +1,23 @@
 //! What libnbd and QEMU meet at the edges: odd sizes and offsets, refused requests, empty images, and a cluster that
 //! starts after them.
 
-use std::fs::{self, File};
+use std::fs::{
+    File, {self},
+};
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::net::UnixStream;
 use std::process::Command;
 use std::time::Duration;
 
-use cairn_chaos::live::dev::{Dev, DevOptions};
-use cairn_chaos::live::process::Guarded;
-use cairn_chaos::live::tools;
-use cairn_chaos::live::wait::{wait_for, wait_until};
+use cairn_testkit::dev::{Dev, DevOptions};
+use cairn_testkit::process::{Guarded, PROGRAM_BOUND, run};
+use cairn_testkit::tools;
+use cairn_testkit::wait::{wait_for, wait_until};
 
 use crate::nbd_clients::python_with_libnbd;
 use crate::support::cluster::{json, log_of};
 use crate::support::export::{Export, guest_certificate, qemu_credentials, qemu_disk};
-use crate::support::{PROGRAM_BOUND, cairn, heavy, run, start_with};
+use crate::support::{cairn, start_with};
 
 const ODD_BYTES: usize = 1_001_472;
 /// How long the metadata servers stay away: longer than the 15 s for which a command waits for them.
@@ -88,7 +90,6 @@ fn real_clients_are_served_at_any_size_and_offset() {
     {
         return;
     }
-    let _turn = heavy();
     let mut dev = start_with(
         DevOptions::new(cairn())
             .volumes(&["demo:64Mi", "tiny:512"])

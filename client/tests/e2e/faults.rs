@@ -1,16 +1,17 @@
 //! Parts of the cluster die, freeze and come back while it is used: no error, no mismatch, nothing stale.
 
-use std::time::Duration;
-
-use cairn_chaos::live::dev::Dev;
-use cairn_chaos::live::fio::{self, Target};
-use cairn_chaos::live::wait::wait_for;
-use cairn_chaos::live::{process, tools};
+use cairn_testkit::dev::Dev;
+use cairn_testkit::fio::{
+    Target, {self},
+};
+use cairn_testkit::nbd::Connection;
+use cairn_testkit::process::run;
+use cairn_testkit::stamped::Stamped;
+use cairn_testkit::wait::{wait_for, wait_until};
+use cairn_testkit::{process, tools};
 
 use crate::support::cluster::{WHOLE_BOUND, is_healthy, wait_healthy};
-use crate::support::nbd::Nbd;
-use crate::support::stamped::Stamped;
-use crate::support::{heavy, run, start};
+use crate::support::start;
 
 /// The part that leads the metadata servers: `meta-2`.
 fn meta_leader(dev: &Dev) -> String {
@@ -23,8 +24,8 @@ fn meta_leader(dev: &Dev) -> String {
 }
 
 /// A connection to a volume that is attached, and stays so as long as the connection is held.
-fn attached(dev: &Dev, volume: &str) -> Nbd {
-    let mut nbd = Nbd::connect(&dev.socket(), volume).unwrap();
+fn attached(dev: &Dev, volume: &str) -> Connection {
+    let mut nbd = Connection::open(&dev.socket(), volume).unwrap();
     nbd.read(0, 4096);
     nbd
 }
@@ -35,10 +36,9 @@ fn fio_verifies_all_it_wrote_while_a_node_and_the_meta_leader_die() {
     if !tools::available(&[("fio", "fio")]) {
         return;
     }
-    let _turn = heavy();
     let mut dev = start(&["small:128M", "mixed:256M", "trimmed:64M"]);
     // As a running VM does: an attachment that is held takes no notice of a node that is away.
-    let _attached: Vec<Nbd> = ["small", "mixed", "trimmed"]
+    let _attached: Vec<Connection> = ["small", "mixed", "trimmed"]
         .map(|volume| attached(&dev, volume))
         .into();
     let [on_small, on_mixed, on_trimmed] = ["small", "mixed", "trimmed"].map(|volume| Target::Nbd(dev.uri(volume)));
@@ -73,12 +73,12 @@ fn fio_verifies_all_it_wrote_while_a_node_and_the_meta_leader_die() {
         running.iter_mut().all(fio::Running::is_running),
         "fio runs when the node dies"
     );
-    std::thread::sleep(Duration::from_secs(4));
+    assert!(wait_until(WHOLE_BOUND, || !is_healthy(&dev)), "the death is noticed");
     dev.restart("node-2", &line);
     // The node still catches up when the leader dies.
     let leader = meta_leader(&dev);
     let line = dev.kill(&leader);
-    std::thread::sleep(Duration::from_secs(2));
+    assert!(wait_until(WHOLE_BOUND, || meta_leader(&dev) != leader));
     dev.restart(&leader, &line);
     assert!(running[0].is_running(), "fio runs until after the leader died");
     for run in running {
@@ -97,7 +97,6 @@ fn fio_verifies_all_it_wrote_while_a_node_and_the_meta_leader_die() {
 /// asked first, no read returns what the lagging replica still had.
 #[test]
 fn nothing_stale_is_read_when_everything_dies_while_a_replica_lags() {
-    let _turn = heavy();
     let mut dev = start(&["demo:128M"]);
     let mut stamped = Stamped::new(0, 512, 3);
     let mut nbd = attached(&dev, "demo");
@@ -124,10 +123,9 @@ fn nothing_stale_is_read_when_everything_dies_while_a_replica_lags() {
 /// A node is killed, misses writes, comes back, and then has to carry the volume with either of the others.
 #[test]
 fn a_node_that_was_away_becomes_complete_again() {
-    let _turn = heavy();
     let mut dev = start(&["demo:128M"]);
     let mut stamped = Stamped::new(1000, 512, 4);
-    let mut nbd = Nbd::connect(&dev.socket(), "demo").unwrap();
+    let mut nbd = Connection::open(&dev.socket(), "demo").unwrap();
     stamped.write_all(&mut nbd).unwrap();
     let line = dev.kill("node-3");
     for _ in 0..200 {
@@ -154,14 +152,13 @@ fn a_node_that_was_away_becomes_complete_again() {
 /// missing one is filled up when it is back.
 #[test]
 fn a_volume_is_attached_without_a_node_and_that_is_filled_up_when_it_is_back() {
-    let _turn = heavy();
     let mut dev = start(&["demo:64M"]);
     let mut stamped = Stamped::new(0, 256, 6);
-    let mut nbd = Nbd::connect(&dev.socket(), "demo").unwrap();
+    let mut nbd = Connection::open(&dev.socket(), "demo").unwrap();
     stamped.write_all(&mut nbd).unwrap();
     drop(nbd);
     let line = dev.kill("node-2");
-    let mut nbd = Nbd::connect(&dev.socket(), "demo").unwrap();
+    let mut nbd = Connection::open(&dev.socket(), "demo").unwrap();
     stamped.check(&mut nbd);
     for _ in 0..200 {
         stamped.step(&mut nbd).unwrap();
@@ -192,10 +189,9 @@ fn a_volume_is_attached_without_a_node_and_that_is_filled_up_when_it_is_back() {
 /// With every metadata server dead, an attached volume reads and writes on; when they are back, all is well.
 #[test]
 fn an_attached_volume_needs_no_metadata_server() {
-    let _turn = heavy();
     let mut dev = start(&["demo:64M"]);
     let mut stamped = Stamped::new(0, 256, 5);
-    let mut nbd = Nbd::connect(&dev.socket(), "demo").unwrap();
+    let mut nbd = Connection::open(&dev.socket(), "demo").unwrap();
     stamped.write_all(&mut nbd).unwrap();
     let metas = ["meta-1", "meta-2", "meta-3"];
     let lines = metas.map(|meta| dev.kill(meta));

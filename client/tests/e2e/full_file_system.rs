@@ -4,12 +4,12 @@ use std::fs::File;
 use std::path::PathBuf;
 use std::process::Command;
 
-use cairn_chaos::live::dev::{Dev, DevDir, DevOptions};
-use cairn_chaos::live::tools;
+use cairn_testkit::dev::{Dev, DevDir, DevOptions};
+use cairn_testkit::nbd::Connection;
+use cairn_testkit::process::run;
+use cairn_testkit::tools;
 
 use crate::support::cluster::json;
-use crate::support::nbd::Nbd;
-use crate::support::run;
 
 struct Mounted(PathBuf);
 
@@ -42,7 +42,7 @@ fn growing_device_files_leave_room_for_the_metadata_servers() {
         .device_size("512M");
     let dev = Dev::start(options, DevDir::new(&mounted.0).unwrap()).unwrap();
     let overwrite = |dev: &Dev, mib: u8| {
-        let mut nbd = Nbd::connect(&dev.socket(), "demo").unwrap();
+        let mut nbd = Connection::open(&dev.socket(), "demo").unwrap();
         for round in 1..=mib {
             nbd.write(u64::from(round % 8) << 20, &vec![round; 1 << 20]);
         }

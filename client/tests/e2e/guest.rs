@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use cairn_chaos::live::machine::Guest;
+use cairn_testkit::machine::Guest;
 
-use crate::support::{heavy, start};
+use crate::support::start;
 
 /// How long a guest may take for its scenario, on emulated processors.
 const BOUND: Duration = Duration::from_secs(180);
@@ -46,7 +46,6 @@ kernel_complaints | while read -r line; do say "complaint $line"; done
 #[test]
 fn a_guest_finds_every_file_after_everything_was_killed() {
     let Some(guest) = Guest::new() else { return };
-    let _turn = heavy();
     let dev = start(&["demo:256M"]);
     let first = guest.run(&dev.uri("demo"), FIRST_BOOT, &[], BOUND).expect_success();
     assert_eq!(first.said_after("complaint "), [] as [&str; 0]);

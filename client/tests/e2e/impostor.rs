@@ -4,14 +4,14 @@ use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cairn_chaos::live::scrape::sum;
-use cairn_chaos::live::wait::{wait_for, wait_until};
-use cairn_chaos::live::{process, tls};
+use cairn_testkit::nbd::Connection;
+use cairn_testkit::scrape::sum;
+use cairn_testkit::wait::{wait_for, wait_until};
+use cairn_testkit::{process, tls};
 use cairn_trust::rustls::ServerConnection;
 use cairn_trust::tls::server_config;
 use cairn_trust::{Credential, Identity};
 
-use crate::support::nbd::Nbd;
 use crate::support::start;
 
 const BOUND: Duration = Duration::from_secs(60);
@@ -20,7 +20,7 @@ const BOUND: Duration = Duration::from_secs(60);
 fn a_stranger_in_the_place_of_a_device_gets_nothing_and_is_reported() {
     let mut dev = start(&["demo:64M"]);
     let stranger = Identity::new(&Credential::load(dev.path().join("operator.cairn")).unwrap());
-    let mut guest = Nbd::connect(&dev.socket(), "demo").unwrap();
+    let mut guest = Connection::open(&dev.socket(), "demo").unwrap();
     guest.write(0, &[1; 4096]);
     let ports = process::listening(dev.pid("node-1"));
     let is_device = |at: &_| tls::key_at(&stranger, *at, Duration::from_secs(1)).is_some();

@@ -1,14 +1,16 @@
 //! Operators stop, maintain, empty and remove nodes and devices, and the cluster tells them the truth.
 
-use cairn_chaos::live::dev::{Dev, DevOptions};
-use cairn_chaos::live::process::{self, CommandLine};
-use cairn_chaos::live::wait::wait_until;
+use cairn_testkit::dev::{Dev, DevOptions};
+use cairn_testkit::nbd::Connection;
+use cairn_testkit::process::{
+    CommandLine, run, {self},
+};
+use cairn_testkit::wait::wait_until;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::support::cluster::{WHOLE_BOUND, device_file, events, json, log_of, settled_hosts, wait_healthy};
-use crate::support::nbd::Nbd;
-use crate::support::{cairn, heavy, run, start, start_with};
+use crate::support::{cairn, start, start_with};
 
 /// Runs a command that must end with this code, and returns all that it printed.
 #[track_caller]
@@ -46,9 +48,9 @@ fn stop(dev: &Dev, part: &str) -> CommandLine {
 }
 
 /// A cluster whose volume `demo` has data, a guest, and the nodes with its copies.
-fn cluster(nodes: &str) -> (Dev, Nbd, [String; 3]) {
+fn cluster(nodes: &str) -> (Dev, Connection, [String; 3]) {
     let dev = start_with(DevOptions::new(cairn()).args(&["--metas", "1", "--nodes", nodes]));
-    let mut guest = Nbd::connect(&dev.socket(), "demo").unwrap();
+    let mut guest = Connection::open(&dev.socket(), "demo").unwrap();
     guest.write(0, &[7; 8192]);
     wait_healthy(&dev);
     let hosts = Vec::from_iter(settled_hosts(&dev, "demo").unwrap());
@@ -173,13 +175,12 @@ fn a_new_leader_calls_no_dead_device_alive_and_goes_on_waiting_for_it() {
 
 #[test]
 fn a_copy_on_a_full_device_is_not_in_sync() {
-    let _turn = heavy();
     let options = DevOptions::new(cairn()).volumes(&["demo:64M"]).device_size("64M");
     let dev = start_with(options.args(&["--metas", "1"]));
     // A volume with a single copy fills one device.
     ends(&dev, 0, "volume create filler 64M --copies 1");
-    let mut filler = Nbd::connect(&dev.socket(), "filler").unwrap();
-    let mut guest = Nbd::connect(&dev.socket(), "demo").unwrap();
+    let mut filler = Connection::open(&dev.socket(), "filler").unwrap();
+    let mut guest = Connection::open(&dev.socket(), "demo").unwrap();
     guest.write(0, &[1; 4096]);
     let data = vec![2; 1 << 20];
     assert!((0..64).any(|mib| filler.try_write(mib << 20, &data).unwrap().is_err()));

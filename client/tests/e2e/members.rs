@@ -3,12 +3,12 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use cairn_chaos::live::cluster::{Cluster, ClusterOptions, Part, Said};
-use cairn_chaos::live::wait::wait_until;
+use cairn_testkit::cluster::{Cluster, ClusterOptions, Part, Said};
+use cairn_testkit::nbd::Connection;
+use cairn_testkit::stamped::Stamped;
+use cairn_testkit::wait::wait_until;
 
-use crate::support::nbd::Nbd;
-use crate::support::stamped::Stamped;
-use crate::support::{cairn, heavy};
+use crate::support::cairn;
 
 const BOUND: Duration = Duration::from_secs(60);
 /// What a guest may wait for while metadata servers come and go: volumes in use do not need them.
@@ -27,10 +27,10 @@ fn cluster(dir: &std::path::Path) -> Cluster {
     .unwrap()
 }
 
-fn attach(cluster: &Cluster, volume: &str) -> Nbd {
+fn attach(cluster: &Cluster, volume: &str) -> Connection {
     let mut nbd = None;
     let is_there = wait_until(BOUND, || {
-        nbd = Nbd::connect(&cluster.socket(1), volume).ok();
+        nbd = Connection::open(&cluster.socket(1), volume).ok();
         nbd.is_some()
     });
     assert!(is_there, "nobody serves {volume}");
@@ -83,7 +83,6 @@ fn remove(cluster: &mut Cluster, id: u8) {
 /// notices nothing. An export that goes on running knows the new ones, and those who begin anew find them.
 #[test]
 fn metadata_servers_are_added_and_removed_one_by_one_until_all_are_others_and_no_guest_notices() {
-    let _turn = heavy();
     let dir = tempfile::tempdir_in(std::env::temp_dir()).unwrap();
     let mut cluster = cluster(dir.path());
     cluster.begin().unwrap();

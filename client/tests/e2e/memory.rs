@@ -3,12 +3,16 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use cairn_chaos::live::dev::Dev;
-use cairn_chaos::live::fio::{self, Target};
-use cairn_chaos::live::process::{self, Resident};
-use cairn_chaos::live::tools;
+use cairn_testkit::dev::Dev;
+use cairn_testkit::fio::{
+    Target, {self},
+};
+use cairn_testkit::process::{
+    Resident, {self},
+};
+use cairn_testkit::tools;
 
-use crate::support::{heavy, start};
+use crate::support::start;
 
 const BOUND: Duration = Duration::from_secs(120);
 const MIB: u64 = 1 << 20;
@@ -35,7 +39,6 @@ fn residents(dev: &Dev, when: &str) -> BTreeMap<String, Resident> {
 
 #[test]
 fn memory_stays_bounded_under_long_io() {
-    let _turn = heavy();
     let dev = start(&["demo:512M"]);
     for (part, resident) in residents(&dev, "fresh") {
         if part.starts_with("node-") {

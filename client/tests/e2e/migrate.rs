@@ -3,16 +3,17 @@
 use std::path::Path;
 use std::process::Command;
 
-use cairn_chaos::live::dev::Dev;
-use cairn_chaos::live::machine::Guest;
-use cairn_chaos::live::tools;
+use cairn_testkit::dev::Dev;
+use cairn_testkit::machine::Guest;
+use cairn_testkit::machine::workload::{BOUND, Vm};
+use cairn_testkit::nbd::Connection;
+use cairn_testkit::process::run;
+use cairn_testkit::tools;
 use serde_json::json;
 
 use crate::support::cluster::{events, is_held};
 use crate::support::export::{Export, guest_certificate, qemu_credentials, qemu_disk};
-use crate::support::nbd::Nbd;
-use crate::support::vm::{BOUND, Vm};
-use crate::support::{heavy, run, start};
+use crate::support::start;
 
 /// The same VM, started a second time. It reads until the first one has written, then tries to write.
 const TWIN: &str = r#"
@@ -43,7 +44,6 @@ fn a_guest_moves_to_another_tls_export_while_it_runs() {
     if !tools::available(&[("nbdinfo", "libnbd-bin")]) {
         return;
     }
-    let _turn = heavy();
     let dev = start(&["demo:256M"]);
     let (here, there) = (Export::with_tls(&dev), Export::with_tls(&dev));
     let certificate = guest_certificate(&dev, "demo-guest", "demo", &[]);
@@ -82,7 +82,6 @@ fn a_guest_moves_to_another_tls_export_while_it_runs() {
 #[test]
 fn neither_a_twin_nor_the_source_of_a_migration_gets_the_disk() {
     let Some(guest) = Guest::new() else { return };
-    let _turn = heavy();
     let mut dev = start(&["demo:64M"]);
     let socket = dev.path().join("there.sock");
     let _there = Export::start(dev.cairn(&["export", "--nbd-unix"]).arg(&socket));
@@ -126,9 +125,8 @@ fn a_volume_is_copied_from_a_read_only_export_while_its_holder_keeps_it() {
     if !tools::available(&[("nbdcopy", "libnbd-bin")]) {
         return;
     }
-    let _turn = heavy();
     let dev = start(&["demo:96M"]);
-    let mut holder = Nbd::connect(&dev.socket(), "demo").unwrap();
+    let mut holder = Connection::open(&dev.socket(), "demo").unwrap();
     let data: Vec<u8> = (0..8 << 20).map(|i: u32| (i / 4096 % 251) as u8).collect();
     holder.write(63 << 20, &data);
     holder.write(512, &[9; 512]);

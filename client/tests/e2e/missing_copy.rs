@@ -1,11 +1,12 @@
 //! Volumes are created while one of three nodes is down.
 
-use cairn_chaos::live::wait::wait_until;
+use cairn_testkit::nbd::Connection;
+use cairn_testkit::process::run;
+use cairn_testkit::stamped::Stamped;
+use cairn_testkit::wait::wait_until;
 
 use crate::support::cluster::{WHOLE_BOUND, assert_on_device, json, settled_hosts, wait_healthy};
-use crate::support::nbd::Nbd;
-use crate::support::stamped::Stamped;
-use crate::support::{run, start};
+use crate::support::start;
 
 #[test]
 fn a_volume_is_created_on_two_of_three_nodes_and_gets_its_third_copy_later() {
@@ -21,7 +22,7 @@ fn a_volume_is_created_on_two_of_three_nodes_and_gets_its_third_copy_later() {
     let strict = run(&mut dev.cairn(&["volume", "create", "strict", "64MiB", "--write-quorum", "3"]));
     assert_eq!(strict.status.code(), Some(6), "{strict:?}");
 
-    let mut nbd = Nbd::connect(&dev.socket(), "used").unwrap();
+    let mut nbd = Connection::open(&dev.socket(), "used").unwrap();
     let mut region = Stamped::new(0, 200, 1);
     for _ in 0..50 {
         region.step(&mut nbd).unwrap();

@@ -8,11 +8,11 @@ use std::sync::{Arc, Mutex};
 use std::{fs, thread};
 
 use bytes::Bytes;
-use cairn_chaos::live::tools;
 use cairn_client::nbd::{
     ExportInfo, Handshake, HandshakeAction, Input, Negotiated, Refusal, Transmission, TransmissionLimits,
 };
 use cairn_client::volume::api::{StatusExtent, VolumeError, VolumeOp, VolumeReply};
+use cairn_testkit::tools;
 
 const BLOCK: usize = 4096;
 const SIZE: usize = 48 << 20;

@@ -3,17 +3,17 @@
 use std::io::Write as _;
 use std::process::{Command, Stdio};
 
-use cairn_chaos::live::dev::Dev;
-use cairn_chaos::live::process::Guarded;
-use cairn_chaos::live::tools;
-use cairn_chaos::live::wait::wait_until;
 use cairn_client::keys::Keks;
 use cairn_client::volume::api::VolumeError;
 use cairn_client::{Client, Credential, Volume};
+use cairn_testkit::dev::Dev;
+use cairn_testkit::process::{Guarded, PROGRAM_BOUND, run};
+use cairn_testkit::tools;
+use cairn_testkit::wait::wait_until;
 
 use crate::support::cluster::{events, is_held, json, log_of};
 use crate::support::export::port_after;
-use crate::support::{PROGRAM_BOUND, cairn, run, start_with};
+use crate::support::{cairn, start_with};
 
 /// A running `qemu-io`. It connects again like a VM. Dropping it kills it.
 struct Io {
@@ -128,7 +128,7 @@ fn a_disk_has_one_guest() {
     if !tools::available(&[("qemu-io", "qemu-utils"), ("nbdinfo", "libnbd-bin")]) {
         return;
     }
-    let options = cairn_chaos::live::dev::DevOptions::new(cairn()).volumes(&["v:8M", "tcp:8M", "lib:8M"]);
+    let options = cairn_testkit::dev::DevOptions::new(cairn()).volumes(&["v:8M", "tcp:8M", "lib:8M"]);
     let mut dev = start_with(options.args(&["--nbd-tcp", "127.0.0.1:0"]));
     one_tool_follows_another(&dev);
     over_tcp_each_connection_claims_for_itself(&dev);

@@ -8,15 +8,15 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use cairn_chaos::live::cluster::{Cluster as Parts, ClusterOptions, Part};
-use cairn_chaos::live::dev::{Dev, DevOptions};
-use cairn_chaos::live::inject::shim::{CutBy, Shim};
-use cairn_chaos::live::meta_disk::MetaDisk;
-use cairn_chaos::live::tools;
+use cairn_testkit::cluster::{Cluster as Parts, ClusterOptions, Part};
+use cairn_testkit::dev::{Dev, DevOptions};
+use cairn_testkit::inject::shim::{CutBy, Shim};
+use cairn_testkit::meta_disk::MetaDisk;
+use cairn_testkit::nbd::Connection;
+use cairn_testkit::stamped::Stamped;
+use cairn_testkit::tools;
 
-use crate::support::nbd::Nbd;
-use crate::support::stamped::Stamped;
-use crate::support::{cairn, cluster_dir, heavy};
+use crate::support::{cairn, cluster_dir};
 
 /// Bytes of each node's device.
 const DEVICE_BYTES: u64 = 1 << 30;
@@ -62,9 +62,9 @@ impl Cluster {
         cluster
     }
 
-    fn attach(&self) -> Nbd {
+    fn attach(&self) -> Connection {
         let socket = self.dev.as_ref().expect("it runs").socket();
-        Nbd::connect(&socket, "demo").unwrap()
+        Connection::open(&socket, "demo").unwrap()
     }
 
     fn cut(&self, by: CutBy) {
@@ -107,7 +107,6 @@ fn what_was_acknowledged_survives_power_cuts_of_all_nodes() {
     if !can_mount() {
         return;
     }
-    let _turn = heavy();
     let mut cluster = Cluster::start("demo:128M");
     let mut regions: Vec<Stamped> = (0..4).map(|i| Stamped::new(i * 1000, 200, 100 + i)).collect();
     let lost = |cluster: &Cluster| -> u64 { cluster.shims.iter().map(|shim| shim.counters().cut_lost).sum() };
@@ -153,7 +152,7 @@ fn under_load(cluster: &Cluster, regions: &mut [Stamped], then: impl FnOnce()) {
         let dev = cluster.dev.as_ref().expect("it runs");
         // The export first: what guests are told after a power cut of all nodes is another test's matter.
         for part in ["export", "node-1", "node-2", "node-3"] {
-            cairn_chaos::live::process::signal(dev.pid(part), rustix::process::Signal::KILL);
+            cairn_testkit::process::signal(dev.pid(part), rustix::process::Signal::KILL);
         }
         then();
         over.store(true, Ordering::Release);
@@ -167,7 +166,6 @@ fn an_acknowledgement_before_the_flush_is_found_by_a_power_cut() {
     if !can_mount() {
         return;
     }
-    let _turn = heavy();
     let mut cluster = Cluster::start("demo:128M");
     let mut stamped = Stamped::new(0, 200, 1);
     let mut nbd = cluster.attach();
@@ -197,7 +195,6 @@ fn what_a_metadata_server_has_acknowledged_survives_the_power_failure_of_all_of_
     if !tools::available(&[("losetup", "mount"), ("mkfs.ext4", "e2fsprogs")]) {
         return;
     }
-    let _turn = heavy();
     let dir = tempfile::tempdir_in(std::env::temp_dir()).unwrap();
     let mut disk = MetaDisk::new(dir.path(), "meta-1", 1).unwrap();
     let mut parts = Parts::new(ClusterOptions {

@@ -4,10 +4,11 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use cairn_chaos::live::tools;
-use cairn_chaos::rng::Rng;
+use cairn_testkit::process::run;
+use cairn_testkit::rng::Rng;
+use cairn_testkit::tools;
 
-use crate::support::{heavy, run, start};
+use crate::support::start;
 
 const MIB: u64 = 1 << 20;
 
@@ -55,7 +56,6 @@ fn an_image_goes_in_and_out_and_its_holes_stay_holes() {
     if !tools::available(&[("nbdcopy", "libnbd-bin"), ("nbdinfo", "libnbd-bin")]) {
         return;
     }
-    let _turn = heavy();
     let dev = start(&["demo:96M"]);
     let uri = dev.uri("demo");
     assert_eq!(map_totals(&uri), (0, 96 * MIB), "a new volume is one hole");
@@ -87,7 +87,6 @@ fn qemu_img_converts_both_ways_and_finds_no_difference() {
     if !tools::available(&[("qemu-img", "qemu-utils")]) {
         return;
     }
-    let _turn = heavy();
     let dev = start(&["demo:96M"]);
     let uri = dev.uri("demo");
     let files = tempfile::tempdir().unwrap();

@@ -5,17 +5,17 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use cairn_chaos::live::dev::{Dev, DevOptions};
-use cairn_chaos::live::process::CommandLine;
-use cairn_chaos::live::wait::{wait_for, wait_until};
-use cairn_chaos::rng::Rng;
+use cairn_testkit::dev::{Dev, DevOptions};
+use cairn_testkit::nbd::Connection;
+use cairn_testkit::process::{CommandLine, run};
+use cairn_testkit::rng::Rng;
+use cairn_testkit::stamped::{BLOCK, SPAN_MAX, Stamped};
+use cairn_testkit::wait::{wait_for, wait_until};
 
 use crate::support::cluster::{
     WHOLE_BOUND, assert_on_device, events, held_on, is_held, json, log_of, metric, settled_hosts, wait_healthy,
 };
-use crate::support::nbd::Nbd;
-use crate::support::stamped::{BLOCK, SPAN_MAX, Stamped};
-use crate::support::{cairn, heavy, run, start_with};
+use crate::support::{cairn, start_with};
 
 /// What data was copied through the holder of a volume.
 const COPIED_BYTES: &str = "cairn_client_copied_bytes_total";
@@ -55,8 +55,8 @@ impl Copied {
     }
 }
 
-fn connect(dev: &Dev) -> Nbd {
-    Nbd::connect(&dev.socket(), "demo").unwrap()
+fn connect(dev: &Dev) -> Connection {
+    Connection::open(&dev.socket(), "demo").unwrap()
 }
 
 fn regions(seed: u64) -> Vec<Stamped> {
@@ -89,7 +89,7 @@ fn wait_hosts(dev: &Dev, wanted: &BTreeSet<String>) {
 /// Writes and trims on every region, each over a connection of its own, until `then` returns.
 fn under_load(dev: &mut Dev, regions: &mut [Stamped], then: impl FnOnce(&mut Dev)) {
     let over = AtomicBool::new(false);
-    let connections: Vec<Nbd> = regions.iter().map(|_| connect(dev)).collect();
+    let connections: Vec<Connection> = regions.iter().map(|_| connect(dev)).collect();
     std::thread::scope(|scope| {
         let writers = regions.iter_mut().zip(connections).map(|(region, mut nbd)| {
             let over = &over;
@@ -134,7 +134,6 @@ fn assert_equal_copies(dev: &mut Dev, regions: &mut [Stamped], hosts: &BTreeSet<
 
 #[test]
 fn a_node_that_is_gone_is_replaced_under_load_and_drops_its_copies_when_it_is_back() {
-    let _turn = heavy();
     let mut dev = start_four("5s");
     let (hosts, spare) = hosts(&dev);
     let gone = hosts.first().expect("three hosts").clone();
@@ -174,7 +173,6 @@ fn a_node_that_is_gone_is_replaced_under_load_and_drops_its_copies_when_it_is_ba
 
 #[test]
 fn a_node_that_is_gone_is_replaced_though_nobody_holds_the_volume() {
-    let _turn = heavy();
     let mut dev = start_four("3s");
     let (hosts, spare) = hosts(&dev);
     let gone = hosts.last().expect("three hosts").clone();
@@ -200,7 +198,6 @@ fn a_node_that_is_gone_is_replaced_though_nobody_holds_the_volume() {
 
 #[test]
 fn a_short_absence_moves_no_copy_and_the_node_gets_only_what_it_missed() {
-    let _turn = heavy();
     let mut dev = start_four("60s");
     let (hosts, spare) = hosts(&dev);
     let away = hosts.first().expect("three hosts").clone();
@@ -264,9 +261,8 @@ fn in_sync_copies(dev: &Dev) -> u64 {
 /// A storage node is started beside those of the cluster, with a configuration like theirs: that is all that it takes.
 fn add_node(dev: &mut Dev, like: &str, name: &str) {
     let config = |name: &str| dev.path().join("conf").join(format!("{name}.toml"));
-    let listener = || std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let own = |line: &str| match line.split_once(" = ") {
-        Some((key @ ("listen" | "metrics"), _)) => format!("{key} = \"{}\"", listener().local_addr().unwrap()),
+        Some((key @ ("listen" | "metrics"), _)) => format!("{key} = \"{}\"", cairn_testkit::addresses::unused()),
         _ => line.replace(like, name),
     };
     let text = std::fs::read_to_string(config(like)).unwrap();
@@ -287,7 +283,6 @@ fn a_node_that_is_added_takes_over_all_of_one_that_is_drained_under_load_and_no_
     // More than the store's log ever takes, so that used space tells whether data is held.
     const FILLER: std::ops::Range<u64> = 25_000..55_000;
     const SPAN: u64 = 250;
-    let _turn = heavy();
     let mut dev = start_with(DevOptions::new(cairn()).volumes(&["demo:256M"]));
     let (gone, wanted) = ("node-2", ["node-1", "node-3", "node-4"].map(str::to_string));
     let mut regions = regions(25);
@@ -354,7 +349,7 @@ fn a_node_that_is_added_takes_over_all_of_one_that_is_drained_under_load_and_no_
 fn step_over_reconnects(socket: &Path, region: &mut Stamped, over: &AtomicBool) -> u32 {
     let mut connections = 0;
     while !over.load(Ordering::Acquire) {
-        let Some(mut nbd) = wait_for(WHOLE_BOUND, || Nbd::connect(socket, "demo").ok()) else {
+        let Some(mut nbd) = wait_for(WHOLE_BOUND, || Connection::open(socket, "demo").ok()) else {
             panic!("nobody serves the volume");
         };
         connections += 1;
@@ -369,7 +364,6 @@ fn step_over_reconnects(socket: &Path, region: &mut Stamped, over: &AtomicBool) 
 fn a_rebuild_goes_on_from_where_it_was_when_the_export_is_started_again() {
     const FILLED: u64 = 32_768;
     const SPAN: u64 = 256;
-    let _turn = heavy();
     let args = ["--nodes", "4", "--rebuild-after", "3s"];
     let mut dev = start_with(DevOptions::new(cairn()).volumes(&["demo:256M"]).args(&args));
     let (hosts, spare) = hosts(&dev);
@@ -427,7 +421,7 @@ fn a_rebuild_goes_on_from_where_it_was_when_the_export_is_started_again() {
 
 /// A volume whose blocks are written one by one, in a scattered order, each with a content of its own.
 struct Scattered {
-    nbd: Nbd,
+    nbd: Connection,
     /// The last write of each block; zero for none, or a trim.
     stamps: Vec<u64>,
     next: u64,
@@ -492,7 +486,6 @@ fn content(block: u64, stamp: u64) -> Vec<u8> {
 /// were written once while it was away, and trims.
 #[test]
 fn a_resync_moves_what_differs_and_no_more() {
-    let _turn = heavy();
     let mut dev = start_with(DevOptions::new(cairn()).volumes(&["demo:64M"]));
     let mut volume = Scattered {
         nbd: connect(&dev),

@@ -5,16 +5,18 @@ use std::net::UdpSocket;
 use std::process::Command;
 use std::time::Duration;
 
-use cairn_chaos::live::cluster::{Cluster, ClusterOptions, Part};
-use cairn_chaos::live::inject::netns;
-use cairn_chaos::live::process::{self, Guarded};
-use cairn_chaos::live::tools;
-use cairn_chaos::live::wait::{wait_for, wait_until};
+use cairn_testkit::cluster::{Cluster, ClusterOptions, Part};
+use cairn_testkit::inject::netns;
+use cairn_testkit::nbd::Connection;
+use cairn_testkit::process::{
+    Guarded, {self},
+};
+use cairn_testkit::tools;
+use cairn_testkit::wait::{wait_for, wait_until};
 use cairn_trust::Credential;
 use rustix::process::Signal;
 
-use crate::support::nbd::Nbd;
-use crate::support::{cairn, cluster_dir, heavy};
+use crate::support::{cairn, cluster_dir};
 
 const BOUND: Duration = Duration::from_secs(90);
 const VOLUME: &str = "payroll-volume";
@@ -38,7 +40,7 @@ fn work(cluster: &mut Cluster) {
     }
     cluster.kill(&[Part::Node(3)]);
     cluster.start(Part::Export(1)).unwrap();
-    let mut guest = wait_for(BOUND, || Nbd::connect(&cluster.socket(1), VOLUME).ok()).unwrap();
+    let mut guest = wait_for(BOUND, || Connection::open(&cluster.socket(1), VOLUME).ok()).unwrap();
     let blocks = CONTENT.repeat(WRITTEN_BYTES / CONTENT.len()).into_bytes();
     guest.write(0, &blocks);
     assert_eq!(guest.read(0, WRITTEN_BYTES as u32), blocks);
@@ -56,7 +58,7 @@ fn a_recording_of_the_network_has_no_name_key_or_block() {
     if !netns::available() || !tools::available(&[("tcpdump", "tcpdump")]) {
         return;
     }
-    let (_turn, dir) = (heavy(), cluster_dir());
+    let dir = cluster_dir();
     let mut cluster = Cluster::new(ClusterOptions {
         program: cairn().into(),
         dir: dir.path().to_path_buf(),

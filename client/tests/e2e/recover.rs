@@ -5,12 +5,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use cairn_chaos::live::dev::{Dev, DevOptions};
-use cairn_chaos::live::wait::wait_until;
+use cairn_testkit::dev::{Dev, DevOptions};
+use cairn_testkit::nbd::Connection;
+use cairn_testkit::process::{Ran, run};
+use cairn_testkit::wait::wait_until;
 use serde_json::{Value, json};
 
-use crate::support::nbd::Nbd;
-use crate::support::{Ran, cairn, run, start_with};
+use crate::support::{cairn, start_with};
 
 const BOUND: Duration = Duration::from_secs(60);
 const MIB: u64 = 1 << 20;
@@ -46,8 +47,8 @@ fn wait_heard(dev: &Dev, nodes: usize) {
     });
 }
 
-fn disk(dev: &Dev, volume: &str) -> Nbd {
-    Nbd::connect(&dev.socket(), volume).unwrap()
+fn disk(dev: &Dev, volume: &str) -> Connection {
+    Connection::open(&dev.socket(), volume).unwrap()
 }
 
 fn copy(from: &Path, to: &Path) {
@@ -79,7 +80,7 @@ fn automatic_backup(dev: &mut Dev) -> PathBuf {
     };
     let older = Vec::from_iter(files());
     dev.restart("meta-1", &line);
-    cairn_chaos::live::wait::wait_for(BOUND, || files().find(|path| !older.contains(path)))
+    cairn_testkit::wait::wait_for(BOUND, || files().find(|path| !older.contains(path)))
         .expect("the server makes a backup")
 }
 

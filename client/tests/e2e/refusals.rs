@@ -8,20 +8,23 @@ use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use cairn_chaos::live::dev::Dev;
-use cairn_chaos::live::tls::{self, TlsStream};
-use cairn_chaos::live::wait::{wait_for, wait_until};
-use cairn_chaos::live::{nbd, process};
-use cairn_chaos::rng::Rng;
 use cairn_proto::capability::{ClusterKey, Grant, Rights};
 use cairn_proto::frame::{FRAME_MAGIC, FRAME_VERSION, FrameHeader};
 use cairn_proto::ids::{ClientId, ClusterId, CommitSeq, Correlation, DeviceId, Generation, Incarnation, VolumeId};
 use cairn_proto::limits::FRAME_HEADER_BYTES;
 use cairn_proto::message::{Envelope, FailureKind, Hello, Message, PeerLimits, Purpose, Seal, features};
+use cairn_testkit::dev::Dev;
+use cairn_testkit::nbd::{ANSWER_BOUND, Connection};
+use cairn_testkit::process::{Ran, run};
+use cairn_testkit::rng::Rng;
+use cairn_testkit::tls::{
+    TlsStream, {self},
+};
+use cairn_testkit::wait::{wait_for, wait_until};
+use cairn_testkit::{nbd, process};
 use cairn_trust::{Credential, Identity};
 
-use crate::support::nbd::{ANSWER_BOUND, Nbd};
-use crate::support::{Ran, run, start};
+use crate::support::start;
 
 const BOUND: Duration = Duration::from_secs(60);
 
@@ -71,11 +74,11 @@ fn wrong_volumes_are_refused_with_words() {
     );
 
     // Unknown to the export too, which goes on.
-    let unknown = Nbd::connect(&dev.socket(), "nothing")
+    let unknown = Connection::open(&dev.socket(), "nothing")
         .err()
         .expect("an unknown export is refused");
     assert!(unknown.to_string().contains("no such volume"), "{unknown}");
-    assert_eq!(Nbd::connect(&dev.socket(), "demo").unwrap().size, 64 << 20);
+    assert_eq!(Connection::open(&dev.socket(), "demo").unwrap().size, 64 << 20);
     running(&dev);
 }
 
@@ -84,12 +87,12 @@ fn the_holder_of_a_volume_that_is_deleted_by_force_gets_errors() {
     let dev = start(&["demo:64M", "trashed:64M", "other:64M"]);
     delete_under_a_guest(&dev, "demo", &["--now"]);
     delete_under_a_guest(&dev, "trashed", &[]);
-    Nbd::connect(&dev.socket(), "other").unwrap().write(0, &[9; 4096]);
+    Connection::open(&dev.socket(), "other").unwrap().write(0, &[9; 4096]);
     running(&dev);
 }
 
 fn delete_under_a_guest(dev: &Dev, name: &str, flags: &[&str]) {
-    let mut nbd = Nbd::connect(&dev.socket(), name).unwrap();
+    let mut nbd = Connection::open(&dev.socket(), name).unwrap();
     nbd.write(0, &[7; 4096]);
     let mut delete = dev.cairn(&["volume", "delete", name, "--yes"]);
     let in_use = run(delete.args(flags));
@@ -110,7 +113,7 @@ fn delete_under_a_guest(dev: &Dev, name: &str, flags: &[&str]) {
 /// A node of a stopped cluster, started by itself with what the test did to its device.
 fn node_after(change: impl Fn(&fs::File)) -> Ran {
     let mut dev = start(&["demo:64M"]);
-    let mut nbd = Nbd::connect(&dev.socket(), "demo").unwrap();
+    let mut nbd = Connection::open(&dev.socket(), "demo").unwrap();
     nbd.write(0, &[3; 65536]);
     let line = dev.kill("node-1");
     let device = only_device(&dev);
@@ -236,7 +239,7 @@ fn hello(device: DeviceId, cluster: ClusterId) -> Envelope {
 #[test]
 fn nonsense_on_every_socket_takes_nothing_down() {
     let dev = start(&["demo:64M"]);
-    let mut nbd = Nbd::connect(&dev.socket(), "demo").unwrap();
+    let mut nbd = Connection::open(&dev.socket(), "demo").unwrap();
     nbd.write(0, &[6; 65536]);
     let before = running(&dev);
     let mut held = Vec::new();
@@ -281,7 +284,10 @@ fn nonsense_on_every_socket_takes_nothing_down() {
         .success()));
     assert_eq!(nbd.read(0, 65536), [6; 65536]);
     nbd.write(4096, &[7; 4096]);
-    assert_eq!(Nbd::connect(&dev.socket(), "demo").unwrap().read(4096, 4096), [7; 4096]);
+    assert_eq!(
+        Connection::open(&dev.socket(), "demo").unwrap().read(4096, 4096),
+        [7; 4096]
+    );
     assert_eq!(running(&dev), before);
 }
 
@@ -342,7 +348,7 @@ fn greet(me: &Identity, address: &str, device: DeviceId, cluster: ClusterId) -> 
 #[test]
 fn a_seal_without_a_valid_capability_fences_nobody() {
     let dev = start(&["demo:64M"]);
-    let mut nbd = Nbd::connect(&dev.socket(), "demo").unwrap();
+    let mut nbd = Connection::open(&dev.socket(), "demo").unwrap();
     nbd.write(0, &[8; 4096]);
     let (cluster, devices) = devices(&dev);
     assert_eq!(devices.len(), 3);

@@ -5,19 +5,20 @@ use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::process::Command;
 
-use cairn_chaos::live::dev::{Dev, DevOptions};
-use cairn_chaos::live::wait::wait_until;
-use cairn_chaos::live::{process, tools};
 use cairn_client::config::Config;
 use cairn_proto::units::ByteSize;
+use cairn_testkit::dev::{Dev, DevOptions};
+use cairn_testkit::nbd::Connection;
+use cairn_testkit::process::run;
+use cairn_testkit::stamped::Stamped;
+use cairn_testkit::wait::wait_until;
+use cairn_testkit::{process, tools};
 use cairn_trust::{Credential, whole_file};
 use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::support::cluster::{WHOLE_BOUND, json, log_of, metric, wait_healthy};
-use crate::support::nbd::Nbd;
-use crate::support::stamped::Stamped;
-use crate::support::{cairn, run, start, start_with};
+use crate::support::{cairn, start, start_with};
 
 const TAKEN: &str = "SIGHUP: the configuration was read again";
 const REFUSED: &str = "SIGHUP: nothing was changed";
@@ -48,7 +49,7 @@ fn hang_up(dev: &Dev, part: &str, words: &str) {
 #[test]
 fn metadata_servers_that_all_get_new_addresses_find_each_other() {
     let mut dev = start(&["demo:64M", "later:64M"]);
-    let (mut region, mut guest) = (Stamped::new(0, 20, 1), Nbd::connect(&dev.socket(), "demo").unwrap());
+    let (mut region, mut guest) = (Stamped::new(0, 20, 1), Connection::open(&dev.socket(), "demo").unwrap());
     region.write_all(&mut guest).unwrap();
     // The export takes its addresses from the credential, and all others from the configuration.
     let file = edit(&dev, "export", |config| {
@@ -87,7 +88,7 @@ fn metadata_servers_that_all_get_new_addresses_find_each_other() {
     }
     wait_healthy(&dev);
     region.check(&mut guest);
-    Nbd::connect(&dev.socket(), "later").unwrap().write(0, &[1; 512]);
+    Connection::open(&dev.socket(), "later").unwrap().write(0, &[1; 512]);
 }
 
 #[test]
@@ -100,7 +101,7 @@ fn sighup_changes_what_can_change_and_ends_nothing() {
     parts
         .iter()
         .for_each(|part| starts_although_its_metrics_port_is_in_use(&mut dev, part));
-    let (mut region, mut guest) = (Stamped::new(0, 20, 1), Nbd::connect(&dev.socket(), "demo").unwrap());
+    let (mut region, mut guest) = (Stamped::new(0, 20, 1), Connection::open(&dev.socket(), "demo").unwrap());
     region.write_all(&mut guest).unwrap();
     devices_come_and_go(&dev);
     a_scrub_begins_when_it_gets_a_rate(&dev);
@@ -114,7 +115,7 @@ fn sighup_changes_what_can_change_and_ends_nothing() {
     run(&mut dev.cairn(&["volume", "create", "secret", "1M", "--encrypt"])).expect_success();
     fs::write(config_file(&dev, "export"), "no TOML").unwrap();
     hang_up(&dev, "export", REFUSED);
-    Nbd::connect(&dev.socket(), "secret").unwrap().write(0, &[1; 512]);
+    Connection::open(&dev.socket(), "secret").unwrap().write(0, &[1; 512]);
 }
 
 /// From here on the part opens its log file itself.

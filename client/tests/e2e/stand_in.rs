@@ -5,14 +5,13 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use cairn_chaos::live::machine::Guest;
-use cairn_chaos::live::nbd::FLAG_TRIM;
-use cairn_chaos::live::process::Guarded;
-use cairn_chaos::live::tools;
-use cairn_chaos::live::wait::wait_until;
+use cairn_testkit::machine::Guest;
+use cairn_testkit::nbd::{Connection, EINVAL, FLAG_TRIM};
+use cairn_testkit::process::Guarded;
+use cairn_testkit::tools;
+use cairn_testkit::wait::wait_until;
 
 use crate::guest::{FIRST_BOOT, SECOND_BOOT};
-use crate::support::nbd::{EINVAL, Nbd};
 
 const BOUND: Duration = Duration::from_secs(180);
 
@@ -27,7 +26,7 @@ fn qemu_nbd(dir: &Path, mib: u64) -> Guarded {
         .arg(&image);
     let child = Guarded::new(command.stdin(Stdio::null()).spawn().unwrap());
     assert!(
-        wait_until(BOUND, || Nbd::connect(&socket, "demo").is_ok()),
+        wait_until(BOUND, || Connection::open(&socket, "demo").is_ok()),
         "qemu-nbd listens"
     );
     child
@@ -41,7 +40,7 @@ fn our_nbd_client_agrees_with_another_server() {
     let dir = tempfile::tempdir().unwrap();
     let _server = qemu_nbd(dir.path(), 16);
     let socket = dir.path().join("sock");
-    let mut nbd = Nbd::connect(&socket, "demo").unwrap();
+    let mut nbd = Connection::open(&socket, "demo").unwrap();
     assert_eq!(nbd.size, 16 << 20);
     assert_ne!(nbd.flags & FLAG_TRIM, 0);
     nbd.write(4096, &[7; 8192]);
@@ -49,7 +48,7 @@ fn our_nbd_client_agrees_with_another_server() {
     nbd.trim(8192, 4096);
     assert_eq!(nbd.read(4096, 4096), [7; 4096]);
     assert_eq!(nbd.try_read(16 << 20, 512).unwrap(), Err(EINVAL));
-    assert!(Nbd::connect(&socket, "nothing").is_err());
+    assert!(Connection::open(&socket, "nothing").is_err());
 }
 
 #[test]

@@ -2,18 +2,19 @@
 
 use std::collections::BTreeSet;
 
-use cairn_chaos::live::scrape;
-use cairn_chaos::live::vhost::{Client, Request};
-use cairn_chaos::live::wait::wait_until;
+use cairn_testkit::nbd::{ANSWER_BOUND, Connection};
+use cairn_testkit::process::run;
+use cairn_testkit::scrape;
+use cairn_testkit::vhost::{Client, Request};
+use cairn_testkit::wait::wait_until;
 
 use crate::support::cluster::json;
-use crate::support::nbd::{ANSWER_BOUND, Nbd};
-use crate::support::{run, start};
+use crate::support::start;
 
 #[test]
 fn metrics_say_how_much_was_read_ahead_and_used() {
     let dev = start(&["a:8M"]);
-    let mut guest = Nbd::connect(&dev.socket(), "a").unwrap();
+    let mut guest = Connection::open(&dev.socket(), "a").unwrap();
     guest.write(0, &vec![1; 4 << 20]);
     let total = |name: &str| {
         let name = format!("cairn_client_read_ahead_{name}_total");
@@ -30,7 +31,7 @@ fn metrics_say_how_much_was_read_ahead_and_used() {
 #[test]
 fn status_and_metrics_say_what_each_thread_does() {
     let dev = start(&["a:8M", "b:8M", "c:8M"]);
-    let mut guests = ["a", "b"].map(|name| Nbd::connect(&dev.socket(), name).unwrap());
+    let mut guests = ["a", "b"].map(|name| Connection::open(&dev.socket(), name).unwrap());
     guests.iter_mut().for_each(|guest| guest.write(0, &[1; 4096]));
     let mut third = Client::connect(&dev.vhost_socket("c"), 1, 1, 4096).unwrap();
     third.submit(0, Request::Write, 0, 4096);

@@ -1,15 +1,16 @@
 //! A guest that waits is a problem, with its reason (promise 9).
 
-use cairn_chaos::live::wait::wait_until;
+use cairn_testkit::nbd::Connection;
+use cairn_testkit::process::run;
+use cairn_testkit::wait::wait_until;
 
 use crate::support::cluster::{WHOLE_BOUND, events, json, metric, wait_healthy};
-use crate::support::nbd::Nbd;
-use crate::support::{run, start};
+use crate::support::start;
 
 #[test]
 fn status_names_the_volume_of_a_guest_that_waits_until_it_is_answered() {
     let mut dev = start(&["stuck:8M", "idle:8M"]);
-    let mut nbd = Nbd::connect(&dev.socket(), "stuck").unwrap();
+    let mut nbd = Connection::open(&dev.socket(), "stuck").unwrap();
     nbd.write(0, &[1; 4096]);
     let lines = ["node-2", "node-3"].map(|node| (node, dev.kill(node)));
     let guest = std::thread::spawn(move || nbd.write(0, &[2; 4096]));

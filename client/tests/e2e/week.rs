@@ -3,8 +3,8 @@
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use cairn_chaos::live::process::Guarded;
-use cairn_chaos::live::tools;
+use cairn_testkit::process::Guarded;
+use cairn_testkit::tools;
 
 use crate::support::{cairn, cluster_dir};
 

@@ -3,14 +3,14 @@
 use std::fs;
 use std::time::Duration;
 
-use cairn_chaos::live::cluster::{Cluster, ClusterOptions, Part, READY_BOUND};
-use cairn_chaos::live::scrape::sum;
-use cairn_chaos::live::wait::{wait_for, wait_until};
 use cairn_meta::Founding;
+use cairn_testkit::cluster::{Cluster, ClusterOptions, Part, READY_BOUND};
+use cairn_testkit::nbd::Connection;
+use cairn_testkit::scrape::sum;
+use cairn_testkit::stamped::Stamped;
+use cairn_testkit::wait::{wait_for, wait_until};
 use cairn_trust::Role;
 
-use crate::support::nbd::Nbd;
-use crate::support::stamped::Stamped;
 use crate::support::{cairn, cluster_dir};
 
 const META: Part = Part::Meta(1);
@@ -44,7 +44,7 @@ fn nodes_and_guests_go_on_and_the_devices_know_what_they_hold() {
     cluster.begin().unwrap();
     cluster.create_volume("vm1", "16M").unwrap();
     cluster.start(EXPORT).unwrap();
-    let mut guest = wait_for(READY_BOUND, || Nbd::connect(&cluster.socket(1), "vm1").ok()).unwrap();
+    let mut guest = wait_for(READY_BOUND, || Connection::open(&cluster.socket(1), "vm1").ok()).unwrap();
     let mut disk = Stamped::new(0, 64, 1);
     disk.write_all(&mut guest).unwrap();
     cluster.wait_well(READY_BOUND).unwrap();

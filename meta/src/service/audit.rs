@@ -4,7 +4,9 @@
 //! it can't, because a snapshot has replaced the entries, a line marks the gap.
 
 use std::fs::{File, OpenOptions};
-use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
+use std::io::{
+    Read as _, Seek as _, SeekFrom, Write as _, {self},
+};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 

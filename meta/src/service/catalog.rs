@@ -16,7 +16,9 @@ use super::driver::World;
 use super::recovery;
 use crate::limits::{COMMAND_SILENCE_MS, PAGE_BYTES_MAX, PAGE_MAX, UNHEALTHY_MAX, USAGE_PAGE_MAX};
 use crate::state::access::{Access, Rpc};
-use crate::state::catalog::{self, Edits};
+use crate::state::catalog::{
+    Edits, {self},
+};
 use crate::state::{Refusal, State, command, history};
 use crate::upkeep::{Moment, ViewBytes};
 

@@ -25,7 +25,9 @@ use super::{catalog, convert, explain, health, life, principals, recovery, snaps
 use crate::backup::Backup;
 use crate::limits::{ATTACHMENT_REPORTS_MAX, CHANGES_MAX, DEVICES_PER_NODE_MAX, PIECE_BYTES_MAX, TEXT_BYTES_MAX};
 use crate::state::access::Rpc;
-use crate::state::command::{self, Command, Selector};
+use crate::state::command::{
+    Command, Selector, {self},
+};
 use crate::state::recovery::holder_unknown;
 use crate::state::{Outcome, Refusal, model};
 

@@ -2,7 +2,9 @@
 //! 2. Services start by themselves, and found a new cluster. 3. It answers the nodes.
 
 use std::collections::BTreeMap;
-use std::fs::{self, DirBuilder, File};
+use std::fs::{
+    DirBuilder, File, {self},
+};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 use std::time::Duration;

@@ -12,7 +12,9 @@ use crate::heal::HealSettings;
 use crate::heal::condition::{Conditions, RepairState, Totals, VolumeCondition};
 use crate::limits::UNHEALTHY_MAX;
 use crate::state::access::{Access, Rpc};
-use crate::state::model::{self, Device, DeviceState};
+use crate::state::model::{
+    Device, DeviceState, {self},
+};
 
 /// Problems in one answer at the most.
 const PROBLEMS_MAX: usize = 100;

@@ -20,7 +20,9 @@ use crate::limits::{
     ADDRESSES_MAX, DAMAGED_VOLUMES_MAX, DEVICES_PER_NODE_MAX, HELD_VOLUMES_MAX, INVENTORY_PAGE_MAX, NODE_HEARTBEAT_MS,
 };
 use crate::state::access::{Access, Rpc};
-use crate::state::command::{self, DeviceRegistration};
+use crate::state::command::{
+    DeviceRegistration, {self},
+};
 use crate::state::recovery::NO_RUN;
 use crate::state::{Outcome, Refusal};
 

@@ -4,7 +4,9 @@ use std::ops::Bound;
 use std::time::Duration;
 
 use cairn_proto::control::Code;
-use cairn_proto::control::v1::{self, *};
+use cairn_proto::control::v1::{
+    *, {self},
+};
 use cairn_proto::ids::DeviceUuid;
 use cairn_proto::keys::PublicKey;
 use cairn_trust::{Authority, Role, Roles};
@@ -14,11 +16,15 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use super::call::{Call, Calls, refuse};
-use super::convert::{self, invalid, page};
+use super::convert::{
+    invalid, page, {self},
+};
 use super::driver::World;
 use crate::limits::{ATTEND_INTERVAL_MS, NOTICE_TASKS_MAX, PAGE_MAX, TASKS_QUEUED_MAX};
 use crate::state::access::Access;
-use crate::state::command::{self, Command, Selector};
+use crate::state::command::{
+    Command, Selector, {self},
+};
 use crate::state::principals::{Principal, Profile};
 use crate::state::{Outcome, Refusal};
 

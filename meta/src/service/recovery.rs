@@ -6,7 +6,9 @@ use std::time::Duration;
 use cairn_proto::capability::{Capability, Rights};
 use cairn_proto::codec::Reader;
 use cairn_proto::control::Code;
-use cairn_proto::control::v1::{self, *};
+use cairn_proto::control::v1::{
+    *, {self},
+};
 use cairn_proto::found::FoundVolume;
 use cairn_proto::ids::{DeviceId, DeviceUuid, VolumeId};
 use cairn_proto::keys::REVOKED_KEYS_MAX;

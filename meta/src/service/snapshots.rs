@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use cairn_proto::control::Code;
-use cairn_proto::control::v1::{self, *};
+use cairn_proto::control::v1::{
+    *, {self},
+};
 use cairn_proto::ids::{Layer, VolumeId};
 use tokio::time::Instant;
 use tonic::Status;
@@ -17,7 +19,9 @@ use crate::conductor::Wish;
 use crate::limits::{DELETIONS_AT_ONCE_MAX, FIRST_REPORTS_MS, RELEASE_GRACE_MS, TASK_REPEAT_MS, VOLUMES_AT_ONCE_MAX};
 use crate::state::access::{Access, Rpc};
 use crate::state::codec::Code as _;
-use crate::state::command::{self, Selector};
+use crate::state::command::{
+    Selector, {self},
+};
 use crate::state::history::{Details, Kind, RequestId, Target};
 use crate::state::{Refusal, model};
 

@@ -1,7 +1,9 @@
 //! The calls of those who read snapshots: readers and clones.
 
 use cairn_proto::capability::{Grant, Rights};
-use cairn_proto::control::v1::{self, *};
+use cairn_proto::control::v1::{
+    *, {self},
+};
 use cairn_proto::ids::{Epoch, Generation, Layer, VolumeId};
 use cairn_proto::keys::Fingerprint;
 use tonic::Status;
@@ -14,7 +16,9 @@ use super::driver::World;
 use super::snapshots::{check_count, layer_of, to_snapshot};
 use crate::limits::{FLATTEN_FREE_PERCENT_MIN, OPEN_SNAPSHOTS_MAX, TEXT_BYTES_MAX};
 use crate::state::access::Rpc;
-use crate::state::command::{self, Selector};
+use crate::state::command::{
+    Selector, {self},
+};
 use crate::state::model;
 
 pub(super) async fn open(

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use cairn_proto::control::v1::{self, AnswerTaskRequest, CloseSpansRequest, EndAttemptRequest};
+use cairn_proto::control::v1::{
+    AnswerTaskRequest, CloseSpansRequest, EndAttemptRequest, {self},
+};
 use cairn_proto::ids::{ClientId, Layer, TableRevision};
 use cairn_proto::tasks::{Task, TaskAnswer};
 use tokio::sync::{mpsc, watch};

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use cairn_proto::control::v1::{self, GuestWait, Problem, WaitReason, WaitReport};
+use cairn_proto::control::v1::{
+    GuestWait, Problem, WaitReason, WaitReport, {self},
+};
 use cairn_proto::ids::VolumeId;
 use cairn_proto::time::Time;
 

@@ -2,7 +2,9 @@
 
 use cairn_proto::control::Code;
 use cairn_proto::keys::{Fingerprint, REVOKED_KEYS_MAX};
-use cairn_trust::Role::{self, *};
+use cairn_trust::Role::{
+    *, {self},
+};
 use cairn_trust::Roles;
 
 use super::access::Caller;

@@ -9,7 +9,9 @@ use cairn_proto::guests::{Claim, Guest, Ruling, Verdict, Want};
 use cairn_proto::ids::{ClaimNumber, ClientId, Generation, GuestName, GuestTurn, RingPosition};
 use cairn_proto::limits::{GUEST_WORDS_BYTES_MAX, LOST_GUESTS_MAX};
 
-use super::codec::{self, fields, record};
+use super::codec::{
+    fields, record, {self},
+};
 use super::command::Selector;
 use super::events::{Event, EventKind};
 use super::model::{State, Volume};

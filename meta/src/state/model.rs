@@ -7,7 +7,9 @@ use cairn_proto::codec::{DecodeError, Reader};
 use cairn_proto::ids::*;
 use cairn_proto::keys::Fingerprint;
 use cairn_proto::quorum::Quorums;
-use cairn_proto::replication::{self, GroupConfig, Origin};
+use cairn_proto::replication::{
+    GroupConfig, Origin, {self},
+};
 
 use crate::state::catalog::Notes;
 use crate::state::codec::{Code, numbered, record};

@@ -11,7 +11,9 @@ use zeroize::Zeroizing;
 
 use crate::certificate::pem;
 use crate::limits::{ROOTS_MAX, SECRET_FILE_BYTES_MAX};
-use crate::secret_file::{self, SecretError};
+use crate::secret_file::{
+    SecretError, {self},
+};
 use crate::{Authority, Certificate, Claims, Peer, Role, whole_file};
 
 const KEY_PREFIX: &str = "ed25519:";

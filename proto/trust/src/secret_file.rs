@@ -2,7 +2,9 @@
 
 use std::fmt;
 use std::fs::OpenOptions;
-use std::io::{self, Read as _};
+use std::io::{
+    Read as _, {self},
+};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 

@@ -5,7 +5,9 @@
 //! disk, and a write is acknowledged with the second. Within one call nobody is preempted, and two calls are saved.
 #![allow(unsafe_code)]
 
-use std::io::{self, IoSlice};
+use std::io::{
+    IoSlice, {self},
+};
 use std::os::fd::{AsRawFd, BorrowedFd};
 
 use io_uring::{IoUring, opcode, types};

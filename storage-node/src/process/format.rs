@@ -9,7 +9,9 @@ use cairn_proto::units::ByteSize;
 
 use super::NodeError;
 use super::device::random;
-use crate::driver::{self, DeviceFile, DevicePath, DriverError};
+use crate::driver::{
+    DeviceFile, DevicePath, DriverError, {self},
+};
 use crate::store::{FormatParams, Identity, OpenError, Probe};
 
 /// What formatting a device would destroy.

@@ -3,17 +3,18 @@
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use cairn_testkit::cluster::Part;
+use cairn_testkit::nbd::{Command, Connection};
+use cairn_testkit::process;
+use cairn_testkit::rng::Rng;
+use cairn_testkit::wait::{wait_for, wait_until};
 use rustix::process::Signal;
 
-use crate::live::cluster::Part;
 use crate::live::guest::{Guest, Place};
-use crate::live::nbd::{Command, Connection};
 use crate::live::report::{Failure, FailureKind};
 use crate::live::run::{IO_BOUND, Run};
 use crate::live::steps::{Fault, PAUSE_MAX, WAITS, before, fault};
-use crate::live::wait::{wait_for, wait_until};
-use crate::live::{process, zombie};
-use crate::rng::Rng;
+use crate::live::zombie;
 
 /// Those about credentials.
 pub const FAULTS: &[Fault] = &[

@@ -5,8 +5,9 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use crate::live::cluster::Part;
-use crate::live::inject::shim::{Effect, Kind, Rule, Shim, When};
+use cairn_testkit::cluster::Part;
+use cairn_testkit::inject::shim::{Effect, Kind, Rule, Shim, When};
+
 use crate::live::report::{Failure, FailureKind};
 use crate::live::run::{Run, WELL_BOUND};
 use crate::live::steps::{Fault, PAUSE_MAX, WAITS, before, fault, shuffle};

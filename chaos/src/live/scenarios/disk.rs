@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use crate::live::cluster::Part;
-use crate::live::inject::shim::{CutBy, Effect, Rule};
-use crate::live::process;
+use cairn_testkit::cluster::Part;
+use cairn_testkit::inject::shim::{CutBy, Effect, Rule};
+use cairn_testkit::process;
+
 use crate::live::report::{Failure, FailureKind};
 use crate::live::run::Run;
 use crate::live::steps::{Fault, PAUSE_MAX, WAITS, before, fault, shuffle, start_as_it_comes};

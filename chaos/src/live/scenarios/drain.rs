@@ -2,8 +2,9 @@
 
 use std::time::{Duration, Instant};
 
+use cairn_testkit::cluster::Part;
+
 use super::operation::{holder, unhealed, with_a_spare};
-use crate::live::cluster::Part;
 use crate::live::report::{Failure, FailureKind};
 use crate::live::run::{Run, WELL_BOUND};
 use crate::live::steps::before;

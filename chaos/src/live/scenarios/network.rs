@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use crate::live::cluster::Part;
-use crate::live::inject::proxy;
+use cairn_testkit::cluster::Part;
+use cairn_testkit::inject::proxy;
+
 use crate::live::report::{Failure, FailureKind};
 use crate::live::run::Run;
 use crate::live::steps::{Fault, PAUSE_MAX, WAITS, before, fault, shuffle};

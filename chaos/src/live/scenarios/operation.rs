@@ -5,15 +5,17 @@ use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use crate::live::cluster::Part;
-use crate::live::inject::proxy;
-use crate::live::inject::shim::{Effect, Rule};
-use crate::live::process::Guarded;
+use cairn_testkit::cluster::Part;
+use cairn_testkit::inject::proxy;
+use cairn_testkit::inject::shim::{Effect, Rule};
+use cairn_testkit::process::Guarded;
+use cairn_testkit::tools;
+use cairn_testkit::wait::wait_until;
+
 use crate::live::report::{Failure, FailureKind};
 use crate::live::run::{Run, WELL_BOUND};
 use crate::live::steps::{Fault, PAUSE_MAX, WAITS, before, fault};
-use crate::live::wait::wait_until;
-use crate::live::{tools, zombie};
+use crate::live::zombie;
 
 /// Those of operators.
 pub const FAULTS: &[Fault] = &[

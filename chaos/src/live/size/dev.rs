@@ -5,14 +5,16 @@ use std::time::{Duration, Instant};
 
 use cairn_proto::ids::VolumeId;
 use cairn_proto::units::ByteSize;
+use cairn_testkit::dev::{Dev, DevDir, DevOptions};
 use serde_json::Value;
 
 use super::SizeOptions;
-use super::events::{self, Events};
+use super::events::{
+    Events, {self},
+};
 use super::figures::Figures;
 use super::guest::{Guest, under_load};
 use super::rig::setup;
-use crate::live::dev::{Dev, DevDir, DevOptions};
 use crate::live::report::{Failure, FailureKind};
 use crate::live::run::WELL_BOUND;
 use crate::live::stop;

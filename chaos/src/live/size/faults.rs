@@ -5,18 +5,20 @@ use std::time::{Duration, Instant};
 
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::units::ByteSize;
+use cairn_testkit::cluster::Part;
+use cairn_testkit::process;
+use cairn_testkit::wait::wait_until;
 use serde_json::Value;
 
 use super::SizeOptions;
-use super::events::{self, Events};
+use super::events::{
+    Events, {self},
+};
 use super::figures::{Figures, mib};
 use super::guest::{Guest, Load, under_load};
 use super::rig::{Counts, EXPORT, NODES, Rig, RigOptions, setup};
-use crate::live::cluster::Part;
-use crate::live::process;
 use crate::live::report::{Failure, FailureKind};
 use crate::live::run::IO_BOUND;
-use crate::live::wait::wait_until;
 
 const VOLUME: &str = "large";
 const SIZE: ByteSize = ByteSize(1 << 40);

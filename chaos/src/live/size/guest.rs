@@ -13,14 +13,16 @@ use std::time::{Duration, Instant};
 use cairn_proto::collections::Map;
 use cairn_proto::ids::VolumeId;
 use cairn_proto::limits::{BLOCK_BYTES, SECTOR_BYTES};
+use cairn_testkit::nbd::{Command, Connection};
+use cairn_testkit::rng::Rng;
+use cairn_testkit::wait::wait_until;
 
-use crate::checker::pattern::{self, SECTORS_PER_BLOCK, Writer, ZEROES};
-use crate::live::nbd::{Command, Connection};
+use crate::checker::pattern::{
+    SECTORS_PER_BLOCK, Writer, ZEROES, {self},
+};
 use crate::live::report::{Failure, FailureKind};
 use crate::live::run::IO_BOUND;
 use crate::live::stop;
-use crate::live::wait::wait_until;
-use crate::rng::Rng;
 
 /// Operations under way at the most.
 const DEPTH: usize = 64;
@@ -157,7 +159,7 @@ impl Guest {
         let mut opened = Err(io::ErrorKind::TimedOut.into());
         wait_until(IO_BOUND, || {
             opened = Connection::open(socket, &self.name);
-            opened.is_ok() || stop::asked().is_some()
+            opened.is_ok() || cairn_testkit::signals::asked().is_some()
         });
         self.connection = Some(opened.map_err(|error| self.failure(FailureKind::Stall, error))?);
         let longest_stall = self.longest_stall;

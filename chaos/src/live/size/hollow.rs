@@ -23,9 +23,10 @@ use cairn_storage_node::store::api::WriteContent;
 use cairn_storage_node::store::{
     OpenExpectation, Store, StoreAction, StoreLimits, StoreReply, StoreRequest, StoreState, Ticket,
 };
+use cairn_testkit::tools;
 use rustix::fs::{FallocateFlags, fallocate};
 
-use crate::live::{stop, tools};
+use crate::live::stop;
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 /// Blocks of one write: 1 MiB.

@@ -7,15 +7,18 @@ use std::time::{Duration, Instant};
 use cairn_proto::ids::{Generation, GroupCount, VolumeId};
 use cairn_proto::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK};
 use cairn_proto::units::ByteSize;
+use cairn_testkit::cluster::{Cluster, ClusterOptions, Part};
+use cairn_testkit::nbd::{Command, Connection};
+use cairn_testkit::scrape;
+use cairn_testkit::wait::wait_for;
 use serde_json::Value;
 
-use super::hollow::{self, Filling, LoopDevice};
-use crate::live::cluster::{Cluster, ClusterOptions, Part};
-use crate::live::nbd::{Command, Connection};
+use super::hollow::{
+    Filling, LoopDevice, {self},
+};
 use crate::live::report::{Failure, FailureKind};
 use crate::live::run::IO_BOUND;
-use crate::live::wait::wait_for;
-use crate::live::{scrape, stop};
+use crate::live::stop;
 
 /// The nodes that have the replicas.
 pub const NODES: [Part; 3] = [Part::Node(1), Part::Node(2), Part::Node(3)];

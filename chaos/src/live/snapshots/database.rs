@@ -5,11 +5,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use cairn_testkit::machine::{Guest, Machine, said};
+use cairn_testkit::tools;
+
 use super::{READER, WRITER};
-use crate::live::machine::{Guest, Machine, said};
 use crate::live::report::{Failure, FailureKind};
 use crate::live::run::Run;
-use crate::live::tools;
 use crate::live::vm::{complaints, drive, wrong};
 
 /// The volume.

@@ -9,10 +9,11 @@ pub(super) mod recovered;
 
 use std::time::Duration;
 
+use cairn_testkit::cluster::Part;
+use cairn_testkit::nbd::{Command, Connection};
+use cairn_testkit::process;
+
 use self::database::{BYTES, Database, VOLUME};
-use super::cluster::Part;
-use super::nbd::{Command, Connection};
-use super::process;
 use super::recover::{command, load_until};
 use super::report::{Failure, FailureKind};
 use super::run::{IO_BOUND, Run};

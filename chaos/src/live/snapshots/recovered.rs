@@ -1,9 +1,9 @@
 //! The snapshots and clones of the scenario `recover`.
 
 use cairn_proto::limits::BLOCK_BYTES;
+use cairn_testkit::nbd::{Command, Connection};
 
 use super::{READ_BYTES, READER, read};
-use crate::live::nbd::{Command, Connection};
 use crate::live::recover::command;
 use crate::live::report::{Failure, FailureKind};
 use crate::live::run::{IO_BOUND, Run};

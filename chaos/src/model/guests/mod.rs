@@ -15,8 +15,9 @@ mod handover;
 mod vms;
 mod world;
 
+use cairn_testkit::rng::Rng;
+
 use self::world::{Act, Protocol, World};
-use crate::rng::Rng;
 
 /// Steps of one walk.
 const STEPS: usize = 150;

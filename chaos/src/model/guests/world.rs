@@ -6,11 +6,11 @@ use cairn_meta::state::guests::Guests;
 use cairn_proto::guests::Claim;
 use cairn_proto::ids::{ClientId, Generation};
 use cairn_proto::time::Time;
+use cairn_testkit::rng::Rng;
 
 use super::Rule;
 use super::exports::Export;
 use super::vms::{Connection, Memory, Vm};
-use crate::rng::Rng;
 
 /// What can happen.
 #[derive(Clone, Copy, Debug)]

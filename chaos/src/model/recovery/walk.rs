@@ -3,11 +3,12 @@
 
 use std::ops::Range;
 
+use cairn_testkit::rng::Rng;
+
 use super::play;
 use super::rules::Rule;
 use super::step::{Step, VERBS};
 use super::world::{CLIENTS, CLUSTERS_MAX, DEVICES, Devices, VOLUMES_MAX};
-use crate::rng::Rng;
 
 /// Changes of one walk at the most.
 const CHANGES_MAX: u64 = 24;

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use cairn_client::vhost::Memory as _;
+use cairn_testkit::rng::Rng;
 
 use super::front_end::{RING_SIZE, RINGS, Ram, places};
-use crate::rng::Rng;
 
 const PAGE_BYTES: usize = 4096;
 /// Requests of one ring at a time. Each has two descriptors, and a page of its own.

@@ -6,11 +6,13 @@ use std::rc::Rc;
 use cairn_client::vhost::{Action, Device, Disk, Fault, Memory, Message, Token};
 use cairn_client::volume::api::{VolumeOp, VolumeReply};
 use cairn_proto::ids::VolumeId;
+use cairn_testkit::rng::Rng;
 
 use super::Rule;
-use super::front_end::{self, EVENT_IDX, LOG_ALL, MARKS_BYTES, PLAIN_FEATURES, RINGS, Ram, places};
+use super::front_end::{
+    EVENT_IDX, LOG_ALL, MARKS_BYTES, PLAIN_FEATURES, RINGS, Ram, places, {self},
+};
 use super::guest::{Guest, MEMORY_BYTES, available_event, content};
-use crate::rng::Rng;
 
 /// Steps of one walk.
 const STEPS: usize = 400;

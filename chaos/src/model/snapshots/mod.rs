@@ -15,9 +15,10 @@ pub mod rules;
 mod table;
 mod world;
 
+use cairn_testkit::rng::Rng;
+
 use self::rules::{RULES, Rule};
 use self::world::{Act, World};
-use crate::rng::Rng;
 
 /// A walk joins at most so many stories.
 const STORIES_MAX: u64 = 4;

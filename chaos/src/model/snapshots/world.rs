@@ -3,12 +3,13 @@
 use std::collections::VecDeque;
 use std::fmt;
 
+use cairn_testkit::rng::Rng;
+
 use super::device::{BLOCKS, Device};
 use super::holder::{Attempt, Holder, Message};
 use super::promises::Watch;
 use super::rules::Rule;
 use super::table::{GENERATION, HOLE, Layer, ORIGIN, Table};
-use crate::rng::Rng;
 
 pub(super) const DEVICES: usize = 3;
 pub(super) const QUORUM: usize = 2;

@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use cairn_meta::heal::HealSettings;
 use cairn_meta::log::memory::MemoryLogStore;
-use cairn_meta::raft::{self, MetaAction, MetaNode, NodeConfig, Ticket};
+use cairn_meta::raft::{
+    MetaAction, MetaNode, NodeConfig, Ticket, {self},
+};
 use cairn_meta::state::command::{Command, InitCluster, Selector};
 use cairn_meta::state::model::{Device, Group, State};
 use cairn_meta::state::{FEATURE_LEVEL, Outcome};
@@ -18,11 +20,11 @@ use cairn_proto::ids::{ClusterId, DeviceId, VolumeId};
 use cairn_proto::planted::Planted;
 use cairn_proto::time::{Time, earliest};
 use cairn_storage_node::host::HeldReplica;
+use cairn_testkit::rng::Rng;
 
 pub use self::orders::Order;
 use super::healing::Healing;
 use super::{Ctx, Input, Output};
-use crate::rng::Rng;
 use crate::sim::msg::{Answer, Msg, Placed, Request};
 use crate::sim::network::Delivery;
 use crate::sim::process::Process;

@@ -15,6 +15,7 @@ use cairn_meta::state::command::Command;
 use cairn_meta::state::recovery::{AdoptVolume, DiscardFound, FinishRecovery, Sight};
 use cairn_proto::ids::{ClusterIncarnation, VolumeId};
 use cairn_proto::incarnation::IncarnationCard;
+use cairn_testkit::rng::Rng;
 
 use super::actors::following::Following;
 use super::actors::meta::unix_ms;
@@ -27,7 +28,6 @@ use super::options::Options;
 use super::process::Process;
 use super::world::World;
 use crate::checker::history::Broken;
-use crate::rng::Rng;
 
 /// How often the operator looks at the cluster.
 const LOOK: Duration = Duration::from_millis(200);

@@ -8,10 +8,10 @@ use cairn_meta::state::history::{Details, Target};
 use cairn_meta::state::model::Volume;
 use cairn_proto::ids::{DeviceId, VolumeId};
 use cairn_proto::limits::{BYTES_PER_GROUP, CHUNK_BYTES};
+use cairn_testkit::rng::Rng;
 
 use super::Taken;
 use crate::checker::history::Broken;
-use crate::rng::Rng;
 use crate::sim::actors::meta::Order;
 use crate::sim::options::Focus;
 use crate::sim::process::Process;

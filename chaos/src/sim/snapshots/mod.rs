@@ -22,16 +22,18 @@ use cairn_proto::ids::{ClusterIncarnation, Generation, Layer, TableRevision, Ver
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::time::Time;
 use cairn_proto::views::Kept;
+use cairn_testkit::rng::Rng;
 
 use super::actors::meta::Order;
-use super::actors::operator::{self, Created};
+use super::actors::operator::{
+    Created, {self},
+};
 use super::actors::{Actor, Input};
 use super::options::Options;
 use super::process::Process;
 use super::world::{Event, VolumeState, World};
 use crate::checker::history::images::{Asked, ImageId};
 use crate::checker::history::{Broken, Op};
-use crate::rng::Rng;
 
 /// How often open orders are repeated.
 const REPEAT: Duration = Duration::from_millis(250);

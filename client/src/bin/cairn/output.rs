@@ -1,7 +1,9 @@
 //! Standard output: tables for people, JSON for programs. Standard error: what is said beside that.
 
 use std::fmt::Display;
-use std::io::{self, IsTerminal as _, Write as _};
+use std::io::{
+    IsTerminal as _, Write as _, {self},
+};
 
 use serde::Serialize;
 

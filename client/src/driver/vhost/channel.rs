@@ -1,6 +1,8 @@
 //! The control socket of a hypervisor: messages with files beside them.
 
-use std::io::{self, IoSlice, IoSliceMut};
+use std::io::{
+    IoSlice, IoSliceMut, {self},
+};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 

@@ -1,7 +1,9 @@
 //! The way of a guest's request: out of its ring, to the driver, and back.
 
 use super::{Action, Awaited, Device, Run};
-use crate::vhost::block::{self, Request, Status};
+use crate::vhost::block::{
+    Request, Status, {self},
+};
 use crate::vhost::limits::{HELD_BYTES_MAX, REQUESTS_MAX};
 use crate::vhost::memory::Memory;
 use crate::vhost::ring::{Broken, Chain};

@@ -1,10 +1,10 @@
 //! Files that are cut off, changed or in use, and commands that are killed. The result is all, or no change.
 
-use cairn_chaos::live::tools;
-use cairn_chaos::live::wait::wait_until;
+use cairn_testkit::process::PROGRAM_BOUND;
+use cairn_testkit::tools;
+use cairn_testkit::wait::wait_until;
 
 use super::{Shell, share_a_cluster};
-use crate::support::PROGRAM_BOUND;
 
 /// `base NAME` makes a volume with two snapshots, their files `NAME0.qcow2` and `NAME1.qcow2`, and `NAME-r`, which
 /// equals the first. `has VOLUME` says whether a name begins so.

@@ -2,13 +2,12 @@
 
 use std::process::Command;
 
-use cairn_chaos::live::process::Guarded;
-use cairn_chaos::live::tools;
-use cairn_chaos::live::wait::wait_until;
+use cairn_testkit::process::{Guarded, PROGRAM_BOUND};
+use cairn_testkit::tools;
+use cairn_testkit::wait::wait_until;
 
 use super::{Shell, share_a_cluster};
 use crate::nbd_clients::{GUEST_WITHOUT_GOODBYE, python_with_libnbd};
-use crate::support::PROGRAM_BOUND;
 
 #[test]
 fn images_go_in_and_out_unchanged() {

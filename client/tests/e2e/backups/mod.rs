@@ -7,11 +7,12 @@ mod stories;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use cairn_chaos::live::dev::DevOptions;
-use cairn_chaos::live::tools;
+use cairn_testkit::dev::DevOptions;
+use cairn_testkit::process::{Ran, run};
+use cairn_testkit::tools;
 use serde_json::Value;
 
-use crate::support::{Ran, cairn, heavy, run, start_with};
+use crate::support::{cairn, start_with};
 
 /// `uri DISK`; `same FILE DISK` compares; `io DISK COMMAND…` changes the disk, and `DISK.raw` in the same way.
 const FUNCTIONS: &str = r#"
@@ -72,7 +73,6 @@ fn share_a_cluster(cases: &[fn(&Shell)]) {
     if !tools::available(&[("qemu-img", "qemu-utils"), ("nbdinfo", "libnbd-bin")]) {
         return;
     }
-    let _turn = heavy();
     let dev = start_with(DevOptions::new(cairn()).volumes(&["demo:8M"]).args(&["--metas", "1"]));
     let shell = &Shell {
         dir: dev.path().into(),

@@ -1,10 +1,10 @@
 //! Snapshots as people use them.
 
-use cairn_chaos::live::wait::{wait_for, wait_until};
+use cairn_testkit::nbd::Connection;
+use cairn_testkit::process::PROGRAM_BOUND;
+use cairn_testkit::wait::{wait_for, wait_until};
 
 use super::{Shell, share_a_cluster};
-use crate::support::PROGRAM_BOUND;
-use crate::support::nbd::Nbd;
 
 #[test]
 fn the_help_and_the_guide_of_snapshots_are_true() {
@@ -25,7 +25,7 @@ fn a_newcomer_follows_the_help(sh: &Shell) {
         panic!("{help}")
     };
     sh.ok("truncate -s 8M demo.raw; io demo 'write -P1 0 64k'");
-    let mut guest = Nbd::connect(&sh.socket, "demo").unwrap();
+    let mut guest = Connection::open(&sh.socket, "demo").unwrap();
     guest.write(0, &[1; 4096]);
     sh.ok(create);
     sh.fails(create, 4, "monday");
@@ -97,7 +97,7 @@ fn copies_outlive_their_source(sh: &Shell) {
 
 fn two_volumes_have_one_instant(sh: &Shell) {
     sh.ok("cairn volume create a 8M; cairn volume create b 8M");
-    let connect = |name| Nbd::connect(&sh.socket, name).unwrap();
+    let connect = |name| Connection::open(&sh.socket, name).unwrap();
     let (mut guests, mut count) = (["a", "b"].map(connect), 0_u64);
     let mut count_on = || {
         count += 1;

@@ -2,15 +2,14 @@
 //! print, and how they end.
 
 use std::fs;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output};
 use std::time::{Duration, Instant};
 
-use cairn_chaos::live::wait::wait_until;
 use cairn_client::Credential;
 use cairn_meta::client::MetaClient;
 use cairn_proto::control::v1;
+use cairn_testkit::wait::wait_until;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
@@ -30,9 +29,7 @@ struct Cluster {
 impl Cluster {
     fn start() -> Cluster {
         let dir = tempfile::tempdir().unwrap();
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        drop(listener);
+        let address = cairn_testkit::addresses::unused().to_string();
         let config = format!(
             "version = 1\n[cluster]\ncredential = 'host.cairn'\n\
              [meta]\nid = 1\ndir = 'meta'\nlisten = '{address}'\n\
@@ -40,7 +37,7 @@ impl Cluster {
         );
         fs::write(dir.path().join("c.toml"), config).unwrap();
         let init = ["meta", "init", "--config", "c.toml", "--role", "node"];
-        crate::support::run(program().current_dir(dir.path()).args(init)).expect_success();
+        cairn_testkit::process::run(program().current_dir(dir.path()).args(init)).expect_success();
         let meta = program()
             .arg("meta")
             .arg("--config")

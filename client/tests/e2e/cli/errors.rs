@@ -6,6 +6,8 @@ use std::path::Path;
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
+use cairn_testkit::addresses::unused;
+
 use super::stderr;
 
 /// The program in `dir`. Where `--meta` names servers, it has a credential.
@@ -24,16 +26,10 @@ fn cairn(dir: &Path, args: &[&str]) -> Output {
     output.expect("the program was built for this test")
 }
 
-/// An address where nobody listens, as nearly as one can be had.
-fn free_address() -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("the loopback interface has free ports");
-    listener.local_addr().expect("it is bound").to_string()
-}
-
 #[test]
 fn unreachable_metadata_servers_end_a_command_in_bounded_time_with_code_5() {
     let dir = tempfile::tempdir().unwrap();
-    let addresses = format!("{},{}", free_address(), free_address());
+    let addresses = format!("{},{}", unused(), unused());
     let check = |args: &[&str]| {
         let start = Instant::now();
         let output = cairn(dir.path(), &[&["--meta", &addresses], args].concat());
@@ -81,7 +77,7 @@ fn a_server_that_never_answers_ends_a_command_in_bounded_time() {
 #[test]
 fn failures_are_json_for_programs() {
     let dir = tempfile::tempdir().unwrap();
-    let output = cairn(dir.path(), &["--json", "--meta", &free_address(), "status"]);
+    let output = cairn(dir.path(), &["--json", "--meta", &unused().to_string(), "status"]);
     assert_eq!(output.status.code(), Some(5));
     let error: serde_json::Value = serde_json::from_slice(&output.stderr).unwrap();
     assert_eq!(error["error"]["kind"], "unreachable");
@@ -133,7 +129,7 @@ fn a_wrong_configuration_file_is_refused_with_code_2() {
 #[test]
 fn the_configuration_of_a_dev_cluster_is_found_in_the_working_directory() {
     let dir = tempfile::tempdir().unwrap();
-    let address = free_address();
+    let address = unused();
     fs::create_dir(dir.path().join("cairn-data")).unwrap();
     super::write_credential(&dir.path().join("cairn-data/c"));
     let text = format!("version = 1\n[cluster]\ncredential = 'c'\nmeta = ['{address}']\n");
@@ -164,7 +160,7 @@ fn wrong_command_lines_end_with_code_2_and_say_what_is_wrong() {
 fn what_can_not_be_said_changes_neither_what_a_process_does_nor_its_exit_code() {
     let dir = tempfile::tempdir().unwrap();
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
-    let (taken, nobody) = (taken.local_addr().unwrap().to_string(), free_address());
+    let (taken, nobody) = (taken.local_addr().unwrap().to_string(), unused());
     for (args, code) in [
         // It logs that it starts, and why it ends.
         (["export", "--meta", &nobody, "--nbd-tcp", &taken].as_slice(), 7),

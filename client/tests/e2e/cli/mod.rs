@@ -7,13 +7,16 @@ mod errors;
 
 use std::process::{Command, Output, Stdio};
 
+use cairn_testkit::addresses::DevPorts;
+
 /// The program under test, told nothing by the environment.
 fn program() -> Command {
     let mut command = Command::new(crate::support::cairn());
     for variable in ["CAIRN_CONFIG", "CAIRN_CREDENTIAL", "CAIRN_LOG"] {
         command.env_remove(variable);
     }
-    command.stdin(Stdio::null());
+    thread_local!(static PORTS: DevPorts = DevPorts::lease());
+    command.envs([PORTS.with(DevPorts::variable)]).stdin(Stdio::null());
     command
 }
 

@@ -5,18 +5,18 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
-use cairn_chaos::live::dev::{Dev, DevOptions};
-use cairn_chaos::live::process::Guarded;
-use cairn_chaos::live::tools;
-use cairn_chaos::live::wait::wait_until;
 use cairn_proto::ids::{ClusterId, VolumeId};
 use cairn_proto::keys::ClusterKey;
+use cairn_testkit::dev::{Dev, DevOptions};
+use cairn_testkit::process::{Guarded, PROGRAM_BOUND, run};
+use cairn_testkit::tools;
+use cairn_testkit::wait::wait_until;
 use cairn_trust::{Authority, Claims, Credential, Role};
 
 use super::{assert_refused, listed};
 use crate::support::cluster::{is_held, json, log_of};
 use crate::support::export::{Export, guest_certificate, port_after, qemu_credentials, qemu_disk};
-use crate::support::{PROGRAM_BOUND, cairn, heavy, run, start_with};
+use crate::support::{cairn, start_with};
 
 /// A cluster with an export that wants TLS.
 struct Door {
@@ -35,7 +35,6 @@ fn only_the_right_certificate_opens_a_volume_over_tcp() {
     ]) {
         return;
     }
-    let _turn = heavy();
     let options = DevOptions::new(cairn()).volumes(&["vm1:8M", "vm2:8M", "vm3:8M"]);
     let dev = start_with(options.args(&["--metas", "1", "--nbd-tcp", "127.0.0.1:0"]));
     let mut door = Door {

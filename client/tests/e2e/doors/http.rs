@@ -3,15 +3,16 @@
 use std::fs;
 use std::process::Command;
 
-use cairn_chaos::live::dev::{Dev, DevOptions};
-use cairn_chaos::live::tools;
-use cairn_chaos::live::wait::wait_until;
 use cairn_client::config::Config;
+use cairn_testkit::dev::{Dev, DevOptions};
+use cairn_testkit::process::{PROGRAM_BOUND, run};
+use cairn_testkit::tools;
+use cairn_testkit::wait::wait_until;
 use cairn_trust::whole_file;
 
 use super::assert_refused;
 use crate::support::export::port_after;
-use crate::support::{PROGRAM_BOUND, cairn, run, start_with};
+use crate::support::{cairn, start_with};
 
 const TOKEN: &str = "bm9ib2R5IGd1ZXNzZXMgdGhpcw";
 

@@ -6,7 +6,7 @@ mod users;
 
 use std::process::Command;
 
-use crate::support::run;
+use cairn_testkit::process::run;
 
 /// Runs a program that must fail, and say these words.
 #[track_caller]

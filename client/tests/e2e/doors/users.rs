@@ -1,18 +1,21 @@
 //! Clients that run as other users, as QEMU does under libvirt.
 
-use std::fs::{self, Permissions};
+use std::fs::{
+    Permissions, {self},
+};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Command;
 
-use cairn_chaos::live::dev::{Dev, DevDir, DevOptions};
-use cairn_chaos::live::tools;
 use cairn_client::accounts::user_id;
+use cairn_testkit::dev::{Dev, DevDir, DevOptions};
+use cairn_testkit::process::run;
+use cairn_testkit::tools;
 
 use super::{assert_refused, listed};
+use crate::support::cairn;
 use crate::support::export::Export;
-use crate::support::{cairn, run};
 
 /// The socket's group.
 const GROUP: u32 = 54_321;

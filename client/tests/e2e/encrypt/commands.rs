@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::PermissionsExt as _;
 
-use cairn_chaos::live::tools;
+use cairn_testkit::tools;
 
 use super::*;
 

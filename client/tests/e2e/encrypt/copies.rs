@@ -3,7 +3,7 @@
 use std::process::Stdio;
 use std::time::Duration;
 
-use cairn_chaos::live::{process, tools};
+use cairn_testkit::{process, tools};
 use rustix::process::Signal;
 
 use super::*;

@@ -1,11 +1,11 @@
 //! Who gets the key of a volume, and when.
 
-use cairn_chaos::live::tools;
 use cairn_client::Client;
 use cairn_client::driver::OpenError;
 use cairn_client::driver::limits::META_CONCURRENCY_MAX;
 use cairn_client::keys::{Kek, KekSource, Keks};
 use cairn_client::volume::api::VolumeError;
+use cairn_testkit::tools;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 

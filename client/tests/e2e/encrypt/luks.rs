@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use cairn_chaos::live::machine::Guest;
-use cairn_chaos::live::tools;
+use cairn_testkit::machine::Guest;
+use cairn_testkit::tools;
 
-use crate::support::{cairn, heavy};
+use crate::support::cairn;
 
 const BOUND: Duration = Duration::from_secs(300);
 
@@ -38,7 +38,6 @@ fn the_write_cache_of_a_disk_is_detected_through_luks() {
     }
     guest.add_program(tools::find("cryptsetup").unwrap());
     guest.add_program(cairn().into());
-    let _turn = heavy();
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let disk = dir.path().join("disk");
     std::fs::File::create(&disk).unwrap().set_len(256 << 20).unwrap();

@@ -11,16 +11,16 @@ use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::process::Command;
 
-use cairn_chaos::live::dev::Dev;
-use cairn_chaos::live::process::Guarded;
-use cairn_chaos::live::wait::wait_until;
 use cairn_client::config::Config;
+use cairn_testkit::dev::Dev;
+use cairn_testkit::nbd::Connection;
+use cairn_testkit::process::{Guarded, Ran, run};
+use cairn_testkit::wait::wait_until;
 use cairn_trust::Credential;
 use serde_json::Value;
 
 use crate::support::cluster::{WHOLE_BOUND, json};
-use crate::support::nbd::Nbd;
-use crate::support::{Ran, cairn, run, start};
+use crate::support::{cairn, start};
 
 const BLOCK: u32 = 4096;
 
@@ -92,8 +92,8 @@ impl Host {
         command
     }
 
-    fn connect(&self, volume: &str) -> Nbd {
-        Nbd::connect(&self.dir.join("sock"), volume).unwrap()
+    fn connect(&self, volume: &str) -> Connection {
+        Connection::open(&self.dir.join("sock"), volume).unwrap()
     }
 }
 
@@ -133,8 +133,8 @@ fn create_kek(dev: &Dev, name: &str) -> Ran {
     run(dev.cairn(&["key", "create"]).arg(kek_file(dev, name)))
 }
 
-fn connect(dev: &Dev, volume: &str) -> Nbd {
-    Nbd::connect(&dev.socket(), volume).unwrap()
+fn connect(dev: &Dev, volume: &str) -> Connection {
+    Connection::open(&dev.socket(), volume).unwrap()
 }
 
 /// A block that repeats these words.

@@ -3,9 +3,9 @@
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-use cairn_chaos::live::tools;
 use cairn_meta::client::MetaClient;
 use cairn_proto::control::v1;
+use cairn_testkit::tools;
 use rustix::fs::{SeekFrom, seek};
 
 use super::*;

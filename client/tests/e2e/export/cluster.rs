@@ -6,7 +6,6 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use cairn_chaos::live::tools;
 use cairn_client::export::{ExportConfig, ExportServer, Listen};
 use cairn_client::{Client, Credential};
 use cairn_meta::client::MetaClient;
@@ -14,6 +13,7 @@ use cairn_proto::control::v1;
 use cairn_proto::units::ByteSize;
 use cairn_storage_node::config::{DeviceConfig, FailureDomain, NodeConfig, NodeLimits};
 use cairn_storage_node::host::BackgroundConfig;
+use cairn_testkit::tools;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -70,7 +70,7 @@ impl Cluster {
             ports,
         };
         for number in 0..3 {
-            cluster.ports.push("127.0.0.1:0".parse().unwrap());
+            cluster.ports.push(cairn_testkit::addresses::unused());
             cluster.nodes.push(None);
             cluster.start_node(number).await;
         }
@@ -262,14 +262,27 @@ async fn a_node_may_leave_and_come_back_under_load() {
     let mut cluster = Cluster::start().await;
     let server = cluster.export().await;
     let (uri, dir) = (cluster.uri(), cluster.dir.path().to_path_buf());
-    let load = tokio::spawn(async move { verify(&uri, &dir, 12).await });
+    let (done, is_done) = tokio::sync::watch::channel(false);
+    let load = tokio::spawn(async move {
+        while !*is_done.borrow() {
+            verify(&uri, &dir, 4).await;
+        }
+    });
+    let meta = MetaClient::of(&cluster.credential);
+    let until_problems = async |wanted: bool| {
+        let end = Instant::now() + BOUND;
+        while meta.status().await.unwrap().problems.is_empty() == wanted {
+            assert!(Instant::now() < end, "problems: {wanted} was awaited");
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
     for number in [0, 1] {
-        tokio::time::sleep(Duration::from_secs(2)).await;
         cluster.stop_node(number).await;
-        tokio::time::sleep(Duration::from_secs(2)).await;
+        until_problems(true).await;
         cluster.start_node(number).await;
-        tokio::time::sleep(Duration::from_secs(1)).await;
+        until_problems(false).await;
     }
+    done.send(true).unwrap();
     load.await.unwrap();
     server.shut_down().await.unwrap();
 }

@@ -11,13 +11,12 @@ use cairn_proto::limits::CHUNK_BYTES;
 use cairn_proto::units::ByteSize;
 use cairn_storage_node::config::{DeviceConfig, FailureDomain, NodeConfig};
 use cairn_storage_node::process::Node;
+use cairn_testkit::nbd::Connection;
 use cairn_trust::{Certificate, Credential, draw_key};
 use tokio::runtime::Runtime;
 
 use super::lone_meta;
 use super::tamper::{Harm, Tamperer};
-use crate::support::heavy;
-use crate::support::nbd::Nbd;
 
 const BOUND: Duration = Duration::from_secs(90);
 const EIO: u32 = 5;
@@ -134,7 +133,7 @@ impl Operator {
 }
 
 struct Guest {
-    nbd: Nbd,
+    nbd: Connection,
     writes: u64,
 }
 
@@ -156,14 +155,14 @@ impl Guest {
 
 #[test]
 fn a_guest_gets_no_error_until_its_own_host_is_revoked() {
-    let (_turn, dir, runtime) = (heavy(), tempfile::tempdir().unwrap(), Runtime::new().unwrap());
+    let (dir, runtime) = (tempfile::tempdir().unwrap(), Runtime::new().unwrap());
     let (operator, socket) = (
         runtime.block_on(Operator::start(dir.path())),
         dir.path().join("nbd.sock"),
     );
     let nodes = ["a", "b", "c"].map(|name| runtime.block_on(operator.node(dir.path(), name)));
     let (holder, _export) = runtime.block_on(operator.export(&socket));
-    let nbd = Nbd::connect(&socket, "demo").unwrap();
+    let nbd = Connection::open(&socket, "demo").unwrap();
     let (mut guest, proxy) = (Guest { nbd, writes: 0 }, &nodes[0].1);
     guest.works_until("all nodes are used", || {
         nodes.iter().all(|node| node.1.seen().accepted > 0)
@@ -207,7 +206,7 @@ fn a_guest_gets_no_error_until_its_own_host_is_revoked() {
         size_bytes,
     };
     runtime.block_on(operator.meta.grow_volume(grow)).unwrap();
-    let mut larger = Nbd::connect(&socket, "demo").unwrap();
+    let mut larger = Connection::open(&socket, "demo").unwrap();
     // These are more than 1024 records.
     (0..5).for_each(|_| larger.write(CHUNK_BYTES, &vec![3; 4 << 20]));
     assert!(larger.read(CHUNK_BYTES, 4 << 20) == vec![3; 4 << 20]);

@@ -6,12 +6,12 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use cairn_chaos::live::tools;
 use cairn_client::driver::OpenError;
 use cairn_client::export::{ExportConfig, ExportError, ExportServer, Listen, ListenError};
 use cairn_client::{Client, Credential};
 use cairn_meta::client::MetaClient;
 use cairn_proto::control::v1;
+use cairn_testkit::tools;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 

@@ -5,14 +5,13 @@ use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use cairn_chaos::live::dev::Dev;
-use cairn_chaos::live::scrape;
-use cairn_chaos::live::wait::wait_until;
+use cairn_testkit::dev::Dev;
+use cairn_testkit::nbd::Connection;
+use cairn_testkit::process::run;
+use cairn_testkit::scrape;
+use cairn_testkit::stamped::BLOCK;
+use cairn_testkit::wait::wait_until;
 use serde_json::Value;
-
-use super::nbd::Nbd;
-use super::run;
-use super::stamped::BLOCK;
 
 /// How long the cluster may take to be whole again.
 pub(crate) const WHOLE_BOUND: Duration = Duration::from_secs(90);
@@ -120,7 +119,7 @@ pub(crate) fn held_on(dev: &Dev, node: &str) -> BTreeMap<(u64, u64), u64> {
 /// Panics unless every block of the volume that is not zero lies somewhere on the node's device. Nobody may write
 /// meanwhile.
 #[track_caller]
-pub(crate) fn assert_on_device(dev: &Dev, node: &str, nbd: &mut Nbd, blocks: std::ops::Range<u64>) {
+pub(crate) fn assert_on_device(dev: &Dev, node: &str, nbd: &mut Connection, blocks: std::ops::Range<u64>) {
     let mut wanted = BTreeSet::new();
     for block in blocks {
         let content = nbd.read(block * BLOCK, BLOCK as u32);

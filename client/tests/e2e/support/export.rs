@@ -4,11 +4,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use cairn_chaos::live::dev::Dev;
-use cairn_chaos::live::process::Guarded;
-use cairn_chaos::live::wait::wait_until;
-
-use super::{PROGRAM_BOUND, run};
+use cairn_testkit::dev::Dev;
+use cairn_testkit::process::{Guarded, PROGRAM_BOUND, run};
+use cairn_testkit::wait::wait_until;
 
 /// A process of `cairn export`. Dropping it kills it.
 pub(crate) struct Export {

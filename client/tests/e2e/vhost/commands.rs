@@ -6,15 +6,16 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use cairn_chaos::live::tools;
-use cairn_chaos::live::vhost::{Client, Request};
-use cairn_chaos::live::wait::wait_until;
+use cairn_testkit::nbd::ANSWER_BOUND;
+use cairn_testkit::process::run;
+use cairn_testkit::tools;
+use cairn_testkit::vhost::{Client, Request};
+use cairn_testkit::wait::wait_until;
 
 use super::model::{ask, connect_again};
 use crate::support::cluster::{json, log_of};
 use crate::support::export::Export;
-use crate::support::nbd::ANSWER_BOUND;
-use crate::support::{run, start};
+use crate::support::start;
 
 /// From the package libvirt0.
 const SCHEMA: &str = "/usr/share/libvirt/schemas/domain.rng";

@@ -2,16 +2,18 @@
 
 use std::path::Path;
 
-use cairn_chaos::live::machine::{Guest, VHOST_USER};
-use cairn_chaos::live::process::{self, CommandLine};
-use cairn_chaos::live::wait::wait_until;
+use cairn_testkit::machine::workload::{BOUND, Vm};
+use cairn_testkit::machine::{Guest, VHOST_USER};
+use cairn_testkit::process::{
+    CommandLine, run, {self},
+};
+use cairn_testkit::wait::wait_until;
 use rustix::process::Signal;
 use serde_json::json;
 
 use crate::support::cluster::{events, metric};
 use crate::support::export::Export;
-use crate::support::vm::{BOUND, Vm};
-use crate::support::{heavy, run, start};
+use crate::support::start;
 
 fn boot(guest: &Guest, socket: &Path, awaits_another: bool) -> Vm {
     Vm::on(guest, &format!("{VHOST_USER}{}", socket.display()), &[], awaits_another)
@@ -23,7 +25,6 @@ const OTHER_BUILD: &str = "CAIRN_OTHER_BUILD";
 #[test]
 fn a_guest_works_on_while_its_export_is_killed_and_replaced_ten_times() {
     let Some(guest) = Guest::new() else { return };
-    let _turn = heavy();
     let mut dev = start(&["demo:64M"]);
     let mut vm = boot(&guest, &dev.vhost_socket("demo"), false);
     vm.expect_work();
@@ -80,7 +81,6 @@ fn a_guest_works_on_while_its_export_is_killed_and_replaced_ten_times() {
 #[test]
 fn a_guest_is_handed_over_and_no_copy_of_it_gets_the_disk() {
     let Some(guest) = Guest::new() else { return };
-    let _turn = heavy();
     let dev = start(&["demo:64M"]);
     let dir = dev.path().join("x");
     let _there = Export::start(dev.cairn(&["export", "--dir"]).arg(&dir));

@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
-use cairn_chaos::live::dev::Dev;
-use cairn_chaos::live::vhost::{Client, Request};
-use cairn_chaos::live::wait::{wait_for, wait_until};
-use cairn_chaos::rng::Rng;
+use cairn_testkit::dev::Dev;
+use cairn_testkit::nbd::{ANSWER_BOUND, Connection};
+use cairn_testkit::process::run;
+use cairn_testkit::rng::Rng;
+use cairn_testkit::vhost::{Client, Request};
+use cairn_testkit::wait::{wait_for, wait_until};
 
-use crate::support::nbd::{ANSWER_BOUND, Nbd};
-use crate::support::{heavy, run, start};
+use crate::support::start;
 
 const QUEUES: usize = 5;
 const SLOTS: usize = 20;
@@ -92,7 +93,6 @@ pub(super) fn ask(client: &mut Client, request: Request, offset: u64, bytes: usi
 
 #[test]
 fn many_queues_read_what_they_wrote_through_disconnects_and_growth() {
-    let _turn = heavy();
     let dev = start(&["demo:16M"]);
     let (mut disk, mut rng, mut client) = (vec![0; SLOTS * STRIPE_BYTES], Rng::new(25), connect(&dev));
     for round in 1..=48 {
@@ -131,7 +131,7 @@ fn many_queues_read_what_they_wrote_through_disconnects_and_growth() {
     assert!(wait_until(ANSWER_BOUND, || client.size() == Ok(200 << 20)));
     client.buffer(0).fill(7);
     assert!(ask(&mut client, Request::Write, (200 << 20) - 512, 512));
-    let mut nbd = Nbd::connect(&dev.socket(), "demo").unwrap();
+    let mut nbd = Connection::open(&dev.socket(), "demo").unwrap();
     assert!(nbd.read(0, disk.len() as u32) == disk, "both doors show the same disk");
     assert_eq!(nbd.read((200 << 20) - 512, 512), [7; 512]);
 }

@@ -5,7 +5,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use cairn_trust::secret_file::{self, SecretError};
+use cairn_trust::secret_file::{
+    SecretError, {self},
+};
 use ring::digest::{SHA256, digest};
 
 use super::limits::{TOKEN_CHARS_MAX, TOKEN_CHARS_MIN};

@@ -1,7 +1,9 @@
 //! Every counter and gauge of the process, and their text for Prometheus.
 
 use std::collections::BTreeMap;
-use std::fmt::{self, Write as _};
+use std::fmt::{
+    Write as _, {self},
+};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 

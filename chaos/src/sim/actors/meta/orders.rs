@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use cairn_meta::conductor::{Action, Conductor, Progress, Proposal, Wish};
-use cairn_meta::raft::{self, Ticket};
+use cairn_meta::raft::{
+    Ticket, {self},
+};
 use cairn_meta::state::Refusal;
 use cairn_meta::state::command::{Command, Selector};
 use cairn_meta::state::model::State;

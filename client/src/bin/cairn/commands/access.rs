@@ -19,7 +19,9 @@ use crate::args::{AccessCommand, AssignDevice, CreateAccess, Destination, Global
 use crate::context::{client_of, command_config, credential};
 use crate::failure::{Failure, Kind};
 use crate::limits::{LIST_PAGE, META_DEADLINE};
-use crate::output::{self, Table};
+use crate::output::{
+    Table, {self},
+};
 
 pub(crate) fn run(global: &Global, command: &AccessCommand) -> Result<(), Failure> {
     let own = credential(global, &command_config(global)?)?.credential;

@@ -3,7 +3,9 @@
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use cairn_client::export::{self, AttachError, CONTROL_SOCKET};
+use cairn_client::export::{
+    AttachError, CONTROL_SOCKET, {self},
+};
 use cairn_proto::control::v1;
 use serde_json::json;
 

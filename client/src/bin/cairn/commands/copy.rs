@@ -9,7 +9,9 @@ use cairn_proto::control::v1;
 use cairn_proto::units::ByteSize;
 use serde::Serialize;
 
-use super::transfer::{self, Session};
+use super::transfer::{
+    Session, {self},
+};
 use super::volume::{VolumeRecord, create_request, look_up, look_up_if_there, name_taken};
 use super::{clone, snapshot, utc};
 use crate::args::{CopyVolume, CreateSnapshots, Global, SnapshotName};

@@ -7,12 +7,16 @@ use cairn_proto::units::ByteSize;
 use serde::Serialize;
 use serde_json::json;
 
-use super::node::{self, DeviceRecord, MemoryRecord};
+use super::node::{
+    DeviceRecord, MemoryRecord, {self},
+};
 use super::{call, call_confirmed, explain, percent};
 use crate::args::{DeviceCommand, Global};
 use crate::failure::{Failure, Kind};
 use crate::limits::{ASK_INTERVAL, LOCATE_BOUND};
-use crate::output::{self, Table, count};
+use crate::output::{
+    Table, count, {self},
+};
 
 /// A device with its node.
 #[derive(Serialize, Debug)]

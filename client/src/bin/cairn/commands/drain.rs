@@ -6,7 +6,9 @@ use serde::Serialize;
 use super::{ago, call_confirmed, explain, node, since, uuid_text};
 use crate::args::{DrainNode, Global, UndrainNode};
 use crate::failure::Failure;
-use crate::output::{self, Table, count};
+use crate::output::{
+    Table, count, {self},
+};
 
 /// Has a node emptied.
 pub(crate) fn drain(global: &Global, args: &DrainNode) -> Result<(), Failure> {

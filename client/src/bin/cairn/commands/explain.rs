@@ -7,7 +7,9 @@ use serde::Serialize;
 use super::{call, node, status};
 use crate::args::{ExplainCommand, Global};
 use crate::failure::{Failure, Kind};
-use crate::output::{self, Table};
+use crate::output::{
+    Table, {self},
+};
 
 const DOING: &str = "find out what would stop";
 

@@ -16,7 +16,9 @@ use super::status::{MemberRecord, members_table};
 use crate::args::{FirstServer, Global, InitMeta, RemoveMeta};
 use crate::context::{credential_path, meta_client, named_config};
 use crate::failure::{Failure, Kind};
-use crate::output::{self, count};
+use crate::output::{
+    count, {self},
+};
 use crate::process::meta::failure;
 use crate::process::required;
 

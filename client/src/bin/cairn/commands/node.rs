@@ -11,7 +11,9 @@ use crate::args::{Global, ScrubNode, ShowNode};
 use crate::context::meta_client;
 use crate::failure::{Failure, Kind};
 use crate::limits::LIST_PAGE;
-use crate::output::{self, Table};
+use crate::output::{
+    Table, {self},
+};
 
 pub(crate) fn list(global: &Global) -> Result<(), Failure> {
     let listing = listing(global)?;

@@ -1,6 +1,8 @@
 //! How far a long command is, on standard error: a line that changes on a terminal, now and then a new line in a log.
 
-use std::io::{self, IsTerminal as _, Write as _};
+use std::io::{
+    IsTerminal as _, Write as _, {self},
+};
 use std::time::Instant;
 
 use cairn_proto::units::ByteSize;

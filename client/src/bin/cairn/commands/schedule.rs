@@ -11,7 +11,9 @@ use serde_json::json;
 use super::{call, volume};
 use crate::args::{Global, ScheduleCommand};
 use crate::failure::{Failure, Kind};
-use crate::output::{self, Table};
+use crate::output::{
+    Table, {self},
+};
 
 /// A schedule, for programs. It has a volume or a label.
 #[derive(Serialize)]

@@ -15,7 +15,9 @@ use crate::args::{CreateSnapshots, DeleteSnapshots, Global, RollBack, SnapshotCo
 use crate::context::meta_client;
 use crate::failure::{Failure, Kind};
 use crate::limits::PATIENCE_INTERVAL;
-use crate::output::{self, Table};
+use crate::output::{
+    Table, {self},
+};
 
 pub(crate) fn run(global: &Global, command: &SnapshotCommand) -> Result<(), Failure> {
     let meta = meta_client(global)?;

@@ -7,14 +7,20 @@ use cairn_proto::control::v1;
 use cairn_proto::units::ByteSize;
 use serde::Serialize;
 
-use super::drain::{self, DrainRecord};
-use super::health::{self, HealthRecord, WaitRecord};
+use super::drain::{
+    DrainRecord, {self},
+};
+use super::health::{
+    HealthRecord, WaitRecord, {self},
+};
 use super::life::MaintenanceRecord;
 use super::{ago, call, percent, uuid_text};
 use crate::args::{Global, Status};
 use crate::failure::{Failure, Kind};
 use crate::limits::{ASK_INTERVAL, HOLDERS_SHOWN_MAX, KNOWN_BOUND, REPAIRS_SHOWN_MAX};
-use crate::output::{self, Table, count};
+use crate::output::{
+    Table, count, {self},
+};
 
 pub(crate) fn run(global: &Global, args: &Status) -> Result<(), Failure> {
     let answer = call(global, "see how the cluster is", async |meta| match args.check {

@@ -11,7 +11,9 @@ use super::{block_on, confirmed, size_if_known, utc};
 use crate::args::{DeleteVolume, Global, InTrash, TrashCommand};
 use crate::context::meta_client;
 use crate::failure::{Failure, Kind};
-use crate::output::{self, Table};
+use crate::output::{
+    Table, {self},
+};
 
 const EMPTY: &str = "the trash is empty\n";
 

@@ -11,13 +11,17 @@ use std::collections::BTreeMap;
 use cairn_meta::client::{ClientError, MetaClient};
 use cairn_proto::collections::Map;
 use cairn_proto::control::Code;
-use cairn_proto::control::v1::{self, volume_selector};
+use cairn_proto::control::v1::{
+    volume_selector, {self},
+};
 use cairn_proto::ids::{DeviceId, VolumeId};
 use cairn_proto::units::ByteSize;
 use serde::Serialize;
 
 use super::dead::{Obstacle, look_up_settled};
-use super::health::{self, HealthRecord};
+use super::health::{
+    HealthRecord, {self},
+};
 use super::{ago, block_on, device_id, since, size_if_known, uuid_text};
 use crate::args::{
     CreateVolume, Global, GrowVolume, Growth, RekeyVolume, RenameVolume, SetVolume, ShowVolume, SpreadArg,
@@ -26,7 +30,9 @@ use crate::args::{
 use crate::context::{command_config, meta_client};
 use crate::failure::{Failure, Kind};
 use crate::limits::{IN_USE_PATIENCE, LIST_PAGE, POLL_INTERVAL};
-use crate::output::{self, Table};
+use crate::output::{
+    Table, {self},
+};
 
 pub(crate) fn run(global: &Global, command: &VolumeCommand) -> Result<(), Failure> {
     let meta = meta_client(global)?;

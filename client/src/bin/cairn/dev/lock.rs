@@ -1,6 +1,8 @@
 //! One `cairn dev` per directory, and none of an earlier one's processes.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{
+    File, OpenOptions, {self},
+};
 use std::io::{Read as _, Seek as _, Write as _};
 use std::path::Path;
 use std::time::{Duration, Instant};

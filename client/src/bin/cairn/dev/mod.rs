@@ -36,7 +36,9 @@ use crate::commands::block_on;
 use crate::context::client_of;
 use crate::failure::{Failure, Kind};
 use crate::limits::{DEV_MEMORY, LOG_FOLLOW_INTERVAL, PATIENCE_INTERVAL, RESTART_CALM, RESTART_PAUSES, START_BOUND};
-use crate::output::{self, count};
+use crate::output::{
+    count, {self},
+};
 use crate::process::export::socket_access;
 use crate::process::{StopSignals, refuse_canary};
 

@@ -22,7 +22,9 @@ use crate::args::VolumeSpec;
 use crate::commands::{node, volume};
 use crate::failure::{Failure, Kind};
 use crate::limits::{POLL_INTERVAL, PROBES_MAX};
-use crate::output::{self, count};
+use crate::output::{
+    count, {self},
+};
 
 /// The volume of a new cluster for which none was asked.
 const FIRST_VOLUME: (&str, ByteSize) = ("demo", ByteSize(1 << 30));

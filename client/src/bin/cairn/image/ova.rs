@@ -4,7 +4,9 @@
 use std::io::BufRead as _;
 use std::path::{Path, PathBuf};
 
-use ring::digest::{self, Context};
+use ring::digest::{
+    Context, {self},
+};
 
 use super::input::{needs_file, unreadable};
 use super::{Format, Input, Packing, cut_off, damaged};

@@ -15,7 +15,9 @@ use cairn_wire::metrics::{HttpPort, serve_metrics};
 use super::reload::Reloader;
 use super::{Settings, Shutdown, credential, shutdown_requested};
 use crate::args::{Export, Global, Socket};
-use crate::context::{self, named_config};
+use crate::context::{
+    named_config, {self},
+};
 use crate::failure::{Failure, Kind};
 
 pub(crate) fn run(global: &'static Global, args: &'static Export) -> Result<(), Failure> {

@@ -1,7 +1,9 @@
 //! Where logs go.
 
 use std::fs::{File, OpenOptions};
-use std::io::{self, IsTerminal as _};
+use std::io::{
+    IsTerminal as _, {self},
+};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock, PoisonError};
 

@@ -9,7 +9,9 @@ use cairn_wire::metrics::MetricsError;
 use super::reload::Reloader;
 use super::{Settings, credential, required};
 use crate::args::{Global, Meta};
-use crate::context::{self, named_config};
+use crate::context::{
+    named_config, {self},
+};
 use crate::failure::{Failure, Kind};
 
 pub(crate) fn run(global: &'static Global, args: &'static Meta) -> Result<(), Failure> {

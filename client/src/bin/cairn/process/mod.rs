@@ -19,7 +19,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use cairn_client::config::ProcessSection;
-use cairn_client::planted::{self, Planted};
+use cairn_client::planted::{
+    Planted, {self},
+};
 use cairn_wire::busy_poll::BUSY_POLL_DEFAULT;
 use cairn_wire::metrics::{HttpPort, MetricsError};
 pub(crate) use parent::PARENT_VARIABLE;

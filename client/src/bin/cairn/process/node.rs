@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use cairn_client::config::{Config, DeviceSection, WriteCache};
 use cairn_client::planted;
-use cairn_client::repair_worker::{self, Task, Tasks};
+use cairn_client::repair_worker::{
+    Task, Tasks, {self},
+};
 use cairn_meta::client::MetaClient;
 use cairn_proto::ids::{Generation, VolumeId};
 use cairn_proto::units::ByteSize;
@@ -17,8 +19,12 @@ use tokio::sync::watch;
 
 use super::reload::Reloader;
 use super::{Settings, Shutdown, credential, host_name, required};
-use crate::args::{self, Global};
-use crate::context::{self, named_config};
+use crate::args::{
+    Global, {self},
+};
+use crate::context::{
+    named_config, {self},
+};
 use crate::failure::{Failure, Kind};
 use crate::limits::{RATE_MIN, SCRUB_INTERVAL_DAYS_MAX};
 

@@ -1,6 +1,8 @@
 //! `cairn node format`.
 
-use std::io::{self, IsTerminal as _};
+use std::io::{
+    IsTerminal as _, {self},
+};
 
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::units::ByteSize;

@@ -11,10 +11,14 @@ use serde_json::json;
 use crate::args::{BackupMeta, Global, RecoverMeta};
 use crate::commands::meta::Server;
 use crate::commands::{block_on, utc};
-use crate::context::{self, Found, credential_path, meta_client, named_config};
+use crate::context::{
+    Found, credential_path, meta_client, named_config, {self},
+};
 use crate::failure::{Failure, Kind};
 use crate::limits::RECOVERY_ASK_DEADLINE;
-use crate::output::{self, count};
+use crate::output::{
+    count, {self},
+};
 use crate::process::meta::failure;
 
 pub(crate) fn backup(global: &Global, args: &BackupMeta) -> Result<(), Failure> {

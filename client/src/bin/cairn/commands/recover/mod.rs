@@ -14,7 +14,9 @@ use crate::args::{AdoptVolume, DiscardFound, FinishRecovery, GiveUp, Global, Rec
 use crate::context::meta_client;
 use crate::failure::Failure;
 use crate::limits::RECOVERY_POLL_INTERVAL;
-use crate::output::{self, confirm, count};
+use crate::output::{
+    confirm, count, {self},
+};
 
 pub(crate) fn run(global: &Global, args: &RecoverMeta) -> Result<(), Failure> {
     let Some(command) = &args.command else {

@@ -1,7 +1,9 @@
 //! `cairn volume export`.
 
 use std::fs::File;
-use std::io::{self, BufWriter, Read as _, Write};
+use std::io::{
+    BufWriter, Read as _, Write, {self},
+};
 use std::os::unix::fs::FileExt as _;
 
 use cairn_meta::client::MetaClient;
@@ -15,7 +17,9 @@ use crate::args::{ExportVolume, Global, SnapshotName};
 use crate::commands::snapshot;
 use crate::commands::volume::look_up;
 use crate::failure::{Failure, Kind};
-use crate::image::{self, Backing, Content, Digest, Format, Layout, Lineage, Packing, SnapshotId};
+use crate::image::{
+    Backing, Content, Digest, Format, Layout, Lineage, Packing, SnapshotId, {self},
+};
 use crate::limits::COPY_PIECE_BYTES;
 use crate::output;
 

@@ -1,6 +1,8 @@
 //! Files that other programs may use too.
 
-use std::fs::{self, File, Metadata};
+use std::fs::{
+    File, Metadata, {self},
+};
 use std::io;
 use std::os::fd::AsFd as _;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, OpenOptionsExt as _};

@@ -10,7 +10,9 @@ use cairn_proto::units::ByteSize;
 use cairn_storage_node::driver::Usage;
 
 use super::file::Locked;
-use super::increment::{self, Known};
+use super::increment::{
+    Known, {self},
+};
 use super::{Leftover, Session, Writer, in_thread};
 use crate::args::{Global, ImportVolume};
 use crate::commands::copy::Copied;

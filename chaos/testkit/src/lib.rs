@@ -1,0 +1,45 @@
+//! What Cairn's tests, `chaos live` and the benches share. It drives programs from outside, and links none of the
+//! product's servers or clients.
+//!
+//! | for | modules |
+//! |---|---|
+//! | any test | [`seeds`], [`rng`], [`wait`], [`tools`] |
+//! | processes | [`process`], [`addresses`], [`scrape`], [`signals`] |
+//! | clusters | [`dev`] runs `cairn dev`; [`cluster`] starts each process by its own command line |
+//! | guests | [`nbd`], [`vhost`], [`tls`], [`stamped`], [`fio`], [`machine`] (QEMU) |
+//! | faults | [`inject`], [`meta_disk`] |
+
+#![allow(
+    clippy::disallowed_methods,
+    reason = "this crate watches real processes in real time; the simulator takes only `rng` from it"
+)]
+
+pub mod addresses;
+pub mod cluster;
+pub mod dev;
+pub mod fio;
+pub mod inject;
+pub mod machine;
+pub mod meta_disk;
+pub mod nbd;
+pub mod process;
+pub mod rng;
+pub mod scrape;
+pub mod signals;
+pub mod stamped;
+pub mod tls;
+pub mod tools;
+pub mod vhost;
+pub mod wait;
+
+/// How many seeds or cases a test tries: `quick`, unless `CAIRN_SEEDS` is `full` (as in `.ci/run`) or a number.
+///
+/// # Panics
+/// The variable has another value.
+pub fn seeds(quick: u64, full: u64) -> u64 {
+    match std::env::var("CAIRN_SEEDS").as_deref() {
+        Err(_) => quick,
+        Ok("full") => full,
+        Ok(count) => count.parse().expect("CAIRN_SEEDS is `full` or a number"),
+    }
+}

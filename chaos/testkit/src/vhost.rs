@@ -1,0 +1,125 @@
+//! A vhost-user-blk client without a guest: libblkio, as QEMU's tools use it.
+
+use std::mem::MaybeUninit;
+use std::path::Path;
+use std::time::Duration;
+
+use blkio::{Blkio, Blkioq, MemoryRegion, ReqFlags};
+
+/// What to ask. The data of reads and writes is in the buffer of the request's slot.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[allow(missing_docs, reason = "the names say it")]
+pub enum Request {
+    Read,
+    Write,
+    Discard,
+    WriteZeroes,
+}
+
+/// A connection with queues, and one buffer for each *slot*. A slot has one request at a time. Dropping it closes the
+/// socket without a goodbye.
+pub struct Client {
+    queues: Vec<Blkioq>,
+    blkio: Blkio,
+    region: MemoryRegion,
+    slot_bytes: usize,
+    is_busy: Vec<bool>,
+}
+
+impl Client {
+    /// Connects. Slot `n` uses queue `n % queues`.
+    ///
+    /// # Errors
+    /// The export refuses it, in libblkio's words.
+    pub fn connect(socket: &Path, queues: usize, slots: usize, slot_bytes: usize) -> Result<Client, String> {
+        let connect = || {
+            let mut blkio = Blkio::new("virtio-blk-vhost-user")?;
+            blkio.set_str("path", &socket.to_string_lossy())?;
+            blkio.connect()?;
+            blkio.set_i32("num-queues", queues as i32)?;
+            let queues = blkio.start()?.queues;
+            let region = blkio.alloc_mem_region(slots * slot_bytes)?;
+            blkio.map_mem_region(&region)?;
+            Ok(Client {
+                queues,
+                blkio,
+                region,
+                slot_bytes,
+                is_busy: vec![false; slots],
+            })
+        };
+        connect().map_err(|error: blkio::Error| format!("{}: {}", socket.display(), error.message()))
+    }
+
+    /// The size of the disk in bytes, as the export tells it now.
+    ///
+    /// # Errors
+    /// The connection is lost.
+    pub fn size(&self) -> Result<u64, String> {
+        let size = self.blkio.get_u64("capacity");
+        size.map_err(|error| error.message().to_string())
+    }
+
+    fn address(&self, slot: usize) -> *mut u8 {
+        assert!(!self.is_busy[slot], "slot {slot} has a request");
+        (self.region.addr + slot * self.slot_bytes) as *mut u8
+    }
+
+    /// The buffer of a slot without a request.
+    #[allow(unsafe_code, reason = "libblkio gives its memory as an address")]
+    pub fn buffer(&mut self, slot: usize) -> &mut [u8] {
+        // SAFETY: The slot lies in the region, which lives as long as `self`. The export uses it only for a request.
+        unsafe { std::slice::from_raw_parts_mut(self.address(slot), self.slot_bytes) }
+    }
+
+    /// Queues a request. It is sent with the next [`wait`](Self::wait) for its queue.
+    pub fn submit(&mut self, slot: usize, request: Request, offset: u64, bytes: usize) {
+        let (buffer, flags, count) = (self.address(slot), ReqFlags::empty(), self.queues.len());
+        assert!(bytes <= self.slot_bytes || matches!(request, Request::Discard | Request::WriteZeroes));
+        self.is_busy[slot] = true;
+        let queue = &mut self.queues[slot % count];
+        match request {
+            Request::Read => queue.read(offset, buffer, bytes, slot, flags),
+            Request::Write => queue.write(offset, buffer, bytes, slot, flags),
+            Request::Discard => queue.discard(offset, bytes as u64, slot, flags),
+            Request::WriteZeroes => queue.write_zeroes(offset, bytes as u64, slot, flags),
+        }
+    }
+
+    /// Sends what is queued, and waits for at least so many answers. Returns their slots, and whether each succeeded.
+    ///
+    /// # Errors
+    /// They have not come within `bound`.
+    pub fn wait(&mut self, queue: usize, least: usize, bound: Duration) -> Result<Vec<(usize, bool)>, String> {
+        self.exchange(queue, least, bound)
+            .map_err(|error| format!("no answer over vhost-user: {}", error.message()))
+    }
+
+    /// The same for one answer, but none within `bound` is no error.
+    pub fn poll(&mut self, queue: usize, bound: Duration) -> Result<Vec<(usize, bool)>, String> {
+        match self.exchange(queue, 1, bound) {
+            Err(error) if error.errno() == blkio::Errno::TIME => Ok(Vec::new()),
+            ended => ended.map_err(|error| error.message().to_string()),
+        }
+    }
+
+    #[allow(unsafe_code, reason = "libblkio fills an array that is not initialised")]
+    fn exchange(&mut self, queue: usize, least: usize, mut bound: Duration) -> blkio::Result<Vec<(usize, bool)>> {
+        let mut answers = [const { MaybeUninit::uninit() }; 64];
+        let count = self.queues[queue].do_io(&mut answers, least, Some(&mut bound), None)?;
+        let mut ended = Vec::with_capacity(count);
+        for answer in &answers[..count] {
+            // SAFETY: `do_io` has filled so many.
+            let answer = unsafe { answer.assume_init_ref() };
+            self.is_busy[answer.user_data] = false;
+            ended.push((answer.user_data, answer.ret == 0));
+        }
+        Ok(ended)
+    }
+}
+
+impl std::fmt::Debug for Client {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Client").finish_non_exhaustive()
+    }
+}

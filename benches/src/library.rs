@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cairn_client::config::Config;
+use cairn_cli::config::Config;
 use cairn_client::{Client, Credential, Volume};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_testkit::fio::Figures;

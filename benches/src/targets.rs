@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use cairn_client::config::{Config, WriteCache};
+use cairn_cli::config::{Config, WriteCache};
 use cairn_proto::units::ByteSize;
 use cairn_testkit::dev::{Dev, DevDir, DevOptions};
 use cairn_testkit::fio::Target;
@@ -333,7 +333,7 @@ pub fn build_cairn() -> Result<PathBuf, String> {
         Some("debug") | None => "dev",
         Some(name) => name,
     };
-    let build = ["build", "--profile", profile, "-p", "cairn-client", "--bin", "cairn"];
+    let build = ["build", "--profile", profile, "-p", "cairn-cli", "--bin", "cairn"];
     match std::env::var_os("CARGO") {
         Some(cargo) => {
             let status = Command::new(cargo).args(build).stdin(Stdio::null()).status();

@@ -5,7 +5,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use cairn_meta::client::MetaClient;
+use cairn_api::MetaClient;
 use cairn_proto::units::ByteSize;
 
 use crate::core::ClientCore;

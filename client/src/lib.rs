@@ -1,8 +1,6 @@
 #![doc = include_str!("../DESIGN.md")]
 
 pub mod accounts;
-#[cfg(feature = "program")]
-pub mod config;
 pub mod core;
 pub mod driver;
 pub mod export;

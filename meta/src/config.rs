@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use cairn_http::HttpPort;
 use cairn_trust::Credential;
-use cairn_wire::metrics::HttpPort;
 
 /// One metadata server.
 #[derive(Clone, Debug)]

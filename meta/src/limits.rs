@@ -1,9 +1,8 @@
 //! Every bound of the metadata service, in one place.
 
+pub use cairn_api::limits::*;
 use cairn_proto::limits::{GROUPS_PER_VOLUME_MAX, MEMBERS_MAX, REPLICAS_MAX};
 
-/// Volumes of one cluster at the most.
-pub const VOLUMES_MAX: usize = 10_000;
 /// Storage nodes of one cluster at the most.
 pub const NODES_MAX: usize = 1024;
 /// Devices of one cluster at the most, those that were replaced or removed included.
@@ -179,10 +178,6 @@ pub const SPARE_SEARCHES_MAX: usize = 256;
 pub const UNHEALTHY_MAX: usize = 100;
 /// How often the metrics about the health of volumes are derived anew.
 pub const CONDITION_INTERVAL_MS: u64 = 5000;
-/// Volumes that one node repairs at the same time.
-pub const REPAIRS_PER_NODE_MAX: usize = 2;
-/// The same with volumes that somebody waits for. Repairs may take hours.
-pub const URGENT_TASKS_PER_NODE_MAX: usize = REPAIRS_PER_NODE_MAX + 1;
 /// After so long without any progress another volume gets the repair worker's place; where copies are compared there is
 /// nothing to see for a while.
 pub const REPAIR_STUCK_MS: (u64, u64) = (60_000, 600_000);
@@ -203,10 +198,6 @@ pub const WAIT_EVENTS_MAX: usize = 8;
 pub const WAIT_EVENTS_PAUSE_MS: u64 = 10_000;
 /// Attachments of which the leader keeps what was reported, at the most.
 pub const ATTACHMENTS_HEARD_MAX: usize = VOLUMES_MAX;
-/// Attachments in one heartbeat of a node at the most.
-pub const HELD_VOLUMES_MAX: usize = 4096;
-/// Volumes with damage in one heartbeat of a node at the most.
-pub const DAMAGED_VOLUMES_MAX: usize = 64;
 /// After this long without any sign of life the holder of a volume is held for dead, so that a repair worker may take
 /// over. Nothing of a living client may be silent for so long: it reports every 10 s, and its connections show its
 /// generation to the nodes all the time.
@@ -263,8 +254,6 @@ pub const OUTGOING_BYTES_MAX: usize = 16 << 20;
 pub const REQUEST_BYTES_MAX: usize = 256 << 10;
 /// Bytes of one message between metadata servers at the most.
 pub const MEMBER_BYTES_MAX: usize = 4 << 20;
-/// Requests in work at one gRPC connection at the most.
-pub const RPCS_PER_CONNECTION_MAX: u32 = 48;
 /// Bytes of one request that may be on their way.
 pub const RPC_WINDOW_BYTES: u32 = 64 << 10;
 /// Connections of known peers to one server at the most.
@@ -300,9 +289,6 @@ pub const PROBES_NOTED_MAX: usize = 65_536;
 pub const REFUSAL_LOG_INTERVAL_MS: u64 = 60_000;
 /// Pairs of caller and reason that are logged in that time. The metric counts all refusals.
 pub const REFUSED_CALLERS_MAX: usize = 1024;
-/// How often the leader sends a notice on `Attend` at the least.
-pub const ATTEND_INTERVAL_MS: u64 = 1000;
-
 /// Snapshots and marks of one cluster at the most.
 pub const SNAPSHOTS_MAX: usize = 50_000;
 /// Bytes of all keys and values of a snapshot's labels at the most.
@@ -347,8 +333,7 @@ pub const READER_SILENCE_MS: u64 = 15_000;
 pub const OPEN_SNAPSHOTS_MAX: usize = 4096;
 
 const _: () = assert!(RELEASE_GRACE_MS < WISH_WAIT_MS && WISH_WAIT_MS < REQUEST_TIMEOUT_MS);
-const _: () =
-    assert!(NOTICE_TASKS_MAX * cairn_proto::views::ViewTable::BYTES_MAX < crate::client::MESSAGE_BYTES_MAX / 2);
+const _: () = assert!(NOTICE_TASKS_MAX * cairn_proto::views::ViewTable::BYTES_MAX < MESSAGE_BYTES_MAX / 2);
 const _: () = assert!(REPLICAS_MAX <= MEMBERS_MAX);
 const _: () = assert!(COMMAND_BYTES_MAX as u64 <= UNCOMMITTED_BYTES_MAX);
 const _: () = assert!(

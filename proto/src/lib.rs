@@ -8,8 +8,6 @@ pub mod card;
 pub mod checksum;
 pub mod codec;
 pub mod collections;
-#[cfg(feature = "control")]
-pub mod control;
 pub mod descriptor;
 pub mod disk;
 pub mod found;

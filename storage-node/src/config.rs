@@ -4,9 +4,9 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use cairn_meta::client::MetaClient;
+use cairn_api::MetaClient;
+use cairn_http::HttpPort;
 use cairn_proto::units::ByteSize;
-use cairn_wire::metrics::HttpPort;
 
 use crate::driver::DriverLimits;
 use crate::host::BackgroundConfig;

@@ -8,7 +8,7 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
-use cairn_proto::control::v1;
+use cairn_api::v1;
 use cairn_proto::ids::DeviceId;
 
 use crate::config::DEVICES_MAX;

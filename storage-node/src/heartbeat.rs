@@ -7,9 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::time::Duration;
 
-use cairn_meta::client::{ClientError, MetaClient};
-use cairn_meta::limits::{DAMAGED_VOLUMES_MAX, HELD_VOLUMES_MAX};
-use cairn_proto::control::{Code, v1};
+use cairn_api::limits::{DAMAGED_VOLUMES_MAX, HELD_VOLUMES_MAX};
+use cairn_api::{ClientError, Code, MetaClient, v1};
 use cairn_proto::ids::{ClusterIncarnation, DeviceId, Epoch, Generation, GroupId, GroupIndex, VolumeId};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::message::Holder;

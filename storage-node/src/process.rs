@@ -13,9 +13,9 @@ use std::future::Future;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use cairn_meta::client::MetaClient;
+use cairn_api::MetaClient;
+use cairn_http::{MetricsServer, serve_metrics};
 use cairn_proto::ids::{Generation, VolumeId};
-use cairn_wire::metrics::{MetricsServer, serve_metrics};
 use device::{Device, Phase};
 pub use error::NodeError;
 use late::Prepared;

@@ -4,9 +4,8 @@ use std::fmt::Display;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use cairn_api::{MetaClient, v1};
 use cairn_client::Credential;
-use cairn_meta::client::MetaClient;
-use cairn_proto::control::v1;
 use cairn_testkit::dev::{Dev, DevDir, DevOptions};
 use cairn_testkit::scrape;
 use tokio::runtime::{Builder, Runtime};

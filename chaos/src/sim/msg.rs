@@ -4,12 +4,12 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
+use cairn_api::Code;
 use cairn_client::core::api::{Advice, AttachmentReport, ChainEnd};
 use cairn_client::repair_worker::Task;
 use cairn_meta::state::command::{Command, DeviceReport};
 use cairn_meta::state::model::{Device, Group, Volume};
 use cairn_meta::state::{Outcome, Refusal};
-use cairn_proto::control::Code;
 use cairn_proto::ids::{ClientId, ClusterId, DeviceId, Layer, NodeId, VolumeId};
 use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::message::Holder;

@@ -8,8 +8,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use bytes::{Bytes, BytesMut};
-use cairn_meta::client::{ClientError, MetaClient};
-use cairn_proto::control::Code;
+use cairn_api::{ClientError, Code, MetaClient};
 use cairn_proto::ids::{ClientId, GuestName};
 use cairn_proto::units::ByteSize;
 use cairn_trust::Credential;

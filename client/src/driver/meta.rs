@@ -11,12 +11,11 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use cairn_meta::client::{ClientError, MetaClient};
+use cairn_api::{ClientError, Code, MetaClient, v1};
 use cairn_proto::capability::Capability;
 use cairn_proto::card::DeviceCard;
 use cairn_proto::checksum::ChecksumAlgorithm;
 use cairn_proto::codec::Reader;
-use cairn_proto::control::{Code, v1};
 use cairn_proto::guests::{Claim, Ruling};
 use cairn_proto::ids::{ClientId, ClusterId, DeviceId, Generation, GroupCount, GuestTurn, Layer, Revision, VolumeId};
 use cairn_proto::incarnation::IncarnationCard;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::message::Message;
-use cairn_wire::metrics::Seconds;
+use cairn_wire::histogram::Seconds;
 use metrics::{Counter, Gauge, Label, counter, gauge};
 
 use super::DeviceLoad;

@@ -1,6 +1,6 @@
 //! What the driver's thread does for snapshots: it reports the open ones, and asks since when changes can be listed.
 
-use cairn_proto::control::v1;
+use cairn_api::v1;
 use cairn_proto::ids::{Layer, VolumeId};
 use cairn_proto::time::Time;
 use tokio::sync::oneshot;

@@ -2,9 +2,8 @@
 
 use std::sync::Arc;
 
+use cairn_api::{ClientError, Code, MetaClient, v1};
 use cairn_crypt::{Owner, VolumeKey};
-use cairn_meta::client::{ClientError, MetaClient};
-use cairn_proto::control::{Code, v1};
 use cairn_proto::ids::{ClientId, ClusterId, Generation, VolumeId};
 
 use super::meta::{OpenError, failed};
@@ -141,5 +140,4 @@ fn unavailable(error: ClientError) -> MetaError {
 }
 
 #[cfg(test)]
-#[cfg(feature = "program")]
 pub(super) mod tests;

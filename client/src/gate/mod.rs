@@ -14,7 +14,6 @@ pub mod api;
 mod claims;
 pub mod limits;
 #[cfg(test)]
-#[cfg(feature = "program")]
 mod tests;
 
 use std::collections::{BTreeMap, VecDeque};

@@ -11,10 +11,9 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use cairn_api::{ClientError, Code, MetaClient, v1};
 pub use cairn_crypt::Kek;
 use cairn_crypt::{Owner, VolumeKey, Wrapping};
-use cairn_meta::client::{ClientError, MetaClient};
-use cairn_proto::control::{Code, v1};
 use cairn_proto::ids::VolumeId;
 use cairn_trust::{random, secret_file};
 

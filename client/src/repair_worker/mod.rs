@@ -16,7 +16,7 @@ pub mod plan;
 
 use std::future::Future;
 
-use cairn_meta::client::MetaClient;
+use cairn_api::MetaClient;
 use cairn_proto::ids::{Generation, VolumeId};
 use cairn_proto::time::Time;
 use tokio::sync::watch;

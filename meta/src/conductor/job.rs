@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use cairn_proto::control::Code;
+use cairn_api::Code;
 use cairn_proto::ids::VolumeId;
 use cairn_proto::tasks::{Step, TaskAnswer};
 use cairn_proto::time::Time;

@@ -14,7 +14,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use cairn_proto::control::Code;
+use cairn_api::Code;
 use cairn_proto::ids::{ClientId, VolumeId};
 use cairn_proto::tasks::{Step, Task, TaskAnswer};
 use cairn_proto::time::Time;

@@ -3,8 +3,8 @@
 use std::fmt;
 use std::time::Duration;
 
+use cairn_api::Code;
 use cairn_proto::codec::DecodeError;
-use cairn_proto::control::Code;
 
 use crate::limits::*;
 use crate::log::LogError;

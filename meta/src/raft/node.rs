@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 
+use cairn_api::Code;
 use cairn_proto::codec::{Put, Reader};
-use cairn_proto::control::Code;
 use cairn_proto::time::Time;
 use raft::eraftpb::{ConfChange, ConfChangeType, Entry, EntryType, Message, MessageType, Snapshot};
 use raft::{ProgressState, RawNode, ReadState, Ready, SnapshotStatus, StateRole, Storage as _};

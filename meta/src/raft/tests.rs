@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use cairn_proto::control::Code;
+use cairn_api::Code;
 use cairn_proto::ids::ClusterId;
 use cairn_proto::time::Time;
 

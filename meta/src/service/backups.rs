@@ -6,14 +6,14 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::{fs, io};
 
-use cairn_proto::control::v1::Problem;
+use cairn_api::v1::Problem;
 use cairn_trust::whole_file;
 
 use super::driver::{Handle, unix_ms};
 use crate::backup::Backup;
-use crate::client::lock;
 use crate::config::MetaConfig;
 use crate::limits::{BACKUP_CHECK_S, BACKUP_INTERVAL_S, BACKUP_OLD_S, BACKUPS_KEPT_S};
+use crate::service::lock;
 
 const DAY_S: u64 = 86_400;
 const SUFFIX: &str = ".backup";

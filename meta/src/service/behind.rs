@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use cairn_proto::control::Code;
-use cairn_proto::control::v1::{HeldGroup, InventoryRequest};
+use cairn_api::Code;
+use cairn_api::v1::{HeldGroup, InventoryRequest};
 use cairn_proto::ids::{DeviceId, VolumeId};
 use cairn_proto::time::Time;
 

@@ -2,8 +2,8 @@
 
 use std::ops::Bound::{Excluded, Unbounded};
 
-use cairn_proto::control::Code;
-use cairn_proto::control::v1::*;
+use cairn_api::Code;
+use cairn_api::v1::*;
 use cairn_proto::ids::{DeviceId, GroupId, Layer, VolumeId};
 use cairn_proto::limits::BLOCK_BYTES;
 use prost::Message as _;

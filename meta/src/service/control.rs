@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use cairn_api::v1::control_server::Control;
+use cairn_api::v1::*;
+use cairn_api::{Code, v1};
 use cairn_proto::capability::{Grant, Rights};
 use cairn_proto::card::DeviceCard;
-use cairn_proto::control::v1::control_server::Control;
-use cairn_proto::control::v1::*;
-use cairn_proto::control::{Code, v1};
 use cairn_proto::ids::{DeviceId, Epoch, GroupIndex, GuestTurn, NodeId, Revision, TableRevision, VolumeId};
 use cairn_proto::keys::Fingerprint;
 use cairn_proto::limits::CHUNK_BYTES;

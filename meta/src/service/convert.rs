@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use cairn_proto::control::{Code, v1};
+use cairn_api::{Code, v1};
 use cairn_proto::ids::*;
 use cairn_proto::limits::GROUPS_PER_VOLUME_MAX;
 

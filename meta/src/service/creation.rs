@@ -1,6 +1,6 @@
 //! The request for a new volume or a clone, and its answer.
 
-use cairn_proto::control::v1::{CreateVolumeRequest, CreateVolumeResponse};
+use cairn_api::v1::{CreateVolumeRequest, CreateVolumeResponse};
 use cairn_proto::ids::VolumeId;
 
 use super::control::volume_of;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use cairn_proto::control::v1;
+use cairn_api::v1;
 use cairn_proto::ids::{DeviceId, NodeId};
 use cairn_proto::time::Time;
 

@@ -5,10 +5,10 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use cairn_proto::control::{CODE_KEY, Code, LEADER_KEY};
+use cairn_api::{CODE_KEY, Code, LEADER_KEY};
 use cairn_proto::time::Time;
 use cairn_trust::Identity;
-use cairn_wire::metrics::Seconds;
+use cairn_wire::histogram::Seconds;
 use tokio::sync::{oneshot, watch};
 use tonic::Status;
 

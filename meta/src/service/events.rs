@@ -1,6 +1,6 @@
 //! Which events a caller sees.
 
-use cairn_proto::control::v1::{Event, ListEventsRequest, ListEventsResponse};
+use cairn_api::v1::{Event, ListEventsRequest, ListEventsResponse};
 
 use super::convert::{page, to_event};
 use super::driver::World;

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cairn_proto::control::v1::{ExplainStopRequest, ExplainStopResponse, VolumeNames};
+use cairn_api::v1::{ExplainStopRequest, ExplainStopResponse, VolumeNames};
 use cairn_proto::ids::{DeviceId, GroupId, NodeId, VolumeId};
 
 use super::convert::{device_id, members};

@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use cairn_api::client::ALPN;
 use cairn_proto::keys::Fingerprint;
 use cairn_trust::limits::{STRANGER_BYTES_MAX, STRANGER_TIMEOUT};
 use cairn_trust::lobby::Lobby;
@@ -23,8 +24,8 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tonic::transport::server::Connected;
 
-use crate::client::{ALPN, lock};
 use crate::limits::{CONNECTIONS_MAX, CONNECTIONS_PER_KEY_MAX};
+use crate::service::lock;
 
 /// The pause after `accept` has failed, for example for lack of descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);

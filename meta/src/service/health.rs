@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cairn_proto::control::v1::{Drain, HeldVolumes, Problem, StatusResponse, VolumeHealth};
+use cairn_api::v1::{Drain, HeldVolumes, Problem, StatusResponse, VolumeHealth};
 use cairn_proto::ids::{ClientId, DeviceId, NodeId, VolumeId};
 use cairn_proto::units::ByteSize;
 
@@ -304,7 +304,7 @@ fn device_problem(world: &World<'_>, id: &DeviceId, device: &Device) -> Option<(
             ),
         ));
     }
-    if found.state == i32::from(cairn_proto::control::v1::DeviceState::Failed) {
+    if found.state == i32::from(cairn_api::v1::DeviceState::Failed) {
         return Some((
             "device-failed",
             format!(
@@ -361,7 +361,7 @@ fn device_problem(world: &World<'_>, id: &DeviceId, device: &Device) -> Option<(
     Some(("scrub-overdue", message))
 }
 
-pub(super) fn is_full(device: &cairn_proto::control::v1::Device) -> bool {
+pub(super) fn is_full(device: &cairn_api::v1::Device) -> bool {
     device.used_bytes / FULL_PERCENT >= (device.capacity_bytes / 100).max(1)
 }
 

@@ -1,6 +1,6 @@
 //! What the leader tells the holders of volumes, and what it adds to their proposals.
 
-use cairn_proto::control::v1::AttachmentAdvice;
+use cairn_api::v1::AttachmentAdvice;
 use cairn_proto::ids::{DeviceId, Epoch, GroupId, GroupIndex, VolumeId};
 
 use super::driver::World;

@@ -1,6 +1,6 @@
 //! The calls by which operators drain, remove, find and maintain nodes and devices, and change settings.
 
-use cairn_proto::control::v1::*;
+use cairn_api::v1::*;
 use cairn_proto::ids::NodeId;
 use tonic::Status;
 

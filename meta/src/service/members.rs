@@ -3,9 +3,9 @@
 use std::sync::PoisonError;
 use std::time::Duration;
 
-use cairn_proto::control::Code;
-use cairn_proto::control::v1::members_server::Members;
-use cairn_proto::control::v1::*;
+use cairn_api::v1::members_server::Members;
+use cairn_api::v1::*;
+use cairn_api::{Code, MetaClient};
 use cairn_proto::ids::ClusterIncarnation;
 use cairn_trust::Identity;
 use tonic::{Request, Response, Status, Streaming};
@@ -13,7 +13,6 @@ use tonic::{Request, Response, Status, Streaming};
 use super::call::Calls;
 use super::convert;
 use super::driver::{Event, Failure, Handle, World};
-use crate::client::MetaClient;
 use crate::limits::{MEMBER_ANSWER_MS, PIECE_BYTES_MAX, RAFT_MESSAGE_BYTES_MAX, READY_ENTRIES};
 use crate::state::access::Rpc;
 use crate::state::{Refusal, command};

@@ -46,13 +46,14 @@ use std::time::Duration;
 
 use audit::AuditLog;
 use backups::Backups;
-use cairn_proto::control::Code;
-use cairn_proto::control::v1::AddMemberRequest;
-use cairn_proto::control::v1::control_server::ControlServer;
-use cairn_proto::control::v1::members_server::MembersServer;
-use cairn_proto::control::v1::nodes_server::NodesServer;
+use cairn_api::client::Boxed;
+use cairn_api::v1::AddMemberRequest;
+use cairn_api::v1::control_server::ControlServer;
+use cairn_api::v1::members_server::MembersServer;
+use cairn_api::v1::nodes_server::NodesServer;
+use cairn_api::{Code, MetaClient};
+use cairn_http::{MetricsError, serve_metrics};
 use cairn_trust::{Authority, Role, random};
-use cairn_wire::metrics::{MetricsError, serve_metrics};
 use call::Calls;
 use control::ControlService;
 use driver::{Driver, End, Event, Handle, Myself};
@@ -66,7 +67,6 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::interceptor::InterceptedService;
 use transport::Transport;
 
-use crate::client::{Boxed, MetaClient};
 use crate::config::MetaConfig;
 use crate::limits::{MEMBER_BYTES_MAX, REQUEST_BYTES_MAX, RPC_WINDOW_BYTES, RPCS_PER_CONNECTION_MAX};
 use crate::log::sled::{Identity, SledLogStore};
@@ -381,6 +381,10 @@ async fn join(others: Vec<String>, myself: Myself, handle: Handle) {
         }
         tokio::time::sleep(JOIN_PAUSE).await;
     }
+}
+
+fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }
 
 async fn serve(

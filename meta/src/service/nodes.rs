@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use cairn_proto::control::Code;
-use cairn_proto::control::v1::nodes_server::Nodes;
-use cairn_proto::control::v1::*;
+use cairn_api::Code;
+use cairn_api::v1::nodes_server::Nodes;
+use cairn_api::v1::*;
 use cairn_proto::ids::{
     ClusterIncarnation, CommitSeq, DeviceId, DeviceUuid, Epoch, Generation, GroupId, GroupIndex, NodeId, VolumeId,
 };

@@ -3,8 +3,8 @@
 use std::ops::Bound;
 use std::time::Duration;
 
-use cairn_proto::control::Code;
-use cairn_proto::control::v1::{
+use cairn_api::Code;
+use cairn_api::v1::{
     *, {self},
 };
 use cairn_proto::ids::DeviceUuid;

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use cairn_proto::capability::{Capability, Rights};
-use cairn_proto::codec::Reader;
-use cairn_proto::control::Code;
-use cairn_proto::control::v1::{
+use cairn_api::Code;
+use cairn_api::v1::{
     *, {self},
 };
+use cairn_proto::capability::{Capability, Rights};
+use cairn_proto::codec::Reader;
 use cairn_proto::found::FoundVolume;
 use cairn_proto::ids::{DeviceId, DeviceUuid, VolumeId};
 use cairn_proto::keys::REVOKED_KEYS_MAX;

@@ -7,11 +7,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use cairn_api::MetaClient;
 use cairn_trust::Identity;
 use tokio::task::JoinSet;
 
 use super::driver::{Event, Handle};
-use crate::client::MetaClient;
 use crate::limits::{MEMBER_ANSWER_MS, PLACES_MAX, SEARCH_INTERVAL_MS};
 
 /// Tells the driver who answers at the addresses that `listed` was given. It never ends: abort it.

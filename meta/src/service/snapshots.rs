@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use cairn_proto::control::Code;
-use cairn_proto::control::v1::{
+use cairn_api::Code;
+use cairn_api::client::code_of;
+use cairn_api::v1::{
     *, {self},
 };
 use cairn_proto::ids::{Layer, VolumeId};
@@ -14,7 +15,6 @@ use super::call::Call;
 use super::convert::{generation, invalid, page, selector, to_volume, uuid};
 use super::driver::World;
 use super::tasks::pursue;
-use crate::client::code_of;
 use crate::conductor::Wish;
 use crate::limits::{DELETIONS_AT_ONCE_MAX, FIRST_REPORTS_MS, RELEASE_GRACE_MS, TASK_REPEAT_MS, VOLUMES_AT_ONCE_MAX};
 use crate::state::access::{Access, Rpc};

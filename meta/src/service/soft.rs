@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use cairn_proto::control::Code;
-use cairn_proto::control::v1::{DeviceMemory, DeviceScrub, WriteCache};
+use cairn_api::Code;
+use cairn_api::v1::{DeviceMemory, DeviceScrub, WriteCache};
 use cairn_proto::ids::{DeviceId, NodeId};
 use cairn_proto::time::Time;
 

@@ -1,9 +1,9 @@
 //! The calls of those who read snapshots: readers and clones.
 
-use cairn_proto::capability::{Grant, Rights};
-use cairn_proto::control::v1::{
+use cairn_api::v1::{
     *, {self},
 };
+use cairn_proto::capability::{Grant, Rights};
 use cairn_proto::ids::{Epoch, Generation, Layer, VolumeId};
 use cairn_proto::keys::Fingerprint;
 use tonic::Status;

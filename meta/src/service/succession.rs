@@ -4,15 +4,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use cairn_proto::control::Code;
+use cairn_api::client::show_card;
+use cairn_api::{Code, MetaClient};
 use cairn_proto::ids::ClusterIncarnation;
 use cairn_proto::incarnation::IncarnationCard;
 use cairn_trust::Authority;
 use tonic::Status;
 
 use super::call::refuse;
-use crate::client::{MetaClient, lock, show_card};
 use crate::log::{LogError, file};
+use crate::service::lock;
 use crate::state::{Refusal, State};
 
 /// The file with the card of a later incarnation. A superseded server stays so after a restart.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use cairn_proto::control::v1::{
+use cairn_api::v1::{
     AnswerTaskRequest, CloseSpansRequest, EndAttemptRequest, {self},
 };
 use cairn_proto::ids::{ClientId, Layer, TableRevision};

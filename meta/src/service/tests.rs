@@ -7,17 +7,16 @@ mod support;
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use cairn_api::v1::control_client::ControlClient;
+use cairn_api::v1::*;
+use cairn_api::{CODE_KEY, ClientError, LEADER_KEY};
 use cairn_proto::capability::{Capability, ClusterKey, Rights};
 use cairn_proto::codec::Reader;
-use cairn_proto::control::v1::control_client::ControlClient;
-use cairn_proto::control::v1::*;
-use cairn_proto::control::{CODE_KEY, LEADER_KEY};
 use cairn_proto::ids::ClusterId;
 use support::*;
 use tokio::task::JoinHandle;
 
 use super::*;
-use crate::client::ClientError;
 
 const KEY: ClusterKey = ClusterKey([7; 32]);
 

@@ -6,9 +6,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use cairn_proto::control::Code;
-use cairn_proto::control::v1::RaftPiece;
-use cairn_proto::control::v1::members_client::MembersClient;
+use cairn_api::Code;
+use cairn_api::client::{Connector, card_in, code_of, show_card};
+use cairn_api::v1::RaftPiece;
+use cairn_api::v1::members_client::MembersClient;
 use cairn_proto::ids::ClusterId;
 use tokio::runtime;
 use tokio::sync::mpsc;
@@ -19,7 +20,6 @@ use tonic::transport::Endpoint;
 use super::driver::{Event, Handle, Myself, unix_ms};
 use super::search::Places;
 use super::succession::Succession;
-use crate::client::{Connector, card_in, code_of, show_card};
 use crate::limits::{META_MEMBERS_MAX, OUTGOING_BYTES_MAX, OUTGOING_MAX, PIECE_BYTES_MAX};
 use crate::state::Refusal;
 

@@ -4,7 +4,7 @@
 //! state that it meets. *Why again:* 1. A revocation is proposed. 2. The revoked principal's `Attach` is proposed.
 //! 3. Both are applied, and a revoked principal holds a volume.
 
-use cairn_proto::control::Code;
+use cairn_api::Code;
 use cairn_proto::ids::{Generation, VolumeId};
 use cairn_proto::keys::Fingerprint;
 use cairn_trust::{Distrust, Role, Roles};

@@ -1,6 +1,6 @@
 //! Principals, and what their commands may do.
 
-use cairn_proto::control::Code;
+use cairn_api::Code;
 use cairn_proto::keys::{Fingerprint, REVOKED_KEYS_MAX};
 use cairn_trust::Role::{
     *, {self},

@@ -1,6 +1,6 @@
 //! Storage nodes and their devices.
 
-use cairn_proto::control::Code;
+use cairn_api::Code;
 use cairn_proto::ids::*;
 
 use crate::limits::{

@@ -3,8 +3,8 @@
 #[cfg(test)]
 mod tests;
 
+use cairn_api::Code;
 use cairn_proto::codec::{DecodeError, Reader};
-use cairn_proto::control::Code;
 use cairn_proto::guests::{Claim, Guest, Ruling, Verdict, Want};
 use cairn_proto::ids::{ClaimNumber, ClientId, Generation, GuestName, GuestTurn, RingPosition};
 use cairn_proto::limits::{GUEST_WORDS_BYTES_MAX, LOST_GUESTS_MAX};

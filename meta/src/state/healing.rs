@@ -1,6 +1,6 @@
 //! What the leader proposes by itself so that groups get all their copies back.
 
-use cairn_proto::control::Code;
+use cairn_api::Code;
 use cairn_proto::ids::*;
 
 use crate::limits::{REPORTS_MAX, STALE_MAX, TEXT_BYTES_MAX};

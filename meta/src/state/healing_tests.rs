@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 
-use cairn_proto::control::Code as ErrorCode;
+use cairn_api::Code as ErrorCode;
 use cairn_proto::ids::*;
 
 use super::command::*;

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cairn_proto::control::Code;
+use cairn_api::Code;
 use cairn_proto::ids::{DeviceId, GroupId, NodeId};
 
 use crate::limits::{GONE_KEPT_MS, MAINTENANCE_MS_MAX};

@@ -1,6 +1,6 @@
 //! Removal, maintenance and settings in the state machine.
 
-use cairn_proto::control::Code;
+use cairn_api::Code;
 use cairn_proto::ids::*;
 
 use super::command::*;

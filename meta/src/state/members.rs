@@ -1,6 +1,6 @@
 //! The metadata servers.
 
-use cairn_proto::control::Code;
+use cairn_api::Code;
 
 use crate::limits::META_MEMBERS_MAX;
 use crate::state::command::{AddMember, RemoveMember, UpdateMember};

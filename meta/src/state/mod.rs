@@ -41,7 +41,7 @@ mod volumes;
 use std::collections::BTreeMap;
 use std::fmt;
 
-use cairn_proto::control::Code;
+use cairn_api::Code;
 use cairn_proto::ids::*;
 use command::{Command, InitCluster, Logged, RaiseFeatureLevel};
 pub use model::State;

@@ -13,7 +13,7 @@ mod tests;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
-use cairn_proto::control::Code;
+use cairn_api::Code;
 use cairn_proto::ids::*;
 pub(crate) use site::Site;
 pub(crate) use spares::{Spares, is_apart};

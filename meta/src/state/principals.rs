@@ -1,6 +1,6 @@
 //! Principals: everybody who has a credential. They are created, rotated and revoked here.
 
-use cairn_proto::control::Code;
+use cairn_api::Code;
 use cairn_proto::ids::{DeviceId, DeviceUuid, VolumeId};
 use cairn_proto::keys::{Fingerprint, REVOKED_KEYS_MAX};
 use cairn_trust::{Claims, Role, Roles};

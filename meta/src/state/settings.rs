@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use cairn_proto::control::Code;
+use cairn_api::Code;
 
 use crate::limits::{REBUILD_AFTER_MS, REBUILD_AFTER_MS_MAX, TRASH_KEEP_MS, TRASH_KEEP_MS_MAX};
 use crate::state::catalog::LabelSchedule;

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cairn_proto::control::Code as ErrorCode;
+use cairn_api::Code as ErrorCode;
 use cairn_proto::ids::*;
 use cairn_proto::limits::VOLUME_BYTES_MAX;
 

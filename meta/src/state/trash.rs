@@ -1,6 +1,6 @@
 //! The trash. A volume there has no name and no guest. It keeps its id and its copies, and the cluster still heals it.
 
-use cairn_proto::control::Code;
+use cairn_api::Code;
 use cairn_proto::ids::VolumeId;
 use cairn_proto::limits::VOLUME_NAME_BYTES_MAX;
 

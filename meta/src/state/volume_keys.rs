@@ -8,7 +8,7 @@
 //!    (3) The operator's command arrives, and would erase that key.
 //! 4. A command that is sent twice succeeds twice, and changes the state once: its first answer may be lost.
 
-use cairn_proto::control::Code;
+use cairn_api::Code;
 use cairn_proto::limits::{KEK_NAME_BYTES_MAX, WRAPPED_KEY_BYTES_MAX};
 
 use crate::state::command::{RekeyVolume, SetVolumeKey};

@@ -1,7 +1,7 @@
 //! Volumes and grants.
 
+use cairn_api::Code;
 use cairn_proto::checksum::ChecksumAlgorithm;
-use cairn_proto::control::Code;
 use cairn_proto::ids::*;
 use cairn_proto::limits::{
     BYTES_PER_GROUP, GROUPS_PER_VOLUME_MAX, REPLICAS_MAX, SECTOR_BYTES, VOLUME_BYTES_MAX, VOLUME_NAME_BYTES_MAX,

@@ -1,6 +1,6 @@
 //! A leader with a clock that the test moves.
 
-use cairn_proto::control::Code;
+use cairn_api::Code;
 use cairn_proto::ids::{GroupId, GroupIndex};
 
 use super::*;

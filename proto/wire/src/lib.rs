@@ -5,17 +5,18 @@
 //! - [`tcp`], [`local`]: the sockets; [`fan_out`]: sends to several at once
 //! - [`tls`]: encryption between a TCP socket and its frames
 //! - [`clock`]; [`busy_poll`]: how long to look for work before sleeping
-//! - [`metrics`] of the process
+//! - [`histogram`]: durations for the metrics; [`file_lock`]: one writer for each device or image
 //!
 //! The loops are not here: a client waits for readiness (epoll), a storage node for completions (io_uring).
 
 pub mod busy_poll;
 pub mod clock;
 pub mod fan_out;
+pub mod file_lock;
 pub mod frames;
+pub mod histogram;
 pub mod limits;
 pub mod local;
-pub mod metrics;
 pub mod outbox;
 pub mod tcp;
 pub mod tls;

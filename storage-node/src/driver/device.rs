@@ -12,10 +12,10 @@ use cairn_proto::buffer::BlockBuf;
 use cairn_proto::disk::{DeviceBlock, DiskGeometry};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::units::ByteSize;
+use cairn_wire::file_lock::{DeviceLock, Usage};
 use rustix::fs::{OFlags, SeekFrom, seek};
 
 use super::limits::{CLAIM_PAUSE, CLAIM_TRIES};
-use super::lock::{DeviceLock, Usage};
 use super::ring::Ring;
 use crate::store::limits::DEVICE_BLOCKS_MIN;
 use crate::store::superblock::{EDGE_BLOCKS, Probe, probe_edges, probe_places, probe_read};
@@ -138,6 +138,13 @@ pub(super) fn io_error(doing: &'static str) -> impl Fn(io::Error) -> DeviceError
     move |error| DeviceError::Io { doing, error }
 }
 
+pub(super) fn lock_error(error: std::io::Error) -> DeviceError {
+    match error.kind() {
+        std::io::ErrorKind::WouldBlock => DeviceError::InUse,
+        _ => io_error("locking it")(error),
+    }
+}
+
 impl DeviceFile {
     /// Opens it for direct I/O and locks it.
     ///
@@ -156,7 +163,7 @@ impl DeviceFile {
             },
             opened => opened?,
         };
-        let lock = DeviceLock::take(&file, Usage::Write)?;
+        let lock = DeviceLock::take(&file, Usage::Write).map_err(lock_error)?;
         let metadata = file.metadata().map_err(io_error("looking at it"))?;
         let is_block_device = metadata.file_type().is_block_device();
         if !is_block_device && is_name_of_disk(&device.path) {

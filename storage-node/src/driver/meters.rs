@@ -6,7 +6,7 @@ use cairn_proto::frame::Class;
 use cairn_proto::ids::DeviceUuid;
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::message::{Envelope, Message};
-use cairn_wire::metrics::Seconds;
+use cairn_wire::histogram::Seconds;
 use metrics::{Counter, Gauge, Label, counter, gauge};
 
 use super::budget::Budget;

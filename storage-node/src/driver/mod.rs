@@ -11,7 +11,6 @@ mod format;
 mod gate;
 mod limits;
 mod listeners;
-mod lock;
 mod medium;
 mod meters;
 mod open;
@@ -27,7 +26,6 @@ pub use bare::BareDevice;
 pub use device::{DeviceError, DeviceFile, DevicePath, WriteCache};
 pub use format::format;
 pub use limits::DriverLimits;
-pub use lock::{DeviceLock, Usage};
 pub use reader::DeviceReader;
 #[cfg(test)]
 pub(crate) use ring::replace_file;

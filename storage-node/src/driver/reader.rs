@@ -11,11 +11,11 @@ use bytes::Bytes;
 use cairn_proto::buffer::BlockBuf;
 use cairn_proto::disk::{DeviceBlock, DiskError, DiskGeometry};
 use cairn_proto::limits::BLOCK_BYTES;
+use cairn_wire::file_lock::{DeviceLock, Usage};
 use rustix::fs::{OFlags, SeekFrom, seek};
 
-use super::device::{DeviceError, has_volatile_cache, io_error, metadata_of};
+use super::device::{DeviceError, has_volatile_cache, io_error, lock_error, metadata_of};
 use super::limits::READ_THREADS;
-use super::lock::{DeviceLock, Usage};
 use crate::store::inspect::BlockReader;
 
 const EIO: i32 = 5;
@@ -49,7 +49,7 @@ impl DeviceReader {
             _ => Err(error),
         });
         let file = opened.map_err(io_error("opening it for reading"))?;
-        let lock = DeviceLock::take(&file, Usage::Read)?;
+        let lock = DeviceLock::take(&file, Usage::Read).map_err(lock_error)?;
         let bytes = seek(&file, SeekFrom::End(0)).map_err(|errno| io_error("asking for its size")(errno.into()))?;
         let is_block_device = metadata.file_type().is_block_device();
         Ok(DeviceReader {

@@ -18,13 +18,13 @@ use cairn_proto::buffer::BlockBuf;
 use cairn_proto::disk::{DeviceBlock, DiskDone, DiskError, DiskOp, DiskToken};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::time::Time;
+use cairn_wire::file_lock::DeviceLock;
 use io_uring::{IoUring, opcode, squeue, types};
 use slab::Slab;
 
 use super::connection::Target;
 use super::limits::{RING_COMPLETIONS, RING_ENTRIES};
 use super::listeners::Way;
-use super::lock::DeviceLock;
 use crate::host::ConnId;
 
 const EIO: i32 = 5;

@@ -3,8 +3,7 @@
 
 use std::time::Duration;
 
-use cairn_meta::client::ClientError;
-use cairn_proto::control::{Code, v1};
+use cairn_api::{ClientError, Code, v1};
 use cairn_proto::found::FoundVolume;
 use cairn_proto::ids::ClusterIncarnation;
 use cairn_proto::incarnation::IncarnationCard;

@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use cairn_meta::client::ClientError;
-use cairn_proto::control::v1;
+use cairn_api::{ClientError, v1};
 use cairn_proto::ids::CommitSeq;
 use tokio::time::{Instant, timeout};
 

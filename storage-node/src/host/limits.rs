@@ -82,9 +82,9 @@ impl Default for HostLimits {
 /// How often holders are told of blocks that are damaged, until they are good again.
 pub const DAMAGE_INTERVAL: Duration = Duration::from_secs(2);
 /// Attachments that a status lists at the most: as many as there can be volumes, for who is left out is held for dead.
-pub const HELD_MAX: usize = cairn_meta::limits::VOLUMES_MAX;
+pub const HELD_MAX: usize = cairn_api::limits::VOLUMES_MAX;
 /// Volumes with damaged blocks that a status lists at the most.
-pub const DAMAGED_VOLUMES_MAX: usize = cairn_meta::limits::DAMAGED_VOLUMES_MAX;
+pub const DAMAGED_VOLUMES_MAX: usize = cairn_api::limits::DAMAGED_VOLUMES_MAX;
 
 /// Connections of one key at the most.
 pub const CONNECTIONS_PER_KEY_MAX: usize = 256;

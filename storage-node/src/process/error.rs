@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::{fmt, io};
 
-use cairn_wire::metrics::MetricsError;
+use cairn_http::MetricsError;
 
 use crate::driver::{DeviceError, DriverError};
 use crate::store::OpenError;

@@ -16,12 +16,12 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::sync::{Arc, LazyLock};
 
+use cairn_api::v1;
 use cairn_meta::Founding;
 use cairn_meta::config::MetaConfig;
 use cairn_proto::buffer::BlockBuf;
 use cairn_proto::capability::{Capability, ClusterKey, Grant, Rights};
 use cairn_proto::checksum::range_checksums;
-use cairn_proto::control::v1;
 use cairn_proto::frame::FrameHeader;
 use cairn_proto::ids::*;
 use cairn_proto::limits::{BLOCK_BYTES, FRAME_HEADER_BYTES};

@@ -6,6 +6,7 @@ mod snapshots;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
+use cairn_api::Code;
 use cairn_client::core::ClientCore;
 use cairn_client::core::api::{
     Action, AttachmentPhase, ChangeOutcome, ConfigChange, ConnId, CoreConfig, Described, DeviceEntry, DiskKind, Event,
@@ -16,7 +17,6 @@ use cairn_meta::state::command::{Attach, Command, ConfigureGroups, Detach, Group
 use cairn_meta::state::model::{Device, Group, Volume};
 use cairn_meta::state::recovery::NoteHolding;
 use cairn_meta::state::{Outcome, Refusal};
-use cairn_proto::control::Code;
 use cairn_proto::ids::{ClientId, DeviceId, GroupIndex, NodeId, VolumeId};
 use cairn_proto::message::Message;
 use cairn_proto::time::{Time, earliest};

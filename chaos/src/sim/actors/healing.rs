@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use cairn_api::Code;
 use cairn_client::core::api::{Advice, AttachmentReport};
 use cairn_client::repair_worker::Task;
 use cairn_meta::heal::{
@@ -14,7 +15,6 @@ use cairn_meta::raft::Ticket;
 use cairn_meta::state::command::{Command, DeviceReport, ReportDevices};
 use cairn_meta::state::model::{DeviceState, State};
 use cairn_meta::state::{Outcome, Refusal};
-use cairn_proto::control::Code;
 use cairn_proto::ids::{DeviceId, GroupId, NodeId, VolumeId};
 use cairn_proto::planted::Planted;
 use cairn_proto::replication::{GroupStatus, MemberRole};

@@ -7,6 +7,7 @@ mod orders;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use cairn_api::Code;
 use cairn_meta::heal::HealSettings;
 use cairn_meta::log::memory::MemoryLogStore;
 use cairn_meta::raft::{
@@ -15,7 +16,6 @@ use cairn_meta::raft::{
 use cairn_meta::state::command::{Command, InitCluster, Selector};
 use cairn_meta::state::model::{Device, Group, State};
 use cairn_meta::state::{FEATURE_LEVEL, Outcome};
-use cairn_proto::control::Code;
 use cairn_proto::ids::{ClusterId, DeviceId, VolumeId};
 use cairn_proto::planted::Planted;
 use cairn_proto::time::{Time, earliest};

@@ -4,13 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use cairn_api::Code;
 use cairn_meta::limits::NODE_HEARTBEAT_MS;
 use cairn_meta::state::command::{Command, DeviceRegistration, DeviceReport, RegisterNode};
 use cairn_meta::state::model::FailureDomain;
 use cairn_meta::state::recovery::NoteFound;
 use cairn_meta::state::{FEATURE_LEVEL, Outcome};
 use cairn_proto::capability::Capability;
-use cairn_proto::control::Code;
 use cairn_proto::disk::{DiskDone, DiskGeometry};
 use cairn_proto::found::FoundVolume;
 use cairn_proto::ids::{ClusterId, ClusterIncarnation, Correlation, DeviceId, NodeId, Version};

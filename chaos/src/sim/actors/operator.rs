@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use cairn_api::Code;
 use cairn_meta::state::Outcome;
 use cairn_meta::state::command::{Command, CreateVolume, DrainNode, GrowVolume, Selector};
 use cairn_meta::state::model::{Spread, Volume};
-use cairn_proto::control::Code;
 use cairn_proto::ids::{DeviceId, NodeId, VolumeId};
 use cairn_proto::time::{Time, earliest};
 

@@ -11,13 +11,13 @@ mod readers;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use cairn_api::Code;
 use cairn_client::core::api::VolumeHandle;
 use cairn_meta::conductor::Wish;
 use cairn_meta::state::command::{Command, FlattenVolume, Selector};
 use cairn_meta::state::history::{Kind, RequestId, Snapshot};
 use cairn_meta::state::model::Volume;
 use cairn_meta::state::{Refusal, State};
-use cairn_proto::control::Code;
 use cairn_proto::ids::{ClusterIncarnation, Generation, Layer, TableRevision, Version, VolumeId};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::time::Time;

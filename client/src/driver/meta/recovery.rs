@@ -2,9 +2,8 @@
 
 use std::sync::atomic::Ordering;
 
-use cairn_meta::client::{ClientError, MetaClient};
+use cairn_api::{ClientError, Code, MetaClient, v1};
 use cairn_proto::codec::Reader;
-use cairn_proto::control::{Code, v1};
 use cairn_proto::descriptor::Descriptor;
 use cairn_proto::ids::VolumeId;
 use cairn_proto::incarnation::IncarnationCard;

@@ -1,7 +1,6 @@
 //! Questions to meta about snapshots and origins.
 
-use cairn_meta::client::{ClientError, MetaClient};
-use cairn_proto::control::{Code, v1};
+use cairn_api::{ClientError, Code, MetaClient, v1};
 use cairn_proto::ids::{Layer, Version, VolumeId};
 use cairn_proto::units::ByteSize;
 use cairn_proto::views::ViewTable;

@@ -1,7 +1,6 @@
 //! The leader's tasks and the holder's proposals about snapshots, between the core and the metadata servers.
 
-use cairn_meta::client::MetaClient;
-use cairn_proto::control::{Code, v1};
+use cairn_api::{Code, MetaClient, v1};
 use cairn_proto::ids::{ClientId, Generation};
 use cairn_proto::tasks::TaskAnswer;
 use cairn_proto::units::ByteSize;

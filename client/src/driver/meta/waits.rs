@@ -1,7 +1,6 @@
 //! Tells meta of guests that wait.
 
-use cairn_meta::client::MetaClient;
-use cairn_proto::control::v1;
+use cairn_api::{MetaClient, v1};
 
 use super::Command;
 use crate::core::api::{WaitReason, WaitReport};

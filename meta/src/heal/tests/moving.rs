@@ -73,7 +73,7 @@ fn a_node_is_not_drained_where_its_copies_have_no_place() {
     }
     let before = story.fixture.0.clone();
     let refusal = drain(&mut story, 2, true).unwrap_err();
-    assert_eq!(refusal.code, cairn_proto::control::Code::NotEnoughDevices);
+    assert_eq!(refusal.code, cairn_api::Code::NotEnoughDevices);
     assert!(
         refusal.message.contains("`v`") && refusal.message.contains("add a node"),
         "{refusal}"

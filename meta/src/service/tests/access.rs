@@ -1,10 +1,10 @@
 //! Every role makes every call of the `.proto` files. The answers must be what the guide's table says.
 
+use cairn_api::client::code_of;
 use cairn_trust::{Certificate, Credential, draw_key};
 use tonic::transport::Channel;
 
 use super::*;
-use crate::client::code_of;
 
 const GUIDE: &str = include_str!("../../../../client/guide/access.md");
 /// Volumes by name, with their tenants. Callers have the tenant `own` where their role may have one.
@@ -18,7 +18,7 @@ struct Method {
 }
 
 fn methods() -> Vec<Method> {
-    let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/../proto/proto");
+    let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/../proto/api/proto");
     let mut compiler = protox::Compiler::new([dir]).unwrap();
     compiler
         .open_files(std::fs::read_dir(dir).unwrap().map(|file| file.unwrap().file_name()))
@@ -360,7 +360,7 @@ async fn a_stranger_who_does_not_check_the_server_is_refused_in_words() {
         ),
     ] {
         let endpoint = Channel::from_shared(format!("http://{}", cluster.addresses[&1])).unwrap();
-        let connect = || endpoint.connect_with_connector_lazy(crate::client::Connector::from(config.clone()));
+        let connect = || endpoint.connect_with_connector_lazy(cairn_api::client::Connector::from(config.clone()));
         let refused = ControlClient::new(connect())
             .status(StatusRequest {})
             .await

@@ -1,11 +1,11 @@
 //! The cluster of these tests has fixed keys.
 
+use cairn_api::client::Connector;
 use cairn_proto::keys::SecretKey;
 use cairn_trust::Credential;
 use tonic::transport::{Channel, Endpoint};
 
 use super::*;
-use crate::client::Connector;
 
 /// A cluster whose first server is at this address, and the credential of its only principal.
 pub(super) fn founding(first: impl fmt::Display) -> (Founding, Credential) {

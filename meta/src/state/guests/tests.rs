@@ -1,4 +1,4 @@
-use cairn_proto::control::v1;
+use cairn_api::v1;
 use cairn_proto::ids::ExportId;
 use proptest::prelude::*;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use cairn_proto::control::Code;
+use cairn_api::Code;
 use cairn_proto::ids::{Epoch, Generation, Layer, VolumeId};
 use cairn_proto::tasks::CloneOrigin;
 use cairn_proto::units::ByteSize;

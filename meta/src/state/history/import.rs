@@ -7,7 +7,7 @@
 //! *Why the leader:* 1. Half of an increment is written. 2. The command is killed. 3. A VM starts on a disk that is in
 //! a state that never was.
 
-use cairn_proto::control::Code;
+use cairn_api::Code;
 use cairn_proto::ids::{ClientId, Layer, Version, VolumeId};
 
 use super::{DeleteSnapshots, RequestId, RollBack, Target};

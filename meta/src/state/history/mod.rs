@@ -18,7 +18,7 @@ pub(crate) mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cairn_proto::control::Code;
+use cairn_api::Code;
 use cairn_proto::ids::{ClientId, Generation, GuestTurn, Layer, TableRevision, Version, VolumeId};
 use cairn_proto::tasks::{CloneOrigin, VolumeViews};
 use cairn_proto::units::utc;

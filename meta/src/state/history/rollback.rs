@@ -1,6 +1,6 @@
 //! Rollbacks: the head becomes a snapshot, and a new head begins as the child of an older one.
 
-use cairn_proto::control::Code;
+use cairn_api::Code;
 use cairn_proto::ids::{Generation, Layer, Version, VolumeId};
 
 use super::{Closed, RequestId, Snapshot, check_distinct, utc_stamp};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use cairn_proto::control::Code;
+use cairn_api::Code;
 use cairn_proto::ids::{DeviceId, Generation, Layer, Version, VolumeId};
 use cairn_proto::limits::{SNAPSHOTS_PER_VOLUME_MAX, VOLUME_NAME_BYTES_MAX};
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cairn_proto::control::Code;
+use cairn_api::Code;
 use cairn_proto::ids::*;
 use cairn_proto::limits::VOLUME_NAME_BYTES_MAX;
 use cairn_proto::replication::{GroupConfig, Origin};

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use cairn_proto::control::Code;
+use cairn_api::Code;
 use cairn_proto::ids::{Generation, Layer, TableRevision, VolumeId};
 use cairn_proto::views::{Kept, StampedTable, View, ViewTable};
 

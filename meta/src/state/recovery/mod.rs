@@ -20,7 +20,7 @@ mod unknown;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cairn_proto::control::Code;
+use cairn_api::Code;
 use cairn_proto::ids::*;
 use cairn_proto::planted::Planted;
 pub use describe::BareGuests;

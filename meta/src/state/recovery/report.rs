@@ -1,6 +1,6 @@
 //! What devices, holders and principals tell a recovered cluster.
 
-use cairn_proto::control::Code;
+use cairn_api::Code;
 use cairn_proto::found::FoundVolume;
 use cairn_proto::ids::*;
 use cairn_proto::keys::Fingerprint;

@@ -64,7 +64,7 @@ async fn strangers_get_few_places_few_bytes_and_little_time() {
     let dir = tempfile::tempdir().unwrap();
     let meta = Meta::start(dir.path()).await;
     let mut config = config(dir.path(), &meta.address);
-    config.metrics_listen = Some(cairn_wire::metrics::HttpPort::new("127.0.0.1:0".parse().unwrap(), None).unwrap());
+    config.metrics_listen = Some(cairn_http::HttpPort::new("127.0.0.1:0".parse().unwrap(), None).unwrap());
     let node = Node::start(config).await.unwrap();
     let (address, metrics) = (node.addresses()[0], node.metrics_address().unwrap());
     let running = Running::spawn(|stopped| node.run(until(stopped)));

@@ -1,0 +1,48 @@
+//! `cairn key`: key-encryption keys.
+
+use std::fs::{
+    File, OpenOptions, {self},
+};
+use std::io::{
+    Write as _, {self},
+};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
+
+use cairn_client::keys::Kek;
+use cairn_ops::{Failure, Kind};
+use serde_json::json;
+
+use crate::args::{Global, KeyCommand};
+use crate::output;
+
+pub(crate) fn run(global: &Global, KeyCommand::Create { file }: &KeyCommand) -> Result<(), Failure> {
+    let Some(path) = file else {
+        let text = Kek(cairn_trust::random()).to_hex();
+        return output::show(global.json, &json!({ "key": text.trim() }), || text.to_string());
+    };
+    create(path)?;
+    let path = path.display().to_string();
+    output::show(global.json, &json!({ "file": path }), || {
+        format!("created key {path}\nKeep a copy outside the cluster: without this key nobody can read its volumes.\n")
+    })
+}
+
+/// Draws a key into a new file. It never replaces a file: that would lose the volumes of the old key.
+pub(crate) fn create(path: &Path) -> Result<(), Failure> {
+    let failed = |error: io::Error| match error.kind() {
+        io::ErrorKind::AlreadyExists => Failure::new(Kind::Exists, format!("{} exists already", path.display()))
+            .hint("Volumes may need that key. Choose another name."),
+        _ => Failure::failed(format!("can't write {}: {error}", path.display())),
+    };
+    let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
+    let filled = fill(file.map_err(failed)?, path);
+    filled.inspect_err(|_| drop(fs::remove_file(path))).map_err(failed)
+}
+
+/// Writes a key, and makes the file and its name durable.
+fn fill(mut file: File, path: &Path) -> io::Result<()> {
+    file.write_all(Kek(cairn_trust::random()).to_hex().as_bytes())?;
+    file.sync_all()?;
+    File::open(path.with_file_name("."))?.sync_all()
+}

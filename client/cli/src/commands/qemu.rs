@@ -1,0 +1,107 @@
+//! Exports in other formats than raw and qcow2: `qemu-img convert` talks to an NBD server in this process.
+
+use std::ffi::OsStr;
+use std::io::{
+    IsTerminal as _, {self},
+};
+use std::os::unix::fs::PermissionsExt as _;
+use std::process::Stdio;
+
+use cairn_api::MetaClient;
+use cairn_client::export::{ExportConfig, ExportServer, Listen};
+use cairn_ops::image::Format;
+use cairn_ops::transfer::export::{Conversion, Export};
+use cairn_ops::{Failure, Ops};
+use tempfile::TempDir;
+use tokio::process::Command;
+
+/// Fills the file, and reads it back.
+pub(super) async fn export(
+    ops: &Ops,
+    job: &Export,
+    Conversion { format, file, client }: Conversion,
+) -> Result<(), Failure> {
+    let door = Door::open(ops, &job.source, client).await?;
+    // A VMDK file contains its own name, so `qemu-img` must see the final one.
+    let alias = door.dir.path().join(job.output.file_name().unwrap_or_default());
+    let linked = std::os::unix::fs::symlink(file, &alias);
+    linked.map_err(|error| Failure::unwritable(&alias, &error))?;
+    // Without the option, a VHD gets the next size that cylinders and heads can give.
+    let exact: &[&str] = if format == Format::Vhd {
+        &["-o", "force_size=on"]
+    } else {
+        &[]
+    };
+    let files = [door.name.as_ref(), alias.as_os_str()];
+    let done = async {
+        run(
+            "convert",
+            &[&["-f", "raw", "-O", format.driver()], exact].concat(),
+            files,
+        )
+        .await?;
+        run("compare", &["-f", "raw", "-F", format.driver()], files).await
+    };
+    let done = done.await;
+    let _ = door.server.shut_down().await;
+    done
+}
+
+/// An NBD server that only this user reaches.
+struct Door {
+    server: ExportServer,
+    /// The volume, for `qemu-img`.
+    name: String,
+    dir: TempDir,
+}
+
+impl Door {
+    async fn open(ops: &Ops, volume: &str, words: String) -> Result<Door, Failure> {
+        let mode = std::fs::Permissions::from_mode(0o700);
+        let dir = tempfile::Builder::new().prefix("cairn-").permissions(mode).tempdir();
+        let dir = dir.map_err(|error| Failure::unwritable(&std::env::temp_dir(), &error))?;
+        let socket = dir.path().join(".nbd");
+        let name = format!("nbd:unix:{}:exportname={volume}", socket.display());
+        let config = ExportConfig {
+            listen: vec![Listen::Unix(socket)],
+            read_only: true,
+            keys: ops.keys.clone(),
+            words,
+            ..ExportConfig::default()
+        };
+        let server = ExportServer::start(MetaClient::of(&ops.credential), config).await;
+        Ok(Door {
+            server: server.map_err(|error| Failure::failed(error.to_string()))?,
+            name,
+            dir,
+        })
+    }
+}
+
+async fn run(verb: &str, flags: &[&str], files: [&OsStr; 2]) -> Result<(), Failure> {
+    let is_shown = io::stderr().is_terminal();
+    let mut command = Command::new("qemu-img");
+    command
+        .args([verb, if is_shown { "-p" } else { "-q" }])
+        .args(flags)
+        .args(files)
+        .stdin(Stdio::null())
+        .stdout(io::stderr())
+        .stderr(Stdio::piped())
+        .kill_on_drop(true);
+    let ended = async { command.spawn()?.wait_with_output().await }
+        .await
+        .map_err(|error| {
+            Failure::failed(format!("this format needs `qemu-img`, which can't be run: {error}"))
+                .hint("Install the package qemu-utils (Debian, Ubuntu) or qemu-img (Fedora, RHEL).")
+        })?;
+    if !ended.status.success() {
+        let said = String::from_utf8_lossy(&ended.stderr).replace(char::is_control, " ");
+        return Err(Failure::failed(format!(
+            "`qemu-img {verb}` has failed ({}): {}",
+            ended.status,
+            said.trim()
+        )));
+    }
+    Ok(())
+}

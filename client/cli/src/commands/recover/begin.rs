@@ -1,0 +1,152 @@
+//! The files of a recovery: a backup, and the directory of the first new server.
+
+use std::path::PathBuf;
+
+use cairn_meta::Founding;
+use cairn_meta::backup::Backup;
+use cairn_ops::{Failure, Kind};
+use cairn_proto::keys::ClusterKey;
+use cairn_trust::{Credential, Role, random, whole_file};
+use serde_json::json;
+
+use crate::args::{BackupMeta, Global, RecoverMeta};
+use crate::commands::meta::Server;
+use crate::commands::{block_on, utc};
+use crate::context::{
+    Found, credential_path, meta_client, named_config, {self},
+};
+use crate::limits::RECOVERY_ASK_DEADLINE;
+use crate::output::{
+    count, {self},
+};
+use crate::serve::meta::failure;
+
+pub(crate) fn backup(global: &Global, args: &BackupMeta) -> Result<(), Failure> {
+    let path = &args.file;
+    let may_replace = |old: std::fs::Metadata| old.is_file() && (old.len() == 0 || Backup::is_at(path));
+    if !path.symlink_metadata().map_or(true, may_replace) {
+        let what = format!("{} exists, and is no backup", path.display());
+        return Err(Failure::new(Kind::Exists, what).hint("Name another file."));
+    }
+    let meta = meta_client(global)?;
+    let bytes = block_on(meta.backup()).map_err(|error| Failure::of_meta("back up", &meta.endpoints(), &error))?;
+    let Backup { time_ms, state } = Backup::decode(&bytes).map_err(Failure::failed)?;
+    whole_file::write_bytes(path, 0o600, &bytes).map_err(|error| Failure::unwritable(path, &error))?;
+    let (file, volumes) = (path.display().to_string(), state.volumes().len() + state.found().len());
+    let written = json!({
+        "file": file,
+        "cluster_id": meta.identity().cluster().to_string(),
+        "incarnation": state.incarnation().0,
+        "unix_ms": time_ms,
+        "volumes": volumes,
+    });
+    output::show(global.json, &written, || {
+        let (volumes, time) = (count(volumes as u64, "volume"), utc(time_ms));
+        format!("{file} has the metadata of {volumes} as of {time}\nthe cluster key is not in it: keep a copy, too\n")
+    })
+}
+
+pub(super) fn run(global: &Global, args: &RecoverMeta) -> Result<(), Failure> {
+    let config = named_config(global)?;
+    let server = Server::of(&args.server, &config)?;
+    let old = match (&args.backup, &args.from_dir) {
+        (Some(file), _) => Backup::load(file).map_err(Failure::failed)?,
+        (_, Some(dir)) => Backup::of_survivor(dir).map_err(failure)?,
+        _ => Backup::default(),
+    };
+    let (path, hosts) = match args.new_key {
+        true => (
+            with_new_key(args, &server, old, credential_path(global, &config))?,
+            "give each host a new credential under its old name (`cairn access create`), and restart its processes",
+        ),
+        false => (
+            with_old_key(args, &server, old, context::credential(global, &config)?)?,
+            "if the address is new, add it to `meta` in the credential file of each host",
+        ),
+    };
+    let (path, dir, address) = (
+        path.display().to_string(),
+        server.dir.display().to_string(),
+        &server.address,
+    );
+    output::show(
+        global.json,
+        &json!({ "dir": dir, "id": server.id, "credential_file": path }),
+        || {
+            format!(
+                "{dir} is ready for the recovery\n\
+             1. start the server: cairn meta --dir {dir} --listen {address} --credential {path}\n\
+             2. {hosts}\n\
+             3. see the nodes report: cairn meta recover status --credential {path}\n"
+            )
+        },
+    )
+}
+
+/// The new server would stop the running ones for good.
+fn check_nobody_leads(credential: &Credential) -> Result<(), Failure> {
+    let status = block_on(
+        context::client_of(credential)
+            .with_deadline(RECOVERY_ASK_DEADLINE)
+            .status(),
+    );
+    match status.ok().filter(|status| status.leader_id == status.member_id) {
+        Some(status) => Err(Failure::new(
+            Kind::Refused,
+            format!("the cluster has a leader at {}", status.leader_address),
+        )
+        .hint(
+            "A recovery stops these servers for good. Stop them first if that is meant. Practise on another cluster.",
+        )),
+        None => Ok(()),
+    }
+}
+
+fn with_old_key(args: &RecoverMeta, server: &Server, old: Backup, found: Found) -> Result<PathBuf, Failure> {
+    let Found {
+        path,
+        mut credential,
+        has_own_addresses,
+    } = found;
+    if !args.force {
+        check_nobody_leads(&credential)?;
+    }
+    let key = credential.cluster_key.clone().ok_or_else(|| {
+        Failure::new(
+            Kind::Denied,
+            format!("{} does not hold the cluster key", path.display()),
+        )
+        .hint("Use the credential of a metadata server. If all of these are lost, see --new-key.")
+    })?;
+    let founding = Founding::with_key(credential.cluster, key, server.id, &server.address);
+    let mut founding = founding.and_then(|founding| founding.recover(old)).map_err(failure)?;
+    founding
+        .readmit(&credential)
+        .and_then(|()| founding.store(&server.dir))
+        .map_err(failure)?;
+    if has_own_addresses && !credential.meta.contains(&server.address) {
+        credential.meta.insert(0, server.address.clone());
+        if let Err(error) = credential.save(&path) {
+            output::say(format_args!(
+                "can't add {} to {}: {error}",
+                server.address,
+                path.display()
+            ));
+        }
+    }
+    Ok(path)
+}
+
+fn with_new_key(args: &RecoverMeta, server: &Server, old: Backup, path: Option<PathBuf>) -> Result<PathBuf, Failure> {
+    let cluster = args.cluster.or(old.state.cluster()).ok_or_else(|| {
+        Failure::usage("--new-key needs --cluster ID").hint("Each credential file has the id, and so has each device.")
+    })?;
+    let founding = Founding::with_key(cluster, ClusterKey(*random()), server.id, &server.address);
+    let mut founding = founding.and_then(|founding| founding.recover(old)).map_err(failure)?;
+    founding.forget_principals();
+    let credential = founding
+        .principal(&format!("meta-{}", server.id), &[Role::Meta], &[])
+        .map_err(failure)?;
+    let path = path.unwrap_or_else(|| server.dir.join("meta.cairn"));
+    server.store(founding, &credential, &path).map(|()| path)
+}

@@ -1,0 +1,212 @@
+//! How far a recovery is, for people and for programs.
+
+use cairn_api::v1;
+use cairn_ops::{Failure, Kind};
+use cairn_proto::ids::DeviceUuid;
+use cairn_proto::units::ByteSize;
+use serde::Serialize;
+
+use crate::commands::{device_id, utc};
+use crate::output::Table;
+
+#[derive(Serialize, Debug)]
+pub(super) struct Report {
+    recovering: bool,
+    incarnation: u64,
+    source_unix_ms: Option<u64>,
+    nodes_heard: Vec<String>,
+    missing_devices: Vec<Device>,
+    volume_count: u64,
+    whole_count: u64,
+    volumes: Vec<Volume>,
+    principals_returned: Vec<String>,
+    pub(super) awaits_clients: bool,
+}
+
+#[derive(Serialize, Debug)]
+struct Device {
+    uuid: String,
+    node: Option<String>,
+}
+
+#[derive(Serialize, Debug)]
+struct Volume {
+    id: u64,
+    name: String,
+    size_bytes: u64,
+    state: String,
+    may_be_newer: bool,
+}
+
+impl From<v1::Recovery> for Report {
+    fn from(told: v1::Recovery) -> Report {
+        let device = |device: v1::MissingDevice| Device {
+            uuid: device_id(device.id.as_ref()).uuid.to_string(),
+            node: Some(device.node).filter(|node| !node.is_empty()),
+        };
+        let volume = |told: v1::RecoveredVolume| Volume {
+            id: told.id,
+            name: told.name,
+            size_bytes: told.size_bytes,
+            state: told.state,
+            may_be_newer: told.may_be_newer,
+        };
+        Report {
+            recovering: told.recovering,
+            incarnation: told.incarnation,
+            source_unix_ms: Some(told.source_unix_ms).filter(|time| *time != 0),
+            nodes_heard: told.nodes_heard,
+            missing_devices: told.missing_devices.into_iter().map(device).collect(),
+            volume_count: told.volume_count,
+            whole_count: told.whole_count,
+            volumes: told.volumes.into_iter().map(volume).collect(),
+            principals_returned: told.principals_returned,
+            awaits_clients: told.awaits_clients,
+        }
+    }
+}
+
+impl Report {
+    /// The only volume with this id or name. An id may be of a volume beyond the list.
+    pub(super) fn volume_id(&self, text: &str) -> Result<u64, Failure> {
+        let named = self
+            .volumes
+            .iter()
+            .filter(|volume| volume.name == text)
+            .map(|volume| volume.id);
+        let is_cut = self.volume_count > self.volumes.len() as u64;
+        let id = text
+            .parse()
+            .ok()
+            .filter(|id| is_cut || self.volumes.iter().any(|volume| volume.id == *id));
+        let sure = text.strip_prefix("id:").and_then(|id| id.parse().ok());
+        only(
+            named.filter(|named| Some(*named) != id).chain(id).chain(sure),
+            "volume",
+            text,
+        )
+    }
+
+    /// A volume in the words of a question.
+    pub(super) fn volume_words(&self, id: u64) -> String {
+        let known = self.volumes.iter().find(|volume| volume.id == id);
+        known.map_or(id.to_string(), |volume| {
+            format!("`{}` (id {id}, {})", volume.name, ByteSize(volume.size_bytes))
+        })
+    }
+
+    /// The device with this UUID, or else the only missing one whose UUID starts so.
+    pub(super) fn device(&self, text: &str) -> Result<DeviceUuid, Failure> {
+        let meant = self
+            .missing_devices
+            .iter()
+            .filter(|device| !text.is_empty() && device.uuid.starts_with(text));
+        text.parse().or_else(|_| {
+            only(
+                meant.filter_map(|device| device.uuid.parse().ok()),
+                "missing device",
+                text,
+            )
+        })
+    }
+
+    pub(super) fn has_newer_copy(&self, id: u64) -> bool {
+        self.volumes
+            .iter()
+            .any(|volume| volume.id == id && volume.state == "newer-copy")
+    }
+
+    /// What may be lost with the missing devices.
+    pub(super) fn risk(&self) -> String {
+        let names = self
+            .volumes
+            .iter()
+            .filter(|volume| volume.may_be_newer)
+            .map(|volume| volume.name.clone());
+        format!(
+            "The recovery began with {}. Missing devices may have volumes that nobody knows, and newer content of: {}.\n",
+            self.source(),
+            listed(&Vec::from_iter(names))
+        )
+    }
+
+    fn source(&self) -> String {
+        self.source_unix_ms.map_or("no metadata".to_string(), |time| {
+            format!("the metadata of {}", utc(time))
+        })
+    }
+
+    pub(super) fn text(&self) -> String {
+        if !self.recovering && self.nodes_heard.is_empty() && self.source_unix_ms.is_none() {
+            return "this cluster was never recovered\n".to_string();
+        }
+        let mut head = Table::pairs();
+        let phase = if self.recovering { "under way" } else { "finished" };
+        head.row(["recovery", &format!("{phase}; it began with {}", self.source())]);
+        head.row(["nodes heard", &listed(&self.nodes_heard)]);
+        for Device { uuid, node } in &self.missing_devices {
+            head.row([
+                "missing device",
+                &format!("{uuid} of {}", node.as_deref().unwrap_or("an unknown node")),
+            ]);
+        }
+        if !self.principals_returned.is_empty() {
+            let names = listed(&self.principals_returned);
+            head.row(["credentials", &format!("listed again: {names}")]);
+        }
+        if self.volumes.is_empty() {
+            return format!("{}\n{}", head.render(), self.advice());
+        }
+        head.row([
+            "volumes",
+            &format!("{} wait, {} of them whole", self.volume_count, self.whole_count),
+        ]);
+        let mut table = Table::new(&["ID", "NAME", "SIZE", "STATE"]);
+        for volume in &self.volumes {
+            table.row([
+                &volume.id.to_string(),
+                &volume.name,
+                &ByteSize(volume.size_bytes).to_string(),
+                &volume.state,
+            ]);
+        }
+        format!("{}\n{}\n{}", head.render(), table.render(), self.advice())
+    }
+
+    fn advice(&self) -> String {
+        let next = match self.recovering {
+            true if self.missing_devices.is_empty() => "When all your nodes are listed: cairn meta recover finish",
+            true => "Start the missing nodes. Or switch them off, and: cairn meta recover finish --lost DEVICE",
+            false if self.volumes.is_empty() => {
+                "All known volumes are served. `cairn meta --join` adds metadata servers."
+            }
+            false => {
+                "Bring missing devices back. `cairn volume adopt ID` serves a volume that waits.\n\
+                      `cairn meta recover discard ID` erases it; for `newer-copy` it erases only the late copies."
+            }
+        };
+        let risk = if self.missing_devices.is_empty() {
+            String::new()
+        } else {
+            self.risk()
+        };
+        format!("{risk}Keys that were revoked after the old metadata work again: check `cairn access list`.\n{next}\n")
+    }
+}
+
+fn listed(names: &[String]) -> String {
+    if names.is_empty() {
+        "none".to_string()
+    } else {
+        names.join(", ")
+    }
+}
+
+fn only<T>(mut found: impl Iterator<Item = T>, what: &str, text: &str) -> Result<T, Failure> {
+    let failure = match (found.next(), found.next()) {
+        (Some(one), None) => return Ok(one),
+        (None, _) => Failure::new(Kind::NotFound, format!("the recovery knows no {what} `{text}`")),
+        _ => Failure::usage(format!("`{text}` means more than one {what}")),
+    };
+    Err(failure.hint("`cairn meta recover status` shows the ids. Write `id:7` if a volume is named 7."))
+}

@@ -1,0 +1,169 @@
+//! `cairn volume delete` and `cairn trash`.
+
+use cairn_api::{MetaClient, v1};
+use cairn_ops::settle::{Obstacle, look_up_settled};
+use cairn_ops::volumes::{by_id, failed, present};
+use cairn_ops::{Failure, Kind, Ops};
+use cairn_proto::units::ByteSize;
+use serde_json::json;
+
+use super::volume::VolumeRecord;
+use super::{block_on, confirmed, size_if_known, utc};
+use crate::args::{DeleteVolume, Global, InTrash, TrashCommand};
+use crate::context;
+use crate::output::{
+    Table, {self},
+};
+
+const EMPTY: &str = "the trash is empty\n";
+
+pub(crate) fn run(global: &Global, command: &TrashCommand) -> Result<(), Failure> {
+    let ops = &context::ops(global)?;
+    let meta = &ops.meta;
+    block_on(async {
+        let trash = content(meta).await?;
+        match command {
+            TrashCommand::List => show(global, &trash, table(&trash)),
+            TrashCommand::Restore { which, name } => restore(global, meta, &choose(trash, which)?, name.clone()).await,
+            TrashCommand::Purge { all: true, yes, .. } => purge(global, meta, &trash, *yes).await,
+            TrashCommand::Purge { which, yes, .. } => purge(global, meta, &[choose(trash, which)?], *yes).await,
+        }
+    })
+}
+
+pub(super) async fn delete(global: &Global, ops: &Ops, args: &DeleteVolume) -> Result<(), Failure> {
+    let meta = &ops.meta;
+    // Nobody should confirm what does not exist, and the size may remind of something.
+    let (name, volume) = (
+        &args.name,
+        look_up_settled(ops, "delete", &args.name, Obstacle::Holder.unless(args.force)).await?,
+    );
+    let size = ByteSize(volume.size_bytes);
+    let question = match args.now {
+        true => format!("Delete volume {name} ({size}) with all its data and snapshots, for good?"),
+        false => format!("Put volume {name} ({size}) into the trash?"),
+    };
+    // By id: a volume that took the name in the meantime is not the one that was confirmed.
+    let request = || v1::DeleteVolumeRequest {
+        volume: by_id(volume.id),
+        force: args.force,
+    };
+    let doing = format!("delete volume `{name}`");
+    let answer = confirmed(meta, &doing, (&question, args.yes), async |meta| match args.now {
+        true => Ok(meta.delete_volume(request()).await?.volume),
+        false => meta.trash_volume(request()).await.map(Some),
+    });
+    let volume = present(answer.await?)?;
+    let text = match volume.purge_unix_ms.filter(|_| !args.now) {
+        Some(until) => format!(
+            "volume {name} is in the trash until {}\n\
+             `cairn trash restore {name}` brings it back. `cairn trash purge {name}` frees its space now.\n",
+            utc(until)
+        ),
+        None => deleted(&volume),
+    };
+    output::show(global.json, &VolumeRecord::from(volume), || text)
+}
+
+fn deleted(volume: &v1::Volume) -> String {
+    let rest = match &volume.key {
+        Some(key) => format!(
+            "Its remains on the devices open only with the key `{}`, or one that it had before.",
+            key.kek
+        ),
+        None => "It was not encrypted: its data stays readable on the devices until it is overwritten.".to_string(),
+    };
+    format!("deleted volume {}\n{rest}\n", volume.name)
+}
+
+async fn content(meta: &MetaClient) -> Result<Vec<v1::Volume>, Failure> {
+    let mut volumes: Vec<v1::Volume> = Vec::new();
+    loop {
+        let after = volumes.last().map_or(0, |volume| volume.id);
+        let page = meta.list_trash(v1::ListTrashRequest { after }).await;
+        let page = page.map_err(|error| failed(meta, "list the trash".into(), &error))?;
+        let more = page.more && !page.volumes.is_empty();
+        volumes.extend(page.volumes);
+        if !more {
+            return Ok(volumes);
+        }
+    }
+}
+
+fn choose(mut trash: Vec<v1::Volume>, which: &InTrash) -> Result<v1::Volume, Failure> {
+    trash.retain(|volume| which.id == Some(volume.id) || which.volume.as_ref() == Some(&volume.name));
+    match trash.len() {
+        0 => Err(Failure::new(Kind::NotFound, "the trash has no such volume").hint("See `cairn trash list`.")),
+        1 => Ok(trash.remove(0)),
+        count => Err(
+            Failure::usage(format!("{count} volumes in the trash had the name `{}`", trash[0].name))
+                .hint("Choose one from `cairn trash list`, and say --id ID instead of the name."),
+        ),
+    }
+}
+
+fn show(global: &Global, volumes: &[v1::Volume], text: String) -> Result<(), Failure> {
+    let records = Vec::from_iter(volumes.iter().cloned().map(VolumeRecord::from));
+    output::show(global.json, &json!({ "volumes": records }), || {
+        if volumes.is_empty() { EMPTY.into() } else { text }
+    })
+}
+
+fn table(trash: &[v1::Volume]) -> String {
+    let mut table = Table::new(&["NAME", "ID", "SIZE", "DATA", "KEY", "DELETED", "KEPT UNTIL"]).right(&[1, 2, 3]);
+    for volume in trash {
+        table.row([
+            volume.name.clone(),
+            volume.id.to_string(),
+            ByteSize(volume.size_bytes).to_string(),
+            size_if_known(volume.used_bytes),
+            volume.key.as_ref().map_or("-".into(), |key| key.kek.clone()),
+            utc(volume.trashed_unix_ms()),
+            volume.purge_unix_ms.map_or("you purge it".into(), utc),
+        ]);
+    }
+    table.render()
+}
+
+async fn restore(global: &Global, meta: &MetaClient, volume: &v1::Volume, name: Option<String>) -> Result<(), Failure> {
+    let answer = meta
+        .restore_volume(v1::RestoreVolumeRequest {
+            volume: by_id(volume.id),
+            name,
+        })
+        .await;
+    let volume = answer.map_err(
+        |error| match failed(meta, format!("restore volume `{}`", volume.name), &error) {
+            taken if taken.kind == Kind::Exists => taken.hint("--name NAME restores it under another name."),
+            other => other,
+        },
+    )?;
+    let text = format!("restored volume {}\n", volume.name);
+    output::show(global.json, &VolumeRecord::from(volume), || text)
+}
+
+async fn purge(global: &Global, meta: &MetaClient, volumes: &[v1::Volume], yes: bool) -> Result<(), Failure> {
+    let what = match volumes {
+        [one] => format!("volume {}", one.name),
+        _ => format!("{} volumes", volumes.len()),
+    };
+    let question = format!("Delete {what} with all data and snapshots, for good?");
+    // A clone has a higher id than its origin, and must go first.
+    for (done, volume) in (0..).zip(volumes.iter().rev()) {
+        let doing = format!("purge volume `{}`", volume.name);
+        let answer = confirmed(meta, &doing, (&question, yes || done > 0), async |meta| {
+            meta.purge_volume(v1::GetVolumeRequest {
+                volume: by_id(volume.id),
+            })
+            .await
+        });
+        answer.await.map_err(|failure| match done {
+            0 => failure,
+            _ => failure.add_hint(format!(
+                "{} went before. `cairn trash list` shows the rest.",
+                output::count(done, "volume")
+            )),
+        })?;
+    }
+    show(global, volumes, volumes.iter().map(deleted).collect())
+}

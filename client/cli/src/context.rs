@@ -1,0 +1,169 @@
+//! Which cluster a command is about, and who asks. The command line goes before the environment, and that before files.
+
+use std::path::{Path, PathBuf};
+
+use cairn_api::MetaClient;
+use cairn_cli::config::Config;
+use cairn_ops::{Failure, Kind, Ops};
+use cairn_trust::secret_file::SecretError;
+use cairn_trust::{Credential, Distrust, Role};
+
+use crate::args::Global;
+use crate::limits::META_DEADLINE;
+
+/// Names a configuration file.
+pub(crate) const CONFIG_VARIABLE: &str = "CAIRN_CONFIG";
+/// Names a credential file.
+pub(crate) const CREDENTIAL_VARIABLE: &str = "CAIRN_CREDENTIAL";
+
+/// Where a configuration file is looked for when none is named: what `cairn dev` makes, then the machine's.
+const DEFAULT_FILES: [&str; 2] = ["cairn-data/cairn.toml", "/etc/cairn/cairn.toml"];
+/// Where a credential is looked for when none is named, after `~/.config/cairn/credential`.
+const HOST_CREDENTIALS: [&str; 2] = ["/etc/cairn/meta.cairn", "/etc/cairn/credential"];
+
+fn variable(name: &str) -> Option<PathBuf> {
+    std::env::var_os(name)
+        .filter(|value| !value.is_empty())
+        .map(PathBuf::from)
+}
+
+fn config_path(global: &Global) -> Option<PathBuf> {
+    global.config.clone().or_else(|| variable(CONFIG_VARIABLE))
+}
+
+fn load_config(path: Option<PathBuf>) -> Result<Config, Failure> {
+    Ok(path.map(|path| Config::load(&path)).transpose()?.unwrap_or_default())
+}
+
+/// The configuration of a process. A process takes no file that nobody named.
+pub(crate) fn named_config(global: &Global) -> Result<Config, Failure> {
+    load_config(config_path(global))
+}
+
+/// The configuration of a command: the one that was named, else the one that is found.
+pub(crate) fn command_config(global: &Global) -> Result<Config, Failure> {
+    if let Some(path) = config_path(global) {
+        return load_config(Some(path));
+    }
+    let mut found = load_config(DEFAULT_FILES.iter().map(PathBuf::from).find(|path| path.exists()))?;
+    // The file that happens to lie here may be about another cluster than the credential.
+    if credential_path(global, &Config::default()).is_some() {
+        found.cluster.meta.clear();
+    }
+    Ok(found)
+}
+
+/// The credential file that was named, if any.
+pub(crate) fn credential_path(global: &Global, config: &Config) -> Option<PathBuf> {
+    let named = global.credential.clone().or_else(|| variable(CREDENTIAL_VARIABLE));
+    named.or_else(|| config.cluster.credential.clone())
+}
+
+/// A credential, and where it was found.
+#[derive(Clone, Debug)]
+pub(crate) struct Found {
+    pub(crate) path: PathBuf,
+    /// With the addresses of `--meta` or the configuration, if these name any.
+    pub(crate) credential: Credential,
+    /// Whether the addresses are those of the file.
+    pub(crate) has_own_addresses: bool,
+}
+
+/// Finds and reads the credential.
+pub(crate) fn credential(global: &Global, config: &Config) -> Result<Found, Failure> {
+    let (path, mut credential) = match credential_path(global, config) {
+        Some(path) => (path.clone(), Credential::load(path)?),
+        None => {
+            let own = variable("HOME").map(|home| home.join(".config/cairn/credential"));
+            first_readable(own.as_deref().into_iter().chain(HOST_CREDENTIALS.map(Path::new)))?
+        }
+    };
+    let told = [&global.meta, &config.cluster.meta]
+        .into_iter()
+        .find(|told| !told.is_empty());
+    if let Some(told) = told {
+        credential.meta.clone_from(told);
+    }
+    if credential.meta.is_empty() {
+        return Err(Failure::usage(format!("{} names no metadata server", path.display()))
+            .hint("Write `meta = [\"HOST:PORT\"]` there, or say --meta HOST:PORT,..."));
+    }
+    Ok(Found {
+        path,
+        credential,
+        has_own_addresses: told.is_none(),
+    })
+}
+
+fn first_readable<'a>(paths: impl Iterator<Item = &'a Path>) -> Result<(PathBuf, Credential), Failure> {
+    for path in paths {
+        match Credential::load(path) {
+            Err(SecretError::Unreadable(..)) => {}
+            loaded => return Ok((path.to_path_buf(), loaded?)),
+        }
+    }
+    Err(Failure::new(Kind::Denied, Distrust::NoCertificate.to_string())
+        .hint("`cairn dev` starts a cluster here, which --config DIR/cairn.toml names. `cairn meta init` founds one."))
+}
+
+/// A client for a command. The owner of the cluster key acts as an operator.
+pub(crate) fn client_of(credential: &Credential) -> MetaClient {
+    MetaClient::of(credential.self_made(Role::Operator).as_ref().unwrap_or(credential))
+}
+
+/// A client of the cluster that a command is about, with a bounded patience.
+pub(crate) fn meta_client(global: &Global) -> Result<MetaClient, Failure> {
+    let found = credential(global, &command_config(global)?)?;
+    Ok(client_of(&found.credential).with_deadline(META_DEADLINE))
+}
+
+/// What the jobs of a command need.
+pub(crate) fn ops(global: &Global) -> Result<Ops, Failure> {
+    let config = command_config(global)?;
+    let credential = credential(global, &config)?.credential;
+    Ok(Ops {
+        meta: client_of(&credential).with_deadline(META_DEADLINE),
+        credential,
+        keys: config.keks(),
+        host: crate::serve::host_name(),
+        observer: std::sync::Arc::new(crate::commands::progress::Terminal),
+    })
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+
+    /// The credential of a host that does everything, in a cluster at `h:1`.
+    pub(crate) fn host(name: &str) -> Credential {
+        let mut founding = cairn_meta::Founding::new(1, "h:1").unwrap();
+        founding
+            .principal(name, &[Role::Meta, Role::Node, Role::Hypervisor], &[])
+            .unwrap()
+    }
+
+    #[test]
+    fn the_command_line_goes_before_the_configuration_and_that_before_the_credential() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = |name: &str| {
+            host(name).save(&dir.path().join(name)).unwrap();
+            Some(dir.path().join(name))
+        };
+        let (mut global, mut config) = (Global::default(), Config::default());
+        let found = |global: &Global, config: &Config| {
+            let found = credential(global, config).unwrap().credential;
+            format!("{} {}", found.name, found.meta[0])
+        };
+        (global.credential, config.cluster.credential) = (file("flag"), file("configured"));
+        assert_eq!(found(&global, &config), "flag h:1");
+        config.cluster.meta = vec!["configured:1".into()];
+        assert_eq!(found(&global, &config), "flag configured:1");
+        global.meta = vec!["flag:1".into()];
+        assert_eq!(found(&global, &config), "flag flag:1");
+
+        let paths = ["missing", "configured", "flag"].map(|name| dir.path().join(name));
+        let first = |count| first_readable(paths.iter().map(PathBuf::as_path).take(count));
+        assert_eq!(first(3).unwrap().1.name, "configured");
+        assert_eq!(first(1).unwrap_err().kind, Kind::Denied);
+    }
+}

@@ -1,0 +1,71 @@
+//! The credentials of a cluster on this machine. It is founded at the first start, and never again.
+
+use std::path::Path;
+
+use cairn_meta::Founding;
+use cairn_ops::{Failure, Kind};
+use cairn_trust::{Credential, Role};
+
+use super::layout::{Layout, Part};
+use super::memory::Memory;
+use crate::serve::meta::failure;
+
+/// The principal with all rights. Commands and metadata servers use its file.
+pub(crate) const OPERATOR: &str = "operator";
+
+pub(super) const PRINCIPALS: [(&str, &[Role]); 3] = [
+    (OPERATOR, &[Role::Operator, Role::Meta, Role::Node, Role::Hypervisor]),
+    ("node", &[Role::Node]),
+    ("export", &[Role::Hypervisor]),
+];
+
+/// The principal that runs a part.
+pub(crate) fn principal(part: Part) -> &'static str {
+    match part {
+        Part::Meta(_) => OPERATOR,
+        _ => part.command(),
+    }
+}
+
+/// Founds the cluster if the directory is new. Returns the operator's credential, with today's addresses.
+pub(crate) fn prepare(layout: &Layout, memory: &Memory, recover: bool) -> Result<Credential, Failure> {
+    let has_data = |part: &Part| std::fs::read_dir(layout.data(*part)).is_ok_and(|mut files| files.next().is_some());
+    let used: Vec<Part> = memory.parts().into_iter().filter(has_data).collect();
+    let addresses = memory.meta_addresses();
+    let metas = used.iter().filter(|part| matches!(part, Part::Meta(_))).count();
+    if recover && used.is_empty() {
+        let what = format!("{} has no cluster to recover", layout.dir().display());
+        return Err(Failure::usage(what).hint("Name the cluster's directory with --dir."));
+    } else if recover {
+        super::recover::begin(layout, memory)?;
+    } else if used.is_empty() || !(memory.was_ready() || layout.credential(OPERATOR).exists()) {
+        found(layout, &addresses)?;
+    } else if metas == 0 || (memory.was_ready() && 2 * metas < addresses.len()) {
+        let what = format!("{} has devices, but its metadata is gone", layout.dir().display());
+        return Err(Failure::new(Kind::Refused, what)
+            .hint("Nothing was changed. `cairn dev --recover` makes the metadata anew from the devices."));
+    }
+    let path = layout.credential(OPERATOR);
+    let mut operator = Credential::load(&path)?;
+    if operator.meta != addresses {
+        operator.meta = addresses;
+        save(&operator, &path)?;
+    }
+    Ok(operator)
+}
+
+/// The metadata is stored last, so a start that is cut short founds the cluster anew.
+fn found(layout: &Layout, addresses: &[String]) -> Result<(), Failure> {
+    let hosts = ["localhost", "127.0.0.1", "::1"].map(String::from);
+    let mut founding = Founding::new(1, &addresses[0]).map_err(failure)?;
+    for (name, roles) in PRINCIPALS {
+        let mut credential = founding.principal(name, roles, &hosts).map_err(failure)?;
+        credential.meta = addresses.to_vec();
+        save(&credential, &layout.credential(name))?;
+    }
+    founding.store(&layout.data(Part::Meta(1))).map_err(failure)
+}
+
+fn save(credential: &Credential, path: &Path) -> Result<(), Failure> {
+    credential.save(path).map_err(|error| Failure::unwritable(path, &error))
+}

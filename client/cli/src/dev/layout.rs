@@ -1,0 +1,317 @@
+//! Where everything of a cluster on this machine lies.
+
+use std::ffi::OsStr;
+use std::fmt;
+use std::fs::{
+    DirBuilder, {self},
+};
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _, chown};
+use std::path::{Path, PathBuf};
+
+use cairn_client::export::{CONTROL_SOCKET, SocketAccess};
+use cairn_ops::Failure;
+
+use crate::limits::UNIX_PATH_BYTES_MAX;
+
+/// The directory of a cluster unless told otherwise, below the working directory.
+const DEFAULT_DIR: &str = "cairn-data";
+
+/// One process of the cluster.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum Part {
+    /// A metadata server, counted from 1.
+    Meta(u32),
+    /// A storage node, counted from 1.
+    Node(u32),
+    /// The export of all volumes.
+    Export,
+}
+
+impl Part {
+    /// The command that runs it.
+    pub(crate) fn command(self) -> &'static str {
+        match self {
+            Part::Meta(_) => "meta",
+            Part::Node(_) => "node",
+            Part::Export => "export",
+        }
+    }
+}
+
+impl fmt::Display for Part {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Part::Meta(k) | Part::Node(k) => write!(f, "{}-{k}", self.command()),
+            Part::Export => f.write_str("export"),
+        }
+    }
+}
+
+impl std::str::FromStr for Part {
+    type Err = ();
+
+    fn from_str(text: &str) -> Result<Part, ()> {
+        if text == "export" {
+            return Ok(Part::Export);
+        }
+        let (command, k) = text.split_once('-').ok_or(())?;
+        let number = k.parse().map_err(|_| ())?;
+        let part = match command {
+            "meta" => Part::Meta(number),
+            "node" => Part::Node(number),
+            _ => return Err(()),
+        };
+        // `node-01` and `node-0` are nobody's names.
+        if number > 0 && part.to_string() == text {
+            Ok(part)
+        } else {
+            Err(())
+        }
+    }
+}
+
+/// Paths within the directory of a cluster.
+#[derive(Clone, Debug)]
+pub(crate) struct Layout {
+    dir: PathBuf,
+}
+
+impl Layout {
+    /// For a directory that need not exist yet. Symbolic links in its path stay as they are.
+    pub(crate) fn new(dir: Option<&Path>) -> Result<Layout, Failure> {
+        let dir = dir.unwrap_or(Path::new(DEFAULT_DIR));
+        let absolute = std::path::absolute(dir)
+            .map_err(|error| Failure::usage(format!("--dir {} is no path: {error}", dir.display())))?;
+        let layout = Layout { dir: absolute };
+        let socket = layout.sub(CONTROL_SOCKET);
+        let length = socket.as_os_str().len();
+        if length > UNIX_PATH_BYTES_MAX {
+            return Err(Failure::usage(format!(
+                "the path of the socket would have {length} bytes, and the system allows {UNIX_PATH_BYTES_MAX}: {}",
+                socket.display()
+            ))
+            .hint("Choose a directory with a shorter path, as --dir /tmp/cairn."));
+        }
+        if layout.dir.to_str().is_none() {
+            return Err(
+                Failure::usage(format!("--dir {} is not valid UTF-8", layout.dir.display()))
+                    .hint("Choose a directory whose path is."),
+            );
+        }
+        Ok(layout)
+    }
+
+    /// Makes the directories, for this user alone: the cluster key, the sockets and the guests' data lie there.
+    pub(crate) fn create(&self) -> Result<(), Failure> {
+        for dir in [
+            self.dir.clone(),
+            self.sub("run"),
+            self.sub("log"),
+            self.sub("conf"),
+            self.keks(),
+        ] {
+            let make = DirBuilder::new().recursive(true).mode(0o700).create(&dir);
+            make.map_err(|error| {
+                Failure::failed(format!("can't make the directory {}: {error}", dir.display()))
+                    .hint("Choose one where this user may write, with --dir.")
+            })?;
+            check_private(&dir)?;
+        }
+        Ok(())
+    }
+
+    /// Lets the users of the socket pass through the directory. Secrets and subdirectories stay closed to them.
+    pub(crate) fn open_way_to_socket(&self, access: SocketAccess) -> Result<(), Failure> {
+        // Whoever may write to the socket may search the directory.
+        let search = (access.mode & 0o022) >> 1;
+        if search == 0 {
+            return Ok(());
+        }
+        let open = || {
+            chown(&self.dir, None, access.group)?;
+            let mode = fs::metadata(&self.dir)?.mode() | search;
+            fs::set_permissions(&self.dir, fs::Permissions::from_mode(mode))
+        };
+        open().map_err(|error| {
+            Failure::failed(format!(
+                "can't open {} to the users of the socket: {error}",
+                self.dir.display()
+            ))
+            .hint("This user must be in the group of --socket-group.")
+        })
+    }
+
+    /// The directory itself.
+    pub(crate) fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// What other commands need to reach the cluster.
+    pub(crate) fn config(&self) -> PathBuf {
+        self.sub("cairn.toml")
+    }
+
+    /// The NBD socket.
+    pub(crate) fn socket(&self) -> PathBuf {
+        self.sub("nbd.sock")
+    }
+
+    /// The credential file of a principal.
+    pub(crate) fn credential(&self, name: &str) -> PathBuf {
+        self.sub(&format!("{name}.cairn"))
+    }
+
+    /// What is remembered from one start to the next.
+    pub(crate) fn state(&self) -> PathBuf {
+        self.sub("dev.toml")
+    }
+
+    /// The key-encryption keys of encrypted volumes.
+    pub(crate) fn keks(&self) -> PathBuf {
+        self.sub("keys")
+    }
+
+    /// Locked while a `cairn dev` uses the directory.
+    pub(crate) fn lock(&self) -> PathBuf {
+        self.sub("dev.lock")
+    }
+
+    /// Where a part keeps its data: a metadata server's log, a node's devices.
+    pub(crate) fn data(&self, part: Part) -> PathBuf {
+        self.sub(&part.to_string())
+    }
+
+    /// Configuration files of the parts.
+    pub(crate) fn part_configs(&self) -> PathBuf {
+        self.sub("conf")
+    }
+
+    /// The configuration file of a part.
+    pub(crate) fn part_config(&self, part: Part) -> PathBuf {
+        self.part_configs().join(format!("{part}.toml"))
+    }
+
+    /// The file with a part's process id.
+    pub(crate) fn pid_file(&self, part: Part) -> PathBuf {
+        self.sub("run").join(format!("{part}.pid"))
+    }
+
+    /// A part's log.
+    pub(crate) fn log(&self, part: Part) -> PathBuf {
+        self.sub("log").join(format!("{part}.log"))
+    }
+
+    /// Where a volume is, for NBD clients.
+    pub(crate) fn uri(&self, volume: &str) -> String {
+        format!(
+            "nbd+unix:///{volume}?socket={}",
+            percent_encoded(self.socket().as_os_str())
+        )
+    }
+
+    fn sub(&self, name: &str) -> PathBuf {
+        self.dir.join(name)
+    }
+}
+
+/// A path within the query of a URI: what has a meaning there, and what does not print, is written as `%XX`.
+fn percent_encoded(path: &OsStr) -> String {
+    let mut text = String::new();
+    for byte in path.as_bytes() {
+        match byte {
+            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'/' | b'.' | b'-' | b'_' | b'~' | b'@' | b':' | b',' => {
+                text.push(char::from(*byte));
+            }
+            _ => text.push_str(&format!("%{byte:02X}")),
+        }
+    }
+    text
+}
+
+/// Refuses a directory that somebody else has made or can change: 1. Another user makes /tmp/cairn, with a link
+/// `operator.cairn` in it. 2. The cluster key is written to that user's file, or a file of this user is replaced.
+fn check_private(dir: &Path) -> Result<(), Failure> {
+    let found = fs::symlink_metadata(dir)
+        .map_err(|error| Failure::failed(format!("can't look at the directory {}: {error}", dir.display())))?;
+    let user = rustix::process::geteuid().as_raw();
+    let (words, hint) = if !found.is_dir() {
+        ("is a link, not a directory", "Name the directory itself.".to_string())
+    } else if found.uid() != user {
+        let words = "belongs to another user, who could read and change the cluster";
+        (words, "Choose a directory of your own, with --dir.".to_string())
+    } else if found.mode() & 0o022 != 0 {
+        ("can be changed by other users", format!("chmod 700 {}", dir.display()))
+    } else {
+        return Ok(());
+    };
+    Err(Failure::usage(format!("{} {words}", dir.display())).hint(hint))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    #[test]
+    fn parts_have_names_that_lead_back_to_them() {
+        for part in [Part::Meta(1), Part::Node(12), Part::Export] {
+            assert_eq!(part.to_string().parse(), Ok(part));
+        }
+        for wrong in ["meta", "meta-", "node-0", "node-01", "export-1", "x-1", ""] {
+            assert!(wrong.parse::<Part>().is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn the_paths_are_those_of_the_contract() {
+        let layout = Layout::new(Some(Path::new("/d"))).unwrap();
+        assert_eq!(layout.pid_file(Part::Meta(1)), Path::new("/d/run/meta-1.pid"));
+        assert_eq!(layout.pid_file(Part::Export), Path::new("/d/run/export.pid"));
+        assert_eq!(layout.log(Part::Node(2)), Path::new("/d/log/node-2.log"));
+        assert_eq!(layout.data(Part::Node(2)), Path::new("/d/node-2"));
+        assert_eq!(layout.config(), Path::new("/d/cairn.toml"));
+        assert_eq!(layout.uri("demo"), "nbd+unix:///demo?socket=/d/nbd.sock");
+    }
+
+    #[test]
+    fn a_path_with_signs_that_mean_something_in_a_uri_is_written_so_that_they_do_not() {
+        let layout = Layout::new(Some(Path::new("/a b/c&d#é"))).unwrap();
+        assert_eq!(layout.uri("v"), "nbd+unix:///v?socket=/a%20b/c%26d%23%C3%A9/nbd.sock");
+    }
+
+    #[test]
+    fn a_directory_that_others_have_planted_or_can_change_is_refused() {
+        let parent = tempfile::tempdir().unwrap();
+        let dir = parent.path().join("d");
+        let layout = Layout::new(Some(&dir)).unwrap();
+        layout.create().unwrap();
+        assert_eq!(fs::metadata(&dir).unwrap().mode() & 0o777, 0o700);
+        layout.create().unwrap();
+        fs::set_permissions(&dir, fs::Permissions::from_mode(0o777)).unwrap();
+        assert!(
+            layout
+                .create()
+                .unwrap_err()
+                .what
+                .contains("can be changed by other users")
+        );
+        fs::set_permissions(&dir, fs::Permissions::from_mode(0o700)).unwrap();
+        fs::remove_dir(dir.join("run")).unwrap();
+        symlink(parent.path(), dir.join("run")).unwrap();
+        assert!(layout.create().unwrap_err().what.contains("is a link"));
+    }
+
+    #[test]
+    fn a_path_too_long_for_a_socket_is_refused_with_words() {
+        let long = format!("/{}", "x".repeat(110));
+        let failure = Layout::new(Some(Path::new(&long))).unwrap_err();
+        assert!(
+            failure.what.contains("124 bytes, and the system allows 107"),
+            "{failure}"
+        );
+        let fits = format!("/{}", "x".repeat(UNIX_PATH_BYTES_MAX - "//control.sock".len()));
+        assert!(Layout::new(Some(Path::new(&fits))).is_ok());
+    }
+}

@@ -1,0 +1,92 @@
+//! `cairn dev --recover`: new metadata from the devices, and from what is left of the old.
+
+use std::fs;
+
+use cairn_api::{Code, MetaClient, v1};
+use cairn_meta::Founding;
+use cairn_meta::backup::Backup;
+use cairn_ops::{Failure, Kind};
+use cairn_trust::Credential;
+
+use super::credentials::{OPERATOR, PRINCIPALS};
+use super::layout::{Layout, Part};
+use super::memory::Memory;
+use super::ready::Progress;
+use super::say;
+use crate::limits::RECOVERY_POLL_INTERVAL;
+use crate::output::count;
+use crate::serve::meta::failure;
+
+/// Makes the directory of meta-1 anew. The old directories are kept in another place.
+pub(super) fn begin(layout: &Layout, memory: &Memory) -> Result<(), Failure> {
+    let operator = Credential::load(layout.credential(OPERATOR))?;
+    let key = operator.cluster_key.clone();
+    let key = key.ok_or_else(|| Failure::new(Kind::Denied, "operator.cairn does not hold the cluster key"))?;
+    let old: Vec<Part> = (1..=memory.counts().0)
+        .map(Part::Meta)
+        .filter(|part| layout.data(*part).exists())
+        .collect();
+    let survivors = old
+        .iter()
+        .filter_map(|part| Backup::of_survivor(&layout.data(*part)).ok());
+    let newest = survivors.max_by_key(|old| (old.state.incarnation(), old.state.last_event()));
+    if newest.is_none() {
+        say!("no old metadata can be read: the devices bring back the volumes that were used, and their snapshots");
+        say!("you lose volumes that were never used, names and dates of snapshots, schedules, settings and events");
+        say!("make your own credentials anew with `cairn access create`, and schedules with `cairn schedule set`");
+    }
+    let founding = Founding::with_key(operator.cluster, key, 1, &memory.meta_addresses()[0]);
+    let mut founding = founding
+        .and_then(|founding| founding.recover(newest.unwrap_or_default()))
+        .map_err(failure)?;
+    for (name, _) in PRINCIPALS {
+        founding
+            .readmit(&Credential::load(layout.credential(name))?)
+            .map_err(failure)?;
+    }
+    let aside = layout
+        .dir()
+        .join(format!("before-recovery-{}", founding.state().incarnation().unix_s()));
+    for part in old {
+        let moved =
+            fs::create_dir_all(&aside).and_then(|()| fs::rename(layout.data(part), aside.join(part.to_string())));
+        moved.map_err(|error| Failure::unwritable(&aside, &error))?;
+        say!("moved the old {part} to {}", aside.display());
+    }
+    founding.store(&layout.data(Part::Meta(1))).map_err(failure)
+}
+
+/// Ends only if the metadata turns out to be an old copy.
+pub(super) async fn found_behind(meta: MetaClient) -> Failure {
+    loop {
+        tokio::time::sleep(RECOVERY_POLL_INTERVAL).await;
+        let mut problems = meta.status().await.into_iter().flat_map(|status| status.problems);
+        if let Some(problem) = problems.find(|problem| problem.code == Code::MetadataBehind.as_str()) {
+            return Failure::new(Kind::Refused, problem.message);
+        }
+    }
+}
+
+/// Finishes the recovery, if one is under way, once all nodes have reported. It never gives a device up.
+pub(super) async fn finish(layout: &Layout, meta: &MetaClient, nodes: u32, progress: &Progress) {
+    let command = format!("cairn --config {} meta recover status", layout.config().display());
+    progress.wait_for(format!(
+        "all devices to tell what they hold; if one is lost, see `{command}`"
+    ));
+    loop {
+        match meta.get_recovery(v1::GetRecoveryRequest {}).await {
+            Ok(now) if !now.recovering && now.volumes.is_empty() => return,
+            Ok(now) if !now.recovering => {
+                return say!("a decision is due for {}: {command}", count(now.volume_count, "volume"));
+            }
+            Ok(now) if now.missing_devices.is_empty() && now.nodes_heard.len() >= nodes as usize => {
+                let finished = meta.finish_recovery(v1::FinishRecoveryRequest::default()).await;
+                if finished.is_ok() {
+                    say!("recovered {} from the devices", count(now.whole_count, "volume"));
+                }
+            }
+            _ => {}
+        }
+        tokio::time::sleep(RECOVERY_POLL_INTERVAL).await;
+    }
+}

@@ -1,0 +1,79 @@
+//! Gives each volume of the cluster its vhost-user socket, so that nobody has to run `cairn attach`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::path::Path;
+use std::time::Instant;
+
+use cairn_api::MetaClient;
+use cairn_client::export::{AttachError, attach, detach};
+
+use super::layout::Layout;
+use super::say;
+use crate::commands::volume;
+use crate::limits::{SOCKETS_PAUSE, SOCKETS_PAUSE_FACTOR};
+
+/// The sockets that `cairn dev` has asked the export for.
+pub(super) struct Sockets<'a> {
+    dir: &'a Path,
+    meta: MetaClient,
+    /// The id of the last volume that had each name; `None` until a list has shown it.
+    asked: BTreeMap<String, Option<u64>>,
+}
+
+impl Sockets<'_> {
+    pub(super) fn new(layout: &Layout, meta: MetaClient) -> Sockets<'_> {
+        Sockets {
+            dir: layout.dir(),
+            meta,
+            asked: BTreeMap::new(),
+        }
+    }
+
+    /// Asks for the sockets that are missing. If the export is down, the next call does.
+    pub(super) async fn attach_all(&mut self, names: impl Iterator<Item = &str>) {
+        for name in names {
+            if self.asked.contains_key(name) {
+                continue;
+            }
+            match attach(self.dir, name).await {
+                Ok(_) => {}
+                Err(AttachError::NoExport(_)) => return,
+                Err(error) => say!("volume {name} is served over NBD only: {error}"),
+            }
+            self.asked.insert(name.to_string(), None);
+        }
+    }
+
+    /// Follows the list of volumes. A renamed volume keeps its old socket too, because its guest may connect again.
+    pub(super) async fn follow(mut self) -> Infallible {
+        loop {
+            let began = Instant::now();
+            let volumes = volume::all(&self.meta).await;
+            let pause = (began.elapsed() * SOCKETS_PAUSE_FACTOR).clamp(SOCKETS_PAUSE.0, SOCKETS_PAUSE.1);
+            if let Ok(volumes) = volumes {
+                self.attach_all(volumes.iter().map(|volume| volume.name.as_str())).await;
+                for volume in &volumes {
+                    self.asked
+                        .entry(volume.name.clone())
+                        .and_modify(|id| *id = Some(volume.id));
+                }
+                self.detach_all_but(volumes.iter().map(|volume| volume.id).collect())
+                    .await;
+            }
+            tokio::time::sleep(pause).await;
+        }
+    }
+
+    async fn detach_all_but(&mut self, existing: BTreeSet<u64>) {
+        let gone = self
+            .asked
+            .iter()
+            .filter(|(_, id)| id.is_none_or(|id| !existing.contains(&id)));
+        for name in gone.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
+            if let Ok(_) | Err(AttachError::NotAttached) = detach(self.dir, &name).await {
+                self.asked.remove(&name);
+            }
+        }
+    }
+}

@@ -1,0 +1,104 @@
+//! The `cairn` command: every process of a cluster, and everything that asks about one, in one program.
+//!
+//! Reading order: `args` (what can be written), `output` (what comes back), `context` (which cluster is
+//! meant), `commands` (asking), `serve` (running one part), `dev` (running all of it).
+#![allow(
+    clippy::disallowed_methods,
+    reason = "the program is the edge: clocks and waiting are its business, the cores below take time as an argument"
+)]
+
+mod args;
+mod commands;
+mod context;
+mod dev;
+mod limits;
+mod output;
+mod serve;
+
+use std::process::ExitCode;
+
+use args::{Cli, Command, MetaCommand, NodeCommand};
+use cairn_ops::Failure;
+use clap::Parser as _;
+
+/// Messages are decoded, queued and encoded in small pieces of memory, and freed where others are made: what an I/O
+/// costs the system's allocator is a tenth of all it costs.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+/// What `--version` prints. A build with planted bugs says so.
+pub(crate) const VERSION: &str = if cairn_client::planted::BUILT_IN {
+    concat!(
+        env!("CARGO_PKG_VERSION"),
+        " CANARY (a test build with planted bugs: never for data)"
+    )
+} else {
+    env!("CARGO_PKG_VERSION")
+};
+
+fn main() -> ExitCode {
+    // Usage errors end here, with code 2. A server needs its flags again at each SIGHUP.
+    let cli: &'static Cli = Box::leak(Box::new(Cli::parse()));
+    hide_memory();
+    match run(cli) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(failure) => {
+            if cli.global.json {
+                output::say(failure.to_json());
+            } else {
+                output::say(&failure);
+            }
+            ExitCode::from(failure.kind.exit_code())
+        }
+    }
+}
+
+/// Keeps keys out of core files, and away from debuggers of the same user.
+fn hide_memory() {
+    if std::env::var_os("CAIRN_DUMPABLE").is_none_or(|value| value != "1") {
+        // Only a sandbox refuses this, and then the sandbox decides.
+        let _ = rustix::process::set_dumpable_behavior(rustix::process::DumpableBehavior::NotDumpable);
+    }
+}
+
+fn run(cli: &'static Cli) -> Result<(), Failure> {
+    let global = &cli.global;
+    match &cli.command {
+        Command::Volume(command) => commands::volume::run(global, command),
+        Command::Snapshot(command) => commands::snapshot::run(global, command),
+        Command::Schedule(command) => commands::schedule::run(global, command),
+        Command::Trash(command) => commands::trash::run(global, command),
+        Command::Node(args) => match &args.command {
+            Some(NodeCommand::Inspect(args)) => commands::device::inspect::run(global, args),
+            Some(NodeCommand::Format(args)) => commands::device::format::run(global, args),
+            Some(NodeCommand::List) => commands::node::list(global),
+            Some(NodeCommand::Show(args)) => commands::node::show(global, args),
+            Some(NodeCommand::Scrub(args)) => commands::node::scrub(global, args),
+            Some(NodeCommand::Drain(args)) => commands::drain::drain(global, args),
+            Some(NodeCommand::Undrain(args)) => commands::drain::undrain(global, args),
+            Some(NodeCommand::Maintenance(args)) => commands::life::maintenance(global, args),
+            Some(NodeCommand::Remove(args)) => commands::life::remove(global, args),
+            None => serve::node::run(global, args),
+        },
+        Command::Attach(args) => commands::attach::attach(global, args),
+        Command::Detach(args) => commands::attach::detach(global, args),
+        Command::Device(command) => commands::disks::run(global, command),
+        Command::Explain(command) => commands::explain::run(global, command),
+        Command::Setting(command) => commands::setting::run(global, command),
+        Command::Access(command) => commands::access::run(global, command),
+        Command::Status(args) => commands::status::run(global, args),
+        Command::Events(args) => commands::events::run(global, args),
+        Command::Key(command) => commands::key::run(global, command),
+        Command::Completion(args) => commands::completion::run(args),
+        Command::Dev(args) => dev::run(global, args),
+        Command::Meta(args) => match &args.command {
+            Some(MetaCommand::Init(args)) => commands::meta::init(global, args),
+            Some(MetaCommand::Backup(args)) => commands::recover::backup(global, args),
+            Some(MetaCommand::Recover(args)) => commands::recover::run(global, args),
+            Some(MetaCommand::List) => commands::meta::list(global),
+            Some(MetaCommand::Remove(args)) => commands::meta::remove(global, args),
+            None => serve::meta::run(global, args),
+        },
+        Command::Export(args) => serve::export::run(global, args),
+    }
+}

@@ -1,0 +1,117 @@
+//! The credential file of a running process: a new key is taken from it, and new addresses are written to it.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
+use cairn_api::MetaClient;
+use cairn_ops::{Failure, Kind};
+use cairn_trust::{Credential, Role};
+
+use crate::context::Found;
+
+/// The client of a process that needs one of these roles.
+pub(super) fn client(found: &Found, roles: &[Role], doing: &str) -> Result<MetaClient, Failure> {
+    let client = MetaClient::of(&found.credential);
+    let own = client.identity().key().claims.roles;
+    if roles.iter().any(|role| own.has(*role)) {
+        return Ok(client);
+    }
+    let (name, path, role) = (&found.credential.name, found.path.display(), roles[0]);
+    Err(Failure::new(
+        Kind::Denied,
+        format!("`{name}` ({path}) does not have role {role} and may not {doing}"),
+    )
+    .hint(format!(
+        "Name another file with --credential. `cairn access create NAME --role {role}` makes one."
+    )))
+}
+
+/// Keeps a client and its credential file in step. It reads the file on SIGHUP and every few seconds.
+///
+/// *Why not only on SIGHUP:* 1. A node and an export share a file. 2. The operator rotates it, and signals only the
+/// node. 3. An hour later the old key is revoked, and the export's guests get errors.
+pub(super) struct Follower {
+    /// As the file was read last.
+    found: Found,
+    client: MetaClient,
+    /// The client's addresses at the last step.
+    told: Vec<String>,
+    /// What was logged last, so that it is not logged at each step.
+    complaint: Option<String>,
+}
+
+impl Follower {
+    pub(super) fn new(found: Found, client: MetaClient) -> Follower {
+        Follower {
+            told: client.endpoints(),
+            found,
+            client,
+            complaint: None,
+        }
+    }
+
+    /// The file.
+    pub(super) fn path(&self) -> &Path {
+        &self.found.path
+    }
+
+    /// Takes the addresses that flags, configuration and file give now.
+    pub(super) fn reconfigure(&mut self, found: Found) {
+        self.complaint = None;
+        if found.credential.cluster == self.client.identity().cluster() {
+            self.take_addresses(&found.credential);
+            self.found = found;
+        }
+    }
+
+    /// Gives the client the addresses that the operator has changed.
+    fn take_addresses(&mut self, credential: &Credential) {
+        if credential.meta != self.found.credential.meta && !credential.meta.is_empty() {
+            tracing::info!("the metadata servers are listed at {}", credential.meta.join(", "));
+            self.client.set_listed(credential.meta.clone());
+            self.told.clone_from(&credential.meta);
+        }
+    }
+
+    /// Reads the file once. It may block.
+    pub(super) fn step(&mut self) {
+        let complaint = self.read().err();
+        if let Some(words) = complaint.as_ref().filter(|_| complaint != self.complaint) {
+            tracing::warn!("{words}; the process goes on with what it has");
+        }
+        self.complaint = complaint;
+    }
+
+    fn read(&mut self) -> Result<(), String> {
+        let mut file = Credential::load(&self.found.path).map_err(|error| error.to_string())?;
+        let identity = self.client.identity();
+        if !identity.key().claims.is_self_made() && identity.rotate(&file)? {
+            tracing::info!(key = %identity.key().fingerprint, "using the new key of the credential");
+        }
+        if !self.found.has_own_addresses || file.cluster != identity.cluster() {
+            return Ok(());
+        }
+        self.take_addresses(&file);
+        let members = self.client.endpoints();
+        let is_news = std::mem::replace(&mut self.told, members.clone()) != members;
+        if is_news && file.meta != members {
+            file.meta = members;
+            rewrite(&self.found.path, &file).map_err(|error| {
+                format!(
+                    "can't update {} ({error}): write `meta = {:?}` there",
+                    self.found.path.display(),
+                    file.meta
+                )
+            })?;
+        }
+        self.found.credential = file;
+        Ok(())
+    }
+}
+
+fn rewrite(path: &Path, credential: &Credential) -> std::io::Result<()> {
+    if std::fs::metadata(path)?.uid() != rustix::process::geteuid().as_raw() {
+        return Err(std::io::Error::other("it belongs to another user"));
+    }
+    credential.save(path)
+}

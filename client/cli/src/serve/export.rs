@@ -1,0 +1,236 @@
+//! `cairn export`: flags and configuration become an export.
+
+use std::collections::BTreeMap;
+use std::fs::DirBuilder;
+use std::os::unix::fs::DirBuilderExt as _;
+
+use cairn_api::MetaClient;
+use cairn_cli::config::{Config, ExportSection, SocketMode};
+use cairn_client::accounts::{group_id, user_id};
+use cairn_client::driver::library::StartError;
+use cairn_client::export::{Access, ExportConfig, ExportError, ExportServer, Listen, ListenError, SocketAccess};
+use cairn_http::{HttpPort, serve_metrics};
+use cairn_ops::{Failure, Kind};
+use cairn_trust::Role;
+
+use super::reload::Reloader;
+use super::{Settings, Shutdown, credential, shutdown_requested};
+use crate::args::{Export, Global, Socket};
+use crate::context::{
+    named_config, {self},
+};
+
+pub(crate) fn run(global: &'static Global, args: &'static Export) -> Result<(), Failure> {
+    let config = named_config(global)?;
+    let settings = Settings::new(global.log.as_deref(), &args.process, &config.process);
+    let export = export_config(args, &config, &settings)?;
+    if let Some(dir) = &export.dir {
+        let made = DirBuilder::new().recursive(true).mode(0o755).create(dir);
+        made.map_err(|error| Failure::unwritable(dir, &error))?;
+    }
+    let found = context::credential(global, &config)?;
+    let meta = credential::client(&found, &[Role::Hypervisor, Role::Operator], "export volumes")?;
+    let metrics = settings.http_port()?;
+    let reloader = Reloader {
+        global,
+        flags: &args.process,
+        started: config,
+        section: "export",
+        http: metrics.clone(),
+        credential: credential::Follower::new(found, meta.clone()),
+        part: Box::new(move |config, settings| export_config(args, config, settings).map(drop)),
+    };
+    super::run("export", &settings, |shutdown| {
+        reloader.spawn();
+        serve(meta, export, metrics, shutdown)
+    })
+}
+
+async fn serve(
+    meta: MetaClient,
+    config: ExportConfig,
+    metrics: Option<HttpPort>,
+    shutdown: Shutdown,
+) -> Result<(), Failure> {
+    let _metrics = match metrics {
+        Some(port) => Some(
+            serve_metrics(port, meta.identity())
+                .await
+                .map_err(super::metrics_failure)?,
+        ),
+        None => None,
+    };
+    let plain_tcp = config.access.plain_tcp;
+    let server = tokio::select! {
+        server = ExportServer::start(meta, config) => server.map_err(start_failure)?,
+        () = shutdown_requested(shutdown.clone()) => return Ok(()),
+    };
+    for place in server.places() {
+        tracing::info!("serving NBD on {place}");
+        if plain_tcp && matches!(place, Listen::Tcp(_)) {
+            tracing::warn!("plain_tcp is set: everybody who reaches {place} can read and write the volumes");
+        }
+    }
+    let died = |error| Failure::failed(format!("the export has ended by itself: {error}"));
+    tokio::select! {
+        ended = server.ended() => {
+            let ended = ended.map_err(died)?;
+            return Err(Failure::failed(format!("the export has ended by itself: {ended:?}")));
+        }
+        () = shutdown_requested(shutdown) => (),
+    }
+    let ended = server.shut_down().await.map_err(died)?;
+    tracing::info!("stopped: {ended:?}");
+    Ok(())
+}
+
+fn start_failure(error: ExportError) -> Failure {
+    let kind = match &error {
+        ExportError::Listen(ListenError::InUse(_)) => Kind::Occupied,
+        ExportError::Listen(ListenError::PathTooLong(_)) | ExportError::NowhereToListen | ExportError::Threads(_) => {
+            Kind::Usage
+        }
+        ExportError::Listen(_) => Kind::Failed,
+        ExportError::Start(StartError::Meta(error)) => return Failure::new(Kind::Denied, &error.message),
+        ExportError::Start(_) => Kind::Failed,
+    };
+    Failure::new(kind, error.to_string())
+}
+
+/// The permissions of the Unix socket. A group without a mode may use the socket.
+pub(crate) fn socket_access(socket: &Socket) -> Result<SocketAccess, Failure> {
+    let group = socket
+        .group
+        .as_deref()
+        .map(group_id)
+        .transpose()
+        .map_err(Failure::usage)?;
+    let mode = match (socket.mode, group) {
+        (Some(SocketMode(mode)), _) => mode,
+        (None, Some(_)) => 0o660,
+        (None, None) => SocketAccess::default().mode,
+    };
+    Ok(SocketAccess { mode, group })
+}
+
+fn access(args: &Export, section: &ExportSection) -> Result<Access, Failure> {
+    let socket = socket_access(&Socket {
+        group: args.socket.group.clone().or_else(|| section.socket_group.clone()),
+        mode: args.socket.mode.or(section.socket_mode),
+    })?;
+    let mut users: BTreeMap<u32, Vec<String>> = BTreeMap::new();
+    for (name, patterns) in section.users.iter().flatten() {
+        let id = user_id(name).map_err(|words| Failure::usage(format!("[export.users]: {words}")))?;
+        users.entry(id).or_default().extend_from_slice(patterns);
+    }
+    Ok(Access {
+        socket,
+        users: section.users.is_some().then_some(users),
+        plain_tcp: args.plain_tcp || section.plain_tcp,
+        vhost_unsealed: section.vhost_unsealed,
+    })
+}
+
+fn export_config(args: &Export, config: &Config, settings: &Settings) -> Result<ExportConfig, Failure> {
+    let section = config.export.clone().unwrap_or_default();
+    let access = access(args, &section)?;
+    let dir = args.dir.clone().or(section.dir).map(std::path::absolute).transpose();
+    let dir = dir.map_err(|error| Failure::usage(format!("the export's directory is no path: {error}")))?;
+    let unix = args.nbd_unix.clone().or(section.nbd_unix);
+    let unix = unix.or_else(|| Some(dir.as_ref()?.join("nbd.sock"))).map(Listen::Unix);
+    let tcp = args.nbd_tcp.or(section.nbd_tcp).map(Listen::Tcp);
+    let listen: Vec<Listen> = unix.into_iter().chain(tcp).collect();
+    if listen.is_empty() {
+        return Err(Failure::usage("where to serve is not given").hint(
+            "Say --dir DIR, --nbd-unix PATH or --nbd-tcp ADDR, or write `dir`, `nbd_unix` or `nbd_tcp` under [export] \
+             in the file of --config.",
+        ));
+    }
+    let volumes = if args.volumes.is_empty() {
+        section.volumes
+    } else {
+        args.volumes.clone()
+    };
+    let only = (!volumes.is_empty()).then(|| volumes.iter().cloned().collect());
+    // A single volume need not be named by its clients.
+    let default_export = volumes.first().filter(|_| volumes.len() == 1).cloned();
+    Ok(ExportConfig {
+        listen,
+        dir,
+        only,
+        access,
+        default_export,
+        keys: config.keks(),
+        threads: args.threads.map(usize::from).or(section.threads),
+        snapshot_cache: section.snapshot_cache,
+        read_only: args.read_only || section.read_only,
+        words: format!(
+            "cairn export on {} (process {})",
+            super::host_name(),
+            std::process::id()
+        ),
+        busy_poll: settings.busy_poll,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::{Path, PathBuf};
+
+    use clap::Parser as _;
+
+    use super::*;
+    use crate::args::{Cli, Command};
+
+    fn parse(line: &str, config: &str) -> Result<ExportConfig, Failure> {
+        let cli = Cli::try_parse_from(line.split_whitespace()).unwrap();
+        let Command::Export(args) = &cli.command else {
+            panic!("not export")
+        };
+        let config = Config::parse(Path::new("c.toml"), config).unwrap();
+        let settings = Settings::new(None, &args.process, &config.process);
+        export_config(args, &config, &settings)
+    }
+
+    #[test]
+    fn flags_complete_and_override_the_file() {
+        let file = "version = 1\n[cluster]\nmeta = ['h:1']\n[export]\nnbd_unix = '/s'\nvolumes = ['a', 'b']\n";
+        let config = parse("cairn export --nbd-tcp 127.0.0.1:10809", file).unwrap();
+        assert_eq!(
+            config.listen,
+            [
+                Listen::Unix(PathBuf::from("/s")),
+                Listen::Tcp("127.0.0.1:10809".parse().unwrap())
+            ]
+        );
+        assert_eq!(config.only.unwrap().len(), 2);
+        assert_eq!(config.default_export, None);
+        let config = parse("cairn export --volume c", file).unwrap();
+        assert_eq!(config.default_export, Some("c".to_string()));
+    }
+
+    #[test]
+    fn others_get_in_only_if_somebody_says_so() {
+        let access = |flags: &str, keys: &str| {
+            let line = format!("cairn export --nbd-tcp 127.0.0.1:10809 {flags}");
+            parse(&line, &format!("version = 1\n[export]\n{keys}\n")).map(|config| config.access)
+        };
+        assert_eq!(access("", "").unwrap(), Access::default());
+        assert!(access("--plain-tcp", "").unwrap().plain_tcp && access("", "plain_tcp = true").unwrap().plain_tcp);
+        let socket = access("--socket-group 7", "socket_group = 'root'").unwrap().socket;
+        assert_eq!((socket.mode, socket.group), (0o660, Some(7)));
+        assert_eq!(
+            access("--socket-mode 666", "socket_mode = '0600'").unwrap().socket.mode,
+            0o666
+        );
+        assert_eq!(access("", "[export.users]").unwrap().users, Some(BTreeMap::new()));
+        let failure = access("", "users = { xyzzy = ['a'] }").unwrap_err();
+        assert!(failure.to_string().contains("no user `xyzzy`"), "{failure}");
+    }
+
+    #[test]
+    fn what_is_missing_is_named() {
+        let failure = parse("cairn export --meta h:1", "version = 1\n").unwrap_err();
+        assert!(failure.to_string().contains("--nbd-unix PATH"), "{failure}");
+    }
+}

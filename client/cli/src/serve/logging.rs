@@ -1,0 +1,81 @@
+//! Where logs go.
+
+use std::fs::{File, OpenOptions};
+use std::io::{
+    IsTerminal as _, {self},
+};
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, OnceLock, PoisonError};
+
+use cairn_ops::Failure;
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::fmt::MakeWriter as _;
+use tracing_subscriber::fmt::writer::BoxMakeWriter;
+use tracing_subscriber::prelude::*;
+use tracing_subscriber::{Registry, reload};
+
+static FILTER: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
+static FILE: OnceLock<(PathBuf, Mutex<File>)> = OnceLock::new();
+
+/// Reads a filter such as `info,cairn_meta=debug`.
+pub(super) fn parse_filter(filter: &str) -> Result<Targets, Failure> {
+    filter.parse().map_err(|error| {
+        Failure::usage(format!("`{filter}` is no filter for logs: {error}"))
+            .hint("Write a level (off, error, warn, info, debug, trace), or targets as `info,cairn_meta=debug`.")
+    })
+}
+
+/// Replaces the filter of [`init`].
+pub(super) fn set_filter(filter: Targets) {
+    if let Some(Err(error)) = FILTER.get().map(|handle| handle.reload(filter)) {
+        tracing::error!("can't change the filter for logs: {error}");
+    }
+}
+
+/// Opens the log file anew, if there is one. After a failure logs go on to the old file.
+pub(super) fn reopen() -> Result<(), Failure> {
+    if let Some((path, file)) = FILE.get() {
+        let opened = open(path)?;
+        *file.lock().unwrap_or_else(PoisonError::into_inner) = opened;
+    }
+    Ok(())
+}
+
+fn open(path: &Path) -> Result<File, Failure> {
+    OpenOptions::new()
+        .create(true)
+        .append(true)
+        .open(path)
+        .map_err(|error| {
+            Failure::failed(format!("can't write logs to {}: {error}", path.display()))
+                .hint("Does its directory exist, and may this user write there?")
+        })
+}
+
+/// Logs what the filter lets pass, to the end of a file or to standard error. Panics are logged too.
+pub(crate) fn init(filter: &str, file: Option<&Path>) -> Result<(), Failure> {
+    let (filter, handle) = reload::Layer::new(parse_filter(filter)?);
+    FILTER.get_or_init(|| handle);
+    let writer = match file {
+        Some(path) => {
+            let opened = Mutex::new(open(path)?);
+            let (_, file) = FILE.get_or_init(|| (path.to_path_buf(), opened));
+            BoxMakeWriter::new(move || file.make_writer())
+        }
+        None => BoxMakeWriter::new(io::stderr),
+    };
+    let lines = tracing_subscriber::fmt::layer()
+        // What can't be written, as on a full disk, is lost. To say so on standard error would panic where that is what
+        // fails, and the panic would be logged.
+        .log_internal_errors(false)
+        .with_ansi(file.is_none() && io::stderr().is_terminal())
+        .with_writer(writer);
+    let installed = tracing_subscriber::registry().with(filter).with(lines).try_init();
+    installed.map_err(|error| Failure::failed(format!("can't start logging: {error}")))?;
+    let print = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        tracing::error!("a bug: {panic}");
+        print(panic);
+    }));
+    Ok(())
+}

@@ -1,0 +1,126 @@
+//! `cairn meta`: flags and configuration become a metadata server.
+
+use cairn_cli::config::Config;
+use cairn_http::MetricsError;
+use cairn_meta::MetaError;
+use cairn_meta::config::MetaConfig;
+use cairn_ops::{Failure, Kind};
+use cairn_trust::Credential;
+
+use super::reload::Reloader;
+use super::{Settings, credential, required};
+use crate::args::{Global, Meta};
+use crate::context::{
+    named_config, {self},
+};
+
+pub(crate) fn run(global: &'static Global, args: &'static Meta) -> Result<(), Failure> {
+    let config = named_config(global)?;
+    let settings = Settings::new(global.log.as_deref(), &args.process, &config.process);
+    let found = context::credential(global, &config)?;
+    let meta = meta_config(found.credential.clone(), args, &config, &settings)?;
+    use_small_pages();
+    let (own, has_own_addresses) = (found.credential.clone(), found.has_own_addresses);
+    let client = context::client_of(&own);
+    let reloader = Reloader {
+        global,
+        flags: &args.process,
+        started: config,
+        section: "meta",
+        http: meta.metrics_listen.clone(),
+        credential: credential::Follower::new(found, client.clone()),
+        part: Box::new(move |config, settings| meta_config(own.clone(), args, config, settings).map(drop)),
+    };
+    super::run("meta", &settings, |shutdown| async move {
+        reloader.spawn();
+        // Commands on this host use the same file, so it must list all servers.
+        if has_own_addresses {
+            let client = client.clone();
+            tokio::spawn(async move { client.attend().await });
+        }
+        cairn_meta::run(meta, client, super::shutdown_requested(shutdown))
+            .await
+            .map_err(failure)
+    })
+}
+
+/// Keeps the kernel from giving this process memory in pages of 2 MiB, which the allocator asks for. They make access
+/// to much memory faster; this process uses a little in many places, and would take three times as much.
+fn use_small_pages() {
+    // A kernel that knows no large pages gives none.
+    let _ = rustix::thread::disable_transparent_huge_pages(true);
+}
+
+pub(crate) fn failure(error: MetaError) -> Failure {
+    let kind = match &error {
+        MetaError::Config(_) => Kind::Usage,
+        MetaError::Founded(_) => Kind::Exists,
+        MetaError::Listen(_, source) if source.kind() == std::io::ErrorKind::AddrInUse => Kind::Occupied,
+        MetaError::Metrics(MetricsError::Listen(..)) => Kind::Occupied,
+        MetaError::Removed(_) | MetaError::Rejected(_) => Kind::Refused,
+        _ => Kind::Failed,
+    };
+    Failure::new(kind, error.to_string())
+}
+
+fn meta_config(
+    credential: Credential,
+    args: &Meta,
+    config: &Config,
+    settings: &Settings,
+) -> Result<MetaConfig, Failure> {
+    let section = config.meta.clone().unwrap_or_default();
+    let listen = args.listen.or(section.listen);
+    Ok(MetaConfig {
+        id: args.id.or(section.id),
+        dir: required(
+            args.dir.clone().or(section.dir),
+            "the directory",
+            "--dir DIR",
+            "dir = \"DIR\"",
+        )?,
+        listen: required(listen, "where to listen", "--listen ADDR", "listen = \"ADDR\"")?,
+        advertise: args.advertise.clone().or(section.advertise).unwrap_or_default(),
+        join: (args.join || section.join).then(|| credential.meta.clone()),
+        credential,
+        audit_log: args.audit_log.clone().or(section.audit_log),
+        backup_to: args.backup_to.clone().or(section.backup_to),
+        metrics_listen: settings.http_port()?,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use super::*;
+    use crate::args::{Cli, Command};
+
+    fn parse(line: &str, config: &str) -> Result<MetaConfig, Failure> {
+        let cli = Cli::try_parse_from(line.split_whitespace()).unwrap();
+        let Command::Meta(args) = &cli.command else {
+            panic!("not meta")
+        };
+        let config = Config::parse(std::path::Path::new("c.toml"), config).unwrap();
+        let settings = Settings::new(None, &args.process, &config.process);
+        meta_config(context::tests::host("h"), args, &config, &settings)
+    }
+
+    #[test]
+    fn flags_complete_and_override_the_file() {
+        let file = "version = 1\n[meta]\nid = 2\ndir = '/d'\nlisten = '127.0.0.1:1'\n";
+        let config = parse("cairn meta --listen 127.0.0.1:9", file).unwrap();
+        assert_eq!((config.id, config.listen.port()), (Some(2), 9));
+        assert_eq!(config.join, None);
+        let config = parse("cairn meta --join", file).unwrap();
+        assert_eq!(config.join, Some(vec!["h:1".to_string()]));
+    }
+
+    #[test]
+    fn what_is_missing_is_named() {
+        let failure = parse("cairn meta", "version = 1\n").unwrap_err();
+        assert!(failure.to_string().contains("--dir DIR"), "{failure}");
+        let failure = parse("cairn meta --dir /d", "version = 1\n").unwrap_err();
+        assert!(failure.to_string().contains("--listen ADDR"), "{failure}");
+    }
+}

@@ -1,0 +1,276 @@
+//! `cairn node` without a subcommand: flags and configuration become a storage node.
+
+use std::time::Duration;
+
+use cairn_api::MetaClient;
+use cairn_cli::config::{Config, DeviceSection, WriteCache};
+use cairn_client::planted;
+use cairn_client::repair_worker::{
+    Task, Tasks, {self},
+};
+use cairn_http::MetricsError;
+use cairn_ops::{Failure, Kind};
+use cairn_proto::ids::{Generation, VolumeId};
+use cairn_proto::units::ByteSize;
+use cairn_storage_node::config::{DeviceConfig, FailureDomain, NodeConfig, NodeLimits};
+use cairn_storage_node::host::BackgroundConfig;
+use cairn_storage_node::process::{Node, NodeError, RepairTasks, check_change, memory};
+use cairn_trust::Role;
+use tokio::sync::watch;
+
+use super::reload::Reloader;
+use super::{Settings, Shutdown, credential, host_name, required};
+use crate::args::{
+    Global, {self},
+};
+use crate::context::{
+    named_config, {self},
+};
+use crate::limits::{RATE_MIN, SCRUB_INTERVAL_DAYS_MAX};
+
+pub(crate) fn run(global: &'static Global, args: &'static args::Node) -> Result<(), Failure> {
+    let config = named_config(global)?;
+    let settings = Settings::new(global.log.as_deref(), &args.process, &config.process);
+    let found = context::credential(global, &config)?;
+    let meta = credential::client(&found, &[Role::Node], "serve devices")?;
+    let node = node_config(meta.clone(), args, &config, &settings)?;
+    let (tell, changes) = watch::channel(node.clone());
+    let reloader = Reloader {
+        global,
+        flags: &args.process,
+        started: config,
+        section: "node",
+        http: node.metrics_listen.clone(),
+        credential: credential::Follower::new(found, meta.clone()),
+        part: Box::new(move |config, settings| {
+            let new = node_config(meta.clone(), args, config, settings)?;
+            check_change(&tell.borrow(), &new).map_err(|error| failure(&error))?;
+            tell.send_replace(new);
+            Ok(())
+        }),
+    };
+    super::run("node", &settings, |shutdown| {
+        reloader.spawn();
+        serve(node, changes, shutdown)
+    })
+}
+
+/// Serves the devices, and repairs what meta says. What serves data does not depend on the latter.
+async fn serve(
+    mut config: NodeConfig,
+    changes: watch::Receiver<NodeConfig>,
+    shutdown: Shutdown,
+) -> Result<(), Failure> {
+    config.limits.store.planted = planted::chosen();
+    let (meta, name) = (config.meta.clone(), config.name.clone());
+    let mut node = Node::start(config).await.map_err(|error| failure(&error))?;
+    node.follow(changes);
+    let mut repair_tasks = node.repair_tasks();
+    let (tell, tasks) = watch::channel(Tasks::default());
+    let tell_all = async move {
+        while repair_tasks.changed().await.is_ok() {
+            tell.send_replace(tasks_of(&repair_tasks.borrow_and_update()));
+        }
+    };
+    let stop = super::shutdown_requested(shutdown.clone());
+    let repair_worker = tokio::spawn(repair_worker::run(meta, name, tasks, stop));
+    let told = tokio::spawn(tell_all);
+    let outcome = node.run(super::shutdown_requested(shutdown)).await;
+    told.abort();
+    if outcome.is_ok() && repair_worker.await.is_err() {
+        tracing::warn!("the repair worker has ended unexpectedly");
+    }
+    outcome.map_err(|error| failure(&error))
+}
+
+fn tasks_of(repair_tasks: &RepairTasks) -> Tasks {
+    let task = |(volume, generation_seen): &(VolumeId, Generation)| Task {
+        volume: *volume,
+        generation_seen: *generation_seen,
+    };
+    Tasks {
+        node_id: repair_tasks.node_id,
+        tasks: repair_tasks.volumes.iter().map(task).collect(),
+    }
+}
+
+fn failure(error: &NodeError) -> Failure {
+    let kind = match error {
+        NodeError::Config(_) => Kind::Usage,
+        NodeError::Metrics(MetricsError::Listen(..)) | NodeError::Listen { .. } => Kind::Occupied,
+        NodeError::Refused { .. } => Kind::Refused,
+        _ => Kind::Failed,
+    };
+    Failure::new(kind, error.to_string())
+}
+
+fn node_config(
+    meta: MetaClient,
+    args: &args::Node,
+    config: &Config,
+    settings: &Settings,
+) -> Result<NodeConfig, Failure> {
+    let section = config.node.clone().unwrap_or_default();
+    let background = BackgroundConfig::default();
+    let name = args.name.clone().or(section.name).unwrap_or_else(host_name);
+    let create_size = args.device_size.or(section.device_size);
+    let mut devices = if args.devices.is_empty() {
+        section.devices
+    } else {
+        args.devices.iter().cloned().map(DeviceSection::from).collect()
+    };
+    if devices.is_empty() {
+        return Err(Failure::usage("no device is given")
+            .hint("Say --device PATH, or write `devices = [\"PATH\"]` under [node] in the file of --config."));
+    }
+    for (path, write_cache) in &args.write_caches {
+        let Some(device) = devices.iter_mut().find(|device| device.path == *path) else {
+            let failure = Failure::usage(format!(
+                "--write-cache names {}, which is none of the devices",
+                path.display()
+            ));
+            return Err(failure.hint("Write the path as --device or the configuration file has it."));
+        };
+        device.write_cache = Some(*write_cache);
+    }
+    let device = |device: DeviceSection| DeviceConfig {
+        create_size,
+        volatile_cache: device.write_cache.map(WriteCache::is_volatile),
+        ..DeviceConfig::new(device.path)
+    };
+    let listen = required(
+        args.listen.or(section.listen),
+        "where to listen",
+        "--listen ADDR",
+        "listen = \"ADDR\"",
+    )?;
+    let mut limits = NodeLimits::default();
+    limits.driver.busy_poll = settings.busy_poll;
+    Ok(NodeConfig {
+        memory: section.memory.unwrap_or_else(|| memory::by_default(devices.len())),
+        devices: devices.into_iter().map(device).collect(),
+        listen,
+        advertise: args.advertise.clone().or(section.advertise).unwrap_or_default(),
+        meta,
+        domain: FailureDomain {
+            room: args.room.clone().or(section.room).unwrap_or_default(),
+            rack: args.rack.clone().or(section.rack).unwrap_or_default(),
+            host: args.host.clone().or(section.host).unwrap_or_else(|| name.clone()),
+        },
+        metrics_listen: settings.http_port()?,
+        background: BackgroundConfig {
+            scrub_rate: rate("scrub_rate", section.scrub_rate, background.scrub_rate)?,
+            scrub_interval: interval(section.scrub_interval_days)?.unwrap_or(background.scrub_interval),
+            move_rate: rate("move_rate", section.move_rate, background.move_rate)?,
+            ..background
+        },
+        limits,
+        name,
+    })
+}
+
+/// A rate in bytes a second, as the file says it.
+fn rate(key: &str, told: Option<ByteSize>, usual: u64) -> Result<u64, Failure> {
+    match told {
+        Some(ByteSize(rate)) if rate > 0 && rate < RATE_MIN.0 => Err(Failure::usage(format!(
+            "`{key}` under [node] is {rate} bytes a second, at which it would never get anywhere: write at least \
+             {RATE_MIN}, or 0 for none"
+        ))),
+        Some(ByteSize(rate)) => Ok(rate),
+        None => Ok(usual),
+    }
+}
+
+fn interval(days: Option<u32>) -> Result<Option<Duration>, Failure> {
+    match days {
+        Some(days) if days > SCRUB_INTERVAL_DAYS_MAX => Err(Failure::usage(format!(
+            "`scrub_interval_days` under [node] is {days}: write at most {SCRUB_INTERVAL_DAYS_MAX}, or `scrub_rate = \"0\"` for \
+             no verification"
+        ))),
+        days => Ok(days.map(|days| Duration::from_secs(u64::from(days) * 24 * 3600))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::{Path, PathBuf};
+
+    use clap::Parser as _;
+
+    use super::*;
+    use crate::args::{Cli, Command};
+
+    fn parse(line: &str, config: &str) -> Result<NodeConfig, Failure> {
+        let cli = Cli::try_parse_from(line.split_whitespace()).unwrap();
+        let Command::Node(args) = &cli.command else {
+            panic!("not node")
+        };
+        let config = Config::parse(Path::new("c.toml"), config).unwrap();
+        let settings = Settings::new(None, &args.process, &config.process);
+        node_config(MetaClient::of(&context::tests::host("h")), args, &config, &settings)
+    }
+
+    #[test]
+    fn flags_complete_and_override_the_file() {
+        let file = "version = 1\n\
+             [node]\nname = 'a'\nlisten = '127.0.0.1:1'\ndevices = ['/x', '/y']\ndevice_size = '1G'\nrack = 'r'\n";
+        let config = parse("cairn node", file).unwrap();
+        assert_eq!((config.name.as_str(), config.devices.len()), ("a", 2));
+        assert_eq!(config.devices[1].create_size, Some(ByteSize(1 << 30)));
+        assert_eq!((config.domain.host.as_str(), config.domain.rack.as_str()), ("a", "r"));
+        let config = parse("cairn node --device /z --name b --host c --listen 127.0.0.1:9", file).unwrap();
+        assert_eq!(config.devices[0].path, PathBuf::from("/z"));
+        assert_eq!((config.name.as_str(), config.domain.host.as_str()), ("b", "c"));
+        assert_eq!(config.listen.port(), 9);
+    }
+
+    #[test]
+    fn the_operator_may_know_a_write_cache_better() {
+        let file = "version = 1\n[node]\nname = 'a'\nlisten = '127.0.0.1:1'\n\
+             devices = ['/x', { path = '/y', write_cache = 'none' }, '/z']\n";
+        let told = |line: &str| {
+            let devices = parse(line, file).unwrap().devices;
+            devices.iter().map(|device| device.volatile_cache).collect::<Vec<_>>()
+        };
+        assert_eq!(told("cairn node"), [None, Some(false), None]);
+        let line = "cairn node --write-cache /y=volatile --write-cache /z=none";
+        assert_eq!(told(line), [None, Some(true), Some(false)]);
+        let failure = parse("cairn node --write-cache /w=none", file).unwrap_err();
+        assert!(
+            failure.to_string().contains("/w, which is none of the devices"),
+            "{failure}"
+        );
+    }
+
+    #[test]
+    fn background_work_has_rates_that_can_be_told() {
+        let told = |lines: &str| {
+            let file = format!(
+                "version = 1\n[node]\nname = 'a'\nlisten = '127.0.0.1:1'\n\
+                 devices = ['/x']\n{lines}"
+            );
+            parse("cairn node", &file).map(|config| config.background)
+        };
+        let usual = told("").unwrap();
+        assert_eq!((usual.scrub_rate, usual.move_rate), (256 << 20, 8 << 20));
+        assert_eq!(usual.scrub_interval, Duration::from_secs(7 * 24 * 3600));
+        let config = told("scrub_rate = '100MiB'\nscrub_interval_days = 30\nmove_rate = '0'\n").unwrap();
+        assert_eq!((config.scrub_rate, config.move_rate), (100 << 20, 0));
+        assert_eq!(config.scrub_interval, Duration::from_secs(30 * 24 * 3600));
+        let failure = told("scrub_rate = '100'\n").unwrap_err().to_string();
+        assert!(
+            failure.contains("`scrub_rate`") && failure.contains("at least 64 KiB"),
+            "{failure}"
+        );
+        let failure = told("scrub_interval_days = 5000\n").unwrap_err().to_string();
+        assert!(failure.contains("at most 3650"), "{failure}");
+    }
+
+    #[test]
+    fn what_is_missing_is_named() {
+        let failure = parse("cairn node", "version = 1\n").unwrap_err();
+        assert!(failure.to_string().contains("--device PATH"), "{failure}");
+        let failure = parse("cairn node --device /x", "version = 1\n").unwrap_err();
+        assert!(failure.to_string().contains("--listen ADDR"), "{failure}");
+    }
+}

@@ -1,0 +1,143 @@
+//! SIGHUP: a server opens its log file anew, and reads its configuration, token and credential again.
+//!
+//! All is read and checked before anything is changed, so a configuration with an error changes nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use cairn_cli::config::Config;
+use cairn_http::HttpPort;
+use cairn_ops::Failure;
+use tokio::signal::unix::{SignalKind, signal};
+
+use super::credential::Follower;
+use super::{Settings, logging};
+use crate::args::{Global, Process, host_port};
+use crate::context;
+use crate::limits::CREDENTIAL_INTERVAL;
+
+/// The keys that take effect without a restart.
+const LIVE_KEYS: [&str; 9] = [
+    "cluster.meta",
+    "process.log",
+    "process.http_token_file",
+    "node.devices",
+    "node.device_size",
+    "node.memory",
+    "node.scrub_rate",
+    "node.scrub_interval_days",
+    "node.move_rate",
+];
+
+/// Checks the section of one kind of server, and applies what it can. If it fails, it has changed nothing.
+type Part = Box<dyn Fn(&Config, &Settings) -> Result<(), Failure> + Send>;
+
+/// What a server was started with, and what it can change.
+pub(super) struct Reloader {
+    pub(super) global: &'static Global,
+    pub(super) flags: &'static Process,
+    pub(super) started: Config,
+    /// The name of the server's own section.
+    pub(super) section: &'static str,
+    pub(super) http: Option<HttpPort>,
+    pub(super) credential: Follower,
+    pub(super) part: Part,
+}
+
+impl Reloader {
+    /// Obeys SIGHUP and follows the credential file, until the runtime ends.
+    pub(super) fn spawn(mut self) {
+        let mut hangup = signal(SignalKind::hangup()).expect("the process listens for this signal already");
+        tokio::spawn(async move {
+            loop {
+                let is_hangup = tokio::time::timeout(CREDENTIAL_INTERVAL, hangup.recv()).await.is_ok();
+                // A disk that hangs must not hold up heartbeats.
+                let Ok(next) = tokio::task::spawn_blocking(move || self.step(is_hangup)).await else {
+                    return;
+                };
+                self = next;
+            }
+        });
+    }
+
+    fn step(mut self, is_hangup: bool) -> Reloader {
+        if is_hangup {
+            // The log is rotated whatever the configuration says.
+            if let Err(failure) = logging::reopen() {
+                tracing::error!("SIGHUP: logs stay in the old file: {}", failure.what);
+            }
+            match self.reload() {
+                Ok(()) => tracing::info!("SIGHUP: the configuration was read again"),
+                Err(failure) => tracing::error!("SIGHUP: nothing was changed: {failure}"),
+            }
+        }
+        self.credential.step();
+        self
+    }
+
+    fn reload(&mut self) -> Result<(), Failure> {
+        let config = match &self.started.path {
+            Some(path) => Config::load(path)?,
+            None => self.started.clone(),
+        };
+        let mut live = config.clone();
+        live.cluster.credential = Some(self.credential.path().to_path_buf());
+        live.process.metrics = self.started.process.metrics;
+        let settings = Settings::new(self.global.log.as_deref(), self.flags, &live.process);
+        let filter = logging::parse_filter(&settings.log)?;
+        let http = settings.http_port()?;
+        let found = context::credential(self.global, &live)?;
+        for address in &found.credential.meta {
+            host_port(address).map_err(|words| Failure::usage(format!("`meta` has `{address}`: {words}")))?;
+        }
+        (self.part)(&live, &settings)?;
+
+        logging::set_filter(filter);
+        if let Some((own, new)) = self.http.as_ref().zip(http) {
+            own.take_token(&new);
+        }
+        self.credential.reconfigure(found);
+        let waiting = needing_restart(self.section, &self.started, &config);
+        if !waiting.is_empty() {
+            tracing::warn!("a restart is needed for: {}", Vec::from_iter(waiting).join(", "));
+        }
+        Ok(())
+    }
+}
+
+/// The changed keys that the server with this section takes only at its start.
+fn needing_restart(section: &str, old: &Config, new: &Config) -> BTreeSet<String> {
+    let (old, new) = (values(section, old), values(section, new));
+    let waits = |key: &&String| old.get(*key) != new.get(*key) && !LIVE_KEYS.contains(&key.as_str());
+    old.keys().chain(new.keys()).filter(waits).cloned().collect()
+}
+
+fn values(own: &str, config: &Config) -> BTreeMap<String, toml::Value> {
+    // Only a path that is not Unicode has no such form.
+    let mut file = toml::Table::try_from(config).unwrap_or_default();
+    let mut values = BTreeMap::new();
+    for section in ["cluster", "process", own] {
+        if let Some(toml::Value::Table(table)) = file.remove(section) {
+            values.extend(
+                table
+                    .into_iter()
+                    .map(|(key, value)| (format!("{section}.{key}"), value)),
+            );
+        }
+    }
+    values
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_server_names_only_its_own_keys_that_wait_for_a_restart() {
+        let parse = |text| Config::parse("c.toml".as_ref(), &format!("version = 1\n{text}")).unwrap();
+        let old = parse("[node]\nname = 'a'\nrack = 'r'\nmove_rate = '1M'");
+        let new = parse("[node]\nname = 'a'\n[process]\nlog = 'debug'\nbusy_poll_us = 0\n[export]\nread_only = true");
+        let named = |section| Vec::from_iter(needing_restart(section, &old, &new));
+        assert_eq!(named("node"), ["node.rack", "process.busy_poll_us"]);
+        assert_eq!(named("export"), ["export.read_only", "process.busy_poll_us"]);
+    }
+}

@@ -1,0 +1,94 @@
+//! Making and flattening clones.
+
+use std::time::Instant;
+
+use cairn_api::{MetaClient, v1};
+use cairn_proto::units::ByteSize;
+
+use crate::limits::{ASK_INTERVAL, FLATTEN_STALL_BOUND};
+use crate::transfer::Session;
+use crate::volumes::{by_id, failed, look_up, present};
+use crate::{Failure, Kind, Ops};
+
+/// Creates a clone. The same again is no error, until a guest has used the clone.
+pub async fn create(
+    meta: &MetaClient,
+    source: v1::SnapshotSelector,
+    volume: v1::CreateVolumeRequest,
+) -> Result<v1::Volume, Failure> {
+    let doing = format!("create volume `{}`", volume.name);
+    let answer = meta
+        .clone_volume(v1::CloneVolumeRequest {
+            source: Some(source),
+            volume: Some(volume),
+        })
+        .await;
+    present(answer.map_err(|error| failed(meta, doing, &error))?.volume)
+}
+
+/// Makes a clone independent of its origin. Without `wait` it only begins that.
+pub async fn flatten(ops: &Ops, name: &str, wait: bool) -> Result<v1::Volume, Failure> {
+    let clone = look_up(&ops.meta, "flatten", name).await?;
+    // Storage nodes have no keys.
+    match clone.key.is_some() && clone.origin.is_some() && wait {
+        true => {
+            Session::run(ops, "flatten", async |session| {
+                follow(ops, &clone, true, Some(session)).await
+            })
+            .await
+        }
+        false => follow(ops, &clone, wait, None).await,
+    }
+}
+
+/// Has a clone flattened. With a session, this process holds the clone whenever no guest does.
+pub(crate) async fn follow(
+    ops: &Ops,
+    clone: &v1::Volume,
+    wait: bool,
+    session: Option<&Session>,
+) -> Result<v1::Volume, Failure> {
+    let (mut meter, mut held) = (
+        ops.meter(&clone.name, clone.origin.as_ref().map(|origin| origin.size_bytes)),
+        None,
+    );
+    let (mut reached, mut moved) = (0, Instant::now());
+    loop {
+        let answer = ops
+            .meta
+            .flatten_volume(v1::FlattenVolumeRequest {
+                volume: by_id(clone.id),
+            })
+            .await;
+        let answer =
+            answer.map_err(
+                |error| match failed(&ops.meta, format!("flatten volume `{}`", clone.name), &error) {
+                    silent if silent.kind == Kind::Unreachable => {
+                        silent.hint(format!("`cairn volume flatten {}` goes on from here.", clone.name))
+                    }
+                    refused => refused,
+                },
+            )?;
+        let volume = present(answer.volume)?;
+        if volume.origin.is_none() || !wait {
+            return Ok(volume);
+        }
+        if let Some(session) = session.filter(|_| volume.holder.is_none_or(|holder| holder.repair_worker)) {
+            drop(held.take());
+            held = Some(session.attach(&volume.name).await?);
+        }
+        if answer.flattened_bytes > reached {
+            (reached, moved) = (answer.flattened_bytes, Instant::now());
+        } else if moved.elapsed() > FLATTEN_STALL_BOUND {
+            let what = format!(
+                "volume `{}` can be used, but its flatten stands still at {}",
+                volume.name,
+                ByteSize(reached)
+            );
+            return Err(Failure::new(Kind::Unreachable, what)
+                .hint("The cluster keeps trying. See `cairn status` for missing, full or damaged devices."));
+        }
+        meter.reach(answer.flattened_bytes);
+        tokio::time::sleep(ASK_INTERVAL).await;
+    }
+}

@@ -1,0 +1,165 @@
+//! `cairn volume copy`: a new volume with the content of another one, or of a snapshot.
+//!
+//! The cluster makes the copy as a snapshot, a clone and a flatten. But storage nodes have no keys, and a clone can't
+//! be smaller than its origin. In these cases the data passes through this process.
+
+use cairn_api::v1;
+use cairn_proto::units::{ByteSize, utc};
+
+use crate::transfer::{
+    Session, {self},
+};
+use crate::volumes::{DEFAULT_KEK, create_request, look_up, look_up_if_there, name_taken};
+use crate::{Failure, Ops, clones, snapshots};
+
+/// What to copy.
+#[derive(Clone, Debug)]
+pub struct CopyJob {
+    /// A volume, or `VOLUME@SNAPSHOT`.
+    pub source: String,
+    /// The name of the new volume.
+    pub target: String,
+    /// `None` for the size of the source.
+    pub size: Option<ByteSize>,
+    /// How far apart the new replicas stand.
+    pub spread: v1::Spread,
+    /// Whether the new volume is encrypted; `None` for "as the source".
+    pub encrypt: Option<bool>,
+    /// Its key-encryption key; `None` for that of the source, or else the default one.
+    pub kek: Option<String>,
+    /// Return as soon as the new volume can be used.
+    pub no_wait: bool,
+}
+
+/// The result of a copy.
+#[derive(Clone, Debug)]
+pub struct Copied {
+    /// The new volume.
+    pub volume: v1::Volume,
+    /// The bytes of data that this process has written; `None` if the cluster has moved the data.
+    pub copied_bytes: Option<u64>,
+    /// The new volume lacks the end of the source.
+    pub is_smaller: bool,
+}
+
+/// Copies a volume or a snapshot. After an interruption the same job goes on from where it was.
+///
+/// # Errors
+/// The name is taken, a guest uses a source that this process must read, or the cluster refuses.
+pub async fn run(ops: &Ops, args: &CopyJob) -> Result<Copied, Failure> {
+    let meta = &ops.meta;
+    let snapshot = match args.source.parse() {
+        Ok(name) => Some(snapshots::find(meta, &name).await?),
+        Err(_) => None,
+    };
+    let source = look_up(
+        meta,
+        "copy",
+        snapshot.as_ref().map_or(&args.source, |snapshot| &snapshot.volume),
+    )
+    .await?;
+    let size = ByteSize(
+        snapshot
+            .as_ref()
+            .map_or(source.size_bytes, |snapshot| snapshot.size_bytes),
+    );
+    let request = v1::CreateVolumeRequest {
+        tenant: source.tenant,
+        write_quorum: source.write_quorum,
+        min_copies_one: source.min_copies_one,
+        shared: source.shared,
+        spread: args.spread.into(),
+        kek: match (args.encrypt, source.key.as_ref().map(|key| key.kek.clone())) {
+            (Some(false), _) | (None, None) => None,
+            (_, inherited) => args.kek.clone().or(inherited).or(Some(DEFAULT_KEK.to_string())),
+        },
+        ..create_request(&args.target, args.size.unwrap_or(size), source.replicas)
+    };
+    let is_smaller = request.size_bytes < size.0;
+    let earlier = look_up_if_there(meta, "copy", &args.target).await?;
+    let (volume, copied_bytes) = if source.key.is_none() && request.kek.is_none() && !is_smaller {
+        (by_cluster(ops, args, snapshot, request, earlier).await?, None)
+    } else if earlier.is_some() {
+        return Err(name_taken(&args.target));
+    } else if args.no_wait {
+        return Err(Failure::usage(
+            "this command makes an encrypted or smaller copy itself: leave out --no-wait",
+        ));
+    } else {
+        let copied = Session::run(ops, "copy", async |session| {
+            transfer::copy::run(session, args, snapshot.as_ref(), request).await
+        });
+        let (volume, written) = copied.await?;
+        (volume, Some(written))
+    };
+    Ok(Copied {
+        volume,
+        copied_bytes,
+        is_smaller,
+    })
+}
+
+/// `earlier` is the volume that has the target's name already. If an earlier run has made it, this run goes on with it.
+async fn by_cluster(
+    ops: &Ops,
+    args: &CopyJob,
+    snapshot: Option<v1::Snapshot>,
+    request: v1::CreateVolumeRequest,
+    earlier: Option<v1::Volume>,
+) -> Result<v1::Volume, Failure> {
+    let meta = &ops.meta;
+    let copy = match snapshot {
+        // A second request for the same clone returns the first clone.
+        Some(snapshot) => clones::create(meta, snapshots::exactly(&snapshot), request).await?,
+        None => {
+            let passing = match &earlier {
+                Some(earlier) => find_passing(ops, args, earlier, &request).await?,
+                None => snapshots::take_temporary(ops, &args.source, "copy", vec![passing_label(args)]).await?,
+            };
+            let copy = match earlier {
+                Some(earlier) => Ok(earlier),
+                None => clones::create(meta, snapshots::exactly(&passing), request).await,
+            };
+            let delete = v1::DeleteSnapshotsRequest {
+                snapshots: vec![snapshots::exactly(&passing)],
+                when_unused: true,
+                ..Default::default()
+            };
+            // If this fails, the snapshot expires.
+            let _ = meta.delete_snapshots(delete).await;
+            copy?
+        }
+    };
+    clones::follow(ops, &copy, !args.no_wait, None).await
+}
+
+/// Marks a snapshot that exists only for a copy.
+fn passing_label(args: &CopyJob) -> v1::Label {
+    v1::Label {
+        key: "cairn/copy-to".into(),
+        value: args.target.clone(),
+    }
+}
+
+/// The snapshot that an earlier run of the same command has taken, if `earlier` still copies it.
+async fn find_passing(
+    ops: &Ops,
+    args: &CopyJob,
+    earlier: &v1::Volume,
+    request: &v1::CreateVolumeRequest,
+) -> Result<v1::Snapshot, Failure> {
+    let is_alike = earlier.size_bytes == request.size_bytes && earlier.key.is_none();
+    let origin = earlier.origin.filter(|_| is_alike);
+    let is_it = |it: &v1::Snapshot| {
+        origin.is_some_and(|origin| (origin.volume_id, origin.layer) == (it.volume_id, it.layer))
+            && it.labels.contains(&passing_label(args))
+    };
+    let all = snapshots::all(&ops.meta, Some(&args.source)).await?;
+    let passing = all.into_iter().find(is_it).ok_or_else(|| name_taken(&args.target))?;
+    ops.say(format!(
+        "resuming the copy of {} as it was at {}; the copy lacks later writes",
+        args.source,
+        utc(passing.taken_unix_ms)
+    ));
+    Ok(passing)
+}

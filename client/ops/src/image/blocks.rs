@@ -1,0 +1,196 @@
+//! Formats with one table of large blocks: VDI, VHD and VHDX. Their sources are VirtualBox's `VDICore.h`, Microsoft's
+//! "Virtual Hard Disk Image Format Specification", and MS-VHDX.
+
+use super::read::{Piece, Reader, Stored};
+use super::{Input, Sink, damaged, field, names_other_files, unsupported};
+use crate::Failure;
+use crate::limits::IMAGE_TABLE_BYTES_MAX;
+
+/// At byte 64.
+pub(super) const VDI_MAGIC: &[u8] = b"\x7f\x10\xda\xbe";
+pub(super) const VHD_MAGIC: &[u8] = b"conectix";
+pub(super) const VHDX_MAGIC: &[u8] = b"vhdxfile";
+
+// The first eight bytes of the GUIDs of VHDX's regions and items, as they stand in the file.
+const TABLE_REGION: u64 = 0x4200_f623_2dc2_7766;
+const METADATA_REGION: u64 = 0x4b9a_4790_8b7c_a206;
+const FILE_PARAMETERS: u64 = 0x4d43_fa36_caa1_6737;
+const DISK_SIZE: u64 = 0x4876_cd1b_2fa5_4224;
+const SECTOR_SIZE: u64 = 0x4709_a96f_8141_bf1d;
+
+pub(super) struct Blocks {
+    pub(super) size_bytes: u64,
+    block_bytes: u64,
+    /// For each block, where its data stands in the file.
+    places: Vec<Option<u64>>,
+}
+
+/// The last sector of a VHD. A dynamic one has a copy as its first. Its numbers are big-endian.
+pub(super) struct VhdFooter {
+    pub(super) size_bytes: u64,
+    /// The data stands before the footer as it is.
+    pub(super) is_fixed: bool,
+    is_dynamic: bool,
+    header: u64,
+}
+
+impl VhdFooter {
+    /// `None` unless magic and checksum are right.
+    pub(super) fn parse(sector: &[u8]) -> Option<VhdFooter> {
+        (sector.len() == 512 && sector.starts_with(VHD_MAGIC) && has_vhd_checksum(sector, 64)).then(|| VhdFooter {
+            size_bytes: u64::from_be_bytes(field(sector, 48)),
+            is_fixed: field(sector, 60) == [0, 0, 0, 2],
+            is_dynamic: field(sector, 60) == [0, 0, 0, 3],
+            header: u64::from_be_bytes(field(sector, 16)),
+        })
+    }
+}
+
+impl Blocks {
+    pub(super) fn of_vdi(input: &mut Input) -> Result<Blocks, Failure> {
+        let header = input.read(0, 456)?;
+        let u32_at = |at| u64::from(u32::from_le_bytes(field(&header, at)));
+        if header[64..68] != *VDI_MAGIC || u32_at(68) != 0x1_0001 || u32_at(360) != 512 {
+            return Err(damaged("it is no VDI file of version 1.1"));
+        }
+        if !matches!(u32_at(76), 1 | 2) || header[424..] != [0; 32] {
+            return Err(names_other_files());
+        }
+        let mut blocks = Blocks::new(u64::from_le_bytes(field(&header, 368)), u32_at(376))?;
+        let (data, extra) = (u32_at(344), u32_at(380));
+        if blocks.count() > u32_at(384) || extra > 1 << 20 {
+            return Err(damaged("its table is impossible"));
+        }
+        let step = blocks.block_bytes + extra;
+        let table = input.read(u32_at(340), blocks.count() * 4)?;
+        let indexes = table.chunks(4).map(|entry| u32::from_le_bytes(field(entry, 0)));
+        let place = |index: u32| (index < u32::MAX - 1).then(|| data + u64::from(index) * step + extra);
+        blocks.places = indexes.map(place).collect();
+        Ok(blocks)
+    }
+
+    pub(super) fn of_vhd(input: &mut Input, footer: &VhdFooter) -> Result<Blocks, Failure> {
+        if !footer.is_dynamic {
+            return Err(names_other_files());
+        }
+        let header = input.read(footer.header, 1024)?;
+        if !header.starts_with(b"cxsparse") || !has_vhd_checksum(&header, 36) {
+            return Err(damaged("its second header is wrong"));
+        }
+        let u32_at = |at| u64::from(u32::from_be_bytes(field(&header, at)));
+        let mut blocks = Blocks::new(footer.size_bytes, u32_at(32))?;
+        if blocks.count() > u32_at(28) {
+            return Err(damaged("its table is impossible"));
+        }
+        let bitmap_bytes = (blocks.block_bytes / 512).div_ceil(8).next_multiple_of(512);
+        let table = input.read(u64::from_be_bytes(field(&header, 16)), blocks.count() * 4)?;
+        let sectors = table.chunks(4).map(|entry| u32::from_be_bytes(field(entry, 0)));
+        let place = |sector: u32| (sector != u32::MAX).then(|| u64::from(sector) * 512 + bitmap_bytes);
+        blocks.places = sectors.map(place).collect();
+        Ok(blocks)
+    }
+
+    pub(super) fn of_vhdx(input: &mut Input) -> Result<Blocks, Failure> {
+        let start = input.read(0, 256 << 10)?;
+        let u64_at = |bytes: &[u8], at| u64::from_le_bytes(field(bytes, at));
+        let u32_at = |bytes: &[u8], at| u64::from(u32::from_le_bytes(field(bytes, at)));
+        let headers = [64 << 10, 128 << 10].map(|at| &start[at..at + 4096]);
+        let valid = headers.into_iter().filter(|header| is_vhdx_part(header, b"head"));
+        let (header, regions) = (valid.max_by_key(|header| u64_at(header, 8)), &start[192 << 10..]);
+        let Some(header) = header.filter(|_| start.starts_with(VHDX_MAGIC) && is_vhdx_part(regions, b"regi")) else {
+            return Err(damaged("it has no valid headers of VHDX"));
+        };
+        if header[48..64] != [0; 16] {
+            return Err(damaged("it was not closed, and its log must be replayed"));
+        }
+        let entry = |table: &[u8], count: u64, id: u64| {
+            let mut entries = table.chunks_exact(32).take(count as usize);
+            let found = entries.find(|entry| u64_at(entry, 0) == id).map(<[u8]>::to_vec);
+            found.ok_or_else(|| damaged("a part of its metadata is missing"))
+        };
+        let region = |id| entry(&regions[16..], u32_at(regions, 8), id);
+        let metadata = u64_at(&region(METADATA_REGION)?, 16);
+        let items = input.read(metadata, 64 << 10)?;
+        let mut item = |id, bytes| {
+            let entry = entry(&items[32..], u32_at(&items, 8) >> 16, id)?;
+            input.read(metadata + u32_at(&entry, 16), bytes)
+        };
+        let parameters = item(FILE_PARAMETERS, 8)?;
+        if u32_at(&parameters, 4) & 2 != 0 {
+            return Err(names_other_files());
+        }
+        if u32_at(&item(SECTOR_SIZE, 4)?, 0) != 512 {
+            return Err(unsupported(
+                "has sectors of 4096 bytes, and a guest would not find its partitions",
+            ));
+        }
+        let mut blocks = Blocks::new(u64_at(&item(DISK_SIZE, 8)?, 0), u32_at(&parameters, 0))?;
+        // The entry of a bitmap follows those of each 4 GiB.
+        let per_bitmap = (4 << 30) / blocks.block_bytes;
+        let (table, entries) = (
+            region(TABLE_REGION)?,
+            blocks.count() + (blocks.count() - 1) / per_bitmap,
+        );
+        if entries * 8 > u32_at(&table, 24) {
+            return Err(damaged("its table is impossible"));
+        }
+        let table = input.read(u64_at(&table, 16), entries * 8)?;
+        for block in 0..blocks.count() {
+            let entry = u64_at(&table, (block + block / per_bitmap) as usize * 8);
+            blocks.places.push(match entry & 7 {
+                0..=3 | 5 => None,
+                6 if entry >> 63 == 0 => Some(entry >> 20 << 20),
+                _ => return Err(damaged("a table has an impossible entry")),
+            });
+        }
+        Ok(blocks)
+    }
+
+    fn new(size_bytes: u64, block_bytes: u64) -> Result<Blocks, Failure> {
+        let is_possible = size_bytes > 0 && block_bytes.is_power_of_two() && (512..=256 << 20).contains(&block_bytes);
+        if !is_possible || size_bytes / block_bytes > IMAGE_TABLE_BYTES_MAX / 8 {
+            return Err(damaged("its size, or that of its blocks, is impossible"));
+        }
+        let places = Vec::new();
+        Ok(Blocks {
+            size_bytes,
+            block_bytes,
+            places,
+        })
+    }
+
+    fn count(&self) -> u64 {
+        self.size_bytes.div_ceil(self.block_bytes)
+    }
+
+    pub(super) fn read_data(&self, reader: &mut Reader<'_, impl Sink>) -> Result<(), Failure> {
+        for (place, offset) in self
+            .places
+            .iter()
+            .zip((0..self.size_bytes).step_by(self.block_bytes as usize))
+        {
+            if let Some(place) = *place {
+                let (length, stored) = (self.block_bytes.min(self.size_bytes - offset) as u32, Stored::Plain);
+                reader.add(Piece {
+                    place,
+                    offset,
+                    length,
+                    stored,
+                })?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Whether the word at `at` is the complement of the sum of all other bytes.
+fn has_vhd_checksum(bytes: &[u8], at: usize) -> bool {
+    let sum = |bytes: &[u8]| bytes.iter().copied().map(u32::from).sum::<u32>();
+    !(sum(bytes) - sum(&bytes[at..at + 4])) == u32::from_be_bytes(field(bytes, at))
+}
+
+/// Whether a structure has this magic, and then the CRC-32C of itself with that field cleared.
+fn is_vhdx_part(bytes: &[u8], magic: &[u8]) -> bool {
+    let cleared = [magic, &[0; 4], &bytes[8..]].concat();
+    bytes.starts_with(magic) && crc32c::crc32c(&cleared) == u32::from_le_bytes(field(bytes, 4))
+}

@@ -1,0 +1,208 @@
+//! The header of a qcow2 file. All numbers are big-endian.
+
+use std::fmt;
+
+use bytes::{Buf as _, BufMut as _};
+
+use super::{Backing, Digest, Format, Input, damaged, unsupported};
+use crate::Failure;
+use crate::limits::{QCOW2_BACKING_BYTES_MAX, QCOW2_CLUSTER_BITS, QCOW2_L1_BYTES_MAX};
+
+pub(super) const MAGIC: &[u8] = b"QFI\xfb";
+/// Bytes of the fixed fields in version 2.
+const V2_BYTES: usize = 72;
+/// Bytes of the fixed fields in version 3.
+pub(super) const V3_BYTES: usize = 104;
+/// The header extension with the format of the backing file.
+pub(super) const BACKING_FORMAT: u32 = 0xe279_2aca;
+/// Cairn's header extension, "CRN1": see [`Lineage::encode`].
+pub(super) const LINEAGE: u32 = 0x4352_4e31;
+/// An autoclear feature of Cairn. QEMU does not know it, and so clears it before it first writes to the file.
+pub(super) const UNTOUCHED: u64 = 1 << 63;
+
+// Incompatible features. A dirty file only has wrong reference counts, which a reader does not need.
+const DIRTY: u64 = 1;
+const CORRUPT: u64 = 1 << 1;
+const DATA_FILE: u64 = 1 << 2;
+const OTHER_COMPRESSION: u64 = 1 << 3;
+const SUBCLUSTERS: u64 = 1 << 4;
+
+// Bits of an entry in an L1 or L2 table.
+pub(super) const ZEROES: u64 = 1;
+pub(super) const OFFSET: u64 = 0x00ff_ffff_ffff_fe00;
+pub(super) const COMPRESSED: u64 = 1 << 62;
+pub(super) const USED_ONCE: u64 = 1 << 63;
+
+/// The id that meta has for a snapshot.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct SnapshotId(pub(crate) u128);
+
+impl fmt::Display for SnapshotId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        cairn_proto::ids::DeviceUuid(self.0.to_be_bytes()).fmt(f)
+    }
+}
+
+/// Which snapshot a file shows.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Lineage {
+    pub(crate) snapshot: SnapshotId,
+    /// For an increment: the snapshot that it follows.
+    pub(crate) since: Option<SnapshotId>,
+    /// Of the snapshot's disk. A file that went through a pipe has none.
+    pub(crate) digest: Option<Digest>,
+    /// Of the disk that the increment must be applied to.
+    pub(crate) since_digest: Option<Digest>,
+    /// The time of modification that the export has given the file, in seconds since 1970; 0 for none.
+    pub(crate) stamp_s: u64,
+}
+
+impl Lineage {
+    /// Both ids, both digests, the stamp, and a byte with a bit for each optional field that is there.
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let mut body = Vec::new();
+        body.put_u128(self.snapshot.0);
+        body.put_u128(self.since.map_or(0, |id| id.0));
+        body.put_u64(self.digest.unwrap_or_default().0);
+        body.put_u64(self.since_digest.unwrap_or_default().0);
+        body.put_u64(self.stamp_s);
+        let present = [self.since.is_some(), self.digest.is_some(), self.since_digest.is_some()];
+        body.put_u8((0..).zip(present).map(|(bit, is)| u8::from(is) << bit).sum());
+        body
+    }
+
+    fn decode(mut body: &[u8]) -> Option<Lineage> {
+        let (snapshot, since) = (body.try_get_u128().ok()?, body.try_get_u128().ok()?);
+        let (digest, since_digest) = (body.try_get_u64().ok()?, body.try_get_u64().ok()?);
+        let (stamp_s, present) = (body.try_get_u64().ok()?, body.try_get_u8().ok()?);
+        Some(Lineage {
+            snapshot: SnapshotId(snapshot),
+            stamp_s,
+            since: (present & 1 != 0).then_some(SnapshotId(since)),
+            digest: (present & 2 != 0).then_some(Digest(digest)),
+            since_digest: (present & 4 != 0).then_some(Digest(since_digest)),
+        })
+    }
+}
+
+/// What a reader needs of a header. All of it is checked.
+#[derive(Clone, Debug)]
+pub(crate) struct Header {
+    /// Of the disk.
+    pub(super) size_bytes: u64,
+    pub(crate) has_backing: bool,
+    /// The backing file, if the header has its format too.
+    pub(crate) backing: Option<Backing>,
+    /// What the file was exported as.
+    pub(crate) lineage: Option<Lineage>,
+    /// No guest has had the file since. `qemu-img commit` may still have written to it: that leaves no trace in it.
+    pub(crate) is_untouched: bool,
+    pub(super) internal_snapshots: u32,
+    pub(super) has_zstd: bool,
+    pub(super) has_subclusters: bool,
+    pub(super) cluster_bits: u32,
+    pub(super) l1_offset: u64,
+}
+
+impl Header {
+    /// Fails for a file that is damaged or encrypted, or has its data in another file.
+    pub(super) fn read(input: &mut Input) -> Result<Header, Failure> {
+        let fixed = input.read(0, V3_BYTES as u64)?;
+        let (u32_at, u64_at) = (
+            |at: usize| (&fixed[at..]).get_u32(),
+            |at: usize| (&fixed[at..]).get_u64(),
+        );
+        let (features, autoclear, length) = match (fixed.starts_with(MAGIC), u32_at(4)) {
+            (true, 2) => (0, 0, V2_BYTES),
+            (true, 3) => (u64_at(72), u64_at(88), V3_BYTES.max(u32_at(100) as usize)),
+            _ => return Err(damaged("it is no qcow2 file of version 2 or 3")),
+        };
+        check_features(features, u32_at(32) != 0)?;
+        let (has_subclusters, cluster_bits) = (features & SUBCLUSTERS != 0, u32_at(20));
+        if !QCOW2_CLUSTER_BITS.contains(&cluster_bits) || (has_subclusters && cluster_bits < 14) {
+            return Err(damaged("its cluster size is impossible"));
+        }
+        let first = input.read(0, 1 << cluster_bits)?;
+        let has_zstd = features & OTHER_COMPRESSION != 0;
+        if has_zstd && first[V3_BYTES] != 1 {
+            return Err(unsupported("uses an unknown compression"));
+        }
+        let (name_at, name_bytes) = (u64_at(8) as usize, u32_at(16) as usize);
+        let extensions = match name_at {
+            0 => first.get(length..),
+            _ => first.get(length..name_at.min(first.len())),
+        };
+        let extension = |kind| find_extension(extensions?, kind);
+        let backing = || {
+            let name = first.get(name_at..)?.get(..name_bytes.min(QCOW2_BACKING_BYTES_MAX))?;
+            Some(Backing {
+                name: str::from_utf8(name).ok()?.to_string(),
+                format: Format::named(str::from_utf8(extension(BACKING_FORMAT)?).ok()?)?,
+            })
+        };
+        let header = Header {
+            size_bytes: u64_at(24),
+            has_backing: name_at != 0,
+            backing: backing().filter(|_| name_at != 0),
+            lineage: extension(LINEAGE).and_then(Lineage::decode),
+            is_untouched: autoclear & UNTOUCHED != 0,
+            internal_snapshots: u32_at(60),
+            has_zstd,
+            has_subclusters,
+            cluster_bits,
+            l1_offset: u64_at(40),
+        };
+        let (entries, place) = (header.size_bytes.div_ceil(header.table_span()), header.l1_offset);
+        let is_placed = place != 0 && place <= OFFSET && place.is_multiple_of(1 << cluster_bits);
+        if !is_placed || entries > u32_at(36).into() || entries * 8 > QCOW2_L1_BYTES_MAX {
+            return Err(damaged("its L1 table is impossible"));
+        }
+        Ok(header)
+    }
+
+    /// The snapshot that the file shows, unless something was merged into it.
+    pub(crate) fn shown(&self) -> Option<Lineage> {
+        self.lineage.filter(|_| self.is_untouched)
+    }
+
+    /// Of an entry of an L2 table.
+    pub(super) fn entry_bytes(&self) -> usize {
+        if self.has_subclusters { 16 } else { 8 }
+    }
+
+    /// The bytes of the disk that one L2 table describes.
+    pub(super) fn table_span(&self) -> u64 {
+        (1 << (2 * self.cluster_bits)) / self.entry_bytes() as u64
+    }
+}
+
+/// How many L2 tables cover a disk.
+pub(super) fn l1_entries(size_bytes: u64, cluster_bits: u32) -> u64 {
+    size_bytes.div_ceil(1 << (2 * cluster_bits - 3))
+}
+
+fn check_features(features: u64, is_encrypted: bool) -> Result<(), Failure> {
+    let what = if features & CORRUPT != 0 {
+        return Err(damaged("QEMU has marked it as corrupt"));
+    } else if features & DATA_FILE != 0 {
+        "has its data in another file"
+    } else if is_encrypted {
+        "is encrypted"
+    } else if features & !(DIRTY | OTHER_COMPRESSION | SUBCLUSTERS) != 0 {
+        "uses an unknown feature of qcow2"
+    } else {
+        return Ok(());
+    };
+    Err(unsupported(what))
+}
+
+fn find_extension(mut extensions: &[u8], wanted: u32) -> Option<&[u8]> {
+    loop {
+        let (kind, length) = (extensions.try_get_u32().ok()?, extensions.try_get_u32().ok()? as usize);
+        let body = extensions.get(..length).filter(|_| kind != 0)?;
+        if kind == wanted {
+            return Some(body);
+        }
+        extensions = extensions.get(length.next_multiple_of(8)..)?;
+    }
+}

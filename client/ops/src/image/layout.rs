@@ -1,0 +1,91 @@
+//! Which clusters of a disk an image has.
+
+use std::ops::Range;
+
+use crate::Failure;
+use crate::limits::{IMAGE_RUNS_MAX, SMALL_CLUSTERS_BYTES_MAX};
+
+/// What an image says of a range.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Content {
+    Data,
+    Zeroes,
+}
+
+/// Runs of clusters, in order and without overlap.
+#[derive(Debug)]
+pub(crate) struct Layout {
+    pub(crate) size_bytes: u64,
+    pub(super) cluster_bits: u32,
+    pub(super) runs: Vec<(Range<u64>, Content)>,
+}
+
+impl Layout {
+    /// For a whole disk: clusters of 64 KiB.
+    pub(crate) fn full(size_bytes: u64) -> Layout {
+        Layout {
+            size_bytes,
+            cluster_bits: 16,
+            runs: Vec::new(),
+        }
+    }
+
+    /// For an increment: clusters of 4 KiB, so that it has just what has changed.
+    pub(crate) fn increment(size_bytes: u64) -> Layout {
+        let cluster_bits = if size_bytes <= SMALL_CLUSTERS_BYTES_MAX { 12 } else { 16 };
+        Layout {
+            cluster_bits,
+            ..Layout::full(size_bytes)
+        }
+    }
+
+    /// Adds bytes behind all earlier ones. A cluster that they cover in part counts as data.
+    pub(crate) fn add(&mut self, bytes: Range<u64>, content: Content) -> Result<(), Failure> {
+        let cluster = 1 << self.cluster_bits;
+        let whole = bytes.start.div_ceil(cluster)..bytes.end / cluster;
+        self.push(bytes.start / cluster..whole.start, Content::Data);
+        self.push(whole.clone(), content);
+        self.push(whole.end..bytes.end.div_ceil(cluster), Content::Data);
+        if self.runs.len() > IMAGE_RUNS_MAX {
+            return Err(
+                Failure::failed(format!("the data lies in more than {IMAGE_RUNS_MAX} pieces"))
+                    .hint("Copy it over NBD instead, with `qemu-img convert` or `nbdcopy`."),
+            );
+        }
+        Ok(())
+    }
+
+    fn push(&mut self, clusters: Range<u64>, content: Content) {
+        let start = clusters.start.max(self.runs.last().map_or(0, |(last, _)| last.end));
+        match self.runs.last_mut() {
+            _ if start >= clusters.end => {}
+            Some((last, same)) if last.end == start && *same == content => last.end = clusters.end,
+            _ => self.runs.push((start..clusters.end, content)),
+        }
+    }
+
+    /// The bytes of the disk that the image needs, in order.
+    pub(crate) fn data(&self) -> impl Iterator<Item = Range<u64>> {
+        let runs = self.runs.iter().filter(|(_, content)| *content == Content::Data);
+        runs.map(|(run, _)| self.bytes_of(run))
+    }
+
+    /// The bytes of the disk for which the image has data or zeroes, in order.
+    pub(crate) fn covered(&self) -> impl Iterator<Item = Range<u64>> {
+        self.runs.iter().map(|(run, _)| self.bytes_of(run))
+    }
+
+    fn bytes_of(&self, run: &Range<u64>) -> Range<u64> {
+        run.start << self.cluster_bits..self.size_bytes.min(run.end << self.cluster_bits)
+    }
+
+    /// The sum of [`data`](Self::data).
+    pub(crate) fn data_bytes(&self) -> u64 {
+        self.data().map(|bytes| bytes.end - bytes.start).sum()
+    }
+
+    /// The zeroes that fill the last cluster of a qcow2 file, if the disk ends within it.
+    pub(crate) fn padding_bytes(&self) -> u64 {
+        self.data_bytes().next_multiple_of(1 << self.cluster_bits) - self.data_bytes()
+    }
+}

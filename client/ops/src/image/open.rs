@@ -1,0 +1,359 @@
+//! What a file is: compressed or not, an archive or not, and of which format.
+//!
+//! A format that the user or the name tells goes before the content, because a guest can write any header into a raw
+//! disk. Each guess, and each contradiction, leaves a remark for the user.
+
+use std::path::{Path, PathBuf};
+
+use cairn_proto::limits::SECTOR_BYTES;
+use cairn_proto::units::ByteSize;
+
+use super::blocks::{Blocks, VDI_MAGIC, VHD_MAGIC, VHDX_MAGIC, VhdFooter};
+use super::input::{needs_file, unreadable};
+use super::read::{Reader, read_raw};
+use super::vmdk::Vmdk;
+use super::{Format, Header, Input, Sink, cut_off, damaged, header, ova, vmdk};
+use crate::Failure;
+use crate::limits::COPY_PIECE_BYTES;
+
+/// Where a format has its magic.
+const MAGICS: [(usize, &[u8], Format); 7] = [
+    (0, header::MAGIC, Format::Qcow2),
+    (0, vmdk::MAGIC, Format::Vmdk),
+    (0, b"# Disk DescriptorFile", Format::Vmdk),
+    (0, VHDX_MAGIC, Format::Vhdx),
+    (0, VHD_MAGIC, Format::Vhd),
+    (64, VDI_MAGIC, Format::Vdi),
+    (257, ova::MAGIC, Format::Ova),
+];
+
+/// Files that would be imported as nonsense if they passed for raw.
+const NO_DISKS: [(&[u8], &str); 16] = [
+    (b"PK\x03\x04", "a zip archive"),
+    (b"7z\xbc\xaf\x27\x1c", "a 7z archive"),
+    (b"Rar!\x1a\x07", "a RAR archive"),
+    (b"07070", "a cpio archive"),
+    (b"\x04\x22\x4d\x18", "compressed with LZ4"),
+    (b"\x89LZO", "compressed with lzop"),
+    (b"LZIP", "compressed with lzip"),
+    (b"QED\0", "a QED image"),
+    (b"COWD", "an old VMDK image"),
+    (b"WithoutFreeSpace", "a Parallels image"),
+    (b"WithouFreSpacExt", "a Parallels image"),
+    (b"VMA\0", "a Proxmox backup"),
+    (b"\x7fELF", "a program"),
+    (b"%PDF", "a PDF document"),
+    (b"<?xml", "an XML document"),
+    (b"<!DOCTYPE", "a web page"),
+];
+
+/// How a whole file is compressed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Packing {
+    Gzip,
+    Xz,
+    Zstd,
+    Bzip2,
+}
+
+impl Packing {
+    /// Each with the end of a name, and its magic.
+    const ALL: [(Packing, &str, &[u8]); 4] = [
+        (Packing::Gzip, "gz", b"\x1f\x8b\x08"),
+        (Packing::Xz, "xz", b"\xfd7zXZ\0"),
+        (Packing::Zstd, "zst", b"\x28\xb5\x2f\xfd"),
+        (Packing::Bzip2, "bz2", b"BZh"),
+    ];
+
+    pub(crate) fn of_name(name: &Path) -> Option<Packing> {
+        let end = name.extension()?;
+        Packing::ALL.iter().find(|it| end == it.1).map(|it| it.0)
+    }
+
+    fn of_content(first: &[u8]) -> Option<Packing> {
+        Packing::ALL.iter().find(|it| first.starts_with(it.2)).map(|it| it.0)
+    }
+
+    /// The name without the end that tells a compression.
+    pub(super) fn strip(name: &Path) -> PathBuf {
+        Packing::of_name(name).map_or_else(|| name.to_path_buf(), |_| name.with_extension(""))
+    }
+
+    /// The result fails where the stream is cut off, or a checksum is wrong.
+    fn unpack(self, input: Input) -> Result<Input, Failure> {
+        let packed = input.into_reader();
+        Ok(match self {
+            Packing::Gzip => Input::pipe(flate2::bufread::MultiGzDecoder::new(packed)),
+            Packing::Xz => Input::pipe(liblzma::bufread::XzDecoder::new_multi_decoder(packed)),
+            Packing::Bzip2 => Input::pipe(bzip2::bufread::MultiBzDecoder::new(packed)),
+            Packing::Zstd => Input::pipe(zstd::Decoder::with_buffer(packed).map_err(unreadable)?),
+        })
+    }
+}
+
+/// What the user has said of an image.
+#[derive(Clone, Default, Debug)]
+pub struct Told {
+    /// The file's name. Its end may tell the format and the compression.
+    pub name: PathBuf,
+    /// `None` for the format that the name tells, or else the content.
+    pub format: Option<Format>,
+    /// Which disk of an OVA, if it has several.
+    pub disk: Option<String>,
+    /// The size of the new volume. For raw data in a pipe it is the exact size of the image.
+    pub size: Option<ByteSize>,
+}
+
+/// An image whose headers were read.
+pub(crate) struct Image {
+    input: Input,
+    body: Body,
+    pub(crate) format: Format,
+    /// Of the disk.
+    pub(crate) size_bytes: u64,
+    /// What the user should know.
+    pub(crate) remarks: Vec<String>,
+}
+
+enum Body {
+    Raw(End),
+    Qcow2(Header),
+    Vmdk(Vmdk),
+    Blocks(Blocks),
+}
+
+/// Where raw data ends.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum End {
+    /// At the size. A footer may follow.
+    Known,
+    /// With a compressed stream, at the size at the latest.
+    Checked,
+    /// With a pipe. That also ends when its writer fails, so it must have exactly the size.
+    Unchecked,
+}
+
+impl Image {
+    /// Opens any image. That may take a first pass over the file: `reached` gets the bytes that it has read.
+    pub(crate) fn open(mut input: Input, told: &Told, reached: &mut dyn FnMut(u64)) -> Result<Image, Failure> {
+        let plain = Packing::strip(&told.name);
+        let format = told.format.or(Format::of_name(&plain));
+        let mut first = input.read_up_to(0, 512)?;
+        let packing = Packing::of_content(&first).filter(|_| format != Some(Format::Raw) || plain != told.name);
+        if first.is_empty() {
+            return Err(Failure::failed("the image is empty"));
+        } else if packing.is_none() && plain != told.name {
+            return Err(damaged("its name says that it is compressed, and it is not"));
+        }
+        let packed = packing.zip(input.again());
+        if let Some(packing) = packing {
+            input = packing.unpack(input)?;
+            first = input.read_up_to(0, 512)?;
+        }
+        let is_at = |at: usize, magic: &[u8]| first.get(at..).is_some_and(|rest| rest.starts_with(magic));
+        let seen = MAGICS.iter().find(|(at, magic, _)| is_at(*at, magic)).map(|it| it.2);
+        let is_flat = match format.or(seen) {
+            Some(Format::Vhd) => seen != Some(Format::Vhd),
+            Some(format) => format == Format::Raw,
+            None => true,
+        };
+        if let Some(format) = format.or(seen).filter(|_| !is_flat) {
+            return match format {
+                Format::Ova => Image::of_ova(&input, told, reached),
+                _ if told.disk.is_some() => Err(no_archive()),
+                _ => Image::of_format(input, format),
+            };
+        } else if told.disk.is_some() {
+            return Err(no_archive());
+        }
+        let other = NO_DISKS.iter().find(|(magic, _)| is_at(0, magic)).map(|it| it.1);
+        if let Some(what) = other.filter(|_| format.is_none()) {
+            return Err(no_disk(what));
+        }
+        let measured = match (input.length(), packed) {
+            (Some(length), _) => Some((length, input.read_up_to(length.saturating_sub(512), 512)?)),
+            (None, Some(_)) if told.size.is_some() && format == Some(Format::Raw) => None,
+            (None, Some((packing, packed))) => Some(measure(packing.unpack(packed)?, reached)?),
+            (None, None) => None,
+        };
+        let end = if packing.is_some() {
+            End::Checked
+        } else {
+            End::Unchecked
+        };
+        let mut image = Image::of_flat(input, format, measured, told.size.map(|size| (size.0, end)))?;
+        let looks = seen
+            .map(|it| format!("a {} file", it.name()))
+            .or(other.map(String::from));
+        let looks = looks.or(Packing::of_content(&first).map(|_| "compressed".to_string()));
+        if format.is_none() && image.format == Format::Raw {
+            image
+                .remarks
+                .push("the image has no known header, so it counts as a raw disk".to_string());
+        } else if let Some(looks) = looks.filter(|_| told.format.is_none()) {
+            image.remarks.push(format!(
+                "the image counts as {} by its name, but it seems to be {looks}",
+                image.format.name()
+            ));
+        }
+        Ok(image)
+    }
+
+    /// Opens a file as QEMU would with this format.
+    pub(crate) fn of_format(mut input: Input, format: Format) -> Result<Image, Failure> {
+        let mut remarks = Vec::new();
+        let body = match format {
+            Format::Qcow2 => {
+                let header = Header::read(&mut input)?;
+                if header.internal_snapshots > 0 {
+                    remarks.push("the image has internal snapshots: only its present state counts".to_string());
+                }
+                Body::Qcow2(header)
+            }
+            Format::Vmdk => Body::Vmdk(Vmdk::read(&mut input)?),
+            Format::Vdi => Body::Blocks(Blocks::of_vdi(&mut input)?),
+            Format::Vhdx => Body::Blocks(Blocks::of_vhdx(&mut input)?),
+            Format::Raw | Format::Vhd | Format::Ova => {
+                let footer = VhdFooter::parse(&input.read_up_to(0, 512)?);
+                match footer.filter(|footer| format == Format::Vhd && !footer.is_fixed) {
+                    Some(footer) => Body::Blocks(Blocks::of_vhd(&mut input, &footer)?),
+                    None => {
+                        let length = input.length().ok_or_else(needs_file)?;
+                        let last = input.read_up_to(length.saturating_sub(512), 512)?;
+                        return Image::of_flat(input, Some(format), Some((length, last)), None);
+                    }
+                }
+            }
+        };
+        let size_bytes = match &body {
+            Body::Qcow2(header) => header.size_bytes,
+            Body::Vmdk(vmdk) => vmdk.size_bytes,
+            Body::Blocks(blocks) => blocks.size_bytes,
+            Body::Raw(_) => unreachable!("it has returned"),
+        };
+        Ok(Image {
+            input,
+            body,
+            format,
+            size_bytes,
+            remarks,
+        })
+    }
+
+    fn of_ova(archive: &Input, told: &Told, reached: &mut dyn FnMut(u64)) -> Result<Image, Failure> {
+        let (name, input) = ova::disk(archive, told.disk.as_deref(), reached)?;
+        let remark = format!("the disk is {name:?} of the archive");
+        // A name without a known end is taken for raw, so that no archive is searched within another one.
+        let format = Format::of_name(&Packing::strip(&name)).or(Some(Format::Raw));
+        let mut image = Image::open(
+            input,
+            &Told {
+                name,
+                format,
+                ..Told::default()
+            },
+            reached,
+        )?;
+        image.remarks.insert(0, remark);
+        Ok(image)
+    }
+
+    /// A raw disk, or a fixed VHD. `measured` has the length and the last sector. `stream` is for the lack of these.
+    fn of_flat(
+        input: Input,
+        format: Option<Format>,
+        measured: Option<(u64, Vec<u8>)>,
+        stream: Option<(u64, End)>,
+    ) -> Result<Image, Failure> {
+        let footer = measured.as_ref().and_then(|(length, last)| {
+            VhdFooter::parse(last).filter(|footer| footer.is_fixed && footer.size_bytes <= length - 512)
+        });
+        let (format, (size_bytes, end)) = match (format, footer, measured) {
+            (None | Some(Format::Vhd), Some(footer), _) => (Format::Vhd, (footer.size_bytes, End::Known)),
+            (Some(Format::Vhd), None, Some(_)) => return Err(cut_off()),
+            (Some(Format::Vhd), None, None) => return Err(needs_file()),
+            (None, _, Some((length, _))) if !length.is_multiple_of(SECTOR_BYTES as u64) => {
+                return Err(no_disk("of an unknown kind, and its length is no multiple of 512"));
+            }
+            (_, _, Some((length, _))) => (Format::Raw, (length, End::Known)),
+            (_, _, None) => {
+                let failure = Failure::usage("a raw image in a pipe does not tell its size");
+                (
+                    Format::Raw,
+                    stream.ok_or_else(|| failure.hint("Say its exact --size."))?,
+                )
+            }
+        };
+        let (body, remarks) = (Body::Raw(end), Vec::new());
+        Ok(Image {
+            input,
+            body,
+            format,
+            size_bytes,
+            remarks,
+        })
+    }
+
+    /// The header of a qcow2 file.
+    pub(crate) fn header(&self) -> Option<&Header> {
+        match &self.body {
+            Body::Qcow2(header) => Some(header),
+            _ => None,
+        }
+    }
+
+    /// The most that [`Sink::reached`] will get, if that is known.
+    pub(crate) fn length(&self) -> Option<u64> {
+        matches!(self.body, Body::Raw(_))
+            .then_some(self.size_bytes)
+            .or(self.input.length())
+    }
+
+    /// Hands over all that the file has itself. It succeeds only if nothing of that is missing.
+    pub(crate) fn read(mut self, sink: &mut impl Sink) -> Result<(), Failure> {
+        if let Body::Raw(end) = self.body {
+            let (read, size) = (
+                read_raw(&mut self.input, self.size_bytes, sink)?,
+                ByteSize(self.size_bytes),
+            );
+            if end != End::Known && !self.input.read_up_to(read, 1)?.is_empty() {
+                return Err(Failure::usage(format!("the image has more than {size}")).hint("Give its exact --size."));
+            }
+            return match end {
+                End::Known if read < self.size_bytes => Err(cut_off()),
+                End::Unchecked if read < self.size_bytes => Err(Failure::failed(format!(
+                    "the input has ended after {read} bytes of {size}, so it may be cut off"
+                ))
+                .hint("Give the exact --size, and grow the volume later. Or name the file, also a compressed one.")),
+                _ => self.input.finish(),
+            };
+        }
+        let mut reader = Reader::new(self.input, sink);
+        match &self.body {
+            Body::Qcow2(header) => header.read_data(&mut reader)?,
+            Body::Vmdk(vmdk) => vmdk.read_data(&mut reader)?,
+            Body::Blocks(blocks) => blocks.read_data(&mut reader)?,
+            Body::Raw(_) => unreachable!("it has returned"),
+        }
+        reader.finish()
+    }
+}
+
+/// The length of a stream, and its last sector.
+fn measure(mut input: Input, reached: &mut dyn FnMut(u64)) -> Result<(u64, Vec<u8>), Failure> {
+    let mut length = 0;
+    while let count @ 1.. = input.read_up_to(length, COPY_PIECE_BYTES)?.len() {
+        length += count as u64;
+        reached(length);
+    }
+    Ok((length, input.read_up_to(length.saturating_sub(512), 512)?))
+}
+
+fn no_archive() -> Failure {
+    Failure::usage("--disk chooses among the disks of an OVA, and the image is none")
+}
+
+fn no_disk(what: &str) -> Failure {
+    Failure::usage(format!("the file is no disk image that Cairn reads: it is {what}"))
+        .hint("Unpack or convert it first. If it is a raw disk after all, say --format raw.")
+}

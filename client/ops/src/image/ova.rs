@@ -1,0 +1,101 @@
+//! Finds the disk of an OVA: a tar archive with a description (`.ovf`), perhaps a manifest of checksums (`.mf`), and
+//! disks. DMTF's DSP0243 specifies it.
+
+use std::io::BufRead as _;
+use std::path::{Path, PathBuf};
+
+use ring::digest::{
+    Context, {self},
+};
+
+use super::input::{needs_file, unreadable};
+use super::{Format, Input, Packing, cut_off, damaged};
+use crate::Failure;
+use crate::limits::{IMAGE_TEXT_BYTES_MAX, OVA_FILES_MAX};
+
+/// At byte 257.
+pub(super) const MAGIC: &[u8] = b"ustar";
+
+/// The only disk, or that of this name. It matches the manifest, if there is one. `reached` gets the bytes checked.
+pub(super) fn disk(
+    archive: &Input,
+    wanted: Option<&str>,
+    reached: &mut dyn FnMut(u64),
+) -> Result<(PathBuf, Input), Failure> {
+    let (mut disks, mut manifest, mut described) = (Vec::new(), String::new(), 0);
+    for (name, mut input) in files(archive)? {
+        let plain = Packing::strip(&name);
+        let mut text =
+            || Ok::<_, Failure>(String::from_utf8_lossy(&input.read_up_to(0, IMAGE_TEXT_BYTES_MAX)?).to_string());
+        match plain.extension().and_then(|it| it.to_str()) {
+            Some("mf") => manifest = text()?,
+            Some("ovf") => described = text()?.matches("fileRef=").count(),
+            end if end == Some("img") || Format::of_name(&plain).is_some_and(|it| it != Format::Ova) => {
+                disks.push((name, input));
+            }
+            _ => {}
+        }
+    }
+    if disks.len() < described {
+        return Err(damaged("it lacks a disk that its description names"));
+    }
+    let names = Vec::from_iter(disks.iter().map(|(name, _)| format!("{name:?}"))).join(", ");
+    if disks.is_empty() {
+        return Err(Failure::usage("the archive has no disk image").hint("Unpack it, and import the disk."));
+    }
+    disks.retain(|(name, _)| wanted.is_none_or(|wanted| name == Path::new(wanted)));
+    let Ok([(name, input)]) = <[_; 1]>::try_from(disks) else {
+        return Err(Failure::usage(format!("the archive has these disks: {names}"))
+            .hint("Choose one with --disk NAME. Each disk becomes a volume of its own."));
+    };
+    check(&manifest, &name, &input, reached)?;
+    Ok((name, input))
+}
+
+fn files(archive: &Input) -> Result<Vec<(PathBuf, Input)>, Failure> {
+    let mut tar = tar::Archive::new(archive.again().ok_or_else(needs_file)?.into_reader().into_inner());
+    let mut files = Vec::new();
+    for entry in tar.entries_with_seek().map_err(unreadable)?.take(OVA_FILES_MAX) {
+        let entry = entry.map_err(unreadable)?;
+        if entry.header().entry_type().is_file() {
+            let start = entry.raw_file_position();
+            let input = archive.part(start..start.saturating_add(entry.size()));
+            files.push((
+                entry.path().map_err(unreadable)?.to_path_buf(),
+                input.ok_or_else(cut_off)?,
+            ));
+        }
+    }
+    Ok(files)
+}
+
+/// A line of a manifest is `SHA256(NAME)= HEX`.
+fn check(manifest: &str, name: &Path, input: &Input, reached: &mut dyn FnMut(u64)) -> Result<(), Failure> {
+    let line = manifest.lines().find_map(|line| {
+        let (algorithm, rest) = line.split_once('(')?;
+        let (file, sum) = rest.rsplit_once(')')?;
+        let algorithm = match algorithm.trim() {
+            "SHA1" => &digest::SHA1_FOR_LEGACY_USE_ONLY,
+            "SHA256" | "SHA2-256" => &digest::SHA256,
+            "SHA512" | "SHA2-512" => &digest::SHA512,
+            _ => return None,
+        };
+        (Path::new(file) == name).then_some((algorithm, sum.trim_matches([' ', '='])))
+    });
+    let Some(((algorithm, expected), input)) = line.zip(input.again()) else {
+        return Ok(());
+    };
+    let (mut context, mut reader, mut done) = (Context::new(algorithm), input.into_reader(), 0);
+    while let data @ [_, ..] = reader.fill_buf().map_err(unreadable)? {
+        let count = data.len();
+        context.update(data);
+        reader.consume(count);
+        done += count as u64;
+        reached(done);
+    }
+    let found = String::from_iter(context.finish().as_ref().iter().map(|byte| format!("{byte:02x}")));
+    match found.eq_ignore_ascii_case(expected) {
+        true => Ok(()),
+        false => Err(damaged("its disk does not match the checksum in its manifest")),
+    }
+}

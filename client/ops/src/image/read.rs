@@ -1,0 +1,189 @@
+//! Reads the data that the tables of an image name.
+//!
+//! From a pipe, tables and data are read in the order of the file. That works if each table stands before its data or
+//! shortly behind it, as in the files of Cairn and of `qemu-img convert`.
+
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+use std::io::Read as _;
+
+use super::input::needs_file;
+use super::{Input, Sink, damaged, field};
+use crate::Failure;
+use crate::limits::{COPY_PIECE_BYTES, IMAGE_RUNS_MAX};
+
+/// Reads the first `bytes_max` of a raw image, and skips its holes. Returns how many of them it has.
+pub(super) fn read_raw(input: &mut Input, bytes_max: u64, sink: &mut impl Sink) -> Result<u64, Failure> {
+    let mut offset = 0;
+    loop {
+        offset = input.skip_hole(offset).min(bytes_max);
+        let count = COPY_PIECE_BYTES.min(bytes_max - offset);
+        if input
+            .length()
+            .is_some_and(|length| offset + count < length && count > 0)
+            && !sink.wants(offset..offset + count)
+        {
+            offset += count;
+            continue;
+        }
+        let data = input.read_up_to(offset, count)?;
+        if data.is_empty() {
+            return Ok(offset);
+        }
+        let end = offset + data.len() as u64;
+        sink.data(offset, data.into())?;
+        sink.reached(end);
+        offset = end;
+    }
+}
+
+/// Data that a table has named.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Piece {
+    /// In the file.
+    pub(super) place: u64,
+    /// In the disk.
+    pub(super) offset: u64,
+    /// In the disk.
+    pub(super) length: u32,
+    pub(super) stored: Stored,
+}
+
+/// How a piece stands in the file.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Stored {
+    Plain,
+    /// In at most so many bytes.
+    Deflate(u32),
+    /// In at most so many bytes.
+    Zstd(u32),
+    /// As a grain of VMDK: its sector, its length, and a zlib stream.
+    Grain,
+}
+
+pub(super) struct Reader<'a, S> {
+    input: Input,
+    pub(super) sink: &'a mut S,
+    /// The last piece, which may still grow.
+    last: Option<Piece>,
+    waiting: BinaryHeap<Reverse<Piece>>,
+}
+
+impl<'a, S: Sink> Reader<'a, S> {
+    pub(super) fn new(input: Input, sink: &'a mut S) -> Self {
+        Reader {
+            input,
+            sink,
+            last: None,
+            waiting: BinaryHeap::new(),
+        }
+    }
+
+    /// Reads a table. First it reads the data that a pipe would not have any more afterwards.
+    pub(super) fn table(&mut self, place: u64, bytes: u64) -> Result<Vec<u8>, Failure> {
+        self.read_before(self.input.length().map_or(place, |_| u64::MAX))?;
+        self.input.read(place, bytes)
+    }
+
+    pub(super) fn add(&mut self, piece: Piece) -> Result<(), Failure> {
+        if !self.sink.wants(piece.offset..piece.offset + u64::from(piece.length)) {
+            return Ok(());
+        }
+        match &mut self.last {
+            Some(last) if last.is_followed_by(&piece) => last.length += piece.length,
+            last => self.waiting.extend(last.replace(piece).map(Reverse)),
+        }
+        if self.waiting.len() > IMAGE_RUNS_MAX {
+            Err(needs_file())
+        } else {
+            Ok(())
+        }
+    }
+
+    pub(super) fn finish(mut self) -> Result<(), Failure> {
+        self.read_before(u64::MAX)?;
+        self.input.finish()
+    }
+
+    fn read_before(&mut self, place: u64) -> Result<(), Failure> {
+        self.waiting.extend(self.last.take().map(Reverse));
+        while self.waiting.peek().is_some_and(|next| next.0.place < place)
+            && let Some(Reverse(piece)) = self.waiting.pop()
+        {
+            let length = u64::from(piece.length);
+            if piece.stored == Stored::Plain {
+                for at in (0..length).step_by(COPY_PIECE_BYTES as usize) {
+                    let data = self.input.read(piece.place + at, COPY_PIECE_BYTES.min(length - at))?;
+                    self.sink.data(piece.offset + at, data.into())?;
+                }
+            } else {
+                let data = self.unpack(&piece)?;
+                self.sink.data(piece.offset, data.into())?;
+            }
+            self.sink.reached(piece.place);
+        }
+        Ok(())
+    }
+
+    fn unpack(&mut self, piece: &Piece) -> Result<Vec<u8>, Failure> {
+        let (mut data, length) = (Vec::new(), u64::from(piece.length));
+        // The last cluster may have more than the disk. A stream is read to its end, where its checksum is.
+        let most = length + (4 << 20);
+        let (unpacked, is_short) = match piece.stored {
+            Stored::Plain => unreachable!("the caller reads it"),
+            Stored::Deflate(bytes) | Stored::Zstd(bytes) => {
+                let packed = self.input.read_up_to(piece.place, bytes.into())?;
+                let unpacked = match piece.stored {
+                    Stored::Zstd(_) => zstd::Decoder::with_buffer(&packed[..])
+                        .and_then(|stream| stream.single_frame().take(most).read_to_end(&mut data)),
+                    _ => flate2::bufread::DeflateDecoder::new(&packed[..])
+                        .take(most)
+                        .read_to_end(&mut data),
+                };
+                (unpacked, packed.len() < bytes as usize)
+            }
+            Stored::Grain => {
+                let marker = self.input.read(piece.place, 12)?;
+                let bytes = u64::from(u32::from_le_bytes(field(&marker, 8)));
+                if u64::from_le_bytes(field(&marker, 0)) != piece.offset / 512 || bytes > most {
+                    return Err(damaged("a table names a wrong grain"));
+                }
+                let packed = self.input.read(piece.place + 12, bytes)?;
+                (
+                    flate2::bufread::ZlibDecoder::new(&packed[..])
+                        .take(most)
+                        .read_to_end(&mut data),
+                    false,
+                )
+            }
+        };
+        if unpacked.is_err() || (data.len() as u64) < length {
+            return Err(if is_short {
+                super::cut_off()
+            } else {
+                damaged("a compressed cluster can't be unpacked")
+            });
+        }
+        data.truncate(length as usize);
+        Ok(data)
+    }
+}
+
+impl Piece {
+    fn is_followed_by(&self, next: &Piece) -> bool {
+        let length = u64::from(self.length);
+        (self.stored, next.stored) == (Stored::Plain, Stored::Plain)
+            && length < COPY_PIECE_BYTES
+            && (self.place + length, self.offset + length) == (next.place, next.offset)
+    }
+}
+
+/// Tables by their place in the file, each with the first offset in the disk that it describes.
+pub(super) fn in_order(mut tables: Vec<(u64, u64)>) -> Result<Vec<(u64, u64)>, Failure> {
+    tables.sort_unstable();
+    // Otherwise a small file could make this read one table millions of times.
+    match tables.is_sorted_by(|a, b| a.0 < b.0) {
+        true => Ok(tables),
+        false => Err(damaged("it uses a table twice")),
+    }
+}

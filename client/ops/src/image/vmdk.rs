@@ -1,0 +1,116 @@
+//! Reads a VMDK that is one file: `monolithicSparse` or `streamOptimized`. VMware's "Virtual Disk Format 5.0" specifies
+//! it. All numbers are little-endian, and count sectors.
+
+use super::input::needs_file;
+use super::read::{Piece, Reader, Stored, in_order};
+use super::{Input, Sink, cut_off, damaged, field, names_other_files, unsupported};
+use crate::Failure;
+use crate::limits::{IMAGE_TABLE_BYTES_MAX, IMAGE_TEXT_BYTES_MAX};
+
+pub(super) const MAGIC: &[u8] = b"KDMV";
+/// Flags: an entry of 1 stands for zeroes; grains are compressed, and have markers.
+const ZERO_GRAINS: u32 = 1 << 2;
+const STREAM: u32 = 3 << 16;
+/// In place of the directory's sector: a footer has it.
+const AT_END: u64 = u64::MAX;
+
+pub(super) struct Vmdk {
+    pub(super) size_bytes: u64,
+    grain_bytes: u64,
+    grains_per_table: u64,
+    directory: u64,
+    flags: u32,
+}
+
+impl Vmdk {
+    pub(super) fn read(input: &mut Input) -> Result<Vmdk, Failure> {
+        let start = input.read_up_to(0, 21)?;
+        if start == b"# Disk DescriptorFile" {
+            return Err(names_other_files());
+        }
+        let mut header = input.read(0, 512)?;
+        if !header.starts_with(MAGIC) {
+            return Err(damaged("it is no VMDK file"));
+        }
+        let bytes_at = |header: &[u8], at| u64::from_le_bytes(field(header, at)).saturating_mul(512);
+        let descriptor = input.read(bytes_at(&header, 28), bytes_at(&header, 36).min(IMAGE_TEXT_BYTES_MAX))?;
+        let descriptor = String::from_utf8_lossy(&descriptor).replace([' ', '"'], "");
+        let has = |line: &str| descriptor.lines().any(|it| it.eq_ignore_ascii_case(line));
+        let is_one_file = has("createType=monolithicSparse") || has("createType=streamOptimized");
+        if !is_one_file || !has("parentCID=ffffffff") || bytes_at(&header, 12) == 0 {
+            return Err(names_other_files());
+        }
+        if bytes_at(&header, 56) == AT_END {
+            let length = input.length().ok_or_else(needs_file)?;
+            // The footer stands between its marker and that of the end.
+            header = input.read(length.saturating_sub(1024), 1024)?;
+            if !header.starts_with(MAGIC) || header[512..528] != [0; 16] {
+                return Err(cut_off());
+            }
+        }
+        let vmdk = Vmdk {
+            size_bytes: bytes_at(&header, 12),
+            grain_bytes: bytes_at(&header, 20),
+            grains_per_table: u32::from_le_bytes(field(&header, 44)).into(),
+            directory: bytes_at(&header, 56),
+            flags: u32::from_le_bytes(field(&header, 8)),
+        };
+        let is_possible = (512..=2 << 20).contains(&vmdk.grain_bytes) && (1..=512).contains(&vmdk.grains_per_table);
+        if !is_possible || vmdk.directory == 0 || vmdk.directory_bytes() > IMAGE_TABLE_BYTES_MAX {
+            return Err(damaged("its directory is impossible"));
+        }
+        if ![0, STREAM].contains(&(vmdk.flags & STREAM)) {
+            return Err(unsupported("is a rare kind of VMDK"));
+        }
+        Ok(vmdk)
+    }
+
+    fn table_span(&self) -> u64 {
+        self.grain_bytes * self.grains_per_table
+    }
+
+    fn directory_bytes(&self) -> u64 {
+        self.size_bytes.div_ceil(self.table_span()) * 4
+    }
+
+    pub(super) fn read_data(&self, reader: &mut Reader<'_, impl Sink>) -> Result<(), Failure> {
+        let stored = if self.flags & STREAM == 0 {
+            Stored::Plain
+        } else {
+            Stored::Grain
+        };
+        let directory = reader.table(self.directory, self.directory_bytes())?;
+        let tables = self
+            .places(&directory)
+            .map(|(index, place)| (place, index * self.table_span()));
+        for (place, first) in in_order(tables.collect())? {
+            let table = reader.table(place, self.grains_per_table * 4)?;
+            let grains = self
+                .places(&table)
+                .map(|(index, place)| (first + index * self.grain_bytes, place));
+            for (offset, place) in grains.filter(|(offset, _)| *offset < self.size_bytes) {
+                let length = self.grain_bytes.min(self.size_bytes - offset) as u32;
+                reader.add(Piece {
+                    place,
+                    offset,
+                    length,
+                    stored,
+                })?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The entries that name something: their index, and its place in the file.
+    fn places(&self, table: &[u8]) -> impl Iterator<Item = (u64, u64)> {
+        let least = if self.flags & ZERO_GRAINS == 0 { 1 } else { 2 };
+        let sectors = (0..).zip(
+            table
+                .chunks(4)
+                .map(|entry| u64::from(u32::from_le_bytes(field(entry, 0)))),
+        );
+        sectors
+            .filter(move |(_, sector)| *sector >= least)
+            .map(|(index, sector)| (index, sector * 512))
+    }
+}

@@ -1,0 +1,250 @@
+//! The files that an increment follows, read as QEMU will read them.
+
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use cairn_wire::file_lock::Usage;
+
+use super::file::{Locked, is_same};
+use super::target::directory;
+use super::{Session, Source, in_thread};
+use crate::image::{Backing, Digest, Format, Header, Image, Layout, Lineage, Packing, Sink, SnapshotId};
+use crate::limits::{CHAIN_FILES_MAX, QCOW2_BACKING_BYTES_MAX};
+use crate::{Failure, Kind, Meter, Ops};
+
+/// The file of `--base`, and its backing files as far as they are on this host.
+#[derive(Clone)]
+pub(super) struct Base {
+    ops: Ops,
+    pub(super) backing: Backing,
+    /// The newest first.
+    files: Vec<(PathBuf, Format)>,
+    is_complete: bool,
+    /// What the newest file says of itself, if that is the right snapshot.
+    shown: Option<Lineage>,
+    /// Nobody has written to that file since.
+    is_as_exported: bool,
+}
+
+/// What [`Base::check`] has found out.
+#[derive(Default)]
+pub(super) struct Digests {
+    /// Of the disk in the base.
+    pub(super) whole: Option<Digest>,
+    /// Of the part of it that the increment leaves alone.
+    pub(super) kept: Option<Digest>,
+}
+
+impl Base {
+    /// `name` is relative to the directory of `output`.
+    pub(super) fn open(ops: &Ops, name: &str, output: &Path, since: SnapshotId) -> Result<Base, Failure> {
+        let backing = backing_of(name)?;
+        let mut next = Some((directory(output).join(name), backing.format));
+        let (mut files, mut is_complete, mut newest) = (Vec::new(), false, None);
+        while let Some((path, format)) = next.take().filter(|(path, _)| path.exists()) {
+            if output.metadata().is_ok_and(|output| is_same(&output, &path)) {
+                return Err(Failure::usage(
+                    "an increment can't replace its base: give it another name",
+                ));
+            } else if files.len() == CHAIN_FILES_MAX {
+                return Err(Failure::failed(format!("the backing files of {name} form a loop")));
+            }
+            let (image, file) = open(&path, format)?;
+            let header = image.header();
+            is_complete = !header.is_some_and(|header| header.has_backing);
+            next = (header.and_then(|it| it.backing.as_ref())).map(|it| (directory(&path).join(&it.name), it.format));
+            let shown = header.and_then(Header::shown);
+            newest.get_or_insert((shown, shown.is_some_and(|it| file.is_as_exported(&it))));
+            files.push((path, format));
+        }
+        let (shown, is_as_exported) = newest.unwrap_or_default();
+        match files.first() {
+            None if Path::new(name).exists() => {
+                let words = format!(
+                    "tools would not find the base at {}",
+                    directory(output).join(name).display()
+                );
+                Err(Failure::usage(words).hint("Write --base relative to the directory of the increment."))
+            }
+            Some((path, _)) if shown.is_some_and(|it| it.snapshot != since) && (is_as_exported || !is_complete) => Err(
+                wrong_base(format!("{} has another snapshot than --since names", path.display())),
+            ),
+            _ => Ok(Base {
+                ops: ops.clone(),
+                backing,
+                files,
+                is_complete,
+                shown: shown.filter(|it| it.snapshot == since),
+                is_as_exported,
+            }),
+        }
+    }
+
+    /// Makes sure that the base and the increment give the snapshot.
+    ///
+    /// If the base is as it was exported, this reads only what the increment replaces. Otherwise it compares all.
+    pub(super) async fn check(&self, session: &Session, source: &Source, layout: &Layout) -> Result<Digests, Failure> {
+        let (name, shown) = (&self.backing.name, self.shown);
+        let noted = shown.and_then(|it| it.digest);
+        if !self.is_complete {
+            if shown.is_none() {
+                let format = self.backing.format.name();
+                session.ops.say(format_args!(
+                    "cairn: the base {name} is not all here, so it is not checked: it must be the {format} file of that snapshot"
+                ));
+            }
+            return Ok(Digests {
+                whole: noted,
+                kept: None,
+            });
+        }
+        let replaced = Vec::from_iter(layout.covered().chain(std::iter::once(layout.size_bytes..u64::MAX)));
+        let (base, ranges) = (self.clone(), replaced.clone());
+        let read = in_thread(move || {
+            let whole = noted
+                .filter(|_| base.is_as_exported)
+                .map_or_else(|| base.digest(Vec::from_iter(std::iter::once(0..u64::MAX))), Ok)?;
+            Ok((whole, whole - base.digest(ranges)?))
+        });
+        let (whole, kept) = read.await?;
+        if noted != Some(whole) && source.digest(session, &replaced).await? != kept {
+            return Err(wrong_base(format!(
+                "{name} differs from the snapshot that --since names"
+            )));
+        }
+        Ok(Digests {
+            whole: Some(whole),
+            kept: Some(kept),
+        })
+    }
+
+    /// The digest of some ranges of the disk, which are in order.
+    fn digest(&self, mut wanted: Vec<Range<u64>>) -> Result<Digest, Failure> {
+        let mut digest = Digest::default();
+        for (path, format) in &self.files {
+            let (image, file) = open(path, *format)?;
+            // Behind its end a file has zeroes, whatever its backing file has.
+            wanted = without(wanted.into_iter(), std::slice::from_ref(&(image.size_bytes..u64::MAX)));
+            if wanted.is_empty() {
+                break;
+            }
+            let mut sink = Digesting {
+                wanted: &wanted,
+                seen: Vec::new(),
+                digest: &mut digest,
+                meter: self.ops.meter(&path.display().to_string(), image.length()),
+            };
+            image.read(&mut sink).map_err(|failure| of_file(path, failure))?;
+            file.check_unchanged()?;
+            let mut seen = std::mem::take(&mut sink.seen);
+            drop(sink);
+            seen.sort_unstable_by_key(|range| range.start);
+            wanted = without(wanted.into_iter(), &seen);
+        }
+        Ok(digest)
+    }
+}
+
+fn backing_of(name: &str) -> Result<Backing, Failure> {
+    let format = Format::of_name(Path::new(name)).unwrap_or(Format::Qcow2);
+    // QEMU takes what stands before a colon for a protocol.
+    let is_like_url = name.split('/').next().is_some_and(|first| first.contains(':'));
+    let name = if is_like_url {
+        format!("./{name}")
+    } else {
+        name.to_string()
+    };
+    if !(1..=QCOW2_BACKING_BYTES_MAX).contains(&name.len()) {
+        return Err(Failure::usage(format!(
+            "give --base a name of 1 to {QCOW2_BACKING_BYTES_MAX} bytes"
+        )));
+    } else if format == Format::Ova || Packing::of_name(Path::new(&name)).is_some() {
+        return Err(
+            Failure::usage("QEMU can't use an archive or a compressed file as a base")
+                .hint("Give --base the name that the file has when it is unpacked."),
+        );
+    }
+    Ok(Backing { name, format })
+}
+
+fn open(path: &Path, format: Format) -> Result<(Image, Locked), Failure> {
+    let file = Locked::open(path, Usage::Read)?;
+    let image = Image::of_format(file.input()?, format).map_err(|failure| of_file(path, failure))?;
+    Ok((image, file))
+}
+
+fn of_file(path: &Path, failure: Failure) -> Failure {
+    Failure::new(failure.kind, format!("the base {}: {}", path.display(), failure.what))
+        .hint("The name of a raw base must end in .raw. If the file is damaged, export a full one.")
+}
+
+fn wrong_base(words: String) -> Failure {
+    Failure::new(Kind::Refused, words).hint("Name the file that was exported from that snapshot, or export a full one.")
+}
+
+/// The parts of `ranges` that are in none of `gaps`. Each list is in order, and has no overlaps.
+pub(super) fn without(ranges: impl Iterator<Item = Range<u64>>, gaps: &[Range<u64>]) -> Vec<Range<u64>> {
+    let mut left = Vec::new();
+    for range in ranges {
+        let mut at = range.start;
+        for gap in within(gaps, range.clone()).chain(std::iter::once(range.end..range.end)) {
+            left.extend((at < gap.start).then_some(at..gap.start));
+            at = gap.end;
+        }
+    }
+    left
+}
+
+/// The parts of ordered `ranges` that lie within `bounds`.
+fn within(ranges: &[Range<u64>], bounds: Range<u64>) -> impl Iterator<Item = Range<u64>> {
+    let ranges = ranges[ranges.partition_point(|it| it.end <= bounds.start)..].iter();
+    ranges.map_while(move |it| (it.start < bounds.end).then(|| it.start.max(bounds.start)..it.end.min(bounds.end)))
+}
+
+struct Digesting<'a> {
+    wanted: &'a [Range<u64>],
+    /// What this file has itself.
+    seen: Vec<Range<u64>>,
+    digest: &'a mut Digest,
+    meter: Meter,
+}
+
+impl Sink for Digesting<'_> {
+    fn data(&mut self, offset: u64, data: Bytes) -> Result<(), Failure> {
+        for part in within(self.wanted, offset..offset + data.len() as u64) {
+            *self.digest += Digest::of(
+                part.start,
+                &data[(part.start - offset) as usize..(part.end - offset) as usize],
+            );
+        }
+        self.zeroes(offset, data.len() as u64)
+    }
+
+    fn zeroes(&mut self, offset: u64, length: u64) -> Result<(), Failure> {
+        match self.seen.last_mut() {
+            Some(last) if last.end == offset => last.end += length,
+            _ => self.seen.push(offset..offset + length),
+        }
+        Ok(())
+    }
+
+    fn wants(&self, bytes: Range<u64>) -> bool {
+        within(self.wanted, bytes).next().is_some()
+    }
+
+    fn reached(&mut self, position: u64) {
+        self.meter.reach(position);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn gaps_cut_ranges() {
+        let left = without([0..10, 20..30, 40..50].into_iter(), &[0..2, 5..6, 8..25, 40..60]);
+        assert_eq!(left, [2..5, 6..8, 25..30]);
+    }
+}

@@ -1,0 +1,254 @@
+//! A copy whose data passes through this process. It resumes when it is started again.
+//!
+//! The data goes into the *partial* volume `TARGET.copying`, which gets the target's name when it is complete. Its
+//! labels say how far the copy is. Invariants:
+//!
+//! 1. All data below [`DONE_LABEL`] is durable. Above it, the partial volume has only data of the source, or holes.
+//! 2. A copy resumes only if nobody else was granted the source or the partial volume since. Otherwise: 1. Half is
+//!    copied. 2. The VM runs for a day. 3. The rest is copied, and the disk is in a state that never was.
+
+use std::ops::Range;
+
+use cairn_api::v1;
+use cairn_proto::limits::VOLUME_NAME_BYTES_MAX;
+use cairn_proto::units::ByteSize;
+
+use super::{Disk, Leftover, Session, Source, Writer, in_thread};
+use crate::copy::CopyJob;
+use crate::image::{Layout, Sink as _};
+use crate::limits::{COPY_STAGE_BYTES_MIN, COPY_STAGES_MAX};
+use crate::volumes::{by_id, label_of, look_up, look_up_if_there, update};
+use crate::{Failure, Kind};
+
+const SUFFIX: &str = ".copying";
+/// Names the content of the source: see [`state_of`].
+const SOURCE_LABEL: &str = "cairn/copy-source";
+/// The partial volume's guest turn when the command had attached it.
+const TURN_LABEL: &str = "cairn/copy-turn";
+/// The offset in bytes up to which the copy is complete.
+const DONE_LABEL: &str = "cairn/copy-done";
+
+/// Copies `snapshot`, or else the volume that `args` names. Returns the copy, and the bytes of data that this run has written.
+pub(crate) async fn run(
+    session: &mut Session,
+    args: &CopyJob,
+    snapshot: Option<&v1::Snapshot>,
+    mut request: v1::CreateVolumeRequest,
+) -> Result<(v1::Volume, u64), Failure> {
+    let target = args.target.clone();
+    if target.len() > VOLUME_NAME_BYTES_MAX {
+        let words = format!("a volume's name has at most {VOLUME_NAME_BYTES_MAX} bytes");
+        return Err(Failure::usage(words));
+    }
+    request.name = format!("{target:.*}{SUFFIX}", VOLUME_NAME_BYTES_MAX - SUFFIX.len());
+    let (source, partial, done) = match look_up_if_there(&session.ops.meta, "copy", &request.name).await? {
+        Some(_) => resume(session, &args.source, snapshot, &request).await?,
+        None => begin(session, args, snapshot, request).await?,
+    };
+    let disk = session.attach(&partial.name).await?;
+    let held = look_up(&session.ops.meta, "copy", &partial.name).await?;
+    if (held.id, held.guest_turn) != (partial.id, partial.guest_turn + 1) {
+        return Err(session.in_use(&partial.name, "a client that came just now"));
+    }
+    note(session, &held, TURN_LABEL, held.guest_turn).await?;
+    let filled = fill(session, &source, (&disk, &held), done).await;
+    let written = match (filled, check_undisturbed(session, &source, &held).await) {
+        (Ok(written), Ok(())) => written,
+        // A guest that has come is the cause of the other failure.
+        (_, Err(failure)) if failure.kind == Kind::Refused => return Err(failure),
+        (Err(failure), _) | (_, Err(failure)) => return Err(failure),
+    };
+    let rename = v1::UpdateVolumeRequest {
+        volume: by_id(held.id),
+        name: Some(target),
+        remove_labels: [SOURCE_LABEL, TURN_LABEL, DONE_LABEL].map(String::from).into(),
+        force: true,
+        ..Default::default()
+    };
+    // If the answer is lost, the volume may have its name already. It must not be deleted then.
+    session.leftover = Leftover::Resumable(held.name.clone());
+    Ok((update(&session.ops.meta, &held.name, rename).await?, written))
+}
+
+/// The open source, the partial volume before this run attaches it, and the offset at which the copy goes on.
+type Start = (Source, v1::Volume, u64);
+
+async fn begin(
+    session: &mut Session,
+    args: &CopyJob,
+    snapshot: Option<&v1::Snapshot>,
+    mut request: v1::CreateVolumeRequest,
+) -> Result<Start, Failure> {
+    let source = Source::claim(session, &args.source).await?;
+    // The source may have grown before it was attached.
+    request.size_bytes = args.size.map_or(source.size_bytes(), |size| size.0);
+    let partial = session.create(request).await?;
+    note(session, &partial, SOURCE_LABEL, state_of(snapshot, source.held())).await?;
+    Ok((source, partial, 0))
+}
+
+async fn resume(
+    session: &mut Session,
+    name: &str,
+    snapshot: Option<&v1::Snapshot>,
+    request: &v1::CreateVolumeRequest,
+) -> Result<Start, Failure> {
+    let hint = "Let that process end first.";
+    let partial = session.look_up_free(&request.name, hint).await?;
+    let before = match snapshot {
+        Some(_) => None,
+        None => Some(session.look_up_free(name, hint).await?),
+    };
+    let refusal = |why: &str| {
+        let words = format!("can't resume the copy in volume `{}`: {why}", partial.name);
+        Failure::new(Kind::Exists, words).hint(format!(
+            "To begin anew, delete it first: `cairn volume delete {} --now`.",
+            partial.name
+        ))
+    };
+    let done = progress_of(&partial, &state_of(snapshot, before.as_ref()), request).map_err(refusal)?;
+    session.leftover = Leftover::Resumable(partial.name.clone());
+    let source = Source::claim(session, name).await?;
+    let expected = before.map(|before| v1::Volume {
+        guest_turn: before.guest_turn + 1,
+        ..before
+    });
+    let state = state_of(snapshot, source.held());
+    if state != state_of(snapshot, expected.as_ref()) {
+        session.leftover = Leftover::Nothing;
+        return Err(refusal("somebody has just used the source"));
+    }
+    note(session, &partial, SOURCE_LABEL, state).await?;
+    session.ops.say(format!("resuming the copy at {}", ByteSize(done)));
+    Ok((source, partial, done))
+}
+
+/// Words that change whenever the content may have changed. A write needs a new turn, because this command's claim has
+/// ended all earlier ones. A rollback takes a new layer.
+fn state_of(snapshot: Option<&v1::Snapshot>, volume: Option<&v1::Volume>) -> String {
+    match (snapshot, volume) {
+        (Some(it), _) => format!("{:016x}@{}:{:x}", it.volume_id, it.layer, it.cut),
+        (None, Some(it)) => format!("{:016x}:{}:{}", it.id, it.layer, it.guest_turn),
+        (None, None) => unreachable!("a source is a snapshot or a volume"),
+    }
+}
+
+/// The offset at which a copy may go on, or why it may not.
+fn progress_of(partial: &v1::Volume, source: &str, request: &v1::CreateVolumeRequest) -> Result<u64, &'static str> {
+    let number = |key| label_of(partial, key).map_or(Ok(0), str::parse::<u64>);
+    let (Some(former), Ok(turn), Ok(done)) = (label_of(partial, SOURCE_LABEL), number(TURN_LABEL), number(DONE_LABEL))
+    else {
+        return Err("it has no record of a copy");
+    };
+    let kek = partial.key.as_ref().map(|key| &key.kek);
+    if former != source {
+        Err("the source is another one, or has had a guest, a snapshot or a rollback since")
+    } else if turn != partial.guest_turn {
+        Err("somebody has used that volume since")
+    } else if (partial.size_bytes, kek) != (request.size_bytes, request.kek.as_ref()) {
+        Err("it has another size or key")
+    } else {
+        Ok(done)
+    }
+}
+
+async fn note(session: &Session, partial: &v1::Volume, key: &str, value: impl ToString) -> Result<(), Failure> {
+    let (key, value) = (key.to_string(), value.to_string());
+    let request = v1::UpdateVolumeRequest {
+        volume: by_id(partial.id),
+        set_labels: vec![v1::Label { key, value }],
+        ..Default::default()
+    };
+    update(&session.ops.meta, &partial.name, request).await.map(drop)
+}
+
+/// Copies the data from offset `done` on, and notes the end of each stage. Returns the bytes that it has written.
+async fn fill(
+    session: &mut Session,
+    source: &Source,
+    (disk, held): (&Disk, &v1::Volume),
+    done: u64,
+) -> Result<u64, Failure> {
+    let layout = source.list_data(session, source.size_bytes().min(held.size_bytes));
+    let stages = stages(&layout.await?, done);
+    let total = stages.iter().flatten().map(|bytes| bytes.end - bytes.start).sum();
+    let (mut meter, mut read, mut written) = (session.ops.meter(source.disk.volume.name(), Some(total)), 0, 0);
+    for stage in stages {
+        let end = stage.last().expect("a stage has data").end;
+        let (from, mut writer) = (source.disk.clone(), Writer::new(disk.clone(), true, None));
+        let copied = in_thread(move || {
+            from.read_ranges(stage.into_iter(), |offset, data| {
+                read += data.len() as u64;
+                meter.reach(read);
+                writer.data(offset, data)
+            })?;
+            Ok((meter, read, written + writer.finish()?.data_bytes))
+        });
+        (meter, read, written) = copied.await?;
+        check_undisturbed(session, source, held).await?;
+        session.leftover = Leftover::Resumable(held.name.clone());
+        note(session, held, DONE_LABEL, end).await?;
+    }
+    Ok(written)
+}
+
+/// Fails if somebody has taken the source or the partial volume. Such a copy can't be resumed.
+async fn check_undisturbed(session: &mut Session, source: &Source, held: &v1::Volume) -> Result<(), Failure> {
+    let now = look_up(&session.ops.meta, "copy", &held.name).await?;
+    if (now.id, now.guest_turn) != (held.id, held.guest_turn) {
+        session.leftover = Leftover::Nothing;
+        return Err(session.in_use(&held.name, "a client that came during the copy"));
+    }
+    let checked = source.check_unchanged(session).await;
+    if checked.as_ref().is_err_and(|failure| failure.kind == Kind::Refused) {
+        session.leftover = Leftover::Useless(Box::new(now));
+    }
+    checked
+}
+
+/// The data from offset `done` on, cut into stages of equal size.
+fn stages(layout: &Layout, done: u64) -> Vec<Vec<Range<u64>>> {
+    let stage_bytes = (layout.data_bytes().div_ceil(COPY_STAGES_MAX)).next_multiple_of(COPY_STAGE_BYTES_MIN);
+    let (mut stages, mut room) = (Vec::<Vec<_>>::new(), 0);
+    for Range { start, end } in layout.data() {
+        let mut at = start.max(done);
+        while at < end {
+            if room == 0 {
+                stages.push(Vec::new());
+                room = stage_bytes;
+            }
+            let length = room.min(end - at);
+            stages.last_mut().expect("one was pushed").push(at..at + length);
+            (at, room) = (at + length, room - length);
+        }
+    }
+    stages
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::image::Content;
+
+    #[test]
+    fn stages_have_each_byte_of_data_behind_the_offset_once() {
+        const MIB: u64 = 1 << 20;
+        let mut layout = Layout::full(100 * MIB + 512);
+        for bytes in [
+            0..10 * MIB,
+            20 * MIB..40 * MIB,
+            41 * MIB..50 * MIB,
+            99 * MIB..100 * MIB + 512,
+        ] {
+            layout.add(bytes, Content::Data).unwrap();
+        }
+        let expected = [
+            vec![4 * MIB..10 * MIB, 20 * MIB..30 * MIB],
+            vec![30 * MIB..40 * MIB, 41 * MIB..47 * MIB],
+            vec![47 * MIB..50 * MIB, 99 * MIB..100 * MIB + 512],
+        ];
+        assert_eq!(stages(&layout, 4 * MIB), expected);
+        assert!(stages(&layout, 100 * MIB + 512).is_empty());
+        assert!(stages(&Layout::full(MIB), 0).is_empty());
+    }
+}

@@ -1,0 +1,229 @@
+//! An open volume for the thread that moves the data. Several reads or writes are under way at a time.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use cairn_client::Volume;
+use cairn_client::volume::api::VolumeError;
+use cairn_proto::limits::{CHUNK_BYTES, SECTOR_BYTES};
+use tokio::runtime::Handle;
+use tokio::task::JoinHandle;
+
+use crate::image::{Content, Digest, Layout, Sink, split_zeroes};
+use crate::limits::{COPY_IO_BOUND, COPY_PIECE_BYTES, COPY_PIECES_MAX};
+use crate::{Failure, Kind, Meter, Ops};
+
+type Pending<T> = JoinHandle<Result<T, Failure>>;
+
+#[derive(Clone)]
+pub(crate) struct Disk {
+    pub(super) volume: Arc<Volume>,
+    runtime: Handle,
+    pub(super) ops: Ops,
+}
+
+impl Disk {
+    pub(super) fn new(ops: &Ops, volume: Volume) -> Disk {
+        Disk {
+            volume: Arc::new(volume),
+            runtime: Handle::current(),
+            ops: ops.clone(),
+        }
+    }
+
+    /// The first operation attaches the volume.
+    pub(super) async fn touch(&self) -> Result<(), Failure> {
+        self.bounded(self.volume.block_status(0, SECTOR_BYTES as u64))
+            .await
+            .map(drop)
+    }
+
+    /// An operation waits for ever while too few copies answer. A command must not.
+    pub(super) async fn bounded<T>(
+        &self,
+        operation: impl Future<Output = Result<T, VolumeError>>,
+    ) -> Result<T, Failure> {
+        let name = self.volume.name();
+        let result = tokio::time::timeout(COPY_IO_BOUND, operation).await.map_err(|_| {
+            Failure::new(
+                Kind::Unreachable,
+                format!("volume `{name}` has not answered for {COPY_IO_BOUND:?}"),
+            )
+            .hint("`cairn status` shows who is missing.")
+        })?;
+        result.map_err(|error| {
+            let kind = if matches!(error, VolumeError::Gone(_)) {
+                Kind::Refused
+            } else {
+                Kind::Failed
+            };
+            Failure::new(kind, format!("volume `{name}`: {error}"))
+        })
+    }
+
+    /// Hands over the data of a layout, in order and with its offsets. It blocks.
+    pub(crate) fn read(
+        &self,
+        layout: &Layout,
+        mut take: impl FnMut(u64, Bytes) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let (mut meter, mut done) = (self.ops.meter(self.volume.name(), Some(layout.data_bytes())), 0);
+        self.read_ranges(layout.data(), |offset, data| {
+            done += data.len() as u64;
+            meter.reach(done);
+            take(offset, data)
+        })
+    }
+
+    /// The same for ranges of bytes, without showing progress.
+    pub(super) fn read_ranges(
+        &self,
+        ranges: impl Iterator<Item = Range<u64>>,
+        mut take: impl FnMut(u64, Bytes) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let mut reads = ranges.flat_map(|bytes| {
+            bytes.clone().step_by(COPY_PIECE_BYTES as usize).map(move |offset| {
+                let (volume, length) = (self.volume.clone(), COPY_PIECE_BYTES.min(bytes.end - offset) as u32);
+                (offset, self.start(async move { volume.read(offset, length).await }))
+            })
+        });
+        let mut pending = VecDeque::from_iter(reads.by_ref().take(COPY_PIECES_MAX));
+        while let Some((offset, read)) = pending.pop_front() {
+            let data = self.wait(read)?;
+            pending.extend(reads.next());
+            take(offset, data)?;
+        }
+        Ok(())
+    }
+
+    fn start<T: Send + 'static>(
+        &self,
+        operation: impl Future<Output = Result<T, VolumeError>> + Send + 'static,
+    ) -> Pending<T> {
+        let disk = self.clone();
+        self.runtime.spawn(async move { disk.bounded(operation).await })
+    }
+
+    fn wait<T>(&self, pending: Pending<T>) -> Result<T, Failure> {
+        self.runtime
+            .block_on(pending)
+            .map_err(|error| Failure::failed(error.to_string()))?
+    }
+}
+
+/// Writes an image into a volume. Blocks of zeroes take no space there.
+pub(crate) struct Writer {
+    disk: Disk,
+    /// The volume is new, so zeroes need not be written, and no old data leaves the digest.
+    is_blank: bool,
+    meter: Option<Meter>,
+    pending: VecDeque<Pending<Digest>>,
+    /// Zeroes that are gathered for one operation.
+    zeroes: Range<u64>,
+    written: Written,
+}
+
+/// What a [`Writer`] has done.
+#[derive(Default)]
+pub(crate) struct Written {
+    pub(crate) data_bytes: u64,
+    /// What it has added to the digest of the disk.
+    pub(crate) change: Digest,
+}
+
+impl Writer {
+    pub(crate) fn new(disk: Disk, is_blank: bool, meter: Option<Meter>) -> Writer {
+        Writer {
+            disk,
+            is_blank,
+            meter,
+            pending: VecDeque::new(),
+            zeroes: 0..0,
+            written: Written::default(),
+        }
+    }
+
+    /// Waits until all is durable.
+    pub(crate) fn finish(mut self) -> Result<Written, Failure> {
+        self.send_zeroes()?;
+        self.wait_for_all_but(0)?;
+        Ok(self.written)
+    }
+
+    fn wait_for_all_but(&mut self, count: usize) -> Result<(), Failure> {
+        while self.pending.len() > count
+            && let Some(oldest) = self.pending.pop_front()
+        {
+            self.written.change = self.written.change - self.disk.wait(oldest)?;
+        }
+        Ok(())
+    }
+
+    fn send_zeroes(&mut self) -> Result<(), Failure> {
+        let (volume, Range { start, end }) = (self.disk.volume.clone(), std::mem::take(&mut self.zeroes));
+        if self.is_blank || start == end {
+            return Ok(());
+        }
+        self.send(start..end, async move {
+            volume.write_zeroes(start, end - start, true).await
+        })
+    }
+
+    /// Starts a write of these bytes. It ends with the digest of what they had before.
+    fn send(
+        &mut self,
+        bytes: Range<u64>,
+        write: impl Future<Output = Result<(), VolumeError>> + Send + 'static,
+    ) -> Result<(), Failure> {
+        self.wait_for_all_but(COPY_PIECES_MAX - 1)?;
+        let (volume, bytes) = (self.disk.volume.clone(), if self.is_blank { 0..0 } else { bytes });
+        self.pending.push_back(self.disk.start(async move {
+            let mut old = Digest::default();
+            for offset in bytes.clone().step_by(COPY_PIECE_BYTES as usize) {
+                old += Digest::of(
+                    offset,
+                    &volume
+                        .read(offset, COPY_PIECE_BYTES.min(bytes.end - offset) as u32)
+                        .await?,
+                );
+            }
+            write.await.map(|()| old)
+        }));
+        Ok(())
+    }
+}
+
+impl Sink for Writer {
+    fn data(&mut self, offset: u64, data: Bytes) -> Result<(), Failure> {
+        split_zeroes(offset, &data)
+            .into_iter()
+            .try_for_each(|(offset, run, content)| match content {
+                Content::Zeroes => self.zeroes(offset, run.len() as u64),
+                Content::Data => {
+                    self.written.data_bytes += run.len() as u64;
+                    self.written.change += Digest::of(offset, &run);
+                    let volume = self.disk.volume.clone();
+                    self.send(offset..offset + run.len() as u64, async move {
+                        volume.write(offset, run).await
+                    })
+                }
+            })
+    }
+
+    fn zeroes(&mut self, offset: u64, length: u64) -> Result<(), Failure> {
+        if self.zeroes.end != offset || offset - self.zeroes.start >= CHUNK_BYTES {
+            self.send_zeroes()?;
+            self.zeroes.start = offset;
+        }
+        self.zeroes.end = offset + length;
+        Ok(())
+    }
+
+    fn reached(&mut self, position: u64) {
+        if let Some(meter) = &mut self.meter {
+            meter.reach(position);
+        }
+    }
+}

@@ -1,0 +1,297 @@
+//! `cairn volume export`.
+
+use std::fs::File;
+use std::io::{
+    BufWriter, Read as _, Write, {self},
+};
+use std::os::unix::fs::FileExt as _;
+use std::path::PathBuf;
+
+use cairn_api::MetaClient;
+use serde::Serialize;
+
+use super::base::{Base, Digests};
+use super::target::Target;
+pub use super::target::is_stdout;
+use super::{Disk, Session, Source, in_thread};
+use crate::image::{
+    Backing, Content, Digest, Format, Layout, Lineage, Packing, SnapshotId, {self},
+};
+use crate::limits::COPY_PIECE_BYTES;
+use crate::snapshots::SnapshotName;
+use crate::volumes::look_up;
+use crate::{Failure, Kind, Ops, snapshots};
+
+/// What to export.
+#[derive(Clone, Debug)]
+pub struct Export {
+    /// `VOLUME@SNAPSHOT`, or a volume that is not in use.
+    pub source: String,
+    /// A file, a block device or a pipe; `-` for standard output.
+    pub output: PathBuf,
+    /// `None` for the format that the file's name tells.
+    pub format: Option<Format>,
+    /// For an increment: the snapshot or bookmark that it follows.
+    pub since: Option<String>,
+    /// For an increment: the file of that snapshot, relative to `output`.
+    pub base: Option<String>,
+    /// Whether an existing file or block device is overwritten.
+    pub force: bool,
+}
+
+/// The result of an export.
+#[derive(Serialize, Clone, Debug)]
+pub struct Exported {
+    /// The file that was written.
+    pub file: String,
+    /// Its format.
+    pub format: &'static str,
+    /// The size of the disk.
+    pub size_bytes: u64,
+    /// How much of the disk the file has.
+    pub data_bytes: u64,
+    /// The UUID of the snapshot, if the source was one.
+    pub snapshot_id: Option<String>,
+    /// The UUID of the snapshot that an increment follows.
+    pub since_id: Option<String>,
+}
+
+/// A file in a format that Cairn does not write itself.
+#[derive(Debug)]
+pub struct Conversion {
+    /// Which format.
+    pub format: Format,
+    /// The empty file to fill. Children of this process can open the path too.
+    pub file: PathBuf,
+    /// What the cluster calls this job when it attaches a volume.
+    pub client: String,
+}
+
+/// Writes an image. `convert` fills the file if the format is neither raw nor qcow2.
+///
+/// # Errors
+/// The source is in use, the file exists or can't be written, or the base is wrong. No file has changed then, but a
+/// block device may be overwritten in part.
+pub async fn run(
+    ops: &Ops,
+    args: &Export,
+    convert: impl AsyncFnOnce(Conversion) -> Result<(), Failure>,
+) -> Result<Exported, Failure> {
+    let format = format_of(args)?;
+    if args.since.is_some() && (format != Format::Qcow2 || !args.source.contains('@')) {
+        return Err(Failure::usage("an increment is a qcow2 file of a snapshot")
+            .hint("Write: cairn volume export VOLUME@NEW --since OLD --base OLD.qcow2 -o NEW.qcow2"));
+    }
+    let done = Session::run(ops, "export", async |session| {
+        export(session, args, format, convert).await
+    })
+    .await?;
+    let volume = args.source.split_once('@').map_or(&*args.source, |(volume, _)| volume);
+    if look_up(&ops.meta, "export", volume)
+        .await
+        .is_ok_and(|it| it.key.is_some())
+    {
+        ops.say(format_args!(
+            "cairn: volume `{volume}` is encrypted, but its export is plaintext"
+        ));
+    }
+    Ok(done)
+}
+
+/// The name of a file must not lie about it.
+fn format_of(args: &Export) -> Result<Format, Failure> {
+    let (name, named) = (args.output.display(), Format::of_name(&args.output));
+    match args
+        .format
+        .or(named)
+        .or(is_stdout(&args.output).then_some(Format::Qcow2))
+    {
+        _ if Packing::of_name(&args.output).is_some() => {
+            Err(Failure::usage("an export is not compressed").hint("Say -o - and add a pipe to the compressor."))
+        }
+        Some(Format::Ova) => Err(
+            Failure::usage("an OVA describes a whole VM, and Cairn knows only its disk")
+                .hint("Export a .vmdk file, and let the hypervisor pack it."),
+        ),
+        Some(format) if named.is_some_and(|named| named != format) => Err(Failure::usage(format!(
+            "the name {name} tells another format than {}",
+            format.name()
+        ))
+        .hint(format!("End it with .{} or .img.", format.name()))),
+        Some(format) => Ok(format),
+        None => Err(Failure::usage(format!("the name {name} tells no format"))
+            .hint("End it with .qcow2 or .raw, or say --format.")),
+    }
+}
+
+async fn export(
+    session: &Session,
+    args: &Export,
+    format: Format,
+    convert: impl AsyncFnOnce(Conversion) -> Result<(), Failure>,
+) -> Result<Exported, Failure> {
+    let lineage = lineage_of(&session.ops.meta, args).await?;
+    let since = lineage.and_then(|lineage| lineage.since);
+    let base = args
+        .base
+        .as_ref()
+        .zip(since)
+        .map(|(base, since)| Base::open(&session.ops, base, &args.output, since));
+    let base = base.transpose()?;
+    let (path, force) = (args.output.clone(), args.force);
+    let target = in_thread(move || Target::open(path, force)).await?;
+    let source = Source::open(session, &args.source).await?;
+    let layout = match &args.since {
+        Some(since) => {
+            source
+                .list_changes(&SnapshotName::beside(&args.source, since)?.name)
+                .await?
+        }
+        None => source.list_data(session, source.size_bytes()).await?,
+    };
+    if lineage_of(&session.ops.meta, args).await? != lineage {
+        return Err(Failure::new(Kind::Refused, "a snapshot was replaced during the export").hint("Export it again."));
+    }
+    let digests = match &base {
+        Some(base) => base.check(session, &source, &layout).await?,
+        None => Digests {
+            whole: None,
+            kept: Some(Digest::default()),
+        },
+    };
+    let (disk, file) = (source.disk.clone(), target.file.try_clone().map_err(unwritable)?);
+    let (data_bytes, is_device) = (layout.data_bytes(), target.is_device());
+    target.check_room(if format == Format::Raw {
+        layout.size_bytes
+    } else {
+        image::qcow2_bytes(&layout)
+    })?;
+    let written = match (format, target.is_file()) {
+        (Format::Qcow2, is_file) => {
+            let lineage = lineage.map(|it| Lineage {
+                since_digest: digests.whole,
+                ..it
+            });
+            let (backing, kept) = (base.map(|base| base.backing), digests.kept.filter(|_| is_file));
+            in_thread(move || write_qcow2(&disk, &layout, lineage, backing, kept, &file)).await
+        }
+        (Format::Raw, true) => in_thread(move || write_sparse(&disk, &layout, &file)).await,
+        (Format::Raw, false) => in_thread(move || write_stream(&disk, &layout, file)).await,
+        (_, true) => {
+            let (file, client) = (target.descriptor_path(), session.words.clone());
+            convert(Conversion { format, file, client }).await
+        }
+        (_, false) => {
+            return Err(Failure::usage(
+                "only raw and qcow2 can go to a pipe or a device: name a file",
+            ));
+        }
+    };
+    let finished = async {
+        written?;
+        source.check_unchanged(session).await?;
+        in_thread(move || target.finish().map_err(unwritable)).await
+    };
+    finished.await.map_err(|failure| match is_device {
+        true => Failure {
+            what: format!(
+                "{}; {} has only a part of the image now",
+                failure.what,
+                args.output.display()
+            ),
+            ..failure
+        },
+        false => failure,
+    })?;
+    Ok(Exported {
+        file: args.output.display().to_string(),
+        format: format.name(),
+        size_bytes: source.size_bytes(),
+        data_bytes,
+        snapshot_id: lineage.map(|lineage| lineage.snapshot.to_string()),
+        since_id: since.map(|id| id.to_string()),
+    })
+}
+
+/// `None` if the source is no snapshot.
+async fn lineage_of(meta: &MetaClient, args: &Export) -> Result<Option<Lineage>, Failure> {
+    let Ok(name) = args.source.parse::<SnapshotName>() else {
+        return Ok(None);
+    };
+    let all = snapshots::all(meta, Some(&name.volume)).await?;
+    let id = |name: &SnapshotName| {
+        let bytes = snapshots::pick(&all, name)?.id[..].try_into();
+        let bytes = bytes.map_err(|_| Failure::failed(format!("the metadata server tells no id for {name}")))?;
+        Ok::<_, Failure>(SnapshotId(u128::from_be_bytes(bytes)))
+    };
+    let since = args
+        .since
+        .as_ref()
+        .map(|since| id(&SnapshotName::beside(&args.source, since)?))
+        .transpose()?;
+    Ok(Some(Lineage {
+        snapshot: id(&name)?,
+        since,
+        digest: None,
+        since_digest: None,
+        stamp_s: 0,
+    }))
+}
+
+/// `kept` is the digest of what the backing file adds. With it, the file gets the digest of its disk.
+fn write_qcow2(
+    disk: &Disk,
+    layout: &Layout,
+    lineage: Option<Lineage>,
+    backing: Option<Backing>,
+    kept: Option<Digest>,
+    file: &File,
+) -> Result<(), Failure> {
+    let (mut out, mut own) = (
+        BufWriter::with_capacity(COPY_PIECE_BYTES as usize, file),
+        Digest::default(),
+    );
+    image::write_tables(&mut out, layout, lineage, backing.as_ref()).map_err(unwritable)?;
+    disk.read(layout, |offset, data| {
+        own += Digest::of(offset, &data);
+        out.write_all(&data).map_err(unwritable)
+    })?;
+    write_zeroes(&mut out, layout.padding_bytes())?;
+    out.flush().map_err(unwritable)?;
+    let Some((lineage, kept)) = lineage.zip(kept) else {
+        return Ok(());
+    };
+    image::seal(file, lineage, kept + own).map_err(unwritable)
+}
+
+fn write_sparse(disk: &Disk, layout: &Layout, file: &File) -> Result<(), Failure> {
+    file.set_len(layout.size_bytes).map_err(unwritable)?;
+    disk.read(layout, |offset, data| {
+        let mut runs = image::split_zeroes(offset, &data)
+            .into_iter()
+            .filter(|(_, _, content)| *content == Content::Data);
+        runs.try_for_each(|(offset, run, _)| file.write_all_at(&run, offset))
+            .map_err(unwritable)
+    })
+}
+
+fn write_stream(disk: &Disk, layout: &Layout, file: File) -> Result<(), Failure> {
+    let (mut out, mut end) = (BufWriter::with_capacity(COPY_PIECE_BYTES as usize, file), 0);
+    disk.read(layout, |offset, data| {
+        write_zeroes(&mut out, offset - end)?;
+        end = offset + data.len() as u64;
+        out.write_all(&data).map_err(unwritable)
+    })?;
+    write_zeroes(&mut out, layout.size_bytes - end)?;
+    out.flush().map_err(unwritable)
+}
+
+fn write_zeroes(out: &mut impl Write, count: u64) -> Result<(), Failure> {
+    io::copy(&mut io::repeat(0).take(count), out)
+        .map(drop)
+        .map_err(unwritable)
+}
+
+fn unwritable(error: io::Error) -> Failure {
+    Failure::failed(format!("can't write the image: {error}"))
+}

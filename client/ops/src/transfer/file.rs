@@ -1,0 +1,134 @@
+//! Files that other programs may use too.
+
+use std::fs::{
+    File, Metadata, {self},
+};
+use std::io;
+use std::os::fd::AsFd as _;
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+
+use cairn_wire::file_lock::{DeviceLock, Usage};
+use rustix::fs::OFlags;
+
+use crate::image::{Input, Lineage};
+use crate::{Failure, Kind};
+
+/// An open file, block device or pipe. While it lives, neither QEMU nor Cairn can use it in a conflicting way.
+pub(super) struct Locked {
+    pub(super) file: File,
+    path: PathBuf,
+    before: Metadata,
+    _lock: Option<DeviceLock>,
+    /// The file of a loop device.
+    _below: Option<Box<Locked>>,
+}
+
+impl Locked {
+    /// `-` is standard input. A regular file is opened for reading in any case: a writer replaces it.
+    pub(super) fn open(path: &Path, usage: Usage) -> Result<Locked, Failure> {
+        Locked::open_for(path, usage, None)
+    }
+
+    /// `above` is the loop device through which this process uses the file.
+    fn open_for(path: &Path, usage: Usage, above: Option<&Path>) -> Result<Locked, Failure> {
+        let is_stdin = path == Path::new("-");
+        let named = if is_stdin { Path::new("/proc/self/fd/0") } else { path };
+        let unusable = |error: io::Error| match error.kind() {
+            io::ErrorKind::ResourceBusy => in_use(path, "it is mounted, or a part of another device"),
+            _ => Failure::usage(format!("can't open {}: {error}", path.display())),
+        };
+        let file = if named.metadata().is_ok_and(|it| it.file_type().is_block_device()) {
+            let (mut options, exclusive) = (File::options(), OFlags::EXCL.bits() as i32);
+            options
+                .read(true)
+                .write(usage == Usage::Write)
+                .custom_flags(exclusive)
+                .open(named)
+        } else if is_stdin {
+            io::stdin().as_fd().try_clone_to_owned().map(File::from)
+        } else {
+            File::open(path)
+        };
+        let file = file.map_err(unusable)?;
+        let before = file.metadata().map_err(unusable)?;
+        let is_lockable = before.is_file() || before.file_type().is_block_device();
+        let lock = match is_lockable.then(|| DeviceLock::take(&file, usage)) {
+            Some(Err(error)) if error.kind() == io::ErrorKind::WouldBlock => {
+                return Err(in_use(path, "a VM or another program has locked it"));
+            }
+            // Some file systems have no locks.
+            taken => taken.and_then(Result::ok),
+        };
+        if let Some(device) = loop_device_of(&before, usage, above) {
+            return Err(in_use(path, &format!("it is the file of /dev/{device}")));
+        }
+        let (major, minor) = (rustix::fs::major(before.rdev()), rustix::fs::minor(before.rdev()));
+        let device = fs::canonicalize(format!("/sys/dev/block/{major}:{minor}")).ok();
+        let below = device
+            .filter(|_| before.file_type().is_block_device())
+            .and_then(|device| {
+                let file = backing_file(&device).filter(|file| file.exists())?;
+                Some(Locked::open_for(&file, usage, Some(&device)).map(Box::new))
+            });
+        let path = path.to_path_buf();
+        Ok(Locked {
+            file,
+            path,
+            before,
+            _lock: lock,
+            _below: below.transpose()?,
+        })
+    }
+
+    pub(super) fn input(&self) -> Result<Input, Failure> {
+        let input = self.file.try_clone().and_then(Input::new);
+        input.map_err(|error| Failure::usage(format!("can't read {}: {error}", self.path.display())))
+    }
+
+    /// Whether nobody has written to the file since its export. A copy may have lost the proof.
+    pub(super) fn is_as_exported(&self, lineage: &Lineage) -> bool {
+        u64::try_from(self.before.mtime()) == Ok(lineage.stamp_s) && lineage.digest.is_some()
+    }
+
+    /// Fails if a program that takes no locks has written to the file since it was opened.
+    pub(super) fn check_unchanged(&self) -> Result<(), Failure> {
+        let stamp = |it: &Metadata| (it.len(), it.modified().ok());
+        match !self.before.is_file() || self.file.metadata().is_ok_and(|now| stamp(&now) == stamp(&self.before)) {
+            true => Ok(()),
+            false => Err(in_use(&self.path, "it has changed while Cairn read it")),
+        }
+    }
+}
+
+/// Whether two paths lead to one file.
+pub(super) fn is_same(a: &Metadata, b: &Path) -> bool {
+    b.metadata().is_ok_and(|b| (a.dev(), a.ino()) == (b.dev(), b.ino()))
+}
+
+/// The file of the loop device that has this directory in `/sys`.
+fn backing_file(device: &Path) -> Option<PathBuf> {
+    Some(
+        fs::read_to_string(device.join("loop/backing_file"))
+            .ok()?
+            .trim_end()
+            .into(),
+    )
+}
+
+/// A loop device, other than `own`, whose use of the file conflicts. The kernel takes no lock for it.
+fn loop_device_of(file: &Metadata, usage: Usage, own: Option<&Path>) -> Option<String> {
+    let devices = fs::read_dir("/sys/block").ok()?.flatten().map(|device| device.path());
+    let found = devices
+        .filter(|it| it.file_name() != own.and_then(Path::file_name))
+        .find(|device| {
+            let conflicts = || usage == Usage::Write || fs::read(device.join("ro")).is_ok_and(|it| it != b"1\n");
+            backing_file(device).is_some_and(|it| is_same(file, &it)) && conflicts()
+        });
+    Some(found?.file_name()?.to_string_lossy().into_owned())
+}
+
+fn in_use(path: &Path, why: &str) -> Failure {
+    Failure::new(Kind::Refused, format!("{} is in use: {why}", path.display()))
+        .hint("Stop its user first. `fuser -v FILE` and `lsblk` name it.")
+}

@@ -1,0 +1,210 @@
+//! `cairn volume import`.
+//!
+//! The result is the whole image, or no change. Meta sees to that: it undoes an import whose client leaves before the
+//! finish. A new volume gets its name with the finish.
+
+use cairn_api::v1;
+use cairn_proto::limits::{SECTOR_BYTES, VOLUME_NAME_BYTES_MAX};
+use cairn_proto::units::ByteSize;
+use cairn_wire::file_lock::Usage;
+
+use super::file::Locked;
+use super::increment::{
+    Known, {self},
+};
+use super::{Leftover, Session, Writer, in_thread};
+use crate::image::{Format, Header, Image, Input, Told, names_other_files};
+use crate::volumes::{by_id, look_up, look_up_if_there, name_taken, update};
+use crate::{Failure, Kind, Ops};
+
+/// What to import.
+#[derive(Clone, Debug)]
+pub struct Import {
+    /// The file, and what the user has said of it. The name `-` is standard input.
+    pub image: Told,
+    /// Where its data goes.
+    pub into: Destination,
+}
+
+/// Where the data of an import goes.
+#[derive(Clone, Debug)]
+pub enum Destination {
+    /// A new volume. Its size is that of [`Told::size`], or else of the image.
+    New(v1::CreateVolumeRequest),
+    /// The file is an increment for a volume.
+    Onto {
+        /// The volume's name.
+        volume: String,
+        /// Even if the volume or the increment may have changed.
+        force: bool,
+    },
+}
+
+/// The result of an import.
+#[derive(Clone, Debug)]
+pub struct Imported {
+    /// The volume afterwards.
+    pub volume: v1::Volume,
+    /// The format of the file.
+    pub format: Format,
+    /// The bytes of data that were written.
+    pub copied_bytes: u64,
+}
+
+/// Imports an image.
+///
+/// # Errors
+/// The file is damaged or in use, the name is taken, or the cluster refuses. Nothing has changed then.
+pub async fn run(ops: &Ops, args: &Import) -> Result<Imported, Failure> {
+    if let Destination::New(new) = &args.into
+        && look_up_if_there(&ops.meta, "import", &new.name).await?.is_some()
+    {
+        return Err(name_taken(&new.name));
+    }
+    let file = Locked::open(&args.image.name, Usage::Read)?;
+    let image = open(ops, file.input()?, args)?;
+    for remark in &image.remarks {
+        ops.say(format_args!("cairn: {remark}"));
+    }
+    let format = image.format;
+    let imported = Session::run(ops, "import", async |session| match &args.into {
+        Destination::New(new) => create(session, args, new, &file, image).await,
+        Destination::Onto { volume, force } => increment::apply(session, args, *force, volume, &file, image).await,
+    });
+    let (volume, copied_bytes) = imported.await?;
+    Ok(Imported {
+        volume,
+        format,
+        copied_bytes,
+    })
+}
+
+pub(super) fn open(ops: &Ops, input: Input, args: &Import) -> Result<Image, Failure> {
+    let mut meter = ops.meter("checking the file", None);
+    Image::open(input, &args.image, &mut |bytes| meter.reach(bytes))
+}
+
+/// The size of the new volume. Fails for an image that is no whole disk.
+fn volume_size(image: &Image, wanted: Option<ByteSize>) -> Result<ByteSize, Failure> {
+    if let Some(header) = image.header().filter(|header| header.has_backing) {
+        return Err(match header.lineage.and_then(|lineage| lineage.since) {
+            Some(_) => Failure::new(Kind::Refused, "the image is an increment")
+                .hint("Import the full file first, then each increment with --onto VOLUME."),
+            None => names_other_files(),
+        });
+    }
+    let own = image.size_bytes;
+    match wanted {
+        Some(wanted) if wanted.0 < own => Err(Failure::usage(format!(
+            "the image has {own} bytes: give at least that --size"
+        ))),
+        Some(wanted) => Ok(wanted),
+        None => Ok(ByteSize(
+            own.checked_next_multiple_of(SECTOR_BYTES as u64).unwrap_or(own),
+        )),
+    }
+}
+
+/// Makes a new volume. Returns it and the bytes of data that were written.
+async fn create(
+    session: &mut Session,
+    args: &Import,
+    new: &v1::CreateVolumeRequest,
+    file: &Locked,
+    image: Image,
+) -> Result<(v1::Volume, u64), Failure> {
+    let name = &new.name;
+    let suffix = format!(".importing-{}", std::process::id());
+    let partial = format!("{name:.*}{suffix}", VOLUME_NAME_BYTES_MAX - suffix.len());
+    let request = v1::CreateVolumeRequest {
+        name: partial.clone(),
+        size_bytes: volume_size(&image, args.image.size)?.0,
+        ..new.clone()
+    };
+    let is_backup = image.header().is_some_and(|header| header.lineage.is_some());
+    let shown = image.header().and_then(Header::shown);
+    session.create(request).await?;
+    let disk = session.attach(&partial).await?;
+    let held = look_up(&session.ops.meta, "import", &partial).await?;
+    update(
+        &session.ops.meta,
+        &partial,
+        begin(session, &held, None, held.size_bytes)?,
+    )
+    .await?;
+    let mut writer = Writer::new(disk.clone(), true, Some(session.ops.meter(name, image.length())));
+    let written = in_thread(move || image.read(&mut writer).and_then(|()| writer.finish())).await?;
+    file.check_unchanged()?;
+    let differing = shown.filter(|it| it.digest.is_some_and(|digest| digest != written.change));
+    if differing.is_some_and(|it| file.is_as_exported(&it)) {
+        return Err(
+            Failure::failed("the image is damaged: it lacks the checksum that its export has noted")
+                .hint("Get the file again."),
+        );
+    } else if differing.is_some() {
+        session
+            .ops
+            .say("cairn: the file has changed since its export. Unless increments were merged into it, it is damaged");
+    }
+    let known = Known {
+        snapshot: shown.filter(|_| differing.is_none()).map(|it| it.snapshot.to_string()),
+        digest: Some(written.change),
+    };
+    let mut finish = finish(session, &held)?;
+    if is_backup {
+        known.record(&held, &mut finish);
+    }
+    let named = v1::UpdateVolumeRequest {
+        name: Some(name.to_string()),
+        force: true,
+        ..finish.clone()
+    };
+    match update(&session.ops.meta, &partial, named).await {
+        Err(taken) if taken.kind == Kind::Exists => {
+            update(&session.ops.meta, &partial, finish).await?;
+            session.leftover = Leftover::Nothing;
+            Err(taken.hint(format!("The data is complete: `cairn volume rename {partial} NAME`.")))
+        }
+        volume => Ok((volume?, written.data_bytes)),
+    }
+}
+
+/// Begins an import into a volume that this session holds. `undo_layer` is the snapshot with the state before.
+pub(super) fn begin(
+    session: &Session,
+    held: &v1::Volume,
+    undo_layer: Option<u32>,
+    size_bytes: u64,
+) -> Result<v1::UpdateVolumeRequest, Failure> {
+    request(
+        session,
+        held,
+        v1::ImportStep {
+            undo_layer,
+            size_bytes,
+            ..Default::default()
+        },
+    )
+}
+
+pub(super) fn finish(session: &Session, held: &v1::Volume) -> Result<v1::UpdateVolumeRequest, Failure> {
+    request(
+        session,
+        held,
+        v1::ImportStep {
+            finish: true,
+            ..Default::default()
+        },
+    )
+}
+
+fn request(session: &Session, held: &v1::Volume, step: v1::ImportStep) -> Result<v1::UpdateVolumeRequest, Failure> {
+    let holder = held.holder.as_ref().filter(|holder| holder.address == session.words);
+    let holder = holder.ok_or_else(|| session.in_use(&held.name, "a client that came just now"))?;
+    let client_id = holder.client_id.clone();
+    Ok(v1::UpdateVolumeRequest {
+        volume: by_id(held.id),
+        import: Some(v1::ImportStep { client_id, ..step }),
+        ..Default::default()
+    })
+}

@@ -1,0 +1,209 @@
+//! `cairn volume import --onto`.
+//!
+//! An increment has the digest of the disk that it follows, and of the disk that it gives. So the content of the volume
+//! decides, and not its past. Labels keep the digest, so that the next increment need not read the volume. If an export
+//! could not compute the digests, the ids of the snapshots decide.
+
+use bytes::Bytes;
+use cairn_api::v1;
+use cairn_proto::limits::{CHUNK_BYTES, SECTOR_BYTES};
+use cairn_proto::units::ByteSize;
+
+use super::file::Locked;
+use super::import::{Import, begin, finish, open};
+use super::{Leftover, Session, Source, Writer, in_thread};
+use crate::image::{Digest, Image, Lineage, Sink};
+use crate::volumes::{label_of, look_up, update};
+use crate::{Failure, Kind, Meter, snapshots};
+
+const SNAPSHOT_LABEL: &str = "cairn/imported";
+const DIGEST_LABEL: &str = "cairn/imported-digest";
+/// The volume's guest turn when the other labels were true. Each later guest and each rollback raise the turn.
+const TURN_LABEL: &str = "cairn/imported-turn";
+
+/// What is known of the content of a volume.
+#[derive(Clone, Default)]
+pub(super) struct Known {
+    /// The id of the snapshot that it equals.
+    pub(super) snapshot: Option<String>,
+    pub(super) digest: Option<Digest>,
+}
+
+impl Known {
+    fn of(volume: &v1::Volume) -> Known {
+        if label_of(volume, TURN_LABEL) != Some(&volume.guest_turn.to_string()) {
+            return Known::default();
+        }
+        Known {
+            snapshot: label_of(volume, SNAPSHOT_LABEL).map(String::from),
+            digest: label_of(volume, DIGEST_LABEL).and_then(Digest::parse),
+        }
+    }
+
+    /// Adds the labels to a request.
+    pub(super) fn record(self, volume: &v1::Volume, request: &mut v1::UpdateVolumeRequest) {
+        for (key, value) in [
+            (SNAPSHOT_LABEL, self.snapshot),
+            (DIGEST_LABEL, self.digest.map(|it| it.to_string())),
+            (TURN_LABEL, Some(volume.guest_turn.to_string())),
+        ] {
+            match value {
+                Some(value) => request.set_labels.push(v1::Label { key: key.into(), value }),
+                None if label_of(volume, key).is_some() => request.remove_labels.push(key.into()),
+                None => {}
+            }
+        }
+    }
+
+    /// Whether the increment follows this content. `Ok(false)` is a forced attempt.
+    fn admits(&self, lineage: &Lineage, name: &str, force: bool) -> Result<bool, Failure> {
+        let compared = self.digest.zip(lineage.since_digest).map(|(has, needs)| has == needs);
+        let by_id = self
+            .snapshot
+            .as_ref()
+            .zip(lineage.since)
+            .map(|(has, needs)| *has == needs.to_string());
+        let is_applied = self.snapshot == Some(lineage.snapshot.to_string())
+            || (compared == Some(false) && self.digest == lineage.digest);
+        let (words, hint) = match compared.or(by_id) {
+            _ if is_applied => ("has this increment already", "Go on with the next increment."),
+            Some(true) => return Ok(true),
+            // Where the result can be checked, an attempt risks nothing.
+            found if force && (found.is_none() || lineage.digest.is_some()) => return Ok(false),
+            Some(false) => (
+                "is not the disk that the increment follows",
+                "Import the full file first, then each increment in order. No guest may write to the volume or to the files.",
+            ),
+            None => (
+                "may have changed since the last import, and the increment has no checksum of its base",
+                "Begin again with the full file. If you are sure of the volume, say --force.",
+            ),
+        };
+        Err(Failure::new(Kind::Refused, format!("volume `{name}` {words}")).hint(hint))
+    }
+}
+
+/// Applies an increment. Returns the volume and the bytes of data that were written.
+pub(super) async fn apply(
+    session: &mut Session,
+    args: &Import,
+    force: bool,
+    name: &str,
+    file: &Locked,
+    image: Image,
+) -> Result<(v1::Volume, u64), Failure> {
+    let (lineage, is_untouched) = lineage_of(&image)?;
+    if let Some(input) = file.input()?.again() {
+        let trial = open(&session.ops, input, args)?;
+        let mut nowhere = Nowhere(session.ops.meter("checking the file", trial.length()));
+        in_thread(move || trial.read(&mut nowhere)).await?;
+    }
+    let before = look_up_unused(session, name).await?;
+    let mut known = Known::of(&before);
+    if known.digest.is_some() || lineage.since_digest.is_none() {
+        known.admits(&lineage, name, force)?;
+    }
+    let first = session.attach(name).await?;
+    let held = look_up(&session.ops.meta, "import", name).await?;
+    if (held.id, held.guest_turn) != (before.id, before.guest_turn + 1) {
+        return Err(session.in_use(name, "a client that came just now"));
+    }
+    if known.digest.is_none() && lineage.since_digest.is_some() {
+        known.digest = Some(Source::of(&first).digest(session, &[]).await?);
+    }
+    let follows = known.admits(&lineage, name, force)?;
+    // The snapshot expires only if no import begins with it.
+    let undo = snapshots::take_temporary(&session.ops, name, "before-import", Vec::new()).await?;
+    session.leftover = Leftover::Import(Box::new(held.clone()), known.clone());
+    let size_bytes = image.size_bytes;
+    update(
+        &session.ops.meta,
+        name,
+        begin(session, &held, Some(undo.layer), size_bytes)?,
+    )
+    .await?;
+    // The volume may have grown.
+    let disk = session.attach(name).await?;
+    let mut writer = Writer::new(disk.clone(), false, Some(session.ops.meter(name, image.length())));
+    let written = in_thread(move || {
+        // A rollback can make a disk smaller. If it grows again, the later increments count on zeroes there.
+        for offset in (size_bytes..held.size_bytes).step_by(CHUNK_BYTES as usize) {
+            writer.zeroes(offset, CHUNK_BYTES.min(held.size_bytes - offset))?;
+        }
+        image.read(&mut writer).and_then(|()| writer.finish())
+    });
+    let written = written.await?;
+    file.check_unchanged()?;
+    let digest = known.digest.map(|digest| digest + written.change);
+    let is_snapshot = digest
+        .zip(lineage.digest)
+        .map_or(is_untouched, |(has, needs)| has == needs);
+    let is_verifiable = digest.is_some() && lineage.digest.is_some();
+    if !is_snapshot && !follows && is_verifiable {
+        return Err(
+            Failure::failed("the result lacks the checksum that the export has noted: the base differs")
+                .hint("Import the full file first, then each increment in order."),
+        );
+    } else if !is_snapshot && !force {
+        return Err(
+            Failure::failed("the increment has changed since its export: its checksum or its header tells so")
+                .hint("Get the file again. If you have merged increments into it, say --force."),
+        );
+    }
+    let held = look_up(&session.ops.meta, "import", name).await?;
+    if size_bytes < held.size_bytes {
+        let (own, kept) = (ByteSize(size_bytes), ByteSize(held.size_bytes));
+        session.ops.say(format_args!(
+            "cairn: the disk has only {own} now. The volume keeps its {kept}, with zeroes at its end"
+        ));
+    }
+    let (mut finish, snapshot) = (
+        finish(session, &held)?,
+        is_snapshot.then(|| lineage.snapshot.to_string()),
+    );
+    Known { snapshot, digest }.record(&held, &mut finish);
+    session.leftover = Leftover::Nothing;
+    let finished = update(&session.ops.meta, name, finish).await;
+    let unknown = |failure: Failure| failure.hint("The volume has all of the increment or nothing: import it again.");
+    Ok((finished.map_err(unknown)?, written.data_bytes))
+}
+
+/// The lineage of an increment, and whether it is as it was exported.
+fn lineage_of(image: &Image) -> Result<(Lineage, bool), Failure> {
+    let is_whole_sectors = image.size_bytes.is_multiple_of(SECTOR_BYTES as u64);
+    let header = image.header().filter(|header| header.has_backing && is_whole_sectors);
+    let found = header.and_then(|it| Some((it.lineage.filter(|it| it.since.is_some())?, it.is_untouched)));
+    found.ok_or_else(|| {
+        Failure::usage("--onto takes only an increment from `cairn volume export --since`")
+            .hint("Import a full image as a new volume: cairn volume import FILE NAME")
+    })
+}
+
+async fn look_up_unused(session: &Session, name: &str) -> Result<v1::Volume, Failure> {
+    // A shared volume keeps no guest's name, and the command that frees a volume would end the sharing.
+    let hint = match look_up(&session.ops.meta, session.verb, name).await?.shared {
+        true => "Stop its guests first. If their host has died, wait a minute.".to_string(),
+        false => format!(
+            "Stop its guest first. If the guest's host has died, wait a minute, and free the volume:\n  \
+             cairn volume set {name} --shared=false --force"
+        ),
+    };
+    session.look_up_unused(name, &hint).await
+}
+
+/// Takes an image, and keeps nothing of it.
+struct Nowhere(Meter);
+
+impl Sink for Nowhere {
+    fn data(&mut self, _: u64, _: Bytes) -> Result<(), Failure> {
+        Ok(())
+    }
+
+    fn zeroes(&mut self, _: u64, _: u64) -> Result<(), Failure> {
+        Ok(())
+    }
+
+    fn reached(&mut self, position: u64) {
+        self.0.reach(position);
+    }
+}

@@ -1,0 +1,199 @@
+//! Jobs whose data passes through this process: import, export, and some copies.
+//!
+//! Files and pipes block, so a thread of its own moves the data. The main thread talks to the cluster, and cleans up
+//! after a failure or a signal.
+
+mod base;
+pub(crate) mod copy;
+mod disk;
+pub mod export;
+mod file;
+pub mod import;
+mod increment;
+mod source;
+mod target;
+
+use std::time::Instant;
+
+use cairn_api::{Code, v1};
+use cairn_client::Client;
+use cairn_client::driver::{OpenError, has_ended};
+pub(crate) use disk::Disk;
+use disk::Writer;
+use source::Source;
+
+use crate::limits::{GOODBYE_PATIENCE, IN_USE_PATIENCE, POLL_INTERVAL};
+use crate::settle::{Obstacle, look_up_settled};
+use crate::volumes::{by_id, failed, present, update};
+use crate::{Failure, Kind, Ops};
+
+/// A client that takes no volume from a guest.
+pub(crate) struct Session {
+    ops: Ops,
+    client: Client,
+    /// The subcommand of `cairn volume`.
+    verb: &'static str,
+    /// What meta calls this process when it holds a volume.
+    words: String,
+    leftover: Leftover,
+}
+
+/// What the work leaves behind if it fails now.
+enum Leftover {
+    Nothing,
+    /// An incomplete volume, which the session deletes.
+    Useless(Box<v1::Volume>),
+    /// The name of an incomplete volume that the same command can complete.
+    Resumable(String),
+    /// An import that the cluster undoes: the volume as it was attached, and what was known of its content.
+    Import(Box<v1::Volume>, increment::Known),
+}
+
+impl Session {
+    /// Does the work until it ends or is cancelled. Then it releases all volumes.
+    pub(crate) async fn run<T>(
+        ops: &Ops,
+        verb: &'static str,
+        work: impl AsyncFnOnce(&mut Session) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        let words = format!("cairn volume {verb} on {} (process {})", ops.host, std::process::id());
+        let client = Client::start_command(&ops.credential, &words, ops.keys.clone()).await;
+        let client = client.map_err(|error| Failure::new(Kind::Unreachable, error.to_string()))?;
+        let mut session = Session {
+            ops: ops.clone(),
+            client,
+            verb,
+            words,
+            leftover: Leftover::Nothing,
+        };
+        let cancellation = ops.observer.cancellation()?;
+        let result = tokio::select! {
+            result = work(&mut session) => result,
+            signal = cancellation => Err(Failure::failed(format!("{signal} has ended the {verb}"))),
+        };
+        // All that was written is durable. This only releases the volumes.
+        let _ = session.client.shut_down().await;
+        match (result, session.leftover) {
+            (Err(failure), Leftover::Resumable(name)) => Err(failure.add_hint(format!(
+                "Run the same command again to resume, or give up: `cairn volume delete {name} --now`."
+            ))),
+            (Err(failure), Leftover::Import(held, known)) => Err(failure.add_hint(await_undo(ops, &held, known).await)),
+            (Err(failure), Leftover::Useless(volume)) => {
+                let (name, volume, force) = (volume.name, by_id(volume.id), false);
+                match ops.meta.delete_volume(v1::DeleteVolumeRequest { volume, force }).await {
+                    Err(error) if error.code != Code::VolumeNotFound => Err(failure.add_hint(format!(
+                        "Delete the incomplete volume: `cairn volume delete {name} --now`."
+                    ))),
+                    _ => Err(failure),
+                }
+            }
+            (result, _) => result,
+        }
+    }
+
+    /// Creates a volume that stays only if the work succeeds.
+    async fn create(&mut self, request: v1::CreateVolumeRequest) -> Result<v1::Volume, Failure> {
+        let doing = format!("create volume `{}`", request.name);
+        let answer = self.ops.meta.create_volume(request).await;
+        let volume = present(answer.map_err(|error| failed(&self.ops.meta, doing, &error))?.volume)?;
+        self.leftover = Leftover::Useless(Box::new(volume.clone()));
+        Ok(volume)
+    }
+
+    /// Attaches a volume that is not in use, for writing.
+    pub(crate) async fn attach(&self, name: &str) -> Result<Disk, Failure> {
+        let disk = Disk::new(&self.ops, self.client.open(name).await?);
+        disk.touch().await?;
+        Ok(disk)
+    }
+
+    /// Looks up a volume that no guest holds. It waits a moment for one that is just leaving.
+    async fn look_up_free(&self, name: &str, hint: &str) -> Result<v1::Volume, Failure> {
+        let mut began = None;
+        loop {
+            let volume = look_up_settled(&self.ops, self.verb, name, Obstacle::Both).await?;
+            match volume.holder.as_ref().filter(|holder| !holder.repair_worker) {
+                None => return Ok(volume),
+                Some(holder) if holder.command && began.is_none() && has_ended(&holder.process).is_none() => {
+                    return Err(self.in_use(name, &holder.address).hint(hint));
+                }
+                Some(holder) if began.get_or_insert_with(Instant::now).elapsed() > IN_USE_PATIENCE => {
+                    let by = volume.guest.as_ref().map_or(&holder.address, |guest| &guest.words);
+                    return Err(self.in_use(name, by).hint(hint));
+                }
+                Some(_) => tokio::time::sleep(POLL_INTERVAL).await,
+            }
+        }
+    }
+
+    /// Looks up a volume that this process may claim: no guest holds it, and none may come back.
+    ///
+    /// The export of a killed guest releases the volume first. It says goodbye for the guest when it sees that the
+    /// process has ended.
+    async fn look_up_unused(&self, name: &str, hint: &str) -> Result<v1::Volume, Failure> {
+        let mut waits_since = None;
+        loop {
+            let volume = self.look_up_free(name, hint).await?;
+            let Some(guest) = &volume.guest else { return Ok(volume) };
+            let since = waits_since.get_or_insert_with(|| {
+                self.ops
+                    .say(format!("waiting for {} to say goodbye to volume `{name}`", guest.words));
+                Instant::now()
+            });
+            if since.elapsed() > GOODBYE_PATIENCE {
+                let by = format!("{}, which has not said goodbye", guest.words);
+                return Err(self.in_use(name, &by).hint(hint));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    fn in_use(&self, name: &str, by: &str) -> Failure {
+        Failure::new(
+            Kind::Refused,
+            format!("can't {}: volume `{name}` is in use by {by}", self.verb),
+        )
+    }
+}
+
+/// Waits until the cluster has undone an import. Returns what the user should know of the volume.
+async fn await_undo(ops: &Ops, held: &v1::Volume, known: increment::Known) -> String {
+    let name = &held.name;
+    let undone = look_up_settled(ops, "import", name, Obstacle::Import).await;
+    let Some(volume) = undone.ok().filter(|volume| !volume.importing) else {
+        return format!("The cluster will roll volume `{name}` back by itself. Guests wait until then.");
+    };
+    // The rollback has raised the turn once, and has taken a new layer. No guest has come since.
+    if (volume.id, volume.guest_turn) == (held.id, held.guest_turn + 1) && volume.layer > held.layer + 1 {
+        let mut request = v1::UpdateVolumeRequest {
+            volume: by_id(held.id),
+            ..Default::default()
+        };
+        known.record(&volume, &mut request);
+        // Without the labels, the next import reads the volume.
+        let _ = update(&ops.meta, name, request).await;
+    }
+    format!("Volume `{name}` is as before.")
+}
+
+/// Runs blocking work. Unlike a task of the runtime, the thread does not keep the process from ending.
+async fn in_thread<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
+) -> Result<T, Failure> {
+    let (sender, result) = tokio::sync::oneshot::channel();
+    std::thread::spawn(move || drop(sender.send(work())));
+    result
+        .await
+        .map_err(|_| Failure::failed("the thread that moves the data has died"))?
+}
+
+impl From<OpenError> for Failure {
+    fn from(error: OpenError) -> Failure {
+        let kind = match error {
+            OpenError::NotFound(_) => Kind::NotFound,
+            OpenError::Unreachable(_) => Kind::Unreachable,
+            _ => Kind::Refused,
+        };
+        Failure::new(kind, error.to_string())
+    }
+}

@@ -1,0 +1,172 @@
+//! What an export or a copy reads: a snapshot, or a volume that is not in use.
+//!
+//! A guest can take a volume at any time. What was read counts only if this process has held the volume under one
+//! generation from before the first read until after the last.
+
+use std::ops::Range;
+
+use cairn_api::v1;
+use cairn_client::volume::api::StatusExtent;
+use cairn_proto::limits::CHUNK_BYTES;
+
+use super::base::without;
+use super::{Disk, Session, in_thread};
+use crate::Failure;
+use crate::image::{Content, Digest, Layout};
+use crate::volumes::look_up;
+
+const IN_USE_HINT: &str = "Stop its guest, or take a snapshot with `cairn snapshot create VOLUME@NAME` and name that.";
+
+pub(crate) struct Source {
+    pub(crate) disk: Disk,
+    held: Option<v1::Volume>,
+}
+
+impl Source {
+    /// Opens `VOLUME` or `VOLUME@SNAPSHOT`.
+    pub(crate) async fn open(session: &Session, name: &str) -> Result<Source, Failure> {
+        // First, because the end of an import may change the size.
+        if !name.contains('@') {
+            session.look_up_free(name, IN_USE_HINT).await?;
+        }
+        Source::hold(
+            session,
+            name,
+            Disk::new(&session.ops, session.client.open_read_only(name).await?),
+        )
+        .await
+    }
+
+    /// The same, but a volume gets a new guest turn. So whoever writes it later changes the turn again.
+    pub(super) async fn claim(session: &Session, name: &str) -> Result<Source, Failure> {
+        if name.contains('@') {
+            return Source::open(session, name).await;
+        }
+        session.look_up_unused(name, IN_USE_HINT).await?;
+        Source::hold(session, name, Disk::new(&session.ops, session.client.open(name).await?)).await
+    }
+
+    /// A volume that the session has attached for writing.
+    pub(super) fn of(disk: &Disk) -> Source {
+        Source {
+            disk: disk.clone(),
+            held: None,
+        }
+    }
+
+    async fn hold(session: &Session, name: &str, disk: Disk) -> Result<Source, Failure> {
+        if name.contains('@') {
+            return Ok(Source { disk, held: None });
+        }
+        disk.touch().await?;
+        let volume = look_up(&session.ops.meta, session.verb, name).await?;
+        let is_held = volume
+            .holder
+            .as_ref()
+            .is_some_and(|holder| holder.address == session.words);
+        if !is_held || volume.size_bytes != disk.volume.size().0 {
+            return Err(session.in_use(name, "another client").hint(IN_USE_HINT));
+        }
+        Ok(Source {
+            disk,
+            held: Some(volume),
+        })
+    }
+
+    /// The volume as it was attached; `None` for a snapshot.
+    pub(super) fn held(&self) -> Option<&v1::Volume> {
+        self.held.as_ref()
+    }
+
+    pub(crate) fn size_bytes(&self) -> u64 {
+        self.disk.volume.size().0
+    }
+
+    /// Fails if anybody has attached the volume since it was opened.
+    pub(crate) async fn check_unchanged(&self, session: &Session) -> Result<(), Failure> {
+        let Some(before) = &self.held else { return Ok(()) };
+        let after = look_up(&session.ops.meta, session.verb, &before.name).await?;
+        if (after.id, after.generation) != (before.id, before.generation) {
+            let by = format!("a client that came during the {}", session.verb);
+            return Err(session.in_use(&before.name, &by).hint(IN_USE_HINT));
+        }
+        Ok(())
+    }
+
+    /// Lists the data in the first `size_bytes`.
+    pub(crate) async fn list_data(&self, session: &Session, size_bytes: u64) -> Result<Layout, Failure> {
+        let (mut layout, mut at) = (Layout::full(size_bytes), 0);
+        let mut meter = session.ops.meter("looking for data", Some(size_bytes));
+        while at < size_bytes {
+            for (bytes, is_data) in self.status(at..size_bytes).await? {
+                at = bytes.end;
+                if is_data {
+                    layout.add(bytes, Content::Data)?;
+                }
+            }
+            meter.reach(at);
+        }
+        // Beside another holder all holes count as data, and reading them would be in vain.
+        self.check_unchanged(session).await?;
+        Ok(layout)
+    }
+
+    /// The digest of all but some ranges, which are in order.
+    pub(super) async fn digest(&self, session: &Session, except: &[Range<u64>]) -> Result<Digest, Failure> {
+        let ranges = without(self.list_data(session, self.size_bytes()).await?.data(), except);
+        let (disk, total) = (self.disk.clone(), ranges.iter().map(|it| it.end - it.start).sum());
+        let mut meter = session
+            .ops
+            .meter(&format!("comparing {}", disk.volume.name()), Some(total));
+        in_thread(move || {
+            let (mut digest, mut done) = (Digest::default(), 0);
+            disk.read_ranges(ranges.into_iter(), |offset, data| {
+                (digest, done) = (digest + Digest::of(offset, &data), done + data.len() as u64);
+                meter.reach(done);
+                Ok(())
+            })?;
+            Ok(digest)
+        })
+        .await
+    }
+
+    /// Lists what has changed since a snapshot or mark. What has become a hole needs no data.
+    pub(super) async fn list_changes(&self, since: &str) -> Result<Layout, Failure> {
+        let (changes, size) = (self.disk.volume.changes_since(since).await?, self.size_bytes());
+        let (mut layout, mut at, mut status) = (Layout::increment(size), 0, Vec::<(Range<u64>, bool)>::new());
+        let mut meter = self.disk.ops.meter("looking for changes", Some(size));
+        while at < size {
+            for (bytes, has_changed) in ranges(at, self.disk.bounded(changes.list(at, size - at)).await?) {
+                while has_changed && at < bytes.end {
+                    let Some((known, is_data)) = status.get(status.partition_point(|(known, _)| known.end <= at))
+                    else {
+                        status = self
+                            .status(at..size.min((at + 1).next_multiple_of(CHUNK_BYTES)))
+                            .await?;
+                        continue;
+                    };
+                    let end = known.end.min(bytes.end);
+                    layout.add(at..end, if *is_data { Content::Data } else { Content::Zeroes })?;
+                    at = end;
+                }
+                at = bytes.end;
+            }
+            meter.reach(at);
+        }
+        Ok(layout)
+    }
+
+    /// Tells data from holes in the first part of the range.
+    async fn status(&self, bytes: Range<u64>) -> Result<Vec<(Range<u64>, bool)>, Failure> {
+        let status = self.disk.volume.block_status(bytes.start, bytes.end - bytes.start);
+        Ok(ranges(bytes.start, self.disk.bounded(status).await?))
+    }
+}
+
+fn ranges(mut end: u64, extents: Vec<StatusExtent>) -> Vec<(Range<u64>, bool)> {
+    let ranges = extents.into_iter().map(|extent| {
+        end += extent.length;
+        (end - extent.length..end, extent.data)
+    });
+    ranges.collect()
+}

@@ -1,0 +1,148 @@
+//! Where an export goes. A file gets its name only when it is complete and durable.
+
+use std::fs::{
+    File, {self},
+};
+use std::io::{
+    IsTerminal as _, Seek as _, SeekFrom, {self},
+};
+use std::os::fd::{AsFd as _, AsRawFd as _};
+use std::os::unix::fs::FileTypeExt as _;
+use std::path::{Path, PathBuf};
+
+use cairn_proto::units::ByteSize;
+use cairn_wire::file_lock::Usage;
+use rustix::fs::{AtFlags, CWD, Mode, OFlags};
+use tempfile::TempPath;
+
+use super::file::Locked;
+use crate::{Failure, Kind};
+
+const PARTIAL_PREFIX: &str = "cairn-partial-";
+
+pub(super) struct Target {
+    pub(super) file: File,
+    form: Form,
+    path: PathBuf,
+    /// What is overwritten.
+    old: Option<Locked>,
+}
+
+enum Form {
+    Pipe,
+    Device,
+    /// A file without a name, of which a killed process leaves nothing.
+    Unnamed,
+    /// A file on a file system that has no unnamed ones, such as NFS.
+    Partial(TempPath),
+}
+
+/// Whether the path names standard output.
+pub fn is_stdout(path: &Path) -> bool {
+    ["-", "/dev/stdout", "/dev/fd/1"].map(Path::new).contains(&path)
+}
+
+/// The directory in which a file stands.
+pub(super) fn directory(path: &Path) -> &Path {
+    path.parent()
+        .filter(|dir| !dir.as_os_str().is_empty())
+        .unwrap_or(Path::new("."))
+}
+
+impl Target {
+    /// It blocks while a named pipe has no reader.
+    pub(super) fn open(path: PathBuf, may_replace: bool) -> Result<Target, Failure> {
+        let kind = path
+            .metadata()
+            .ok()
+            .filter(|_| !is_stdout(&path))
+            .map(|found| found.file_type());
+        let old = match kind.filter(|kind| kind.is_file() || kind.is_block_device()) {
+            Some(_) if !may_replace => {
+                return Err(Failure::new(Kind::Exists, format!("{} exists already", path.display()))
+                    .hint("Choose another name, or overwrite it with --force."));
+            }
+            Some(_) => Some(Locked::open(&path, Usage::Write)?),
+            None => None,
+        };
+        // The file behind a symbolic link is replaced, and not the link.
+        let path = old.as_ref().and_then(|_| path.canonicalize().ok()).unwrap_or(path);
+        let opened = match (kind, &old) {
+            _ if is_stdout(&path) => io::stdout()
+                .as_fd()
+                .try_clone_to_owned()
+                .map(|it| (it.into(), Form::Pipe)),
+            (Some(kind), Some(old)) if kind.is_block_device() => old.file.try_clone().map(|it| (it, Form::Device)),
+            (Some(_), None) => File::options().write(true).open(&path).map(|it| (it, Form::Pipe)),
+            _ => new_file(directory(&path)),
+        };
+        let (file, form) = opened.map_err(|error| Failure::unwritable(&path, &error))?;
+        if file.is_terminal() {
+            return Err(Failure::usage("an image can't go to a terminal").hint("Say -o FILE, or add a pipe."));
+        }
+        Ok(Target { file, form, path, old })
+    }
+
+    /// Whether it is a new, empty file.
+    pub(super) fn is_file(&self) -> bool {
+        matches!(self.form, Form::Unnamed | Form::Partial(_))
+    }
+
+    /// Whether a failure leaves it overwritten in part.
+    pub(super) fn is_device(&self) -> bool {
+        matches!(self.form, Form::Device)
+    }
+
+    /// Fails for a device that is too small.
+    pub(super) fn check_room(&self, bytes: u64) -> Result<(), Failure> {
+        if !self.is_device() {
+            return Ok(());
+        }
+        let length = (&self.file)
+            .seek(SeekFrom::End(0))
+            .and_then(|end| (&self.file).rewind().map(|()| end));
+        let length = length.map_err(|error| Failure::unwritable(&self.path, &error))?;
+        if length < bytes {
+            let (name, length, bytes) = (self.path.display(), ByteSize(length), ByteSize(bytes));
+            let words = format!("{name} has {length}, and the image needs {bytes}");
+            return Err(Failure::new(Kind::Refused, words).hint("Choose a larger device. This one is unchanged."));
+        }
+        Ok(())
+    }
+
+    /// A path by which this process and its children reach the file.
+    pub(super) fn descriptor_path(&self) -> PathBuf {
+        format!("/proc/{}/fd/{}", std::process::id(), self.file.as_raw_fd()).into()
+    }
+
+    pub(super) fn finish(self) -> io::Result<()> {
+        match self.file.sync_all() {
+            // A pipe can't be synced.
+            Err(error) if matches!(self.form, Form::Pipe) && error.kind() == io::ErrorKind::InvalidInput => {}
+            synced => synced?,
+        }
+        let (own, dir) = (self.descriptor_path(), directory(&self.path));
+        let link = |name: &Path| Ok(rustix::fs::linkat(CWD, &own, CWD, name, AtFlags::SYMLINK_FOLLOW)?);
+        match (self.form, &self.old) {
+            (Form::Pipe | Form::Device, _) => return Ok(()),
+            (Form::Unnamed, None) => link(&self.path)?,
+            (Form::Unnamed, Some(_)) => {
+                let linked = tempfile::Builder::new().prefix(PARTIAL_PREFIX).make_in(dir, link)?;
+                linked.into_temp_path().persist(&self.path)?;
+            }
+            (Form::Partial(partial), None) => partial.persist_noclobber(&self.path)?,
+            (Form::Partial(partial), Some(_)) => partial.persist(&self.path)?,
+        }
+        File::open(dir)?.sync_all()
+    }
+}
+
+fn new_file(dir: &Path) -> io::Result<(File, Form)> {
+    let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
+    let is_linkable = fs::read_link("/proc/self").is_ok_and(|it| it == Path::new(&std::process::id().to_string()));
+    if is_linkable && let Ok(file) = rustix::fs::open(dir, flags, Mode::RUSR | Mode::WUSR) {
+        return Ok((file.into(), Form::Unnamed));
+    }
+    let (file, name) = tempfile::NamedTempFile::with_prefix_in(PARTIAL_PREFIX, dir)?.into_parts();
+    Ok((file, Form::Partial(name)))
+}

@@ -1,0 +1,28 @@
+//! `Backup`: the state of the leader, in pieces.
+
+use super::{Boxed, ClientError, MetaClient, error_of, lock, no_answer};
+use crate::v1::BackupRequest;
+use crate::v1::control_client::ControlClient;
+
+impl MetaClient {
+    /// The content of a backup file. The state is at least as new as this call.
+    #[inline(never)]
+    pub fn backup(&self) -> Boxed<'_, Result<Vec<u8>, ClientError>> {
+        Box::pin(async {
+            let open = |channel, request| async move { ControlClient::new(channel).backup(request).await };
+            let mut pieces = self.call(true, BackupRequest {}, open).await?;
+            let leader = lock(&self.shared.state).leader.clone().unwrap_or_default();
+            let mut bytes = Vec::new();
+            loop {
+                let piece = tokio::time::timeout(self.deadline, pieces.message()).await;
+                match piece
+                    .map_err(|_| no_answer(&leader))?
+                    .map_err(|status| error_of(&status, &leader))?
+                {
+                    Some(piece) => bytes.extend(piece.data),
+                    None => return Ok(bytes),
+                }
+            }
+        })
+    }
+}

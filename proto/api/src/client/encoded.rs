@@ -1,0 +1,82 @@
+//! Calls whose messages are encoded already. All RPCs share this one instance of tonic's client and of the retry loop.
+//! An instance for each RPC would be compiled again in each crate that calls it.
+
+use bytes::{Buf as _, BufMut as _, Bytes};
+use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::codegen::http::uri::PathAndQuery;
+use tonic::transport::Channel;
+use tonic::{Request, Response, Status};
+
+use super::{Boxed, ClientError, MESSAGE_BYTES_MAX, MetaClient};
+use crate::Code;
+
+impl MetaClient {
+    /// Calls the leader. `repeat`: whether the call may be sent again after an attempt with an unknown outcome.
+    #[inline(never)]
+    pub(super) fn call_encoded(
+        &self,
+        path: &'static str,
+        repeat: bool,
+        request: Bytes,
+    ) -> Boxed<'_, Result<Bytes, ClientError>> {
+        Box::pin(self.call(repeat, request, move |channel, request| send(channel, path, request)))
+    }
+}
+
+/// One attempt.
+#[inline(never)]
+pub(super) fn send(
+    channel: Channel,
+    path: &'static str,
+    request: Request<Bytes>,
+) -> Boxed<'static, Result<Response<Bytes>, Status>> {
+    Box::pin(async move {
+        let mut grpc = tonic::client::Grpc::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        grpc.ready().await.map_err(|error| Status::from_error(error.into()))?;
+        grpc.unary(request, PathAndQuery::from_static(path), Encoded).await
+    })
+}
+
+pub(super) fn decode<T: prost::Message + Default>(answer: Bytes) -> Result<T, ClientError> {
+    T::decode(answer).map_err(|error| ClientError {
+        code: Code::Internal,
+        message: format!("the answer of a metadata server can't be read ({error}): is it of another version?"),
+        outcome_unknown: true,
+    })
+}
+
+struct Encoded;
+
+impl Codec for Encoded {
+    type Encode = Bytes;
+    type Decode = Bytes;
+    type Encoder = Encoded;
+    type Decoder = Encoded;
+
+    fn encoder(&mut self) -> Encoded {
+        Encoded
+    }
+
+    fn decoder(&mut self) -> Encoded {
+        Encoded
+    }
+}
+
+impl Encoder for Encoded {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn encode(&mut self, message: Bytes, out: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        out.put(message);
+        Ok(())
+    }
+}
+
+impl Decoder for Encoded {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn decode(&mut self, message: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        Ok(Some(message.copy_to_bytes(message.remaining())))
+    }
+}

@@ -1,0 +1,71 @@
+//! A client follows the highest incarnation that it has heard of, and shows its card with each call (rule M1).
+
+use bytes::Bytes;
+use cairn_proto::incarnation::IncarnationCard;
+use tokio::task::JoinSet;
+use tonic::Request;
+use tonic::metadata::{MetadataMap, MetadataValue};
+
+use super::{Attempt, MetaClient, PAUSES, encoded, lock};
+use crate::INCARNATION_KEY;
+use crate::v1::GetIncarnationResponse;
+
+/// The card in the metadata of a request or a refusal. Its signature is not verified.
+pub fn card_in(metadata: &MetadataMap) -> Option<IncarnationCard> {
+    IncarnationCard::from_bytes(&metadata.get_bin(INCARNATION_KEY)?.to_bytes().ok()?)
+}
+
+/// Adds the card to the metadata of a request or a refusal.
+pub fn show_card(metadata: &mut MetadataMap, card: Option<&IncarnationCard>) {
+    if let Some(card) = card {
+        metadata.insert_bin(INCARNATION_KEY, MetadataValue::from_bytes(&card.to_bytes()));
+    }
+}
+
+impl MetaClient {
+    /// The card of the highest incarnation that this client has heard of.
+    pub fn incarnation(&self) -> Option<IncarnationCard> {
+        lock(&self.shared.state).incarnation.clone()
+    }
+
+    /// Takes a card from anybody. If it is valid and higher, its addresses are tried too from now on.
+    pub fn hear_of(&self, card: IncarnationCard) {
+        let mut state = lock(&self.shared.state);
+        let is_higher = state
+            .incarnation
+            .as_ref()
+            .is_none_or(|known| known.incarnation() < card.incarnation());
+        if is_higher && card.is_valid(self.identity().roots(), self.identity().cluster()) {
+            state.incarnation = Some(card);
+        }
+    }
+
+    /// Asks every known address for its incarnation. It takes a second at the most.
+    pub async fn survey(&self) {
+        let mut asked = JoinSet::new();
+        for address in self.order() {
+            let client = self.clone();
+            asked.spawn(async move {
+                let send =
+                    |channel, request| encoded::send(channel, "/cairn.control.v1.Control/GetIncarnation", request);
+                if let Attempt::Done(answer) = client.attempt(&address, PAUSES.1, &Bytes::new(), &send).await
+                    && let Ok(GetIncarnationResponse { incarnation }) = encoded::decode(answer)
+                    && let Some(card) = IncarnationCard::from_bytes(&incarnation)
+                {
+                    client.hear_of(card);
+                }
+            });
+        }
+        while asked.join_next().await.is_some() {}
+    }
+
+    pub(super) fn request<T>(&self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        show_card(request.metadata_mut(), lock(&self.shared.state).incarnation.as_ref());
+        if self.is_checking {
+            let yes = tonic::metadata::MetadataValue::from_static("1");
+            request.metadata_mut().insert(crate::CHECK_KEY, yes);
+        }
+        request
+    }
+}

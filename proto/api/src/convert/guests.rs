@@ -1,0 +1,100 @@
+//! Wire forms of claims and rulings.
+
+use cairn_proto::guests::{Claim, Guest, Ruling, Verdict, Want};
+use cairn_proto::ids::{ClaimNumber, ClientId, ExportId, Generation, GuestName, GuestTurn, RingPosition};
+
+use crate::{Code, v1};
+
+impl From<Guest> for v1::Guest {
+    fn from(guest: Guest) -> v1::Guest {
+        v1::Guest {
+            name: guest.name.0.to_vec(),
+            export: guest.export.0.to_vec(),
+            process: guest.process,
+            words: guest.words,
+        }
+    }
+}
+
+impl v1::Guest {
+    /// The guest; `None` if a field is invalid.
+    pub fn known(self) -> Option<Guest> {
+        Some(Guest {
+            name: GuestName(self.name.try_into().ok()?),
+            export: ExportId(self.export.try_into().ok()?),
+            process: self.process,
+            words: self.words,
+        })
+    }
+}
+
+impl v1::ClaimVolumeRequest {
+    /// The request for this claim.
+    pub fn of(volume: Option<v1::VolumeSelector>, claim: Claim) -> v1::ClaimVolumeRequest {
+        v1::ClaimVolumeRequest {
+            volume,
+            number: claim.number.0,
+            client_id: claim.run.0.to_vec(),
+            guest: Some(claim.guest.into()),
+            want: claim.want as u32,
+            turn: claim.turn.0,
+            holds: claim.holds,
+            known_since: claim.known_since.0,
+            rings: claim.rings.map(|rings| rings.0.to_vec()),
+            may_wait: claim.may_wait,
+        }
+    }
+
+    /// The claim; `None` if a field is missing or invalid.
+    pub fn known(self) -> Option<Claim> {
+        Some(Claim {
+            run: ClientId(self.client_id.try_into().ok()?),
+            number: ClaimNumber(self.number),
+            guest: self.guest?.known()?,
+            want: Want::from_number(self.want)?,
+            turn: GuestTurn(self.turn),
+            holds: self.holds,
+            known_since: ClaimNumber(self.known_since),
+            rings: self.rings.map(TryInto::try_into).transpose().ok()?.map(RingPosition),
+            may_wait: self.may_wait,
+        })
+    }
+}
+
+impl From<Ruling> for v1::ClaimVolumeResponse {
+    fn from(ruling: Ruling) -> v1::ClaimVolumeResponse {
+        let (verdict, message) = match ruling.verdict {
+            Verdict::Granted => ("granted", String::new()),
+            Verdict::Beside => ("beside", String::new()),
+            Verdict::Lost(words) => (Code::LostDisk.as_str(), words),
+            Verdict::Nothing => ("nothing", String::new()),
+        };
+        v1::ClaimVolumeResponse {
+            verdict: verdict.to_string(),
+            message,
+            turn: ruling.turn.0,
+            held: ruling.held.map(Generation::get),
+            shared: ruling.is_shared,
+            vacant: ruling.is_vacant,
+        }
+    }
+}
+
+impl v1::ClaimVolumeResponse {
+    /// The ruling; `None` if this version does not know its verdict.
+    pub fn known(self) -> Option<Ruling> {
+        Some(Ruling {
+            verdict: match self.verdict.as_str() {
+                "granted" => Verdict::Granted,
+                "beside" => Verdict::Beside,
+                "nothing" => Verdict::Nothing,
+                code if code == Code::LostDisk.as_str() => Verdict::Lost(self.message),
+                _ => return None,
+            },
+            turn: GuestTurn(self.turn),
+            held: self.held.and_then(Generation::new),
+            is_shared: self.shared,
+            is_vacant: self.vacant,
+        })
+    }
+}

@@ -1,0 +1,208 @@
+//! Wire forms of tasks, their answers, views and origins.
+
+use std::time::Duration;
+
+use cairn_proto::codec::DecodeError;
+use cairn_proto::ids::{Generation, GroupIndex, Layer, Revision, Version, VolumeId};
+use cairn_proto::tasks::{CloneOrigin, Reply, Step, Task, TaskAnswer, VolumeViews};
+use cairn_proto::views::ViewTable;
+
+use crate::v1;
+
+impl From<&VolumeViews> for v1::VolumeViews {
+    fn from(views: &VolumeViews) -> v1::VolumeViews {
+        v1::VolumeViews {
+            table: views.table.to_bytes(),
+            last_number: views.last_number.0,
+            extent_bytes: views.extent_bytes,
+            untold: views.is_untold,
+            rewritten: views.rewritten.get(),
+        }
+    }
+}
+
+impl TryFrom<&v1::VolumeViews> for VolumeViews {
+    type Error = DecodeError;
+
+    fn try_from(views: &v1::VolumeViews) -> Result<VolumeViews, DecodeError> {
+        Ok(VolumeViews {
+            table: ViewTable::from_bytes(&views.table)?,
+            last_number: Layer(views.last_number),
+            extent_bytes: views.extent_bytes,
+            is_untold: views.untold,
+            rewritten: Generation::new(views.rewritten).ok_or(DecodeError::Invalid("generation"))?,
+        })
+    }
+}
+
+impl From<CloneOrigin> for v1::CloneOrigin {
+    fn from(origin: CloneOrigin) -> v1::CloneOrigin {
+        v1::CloneOrigin {
+            volume_id: origin.volume.0,
+            layer: origin.layer.0,
+            cut: origin.cut.to_bits(),
+            size_bytes: origin.size_bytes,
+        }
+    }
+}
+
+impl From<v1::CloneOrigin> for CloneOrigin {
+    fn from(origin: v1::CloneOrigin) -> CloneOrigin {
+        CloneOrigin {
+            volume: VolumeId(origin.volume_id),
+            layer: Layer(origin.layer),
+            cut: Version::from_bits(origin.cut),
+            size_bytes: origin.size_bytes,
+        }
+    }
+}
+
+impl From<&Task> for v1::Task {
+    fn from(task: &Task) -> v1::Task {
+        let (step, hold) = match task.step {
+            Step::Refresh => ("refresh", None),
+            Step::Prepare => ("prepare", None),
+            Step::Close { hold } => ("close", hold),
+            Step::GoOn => ("go-on", None),
+            Step::Settle => ("settle", None),
+        };
+        v1::Task {
+            volume_id: task.volume.0,
+            generation: task.generation.get(),
+            revision: task.revision.0,
+            views: Some((&task.views).into()),
+            step: step.to_string(),
+            hold_ms: hold.map(|hold| u32::try_from(hold.as_millis()).unwrap_or(u32::MAX)),
+        }
+    }
+}
+
+impl TryFrom<&v1::Task> for Task {
+    type Error = DecodeError;
+
+    fn try_from(task: &v1::Task) -> Result<Task, DecodeError> {
+        Ok(Task {
+            volume: VolumeId(task.volume_id),
+            generation: Generation::new(task.generation).ok_or(DecodeError::Invalid("generation"))?,
+            revision: Revision(task.revision),
+            views: task.views.as_ref().ok_or(DecodeError::Invalid("views"))?.try_into()?,
+            step: match task.step.as_str() {
+                "refresh" => Step::Refresh,
+                "prepare" => Step::Prepare,
+                "close" => Step::Close {
+                    hold: task.hold_ms.map(|ms| Duration::from_millis(ms.into())),
+                },
+                "go-on" => Step::GoOn,
+                "settle" => Step::Settle,
+                _ => return Err(DecodeError::Invalid("step")),
+            },
+        })
+    }
+}
+
+impl From<&TaskAnswer> for v1::TaskAnswer {
+    fn from(answer: &TaskAnswer) -> v1::TaskAnswer {
+        let saying = |reply: &str| v1::TaskAnswer {
+            volume_id: answer.volume.0,
+            generation: answer.generation.get(),
+            number: answer.number.0,
+            reply: reply.to_string(),
+            ..v1::TaskAnswer::default()
+        };
+        match answer.reply {
+            Reply::Prepared => saying("prepared"),
+            Reply::Closed => saying("closed"),
+            Reply::Ready { cut, size_bytes } => v1::TaskAnswer {
+                cut: cut.to_bits(),
+                size_bytes,
+                ..saying("ready")
+            },
+            Reply::LetGo => saying("let-go"),
+            Reply::GivenUp { group } => v1::TaskAnswer {
+                group: group.map(|index| index.0.into()),
+                ..saying("given-up")
+            },
+        }
+    }
+}
+
+impl TryFrom<&v1::TaskAnswer> for TaskAnswer {
+    type Error = DecodeError;
+
+    fn try_from(answer: &v1::TaskAnswer) -> Result<TaskAnswer, DecodeError> {
+        let group = |index: u32| {
+            u8::try_from(index)
+                .map(GroupIndex)
+                .map_err(|_| DecodeError::Invalid("group"))
+        };
+        Ok(TaskAnswer {
+            volume: VolumeId(answer.volume_id),
+            generation: Generation::new(answer.generation).ok_or(DecodeError::Invalid("generation"))?,
+            number: Layer(answer.number),
+            reply: match answer.reply.as_str() {
+                "prepared" => Reply::Prepared,
+                "closed" => Reply::Closed,
+                "ready" => Reply::Ready {
+                    cut: Version::from_bits(answer.cut),
+                    size_bytes: answer.size_bytes,
+                },
+                "let-go" => Reply::LetGo,
+                "given-up" => Reply::GivenUp {
+                    group: answer.group.map(group).transpose()?,
+                },
+                _ => return Err(DecodeError::Invalid("reply")),
+            },
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tasks_and_answers_come_back_as_they_went() {
+        let (volume, generation, number, cut) = (VolumeId(1), Generation::MAX, Layer(3), Version::from_bits(9));
+        let views = VolumeViews {
+            table: ViewTable::first().snapshot(Layer(2), cut).unwrap(),
+            last_number: number,
+            extent_bytes: 512,
+            is_untold: true,
+            rewritten: generation,
+        };
+        let hold = Some(Duration::from_millis(20));
+        for step in [
+            Step::Refresh,
+            Step::Prepare,
+            Step::Close { hold },
+            Step::Close { hold: None },
+            Step::GoOn,
+            Step::Settle,
+        ] {
+            let task = Task {
+                volume,
+                generation,
+                revision: Revision(4),
+                views: views.clone(),
+                step,
+            };
+            assert_eq!(Task::try_from(&v1::Task::from(&task)), Ok(task));
+        }
+        let group = Some(GroupIndex(0));
+        for reply in [
+            Reply::Prepared,
+            Reply::Closed,
+            Reply::Ready { cut, size_bytes: 512 },
+            Reply::LetGo,
+            Reply::GivenUp { group },
+        ] {
+            let answer = TaskAnswer {
+                volume,
+                generation,
+                number,
+                reply,
+            };
+            assert_eq!(TaskAnswer::try_from(&v1::TaskAnswer::from(&answer)), Ok(answer));
+        }
+    }
+}

@@ -1,0 +1,18 @@
+//! The bounds that both sides of a call must know.
+
+/// Volumes of one cluster at the most.
+pub const VOLUMES_MAX: usize = 10_000;
+/// Volumes with damage in one heartbeat of a node at the most.
+pub const DAMAGED_VOLUMES_MAX: usize = 64;
+/// Attachments in one heartbeat of a node at the most.
+pub const HELD_VOLUMES_MAX: usize = 4096;
+/// Requests in work at one gRPC connection at the most.
+pub const RPCS_PER_CONNECTION_MAX: u32 = 48;
+/// The same with volumes that somebody waits for. Repairs may take hours.
+pub const URGENT_TASKS_PER_NODE_MAX: usize = REPAIRS_PER_NODE_MAX + 1;
+/// Volumes that one node repairs at the same time.
+pub const REPAIRS_PER_NODE_MAX: usize = 2;
+/// How often the leader sends a notice on `Attend` at the least.
+pub const ATTEND_INTERVAL_MS: u64 = 1000;
+/// Bytes of one answer at the most.
+pub const MESSAGE_BYTES_MAX: usize = 4 << 20;

@@ -1,0 +1,182 @@
+//! The HTTP port of a process: `GET /metrics`, for every kind of Cairn process.
+//!
+//! Metrics name volumes and devices. So every address but loopback has TLS and a bearer token: see [`HttpPort`].
+
+mod connection;
+mod limits;
+mod port;
+mod registry;
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::sync::OnceLock;
+
+use cairn_trust::Identity;
+pub use port::HttpPort;
+use registry::Registry;
+use tokio::net::TcpListener;
+use tokio::task::JoinHandle;
+
+/// Why there is no endpoint.
+#[derive(Debug)]
+pub enum MetricsError {
+    /// The address can't be listened on.
+    Listen(SocketAddr, std::io::Error),
+    /// Another recorder of metrics is installed in this process.
+    Recorder(String),
+}
+
+impl fmt::Display for MetricsError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            MetricsError::Listen(address, error) => write!(
+                f,
+                "can't serve metrics on {address} ({error}): choose another address for them, or end what uses it"
+            ),
+            MetricsError::Recorder(error) => write!(f, "can't record metrics in this process: {error}"),
+        }
+    }
+}
+
+impl std::error::Error for MetricsError {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        match self {
+            MetricsError::Listen(_, error) => Some(error),
+            MetricsError::Recorder(_) => None,
+        }
+    }
+}
+
+/// A running endpoint. Dropping it stops it; what was recorded stays.
+#[derive(Debug)]
+pub struct MetricsServer {
+    local_addr: SocketAddr,
+    task: JoinHandle<()>,
+}
+
+impl MetricsServer {
+    /// Where it listens: the port is the real one when 0 was asked for.
+    pub fn local_addr(&self) -> SocketAddr {
+        self.local_addr
+    }
+}
+
+impl Drop for MetricsServer {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+/// Records the metrics of this process and serves them at `/metrics`. TLS shows the newest key of `identity`. May be
+/// called again for another address: the recorder is shared. Must be called within a tokio runtime.
+///
+/// A port that is in use is tried again until it is free: no guest should lose its disk for that.
+///
+/// # Errors
+/// The address can't be listened on for another reason, or the process records its metrics elsewhere.
+pub async fn serve_metrics(port: HttpPort, identity: &Identity) -> Result<MetricsServer, MetricsError> {
+    let (registry, listen) = (recorder()?, port.address);
+    let failed = |error| MetricsError::Listen(listen, error);
+    let (listener, local_addr) = match TcpListener::bind(listen).await {
+        Ok(listener) => {
+            let local_addr = listener.local_addr().map_err(failed)?;
+            (Some(listener), local_addr)
+        }
+        Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => {
+            tracing::warn!("{}; the process goes on, and tries the port again", failed(error));
+            (None, listen)
+        }
+        Err(error) => return Err(failed(error)),
+    };
+    let identity = identity.clone();
+    let task = tokio::spawn(async move {
+        let listener = match listener {
+            Some(listener) => listener,
+            None => bind_when_free(listen).await,
+        };
+        let scheme = if port.has_tls() { "https" } else { "http" };
+        tracing::info!("serving metrics on {scheme}://{local_addr}/metrics");
+        connection::serve(listener, port, identity, registry).await;
+    });
+    Ok(MetricsServer { local_addr, task })
+}
+
+async fn bind_when_free(address: SocketAddr) -> TcpListener {
+    loop {
+        tokio::time::sleep(limits::BIND_PAUSE).await;
+        if let Ok(listener) = TcpListener::bind(address).await {
+            return listener;
+        }
+    }
+}
+
+fn recorder() -> Result<Registry, MetricsError> {
+    static REGISTRY: OnceLock<Result<Registry, String>> = OnceLock::new();
+    let registry = REGISTRY.get_or_init(|| {
+        let registry = Registry::default();
+        let installed = metrics::set_global_recorder(registry.clone());
+        installed.map(|()| registry).map_err(|error| error.to_string())
+    });
+    registry.clone().map_err(MetricsError::Recorder)
+}
+
+#[cfg(test)]
+mod tests {
+    use cairn_proto::ids::ClusterId;
+    use cairn_proto::keys::ClusterKey;
+    use cairn_trust::limits::{STRANGER_BYTES_MAX, STRANGERS_PER_ADDRESS_MAX};
+    use cairn_trust::{Authority, Claims, Role};
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpStream;
+
+    use super::*;
+
+    const REQUEST: &[u8] = b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n";
+
+    async fn serve(address: SocketAddr) -> Result<MetricsServer, MetricsError> {
+        let authority = Authority::new(ClusterId([1; 16]), &ClusterKey([1; 32]));
+        let identity = Identity::new(&authority.issue(&Claims::new("n", &[Role::Node]), &[]));
+        serve_metrics(HttpPort::new(address, None).unwrap(), &identity).await
+    }
+
+    async fn ask(address: SocketAddr, request: &[u8]) -> String {
+        ask_on(TcpStream::connect(address).await.unwrap(), request).await
+    }
+
+    /// The answer is empty if the server just closes the connection.
+    async fn ask_on(mut stream: TcpStream, request: &[u8]) -> String {
+        stream.write_all(request).await.unwrap();
+        let mut answer = String::new();
+        let _ = stream.read_to_string(&mut answer).await;
+        answer
+    }
+
+    #[tokio::test]
+    async fn idle_sockets_keep_nobody_out_and_a_long_request_gets_no_answer() {
+        let server = serve("127.0.0.1:0".parse().unwrap()).await.unwrap();
+        let mut idle = Vec::new();
+        for _ in 0..STRANGERS_PER_ADDRESS_MAX {
+            idle.push(TcpStream::connect(server.local_addr()).await.unwrap());
+        }
+        assert!(ask(server.local_addr(), REQUEST).await.starts_with("HTTP/1.1 200"));
+        assert_eq!(ask_on(idle.remove(0), REQUEST).await, "", "the oldest lost its place");
+        assert!(ask_on(idle.remove(0), REQUEST).await.starts_with("HTTP/1.1 200"));
+        let long = format!(
+            "GET /metrics?{} HTTP/1.1\r\nHost: localhost\r\n\r\n",
+            "x".repeat(STRANGER_BYTES_MAX)
+        );
+        assert_eq!(ask(server.local_addr(), long.as_bytes()).await, "");
+    }
+
+    #[tokio::test]
+    async fn what_is_counted_is_served_and_garbage_ends_only_its_connection() {
+        let server = serve("127.0.0.1:0".parse().unwrap()).await.unwrap();
+        metrics::counter!("cairn_metrics_test_total").increment(3);
+        let garbage = ask(server.local_addr(), b"\x00\xff\r\n\r\n").await;
+        assert!(garbage.starts_with("HTTP/1.1 403"), "{garbage}");
+        let answer = ask(server.local_addr(), REQUEST).await;
+        assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+        assert!(answer.contains("cairn_metrics_test_total 3"), "{answer}");
+        assert!(serve(server.local_addr()).await.is_ok(), "it waits for the port");
+    }
+}

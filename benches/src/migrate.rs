@@ -96,7 +96,7 @@ pub fn run(options: &MigrateOptions) -> Result<(), String> {
 /// Starts an export beside that of the cluster. Returns it with the volume's socket.
 fn second_export(cluster: &Dev) -> Result<(Guarded, PathBuf), String> {
     let dir = cluster.path().join("x");
-    let mut export = cluster.cairn(&["export", "--dir"]);
+    let mut export = cluster.cairn(&["serve", "export", "--dir"]);
     let export = Guarded::new(export.arg(&dir).stderr(Stdio::null()).spawn().map_err(words)?);
     let is_attached = || {
         let attached = cluster.cairn(&["attach", VOLUME, "--dir"]).arg(&dir).output();

@@ -144,7 +144,7 @@ fn shown(dev: &Dev) -> Option<Value> {
 
 /// A node that has a copy.
 fn host_of(dev: &Dev) -> Option<String> {
-    let copy = &shown(dev)?["group_list"][0]["in_sync"][0];
+    let copy = &shown(dev)?["placement"]["groups"][0]["in_sync"][0];
     copy["host"].as_str().map(str::to_string)
 }
 
@@ -155,5 +155,5 @@ fn repair(dev: &Dev) -> Option<(u64, u64)> {
     let is_open = |repair: &&Value| repair["state"] == "copying" || repair["state"] == "comparing";
     let open: Vec<&Value> = repairs.iter().filter(is_open).collect();
     let sum = |key: &str| open.iter().filter_map(|repair| repair[key].as_u64()).sum();
-    (!open.is_empty()).then(|| (sum("copied_bytes"), sum("lacking_bytes")))
+    (!open.is_empty()).then(|| (sum("copied_bytes"), sum("remaining_bytes")))
 }

@@ -236,7 +236,7 @@ fn bring_up_cairn(kind: Kind, medium: Medium, dir: &Path, size: ByteSize, cairn:
     }
     match kind {
         Kind::CairnEncrypted => create_anew(&cluster, size, "--encrypt")?,
-        Kind::CairnSingle => create_anew(&cluster, size, "--copies=1")?,
+        Kind::CairnSingle => create_anew(&cluster, size, "--replicas=1")?,
         _ => {}
     }
     let mut roles = roles_of(&cluster);

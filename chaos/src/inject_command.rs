@@ -33,7 +33,7 @@ Commands, one per line, each answered by one line:
 
 Example:
   chaos proxy --listen 127.0.0.1:7502 --to 127.0.0.1:7402 --control /tmp/proxy.sock &
-  cairn node --listen 127.0.0.1:7402 --advertise 127.0.0.1:7502 ... &
+  cairn serve node --listen 127.0.0.1:7402 --advertise 127.0.0.1:7502 ... &
   chaos tell /tmp/proxy.sock delay 100 20")]
 pub(crate) struct ProxyArgs {
     /// Where to listen
@@ -73,7 +73,7 @@ Commands, one per line, each answered by one line:
 Example:
   truncate -s 4G backing && mkdir mount
   chaos shim --backing backing --mount mount --control shim.sock &
-  cairn node --device mount/device ... &
+  cairn serve node --device mount/device ... &
   chaos tell shim.sock on flush eio once")]
 pub(crate) struct ShimArgs {
     /// What is durable: a file that exists, of whole sectors

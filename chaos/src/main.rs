@@ -347,7 +347,7 @@ fn explain(report: &Report, given: Given) {
 
 /// The command that runs a seed again.
 fn replay(seed: u64, given: Given) -> String {
-    let copies = given.copies.map(|copies| format!(" --copies {copies}"));
+    let copies = given.copies.map(|copies| format!(" --replicas {copies}"));
     let copies = copies.unwrap_or_default();
     let store = match given.store {
         None => "",

@@ -49,7 +49,7 @@ backup() {
   trap - EXIT
 
   # The next backup needs only the new mark, which takes no space.
-  cairn snapshot delete "$volume@$new" --keep-mark --yes >&2
+  cairn snapshot delete "$volume@$new" --keep-bookmark --yes >&2
   if [[ $last ]]; then
     cairn snapshot delete "$volume@$last" --yes >&2 || (($? == 3)) # 3: it is gone already
   fi

@@ -22,7 +22,7 @@ cairn() { echo "\$ cairn $*" >&2; "$CAIRN" "$@"; }
 
 # start KIND HOST ARGUMENTS…
 start() {
-  "$CAIRN" "$1" --credential "$PWD/host-$2.cairn" "${@:3}" >>"$1-$2.log" 2>&1 &
+  "$CAIRN" serve "$1" --credential "$PWD/host-$2.cairn" "${@:3}" >>"$1-$2.log" 2>&1 &
   pids[$1-$2]=$!
 }
 start_node() { start node "$1" --name "host-$1" --listen "$NET.$1:7402" --device "disk-$1" --device-size 256MiB; }

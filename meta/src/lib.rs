@@ -1,6 +1,7 @@
 #![doc = include_str!("../DESIGN.md")]
 #![forbid(unsafe_code)]
 
+mod api;
 pub mod backup;
 pub mod conductor;
 pub mod config;
@@ -8,8 +9,8 @@ pub mod heal;
 pub mod limits;
 pub mod log;
 pub mod raft;
-mod service;
+mod server;
 pub mod state;
 pub mod upkeep;
 
-pub use service::{Founding, MetaError, run, run_on};
+pub use server::{Founding, MetaError, run, run_on};

@@ -1,8 +1,59 @@
-//! Generates the messages and services of `proto/`. It needs no `protoc`.
+//! Generates the messages and services of `proto/`, and a method of `MetaClient` for each call. It needs no `protoc`.
 
-fn main() -> Result<(), Box<dyn std::error::Error>> {
+use std::error::Error;
+use std::fmt::Write as _;
+use std::path::PathBuf;
+use std::{env, fs};
+
+use prost_build::{Service, ServiceGenerator};
+
+/// What tonic generates, and the methods.
+struct Generator(Box<dyn ServiceGenerator>);
+
+impl ServiceGenerator for Generator {
+    fn generate(&mut self, service: Service, code: &mut String) {
+        code.push_str("impl crate::MetaClient {");
+        let is_unary = |method: &&prost_build::Method| !method.client_streaming && !method.server_streaming;
+        for method in service.methods.iter().filter(is_unary) {
+            let path = format!("/{}.{}/{}", service.package, service.proto_name, method.proto_name);
+            // Both levels that the option can name allow it.
+            let may_repeat = method.options.idempotency_level.is_some();
+            let (name, request, response) = (&method.name, &method.input_type, &method.output_type);
+            method.comments.append_with_indent(0, code);
+            let _ = write!(
+                code,
+                "pub async fn {name}(&self, request: {request}) -> Result<{response}, crate::ClientError> {{
+                    self.unary({path:?}, {may_repeat}, request).await
+                }}"
+            );
+        }
+        code.push('}');
+        self.0.generate(service, code);
+    }
+
+    fn finalize(&mut self, code: &mut String) {
+        self.0.finalize(code);
+    }
+}
+
+fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=proto");
-    let files = ["control.proto", "node.proto", "member.proto"];
-    tonic_prost_build::configure().compile_fds(protox::compile(files, ["proto"])?)?;
-    Ok(())
+    let mut files = Vec::new();
+    for package in ["proto/admin", "proto/internal"] {
+        for file in fs::read_dir(package)? {
+            files.push(file?.path());
+        }
+    }
+    files.sort();
+    let descriptors = protox::compile(files, ["proto"])?;
+    let out = PathBuf::from(env::var("OUT_DIR")?);
+    prost_build::Config::new()
+        .btree_map(["."])
+        .enable_type_names()
+        .service_generator(Box::new(Generator(tonic_prost_build::configure().service_generator())))
+        .compile_fds(descriptors.clone())?;
+    Ok(fs::write(
+        out.join("descriptors.bin"),
+        prost::Message::encode_to_vec(&descriptors),
+    )?)
 }

@@ -8,7 +8,7 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
-use cairn_api::v1;
+use cairn_api::internal;
 use cairn_proto::ids::DeviceId;
 
 use crate::config::DEVICES_MAX;
@@ -32,7 +32,7 @@ fn later<T: Send + Sync + 'static>(work: impl FnOnce() -> T + Send + 'static) ->
 
 #[derive(Debug, Default)]
 struct Disk {
-    hardware: v1::Hardware,
+    hardware: internal::Hardware,
     /// The file that switches the light of its slot. It outlasts the disk.
     light: Option<PathBuf>,
 }
@@ -61,12 +61,12 @@ impl Disks {
     }
 
     /// `None` until it is found out.
-    pub(crate) fn hardware(&self, id: &DeviceId) -> Option<v1::Hardware> {
+    pub(crate) fn hardware(&self, id: &DeviceId) -> Option<internal::Hardware> {
         Some(self.disks.get(id)?.get()?.hardware.clone())
     }
 
     /// Lights the slots of these devices, and switches off those that it lit before.
-    pub(crate) fn light(&mut self, wanted: &[v1::DeviceId]) {
+    pub(crate) fn light(&mut self, wanted: &[internal::DeviceId]) {
         let wanted: Vec<DeviceId> = wanted
             .iter()
             .take(DEVICES_MAX)
@@ -90,7 +90,7 @@ impl Disks {
     }
 
     /// What became of the lights that shall be on.
-    pub(crate) fn lights(&self) -> Vec<v1::SlotLight> {
+    pub(crate) fn lights(&self) -> Vec<internal::SlotLight> {
         let answer = |(id, last): (&DeviceId, &Switch)| {
             let trouble = last
                 .outcome
@@ -99,7 +99,7 @@ impl Disks {
                 .clone()
                 .err()
                 .unwrap_or_default();
-            Some(v1::SlotLight {
+            Some(internal::SlotLight {
                 device: Some((*id).into()),
                 trouble,
             })
@@ -148,12 +148,12 @@ fn from_sys(block: &Path) -> Disk {
         .or_else(|| text(&whole.join("device/vpd_pg80"), VPD_HEADER_BYTES));
     let sectors = text(&block.join("size"), 0).and_then(|size| size.parse::<u64>().ok());
     Disk {
-        hardware: v1::Hardware {
+        hardware: internal::Hardware {
             model: read("device/model").unwrap_or_default(),
             serial: serial.unwrap_or_default(),
             medium: medium.to_string(),
             size_bytes: sectors.unwrap_or(0).saturating_mul(SECTOR_BYTES),
-            ..v1::Hardware::default()
+            ..internal::Hardware::default()
         },
         light: light_of(&whole.join("device")),
     }

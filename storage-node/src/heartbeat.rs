@@ -8,7 +8,7 @@ use std::ops::Bound;
 use std::time::Duration;
 
 use cairn_api::limits::{DAMAGED_VOLUMES_MAX, HELD_VOLUMES_MAX};
-use cairn_api::{ClientError, Code, MetaClient, v1};
+use cairn_api::{ClientError, Code, MetaClient, admin, internal};
 use cairn_proto::ids::{ClusterIncarnation, DeviceId, Epoch, Generation, GroupId, GroupIndex, VolumeId};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::message::Holder;
@@ -46,7 +46,7 @@ const SUPERSEDED_PAUSE: Duration = Duration::from_secs(10);
 pub(crate) struct Reporter {
     meta: MetaClient,
     name: String,
-    domain: v1::FailureDomain,
+    domain: admin::Location,
     run: [u8; 16],
     /// As registered, and with which devices.
     registered: Option<(u64, Vec<DeviceId>)>,
@@ -72,7 +72,7 @@ impl Reporter {
             meta,
             repair_tasks,
             name: config.name.clone(),
-            domain: v1::FailureDomain {
+            domain: admin::Location {
                 room: config.domain.room.clone(),
                 rack: config.domain.rack.clone(),
                 host: config.domain.host.clone(),
@@ -94,11 +94,11 @@ impl Reporter {
     /// Tells meta that this run stops. Without that, meta finds it out after 5 s.
     pub(crate) async fn goodbye(self) {
         let Some((node_id, _)) = self.registered else { return };
-        let goodbye = v1::HeartbeatRequest {
+        let goodbye = internal::HeartbeatRequest {
             node_id,
             run_id: self.run.to_vec(),
             leaving: true,
-            ..v1::HeartbeatRequest::default()
+            ..internal::HeartbeatRequest::default()
         };
         if let Err(error) = self.meta.with_deadline(GOODBYE_DEADLINE).heartbeat(goodbye).await {
             tracing::info!(%error, "can't tell the metadata servers that the node stops");
@@ -177,7 +177,7 @@ impl Reporter {
             };
             asked.push(opened.identity.device);
             self.disks.examine(opened.identity.device, &device.path);
-            registrations.push(v1::RegisterDevice {
+            registrations.push(internal::RegisterDevice {
                 id: Some(opened.identity.device.into()),
                 addresses: vec![device.advertised.clone()],
                 capacity_bytes: bytes(status.capacity_blocks),
@@ -190,10 +190,10 @@ impl Reporter {
         }
         let answer = self
             .meta
-            .register_node(v1::RegisterNodeRequest {
+            .register_node(internal::RegisterNodeRequest {
                 name: self.name.clone(),
                 run_id: self.run.to_vec(),
-                domain: Some(self.domain.clone()),
+                location: Some(self.domain.clone()),
                 devices: registrations,
                 version: env!("CARGO_PKG_VERSION").to_string(),
                 feature_level: FEATURE_LEVEL,
@@ -212,7 +212,7 @@ impl Reporter {
                 outcome
                     .id
                     .as_ref()
-                    .is_some_and(|id| id_of(device).map(v1::DeviceId::from).as_ref() == Some(id))
+                    .is_some_and(|id| id_of(device).map(internal::DeviceId::from).as_ref() == Some(id))
             }) else {
                 continue;
             };
@@ -244,7 +244,7 @@ impl Reporter {
         let held = next_held(&held(devices), &mut self.held_until);
         let answer = self
             .meta
-            .heartbeat(v1::HeartbeatRequest {
+            .heartbeat(internal::HeartbeatRequest {
                 node_id,
                 run_id: self.run.to_vec(),
                 devices: reports,
@@ -260,14 +260,14 @@ impl Reporter {
         self.tell_repair_tasks(node_id, &answer.repair_tasks);
         self.disks.light(&answer.locate);
         for wanted in &answer.scrub {
-            let is_wanted = |device: &&Device| id_of(device).map(v1::DeviceId::from).as_ref() == Some(wanted);
+            let is_wanted = |device: &&Device| id_of(device).map(internal::DeviceId::from).as_ref() == Some(wanted);
             if let Some(Phase::Running(thread)) = devices.iter().find(is_wanted).map(|device| &device.phase) {
                 // A thread that is stuck is told again with the next heartbeat.
                 thread.scrub();
             }
         }
         for device in devices.iter().filter(|device| recovery::follows(device, incarnation)) {
-            let Some(id) = id_of(device).map(v1::DeviceId::from) else {
+            let Some(id) = id_of(device).map(internal::DeviceId::from) else {
                 continue;
             };
             if answer.send_found.contains(&id) {
@@ -282,9 +282,10 @@ impl Reporter {
         Ok(())
     }
 
-    fn tell_repair_tasks(&self, node_id: u64, tasks: &[v1::RepairTask]) {
+    fn tell_repair_tasks(&self, node_id: u64, tasks: &[internal::RepairTask]) {
         // A generation that can't be is none that was granted.
-        let task = |task: &v1::RepairTask| Some((VolumeId(task.volume_id), Generation::new(task.generation_seen)?));
+        let task =
+            |task: &internal::RepairTask| Some((VolumeId(task.volume_id), Generation::new(task.generation_seen)?));
         let volumes = tasks.iter().take(REPAIR_TASKS_MAX).filter_map(task).collect();
         let repair_tasks = RepairTasks { node_id, volumes };
         self.repair_tasks.send_if_modified(|known| {
@@ -299,7 +300,7 @@ impl Reporter {
         &self,
         node_id: u64,
         device: &Device,
-        id: v1::DeviceId,
+        id: internal::DeviceId,
         incarnation: ClusterIncarnation,
     ) -> Result<(), ClientError> {
         let (Phase::Running(thread), Some(status)) = (&device.phase, &device.last_status) else {
@@ -315,7 +316,7 @@ impl Reporter {
             let at = volumes.binary_search_by_key(&held.group.volume, |found| found.volume);
             let found = at.ok().map(|at| &volumes[at]);
             let kept = found.and_then(|found| found.table.as_ref());
-            v1::HeldGroup {
+            internal::HeldGroup {
                 volume_id: held.group.volume.0,
                 index: u32::from(held.group.index.0),
                 epoch: held.epoch.0,
@@ -332,7 +333,7 @@ impl Reporter {
             let held = replicas[page * INVENTORY_PAGE..end].iter().map(describe);
             let answer = self
                 .meta
-                .report_inventory(v1::InventoryRequest {
+                .report_inventory(internal::ReportInventoryRequest {
                     node_id,
                     run_id: self.run.to_vec(),
                     device: Some(id.clone()),
@@ -397,9 +398,9 @@ fn outdate(last: &mut HostStatus, trouble: Option<&str>, silence: Duration) {
 }
 
 /// How a device is that is, or was, served.
-fn report_of(device: &Device, disks: &Disks) -> Option<v1::DeviceHeartbeat> {
+fn report_of(device: &Device, disks: &Disks) -> Option<internal::DeviceHeartbeat> {
     let status = device.last_status.as_ref()?;
-    let mut report = v1::DeviceHeartbeat {
+    let mut report = internal::DeviceHeartbeat {
         id: Some(id_of(device)?.into()),
         capacity_bytes: bytes(status.capacity_blocks),
         used_bytes: bytes(status.used_blocks),
@@ -411,7 +412,7 @@ fn report_of(device: &Device, disks: &Disks) -> Option<v1::DeviceHeartbeat> {
         hardware: disks.hardware(&id_of(device)?),
         write_cache: write_cache(device.write_cache).into(),
         scrub: Some(wire_scrub(&status.scrub)),
-        memory: Some(v1::DeviceMemory {
+        memory: Some(admin::DeviceMemory {
             used_bytes: status.memory.used_bytes,
             limit_bytes: status.memory.limit_bytes,
             hits_per_mille: device.load.hits_per_mille(),
@@ -452,28 +453,29 @@ fn damaged(devices: &[Device]) -> Vec<u64> {
     damaged.into_iter().take(DAMAGED_VOLUMES_MAX).collect()
 }
 
-fn write_cache(cache: WriteCache) -> v1::WriteCache {
+fn write_cache(cache: WriteCache) -> admin::WriteCache {
     match (cache.volatile, cache.by_operator) {
-        (true, false) => v1::WriteCache::Volatile,
-        (false, false) => v1::WriteCache::None,
-        (true, true) => v1::WriteCache::VolatileByOperator,
-        (false, true) => v1::WriteCache::NoneByOperator,
+        (true, false) => admin::WriteCache::Volatile,
+        (false, false) => admin::WriteCache::None,
+        (true, true) => admin::WriteCache::VolatileByOperator,
+        (false, true) => admin::WriteCache::NoneByOperator,
     }
 }
 
-fn wire_scrub(scrub: &ScrubStatus) -> v1::DeviceScrub {
+fn wire_scrub(scrub: &ScrubStatus) -> admin::DeviceScrub {
     let state = &scrub.state;
-    v1::DeviceScrub {
+    let unix_ms = |seconds: u64| (seconds > 0).then(|| seconds.saturating_mul(1000));
+    admin::DeviceScrub {
         pass: state.pass,
         under_way: state.cursor.is_some(),
-        begun_s: state.begun_s,
+        begun_unix_ms: unix_ms(state.begun_s),
         checked_blocks: state.checked,
         data_blocks: scrub.blocks,
         finished_pass: state.finished_pass,
-        finished_s: state.finished_s,
+        finished_unix_ms: unix_ms(state.finished_s),
         damaged_blocks: scrub.damaged_blocks,
         damaged_metadata: scrub.damaged_metadata,
-        moved_blocks: scrub.moved_blocks,
+        compacted_bytes: bytes(scrub.moved_blocks),
         overdue: scrub.is_overdue,
     }
 }
@@ -482,14 +484,14 @@ fn bytes(blocks: u64) -> u64 {
     blocks * BLOCK_BYTES as u64
 }
 
-fn wire_held(holder: Holder) -> v1::HeldVolume {
-    v1::HeldVolume {
+fn wire_held(holder: Holder) -> internal::HeldVolume {
+    internal::HeldVolume {
         volume_id: holder.volume.0,
         generation: holder.generation.get(),
     }
 }
 
-fn held_of(held: &v1::HeldGroup) -> Option<HeldReplica> {
+fn held_of(held: &internal::HeldGroup) -> Option<HeldReplica> {
     let group = GroupId {
         volume: VolumeId(held.volume_id),
         index: GroupIndex(u8::try_from(held.index).ok()?),

@@ -119,7 +119,7 @@ impl Node {
         let outcome = tokio::select! {
             biased;
             () = shutdown => Ok(()),
-            never = meta.attend() => match never {},
+            never = meta.watch() => match never {},
             error = self.serve(&mut reporter) => Err(error),
         };
         tokio::join!(reporter.goodbye(), self.stop());

@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use cairn_api::{MetaClient, v1};
+use cairn_api::{MetaClient, admin};
 use cairn_client::Credential;
 use cairn_testkit::dev::{Dev, DevDir, DevOptions};
 use cairn_testkit::scrape;
@@ -61,7 +61,7 @@ impl Rig<'_> {
     }
 
     pub(super) fn create(&self, name: &str, size_bytes: u64) -> Result<Library, String> {
-        self.wait(self.meta.create_volume(v1::CreateVolumeRequest {
+        self.wait(self.meta.create_volume(admin::CreateVolumeRequest {
             name: name.to_string(),
             size_bytes,
             ..Default::default()
@@ -77,7 +77,7 @@ impl Rig<'_> {
 
     /// Takes snapshots at one instant, and returns the milliseconds that it took.
     pub(super) fn snapshot(&self, volumes: &[&str], name: impl Display) -> Result<f64, String> {
-        let request = v1::CreateSnapshotsRequest {
+        let request = admin::CreateSnapshotsRequest {
             snapshots: volumes.iter().map(|volume| select(volume, &name)).collect(),
             ..Default::default()
         };
@@ -85,7 +85,7 @@ impl Rig<'_> {
     }
 
     pub(super) fn delete(&self, volume: &str, name: &str) -> Result<(), String> {
-        let request = v1::DeleteSnapshotsRequest {
+        let request = admin::DeleteSnapshotsRequest {
             snapshots: vec![select(volume, name)],
             ..Default::default()
         };
@@ -94,9 +94,9 @@ impl Rig<'_> {
 
     /// Makes a clone, and returns the milliseconds that it took.
     pub(super) fn clone_of(&self, volume: &str, snapshot: &str, name: &str) -> Result<f64, String> {
-        self.timed(self.meta.clone_volume(v1::CloneVolumeRequest {
+        self.timed(self.meta.clone_volume(admin::CloneVolumeRequest {
             source: Some(select(volume, snapshot)),
-            volume: Some(v1::CreateVolumeRequest {
+            volume: Some(admin::CreateVolumeRequest {
                 name: name.to_string(),
                 ..Default::default()
             }),
@@ -168,10 +168,10 @@ pub(super) fn fill(volume: &Library, bytes: u64) -> Result<(), String> {
     volume.run(&in_order(true, bytes), 0).map(drop)
 }
 
-fn select(volume: &str, name: impl Display) -> v1::SnapshotSelector {
-    let by = Some(v1::volume_selector::By::Name(volume.to_string()));
-    v1::SnapshotSelector {
-        volume: Some(v1::VolumeSelector { by }),
+fn select(volume: &str, name: impl Display) -> admin::SnapshotSelector {
+    let by = Some(admin::volume_selector::By::Name(volume.to_string()));
+    admin::SnapshotSelector {
+        volume: Some(admin::VolumeSelector { by }),
         name: name.to_string(),
         layer: None,
     }

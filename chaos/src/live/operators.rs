@@ -57,7 +57,7 @@ const USAGE: i32 = 2;
 pub enum Step {
     /// `cairn volume create`, of so many times 32 MiB.
     Create(u64, u64),
-    /// `cairn volume grow` by 32 MiB.
+    /// `cairn volume resize` by 32 MiB.
     Grow(u64),
     /// `cairn volume delete`.
     Delete(u64),
@@ -319,7 +319,7 @@ impl World {
             let seen: BTreeMap<Part, bool> = listed
                 .iter()
                 .filter_map(|member| {
-                    let is_up = member["alive"].as_bool()? && matched(member) + LAG_MAX >= most;
+                    let is_up = member["state"].as_str()? == "up" && matched(member) + LAG_MAX >= most;
                     Some((Part::Meta(member["id"].as_u64()? as u8), is_up))
                 })
                 .collect();
@@ -423,7 +423,11 @@ impl World {
         let lacks = || -> Vec<String> {
             let problems = self.cluster.problems().into_iter();
             problems
-                .filter(|words| words.starts_with("groups-") || words.starts_with("status:"))
+                .filter(|words| {
+                    words.starts_with("volumes-degraded")
+                        || words.starts_with("volumes-unavailable")
+                        || words.starts_with("status:")
+                })
                 .collect()
         };
         if wait_until(WHOLE_BOUND, || {
@@ -503,7 +507,7 @@ impl World {
             .get(&volume)
             .map_or(SIZE_STEP, |known| known.bytes + SIZE_STEP);
         let (name, size) = (name(volume), bytes.to_string());
-        let said = self.ask(&["volume", "grow", &name, &size], &[])?;
+        let said = self.ask(&["volume", "resize", &name, &size], &[])?;
         match (said.code, self.volumes.get_mut(&volume)) {
             (Some(0), Some(known)) => known.bytes = bytes,
             (Some(NOT_FOUND), None) => {}

@@ -114,7 +114,7 @@ fn add_and_grow(run: &mut Run, round: usize) -> Result<(), Failure> {
         .expect("a run has volumes");
     let shown = command(run, &["volume", "show", &newest.name])?;
     let bytes = shown["size_bytes"].as_u64().unwrap_or_default() + STEP_BYTES;
-    command(run, &["volume", "grow", &newest.name, &bytes.to_string()])?;
+    command(run, &["volume", "resize", &newest.name, &bytes.to_string()])?;
     run.add_guest(Disk::new(newest.volume, &newest.name, bytes));
     let disk = run.create(&VolumeOptions {
         name: format!("late-{round}"),
@@ -158,7 +158,7 @@ fn discard_late_copies(run: &mut Run) -> Result<(), Failure> {
         .as_array()
         .into_iter()
         .flatten()
-        .filter(|volume| volume["state"] == "newer-copy")
+        .filter(|volume| volume["state"] == "newer_replica")
     {
         command(run, &["meta", "recover", "discard", &volume["id"].to_string(), "--yes"])?;
     }
@@ -245,11 +245,11 @@ fn volumes(run: &Run) -> Result<Vec<String>, Failure> {
         "id",
         "name",
         "size_bytes",
-        "copies",
+        "replicas",
         "write_quorum",
-        "groups",
+        "group_count",
         "created_unix_ms",
-        "kek",
+        "key",
     ];
     let listed = command(run, &["volume", "list"])?;
     let volumes = listed["volumes"].as_array().into_iter().flatten();

@@ -59,7 +59,7 @@ fn rotate(run: &mut Run, round: u32) -> Result<(), Failure> {
         let said = run
             .cluster
             .ask(&["--config", &config, "volume", "rekey", &volume, "--kek", &new]);
-        if said.json["kek"] != new {
+        if said.json["key"]["kek"] != new {
             let words = format!("volume {volume} has not got the key {new}: {}", said.err.trim());
             return Err(Failure::new(FailureKind::Operation, words));
         }

@@ -350,7 +350,7 @@ impl Run {
         let (size, kek) = (volume.bytes.to_string(), volume.kek.as_deref());
         let shown = self.cluster.create_volume_under(&volume.name, &size, kek)?;
         let id = VolumeId(self.disks.len() as u64 + 1);
-        let groups = shown["groups"]
+        let groups = shown["group_count"]
             .as_u64()
             .and_then(|groups| GroupCount::new(groups as u8));
         let groups =

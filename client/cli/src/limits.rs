@@ -13,8 +13,6 @@ pub(crate) const KNOWN_BOUND: Duration = Duration::from_secs(12);
 pub(crate) const LOCATE_BOUND: Duration = Duration::from_secs(10);
 /// How often these commands ask again.
 pub(crate) const ASK_INTERVAL: Duration = Duration::from_millis(250);
-/// Entries that are asked for in one page of a list.
-pub(crate) const LIST_PAGE: u32 = 1000;
 /// The lowest rate of background work, in bytes a second, beside none.
 pub(crate) const RATE_MIN: ByteSize = ByteSize(64 << 10);
 /// Days between two verifications of a device at the most.
@@ -70,8 +68,8 @@ pub(crate) const LOG_FOLLOW_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) const EVENTS_INTERVAL: Duration = Duration::from_secs(1);
 /// Events that are shown unless told otherwise.
 pub(crate) const EVENTS_SHOWN: u32 = 50;
-/// Holders that `cairn status` shows to people at the most.
-pub(crate) const HOLDERS_SHOWN_MAX: usize = 16;
+/// Clients that `cairn status` shows to people at the most.
+pub(crate) const CLIENTS_SHOWN_MAX: usize = 16;
 /// Repairs that `cairn status` shows to people at the most.
 pub(crate) const REPAIRS_SHOWN_MAX: usize = 20;
 /// How often `cairn dev` says what it waits for.

@@ -17,9 +17,10 @@ mod serve;
 
 use std::process::ExitCode;
 
-use args::{Cli, Command, MetaCommand, NodeCommand};
+use args::{Cli, Command};
 use cairn_ops::Failure;
 use clap::Parser as _;
+use serve::args::ServeCommand;
 
 /// Messages are decoded, queued and encoded in small pieces of memory, and freed where others are made: what an I/O
 /// costs the system's allocator is a tenth of all it costs.
@@ -68,21 +69,10 @@ fn run(cli: &'static Cli) -> Result<(), Failure> {
         Command::Snapshot(command) => commands::snapshot::run(global, command),
         Command::Schedule(command) => commands::schedule::run(global, command),
         Command::Trash(command) => commands::trash::run(global, command),
-        Command::Node(args) => match &args.command {
-            Some(NodeCommand::Inspect(args)) => commands::device::inspect::run(global, args),
-            Some(NodeCommand::Format(args)) => commands::device::format::run(global, args),
-            Some(NodeCommand::List) => commands::node::list(global),
-            Some(NodeCommand::Show(args)) => commands::node::show(global, args),
-            Some(NodeCommand::Scrub(args)) => commands::node::scrub(global, args),
-            Some(NodeCommand::Drain(args)) => commands::drain::drain(global, args),
-            Some(NodeCommand::Undrain(args)) => commands::drain::undrain(global, args),
-            Some(NodeCommand::Maintenance(args)) => commands::life::maintenance(global, args),
-            Some(NodeCommand::Remove(args)) => commands::life::remove(global, args),
-            None => serve::node::run(global, args),
-        },
+        Command::Node(command) => commands::node::run(global, command),
         Command::Attach(args) => commands::attach::attach(global, args),
         Command::Detach(args) => commands::attach::detach(global, args),
-        Command::Device(command) => commands::disks::run(global, command),
+        Command::Device(command) => commands::device::run(global, command),
         Command::Explain(command) => commands::explain::run(global, command),
         Command::Setting(command) => commands::setting::run(global, command),
         Command::Access(command) => commands::access::run(global, command),
@@ -91,14 +81,10 @@ fn run(cli: &'static Cli) -> Result<(), Failure> {
         Command::Key(command) => commands::key::run(global, command),
         Command::Completion(args) => commands::completion::run(args),
         Command::Dev(args) => dev::run(global, args),
-        Command::Meta(args) => match &args.command {
-            Some(MetaCommand::Init(args)) => commands::meta::init(global, args),
-            Some(MetaCommand::Backup(args)) => commands::recover::backup(global, args),
-            Some(MetaCommand::Recover(args)) => commands::recover::run(global, args),
-            Some(MetaCommand::List) => commands::meta::list(global),
-            Some(MetaCommand::Remove(args)) => commands::meta::remove(global, args),
-            None => serve::meta::run(global, args),
-        },
-        Command::Export(args) => serve::export::run(global, args),
+        Command::Man(args) => commands::completion::man(args),
+        Command::Meta(command) => commands::meta::run(global, command),
+        Command::Serve(ServeCommand::Meta(args)) => serve::meta::run(global, args),
+        Command::Serve(ServeCommand::Node(args)) => serve::node::run(global, args),
+        Command::Serve(ServeCommand::Export(args)) => serve::export::run(global, args),
     }
 }

@@ -97,6 +97,27 @@ pub(crate) fn print_json<T: Serialize>(value: &T) -> Result<(), Failure> {
     print(&format!("{text}\n"))
 }
 
+/// A message of the API, and some keys that only the command knows.
+#[derive(Serialize)]
+pub(crate) struct With<M> {
+    #[serde(flatten)]
+    pub(crate) message: M,
+    #[serde(flatten)]
+    pub(crate) more: serde_json::Value,
+}
+
+/// The keys of a document, one line for each object.
+#[cfg(test)]
+pub(crate) fn keys(value: &impl Serialize) -> String {
+    let value = serde_json::to_value(value).expect("it is JSON");
+    let first = value.as_array().map_or(Some(&value), |items| items.first());
+    let Some(object) = first.and_then(|it| it.as_object()) else {
+        return String::new();
+    };
+    let own = Vec::from_iter(object.keys().map(String::as_str)).join(" ");
+    format!("{own}\n{}", String::from_iter(object.values().map(keys)))
+}
+
 /// Either, as the caller asked.
 pub(crate) fn show<T: Serialize>(json: bool, value: &T, text: impl FnOnce() -> String) -> Result<(), Failure> {
     if json { print_json(value) } else { print(&text()) }

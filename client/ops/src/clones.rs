@@ -2,32 +2,33 @@
 
 use std::time::Instant;
 
-use cairn_api::{MetaClient, v1};
+use cairn_api::admin::VolumeSelector;
+use cairn_api::{MetaClient, admin};
 use cairn_proto::units::ByteSize;
 
 use crate::limits::{ASK_INTERVAL, FLATTEN_STALL_BOUND};
 use crate::transfer::Session;
-use crate::volumes::{by_id, failed, look_up, present};
+use crate::volumes::{failed, look_up};
 use crate::{Failure, Kind, Ops};
 
 /// Creates a clone. The same again is no error, until a guest has used the clone.
 pub async fn create(
     meta: &MetaClient,
-    source: v1::SnapshotSelector,
-    volume: v1::CreateVolumeRequest,
-) -> Result<v1::Volume, Failure> {
+    source: admin::SnapshotSelector,
+    volume: admin::CreateVolumeRequest,
+) -> Result<admin::Volume, Failure> {
     let doing = format!("create volume `{}`", volume.name);
     let answer = meta
-        .clone_volume(v1::CloneVolumeRequest {
+        .clone_volume(admin::CloneVolumeRequest {
             source: Some(source),
             volume: Some(volume),
         })
         .await;
-    present(answer.map_err(|error| failed(meta, doing, &error))?.volume)
+    answer.map_err(|error| failed(meta, doing, &error))
 }
 
 /// Makes a clone independent of its origin. Without `wait` it only begins that.
-pub async fn flatten(ops: &Ops, name: &str, wait: bool) -> Result<v1::Volume, Failure> {
+pub async fn flatten(ops: &Ops, name: &str, wait: bool) -> Result<admin::Volume, Failure> {
     let clone = look_up(&ops.meta, "flatten", name).await?;
     // Storage nodes have no keys.
     match clone.key.is_some() && clone.origin.is_some() && wait {
@@ -44,10 +45,10 @@ pub async fn flatten(ops: &Ops, name: &str, wait: bool) -> Result<v1::Volume, Fa
 /// Has a clone flattened. With a session, this process holds the clone whenever no guest does.
 pub(crate) async fn follow(
     ops: &Ops,
-    clone: &v1::Volume,
+    clone: &admin::Volume,
     wait: bool,
     session: Option<&Session>,
-) -> Result<v1::Volume, Failure> {
+) -> Result<admin::Volume, Failure> {
     let (mut meter, mut held) = (
         ops.meter(&clone.name, clone.origin.as_ref().map(|origin| origin.size_bytes)),
         None,
@@ -56,8 +57,8 @@ pub(crate) async fn follow(
     loop {
         let answer = ops
             .meta
-            .flatten_volume(v1::FlattenVolumeRequest {
-                volume: by_id(clone.id),
+            .flatten_volume(admin::FlattenVolumeRequest {
+                volume: VolumeSelector::id(clone.id),
             })
             .await;
         let answer =
@@ -69,11 +70,11 @@ pub(crate) async fn follow(
                     refused => refused,
                 },
             )?;
-        let volume = present(answer.volume)?;
+        let volume = answer.volume.unwrap_or_default();
         if volume.origin.is_none() || !wait {
             return Ok(volume);
         }
-        if let Some(session) = session.filter(|_| volume.holder.is_none_or(|holder| holder.repair_worker)) {
+        if let Some(session) = session.filter(|_| volume.attachment.is_none_or(|holder| holder.repair_worker)) {
             drop(held.take());
             held = Some(session.attach(&volume.name).await?);
         }

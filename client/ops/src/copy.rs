@@ -3,7 +3,7 @@
 //! The cluster makes the copy as a snapshot, a clone and a flatten. But storage nodes have no keys, and a clone can't
 //! be smaller than its origin. In these cases the data passes through this process.
 
-use cairn_api::v1;
+use cairn_api::admin;
 use cairn_proto::units::{ByteSize, utc};
 
 use crate::transfer::{
@@ -22,7 +22,7 @@ pub struct CopyJob {
     /// `None` for the size of the source.
     pub size: Option<ByteSize>,
     /// How far apart the new replicas stand.
-    pub spread: v1::Spread,
+    pub failure_domain: admin::FailureDomain,
     /// Whether the new volume is encrypted; `None` for "as the source".
     pub encrypt: Option<bool>,
     /// Its key-encryption key; `None` for that of the source, or else the default one.
@@ -35,7 +35,7 @@ pub struct CopyJob {
 #[derive(Clone, Debug)]
 pub struct Copied {
     /// The new volume.
-    pub volume: v1::Volume,
+    pub volume: admin::Volume,
     /// The bytes of data that this process has written; `None` if the cluster has moved the data.
     pub copied_bytes: Option<u64>,
     /// The new volume lacks the end of the source.
@@ -63,12 +63,12 @@ pub async fn run(ops: &Ops, args: &CopyJob) -> Result<Copied, Failure> {
             .as_ref()
             .map_or(source.size_bytes, |snapshot| snapshot.size_bytes),
     );
-    let request = v1::CreateVolumeRequest {
-        tenant: source.tenant,
+    let request = admin::CreateVolumeRequest {
+        tenant: source.tenant().to_string(),
         write_quorum: source.write_quorum,
-        min_copies_one: source.min_copies_one,
+        allow_single_replica: source.allow_single_replica,
         shared: source.shared,
-        spread: args.spread.into(),
+        failure_domain: args.failure_domain.into(),
         kek: match (args.encrypt, source.key.as_ref().map(|key| key.kek.clone())) {
             (Some(false), _) | (None, None) => None,
             (_, inherited) => args.kek.clone().or(inherited).or(Some(DEFAULT_KEK.to_string())),
@@ -103,10 +103,10 @@ pub async fn run(ops: &Ops, args: &CopyJob) -> Result<Copied, Failure> {
 async fn by_cluster(
     ops: &Ops,
     args: &CopyJob,
-    snapshot: Option<v1::Snapshot>,
-    request: v1::CreateVolumeRequest,
-    earlier: Option<v1::Volume>,
-) -> Result<v1::Volume, Failure> {
+    snapshot: Option<admin::Snapshot>,
+    request: admin::CreateVolumeRequest,
+    earlier: Option<admin::Volume>,
+) -> Result<admin::Volume, Failure> {
     let meta = &ops.meta;
     let copy = match snapshot {
         // A second request for the same clone returns the first clone.
@@ -114,13 +114,21 @@ async fn by_cluster(
         None => {
             let passing = match &earlier {
                 Some(earlier) => find_passing(ops, args, earlier, &request).await?,
-                None => snapshots::take_temporary(ops, &args.source, "copy", vec![passing_label(args)]).await?,
+                None => {
+                    snapshots::take_temporary(
+                        ops,
+                        &args.source,
+                        "copy",
+                        [(COPY_LABEL.into(), args.target.clone())].into(),
+                    )
+                    .await?
+                }
             };
             let copy = match earlier {
                 Some(earlier) => Ok(earlier),
                 None => clones::create(meta, snapshots::exactly(&passing), request).await,
             };
-            let delete = v1::DeleteSnapshotsRequest {
+            let delete = admin::DeleteSnapshotsRequest {
                 snapshots: vec![snapshots::exactly(&passing)],
                 when_unused: true,
                 ..Default::default()
@@ -133,26 +141,21 @@ async fn by_cluster(
     clones::follow(ops, &copy, !args.no_wait, None).await
 }
 
-/// Marks a snapshot that exists only for a copy.
-fn passing_label(args: &CopyJob) -> v1::Label {
-    v1::Label {
-        key: "cairn/copy-to".into(),
-        value: args.target.clone(),
-    }
-}
+/// Marks a snapshot that exists only for a copy. Its value is the name of the new volume.
+const COPY_LABEL: &str = "cairn/copy-to";
 
 /// The snapshot that an earlier run of the same command has taken, if `earlier` still copies it.
 async fn find_passing(
     ops: &Ops,
     args: &CopyJob,
-    earlier: &v1::Volume,
-    request: &v1::CreateVolumeRequest,
-) -> Result<v1::Snapshot, Failure> {
+    earlier: &admin::Volume,
+    request: &admin::CreateVolumeRequest,
+) -> Result<admin::Snapshot, Failure> {
     let is_alike = earlier.size_bytes == request.size_bytes && earlier.key.is_none();
-    let origin = earlier.origin.filter(|_| is_alike);
-    let is_it = |it: &v1::Snapshot| {
+    let origin = earlier.origin.as_ref().filter(|_| is_alike);
+    let is_it = |it: &admin::Snapshot| {
         origin.is_some_and(|origin| (origin.volume_id, origin.layer) == (it.volume_id, it.layer))
-            && it.labels.contains(&passing_label(args))
+            && it.labels.get(COPY_LABEL) == Some(&args.target)
     };
     let all = snapshots::all(&ops.meta, Some(&args.source)).await?;
     let passing = all.into_iter().find(is_it).ok_or_else(|| name_taken(&args.target))?;

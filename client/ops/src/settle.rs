@@ -2,11 +2,12 @@
 
 use std::time::Instant;
 
-use cairn_api::v1;
+use cairn_api::admin::VolumeSelector;
+use cairn_api::{admin, internal};
 use cairn_client::driver::has_ended;
 
 use crate::limits::{DEAD_COMMAND_BOUND, POLL_INTERVAL};
-use crate::volumes::{by_id, look_up};
+use crate::volumes::look_up;
 use crate::{Failure, Ops};
 
 /// What the caller can't do its work beside.
@@ -33,18 +34,18 @@ impl Obstacle {
 ///
 /// Only the cluster notices the death of a command on another host, and only it undoes an import. If that is the
 /// obstacle, this waits for at most [`DEAD_COMMAND_BOUND`]. The volume may still be in use afterwards.
-pub async fn look_up_settled(ops: &Ops, verb: &str, name: &str, obstacle: Obstacle) -> Result<v1::Volume, Failure> {
+pub async fn look_up_settled(ops: &Ops, verb: &str, name: &str, obstacle: Obstacle) -> Result<admin::Volume, Failure> {
     let (began, mut said) = (Instant::now(), String::new());
     loop {
         let volume = look_up(&ops.meta, verb, name).await?;
         if began.elapsed() > DEAD_COMMAND_BOUND {
             return Ok(volume);
         }
-        let holder = volume.holder.as_ref().filter(|holder| !holder.repair_worker);
-        let ended = holder.and_then(|holder| has_ended(&holder.process));
+        let holder = volume.attachment.as_ref().filter(|holder| !holder.repair_worker);
+        let ended = holder.and_then(|holder| has_ended(holder.process()));
         if let Some(holder) = holder.filter(|_| ended == Some(true)) {
-            let detach = v1::DetachRequest {
-                volume: by_id(volume.id),
+            let detach = internal::DetachRequest {
+                volume: VolumeSelector::id(volume.id),
                 generation: holder.generation,
                 ..Default::default()
             };

@@ -1,13 +1,15 @@
 //! Finding and taking snapshots.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use cairn_api::{MetaClient, v1};
+use cairn_api::admin::VolumeSelector;
+use cairn_api::{MetaClient, admin};
 
 use crate::limits::{COPY_IO_BOUND, COPY_SNAPSHOT_LIFETIME, PATIENCE_INTERVAL};
 use crate::settle::{Obstacle, look_up_settled};
-use crate::volumes::{by_id, by_name, failed};
+use crate::volumes::failed;
 use crate::{Failure, Kind, Ops};
 
 /// `VOLUME@NAME`.
@@ -55,13 +57,15 @@ impl fmt::Display for SnapshotName {
 }
 
 /// The snapshots and marks of one volume, or of all.
-pub async fn all(meta: &MetaClient, volume: Option<&str>) -> Result<Vec<v1::Snapshot>, Failure> {
-    let answer = meta.all_snapshots(volume.and_then(by_name)).await;
-    answer.map_err(|error| failed(meta, "look for snapshots".into(), &error))
+pub async fn all(meta: &MetaClient, volume: Option<&str>) -> Result<Vec<admin::Snapshot>, Failure> {
+    let answer = meta.all_snapshots(volume.and_then(VolumeSelector::name)).await;
+    Ok(answer
+        .map_err(|error| failed(meta, "look for snapshots".into(), &error))?
+        .snapshots)
 }
 
 /// The snapshot or mark of this name, among those of its volume.
-pub fn pick<'a>(all: &'a [v1::Snapshot], name: &SnapshotName) -> Result<&'a v1::Snapshot, Failure> {
+pub fn pick<'a>(all: &'a [admin::Snapshot], name: &SnapshotName) -> Result<&'a admin::Snapshot, Failure> {
     all.iter()
         .find(|known| known.name == name.name && !known.hidden)
         .ok_or_else(|| {
@@ -71,23 +75,23 @@ pub fn pick<'a>(all: &'a [v1::Snapshot], name: &SnapshotName) -> Result<&'a v1::
 }
 
 /// The snapshot or bookmark of this name.
-pub async fn find(meta: &MetaClient, name: &SnapshotName) -> Result<v1::Snapshot, Failure> {
+pub async fn find(meta: &MetaClient, name: &SnapshotName) -> Result<admin::Snapshot, Failure> {
     pick(&all(meta, Some(&name.volume)).await?, name).cloned()
 }
 
 /// Selects whichever snapshot has this name.
-pub fn named(name: &SnapshotName) -> v1::SnapshotSelector {
-    v1::SnapshotSelector {
-        volume: by_name(&name.volume),
+pub fn named(name: &SnapshotName) -> admin::SnapshotSelector {
+    admin::SnapshotSelector {
+        volume: VolumeSelector::name(&name.volume),
         name: name.name.clone(),
         layer: None,
     }
 }
 
 /// Selects this very snapshot, even if another one takes its name.
-pub fn exactly(snapshot: &v1::Snapshot) -> v1::SnapshotSelector {
-    v1::SnapshotSelector {
-        volume: by_id(snapshot.volume_id),
+pub fn exactly(snapshot: &admin::Snapshot) -> admin::SnapshotSelector {
+    admin::SnapshotSelector {
+        volume: VolumeSelector::id(snapshot.volume_id),
         name: String::new(),
         layer: Some(snapshot.layer),
     }
@@ -103,20 +107,25 @@ pub async fn explained<T>(ops: &Ops, call: impl Future<Output = T>) -> T {
     call.await
 }
 
+/// A new UUID for a request that may be repeated.
+pub fn request_id() -> String {
+    cairn_proto::ids::ClientId(*cairn_trust::random()).to_string()
+}
+
 /// Takes snapshots of one instant. They are deleted after `lifetime`.
 pub async fn take(
     ops: &Ops,
     names: &[SnapshotName],
-    labels: Vec<v1::Label>,
+    labels: BTreeMap<String, String>,
     lifetime: Option<Duration>,
     timeout: Duration,
-) -> Result<Vec<v1::Snapshot>, Failure> {
+) -> Result<Vec<admin::Snapshot>, Failure> {
     for name in names {
         look_up_settled(ops, "take a snapshot of", &name.volume, Obstacle::Import).await?;
     }
-    let request = v1::CreateSnapshotsRequest {
+    let request = admin::CreateSnapshotsRequest {
         snapshots: names.iter().map(named).collect(),
-        id: cairn_trust::random::<16>().to_vec(),
+        id: request_id(),
         labels,
         lifetime_ms: lifetime.map(|it| it.as_millis().try_into().unwrap_or(u64::MAX)),
     };
@@ -131,8 +140,8 @@ pub(crate) async fn take_temporary(
     ops: &Ops,
     volume: &str,
     prefix: &str,
-    labels: Vec<v1::Label>,
-) -> Result<v1::Snapshot, Failure> {
+    labels: BTreeMap<String, String>,
+) -> Result<admin::Snapshot, Failure> {
     let name = SnapshotName {
         volume: volume.to_string(),
         name: format!("{prefix}-{:08x}", u32::from_le_bytes(*cairn_trust::random())),

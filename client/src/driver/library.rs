@@ -84,7 +84,7 @@ pub(crate) async fn start_client<C: Core>(
     {
         tokio::select! {
             _ = tokio::time::timeout(REVOKED_KEYS_DEADLINE, meta.identity().wait_revoked_known()) => {}
-            never = meta.attend() => match never {},
+            never = meta.watch() => match never {},
         }
     }
     let cluster = meta.identity().cluster();

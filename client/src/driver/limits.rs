@@ -115,7 +115,7 @@ pub const ADDRESSES_MAX: usize = 8;
 pub const META_QUEUE_MAX: usize = 256;
 /// Questions of all threads to the metadata servers at a time, of each kind.
 pub const META_CONCURRENCY_MAX: usize = 32;
-// The threads share one connection. One kind of question and their `Attend` streams must leave room for other kinds.
+// The threads share one connection. One kind of question and their `Watch` streams must leave room for other kinds.
 const _: () = assert!(META_CONCURRENCY_MAX + THREADS_MAX < cairn_api::limits::RPCS_PER_CONNECTION_MAX as usize);
 /// The pause before meta is asked again for NBD clients that wait.
 pub const DESCRIBE_PAUSE: Duration = Duration::from_secs(1);

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use cairn_api::{ClientError, Code, MetaClient, v1};
+use cairn_api::{ClientError, Code, MetaClient, admin, internal};
 use cairn_proto::capability::Capability;
 use cairn_proto::card::DeviceCard;
 use cairn_proto::checksum::ChecksumAlgorithm;
@@ -325,8 +325,8 @@ async fn claim(client: MetaClient, identity: &Identity, id: VolumeId, mut claim:
     while words.len() > GUEST_WORDS_BYTES_MAX {
         words.pop();
     }
-    let by = Some(v1::volume_selector::By::Id(id.0));
-    let request = v1::ClaimVolumeRequest::of(Some(v1::VolumeSelector { by }), claim);
+    let by = Some(admin::volume_selector::By::Id(id.0));
+    let request = internal::ClaimVolumeRequest::of(Some(admin::VolumeSelector { by }), claim);
     let response = client.with_deadline(CLAIM_DEADLINE).claim_volume(request).await;
     response.map_err(failed)?.known().ok_or_else(|| nonsense("verdict"))
 }
@@ -338,7 +338,7 @@ async fn report(client: &MetaClient, identity: &Identity, reports: &[AttachmentR
         .map(|report| wire_report(identity.node_id, report))
         .collect();
     let answer = client
-        .report_attachments(v1::ReportAttachmentsRequest {
+        .report_attachments(internal::ReportAttachmentsRequest {
             reports,
             waits: Vec::new(),
         })
@@ -357,7 +357,7 @@ async fn report(client: &MetaClient, identity: &Identity, reports: &[AttachmentR
     }
 }
 
-fn advice(advice: &v1::AttachmentAdvice) -> Advice {
+fn advice(advice: &internal::AttachmentAdvice) -> Advice {
     Advice {
         id: VolumeId(advice.volume_id),
         give_way: advice.give_way,
@@ -367,9 +367,9 @@ fn advice(advice: &v1::AttachmentAdvice) -> Advice {
     }
 }
 
-fn wire_report(node_id: u64, report: &AttachmentReport) -> v1::AttachmentReport {
+fn wire_report(node_id: u64, report: &AttachmentReport) -> internal::AttachmentReport {
     let sum = |count: fn(&GroupStatus) -> u64| report.groups.iter().map(count).sum();
-    v1::AttachmentReport {
+    internal::AttachmentReport {
         volume_id: report.id.0,
         generation: report.generation.get(),
         repair_worker: report.is_repair_worker,
@@ -386,17 +386,17 @@ fn wire_report(node_id: u64, report: &AttachmentReport) -> v1::AttachmentReport 
     }
 }
 
-fn wire_group((group, compared_percent): (&GroupStatus, &u8)) -> v1::GroupReport {
+fn wire_group((group, compared_percent): (&GroupStatus, &u8)) -> internal::GroupReport {
     let role = |role: MemberRole| match role {
-        MemberRole::InSync => v1::MemberRole::InSync,
-        MemberRole::Joining => v1::MemberRole::Joining,
-        MemberRole::Stale => v1::MemberRole::Stale,
+        MemberRole::InSync => internal::MemberRole::InSync,
+        MemberRole::Joining => internal::MemberRole::Joining,
+        MemberRole::Stale => internal::MemberRole::Stale,
     };
     // Those that count come first.
     let mut members: Vec<&MemberStatus> = group.members.iter().collect();
     members.sort_by_key(|member| member.role);
     members.truncate(REPORTED_MEMBERS_MAX);
-    let member = |member: &MemberStatus| v1::MemberReport {
+    let member = |member: &MemberStatus| internal::MemberReport {
         device: Some(member.device.into()),
         role: role(member.role).into(),
         connected: member.connected,
@@ -406,11 +406,11 @@ fn wire_group((group, compared_percent): (&GroupStatus, &u8)) -> v1::GroupReport
         comparing: member.comparing,
         refuses: member.refuses,
     };
-    v1::GroupReport {
+    internal::GroupReport {
         index: group.group.0.into(),
         epoch: group.epoch.0,
         compared_percent: (*compared_percent).into(),
-        phase: v1::GroupPhase::from(group.phase).into(),
+        phase: admin::GroupPhase::from(group.phase).into(),
         members: members.into_iter().map(member).collect(),
     }
 }
@@ -422,7 +422,7 @@ pub(crate) async fn describe_id(client: &MetaClient, id: VolumeId) -> Result<Vol
 
 /// A guest waits for the end of an import, which may be undone. So it must not see that the import has grown the
 /// volume.
-fn description_for_guest(mut volume: v1::Volume) -> Result<VolumeDescription, MetaError> {
+fn description_for_guest(mut volume: admin::Volume) -> Result<VolumeDescription, MetaError> {
     volume.size_bytes = volume.size_before_import.unwrap_or(volume.size_bytes);
     description(&volume)
 }
@@ -431,14 +431,13 @@ async fn describe(client: &MetaClient, name: &str, is_command: bool) -> Result<V
     if name.contains('@') {
         return snapshots::describe(client, name).await;
     }
-    let by = v1::volume_selector::By::Name(name.to_string());
-    let volume = Some(v1::VolumeSelector { by: Some(by) });
-    let response = client.get_volume(v1::GetVolumeRequest { volume }).await;
-    let response = response.map_err(|error| match error.code {
+    let by = admin::volume_selector::By::Name(name.to_string());
+    let volume = Some(admin::VolumeSelector { by: Some(by) });
+    let response = client.get_volume(volume.into()).await;
+    let volume = response.map_err(|error| match error.code {
         Code::VolumeNotFound | Code::InvalidName => OpenError::NotFound(name.to_string()),
         _ => OpenError::from(failed(error)),
     })?;
-    let volume = response.volume.unwrap_or_default();
     Ok(if is_command {
         description(&volume)
     } else {
@@ -451,7 +450,7 @@ async fn catalogue(client: &MetaClient) -> Result<Vec<(String, VolumeId)>, MetaE
     loop {
         let after = names.last().map(|(name, _)| name.clone()).unwrap_or_default();
         let page = client
-            .list_volumes(v1::ListVolumesRequest { after, limit: 0 })
+            .list_volumes(admin::ListVolumesRequest { after, limit: 0 })
             .await
             .map_err(failed)?;
         let more = page.more && !page.volumes.is_empty() && names.len() <= LISTED_EXPORTS_MAX;
@@ -474,8 +473,8 @@ async fn ask(
     has_draft: bool,
     wanted: &Wanted,
 ) -> Result<MetaReply, MetaError> {
-    let by = Some(v1::volume_selector::By::Id(request.id.0));
-    let volume = Some(v1::VolumeSelector { by });
+    let by = Some(admin::volume_selector::By::Id(request.id.0));
+    let volume = Some(admin::VolumeSelector { by });
     match &request.question {
         MetaQuestion::Attach
         | MetaQuestion::AttachFor(_)
@@ -491,7 +490,7 @@ async fn ask(
         } => {
             let (generation, copies_equal) = (generation.get(), *copies_equal);
             client
-                .detach(v1::DetachRequest {
+                .detach(internal::DetachRequest {
                     volume,
                     generation,
                     copies_equal,
@@ -513,7 +512,7 @@ async fn ask(
             snapshots::sources(&identity.unlocker(client), (request.id, *snapshot), *with_keys).await
         }
         MetaQuestion::Probe => {
-            let request = v1::GetGroupsRequest {
+            let request = internal::GetGroupsRequest {
                 volume,
                 probe: true,
                 ..Default::default()
@@ -528,7 +527,7 @@ async fn ask(
 async fn refresh(client: &MetaClient, identity: &Identity, id: VolumeId) -> Result<MetaReply, MetaError> {
     let volume = crate::keys::by_id(id);
     let response = client
-        .get_groups(v1::GetGroupsRequest {
+        .get_groups(internal::GetGroupsRequest {
             client_id: identity.client.0.to_vec(),
             volume,
             ..Default::default()
@@ -560,15 +559,15 @@ async fn refresh(client: &MetaClient, identity: &Identity, id: VolumeId) -> Resu
 async fn attach(
     client: &MetaClient,
     identity: &Identity,
-    volume: Option<v1::VolumeSelector>,
+    volume: Option<admin::VolumeSelector>,
     question: &MetaQuestion,
     has_draft: bool,
     wanted: &Wanted,
 ) -> Result<MetaReply, MetaError> {
     let repair_worker = *question == MetaQuestion::AttachForRepair;
     for _ in 0..ATTACH_TRIES {
-        let seen = client.get_volume(v1::GetVolumeRequest { volume: volume.clone() }).await;
-        let seen = seen.map_err(failed)?.volume.unwrap_or_default();
+        let seen = client.get_volume(volume.clone().into()).await;
+        let seen = seen.map_err(failed)?;
         let generation = Generation::new(seen.generation).ok_or_else(|| nonsense("generation"))?;
         // This comes after the look. A grant for a later question then makes `after` stale.
         if wanted.is_withdrawn() {
@@ -580,7 +579,7 @@ async fn attach(
         if !has_draft && !repair_worker {
             recovery::check_key(&seen)?;
         }
-        let request = v1::AttachRequest {
+        let request = internal::AttachRequest {
             volume: volume.clone(),
             client_id: identity.client.0.to_vec(),
             address: identity.words.clone(),
@@ -608,16 +607,17 @@ async fn attach(
 }
 
 /// Who holds a volume, but for repair workers, which give way.
-fn guest_of(volume: &v1::Volume) -> Option<ClientId> {
-    let holder = volume.holder.as_ref().filter(|holder| !holder.repair_worker)?;
-    Some(ClientId(holder.client_id[..].try_into().unwrap_or_default()))
+fn guest_of(volume: &admin::Volume) -> Option<ClientId> {
+    let holder = volume.attachment.as_ref().filter(|holder| !holder.repair_worker)?;
+    Some(holder.client_id.parse().unwrap_or_default())
 }
 
 /// What there is to look at, if it is another guest's. A repair worker gives way, and needs not be spared.
-fn held(identity: &Identity, response: v1::GetGroupsResponse) -> Result<Option<HeldVolume>, MetaError> {
-    let v1::Volume { holder, layer, .. } = response.volume.unwrap_or_default();
-    let is_other = |holder: &v1::Holder| !holder.repair_worker && holder.client_id != identity.client.0;
-    let Some(holder) = holder.filter(is_other) else {
+fn held(identity: &Identity, response: internal::GetGroupsResponse) -> Result<Option<HeldVolume>, MetaError> {
+    let admin::Volume { attachment, layer, .. } = response.volume.unwrap_or_default();
+    let is_other =
+        |holder: &admin::Attachment| !holder.repair_worker && holder.client_id != identity.client.to_string();
+    let Some(holder) = attachment.filter(is_other) else {
         return Ok(None);
     };
     if response.read_capability.is_empty() {
@@ -635,19 +635,19 @@ fn held(identity: &Identity, response: v1::GetGroupsResponse) -> Result<Option<H
 
 async fn configure(
     client: &MetaClient,
-    volume: Option<v1::VolumeSelector>,
+    volume: Option<admin::VolumeSelector>,
     generation: Generation,
     changes: &[ConfigChange],
 ) -> Result<MetaReply, MetaError> {
-    let ids = |devices: &[DeviceId]| devices.iter().copied().map(v1::DeviceId::from).collect();
-    let change = |change: &ConfigChange| v1::GroupChange {
+    let ids = |devices: &[DeviceId]| devices.iter().copied().map(internal::DeviceId::from).collect();
+    let change = |change: &ConfigChange| internal::GroupChange {
         index: change.group.0.into(),
         epoch: change.epoch.0,
         in_sync: ids(&change.in_sync),
         joining: ids(&change.joining),
         cause: String::new(),
     };
-    let request = v1::ConfigureGroupsRequest {
+    let request = internal::ConfigureGroupsRequest {
         volume,
         generation: generation.get(),
         changes: changes.iter().map(change).collect(),
@@ -662,7 +662,7 @@ async fn configure(
     if response.outcomes.len() != changes.len() {
         return Err(nonsense("list of outcomes"));
     }
-    let outcome = |outcome: v1::GroupOutcome| {
+    let outcome = |outcome: internal::GroupOutcome| {
         let config = group_config(&outcome.config.ok_or_else(|| nonsense("configuration"))?)?;
         Ok(match outcome.code.is_empty() {
             true => ChangeOutcome::Committed(config),
@@ -676,7 +676,7 @@ async fn configure(
     Ok(MetaReply::Configured(outcomes))
 }
 
-fn attached(identity: &Identity, response: v1::AttachResponse) -> Result<MetaReply, MetaError> {
+fn attached(identity: &Identity, response: internal::AttachResponse) -> Result<MetaReply, MetaError> {
     if response.cluster_id != identity.cluster.0 {
         return Err(MetaError::Unreachable("they belong to another cluster".to_string()));
     }
@@ -705,7 +705,7 @@ fn capability(bytes: &[u8]) -> Result<Capability, MetaError> {
 }
 
 /// The configurations in order of the group index, without a hole.
-fn group_configs(mut groups: Vec<v1::GroupConfig>) -> Result<Vec<GroupConfig>, MetaError> {
+fn group_configs(mut groups: Vec<internal::GroupConfig>) -> Result<Vec<GroupConfig>, MetaError> {
     groups.sort_by_key(|group| group.index);
     if groups
         .iter()
@@ -717,12 +717,12 @@ fn group_configs(mut groups: Vec<v1::GroupConfig>) -> Result<Vec<GroupConfig>, M
     groups.iter().map(group_config).collect()
 }
 
-fn group_config(group: &v1::GroupConfig) -> Result<GroupConfig, MetaError> {
+fn group_config(group: &internal::GroupConfig) -> Result<GroupConfig, MetaError> {
     group.read().map_err(|_| nonsense("group"))
 }
 
-fn devices(devices: &[v1::Device]) -> Result<Vec<DeviceEntry>, MetaError> {
-    let entry = |device: &v1::Device| {
+fn devices(devices: &[internal::DeviceRoute]) -> Result<Vec<DeviceEntry>, MetaError> {
+    let entry = |device: &internal::DeviceRoute| {
         Ok(DeviceEntry {
             device: device_id(device.id.as_ref().ok_or_else(|| nonsense("device"))?)?,
             addresses: device.addresses.iter().take(ADDRESSES_MAX).cloned().collect(),
@@ -737,11 +737,11 @@ fn devices(devices: &[v1::Device]) -> Result<Vec<DeviceEntry>, MetaError> {
     devices.iter().map(entry).collect()
 }
 
-fn device_id(id: &v1::DeviceId) -> Result<DeviceId, MetaError> {
+fn device_id(id: &internal::DeviceId) -> Result<DeviceId, MetaError> {
     DeviceId::try_from(id).map_err(|_| nonsense("device"))
 }
 
-fn description(volume: &v1::Volume) -> Result<VolumeDescription, MetaError> {
+fn description(volume: &admin::Volume) -> Result<VolumeDescription, MetaError> {
     let byte = |value: u32, what| {
         u8::try_from(value)
             .ok()
@@ -757,7 +757,7 @@ fn description(volume: &v1::Volume) -> Result<VolumeDescription, MetaError> {
         replicas: byte(volume.replicas, "replicas")?,
         quorums: Quorums {
             write_quorum: byte(volume.write_quorum, "write quorum")?,
-            min_copies_one: volume.min_copies_one,
+            min_copies_one: volume.allow_single_replica,
         },
         layer: Layer(volume.layer),
         kind: if volume.origin.is_some() {
@@ -766,7 +766,7 @@ fn description(volume: &v1::Volume) -> Result<VolumeDescription, MetaError> {
             DiskKind::Plain
         },
         turn: GuestTurn(volume.guest_turn),
-        guest: volume.guest.clone().and_then(v1::Guest::known).map(Box::new),
+        guest: volume.guest.clone().and_then(admin::Guest::known).map(Box::new),
         encryption: match volume.key.clone() {
             Some(key) => Encryption::Locked(Arc::new(key.into())),
             None => Encryption::None,

@@ -1,6 +1,6 @@
 //! What the driver's thread does for snapshots: it reports the open ones, and asks since when changes can be listed.
 
-use cairn_api::v1;
+use cairn_api::admin;
 use cairn_proto::ids::{Layer, VolumeId};
 use cairn_proto::time::Time;
 use tokio::sync::oneshot;
@@ -15,7 +15,7 @@ use crate::core::api::{MetaError, VolumeHandle};
 /// Asks for the [`Bases`] of a disk.
 #[derive(Debug)]
 pub(super) struct BasesQuestion {
-    pub(super) disk: v1::SnapshotSelector,
+    pub(super) disk: admin::SnapshotSelector,
     pub(super) asker: BasesAsker,
 }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use cairn_api::{ClientError, Code, MetaClient, v1};
+use cairn_api::{ClientError, Code, MetaClient, admin, internal};
 use cairn_crypt::{Owner, VolumeKey};
 use cairn_proto::ids::{ClientId, ClusterId, Generation, VolumeId};
 
@@ -68,7 +68,7 @@ impl Unlocker<'_> {
         generation: Generation,
     ) -> Result<VolumeKey, MetaError> {
         for _ in 0..STORE_TRIES {
-            let request = v1::SetVolumeKeyRequest {
+            let request = internal::SetVolumeKeyRequest {
                 volume: by_id(id),
                 generation: generation.get(),
                 key: Some(draft.stored.clone().into()),
@@ -79,10 +79,10 @@ impl Unlocker<'_> {
                 Err(error) => return Err(failed(error)),
             }
             let volume = get_volume(self.meta, id).await.map_err(failed)?;
-            match &volume.holder {
+            match &volume.attachment {
                 Some(holder) if holder.generation == generation.get() => {}
                 // A late question of this client was granted too. The core asks again.
-                Some(holder) if holder.client_id == self.client.0 => break,
+                Some(holder) if holder.client_id == self.client.to_string() => break,
                 _ => {
                     return Err(MetaError::Superseded(
                         Generation::new(volume.generation).unwrap_or(generation),
@@ -102,7 +102,7 @@ impl Unlocker<'_> {
     }
 
     /// The volume's key, if it has one.
-    pub(super) async fn committed(&self, volume: &v1::Volume) -> Result<Option<VolumeKey>, MetaError> {
+    pub(super) async fn committed(&self, volume: &admin::Volume) -> Result<Option<VolumeKey>, MetaError> {
         let Some(stored) = volume.key.clone().filter(|key| !key.wrapped.is_empty()) else {
             return Ok(None);
         };
@@ -116,7 +116,7 @@ impl Unlocker<'_> {
 
     /// Ends a grant that the core never hears of. If that fails, meta treats this client like a holder that has died.
     async fn give_back(&self, id: VolumeId, generation: Generation) {
-        let request = v1::DetachRequest {
+        let request = internal::DetachRequest {
             told_revision: None,
             next_write: None,
             volume: by_id(id),

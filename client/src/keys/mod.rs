@@ -11,7 +11,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use cairn_api::{ClientError, Code, MetaClient, v1};
+use cairn_api::{ClientError, Code, MetaClient, admin};
 pub use cairn_crypt::Kek;
 use cairn_crypt::{Owner, VolumeKey, Wrapping};
 use cairn_proto::ids::VolumeId;
@@ -49,7 +49,7 @@ impl Keks {
     ///
     /// # Errors
     /// [`Code::KeyUnavailable`] if a KEK is missing or wrong; else what the metadata servers say.
-    pub async fn rekey(&self, meta: &MetaClient, volume: VolumeId, kek: &str) -> Result<v1::Volume, ClientError> {
+    pub async fn rekey(&self, meta: &MetaClient, volume: VolumeId, kek: &str) -> Result<admin::Volume, ClientError> {
         let cluster = meta.identity().cluster();
         let mut tries = 1;
         loop {
@@ -66,14 +66,14 @@ impl Keks {
                 Some(old) if old.wrapped.is_empty() => keeper.draft(kek).await.map(|_| keyless)?,
                 Some(old) => keeper.wrap(&keeper.open(&old).await?, kek).await?,
             };
-            let request = v1::RekeyVolumeRequest {
+            let request = admin::RekeyVolumeRequest {
                 volume: by_id(volume),
                 old: seen.key,
                 new: Some(new.into()),
             };
             match meta.rekey_volume(request).await {
                 Err(error) if error.code == Code::StaleKey && tries < STORE_TRIES => tries += 1,
-                answer => return Ok(answer?.volume.unwrap_or_default()),
+                answer => return answer,
             }
         }
     }
@@ -198,26 +198,25 @@ impl Keeper<'_> {
     }
 }
 
-impl From<v1::VolumeKey> for StoredKey {
-    fn from(v1::VolumeKey { kek, wrapped }: v1::VolumeKey) -> StoredKey {
+impl From<admin::VolumeKey> for StoredKey {
+    fn from(admin::VolumeKey { kek, wrapped }: admin::VolumeKey) -> StoredKey {
         StoredKey { kek, wrapped }
     }
 }
 
-impl From<StoredKey> for v1::VolumeKey {
-    fn from(StoredKey { kek, wrapped }: StoredKey) -> v1::VolumeKey {
-        v1::VolumeKey { kek, wrapped }
+impl From<StoredKey> for admin::VolumeKey {
+    fn from(StoredKey { kek, wrapped }: StoredKey) -> admin::VolumeKey {
+        admin::VolumeKey { kek, wrapped }
     }
 }
 
-pub(crate) fn by_id(id: VolumeId) -> Option<v1::VolumeSelector> {
-    let by = Some(v1::volume_selector::By::Id(id.0));
-    Some(v1::VolumeSelector { by })
+pub(crate) fn by_id(id: VolumeId) -> Option<admin::VolumeSelector> {
+    let by = Some(admin::volume_selector::By::Id(id.0));
+    Some(admin::VolumeSelector { by })
 }
 
-pub(crate) async fn get_volume(meta: &MetaClient, id: VolumeId) -> Result<v1::Volume, ClientError> {
-    let answer = meta.get_volume(v1::GetVolumeRequest { volume: by_id(id) }).await?;
-    Ok(answer.volume.unwrap_or_default())
+pub(crate) async fn get_volume(meta: &MetaClient, id: VolumeId) -> Result<admin::Volume, ClientError> {
+    meta.get_volume(by_id(id).into()).await
 }
 
 #[cfg(test)]

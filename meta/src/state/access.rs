@@ -62,7 +62,7 @@ macro_rules! table {
 
 table! {
     //                 operator observer hypervisor provisioner backup node meta
-    Status:            All      All      All        All         All    All  All  "ask for the status";
+    GetStatus:         All      All      All        All         All    All  All  "ask for the status";
     RefreshCredential: All      All      All        All         All    All  No   "ask for the root";
     GetVolume:         All      Own      Own        Own         Own    Task No   "look at volumes";
     ListVolumes:       All      Own      Own        Own         Own    Task No   "list volumes";
@@ -77,11 +77,10 @@ table! {
     ConfigureGroups:   All      No       Own        No          No     Task No   "change groups";
     SetVolumeKey:      All      No       Own        No          No     No   No   "set the keys of volumes";
     ClaimVolume:       All      No       Own        No          No     No   No   "attach volumes for guests";
-    Attend:            All      No       Own        No          Own    Task No   "serve volumes";
+    Watch:             All      No       Own        No          Own    Task No   "serve volumes";
     ReportAttachments: All      No       Own        No          Own    Task No   "report attachments";
     CreateVolume:      All      No       No         Own         No     No   No   "create volumes";
-    GrowVolume:        All      No       No         Own         No     No   No   "grow volumes";
-    SetVolume:         All      No       No         Own         No     No   No   "change volumes";
+    ResizeVolume:      All      No       No         Own         No     No   No   "resize volumes";
     UpdateVolume:      All      No       No         Own         No     No   No   "change volumes";
     TrashVolume:       All      No       No         Own         No     No   No   "delete volumes";
     RestoreVolume:     All      No       No         Own         No     No   No   "restore volumes";
@@ -324,8 +323,8 @@ impl State {
             Command::EndAttempt(end) => as_holder(Rpc::EndAttempt, &end.volume, end.generation),
             Command::CloseSpans(close) => as_holder(Rpc::CloseSpans, &close.volume, close.generation),
             Command::EndOrigin(end) => as_holder(Rpc::EndOrigin, &end.volume, end.generation),
-            Command::GrowVolume(grow) => on(Rpc::GrowVolume, &grow.volume, false),
-            Command::SetVolume(set) => on(Rpc::SetVolume, &set.volume, false),
+            Command::GrowVolume(grow) => on(Rpc::ResizeVolume, &grow.volume, false),
+            Command::SetVolume(set) => on(Rpc::UpdateVolume, &set.volume, false),
             Command::UpdateVolume(update) => on(Rpc::UpdateVolume, &update.volume, false),
             Command::TrashVolume(trash) => on(Rpc::TrashVolume, &trash.volume, false),
             Command::RestoreVolume(restore) => on(Rpc::RestoreVolume, &restore.volume, false),

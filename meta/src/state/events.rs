@@ -181,7 +181,7 @@ impl EventKind {
             EventKind::Replaced => "replaced",
             EventKind::Released => "released",
             EventKind::DeviceAdded => "device-added",
-            EventKind::DeviceSilent => "device-silent",
+            EventKind::DeviceSilent => "device-down",
             EventKind::DeviceBack => "device-back",
             EventKind::DeviceFailed => "device-failed",
             EventKind::DeviceRecovered => "device-recovered",

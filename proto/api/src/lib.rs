@@ -1,17 +1,29 @@
-//! The control plane's API: its messages and services, generated from `proto/*.proto`, and [`MetaClient`].
+//! The API of the metadata servers, generated from `proto/`, and its client.
+//!
+//! - [`admin`] is public. Its messages are also the JSON of `cairn --json`: see [`Json`].
+//! - [`internal`] is what clients of volumes, storage nodes and metadata servers say. It may change with each version.
+//! - [`MetaClient`] has a method for each call. It finds the leader, and repeats a call whose `idempotency_level`
+//!   allows that.
+//!
+//! Connections use TLS 1.3 with certificates on both sides. Every error has a stable [`Code`].
 
 #![forbid(unsafe_code)]
 
 pub mod client;
 mod code;
 mod convert;
+mod json;
 pub mod limits;
+mod problem;
 
 pub use client::{ClientError, MetaClient};
 pub use code::*;
 pub use convert::UuidLength;
+pub use generated::admin::v1 as admin;
+pub use generated::internal::v1 as internal;
+pub use json::{Json, descriptors};
+pub use problem::ProblemCode;
 
-/// Package `cairn.control.v1`.
 #[allow(
     missing_docs,
     unreachable_pub,
@@ -19,6 +31,17 @@ pub use convert::UuidLength;
     clippy::unwrap_used,
     clippy::disallowed_types
 )]
-pub mod v1 {
-    include!(concat!(env!("OUT_DIR"), "/cairn.control.v1.rs"));
+mod generated {
+    pub mod admin {
+        /// Package `cairn.admin.v1`.
+        pub mod v1 {
+            include!(concat!(env!("OUT_DIR"), "/cairn.admin.v1.rs"));
+        }
+    }
+    pub mod internal {
+        /// Package `cairn.internal.v1`.
+        pub mod v1 {
+            include!(concat!(env!("OUT_DIR"), "/cairn.internal.v1.rs"));
+        }
+    }
 }

@@ -12,7 +12,7 @@ pub const RPCS_PER_CONNECTION_MAX: u32 = 48;
 pub const URGENT_TASKS_PER_NODE_MAX: usize = REPAIRS_PER_NODE_MAX + 1;
 /// Volumes that one node repairs at the same time.
 pub const REPAIRS_PER_NODE_MAX: usize = 2;
-/// How often the leader sends a notice on `Attend` at the least.
-pub const ATTEND_INTERVAL_MS: u64 = 1000;
+/// How often the leader sends a notice on `Watch` at the least.
+pub const WATCH_INTERVAL_MS: u64 = 1000;
 /// Bytes of one answer at the most.
 pub const MESSAGE_BYTES_MAX: usize = 4 << 20;

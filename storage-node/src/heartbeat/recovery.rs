@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use cairn_api::{ClientError, Code, v1};
+use cairn_api::{ClientError, Code, internal};
 use cairn_proto::found::FoundVolume;
 use cairn_proto::ids::ClusterIncarnation;
 use cairn_proto::incarnation::IncarnationCard;
@@ -66,7 +66,7 @@ impl Reporter {
         };
         let mut pages = pages(&found).into_iter().peekable();
         while let Some(volumes) = pages.next() {
-            let request = v1::FoundRequest {
+            let request = internal::ReportFoundRequest {
                 node_id,
                 run_id: self.run.to_vec(),
                 device: super::id_of(device).map(Into::into),
@@ -111,9 +111,9 @@ pub(super) fn follows(device: &Device, incarnation: ClusterIncarnation) -> bool 
 }
 
 /// Cuts a list into pages that meta takes. An empty list has one page.
-fn pages(found: &[FoundVolume]) -> Vec<Vec<v1::FoundVolume>> {
+fn pages(found: &[FoundVolume]) -> Vec<Vec<internal::FoundVolume>> {
     let (mut pages, mut page, mut bytes) = (Vec::new(), Vec::new(), 0);
-    for volume in found.iter().map(v1::FoundVolume::from) {
+    for volume in found.iter().map(internal::FoundVolume::from) {
         if page.len() == FOUND_PAGE_MAX || bytes + volume.encoded_len() > FOUND_PAGE_BYTES_MAX {
             pages.push(std::mem::take(&mut page));
             bytes = 0;
@@ -149,9 +149,14 @@ mod tests {
             };
             let found: Vec<_> = (0..300).map(volume).collect();
             let pages = pages(&found);
-            assert!(pages.concat().into_iter().eq(found.iter().map(v1::FoundVolume::from)));
+            assert!(
+                pages
+                    .concat()
+                    .into_iter()
+                    .eq(found.iter().map(internal::FoundVolume::from))
+            );
             for volumes in pages {
-                let request = v1::FoundRequest {
+                let request = internal::ReportFoundRequest {
                     volumes,
                     ..Default::default()
                 };

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use cairn_api::{ClientError, v1};
+use cairn_api::{ClientError, internal};
 use cairn_proto::ids::CommitSeq;
 use tokio::time::{Instant, timeout};
 
@@ -30,7 +30,7 @@ impl Reporter {
         &mut self,
         node_id: u64,
         device: &Device,
-        wanted: &[v1::DeviceId],
+        wanted: &[internal::DeviceId],
     ) -> Result<(), ClientError> {
         let (Phase::Running(thread), Some(status), Some(id)) = (&device.phase, &device.last_status, id_of(device))
         else {
@@ -49,7 +49,7 @@ impl Reporter {
         };
         let last = self.usage.remove(&id).map(|last| last.usage);
         for page in pages(&usage, last.as_ref()) {
-            let request = v1::UsageRequest {
+            let request = internal::ReportUsageRequest {
                 node_id,
                 run_id: self.run.to_vec(),
                 device: Some(id.into()),
@@ -64,9 +64,9 @@ impl Reporter {
 }
 
 /// What differs from the last report. Only a report of all replicas can say that one is gone.
-fn pages(usage: &Usage, last: Option<&Usage>) -> Vec<v1::UsageRequest> {
+fn pages(usage: &Usage, last: Option<&Usage>) -> Vec<internal::ReportUsageRequest> {
     let last = last.filter(|last| last.keys().all(|group| usage.contains_key(group)));
-    let mut page = v1::UsageRequest {
+    let mut page = internal::ReportUsageRequest {
         first: last.is_none(),
         ..Default::default()
     };
@@ -80,12 +80,12 @@ fn pages(usage: &Usage, last: Option<&Usage>) -> Vec<v1::UsageRequest> {
             items = 0;
         }
         items += 1 + views.len();
-        let wire = |view: &ViewUsage| v1::ViewUsage {
+        let wire = |view: &ViewUsage| internal::ViewUsage {
             layer: view.view.0,
             new_blocks: view.new,
             exclusive_blocks: view.exclusive,
         };
-        page.replicas.push(v1::ReplicaUsage {
+        page.replicas.push(internal::ReplicaUsage {
             volume_id: group.volume.0,
             index: group.index.0.into(),
             views: views.iter().map(wire).collect(),

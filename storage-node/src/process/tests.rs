@@ -16,7 +16,7 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::sync::{Arc, LazyLock};
 
-use cairn_api::v1;
+use cairn_api::admin;
 use cairn_meta::Founding;
 use cairn_meta::config::MetaConfig;
 use cairn_proto::buffer::BlockBuf;
@@ -140,11 +140,11 @@ impl Meta {
     }
 
     /// The first device, as soon as it is registered and heard of.
-    async fn device(&self) -> v1::Device {
+    async fn device(&self) -> admin::Device {
         for _ in 0..200 {
-            if let Ok(answer) = self.client().list_devices(v1::ListDevicesRequest::default()).await
+            if let Ok(answer) = self.client().list_devices(admin::ListDevicesRequest::default()).await
                 && let Some(device) = answer.devices.into_iter().next()
-                && device.seems_alive
+                && device.state() == cairn_api::admin::State::Up
             {
                 return device;
             }
@@ -177,12 +177,12 @@ struct Whom {
 
 impl Whom {
     async fn of(meta: &Meta) -> Whom {
-        let id = meta.device().await.id.unwrap();
+        let id = meta.device().await;
         let status = meta.client().status().await.unwrap();
         Whom {
-            cluster: ClusterId(status.cluster_id.try_into().unwrap()),
+            cluster: status.cluster_id().parse().unwrap(),
             device: DeviceId {
-                uuid: DeviceUuid(id.uuid.try_into().unwrap()),
+                uuid: id.uuid.parse().unwrap(),
                 incarnation: Incarnation(id.incarnation),
             },
         }

@@ -102,7 +102,7 @@ impl fmt::Display for OpenError {
             OpenError::Blank => f.write_str("the device is blank: format it before it is opened"),
             OpenError::Foreign { words } => write!(
                 f,
-                "the device holds {words}, not a store: check the path; to use it all the same, `cairn node format` can erase it"
+                "the device holds {words}, not a store: check the path; to use it all the same, `cairn device format` can erase it"
             ),
             OpenError::Truncated { expected, found } => write!(
                 f,
@@ -132,7 +132,7 @@ impl fmt::Display for OpenError {
                 f,
                 "the device is damaged: commit {commit} of its log should stand at block {place} and does not, though \
                  commit {seen} after it was written: acknowledged writes can't be read here any more; their other copies \
-                 are on other devices: format it anew (cairn node format), or replace it, and it is filled from them"
+                 are on other devices: format it anew (cairn device format), or replace it, and it is filled from them"
             ),
             OpenError::Device { doing, error } => write!(f, "{error}, while {doing}: check the disk and its cable"),
             OpenError::Length { blocks } => write!(

@@ -76,7 +76,7 @@ fn wait_empty(run: &mut Run, node: Part) -> Result<(), Failure> {
         let status = run.cluster.ask(&["status"]).json;
         let drains = status["drains"].as_array().into_iter().flatten();
         let of_node = drains.into_iter().find(|drain| drain["node"] == node.to_string());
-        match of_node.map(|drain| (drain["state"].as_str(), drain["copies_left"].as_u64())) {
+        match of_node.map(|drain| (drain["state"].as_str(), drain["replicas_left"].as_u64())) {
             Some((Some("empty"), Some(0))) => break,
             // Whoever leads may be asked a moment before it knows.
             _ if begun.elapsed() < EMPTY_BOUND => {}
@@ -125,8 +125,8 @@ fn held(run: &Run, node: Part) -> Result<usize, Failure> {
         unreachable!("nodes are nodes")
     };
     let device = run.cluster.device(k).display().to_string();
-    let said = run.cluster.ask(&["node", "inspect", &device]);
-    must("node inspect", said.is_success(), &said.err)?;
+    let said = run.cluster.ask(&["device", "inspect", &device]);
+    must("device inspect", said.is_success(), &said.err)?;
     let replicas = said.json["replicas"].as_array().map(Vec::len);
     replicas.ok_or_else(|| Failure::new(FailureKind::Operation, format!("no replicas are told: {}", said.json)))
 }

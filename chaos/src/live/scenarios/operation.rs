@@ -131,7 +131,7 @@ fn whole_without(run: &mut Run, gone: &[Part]) -> Result<(), Failure> {
     let names = gone.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     let begun = std::time::Instant::now();
     // That a node is silent remains, of course.
-    let of_volumes = |words: &String| !words.starts_with("node-silent") && !words.contains("devices are alive");
+    let of_volumes = |words: &String| !words.starts_with("node-down") && !words.contains("devices are alive");
     let left = |run: &Run| -> Vec<String> { run.cluster.problems().into_iter().filter(of_volumes).collect() };
     run.load(run.rebuild_after())?;
     while !left(run).is_empty() {
@@ -243,7 +243,7 @@ fn grow(run: &mut Run) -> Result<(), Failure> {
         return Err(Failure::new(FailureKind::Operation, format!("no volume b: {said:?}")));
     };
     let wanted = (bytes + (32 << 20)).to_string();
-    let said = run.cluster.ask(&["volume", "grow", "b", &wanted]);
+    let said = run.cluster.ask(&["volume", "resize", "b", &wanted]);
     if !said.is_success() {
         let words = format!("volume b can't grow to {wanted}: {}", said.err.trim());
         return Err(Failure::new(FailureKind::Operation, words));
@@ -411,6 +411,7 @@ fn config_error(run: &mut Run) -> Result<(), Failure> {
     let elsewhere = format!("{host}:0");
     let node_args = |listen: &str, device: &str, key: &str| -> Vec<String> {
         let args = [
+            "serve",
             "node",
             "--name",
             "wrong",
@@ -445,6 +446,7 @@ fn config_error(run: &mut Run) -> Result<(), Failure> {
     tries.push((
         "a directory that another metadata server has",
         [
+            "serve",
             "meta",
             "--id",
             "1",

@@ -129,7 +129,7 @@ impl Run<'_> {
         self.write(|_, _| Ok(()))?;
         self.guest.expect_connected()?;
         self.guest.detach();
-        let is_free = || self.rig.cluster.ask(&["volume", "show", VOLUME]).json.get("holder") == Some(&Value::Null);
+        let is_free = || self.rig.cluster.ask(&["volume", "show", VOLUME]).json.get("attachment") == Some(&Value::Null);
         if !wait_until(IO_BOUND, is_free) {
             return Err(Failure::new(FailureKind::Stall, "the export does not detach"));
         }

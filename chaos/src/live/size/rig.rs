@@ -165,7 +165,7 @@ impl Rig {
             let shown = Some(self.cluster.ask(&["volume", "show", name]).json).filter(is_served)?;
             Some(Filling {
                 volume: VolumeId(shown["id"].as_u64()?),
-                groups: GroupCount::new(shown["groups"].as_u64()?.try_into().ok()?)?,
+                groups: GroupCount::new(shown["group_count"].as_u64()?.try_into().ok()?)?,
                 chunks: size.chunks().try_into().ok()?,
                 generation: Generation::new(shown["generation"].as_u64()?.try_into().ok()?)?,
                 is_stable,
@@ -320,7 +320,7 @@ impl Rig {
         for name in self.volumes.keys() {
             let shown = self.cluster.ask(&["volume", "show", name]).json;
             let health = &shown["health"];
-            if health["groups_whole"] != shown["groups"] || health["repairs"] != Value::Array(Vec::new()) {
+            if health["groups_healthy"] != shown["group_count"] || health["repairs"] != Value::Array(Vec::new()) {
                 problems.push(format!("volume {name} is not healthy: {health}"));
             }
         }

@@ -471,12 +471,12 @@ impl Cluster {
         let address = self.address(part);
         match part {
             Part::Meta(id) => {
-                command.args(["meta", "--id", &id.to_string(), "--listen", &address]);
+                command.args(["serve", "meta", "--id", &id.to_string(), "--listen", &address]);
                 command.arg("--dir").arg(self.meta_dir(id));
                 command.args(["--join", "--meta", &self.meta_addresses()]);
             }
             Part::Node(k) => {
-                command.args(["node", "--name", &part.to_string(), "--listen", &address]);
+                command.args(["serve", "node", "--name", &part.to_string(), "--listen", &address]);
                 command.arg("--device").arg(self.device(k));
                 command.args(["--device-size", &self.options.device_bytes.to_string()]);
                 if self.node_config().exists() {
@@ -489,7 +489,7 @@ impl Cluster {
             }
             Part::Export(k) => {
                 command
-                    .args(["export", "--threads", "2", "--nbd-unix"])
+                    .args(["serve", "export", "--threads", "2", "--nbd-unix"])
                     .arg(self.socket(k));
                 command.arg("--dir").arg(export_dir(&self.socket(k)));
                 command.args(["--meta", &self.meta_addresses()]);
@@ -640,7 +640,7 @@ impl Cluster {
         let mut words: Vec<String> = listed
             .iter()
             // A wiped disk stays silent for good. The count below finds a node that serves no device.
-            .filter(|problem| problem["code"] != "device-silent")
+            .filter(|problem| problem["code"] != "device-down")
             .map(|problem| format!("{}: {}", problem["code"].as_str().unwrap_or("?"), problem["message"]))
             .collect();
         let members = said.json["members"].as_array().map_or(0, Vec::len);
@@ -650,7 +650,7 @@ impl Cluster {
                 self.metas.len()
             ));
         }
-        let alive = said.json["devices_alive"].as_u64().unwrap_or(0);
+        let alive = said.json["devices_up"].as_u64().unwrap_or(0);
         if alive < u64::from(self.options.nodes) {
             words.push(format!("{alive} of {} devices are alive", self.options.nodes));
         }
@@ -714,7 +714,7 @@ impl Cluster {
             let mut args = vec!["volume", "create", name, size];
             args.extend(kek.into_iter().flat_map(|kek| ["--encrypt", "--kek", kek]));
             if !self.racks.is_empty() {
-                args.extend(["--spread", "rack"]);
+                args.extend(["--failure-domain", "rack"]);
             }
             let said = self.ask(&args);
             // Unreachable for now: whoever leads has only just begun.

@@ -21,7 +21,7 @@ impl Cluster {
         self.init(meta, &dir, &credential)?;
         let log = fs::File::create(self.dir().join("log/empty-meta.log"))?;
         let mut command = self.program_of(meta);
-        command.args(["meta", "--id", "1", "--listen", &self.address(meta)]);
+        command.args(["serve", "meta", "--id", "1", "--listen", &self.address(meta)]);
         command.args([
             "--advertise",
             &self.reached_at(meta),

@@ -2,25 +2,153 @@
 
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use cairn_api::{ClientError, MetaClient, v1};
+use cairn_api::admin::Principal;
+use cairn_api::{ClientError, Json, MetaClient, admin};
 use cairn_cli::config::Span;
 use cairn_client::accounts::group_id;
 use cairn_ops::{Failure, Kind};
-use cairn_proto::keys::{Fingerprint, SecretKey};
+use cairn_proto::ids::DeviceUuid;
+use cairn_proto::keys::SecretKey;
 use cairn_trust::{Certificate, Credential, Role, draw_key, whole_file};
+use clap::{Args, Subcommand};
 use rustix::fs::{Access, FileType, Mode};
-use serde::Serialize;
 use serde_json::json;
 
 use super::{block_on, since, utc};
-use crate::args::{AccessCommand, AssignDevice, CreateAccess, Destination, Global, RevokeAccess, RotateAccess};
+use crate::args::Global;
 use crate::context::{client_of, command_config, credential};
-use crate::limits::{LIST_PAGE, META_DEADLINE};
+use crate::limits::META_DEADLINE;
 use crate::output::{
     Table, {self},
 };
+
+#[derive(Subcommand, Debug)]
+pub(crate) enum AccessCommand {
+    /// Create a credential for a host, a person, a tool or a guest
+    Create(CreateAccess),
+    /// List all credentials
+    #[command(visible_alias = "ls", after_help = "Example:\n  cairn access list")]
+    List,
+    /// Give a credential a new key, without a pause for its owner
+    Rotate(RotateAccess),
+    /// Shut the owner of a credential out, at once
+    Revoke(RevokeAccess),
+    /// Print the certificate of the cluster's root, for Prometheus and curl
+    #[command(after_help = "Example:\n  cairn access ca > cairn-ca.pem")]
+    Ca,
+    /// Let another host serve a device, after the disk was moved there
+    AssignDevice(AssignDevice),
+}
+
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Roles:
+  operator     everything but running servers
+  observer     sees the cluster, but no data
+  provisioner  creates, grows and deletes volumes
+  hypervisor   reads and writes volumes: runs `cairn serve export`
+  backup       sees volumes and where their copies are
+  node         runs `cairn serve node`
+  meta         runs `cairn serve meta`; the file gets the cluster key, and with it all rights
+  guest        opens the volumes of --volume over NBD with TLS
+
+Examples:
+  cairn access create host-4 --role node,hypervisor > host-4.cairn
+  cairn access create csi --role provisioner --tenant shop --expires 90d --out csi.cairn
+  cairn access create vm1-guest --role guest --volume vm1 --pem /etc/pki/vm1 --group kvm")]
+pub(crate) struct CreateAccess {
+    /// Its name: letters, digits, `-`, `_` and `.`, up to 64
+    pub(crate) name: String,
+    /// What its owner may do; separate several by commas
+    #[arg(long = "role", value_name = "ROLE", value_delimiter = ',', required = true)]
+    pub(crate) roles: Vec<Role>,
+    /// Only the volumes of this tenant; may be repeated [default: all volumes]
+    #[arg(long = "tenant", value_name = "NAME")]
+    pub(crate) tenants: Vec<String>,
+    /// A volume that the guest may open; may be repeated
+    #[arg(long = "volume", value_name = "NAME")]
+    pub(crate) volumes: Vec<String>,
+    /// A DNS name or IP address under which NBD clients reach this host; may be repeated
+    #[arg(long = "host", value_name = "HOST")]
+    pub(crate) hosts: Vec<String>,
+    /// When it ends, as 90d; not for the roles meta, node and hypervisor [default: never]
+    #[arg(long, value_name = "TIME")]
+    pub(crate) expires: Option<Span>,
+    /// Revoke the credential that has this name already, at once
+    #[arg(long)]
+    pub(crate) replace: bool,
+    /// Replace it even if a volume stops without its devices
+    #[arg(long, requires = "replace")]
+    pub(crate) force: bool,
+    #[command(flatten)]
+    pub(crate) to: Destination,
+}
+
+/// Where a new credential goes.
+#[derive(Args, Debug)]
+pub(crate) struct Destination {
+    /// Write the credential to this file [default: standard output]
+    #[arg(long, value_name = "FILE", conflicts_with = "pem")]
+    pub(crate) out: Option<PathBuf>,
+    /// Write ca-cert.pem, client-cert.pem and client-key.pem to this directory instead, for QEMU and libnbd
+    #[arg(long, value_name = "DIR")]
+    pub(crate) pem: Option<PathBuf>,
+    /// Let this group read client-key.pem
+    #[arg(long, value_name = "GROUP", requires = "pem")]
+    pub(crate) group: Option<String>,
+}
+
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Put the new file in the place of the old one. Running processes take it within 5 s, or at once on SIGHUP. The old key is
+revoked an hour after they have changed. For guests, and for a key that may have leaked, say --finish.
+
+Examples:
+  cairn access rotate host-4 > host-4.cairn
+  cairn access rotate vm1-guest --finish --yes")]
+pub(crate) struct RotateAccess {
+    /// Which credential
+    pub(crate) name: String,
+    /// When it ends, as 90d [default: after as long as the last time]
+    #[arg(long, value_name = "TIME")]
+    pub(crate) expires: Option<Span>,
+    /// Make no new key: revoke the old key of the last rotation now
+    #[arg(long, conflicts_with_all = ["expires", "out", "pem"])]
+    pub(crate) finish: bool,
+    /// Do not ask before --finish
+    #[arg(long, short)]
+    pub(crate) yes: bool,
+    #[command(flatten)]
+    pub(crate) to: Destination,
+}
+
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Its connections are closed, its guests get I/O errors, and the copies on its devices are made anew elsewhere.
+
+Example:
+  cairn access revoke host-4")]
+pub(crate) struct RevokeAccess {
+    /// Which credential
+    pub(crate) name: String,
+    /// Do not ask. Needed where there is no terminal to ask on
+    #[arg(long, short)]
+    pub(crate) yes: bool,
+    /// Even if a volume stops without its devices
+    #[arg(long)]
+    pub(crate) force: bool,
+}
+
+#[derive(Args, Debug)]
+#[command(after_help = "Example:\n  cairn access assign-device 3f2a61c0-8d1e-4b7a-9c55-0e6f1d2b7a44 host-5")]
+pub(crate) struct AssignDevice {
+    /// The device's UUID, as the log of its new node names it
+    pub(crate) device: DeviceUuid,
+    /// The credential of the new host
+    pub(crate) name: String,
+}
 
 pub(crate) fn run(global: &Global, command: &AccessCommand) -> Result<(), Failure> {
     let own = credential(global, &command_config(global)?)?.credential;
@@ -42,68 +170,35 @@ pub(crate) fn run(global: &Global, command: &AccessCommand) -> Result<(), Failur
     })
 }
 
-/// A principal, for programs.
-#[derive(Serialize)]
-struct PrincipalRecord {
-    name: String,
-    roles: Vec<String>,
-    tenants: Vec<String>,
-    volume_ids: Vec<u64>,
-    hosts: Vec<String>,
-    keys: Vec<String>,
-    new_key_used: bool,
-    created_unix_ms: u64,
-    expires_unix_ms: Option<u64>,
+fn has(principal: &Principal, role: Role) -> bool {
+    principal.roles.iter().any(|own| own == role.as_str())
 }
 
-impl From<v1::Principal> for PrincipalRecord {
-    fn from(principal: v1::Principal) -> PrincipalRecord {
-        let keys = principal.keys.iter().filter_map(|key| Fingerprint::from_slice(key));
-        PrincipalRecord {
-            keys: keys.map(|key| key.to_string()).collect(),
-            name: principal.name,
-            roles: principal.roles,
-            tenants: principal.tenants,
-            volume_ids: principal.volume_ids,
-            hosts: principal.hosts,
-            new_key_used: principal.new_key_used,
-            created_unix_ms: principal.created_unix_ms,
-            expires_unix_ms: principal.expires_unix_ms,
-        }
-    }
-}
-
-impl PrincipalRecord {
-    fn has(&self, role: Role) -> bool {
-        self.roles.iter().any(|own| own == role.as_str())
-    }
-
-    fn row(&self) -> [String; 6] {
-        let volumes: Vec<String> = self.volume_ids.iter().map(|id| format!("id {id}")).collect();
-        let reach = match &self.tenants[..] {
-            [] if self.has(Role::Guest) => volumes.join(", "),
-            [] if self.roles == [Role::Node.as_str()] => "-".to_string(),
-            [] => "all".to_string(),
-            tenants => format!("of {}", tenants.join(",")),
-        };
-        let state = match self.keys.len() {
-            _ if self.expires_unix_ms.is_some_and(|end| since(end) > 0) => "expired",
-            1 => "valid",
-            _ if self.new_key_used => "rotating: the new key is in use",
-            _ if self.has(Role::Guest) => "rotating: until --finish",
-            _ => "rotating: the new key is not used yet",
-        };
-        let expires = self.expires_unix_ms.map_or("never".to_string(), utc);
-        let key = self.keys.first().cloned().unwrap_or_default();
-        [
-            self.name.clone(),
-            self.roles.join(","),
-            reach,
-            key,
-            expires,
-            state.to_string(),
-        ]
-    }
+fn row(principal: &Principal) -> [String; 6] {
+    let volumes: Vec<String> = principal.volume_ids.iter().map(|id| format!("id {id}")).collect();
+    let reach = match &principal.tenants[..] {
+        [] if has(principal, Role::Guest) => volumes.join(", "),
+        [] if principal.roles == [Role::Node.as_str()] => "-".to_string(),
+        [] => "all".to_string(),
+        tenants => format!("of {}", tenants.join(",")),
+    };
+    let state = match principal.keys.len() {
+        _ if principal.expires_unix_ms.is_some_and(|end| since(end) > 0) => "expired",
+        1 => "valid",
+        _ if principal.new_key_used => "rotating: the new key is in use",
+        _ if has(principal, Role::Guest) => "rotating: until --finish",
+        _ => "rotating: the new key is not used yet",
+    };
+    let expires = principal.expires_unix_ms.map_or("never".to_string(), utc);
+    let key = principal.keys.first().cloned().unwrap_or_default();
+    [
+        principal.name.clone(),
+        principal.roles.join(","),
+        reach,
+        key,
+        expires,
+        state.to_string(),
+    ]
 }
 
 struct Asker {
@@ -122,7 +217,7 @@ impl Asker {
             output::say("cairn: QEMU and libnbd can't read a credential file: --pem DIR writes their files");
         }
         let (key, group) = (draw_key(), self.prepare(&args.name, &args.to)?);
-        let request = v1::CreatePrincipalRequest {
+        let request = admin::CreatePrincipalRequest {
             name: args.name.clone(),
             public_key: key.public().0.to_vec(),
             roles: args.roles.iter().map(Role::to_string).collect(),
@@ -140,7 +235,7 @@ impl Asker {
 
     async fn rotate(&self, args: &RotateAccess) -> Result<(), Failure> {
         let (key, group) = (draw_key(), self.prepare(&args.name, &args.to)?);
-        let request = v1::RotatePrincipalRequest {
+        let request = admin::RotatePrincipalRequest {
             name: args.name.clone(),
             public_key: key.public().0.to_vec(),
             lifetime_ms: args.expires.map(millis),
@@ -175,18 +270,12 @@ impl Asker {
 
     fn deliver(
         &self,
-        issued: v1::IssuedCredential,
+        issued: admin::IssuedCredential,
         key: SecretKey,
         to: &Destination,
         group: Option<u32>,
     ) -> Result<(), Failure> {
-        #[derive(Serialize)]
-        struct Delivered<'a> {
-            #[serde(flatten)]
-            principal: &'a PrincipalRecord,
-            credential: Option<&'a str>,
-        }
-        let principal = &PrincipalRecord::from(issued.principal.unwrap_or_default());
+        let principal = &issued.principal.unwrap_or_default();
         let name = &principal.name;
         let new = Credential {
             cluster: self.own.cluster,
@@ -195,7 +284,7 @@ impl Asker {
             name: name.clone(),
             key,
             certificate: Certificate(issued.certificate),
-            cluster_key: self.own.cluster_key.clone().filter(|_| principal.has(Role::Meta)),
+            cluster_key: self.own.cluster_key.clone().filter(|_| has(principal, Role::Meta)),
         };
         let (path, written) = match (&to.out, &to.pem) {
             (Some(path), _) => (path, new.save(path)),
@@ -204,9 +293,9 @@ impl Asker {
                 let text = new.text();
                 make_output_private();
                 if self.json {
-                    return output::print_json(&Delivered {
-                        principal,
-                        credential: Some(&text),
+                    return output::print_json(&output::With {
+                        message: Json(principal),
+                        more: json!({ "credential": *text }),
                     });
                 }
                 output::print(&text)?;
@@ -216,20 +305,13 @@ impl Asker {
         };
         let again = format!("The key is registered, but lost: `cairn access rotate {name}` makes another one.");
         written.map_err(|error| Failure::unwritable(path, &error).hint(again))?;
-        output::show(
-            self.json,
-            &Delivered {
-                principal,
-                credential: None,
-            },
-            || {
-                format!(
-                    "wrote credential `{name}` to {}: {}\n",
-                    path.display(),
-                    advice(principal)
-                )
-            },
-        )
+        output::show(self.json, &Json(principal), || {
+            format!(
+                "wrote credential `{name}` to {}: {}\n",
+                path.display(),
+                advice(principal)
+            )
+        })
     }
 
     async fn finish(&self, args: &RotateAccess) -> Result<(), Failure> {
@@ -237,11 +319,11 @@ impl Asker {
         let question = format!("Revoke the old key of `{name}`? Its remaining users are shut out");
         let doing = format!("finish the rotation of `{name}`");
         let answer = super::confirmed(&self.meta, &doing, (&question, args.yes), async |meta| {
-            meta.finish_rotation(v1::FinishRotationRequest { name: name.clone() })
+            meta.finish_rotation(admin::FinishRotationRequest { name: name.clone() })
                 .await
         });
-        let principal = PrincipalRecord::from(answer.await?);
-        output::show(self.json, &principal, || {
+        let principal = answer.await?;
+        output::show(self.json, &Json(&principal), || {
             format!("valid keys of `{name}`: {}\n", principal.keys.join(", "))
         })
     }
@@ -255,54 +337,38 @@ impl Asker {
         let question = format!("Revoke `{name}`? Its guests get I/O errors, and its devices count as failed");
         let doing = format!("revoke credential `{name}`");
         let answer = super::confirmed(&self.meta, &doing, (&question, args.yes), async |meta| {
-            meta.revoke_principal(v1::RevokePrincipalRequest {
+            meta.revoke_principal(admin::RevokePrincipalRequest {
                 name: name.clone(),
                 force: args.force,
             })
             .await
         });
-        let principal = PrincipalRecord::from(answer.await?);
-        if principal.has(Role::Meta) {
+        let principal = answer.await?;
+        if has(&principal, Role::Meta) {
             output::say(format_args!(
                 "cairn: the file of `{name}` also has the cluster key, which is NOT revoked: its owner keeps all rights"
             ));
         }
-        output::show(self.json, &principal, || {
+        output::show(self.json, &Json(&principal), || {
             format!("revoked credential `{name}`: `cairn events --by {name}` shows what it has done\n")
         })
     }
 
     async fn list(&self) -> Result<(), Failure> {
-        let mut principals: Vec<PrincipalRecord> = Vec::new();
-        let revoked_keys = loop {
-            let after = principals.last().map(|last| last.name.clone()).unwrap_or_default();
-            let page = self
-                .meta
-                .list_principals(v1::ListPrincipalsRequest {
-                    after,
-                    limit: LIST_PAGE,
-                })
-                .await;
-            let page = page.map_err(self.failed("list the credentials".to_string()))?;
-            let more = page.more && !page.principals.is_empty();
-            principals.extend(page.principals.into_iter().map(PrincipalRecord::from));
-            if !more {
-                break page.revoked_keys;
-            }
-        };
-        output::show(
-            self.json,
-            &json!({ "principals": principals, "revoked_keys": revoked_keys }),
-            || {
-                let mut table = Table::new(&["NAME", "ROLES", "VOLUMES", "KEY", "EXPIRES", "STATE"]);
-                principals.iter().for_each(|principal| table.row(principal.row()));
-                table.render()
-            },
-        )
+        let all = self
+            .meta
+            .all_principals()
+            .await
+            .map_err(self.failed("list the credentials".to_string()))?;
+        output::show(self.json, &Json(&all), || {
+            let mut table = Table::new(&["NAME", "ROLES", "VOLUMES", "KEY", "EXPIRES", "STATE"]);
+            all.principals.iter().for_each(|principal| table.row(row(principal)));
+            table.render()
+        })
     }
 
     async fn ca(&self) -> Result<(), Failure> {
-        let answer = self.meta.refresh_credential(v1::RefreshCredentialRequest {}).await;
+        let answer = self.meta.refresh_credential(admin::RefreshCredentialRequest {}).await;
         let pem = Certificate(
             answer
                 .map_err(self.failed("get the root's certificate".to_string()))?
@@ -316,17 +382,15 @@ impl Asker {
         let AssignDevice { device, name } = args;
         let answer = self
             .meta
-            .assign_device(v1::AssignDeviceRequest {
-                uuid: device.0.to_vec(),
+            .assign_device(admin::AssignDeviceRequest {
+                device: device.to_string(),
                 name: name.clone(),
             })
             .await;
-        answer.map_err(self.failed(format!("assign device {device}")))?;
-        output::show(
-            self.json,
-            &json!({ "device": device.to_string(), "name": name }),
-            || format!("`{name}` may serve device {device} now: start its node again\n"),
-        )
+        let assigned = answer.map_err(self.failed(format!("assign device {device}")))?;
+        output::show(self.json, &Json(&assigned), || {
+            format!("`{name}` may serve device {device} now: start its node again\n")
+        })
     }
 }
 
@@ -334,12 +398,14 @@ fn millis(span: Span) -> u64 {
     u64::try_from(span.0.as_millis()).unwrap_or(u64::MAX)
 }
 
-fn advice(principal: &PrincipalRecord) -> String {
+fn advice(principal: &Principal) -> String {
     let name = &principal.name;
     match principal.keys.len() {
-        1 if principal.has(Role::Meta) => "it has the cluster key, so give it only to a metadata host".to_string(),
+        1 if has(principal, Role::Meta) => "it has the cluster key, so give it only to a metadata host".to_string(),
         1 => "give it to its owner, and keep no other copy".to_string(),
-        _ if principal.has(Role::Guest) => format!("when the guest uses it, run `cairn access rotate {name} --finish`"),
+        _ if has(principal, Role::Guest) => {
+            format!("when the guest uses it, run `cairn access rotate {name} --finish`")
+        }
         _ => "put it in the place of the old file; the old key ends an hour after the change".to_string(),
     }
 }

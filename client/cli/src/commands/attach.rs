@@ -3,17 +3,71 @@
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use cairn_api::v1;
+use cairn_api::{admin, internal};
 use cairn_client::export::{
     AttachError, CONTROL_SOCKET, {self},
 };
 use cairn_ops::{Failure, Kind};
+use clap::Args;
 use serde_json::json;
 
 use super::{block_on, call};
-use crate::args::{Attach, Attachment, Detach, Global};
+use crate::args::Global;
 use crate::context::command_config;
 use crate::output;
+
+/// Serve a volume to a VM of this host over vhost-user-blk, and print the path of its socket
+///
+/// The socket stays until `cairn detach`, also when the export restarts. It serves one hypervisor at a time.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Examples:
+  cairn attach vm1 --vhost-user
+  cairn attach vm1 --libvirt
+  qemu-system-x86_64 -m 1G -object memory-backend-memfd,id=m,size=1G,share=on -machine memory-backend=m \\
+      -chardev socket,id=c,path=$(cairn attach vm1),reconnect=1 -device vhost-user-blk-pci,chardev=c")]
+pub(crate) struct Attach {
+    #[command(flatten)]
+    pub(crate) attachment: Attachment,
+    /// Use vhost-user-blk; this is the default
+    #[arg(long)]
+    pub(crate) vhost_user: bool,
+    /// Print the disk's XML for libvirt instead of the path
+    #[arg(long)]
+    pub(crate) libvirt: bool,
+    /// The disk's name in that XML
+    #[arg(long, value_name = "DEV", default_value = "vda", requires = "libvirt", value_parser = target)]
+    pub(crate) target: String,
+}
+
+/// Remove the vhost-user socket of a volume; the volume and its data stay.
+#[derive(Args, Debug)]
+#[command(after_help = "Example:\n  cairn detach vm1")]
+pub(crate) struct Detach {
+    #[command(flatten)]
+    pub(crate) attachment: Attachment,
+}
+
+/// Which socket of which export.
+#[derive(Args, Debug)]
+pub(crate) struct Attachment {
+    /// The volume, or VOLUME@SNAPSHOT to read a snapshot
+    pub(crate) name: String,
+    /// Name the guest by this ID instead of by its process; take a new ID for each start and each migration
+    #[arg(long, value_name = "ID")]
+    pub(crate) guest: Option<String>,
+    /// The export's directory [default: `dir` under `[export]`, that of `cairn dev`, or /run/cairn]
+    #[arg(long, value_name = "DIR")]
+    pub(crate) dir: Option<PathBuf>,
+}
+
+fn target(text: &str) -> Result<String, String> {
+    let letters = text.strip_prefix("vd").filter(|letters| !letters.is_empty());
+    match letters.is_some_and(|letters| letters.bytes().all(|byte| byte.is_ascii_lowercase())) {
+        true => Ok(text.to_string()),
+        false => Err("write vda, vdb and so on".to_string()),
+    }
+}
 
 const DEFAULT_DIR: &str = "/run/cairn";
 /// Without it QEMU does not share the guest's memory with the export.
@@ -66,17 +120,18 @@ fn check_exists(global: &Global, name: &str) -> Result<(), Failure> {
     let (volume, snapshot) = name
         .split_once('@')
         .map_or((name, None), |(volume, snapshot)| (volume, Some(snapshot)));
-    let by = Some(v1::volume_selector::By::Name(volume.to_string()));
-    let volume = Some(v1::VolumeSelector { by });
+    let volume = admin::VolumeSelector::name(volume);
     call(global, &doing, async |meta| match snapshot {
-        None => meta.get_volume(v1::GetVolumeRequest { volume }).await.map(drop),
+        None => meta.get_volume(volume.into()).await.map(drop),
         Some(name) => {
-            let snapshot = Some(v1::SnapshotSelector {
+            let snapshot = Some(admin::SnapshotSelector {
                 volume,
                 name: name.to_string(),
                 layer: None,
             });
-            meta.open_snapshot(v1::OpenSnapshotRequest { snapshot }).await.map(drop)
+            meta.open_snapshot(internal::OpenSnapshotRequest { snapshot })
+                .await
+                .map(drop)
         }
     })
 }
@@ -87,9 +142,8 @@ fn failure(verb: &str, socket: &str, dir: &Path, error: AttachError) -> Failure 
         AttachError::NoExport(error) if error.kind() == ErrorKind::PermissionDenied => {
             Failure::new(Kind::Denied, what).hint("Run the command as root, or as the export's user.")
         }
-        AttachError::NoExport(_) => {
-            Failure::failed(what).hint("Start one with `cairn export --dir DIR`, or name its directory with --dir.")
-        }
+        AttachError::NoExport(_) => Failure::failed(what)
+            .hint("Start one with `cairn serve export --dir DIR`, or name its directory with --dir."),
         AttachError::NotAttached => {
             Failure::new(Kind::NotFound, what).hint(format!("`ls {}` shows the sockets.", dir.join("vhost").display()))
         }

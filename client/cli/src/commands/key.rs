@@ -7,14 +7,25 @@ use std::io::{
     Write as _, {self},
 };
 use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use cairn_client::keys::Kek;
 use cairn_ops::{Failure, Kind};
+use clap::Subcommand;
 use serde_json::json;
 
-use crate::args::{Global, KeyCommand};
+use crate::args::Global;
 use crate::output;
+
+#[derive(Subcommand, Debug)]
+pub(crate) enum KeyCommand {
+    /// Draw a key-encryption key
+    #[command(after_help = "Example:\n  cairn key create /etc/cairn/default.kek")]
+    Create {
+        /// A new file for it, which only this user can read; without it the key is printed
+        file: Option<PathBuf>,
+    },
+}
 
 pub(crate) fn run(global: &Global, KeyCommand::Create { file }: &KeyCommand) -> Result<(), Failure> {
     let Some(path) = file else {

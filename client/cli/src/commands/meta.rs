@@ -1,25 +1,88 @@
-//! `cairn meta init`, `list` and `remove`. A metadata server is added by starting it with `--join`.
+//! `cairn meta`. A metadata server is added by starting it with `--join`.
 
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
-use cairn_api::{MetaClient, v1};
+use cairn_api::admin::{ClusterStatus, Member, State};
+use cairn_api::{Json, MetaClient, admin};
 use cairn_cli::config::Config;
 use cairn_meta::Founding;
 use cairn_ops::{Failure, Kind};
 use cairn_trust::{Credential, Role};
-use serde::Serialize;
+use clap::{Args, Subcommand};
 
-use super::block_on;
-use super::status::{MemberRecord, members_table};
-use crate::args::{FirstServer, Global, InitMeta, RemoveMeta};
-use crate::context::{credential_path, meta_client, named_config};
+use super::recover::{
+    BackupMeta, RecoverMeta, {self},
+};
+use super::{call, health};
+use crate::args::{Global, host_port};
+use crate::context::{credential_path, named_config};
 use crate::output::{
-    count, {self},
+    Table, count, {self},
 };
 use crate::serve::meta::failure;
 use crate::serve::required;
+
+#[derive(Subcommand, Debug)]
+pub(crate) enum MetaCommand {
+    /// Found a new cluster: make the directory of its first metadata server, and the credential with the cluster key
+    Init(InitMeta),
+    /// List all metadata servers
+    #[command(visible_alias = "ls", after_help = "Example:\n  cairn meta list")]
+    List,
+    /// Remove a metadata server for good: its process ends, and its number is never used again
+    Remove(RemoveMeta),
+    /// Write the metadata to a file
+    Backup(BackupMeta),
+    /// Bring lost metadata back: from the devices alone, with a backup, or with one surviving server
+    Recover(RecoverMeta),
+}
+
+#[derive(Args, Debug)]
+#[command(after_help = "\
+It writes the file of --credential. Keep a copy of that file outside the cluster.
+
+Example:
+  cairn meta init --dir /var/lib/cairn/meta --advertise 10.0.0.1:7401 --credential meta.cairn")]
+pub(crate) struct InitMeta {
+    #[command(flatten)]
+    pub(crate) server: FirstServer,
+    /// The name of the credential [default: meta-N]
+    #[arg(long, value_name = "NAME")]
+    pub(crate) name: Option<String>,
+    /// Roles beside meta, as node,hypervisor, so that this host needs only one file
+    #[arg(long = "role", value_name = "ROLE", value_delimiter = ',')]
+    pub(crate) roles: Vec<Role>,
+    /// A DNS name or IP address under which NBD clients reach this host; may be repeated
+    #[arg(long = "host", value_name = "HOST")]
+    pub(crate) hosts: Vec<String>,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct FirstServer {
+    /// The server's number [default: 1]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    pub(crate) id: Option<u64>,
+    /// Where the server keeps its log and state
+    #[arg(long, value_name = "DIR")]
+    pub(crate) dir: Option<PathBuf>,
+    /// How others reach the server
+    #[arg(long, value_name = "HOST:PORT", value_parser = host_port)]
+    pub(crate) advertise: Option<String>,
+}
+
+#[derive(Args, Debug)]
+#[command(
+    after_help = "It may lead, or be gone. It is refused when too few of those that are left would answer. Before it is removed a successor is added:\n`cairn serve meta --join` starts one.\n\nExample:\n  cairn meta remove 2 --yes"
+)]
+pub(crate) struct RemoveMeta {
+    /// Its number
+    pub(crate) id: u64,
+    /// Do not ask. Needed where there is no terminal to ask on
+    #[arg(long, short)]
+    pub(crate) yes: bool,
+}
 
 /// The first metadata server of a new or a recovered cluster.
 pub(super) struct Server {
@@ -61,7 +124,7 @@ impl Server {
         if path.symlink_metadata().is_ok() {
             let what = format!("{} exists already, and may hold the key of a cluster", path.display());
             return Err(Failure::new(Kind::Exists, what)
-                .hint("To add a server to that cluster, run `cairn meta --join`. Else name another file."));
+                .hint("To add a server to that cluster, run `cairn serve meta --join`. Else name another file."));
         }
         if path.starts_with(&self.dir) {
             let made = DirBuilder::new().recursive(true).mode(0o700).create(&self.dir);
@@ -79,7 +142,7 @@ impl Server {
     }
 }
 
-pub(crate) fn init(global: &Global, args: &InitMeta) -> Result<(), Failure> {
+fn init(global: &Global, args: &InitMeta) -> Result<(), Failure> {
     let config = named_config(global)?;
     let server = Server::of(&args.server, &config)?;
     let Server { id, dir, address } = &server;
@@ -105,76 +168,71 @@ pub(crate) fn init(global: &Global, args: &InitMeta) -> Result<(), Failure> {
         format!(
             "founded cluster {cluster}\n\
              {path} has the cluster key: keep a copy of it outside the cluster\n\
-             start the server: cairn meta --dir {dir} --listen {address} --credential {path}\n"
+             start the server: cairn serve meta --dir {dir} --listen {address} --credential {path}\n"
         )
     })
 }
 
-/// All metadata servers, for programs.
-#[derive(Serialize, Clone, PartialEq, Eq, Debug)]
-struct Listing {
-    leader_id: Option<u64>,
-    members: Vec<MemberRecord>,
+pub(crate) fn run(global: &Global, command: &MetaCommand) -> Result<(), Failure> {
+    let status = || call(global, "list the metadata servers", MetaClient::status);
+    match command {
+        MetaCommand::Init(args) => init(global, args),
+        MetaCommand::List => {
+            let status = status()?;
+            let members = Vec::from_iter(status.members.iter().map(Json));
+            output::show(
+                global.json,
+                &serde_json::json!({ "leader_id": status.leader_id, "members": members }),
+                || table(&status),
+            )
+        }
+        MetaCommand::Remove(args) => remove(global, &status()?, args),
+        MetaCommand::Backup(args) => recover::backup(global, args),
+        MetaCommand::Recover(args) => recover::run(global, args),
+    }
 }
 
-pub(crate) fn list(global: &Global) -> Result<(), Failure> {
-    let listing = listing(&meta_client(global)?)?;
-    output::show(global.json, &listing, || {
-        members_table(&listing.members, listing.leader_id)
-    })
+pub(super) fn table(status: &ClusterStatus) -> String {
+    let mut table = Table::new(&["META", "ADDRESS", "STATE"]);
+    for member in &status.members {
+        let leads = member.state() == State::Up && status.leader_id == Some(member.id);
+        let state = if leads {
+            "leads".to_string()
+        } else {
+            health::state(member.state())
+        };
+        table.row([member.id.to_string(), member.address.clone(), state]);
+    }
+    table.render()
 }
 
-fn listing(meta: &MetaClient) -> Result<Listing, Failure> {
-    let answer = block_on(meta.status());
-    let status = answer.map_err(|error| Failure::of_meta("list the metadata servers", &meta.endpoints(), &error))?;
-    Ok(Listing {
-        leader_id: Some(status.leader_id).filter(|id| *id != 0),
-        members: status.members.into_iter().map(MemberRecord::from).collect(),
-    })
-}
-
-/// What was done, for programs.
-#[derive(Serialize)]
-struct Removed {
-    id: u64,
-    address: String,
-    members: Vec<MemberRecord>,
-}
-
-pub(crate) fn remove(global: &Global, args: &RemoveMeta) -> Result<(), Failure> {
-    let listing = listing(&meta_client(global)?)?;
-    let member = find(&listing, args.id)?.clone();
+fn remove(global: &Global, status: &ClusterStatus, args: &RemoveMeta) -> Result<(), Failure> {
+    let member = find(status, args.id)?;
     let doing = format!("remove metadata server {} at {}", member.id, member.address);
-    let answer = super::call_confirmed(global, &doing, (&question(&listing, &member), args.yes), async |meta| {
-        meta.remove_member(v1::RemoveMemberRequest { id: member.id }).await
+    let removed = super::call_confirmed(global, &doing, (&question(status, member), args.yes), async |meta| {
+        meta.remove_member(admin::RemoveMemberRequest { id: member.id }).await
     })?;
-    let removed = Removed {
-        id: member.id,
-        address: member.address,
-        members: answer.members.into_iter().map(MemberRecord::from).collect(),
-    };
-    output::show(global.json, &removed, || words(&removed))
+    output::show(global.json, &Json(&removed), || words(&removed))
 }
 
-fn find(listing: &Listing, id: u64) -> Result<&MemberRecord, Failure> {
-    let member = listing.members.iter().find(|member| member.id == id);
+fn find(status: &ClusterStatus, id: u64) -> Result<&Member, Failure> {
+    let member = status.members.iter().find(|member| member.id == id);
     member.ok_or_else(|| {
         Failure::new(Kind::NotFound, format!("there is no metadata server {id}"))
             .hint("`cairn meta list` shows those that exist.")
     })
 }
 
-fn question(listing: &Listing, member: &MemberRecord) -> String {
-    let left = listing.members.len() as u64 - 1;
-    let state = match (member.alive, listing.leader_id == Some(member.id)) {
-        (true, true) => ", which leads",
-        (true, false) => "",
-        (false, _) => ", which is down",
+fn question(status: &ClusterStatus, member: &Member) -> String {
+    let left = status.members.len() as u64 - 1;
+    let state = match member.state() {
+        State::Down => ", which is down",
+        _ if status.leader_id == Some(member.id) => ", which leads",
+        _ => "",
     };
+    let Member { id, address, .. } = member;
     format!(
-        "Remove metadata server {} at {}{state}, for good? {} may be down of the {left} that are left",
-        member.id,
-        member.address,
+        "Remove metadata server {id} at {address}{state}, for good? {} may be down of the {left} that are left",
         may_fail(left)
     )
 }
@@ -184,7 +242,7 @@ fn may_fail(servers: u64) -> u64 {
     servers.saturating_sub(1) / 2
 }
 
-fn words(removed: &Removed) -> String {
+fn words(removed: &admin::RemoveMemberResponse) -> String {
     let left = removed.members.len() as u64;
     let addresses: Vec<&str> = removed.members.iter().map(|member| member.address.as_str()).collect();
     format!(
@@ -200,54 +258,27 @@ fn words(removed: &Removed) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn member(id: u64, alive: bool) -> MemberRecord {
-        MemberRecord {
-            id,
-            address: format!("10.0.0.{id}:7401"),
-            alive,
-            matched_index: None,
-        }
-    }
+    use crate::commands::status::tests::status;
 
     #[test]
     fn who_removes_a_server_is_told_what_is_left() {
-        let listing = Listing {
-            leader_id: Some(1),
-            members: vec![member(1, true), member(2, false), member(3, true), member(4, true)],
-        };
-        let asked = |id| question(&listing, find(&listing, id).unwrap());
+        let mut status = status();
+        let asked = |id| question(&status, find(&status, id).unwrap());
         assert_eq!(
-            asked(1),
-            "Remove metadata server 1 at 10.0.0.1:7401, which leads, for good? 1 may be down of the 3 that are left"
+            asked(2),
+            "Remove metadata server 2 at 127.0.0.1:7402, which leads, for good? 0 may be down of the 2 that are left"
         );
-        assert!(asked(2).contains("which is down"), "{}", asked(2));
-        let failure = find(&listing, 9).unwrap_err();
-        assert_eq!(
-            (failure.kind, failure.what.as_str()),
-            (Kind::NotFound, "there is no metadata server 9")
-        );
-        let removed = Removed {
-            id: 2,
-            address: String::new(),
-            members: vec![member(1, true), member(3, true)],
-        };
-        assert_eq!(
-            words(&removed),
-            "metadata server 2 is removed, and its process ends: 2 metadata servers left, of which 0 may be down\n\
-             credential files should list: 10.0.0.1:7401,10.0.0.3:7401\n"
-        );
+        assert!(asked(3).contains("which is down"), "{}", asked(3));
+        assert_eq!(find(&status, 9).unwrap_err().kind, Kind::NotFound);
+        let (id, members) = (status.members.remove(1).id, status.members);
+        insta::assert_snapshot!(words(&admin::RemoveMemberResponse { id, members }), @"");
     }
 
     #[test]
     fn the_list_has_stable_keys_for_programs() {
-        let listing = Listing {
-            leader_id: Some(1),
-            members: vec![member(1, true)],
-        };
-        let json = serde_json::to_value(listing).unwrap();
-        let keys = |value: &serde_json::Value| value.as_object().unwrap().keys().cloned().collect::<Vec<_>>().join(" ");
-        assert_eq!(keys(&json), "leader_id members");
-        assert_eq!(keys(&json["members"][0]), "address alive id matched_index");
+        assert_eq!(
+            output::keys(&Json(&Member::default())),
+            "address directory id matched_index state\n"
+        );
     }
 }

@@ -1,17 +1,14 @@
-//! What commands do that ask the cluster, or change it. `args` has their arguments.
+//! The commands that ask the cluster, or change it. Each noun has a file with its arguments, its calls and its tables.
+//! With `--json` a command prints the message of the admin API.
 
 pub(crate) mod access;
 pub(crate) mod attach;
-mod clone;
 pub(crate) mod completion;
 pub(crate) mod device;
-pub(crate) mod disks;
-pub(crate) mod drain;
 pub(crate) mod events;
 pub(crate) mod explain;
 pub(crate) mod health;
 pub(crate) mod key;
-pub(crate) mod life;
 pub(crate) mod meta;
 pub(crate) mod node;
 pub(crate) mod progress;
@@ -27,9 +24,8 @@ pub(crate) mod volume;
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use cairn_api::{ClientError, MetaClient, v1};
+use cairn_api::{ClientError, MetaClient};
 use cairn_ops::Failure;
-use cairn_proto::ids::{DeviceId, DeviceUuid};
 use cairn_proto::units::{ByteSize, utc};
 
 use crate::args::Global;
@@ -83,24 +79,6 @@ fn call_confirmed<T>(
     block_on(confirmed(&meta_client(global)?, doing, question, ask))
 }
 
-/// A device as it is named everywhere.
-fn device_id(id: Option<&v1::DeviceId>) -> DeviceId {
-    id.and_then(|id| DeviceId::try_from(id).ok()).unwrap_or_default()
-}
-
-/// Sixteen bytes as a UUID is written; empty for anything else.
-fn uuid_text(bytes: &[u8]) -> String {
-    bytes
-        .try_into()
-        .map(|bytes| DeviceUuid(bytes).to_string())
-        .unwrap_or_default()
-}
-
-/// The first part of a UUID: enough for a table.
-fn short(uuid: &DeviceUuid) -> String {
-    uuid.to_string().chars().take(8).collect()
-}
-
 /// `5 s`, `3 min`, `2 h`, `4 d`: how long ago something was.
 fn ago(ms: u64) -> String {
     match ms / 1000 {
@@ -120,6 +98,16 @@ fn since(unix_ms: u64) -> u64 {
 /// A size that the nodes may not have reported yet.
 fn size_if_known(bytes: Option<u64>) -> String {
     bytes.map_or("?".into(), |bytes| ByteSize(bytes).to_string())
+}
+
+/// `KEY=VALUE`.
+pub(crate) fn label(text: &str) -> Result<(String, String), &'static str> {
+    let (key, value) = text.split_once('=').ok_or("write KEY=VALUE, as tier=gold")?;
+    Ok((key.to_string(), value.to_string()))
+}
+
+fn or_dash(text: &Option<String>) -> &str {
+    text.as_deref().unwrap_or("-")
 }
 
 /// `31 %`; of nothing it is nothing.

@@ -2,50 +2,65 @@
 
 use std::time::Duration;
 
-use cairn_api::{ClientError, MetaClient, v1};
+use cairn_api::admin::*;
+use cairn_api::{ClientError, Json, MetaClient};
 use cairn_cli::config::Span;
 use cairn_ops::{Failure, Kind};
-use serde::Serialize;
-use serde_json::json;
+use clap::Subcommand;
 
-use super::{call, volume};
-use crate::args::{Global, ScheduleCommand};
+use super::{call, label, or_dash};
+use crate::args::Global;
 use crate::output::{
     Table, {self},
 };
 
-/// A schedule, for programs. It has a volume or a label.
-#[derive(Serialize)]
-struct ScheduleRecord {
-    name: String,
-    volume: Option<String>,
-    label: Option<String>,
-    every_ms: u64,
-    keep: u32,
-}
+#[derive(Subcommand, Debug)]
+pub(crate) enum ScheduleCommand {
+    /// Add a schedule, or replace the one of this name
+    #[command(after_help = "\
+The first snapshot comes at once. None is taken while nobody has used the volume since the last one.
 
-impl ScheduleRecord {
-    fn new(
-        v1::Schedule { name, every_ms, keep }: v1::Schedule,
+Example:
+  cairn schedule set hourly --volume demo --every 1h --keep 24
+  cairn schedule set daily --label tier=gold --every 1d --keep 7")]
+    Set {
+        /// A name for the schedule
+        name: String,
+        /// For this volume
+        #[arg(long, required_unless_present = "label")]
         volume: Option<String>,
-        label: Option<v1::Label>,
-    ) -> Self {
-        let label = label.map(|label| format!("{}={}", label.key, label.value));
-        ScheduleRecord {
-            name,
-            volume,
-            label,
-            every_ms,
-            keep,
-        }
-    }
+        /// For all volumes that have this label, now or later
+        #[arg(long, value_name = "KEY=VALUE", value_parser = label, conflicts_with = "volume")]
+        label: Option<(String, String)>,
+        /// The time between two snapshots, as 15m, 1h or 7d
+        #[arg(long, value_name = "TIME")]
+        every: Span,
+        /// How many of its snapshots stay; older ones are deleted
+        #[arg(long, value_name = "N")]
+        keep: u32,
+    },
+    /// List all schedules
+    #[command(visible_alias = "ls", after_help = "Example:\n  cairn schedule list")]
+    List,
+    /// Remove a schedule; its snapshots stay
+    #[command(
+        visible_alias = "rm",
+        after_help = "Example:\n  cairn schedule remove hourly --volume demo"
+    )]
+    Remove {
+        /// Its name
+        name: String,
+        /// The volume that it stands on; none for the schedule of a label
+        #[arg(long)]
+        volume: Option<String>,
+    },
 }
 
 pub(crate) fn run(global: &Global, command: &ScheduleCommand) -> Result<(), Failure> {
     match command {
         ScheduleCommand::List => {
-            let schedules = call(global, "list the schedules", all)?;
-            output::show(global.json, &json!({ "schedules": schedules }), || table(&schedules))
+            let all = call(global, "list the schedules", all)?;
+            output::show(global.json, &Json(&all), || table(&all.schedules))
         }
         ScheduleCommand::Set {
             name,
@@ -54,24 +69,21 @@ pub(crate) fn run(global: &Global, command: &ScheduleCommand) -> Result<(), Fail
             every,
             keep,
         } => {
-            let schedule = v1::Schedule {
+            let set = [Schedule {
                 name: name.clone(),
+                volume: volume.clone(),
+                label: label.as_ref().map(|(key, value)| format!("{key}={value}")),
                 every_ms: every.as_ms(),
                 keep: *keep,
-            };
-            let set = vec![v1::LabelSchedule {
-                label: label.clone(),
-                schedule: Some(schedule.clone()),
             }];
-            change(global, volume.as_deref(), set, Vec::new())?;
-            let set = [ScheduleRecord::new(schedule, volume.clone(), label.clone())];
-            output::show(global.json, &set[0], || table(&set))
+            change(global, volume.as_deref(), set.to_vec(), Vec::new())?;
+            output::show(global.json, &Json(&set[0]), || table(&set))
         }
         ScheduleCommand::Remove { name, volume } => {
-            let schedules = call(global, "remove the schedule", all)?;
-            let known = schedules
+            let all = call(global, "remove the schedule", all)?.schedules;
+            let known = all
                 .iter()
-                .find(|known| known.name == *name && known.volume == *volume)
+                .find(|it| it.name == *name && it.volume == *volume)
                 .ok_or_else(|| {
                     let on = volume
                         .as_ref()
@@ -80,7 +92,7 @@ pub(crate) fn run(global: &Global, command: &ScheduleCommand) -> Result<(), Fail
                         .hint("See `cairn schedule list`. The schedule of a volume needs --volume NAME.")
                 })?;
             change(global, volume.as_deref(), Vec::new(), vec![name.clone()])?;
-            output::show(global.json, known, || {
+            output::show(global.json, &Json(known), || {
                 format!("removed schedule {name}; its snapshots stay\n")
             })
         }
@@ -88,58 +100,45 @@ pub(crate) fn run(global: &Global, command: &ScheduleCommand) -> Result<(), Fail
 }
 
 /// Changes the schedules of a volume, or else those of labels.
-fn change(
-    global: &Global,
-    volume: Option<&str>,
-    set: Vec<v1::LabelSchedule>,
-    remove: Vec<String>,
-) -> Result<(), Failure> {
+fn change(global: &Global, volume: Option<&str>, set: Vec<Schedule>, remove: Vec<String>) -> Result<(), Failure> {
     call(global, "change the schedule", async |meta| match volume {
         Some(name) => {
-            let request = v1::UpdateVolumeRequest {
-                volume: cairn_ops::volumes::by_name(name),
-                set_schedules: set.into_iter().filter_map(|on| on.schedule).collect(),
+            let request = UpdateVolumeRequest {
+                volume: VolumeSelector::name(name),
+                set_schedules: set,
                 remove_schedules: remove,
                 ..Default::default()
             };
             meta.update_volume(request).await.map(drop)
         }
         None => meta
-            .change_schedules(v1::ChangeSchedulesRequest { set, remove })
+            .change_schedules(ChangeSchedulesRequest { set, remove })
             .await
             .map(drop),
     })
 }
 
-async fn all(meta: &MetaClient) -> Result<Vec<ScheduleRecord>, ClientError> {
-    let on_labels = meta
-        .list_schedules(v1::ListSchedulesRequest {})
-        .await?
-        .schedules
-        .into_iter();
-    let mut all = Vec::from_iter(on_labels.filter_map(|on| Some(ScheduleRecord::new(on.schedule?, None, on.label))));
-    for v1::Volume { name, schedules, .. } in volume::all(meta).await? {
-        all.extend(
-            schedules
-                .into_iter()
-                .map(|schedule| ScheduleRecord::new(schedule, Some(name.clone()), None)),
-        );
-    }
+async fn all(meta: &MetaClient) -> Result<Schedules, ClientError> {
+    let mut all = meta.list_schedules(ListSchedulesRequest {}).await?;
+    let volumes = meta.all_volumes().await?.volumes;
+    all.schedules
+        .extend(volumes.into_iter().flat_map(|volume| volume.schedules));
     Ok(all)
 }
 
-fn table(schedules: &[ScheduleRecord]) -> String {
+fn table(schedules: &[Schedule]) -> String {
     if schedules.is_empty() {
         return "there is no schedule: `cairn schedule set` makes one\n".to_string();
     }
     let mut table = Table::new(&["SCHEDULE", "VOLUME", "LABEL", "EVERY", "KEEP"]).right(&[3, 4]);
-    for schedule in schedules {
+    for it in schedules {
+        let every = Span(Duration::from_millis(it.every_ms)).to_string();
         table.row([
-            schedule.name.as_str(),
-            schedule.volume.as_deref().unwrap_or("-"),
-            schedule.label.as_deref().unwrap_or("-"),
-            &Span(Duration::from_millis(schedule.every_ms)).to_string(),
-            &schedule.keep.to_string(),
+            &it.name,
+            or_dash(&it.volume),
+            or_dash(&it.label),
+            &every,
+            &it.keep.to_string(),
         ]);
     }
     table.render()

@@ -2,23 +2,50 @@
 
 use std::time::Duration;
 
-use cairn_api::v1;
+use cairn_api::{Json, admin};
 use cairn_cli::config::Span;
 use cairn_ops::Failure;
-use serde_json::json;
+use clap::{Subcommand, ValueEnum};
 
 use super::call;
-use crate::args::{Global, Setting, SettingCommand};
+use crate::args::Global;
 use crate::output;
 
+#[derive(Subcommand, Debug)]
+pub(crate) enum SettingCommand {
+    /// List all settings
+    #[command(visible_alias = "ls", after_help = "Example:\n  cairn setting list")]
+    List,
+    /// Change a setting, at once and for all metadata servers
+    #[command(after_help = "Example:\n  cairn setting set rebuild-after 30m")]
+    Set {
+        /// Which one
+        #[arg(value_enum)]
+        name: Setting,
+        /// Its new value
+        value: String,
+    },
+}
+
+/// A setting of the cluster.
+#[derive(ValueEnum, Clone, Copy, Debug)]
+pub(crate) enum Setting {
+    /// How long a device may be silent before its copies are rebuilt elsewhere: 1s to 30d, at first 10m
+    RebuildAfter,
+    /// How long a deleted volume stays in the trash
+    TrashKeep,
+    /// Whether the trash and scheduled snapshots may go early to free a full device: on or off, at first off
+    PurgeWhenFull,
+}
+
 pub(crate) fn run(global: &Global, command: &SettingCommand) -> Result<(), Failure> {
-    let (rebuild_after_ms, trash_keep_ms, purge_when_full) = match command {
+    let settings = match command {
         SettingCommand::List => {
             let status = call(global, "list the settings", async |meta| meta.status().await)?;
-            (status.rebuild_after_ms, status.trash_keep_ms, status.purge_when_full)
+            status.settings.unwrap_or_default()
         }
         SettingCommand::Set { name, value } => {
-            let mut change = v1::Settings::default();
+            let mut change = admin::Settings::default();
             let span = || {
                 value
                     .parse()
@@ -31,18 +58,16 @@ pub(crate) fn run(global: &Global, command: &SettingCommand) -> Result<(), Failu
                 (Setting::PurgeWhenFull, "on" | "off") => change.purge_when_full = Some(value == "on"),
                 (Setting::PurgeWhenFull, _) => return Err(Failure::usage("purge-when-full is `on` or `off`")),
             }
-            let now = call(global, "change the setting", async |meta| {
-                meta.change_settings(change).await
-            })?;
-            (now.rebuild_after_ms(), now.trash_keep_ms(), now.purge_when_full())
+            call(global, "change the setting", async |meta| {
+                meta.change_settings(admin::ChangeSettingsRequest { settings: Some(change) })
+                    .await
+            })?
         }
     };
-    let record = json!({
-        "rebuild_after_ms": rebuild_after_ms, "trash_keep_ms": trash_keep_ms, "purge_when_full": purge_when_full,
-    });
-    output::show(global.json, &record, || {
-        let [rebuild_after, trash_keep] = [rebuild_after_ms, trash_keep_ms].map(|ms| Span(Duration::from_millis(ms)));
-        let purge = if purge_when_full { "on" } else { "off" };
+    output::show(global.json, &Json(&settings), || {
+        let [rebuild_after, trash_keep] =
+            [settings.rebuild_after_ms(), settings.trash_keep_ms()].map(|ms| Span(Duration::from_millis(ms)));
+        let purge = if settings.purge_when_full() { "on" } else { "off" };
         format!("rebuild-after    {rebuild_after}\ntrash-keep       {trash_keep}\npurge-when-full  {purge}\n")
     })
 }

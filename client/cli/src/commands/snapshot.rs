@@ -1,24 +1,133 @@
 //! `cairn snapshot`.
 
-use std::collections::BTreeMap;
-
-use cairn_api::{MetaClient, v1};
+use cairn_api::{Json, MetaClient, admin};
+use cairn_cli::config::Span;
 use cairn_ops::settle::{Obstacle, look_up_settled};
 use cairn_ops::snapshots::{
-    all, exactly, explained, find, {self},
+    SnapshotName, all, exactly, explained, find, {self},
 };
 use cairn_ops::{Failure, Ops};
 use cairn_proto::units::ByteSize;
-use serde::Serialize;
+use clap::{Args, Subcommand};
 use serde_json::json;
 
-use super::volume::VolumeRecord;
-use super::{block_on, confirmed, size_if_known, utc, uuid_text};
-use crate::args::{CreateSnapshots, DeleteSnapshots, Global, RollBack, SnapshotCommand};
+use super::{block_on, confirmed, label, size_if_known, utc};
+use crate::args::Global;
 use crate::context;
 use crate::output::{
     Table, {self},
 };
+
+/// A test runs the indented lines in this order.
+pub(crate) const SNAPSHOT_HELP: &str = "\
+A snapshot keeps a volume as it is at one instant, as a power cut would leave it. The guest goes on meanwhile.
+It is called VOLUME@NAME, and takes space only for what is overwritten later. Exports serve it as a read-only disk.
+
+Take one, and look at it:
+  cairn snapshot create demo@monday
+  cairn snapshot list demo
+Go back to it, after you have stopped the guest. That can be undone:
+  cairn snapshot rollback demo@monday
+Make a new volume of it, which copies nothing:
+  cairn volume clone demo@monday test
+Write it to a file:
+  cairn volume export demo@monday -o monday.qcow2
+Clean up. A clone needs its snapshot, so the clone goes first:
+  cairn volume delete test --now
+  cairn snapshot delete demo@monday
+
+`cairn schedule --help` tells how to take snapshots regularly.";
+
+#[derive(Subcommand, Debug)]
+pub(crate) enum SnapshotCommand {
+    /// Take a snapshot, or those of several volumes at one instant
+    Create(CreateSnapshots),
+    /// List snapshots, the oldest first
+    #[command(
+        visible_alias = "ls",
+        after_help = "\
+NEW is what was written since the snapshot before. FREES is what deleting this one alone gives back.
+Both count one copy, and follow a change with a delay.
+
+Example:
+  cairn snapshot list demo"
+    )]
+    List {
+        /// Only those of this volume
+        volume: Option<String>,
+    },
+    /// Set a volume back to a snapshot; newer snapshots stay
+    Rollback(RollBack),
+    /// Delete snapshots; the volume and its other snapshots stay as they are
+    #[command(visible_alias = "rm")]
+    Delete(DeleteSnapshots),
+}
+
+#[derive(Args, Debug)]
+#[command(
+    after_help = "Example:\n  cairn snapshot create demo@monday\n  cairn snapshot create db@v2 log@v2 --expire 7d"
+)]
+pub(crate) struct CreateSnapshots {
+    /// A volume, and a name for its snapshot
+    #[arg(required = true, value_name = "VOLUME@NAME")]
+    pub(crate) snapshots: Vec<SnapshotName>,
+    /// Delete it after this time, as 12h or 7d
+    #[arg(long, value_name = "TIME")]
+    pub(crate) expire: Option<Span>,
+    /// A note for programs; may be repeated
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = label)]
+    pub(crate) labels: Vec<(String, String)>,
+    /// How long to wait if the volume's client has died
+    #[arg(long, value_name = "TIME", default_value = "2m")]
+    pub(crate) timeout: Span,
+}
+
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Stop the guest first. The present state stays for a day as the snapshot undone-TIME: roll back to that to undo it.
+
+Example:
+  cairn snapshot rollback demo@monday")]
+pub(crate) struct RollBack {
+    /// One snapshot of each volume
+    #[arg(required = true, value_name = "VOLUME@NAME")]
+    pub(crate) snapshots: Vec<SnapshotName>,
+    /// Do not ask. Needed where there is no terminal to ask on
+    #[arg(long, short)]
+    pub(crate) yes: bool,
+    /// Even when the volume is in use; the I/O of its guest fails from then on
+    #[arg(long)]
+    pub(crate) force: bool,
+    /// Keep no snapshot of the present state
+    #[arg(long)]
+    pub(crate) no_undo: bool,
+    /// How long to wait until the copies are equal
+    #[arg(long, value_name = "TIME", default_value = "2m")]
+    pub(crate) timeout: Span,
+}
+
+#[derive(Args, Debug)]
+#[command(after_help = "Example:\n  cairn snapshot delete demo@monday\n  cairn snapshot delete --all demo")]
+pub(crate) struct DeleteSnapshots {
+    /// Snapshots or marks
+    #[arg(required_unless_present = "all", value_name = "VOLUME@NAME")]
+    pub(crate) snapshots: Vec<SnapshotName>,
+    /// All snapshots and marks of this volume
+    #[arg(long, value_name = "VOLUME", conflicts_with = "snapshots")]
+    pub(crate) all: Option<String>,
+    /// Do not ask. Needed where there is no terminal to ask on
+    #[arg(long, short)]
+    pub(crate) yes: bool,
+    /// Free the space, but keep a mark that the next incremental backup can start from
+    #[arg(long)]
+    pub(crate) keep_bookmark: bool,
+    /// If it has clones: hide it now, and delete it after the last one
+    #[arg(long, conflicts_with = "keep_bookmark")]
+    pub(crate) when_unused: bool,
+    /// Even when somebody reads it, or a recovery of the metadata may have missed a clone
+    #[arg(long)]
+    pub(crate) force: bool,
+}
 
 pub(crate) fn run(global: &Global, command: &SnapshotCommand) -> Result<(), Failure> {
     let ops = &context::ops(global)?;
@@ -31,67 +140,24 @@ pub(crate) fn run(global: &Global, command: &SnapshotCommand) -> Result<(), Fail
                 show(global, &snapshots, table(&snapshots))
             }
             SnapshotCommand::Rollback(args) => roll_back(global, ops, args).await,
-            SnapshotCommand::Clone(args) => super::clone::clone(global, meta, args).await,
             SnapshotCommand::Delete(args) => delete(global, meta, args).await,
         }
     })
 }
 
-/// A snapshot or a mark, for programs.
-#[derive(Serialize)]
-struct SnapshotRecord<'a> {
-    id: String,
-    volume_id: u64,
-    volume: &'a str,
-    name: &'a str,
-    layer: u32,
-    taken_unix_ms: u64,
-    size_bytes: u64,
-    new_bytes: Option<u64>,
-    exclusive_bytes: Option<u64>,
-    clones: u32,
-    group_id: Option<String>,
-    schedule: Option<&'a str>,
-    expires_unix_ms: Option<u64>,
-    labels: BTreeMap<&'a String, &'a String>,
-    mark: bool,
-    hidden: bool,
-}
-
-fn record(snapshot: &v1::Snapshot) -> SnapshotRecord<'_> {
-    SnapshotRecord {
-        id: uuid_text(&snapshot.id),
-        volume_id: snapshot.volume_id,
-        volume: &snapshot.volume,
-        name: &snapshot.name,
-        layer: snapshot.layer,
-        taken_unix_ms: snapshot.taken_unix_ms,
-        size_bytes: snapshot.size_bytes,
-        new_bytes: snapshot.new_bytes,
-        exclusive_bytes: snapshot.exclusive_bytes,
-        clones: snapshot.clones,
-        group_id: Some(uuid_text(&snapshot.group_id)).filter(|id| !id.is_empty()),
-        schedule: Some(snapshot.schedule.as_str()).filter(|name| !name.is_empty()),
-        expires_unix_ms: snapshot.expires_unix_ms,
-        labels: snapshot.labels.iter().map(|label| (&label.key, &label.value)).collect(),
-        mark: snapshot.mark,
-        hidden: snapshot.hidden,
-    }
-}
-
-fn show(global: &Global, snapshots: &[v1::Snapshot], text: String) -> Result<(), Failure> {
+fn show(global: &Global, snapshots: &[admin::Snapshot], text: String) -> Result<(), Failure> {
     output::show(
         global.json,
-        &json!({ "snapshots": Vec::from_iter(snapshots.iter().map(record)) }),
+        &json!({ "snapshots": Vec::from_iter(snapshots.iter().map(Json)) }),
         || text,
     )
 }
 
-pub(super) fn name(snapshot: &v1::Snapshot) -> String {
+pub(super) fn name(snapshot: &admin::Snapshot) -> String {
     format!("{}@{}", snapshot.volume, snapshot.name)
 }
 
-fn names(snapshots: &[v1::Snapshot]) -> String {
+fn names(snapshots: &[admin::Snapshot]) -> String {
     Vec::from_iter(snapshots.iter().map(name)).join(" ")
 }
 
@@ -99,7 +165,7 @@ async fn create(global: &Global, ops: &Ops, args: &CreateSnapshots) -> Result<()
     let taken = snapshots::take(
         ops,
         &args.snapshots,
-        args.labels.clone(),
+        args.labels.iter().cloned().collect(),
         args.expire.map(|it| it.0),
         args.timeout.0,
     )
@@ -108,18 +174,20 @@ async fn create(global: &Global, ops: &Ops, args: &CreateSnapshots) -> Result<()
     show(global, &taken, format!("took {} at {time}\n", names(&taken)))
 }
 
-fn table(snapshots: &[v1::Snapshot]) -> String {
+fn table(snapshots: &[admin::Snapshot]) -> String {
     if snapshots.is_empty() {
         return "there is no snapshot: `cairn snapshot create VOLUME@NAME` takes one\n".to_string();
     }
     let mut table = Table::new(&["SNAPSHOT", "TAKEN", "SIZE", "NEW", "FREES", "CLONES", "NOTE"]).right(&[2, 3, 4, 5]);
     for snapshot in snapshots {
         let note = match snapshot.expires_unix_ms {
-            _ if snapshot.mark => "only a mark, for incremental backups".to_string(),
+            _ if snapshot.bookmark => "only a mark, for incremental backups".to_string(),
             _ if snapshot.hidden => "deleted; stays until its last clone is gone".to_string(),
             Some(end) => format!("expires {}", utc(end)),
-            None if snapshot.schedule.is_empty() => String::new(),
-            None => format!("schedule {}", snapshot.schedule),
+            None => snapshot
+                .schedule
+                .as_ref()
+                .map_or(String::new(), |name| format!("schedule {name}")),
         };
         table.row([
             name(snapshot),
@@ -140,7 +208,7 @@ async fn roll_back(global: &Global, ops: &Ops, args: &RollBack) -> Result<(), Fa
     for name in &args.snapshots {
         let snapshot = find(meta, name).await?;
         let volume = look_up_settled(ops, "roll back", &name.volume, Obstacle::Both.unless(args.force)).await?;
-        targets.push(v1::RollBackTarget {
+        targets.push(admin::RollBackTarget {
             snapshot: Some(exactly(&snapshot)),
             generation: volume.generation,
             head: volume.layer,
@@ -156,8 +224,8 @@ async fn roll_back(global: &Global, ops: &Ops, args: &RollBack) -> Result<(), Fa
         format!("Roll back to {to}? The present state {fate}."),
     );
     let answer = confirmed(meta, &doing, (&question, args.yes), async |meta| {
-        let id = cairn_trust::random::<16>().to_vec();
-        let request = v1::RollBackRequest {
+        let id = snapshots::request_id();
+        let request = admin::RollBackRequest {
             targets: targets.clone(),
             id,
             force: args.force,
@@ -166,19 +234,13 @@ async fn roll_back(global: &Global, ops: &Ops, args: &RollBack) -> Result<(), Fa
         explained(ops, meta.roll_back_and_wait(request, args.timeout.0)).await
     });
     let answer = answer.await?;
-    let volumes = Vec::from_iter(answer.volumes.into_iter().map(VolumeRecord::from));
-    let undone = Vec::from_iter(answer.undone.iter().map(record));
-    output::show(
-        global.json,
-        &json!({ "volumes": volumes, "undone": undone }),
-        || match &answer.undone[..] {
-            [] => format!("rolled back to {to}\n"),
-            undone => format!(
-                "rolled back to {to}\nTo undo that within a day: cairn snapshot rollback {}\n",
-                names(undone)
-            ),
-        },
-    )
+    output::show(global.json, &Json(&answer), || match &answer.undone[..] {
+        [] => format!("rolled back to {to}\n"),
+        undone => format!(
+            "rolled back to {to}\nTo undo that within a day: cairn snapshot rollback {}\n",
+            names(undone)
+        ),
+    })
 }
 
 async fn delete(global: &Global, meta: &MetaClient, args: &DeleteSnapshots) -> Result<(), Failure> {
@@ -193,9 +255,9 @@ async fn delete(global: &Global, meta: &MetaClient, args: &DeleteSnapshots) -> R
     if snapshots.is_empty() {
         return show(global, &[], table(&[]));
     }
-    let request = v1::DeleteSnapshotsRequest {
+    let request = admin::DeleteSnapshotsRequest {
         snapshots: snapshots.iter().map(exactly).collect(),
-        keep_mark: args.keep_mark,
+        keep_bookmark: args.keep_bookmark,
         when_unused: args.when_unused,
         force: args.force,
     };
@@ -209,7 +271,7 @@ async fn delete(global: &Global, meta: &MetaClient, args: &DeleteSnapshots) -> R
     .await?;
     let lines = snapshots.iter().map(|snapshot| match name(snapshot) {
         name if args.when_unused && snapshot.clones > 0 => format!("{name} will be deleted after its last clone\n"),
-        name if args.keep_mark => format!("deleted {name}, and kept its mark\n"),
+        name if args.keep_bookmark => format!("deleted {name}, and kept its mark\n"),
         name => format!("deleted {name}\n"),
     });
     show(global, &snapshots, lines.collect())

@@ -1,10 +1,12 @@
 //! `cairn volume copy`, `import` and `export`.
 
-use cairn_api::v1;
+use std::path::PathBuf;
+
+use cairn_api::{Json, admin};
 use cairn_ops::copy::{
     CopyJob, {self},
 };
-use cairn_ops::image::Told;
+use cairn_ops::image::{Format, Told};
 use cairn_ops::transfer::export::{
     Export, is_stdout, {self},
 };
@@ -13,21 +15,121 @@ use cairn_ops::transfer::import::{
 };
 use cairn_ops::volumes::create_request;
 use cairn_ops::{Failure, Ops};
+use cairn_proto::limits::REPLICAS_MAX;
 use cairn_proto::units::ByteSize;
-use serde::Serialize;
+use clap::Args;
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+use serde_json::json;
 
 use super::qemu;
-use super::volume::VolumeRecord;
-use crate::args::{CopyVolume, ExportVolume, Global, ImportVolume};
+use super::volume::{DomainArg, Encrypt, encryption};
+use crate::args::Global;
 use crate::output;
 
-/// A volume that was filled, for programs.
-#[derive(Serialize)]
-struct Filled {
-    #[serde(flatten)]
-    volume: VolumeRecord,
-    /// `None` if the cluster has moved the data.
-    copied_bytes: Option<u64>,
+#[derive(Args, Debug)]
+#[command(
+    after_help = "The copy of an encrypted volume has a new volume key, under the same key-encryption key unless \
+                        told otherwise. An interrupted copy resumes when you run the same command again.\n\n\
+                        Example:\n  cairn volume copy vm1 vm2\n  \
+                        cairn volume copy demo secret --encrypt --kek 2027"
+)]
+pub(crate) struct CopyVolume {
+    /// A volume, or VOLUME@SNAPSHOT. With encryption or a smaller size, no guest may use a volume meanwhile
+    pub(crate) source: String,
+    /// The name of the new volume
+    pub(crate) target: String,
+    /// Another size. A smaller copy lacks the end: make the file system and the partitions smaller first
+    #[arg(long)]
+    pub(crate) size: Option<ByteSize>,
+    /// Return as soon as the copy can be used; the cluster copies the rest
+    #[arg(long)]
+    pub(crate) no_wait: bool,
+    #[command(flatten)]
+    pub(crate) encrypt: Encrypt,
+    /// Do not encrypt the new volume, even if the source is encrypted
+    #[arg(long, conflicts_with_all = ["encrypt", "kek"])]
+    pub(crate) decrypt: bool,
+    /// How far apart the copies of the new volume's blocks must stand at least
+    #[arg(long, value_enum, default_value_t = DomainArg::Host)]
+    pub(crate) failure_domain: DomainArg,
+}
+
+#[derive(Args, Debug)]
+#[command(after_help = "\
+The result is the whole image, or no change. The file may be compressed with gzip, xz, zstd or bzip2.
+Holes and zeroes take no space. An image that is in use, or refers to other files, is refused.
+
+Example:
+  cairn volume import debian.qcow2 golden
+  cairn volume import disk.raw.xz vm1
+  cairn volume import appliance.ova vm2
+  cairn volume import tuesday.qcow2 --onto restored")]
+pub(crate) struct ImportVolume {
+    /// An image file or a block device; - for standard input
+    pub(crate) file: PathBuf,
+    /// The name of the new volume
+    #[arg(required_unless_present = "onto")]
+    pub(crate) name: Option<String>,
+    /// Apply an increment to this volume, into which the file before it was imported
+    #[arg(long, value_name = "VOLUME", conflicts_with_all = ["name", "size", "tenant", "replicas", "failure_domain", "encrypt"])]
+    pub(crate) onto: Option<String>,
+    /// With --onto: even if the volume or the increment may have changed
+    #[arg(long, conflicts_with = "name")]
+    pub(crate) force: bool,
+    /// The format [default: by the end of the file's name, else by its content]
+    #[arg(long, value_parser = format())]
+    pub(crate) format: Option<Format>,
+    /// Which disk of an OVA, if it has several
+    #[arg(long, value_name = "FILE", conflicts_with = "onto")]
+    pub(crate) disk: Option<String>,
+    /// The size of the volume [default: that of the image]; for raw data in a pipe, its exact size
+    #[arg(long)]
+    pub(crate) size: Option<ByteSize>,
+    /// Whose volume it is, for good [default: the only tenant of the credential, else none]
+    #[arg(long, value_name = "NAME")]
+    pub(crate) tenant: Option<String>,
+    /// Copies of each block
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=REPLICAS_MAX as i64))]
+    pub(crate) replicas: u32,
+    /// How far apart the copies must stand at least
+    #[arg(long, value_enum, default_value_t = DomainArg::Host)]
+    pub(crate) failure_domain: DomainArg,
+    #[command(flatten)]
+    pub(crate) encrypt: Encrypt,
+}
+
+#[derive(Args, Debug)]
+#[command(after_help = "\
+The file is sparse, and never encrypted. vmdk, vhdx, vhd and vdi need `qemu-img`.
+
+Example:
+  cairn volume export demo@monday -o monday.qcow2
+  cairn volume export demo@tuesday --since monday --base monday.qcow2 -o tuesday.qcow2
+  cairn volume export demo@monday -o - | ssh other cairn volume import - demo")]
+pub(crate) struct ExportVolume {
+    /// A snapshot, or a volume that is not in use
+    #[arg(value_name = "VOLUME[@SNAPSHOT]")]
+    pub(crate) source: String,
+    /// The file to write; - for standard output
+    #[arg(long, short, value_name = "FILE")]
+    pub(crate) output: PathBuf,
+    /// The format [default: by the end of the file's name; qcow2 for standard output]
+    #[arg(long, value_parser = format())]
+    pub(crate) format: Option<Format>,
+    /// Write only what has changed since this snapshot or mark
+    #[arg(long, value_name = "SNAPSHOT", requires = "base")]
+    pub(crate) since: Option<String>,
+    /// The file of that snapshot, relative to the new file, which names it as its backing file
+    #[arg(long, value_name = "FILE", requires = "since")]
+    pub(crate) base: Option<String>,
+    /// Overwrite a file or a block device
+    #[arg(long)]
+    pub(crate) force: bool,
+}
+
+fn format() -> impl TypedValueParser<Value = Format> {
+    PossibleValuesParser::new(Format::ALL.map(Format::name))
+        .map(|name| Format::named(&name).expect("it is one of them"))
 }
 
 pub(super) async fn copy(global: &Global, ops: &Ops, args: &CopyVolume) -> Result<(), Failure> {
@@ -35,7 +137,7 @@ pub(super) async fn copy(global: &Global, ops: &Ops, args: &CopyVolume) -> Resul
         source: args.source.clone(),
         target: args.target.clone(),
         size: args.size,
-        spread: args.spread.into(),
+        failure_domain: args.failure_domain.into(),
         encrypt: (args.encrypt.encrypt || args.decrypt).then_some(args.encrypt.encrypt),
         kek: args.encrypt.kek.clone(),
         no_wait: args.no_wait,
@@ -45,19 +147,25 @@ pub(super) async fn copy(global: &Global, ops: &Ops, args: &CopyVolume) -> Resul
         copied_bytes,
         is_smaller,
     } = copy::run(ops, &job).await?;
-    let volume = VolumeRecord::from(volume);
     let done = if args.no_wait { "copying" } else { "copied" };
     let data = copied_bytes.map_or(String::new(), |bytes| format!("{} of data, ", ByteSize(bytes)));
     let mut text = format!(
         "{done} volume {} to {} ({data}{})\n",
         args.source,
         args.target,
-        volume.encryption()
+        encryption(&volume)
     );
     if is_smaller {
         text += "The copy lacks the end of the source: check it before you delete the source.\n";
     }
-    output::show(global.json, &Filled { volume, copied_bytes }, || text)
+    output::show(
+        global.json,
+        &output::With {
+            message: Json(&volume),
+            more: json!({ "copied_bytes": copied_bytes }),
+        },
+        || text,
+    )
 }
 
 pub(super) async fn import(global: &Global, ops: &Ops, args: &ImportVolume) -> Result<(), Failure> {
@@ -68,11 +176,11 @@ pub(super) async fn import(global: &Global, ops: &Ops, args: &ImportVolume) -> R
         size: args.size,
     };
     let into = match (&args.name, &args.onto) {
-        (Some(name), _) => Destination::New(v1::CreateVolumeRequest {
+        (Some(name), _) => Destination::New(admin::CreateVolumeRequest {
             tenant: args.tenant.clone().unwrap_or_default(),
-            spread: v1::Spread::from(args.spread).into(),
+            failure_domain: args.failure_domain.into(),
             kek: args.encrypt.kek(None),
-            ..create_request(name, ByteSize(0), args.copies)
+            ..create_request(name, ByteSize(0), args.replicas)
         }),
         (_, Some(volume)) => Destination::Onto {
             volume: volume.clone(),
@@ -93,8 +201,14 @@ pub(super) async fn import(global: &Global, ops: &Ops, args: &ImportVolume) -> R
         ByteSize(volume.size_bytes),
         ByteSize(copied_bytes)
     );
-    let (volume, copied_bytes) = (volume.into(), Some(copied_bytes));
-    output::show(global.json, &Filled { volume, copied_bytes }, || text)
+    output::show(
+        global.json,
+        &output::With {
+            message: Json(&volume),
+            more: json!({ "copied_bytes": copied_bytes }),
+        },
+        || text,
+    )
 }
 
 pub(super) async fn export(global: &Global, ops: &Ops, args: &ExportVolume) -> Result<(), Failure> {

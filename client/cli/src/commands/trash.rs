@@ -1,19 +1,74 @@
 //! `cairn volume delete` and `cairn trash`.
 
-use cairn_api::{MetaClient, v1};
+use cairn_api::admin::VolumeSelector;
+use cairn_api::{Json, MetaClient, admin};
 use cairn_ops::settle::{Obstacle, look_up_settled};
-use cairn_ops::volumes::{by_id, failed, present};
+use cairn_ops::volumes::failed;
 use cairn_ops::{Failure, Kind, Ops};
 use cairn_proto::units::ByteSize;
+use clap::{Args, Subcommand};
 use serde_json::json;
 
-use super::volume::VolumeRecord;
 use super::{block_on, confirmed, size_if_known, utc};
-use crate::args::{DeleteVolume, Global, InTrash, TrashCommand};
+use crate::args::Global;
 use crate::context;
 use crate::output::{
     Table, {self},
 };
+
+#[derive(Args, Debug)]
+#[command(after_help = "Example:\n  cairn volume delete demo\n  cairn volume delete demo --now --yes")]
+pub(crate) struct DeleteVolume {
+    /// Which
+    pub(crate) name: String,
+    /// Do not ask. Needed where there is no terminal to ask on
+    #[arg(long, short)]
+    pub(crate) yes: bool,
+    /// Skip the trash: free the space at once, with no way back
+    #[arg(long)]
+    pub(crate) now: bool,
+    /// Even when it is in use; the I/O of its guest fails from then on
+    #[arg(long)]
+    pub(crate) force: bool,
+}
+
+#[derive(Subcommand, Debug)]
+pub(crate) enum TrashCommand {
+    /// List the deleted volumes that can still be restored
+    #[command(visible_alias = "ls", after_help = "Example:\n  cairn trash list")]
+    List,
+    /// Bring a deleted volume back, with its snapshots
+    #[command(after_help = "Example:\n  cairn trash restore demo\n  cairn trash restore --id 7 --name demo-old")]
+    Restore {
+        #[command(flatten)]
+        which: InTrash,
+        /// Another name than the one that it had
+        #[arg(long)]
+        name: Option<String>,
+    },
+    /// Delete volumes in the trash for good, and free their space
+    #[command(after_help = "Example:\n  cairn trash purge demo\n  cairn trash purge --all --yes")]
+    Purge {
+        #[command(flatten)]
+        which: InTrash,
+        /// All that `cairn trash list` shows
+        #[arg(long, group = "InTrash")]
+        all: bool,
+        /// Do not ask. Needed where there is no terminal to ask on
+        #[arg(long, short)]
+        yes: bool,
+    },
+}
+
+#[derive(Args, Debug)]
+#[group(required = true, multiple = false)]
+pub(crate) struct InTrash {
+    /// The name that the volume had
+    pub(crate) volume: Option<String>,
+    /// Its id, if several had that name
+    #[arg(long)]
+    pub(crate) id: Option<u64>,
+}
 
 const EMPTY: &str = "the trash is empty\n";
 
@@ -21,7 +76,11 @@ pub(crate) fn run(global: &Global, command: &TrashCommand) -> Result<(), Failure
     let ops = &context::ops(global)?;
     let meta = &ops.meta;
     block_on(async {
-        let trash = content(meta).await?;
+        let trash = meta
+            .all_trash()
+            .await
+            .map_err(|error| failed(meta, "list the trash".into(), &error))?
+            .volumes;
         match command {
             TrashCommand::List => show(global, &trash, table(&trash)),
             TrashCommand::Restore { which, name } => restore(global, meta, &choose(trash, which)?, name.clone()).await,
@@ -44,16 +103,25 @@ pub(super) async fn delete(global: &Global, ops: &Ops, args: &DeleteVolume) -> R
         false => format!("Put volume {name} ({size}) into the trash?"),
     };
     // By id: a volume that took the name in the meantime is not the one that was confirmed.
-    let request = || v1::DeleteVolumeRequest {
-        volume: by_id(volume.id),
-        force: args.force,
-    };
+    let (selector, force) = (|| VolumeSelector::id(volume.id), args.force);
     let doing = format!("delete volume `{name}`");
     let answer = confirmed(meta, &doing, (&question, args.yes), async |meta| match args.now {
-        true => Ok(meta.delete_volume(request()).await?.volume),
-        false => meta.trash_volume(request()).await.map(Some),
+        true => {
+            meta.delete_volume(admin::DeleteVolumeRequest {
+                volume: selector(),
+                force,
+            })
+            .await
+        }
+        false => {
+            meta.trash_volume(admin::TrashVolumeRequest {
+                volume: selector(),
+                force,
+            })
+            .await
+        }
     });
-    let volume = present(answer.await?)?;
+    let volume = answer.await?;
     let text = match volume.purge_unix_ms.filter(|_| !args.now) {
         Some(until) => format!(
             "volume {name} is in the trash until {}\n\
@@ -62,10 +130,10 @@ pub(super) async fn delete(global: &Global, ops: &Ops, args: &DeleteVolume) -> R
         ),
         None => deleted(&volume),
     };
-    output::show(global.json, &VolumeRecord::from(volume), || text)
+    output::show(global.json, &Json(&volume), || text)
 }
 
-fn deleted(volume: &v1::Volume) -> String {
+fn deleted(volume: &admin::Volume) -> String {
     let rest = match &volume.key {
         Some(key) => format!(
             "Its remains on the devices open only with the key `{}`, or one that it had before.",
@@ -76,21 +144,7 @@ fn deleted(volume: &v1::Volume) -> String {
     format!("deleted volume {}\n{rest}\n", volume.name)
 }
 
-async fn content(meta: &MetaClient) -> Result<Vec<v1::Volume>, Failure> {
-    let mut volumes: Vec<v1::Volume> = Vec::new();
-    loop {
-        let after = volumes.last().map_or(0, |volume| volume.id);
-        let page = meta.list_trash(v1::ListTrashRequest { after }).await;
-        let page = page.map_err(|error| failed(meta, "list the trash".into(), &error))?;
-        let more = page.more && !page.volumes.is_empty();
-        volumes.extend(page.volumes);
-        if !more {
-            return Ok(volumes);
-        }
-    }
-}
-
-fn choose(mut trash: Vec<v1::Volume>, which: &InTrash) -> Result<v1::Volume, Failure> {
+fn choose(mut trash: Vec<admin::Volume>, which: &InTrash) -> Result<admin::Volume, Failure> {
     trash.retain(|volume| which.id == Some(volume.id) || which.volume.as_ref() == Some(&volume.name));
     match trash.len() {
         0 => Err(Failure::new(Kind::NotFound, "the trash has no such volume").hint("See `cairn trash list`.")),
@@ -102,14 +156,14 @@ fn choose(mut trash: Vec<v1::Volume>, which: &InTrash) -> Result<v1::Volume, Fai
     }
 }
 
-fn show(global: &Global, volumes: &[v1::Volume], text: String) -> Result<(), Failure> {
-    let records = Vec::from_iter(volumes.iter().cloned().map(VolumeRecord::from));
+fn show(global: &Global, volumes: &[admin::Volume], text: String) -> Result<(), Failure> {
+    let records = Vec::from_iter(volumes.iter().map(Json));
     output::show(global.json, &json!({ "volumes": records }), || {
         if volumes.is_empty() { EMPTY.into() } else { text }
     })
 }
 
-fn table(trash: &[v1::Volume]) -> String {
+fn table(trash: &[admin::Volume]) -> String {
     let mut table = Table::new(&["NAME", "ID", "SIZE", "DATA", "KEY", "DELETED", "KEPT UNTIL"]).right(&[1, 2, 3]);
     for volume in trash {
         table.row([
@@ -125,10 +179,15 @@ fn table(trash: &[v1::Volume]) -> String {
     table.render()
 }
 
-async fn restore(global: &Global, meta: &MetaClient, volume: &v1::Volume, name: Option<String>) -> Result<(), Failure> {
+async fn restore(
+    global: &Global,
+    meta: &MetaClient,
+    volume: &admin::Volume,
+    name: Option<String>,
+) -> Result<(), Failure> {
     let answer = meta
-        .restore_volume(v1::RestoreVolumeRequest {
-            volume: by_id(volume.id),
+        .restore_volume(admin::RestoreVolumeRequest {
+            volume: VolumeSelector::id(volume.id),
             name,
         })
         .await;
@@ -139,10 +198,10 @@ async fn restore(global: &Global, meta: &MetaClient, volume: &v1::Volume, name: 
         },
     )?;
     let text = format!("restored volume {}\n", volume.name);
-    output::show(global.json, &VolumeRecord::from(volume), || text)
+    output::show(global.json, &Json(&volume), || text)
 }
 
-async fn purge(global: &Global, meta: &MetaClient, volumes: &[v1::Volume], yes: bool) -> Result<(), Failure> {
+async fn purge(global: &Global, meta: &MetaClient, volumes: &[admin::Volume], yes: bool) -> Result<(), Failure> {
     let what = match volumes {
         [one] => format!("volume {}", one.name),
         _ => format!("{} volumes", volumes.len()),
@@ -152,8 +211,8 @@ async fn purge(global: &Global, meta: &MetaClient, volumes: &[v1::Volume], yes: 
     for (done, volume) in (0..).zip(volumes.iter().rev()) {
         let doing = format!("purge volume `{}`", volume.name);
         let answer = confirmed(meta, &doing, (&question, yes || done > 0), async |meta| {
-            meta.purge_volume(v1::GetVolumeRequest {
-                volume: by_id(volume.id),
+            meta.purge_volume(admin::PurgeVolumeRequest {
+                volume: VolumeSelector::id(volume.id),
             })
             .await
         });

@@ -1,39 +1,296 @@
 //! `cairn volume`.
-//!
-//! A new subcommand is a variant of [`VolumeCommand`] and a function here. CLI.md lists what it prints as JSON.
-//!
-//! If it asks meta something new, the call goes to `proto/proto/control.proto`, `meta/src/client/mod.rs` and
-//! `meta/src/service/control.rs`, and a change of the state to `meta/src/state/command.rs`. `proto/src/control.rs` says
-//! how the Rust form of the call is generated.
 
-use std::collections::BTreeMap;
+use std::str::FromStr;
 
-use cairn_api::v1::{self};
-use cairn_api::{ClientError, Code, MetaClient};
+use cairn_api::admin::*;
+use cairn_api::{Code, Json, MetaClient};
 use cairn_ops::settle::{Obstacle, look_up_settled};
-use cairn_ops::volumes::{
-    by_id, by_name, by_name_request, create_request, failed, look_up_same, patiently, present, update,
+use cairn_ops::snapshots::{
+    SnapshotName, {self},
 };
-use cairn_ops::{Failure, Ops};
-use cairn_proto::collections::Map;
-use cairn_proto::ids::{DeviceId, VolumeId};
+use cairn_ops::volumes::{DEFAULT_KEK, create_request, failed, look_up_same, update};
+use cairn_ops::{Failure, Ops, clones};
+use cairn_proto::ids::VolumeId;
+use cairn_proto::limits::REPLICAS_MAX;
 use cairn_proto::units::ByteSize;
-use serde::Serialize;
+use clap::{Args, Subcommand, ValueEnum};
+use serde_json::json;
 
-use super::health::{
-    HealthRecord, {self},
+use super::recover::{
+    AdoptVolume, {self},
 };
-use super::{ago, block_on, device_id, since, size_if_known, uuid_text};
-use crate::args::{
-    CreateVolume, Global, GrowVolume, Growth, RekeyVolume, RenameVolume, SetVolume, ShowVolume, SpreadArg,
-    VolumeCommand,
+use super::transfer::{
+    CopyVolume, ExportVolume, ImportVolume, {self},
 };
+use super::trash::{
+    DeleteVolume, {self},
+};
+use super::{ago, block_on, health, label, since, size_if_known};
+use crate::args::Global;
 use crate::context;
-use crate::context::command_config;
-use crate::limits::LIST_PAGE;
 use crate::output::{
-    Table, {self},
+    Table, count, {self},
 };
+
+#[derive(Subcommand, Debug)]
+pub(crate) enum VolumeCommand {
+    /// Create a volume
+    Create(CreateVolume),
+    /// List all volumes
+    #[command(
+        visible_alias = "ls",
+        after_help = "\
+DATA counts one copy with its snapshots, and follows a change with a delay.
+
+Example:
+  cairn volume list --json"
+    )]
+    List,
+    /// Show one volume and where its copies are
+    Show(ShowVolume),
+    /// Make a volume larger
+    Resize(ResizeVolume),
+    /// Give a volume another name
+    Rename(RenameVolume),
+    /// Change the labels, description or settings of a volume
+    Set(SetVolume),
+    /// Make a new volume with the content of another one
+    Copy(CopyVolume),
+    /// Make a new volume of a snapshot at once, without copying
+    Clone(CloneVolume),
+    /// Make a clone independent of its snapshot
+    Flatten(FlattenVolume),
+    /// Make a new volume of an image file
+    Import(ImportVolume),
+    /// Write a snapshot or a volume to an image file
+    Export(ExportVolume),
+    /// Put an encrypted volume under another key-encryption key
+    Rekey(RekeyVolume),
+    /// Put a volume and its snapshots into the trash
+    #[command(visible_alias = "rm")]
+    Delete(DeleteVolume),
+    /// Serve a volume that a recovery of the metadata has left out
+    Adopt(AdoptVolume),
+}
+
+#[derive(Args, Debug)]
+#[command(after_help = "Example:\n  cairn volume create demo 10GiB\n  cairn volume create scratch 512M --replicas 1")]
+pub(crate) struct CreateVolume {
+    /// Its name: letters, digits, `-`, `_` and `.`, up to 128
+    pub(crate) name: String,
+    /// Its size, as 512M, 10Gi or 1.5TiB (powers of 1024; a multiple of 512 bytes)
+    pub(crate) size: ByteSize,
+    /// Whose volume it is, for good [default: the only tenant of the credential, else none]
+    #[arg(long, value_name = "NAME")]
+    pub(crate) tenant: Option<String>,
+    /// Copies of each block
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=REPLICAS_MAX as i64))]
+    pub(crate) replicas: u32,
+    /// Durable copies that acknowledge a write; a majority unless told otherwise
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=REPLICAS_MAX as i64))]
+    pub(crate) write_quorum: Option<u32>,
+    /// Go on writing when a single copy is left: no wait, and no second copy of what is written then
+    #[arg(long)]
+    pub(crate) allow_single_replica: bool,
+    #[command(flatten)]
+    pub(crate) encrypt: Encrypt,
+    /// How far apart the copies must stand at least
+    #[arg(long, value_enum, default_value_t = DomainArg::Host)]
+    pub(crate) failure_domain: DomainArg,
+    /// Let all guests of one export write at once: only for cluster file systems
+    #[arg(long)]
+    pub(crate) shared: bool,
+    /// Succeed if the same volume exists already
+    #[arg(long)]
+    pub(crate) if_missing: bool,
+}
+
+/// How far apart copies stand.
+#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum DomainArg {
+    /// On distinct devices, perhaps of one host: for trials
+    Device,
+    /// On distinct hosts
+    Host,
+    /// In distinct racks
+    Rack,
+    /// In distinct rooms
+    Room,
+}
+
+/// Whether a new volume is encrypted.
+#[derive(Args, Debug)]
+pub(crate) struct Encrypt {
+    /// Encrypt it. Storage nodes and metadata servers never get its key
+    #[arg(long)]
+    pub(crate) encrypt: bool,
+    /// The key-encryption key that exports need to open it; `default` unless told otherwise
+    #[arg(long, value_name = "NAME", requires = "encrypt")]
+    pub(crate) kek: Option<String>,
+}
+
+impl Encrypt {
+    /// The key-encryption key of the new volume; `None` for no encryption. `inherited` is that of a copy's source.
+    pub(crate) fn kek(&self, inherited: Option<String>) -> Option<String> {
+        let default = self.encrypt.then(|| DEFAULT_KEK.to_string());
+        self.kek.clone().or(inherited).or(default)
+    }
+}
+
+#[derive(Args, Debug)]
+#[command(after_help = "Example:\n  cairn volume show demo")]
+pub(crate) struct ShowVolume {
+    /// Which
+    pub(crate) name: String,
+}
+
+#[derive(Args, Debug)]
+#[command(after_help = "Example:\n  cairn volume resize demo 20GiB\n  cairn volume resize demo +5GiB")]
+pub(crate) struct ResizeVolume {
+    /// Which
+    pub(crate) name: String,
+    /// Its new size, as 20GiB, or what to add, as +5GiB; it can't become smaller
+    pub(crate) size: Growth,
+}
+
+/// How far a volume grows.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Growth {
+    To(ByteSize),
+    By(ByteSize),
+}
+
+impl FromStr for Growth {
+    type Err = <ByteSize as FromStr>::Err;
+
+    fn from_str(text: &str) -> Result<Growth, Self::Err> {
+        match text.trim_start().starts_with('+') {
+            true => text.parse().map(Growth::By),
+            false => text.parse().map(Growth::To),
+        }
+    }
+}
+
+#[derive(Args, Debug)]
+#[command(after_help = "\
+With --force, open connections stay. But a guest that connects again asks for the old name, and would write into
+whichever volume has it then. Give that name to no volume until the guest has stopped.
+
+Example:
+  cairn volume rename demo web-1")]
+pub(crate) struct RenameVolume {
+    /// Which
+    pub(crate) name: String,
+    /// Its new name
+    pub(crate) new_name: String,
+    /// Even when it is in use
+    #[arg(long)]
+    pub(crate) force: bool,
+}
+
+#[derive(Args, Debug)]
+#[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
+#[command(after_help = "\
+Example:
+  cairn volume set demo --label tier=gold --description 'root disk of web-1'
+  cairn volume set golden --public
+  cairn volume set demo --shared=false")]
+pub(crate) struct SetVolume {
+    /// Which
+    pub(crate) name: String,
+    /// Add or replace a label; may be repeated
+    #[arg(long = "label", group = "change", value_name = "KEY=VALUE", value_parser = label)]
+    pub(crate) labels: Vec<(String, String)>,
+    /// Remove a label; may be repeated
+    #[arg(long = "remove-label", group = "change", value_name = "KEY")]
+    pub(crate) remove_labels: Vec<String>,
+    /// One line for people
+    #[arg(long, group = "change", value_name = "TEXT")]
+    pub(crate) description: Option<String>,
+    /// Let all tenants read and clone its snapshots
+    #[arg(long, group = "change", value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+    pub(crate) public: Option<bool>,
+    /// Let all guests of one export write at once: only for cluster file systems. The volume must not be in use
+    #[arg(long, group = "change", value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+    #[arg(conflicts_with_all = ["labels", "remove_labels", "description", "public"])]
+    pub(crate) shared: Option<bool>,
+    /// With --shared: take the disk from a guest that has left without a goodbye
+    #[arg(long, requires = "shared")]
+    pub(crate) force: bool,
+}
+
+#[derive(Args, Debug)]
+#[command(after_help = "\
+A clone reads from its snapshot whatever it has not written itself. `cairn volume flatten` ends that.
+
+Example:
+  cairn volume clone golden@v3 vm7 --size 40GiB")]
+pub(crate) struct CloneVolume {
+    /// A snapshot; `cairn snapshot create` takes one
+    #[arg(value_name = "VOLUME@SNAPSHOT")]
+    pub(crate) source: SnapshotName,
+    /// The name of the new volume
+    pub(crate) name: String,
+    /// A larger size than the snapshot has
+    #[arg(long)]
+    pub(crate) size: Option<ByteSize>,
+    /// Whose volume it is, for good
+    #[arg(long, value_name = "NAME")]
+    pub(crate) tenant: Option<String>,
+    /// Copies of each block [default: as the source]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=REPLICAS_MAX as i64))]
+    pub(crate) replicas: Option<u32>,
+    /// How far apart the copies must stand at least [default: as the source]
+    #[arg(long, value_enum)]
+    pub(crate) failure_domain: Option<DomainArg>,
+    #[command(flatten)]
+    pub(crate) encrypt: Encrypt,
+}
+
+#[derive(Args, Debug)]
+#[command(after_help = "\
+The guest goes on meanwhile. The cluster finishes the work even if this command ends.
+Only an encrypted clone needs its guest or this command, because storage nodes have no keys.
+
+Example:
+  cairn volume flatten vm7")]
+pub(crate) struct FlattenVolume {
+    /// A clone
+    pub(crate) name: String,
+    /// Only begin; `cairn volume show` names the origin until all is copied
+    #[arg(long)]
+    pub(crate) no_wait: bool,
+}
+
+#[derive(Args, Debug)]
+#[command(
+    after_help = "It needs the old and the new key. It touches no data, and guests notice nothing.\n\n\
+                        Example:\n  cairn volume rekey vm1 --kek 2027"
+)]
+pub(crate) struct RekeyVolume {
+    /// Which
+    pub(crate) name: String,
+    /// The new key-encryption key
+    #[arg(long, value_name = "NAME")]
+    pub(crate) kek: String,
+}
+
+impl From<DomainArg> for i32 {
+    fn from(domain: DomainArg) -> i32 {
+        FailureDomain::from(domain).into()
+    }
+}
+
+impl From<DomainArg> for FailureDomain {
+    fn from(domain: DomainArg) -> FailureDomain {
+        match domain {
+            DomainArg::Device => FailureDomain::Device,
+            DomainArg::Host => FailureDomain::Host,
+            DomainArg::Rack => FailureDomain::Rack,
+            DomainArg::Room => FailureDomain::Room,
+        }
+    }
+}
 
 pub(crate) fn run(global: &Global, command: &VolumeCommand) -> Result<(), Failure> {
     let ops = &context::ops(global)?;
@@ -41,378 +298,138 @@ pub(crate) fn run(global: &Global, command: &VolumeCommand) -> Result<(), Failur
     block_on(async {
         match command {
             VolumeCommand::Create(args) => create(global, meta, args).await,
-            VolumeCommand::Adopt(args) => super::recover::adopt(global, meta, args).await,
             VolumeCommand::List => list(global, meta).await,
             VolumeCommand::Show(args) => show(global, meta, args).await,
-            VolumeCommand::Grow(args) => grow(global, ops, args).await,
+            VolumeCommand::Resize(args) => resize(global, ops, args).await,
             VolumeCommand::Rename(args) => rename(global, ops, args).await,
             VolumeCommand::Set(args) if args.shared.is_some() => share(global, ops, args).await,
             VolumeCommand::Set(args) => set(global, meta, args).await,
-            VolumeCommand::Copy(args) => super::transfer::copy(global, ops, args).await,
-            VolumeCommand::Clone(args) => super::clone::clone(global, meta, args).await,
-            VolumeCommand::Flatten(args) => super::clone::flatten(global, ops, args).await,
-            VolumeCommand::Import(args) => super::transfer::import(global, ops, args).await,
-            VolumeCommand::Export(args) => super::transfer::export(global, ops, args).await,
-            VolumeCommand::Rekey(args) => rekey(global, meta, args).await,
-            VolumeCommand::Delete(args) => super::trash::delete(global, ops, args).await,
+            VolumeCommand::Clone(args) => clone(global, meta, args).await,
+            VolumeCommand::Flatten(args) => flatten(global, ops, args).await,
+            VolumeCommand::Rekey(args) => rekey(global, ops, args).await,
+            VolumeCommand::Copy(args) => transfer::copy(global, ops, args).await,
+            VolumeCommand::Import(args) => transfer::import(global, ops, args).await,
+            VolumeCommand::Export(args) => transfer::export(global, ops, args).await,
+            VolumeCommand::Delete(args) => trash::delete(global, ops, args).await,
+            VolumeCommand::Adopt(args) => recover::adopt(global, meta, args).await,
         }
     })
 }
 
-/// A volume, for programs.
-#[derive(Serialize, Clone, PartialEq, Eq, Debug)]
-pub(super) struct VolumeRecord {
-    id: u64,
-    name: String,
-    tenant: Option<String>,
-    size_bytes: u64,
-    copies: u32,
-    write_quorum: u32,
-    allow_single_copy: bool,
-    kek: Option<String>,
-    groups: u32,
-    generation: u32,
-    holder: Option<HolderRecord>,
-    shared: bool,
-    guest: Option<String>,
-    created_unix_ms: u64,
-    used_bytes: Option<u64>,
-    labels: BTreeMap<String, String>,
-    description: String,
-    public: bool,
-    trashed_unix_ms: Option<u64>,
-    purge_unix_ms: Option<u64>,
-    origin: Option<OriginRecord>,
-    importing: bool,
-}
-
-/// The snapshot that a clone reads.
-#[derive(Serialize, Clone, PartialEq, Eq, Debug)]
-struct OriginRecord {
-    volume_id: u64,
-    layer: u32,
-    /// `VOLUME@NAME`, if it was looked up.
-    #[serde(skip)]
-    name: Option<String>,
-}
-
-/// Who may write a volume.
-#[derive(Serialize, Clone, PartialEq, Eq, Debug)]
-struct HolderRecord {
-    client_id: String,
-    principal: String,
-    address: String,
-    generation: u32,
-    since_unix_ms: u64,
-    repair_worker: bool,
-}
-
-/// One group with its copies.
-#[derive(Serialize, Clone, PartialEq, Eq, Debug)]
-struct GroupRecord {
-    index: u32,
-    epoch: u64,
-    in_sync: Vec<CopyRecord>,
-    joining: Vec<CopyRecord>,
-    stale: Vec<CopyRecord>,
-}
-
-/// One copy of a group.
-#[derive(Serialize, Clone, PartialEq, Eq, Debug)]
-struct CopyRecord {
-    device: String,
-    /// As text: programs that know only floating-point numbers would round it.
-    incarnation: String,
-    node_id: Option<u64>,
-    host: String,
-    alive: bool,
-    not_known_yet: bool,
-}
-
-impl From<v1::Volume> for VolumeRecord {
-    fn from(volume: v1::Volume) -> VolumeRecord {
-        VolumeRecord {
-            id: volume.id,
-            name: volume.name,
-            tenant: Some(volume.tenant).filter(|tenant| !tenant.is_empty()),
-            size_bytes: volume.size_bytes,
-            copies: volume.replicas,
-            write_quorum: volume.write_quorum,
-            allow_single_copy: volume.min_copies_one,
-            kek: volume.key.map(|key| key.kek),
-            groups: volume.group_count,
-            generation: volume.generation,
-            holder: volume.holder.map(|holder| HolderRecord {
-                client_id: uuid_text(&holder.client_id),
-                principal: holder.principal,
-                address: holder.address,
-                generation: holder.generation,
-                since_unix_ms: holder.since_unix_ms,
-                repair_worker: holder.repair_worker,
-            }),
-            shared: volume.shared,
-            guest: volume.guest.map(|guest| guest.words),
-            created_unix_ms: volume.created_unix_ms,
-            used_bytes: volume.used_bytes,
-            labels: volume
-                .labels
-                .into_iter()
-                .map(|label| (label.key, label.value))
-                .collect(),
-            description: volume.description,
-            public: volume.public,
-            importing: volume.importing,
-            trashed_unix_ms: volume.trashed_unix_ms,
-            purge_unix_ms: volume.purge_unix_ms,
-            origin: volume.origin.map(|origin| OriginRecord {
-                volume_id: origin.volume_id,
-                layer: origin.layer,
-                name: None,
-            }),
-        }
-    }
-}
-
-impl VolumeRecord {
-    fn size(&self) -> String {
-        ByteSize(self.size_bytes).to_string()
-    }
-
-    /// Whether it is encrypted, in words.
-    pub(super) fn encryption(&self) -> String {
-        match &self.kek {
-            Some(kek) => format!("encrypted under the key `{kek}`"),
-            None => "not encrypted".to_string(),
-        }
-    }
-
-    fn used_by(&self) -> String {
-        // An export serves many guests, so the guest's name tells more.
-        let holder = self.holder.as_ref().map(|holder| holder.address.as_str());
-        self.guest.as_deref().or(holder).unwrap_or("-").to_string()
-    }
-}
-
-impl From<SpreadArg> for v1::Spread {
-    fn from(spread: SpreadArg) -> v1::Spread {
-        match spread {
-            SpreadArg::Device => v1::Spread::Device,
-            SpreadArg::Host => v1::Spread::Host,
-            SpreadArg::Rack => v1::Spread::Rack,
-            SpreadArg::Room => v1::Spread::Room,
-        }
+/// Whether a volume is encrypted, in words.
+pub(super) fn encryption(volume: &Volume) -> String {
+    match &volume.key {
+        Some(key) => format!("encrypted under the key `{}`", key.kek),
+        None => "not encrypted".to_string(),
     }
 }
 
 async fn create(global: &Global, meta: &MetaClient, args: &CreateVolume) -> Result<(), Failure> {
-    #[derive(Serialize)]
-    struct Created<'a> {
-        #[serde(flatten)]
-        volume: &'a VolumeRecord,
-        copies_missing: u32,
-        created: bool,
-    }
-    let request = v1::CreateVolumeRequest {
+    let request = CreateVolumeRequest {
         tenant: args.tenant.clone().unwrap_or_default(),
         write_quorum: args.write_quorum.unwrap_or(0),
-        min_copies_one: args.allow_single_copy,
-        spread: v1::Spread::from(args.spread).into(),
+        allow_single_replica: args.allow_single_replica,
+        failure_domain: args.failure_domain.into(),
         kek: args.encrypt.kek(None),
         shared: args.shared,
-        ..create_request(&args.name, args.size, args.copies)
+        ..create_request(&args.name, args.size, args.replicas)
     };
-    let (answer, is_new) = match meta.create_volume(request.clone()).await {
-        Err(error) if error.code == Code::NameTaken && args.if_missing => {
-            let volume = Some(look_up_same(meta, &request).await?);
-            (
-                v1::CreateVolumeResponse {
-                    volume,
-                    ..Default::default()
-                },
-                false,
+    let (volume, is_new) = match meta.create_volume(request.clone()).await {
+        Ok(volume) => (volume, true),
+        Err(error) if error.code == Code::NameTaken && args.if_missing => (look_up_same(meta, &request).await?, false),
+        Err(error) => return Err(failed(meta, format!("create volume `{}`", args.name), &error)),
+    };
+    output::show(
+        global.json,
+        &output::With {
+            message: Json(&volume),
+            more: json!({ "created": is_new }),
+        },
+        || {
+            let missing = match volume.replicas_missing() {
+                0 => String::new(),
+                missing => format!(
+                    "{missing} of {} replicas missing, because devices are down: see `cairn status`. The volume can be used, \
+                 and gets all replicas as soon as there is a place.\n",
+                    volume.replicas
+                ),
+            };
+            let encryption = volume
+                .key
+                .as_ref()
+                .map_or(String::new(), |_| format!(", {}", encryption(&volume)));
+            let (done, size) = (if is_new { "created" } else { "found" }, ByteSize(volume.size_bytes));
+            let replicas = count(volume.replicas.into(), "replica");
+            format!(
+                "{done} volume {} ({size}, {replicas}{encryption})\n{missing}",
+                volume.name
             )
-        }
-        answer => (
-            answer.map_err(|error| failed(meta, format!("create volume `{}`", args.name), &error))?,
-            true,
-        ),
-    };
-    let volume = VolumeRecord::from(present(answer.volume)?);
-    let created = Created {
-        volume: &volume,
-        copies_missing: answer.copies_missing,
-        created: is_new,
-    };
-    output::show(global.json, &created, || {
-        let missing = match created.copies_missing {
-            0 => String::new(),
-            count => format!(
-                "{count} of {} copies missing, because devices are down: see `cairn status`. The volume can be used, \
-                 and gets all copies as soon as there is a place.\n",
-                volume.copies
-            ),
-        };
-        let encryption = match volume.kek {
-            Some(_) => format!(", {}", volume.encryption()),
-            None => String::new(),
-        };
-        let done = if is_new { "created" } else { "found" };
-        format!(
-            "{done} volume {} ({}, {} copies{encryption})\n{missing}",
-            volume.name,
-            volume.size(),
-            volume.copies
-        )
-    })
-}
-
-/// All volumes that are served.
-pub(crate) async fn all(meta: &MetaClient) -> Result<Vec<v1::Volume>, ClientError> {
-    Ok(all_pages(meta).await?.volumes)
-}
-
-async fn all_pages(meta: &MetaClient) -> Result<v1::ListVolumesResponse, ClientError> {
-    let mut volumes: Vec<v1::Volume> = Vec::new();
-    loop {
-        let after = volumes.last().map(|volume| volume.name.clone()).unwrap_or_default();
-        let request = v1::ListVolumesRequest {
-            after,
-            limit: LIST_PAGE,
-        };
-        let page = meta.list_volumes(request).await?;
-        let more = page.more && !page.volumes.is_empty();
-        volumes.extend(page.volumes);
-        if !more {
-            return Ok(v1::ListVolumesResponse { volumes, ..page });
-        }
-    }
+        },
+    )
 }
 
 async fn list(global: &Global, meta: &MetaClient) -> Result<(), Failure> {
-    #[derive(Serialize)]
-    struct Listing {
-        volumes: Vec<VolumeRecord>,
-        #[serde(skip_serializing_if = "Vec::is_empty")]
-        not_served: Vec<u64>,
-    }
-    let v1::ListVolumesResponse {
-        volumes, not_served, ..
-    } = all_pages(meta)
+    let all = meta
+        .all_volumes()
         .await
         .map_err(|error| failed(meta, "list volumes".into(), &error))?;
-    let listing = Listing {
-        volumes: volumes.into_iter().map(VolumeRecord::from).collect(),
-        not_served: not_served.iter().map(|volume| volume.id).collect(),
+    let waits = |RecoveredVolume { name, id, .. }: &RecoveredVolume| {
+        format!("{name} (id {id}) is not served: see `cairn meta recover status`\n")
     };
-    let waits = |volume: &v1::RecoveredVolume| {
-        format!(
-            "{} (id {}) is not served: see `cairn meta recover status`\n",
-            volume.name, volume.id
-        )
-    };
-    output::show(global.json, &listing, || {
-        match String::from_iter(not_served.iter().map(waits)) {
-            waiting if listing.volumes.is_empty() && !waiting.is_empty() => waiting,
-            waiting => table(&listing.volumes) + &waiting,
+    output::show(global.json, &Json(&all), || {
+        match String::from_iter(all.not_served.iter().map(waits)) {
+            waiting if all.volumes.is_empty() && !waiting.is_empty() => waiting,
+            waiting => table(&all.volumes) + &waiting,
         }
     })
 }
 
-fn table(volumes: &[VolumeRecord]) -> String {
+fn table(volumes: &[Volume]) -> String {
     if volumes.is_empty() {
         return "there is no volume: `cairn volume create NAME SIZE` makes one\n".to_string();
     }
-    let mut table = Table::new(&["NAME", "SIZE", "DATA", "COPIES", "KEY", "USED BY"]).right(&[1, 2, 3]);
+    let mut table = Table::new(&["NAME", "SIZE", "DATA", "REPLICAS", "KEY", "USED BY"]).right(&[1, 2, 3]);
     for volume in volumes {
+        // An export serves many guests, so the guest's name tells more.
+        let guest = volume.guest.as_ref().map(|guest| guest.description.as_str());
+        let client = volume.attachment.as_ref().map(|it| it.address.as_str());
         table.row([
-            volume.name.clone(),
-            volume.size(),
-            size_if_known(volume.used_bytes),
-            volume.copies.to_string(),
-            volume.kek.as_deref().unwrap_or("-").to_string(),
-            volume.used_by(),
+            volume.name.as_str(),
+            &ByteSize(volume.size_bytes).to_string(),
+            &size_if_known(volume.used_bytes),
+            &volume.replicas.to_string(),
+            volume.key.as_ref().map_or("-", |key| &key.kek),
+            guest.or(client).unwrap_or("-"),
         ]);
     }
     table.render()
 }
 
 async fn show(global: &Global, meta: &MetaClient, args: &ShowVolume) -> Result<(), Failure> {
-    #[derive(Serialize)]
-    struct Shown {
-        #[serde(flatten)]
-        volume: VolumeRecord,
-        group_list: Vec<GroupRecord>,
-        health: Option<HealthRecord>,
-    }
-    let request = v1::GetGroupsRequest {
-        volume: by_name(&args.name),
-        health: true,
-        ..Default::default()
-    };
-    let answer = match meta.get_groups(request).await {
-        // A provisioner sees the volume, but not the devices.
-        Err(error) if error.code == Code::Denied => {
-            let answer = meta.get_volume(by_name_request(&args.name)).await;
-            answer.map(|answer| v1::GetGroupsResponse {
-                volume: answer.volume,
-                ..Default::default()
-            })
+    let (volume, details) = (VolumeSelector::name(&args.name), true);
+    let answer = meta.get_volume(GetVolumeRequest { volume, details }).await;
+    let volume = answer.map_err(|error| failed(meta, format!("show volume `{}`", args.name), &error))?;
+    output::show(global.json, &Json(&volume), || describe(&volume))
+}
+
+fn describe(volume: &Volume) -> String {
+    let mut text = facts(volume).render();
+    if let Some((placement, health)) = volume.placement.as_ref().zip(volume.health.as_ref()) {
+        text += &format!("\n{}", groups_table(placement, health));
+        if !health.repairs.is_empty() {
+            text += &format!(
+                "\nrepairs:\n{}",
+                health::table(std::slice::from_ref(health), usize::MAX)
+            );
         }
-        answer => answer,
-    };
-    let answer = answer.map_err(|error| failed(meta, format!("show volume `{}`", args.name), &error))?;
-    let mut shown = Shown {
-        volume: present(answer.volume)?.into(),
-        group_list: groups(&answer.groups, &answer.devices),
-        health: answer.health.map(HealthRecord::from),
-    };
-    if let Some(origin) = &mut shown.volume.origin {
-        // The caller may not be allowed to see the origin's volume.
-        let all = meta.all_snapshots(by_id(origin.volume_id)).await.unwrap_or_default();
-        origin.name = all
-            .iter()
-            .find(|snapshot| snapshot.layer == origin.layer)
-            .map(super::snapshot::name);
     }
-    output::show(global.json, &shown, || {
-        describe(&shown.volume, &shown.group_list, shown.health.as_ref())
-    })
+    text
 }
 
-fn groups(groups: &[v1::GroupConfig], devices: &[v1::Device]) -> Vec<GroupRecord> {
-    let known: Map<DeviceId, &v1::Device> = devices.iter().map(|d| (device_id(d.id.as_ref()), d)).collect();
-    let copies = |ids: &[v1::DeviceId]| {
-        let copy = |id: &v1::DeviceId| {
-            let id = device_id(Some(id));
-            let device = known.get(&id);
-            CopyRecord {
-                device: id.uuid.to_string(),
-                incarnation: id.incarnation.to_string(),
-                node_id: device.map(|device| device.node_id),
-                host: device
-                    .and_then(|device| device.domain.clone())
-                    .map(|domain| domain.host)
-                    .unwrap_or_default(),
-                alive: device.is_some_and(|device| device.seems_alive),
-                not_known_yet: device.is_some_and(|device| device.not_known_yet),
-            }
-        };
-        ids.iter().map(copy).collect()
-    };
-    let group = |group: &v1::GroupConfig| GroupRecord {
-        index: group.index,
-        epoch: group.epoch,
-        in_sync: copies(&group.in_sync),
-        joining: copies(&group.joining),
-        stale: copies(&group.stale),
-    };
-    groups.iter().map(group).collect()
-}
-
-fn facts(volume: &VolumeRecord) -> Table {
+fn facts(volume: &Volume) -> Table {
     let mut table = Table::pairs();
-    table.row(["name", volume.name.as_str()]);
-    table.row(["id".to_string(), VolumeId(volume.id).to_string()]);
+    table.row(["name", &volume.name]);
+    table.row(["id", &VolumeId(volume.id).to_string()]);
     if let Some(tenant) = &volume.tenant {
         table.row(["tenant", tenant]);
     }
@@ -432,186 +449,186 @@ fn facts(volume: &VolumeRecord) -> Table {
     if volume.public {
         table.row(["public", "all tenants may read and clone its snapshots"]);
     }
-    table.row(["size", &volume.size()]);
+    table.row(["size", &ByteSize(volume.size_bytes).to_string()]);
     if let Some(bytes) = volume.used_bytes {
         table.row([
             "takes",
-            &format!("{} in each copy, with its snapshots", ByteSize(bytes)),
+            &format!("{} in each replica, with its snapshots", ByteSize(bytes)),
         ]);
     }
-    table.row(["data", &volume.encryption()]);
-    let single = if volume.allow_single_copy {
+    table.row(["data", &encryption(volume)]);
+    let single = if volume.allow_single_replica {
         ", goes on with one"
     } else {
         ""
     };
     table.row([
-        "copies".to_string(),
-        format!("{}, {} acknowledge a write{single}", volume.copies, volume.write_quorum),
+        "replicas",
+        &format!(
+            "{}, {} acknowledge a write{single}",
+            volume.replicas, volume.write_quorum
+        ),
     ]);
-    table.row([
-        "created".to_string(),
-        format!("{} ago", ago(since(volume.created_unix_ms))),
-    ]);
-    match &volume.holder {
-        Some(holder) => table.row([
-            "used by".to_string(),
-            format!("{} for {}", holder.address, ago(since(holder.since_unix_ms))),
-        ]),
-        None => table.row(["used by", "nobody"]),
-    }
-    match &volume.guest {
-        Some(guest) if volume.holder.is_none() => table.row(["guest", &format!("{guest}, which may come back")]),
+    table.row(["created", &format!("{} ago", ago(since(volume.created_unix_ms)))]);
+    let used = |it: &Attachment| format!("{} for {}", it.address, ago(since(it.since_unix_ms)));
+    table.row(["used by", &volume.attachment.as_ref().map_or("nobody".into(), used)]);
+    match volume.guest.as_ref().map(|guest| &guest.description) {
+        Some(guest) if volume.attachment.is_none() => table.row(["guest", &format!("{guest}, which may come back")]),
         Some(guest) => table.row(["guest", guest]),
         None if volume.shared => table.row(["guest", "shared: all guests of one export may write"]),
         None => {}
     }
+    if let Some(health) = &volume.health {
+        table.row(["state", &health::describe(health)]);
+    }
     table
 }
 
-fn describe(volume: &VolumeRecord, groups: &[GroupRecord], health: Option<&HealthRecord>) -> String {
-    let mut table = facts(volume);
-    if let Some(health) = health {
-        table.row(["health".to_string(), health::words(health)]);
-    }
-    let mut text = table.render();
-    if groups.is_empty() {
-        return text;
-    }
+fn groups_table(placement: &Placement, health: &VolumeHealth) -> String {
     let mut table = Table::new(&["GROUP", "IN SYNC", "JOINING", "STALE"]);
-    let names = |index: u32, copies: &[CopyRecord]| {
-        let name = |copy: &CopyRecord| {
-            let host = if copy.host.is_empty() {
-                &copy.device[..8]
+    for group in &placement.groups {
+        let name = |replica: &Replica| {
+            let is_it = |repair: &&Repair| repair.group == group.index && repair.device == replica.device;
+            let remark = match replica.state() {
+                State::Up if health.repairs.iter().filter(is_it).any(|it| it.remaining_bytes > 0) => {
+                    " (lacks blocks)".into()
+                }
+                State::Up => String::new(),
+                state => format!(" ({})", health::state(state)),
+            };
+            replica.host.clone().unwrap_or(format!("{:.8}", replica.device)) + &remark
+        };
+        let names = |replicas: &[Replica]| {
+            let mut names = Vec::from_iter(replicas.iter().map(name));
+            names.sort();
+            if names.is_empty() {
+                "-".to_string()
             } else {
-                &copy.host
-            };
-            let mut repairs = health.iter().flat_map(|health| &health.repairs);
-            let lacks =
-                repairs.any(|repair| repair.group == index && repair.device == copy.device && repair.lacking_bytes > 0);
-            let remark = match copy.alive {
-                _ if copy.not_known_yet => " (not known yet)",
-                false => " (down)",
-                true if lacks => " (lacks blocks)",
-                true => "",
-            };
-            format!("{host}{remark}")
+                names.join(", ")
+            }
         };
-        let mut names: Vec<String> = copies.iter().map(name).collect();
-        names.sort();
-        if names.is_empty() {
-            "-".to_string()
-        } else {
-            names.join(", ")
-        }
-    };
-    for group in groups {
-        let mut known = health.iter().flat_map(|health| &health.groups);
-        let remark = match known.any(|known| known.index == group.index && known.compared_percent.is_some()) {
-            true => "not compared yet: ",
-            false => "",
-        };
+        let is_comparing = health
+            .groups
+            .iter()
+            .any(|it| it.index == group.index && it.compared_percent.is_some());
+        let remark = if is_comparing { "not compared yet: " } else { "" };
         table.row([
             group.index.to_string(),
-            format!("{remark}{}", names(group.index, &group.in_sync)),
-            names(group.index, &group.joining),
-            names(group.index, &group.stale),
+            format!("{remark}{}", names(&group.in_sync)),
+            names(&group.joining),
+            names(&group.stale),
         ]);
     }
-    text.push('\n');
-    text.push_str(&table.render());
-    let repairs = health.map(|health| health::table(std::iter::once(health), usize::MAX));
-    if let Some(repairs) = repairs.filter(|repairs| !repairs.is_empty()) {
-        text.push_str("\nrepairs:\n");
-        text.push_str(&repairs);
-    }
-    text
+    table.render()
 }
 
-async fn grow(global: &Global, ops: &Ops, args: &GrowVolume) -> Result<(), Failure> {
-    let meta = &ops.meta;
-    let before = look_up_settled(ops, "grow", &args.name, Obstacle::Import).await?;
+async fn resize(global: &Global, ops: &Ops, args: &ResizeVolume) -> Result<(), Failure> {
+    let before = look_up_settled(ops, "resize", &args.name, Obstacle::Import).await?;
     // Meta gets the new size in both cases, so a request that is sent twice adds once.
     let size_bytes = match args.size {
         Growth::To(size) => size.0,
         Growth::By(more) => before.size_bytes.saturating_add(more.0),
     };
-    let volume = by_id(before.id);
-    let answer = meta.grow_volume(v1::GrowVolumeRequest { volume, size_bytes }).await;
-    let answer = answer.map_err(|error| failed(meta, format!("grow volume `{}`", args.name), &error))?;
-    let volume = VolumeRecord::from(present(answer.volume)?);
-    output::show(global.json, &volume, || {
-        format!("volume {} has {} now\n", volume.name, volume.size())
+    let volume = VolumeSelector::id(before.id);
+    let answer = ops.meta.resize_volume(ResizeVolumeRequest { volume, size_bytes }).await;
+    let volume = answer.map_err(|error| failed(&ops.meta, format!("resize volume `{}`", args.name), &error))?;
+    output::show(global.json, &Json(&volume), || {
+        format!("volume {} has {} now\n", volume.name, ByteSize(volume.size_bytes))
     })
 }
 
-async fn rename(global: &Global, ops: &Ops, args: &RenameVolume) -> Result<(), Failure> {
-    let meta = &ops.meta;
-    let (name, volume) = (
-        &args.name,
-        look_up_settled(ops, "rename", &args.name, Obstacle::Holder.unless(args.force)).await?,
-    );
-    let request = v1::UpdateVolumeRequest {
-        volume: by_id(volume.id),
-        name: Some(args.new_name.clone()),
-        force: args.force,
+async fn rename(
+    global: &Global,
+    ops: &Ops,
+    RenameVolume { name, new_name, force }: &RenameVolume,
+) -> Result<(), Failure> {
+    let before = look_up_settled(ops, "rename", name, Obstacle::Holder.unless(*force)).await?;
+    let request = UpdateVolumeRequest {
+        volume: VolumeSelector::id(before.id),
+        name: Some(new_name.clone()),
+        force: *force,
         ..Default::default()
     };
-    let volume = VolumeRecord::from(update(meta, name, request).await?);
-    output::show(global.json, &volume, || {
+    let volume = update(&ops.meta, name, request).await?;
+    output::show(global.json, &Json(&volume), || {
         format!("renamed volume {name} to {}\n", volume.name)
     })
 }
 
 async fn set(global: &Global, meta: &MetaClient, args: &SetVolume) -> Result<(), Failure> {
-    let request = v1::UpdateVolumeRequest {
-        volume: by_name(&args.name),
+    let request = UpdateVolumeRequest {
+        volume: VolumeSelector::name(&args.name),
         public: args.public,
         description: args.description.clone(),
-        set_labels: args.labels.clone(),
+        set_labels: args.labels.iter().cloned().collect(),
         remove_labels: args.remove_labels.clone(),
         ..Default::default()
     };
-    let volume = VolumeRecord::from(update(meta, &args.name, request).await?);
-    output::show(global.json, &volume, || facts(&volume).render())
+    let volume = update(meta, &args.name, request).await?;
+    output::show(global.json, &Json(&volume), || facts(&volume).render())
 }
 
 async fn share(global: &Global, ops: &Ops, args: &SetVolume) -> Result<(), Failure> {
-    let meta = &ops.meta;
     let before = look_up_settled(ops, "change", &args.name, Obstacle::Holder.unless(args.force)).await?;
-    let request = v1::SetVolumeRequest {
-        volume: by_id(before.id),
+    let request = UpdateVolumeRequest {
+        volume: VolumeSelector::id(before.id),
         shared: args.shared,
         force: args.force,
+        ..Default::default()
     };
-    let answer = patiently(async || meta.set_volume(request.clone()).await).await;
-    let answer = answer.map_err(|error| failed(meta, format!("change volume `{}`", args.name), &error))?;
-    let volume = VolumeRecord::from(present(answer.volume)?);
+    let volume = update(&ops.meta, &args.name, request).await?;
     let now = if volume.shared { "shared" } else { "for one guest" };
     let outcome = match before.guest.filter(|_| args.force && volume.guest.is_none()) {
         // The guest may have said goodbye meanwhile. Only meta's event tells whether it has lost the disk.
-        Some(former) => format!("now; {} no longer has the disk", former.words),
+        Some(former) => format!("now; {} no longer has the disk", former.description),
         None if before.shared == volume.shared => "already: nothing has changed".to_string(),
         None => "now".to_string(),
     };
-    output::show(global.json, &volume, || {
+    output::show(global.json, &Json(&volume), || {
         format!("volume {} is {now} {outcome}\n", volume.name)
     })
 }
 
-async fn rekey(global: &Global, meta: &MetaClient, args: &RekeyVolume) -> Result<(), Failure> {
-    let keys = command_config(global)?.keks();
+async fn clone(global: &Global, meta: &MetaClient, args: &CloneVolume) -> Result<(), Failure> {
+    let request = CreateVolumeRequest {
+        name: args.name.clone(),
+        tenant: args.tenant.clone().unwrap_or_default(),
+        size_bytes: args.size.unwrap_or_default().0,
+        replicas: args.replicas.unwrap_or_default(),
+        failure_domain: args.failure_domain.map(i32::from).unwrap_or_default(),
+        kek: args.encrypt.kek(None),
+        ..Default::default()
+    };
+    let volume = clones::create(meta, snapshots::named(&args.source), request).await?;
+    output::show(global.json, &Json(&volume), || {
+        format!(
+            "created volume {} ({}) as a clone of {}\n",
+            volume.name,
+            ByteSize(volume.size_bytes),
+            args.source
+        )
+    })
+}
+
+async fn flatten(global: &Global, ops: &Ops, args: &FlattenVolume) -> Result<(), Failure> {
+    let volume = clones::flatten(ops, &args.name, !args.no_wait).await?;
+    let how = match (&volume.origin, &volume.key) {
+        (None, _) => "has all its data, and needs no other volume",
+        (Some(_), None) => "is being flattened",
+        (Some(_), Some(_)) => "is flattened whenever a guest uses it",
+    };
+    output::show(global.json, &Json(&volume), || format!("volume {} {how}\n", args.name))
+}
+
+async fn rekey(global: &Global, Ops { meta, keys, .. }: &Ops, args: &RekeyVolume) -> Result<(), Failure> {
     let failed = |error| failed(meta, format!("rekey volume `{}`", args.name), &error);
-    let before = present(
-        meta.get_volume(by_name_request(&args.name))
-            .await
-            .map_err(failed)?
-            .volume,
-    )?;
-    let volume = keys.rekey(meta, VolumeId(before.id), &args.kek).await;
-    let volume = VolumeRecord::from(volume.map_err(failed)?);
-    output::show(global.json, &volume, || {
-        let mut text = format!("volume {} is {} now\n", volume.name, volume.encryption());
+    let before = meta
+        .get_volume(VolumeSelector::name(&args.name).into())
+        .await
+        .map_err(failed)?;
+    let volume = keys.rekey(meta, VolumeId(before.id), &args.kek).await.map_err(failed)?;
+    output::show(global.json, &Json(&volume), || {
+        let mut text = format!("volume {} is {} now\n", volume.name, encryption(&volume));
         if let Some(old) = before.key.map(|key| key.kek).filter(|old| *old != args.kek) {
             text += &format!("Keep the key `{old}` until a backup of the metadata has this change.\n");
         }
@@ -623,100 +640,66 @@ async fn rekey(global: &Global, meta: &MetaClient, args: &RekeyVolume) -> Result
 mod tests {
     use super::*;
 
-    fn volume(name: &str, holder: Option<&str>) -> VolumeRecord {
-        v1::Volume {
+    fn volume(name: &str, client: Option<&str>) -> Volume {
+        Volume {
             id: 7,
             name: name.to_string(),
             size_bytes: 10 << 30,
-            group_count: 1,
             replicas: 3,
             write_quorum: 2,
-            generation: 4,
-            holder: holder.map(|address| v1::Holder {
-                principal: String::new(),
-                client_id: vec![0xab; 16],
+            attachment: client.map(|address| Attachment {
                 address: address.to_string(),
-                generation: 4,
-                repair_worker: false,
-                since_unix_ms: 1,
                 ..Default::default()
             }),
-            created_unix_ms: 1,
-            ..v1::Volume::default()
+            created_unix_ms: u64::MAX,
+            ..Default::default()
         }
-        .into()
     }
 
     #[test]
     fn volumes_are_a_table_for_people() {
-        assert_eq!(
-            table(&[volume("demo", None), volume("a", Some("export on host-1"))]),
-            "NAME    SIZE  DATA  COPIES  KEY  USED BY\n\
-             demo  10 GiB     ?       3  -    -\n\
-             a     10 GiB     ?       3  -    export on host-1\n"
-        );
+        let guest = Some(Guest {
+            description: "qemu on host-1".to_string(),
+            ..Default::default()
+        });
+        let with_guest = Volume {
+            guest,
+            ..volume("b", Some("export on host-1"))
+        };
+        insta::assert_snapshot!(table(&[volume("demo", None), volume("a", Some("export on host-1")), with_guest]), @"");
         assert!(table(&[]).contains("cairn volume create"));
-        let mut with_guest = volume("a", Some("export on host-1"));
-        with_guest.guest = Some("qemu on host-1".to_string());
-        assert_eq!(with_guest.used_by(), "qemu on host-1");
     }
 
     #[test]
     fn volumes_have_stable_keys_for_programs() {
-        let json = serde_json::to_string(&volume("demo", Some("here"))).unwrap();
-        assert_eq!(
-            json,
-            "{\"id\":7,\"name\":\"demo\",\"tenant\":null,\"size_bytes\":10737418240,\"copies\":3,\"write_quorum\":2,\
-             \"allow_single_copy\":false,\"kek\":null,\"groups\":1,\"generation\":4,\"holder\":{\
-             \"client_id\":\"abababab-abab-abab-abab-abababababab\",\"principal\":\"\",\"address\":\"here\",\"generation\":4,\
-             \"since_unix_ms\":1,\"repair_worker\":false},\"shared\":false,\"guest\":null,\"created_unix_ms\":1,\
-             \"used_bytes\":null,\"labels\":{},\"description\":\"\",\"public\":false,\"trashed_unix_ms\":null,\
-             \"purge_unix_ms\":null,\"origin\":null,\"importing\":false}"
-        );
+        insta::assert_snapshot!(output::keys(&Json(&volume("demo", None))), @"");
     }
 
     #[test]
-    fn groups_show_where_their_copies_are_and_which_are_down() {
-        let id = |n: u8| v1::DeviceId {
-            uuid: vec![n; 16],
-            incarnation: 1,
+    fn groups_show_where_their_replicas_are_and_which_are_down() {
+        let replica = |host: Option<&str>, state: State| Replica {
+            device: "09090909-0909".to_string(),
+            host: host.map(String::from),
+            state: state.into(),
+            ..Default::default()
         };
-        let device = |n: u8, alive| v1::Device {
-            id: Some(id(n)),
-            node_id: u64::from(n),
-            domain: Some(v1::FailureDomain {
-                host: format!("node-{n}"),
-                ..v1::FailureDomain::default()
+        let in_sync = vec![
+            replica(Some("node-1"), State::Up),
+            replica(Some("node-2"), State::Down),
+            replica(None, State::Unknown),
+        ];
+        let mut volume = Volume {
+            placement: Some(Placement {
+                groups: vec![Group {
+                    in_sync,
+                    ..Default::default()
+                }],
             }),
-            seems_alive: alive,
-            ..v1::Device::default()
+            health: Some(health::tests::health()),
+            ..volume("demo", None)
         };
-        let config = v1::GroupConfig {
-            index: 0,
-            epoch: 1,
-            in_sync: vec![id(1), id(2), id(9)],
-            ..v1::GroupConfig::default()
-        };
-        let groups = groups(&[config], &[device(1, true), device(2, false)]);
-        let text = describe(&volume("demo", None), &groups, None);
-        assert!(text.contains("copies   3, 2 acknowledge a write\n"), "{text}");
-        assert!(text.contains("used by  nobody\n"), "{text}");
-        assert!(
-            text.ends_with(
-                "GROUP  IN SYNC                                 JOINING  STALE\n\
-                 0      09090909 (down), node-1, node-2 (down)  -        -\n"
-            ),
-            "{text}"
-        );
-        let mut health = HealthRecord::from(health::tests::health());
-        let text = describe(&volume("demo", None), &groups, Some(&health));
-        assert!(
-            text.contains("health   2 groups with fewer copies than they should have\n"),
-            "{text}"
-        );
-        assert!(text.contains("\nrepairs:\nVOLUME"), "{text}");
-        health.groups[0].compared_percent = Some(40);
-        let text = describe(&volume("demo", None), &groups, Some(&health));
-        assert!(text.contains("\n0      not compared yet: 09090909"), "{text}");
+        insta::assert_snapshot!(describe(&volume), @"");
+        volume.health.as_mut().unwrap().groups[0].compared_percent = Some(40);
+        assert!(describe(&volume).contains("\n0      not compared yet: 09090909"));
     }
 }

@@ -48,13 +48,13 @@ pub struct Config {
     /// Where the cluster is: what every command needs.
     #[serde(default)]
     pub cluster: ClusterSection,
-    /// What `cairn meta` runs.
+    /// What `cairn serve meta` runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub meta: Option<MetaSection>,
-    /// What `cairn node` runs.
+    /// What `cairn serve node` runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<NodeSection>,
-    /// What `cairn export` runs.
+    /// What `cairn serve export` runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub export: Option<ExportSection>,
     /// What every process of this file does: logs, metrics, its process id.

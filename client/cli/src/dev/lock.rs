@@ -83,7 +83,7 @@ fn part_of(layout: &Layout, pid: u32) -> Option<Part> {
         .collect();
     let file = Path::new(args.iter().skip_while(|arg| **arg != "--config").nth(1)?);
     let part: Part = file.file_stem()?.to_str()?.parse().ok()?;
-    let is_ours = args.get(1) == Some(&part.command())
+    let is_ours = args.get(1..3) == Some(&["serve", part.command()])
         && file.file_name() == layout.part_config(part).file_name()
         // The same directory, also by another path.
         && fs::canonicalize(file.parent()?).ok()? == fs::canonicalize(layout.part_configs()).ok()?;

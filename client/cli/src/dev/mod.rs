@@ -6,6 +6,7 @@
 //! Reading order: `layout` (the directory), `memory` (ports that stay the same), `lock` (one at a time), `parts` (the
 //! processes), `ready` and `probe` (until volumes can be used), `logs`.
 
+pub(crate) mod args;
 mod credentials;
 mod layout;
 mod lock;
@@ -32,9 +33,10 @@ use ready::{Progress, Start};
 use sockets::Sockets;
 use tokio::task::JoinHandle;
 
-use crate::args::{Dev, Global};
+use crate::args::Global;
 use crate::commands::block_on;
 use crate::context::client_of;
+use crate::dev::args::Dev;
 use crate::limits::{DEV_MEMORY, LOG_FOLLOW_INTERVAL, PATIENCE_INTERVAL, RESTART_CALM, RESTART_PAUSES, START_BOUND};
 use crate::output::{
     count, {self},

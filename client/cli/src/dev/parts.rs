@@ -22,10 +22,10 @@ use super::credentials::{OPERATOR, principal};
 use super::layout::{Layout, Part};
 use super::lock;
 use super::memory::Memory;
-use crate::args::Socket;
 use crate::context::{CONFIG_VARIABLE, CREDENTIAL_VARIABLE};
 use crate::limits::{KILL_BOUND, LOG_BYTES_MAX, POLL_INTERVAL, STOP_BOUND};
 use crate::serve::PARENT_VARIABLE;
+use crate::serve::args::Socket;
 
 /// The file of a node's device, within the node's directory.
 const DEVICE_FILE: &str = "device-1";
@@ -190,7 +190,7 @@ impl Parts {
         }
         let output = OpenOptions::new().create(true).append(true).open(&log).map_err(what)?;
         let mut child = Command::new(&self.program)
-            .arg(part.command())
+            .args(["serve", part.command()])
             .arg("--config")
             .arg(self.layout.part_config(part))
             .env(PARENT_VARIABLE, "1")

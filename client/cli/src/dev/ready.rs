@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use cairn_api::{ClientError, Code, MetaClient};
+use cairn_api::{ClientError, Code, MetaClient, admin};
 use cairn_cli::config::Span;
 use cairn_ops::{Failure, Kind};
 use cairn_proto::units::ByteSize;
@@ -18,8 +18,7 @@ use tokio::task::JoinSet;
 use super::layout::{Layout, Part};
 use super::probe::{ProbeError, read_first_block};
 use super::say;
-use crate::args::VolumeSpec;
-use crate::commands::{node, volume};
+use crate::dev::args::VolumeSpec;
 use crate::limits::{POLL_INTERVAL, PROBES_MAX};
 use crate::output::{
     count, {self},
@@ -99,13 +98,20 @@ impl Start<'_> {
         self.wait_for_leader().await;
         self.wait_for_nodes().await?;
         if let Some(span) = self.rebuild_after {
-            let change = cairn_api::v1::Settings {
+            let change = cairn_api::admin::Settings {
                 trash_keep_ms: None,
                 purge_when_full: None,
                 rebuild_after_ms: Some(span.as_ms()),
             };
-            self.persist("set rebuild-after", || self.meta.change_settings(change), |_| ())
-                .await?;
+            self.persist(
+                "set rebuild-after",
+                || {
+                    self.meta
+                        .change_settings(admin::ChangeSettingsRequest { settings: Some(change) })
+                },
+                |_| (),
+            )
+            .await?;
         }
         super::recover::finish(self.layout, &self.meta, self.nodes, self.progress).await;
         let (existing, missing) = self.look_for_volumes().await?;
@@ -129,9 +135,10 @@ impl Start<'_> {
         loop {
             match self.meta.status().await {
                 Ok(status)
-                    if status.leader_id != 0 && (!(self.is_new || self.is_recovered) || self.have_joined(&status)) =>
+                    if status.leader_id.is_some()
+                        && (!(self.is_new || self.is_recovered) || self.have_joined(&status)) =>
                 {
-                    say!("metadata is up, meta-{} leads ({})", status.leader_id, self.elapsed());
+                    say!("metadata is up, meta-{} leads ({})", status.leader_id(), self.elapsed());
                     return;
                 }
                 Ok(_) => (),
@@ -144,7 +151,7 @@ impl Start<'_> {
     }
 
     /// Whether all metadata servers have the state, so that any of them may die.
-    fn have_joined(&self, status: &cairn_api::v1::StatusResponse) -> bool {
+    fn have_joined(&self, status: &cairn_api::admin::ClusterStatus) -> bool {
         let joined = status
             .members
             .iter()
@@ -160,14 +167,15 @@ impl Start<'_> {
         };
         loop {
             let alive: Vec<String> = self
-                .persist("list the nodes", || node::all(&self.meta), tell)
+                .persist("list the nodes", || self.meta.all_nodes(), tell)
                 .await?
+                .nodes
                 .into_iter()
                 // After a restart a broken node must not hold up the volumes that can do without it.
                 .filter(|node| {
                     node.devices
                         .iter()
-                        .any(|device| device.seems_alive || device.not_known_yet)
+                        .any(|device| matches!(device.state(), admin::State::Up | admin::State::Unknown))
                 })
                 .map(|node| node.name)
                 .collect();
@@ -190,7 +198,10 @@ impl Start<'_> {
     async fn look_for_volumes(&self) -> Result<(BTreeSet<String>, Vec<VolumeSpec>), Failure> {
         self.progress.wait_for("the list of volumes");
         let tell = |error: &ClientError| self.progress.wait_for(format!("the list of volumes: {error}"));
-        let existing = self.persist("list volumes", || volume::all(&self.meta), tell).await?;
+        let existing = self
+            .persist("list volumes", || self.meta.all_volumes(), tell)
+            .await?
+            .volumes;
         let mut wanted = self.volumes.to_vec();
         if self.is_new && wanted.is_empty() && existing.is_empty() {
             wanted.push(VolumeSpec {
@@ -204,7 +215,7 @@ impl Start<'_> {
                 if volume.size_bytes != spec.size.0 {
                     let size = ByteSize(volume.size_bytes);
                     say!(
-                        "volume {} exists and has {size}, not {}: `cairn volume grow` makes it larger",
+                        "volume {} exists and has {size}, not {}: `cairn volume resize` makes it larger",
                         spec.name,
                         spec.size
                     );
@@ -348,7 +359,9 @@ async fn until_it_answers(socket: &Path, meta: &MetaClient, volume: &str, last_e
                 say!("{words}");
                 return false;
             }
-            let look = meta.get_volume(cairn_ops::volumes::by_name_request(volume)).await;
+            let look = meta
+                .get_volume(cairn_api::admin::VolumeSelector::name(volume).into())
+                .await;
             if look.is_err_and(|error| error.code == Code::VolumeNotFound) {
                 return false;
             }

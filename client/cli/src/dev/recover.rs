@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use cairn_api::{Code, MetaClient, v1};
+use cairn_api::{Code, MetaClient, admin};
 use cairn_meta::Founding;
 use cairn_meta::backup::Backup;
 use cairn_ops::{Failure, Kind};
@@ -74,15 +74,15 @@ pub(super) async fn finish(layout: &Layout, meta: &MetaClient, nodes: u32, progr
         "all devices to tell what they hold; if one is lost, see `{command}`"
     ));
     loop {
-        match meta.get_recovery(v1::GetRecoveryRequest {}).await {
+        match meta.get_recovery(admin::GetRecoveryRequest {}).await {
             Ok(now) if !now.recovering && now.volumes.is_empty() => return,
             Ok(now) if !now.recovering => {
                 return say!("a decision is due for {}: {command}", count(now.volume_count, "volume"));
             }
             Ok(now) if now.missing_devices.is_empty() && now.nodes_heard.len() >= nodes as usize => {
-                let finished = meta.finish_recovery(v1::FinishRecoveryRequest::default()).await;
+                let finished = meta.finish_recovery(admin::FinishRecoveryRequest::default()).await;
                 if finished.is_ok() {
-                    say!("recovered {} from the devices", count(now.whole_count, "volume"));
+                    say!("recovered {} from the devices", count(now.complete_count, "volume"));
                 }
             }
             _ => {}

@@ -10,7 +10,6 @@ use cairn_client::export::{AttachError, attach, detach};
 
 use super::layout::Layout;
 use super::say;
-use crate::commands::volume;
 use crate::limits::{SOCKETS_PAUSE, SOCKETS_PAUSE_FACTOR};
 
 /// The sockets that `cairn dev` has asked the export for.
@@ -49,7 +48,7 @@ impl Sockets<'_> {
     pub(super) async fn follow(mut self) -> Infallible {
         loop {
             let began = Instant::now();
-            let volumes = volume::all(&self.meta).await;
+            let volumes = self.meta.all_volumes().await.map(|all| all.volumes);
             let pause = (began.elapsed() * SOCKETS_PAUSE_FACTOR).clamp(SOCKETS_PAUSE.0, SOCKETS_PAUSE.1);
             if let Ok(volumes) = volumes {
                 self.attach_all(volumes.iter().map(|volume| volume.name.as_str())).await;

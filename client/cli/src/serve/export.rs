@@ -1,4 +1,4 @@
-//! `cairn export`: flags and configuration become an export.
+//! `cairn serve export`: flags and configuration become an export.
 
 use std::collections::BTreeMap;
 use std::fs::DirBuilder;
@@ -15,10 +15,11 @@ use cairn_trust::Role;
 
 use super::reload::Reloader;
 use super::{Settings, Shutdown, credential, shutdown_requested};
-use crate::args::{Export, Global, Socket};
+use crate::args::Global;
 use crate::context::{
     named_config, {self},
 };
+use crate::serve::args::{Export, Socket};
 
 pub(crate) fn run(global: &'static Global, args: &'static Export) -> Result<(), Failure> {
     let config = named_config(global)?;
@@ -165,7 +166,7 @@ fn export_config(args: &Export, config: &Config, settings: &Settings) -> Result<
         snapshot_cache: section.snapshot_cache,
         read_only: args.read_only || section.read_only,
         words: format!(
-            "cairn export on {} (process {})",
+            "cairn serve export on {} (process {})",
             super::host_name(),
             std::process::id()
         ),
@@ -184,7 +185,7 @@ mod tests {
 
     fn parse(line: &str, config: &str) -> Result<ExportConfig, Failure> {
         let cli = Cli::try_parse_from(line.split_whitespace()).unwrap();
-        let Command::Export(args) = &cli.command else {
+        let Command::Serve(super::super::args::ServeCommand::Export(args)) = &cli.command else {
             panic!("not export")
         };
         let config = Config::parse(Path::new("c.toml"), config).unwrap();
@@ -195,7 +196,7 @@ mod tests {
     #[test]
     fn flags_complete_and_override_the_file() {
         let file = "version = 1\n[cluster]\nmeta = ['h:1']\n[export]\nnbd_unix = '/s'\nvolumes = ['a', 'b']\n";
-        let config = parse("cairn export --nbd-tcp 127.0.0.1:10809", file).unwrap();
+        let config = parse("cairn serve export --nbd-tcp 127.0.0.1:10809", file).unwrap();
         assert_eq!(
             config.listen,
             [
@@ -205,14 +206,14 @@ mod tests {
         );
         assert_eq!(config.only.unwrap().len(), 2);
         assert_eq!(config.default_export, None);
-        let config = parse("cairn export --volume c", file).unwrap();
+        let config = parse("cairn serve export --volume c", file).unwrap();
         assert_eq!(config.default_export, Some("c".to_string()));
     }
 
     #[test]
     fn others_get_in_only_if_somebody_says_so() {
         let access = |flags: &str, keys: &str| {
-            let line = format!("cairn export --nbd-tcp 127.0.0.1:10809 {flags}");
+            let line = format!("cairn serve export --nbd-tcp 127.0.0.1:10809 {flags}");
             parse(&line, &format!("version = 1\n[export]\n{keys}\n")).map(|config| config.access)
         };
         assert_eq!(access("", "").unwrap(), Access::default());
@@ -230,7 +231,7 @@ mod tests {
 
     #[test]
     fn what_is_missing_is_named() {
-        let failure = parse("cairn export --meta h:1", "version = 1\n").unwrap_err();
+        let failure = parse("cairn serve export --meta h:1", "version = 1\n").unwrap_err();
         assert!(failure.to_string().contains("--nbd-unix PATH"), "{failure}");
     }
 }

@@ -1,4 +1,4 @@
-//! `cairn meta`: flags and configuration become a metadata server.
+//! `cairn serve meta`: flags and configuration become a metadata server.
 
 use cairn_cli::config::Config;
 use cairn_http::MetricsError;
@@ -9,10 +9,11 @@ use cairn_trust::Credential;
 
 use super::reload::Reloader;
 use super::{Settings, credential, required};
-use crate::args::{Global, Meta};
+use crate::args::Global;
 use crate::context::{
     named_config, {self},
 };
+use crate::serve::args::Meta;
 
 pub(crate) fn run(global: &'static Global, args: &'static Meta) -> Result<(), Failure> {
     let config = named_config(global)?;
@@ -36,7 +37,7 @@ pub(crate) fn run(global: &'static Global, args: &'static Meta) -> Result<(), Fa
         // Commands on this host use the same file, so it must list all servers.
         if has_own_addresses {
             let client = client.clone();
-            tokio::spawn(async move { client.attend().await });
+            tokio::spawn(async move { client.watch().await });
         }
         cairn_meta::run(meta, client, super::shutdown_requested(shutdown))
             .await
@@ -98,7 +99,7 @@ mod tests {
 
     fn parse(line: &str, config: &str) -> Result<MetaConfig, Failure> {
         let cli = Cli::try_parse_from(line.split_whitespace()).unwrap();
-        let Command::Meta(args) = &cli.command else {
+        let Command::Serve(super::super::args::ServeCommand::Meta(args)) = &cli.command else {
             panic!("not meta")
         };
         let config = Config::parse(std::path::Path::new("c.toml"), config).unwrap();
@@ -109,18 +110,18 @@ mod tests {
     #[test]
     fn flags_complete_and_override_the_file() {
         let file = "version = 1\n[meta]\nid = 2\ndir = '/d'\nlisten = '127.0.0.1:1'\n";
-        let config = parse("cairn meta --listen 127.0.0.1:9", file).unwrap();
+        let config = parse("cairn serve meta --listen 127.0.0.1:9", file).unwrap();
         assert_eq!((config.id, config.listen.port()), (Some(2), 9));
         assert_eq!(config.join, None);
-        let config = parse("cairn meta --join", file).unwrap();
+        let config = parse("cairn serve meta --join", file).unwrap();
         assert_eq!(config.join, Some(vec!["h:1".to_string()]));
     }
 
     #[test]
     fn what_is_missing_is_named() {
-        let failure = parse("cairn meta", "version = 1\n").unwrap_err();
+        let failure = parse("cairn serve meta", "version = 1\n").unwrap_err();
         assert!(failure.to_string().contains("--dir DIR"), "{failure}");
-        let failure = parse("cairn meta --dir /d", "version = 1\n").unwrap_err();
+        let failure = parse("cairn serve meta --dir /d", "version = 1\n").unwrap_err();
         assert!(failure.to_string().contains("--listen ADDR"), "{failure}");
     }
 }

@@ -3,6 +3,7 @@
 //! One file per part translates flags and configuration into what the part's library wants. The rest (logs, metrics,
 //! the process id file, signals) is here.
 
+pub(crate) mod args;
 mod credential;
 mod descriptors;
 pub(crate) mod export;
@@ -29,8 +30,8 @@ pub(crate) use parent::PARENT_VARIABLE;
 pub(crate) use signals::StopSignals;
 use tokio::sync::watch;
 
-use crate::args::Process;
 use crate::limits::{SHUTDOWN_BOUND, WORKER_THREADS};
+use crate::serve::args::Process;
 
 /// What is logged unless told otherwise.
 const DEFAULT_LOG: &str = "info";

@@ -1,4 +1,4 @@
-//! `cairn node` without a subcommand: flags and configuration become a storage node.
+//! `cairn serve node`: flags and configuration become a storage node.
 
 use std::time::Duration;
 
@@ -20,15 +20,13 @@ use tokio::sync::watch;
 
 use super::reload::Reloader;
 use super::{Settings, Shutdown, credential, host_name, required};
-use crate::args::{
-    Global, {self},
-};
+use crate::args::Global;
 use crate::context::{
     named_config, {self},
 };
 use crate::limits::{RATE_MIN, SCRUB_INTERVAL_DAYS_MAX};
 
-pub(crate) fn run(global: &'static Global, args: &'static args::Node) -> Result<(), Failure> {
+pub(crate) fn run(global: &'static Global, args: &'static super::args::Node) -> Result<(), Failure> {
     let config = named_config(global)?;
     let settings = Settings::new(global.log.as_deref(), &args.process, &config.process);
     let found = context::credential(global, &config)?;
@@ -106,7 +104,7 @@ fn failure(error: &NodeError) -> Failure {
 
 fn node_config(
     meta: MetaClient,
-    args: &args::Node,
+    args: &super::args::Node,
     config: &Config,
     settings: &Settings,
 ) -> Result<NodeConfig, Failure> {
@@ -202,7 +200,7 @@ mod tests {
 
     fn parse(line: &str, config: &str) -> Result<NodeConfig, Failure> {
         let cli = Cli::try_parse_from(line.split_whitespace()).unwrap();
-        let Command::Node(args) = &cli.command else {
+        let Command::Serve(super::super::args::ServeCommand::Node(args)) = &cli.command else {
             panic!("not node")
         };
         let config = Config::parse(Path::new("c.toml"), config).unwrap();
@@ -214,11 +212,15 @@ mod tests {
     fn flags_complete_and_override_the_file() {
         let file = "version = 1\n\
              [node]\nname = 'a'\nlisten = '127.0.0.1:1'\ndevices = ['/x', '/y']\ndevice_size = '1G'\nrack = 'r'\n";
-        let config = parse("cairn node", file).unwrap();
+        let config = parse("cairn serve node", file).unwrap();
         assert_eq!((config.name.as_str(), config.devices.len()), ("a", 2));
         assert_eq!(config.devices[1].create_size, Some(ByteSize(1 << 30)));
         assert_eq!((config.domain.host.as_str(), config.domain.rack.as_str()), ("a", "r"));
-        let config = parse("cairn node --device /z --name b --host c --listen 127.0.0.1:9", file).unwrap();
+        let config = parse(
+            "cairn serve node --device /z --name b --host c --listen 127.0.0.1:9",
+            file,
+        )
+        .unwrap();
         assert_eq!(config.devices[0].path, PathBuf::from("/z"));
         assert_eq!((config.name.as_str(), config.domain.host.as_str()), ("b", "c"));
         assert_eq!(config.listen.port(), 9);
@@ -232,10 +234,10 @@ mod tests {
             let devices = parse(line, file).unwrap().devices;
             devices.iter().map(|device| device.volatile_cache).collect::<Vec<_>>()
         };
-        assert_eq!(told("cairn node"), [None, Some(false), None]);
-        let line = "cairn node --write-cache /y=volatile --write-cache /z=none";
+        assert_eq!(told("cairn serve node"), [None, Some(false), None]);
+        let line = "cairn serve node --write-cache /y=volatile --write-cache /z=none";
         assert_eq!(told(line), [None, Some(true), Some(false)]);
-        let failure = parse("cairn node --write-cache /w=none", file).unwrap_err();
+        let failure = parse("cairn serve node --write-cache /w=none", file).unwrap_err();
         assert!(
             failure.to_string().contains("/w, which is none of the devices"),
             "{failure}"
@@ -249,7 +251,7 @@ mod tests {
                 "version = 1\n[node]\nname = 'a'\nlisten = '127.0.0.1:1'\n\
                  devices = ['/x']\n{lines}"
             );
-            parse("cairn node", &file).map(|config| config.background)
+            parse("cairn serve node", &file).map(|config| config.background)
         };
         let usual = told("").unwrap();
         assert_eq!((usual.scrub_rate, usual.move_rate), (256 << 20, 8 << 20));
@@ -268,9 +270,9 @@ mod tests {
 
     #[test]
     fn what_is_missing_is_named() {
-        let failure = parse("cairn node", "version = 1\n").unwrap_err();
+        let failure = parse("cairn serve node", "version = 1\n").unwrap_err();
         assert!(failure.to_string().contains("--device PATH"), "{failure}");
-        let failure = parse("cairn node --device /x", "version = 1\n").unwrap_err();
+        let failure = parse("cairn serve node --device /x", "version = 1\n").unwrap_err();
         assert!(failure.to_string().contains("--listen ADDR"), "{failure}");
     }
 }

@@ -11,9 +11,10 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::credential::Follower;
 use super::{Settings, logging};
-use crate::args::{Global, Process, host_port};
+use crate::args::{Global, host_port};
 use crate::context;
 use crate::limits::CREDENTIAL_INTERVAL;
+use crate::serve::args::Process;
 
 /// The keys that take effect without a restart.
 const LIVE_KEYS: [&str; 9] = [

@@ -95,8 +95,8 @@ fn each_wrong_credential_gets_its_code_and_words() {
         );
     }
     for line in [
-        "export --nbd-unix s --credential revoked",
-        "node --device d --listen 127.0.0.1:0 --credential shop",
+        "serve export --nbd-unix s --credential revoked",
+        "serve node --device d --listen 127.0.0.1:0 --credential shop",
     ] {
         assert_eq!(ask(dir, line).status.code(), Some(10), "{line}");
     }
@@ -118,7 +118,7 @@ fn a_revoked_host_reads_no_more_of_a_snapshot_and_other_readers_go_on() {
     ] {
         ask(dir, &format!("--config cairn.toml {line}")).expect_success();
     }
-    let mut export = command(dir, "export --nbd-unix s --credential host");
+    let mut export = command(dir, "serve export --nbd-unix s --credential host");
     let _export = Guarded::new(export.stderr(Stdio::null()).spawn().unwrap());
     let mut stolen = wait_for(BOUND, || Connection::open(&dir.join("s"), "demo@s").ok()).unwrap();
     let mut other = Connection::open(&dev.socket(), "demo@s").unwrap();
@@ -161,18 +161,18 @@ fn a_cluster_is_founded_once_and_each_host_needs_one_file() {
     assert!(!dir.join("other").exists());
 
     let _first = serve(&format!(
-        "meta --dir m1 --listen {first} --credential one --audit-log audit-1"
+        "serve meta --dir m1 --listen {first} --credential one --audit-log audit-1"
     ));
     soon("--credential one access create host-2 --role meta,node > two");
     let _second = serve(&format!(
-        "meta --join --id 2 --dir m2 --listen {second} --credential two --audit-log audit-2"
+        "serve meta --join --id 2 --dir m2 --listen {second} --credential two --audit-log audit-2"
     ));
-    let _node = serve("node --device disk --device-size 256M --listen 127.0.0.1:0 --credential two");
+    let _node = serve("serve node --device disk --device-size 256M --listen 127.0.0.1:0 --credential two");
     let knows_both = |file| Credential::load(dir.join(file)).unwrap().meta.len() == 2;
     assert!(wait_until(BOUND, || knows_both("one") && knows_both("two")));
 
     soon("--credential two access create csi --role provisioner --tenant shop > csi");
-    soon("--credential csi volume create vm1 64M --copies 1");
+    soon("--credential csi volume create vm1 64M --replicas 1");
     let events = ask(dir, "--credential one events --by csi").expect_success().out;
     assert!(
         events.lines().count() == 1 && events.contains("[by csi from 127.0.0.1:"),

@@ -60,7 +60,7 @@ async fn flood(mut channel: Channel, service: &str, bytes: u32, sent: Arc<Atomic
             left: bytes as usize - 1,
             sent: sent.clone(),
         };
-        let call = http::Request::post(format!("http://cairn/cairn.control.v1.{service}"))
+        let call = http::Request::post(format!("http://cairn/cairn.{service}"))
             .header("content-type", "application/grpc")
             .header("te", "trailers")
             .body(tonic::body::Body::new(body))
@@ -90,10 +90,10 @@ fn endless_messages_take_little_memory_of_a_metadata_server() {
     let identity = Identity::new(&Credential::load(dev.path().join("node.cairn")).unwrap());
     let sent = Arc::new(AtomicU64::new(0));
     for (service, bytes) in [
-        ("Control/ListVolumes", 256 << 10),
-        ("Control/ListVolumes", 4 << 20),
-        ("Nodes/Heartbeat", 256 << 10),
-        ("Members/Deliver", 4 << 20),
+        ("admin.v1.Volumes/ListVolumes", 256 << 10),
+        ("admin.v1.Volumes/ListVolumes", 4 << 20),
+        ("internal.v1.StorageNodes/Heartbeat", 256 << 10),
+        ("internal.v1.Members/Deliver", 4 << 20),
     ] {
         let floods: Vec<_> = (0..3)
             .map(|_| {

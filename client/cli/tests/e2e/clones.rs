@@ -122,7 +122,7 @@ async fn the_library_lists_changes_across_a_rollback(dev: &Dev) {
         .filter_map(|(block, is_changed)| is_changed.then_some(block));
     assert_eq!(changed.collect::<Vec<_>>(), [1, 256, 257, 512, 768]);
     changes.close().await;
-    must(dev, "snapshot delete vm@c --yes --keep-mark");
+    must(dev, "snapshot delete vm@c --yes --keep-bookmark");
     assert!(matches!(d.changes_since("c").await, Err(OpenError::MarkUnusable(_))));
     let refused = ask(dev, "snapshot delete vm@d --yes");
     assert!(

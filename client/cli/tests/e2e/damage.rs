@@ -105,7 +105,7 @@ fn rot_of_a_volume_that_nobody_holds_is_repaired_by_a_repair_worker() {
     let is_held = || {
         let ran = run(&mut dev.cairn(&["volume", "show", "disk", "--json"]));
         let shown: serde_json::Value = serde_json::from_str(&ran.out).unwrap_or_default();
-        !shown["holder"].is_null()
+        !shown["attachment"].is_null()
     };
     assert!(wait_until(BOUND, || !is_held()), "the last guest's going releases it");
     let block = |i: usize| &content[i * BLOCK..(i + 1) * BLOCK];

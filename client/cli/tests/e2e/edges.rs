@@ -120,7 +120,14 @@ fn sizes_are_exact_or_refused_with_the_nearest(dev: &Dev) {
 
 fn a_refused_write_leaves_the_connection_alive(dev: &Dev) {
     libnbd(&dev.uri("demo"), REFUSED_WRITES);
-    let export = Export::start(&mut dev.cairn(&["export", "--read-only", "--plain-tcp", "--nbd-tcp", "127.0.0.1:0"]));
+    let export = Export::start(&mut dev.cairn(&[
+        "serve",
+        "export",
+        "--read-only",
+        "--plain-tcp",
+        "--nbd-tcp",
+        "127.0.0.1:0",
+    ]));
     libnbd(
         &format!("nbd://127.0.0.1:{}/demo", export.port()),
         "refused(errno.EPERM, 16 << 20, 0)",
@@ -190,7 +197,7 @@ fn zeroes_over_nothing_are_not_written(dev: &mut Dev) {
     // The image took 16,384 requests, one after the other. All other stories together need a few hundred commits.
     dev.kill("node-1");
     let device = crate::support::cluster::device_file(dev, "node-1");
-    let found = json(dev, &["node", "inspect", device.to_str().unwrap()]);
+    let found = json(dev, &["device", "inspect", device.to_str().unwrap()]);
     assert!(
         found["log"]["last_commit"]
             .as_u64()

@@ -166,7 +166,7 @@ fn a_volume_is_attached_without_a_node_and_that_is_filled_up_when_it_is_back() {
     let stale = |dev: &Dev| {
         let ran = run(&mut dev.cairn(&["volume", "show", "demo", "--json"])).expect_success();
         let shown: serde_json::Value = serde_json::from_str(&ran.out).unwrap();
-        let groups = shown["group_list"].as_array().unwrap().clone();
+        let groups = shown["placement"]["groups"].as_array().unwrap().clone();
         groups
             .iter()
             .map(|group| group["stale"].as_array().unwrap().len())

@@ -65,7 +65,7 @@ fn a_stopped_node_is_a_problem_at_once_unless_it_is_in_maintenance() {
     says(&dev, 6, &format!("explain stop {a} {b}"), "demo");
 
     let line = stop(&dev, &a);
-    says(&dev, 8, "status --check", "node-silent");
+    says(&dev, 8, "status --check", "node-down");
     says(&dev, 6, &format!("node maintenance {b} 1h"), "`demo` would stop");
     dev.restart(&a, &line);
     wait_healthy(&dev);
@@ -78,7 +78,7 @@ fn a_stopped_node_is_a_problem_at_once_unless_it_is_in_maintenance() {
     guest.write(4096, &[8; 4096]);
     // Both events come later than `rebuild-after`.
     let is_overdue = || {
-        ["ejected", "device-silent"]
+        ["ejected", "device-down"]
             .iter()
             .all(|kind| events(&dev).contains_key(*kind))
     };
@@ -116,7 +116,7 @@ fn a_device_is_found_drained_and_removed_and_a_removed_node_is_no_alarm() {
     // A new leader has never heard the device, and still knows its disk.
     let meta = dev.kill("meta-1");
     dev.restart("meta-1", &meta);
-    wait_status(&dev, |status| status["devices_alive"] == 3);
+    wait_status(&dev, |status| status["devices_up"] == 3);
     says(&dev, 0, &format!("device show {uuid}"), &path);
 
     says(&dev, 6, &format!("device remove {uuid}"), "not confirmed");
@@ -126,7 +126,7 @@ fn a_device_is_found_drained_and_removed_and_a_removed_node_is_no_alarm() {
     let share = after["capacity_bytes"].as_f64().unwrap() / before["capacity_bytes"].as_f64().unwrap();
     // The capacity of a device moves by a few blocks while it is used.
     assert!((0.74..0.76).contains(&share), "{share}");
-    says(&dev, 8, "status --check", "node-silent");
+    says(&dev, 8, "status --check", "node-down");
     ends(&dev, 0, &format!("node remove {a} --yes"));
     wait_healthy(&dev);
 
@@ -143,7 +143,7 @@ fn a_new_leader_calls_no_dead_device_alive_and_goes_on_waiting_for_it() {
     ends(&dev, 0, "setting set rebuild-after 1000s");
     let waited_ms = |status: &Value| Some(1_000_000 - status["unhealthy"][0]["repairs"][0]["remaining_ms"].as_u64()?);
     dev.kill("node-3");
-    assert!(wait_until(WHOLE_BOUND, || events(&dev).contains_key("device-silent")));
+    assert!(wait_until(WHOLE_BOUND, || events(&dev).contains_key("device-down")));
     let old = wait_status(&dev, |status| status["leader_id"].is_u64())["leader_id"].clone();
     let line = dev.kill(&format!("meta-{old}"));
     dev.restart(&format!("meta-{old}"), &line);
@@ -151,17 +151,14 @@ fn a_new_leader_calls_no_dead_device_alive_and_goes_on_waiting_for_it() {
     let mut check = dev.cairn(&["status", "--check"]);
     let check = std::thread::spawn(move || run(&mut check));
     let known = wait_status(&dev, |status| {
-        assert!(
-            status["devices_alive"] != 3 && status["problems"] != json!([]),
-            "{status}"
-        );
-        status["not_known_yet"] == false
+        assert!(status["devices_up"] != 3 && status["problems"] != json!([]), "{status}");
+        status["state"] != "unknown"
     });
     // The old leader has waited for 10 s, the new one for 5 s.
     assert!(waited_ms(&known) >= Some(15_000), "{known}");
     let check = check.join().unwrap();
     assert!(
-        check.status.code() == Some(8) && check.out.contains("node-silent"),
+        check.status.code() == Some(8) && check.out.contains("node-down"),
         "{check:#?}"
     );
     says(&dev, 0, "setting list", "1000s");
@@ -169,7 +166,7 @@ fn a_new_leader_calls_no_dead_device_alive_and_goes_on_waiting_for_it() {
     dev.kill("meta-1");
     dev.kill("meta-2");
     let alone = wait_status(&dev, |status| status["problems"][0]["code"] == "no-leader");
-    assert_eq!(alone["devices_alive"], Value::Null);
+    assert_eq!(alone["devices_up"], Value::Null);
     says(&dev, 5, "status", "3 devices (state not known");
 }
 
@@ -178,7 +175,7 @@ fn a_copy_on_a_full_device_is_not_in_sync() {
     let options = DevOptions::new(cairn()).volumes(&["demo:64M"]).device_size("64M");
     let dev = start_with(options.args(&["--metas", "1"]));
     // A volume with a single copy fills one device.
-    ends(&dev, 0, "volume create filler 64M --copies 1");
+    ends(&dev, 0, "volume create filler 64M --replicas 1");
     let mut filler = Connection::open(&dev.socket(), "filler").unwrap();
     let mut guest = Connection::open(&dev.socket(), "demo").unwrap();
     guest.write(0, &[1; 4096]);
@@ -190,7 +187,7 @@ fn a_copy_on_a_full_device_is_not_in_sync() {
     let status = wait_status(&dev, |status| status["groups_degraded"] == 1);
     let group = &status["unhealthy"][0]["groups"][0];
     assert!(
-        group["copies_in_sync"] == 2 && group["stale"] == 0 && group["joining"] == 0,
+        group["replicas_in_sync"] == 2 && group["stale"] == 0 && group["joining"] == 0,
         "{group}"
     );
     says(&dev, 0, "volume show demo", "fewer copies");
@@ -215,11 +212,7 @@ fn a_blank_disk_at_the_path_of_a_pulled_one_is_found_and_the_hints_for_a_lost_on
     let (mut dev, mut guest, [a, b, _]) = cluster("4");
     let uuid = |dev: &Dev, node: &str| {
         let devices = json(dev, &["node", "show", node])["devices"].clone();
-        let working = devices
-            .as_array()
-            .unwrap()
-            .iter()
-            .find(|it| it["alive"] == true && it["state"] == "active");
+        let working = devices.as_array().unwrap().iter().find(|it| it["state"] == "up");
         working.map(|it| it["uuid"].clone())
     };
     let (path, old) = (device_file(&dev, &a), uuid(&dev, &a).unwrap());

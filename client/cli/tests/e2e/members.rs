@@ -41,7 +41,7 @@ fn attach(cluster: &Cluster, volume: &str) -> Connection {
 fn listed(cluster: &Cluster) -> Vec<(u8, bool)> {
     let said = cluster.ask(&["meta", "list"]);
     let members = said.json["members"].as_array().cloned().unwrap_or_default();
-    let member = |member: &serde_json::Value| Some((member["id"].as_u64()? as u8, member["alive"].as_bool()?));
+    let member = |member: &serde_json::Value| Some((member["id"].as_u64()? as u8, member["state"].as_str()? == "up"));
     members.iter().filter_map(member).collect()
 }
 

@@ -84,7 +84,7 @@ fn neither_a_twin_nor_the_source_of_a_migration_gets_the_disk() {
     let Some(guest) = Guest::new() else { return };
     let mut dev = start(&["demo:64M"]);
     let socket = dev.path().join("there.sock");
-    let _there = Export::start(dev.cairn(&["export", "--nbd-unix"]).arg(&socket));
+    let _there = Export::start(dev.cairn(&["serve", "export", "--nbd-unix"]).arg(&socket));
     let [here, there] = [dev.socket(), socket].map(|socket| {
         format!(
             "driver=raw,file.driver=nbd,file.path={},file.export=demo",
@@ -131,7 +131,10 @@ fn a_volume_is_copied_from_a_read_only_export_while_its_holder_keeps_it() {
     holder.write(63 << 20, &data);
     holder.write(512, &[9; 512]);
     let socket = dev.path().join("beside.sock");
-    let _beside = Export::start(dev.cairn(&["export", "--read-only", "--nbd-unix"]).arg(&socket));
+    let _beside = Export::start(
+        dev.cairn(&["serve", "export", "--read-only", "--nbd-unix"])
+            .arg(&socket),
+    );
     let uri = format!("nbd+unix:///demo?socket={}", socket.display());
     let copy = dev.path().join("copy");
     run(Command::new("nbdcopy").arg(uri).arg(&copy)).expect_success();

@@ -155,7 +155,7 @@ fn a_node_that_is_gone_is_replaced_under_load_and_drops_its_copies_when_it_is_ba
     dev.restart(&gone, &line.expect("it was killed"));
     let used = |node: &str| json(&dev, &["node", "show", node])["devices"][0]["used_bytes"].as_u64();
     let data = REGIONS.iter().map(|(_, count)| count * BLOCK).sum::<u64>();
-    let is_back = || json(&dev, &["node", "show", &gone])["devices"][0]["alive"] == true;
+    let is_back = || json(&dev, &["node", "show", &gone])["devices"][0]["state"] == "up";
     let dropped = || is_back() && used(&gone).is_some_and(|bytes| bytes < data / 4);
     assert!(
         wait_until(WHOLE_BOUND, dropped),
@@ -254,7 +254,7 @@ fn in_sync_copies(dev: &Dev) -> u64 {
     let counts = groups
         .into_iter()
         .flatten()
-        .filter_map(|group| group["copies_in_sync"].as_u64());
+        .filter_map(|group| group["replicas_in_sync"].as_u64());
     counts.min().unwrap_or(3)
 }
 

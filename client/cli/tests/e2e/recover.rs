@@ -89,7 +89,7 @@ fn dev_refuses_to_start_without_its_metadata_and_recovers_names_sizes_and_keys()
     let dev = start_with(options(&[]));
     ask(&dev, "volume create secret 8M --encrypt");
     disk(&dev, "secret").write(0, &[1; 4096]);
-    ask(&dev, "volume grow demo 65M");
+    ask(&dev, "volume resize demo 65M");
     disk(&dev, "demo").write(64 * MIB, &[2; 4096]);
     let dir = dev.kill_all();
     for id in 1..=3 {
@@ -191,7 +191,7 @@ fn volumes_on_lost_devices_wait_for_the_operator() {
             .as_array()
             .unwrap()
             .iter()
-            .all(|it| it["holder"].is_null())
+            .all(|it| it["attachment"].is_null())
     });
     refused(&dev, "meta backup operator.cairn", "no backup");
     assert_eq!(ask(&dev, "meta backup safe")["volumes"], 3);
@@ -209,8 +209,15 @@ fn volumes_on_lost_devices_wait_for_the_operator() {
     let [a, b] = [0, 1].map(|at| &status["missing_devices"][at]["uuid"].as_str().unwrap()[..8]);
     let finish = format!("meta recover finish --lost {a} --lost {b} --accept-loss other");
     refused(&dev, &finish, "newer content of: demo, other, gone");
-    assert_eq!(ask(&dev, &format!("{finish} --yes"))["volumes"][0]["state"], "short");
-    assert_eq!(ask(&dev, "volume list")["not_served"], json!([1, 3]));
+    assert_eq!(
+        ask(&dev, &format!("{finish} --yes"))["volumes"][0]["state"],
+        "incomplete"
+    );
+    let not_served = ask(&dev, "volume list")["not_served"].take();
+    assert_eq!(
+        Vec::from_iter(not_served.as_array().unwrap().iter().map(|it| &it["id"])),
+        [1, 3]
+    );
     refused(&dev, "volume adopt demo", "--accept-loss");
 
     for (node, line) in &away {
@@ -220,7 +227,7 @@ fn volumes_on_lost_devices_wait_for_the_operator() {
     ask(&dev, "volume adopt demo");
     assert_eq!(
         ask(&dev, "meta recover discard gone --yes")["volumes"][0]["state"],
-        "newer-copy"
+        "newer_replica"
     );
     ask(&dev, "meta recover discard other --yes");
     let _guests = ["demo", "other"].map(|volume| {
@@ -244,7 +251,7 @@ fn a_drained_node_is_not_called_empty_while_it_has_copies_that_a_recovery_keeps(
     let [a, b] = [0, 1].map(|at| status["missing_devices"][at]["uuid"].as_str().unwrap());
     ask(&dev, &format!("meta recover finish --lost {a} --lost {b} --yes"));
     ask(&dev, "node drain node-1 --yes");
-    assert_eq!(ask(&dev, "status")["drains"][0]["copies_left"], 1);
+    assert_eq!(ask(&dev, "status")["drains"][0]["replicas_left"], 1);
 
     ask(&dev, "meta backup safe");
     recover(&mut dev, "--backup safe");

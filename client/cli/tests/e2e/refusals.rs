@@ -51,14 +51,14 @@ fn wrong_volumes_are_refused_with_words() {
     let dev = start(&["demo:64M"]);
     let cairn = |args: &[&str]| run(&mut dev.cairn(args));
     refused(&cairn(&["volume", "show", "nothing"]), 3, &["nothing"]);
-    refused(&cairn(&["volume", "grow", "nothing", "1G"]), 3, &["nothing"]);
+    refused(&cairn(&["volume", "resize", "nothing", "1G"]), 3, &["nothing"]);
     refused(&cairn(&["volume", "delete", "nothing", "--yes"]), 3, &["nothing"]);
     refused(&cairn(&["volume", "create", "demo", "64M"]), 4, &["demo"]);
     let zero = cairn(&["volume", "create", "empty", "0"]);
     assert!(!zero.status.success() && zero.err.contains("size"), "{zero:?}");
     let huge = cairn(&["volume", "create", "huge", "257TiB"]);
     assert!(!huge.status.success() && huge.err.contains("256 TiB"), "{huge:?}");
-    let shrunk = cairn(&["volume", "grow", "demo", "32M"]);
+    let shrunk = cairn(&["volume", "resize", "demo", "32M"]);
     assert!(!shrunk.status.success() && shrunk.err.contains("smaller"), "{shrunk:?}");
     let long = "x".repeat(129);
     for name in ["", "a/b", "a b", long.as_str()] {

@@ -157,7 +157,7 @@ fn devices_come_and_go(dev: &Dev) {
     };
     let wait_for = |known: usize, alive: usize| {
         let is_so =
-            |all: Vec<Value>| all.len() == known && all.iter().filter(|it| it["alive"] == true).count() == alive;
+            |all: Vec<Value>| all.len() == known && all.iter().filter(|it| it["state"] == "up").count() == alive;
         assert!(wait_until(WHOLE_BOUND, || is_so(shown())), "{:?}", shown());
     };
     set(&["misspelt/device-1"], "does not exist");
@@ -168,7 +168,7 @@ fn devices_come_and_go(dev: &Dev) {
     set(&["device-1", "third"], TAKEN);
     wait_for(3, 2);
     let second = dev.path().join("node-1/second");
-    run(dev.cairn(&["node", "inspect"]).arg(second)).expect_success();
+    run(dev.cairn(&["device", "inspect"]).arg(second)).expect_success();
     assert_eq!(log_of(dev, "node-1").matches("is taken out").count(), 1);
 }
 

@@ -38,7 +38,7 @@ fn status_and_metrics_say_what_each_thread_does() {
     assert!(third.wait(0, 1, ANSWER_BOUND).unwrap()[0].1);
 
     let status = json(&dev, &["status"]);
-    let holders = status["holders"].as_array().unwrap();
+    let holders = status["attachments"].as_array().unwrap();
     let volumes: BTreeSet<String> = holders.iter().map(|holder| holder["volumes"].to_string()).collect();
     assert!(volumes.iter().eq([r#"["a"]"#, r#"["b"]"#, r#"["c"]"#]), "{status}");
     let text = run(&mut dev.cairn(&["status"])).expect_success().out;
@@ -55,7 +55,7 @@ fn status_and_metrics_say_what_each_thread_does() {
     let metrics = dev.metrics("export").unwrap();
     assert_eq!(scrape::sum(&metrics, "cairn_client_open_volumes", ""), 3.0);
 
-    let refused = run(&mut dev.cairn(&["export", "--nbd-unix", "s", "--threads", "9"]));
+    let refused = run(&mut dev.cairn(&["serve", "export", "--nbd-unix", "s", "--threads", "9"]));
     assert!(
         refused.status.code() == Some(2) && refused.err.contains("1..=8"),
         "{refused:?}"

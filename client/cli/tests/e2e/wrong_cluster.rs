@@ -70,7 +70,7 @@ fn nodes_and_guests_go_on_and_the_devices_know_what_they_hold() {
     assert_eq!(cluster.ended(), []);
 
     let device = cluster.device(2).display().to_string();
-    let inspect = || Some(cluster.ask(&["node", "inspect", &device])).filter(|said| said.is_success());
+    let inspect = || Some(cluster.ask(&["device", "inspect", &device])).filter(|said| said.is_success());
     let found = wait_for(READY_BOUND, inspect)
         .expect("the killed node lets go of its device")
         .json;

@@ -9,7 +9,8 @@
 
 use std::ops::Range;
 
-use cairn_api::v1;
+use cairn_api::admin;
+use cairn_api::admin::VolumeSelector;
 use cairn_proto::limits::VOLUME_NAME_BYTES_MAX;
 use cairn_proto::units::ByteSize;
 
@@ -17,7 +18,7 @@ use super::{Disk, Leftover, Session, Source, Writer, in_thread};
 use crate::copy::CopyJob;
 use crate::image::{Layout, Sink as _};
 use crate::limits::{COPY_STAGE_BYTES_MIN, COPY_STAGES_MAX};
-use crate::volumes::{by_id, label_of, look_up, look_up_if_there, update};
+use crate::volumes::{label_of, look_up, look_up_if_there, update};
 use crate::{Failure, Kind};
 
 const SUFFIX: &str = ".copying";
@@ -32,9 +33,9 @@ const DONE_LABEL: &str = "cairn/copy-done";
 pub(crate) async fn run(
     session: &mut Session,
     args: &CopyJob,
-    snapshot: Option<&v1::Snapshot>,
-    mut request: v1::CreateVolumeRequest,
-) -> Result<(v1::Volume, u64), Failure> {
+    snapshot: Option<&admin::Snapshot>,
+    mut request: admin::CreateVolumeRequest,
+) -> Result<(admin::Volume, u64), Failure> {
     let target = args.target.clone();
     if target.len() > VOLUME_NAME_BYTES_MAX {
         let words = format!("a volume's name has at most {VOLUME_NAME_BYTES_MAX} bytes");
@@ -58,8 +59,8 @@ pub(crate) async fn run(
         (_, Err(failure)) if failure.kind == Kind::Refused => return Err(failure),
         (Err(failure), _) | (_, Err(failure)) => return Err(failure),
     };
-    let rename = v1::UpdateVolumeRequest {
-        volume: by_id(held.id),
+    let rename = admin::UpdateVolumeRequest {
+        volume: VolumeSelector::id(held.id),
         name: Some(target),
         remove_labels: [SOURCE_LABEL, TURN_LABEL, DONE_LABEL].map(String::from).into(),
         force: true,
@@ -71,13 +72,13 @@ pub(crate) async fn run(
 }
 
 /// The open source, the partial volume before this run attaches it, and the offset at which the copy goes on.
-type Start = (Source, v1::Volume, u64);
+type Start = (Source, admin::Volume, u64);
 
 async fn begin(
     session: &mut Session,
     args: &CopyJob,
-    snapshot: Option<&v1::Snapshot>,
-    mut request: v1::CreateVolumeRequest,
+    snapshot: Option<&admin::Snapshot>,
+    mut request: admin::CreateVolumeRequest,
 ) -> Result<Start, Failure> {
     let source = Source::claim(session, &args.source).await?;
     // The source may have grown before it was attached.
@@ -90,8 +91,8 @@ async fn begin(
 async fn resume(
     session: &mut Session,
     name: &str,
-    snapshot: Option<&v1::Snapshot>,
-    request: &v1::CreateVolumeRequest,
+    snapshot: Option<&admin::Snapshot>,
+    request: &admin::CreateVolumeRequest,
 ) -> Result<Start, Failure> {
     let hint = "Let that process end first.";
     let partial = session.look_up_free(&request.name, hint).await?;
@@ -109,7 +110,7 @@ async fn resume(
     let done = progress_of(&partial, &state_of(snapshot, before.as_ref()), request).map_err(refusal)?;
     session.leftover = Leftover::Resumable(partial.name.clone());
     let source = Source::claim(session, name).await?;
-    let expected = before.map(|before| v1::Volume {
+    let expected = before.map(|before| admin::Volume {
         guest_turn: before.guest_turn + 1,
         ..before
     });
@@ -125,7 +126,7 @@ async fn resume(
 
 /// Words that change whenever the content may have changed. A write needs a new turn, because this command's claim has
 /// ended all earlier ones. A rollback takes a new layer.
-fn state_of(snapshot: Option<&v1::Snapshot>, volume: Option<&v1::Volume>) -> String {
+fn state_of(snapshot: Option<&admin::Snapshot>, volume: Option<&admin::Volume>) -> String {
     match (snapshot, volume) {
         (Some(it), _) => format!("{:016x}@{}:{:x}", it.volume_id, it.layer, it.cut),
         (None, Some(it)) => format!("{:016x}:{}:{}", it.id, it.layer, it.guest_turn),
@@ -134,7 +135,11 @@ fn state_of(snapshot: Option<&v1::Snapshot>, volume: Option<&v1::Volume>) -> Str
 }
 
 /// The offset at which a copy may go on, or why it may not.
-fn progress_of(partial: &v1::Volume, source: &str, request: &v1::CreateVolumeRequest) -> Result<u64, &'static str> {
+fn progress_of(
+    partial: &admin::Volume,
+    source: &str,
+    request: &admin::CreateVolumeRequest,
+) -> Result<u64, &'static str> {
     let number = |key| label_of(partial, key).map_or(Ok(0), str::parse::<u64>);
     let (Some(former), Ok(turn), Ok(done)) = (label_of(partial, SOURCE_LABEL), number(TURN_LABEL), number(DONE_LABEL))
     else {
@@ -152,11 +157,11 @@ fn progress_of(partial: &v1::Volume, source: &str, request: &v1::CreateVolumeReq
     }
 }
 
-async fn note(session: &Session, partial: &v1::Volume, key: &str, value: impl ToString) -> Result<(), Failure> {
+async fn note(session: &Session, partial: &admin::Volume, key: &str, value: impl ToString) -> Result<(), Failure> {
     let (key, value) = (key.to_string(), value.to_string());
-    let request = v1::UpdateVolumeRequest {
-        volume: by_id(partial.id),
-        set_labels: vec![v1::Label { key, value }],
+    let request = admin::UpdateVolumeRequest {
+        volume: VolumeSelector::id(partial.id),
+        set_labels: [(key, value)].into(),
         ..Default::default()
     };
     update(&session.ops.meta, &partial.name, request).await.map(drop)
@@ -166,7 +171,7 @@ async fn note(session: &Session, partial: &v1::Volume, key: &str, value: impl To
 async fn fill(
     session: &mut Session,
     source: &Source,
-    (disk, held): (&Disk, &v1::Volume),
+    (disk, held): (&Disk, &admin::Volume),
     done: u64,
 ) -> Result<u64, Failure> {
     let layout = source.list_data(session, source.size_bytes().min(held.size_bytes));
@@ -193,7 +198,7 @@ async fn fill(
 }
 
 /// Fails if somebody has taken the source or the partial volume. Such a copy can't be resumed.
-async fn check_undisturbed(session: &mut Session, source: &Source, held: &v1::Volume) -> Result<(), Failure> {
+async fn check_undisturbed(session: &mut Session, source: &Source, held: &admin::Volume) -> Result<(), Failure> {
     let now = look_up(&session.ops.meta, "copy", &held.name).await?;
     if (now.id, now.guest_turn) != (held.id, held.guest_turn) {
         session.leftover = Leftover::Nothing;

@@ -8,6 +8,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 
 use cairn_api::MetaClient;
+use cairn_proto::ids::ClientId;
 use serde::Serialize;
 
 use super::base::{Base, Digests};
@@ -220,9 +221,9 @@ async fn lineage_of(meta: &MetaClient, args: &Export) -> Result<Option<Lineage>,
     };
     let all = snapshots::all(meta, Some(&name.volume)).await?;
     let id = |name: &SnapshotName| {
-        let bytes = snapshots::pick(&all, name)?.id[..].try_into();
+        let bytes = snapshots::pick(&all, name)?.id.parse::<ClientId>();
         let bytes = bytes.map_err(|_| Failure::failed(format!("the metadata server tells no id for {name}")))?;
-        Ok::<_, Failure>(SnapshotId(u128::from_be_bytes(bytes)))
+        Ok::<_, Failure>(SnapshotId(u128::from_be_bytes(bytes.0)))
     };
     let since = args
         .since

@@ -3,7 +3,8 @@
 //! The result is the whole image, or no change. Meta sees to that: it undoes an import whose client leaves before the
 //! finish. A new volume gets its name with the finish.
 
-use cairn_api::v1;
+use cairn_api::admin;
+use cairn_api::admin::VolumeSelector;
 use cairn_proto::limits::{SECTOR_BYTES, VOLUME_NAME_BYTES_MAX};
 use cairn_proto::units::ByteSize;
 use cairn_wire::file_lock::Usage;
@@ -14,7 +15,7 @@ use super::increment::{
 };
 use super::{Leftover, Session, Writer, in_thread};
 use crate::image::{Format, Header, Image, Input, Told, names_other_files};
-use crate::volumes::{by_id, look_up, look_up_if_there, name_taken, update};
+use crate::volumes::{look_up, look_up_if_there, name_taken, update};
 use crate::{Failure, Kind, Ops};
 
 /// What to import.
@@ -30,7 +31,7 @@ pub struct Import {
 #[derive(Clone, Debug)]
 pub enum Destination {
     /// A new volume. Its size is that of [`Told::size`], or else of the image.
-    New(v1::CreateVolumeRequest),
+    New(admin::CreateVolumeRequest),
     /// The file is an increment for a volume.
     Onto {
         /// The volume's name.
@@ -44,7 +45,7 @@ pub enum Destination {
 #[derive(Clone, Debug)]
 pub struct Imported {
     /// The volume afterwards.
-    pub volume: v1::Volume,
+    pub volume: admin::Volume,
     /// The format of the file.
     pub format: Format,
     /// The bytes of data that were written.
@@ -109,14 +110,14 @@ fn volume_size(image: &Image, wanted: Option<ByteSize>) -> Result<ByteSize, Fail
 async fn create(
     session: &mut Session,
     args: &Import,
-    new: &v1::CreateVolumeRequest,
+    new: &admin::CreateVolumeRequest,
     file: &Locked,
     image: Image,
-) -> Result<(v1::Volume, u64), Failure> {
+) -> Result<(admin::Volume, u64), Failure> {
     let name = &new.name;
     let suffix = format!(".importing-{}", std::process::id());
     let partial = format!("{name:.*}{suffix}", VOLUME_NAME_BYTES_MAX - suffix.len());
-    let request = v1::CreateVolumeRequest {
+    let request = admin::CreateVolumeRequest {
         name: partial.clone(),
         size_bytes: volume_size(&image, args.image.size)?.0,
         ..new.clone()
@@ -154,7 +155,7 @@ async fn create(
     if is_backup {
         known.record(&held, &mut finish);
     }
-    let named = v1::UpdateVolumeRequest {
+    let named = admin::UpdateVolumeRequest {
         name: Some(name.to_string()),
         force: true,
         ..finish.clone()
@@ -172,14 +173,14 @@ async fn create(
 /// Begins an import into a volume that this session holds. `undo_layer` is the snapshot with the state before.
 pub(super) fn begin(
     session: &Session,
-    held: &v1::Volume,
+    held: &admin::Volume,
     undo_layer: Option<u32>,
     size_bytes: u64,
-) -> Result<v1::UpdateVolumeRequest, Failure> {
+) -> Result<admin::UpdateVolumeRequest, Failure> {
     request(
         session,
         held,
-        v1::ImportStep {
+        admin::ImportStep {
             undo_layer,
             size_bytes,
             ..Default::default()
@@ -187,24 +188,31 @@ pub(super) fn begin(
     )
 }
 
-pub(super) fn finish(session: &Session, held: &v1::Volume) -> Result<v1::UpdateVolumeRequest, Failure> {
+pub(super) fn finish(session: &Session, held: &admin::Volume) -> Result<admin::UpdateVolumeRequest, Failure> {
     request(
         session,
         held,
-        v1::ImportStep {
+        admin::ImportStep {
             finish: true,
             ..Default::default()
         },
     )
 }
 
-fn request(session: &Session, held: &v1::Volume, step: v1::ImportStep) -> Result<v1::UpdateVolumeRequest, Failure> {
-    let holder = held.holder.as_ref().filter(|holder| holder.address == session.words);
+fn request(
+    session: &Session,
+    held: &admin::Volume,
+    step: admin::ImportStep,
+) -> Result<admin::UpdateVolumeRequest, Failure> {
+    let holder = held
+        .attachment
+        .as_ref()
+        .filter(|holder| holder.address == session.words);
     let holder = holder.ok_or_else(|| session.in_use(&held.name, "a client that came just now"))?;
     let client_id = holder.client_id.clone();
-    Ok(v1::UpdateVolumeRequest {
-        volume: by_id(held.id),
-        import: Some(v1::ImportStep { client_id, ..step }),
+    Ok(admin::UpdateVolumeRequest {
+        volume: VolumeSelector::id(held.id),
+        import: Some(admin::ImportStep { client_id, ..step }),
         ..Default::default()
     })
 }

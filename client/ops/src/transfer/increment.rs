@@ -5,7 +5,7 @@
 //! could not compute the digests, the ids of the snapshots decide.
 
 use bytes::Bytes;
-use cairn_api::v1;
+use cairn_api::admin;
 use cairn_proto::limits::{CHUNK_BYTES, SECTOR_BYTES};
 use cairn_proto::units::ByteSize;
 
@@ -30,7 +30,7 @@ pub(super) struct Known {
 }
 
 impl Known {
-    fn of(volume: &v1::Volume) -> Known {
+    fn of(volume: &admin::Volume) -> Known {
         if label_of(volume, TURN_LABEL) != Some(&volume.guest_turn.to_string()) {
             return Known::default();
         }
@@ -41,14 +41,14 @@ impl Known {
     }
 
     /// Adds the labels to a request.
-    pub(super) fn record(self, volume: &v1::Volume, request: &mut v1::UpdateVolumeRequest) {
+    pub(super) fn record(self, volume: &admin::Volume, request: &mut admin::UpdateVolumeRequest) {
         for (key, value) in [
             (SNAPSHOT_LABEL, self.snapshot),
             (DIGEST_LABEL, self.digest.map(|it| it.to_string())),
             (TURN_LABEL, Some(volume.guest_turn.to_string())),
         ] {
             match value {
-                Some(value) => request.set_labels.push(v1::Label { key: key.into(), value }),
+                Some(value) => drop(request.set_labels.insert(key.into(), value)),
                 None if label_of(volume, key).is_some() => request.remove_labels.push(key.into()),
                 None => {}
             }
@@ -91,7 +91,7 @@ pub(super) async fn apply(
     name: &str,
     file: &Locked,
     image: Image,
-) -> Result<(v1::Volume, u64), Failure> {
+) -> Result<(admin::Volume, u64), Failure> {
     let (lineage, is_untouched) = lineage_of(&image)?;
     if let Some(input) = file.input()?.again() {
         let trial = open(&session.ops, input, args)?;
@@ -113,7 +113,7 @@ pub(super) async fn apply(
     }
     let follows = known.admits(&lineage, name, force)?;
     // The snapshot expires only if no import begins with it.
-    let undo = snapshots::take_temporary(&session.ops, name, "before-import", Vec::new()).await?;
+    let undo = snapshots::take_temporary(&session.ops, name, "before-import", Default::default()).await?;
     session.leftover = Leftover::Import(Box::new(held.clone()), known.clone());
     let size_bytes = image.size_bytes;
     update(
@@ -179,7 +179,7 @@ fn lineage_of(image: &Image) -> Result<(Lineage, bool), Failure> {
     })
 }
 
-async fn look_up_unused(session: &Session, name: &str) -> Result<v1::Volume, Failure> {
+async fn look_up_unused(session: &Session, name: &str) -> Result<admin::Volume, Failure> {
     // A shared volume keeps no guest's name, and the command that frees a volume would end the sharing.
     let hint = match look_up(&session.ops.meta, session.verb, name).await?.shared {
         true => "Stop its guests first. If their host has died, wait a minute.".to_string(),

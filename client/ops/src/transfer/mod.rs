@@ -15,7 +15,8 @@ mod target;
 
 use std::time::Instant;
 
-use cairn_api::{Code, v1};
+use cairn_api::admin::VolumeSelector;
+use cairn_api::{Code, admin};
 use cairn_client::Client;
 use cairn_client::driver::{OpenError, has_ended};
 pub(crate) use disk::Disk;
@@ -24,7 +25,7 @@ use source::Source;
 
 use crate::limits::{GOODBYE_PATIENCE, IN_USE_PATIENCE, POLL_INTERVAL};
 use crate::settle::{Obstacle, look_up_settled};
-use crate::volumes::{by_id, failed, present, update};
+use crate::volumes::{failed, update};
 use crate::{Failure, Kind, Ops};
 
 /// A client that takes no volume from a guest.
@@ -42,11 +43,11 @@ pub(crate) struct Session {
 enum Leftover {
     Nothing,
     /// An incomplete volume, which the session deletes.
-    Useless(Box<v1::Volume>),
+    Useless(Box<admin::Volume>),
     /// The name of an incomplete volume that the same command can complete.
     Resumable(String),
     /// An import that the cluster undoes: the volume as it was attached, and what was known of its content.
-    Import(Box<v1::Volume>, increment::Known),
+    Import(Box<admin::Volume>, increment::Known),
 }
 
 impl Session {
@@ -79,8 +80,12 @@ impl Session {
             ))),
             (Err(failure), Leftover::Import(held, known)) => Err(failure.add_hint(await_undo(ops, &held, known).await)),
             (Err(failure), Leftover::Useless(volume)) => {
-                let (name, volume, force) = (volume.name, by_id(volume.id), false);
-                match ops.meta.delete_volume(v1::DeleteVolumeRequest { volume, force }).await {
+                let (name, volume, force) = (volume.name, VolumeSelector::id(volume.id), false);
+                match ops
+                    .meta
+                    .delete_volume(admin::DeleteVolumeRequest { volume, force })
+                    .await
+                {
                     Err(error) if error.code != Code::VolumeNotFound => Err(failure.add_hint(format!(
                         "Delete the incomplete volume: `cairn volume delete {name} --now`."
                     ))),
@@ -92,10 +97,10 @@ impl Session {
     }
 
     /// Creates a volume that stays only if the work succeeds.
-    async fn create(&mut self, request: v1::CreateVolumeRequest) -> Result<v1::Volume, Failure> {
+    async fn create(&mut self, request: admin::CreateVolumeRequest) -> Result<admin::Volume, Failure> {
         let doing = format!("create volume `{}`", request.name);
         let answer = self.ops.meta.create_volume(request).await;
-        let volume = present(answer.map_err(|error| failed(&self.ops.meta, doing, &error))?.volume)?;
+        let volume = answer.map_err(|error| failed(&self.ops.meta, doing, &error))?;
         self.leftover = Leftover::Useless(Box::new(volume.clone()));
         Ok(volume)
     }
@@ -108,17 +113,20 @@ impl Session {
     }
 
     /// Looks up a volume that no guest holds. It waits a moment for one that is just leaving.
-    async fn look_up_free(&self, name: &str, hint: &str) -> Result<v1::Volume, Failure> {
+    async fn look_up_free(&self, name: &str, hint: &str) -> Result<admin::Volume, Failure> {
         let mut began = None;
         loop {
             let volume = look_up_settled(&self.ops, self.verb, name, Obstacle::Both).await?;
-            match volume.holder.as_ref().filter(|holder| !holder.repair_worker) {
+            match volume.attachment.as_ref().filter(|holder| !holder.repair_worker) {
                 None => return Ok(volume),
-                Some(holder) if holder.command && began.is_none() && has_ended(&holder.process).is_none() => {
+                Some(holder) if holder.command && began.is_none() && has_ended(holder.process()).is_none() => {
                     return Err(self.in_use(name, &holder.address).hint(hint));
                 }
                 Some(holder) if began.get_or_insert_with(Instant::now).elapsed() > IN_USE_PATIENCE => {
-                    let by = volume.guest.as_ref().map_or(&holder.address, |guest| &guest.words);
+                    let by = volume
+                        .guest
+                        .as_ref()
+                        .map_or(&holder.address, |guest| &guest.description);
                     return Err(self.in_use(name, by).hint(hint));
                 }
                 Some(_) => tokio::time::sleep(POLL_INTERVAL).await,
@@ -130,18 +138,20 @@ impl Session {
     ///
     /// The export of a killed guest releases the volume first. It says goodbye for the guest when it sees that the
     /// process has ended.
-    async fn look_up_unused(&self, name: &str, hint: &str) -> Result<v1::Volume, Failure> {
+    async fn look_up_unused(&self, name: &str, hint: &str) -> Result<admin::Volume, Failure> {
         let mut waits_since = None;
         loop {
             let volume = self.look_up_free(name, hint).await?;
             let Some(guest) = &volume.guest else { return Ok(volume) };
             let since = waits_since.get_or_insert_with(|| {
-                self.ops
-                    .say(format!("waiting for {} to say goodbye to volume `{name}`", guest.words));
+                self.ops.say(format!(
+                    "waiting for {} to say goodbye to volume `{name}`",
+                    guest.description
+                ));
                 Instant::now()
             });
             if since.elapsed() > GOODBYE_PATIENCE {
-                let by = format!("{}, which has not said goodbye", guest.words);
+                let by = format!("{}, which has not said goodbye", guest.description);
                 return Err(self.in_use(name, &by).hint(hint));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -157,7 +167,7 @@ impl Session {
 }
 
 /// Waits until the cluster has undone an import. Returns what the user should know of the volume.
-async fn await_undo(ops: &Ops, held: &v1::Volume, known: increment::Known) -> String {
+async fn await_undo(ops: &Ops, held: &admin::Volume, known: increment::Known) -> String {
     let name = &held.name;
     let undone = look_up_settled(ops, "import", name, Obstacle::Import).await;
     let Some(volume) = undone.ok().filter(|volume| !volume.importing) else {
@@ -165,8 +175,8 @@ async fn await_undo(ops: &Ops, held: &v1::Volume, known: increment::Known) -> St
     };
     // The rollback has raised the turn once, and has taken a new layer. No guest has come since.
     if (volume.id, volume.guest_turn) == (held.id, held.guest_turn + 1) && volume.layer > held.layer + 1 {
-        let mut request = v1::UpdateVolumeRequest {
-            volume: by_id(held.id),
+        let mut request = admin::UpdateVolumeRequest {
+            volume: VolumeSelector::id(held.id),
             ..Default::default()
         };
         known.record(&volume, &mut request);

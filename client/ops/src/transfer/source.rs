@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use cairn_api::v1;
+use cairn_api::admin;
 use cairn_client::volume::api::StatusExtent;
 use cairn_proto::limits::CHUNK_BYTES;
 
@@ -19,7 +19,7 @@ const IN_USE_HINT: &str = "Stop its guest, or take a snapshot with `cairn snapsh
 
 pub(crate) struct Source {
     pub(crate) disk: Disk,
-    held: Option<v1::Volume>,
+    held: Option<admin::Volume>,
 }
 
 impl Source {
@@ -61,7 +61,7 @@ impl Source {
         disk.touch().await?;
         let volume = look_up(&session.ops.meta, session.verb, name).await?;
         let is_held = volume
-            .holder
+            .attachment
             .as_ref()
             .is_some_and(|holder| holder.address == session.words);
         if !is_held || volume.size_bytes != disk.volume.size().0 {
@@ -74,7 +74,7 @@ impl Source {
     }
 
     /// The volume as it was attached; `None` for a snapshot.
-    pub(super) fn held(&self) -> Option<&v1::Volume> {
+    pub(super) fn held(&self) -> Option<&admin::Volume> {
         self.held.as_ref()
     }
 

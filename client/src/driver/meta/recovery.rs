@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use cairn_api::{ClientError, Code, MetaClient, v1};
+use cairn_api::{ClientError, Code, MetaClient, admin, internal};
 use cairn_proto::codec::Reader;
 use cairn_proto::descriptor::Descriptor;
 use cairn_proto::ids::VolumeId;
@@ -30,7 +30,7 @@ pub(super) async fn report_holding(
 ) -> Result<MetaReply, MetaError> {
     let mut capability = Vec::new();
     holding.capability.encode(&mut capability);
-    let request = v1::HoldingRequest {
+    let request = internal::ReportHoldingRequest {
         capability,
         client_id: identity.client.0.to_vec(),
         address: identity.words.clone(),
@@ -86,7 +86,7 @@ pub(super) async fn describe_key(
 
 /// Refuses a volume whose key this client has and meta lacks. Else: 1. The first holder stores a key, and dies before a
 /// device has it. 2. This client opens the volume. 3. A recovery loses the key. 4. The guest writes with it.
-pub(super) fn check_key(volume: &v1::Volume) -> Result<(), MetaError> {
+pub(super) fn check_key(volume: &admin::Volume) -> Result<(), MetaError> {
     if volume.key.as_ref().is_none_or(|key| !key.wrapped.is_empty()) {
         return Ok(());
     }

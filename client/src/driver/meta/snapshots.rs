@@ -1,6 +1,6 @@
 //! Questions to meta about snapshots and origins.
 
-use cairn_api::{ClientError, Code, MetaClient, v1};
+use cairn_api::{ClientError, Code, MetaClient, admin, internal};
 use cairn_proto::ids::{Layer, Version, VolumeId};
 use cairn_proto::units::ByteSize;
 use cairn_proto::views::ViewTable;
@@ -33,27 +33,30 @@ pub(in crate::driver) struct Bases {
 }
 
 /// Selects `VOLUME` or `VOLUME@SNAPSHOT`.
-pub(in crate::driver) fn select_name(disk: &str) -> v1::SnapshotSelector {
+pub(in crate::driver) fn select_name(disk: &str) -> admin::SnapshotSelector {
     let (volume, name) = disk.split_once('@').unwrap_or((disk, ""));
-    let by = Some(v1::volume_selector::By::Name(volume.to_string()));
-    v1::SnapshotSelector {
-        volume: Some(v1::VolumeSelector { by }),
+    let by = Some(admin::volume_selector::By::Name(volume.to_string()));
+    admin::SnapshotSelector {
+        volume: Some(admin::VolumeSelector { by }),
         name: name.to_string(),
         layer: None,
     }
 }
 
-pub(in crate::driver) fn select_id((volume, snapshot): DiskId) -> v1::SnapshotSelector {
-    v1::SnapshotSelector {
+pub(in crate::driver) fn select_id((volume, snapshot): DiskId) -> admin::SnapshotSelector {
+    admin::SnapshotSelector {
         volume: by_id(volume),
         name: String::new(),
         layer: snapshot.map(|layer| layer.0),
     }
 }
 
-async fn open(client: &MetaClient, disk: v1::SnapshotSelector) -> Result<v1::OpenSnapshotResponse, ClientError> {
+async fn open(
+    client: &MetaClient,
+    disk: admin::SnapshotSelector,
+) -> Result<internal::OpenSnapshotResponse, ClientError> {
     let response = client
-        .open_snapshot(v1::OpenSnapshotRequest { snapshot: Some(disk) })
+        .open_snapshot(internal::OpenSnapshotRequest { snapshot: Some(disk) })
         .await?;
     recovery::follow(client, &response.incarnation);
     Ok(response)
@@ -80,7 +83,7 @@ pub(super) async fn describe(client: &MetaClient, name: &str) -> Result<VolumeDe
 /// The names of all snapshots that can be opened, with the ids of their volumes.
 pub(super) async fn catalogue(client: &MetaClient) -> Result<Vec<(String, VolumeId)>, MetaError> {
     let all = client.all_snapshots(None).await.map_err(failed)?;
-    let disks = all.into_iter().filter(|it| !it.mark && !it.hidden);
+    let disks = all.snapshots.into_iter().filter(|it| !it.bookmark && !it.hidden);
     Ok(disks
         .map(|it| (format!("{}@{}", it.volume, it.name), VolumeId(it.volume_id)))
         .collect())
@@ -98,7 +101,7 @@ pub(super) async fn unlock(unlocker: &Unlocker<'_>, disk: VolumeDescription) -> 
 /// The snapshots that a disk reads.
 pub(super) async fn sources(unlocker: &Unlocker<'_>, disk: DiskId, with_keys: bool) -> Result<MetaReply, MetaError> {
     let response = open(unlocker.meta, select_id(disk)).await.map_err(failed)?;
-    let size_of_origin = |volume: &v1::Volume| volume.origin.as_ref().map(|origin| ByteSize(origin.size_bytes));
+    let size_of_origin = |volume: &admin::Volume| volume.origin.as_ref().map(|origin| ByteSize(origin.size_bytes));
     let mut origin_size = size_of_origin(response.volume.as_ref().ok_or_else(|| nonsense("volume"))?);
     if disk.1.is_some() && response.sources.is_empty() {
         return Err(nonsense("snapshot"));
@@ -131,7 +134,7 @@ pub(super) async fn sources(unlocker: &Unlocker<'_>, disk: DiskId, with_keys: bo
     Ok(MetaReply::Sources { chain, end })
 }
 
-pub(super) async fn bases(client: &MetaClient, disk: v1::SnapshotSelector) -> Result<Bases, MetaError> {
+pub(super) async fn bases(client: &MetaClient, disk: admin::SnapshotSelector) -> Result<Bases, MetaError> {
     let response = open(client, disk).await.map_err(failed)?;
     let table = ViewTable::from_bytes(&response.table).map_err(|_| nonsense("table"))?;
     let volume = response.volume.unwrap_or_default();
@@ -139,6 +142,7 @@ pub(super) async fn bases(client: &MetaClient, disk: v1::SnapshotSelector) -> Re
     let view = disk.1.unwrap_or(table.head());
     let all = client.all_snapshots(by_id(disk.0)).await.map_err(failed)?;
     let by_name = all
+        .snapshots
         .iter()
         .filter(|it| !it.hidden)
         .map(|it| (it.name.clone(), base(&table, view, it)));
@@ -149,25 +153,27 @@ pub(super) async fn bases(client: &MetaClient, disk: v1::SnapshotSelector) -> Re
     })
 }
 
-fn base(table: &ViewTable, view: Layer, since: &v1::Snapshot) -> Base {
+fn base(table: &ViewTable, view: Layer, since: &admin::Snapshot) -> Base {
     let parted = since
         .view
         .and_then(|its| table.view(table.common_ancestor(view, Layer(its))?));
     match parted {
         Some(parted) if since.view == Some(parted.layer.0) => Base::Ancestor(Version::from_bits(since.cut)),
-        Some(parted) if !since.mark && parted.layer != table.head() => Base::OtherLine(Layer(since.layer), parted.cut),
+        Some(parted) if !since.bookmark && parted.layer != table.head() => {
+            Base::OtherLine(Layer(since.layer), parted.cut)
+        }
         _ => Base::Unusable,
     }
 }
 
 /// Tells meta which snapshots are open. A lost report is followed by the next, or the last one expires.
 pub(super) async fn report(client: MetaClient, identity: &Identity, open: &[(VolumeId, Layer)]) {
-    let request = v1::ReportReadingRequest {
+    let request = internal::ReportReadingRequest {
         client_id: identity.client.0.to_vec(),
         address: identity.words.clone(),
         open: open
             .iter()
-            .map(|(volume, layer)| v1::SnapshotKey {
+            .map(|(volume, layer)| admin::SnapshotKey {
                 volume_id: volume.0,
                 layer: layer.0,
             })

@@ -1,6 +1,6 @@
 //! The leader's tasks and the holder's proposals about snapshots, between the core and the metadata servers.
 
-use cairn_api::{Code, MetaClient, v1};
+use cairn_api::{Code, MetaClient, admin, internal};
 use cairn_proto::ids::{ClientId, Generation};
 use cairn_proto::tasks::TaskAnswer;
 use cairn_proto::units::ByteSize;
@@ -23,13 +23,13 @@ pub(in crate::driver) async fn attend(meta: &MetaClient, client: ClientId, mailb
     };
     tokio::select! {
         () = pass_on => {}
-        never = meta.attend_as(client, sender) => match never {},
+        never = meta.watch_as(client, sender) => match never {},
     }
 }
 
 /// Answers a task. If that fails, the leader repeats the task.
 pub(super) async fn answer(meta: MetaClient, answer: TaskAnswer) -> Command {
-    let request = v1::AnswerTaskRequest {
+    let request = internal::AnswerTaskRequest {
         answers: vec![(&answer).into()],
     };
     if let Err(error) = meta.with_deadline(ANSWER_DEADLINE).answer_task(request).await {
@@ -41,14 +41,14 @@ pub(super) async fn answer(meta: MetaClient, answer: TaskAnswer) -> Command {
 /// Proposes an amendment. That it is out of date is no error: the volume's groups and views show why.
 pub(super) async fn amend(
     meta: &MetaClient,
-    volume: Option<v1::VolumeSelector>,
+    volume: Option<admin::VolumeSelector>,
     generation: Generation,
     amendment: &Amendment,
 ) -> Result<(), MetaError> {
     let generation = generation.get();
     let error = match amendment {
         Amendment::EndAttempt(number) => {
-            let request = v1::EndAttemptRequest {
+            let request = internal::EndAttemptRequest {
                 volume,
                 generation,
                 number: number.0,
@@ -56,7 +56,7 @@ pub(super) async fn amend(
             meta.end_attempt(request).await.err()
         }
         Amendment::CloseSpans(revision) => {
-            let request = v1::CloseSpansRequest {
+            let request = internal::CloseSpansRequest {
                 volume,
                 generation,
                 table_revision: revision.0,
@@ -65,7 +65,7 @@ pub(super) async fn amend(
         }
         Amendment::EndOrigin(epochs) => {
             let epochs = epochs.iter().map(|epoch| epoch.0).collect();
-            let request = v1::EndOriginRequest {
+            let request = internal::EndOriginRequest {
                 volume,
                 generation,
                 epochs,
@@ -85,7 +85,7 @@ pub(super) async fn amend(
 }
 
 /// What an answer says of a volume's views and origin.
-pub(super) fn lineage(volume: &v1::Volume, views: Option<v1::VolumeViews>) -> Result<Lineage, MetaError> {
+pub(super) fn lineage(volume: &admin::Volume, views: Option<internal::VolumeViews>) -> Result<Lineage, MetaError> {
     // A missing table must not pass for the first one: devices would free all snapshots.
     let views = views.and_then(|views| (&views).try_into().ok());
     Ok(Lineage {

@@ -11,8 +11,8 @@ use crate::core::api::{MetaRequestId, VolumeHandle};
 use crate::driver::unlock::tests::Cluster;
 use crate::driver::volumes::{User, Volumes};
 
-fn volume() -> v1::Volume {
-    v1::Volume {
+fn volume() -> admin::Volume {
+    admin::Volume {
         id: 7,
         name: "disk".to_string(),
         size_bytes: 1 << 30,
@@ -21,7 +21,7 @@ fn volume() -> v1::Volume {
         write_quorum: 2,
         checksum_algorithm: 1,
         layer: 4,
-        ..v1::Volume::default()
+        ..admin::Volume::default()
     }
 }
 
@@ -37,13 +37,13 @@ fn a_description_is_taken_over_and_nonsense_is_refused() {
         min_copies_one: false,
     };
     assert_eq!((described.quorums, described.layer), (quorums, Layer(4)));
-    let one = v1::Volume {
-        min_copies_one: true,
+    let one = admin::Volume {
+        allow_single_replica: true,
         ..volume()
     };
     quorums.min_copies_one = true;
     assert_eq!(description(&one).unwrap().quorums, quorums);
-    let bad: [fn(&mut v1::Volume); 5] = [
+    let bad: [fn(&mut admin::Volume); 5] = [
         |volume| volume.group_count = 33,
         |volume| volume.group_count = 0,
         |volume| volume.replicas = 300,
@@ -60,11 +60,11 @@ fn a_description_is_taken_over_and_nonsense_is_refused() {
 #[test]
 fn who_asks_for_no_more_than_is_free_is_kept_off_by_guests_alone() {
     let [us, them] = [1, 2].map(|byte| ClientId([byte; 16]));
-    let held = |client: ClientId, repair_worker| v1::Volume {
-        holder: Some(v1::Holder {
-            client_id: client.0.to_vec(),
+    let held = |client: ClientId, repair_worker| admin::Volume {
+        attachment: Some(admin::Attachment {
+            client_id: client.to_string(),
             repair_worker,
-            ..v1::Holder::default()
+            ..admin::Attachment::default()
         }),
         ..volume()
     };
@@ -135,22 +135,22 @@ fn a_grant_is_taken_over_in_the_order_of_its_groups() {
     capability::Grant::of_any_size(VolumeId(7), generation, Rights::Write, Fingerprint([0; 32]))
         .sign(&key.root(), identity.cluster)
         .encode(&mut capability);
-    let device = v1::DeviceId {
+    let device = internal::DeviceId {
         uuid: vec![8; 16],
         incarnation: 2,
     };
-    let group = |index| v1::GroupConfig {
+    let group = |index| internal::GroupConfig {
         index,
         epoch: u64::from(index) + 1,
         in_sync: vec![device.clone()],
         ..Default::default()
     };
-    let response = v1::AttachResponse {
+    let response = internal::AttachResponse {
         volume: Some(volume()),
         generation: 5,
         capability,
         groups: vec![group(1), group(0)],
-        devices: vec![v1::Device {
+        devices: vec![internal::DeviceRoute {
             id: Some(device.clone()),
             addresses: vec!["h:1".to_string()],
             ..Default::default()

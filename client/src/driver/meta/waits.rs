@@ -1,13 +1,13 @@
 //! Tells meta of guests that wait.
 
-use cairn_api::{MetaClient, v1};
+use cairn_api::{MetaClient, admin, internal};
 
 use super::Command;
 use crate::core::api::{WaitReason, WaitReport};
 
 /// A report that is lost is repeated, and meta forgets a wait that it hears of no more.
 pub(super) async fn report(client: &MetaClient, waits: &[WaitReport]) -> Command {
-    let request = v1::ReportAttachmentsRequest {
+    let request = internal::ReportAttachmentsRequest {
         reports: Vec::new(),
         waits: waits.iter().map(wire_wait).collect(),
     };
@@ -17,18 +17,18 @@ pub(super) async fn report(client: &MetaClient, waits: &[WaitReport]) -> Command
     Command::Advice(Vec::new())
 }
 
-fn wire_wait(wait: &WaitReport) -> v1::WaitReport {
+fn wire_wait(wait: &WaitReport) -> internal::WaitReport {
     let (reason, progress_percent) = match wait.reason {
-        None => (v1::WaitReason::Unspecified, None),
-        Some(WaitReason::Attachment) => (v1::WaitReason::Attachment, None),
-        Some(WaitReason::Key) => (v1::WaitReason::Key, None),
-        Some(WaitReason::Replicas) => (v1::WaitReason::Replicas, None),
-        Some(WaitReason::Comparison { percent }) => (v1::WaitReason::Comparison, Some(percent.into())),
-        Some(WaitReason::Metadata) => (v1::WaitReason::Metadata, None),
-        Some(WaitReason::Devices) => (v1::WaitReason::Devices, None),
-        Some(WaitReason::Origin) => (v1::WaitReason::Origin, None),
+        None => (admin::WaitReason::Unspecified, None),
+        Some(WaitReason::Attachment) => (admin::WaitReason::Attachment, None),
+        Some(WaitReason::Key) => (admin::WaitReason::Key, None),
+        Some(WaitReason::Replicas) => (admin::WaitReason::Replicas, None),
+        Some(WaitReason::Comparison { percent }) => (admin::WaitReason::Comparison, Some(percent.into())),
+        Some(WaitReason::Metadata) => (admin::WaitReason::Metadata, None),
+        Some(WaitReason::Devices) => (admin::WaitReason::Devices, None),
+        Some(WaitReason::Origin) => (admin::WaitReason::Origin, None),
     };
-    v1::WaitReport {
+    internal::WaitReport {
         volume_id: wait.id.0,
         waited_ms: wait.waited.as_millis() as u64,
         reason: reason.into(),

@@ -38,11 +38,11 @@ impl Cluster {
             metrics_listen: None,
         };
         tokio::spawn(cairn_meta::run_on(listener, config, std::future::pending()));
-        let node = v1::RegisterNodeRequest {
+        let node = internal::RegisterNodeRequest {
             name: "h0".to_string(),
             run_id: vec![1; 16],
-            devices: vec![v1::RegisterDevice {
-                id: Some(v1::DeviceId {
+            devices: vec![internal::RegisterDevice {
+                id: Some(internal::DeviceId {
                     uuid: vec![1; 16],
                     incarnation: 1,
                 }),
@@ -54,7 +54,7 @@ impl Cluster {
             ..Default::default()
         };
         hosts[0].register_node(node).await.unwrap();
-        let volume = v1::CreateVolumeRequest {
+        let volume = admin::CreateVolumeRequest {
             name: "v".to_string(),
             size_bytes: 1 << 20,
             replicas: 1,
@@ -81,7 +81,7 @@ impl Cluster {
 }
 
 async fn attach(host: &Unlocker<'_>) -> Generation {
-    let request = v1::AttachRequest {
+    let request = internal::AttachRequest {
         volume: by_id(ID),
         client_id: host.client.0.to_vec(),
         force: true,
@@ -134,5 +134,5 @@ async fn a_holder_that_is_overtaken_before_its_key_is_stored_gets_none() {
     };
     let refused = keyless.granted(ID, slow_draft, attach(&keyless).await).await;
     assert!(matches!(refused, Err(MetaError::KeyUnavailable(_))), "{refused:?}");
-    assert_eq!(get_volume(fast.meta, ID).await.unwrap().holder, None);
+    assert_eq!(get_volume(fast.meta, ID).await.unwrap().attachment, None);
 }

@@ -1,4 +1,4 @@
-use cairn_api::v1;
+use cairn_api::internal;
 use cairn_proto::ids::ExportId;
 use proptest::prelude::*;
 
@@ -49,7 +49,7 @@ impl Story {
 
     /// Applies the command, and checks the encodings on its way.
     fn send(&mut self, command: &ClaimVolume) -> Verdict {
-        let wire = v1::ClaimVolumeRequest::of(None, command.claim.clone());
+        let wire = internal::ClaimVolumeRequest::of(None, command.claim.clone());
         assert_eq!(wire.known().as_ref(), Some(&command.claim));
         let logged = Logged {
             by: None,
@@ -61,7 +61,7 @@ impl Story {
             panic!("no ruling on {command:?}")
         };
         assert_eq!(
-            v1::ClaimVolumeResponse::from(ruling.clone()).known().as_ref(),
+            internal::ClaimVolumeResponse::from(ruling.clone()).known().as_ref(),
             Some(&ruling)
         );
         ruling.verdict

@@ -57,7 +57,7 @@ impl State {
         if command.keep_mark && command.when_unused {
             return Err(Refusal::new(
                 Code::InvalidArgument,
-                "say either --keep-mark or --when-unused",
+                "say either --keep-bookmark or --when-unused",
             ));
         }
         let (mut changed, mut events) = (BTreeMap::new(), Vec::new());

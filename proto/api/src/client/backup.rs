@@ -1,15 +1,15 @@
 //! `Backup`: the state of the leader, in pieces.
 
 use super::{Boxed, ClientError, MetaClient, error_of, lock, no_answer};
-use crate::v1::BackupRequest;
-use crate::v1::control_client::ControlClient;
+use crate::admin::BackupRequest;
+use crate::admin::cluster_client::ClusterClient;
 
 impl MetaClient {
     /// The content of a backup file. The state is at least as new as this call.
     #[inline(never)]
     pub fn backup(&self) -> Boxed<'_, Result<Vec<u8>, ClientError>> {
         Box::pin(async {
-            let open = |channel, request| async move { ControlClient::new(channel).backup(request).await };
+            let open = |channel, request| async move { ClusterClient::new(channel).backup(request).await };
             let mut pieces = self.call(true, BackupRequest {}, open).await?;
             let leader = lock(&self.shared.state).leader.clone().unwrap_or_default();
             let mut bytes = Vec::new();

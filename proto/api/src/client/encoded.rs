@@ -12,13 +12,17 @@ use crate::Code;
 
 impl MetaClient {
     /// Calls the leader. `repeat`: whether the call may be sent again after an attempt with an unknown outcome.
-    #[inline(never)]
-    pub(super) fn call_encoded(
+    pub(crate) async fn unary<T: prost::Message + Default>(
         &self,
         path: &'static str,
         repeat: bool,
-        request: Bytes,
-    ) -> Boxed<'_, Result<Bytes, ClientError>> {
+        request: impl prost::Message,
+    ) -> Result<T, ClientError> {
+        decode(self.call_encoded(path, repeat, request.encode_to_vec().into()).await?)
+    }
+
+    #[inline(never)]
+    fn call_encoded(&self, path: &'static str, repeat: bool, request: Bytes) -> Boxed<'_, Result<Bytes, ClientError>> {
         Box::pin(self.call(repeat, request, move |channel, request| send(channel, path, request)))
     }
 }

@@ -8,7 +8,7 @@ use tonic::metadata::{MetadataMap, MetadataValue};
 
 use super::{Attempt, MetaClient, PAUSES, encoded, lock};
 use crate::INCARNATION_KEY;
-use crate::v1::GetIncarnationResponse;
+use crate::internal::GetIncarnationResponse;
 
 /// The card in the metadata of a request or a refusal. Its signature is not verified.
 pub fn card_in(metadata: &MetadataMap) -> Option<IncarnationCard> {
@@ -47,7 +47,7 @@ impl MetaClient {
             let client = self.clone();
             asked.spawn(async move {
                 let send =
-                    |channel, request| encoded::send(channel, "/cairn.control.v1.Control/GetIncarnation", request);
+                    |channel, request| encoded::send(channel, "/cairn.internal.v1.Clients/GetIncarnation", request);
                 if let Attempt::Done(answer) = client.attempt(&address, PAUSES.1, &Bytes::new(), &send).await
                     && let Ok(GetIncarnationResponse { incarnation }) = encoded::decode(answer)
                     && let Some(card) = IncarnationCard::from_bytes(&incarnation)

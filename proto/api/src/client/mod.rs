@@ -1,11 +1,12 @@
 //! How everybody else speaks to the metadata servers: finds the leader, retries what may be retried, gives up in time.
 
-mod attend;
 mod backup;
 mod connector;
 mod encoded;
 mod incarnation;
+mod pages;
 mod snapshots;
+mod watch;
 
 use std::collections::BTreeMap;
 use std::error::Error as _;
@@ -19,13 +20,12 @@ use cairn_proto::keys::Fingerprint;
 use cairn_trust::{Credential, Distrust, Identity, OwnKey, tls};
 pub use connector::{ALPN, Connector};
 pub use incarnation::{card_in, show_card};
-use prost::Message as _;
 use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status};
 
+use crate::admin::ClusterStatus;
 use crate::limits::MESSAGE_BYTES_MAX;
-use crate::v1::*;
 use crate::{CODE_KEY, Code, LEADER_KEY, REVOKED_KEY};
 
 /// How long one attempt at one member may take.
@@ -195,156 +195,10 @@ impl MetaClient {
     }
 }
 
-macro_rules! calls {
-    ($($(#[$doc:meta])* $name:ident($request:ty) -> $response:ty, $path:literal, $repeat:literal;)*) => {
-        impl MetaClient {
-            $(
-                $(#[$doc])*
-                pub async fn $name(&self, request: $request) -> Result<$response, ClientError> {
-                    let path = concat!("/cairn.control.v1.", $path);
-                    encoded::decode(self.call_encoded(path, $repeat, request.encode_to_vec().into()).await?)
-                }
-            )*
-        }
-    };
-}
-
-// The flag: whether the call may be sent again after an attempt whose outcome is not known.
-calls! {
-    /// Creates a volume and places its groups.
-    create_volume(CreateVolumeRequest) -> CreateVolumeResponse, "Control/CreateVolume", false;
-    /// One volume with its groups.
-    get_volume(GetVolumeRequest) -> GetVolumeResponse, "Control/GetVolume", true;
-    /// A page of the volumes, by name.
-    list_volumes(ListVolumesRequest) -> ListVolumesResponse, "Control/ListVolumes", true;
-    /// Makes a volume larger.
-    grow_volume(GrowVolumeRequest) -> GrowVolumeResponse, "Control/GrowVolume", true;
-    /// Changes the settings of a volume.
-    set_volume(SetVolumeRequest) -> SetVolumeResponse, "Control/SetVolume", true;
-    /// Changes the name or the notes of a volume. Select it by id: the call may be sent twice.
-    update_volume(UpdateVolumeRequest) -> Volume, "Control/UpdateVolume", true;
-    /// Puts a volume into the trash. Select it by id: the call may be sent twice.
-    trash_volume(DeleteVolumeRequest) -> Volume, "Control/TrashVolume", true;
-    /// Takes a volume out of the trash.
-    restore_volume(RestoreVolumeRequest) -> Volume, "Control/RestoreVolume", true;
-    /// Deletes a volume that is in the trash.
-    purge_volume(GetVolumeRequest) -> Volume, "Control/PurgeVolume", false;
-    /// Changes the schedules that stand on labels.
-    change_schedules(ChangeSchedulesRequest) -> LabelSchedules, "Control/ChangeSchedules", true;
-    /// A page of the trash, by id.
-    list_trash(ListTrashRequest) -> ListTrashResponse, "Control/ListTrash", true;
-    /// The schedules that stand on labels.
-    list_schedules(ListSchedulesRequest) -> LabelSchedules, "Control/ListSchedules", true;
-    /// Has a guest of a volume judged, or tells its goodbye.
-    claim_volume(ClaimVolumeRequest) -> ClaimVolumeResponse, "Control/ClaimVolume", true;
-    /// Deletes a volume.
-    delete_volume(DeleteVolumeRequest) -> DeleteVolumeResponse, "Control/DeleteVolume", false;
-    /// Takes the right to write. After a lost answer it is granted again: only the last generation counts.
-    attach(AttachRequest) -> AttachResponse, "Control/Attach", true;
-    /// Gives the right to write back.
-    detach(DetachRequest) -> DetachResponse, "Control/Detach", true;
-    /// Stores the key that the first holder of an encrypted volume has drawn.
-    set_volume_key(SetVolumeKeyRequest) -> SetVolumeKeyResponse, "Control/SetVolumeKey", true;
-    /// Replaces the wrapping of a volume's key, by compare-and-set.
-    rekey_volume(RekeyVolumeRequest) -> RekeyVolumeResponse, "Control/RekeyVolume", true;
-    /// The groups of a volume and the devices they are on.
-    get_groups(GetGroupsRequest) -> GetGroupsResponse, "Control/GetGroups", true;
-    /// Changes configurations of groups. When it ends without an answer the outcome is unknown.
-    configure_groups(ConfigureGroupsRequest) -> ConfigureGroupsResponse, "Control/ConfigureGroups", true;
-    /// Takes snapshots of one instant. It waits for up to 3 s, and may have to be repeated.
-    create_snapshots(CreateSnapshotsRequest) -> CreateSnapshotsResponse, "Control/CreateSnapshots", true;
-    /// Deletes snapshots or marks: all or none.
-    delete_snapshots(DeleteSnapshotsRequest) -> DeleteSnapshotsResponse, "Control/DeleteSnapshots", false;
-    /// A page of the snapshots and marks.
-    list_snapshots(ListSnapshotsRequest) -> ListSnapshotsResponse, "Control/ListSnapshots", true;
-    /// Rolls volumes back to snapshots. It waits for up to 3 s, and may have to be repeated.
-    roll_back(RollBackRequest) -> RollBackResponse, "Control/RollBack", true;
-    /// Creates a volume from a snapshot. The same again is no error, until a guest has held the clone.
-    clone_volume(CloneVolumeRequest) -> CreateVolumeResponse, "Control/CloneVolume", true;
-    /// Has the origin of a clone copied in the background, and says how far that is.
-    flatten_volume(FlattenVolumeRequest) -> FlattenVolumeResponse, "Control/FlattenVolume", true;
-    /// Where a snapshot and its origins are, with the rights to read them.
-    open_snapshot(OpenSnapshotRequest) -> OpenSnapshotResponse, "Control/OpenSnapshot", true;
-    /// Which snapshots a process has open: at each change, and every 2 s while there is one.
-    report_reading(ReportReadingRequest) -> ReportReadingResponse, "Control/ReportReading", true;
-    /// Answers the tasks that came on `Attend`.
-    answer_task(AnswerTaskRequest) -> AnswerTaskResponse, "Control/AnswerTask", true;
-    /// Makes sure that an attempt at a snapshot is either committed already, or never will be.
-    end_attempt(EndAttemptRequest) -> VolumeViews, "Control/EndAttempt", true;
-    /// Says that no copy has pages of deleted lines any more.
-    close_spans(CloseSpansRequest) -> VolumeViews, "Control/CloseSpans", true;
-    /// Says that each copy of a clone has all of its origin.
-    end_origin(EndOriginRequest) -> Volume, "Control/EndOrigin", true;
-    /// A page of the nodes.
-    list_nodes(ListNodesRequest) -> ListNodesResponse, "Control/ListNodes", true;
-    /// A page of the devices.
-    list_devices(ListDevicesRequest) -> ListDevicesResponse, "Control/ListDevices", true;
-    /// Has devices verify all that they hold.
-    scrub_devices(ScrubDevicesRequest) -> ScrubDevicesResponse, "Control/ScrubDevices", true;
-    /// Empties a node, or ends that.
-    drain_node(DrainNodeRequest) -> DrainNodeResponse, "Control/DrainNode", true;
-    /// Empties a device, or ends that.
-    drain_device(DrainDeviceRequest) -> DrainNodeResponse, "Control/DrainDevice", true;
-    /// Removes a node that holds nothing.
-    remove_node(RemoveNodeRequest) -> RemoveResponse, "Control/RemoveNode", false;
-    /// Removes a device that holds nothing.
-    remove_device(RemoveDeviceRequest) -> RemoveResponse, "Control/RemoveDevice", true;
-    /// Switches the light of a device's slot.
-    locate_device(LocateDeviceRequest) -> LocateDeviceResponse, "Control/LocateDevice", true;
-    /// Begins or ends the maintenance of a node.
-    set_maintenance(SetMaintenanceRequest) -> Maintenance, "Control/SetMaintenance", true;
-    /// What would happen if some nodes stopped now.
-    explain_stop(ExplainStopRequest) -> ExplainStopResponse, "Control/ExplainStop", true;
-    /// Changes settings of the cluster.
-    change_settings(Settings) -> Settings, "Control/ChangeSettings", true;
-    /// What a holder says of its volumes.
-    report_attachments(ReportAttachmentsRequest) -> ReportAttachmentsResponse, "Control/ReportAttachments", true;
-    /// What has happened.
-    list_events(ListEventsRequest) -> ListEventsResponse, "Control/ListEvents", true;
-    /// Registers a key, and has it certified.
-    create_principal(CreatePrincipalRequest) -> IssuedCredential, "Control/CreatePrincipal", true;
-    /// Gives a principal a second key.
-    rotate_principal(RotatePrincipalRequest) -> IssuedCredential, "Control/RotatePrincipal", true;
-    /// Revokes the old key of a rotation now.
-    finish_rotation(FinishRotationRequest) -> Principal, "Control/FinishRotation", true;
-    /// Shuts a principal out.
-    revoke_principal(RevokePrincipalRequest) -> Principal, "Control/RevokePrincipal", false;
-    /// A page of the principals, by name.
-    list_principals(ListPrincipalsRequest) -> ListPrincipalsResponse, "Control/ListPrincipals", true;
-    /// The root's certificate, and the addresses of the metadata servers.
-    refresh_credential(RefreshCredentialRequest) -> RefreshCredentialResponse, "Control/RefreshCredential", true;
-    /// Lets another principal serve a device.
-    assign_device(AssignDeviceRequest) -> AssignDeviceResponse, "Control/AssignDevice", true;
-    /// Makes a node and its devices known.
-    register_node(RegisterNodeRequest) -> RegisterNodeResponse, "Nodes/RegisterNode", true;
-    /// Says that a node is there.
-    heartbeat(HeartbeatRequest) -> HeartbeatResponse, "Nodes/Heartbeat", true;
-    /// A page of what a device holds.
-    report_inventory(InventoryRequest) -> InventoryResponse, "Nodes/ReportInventory", true;
-    /// A page of how much data the replicas of a device have.
-    report_usage(UsageRequest) -> UsageResponse, "Nodes/ReportUsage", true;
-    /// A page of what a device holds, for a recovered cluster.
-    report_found(FoundRequest) -> FoundResponse, "Nodes/ReportFound", true;
-    /// Tells a recovered cluster that the caller holds a volume.
-    report_holding(HoldingRequest) -> HoldingResponse, "Control/ReportHolding", true;
-    /// How far a recovery is.
-    get_recovery(GetRecoveryRequest) -> Recovery, "Control/GetRecovery", true;
-    /// Ends a recovery.
-    finish_recovery(FinishRecoveryRequest) -> Recovery, "Control/FinishRecovery", false;
-    /// Serves a volume that was not whole at the end of a recovery.
-    adopt_volume(AdoptVolumeRequest) -> Volume, "Control/AdoptVolume", true;
-    /// Gives up copies that a recovery has kept.
-    discard_found(DiscardFoundRequest) -> Recovery, "Control/DiscardFound", false;
-    /// Adds a metadata server.
-    add_member(AddMemberRequest) -> AddMemberResponse, "Members/AddMember", true;
-    /// Removes a metadata server.
-    remove_member(RemoveMemberRequest) -> RemoveMemberResponse, "Members/RemoveMember", true;
-}
-
 impl MetaClient {
     /// How the cluster is, from the leader where there is one, else from any member that answers.
-    pub async fn status(&self) -> Result<StatusResponse, ClientError> {
-        let mut best: Option<StatusResponse> = None;
+    pub async fn status(&self) -> Result<ClusterStatus, ClientError> {
+        let mut best: Option<ClusterStatus> = None;
         let mut last_error = None;
         let mut asked = Vec::new();
         let mut queue = self.endpoints();
@@ -354,11 +208,9 @@ impl MetaClient {
             }
             asked.push(address.clone());
             match self.status_of(&address).await {
-                Ok(status) if status.leader_id == status.member_id => return Ok(status),
+                Ok(status) if status.is_from_leader() => return Ok(status),
                 Ok(status) => {
-                    if !status.leader_address.is_empty() {
-                        queue.push(status.leader_address.clone());
-                    }
+                    queue.extend(status.leader_address.clone());
                     if best
                         .as_ref()
                         .is_none_or(|best| best.applied_index < status.applied_index)
@@ -378,11 +230,11 @@ impl MetaClient {
     }
 
     /// How the cluster is, as the member at this address sees it. One attempt.
-    pub async fn status_of(&self, address: &str) -> Result<StatusResponse, ClientError> {
+    pub async fn status_of(&self, address: &str) -> Result<ClusterStatus, ClientError> {
         let channel = self.channel(address, &self.identity().key())?;
         let answer = encoded::send(
             channel,
-            "/cairn.control.v1.Control/Status",
+            "/cairn.admin.v1.Cluster/GetStatus",
             self.request(bytes::Bytes::new()),
         );
         match tokio::time::timeout(ATTEMPT_TIMEOUT.min(self.deadline), answer).await {
@@ -678,6 +530,7 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
+    use crate::admin::{CreateVolumeRequest, ListNodesRequest};
 
     fn host() -> Credential {
         let key = cairn_proto::keys::ClusterKey([1; 32]);

@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 use super::{ClientError, MetaClient};
 use crate::Code;
-use crate::v1::*;
+use crate::admin::*;
 
 impl MetaClient {
     /// Takes snapshots of one instant, and waits for them.
@@ -21,7 +21,7 @@ impl MetaClient {
         let began = Instant::now();
         loop {
             let answer = self.create_snapshots(request.clone()).await?;
-            if is_done("snapshot", &answer.waits_for, began.elapsed() >= timeout)? {
+            if is_done("snapshot", answer.waits_for.as_deref(), began.elapsed() >= timeout)? {
                 return Ok(answer);
             }
         }
@@ -39,39 +39,17 @@ impl MetaClient {
         let began = Instant::now();
         loop {
             let answer = self.roll_back(request.clone()).await?;
-            if is_done("rollback", &answer.waits_for, began.elapsed() >= timeout)? {
+            if is_done("rollback", answer.waits_for.as_deref(), began.elapsed() >= timeout)? {
                 return Ok(answer);
-            }
-        }
-    }
-
-    /// All snapshots and marks of one volume, or of all volumes.
-    pub async fn all_snapshots(&self, volume: Option<VolumeSelector>) -> Result<Vec<Snapshot>, ClientError> {
-        let mut all: Vec<Snapshot> = Vec::new();
-        loop {
-            let after = all.last().map(|last| SnapshotKey {
-                volume_id: last.volume_id,
-                layer: last.layer,
-            });
-            let page = self
-                .list_snapshots(ListSnapshotsRequest {
-                    volume: volume.clone(),
-                    after,
-                    limit: 0,
-                })
-                .await?;
-            all.extend(page.snapshots);
-            if !page.more {
-                return Ok(all);
             }
         }
     }
 }
 
-fn is_done(what: &str, waits_for: &str, is_late: bool) -> Result<bool, ClientError> {
-    if waits_for.is_empty() || !is_late {
-        return Ok(waits_for.is_empty());
-    }
+fn is_done(what: &str, waits_for: Option<&str>, is_late: bool) -> Result<bool, ClientError> {
+    let Some(waits_for) = waits_for.filter(|_| is_late) else {
+        return Ok(waits_for.is_none());
+    };
     Err(ClientError {
         code: Code::Timeout,
         message: format!("the {what} still waits for {waits_for}: see `cairn status`"),

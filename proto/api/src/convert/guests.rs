@@ -1,37 +1,37 @@
 //! Wire forms of claims and rulings.
 
 use cairn_proto::guests::{Claim, Guest, Ruling, Verdict, Want};
-use cairn_proto::ids::{ClaimNumber, ClientId, ExportId, Generation, GuestName, GuestTurn, RingPosition};
+use cairn_proto::ids::{ClaimNumber, ClientId, Generation, GuestTurn, RingPosition};
 
-use crate::{Code, v1};
+use crate::{Code, admin, internal};
 
-impl From<Guest> for v1::Guest {
-    fn from(guest: Guest) -> v1::Guest {
-        v1::Guest {
-            name: guest.name.0.to_vec(),
-            export: guest.export.0.to_vec(),
+impl From<Guest> for admin::Guest {
+    fn from(guest: Guest) -> admin::Guest {
+        admin::Guest {
+            id: guest.name.to_string(),
+            export_id: guest.export.to_string(),
             process: guest.process,
-            words: guest.words,
+            description: guest.words,
         }
     }
 }
 
-impl v1::Guest {
+impl admin::Guest {
     /// The guest; `None` if a field is invalid.
     pub fn known(self) -> Option<Guest> {
         Some(Guest {
-            name: GuestName(self.name.try_into().ok()?),
-            export: ExportId(self.export.try_into().ok()?),
+            name: self.id.parse().ok()?,
+            export: self.export_id.parse().ok()?,
             process: self.process,
-            words: self.words,
+            words: self.description,
         })
     }
 }
 
-impl v1::ClaimVolumeRequest {
+impl internal::ClaimVolumeRequest {
     /// The request for this claim.
-    pub fn of(volume: Option<v1::VolumeSelector>, claim: Claim) -> v1::ClaimVolumeRequest {
-        v1::ClaimVolumeRequest {
+    pub fn of(volume: Option<admin::VolumeSelector>, claim: Claim) -> internal::ClaimVolumeRequest {
+        internal::ClaimVolumeRequest {
             volume,
             number: claim.number.0,
             client_id: claim.run.0.to_vec(),
@@ -61,15 +61,15 @@ impl v1::ClaimVolumeRequest {
     }
 }
 
-impl From<Ruling> for v1::ClaimVolumeResponse {
-    fn from(ruling: Ruling) -> v1::ClaimVolumeResponse {
+impl From<Ruling> for internal::ClaimVolumeResponse {
+    fn from(ruling: Ruling) -> internal::ClaimVolumeResponse {
         let (verdict, message) = match ruling.verdict {
             Verdict::Granted => ("granted", String::new()),
             Verdict::Beside => ("beside", String::new()),
             Verdict::Lost(words) => (Code::LostDisk.as_str(), words),
             Verdict::Nothing => ("nothing", String::new()),
         };
-        v1::ClaimVolumeResponse {
+        internal::ClaimVolumeResponse {
             verdict: verdict.to_string(),
             message,
             turn: ruling.turn.0,
@@ -80,7 +80,7 @@ impl From<Ruling> for v1::ClaimVolumeResponse {
     }
 }
 
-impl v1::ClaimVolumeResponse {
+impl internal::ClaimVolumeResponse {
     /// The ruling; `None` if this version does not know its verdict.
     pub fn known(self) -> Option<Ruling> {
         Some(Ruling {

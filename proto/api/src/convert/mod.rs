@@ -13,7 +13,7 @@ use cairn_proto::limits::{MEMBERS_MAX, STALE_MAX};
 use cairn_proto::replication::{GroupConfig, GroupPhase, Move, Origin};
 use cairn_proto::views::StampedTable;
 
-use crate::v1;
+use crate::{admin, internal};
 
 /// A device's UUID has so many bytes, not 16.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -27,19 +27,19 @@ impl fmt::Display for UuidLength {
 
 impl std::error::Error for UuidLength {}
 
-impl From<DeviceId> for v1::DeviceId {
-    fn from(id: DeviceId) -> v1::DeviceId {
-        v1::DeviceId {
+impl From<DeviceId> for internal::DeviceId {
+    fn from(id: DeviceId) -> internal::DeviceId {
+        internal::DeviceId {
             uuid: id.uuid.0.to_vec(),
             incarnation: id.incarnation.0,
         }
     }
 }
 
-impl TryFrom<&v1::DeviceId> for DeviceId {
+impl TryFrom<&internal::DeviceId> for DeviceId {
     type Error = UuidLength;
 
-    fn try_from(id: &v1::DeviceId) -> Result<DeviceId, UuidLength> {
+    fn try_from(id: &internal::DeviceId) -> Result<DeviceId, UuidLength> {
         let uuid = id.uuid[..].try_into().map_err(|_| UuidLength(id.uuid.len()))?;
         Ok(DeviceId {
             uuid: DeviceUuid(uuid),
@@ -48,11 +48,11 @@ impl TryFrom<&v1::DeviceId> for DeviceId {
     }
 }
 
-impl v1::GroupConfig {
+impl internal::GroupConfig {
     /// The wire form of a group's configuration.
-    pub fn new(index: GroupIndex, config: &GroupConfig) -> v1::GroupConfig {
-        let list = |devices: &[DeviceId]| devices.iter().copied().map(v1::DeviceId::from).collect();
-        v1::GroupConfig {
+    pub fn new(index: GroupIndex, config: &GroupConfig) -> internal::GroupConfig {
+        let list = |devices: &[DeviceId]| devices.iter().copied().map(internal::DeviceId::from).collect();
+        internal::GroupConfig {
             index: index.0.into(),
             epoch: config.epoch.0,
             in_sync: list(&config.in_sync),
@@ -73,8 +73,8 @@ impl v1::GroupConfig {
     /// # Errors
     /// A list is too long, or a UUID has not 16 bytes.
     pub fn read(&self) -> Result<GroupConfig, DecodeError> {
-        let device = |id: &v1::DeviceId| DeviceId::try_from(id).map_err(|_| DecodeError::Invalid("device"));
-        let list = |ids: &[v1::DeviceId], limit| match ids.len() <= limit {
+        let device = |id: &internal::DeviceId| DeviceId::try_from(id).map_err(|_| DecodeError::Invalid("device"));
+        let list = |ids: &[internal::DeviceId], limit| match ids.len() <= limit {
             true => ids.iter().map(device).collect(),
             false => Err(DecodeError::Invalid("devices")),
         };
@@ -100,13 +100,13 @@ impl v1::GroupConfig {
     }
 }
 
-impl From<&FoundVolume> for v1::FoundVolume {
-    fn from(found: &FoundVolume) -> v1::FoundVolume {
+impl From<&FoundVolume> for internal::FoundVolume {
+    fn from(found: &FoundVolume) -> internal::FoundVolume {
         let mut table = Vec::new();
         if let Some(stamped) = &found.table {
             stamped.encode(&mut table);
         }
-        v1::FoundVolume {
+        internal::FoundVolume {
             table,
             volume_id: found.volume.0,
             sealed: found.sealed.get(),
@@ -114,17 +114,17 @@ impl From<&FoundVolume> for v1::FoundVolume {
             groups: found
                 .groups
                 .iter()
-                .map(|(index, config)| v1::GroupConfig::new(*index, config))
+                .map(|(index, config)| internal::GroupConfig::new(*index, config))
                 .collect(),
         }
     }
 }
 
-impl TryFrom<&v1::FoundVolume> for FoundVolume {
+impl TryFrom<&internal::FoundVolume> for FoundVolume {
     type Error = DecodeError;
 
-    fn try_from(found: &v1::FoundVolume) -> Result<FoundVolume, DecodeError> {
-        let group = |group: &v1::GroupConfig| {
+    fn try_from(found: &internal::FoundVolume) -> Result<FoundVolume, DecodeError> {
+        let group = |group: &internal::GroupConfig| {
             let index = u8::try_from(group.index).map_err(|_| DecodeError::Invalid("group"))?;
             Ok((GroupIndex(index), group.read()?))
         };
@@ -144,29 +144,56 @@ impl TryFrom<&v1::FoundVolume> for FoundVolume {
     }
 }
 
-impl From<GroupPhase> for v1::GroupPhase {
-    fn from(phase: GroupPhase) -> v1::GroupPhase {
+impl From<GroupPhase> for admin::GroupPhase {
+    fn from(phase: GroupPhase) -> admin::GroupPhase {
         match phase {
-            GroupPhase::Sealing => v1::GroupPhase::Sealing,
-            GroupPhase::Waiting => v1::GroupPhase::Waiting,
-            GroupPhase::Reconciling => v1::GroupPhase::Reconciling,
-            GroupPhase::Serving => v1::GroupPhase::Serving,
-            GroupPhase::Fenced => v1::GroupPhase::Fenced,
+            GroupPhase::Sealing => admin::GroupPhase::Sealing,
+            GroupPhase::Waiting => admin::GroupPhase::Waiting,
+            GroupPhase::Reconciling => admin::GroupPhase::Reconciling,
+            GroupPhase::Serving => admin::GroupPhase::Serving,
+            GroupPhase::Fenced => admin::GroupPhase::Fenced,
         }
     }
 }
 
-impl v1::GroupPhase {
+impl admin::GroupPhase {
     /// The phase; `None` if it was not said.
     pub fn known(self) -> Option<GroupPhase> {
         match self {
-            v1::GroupPhase::Unspecified => None,
-            v1::GroupPhase::Sealing => Some(GroupPhase::Sealing),
-            v1::GroupPhase::Waiting => Some(GroupPhase::Waiting),
-            v1::GroupPhase::Reconciling => Some(GroupPhase::Reconciling),
-            v1::GroupPhase::Serving => Some(GroupPhase::Serving),
-            v1::GroupPhase::Fenced => Some(GroupPhase::Fenced),
+            admin::GroupPhase::Unspecified => None,
+            admin::GroupPhase::Sealing => Some(GroupPhase::Sealing),
+            admin::GroupPhase::Waiting => Some(GroupPhase::Waiting),
+            admin::GroupPhase::Reconciling => Some(GroupPhase::Reconciling),
+            admin::GroupPhase::Serving => Some(GroupPhase::Serving),
+            admin::GroupPhase::Fenced => Some(GroupPhase::Fenced),
         }
+    }
+}
+
+impl admin::VolumeSelector {
+    /// Selects whichever volume has this name.
+    pub fn name(name: &str) -> Option<Self> {
+        let by = Some(admin::volume_selector::By::Name(name.to_string()));
+        Some(Self { by })
+    }
+
+    /// Selects this very volume.
+    pub fn id(id: u64) -> Option<Self> {
+        let by = Some(admin::volume_selector::By::Id(id));
+        Some(Self { by })
+    }
+}
+
+impl From<Option<admin::VolumeSelector>> for admin::GetVolumeRequest {
+    fn from(volume: Option<admin::VolumeSelector>) -> Self {
+        Self { volume, details: false }
+    }
+}
+
+impl admin::ClusterStatus {
+    /// Whether the leader has answered. Only it knows how nodes and volumes are.
+    pub fn is_from_leader(&self) -> bool {
+        self.leader_id == Some(self.answered_by)
     }
 }
 
@@ -180,12 +207,12 @@ mod tests {
             uuid: DeviceUuid([7; 16]),
             incarnation: Incarnation(3),
         };
-        let mut wire = v1::DeviceId::from(id);
+        let mut wire = internal::DeviceId::from(id);
         assert_eq!(DeviceId::try_from(&wire), Ok(id));
         wire.uuid.pop();
         assert_eq!(DeviceId::try_from(&wire), Err(UuidLength(15)));
         for phase in [GroupPhase::Sealing, GroupPhase::Waiting, GroupPhase::Serving] {
-            assert_eq!(v1::GroupPhase::from(phase).known(), Some(phase));
+            assert_eq!(admin::GroupPhase::from(phase).known(), Some(phase));
         }
     }
 }

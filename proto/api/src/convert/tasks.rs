@@ -7,11 +7,11 @@ use cairn_proto::ids::{Generation, GroupIndex, Layer, Revision, Version, VolumeI
 use cairn_proto::tasks::{CloneOrigin, Reply, Step, Task, TaskAnswer, VolumeViews};
 use cairn_proto::views::ViewTable;
 
-use crate::v1;
+use crate::{admin, internal};
 
-impl From<&VolumeViews> for v1::VolumeViews {
-    fn from(views: &VolumeViews) -> v1::VolumeViews {
-        v1::VolumeViews {
+impl From<&VolumeViews> for internal::VolumeViews {
+    fn from(views: &VolumeViews) -> internal::VolumeViews {
+        internal::VolumeViews {
             table: views.table.to_bytes(),
             last_number: views.last_number.0,
             extent_bytes: views.extent_bytes,
@@ -21,10 +21,10 @@ impl From<&VolumeViews> for v1::VolumeViews {
     }
 }
 
-impl TryFrom<&v1::VolumeViews> for VolumeViews {
+impl TryFrom<&internal::VolumeViews> for VolumeViews {
     type Error = DecodeError;
 
-    fn try_from(views: &v1::VolumeViews) -> Result<VolumeViews, DecodeError> {
+    fn try_from(views: &internal::VolumeViews) -> Result<VolumeViews, DecodeError> {
         Ok(VolumeViews {
             table: ViewTable::from_bytes(&views.table)?,
             last_number: Layer(views.last_number),
@@ -35,19 +35,20 @@ impl TryFrom<&v1::VolumeViews> for VolumeViews {
     }
 }
 
-impl From<CloneOrigin> for v1::CloneOrigin {
-    fn from(origin: CloneOrigin) -> v1::CloneOrigin {
-        v1::CloneOrigin {
+impl From<CloneOrigin> for admin::CloneOrigin {
+    fn from(origin: CloneOrigin) -> admin::CloneOrigin {
+        admin::CloneOrigin {
             volume_id: origin.volume.0,
             layer: origin.layer.0,
+            name: None,
             cut: origin.cut.to_bits(),
             size_bytes: origin.size_bytes,
         }
     }
 }
 
-impl From<v1::CloneOrigin> for CloneOrigin {
-    fn from(origin: v1::CloneOrigin) -> CloneOrigin {
+impl From<admin::CloneOrigin> for CloneOrigin {
+    fn from(origin: admin::CloneOrigin) -> CloneOrigin {
         CloneOrigin {
             volume: VolumeId(origin.volume_id),
             layer: Layer(origin.layer),
@@ -57,8 +58,8 @@ impl From<v1::CloneOrigin> for CloneOrigin {
     }
 }
 
-impl From<&Task> for v1::Task {
-    fn from(task: &Task) -> v1::Task {
+impl From<&Task> for internal::Task {
+    fn from(task: &Task) -> internal::Task {
         let (step, hold) = match task.step {
             Step::Refresh => ("refresh", None),
             Step::Prepare => ("prepare", None),
@@ -66,7 +67,7 @@ impl From<&Task> for v1::Task {
             Step::GoOn => ("go-on", None),
             Step::Settle => ("settle", None),
         };
-        v1::Task {
+        internal::Task {
             volume_id: task.volume.0,
             generation: task.generation.get(),
             revision: task.revision.0,
@@ -77,10 +78,10 @@ impl From<&Task> for v1::Task {
     }
 }
 
-impl TryFrom<&v1::Task> for Task {
+impl TryFrom<&internal::Task> for Task {
     type Error = DecodeError;
 
-    fn try_from(task: &v1::Task) -> Result<Task, DecodeError> {
+    fn try_from(task: &internal::Task) -> Result<Task, DecodeError> {
         Ok(Task {
             volume: VolumeId(task.volume_id),
             generation: Generation::new(task.generation).ok_or(DecodeError::Invalid("generation"))?,
@@ -100,25 +101,25 @@ impl TryFrom<&v1::Task> for Task {
     }
 }
 
-impl From<&TaskAnswer> for v1::TaskAnswer {
-    fn from(answer: &TaskAnswer) -> v1::TaskAnswer {
-        let saying = |reply: &str| v1::TaskAnswer {
+impl From<&TaskAnswer> for internal::TaskAnswer {
+    fn from(answer: &TaskAnswer) -> internal::TaskAnswer {
+        let saying = |reply: &str| internal::TaskAnswer {
             volume_id: answer.volume.0,
             generation: answer.generation.get(),
             number: answer.number.0,
             reply: reply.to_string(),
-            ..v1::TaskAnswer::default()
+            ..internal::TaskAnswer::default()
         };
         match answer.reply {
             Reply::Prepared => saying("prepared"),
             Reply::Closed => saying("closed"),
-            Reply::Ready { cut, size_bytes } => v1::TaskAnswer {
+            Reply::Ready { cut, size_bytes } => internal::TaskAnswer {
                 cut: cut.to_bits(),
                 size_bytes,
                 ..saying("ready")
             },
             Reply::LetGo => saying("let-go"),
-            Reply::GivenUp { group } => v1::TaskAnswer {
+            Reply::GivenUp { group } => internal::TaskAnswer {
                 group: group.map(|index| index.0.into()),
                 ..saying("given-up")
             },
@@ -126,10 +127,10 @@ impl From<&TaskAnswer> for v1::TaskAnswer {
     }
 }
 
-impl TryFrom<&v1::TaskAnswer> for TaskAnswer {
+impl TryFrom<&internal::TaskAnswer> for TaskAnswer {
     type Error = DecodeError;
 
-    fn try_from(answer: &v1::TaskAnswer) -> Result<TaskAnswer, DecodeError> {
+    fn try_from(answer: &internal::TaskAnswer) -> Result<TaskAnswer, DecodeError> {
         let group = |index: u32| {
             u8::try_from(index)
                 .map(GroupIndex)
@@ -186,7 +187,7 @@ mod tests {
                 views: views.clone(),
                 step,
             };
-            assert_eq!(Task::try_from(&v1::Task::from(&task)), Ok(task));
+            assert_eq!(Task::try_from(&internal::Task::from(&task)), Ok(task));
         }
         let group = Some(GroupIndex(0));
         for reply in [
@@ -202,7 +203,7 @@ mod tests {
                 number,
                 reply,
             };
-            assert_eq!(TaskAnswer::try_from(&v1::TaskAnswer::from(&answer)), Ok(answer));
+            assert_eq!(TaskAnswer::try_from(&internal::TaskAnswer::from(&answer)), Ok(answer));
         }
     }
 }

@@ -8,9 +8,14 @@ use super::*;
 async fn until_served(meta: &Meta, count: usize) {
     let served = async {
         loop {
-            let request = v1::ListDevicesRequest::default();
+            let request = admin::ListDevicesRequest::default();
             let devices = meta.client().list_devices(request).await.unwrap().devices;
-            if devices.iter().filter(|device| device.seems_alive).count() == count {
+            if devices
+                .iter()
+                .filter(|device| device.state() == cairn_api::admin::State::Up)
+                .count()
+                == count
+            {
                 return;
             }
             tokio::time::sleep(Duration::from_millis(20)).await;

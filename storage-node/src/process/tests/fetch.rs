@@ -30,10 +30,10 @@ impl Pair {
         let cluster = Whom::of(&meta).await.cluster;
         let devices = wait_devices(&meta, addresses.len()).await;
         let whom = addresses.iter().map(|address| {
-            let at = |device: &&v1::Device| device.addresses == [address.to_string()];
-            let id = devices.iter().find(at).unwrap().id.clone().unwrap();
+            let at = |device: &&admin::Device| device.addresses == [address.to_string()];
+            let id = devices.iter().find(at).unwrap();
             let device = DeviceId {
-                uuid: DeviceUuid(id.uuid.try_into().unwrap()),
+                uuid: id.uuid.parse().unwrap(),
                 incarnation: Incarnation(id.incarnation),
             };
             Whom { cluster, device }
@@ -90,12 +90,15 @@ impl Pair {
     }
 }
 
-async fn wait_devices(meta: &Meta, count: usize) -> Vec<v1::Device> {
+async fn wait_devices(meta: &Meta, count: usize) -> Vec<admin::Device> {
     for _ in 0..200 {
-        let answer = meta.client().list_devices(v1::ListDevicesRequest::default()).await;
+        let answer = meta.client().list_devices(admin::ListDevicesRequest::default()).await;
         if let Ok(answer) = answer
             && answer.devices.len() == count
-            && answer.devices.iter().all(|device| device.seems_alive)
+            && answer
+                .devices
+                .iter()
+                .all(|device| device.state() == cairn_api::admin::State::Up)
         {
             return answer.devices;
         }

@@ -11,7 +11,7 @@ async fn what_the_operator_says_of_a_write_cache_is_told_to_meta() {
     let served = Served::start(config).await;
     let heard = async {
         // It is registered with the first report, and says this with the next.
-        while meta.device().await.write_cache() != v1::WriteCache::NoneByOperator {
+        while meta.device().await.write_cache() != admin::WriteCache::NoneByOperator {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
@@ -40,8 +40,8 @@ async fn an_operator_has_a_device_verified_and_learns_of_its_damage() {
     file.write_all_at(&[0x5b], (rotten * BLOCK_BYTES + 77) as u64).unwrap();
     file.sync_all().unwrap();
 
-    let devices = vec![meta.device().await.id.unwrap()];
-    let request = v1::ScrubDevicesRequest { devices };
+    let devices = vec![meta.device().await.uuid];
+    let request = admin::ScrubDevicesRequest { devices };
     meta.client().scrub_devices(request).await.unwrap();
     let finished = async {
         loop {
@@ -58,7 +58,7 @@ async fn an_operator_has_a_device_verified_and_learns_of_its_damage() {
         (scrub.damaged_blocks, scrub.damaged_metadata, scrub.data_blocks),
         (1, 0, 200)
     );
-    assert!(scrub.begun_s > 0 && scrub.finished_s >= scrub.begun_s);
+    assert!(scrub.begun_unix_ms.is_some() && scrub.finished_unix_ms >= scrub.begun_unix_ms);
     let problems = meta.client().status().await.unwrap().problems;
     assert!(
         problems.iter().any(|problem| problem.code == "device-damaged"),
@@ -82,25 +82,25 @@ async fn the_space_of_a_deleted_volume_comes_back() {
     let running = Running::spawn(|stopped| node.run(until(stopped)));
     let whom = Whom::of(&meta).await;
     let control = meta.client();
-    let create = v1::CreateVolumeRequest {
+    let create = admin::CreateVolumeRequest {
         name: "short-lived".to_string(),
         size_bytes: 1 << 30,
         replicas: 1,
         ..Default::default()
     };
-    let volume = control.create_volume(create).await.unwrap().volume.unwrap();
+    let volume = control.create_volume(create).await.unwrap();
     let holder = Holder {
         volume: VolumeId(volume.id),
         ..holder(1)
     };
     let devices = control
-        .list_devices(v1::ListDevicesRequest::default())
+        .list_devices(admin::ListDevicesRequest::default())
         .await
         .unwrap()
         .devices;
     let mine = devices
         .iter()
-        .find(|device| device.id.as_ref().unwrap().uuid == whom.device.uuid.0)
+        .find(|device| device.uuid == whom.device.uuid.to_string())
         .unwrap();
     let address = *addresses
         .iter()
@@ -121,10 +121,10 @@ async fn the_space_of_a_deleted_volume_comes_back() {
         config: first_config(),
     });
     assert!(matches!(client.ask(join), Message::Joined(joined) if joined.created));
-    let selector = v1::VolumeSelector {
-        by: Some(v1::volume_selector::By::Id(volume.id)),
+    let selector = admin::VolumeSelector {
+        by: Some(admin::volume_selector::By::Id(volume.id)),
     };
-    let delete = v1::DeleteVolumeRequest {
+    let delete = admin::DeleteVolumeRequest {
         volume: Some(selector),
         force: true,
     };

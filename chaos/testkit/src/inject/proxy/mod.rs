@@ -1,8 +1,8 @@
 //! A TCP proxy that does what bad networks do: `Proxy::start(listen, target, seed)`, then [`Proxy::set`] and
 //! [`Proxy::heal`].
 //!
-//! A process is put behind it by advertising its address: `cairn node --listen A --advertise PROXY`, the same for
-//! `cairn meta`. One thread serves all connections; what is under way is bounded, so a slow end holds the other one
+//! A process is put behind it by advertising its address: `cairn serve node --listen A --advertise PROXY`, the same for
+//! `cairn serve meta`. One thread serves all connections; what is under way is bounded, so a slow end holds the other one
 //! back, as TCP does. Reading order: [`fault`], then `connection` and `pipe`, then the loop here.
 
 mod connection;

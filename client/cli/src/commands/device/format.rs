@@ -1,21 +1,59 @@
-//! `cairn node format`.
+//! `cairn device format`.
 
 use std::io::{
     IsTerminal as _, {self},
 };
+use std::path::PathBuf;
 
 use cairn_ops::{Failure, Kind};
+use cairn_proto::ids::{ClusterId, DeviceUuid};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::units::ByteSize;
 use cairn_storage_node::driver::DeviceError;
 use cairn_storage_node::process::NodeError;
 use cairn_storage_node::process::format::{FormatPlan, Formatted, Loss};
 use cairn_storage_node::store::{Identity, Unused};
+use clap::Args;
 use serde::Serialize;
 
-use super::{failure_of, patiently};
-use crate::args::{FormatDevice, Global};
+use super::local::{failure_of, patiently};
+use crate::args::Global;
 use crate::output;
+
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Examples:
+  cairn device format disk.img --size 100GiB
+  cairn device format /dev/nvme0n1 --wipe 0f3b5a52-7f3e-4a63-9e0c-0d4c9f7f3a11
+  cairn device format /dev/sdb --wipe-foreign /dev/sdb
+
+A device that holds anything is refused unless that is named. A blank device needs no formatting: the node that is started
+with it formats it for its cluster. Other devices are made blank, but a device of Cairn, which is formatted for the cluster
+that it belonged to, with its UUID and a new incarnation: what it held is gone, and the cluster knows. --cluster and --blank
+say otherwise.")]
+pub(crate) struct FormatDevice {
+    /// A block device or a file
+    #[arg(value_name = "DEVICE")]
+    pub(crate) path: PathBuf,
+    /// Make a file of this size, where there is none
+    #[arg(long, value_name = "SIZE")]
+    pub(crate) size: Option<ByteSize>,
+    /// Format it for this cluster
+    #[arg(long, value_name = "ID", conflicts_with = "blank")]
+    pub(crate) cluster: Option<ClusterId>,
+    /// Only make it blank: it becomes a new device of the cluster whose node is started with it
+    #[arg(long)]
+    pub(crate) blank: bool,
+    /// Erase the device of Cairn with this UUID, and all its data
+    #[arg(long, value_name = "UUID", conflicts_with = "wipe_foreign")]
+    pub(crate) wipe: Option<DeviceUuid>,
+    /// Erase what is on it although it is not Cairn's (or too damaged to tell); DEVICE written once more
+    #[arg(long, value_name = "DEVICE")]
+    pub(crate) wipe_foreign: Option<PathBuf>,
+    /// Do not ask. What a device holds must be named all the same: --wipe, --wipe-foreign
+    #[arg(long, short)]
+    pub(crate) yes: bool,
+}
 
 pub(crate) fn run(global: &Global, args: &FormatDevice) -> Result<(), Failure> {
     refuse_cluster(global)?;
@@ -65,7 +103,7 @@ fn refuse_cluster(global: &Global) -> Result<(), Failure> {
     ];
     match given.into_iter().find(|(_, is_given)| *is_given) {
         None => Ok(()),
-        Some((option, _)) => Err(Failure::usage(format!("`cairn node format` does not use {option}: nothing was changed"))
+        Some((option, _)) => Err(Failure::usage(format!("`cairn device format` does not use {option}: nothing was changed"))
             .hint("Say --cluster ID, as `cairn status` tells it; or leave the device blank: a node formats it for its cluster.")),
     }
 }
@@ -199,17 +237,15 @@ mod tests {
     use clap::Parser as _;
 
     use super::*;
-    use crate::args::{Cli, Command, NodeCommand};
+    use crate::args::{Cli, Command};
+    use crate::commands::device::DeviceCommand;
 
     const UUID: &str = "02020202-0202-0202-0202-020202020202";
 
     fn args(line: &str) -> FormatDevice {
-        let line = format!("cairn node format /dev/x {line}");
-        let Command::Node(node) = Cli::try_parse_from(line.split_whitespace()).unwrap().command else {
-            panic!("not node")
-        };
-        match node.command {
-            Some(NodeCommand::Format(format)) => format,
+        let line = format!("cairn device format /dev/x {line}");
+        match Cli::try_parse_from(line.split_whitespace()).unwrap().command {
+            Command::Device(DeviceCommand::Format(format)) => format,
             other => panic!("{other:?}"),
         }
     }

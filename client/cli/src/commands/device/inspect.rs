@@ -1,16 +1,48 @@
-//! `cairn node inspect`.
+//! `cairn device inspect`.
+
+use std::path::PathBuf;
 
 use cairn_ops::{Failure, Kind};
+use cairn_proto::ids::VolumeId;
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_storage_node::driver::{DeviceError, DeviceReader};
 use cairn_storage_node::store::inspect::{InspectOptions, Inspection, inspect};
 use cairn_storage_node::store::{OpenError, Probe};
+use clap::Args;
 
+use super::local::{failure_of, patiently};
 use super::progress::Progress;
 use super::record::Record;
-use super::{failure_of, patiently};
-use crate::args::{Global, InspectDevice};
+use crate::args::Global;
 use crate::output;
+
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Examples:
+  cairn device inspect /dev/nvme0n1
+  cairn device inspect /dev/nvme0n1 --verify
+  cairn device inspect disk.img --verify --json | jq '.damage[]'
+
+Nothing is written, and no node can serve the device meanwhile. It ends with code 9 when something is damaged, 3 when there
+is no device of Cairn, and 7 while a node serves it.")]
+pub(crate) struct InspectDevice {
+    /// A block device or a file, also a copy of one
+    #[arg(value_name = "DEVICE")]
+    pub(crate) path: PathBuf,
+    /// Read every block of data and compare it with its checksum
+    #[arg(long)]
+    pub(crate) verify: bool,
+    /// Look at the replicas of this volume only
+    #[arg(long, value_name = "ID", value_parser = volume_id)]
+    pub(crate) volume: Option<VolumeId>,
+}
+
+fn volume_id(text: &str) -> Result<VolumeId, String> {
+    let id = text
+        .parse()
+        .map_err(|_| "write the number of a volume, as `cairn volume show` tells it")?;
+    Ok(VolumeId(id))
+}
 
 pub(crate) fn run(global: &Global, args: &InspectDevice) -> Result<(), Failure> {
     let in_use = |error: &DeviceError| matches!(error, DeviceError::InUse);

@@ -1,37 +1,242 @@
-//! Commands about one device, on the machine that has it. They ask no cluster.
+//! `cairn device`. [`inspect`] and [`format`](mod@format) work on a disk of this machine, the others ask the cluster.
 
-pub(crate) mod format;
-pub(crate) mod inspect;
+mod format;
+mod inspect;
+mod local;
 mod progress;
 mod record;
 mod text;
 
-use std::path::Path;
 use std::time::Instant;
 
+use cairn_api::admin::*;
+use cairn_api::{Json, MetaClient};
 use cairn_ops::{Failure, Kind};
-use cairn_storage_node::driver::DeviceError;
+use cairn_proto::units::ByteSize;
+use clap::Subcommand;
 
-use crate::limits::{IN_USE_PATIENCE, POLL_INTERVAL};
+use self::format::FormatDevice;
+use self::inspect::InspectDevice;
+use super::node::{device_state, location};
+use super::{call, call_confirmed, explain, or_dash, percent};
+use crate::args::Global;
+use crate::limits::{ASK_INTERVAL, LOCATE_BOUND};
+use crate::output::{
+    Table, count, {self},
+};
 
-/// Opens a device. A node that was just stopped or killed may have it for a moment longer: that is waited for.
-fn patiently<T, E>(mut open: impl FnMut() -> Result<T, E>, in_use: impl Fn(&E) -> bool) -> Result<T, E> {
-    let end = Instant::now() + IN_USE_PATIENCE;
-    loop {
-        match open() {
-            Err(error) if in_use(&error) && Instant::now() < end => std::thread::sleep(POLL_INTERVAL),
-            result => return result,
+#[derive(Subcommand, Debug)]
+pub(crate) enum DeviceCommand {
+    /// List all devices
+    #[command(visible_alias = "ls", after_help = "Example:\n  cairn device list")]
+    List,
+    /// Show one device and its disk
+    #[command(after_help = "Example:\n  cairn device show bd5cf62d")]
+    Show {
+        /// The start of its UUID, or the serial number of its disk
+        device: String,
+    },
+    /// Say which disk a device is, and light its slot for 15 minutes
+    #[command(after_help = "It ends with code 6 if the slot can't be lit.\n\nExample:\n  cairn device locate bd5cf62d")]
+    Locate {
+        /// The start of its UUID, or the serial number of its disk
+        device: String,
+        /// Switch the light off
+        #[arg(long)]
+        off: bool,
+    },
+    /// Empty a device: its copies are made elsewhere, and it gets no new ones
+    #[command(after_help = "For a dead device this ends the wait.\n\nExample:\n  cairn device drain bd5cf62d --yes")]
+    Drain {
+        /// The start of its UUID, or the serial number of its disk
+        device: String,
+        /// Do not ask. Needed where there is no terminal to ask on
+        #[arg(long, short)]
+        yes: bool,
+    },
+    /// Let a device hold copies again
+    #[command(after_help = "Example:\n  cairn device undrain bd5cf62d")]
+    Undrain {
+        /// The start of its UUID, or the serial number of its disk
+        device: String,
+    },
+    /// Remove a device that holds nothing. It can't be used again until it is formatted
+    #[command(after_help = "Example:\n  cairn device remove bd5cf62d --yes")]
+    Remove {
+        /// The start of its UUID, or the serial number of its disk
+        device: String,
+        /// Do not ask. Needed where there is no terminal to ask on
+        #[arg(long, short)]
+        yes: bool,
+    },
+    /// Look at a device that no node serves: what it holds, and whether all of it can be read
+    Inspect(InspectDevice),
+    /// Format a device, or make it blank
+    Format(FormatDevice),
+}
+
+pub(crate) fn run(global: &Global, command: &DeviceCommand) -> Result<(), Failure> {
+    let all = || call(global, "list the devices", MetaClient::all_devices);
+    let named = |wanted: &str| find(all()?.devices, wanted);
+    match command {
+        DeviceCommand::List => {
+            let mut all = all()?;
+            all.devices.sort_by(|a, b| a.node.cmp(&b.node));
+            output::show(global.json, &Json(&all), || table(&all.devices))
         }
+        DeviceCommand::Show { device } => show(global, &named(device)?),
+        DeviceCommand::Locate { device, off } => locate(global, &named(device)?, !off),
+        DeviceCommand::Drain { device, yes } => drain(global, &named(device)?, true, *yes),
+        DeviceCommand::Undrain { device } => drain(global, &named(device)?, false, true),
+        DeviceCommand::Remove { device, yes } => remove(global, &named(device)?, *yes),
+        DeviceCommand::Inspect(args) => inspect::run(global, args),
+        DeviceCommand::Format(args) => format::run(global, args),
     }
 }
 
-/// A device that can't be opened.
-fn failure_of(path: &Path, error: &DeviceError) -> Failure {
-    let kind = match error {
-        DeviceError::Missing | DeviceError::NoDisk | DeviceError::Kind(_) => Kind::NotFound,
-        DeviceError::InUse => Kind::Occupied,
-        DeviceError::TooSmall { .. } | DeviceError::NoDirectIo | DeviceError::Sectors(_) => Kind::Refused,
-        DeviceError::Io { .. } => Kind::Failed,
+/// The newest format of the one device that is meant.
+fn find(all: Vec<Device>, wanted: &str) -> Result<Device, Failure> {
+    let is_meant = |device: &Device| device.uuid.starts_with(wanted) || device.serial() == wanted;
+    let mut found = all
+        .into_iter()
+        .filter(|it| !wanted.is_empty() && it.state() != State::Replaced && is_meant(it));
+    let failure = match (found.next(), found.next()) {
+        (Some(only), None) => return Ok(only),
+        (None, _) => Failure::new(Kind::NotFound, format!("there is no device `{wanted}`")),
+        _ => Failure::usage(format!("`{wanted}` fits more than one device")),
     };
-    Failure::new(kind, format!("can't use the device {}: {error}", path.display()))
+    Err(failure.hint("`cairn device list` shows those that exist; with --json it shows their full UUIDs."))
+}
+
+fn name(device: &Device) -> String {
+    format!("device {:.8} of node {}", device.uuid, device.node)
+}
+
+/// Shows what would stop without the device, and returns the question.
+fn prepare(global: &Global, verb: &str, device: &Device) -> Result<String, Failure> {
+    let request = ExplainStopRequest {
+        device: Some(device.uuid.clone()),
+        ..Default::default()
+    };
+    explain::preview(global, request)?;
+    Ok(format!("{verb} {} ({})?", name(device), or_dash(&device.path)))
+}
+
+fn drain(global: &Global, device: &Device, drain: bool, yes: bool) -> Result<(), Failure> {
+    let (name, question) = (
+        name(device),
+        if drain {
+            prepare(global, "Drain", device)?
+        } else {
+            String::new()
+        },
+    );
+    let doing = format!("{} {name}", if drain { "drain" } else { "undrain" });
+    let asked = call_confirmed(global, &doing, (&question, yes), async |meta| {
+        meta.drain_device(DrainDeviceRequest {
+            device: device.uuid.clone(),
+            drain,
+        })
+        .await
+    })?;
+    output::show(global.json, &Json(&asked), || match drain {
+        true => format!(
+            "{name} is being drained ({}): `cairn status` tells how far that is\n",
+            count(asked.replicas, "replica")
+        ),
+        false => format!("{name} may hold replicas again, unless its node is drained\n"),
+    })
+}
+
+fn remove(global: &Global, device: &Device, yes: bool) -> Result<(), Failure> {
+    let (name, question) = (name(device), prepare(global, "Remove", device)?);
+    let removed = call_confirmed(global, &format!("remove {name}"), (&question, yes), async |meta| {
+        meta.remove_device(RemoveDeviceRequest {
+            device: device.uuid.clone(),
+        })
+        .await
+    })?;
+    output::show(global.json, &Json(&removed), || format!("removed {name}\n"))
+}
+
+fn locate(global: &Global, device: &Device, on: bool) -> Result<(), Failure> {
+    show(global, device)?;
+    let end = Instant::now() + LOCATE_BOUND;
+    let error = call(global, "switch the light of the slot", async |meta| {
+        loop {
+            let light = meta
+                .locate_device(LocateDeviceRequest {
+                    device: device.uuid.clone(),
+                    on,
+                })
+                .await?;
+            if !on || light.answered {
+                return Ok(light.error);
+            } else if Instant::now() >= end {
+                return Ok(Some("its node does not answer".to_string()));
+            }
+            tokio::time::sleep(ASK_INTERVAL).await;
+        }
+    })?;
+    match (error, on) {
+        (Some(error), _) => Err(Failure::new(Kind::Refused, format!("the slot is not lit: {error}"))
+            .hint("Find the disk by its serial number, or run `ledctl locate=PATH` on its host.")),
+        _ if global.json => Ok(()),
+        (None, true) => output::print("\nits slot is lit: --off ends that\n"),
+        (None, false) => output::print("\nits node is told to switch the light off\n"),
+    }
+}
+
+fn show(global: &Global, device: &Device) -> Result<(), Failure> {
+    let share = |used, limit| format!("{} of {}", ByteSize(used), ByteSize(limit));
+    let memory = device.memory.map(|memory| {
+        let hits = memory
+            .hits_per_mille
+            .map(|part| format!(", hit rate {}.{} %", part / 10, part % 10));
+        share(memory.used_bytes, memory.limit_bytes) + &hits.unwrap_or_default()
+    });
+    let mut table = Table::pairs();
+    table.row(["device", &device.uuid]);
+    table.row(["state", &device_state(device)]);
+    table.row(["node", &device.node]);
+    table.row(["location", &location(&device.location)]);
+    table.row(["path", or_dash(&device.path)]);
+    table.row(["by id", or_dash(&device.by_id)]);
+    table.row(["model", or_dash(&device.model)]);
+    table.row(["serial", or_dash(&device.serial)]);
+    table.row(["medium", or_dash(&device.medium)]);
+    table.row([
+        "size",
+        or_dash(&device.size_bytes.map(|size| ByteSize(size).to_string())),
+    ]);
+    table.row(["used", &share(device.used_bytes, device.capacity_bytes)]);
+    table.row(["index memory", or_dash(&memory)]);
+    table.row(["groups", &device.groups.to_string()]);
+    table.row(["error", or_dash(&device.error)]);
+    output::show(global.json, &Json(device), || table.render())
+}
+
+fn table(all: &[Device]) -> String {
+    if all.is_empty() {
+        return "there is no device: `cairn serve node --help` tells how to start a storage node\n".to_string();
+    }
+    let headings = [
+        "DEVICE", "NODE", "STATE", "SIZE", "USED", "GROUPS", "MEDIUM", "MODEL", "SERIAL", "PATH",
+    ];
+    let mut table = Table::new(&headings).right(&[3, 4, 5]);
+    for device in all {
+        table.row([
+            format!("{:.8}", device.uuid).as_str(),
+            &device.node,
+            &device_state(device),
+            &ByteSize(device.capacity_bytes).to_string(),
+            &percent(device.used_bytes, device.capacity_bytes),
+            &device.groups.to_string(),
+            or_dash(&device.medium),
+            or_dash(&device.model),
+            or_dash(&device.serial),
+            or_dash(&device.path),
+        ]);
+    }
+    table.render()
 }

@@ -1,4 +1,4 @@
-//! What `cairn node inspect` has found, for programs. The keys are in CLI.md.
+//! What `cairn device inspect` has found, for programs. The keys are in CLI.md.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use cairn_storage_node::store::{OpenError, Probe, ScrubState, Subject, Unused, s
 use serde::Serialize;
 
 use super::inspect::bytes;
-use crate::args::InspectDevice;
+use crate::commands::device::inspect::InspectDevice;
 
 #[derive(Serialize, Clone, Debug)]
 pub(super) struct Record {

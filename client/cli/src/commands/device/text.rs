@@ -1,4 +1,4 @@
-//! What `cairn node inspect` has found, for people.
+//! What `cairn device inspect` has found, for people.
 
 use cairn_proto::units::ByteSize;
 

@@ -9,8 +9,9 @@ use cairn_proto::keys::ClusterKey;
 use cairn_trust::{Credential, Role, random, whole_file};
 use serde_json::json;
 
-use crate::args::{BackupMeta, Global, RecoverMeta};
+use crate::args::Global;
 use crate::commands::meta::Server;
+use crate::commands::recover::{BackupMeta, RecoverMeta};
 use crate::commands::{block_on, utc};
 use crate::context::{
     Found, credential_path, meta_client, named_config, {self},
@@ -36,7 +37,7 @@ pub(crate) fn backup(global: &Global, args: &BackupMeta) -> Result<(), Failure> 
     let written = json!({
         "file": file,
         "cluster_id": meta.identity().cluster().to_string(),
-        "incarnation": state.incarnation().0,
+        "incarnation": state.incarnation().0.to_string(),
         "unix_ms": time_ms,
         "volumes": volumes,
     });
@@ -75,7 +76,7 @@ pub(super) fn run(global: &Global, args: &RecoverMeta) -> Result<(), Failure> {
         || {
             format!(
                 "{dir} is ready for the recovery\n\
-             1. start the server: cairn meta --dir {dir} --listen {address} --credential {path}\n\
+             1. start the server: cairn serve meta --dir {dir} --listen {address} --credential {path}\n\
              2. {hosts}\n\
              3. see the nodes report: cairn meta recover status --credential {path}\n"
             )
@@ -90,10 +91,10 @@ fn check_nobody_leads(credential: &Credential) -> Result<(), Failure> {
             .with_deadline(RECOVERY_ASK_DEADLINE)
             .status(),
     );
-    match status.ok().filter(|status| status.leader_id == status.member_id) {
+    match status.ok().filter(|status| status.is_from_leader()) {
         Some(status) => Err(Failure::new(
             Kind::Refused,
-            format!("the cluster has a leader at {}", status.leader_address),
+            format!("the cluster has a leader at {}", status.leader_address()),
         )
         .hint(
             "A recovery stops these servers for good. Stop them first if that is meant. Practise on another cluster.",

@@ -3,19 +3,125 @@
 mod begin;
 mod report;
 
+use std::path::PathBuf;
+
 pub(crate) use begin::backup;
-use cairn_api::{MetaClient, v1};
+use cairn_api::{Json, MetaClient, admin};
 use cairn_ops::Failure;
+use cairn_proto::ids::ClusterId;
+use clap::{Args, Subcommand};
 use report::Report;
 
 use super::block_on;
-use super::volume::VolumeRecord;
-use crate::args::{AdoptVolume, DiscardFound, FinishRecovery, GiveUp, Global, RecoverCommand, RecoverMeta};
+use super::meta::FirstServer;
+use crate::args::Global;
 use crate::context::meta_client;
 use crate::limits::RECOVERY_POLL_INTERVAL;
 use crate::output::{
     confirm, count, {self},
 };
+
+#[derive(Args, Debug)]
+#[command(after_help = "\
+The backup does not hold the cluster key: keep a copy of the credential file, too.
+
+Example:
+  cairn meta backup /mnt/safe/meta.backup")]
+pub(crate) struct BackupMeta {
+    /// Where to write it; an older backup there is replaced
+    pub(crate) file: PathBuf,
+}
+
+#[derive(Args, Debug)]
+#[command(
+    args_conflicts_with_subcommands = true,
+    after_help = "\
+Without a subcommand it makes the directory of one new metadata server. The devices tell that server what they hold, and
+running guests go on. A backup or a survivor adds volumes that were never used, credentials, and the list of devices.
+
+Example:
+  cairn meta recover --dir /var/lib/cairn/new --advertise 10.0.0.1:7401 --credential meta.cairn --backup meta.backup
+  cairn serve meta --dir /var/lib/cairn/new --listen 10.0.0.1:7401 --credential meta.cairn &
+  cairn meta recover status
+  cairn meta recover finish"
+)]
+pub(crate) struct RecoverMeta {
+    #[command(subcommand)]
+    pub(crate) command: Option<RecoverCommand>,
+    #[command(flatten)]
+    pub(crate) server: FirstServer,
+    /// Begin with this backup
+    #[arg(long, value_name = "FILE", conflicts_with = "from_dir")]
+    pub(crate) backup: Option<PathBuf>,
+    /// Begin with the directory of a stopped metadata server, or with an old copy of one
+    #[arg(long, value_name = "DIR")]
+    pub(crate) from_dir: Option<PathBuf>,
+    /// The cluster key is lost too: draw one, and write it to --credential [default: DIR/meta.cairn]. Each host then
+    /// needs a new credential
+    #[arg(long)]
+    pub(crate) new_key: bool,
+    /// Even if the old metadata servers still have a leader
+    #[arg(long)]
+    pub(crate) force: bool,
+    /// With --new-key: the cluster's id, as `cairn device inspect` shows it [default: that of the backup]
+    #[arg(long, value_name = "ID", requires = "new_key")]
+    pub(crate) cluster: Option<ClusterId>,
+}
+
+#[derive(Subcommand, Debug)]
+pub(crate) enum RecoverCommand {
+    /// Show which nodes were heard, and which volumes are whole
+    #[command(after_help = "Example:\n  cairn meta recover status")]
+    Status,
+    /// End the recovery, and serve the volumes that are whole
+    Finish(FinishRecovery),
+    /// Delete a volume that is not served; of a served volume, give up the late copies
+    Discard(DiscardFound),
+}
+
+#[derive(Args, Debug)]
+#[command(
+    after_help = "Example:\n  cairn meta recover finish\n  cairn meta recover finish --lost 3f2a --accept-loss vm1"
+)]
+pub(crate) struct FinishRecovery {
+    /// Serve this volume from the copies that were heard, although writes may be missing; may be repeated
+    #[arg(long, value_name = "VOLUME")]
+    pub(crate) accept_loss: Vec<String>,
+    #[command(flatten)]
+    pub(crate) give_up: GiveUp,
+}
+
+#[derive(Args, Debug)]
+#[command(after_help = "Example:\n  cairn volume adopt 57")]
+pub(crate) struct AdoptVolume {
+    /// Its id or name, as `cairn meta recover status` shows them
+    pub(crate) volume: String,
+    /// Serve it from the copies that were heard, although writes may be missing
+    #[arg(long)]
+    pub(crate) accept_loss: bool,
+    #[command(flatten)]
+    pub(crate) give_up: GiveUp,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct GiveUp {
+    /// Do not wait for this device, which must be switched off: the start of its UUID; may be repeated
+    #[arg(long, value_name = "DEVICE")]
+    pub(crate) lost: Vec<String>,
+    /// Do not ask before devices or writes are given up
+    #[arg(long, short)]
+    pub(crate) yes: bool,
+}
+
+#[derive(Args, Debug)]
+#[command(after_help = "Example:\n  cairn meta recover discard 57 --yes")]
+pub(crate) struct DiscardFound {
+    /// Its id or name, as `cairn meta recover status` shows them
+    pub(crate) volume: String,
+    /// Do not ask. Needed where there is no terminal to ask on
+    #[arg(long, short)]
+    pub(crate) yes: bool,
+}
 
 pub(crate) fn run(global: &Global, args: &RecoverMeta) -> Result<(), Failure> {
     let Some(command) = &args.command else {
@@ -29,13 +135,13 @@ pub(crate) fn run(global: &Global, args: &RecoverMeta) -> Result<(), Failure> {
             RecoverCommand::Discard(args) => discard(&meta, args).await,
         }
     })?;
-    output::show(global.json, &report, || report.text())
+    output::show(global.json, &Json(&report.0), || report.text())
 }
 
 async fn look(meta: &MetaClient) -> Result<Report, Failure> {
-    let answer = meta.get_recovery(v1::GetRecoveryRequest {}).await;
+    let answer = meta.get_recovery(admin::GetRecoveryRequest {}).await;
     answer
-        .map(Report::from)
+        .map(Report)
         .map_err(|error| Failure::of_meta("look at the recovery", &meta.endpoints(), &error))
 }
 
@@ -49,19 +155,19 @@ async fn finish(meta: &MetaClient, args: &FinishRecovery) -> Result<Report, Fail
         report = look(meta).await?;
     }
     let accept_loss = args.accept_loss.iter().map(|volume| report.volume_id(volume));
-    let request = v1::FinishRecoveryRequest {
+    let request = admin::FinishRecoveryRequest {
         accept_loss: accept_loss.collect::<Result<_, _>>()?,
         lost: given_up(&report, &args.give_up, &args.accept_loss)?,
     };
     let answer = meta.finish_recovery(request).await;
     answer
-        .map(Report::from)
+        .map(Report)
         .map_err(|error| Failure::of_meta("finish the recovery", &meta.endpoints(), &error))
 }
 
 pub(super) async fn adopt(global: &Global, meta: &MetaClient, args: &AdoptVolume) -> Result<(), Failure> {
     let report = look(meta).await?;
-    let request = v1::AdoptVolumeRequest {
+    let request = admin::AdoptVolumeRequest {
         volume_id: report.volume_id(&args.volume)?,
         lost: given_up(
             &report,
@@ -73,13 +179,13 @@ pub(super) async fn adopt(global: &Global, meta: &MetaClient, args: &AdoptVolume
     let answer = meta.adopt_volume(request).await;
     let volume = answer.map_err(|error| Failure::of_meta("adopt the volume", &meta.endpoints(), &error))?;
     let words = format!("volume {} is served as {}\n", volume.id, volume.name);
-    output::show(global.json, &VolumeRecord::from(volume), || words)
+    output::show(global.json, &Json(&volume), || words)
 }
 
 /// The UUIDs of `--lost`, once the operator has seen what may be lost.
-fn given_up(report: &Report, args: &GiveUp, accept_loss: &[String]) -> Result<Vec<Vec<u8>>, Failure> {
-    let lost = args.lost.iter().map(|device| Ok(report.device(device)?.0.to_vec()));
-    let lost: Vec<Vec<u8>> = lost.collect::<Result<_, Failure>>()?;
+fn given_up(report: &Report, args: &GiveUp, accept_loss: &[String]) -> Result<Vec<String>, Failure> {
+    let lost = args.lost.iter().map(|device| Ok(report.device(device)?.to_string()));
+    let lost: Vec<String> = lost.collect::<Result<_, Failure>>()?;
     if !lost.is_empty() {
         let devices = count(lost.len() as u64, "device");
         confirm(
@@ -109,7 +215,7 @@ async fn discard(meta: &MetaClient, args: &DiscardFound) -> Result<Report, Failu
     };
     let question = format!("Erase {what} of volume {} for good?", report.volume_words(volume_id));
     let answer = super::confirmed(meta, "discard the copies", (&question, args.yes), async |meta| {
-        meta.discard_found(v1::DiscardFoundRequest { volume_id }).await
+        meta.discard_found(admin::DiscardFoundRequest { volume_id }).await
     });
-    answer.await.map(Report::from)
+    answer.await.map(Report)
 }

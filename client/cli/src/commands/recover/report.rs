@@ -1,68 +1,23 @@
-//! How far a recovery is, for people and for programs.
+//! How far a recovery is.
 
-use cairn_api::v1;
+use cairn_api::admin;
+use cairn_api::admin::RecoveredState;
 use cairn_ops::{Failure, Kind};
 use cairn_proto::ids::DeviceUuid;
 use cairn_proto::units::ByteSize;
-use serde::Serialize;
 
-use crate::commands::{device_id, utc};
+use crate::commands::explain::list as listed;
+use crate::commands::utc;
 use crate::output::Table;
 
-#[derive(Serialize, Debug)]
-pub(super) struct Report {
-    recovering: bool,
-    incarnation: u64,
-    source_unix_ms: Option<u64>,
-    nodes_heard: Vec<String>,
-    missing_devices: Vec<Device>,
-    volume_count: u64,
-    whole_count: u64,
-    volumes: Vec<Volume>,
-    principals_returned: Vec<String>,
-    pub(super) awaits_clients: bool,
-}
+/// The answer of the leader.
+pub(super) struct Report(pub(super) admin::Recovery);
 
-#[derive(Serialize, Debug)]
-struct Device {
-    uuid: String,
-    node: Option<String>,
-}
+impl std::ops::Deref for Report {
+    type Target = admin::Recovery;
 
-#[derive(Serialize, Debug)]
-struct Volume {
-    id: u64,
-    name: String,
-    size_bytes: u64,
-    state: String,
-    may_be_newer: bool,
-}
-
-impl From<v1::Recovery> for Report {
-    fn from(told: v1::Recovery) -> Report {
-        let device = |device: v1::MissingDevice| Device {
-            uuid: device_id(device.id.as_ref()).uuid.to_string(),
-            node: Some(device.node).filter(|node| !node.is_empty()),
-        };
-        let volume = |told: v1::RecoveredVolume| Volume {
-            id: told.id,
-            name: told.name,
-            size_bytes: told.size_bytes,
-            state: told.state,
-            may_be_newer: told.may_be_newer,
-        };
-        Report {
-            recovering: told.recovering,
-            incarnation: told.incarnation,
-            source_unix_ms: Some(told.source_unix_ms).filter(|time| *time != 0),
-            nodes_heard: told.nodes_heard,
-            missing_devices: told.missing_devices.into_iter().map(device).collect(),
-            volume_count: told.volume_count,
-            whole_count: told.whole_count,
-            volumes: told.volumes.into_iter().map(volume).collect(),
-            principals_returned: told.principals_returned,
-            awaits_clients: told.awaits_clients,
-        }
+    fn deref(&self) -> &admin::Recovery {
+        &self.0
     }
 }
 
@@ -113,7 +68,7 @@ impl Report {
     pub(super) fn has_newer_copy(&self, id: u64) -> bool {
         self.volumes
             .iter()
-            .any(|volume| volume.id == id && volume.state == "newer-copy")
+            .any(|volume| volume.id == id && volume.state() == RecoveredState::NewerReplica)
     }
 
     /// What may be lost with the missing devices.
@@ -144,7 +99,7 @@ impl Report {
         let phase = if self.recovering { "under way" } else { "finished" };
         head.row(["recovery", &format!("{phase}; it began with {}", self.source())]);
         head.row(["nodes heard", &listed(&self.nodes_heard)]);
-        for Device { uuid, node } in &self.missing_devices {
+        for admin::MissingDevice { uuid, node } in &self.missing_devices {
             head.row([
                 "missing device",
                 &format!("{uuid} of {}", node.as_deref().unwrap_or("an unknown node")),
@@ -159,15 +114,20 @@ impl Report {
         }
         head.row([
             "volumes",
-            &format!("{} wait, {} of them whole", self.volume_count, self.whole_count),
+            &format!("{} wait, {} of them complete", self.volume_count, self.complete_count),
         ]);
         let mut table = Table::new(&["ID", "NAME", "SIZE", "STATE"]);
         for volume in &self.volumes {
             table.row([
-                &volume.id.to_string(),
+                volume.id.to_string().as_str(),
                 &volume.name,
                 &ByteSize(volume.size_bytes).to_string(),
-                &volume.state,
+                match volume.state() {
+                    RecoveredState::Complete => "complete",
+                    RecoveredState::Incomplete => "incomplete",
+                    RecoveredState::NotSeen | RecoveredState::Unspecified => "not seen",
+                    RecoveredState::NewerReplica => "newer replica",
+                },
             ]);
         }
         format!("{}\n{}\n{}", head.render(), table.render(), self.advice())
@@ -178,11 +138,11 @@ impl Report {
             true if self.missing_devices.is_empty() => "When all your nodes are listed: cairn meta recover finish",
             true => "Start the missing nodes. Or switch them off, and: cairn meta recover finish --lost DEVICE",
             false if self.volumes.is_empty() => {
-                "All known volumes are served. `cairn meta --join` adds metadata servers."
+                "All known volumes are served. `cairn serve meta --join` adds metadata servers."
             }
             false => {
                 "Bring missing devices back. `cairn volume adopt ID` serves a volume that waits.\n\
-                      `cairn meta recover discard ID` erases it; for `newer-copy` it erases only the late copies."
+                      `cairn meta recover discard ID` erases it; for a `newer replica` it erases only the late copies."
             }
         };
         let risk = if self.missing_devices.is_empty() {
@@ -191,14 +151,6 @@ impl Report {
             self.risk()
         };
         format!("{risk}Keys that were revoked after the old metadata work again: check `cairn access list`.\n{next}\n")
-    }
-}
-
-fn listed(names: &[String]) -> String {
-    if names.is_empty() {
-        "none".to_string()
-    } else {
-        names.join(", ")
     }
 }
 

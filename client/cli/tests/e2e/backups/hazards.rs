@@ -129,7 +129,7 @@ fn archives_are_cut(sh: &Shell) {
 
 fn increments_are_cut(sh: &Shell) {
     sh.ok(&format!(
-        "{FUNCTIONS} base c; cairn volume grow c 9M; cairn snapshot create c@2
+        "{FUNCTIONS} base c; cairn volume resize c 9M; cairn snapshot create c@2
                     cairn volume export c@2 --since 0 --base c0.qcow2 -o c2.qcow2"
     ));
     for length in ["4k", "1M", "2M", "-1"] {
@@ -164,7 +164,7 @@ fn files_in_use_are_refused(sh: &Shell) {
         ("-f raw l.raw", "volume import - l <l.raw"),
         ("-r l.qcow2", "volume export u@0 -o l.qcow2 --force"),
         ("u0.qcow2", "volume export u@1 --since 0 --base u0.qcow2 -o again.qcow2"),
-        ("-f raw l.raw", "node format l.raw"),
+        ("-f raw l.raw", "device format l.raw"),
     ] {
         let script = format!("coproc qemu-io {open}; read -n1 <&${{COPROC[0]}}; cairn {line} || exit");
         let ran = sh.run(&script);
@@ -282,8 +282,12 @@ fn a_script_creates_a_volume_twice(sh: &Shell) {
         assert_eq!(sh.json("volume create twice 8M --if-missing")["created"], created);
     }
     sh.fails("cairn volume create twice 8M", 4, "already");
-    let words = "size is 8 MiB (8388608 bytes), not 9 MiB (9437184 bytes); --spread is host, not device";
-    sh.fails("cairn volume create twice 9M --spread device --if-missing", 4, words);
+    let words = "size is 8 MiB (8388608 bytes), not 9 MiB (9437184 bytes); --failure-domain is host, not device";
+    sh.fails(
+        "cairn volume create twice 9M --failure-domain device --if-missing",
+        4,
+        words,
+    );
 }
 
 /// The moments of a kill, in seconds after the start. The input stands still at its middle for the last one.
@@ -350,12 +354,12 @@ fn increments_are_killed(sh: &Shell) {
 
 fn nobody_sees_the_size_of_a_killed_increment(sh: &Shell) {
     sh.ok(&format!(
-        "{FUNCTIONS} base s; cairn volume grow s 9M; cairn snapshot create s@2
+        "{FUNCTIONS} base s; cairn volume resize s 9M; cairn snapshot create s@2
          cairn volume export s@2 --since 0 --base s0.qcow2 -o s2.qcow2"
     ));
     for next in [
         "[ $(nbdinfo --size $(uri s-r)) = $((8 << 20)) ]; cairn volume export s-r -o s-r.raw; same s0.qcow2 s-r",
-        "cairn volume grow s-r 10M; same s0.qcow2 s-r",
+        "cairn volume resize s-r 10M; same s0.qcow2 s-r",
     ] {
         kill(sh, "middle", "volume import - --onto s-r", "s2.qcow2");
         sh.ok(next);

@@ -119,7 +119,7 @@ fn each_increment_equals_its_snapshot(sh: &Shell) {
             12 << 10,
         ),
         (
-            "cairn volume grow v 80M; truncate -s 80M v.raw; io v 'write -P5 79M 4k' 'write -P6 68k 4k'",
+            "cairn volume resize v 80M; truncate -s 80M v.raw; io v 'write -P5 79M 4k' 'write -P6 68k 4k'",
             8 << 10,
         ),
         ("true", 0),
@@ -127,7 +127,7 @@ fn each_increment_equals_its_snapshot(sh: &Shell) {
     for (old, (change, bytes)) in changes.into_iter().enumerate() {
         let new = old + 1;
         sh.ok(&format!(
-            "{change}; cairn snapshot delete v@{old} --keep-mark -y; cairn snapshot create v@{new}"
+            "{change}; cairn snapshot delete v@{old} --keep-bookmark -y; cairn snapshot create v@{new}"
         ));
         let exported = sh.json(&format!(
             "volume export v@{new} --since {old} --base {old}.qcow2 -o {new}.qcow2"
@@ -175,8 +175,10 @@ fn an_import_says_how_to_free_a_volume_from_a_silent_guest(sh: &Shell) {
     let _guest = Guarded::new(guest.stdin(std::process::Stdio::piped()).spawn().unwrap());
     assert!(wait_until(PROGRAM_BOUND, || {
         let volume = sh.json("volume show back");
-        let has_come = volume["guest"].as_str().is_some_and(|guest| guest.contains("python"));
-        has_come && volume["holder"]["repair_worker"] != false
+        let has_come = volume["guest"]["description"]
+            .as_str()
+            .is_some_and(|guest| guest.contains("python"));
+        has_come && volume["attachment"]["repair_worker"] != false
     }));
     let free = "cairn volume set back --shared=false";
     sh.fails(

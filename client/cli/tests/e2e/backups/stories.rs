@@ -37,7 +37,7 @@ fn a_newcomer_follows_the_help(sh: &Shell) {
     sh.fails("cairn volume delete demo", 6, "in use");
     sh.fails(&format!("{roll_back} --force"), 6, "--yes");
     sh.fails(&format!("{roll_back} -y"), 6, "in use");
-    let names_the_guest = format!("(process {}) at cairn export", std::process::id());
+    let names_the_guest = format!("(process {}) at cairn serve export", std::process::id());
     sh.fails(&format!("{roll_back} -y"), 6, &names_the_guest);
     sh.fails("cairn snapshot restore demo@monday -y", 6, "--force");
     sh.fails("cairn volume delete demo -y", 6, &names_the_guest);
@@ -55,7 +55,7 @@ fn a_newcomer_follows_the_help(sh: &Shell) {
         "{clone}; {export}; same demo.raw test; same monday.qcow2 test; qemu-img check monday.qcow2"
     ));
     assert!(sh.ok("cairn volume show test").contains("demo@monday"));
-    sh.ok("cairn snapshot clone demo@monday test2; same demo.raw test2; cairn volume delete test2 --now -y");
+    sh.ok("cairn volume clone demo@monday test2; same demo.raw test2; cairn volume delete test2 --now -y");
     sh.fails(delete, 6, "test");
     sh.fails(&format!("{delete} -y"), 6, "test");
     sh.fails("cairn volume delete demo -y", 6, "test");
@@ -83,7 +83,7 @@ fn nightly_backups_restore(sh: &Shell) {
         assert_eq!(bytes > 1 << 20, is_full, "night {night}: {bytes} bytes");
     }
     let left = &sh.json("snapshot list n")["snapshots"];
-    assert!(left[1]["mark"] == true && left[2].is_null(), "{left}");
+    assert!(left[1]["bookmark"] == true && left[2].is_null(), "{left}");
 }
 
 fn copies_outlive_their_source(sh: &Shell) {
@@ -125,7 +125,8 @@ fn two_volumes_have_one_instant(sh: &Shell) {
     count_on();
     let [a, b] = ["a@x", "b@x"].map(|name| u64::from_le_bytes(connect(name).read(0, 8).try_into().unwrap()));
     assert!(b > 0 && (a == b || a == b + 1), "a has {a}, b has {b}");
-    let [a, b] = ["a", "b"].map(|name| sh.json(&format!("snapshot list {name}"))["snapshots"][0]["group_id"].clone());
+    let [a, b] = ["a", "b"]
+        .map(|name| sh.json(&format!("snapshot list {name}"))["snapshots"][0]["consistency_group_id"].clone());
     assert!(a.is_string() && a == b, "{a}, {b}");
     sh.fails("cairn snapshot create a@y b@x", 4, "x");
     assert!(!sh.ok("cairn snapshot list a").contains("a@y"), "all or none");

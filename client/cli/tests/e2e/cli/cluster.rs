@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output};
 use std::time::{Duration, Instant};
 
-use cairn_api::{MetaClient, v1};
+use cairn_api::{MetaClient, admin, internal};
 use cairn_client::Credential;
 use cairn_testkit::wait::wait_until;
 use rustix::process::{Pid, Signal, kill_process};
@@ -38,7 +38,7 @@ impl Cluster {
         let init = ["meta", "init", "--config", "c.toml", "--role", "node"];
         cairn_testkit::process::run(program().current_dir(dir.path()).args(init)).expect_success();
         let meta = program()
-            .arg("meta")
+            .args(["serve", "meta"])
             .arg("--config")
             .arg(dir.path().join("c.toml"))
             .spawn()
@@ -94,10 +94,10 @@ impl Cluster {
             .build()
             .unwrap();
         for n in 1..=count {
-            let device = v1::RegisterDevice {
+            let device = internal::RegisterDevice {
                 last_volume_id: 0,
                 confirms_forgot: false,
-                id: Some(v1::DeviceId {
+                id: Some(internal::DeviceId {
                     uuid: vec![n; 16],
                     incarnation: 1,
                 }),
@@ -107,12 +107,12 @@ impl Cluster {
                 commit_seq: 1,
                 cluster_id: Vec::new(),
             };
-            let request = v1::RegisterNodeRequest {
+            let request = internal::RegisterNodeRequest {
                 name: format!("node-{n}"),
                 run_id: vec![n; 16],
-                domain: Some(v1::FailureDomain {
+                location: Some(cairn_api::admin::Location {
                     host: format!("node-{n}"),
-                    ..v1::FailureDomain::default()
+                    ..admin::Location::default()
                 }),
                 devices: vec![device],
                 version: "0".to_string(),
@@ -180,15 +180,15 @@ fn a_volume_lives_from_its_creation_to_its_deletion() {
         assert!(shown.contains(words), "{words} is not in\n{shown}");
     }
     let shown = cluster.json(&["volume", "show", "demo"]);
-    assert_eq!(shown["group_list"][0]["in_sync"].as_array().unwrap().len(), 3);
-    assert_eq!((&shown["name"], &shown["holder"]), (&"demo".into(), &Value::Null));
+    assert_eq!(shown["placement"]["groups"][0]["in_sync"].as_array().unwrap().len(), 3);
+    assert_eq!((&shown["name"], &shown["attachment"]), (&"demo".into(), &Value::Null));
 
     for (verb, size, now) in [("resize", "1.5GiB", "1.5 GiB"), ("grow", "+512M", "2 GiB")] {
         let said = cluster.succeeds(&["volume", verb, "demo", size]);
         assert_eq!(said, format!("volume demo has {now} now\n"));
     }
     assert_eq!(cluster.json(&["volume", "list"])["volumes"][0]["size_bytes"], 2 * GIB);
-    let text = cluster.fails(&["volume", "grow", "demo", "1GiB"], 2);
+    let text = cluster.fails(&["volume", "resize", "demo", "1GiB"], 2);
     assert!(text.contains("cairn volume copy demo NEW --size 1GiB"), "{text}");
     labels_outlast_the_trash_and_a_rename(&cluster);
 
@@ -203,7 +203,7 @@ fn a_volume_lives_from_its_creation_to_its_deletion() {
     );
     for args in [
         ["volume", "show", "demo"].as_slice(),
-        &["volume", "grow", "demo", "3G"],
+        &["volume", "resize", "demo", "3G"],
         &["volume", "delete", "demo", "--yes"],
     ] {
         let text = cluster.fails(args, 3);
@@ -293,14 +293,19 @@ fn a_metadata_server_ends_in_order_and_starts_again_with_what_it_knew() {
 
     // Neither its process id file nor its port is taken from it.
     let config = cluster.path("c.toml");
-    let again = program().arg("meta").arg("--config").arg(&config).output().unwrap();
+    let again = program()
+        .args(["serve", "meta"])
+        .arg("--config")
+        .arg(&config)
+        .output()
+        .unwrap();
     assert_eq!(again.status.code(), Some(7), "{}", stderr(&again));
     assert!(stderr(&again).contains("runs already as process"), "{}", stderr(&again));
     assert_eq!(read_pid(&pid_file), Some(cluster.meta.id()));
     let other = cluster.path("other.pid");
     let mut again = program();
     again
-        .arg("meta")
+        .args(["serve", "meta"])
         .arg("--config")
         .arg(&config)
         .arg("--pid-file")
@@ -315,7 +320,12 @@ fn a_metadata_server_ends_in_order_and_starts_again_with_what_it_knew() {
     kill_process(pid, Signal::TERM).unwrap();
     assert_eq!(wait(&mut cluster.meta), Some(0));
     assert!(!pid_file.exists());
-    cluster.meta = program().arg("meta").arg("--config").arg(&config).spawn().unwrap();
+    cluster.meta = program()
+        .args(["serve", "meta"])
+        .arg("--config")
+        .arg(&config)
+        .spawn()
+        .unwrap();
     cluster.wait_until_up();
     assert_eq!(cluster.json(&["volume", "list"])["volumes"][0]["name"], "demo");
 }
@@ -358,11 +368,29 @@ fn a_process_that_lacks_something_says_what() {
         stderr(&output)
     };
     super::write_credential(&dir.path().join("c"));
-    assert!(refused(&["meta", "--credential", "c"]).contains("--dir DIR"));
-    assert!(refused(&["export", "--credential", "c"]).contains("--nbd-unix PATH"));
-    let text = refused(&["meta", "--credential", "c", "--dir", "d", "--listen", "127.0.0.1:0"]);
+    assert!(refused(&["serve", "meta", "--credential", "c"]).contains("--dir DIR"));
+    assert!(refused(&["serve", "export", "--credential", "c"]).contains("--nbd-unix PATH"));
+    let text = refused(&[
+        "serve",
+        "meta",
+        "--credential",
+        "c",
+        "--dir",
+        "d",
+        "--listen",
+        "127.0.0.1:0",
+    ]);
     assert!(text.contains("cairn meta init") && text.contains("--join"), "{text}");
     assert!(!dir.path().join("d").exists());
-    let text = refused(&["export", "--credential", "c", "--nbd-unix", "s", "--log", "=x=="]);
+    let text = refused(&[
+        "serve",
+        "export",
+        "--credential",
+        "c",
+        "--nbd-unix",
+        "s",
+        "--log",
+        "=x==",
+    ]);
     assert!(text.contains("is no filter for logs"), "{text}");
 }

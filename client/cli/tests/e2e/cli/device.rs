@@ -1,4 +1,4 @@
-//! `cairn node inspect` and `cairn node format` on real files: what they find, what they refuse, and how they end.
+//! `cairn device inspect` and `cairn device format` on real files: what they find, what they refuse, and how they end.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader};
@@ -42,7 +42,7 @@ fn json(code: i32, args: &[&str]) -> Value {
 /// A formatted device of 64 MiB, and its UUID.
 fn formatted(path: &str) -> String {
     let cluster = "01010101-0101-0101-0101-010101010101";
-    let found = json(0, &["node", "format", path, "--size", "64MiB", "--cluster", cluster]);
+    let found = json(0, &["device", "format", path, "--size", "64MiB", "--cluster", cluster]);
     assert_eq!(
         (&found["cluster_id"], &found["blank"]),
         (&cluster.into(), &false.into())
@@ -133,15 +133,15 @@ fn the_device_of_a_killed_cluster_is_read_and_a_flipped_bit_is_found_and_named()
     while json(0, &show)["devices"][0]["write_cache"] != "volatile" {
         assert!(Instant::now() < end, "{}", json(0, &show));
     }
-    let (_, err) = ends(7, &["node", "inspect", path]);
+    let (_, err) = ends(7, &["device", "inspect", path]);
     assert!(err.contains("another process uses it"), "{err}");
-    let (_, err) = ends(7, &["node", "format", path]);
+    let (_, err) = ends(7, &["device", "format", path]);
     assert!(err.contains("another process uses it"), "{err}");
     drop(dev);
     wait_for_lock(&device);
 
     let before = fs::read(&device).unwrap();
-    let found = json(0, &["node", "inspect", path, "--verify"]);
+    let found = json(0, &["device", "inspect", path, "--verify"]);
     assert!(
         fs::read(&device).unwrap() == before,
         "a device that is inspected is not changed"
@@ -175,7 +175,7 @@ fn the_device_of_a_killed_cluster_is_read_and_a_flipped_bit_is_found_and_named()
         (&found["verified"]["data_bytes"], &found["space"]["data_bytes"]),
         (&bytes.into(), &bytes.into())
     );
-    let (text, _) = ends(0, &["node", "inspect", path]);
+    let (text, _) = ends(0, &["device", "inspect", path]);
     assert!(
         text.contains("superblock 2") && text.contains("EXTENTS/CHUNK"),
         "{text}"
@@ -193,11 +193,11 @@ fn the_device_of_a_killed_cluster_is_read_and_a_flipped_bit_is_found_and_named()
     fs::write(&copy, &damaged).unwrap();
     let copy = copy.to_str().unwrap();
     assert_eq!(
-        json(0, &["node", "inspect", copy])["damage_total"],
+        json(0, &["device", "inspect", copy])["damage_total"],
         0,
         "its checksum is not looked at"
     );
-    let found = json(9, &["node", "inspect", copy, "--verify"]);
+    let found = json(9, &["device", "inspect", copy, "--verify"]);
     assert_eq!(found["damage_total"], 1);
     let damage = &found["damage"][0];
     assert_eq!(
@@ -211,20 +211,20 @@ fn the_device_of_a_killed_cluster_is_read_and_a_flipped_bit_is_found_and_named()
     assert_eq!(damage["device_block"], place as u64);
     assert_eq!(damage["volume_offset"], (64 << 20) + 50 * BLOCK as u64);
     assert!(damage["version"].as_str().unwrap().starts_with('v'), "{damage}");
-    let (text, err) = ends(9, &["node", "inspect", copy, "--verify"]);
+    let (text, err) = ends(9, &["device", "inspect", copy, "--verify"]);
     assert!(text.contains("chunk 1 block 50 version v"), "{text}");
     assert!(err.contains("1 damaged part"), "{err}");
     let other = (id + 1).to_string();
-    json(0, &["node", "inspect", copy, "--verify", "--volume", &other]);
+    json(0, &["device", "inspect", copy, "--verify", "--volume", &other]);
 
     // A device that has lost its end, and one of whose superblocks is gone.
     fs::write(copy, &before[..before.len() / 2]).unwrap();
-    let found = json(9, &["node", "inspect", copy]);
+    let found = json(9, &["device", "inspect", copy]);
     assert_eq!(found["state"], "truncated");
     let mut damaged = before;
     damaged[20] ^= 1;
     fs::write(copy, &damaged).unwrap();
-    let found = json(9, &["node", "inspect", copy]);
+    let found = json(9, &["device", "inspect", copy]);
     assert_eq!(
         (&found["state"], &found["superblocks"][0]["valid"]),
         (&"cairn".into(), &false.into())
@@ -241,18 +241,18 @@ fn what_is_no_device_is_said_and_ends_with_code_3() {
         path.to_str().unwrap().to_string()
     };
     let foreign = file("photo", &b"these are somebody's photographs ".repeat(100_000));
-    let (_, err) = ends(3, &["node", "inspect", &foreign]);
+    let (_, err) = ends(3, &["device", "inspect", &foreign]);
     assert!(err.contains("starts with the bytes 74 68 65 73 65"), "{err}");
-    assert_eq!(json(3, &["node", "inspect", &foreign])["state"], "foreign");
+    assert_eq!(json(3, &["device", "inspect", &foreign])["state"], "foreign");
     let blank = file("blank", &vec![0; 4 << 20]);
-    assert_eq!(json(3, &["node", "inspect", &blank])["state"], "blank");
+    assert_eq!(json(3, &["device", "inspect", &blank])["state"], "blank");
     let short = file("short", b"x");
-    assert_eq!(json(3, &["node", "inspect", &short])["state"], "too_small");
-    let (_, err) = ends(3, &["node", "inspect", &short]);
+    assert_eq!(json(3, &["device", "inspect", &short])["state"], "too_small");
+    let (_, err) = ends(3, &["device", "inspect", &short]);
     assert!(err.contains("it has 1 bytes"), "{err}");
-    let (_, err) = ends(3, &["node", "inspect", dir.path().join("none").to_str().unwrap()]);
+    let (_, err) = ends(3, &["device", "inspect", dir.path().join("none").to_str().unwrap()]);
     assert!(err.contains("does not exist"), "{err}");
-    let (_, err) = ends(3, &["node", "inspect", dir.path().to_str().unwrap()]);
+    let (_, err) = ends(3, &["device", "inspect", dir.path().to_str().unwrap()]);
     assert!(err.contains("a directory"), "{err}");
 }
 
@@ -262,43 +262,49 @@ fn a_device_that_holds_something_is_formatted_only_by_its_name() {
     let path = dir.path().join("device");
     let path = path.to_str().unwrap();
     let uuid = formatted(path);
-    let first = json(0, &["node", "inspect", path, "--verify"]);
+    let first = json(0, &["device", "inspect", path, "--verify"]);
     assert_eq!(first["uuid"], uuid.as_str());
-    let unchanged = || json(0, &["node", "inspect", path])["incarnation"] == first["incarnation"];
-    let (_, err) = ends(6, &["node", "format", path]);
+    let unchanged = || json(0, &["device", "inspect", path])["incarnation"] == first["incarnation"];
+    let (_, err) = ends(6, &["device", "format", path]);
     assert!(err.contains(&format!("--wipe {uuid}")), "{err}");
     ends(
         6,
-        &["node", "format", path, "--wipe", "99999999-9999-9999-9999-999999999999"],
+        &[
+            "device",
+            "format",
+            path,
+            "--wipe",
+            "99999999-9999-9999-9999-999999999999",
+        ],
     );
-    ends(6, &["node", "format", path, "--wipe-foreign", path]);
-    ends(2, &["node", "format", path, "--wipe", &uuid, "--size", "1GiB"]);
+    ends(6, &["device", "format", path, "--wipe-foreign", path]);
+    ends(2, &["device", "format", path, "--wipe", &uuid, "--size", "1GiB"]);
     assert!(unchanged());
 
-    let found = json(0, &["node", "format", path, "--wipe", &uuid]);
+    let found = json(0, &["device", "format", path, "--wipe", &uuid]);
     assert_eq!(
         (&found["uuid"], &found["cluster_id"]),
         (&first["uuid"], &first["cluster_id"])
     );
     assert_ne!(found["incarnation"], first["incarnation"]);
-    let now = json(0, &["node", "inspect", path, "--verify"]);
+    let now = json(0, &["device", "inspect", path, "--verify"]);
     assert_eq!(
         (&now["incarnation"], &now["log"]["last_commit"]),
         (&found["incarnation"], &0.into())
     );
 
-    let found = json(0, &["node", "format", path, "--wipe", &uuid, "--blank"]);
+    let found = json(0, &["device", "format", path, "--wipe", &uuid, "--blank"]);
     assert_eq!((&found["blank"], &found["uuid"]), (&true.into(), &Value::Null));
-    json(3, &["node", "inspect", path]);
-    let (text, _) = ends(0, &["node", "format", path]);
+    json(3, &["device", "inspect", path]);
+    let (text, _) = ends(0, &["device", "format", path]);
     assert!(text.contains("is blank"), "{text}");
 
     // A mark that stands neither at the very start nor at the very end.
     let file = fs::File::options().write(true).open(path).unwrap();
     file.write_all_at(b"_BHRfS_M", 65_600).unwrap();
-    let (_, err) = ends(6, &["node", "format", path]);
+    let (_, err) = ends(6, &["device", "format", path]);
     assert!(err.contains("Btrfs") && err.contains("--wipe-foreign"), "{err}");
-    ends(6, &["node", "format", path, "--wipe-foreign", "other"]);
-    ends(0, &["node", "format", path, "--wipe-foreign", path]);
+    ends(6, &["device", "format", path, "--wipe-foreign", "other"]);
+    ends(0, &["device", "format", path, "--wipe-foreign", path]);
     formatted(path);
 }

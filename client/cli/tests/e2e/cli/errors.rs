@@ -129,7 +129,7 @@ fn a_wrong_configuration_file_is_refused_with_code_2() {
 #[test]
 fn the_configuration_of_a_dev_cluster_is_found_in_the_working_directory() {
     let dir = tempfile::tempdir().unwrap();
-    let address = unused();
+    let address = unused().to_string();
     fs::create_dir(dir.path().join("cairn-data")).unwrap();
     super::write_credential(&dir.path().join("cairn-data/c"));
     let text = format!("version = 1\n[cluster]\ncredential = 'c'\nmeta = ['{address}']\n");
@@ -160,10 +160,13 @@ fn wrong_command_lines_end_with_code_2_and_say_what_is_wrong() {
 fn what_can_not_be_said_changes_neither_what_a_process_does_nor_its_exit_code() {
     let dir = tempfile::tempdir().unwrap();
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
-    let (taken, nobody) = (taken.local_addr().unwrap().to_string(), unused());
+    let (taken, nobody) = (taken.local_addr().unwrap().to_string(), unused().to_string());
     for (args, code) in [
         // It logs that it starts, and why it ends.
-        (["export", "--meta", &nobody, "--nbd-tcp", &taken].as_slice(), 7),
+        (
+            ["serve", "export", "--meta", &nobody, "--nbd-tcp", &taken].as_slice(),
+            7,
+        ),
         (&["--meta", &nobody, "status"], 5),
         (&["--json", "--meta", &nobody, "status"], 5),
     ] {
@@ -201,7 +204,7 @@ fn a_build_with_planted_bugs_serves_only_with_one_that_is_named() {
     let dir = tempfile::tempdir().unwrap();
     for args in [
         ["dev", "--dir", "d"].as_slice(),
-        &["export", "--meta", "127.0.0.1:1", "--nbd-unix", "s"],
+        &["serve", "export", "--meta", "127.0.0.1:1", "--nbd-unix", "s"],
     ] {
         let output = command(dir.path(), args)
             .env_remove(cairn_client::planted::VARIABLE)

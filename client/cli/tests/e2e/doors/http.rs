@@ -32,7 +32,7 @@ fn metrics_need_tls_and_a_token_except_on_loopback() {
     fs::write(dev.path().join("ca.pem"), ca).unwrap();
 
     let token = dev.path().join("token");
-    let mut export = dev.cairn(&["export", "--nbd-tcp", "127.0.0.1:0", "--metrics", "0.0.0.0:0"]);
+    let mut export = dev.cairn(&["serve", "export", "--nbd-tcp", "127.0.0.1:0", "--metrics", "0.0.0.0:0"]);
     assert_refused(&mut export, "need a token");
     export.arg("--http-token-file").arg(&token);
     for (mode, text, words) in [(0o644, TOKEN, "can be read by others"), (0o600, "\n", "has no token")] {

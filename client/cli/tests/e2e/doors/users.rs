@@ -72,7 +72,7 @@ fn another_user_needs_the_sockets_group_and_gets_only_its_volumes() {
     run(&mut write_as(nobody, GROUP, &dev.socket(), "vm-b")).expect_success();
 
     let socket = dev.path().join("private.sock");
-    let _private = Export::start(dev.cairn(&["export", "--nbd-unix"]).arg(&socket));
+    let _private = Export::start(dev.cairn(&["serve", "export", "--nbd-unix"]).arg(&socket));
     assert_eq!(fs::metadata(&socket).unwrap().mode() & 0o777, 0o600);
     assert_refused(&mut write_as(nobody, GROUP, &socket, "vm-b"), "Permission denied");
 
@@ -87,7 +87,7 @@ fn another_user_needs_the_sockets_group_and_gets_only_its_volumes() {
     let mut contained = Command::new("unshare");
     let _shared = Export::start(
         contained
-            .args(["--pid", "--kill-child", cairn(), "export", "--config"])
+            .args(["--pid", "--kill-child", cairn(), "serve", "export", "--config"])
             .arg(&config),
     );
     run(&mut write_as(nobody, GROUP, &socket, "vm-a1")).expect_success();

@@ -34,7 +34,7 @@ pub(super) fn a_copy_has_the_content_and_a_key_of_its_own(dev: &Dev) {
         ("c2 c3 --decrypt", None),
     ] {
         let copy: Value = serde_json::from_str(&must(dev, &format!("volume copy {line} --json"))).unwrap();
-        assert_eq!(copy["kek"].as_str(), kek);
+        assert_eq!(copy["key"]["kek"].as_str(), kek);
         assert_eq!(copy["copied_bytes"], data.len(), "holes stay holes");
     }
     assert!(connect(dev, "c3").read(offset, data.len() as u32) == data);
@@ -53,7 +53,7 @@ pub(super) fn a_copy_that_fails_leaves_nothing(dev: &Dev) {
         "volume `c4.copying` needs the key `none`",
     );
     assert_failed(&ask(dev, "volume copy c0 c1"), 4, "already");
-    assert_eq!(shown(dev, "c1")["kek"], "default");
+    assert_eq!(shown(dev, "c1")["key"]["kek"], "default");
 
     // A key command holds the copy up after it has attached the source. A guest comes just then.
     let (began, go) = (dev.path().join("began"), dev.path().join("go"));
@@ -76,7 +76,7 @@ pub(super) fn a_copy_that_fails_leaves_nothing(dev: &Dev) {
     assert_failed(
         &refused,
         6,
-        &format!("(process {}) at cairn export", std::process::id()),
+        &format!("(process {}) at cairn serve export", std::process::id()),
     );
     assert!(!must(dev, "volume list").contains("c4"));
     guest.write(0, &block("undisturbed"));

@@ -89,7 +89,7 @@ fn a_copy_waits_for_the_end_of_a_guest_whose_connection_has_broken() {
         .stdin(Stdio::piped());
     let guest = Guarded::new(command.spawn().unwrap());
     let is_away = |volume: Value| {
-        !volume["guest"].is_null() && volume["holder"]["repair_worker"] != false && volume["generation"] != 0
+        !volume["guest"].is_null() && volume["attachment"]["repair_worker"] != false && volume["generation"] != 0
     };
     assert!(wait_until(WHOLE_BOUND, || is_away(shown(dev, "vm"))));
     let refused = ask(dev, "volume copy vm a --encrypt");

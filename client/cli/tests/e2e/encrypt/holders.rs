@@ -15,7 +15,7 @@ const EIO: u32 = 5;
 
 pub(super) fn a_host_without_the_kek_is_told_so_and_takes_nothing(dev: &Dev, other: &Host) {
     run(&mut other.command("volume create vm1 1M --encrypt")).expect_success();
-    assert!(Nbd::connect(&other.dir.join("sock"), "vm1").is_err());
+    assert!(cairn_testkit::nbd::Connection::open(&other.dir.join("sock"), "vm1").is_err());
     let mut guest = connect(dev, "vm1");
     guest.write(0, &block("guest"));
     let words = "volume `vm1` needs the key `default`: add [keys.default] ";
@@ -85,7 +85,11 @@ pub(super) fn a_new_kek_comes_and_the_old_one_goes_beside_a_guest(dev: &Dev, oth
     // It forgets the volume's key with the last connection, and a different KEK of the same name is of no use.
     drop(guest);
     create_kek(dev, "new").expect_success();
-    assert!(wait_until(WHOLE_BOUND, || Nbd::connect(&dev.socket(), "rotated").is_err()));
+    assert!(wait_until(WHOLE_BOUND, || cairn_testkit::nbd::Connection::open(
+        &dev.socket(),
+        "rotated"
+    )
+    .is_err()));
 }
 
 #[tokio::main(flavor = "current_thread")]

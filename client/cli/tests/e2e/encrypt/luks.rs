@@ -19,10 +19,10 @@ for cache in back through; do
   echo "write $cache" > /sys/block/vda/cache_type
   must /sbin/cryptsetup open --key-file /key /dev/vda cairn0
   if [ $cache = back ]; then
-    must /sbin/cairn node format /dev/mapper/cairn0 --wipe-foreign /dev/mapper/cairn0
-    must /sbin/cairn node format /dev/mapper/cairn0 --cluster 01010101-0101-0101-0101-010101010101
+    must /sbin/cairn device format /dev/mapper/cairn0 --wipe-foreign /dev/mapper/cairn0
+    must /sbin/cairn device format /dev/mapper/cairn0 --cluster 01010101-0101-0101-0101-010101010101
   fi
-  must /sbin/cairn node inspect /dev/mapper/cairn0 --json
+  must /sbin/cairn device inspect /dev/mapper/cairn0 --json
   say "write $cache: $(grep -o '"volatile_cache": *[a-z]*' /tmp/out | grep -oE 'true|false')"
   must /sbin/cryptsetup close cairn0
 done

@@ -67,7 +67,7 @@ impl Host {
         config.cluster.credential = Some(credential);
         fs::write(dir.join("cairn.toml"), config.to_toml()).unwrap();
         let mut export = Command::new(cairn());
-        export.args(["export", "--config", "cairn.toml", "--nbd-unix", "sock"]);
+        export.args(["serve", "export", "--config", "cairn.toml", "--nbd-unix", "sock"]);
         export
             .current_dir(&dir)
             .stderr(fs::File::create(dev.path().join("log/other.log")).unwrap());
@@ -121,7 +121,7 @@ fn shown(dev: &Dev, volume: &str) -> Value {
 fn wait_released(dev: &Dev, volume: &str) {
     assert!(wait_until(
         WHOLE_BOUND,
-        || shown(dev, volume)["holder"]["repair_worker"] != false
+        || shown(dev, volume)["attachment"]["repair_worker"] != false
     ));
 }
 

@@ -3,7 +3,7 @@
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-use cairn_api::{MetaClient, v1};
+use cairn_api::{MetaClient, admin};
 use cairn_testkit::tools;
 use rustix::fs::{SeekFrom, seek};
 
@@ -71,14 +71,9 @@ pub(super) fn has_openssl() -> bool {
 #[tokio::main(flavor = "current_thread")]
 pub(super) async fn by_openssl(dev: &Dev, volume: &str, number: u64, words: &str) -> Vec<u8> {
     let meta = MetaClient::of(&operator(dev));
-    let by = Some(v1::volume_selector::By::Name(volume.to_string()));
-    let volume = Some(v1::VolumeSelector { by });
-    let volume = meta
-        .get_volume(v1::GetVolumeRequest { volume })
-        .await
-        .unwrap()
-        .volume
-        .unwrap();
+    let by = Some(admin::volume_selector::By::Name(volume.to_string()));
+    let volume = Some(admin::VolumeSelector { by });
+    let volume = meta.get_volume(volume.into()).await.unwrap();
     let (key, cluster) = (volume.key.unwrap(), meta.status().await.unwrap().cluster_id);
     let kek = fs::read_to_string(kek_file(dev, &key.kek)).unwrap();
     let input = serde_json::json!([kek, key.wrapped, cluster, volume.id, number, block(words)]);

@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use cairn_api::{MetaClient, v1};
+use cairn_api::{MetaClient, admin};
 use cairn_client::export::{ExportConfig, ExportServer, Listen};
 use cairn_client::{Client, Credential};
 use cairn_proto::units::ByteSize;
@@ -79,7 +79,7 @@ impl Cluster {
             assert!(Instant::now() < end, "the devices never registered");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        let demo = v1::CreateVolumeRequest {
+        let demo = admin::CreateVolumeRequest {
             name: "demo".to_string(),
             size_bytes: SIZE,
             ..Default::default()

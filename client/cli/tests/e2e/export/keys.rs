@@ -4,7 +4,7 @@ use std::future::pending;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use cairn_api::{MetaClient, v1};
+use cairn_api::{MetaClient, admin};
 use cairn_client::export::{ExportConfig, ExportServer, Listen};
 use cairn_proto::limits::CHUNK_BYTES;
 use cairn_proto::units::ByteSize;
@@ -47,7 +47,7 @@ impl Operator {
         let (public_key, owner) = (key.public().0.to_vec(), name.to_string());
         let issued = match role {
             Some(role) => {
-                let request = v1::CreatePrincipalRequest {
+                let request = admin::CreatePrincipalRequest {
                     name: owner,
                     public_key,
                     roles: vec![role.to_string()],
@@ -56,7 +56,7 @@ impl Operator {
                 self.meta.create_principal(request).await
             }
             None => {
-                let request = v1::RotatePrincipalRequest {
+                let request = admin::RotatePrincipalRequest {
                     name: owner,
                     public_key,
                     lifetime_ms: None,
@@ -108,7 +108,7 @@ impl Operator {
             assert!(Instant::now() < end, "the devices never registered");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        let demo = v1::CreateVolumeRequest {
+        let demo = admin::CreateVolumeRequest {
             name: "demo".to_string(),
             size_bytes: CHUNK_BYTES,
             ..Default::default()
@@ -123,7 +123,7 @@ impl Operator {
     }
 
     async fn revoke(&self, name: &str) {
-        let request = v1::RevokePrincipalRequest {
+        let request = admin::RevokePrincipalRequest {
             name: name.to_string(),
             force: true,
         };
@@ -187,7 +187,7 @@ fn a_guest_gets_no_error_until_its_own_host_is_revoked() {
         }
         runtime.block_on(process.status()).unwrap();
         runtime
-            .block_on(operator.meta.finish_rotation(v1::FinishRotationRequest { name }))
+            .block_on(operator.meta.finish_rotation(admin::FinishRotationRequest { name }))
             .unwrap();
         let is_known = || holder.identity().revoked().contains(&old.fingerprint);
         let own = nodes
@@ -198,13 +198,13 @@ fn a_guest_gets_no_error_until_its_own_host_is_revoked() {
         guest.works_until("the old key is revoked", || is_known() && is_back());
     }
 
-    let by = Some(v1::volume_selector::By::Name("demo".to_string()));
-    let (volume, size_bytes) = (Some(v1::VolumeSelector { by }), 2 * CHUNK_BYTES);
-    let grow = v1::GrowVolumeRequest {
+    let by = Some(admin::volume_selector::By::Name("demo".to_string()));
+    let (volume, size_bytes) = (Some(admin::VolumeSelector { by }), 2 * CHUNK_BYTES);
+    let grow = admin::ResizeVolumeRequest {
         volume: volume.clone(),
         size_bytes,
     };
-    runtime.block_on(operator.meta.grow_volume(grow)).unwrap();
+    runtime.block_on(operator.meta.resize_volume(grow)).unwrap();
     let mut larger = Connection::open(&socket, "demo").unwrap();
     // These are more than 1024 records.
     (0..5).for_each(|_| larger.write(CHUNK_BYTES, &vec![3; 4 << 20]));
@@ -219,8 +219,8 @@ fn a_guest_gets_no_error_until_its_own_host_is_revoked() {
         }
     }
     assert!(nodes.iter().all(|node| !node.1.seen().has_plaintext));
-    let shown = runtime.block_on(operator.meta.get_volume(v1::GetVolumeRequest { volume }));
-    assert_eq!(shown.unwrap().volume.unwrap().generation, 1);
+    let shown = runtime.block_on(operator.meta.get_volume(volume.into()));
+    assert_eq!(shown.unwrap().generation, 1);
 
     let open = || {
         let seen = proxy.seen();

@@ -6,7 +6,7 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use cairn_api::{MetaClient, v1};
+use cairn_api::{MetaClient, admin, internal};
 use cairn_client::driver::OpenError;
 use cairn_client::export::{ExportConfig, ExportError, ExportServer, Listen, ListenError};
 use cairn_client::{Client, Credential};
@@ -42,7 +42,7 @@ impl Meta {
         for number in 1..=3 {
             client.register_node(node(number)).await.unwrap();
         }
-        let demo = v1::CreateVolumeRequest {
+        let demo = admin::CreateVolumeRequest {
             name: "demo".to_string(),
             size_bytes: SIZE,
             ..Default::default()
@@ -57,11 +57,10 @@ impl Meta {
         }
     }
 
-    async fn demo(&self) -> v1::Volume {
-        let by = Some(v1::volume_selector::By::Name("demo".to_string()));
-        let volume = Some(v1::VolumeSelector { by });
-        let response = self.client.get_volume(v1::GetVolumeRequest { volume }).await.unwrap();
-        response.volume.unwrap()
+    async fn demo(&self) -> admin::Volume {
+        let by = Some(admin::volume_selector::By::Name("demo".to_string()));
+        let volume = Some(admin::VolumeSelector { by });
+        self.client.get_volume(volume.into()).await.unwrap()
     }
 
     fn socket(&self) -> PathBuf {
@@ -83,19 +82,19 @@ impl Meta {
     }
 }
 
-fn node(number: u8) -> v1::RegisterNodeRequest {
-    let id = v1::DeviceId {
+fn node(number: u8) -> internal::RegisterNodeRequest {
+    let id = internal::DeviceId {
         uuid: vec![number; 16],
         incarnation: 1,
     };
-    v1::RegisterNodeRequest {
+    internal::RegisterNodeRequest {
         name: format!("host-{number}"),
         run_id: vec![number; 16],
-        domain: Some(v1::FailureDomain {
+        location: Some(cairn_api::admin::Location {
             host: format!("host-{number}"),
             ..Default::default()
         }),
-        devices: vec![v1::RegisterDevice {
+        devices: vec![internal::RegisterDevice {
             id: Some(id),
             addresses: vec![format!("127.0.0.1:{number}")],
             capacity_bytes: 1 << 40,
@@ -146,12 +145,12 @@ async fn exports_are_what_meta_says_and_open_ones_outlive_it() {
     assert_eq!(meta.demo().await.generation, 0, "no I/O, no attachment");
 
     // A volume that grows is larger for those who come later.
-    let by = Some(v1::volume_selector::By::Name("demo".to_string()));
-    let grow = v1::GrowVolumeRequest {
-        volume: Some(v1::VolumeSelector { by }),
+    let by = Some(admin::volume_selector::By::Name("demo".to_string()));
+    let grow = admin::ResizeVolumeRequest {
+        volume: Some(admin::VolumeSelector { by }),
         size_bytes: 2 * SIZE,
     };
-    meta.client.grow_volume(grow).await.unwrap();
+    meta.client.resize_volume(grow).await.unwrap();
     let path = socket.clone();
     assert_eq!(blocking(move || size_of(&path, "demo")).await.unwrap().1, 2 * SIZE);
     if tools::available(&[("nbdinfo", "libnbd-bin")]) {
@@ -186,14 +185,14 @@ async fn the_first_operation_takes_the_attachment_from_whoever_has_it() {
     assert_eq!((volume.size().0, meta.demo().await.generation), (SIZE, 0));
     let reading = tokio::spawn(async move { volume.read(0, 4096).await });
     wait("the attachment", || async { meta.demo().await.generation == 1 }).await;
-    let holder = meta.demo().await.holder.unwrap();
+    let holder = meta.demo().await.attachment.unwrap();
     assert_eq!((holder.address.as_str(), holder.generation), ("the first", 1));
 
     let second = Client::start(&meta.credential, "the second").await.unwrap();
     let volume = second.open("demo").await.unwrap();
     let writing = tokio::spawn(async move { volume.write_zeroes(0, 4096, true).await });
     wait("the second attachment", || async { meta.demo().await.generation == 2 }).await;
-    assert_eq!(meta.demo().await.holder.unwrap().address, "the second");
+    assert_eq!(meta.demo().await.attachment.unwrap().address, "the second");
     // No device is there: both wait.
     assert!(!reading.is_finished() && !writing.is_finished());
 }

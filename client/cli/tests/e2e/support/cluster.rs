@@ -49,13 +49,13 @@ pub(crate) fn log_of(dev: &Dev, part: &str) -> String {
 pub(crate) fn is_held(dev: &Dev, volume: &str) -> bool {
     let shown = json(dev, &["volume", "show", volume]);
     assert!(shown["id"].is_u64(), "volume {volume} is not shown: {shown}");
-    !shown["holder"].is_null()
+    !shown["attachment"].is_null()
 }
 
 /// The hosts that have an in-sync copy of every group of a volume, when nobody joins or is stale.
 pub(crate) fn settled_hosts(dev: &Dev, volume: &str) -> Option<BTreeSet<String>> {
     let shown = json(dev, &["volume", "show", volume]);
-    let groups = shown["group_list"].as_array()?;
+    let groups = shown["placement"]["groups"].as_array()?;
     let mut all: Option<BTreeSet<String>> = None;
     for group in groups {
         let is_empty = |role: &str| group[role].as_array().is_some_and(Vec::is_empty);
@@ -103,7 +103,7 @@ pub(crate) fn device_file(dev: &Dev, node: &str) -> PathBuf {
 pub(crate) fn held_on(dev: &Dev, node: &str) -> BTreeMap<(u64, u64), u64> {
     let device = device_file(dev, node);
     let path = device.to_str().expect("a path of these tests is text");
-    let found = json(dev, &["node", "inspect", "--verify", path]);
+    let found = json(dev, &["device", "inspect", "--verify", path]);
     assert_eq!(found["state"], "cairn", "{node}: {found}");
     assert_eq!(found["damage_total"], 0, "{node}: {found}");
     let replicas = found["replicas"].as_array().expect("replicas are listed").iter();

@@ -8,7 +8,7 @@ use cairn_testkit::dev::Dev;
 use cairn_testkit::process::{Guarded, PROGRAM_BOUND, run};
 use cairn_testkit::wait::wait_until;
 
-/// A process of `cairn export`. Dropping it kills it.
+/// A process of `cairn serve export`. Dropping it kills it.
 pub(crate) struct Export {
     log: tempfile::NamedTempFile,
     _process: Guarded,
@@ -33,7 +33,7 @@ impl Export {
     /// An export that wants TLS, on a free port.
     #[track_caller]
     pub(crate) fn with_tls(dev: &Dev) -> Export {
-        Export::start(&mut dev.cairn(&["export", "--nbd-tcp", "127.0.0.1:0"]))
+        Export::start(&mut dev.cairn(&["serve", "export", "--nbd-tcp", "127.0.0.1:0"]))
     }
 
     /// All that it has logged.

@@ -30,8 +30,8 @@ fn sockets_are_attached_outlast_their_export_and_are_detached() {
     let dir = dev.path().join("x");
     let cairn = |line: &str| run(dev.cairn(&line.split(' ').collect::<Vec<_>>()).arg("--dir").arg(&dir));
     let attach = |line: &str| PathBuf::from(cairn(&format!("attach {line}")).expect_success().out.trim());
-    let start_export = || Export::start(dev.cairn(&["export", "--dir"]).arg(&dir));
-    assert!(cairn("attach demo").err.contains("cairn export --dir"));
+    let start_export = || Export::start(dev.cairn(&["serve", "export", "--dir"]).arg(&dir));
+    assert!(cairn("attach demo").err.contains("cairn serve export --dir"));
     let export = start_export();
     for (line, code) in [
         ("attach nope", 3),

@@ -66,7 +66,7 @@ fn a_guest_works_on_while_its_export_is_killed_and_replaced_ten_times() {
         vm.expect_work();
     }
     vm.expect_words("size 163840");
-    run(&mut dev.cairn(&["volume", "grow", "old", "96M"])).expect_success();
+    run(&mut dev.cairn(&["volume", "resize", "old", "96M"])).expect_success();
     vm.expect_words("size 196608");
 
     // A pause needs no metadata server.
@@ -83,7 +83,7 @@ fn a_guest_is_handed_over_and_no_copy_of_it_gets_the_disk() {
     let Some(guest) = Guest::new() else { return };
     let dev = start(&["demo:64M"]);
     let dir = dev.path().join("x");
-    let _there = Export::start(dev.cairn(&["export", "--dir"]).arg(&dir));
+    let _there = Export::start(dev.cairn(&["serve", "export", "--dir"]).arg(&dir));
     run(dev.cairn(&["attach", "demo", "--dir"]).arg(&dir)).expect_success();
     let (here, there) = (dev.vhost_socket("demo"), dir.join("vhost/demo.sock"));
     let migrate = |source: &mut Vm, target: &Vm| {

@@ -127,7 +127,7 @@ fn many_queues_read_what_they_wrote_through_disconnects_and_growth() {
         !ask(&mut client, Request::Write, (16 << 20) - 512, 1024),
         "past the end"
     );
-    run(&mut dev.cairn(&["volume", "grow", "demo", "200M"])).expect_success();
+    run(&mut dev.cairn(&["volume", "resize", "demo", "200M"])).expect_success();
     assert!(wait_until(ANSWER_BOUND, || client.size() == Ok(200 << 20)));
     client.buffer(0).fill(7);
     assert!(ask(&mut client, Request::Write, (200 << 20) - 512, 512));

@@ -1,0 +1,324 @@
+//! The top of the command line. Each command has its own arguments.
+
+use std::path::PathBuf;
+
+use clap::{Args, Parser, Subcommand};
+
+use crate::commands::access::AccessCommand;
+use crate::commands::attach::{Attach, Detach};
+use crate::commands::device::DeviceCommand;
+use crate::commands::events::Events;
+use crate::commands::explain::ExplainCommand;
+use crate::commands::key::KeyCommand;
+use crate::commands::meta::MetaCommand;
+use crate::commands::node::NodeCommand;
+use crate::commands::schedule::ScheduleCommand;
+use crate::commands::setting::SettingCommand;
+use crate::commands::snapshot::{SNAPSHOT_HELP, SnapshotCommand};
+use crate::commands::status::Status;
+use crate::commands::trash::TrashCommand;
+use crate::commands::volume::VolumeCommand;
+use crate::dev::args::Dev;
+use crate::serve::args::ServeCommand;
+
+const AFTER_HELP: &str = "\
+The credential, in this order: --credential, CAIRN_CREDENTIAL, the configuration, ~/.config/cairn/credential,
+/etc/cairn/meta.cairn, /etc/cairn/credential.
+The configuration: --config, CAIRN_CONFIG, ./cairn-data/cairn.toml (which `cairn dev` makes), /etc/cairn/cairn.toml.
+
+Exit codes:
+  0  done
+  1  failed
+  2  the command line or the configuration file is wrong
+  3  not found: no such volume, snapshot, node or device
+  4  exists already
+  5  unreachable: no metadata server, or no majority of them, answered in time
+  6  refused as things are now: in use, too few devices, not confirmed, a missing key
+  7  occupied: a port, a socket or a directory is in use by another process
+  8  unhealthy: `cairn status --check` found problems
+  9  damaged: `cairn device inspect` found damage on a device
+ 10  denied: no credential, a wrong one, or one whose roles do not allow it
+
+Start a cluster on this machine with `cairn dev`.";
+
+/// Cairn: replicated block storage for virtual machines.
+#[derive(Parser, Debug)]
+#[command(name = "cairn", version = crate::VERSION, after_help = AFTER_HELP)]
+#[command(arg_required_else_help = true)]
+pub(crate) struct Cli {
+    #[command(flatten)]
+    pub(crate) global: Global,
+    #[command(subcommand)]
+    pub(crate) command: Command,
+}
+
+/// What every command takes.
+#[derive(Args, Clone, Debug, Default)]
+#[command(next_help_heading = "Global options")]
+pub(crate) struct Global {
+    /// Configuration file, see `cairn --help`
+    #[arg(long, value_name = "FILE", global = true)]
+    pub(crate) config: Option<PathBuf>,
+    /// Credential file: who asks, and which cluster
+    #[arg(long, value_name = "FILE", global = true)]
+    pub(crate) credential: Option<PathBuf>,
+    /// Metadata servers to try instead of those in the credential, HOST:PORT separated by commas
+    #[arg(long, value_name = "ADDRESSES", global = true, value_delimiter = ',', value_parser = host_port)]
+    pub(crate) meta: Vec<String>,
+    /// Print JSON for programs instead of tables for people
+    #[arg(long, global = true)]
+    pub(crate) json: bool,
+    /// What to log: a level from off to trace, or a filter as `info,cairn_meta=debug`
+    #[arg(
+        long,
+        value_name = "FILTER",
+        env = "CAIRN_LOG",
+        global = true,
+        hide_env_values = true
+    )]
+    pub(crate) log: Option<String>,
+}
+
+#[derive(Subcommand, Debug)]
+pub(crate) enum Command {
+    Dev(Dev),
+    /// Create, list, show, change, clone, import, export and delete volumes
+    #[command(subcommand)]
+    Volume(VolumeCommand),
+    /// Take, list, roll back to and delete snapshots
+    #[command(subcommand, after_help = SNAPSHOT_HELP)]
+    Snapshot(SnapshotCommand),
+    /// Take snapshots regularly, and delete the old ones
+    #[command(subcommand)]
+    Schedule(ScheduleCommand),
+    /// List, restore and purge deleted volumes
+    #[command(subcommand)]
+    Trash(TrashCommand),
+    Attach(Attach),
+    Detach(Detach),
+    /// List, show, scrub, drain and remove storage nodes
+    #[command(subcommand)]
+    Node(NodeCommand),
+    /// List, show, find, drain, remove, inspect and format devices
+    #[command(subcommand)]
+    Device(DeviceCommand),
+    /// Create, list, rotate and revoke credentials
+    #[command(subcommand)]
+    Access(AccessCommand),
+    Status(Status),
+    Events(Events),
+    /// Ask what would happen
+    #[command(subcommand)]
+    Explain(ExplainCommand),
+    /// List and change the settings of the cluster
+    #[command(subcommand)]
+    Setting(SettingCommand),
+    /// Create, back up or recover a cluster; list and remove metadata servers
+    #[command(subcommand)]
+    Meta(MetaCommand),
+    /// Run a metadata server, a storage node or an export
+    #[command(subcommand)]
+    Serve(ServeCommand),
+    /// Make keys for encrypted volumes
+    #[command(subcommand)]
+    Key(KeyCommand),
+    Completion(Completion),
+    Man(Man),
+}
+
+/// Print a completion script for a shell.
+#[derive(Args, Debug)]
+#[command(after_help = "Example:\n  source <(cairn completion bash)")]
+pub(crate) struct Completion {
+    /// For which shell
+    #[arg(value_enum)]
+    pub(crate) shell: clap_complete::Shell,
+}
+
+/// Write the manual pages of all commands.
+#[derive(Args, Debug)]
+#[command(after_help = "Example:\n  cairn man /usr/local/share/man/man1")]
+pub(crate) struct Man {
+    /// A directory, which is made if it is missing
+    pub(crate) dir: PathBuf,
+}
+
+/// `HOST:PORT`, as other processes are named.
+pub(crate) fn host_port(text: &str) -> Result<String, String> {
+    let parts = text.trim().rsplit_once(':');
+    match parts {
+        Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => Ok(text.trim().to_string()),
+        _ => Err("write HOST:PORT, as 127.0.0.1:7401".to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cairn_proto::units::ByteSize;
+    use clap::CommandFactory as _;
+
+    use super::*;
+
+    fn parse(line: &str) -> Cli {
+        Cli::try_parse_from(line.split_whitespace()).unwrap_or_else(|error| panic!("{line}: {error}"))
+    }
+
+    fn refused(line: &str) -> String {
+        Cli::try_parse_from(line.split_whitespace()).unwrap_err().to_string()
+    }
+
+    #[test]
+    fn the_argument_tree_is_consistent() {
+        Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn every_command_has_a_line_about_it_and_an_example() {
+        fn check(command: &clap::Command, path: &str) {
+            assert!(command.get_about().is_some(), "{path} has no description");
+            if !command.has_subcommands() {
+                let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+                assert!(help.contains("Example"), "{path} --help has no example");
+            }
+            for sub in command.get_subcommands() {
+                check(sub, &format!("{path} {}", sub.get_name()));
+            }
+        }
+        check(&Cli::command(), "cairn");
+    }
+
+    /// Checks what a hint may lack too: the names of subcommands and options, but not their values.
+    fn check_hint(hint: &str) -> Result<(), String> {
+        let mut root = Cli::command();
+        root.build();
+        let (mut command, mut takes_value) = (&root, false);
+        for word in hint.split_whitespace().take_while(|word| !["|", ";"].contains(word)) {
+            if let Some(option) = word.strip_prefix("--").filter(|_| !word.contains('{')) {
+                let name = option.split('=').next();
+                let found = command.get_arguments().find(|it| it.get_long() == name).ok_or(word)?;
+                takes_value = found.get_action().takes_values() && !option.contains('=');
+            } else if !std::mem::take(&mut takes_value) && command.has_subcommands() && !word.contains(['{', '|', '…'])
+            {
+                command = command.find_subcommand(word).ok_or(word)?;
+            }
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn each_command_that_a_message_or_a_guide_names_exists() {
+        assert!(check_hint("volume frob").is_err() && check_hint("volume delete {name} --never").is_err());
+        let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR"));
+        let mut paths = Vec::from(
+            [
+                "src",
+                "../src",
+                "../ops",
+                "../export",
+                "../guide",
+                "../../meta/src",
+                "../../storage-node/src",
+                "../../proto",
+            ]
+            .map(|it| root.join(it)),
+        );
+        let (mut count, mut wrong) = (0, Vec::new());
+        while let Some(path) = paths.pop() {
+            paths.extend(path.read_dir().into_iter().flatten().map(|entry| entry.unwrap().path()));
+            let text = std::fs::read_to_string(&path).unwrap_or_default().replace("\\\n", "");
+            let hints = text
+                .split("`cairn ")
+                .skip(1)
+                .filter_map(|rest| Some(rest.split_once('`')?.0));
+            for hint in hints.filter(|hint| !hint.contains(['"', '/'])) {
+                count += 1;
+                wrong.extend(
+                    check_hint(hint)
+                        .err()
+                        .map(|word| format!("{}: {word} in {hint}", path.display())),
+                );
+            }
+        }
+        assert!(count > 200 && wrong.is_empty(), "of {count}: {wrong:#?}");
+    }
+
+    #[test]
+    fn global_options_stand_before_or_after_the_command() {
+        for line in [
+            "cairn --config a/cairn.toml --json status",
+            "cairn status --config a/cairn.toml --json",
+        ] {
+            let cli = parse(line);
+            assert_eq!(cli.global.config, Some(PathBuf::from("a/cairn.toml")));
+            assert!(cli.global.json && matches!(cli.command, Command::Status(_)));
+        }
+        let cli = parse("cairn --meta 127.0.0.1:1,host:2 status");
+        assert_eq!(cli.global.meta, ["127.0.0.1:1", "host:2"]);
+        assert!(refused("cairn --meta nonsense status").contains("write HOST:PORT"));
+    }
+
+    #[test]
+    fn dev_takes_what_its_contract_says() {
+        let line = "cairn dev --dir d --volume a:1GiB --volume b:512M --nodes 4 --metas 5 --device-size 2G \
+                    --foreground-logs --supervise --nbd-tcp 127.0.0.1:10809";
+        let Command::Dev(dev) = parse(line).command else {
+            panic!("not dev")
+        };
+        assert_eq!(dev.dir, Some(PathBuf::from("d")));
+        assert_eq!(dev.volumes.len(), 2);
+        assert_eq!(
+            (dev.volumes[1].name.as_str(), dev.volumes[1].size),
+            ("b", ByteSize(512 << 20))
+        );
+        assert_eq!((dev.nodes, dev.metas), (Some(4), Some(5)));
+        assert!(dev.foreground_logs && dev.supervise && dev.nbd_tcp.is_some());
+        assert!(refused("cairn dev --volume a").contains("NAME:SIZE"));
+        assert!(refused("cairn dev --volume a:1Z").contains("is not a size"));
+        assert!(refused("cairn dev --nodes 0").contains("--nodes"));
+        assert!(refused("cairn dev --metas 2").contains("an odd number"));
+    }
+
+    #[test]
+    fn serve_runs_a_node_and_old_or_shortened_words_are_refused() {
+        let Command::Serve(ServeCommand::Node(node)) = parse("cairn serve node --device a --device b").command else {
+            panic!("not node")
+        };
+        assert_eq!(node.devices, [PathBuf::from("a"), PathBuf::from("b")]);
+        for old in [
+            "node",
+            "node inspect a",
+            "export",
+            "volume grow a 1G",
+            "snapshot clone a@b c",
+            "volume create a 1G --rep 1",
+        ] {
+            refused(&format!("cairn {old}"));
+        }
+        assert!(refused("cairn help volume resize").contains("Make a volume larger"));
+    }
+
+    #[test]
+    fn a_device_is_inspected_and_formatted_by_path() {
+        let Command::Device(DeviceCommand::Inspect(inspect)) =
+            parse("cairn device inspect /dev/x --verify --volume 7").command
+        else {
+            panic!("not inspect")
+        };
+        assert_eq!((inspect.path, inspect.verify), (PathBuf::from("/dev/x"), true));
+        assert_eq!(inspect.volume.map(|volume| volume.0), Some(7));
+        assert!(refused("cairn device inspect /dev/x --volume demo").contains("number of a volume"));
+        refused("cairn device format");
+        refused("cairn device format /dev/x --wipe nonsense");
+        refused("cairn device format /dev/x --blank --cluster 01010101-0101-0101-0101-010101010101");
+    }
+
+    #[test]
+    fn volumes_are_created_with_a_size() {
+        let Command::Volume(VolumeCommand::Create(create)) = parse("cairn volume create demo 10GiB").command else {
+            panic!("not create")
+        };
+        assert_eq!((create.name.as_str(), create.size), ("demo", ByteSize(10 << 30)));
+        assert!(refused("cairn volume create demo ten").contains("is not a size"));
+        assert!(refused("cairn volume create demo 1G --replicas 6").contains("1..=5"));
+    }
+}

@@ -1,0 +1,216 @@
+//! The service `Access`.
+
+use std::ops::Bound;
+
+use cairn_api::admin::*;
+use cairn_api::{Code, admin};
+use cairn_proto::ids::DeviceUuid;
+use cairn_proto::keys::PublicKey;
+use cairn_trust::{Authority, Role, Roles};
+use tonic::Status;
+
+use crate::api::call::{Call, refuse};
+use crate::api::convert::{
+    invalid, page, {self},
+};
+use crate::server::driver::World;
+use crate::state::access::Access;
+use crate::state::command::{
+    Command, Selector, {self},
+};
+use crate::state::principals::{Principal, Profile};
+use crate::state::{Outcome, Refusal};
+
+service! {
+    access_server::Access {
+        CreatePrincipal: create_principal(CreatePrincipalRequest) -> IssuedCredential;
+        RotatePrincipal: rotate_principal(RotatePrincipalRequest) -> IssuedCredential;
+        FinishRotation: finish_rotation(FinishRotationRequest) -> admin::Principal;
+        RevokePrincipal: revoke_principal(RevokePrincipalRequest) -> admin::Principal;
+        ListPrincipals: list_principals(ListPrincipalsRequest) -> ListPrincipalsResponse;
+        RefreshCredential: refresh_credential(RefreshCredentialRequest) -> RefreshCredentialResponse;
+        AssignDevice: assign_device(AssignDeviceRequest) -> AssignDeviceResponse;
+    }
+}
+
+fn public_key(bytes: &[u8]) -> Result<PublicKey, Status> {
+    bytes
+        .try_into()
+        .map(PublicKey)
+        .map_err(|_| refuse(invalid("an Ed25519 public key has 32 bytes")))
+}
+
+fn to_principal(name: &str, principal: &Principal) -> admin::Principal {
+    let Profile {
+        roles,
+        tenants,
+        volumes,
+        hosts,
+    } = principal.profile.clone();
+    admin::Principal {
+        name: name.to_string(),
+        roles: roles.iter().map(|role| role.to_string()).collect(),
+        tenants,
+        volume_ids: volumes.iter().map(|id| id.0).collect(),
+        hosts,
+        keys: principal.keys().map(|key| key.to_string()).collect(),
+        new_key_used: principal.old_key.is_some() && principal.is_key_used,
+        created_unix_ms: principal.created_ms,
+        expires_unix_ms: principal.expires_ms,
+    }
+}
+
+/// Proposes a command about a principal. Returns the principal, and the addresses of the metadata servers.
+async fn change(
+    call: Call,
+    make: impl FnOnce(&mut World<'_>, &Access) -> Result<Command, Refusal> + Send + 'static,
+) -> Result<(Principal, Vec<String>), Status> {
+    let then = |outcome, world: &mut World<'_>| match outcome {
+        Outcome::Principal(principal) => (principal, convert::addresses(world)),
+        other => unreachable!("not the outcome of a command on a principal: {other:?}"),
+    };
+    call.propose(make, then).await
+}
+
+/// The certificate is signed after the commit. So every certified key is in the state, and can be revoked.
+fn issued(authority: &Authority, name: &str, key: PublicKey, changed: (Principal, Vec<String>)) -> IssuedCredential {
+    let (principal, members) = changed;
+    IssuedCredential {
+        certificate: authority
+            .certify(key, &principal.claims(name), &principal.profile.hosts)
+            .0,
+        root_certificate: authority.root_certificate().0,
+        principal: Some(to_principal(name, &principal)),
+        members,
+    }
+}
+
+/// The dead devices, if they decide whether volumes can do without this principal.
+fn silent(world: &World<'_>, name: &str, force: bool) -> Result<Vec<cairn_proto::ids::DeviceId>, Refusal> {
+    match !force && world.state.devices().values().any(|device| device.principal == name) {
+        true => world.soft.known_silent(world.state, world.now),
+        false => Ok(Vec::new()),
+    }
+}
+
+async fn create_principal(call: Call, request: CreatePrincipalRequest) -> Result<IssuedCredential, Status> {
+    let authority = call.calls.authority.clone();
+    let (name, key) = (request.name.clone(), public_key(&request.public_key)?);
+    let changed = change(call, move |world, _| {
+        let roles: Result<Vec<Role>, String> = request.roles.iter().map(|role| role.parse()).collect();
+        let volume = |name| Ok(world.state.find(&Selector::Name(name))?.0);
+        let profile = Profile {
+            roles: Roles::of(&roles.map_err(invalid)?),
+            tenants: request.tenants,
+            volumes: request
+                .volumes
+                .into_iter()
+                .map(volume)
+                .collect::<Result<_, Refusal>>()?,
+            hosts: request.hosts,
+        };
+        Ok(Command::from(command::CreatePrincipal {
+            silent: silent(world, &request.name, request.force || !request.replace)?,
+            name: request.name,
+            key: key.fingerprint(),
+            profile,
+            lifetime_ms: request.lifetime_ms,
+            replace: request.replace,
+            force: request.force,
+        }))
+    });
+    Ok(issued(&authority, &name, key, changed.await?))
+}
+
+async fn rotate_principal(call: Call, request: RotatePrincipalRequest) -> Result<IssuedCredential, Status> {
+    let authority = call.calls.authority.clone();
+    let key = public_key(&request.public_key)?;
+    let rotate = command::RotatePrincipal {
+        name: request.name.clone(),
+        key: key.fingerprint(),
+        lifetime_ms: request.lifetime_ms,
+    };
+    let changed = change(call, |world, _| match world.soft.keys.is_pending(&rotate.name) {
+        // The state would take the key in use for a lost one, and revoke it.
+        true => Err(Refusal::new(
+            Code::Busy,
+            "the last rotation is just taking effect: try again",
+        )),
+        false => Ok(rotate.into()),
+    });
+    Ok(issued(&authority, &request.name, key, changed.await?))
+}
+
+async fn finish_rotation(call: Call, request: FinishRotationRequest) -> Result<admin::Principal, Status> {
+    let name = request.name.clone();
+    let changed = change(call, |world, _| {
+        let known = world.state.principal(&name)?;
+        if known.is_host() && known.old_key.is_some() && !known.is_key_used && !world.soft.keys.is_pending(&name) {
+            let words =
+                format!("`{name}` has not used its new key yet, and would be shut out: install the new file first");
+            return Err(Refusal::new(Code::KeyNotUsed, words));
+        }
+        Ok(command::FinishRotation { name, key: known.key }.into())
+    });
+    Ok(to_principal(&request.name, &changed.await?.0))
+}
+
+async fn revoke_principal(call: Call, request: RevokePrincipalRequest) -> Result<admin::Principal, Status> {
+    let RevokePrincipalRequest { name, force } = request.clone();
+    let changed = change(call, move |world, _| {
+        let silent = silent(world, &name, force)?;
+        Ok(command::RevokePrincipal { name, force, silent }.into())
+    });
+    Ok(to_principal(&request.name, &changed.await?.0))
+}
+
+async fn list_principals(call: Call, request: ListPrincipalsRequest) -> Result<ListPrincipalsResponse, Status> {
+    let read = call.read(move |world, _| {
+        let mut found = world
+            .state
+            .principals
+            .range((Bound::Excluded(request.after), Bound::Unbounded));
+        let principals = found.by_ref().take(page(request.limit));
+        Ok(ListPrincipalsResponse {
+            principals: principals
+                .map(|(name, principal)| to_principal(name, principal))
+                .collect(),
+            more: found.next().is_some(),
+            revoked_keys: world.state.revoked.len() as u64,
+        })
+    });
+    read.await
+}
+
+async fn assign_device(call: Call, request: AssignDeviceRequest) -> Result<AssignDeviceResponse, Status> {
+    let assigned = AssignDeviceResponse {
+        device: request.device.clone(),
+        name: request.name.clone(),
+    };
+    let make = move |world: &mut World<'_>, _: &Access| {
+        let (device, name) = (
+            convert::parse::<DeviceUuid>(&request.device, "a device's UUID")?,
+            request.name,
+        );
+        for (id, known) in world
+            .state
+            .devices_with(device)
+            .filter(|(_, known)| known.principal != name)
+        {
+            world.soft.check_known(id, world.now)?;
+            if world.soft.is_served(id, world.now) {
+                let words = format!("`{}` still serves device {device}: stop that first", known.principal);
+                return Err(Refusal::new(Code::DeviceElsewhere, words));
+            }
+        }
+        Ok(command::AssignDevice { device, name }.into())
+    };
+    call.propose(make, |_, _| assigned).await
+}
+
+async fn refresh_credential(call: Call, _: RefreshCredentialRequest) -> Result<RefreshCredentialResponse, Status> {
+    Ok(RefreshCredentialResponse {
+        members: call.look(|world, _| Ok(convert::addresses(world))).await?,
+        root_certificate: call.calls.authority.root_certificate().0,
+    })
+}

@@ -1,0 +1,360 @@
+//! The way from a request to the driver. Services reach the state only through a [`Call`], which judges the caller.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use cairn_api::admin::VolumeSelector;
+use cairn_api::client::{card_in, code_of};
+use cairn_api::{CHECK_KEY, Code, REVOKED_KEY};
+use cairn_proto::ids::VolumeId;
+use cairn_trust::{Authority, Distrust, Identity, Peer, Role, Roles};
+use tokio::time::Instant;
+use tonic::metadata::MetadataValue;
+use tonic::service::Interceptor;
+use tonic::{Request, Status};
+
+use crate::api::convert;
+use crate::limits::{REFUSAL_LOG_INTERVAL_MS, REFUSED_CALLERS_MAX};
+use crate::server::backups::Backups;
+use crate::server::driver::{Failure, Handle, World};
+use crate::server::listener::Visitor;
+use crate::server::lock;
+use crate::server::succession::Succession;
+use crate::state::access::{Access, Caller, Rpc};
+use crate::state::command::{Command, Logged, ReadmitPrincipal, Selector};
+use crate::state::{Outcome, Refusal};
+
+/// A refusal as gRPC sends it.
+pub(crate) fn refuse(refusal: Refusal) -> Status {
+    Failure::from(refusal).into()
+}
+
+/// The calls of which a caller may ask only whether they would be done.
+const CHECKABLE: [Rpc; 13] = [
+    Rpc::TrashVolume,
+    Rpc::DeleteVolume,
+    Rpc::PurgeVolume,
+    Rpc::DeleteSnapshots,
+    Rpc::RollBack,
+    Rpc::DrainNode,
+    Rpc::DrainDevice,
+    Rpc::RemoveNode,
+    Rpc::RemoveDevice,
+    Rpc::RemoveMember,
+    Rpc::FinishRotation,
+    Rpc::RevokePrincipal,
+    Rpc::DiscardFound,
+];
+
+/// The answer to a check that has passed.
+pub(crate) fn checked() -> Refusal {
+    Refusal::new(Code::Checked, "it would be done")
+}
+
+/// By caller and reason: when a refusal was last logged, and how many have followed.
+type Refusals = BTreeMap<(String, Code), (Instant, u64)>;
+
+/// Makes a [`Call`] of each request.
+#[derive(Clone)]
+pub(crate) struct Calls {
+    pub(super) handle: Handle,
+    /// This server's number.
+    pub(super) id: u64,
+    identity: Identity,
+    pub(super) authority: Arc<Authority>,
+    pub(super) backups: Arc<Backups>,
+    refusals: Arc<Mutex<Refusals>>,
+}
+
+impl Calls {
+    pub(crate) fn new(
+        handle: Handle,
+        id: u64,
+        identity: Identity,
+        authority: Authority,
+        backups: Arc<Backups>,
+    ) -> Calls {
+        Calls {
+            handle,
+            id,
+            identity,
+            authority: Arc::new(authority),
+            backups,
+            refusals: Arc::default(),
+        }
+    }
+
+    /// This server.
+    pub(crate) fn identity(&self) -> &Identity {
+        &self.identity
+    }
+
+    pub(crate) fn succession(&self) -> &Succession {
+        &self.handle.succession
+    }
+
+    /// Completes when the process is to stop.
+    pub(crate) async fn stopping(&self) {
+        self.handle.stopping().await;
+    }
+
+    /// Guards a service before a message is read. `mildest` is the call that every user of the service may make.
+    pub(crate) fn guard(&self, mildest: Rpc) -> impl Interceptor + Clone + use<> {
+        let calls = self.clone();
+        move |request: Request<()>| calls.admit(&visitor_of(&request), mildest).map(|_| request)
+    }
+
+    /// Refuses what even the certificate does not allow. The state has the last word later.
+    fn admit<'a>(&self, visitor: &'a Visitor, rpc: Rpc) -> Result<&'a Peer, Status> {
+        let peer = self.peer(visitor)?;
+        let claimed = Access {
+            name: peer.claims.name.clone(),
+            roles: peer.claims.roles,
+            tenants: Vec::new(),
+        };
+        claimed
+            .check(rpc)
+            .map_err(|refusal| self.logged(visitor, refuse(refusal)))?;
+        Ok(peer)
+    }
+
+    /// Takes a request apart into its call and its message.
+    pub(crate) fn begin<T>(&self, rpc: Rpc, request: Request<T>) -> Result<(Call, T), Status> {
+        let visitor = visitor_of(&request);
+        let Peer { fingerprint, claims } = self.admit(&visitor, rpc)?;
+        self.succession().hear_of(card_in(request.metadata()));
+        self.succession().check()?;
+        let is_check = request.metadata().contains_key(CHECK_KEY);
+        if is_check && !CHECKABLE.contains(&rpc) {
+            return Err(refuse(convert::invalid(format!("{rpc:?} can't be checked in advance"))));
+        }
+        let caller = Caller {
+            name: claims.name.clone(),
+            key: *fingerprint,
+            from: visitor.from.to_string(),
+            own_roles: claims.is_self_made().then_some(claims.roles),
+        };
+        Ok((
+            Call {
+                calls: self.clone(),
+                visitor,
+                caller,
+                rpc,
+                volume: None,
+                is_check,
+            },
+            request.into_inner(),
+        ))
+    }
+
+    fn peer<'a>(&self, visitor: &'a Visitor) -> Result<&'a Peer, Status> {
+        let peer = visitor.peer.as_ref().map_err(Distrust::clone);
+        peer.and_then(|peer| self.identity.recheck(peer).map(|()| peer))
+            .map_err(|why| {
+                let is_revoked = matches!(why, Distrust::UnknownKey(..));
+                let mut status = refuse(why.into());
+                if is_revoked {
+                    status
+                        .metadata_mut()
+                        .insert(REVOKED_KEY, MetadataValue::from_static("1"));
+                }
+                self.logged(visitor, status)
+            })
+    }
+
+    /// Counts a refusal of access, and logs it once a minute for each caller and reason.
+    fn logged(&self, visitor: &Visitor, status: Status) -> Status {
+        let Some(code @ (Code::Unauthenticated | Code::Denied | Code::ForeignCluster)) = code_of(&status) else {
+            return status;
+        };
+        metrics::counter!("cairn_meta_refused_total", "reason" => code.as_str()).increment(1);
+        let who = match &visitor.peer {
+            Ok(peer) => peer.claims.name.clone(),
+            Err(Distrust::UnknownKey(name, _) | Distrust::Expired(name, _)) => name.clone(),
+            Err(_) => visitor.from.ip().to_string(),
+        };
+        let is_recent = |at: &Instant| at.elapsed() < Duration::from_millis(REFUSAL_LOG_INTERVAL_MS);
+        let (key, mut refusals) = ((who, code), lock(&self.refusals));
+        if let Some((_, count)) = refusals.get_mut(&key).filter(|(at, _)| is_recent(at)) {
+            *count += 1;
+            return status;
+        }
+        let count = 1 + refusals.remove(&key).map_or(0, |(_, count)| count);
+        if refusals.len() >= REFUSED_CALLERS_MAX {
+            refusals.retain(|_, (at, _)| is_recent(at));
+        }
+        if refusals.len() < REFUSED_CALLERS_MAX {
+            refusals.insert(key, (Instant::now(), 0));
+            tracing::warn!(from = %visitor.from, reason = code.as_str(), count, "refused: {}", status.message());
+        }
+        status
+    }
+}
+
+fn visitor_of<T>(request: &Request<T>) -> Arc<Visitor> {
+    request
+        .extensions()
+        .get()
+        .cloned()
+        .expect("every connection comes through the listener")
+}
+
+/// One call of a known peer.
+#[derive(Clone)]
+pub(crate) struct Call {
+    pub(super) calls: Calls,
+    visitor: Arc<Visitor>,
+    pub(crate) caller: Caller,
+    rpc: Rpc,
+    volume: Option<Selector>,
+    /// The caller only asks whether the change would be made.
+    pub(crate) is_check: bool,
+}
+
+impl Call {
+    /// The call is about this volume, which must be within the caller's reach.
+    pub(crate) fn about(&mut self, volume: Option<VolumeSelector>) -> Result<Selector, Status> {
+        Ok(self.volume.insert(convert::selector(volume).map_err(refuse)?).clone())
+    }
+
+    /// Proposes the command that `make` makes, and returns what `then` makes of its outcome.
+    pub(crate) async fn propose<T: Send + 'static>(
+        &self,
+        make: impl FnOnce(&mut World<'_>, &Access) -> Result<Command, Refusal> + Send + 'static,
+        then: impl FnOnce(Outcome, &mut World<'_>) -> T + Send + 'static,
+    ) -> Result<T, Status> {
+        if self.is_check {
+            let by = Some(self.caller.clone());
+            let check = self.read(move |world, access| {
+                world.check_leads()?;
+                let (command, time_ms) = (make(world, access)?, world.clocks().stamp_ms());
+                // The code that would decide runs on a copy, so that the check can't differ from it.
+                world.state.clone().apply(&Logged { time_ms, by, command })?;
+                Err(checked())
+            });
+            return check.await;
+        }
+        self.readmit().await?;
+        let result = self
+            .calls
+            .handle
+            .propose(self.caller.clone(), self.judged(make), then)
+            .await;
+        self.confirmed(result).await
+    }
+
+    /// A linearizable read.
+    pub(crate) async fn read<T: Send + 'static>(
+        &self,
+        query: impl FnOnce(&mut World<'_>, &Access) -> Result<T, Refusal> + Send + 'static,
+    ) -> Result<T, Status> {
+        self.readmit().await?;
+        let result = self.calls.handle.read(self.judged(query)).await;
+        result.map_err(|status| self.calls.logged(&self.visitor, status))
+    }
+
+    /// Looks at what this member knows.
+    pub(crate) async fn look<T: Send + 'static>(
+        &self,
+        look: impl FnOnce(&mut World<'_>, &Access) -> Result<T, Refusal> + Send + 'static,
+    ) -> Result<T, Status> {
+        // A stream looks again and again, and its key may be revoked meanwhile.
+        self.calls.peer(&self.visitor)?;
+        self.readmit().await?;
+        let result = self.calls.handle.look(self.judged(look)).await;
+        self.confirmed(result).await
+    }
+
+    /// During a recovery, lists a caller again that the state has forgotten (rule M9).
+    async fn readmit(&self) -> Result<(), Status> {
+        if !self.calls.succession().is_recovering() || self.caller.own_roles.is_some() {
+            return Ok(());
+        }
+        let Peer {
+            fingerprint: key,
+            claims,
+        } = self.calls.peer(&self.visitor)?.clone();
+        let (handle, name) = (&self.calls.handle, claims.name.clone());
+        if !handle
+            .look(move |world| Ok(world.state.may_readmit(&name, key)))
+            .await?
+        {
+            return Ok(());
+        }
+        let command = ReadmitPrincipal::of(key, claims);
+        let by = Caller {
+            own_roles: Some(Roles::of(&[Role::Meta])),
+            ..self.caller.clone()
+        };
+        handle.propose(by, |_| Ok(command.into()), |_, _| ()).await
+    }
+
+    fn judged<T, F>(&self, work: F) -> impl FnOnce(&mut World<'_>) -> Result<T, Refusal> + Send + use<T, F>
+    where
+        F: FnOnce(&mut World<'_>, &Access) -> Result<T, Refusal> + Send,
+    {
+        let call = self.clone();
+        move |world| call.judge(world).and_then(|access| work(world, &access))
+    }
+
+    fn judge(&self, world: &mut World<'_>) -> Result<Access, Refusal> {
+        let access = world.state.access(&self.caller, world.clocks().passed_ms())?;
+        if world.leads {
+            world.soft.keys.heard(world.state, &self.caller);
+        }
+        match &self.volume {
+            Some(volume) => access.check_volume(world.state, self.rpc, volume, |id| world.repairs(&access, id))?,
+            None => access.check(self.rpc)?,
+        }
+        Ok(access)
+    }
+
+    async fn confirmed<T>(&self, result: Result<T, Status>) -> Result<T, Status> {
+        match result {
+            Ok(answer) => Ok(answer),
+            Err(status) => Err(self.calls.logged(&self.visitor, self.confirm(status).await)),
+        }
+    }
+
+    /// Says "unknown" only after a linearizable read. *Why:* 1. This member lags, or was deposed. 2. It has not
+    /// heard of a new key or volume. 3. The client takes the refusal for final, and its guest gets errors.
+    async fn confirm(&self, status: Status) -> Status {
+        let call = self.clone();
+        match code_of(&status) {
+            Some(code @ (Code::Unauthenticated | Code::VolumeNotFound)) => {
+                let again = self.calls.handle.read(move |world| call.judge(world)).await;
+                again.err().unwrap_or_else(|| match code {
+                    Code::Unauthenticated => refuse(Refusal::new(Code::Busy, "this server was behind: try again")),
+                    _ => status,
+                })
+            }
+            _ => status,
+        }
+    }
+}
+
+impl World<'_> {
+    /// Whether a call of this caller may touch the volume. False if there is no such volume.
+    pub(crate) fn reaches(&self, access: &Access, rpc: Rpc, id: VolumeId) -> bool {
+        let volume = self.state.volumes().get(&id);
+        volume.is_some_and(|volume| access.reaches(rpc, &volume.tenant, self.repairs(access, id)))
+    }
+
+    /// Whether the caller's principal holds the volume.
+    pub(crate) fn holds(&self, access: &Access, id: VolumeId) -> bool {
+        let holder = self.state.volumes().get(&id).and_then(|volume| volume.holder.as_ref());
+        holder.is_some_and(|holder| holder.principal == access.name)
+    }
+
+    /// Whether a node of the caller has the task to repair the volume, or still holds it for that.
+    pub(crate) fn repairs(&self, access: &Access, id: VolumeId) -> bool {
+        let node = self
+            .soft
+            .heal
+            .tasks
+            .get(&id)
+            .and_then(|task| self.state.nodes().get(&task.node));
+        node.is_some_and(|node| node.principal == access.name) || self.holds(access, id)
+    }
+}

@@ -1,0 +1,219 @@
+//! The service `Cluster`. [`status`] and [`recovery`](super::recovery) have its larger parts.
+
+use cairn_api::Code;
+use cairn_api::admin::*;
+use tonic::Status;
+
+use super::call::Call;
+use super::recovery::{adopt_volume, discard_found, finish_recovery, get_recovery};
+use super::{convert, status};
+use crate::api::convert::{page, to_event};
+use crate::backup::Backup;
+use crate::limits::{PIECE_BYTES_MAX, READY_ENTRIES};
+use crate::server::driver::{World, unix_ms};
+use crate::state::access::{Access, Rpc};
+use crate::state::{Refusal, command, events};
+
+service! {
+    cluster_server::Cluster {
+        GetStatus: get_status(GetStatusRequest) -> ClusterStatus;
+        ListEvents: list_events(ListEventsRequest) -> ListEventsResponse;
+        ChangeSettings: change_settings(ChangeSettingsRequest) -> Settings;
+        RemoveMember: remove_member(RemoveMemberRequest) -> RemoveMemberResponse;
+        Backup: backup(BackupRequest) -> Pieces;
+        GetRecovery: get_recovery(GetRecoveryRequest) -> Recovery;
+        FinishRecovery: finish_recovery(FinishRecoveryRequest) -> Recovery;
+        AdoptVolume: adopt_volume(AdoptVolumeRequest) -> Volume;
+        DiscardFound: discard_found(DiscardFoundRequest) -> Recovery;
+    }
+    type BackupStream = Pieces;
+}
+
+async fn get_status(call: Call, _: GetStatusRequest) -> Result<ClusterStatus, Status> {
+    let backup = call.calls.backups.problem(unix_ms() / 1000);
+    call.look(|world, access| Ok(status::status(world, access, backup)))
+        .await
+}
+
+async fn list_events(call: Call, request: ListEventsRequest) -> Result<ListEventsResponse, Status> {
+    call.read(move |world, access| Ok(events_for(world, access, &request)))
+        .await
+}
+
+/// The events that a caller may see.
+fn events_for(world: &World<'_>, access: &Access, request: &ListEventsRequest) -> ListEventsResponse {
+    let limit = page(request.limit);
+    let of_volume = |event: &events::Event| request.volume.is_empty() || event.name == request.volume;
+    let of_caller = |event: &events::Event| {
+        // The owner of the cluster key calls as `NAME@cluster-key`.
+        let is_meant = |name: &str| name == request.by || name.split('@').next() == Some(&request.by);
+        request.by.is_empty() || event.by.as_ref().is_some_and(|by| is_meant(&by.name))
+    };
+    let sees_cluster = access.check(Rpc::ListNodes).is_ok();
+    let is_visible = |event: &events::Event| match event.volume {
+        Some(id) => access.reaches(Rpc::ListEvents, &event.tenant, world.repairs(access, id)),
+        None => sees_cluster,
+    };
+    let state = world.state;
+    let mut found = state
+        .events_after(request.after)
+        .filter(|(_, event)| of_volume(event) && of_caller(event) && is_visible(event));
+    let (events, more) = if request.newest {
+        let mut events: Vec<Event> = found.rev().take(limit).map(|(id, event)| to_event(id, event)).collect();
+        events.reverse();
+        (events, false)
+    } else {
+        let page = found.by_ref().take(limit);
+        let events = page.map(|(id, event)| to_event(id, event)).collect();
+        (events, found.next().is_some())
+    };
+    ListEventsResponse {
+        events,
+        more,
+        first_id: state.events().next().map(|(id, _)| id),
+        last_id: Some(state.last_event()).filter(|id| *id != 0),
+    }
+}
+
+async fn change_settings(call: Call, request: ChangeSettingsRequest) -> Result<Settings, Status> {
+    let Settings {
+        rebuild_after_ms,
+        trash_keep_ms,
+        purge_when_full,
+    } = request.settings.unwrap_or_default();
+    let change = command::ChangeSettings {
+        rebuild_after_ms,
+        trash_keep_ms,
+        purge_when_full,
+    };
+    call.propose(|_, _| Ok(change.into()), |_, world| convert::to_settings(world.state))
+        .await
+}
+
+type Pieces = tokio_stream::Iter<std::vec::IntoIter<Result<BackupPiece, Status>>>;
+
+async fn backup(call: Call, _: BackupRequest) -> Result<Pieces, Status> {
+    let bytes = call.read(|world, _| Ok(Backup::encode(world.state, unix_ms()))).await?;
+    let pieces = bytes
+        .chunks(PIECE_BYTES_MAX)
+        .map(|data| Ok(BackupPiece { data: data.to_vec() }));
+    Ok(tokio_stream::iter(Vec::from_iter(pieces)))
+}
+
+async fn remove_member(
+    call: Call,
+    RemoveMemberRequest { id }: RemoveMemberRequest,
+) -> Result<RemoveMemberResponse, Status> {
+    let answer = call.propose(
+        move |world, _| check_left(world, id).map(|()| command::RemoveMember { id }.into()),
+        move |_, world| RemoveMemberResponse {
+            id,
+            members: convert::members(world),
+        },
+    );
+    answer.await
+}
+
+/// Refuses to remove a member if the others could not decide anything without it. A majority of the others must answer
+/// and have nearly all of the log. Dead members are removed first.
+fn check_left(world: &World<'_>, id: u64) -> Result<(), Refusal> {
+    let members = world.state.members();
+    if !members.contains_key(&id) || members.len() == 1 {
+        // The state knows what to say.
+        return Ok(());
+    }
+    let is_ready = |other: u64| {
+        let peer = world.status.peers.iter().find(|peer| peer.id == other);
+        let has_log = peer.is_some_and(|peer| peer.matched + READY_ENTRIES >= world.status.applied);
+        other == world.status.id || (has_log && world.soft.is_member_alive(other, world.now))
+    };
+    let left = members.keys().copied().filter(|other| *other != id);
+    let (ready, missing): (Vec<u64>, Vec<u64>) = left.partition(|other| is_ready(*other));
+    let needed = (members.len() - 1) / 2 + 1;
+    if ready.len() >= needed {
+        return Ok(());
+    }
+    if !world.soft.knows_members(world.now) {
+        // Whoever follows this advice would remove a server that is well: it has not answered the new leader yet.
+        return Err(Refusal::new(
+            Code::NotReady,
+            "a new leader is just finding out which metadata servers are there: try again",
+        ));
+    }
+    let missing: Vec<String> = missing.iter().map(ToString::to_string).collect();
+    Err(Refusal::new(
+        Code::MemberNeeded,
+        format!(
+            "without metadata server {id} only {} of the {} that are left would answer, and {needed} are needed: start again or remove \
+             those that are missing first ({})",
+            ready.len(),
+            members.len() - 1,
+            missing.join(", ")
+        ),
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+    use std::time::Duration;
+
+    use cairn_proto::time::Time;
+
+    use super::*;
+    use crate::limits::MEMBER_SILENCE_MS;
+    use crate::raft::{MetaStatus, PeerProgress};
+    use crate::server::soft::{SeenMember, Soft};
+    use crate::state::model::{Member, State};
+
+    /// Server 1 led, and has handed over to be removed. Server 2 has not heard of server 3 yet.
+    #[test]
+    fn a_new_leader_advises_nobody_to_remove_a_server_of_which_it_has_not_heard() {
+        let member = |id| {
+            (
+                id,
+                Member {
+                    address: format!("m{id}:1"),
+                    directory: id,
+                },
+            )
+        };
+        let state = State::new(BTreeMap::from([member(1), member(2), member(3)]));
+        let peer = |id, matched| PeerProgress {
+            id,
+            matched,
+            active: true,
+        };
+        let mut soft = Soft::default();
+        let begun = Time::ZERO + Duration::from_secs(100);
+        soft.reset(begun);
+        let ask = |soft: &mut Soft, matched, after_ms| {
+            let world = World {
+                state: &state,
+                soft,
+                status: MetaStatus {
+                    id: 2,
+                    leader: 2,
+                    term: 2,
+                    commit: 5000,
+                    applied: 5000,
+                    log: (0, 0),
+                    peers: vec![peer(1, 5000), peer(2, 5000), peer(3, matched)],
+                },
+                leads: true,
+                now: begun + Duration::from_millis(after_ms),
+            };
+            check_left(&world, 1).map_err(|refusal| refusal.code)
+        };
+        assert_eq!(ask(&mut soft, 0, 10), Err(Code::NotReady));
+        assert_eq!(ask(&mut soft, 0, MEMBER_SILENCE_MS), Err(Code::MemberNeeded));
+        let seen = SeenMember {
+            unix_ms: 0,
+            address: "m3:1".into(),
+            directory: 3,
+            heard: begun,
+        };
+        soft.members.insert(3, seen);
+        assert_eq!(ask(&mut soft, 5000, 20), Ok(()));
+    }
+}

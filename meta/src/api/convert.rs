@@ -1,0 +1,540 @@
+//! Between the records of the state and the messages of the control plane.
+
+use std::collections::BTreeSet;
+use std::str::FromStr;
+
+use cairn_api::{Code, admin, internal};
+use cairn_proto::ids::*;
+use cairn_proto::limits::{BLOCK_BYTES, GROUPS_PER_VOLUME_MAX};
+
+use crate::heal::condition::{GroupCondition, Repair, RepairState, VolumeCondition};
+use crate::heal::{AttachmentReport, GroupReport, Progress};
+use crate::limits::{PAGE_MAX, REPORTED_MEMBERS_MAX};
+use crate::server::driver::World;
+use crate::state::command::{DeviceReport, Selector};
+use crate::state::model::{
+    DeviceState, Group, Holder, Node, Spread, Volume, {self},
+};
+use crate::state::principals::Principal;
+use crate::state::{Refusal, State, catalog, events};
+
+pub(crate) fn invalid(message: impl Into<String>) -> Refusal {
+    Refusal::new(Code::InvalidArgument, message)
+}
+
+/// How many items a page gets.
+pub(crate) fn page(limit: u32) -> usize {
+    if limit == 0 {
+        PAGE_MAX
+    } else {
+        (limit as usize).min(PAGE_MAX)
+    }
+}
+
+pub(crate) fn uuid(bytes: &[u8], what: &str) -> Result<[u8; 16], Refusal> {
+    bytes
+        .try_into()
+        .map_err(|_| invalid(format!("{what} has {} bytes, not 16", bytes.len())))
+}
+
+/// A UUID in text form. `what` names it in the refusal.
+pub(crate) fn parse<T: FromStr>(text: &str, what: &str) -> Result<T, Refusal> {
+    text.parse()
+        .map_err(|_| invalid(format!("{what} is `{text:.64}`, which is no UUID")))
+}
+
+pub(crate) fn request_id(text: &str) -> Result<[u8; 16], Refusal> {
+    parse(text, "the request's id").map(|id: ClientId| id.0)
+}
+
+pub(crate) fn uuid_text(bytes: [u8; 16]) -> String {
+    ClientId(bytes).to_string()
+}
+
+/// The state keeps an absent text as an empty one.
+pub(crate) fn present(text: &str) -> Option<String> {
+    (!text.is_empty()).then(|| text.to_string())
+}
+
+pub(crate) fn client_id(bytes: &[u8]) -> Result<ClientId, Refusal> {
+    uuid(bytes, "the client's id").map(ClientId)
+}
+
+pub(crate) fn run_id(bytes: &[u8]) -> Result<[u8; 16], Refusal> {
+    uuid(bytes, "the run's id")
+}
+
+pub(crate) fn cluster_id(bytes: &[u8]) -> Result<Option<ClusterId>, Refusal> {
+    if bytes.is_empty() {
+        Ok(None)
+    } else {
+        uuid(bytes, "the cluster's id").map(|id| Some(ClusterId(id)))
+    }
+}
+
+pub(crate) fn device_id(id: Option<&internal::DeviceId>) -> Result<DeviceId, Refusal> {
+    let id = id.ok_or_else(|| invalid("a device's id is missing"))?;
+    DeviceId::try_from(id).map_err(|error| invalid(error.to_string()))
+}
+
+pub(crate) fn device_ids(ids: &[internal::DeviceId]) -> Result<Vec<DeviceId>, Refusal> {
+    ids.iter().map(|id| device_id(Some(id))).collect()
+}
+
+pub(crate) fn generation(number: u32) -> Result<Generation, Refusal> {
+    Generation::new(number).ok_or_else(|| {
+        invalid(format!(
+            "{number} is no generation: the last one is {}",
+            Generation::MAX
+        ))
+    })
+}
+
+pub(crate) fn group_index(number: u32) -> Result<GroupIndex, Refusal> {
+    u8::try_from(number)
+        .map(GroupIndex)
+        .map_err(|_| invalid(format!("there is no group {number}")))
+}
+
+pub(crate) fn selector(volume: Option<admin::VolumeSelector>) -> Result<Selector, Refusal> {
+    match volume.and_then(|volume| volume.by) {
+        Some(admin::volume_selector::By::Id(id)) => Ok(Selector::Id(VolumeId(id))),
+        Some(admin::volume_selector::By::Name(name)) if name.len() <= 4096 => Ok(Selector::Name(name)),
+        Some(admin::volume_selector::By::Name(_)) => Err(invalid("the volume's name is too long")),
+        None => Err(invalid("say which volume, by id or by name")),
+    }
+}
+
+pub(crate) fn volume_key(key: Option<admin::VolumeKey>) -> model::VolumeKey {
+    let admin::VolumeKey { kek, wrapped } = key.unwrap_or_default();
+    model::VolumeKey { kek, wrapped }
+}
+
+pub(crate) fn spread(number: i32) -> Result<Spread, Refusal> {
+    match admin::FailureDomain::try_from(number) {
+        Ok(admin::FailureDomain::Unspecified | admin::FailureDomain::Host) => Ok(Spread::Host),
+        Ok(admin::FailureDomain::Device) => Ok(Spread::Device),
+        Ok(admin::FailureDomain::Rack) => Ok(Spread::Rack),
+        Ok(admin::FailureDomain::Room) => Ok(Spread::Room),
+        Err(_) => Err(invalid(format!("this version knows no failure domain {number}"))),
+    }
+}
+
+pub(crate) fn domain(domain: Option<admin::Location>) -> model::FailureDomain {
+    let admin::Location { room, rack, host } = domain.unwrap_or_default();
+    model::FailureDomain { room, rack, host }
+}
+
+pub(crate) fn device_report(report: &internal::DeviceHeartbeat) -> Result<DeviceReport, Refusal> {
+    Ok(DeviceReport {
+        id: device_id(report.id.as_ref())?,
+        capacity_bytes: report.capacity_bytes,
+        used_bytes: report.used_bytes,
+        commit_seq: CommitSeq(report.commit_seq),
+        failed: report.failed,
+        trouble: report.trouble.chars().take(64).collect(),
+    })
+}
+
+/// What a holder said of a volume.
+pub(crate) fn attachment_report(report: &internal::AttachmentReport) -> Result<(VolumeId, AttachmentReport), Refusal> {
+    if report.groups.len() > usize::from(GROUPS_PER_VOLUME_MAX) {
+        return Err(invalid(format!(
+            "a report has at most {GROUPS_PER_VOLUME_MAX} groups of a volume"
+        )));
+    }
+    let groups = report.groups.iter().map(group_report);
+    let described = AttachmentReport {
+        generation: generation(report.generation)?,
+        repair_worker: report.repair_worker.then_some(NodeId(report.node_id)),
+        groups: groups.collect::<Result<_, _>>()?,
+        damaged_blocks: report.damaged_blocks,
+        repaired_blocks: report.repaired_blocks,
+    };
+    Ok((VolumeId(report.volume_id), described))
+}
+
+fn group_report(report: &internal::GroupReport) -> Result<(GroupIndex, GroupReport), Refusal> {
+    if report.members.len() > REPORTED_MEMBERS_MAX {
+        return Err(invalid(format!(
+            "a report has at most {REPORTED_MEMBERS_MAX} members of a group"
+        )));
+    }
+    let phase = report.phase().known();
+    let member = |member: &internal::MemberReport| {
+        let progress = Progress {
+            connected: member.connected,
+            complete: member.complete,
+            lacking_blocks: member.lacking_blocks,
+            copied_blocks: member.copied_blocks,
+            comparing: member.comparing,
+            refuses: member.refuses,
+            is_outside: member.role() != internal::MemberRole::InSync,
+        };
+        Ok::<_, Refusal>((device_id(member.device.as_ref())?, progress))
+    };
+    let described = GroupReport {
+        epoch: Epoch(report.epoch),
+        compared_percent: report.compared_percent.min(100) as u8,
+        phase: phase.ok_or_else(|| invalid("say how far the group is"))?,
+        members: report.members.iter().map(member).collect::<Result<_, _>>()?,
+    };
+    Ok((group_index(report.index)?, described))
+}
+
+fn to_device_ids(ids: &[DeviceId]) -> Vec<internal::DeviceId> {
+    ids.iter().copied().map(internal::DeviceId::from).collect()
+}
+
+pub(crate) fn to_volume(id: VolumeId, volume: &Volume) -> admin::Volume {
+    let attachment = |holder: &Holder| admin::Attachment {
+        client_id: holder.client.to_string(),
+        principal: holder.principal.clone(),
+        address: holder.address.clone(),
+        generation: holder.generation.get(),
+        since_unix_ms: holder.since_ms,
+        repair_worker: holder.repair_worker,
+        process: present(&holder.process.name),
+        command: holder.process.is_command,
+    };
+    admin::Volume {
+        id: id.0,
+        name: volume.name.clone(),
+        tenant: present(&volume.tenant),
+        labels: volume.notes.labels.clone(),
+        description: volume.notes.description.clone(),
+        public: volume.public,
+        schedules: volume
+            .notes
+            .schedules
+            .iter()
+            .map(|(name, schedule)| admin::Schedule {
+                volume: Some(volume.name.clone()),
+                ..to_schedule(name, schedule)
+            })
+            .collect(),
+        trashed_unix_ms: volume.trash.map(|stay| stay.since_ms),
+        purge_unix_ms: volume.trash.and_then(|stay| stay.until_ms),
+        used_bytes: None,
+        size_bytes: volume.size_bytes,
+        group_count: volume.group_count.get().into(),
+        replicas: volume.replicas.into(),
+        write_quorum: volume.write_quorum.into(),
+        allow_single_replica: volume.min_copies_one,
+        checksum_algorithm: volume.checksum as u32,
+        key: volume
+            .key
+            .clone()
+            .map(|model::VolumeKey { kek, wrapped }| admin::VolumeKey { kek, wrapped }),
+        layer: volume.layer.0,
+        origin: volume.history.origin.map(admin::CloneOrigin::from),
+        flatten: volume.history.flatten,
+        importing: volume.history.import.is_some(),
+        size_before_import: volume
+            .history
+            .import
+            .and_then(|it| Some(volume.history.snapshots.get(&it.undo?)?.size_bytes)),
+        failure_domain: match volume.spread {
+            Spread::Device => admin::FailureDomain::Device,
+            Spread::Host => admin::FailureDomain::Host,
+            Spread::Rack => admin::FailureDomain::Rack,
+            Spread::Room => admin::FailureDomain::Room,
+        }
+        .into(),
+        generation: volume.generation.get(),
+        attachment: volume.holder.as_ref().map(attachment),
+        replicas_missing: None,
+        health: None,
+        placement: None,
+        shared: volume.guests.shared,
+        guest_turn: volume.guests.turn.0,
+        guest: volume.guests.named().cloned().map(admin::Guest::from),
+        created_unix_ms: volume.created_ms,
+    }
+}
+
+pub(crate) fn to_group(index: GroupIndex, group: &Group) -> internal::GroupConfig {
+    internal::GroupConfig {
+        rebuilding: to_device_ids(&group.rebuilding),
+        ..internal::GroupConfig::new(index, &group.config())
+    }
+}
+
+pub(crate) fn to_volume_health(condition: &VolumeCondition, state: &State, healthy_too: bool) -> admin::VolumeHealth {
+    let name = state
+        .volumes()
+        .get(&condition.volume)
+        .map(Volume::shown_name)
+        .unwrap_or_default();
+    let count = |filter: fn(&&GroupCondition) -> bool| condition.groups.iter().filter(filter).count() as u32;
+    let groups = condition.groups.iter().filter(|group| healthy_too || !group.is_whole());
+    admin::VolumeHealth {
+        volume_id: condition.volume.0,
+        groups_healthy: count(|group| group.is_whole()),
+        groups_degraded: count(|group| group.is_degraded()),
+        groups_unavailable: count(|group| group.below_quorum),
+        groups_comparing: count(|group| group.compared_percent.is_some()),
+        wait: None,
+        groups: groups.map(to_group_health).collect(),
+        damaged: condition.damaged,
+        repair_worker: condition.repair_worker,
+        repairs: condition
+            .repairs
+            .iter()
+            .map(|repair| to_repair(repair, state))
+            .collect(),
+        damaged_blocks: condition.damaged_blocks.0,
+        repaired_blocks: condition.damaged_blocks.1,
+        volume: name,
+        state: health_of(condition).into(),
+        device_full: false,
+    }
+}
+
+fn to_domain(domain: &model::FailureDomain) -> admin::Location {
+    let model::FailureDomain { room, rack, host } = domain.clone();
+    admin::Location { room, rack, host }
+}
+
+pub(crate) fn to_schedule(name: &str, schedule: &catalog::Schedule) -> admin::Schedule {
+    admin::Schedule {
+        name: name.to_string(),
+        every_ms: schedule.every_ms,
+        keep: schedule.keep,
+        ..Default::default()
+    }
+}
+
+pub(crate) fn to_settings(state: &State) -> admin::Settings {
+    admin::Settings {
+        rebuild_after_ms: Some(state.settings().rebuild_after_ms),
+        trash_keep_ms: Some(state.settings().trash_keep_ms),
+        purge_when_full: Some(state.settings().purge_when_full),
+    }
+}
+
+fn health_of_group(group: &GroupCondition) -> admin::Health {
+    match group.compared_percent {
+        _ if group.below_quorum => admin::Health::Unavailable,
+        _ if group.is_degraded() => admin::Health::Degraded,
+        Some(_) => admin::Health::Unknown,
+        None => admin::Health::Healthy,
+    }
+}
+
+/// The worst of its groups. What is known to be wrong goes before what is not known.
+fn health_of(volume: &VolumeCondition) -> admin::Health {
+    use admin::Health::{Degraded, Healthy, Unavailable, Unknown};
+    let has = |health| volume.groups.iter().any(|group| health_of_group(group) == health);
+    [Unavailable, Degraded, Unknown]
+        .into_iter()
+        .find(|health| has(*health) || (*health == Degraded && volume.damaged))
+        .unwrap_or(Healthy)
+}
+
+fn to_group_health(group: &GroupCondition) -> admin::GroupHealth {
+    admin::GroupHealth {
+        index: group.index.0.into(),
+        state: health_of_group(group).into(),
+        replicas_wanted: group.wanted as u32,
+        replicas_in_sync: group.in_sync as u32,
+        replicas_reachable: group.reachable as u32,
+        joining: group.joining as u32,
+        stale: group.stale as u32,
+        phase: group.phase.map(admin::GroupPhase::from).unwrap_or_default().into(),
+        compared_percent: group.compared_percent.map(u32::from),
+    }
+}
+
+fn to_repair(repair: &Repair, state: &State) -> admin::Repair {
+    let node = state.devices().get(&repair.device).map(|device| device.node);
+    let bytes = |blocks: u64| blocks.saturating_mul(BLOCK_BYTES as u64);
+    admin::Repair {
+        group: repair.index.0.into(),
+        device: repair.device.uuid.to_string(),
+        incarnation: repair.device.incarnation.0,
+        node_id: node.map(|node| node.0),
+        node: node.and_then(|node| Some(state.node(node).ok()?.name.clone())),
+        state: match repair.state {
+            RepairState::AwaitingReturn => admin::RepairState::AwaitingReturn,
+            RepairState::NoSpare => admin::RepairState::NoSpare,
+            RepairState::Waiting => admin::RepairState::Waiting,
+            RepairState::Comparing => admin::RepairState::Comparing,
+            RepairState::Copying => admin::RepairState::Copying,
+        }
+        .into(),
+        rebuild: repair.rebuild,
+        copied_bytes: bytes(repair.copied_blocks),
+        remaining_bytes: bytes(repair.lacking_blocks),
+        bytes_per_second: repair.bytes_per_second.filter(|rate| *rate > 0),
+        remaining_ms: repair.remaining_ms,
+    }
+}
+
+pub(crate) fn to_event(id: u64, event: &events::Event) -> admin::Event {
+    let by = event.by.as_ref();
+    admin::Event {
+        id,
+        unix_ms: event.time_ms,
+        kind: event.kind.as_str().to_string(),
+        message: event.message.clone(),
+        cause: present(&event.cause),
+        volume_id: event.volume.map(|volume| volume.0),
+        volume: present(&event.name),
+        group: event.group.map(|index| index.0.into()),
+        device: event.device.map(|id| id.uuid.to_string()),
+        incarnation: event.device.map(|id| id.incarnation.0),
+        node_id: event.node.map(|node| node.0),
+        by: by.map(|by| by.name.clone()),
+        by_key: by.map(|by| by.key.to_string()),
+        from: by.and_then(|by| present(&by.from)),
+    }
+}
+
+fn device_state(id: &DeviceId, device: &model::Device, world: &World<'_>) -> admin::State {
+    match device.state {
+        DeviceState::Replaced => admin::State::Replaced,
+        DeviceState::Removed => admin::State::Removed,
+        DeviceState::Failed => admin::State::Failed,
+        DeviceState::Active if world.soft.report(id).is_some_and(|report| report.failed) => admin::State::Failed,
+        DeviceState::Active if world.is_device_unknown(id) => admin::State::Unknown,
+        DeviceState::Active if !world.state.is_shut_out(device) && world.hears(id) => admin::State::Up,
+        DeviceState::Active => admin::State::Down,
+    }
+}
+
+/// A device with what was heard of it lately. Its groups are not counted.
+pub(crate) fn to_device(id: &DeviceId, world: &World<'_>) -> Option<admin::Device> {
+    let device = world.state.devices().get(id)?;
+    let (report, disk) = (world.soft.report(id), &device.life.hardware);
+    let node = world.state.nodes().get(&device.node);
+    let reported = report
+        .filter(|_| !device.forgot)
+        .and_then(|report| present(&report.trouble));
+    Some(admin::Device {
+        uuid: id.uuid.to_string(),
+        incarnation: id.incarnation.0,
+        state: device_state(id, device, world).into(),
+        node: node.map(|node| node.name.clone()).unwrap_or_default(),
+        node_id: device.node.0,
+        location: node.map(|node| to_domain(&node.domain)),
+        draining: world.state.is_draining(id),
+        addresses: device.addresses.clone(),
+        capacity_bytes: report.map_or(device.capacity_bytes, |report| report.capacity_bytes),
+        used_bytes: report.map_or(device.used_bytes, |report| report.used_bytes),
+        groups: 0,
+        path: present(&disk.path),
+        by_id: present(&disk.by_id),
+        model: present(&disk.model),
+        serial: present(&disk.serial),
+        medium: present(&disk.medium),
+        size_bytes: Some(disk.size_bytes).filter(|size| *size > 0),
+        write_cache: world.soft.write_cache(id).into(),
+        scrub: world.soft.scrub(id),
+        memory: world.soft.memory(id),
+        error: reported.or_else(|| present(&device.trouble)),
+    })
+}
+
+/// The devices of a volume that this leader hears.
+pub(crate) fn heard_devices(world: &World<'_>, id: VolumeId) -> Vec<admin::Device> {
+    let named = named(world.state.groups_of(id).map(|(_, group)| group));
+    let heard = named.iter().filter(|id| world.hears(id));
+    heard.filter_map(|id| to_device(id, world)).collect()
+}
+
+fn named<'a>(groups: impl Iterator<Item = &'a Group>) -> BTreeSet<DeviceId> {
+    groups.flat_map(Group::named).copied().collect()
+}
+
+/// How clients reach every device that one of the groups names. The cards are not signed yet.
+pub(crate) fn routes_of<'a>(groups: impl Iterator<Item = &'a Group>, world: &World<'_>) -> Vec<internal::DeviceRoute> {
+    let route = |id: DeviceId| {
+        let device = world.state.devices().get(&id)?;
+        let keys = world
+            .state
+            .principals
+            .get(&device.principal)
+            .into_iter()
+            .flat_map(Principal::keys);
+        Some(internal::DeviceRoute {
+            id: Some(id.into()),
+            addresses: device.addresses.clone(),
+            keys: keys.map(|key| key.0.to_vec()).collect(),
+            card: Vec::new(),
+        })
+    };
+    named(groups).into_iter().filter_map(route).collect()
+}
+
+pub(crate) fn to_placement(world: &World<'_>, id: VolumeId) -> admin::Placement {
+    let replica = |id: &DeviceId| {
+        let device = world.state.devices().get(id);
+        let node = device.and_then(|device| world.state.nodes().get(&device.node));
+        admin::Replica {
+            device: id.uuid.to_string(),
+            incarnation: id.incarnation.0,
+            node_id: device.map(|device| device.node.0),
+            host: node.and_then(|node| present(&node.domain.host)),
+            state: device
+                .map_or(admin::State::Removed, |device| device_state(id, device, world))
+                .into(),
+        }
+    };
+    let groups = world.state.groups_of(id).map(|(index, group)| admin::Group {
+        index: index.0.into(),
+        epoch: group.epoch.0,
+        in_sync: group.in_sync.iter().map(replica).collect(),
+        joining: group.joining.iter().map(replica).collect(),
+        stale: group.stale.iter().map(replica).collect(),
+    });
+    admin::Placement {
+        groups: groups.collect(),
+    }
+}
+
+pub(crate) fn to_node(id: NodeId, node: &Node, world: &World<'_>, devices: Vec<admin::Device>) -> admin::Node {
+    let is_up = world.state.principals.contains_key(&node.principal) && world.soft.is_alive(id, world.now);
+    admin::Node {
+        id: id.0,
+        name: node.name.clone(),
+        state: match is_up {
+            _ if world.is_node_unknown(id) => admin::State::Unknown,
+            true => admin::State::Up,
+            false => admin::State::Down,
+        }
+        .into(),
+        location: Some(to_domain(&node.domain)),
+        heard_ms_ago: world.soft.heard_ms_ago(id, world.now),
+        draining: node.draining.is_some(),
+        maintenance_until_unix_ms: node.maintenance_until_ms,
+        principal: node.principal.clone(),
+        version: node.version.clone(),
+        devices,
+    }
+}
+
+/// Where all members are reached.
+pub(crate) fn addresses(world: &World<'_>) -> Vec<String> {
+    world.soft.addresses(world.state, world.status.id, world.now)
+}
+
+pub(crate) fn members(world: &World<'_>) -> Vec<admin::Member> {
+    let leads = world.status.leader == world.status.id;
+    let member = |(id, member): (&u64, &model::Member)| {
+        let peer = world.status.peers.iter().find(|peer| peer.id == *id);
+        admin::Member {
+            id: *id,
+            address: member.address.clone(),
+            state: match *id == world.status.id || world.soft.is_member_alive(*id, world.now) {
+                true => admin::State::Up,
+                false if leads && world.is_member_unknown(*id) => admin::State::Unknown,
+                false => admin::State::Down,
+            }
+            .into(),
+            directory: Some(member.directory).filter(|id| *id != 0),
+            matched_index: peer.filter(|_| leads).map(|peer| peer.matched),
+        }
+    };
+    world.state.members().iter().map(member).collect()
+}

@@ -1,0 +1,79 @@
+//! What the leader tells the holders of volumes, and what it adds to their proposals.
+
+use cairn_api::internal::AttachmentAdvice;
+use cairn_proto::ids::{DeviceId, Epoch, GroupId, GroupIndex, VolumeId};
+
+use crate::heal::AttachmentReport;
+use crate::server::driver::World;
+use crate::state::access::{Access, Rpc};
+use crate::state::command;
+
+/// What the holder of a volume should know.
+pub(crate) fn advise(
+    world: &World<'_>,
+    access: &Access,
+    volume: VolumeId,
+    report: &AttachmentReport,
+) -> AttachmentAdvice {
+    if world.state.awaits_holder(volume, report.generation) {
+        return AttachmentAdvice {
+            volume_id: volume.0,
+            generation: report.generation.get(),
+            recovering: true,
+            ..AttachmentAdvice::default()
+        };
+    }
+    let known = world
+        .state
+        .volumes()
+        .get(&volume)
+        .filter(|_| world.reaches(access, Rpc::ReportAttachments, volume));
+    let is_last = known.is_some_and(|known| known.generation == report.generation);
+    let is_wanted = |node| world.soft.heal.is_repaired_by(volume, node);
+    // The holder must know a node's new key before it has to connect again: meta may be down then.
+    let is_rotating = |device: &DeviceId| {
+        let owner = world.state.principals.get(&world.state.devices()[device].principal);
+        owner.is_some_and(|owner| owner.old_key.is_some())
+    };
+    let newer = |index: &GroupIndex, epoch: Epoch| {
+        let group = world.state.groups().get(&GroupId { volume, index: *index });
+        known.is_some() && group.is_some_and(|group| group.epoch > epoch || group.named().any(is_rotating))
+    };
+    let look = report.groups.iter().filter(|(index, group)| newer(index, group.epoch));
+    AttachmentAdvice {
+        volume_id: volume.0,
+        give_way: report.repair_worker.is_some_and(|node| !is_last || !is_wanted(node)),
+        look: look.map(|(index, _)| index.0.into()).collect(),
+        generation: known.map_or(0, |known| known.generation.get()),
+        revision: known.map_or(0, |known| known.revision.0),
+        recovering: false,
+    }
+}
+
+/// Says of ejections why they are, as far as the leader knows, where the client has not.
+pub(crate) fn give_causes(world: &World<'_>, configure: &mut command::ConfigureGroups) {
+    let Ok((volume, _)) = world.state.find(&configure.volume) else {
+        return;
+    };
+    for change in configure.changes.iter_mut().filter(|change| change.cause.is_empty()) {
+        let id = GroupId {
+            volume,
+            index: change.index,
+        };
+        let Some(group) = world.state.groups().get(&id) else {
+            continue;
+        };
+        let ejected = group.in_sync.iter().find(|device| !change.in_sync.contains(device));
+        change.cause = match ejected {
+            None => continue,
+            Some(device) if world.state.is_shut_out(&world.state.devices()[device]) => {
+                "its credential was revoked".to_string()
+            }
+            Some(device) if world.soft.report(device).is_some_and(|report| report.failed) => {
+                "it can't acknowledge writes".to_string()
+            }
+            Some(device) if !world.soft.is_served(device, world.now) => "it is not heard of".to_string(),
+            Some(_) => "its client finds it cut off, slow or behind".to_string(),
+        };
+    }
+}

@@ -1,0 +1,391 @@
+//! The service of the clients of volumes.
+
+use cairn_api::admin::Volume;
+use cairn_api::internal::*;
+use cairn_api::{Code, internal};
+use cairn_proto::capability::{Capability, Grant, Rights};
+use cairn_proto::card::DeviceCard;
+use cairn_proto::codec::Reader;
+use cairn_proto::ids::{Epoch, GroupIndex, GuestTurn, Revision, TableRevision, VolumeId};
+use cairn_proto::keys::Fingerprint;
+use cairn_proto::limits::CHUNK_BYTES;
+use tonic::Status;
+
+use super::readers::{end_origin, open_snapshot, report_reading};
+use super::tasks::{Notices, answer_task, close_spans, end_attempt, watch};
+use crate::api::call::{Call, Calls, refuse};
+use crate::api::convert;
+use crate::api::convert::*;
+use crate::api::internal::advice::{advise, give_causes};
+use crate::api::recovery::found_volume;
+use crate::api::volumes::{change_volume, with_usage};
+use crate::limits::{ATTACHMENT_REPORTS_MAX, CHANGES_MAX, TEXT_BYTES_MAX};
+use crate::server::driver::World;
+use crate::state::access::Rpc;
+use crate::state::command::{
+    Selector, {self},
+};
+use crate::state::recovery::{NoteHolding, holder_unknown};
+use crate::state::{Outcome, Refusal, model};
+
+service! {
+    clients_server::Clients {
+        ClaimVolume: claim_volume(ClaimVolumeRequest) -> ClaimVolumeResponse;
+        Attach: attach(AttachRequest) -> AttachResponse;
+        Detach: detach(DetachRequest) -> DetachResponse;
+        SetVolumeKey: set_volume_key(SetVolumeKeyRequest) -> Volume;
+        GetGroups: get_groups(GetGroupsRequest) -> GetGroupsResponse;
+        ConfigureGroups: configure_groups(ConfigureGroupsRequest) -> ConfigureGroupsResponse;
+        ReportAttachments: report_attachments(ReportAttachmentsRequest) -> ReportAttachmentsResponse;
+        OpenSnapshot: open_snapshot(OpenSnapshotRequest) -> OpenSnapshotResponse;
+        ReportReading: report_reading(ReportReadingRequest) -> ReportReadingResponse;
+        Watch: watch(WatchRequest) -> Notices;
+        AnswerTask: answer_task(AnswerTaskRequest) -> AnswerTaskResponse;
+        EndAttempt: end_attempt(EndAttemptRequest) -> VolumeViews;
+        CloseSpans: close_spans(CloseSpansRequest) -> VolumeViews;
+        EndOrigin: end_origin(EndOriginRequest) -> Volume;
+        GetIncarnation: get_incarnation(GetIncarnationRequest) -> GetIncarnationResponse;
+        ReportHolding: report_holding(ReportHoldingRequest) -> ReportHoldingResponse;
+    }
+    type WatchStream = Notices;
+}
+
+/// A right to a volume under its last generation, for one key.
+pub(crate) fn grant(
+    world: &World<'_>,
+    id: VolumeId,
+    volume: &model::Volume,
+    rights: Rights,
+    key: Fingerprint,
+) -> Grant {
+    let chunks = volume.extent_bytes().div_ceil(CHUNK_BYTES);
+    Grant {
+        volume: id,
+        generation: volume.generation,
+        rights,
+        chunks: u32::try_from(chunks).expect("the size of volumes is bounded"),
+        floor: 0,
+        key,
+        incarnation: world.state.incarnation(),
+    }
+}
+
+/// Signatures are made here, so that they do not hold up the driver's thread.
+impl Calls {
+    pub(crate) fn capability(&self, grant: Option<Grant>) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        if let Some(grant) = grant {
+            grant
+                .sign(self.authority.root(), self.authority.cluster())
+                .encode(&mut bytes);
+        }
+        bytes
+    }
+
+    fn descriptor(&self, grant: Option<Grant>, volume: &model::Volume) -> Vec<u8> {
+        let (root, cluster) = (self.authority.root(), self.authority.cluster());
+        grant
+            .map(|grant| {
+                volume
+                    .descriptor(grant.volume, root, cluster, grant.incarnation)
+                    .to_bytes()
+            })
+            .unwrap_or_default()
+    }
+
+    fn sign_cards(&self, devices: &mut [internal::DeviceRoute]) {
+        for device in devices.iter_mut().filter(|device| !device.keys.is_empty()) {
+            let keys: Vec<_> = device
+                .keys
+                .iter()
+                .filter_map(|key| Fingerprint::from_slice(key))
+                .collect();
+            let id = device_id(device.id.as_ref()).expect("the id is from the state");
+            let (root, cluster) = (self.authority.root(), self.authority.cluster());
+            DeviceCard::sign(root, cluster, id, &keys, &device.addresses[0]).encode(&mut device.card);
+        }
+    }
+}
+
+/// Writes the event of a probe, unless this reader has one in the last hour. The capability leaves only after that.
+async fn note_probe(call: &Call, id: VolumeId) -> Result<(), Status> {
+    let is_news = call.look(move |world, access| Ok(world.soft.keys.is_probe_news(&access.name, id, world.now)));
+    if is_news.await? {
+        let (note, reader) = (
+            command::NoteProbe {
+                volume: Selector::Id(id),
+            },
+            call.caller.name.clone(),
+        );
+        let noted = move |_, world: &mut World<'_>| world.soft.keys.noted_probe(reader, id, world.now);
+        call.propose(|_, _| Ok(note.into()), noted).await?;
+    }
+    Ok(())
+}
+
+async fn claim_volume(mut call: Call, mut request: ClaimVolumeRequest) -> Result<ClaimVolumeResponse, Status> {
+    let volume = call.about(request.volume.take())?;
+    let claim = request
+        .known()
+        .ok_or_else(|| invalid("a field of the claim is missing or invalid"));
+    let answer = call.propose(
+        |_, _| Ok(command::ClaimVolume { volume, claim: claim? }.into()),
+        |outcome, _| match outcome {
+            Outcome::Ruled(ruling) => ClaimVolumeResponse::from(ruling),
+            other => unreachable!("not the outcome of a claim: {other:?}"),
+        },
+    );
+    answer.await
+}
+
+async fn attach(mut call: Call, request: AttachRequest) -> Result<AttachResponse, Status> {
+    let mut attach = command::Attach {
+        volume: call.about(request.volume)?,
+        client: client_id(&request.client_id).map_err(refuse)?,
+        address: request.address,
+        force: request.force,
+        repair_worker: request.repair_worker,
+        displace: None,
+        turn: request.guest_turn.map(GuestTurn),
+        process: crate::state::model::Process {
+            name: request.process,
+            is_command: request.command,
+        },
+        after: request.after.map(generation).transpose().map_err(refuse)?,
+    };
+    let (key, cluster) = (call.caller.key, call.calls.authority.cluster());
+    let answer = call.propose(
+        move |world, _| {
+            let (volume, known) = world.state.find(&attach.volume)?;
+            world.check_grant_is_new(volume)?;
+            if known.unclaimed && !attach.force && world.soft.heal.is_held(volume, world.now) {
+                return Err(holder_unknown());
+            }
+            if attach.repair_worker {
+                attach.displace = world.soft.heal.displaceable(volume, world.state, world.now);
+            }
+            Ok(attach.into())
+        },
+        move |outcome, world| {
+            let Outcome::Attached { id, volume, groups } = outcome else {
+                unreachable!("not the outcome of an attachment: {outcome:?}")
+            };
+            let answer = AttachResponse {
+                volume: Some(to_volume(id, &volume)),
+                generation: volume.generation.get(),
+                groups: groups
+                    .iter()
+                    .zip(0..)
+                    .map(|(group, index)| to_group(GroupIndex(index), group))
+                    .collect(),
+                devices: routes_of(groups.iter(), world),
+                cluster_id: cluster.0.to_vec(),
+                feature_level: world.state.feature_level(),
+                views: Some((&volume.views()).into()),
+                ..AttachResponse::default()
+            };
+            (answer, grant(world, id, &volume, Rights::Write, key), volume)
+        },
+    );
+    let (mut answer, grant, volume) = answer.await?;
+    answer.descriptor = call.calls.descriptor(Some(grant), &volume);
+    answer.incarnation = call.calls.succession().card_bytes();
+    answer.capability = call.calls.capability(Some(grant));
+    call.calls.sign_cards(&mut answer.devices);
+    Ok(answer)
+}
+
+async fn detach(mut call: Call, request: DetachRequest) -> Result<DetachResponse, Status> {
+    let detach = command::Detach {
+        volume: call.about(request.volume)?,
+        generation: generation(request.generation).map_err(refuse)?,
+        copies_equal: request.copies_equal,
+        revision: Revision(request.revision),
+        told: request.told_revision.map(TableRevision),
+        next_write: request.next_write,
+    };
+    let answer = call.propose(|_, _| Ok(detach.into()), |_, _| DetachResponse {});
+    answer.await
+}
+
+async fn set_volume_key(mut call: Call, request: SetVolumeKeyRequest) -> Result<Volume, Status> {
+    let set = command::SetVolumeKey {
+        volume: call.about(request.volume)?,
+        generation: generation(request.generation).map_err(refuse)?,
+        key: volume_key(request.key),
+    };
+    change_volume(&call, set).await
+}
+
+async fn get_groups(mut call: Call, request: GetGroupsRequest) -> Result<GetGroupsResponse, Status> {
+    let (selector, key) = (call.about(request.volume)?, call.caller.key);
+    let read = call.read(move |world, access| {
+        let (id, volume) = world.state.find(&selector)?;
+        if volume.unclaimed && !request.client_id.is_empty() && !request.probe {
+            return Err(holder_unknown());
+        }
+        // Two processes with one credential must not write under one generation.
+        let is_asker = volume
+            .holder
+            .as_ref()
+            .is_some_and(|holder| holder.client.0[..] == request.client_id);
+        let write = (is_asker && world.holds(access, id)).then(|| grant(world, id, volume, Rights::Write, key));
+        let may_probe = request.probe
+            && volume.trash.is_none()
+            && volume.holder.is_some()
+            && access.reaches(Rpc::Attach, &volume.tenant, false);
+        let probe = may_probe.then(|| grant(world, id, volume, Rights::Read, key));
+        let (record, volume) = (volume.clone(), Some(with_usage(world, id)));
+        let groups = world
+            .state
+            .groups_of(id)
+            .map(|(index, group)| to_group(index, group))
+            .collect();
+        let devices = routes_of(world.state.groups_of(id).map(|(_, group)| group), world);
+        let answer = GetGroupsResponse {
+            volume,
+            groups,
+            devices,
+            views: Some((&record.views()).into()),
+            ..GetGroupsResponse::default()
+        };
+        Ok((answer, write, probe, record))
+    });
+    let (mut answer, write, probe, record) = read.await?;
+    answer.descriptor = call.calls.descriptor(write, &record);
+    answer.incarnation = call.calls.succession().card_bytes();
+    if let Some(probe) = &probe {
+        note_probe(&call, probe.volume).await?;
+    }
+    (answer.capability, answer.read_capability) = (call.calls.capability(write), call.calls.capability(probe));
+    call.calls.sign_cards(&mut answer.devices);
+    Ok(answer)
+}
+
+async fn configure_groups(mut call: Call, request: ConfigureGroupsRequest) -> Result<ConfigureGroupsResponse, Status> {
+    let change = |change: GroupChange| {
+        if change.cause.len() > TEXT_BYTES_MAX {
+            return Err(invalid(format!("a cause has at most {TEXT_BYTES_MAX} bytes")));
+        }
+        Ok(command::GroupChange {
+            index: group_index(change.index)?,
+            epoch: Epoch(change.epoch),
+            in_sync: device_ids(&change.in_sync)?,
+            joining: device_ids(&change.joining)?,
+            cause: change.cause,
+        })
+    };
+    if request.changes.len() > CHANGES_MAX {
+        return Err(refuse(invalid(format!(
+            "at most {CHANGES_MAX} groups can be changed at once"
+        ))));
+    }
+    let changes: Result<Vec<_>, Refusal> = request.changes.into_iter().map(change).collect();
+    let mut configure = command::ConfigureGroups {
+        volume: call.about(request.volume)?,
+        generation: generation(request.generation).map_err(refuse)?,
+        changes: changes.map_err(refuse)?,
+    };
+    let answer = call.propose(
+        move |world, _| {
+            give_causes(world, &mut configure);
+            Ok(configure.into())
+        },
+        |outcome, _| {
+            let Outcome::Configured(outcomes) = outcome else {
+                unreachable!("not the outcome of a configuration: {outcome:?}")
+            };
+            let outcome = |(index, group, refusal): (GroupIndex, _, Option<Refusal>)| GroupOutcome {
+                config: Some(to_group(index, &group)),
+                code: refusal
+                    .as_ref()
+                    .map(|refusal| refusal.code.as_str().to_string())
+                    .unwrap_or_default(),
+                message: refusal.map(|refusal| refusal.message).unwrap_or_default(),
+            };
+            ConfigureGroupsResponse {
+                outcomes: outcomes.into_iter().map(outcome).collect(),
+            }
+        },
+    );
+    answer.await
+}
+
+async fn report_attachments(
+    call: Call,
+    request: ReportAttachmentsRequest,
+) -> Result<ReportAttachmentsResponse, Status> {
+    if request.reports.len().max(request.waits.len()) > ATTACHMENT_REPORTS_MAX {
+        return Err(refuse(invalid(format!(
+            "at most {ATTACHMENT_REPORTS_MAX} attachments can be reported at a time"
+        ))));
+    }
+    let reports: Result<Vec<_>, Refusal> = request.reports.iter().map(attachment_report).collect();
+    let reports = reports.map_err(refuse)?;
+    let answer = call.look(move |world, access| {
+        world.check_leads()?;
+        for wait in request.waits {
+            crate::server::waits::heard(world, access, wait);
+        }
+        let advice = reports
+            .into_iter()
+            .zip(request.reports)
+            .map(|((volume, report), told)| {
+                if world.holds(access, volume) {
+                    let heal = &mut world.soft.heal;
+                    heal.heard_flatten(volume, told.flattened_bytes, world.now);
+                    heal.heard_attachment(volume, report.clone(), world.state, world.now);
+                }
+                advise(world, access, volume, &report)
+            });
+        Ok(ReportAttachmentsResponse {
+            advice: advice.collect(),
+            members: convert::addresses(world),
+        })
+    });
+    answer.await
+}
+
+async fn get_incarnation(call: Call, _: GetIncarnationRequest) -> Result<GetIncarnationResponse, Status> {
+    Ok(GetIncarnationResponse {
+        incarnation: call.calls.succession().card_bytes(),
+    })
+}
+
+async fn report_holding(call: Call, request: ReportHoldingRequest) -> Result<ReportHoldingResponse, Status> {
+    let own = call.calls.identity();
+    let capability = Capability::decode(&mut Reader::new(&request.capability));
+    let capability = capability.map_err(|error| refuse(invalid(format!("the capability: {error}"))))?;
+    let mut volume = found_volume(&request.volume.unwrap_or_default()).map_err(refuse)?;
+    // Devices have checked the descriptors that they report. Nobody has checked this one.
+    volume
+        .descriptor
+        .take_if(|told| !told.is_valid(own.roots(), own.cluster()));
+    let is_proof = capability.is_valid(own.roots(), own.cluster())
+        && (capability.volume, capability.generation, capability.rights)
+            == (volume.volume, volume.sealed, Rights::Write);
+    let key = call.caller.key;
+    let noted = call.propose(
+        move |world, access| {
+            let known = world.state.principals.get(&access.name);
+            let mut keys = known.into_iter().flat_map(|known| known.keys()).chain([key]);
+            if !is_proof || keys.all(|key| key != capability.key) {
+                let words = format!(
+                    "`{}` shows no grant of volume {}: attach it anew",
+                    access.name, volume.volume
+                );
+                return Err(Refusal::new(Code::Denied, words));
+            }
+            let (address, repair_worker) = (request.address, request.repair_worker);
+            Ok(NoteHolding {
+                client: client_id(&request.client_id)?,
+                address,
+                repair_worker,
+                volume,
+            }
+            .into())
+        },
+        |_, _| ReportHoldingResponse {},
+    );
+    noted.await
+}

@@ -1,0 +1,136 @@
+//! The service of metadata servers among themselves.
+
+use std::sync::PoisonError;
+use std::time::Duration;
+
+use cairn_api::internal::members_server::Members;
+use cairn_api::internal::*;
+use cairn_api::{Code, MetaClient};
+use cairn_proto::ids::ClusterIncarnation;
+use cairn_trust::Identity;
+use tonic::{Request, Response, Status, Streaming};
+
+use crate::api::call::Calls;
+use crate::limits::{MEMBER_ANSWER_MS, PIECE_BYTES_MAX, RAFT_MESSAGE_BYTES_MAX};
+use crate::server::driver::{Event, Failure};
+use crate::state::access::Rpc;
+use crate::state::{Refusal, command};
+
+fn refuse(code: Code, message: impl Into<String>) -> Status {
+    Failure::from(Refusal::new(code, message)).into()
+}
+
+impl Calls {
+    fn check_piece(&self, piece: &RaftPiece, message: usize) -> Result<(), Status> {
+        self.handle
+            .succession
+            .check_member(ClusterIncarnation(piece.incarnation))?;
+        if piece.to != self.id {
+            return Err(refuse(
+                Code::InvalidArgument,
+                format!(
+                    "this is metadata server {}, not {}: are two addresses mixed up?",
+                    self.id, piece.to
+                ),
+            ));
+        }
+        if piece.data.len() > PIECE_BYTES_MAX || message + piece.data.len() > RAFT_MESSAGE_BYTES_MAX {
+            return Err(refuse(Code::InvalidArgument, "a Raft message is too large"));
+        }
+        let rejections = self.handle.rejections.lock().unwrap_or_else(PoisonError::into_inner);
+        match rejections.get(&(piece.from, piece.from_directory)) {
+            Some(refusal) => Err(Failure::from(refusal.clone()).into()),
+            None => Ok(()),
+        }
+    }
+
+    async fn check_cluster(&self, cluster_id: Vec<u8>) -> Result<(), Status> {
+        if cluster_id.is_empty() {
+            return Ok(());
+        }
+        let check = self.handle.look(move |world| match world.state.cluster() {
+            Some(own) if own.0[..] != cluster_id[..] => Err(Refusal::new(
+                Code::ForeignCluster,
+                "this metadata server belongs to another cluster: are two addresses mixed up?",
+            )),
+            _ => Ok(()),
+        });
+        check.await
+    }
+}
+
+/// Refuses to add a member that does not answer at its address. It would count for the majority, and never vote: 1. One
+/// of three members is down. 2. The other two add a fourth. 3. From then on every decision needs three members, its
+/// removal too.
+async fn check_answers(identity: &Identity, id: u64, address: &str) -> Result<(), Status> {
+    let client = MetaClient::new(vec![], identity.clone()).with_deadline(Duration::from_millis(MEMBER_ANSWER_MS));
+    let found = match client.status_of(address).await {
+        Ok(status) if status.answered_by == id => return Ok(()),
+        Ok(status) => format!("metadata server {} answers there", status.answered_by),
+        Err(error) => error.message,
+    };
+    Err(refuse(
+        Code::MemberUnreachable,
+        format!(
+            "the leader does not reach metadata server {id} at {address}, where it says that it is ({found}): give it the address at \
+             which the others reach it (`--advertise`), and see that no firewall is between them"
+        ),
+    ))
+}
+
+#[tonic::async_trait]
+impl Members for Calls {
+    async fn deliver(&self, request: Request<Streaming<RaftPiece>>) -> Result<Response<DeliverResponse>, Status> {
+        let (call, mut stream) = self.begin(Rpc::Deliver, request)?;
+        call.look(|_, _| Ok(())).await?;
+        let mut message = Vec::new();
+        let mut checked = false;
+        loop {
+            let piece = tokio::select! {
+                piece = stream.message() => piece?,
+                () = self.handle.stopping() => None,
+            };
+            let Some(piece) = piece else { break };
+            self.check_piece(&piece, message.len())?;
+            if !checked && !piece.cluster_id.is_empty() {
+                self.check_cluster(piece.cluster_id).await?;
+                checked = true;
+            }
+            message.extend_from_slice(&piece.data);
+            if piece.last {
+                let bytes = std::mem::take(&mut message);
+                let (from, address, directory) = (piece.from, piece.from_address, piece.from_directory);
+                match self.handle.offer(Event::Message {
+                    from,
+                    address,
+                    directory,
+                    unix_ms: piece.unix_ms,
+                    bytes,
+                }) {
+                    // Too much to do: the message is lost, and Raft sends again.
+                    Err(refusal) if refusal.code == Code::Busy => {}
+                    // The driver is gone. Swallowing messages would make its member look reachable.
+                    other => other.map_err(Failure::from)?,
+                }
+            }
+        }
+        Ok(Response::new(DeliverResponse {}))
+    }
+
+    async fn add_member(&self, request: Request<AddMemberRequest>) -> Result<Response<AddMemberResponse>, Status> {
+        let (call, request) = self.begin(Rpc::AddMember, request)?;
+        let AddMemberRequest { id, address, directory } = request;
+        let command = command::AddMember { id, address, directory };
+        let asked = command.clone();
+        let is_new = call.look(move |world, _| {
+            world.check_leads()?;
+            world.state.check_add_member(&asked)?;
+            Ok(!world.state.members().contains_key(&id))
+        });
+        if is_new.await? {
+            check_answers(self.identity(), id, &command.address).await?;
+        }
+        let answer = call.propose(move |_, _| Ok(command.into()), |_, _| AddMemberResponse {});
+        answer.await.map(Response::new)
+    }
+}

@@ -1,0 +1,8 @@
+//! The services of `cairn.internal.v1`.
+
+mod advice;
+mod clients;
+mod members;
+mod nodes;
+mod readers;
+pub(crate) mod tasks;

@@ -1,0 +1,375 @@
+//! The service of storage nodes.
+
+use std::collections::BTreeSet;
+
+use cairn_api::Code;
+use cairn_api::internal::*;
+use cairn_proto::ids::{
+    ClusterIncarnation, CommitSeq, DeviceId, DeviceUuid, Epoch, Generation, GroupId, GroupIndex, Layer, NodeId,
+    VolumeId,
+};
+use cairn_proto::limits::{BLOCK_BYTES, FOUND_PAGE_MAX};
+use tonic::Status;
+
+use crate::api::call::{Call, refuse};
+use crate::api::convert::*;
+use crate::api::{convert, recovery};
+use crate::limits::{
+    ADDRESSES_MAX, DAMAGED_VOLUMES_MAX, DEVICES_PER_NODE_MAX, HELD_VOLUMES_MAX, INVENTORY_PAGE_MAX, NODE_HEARTBEAT_MS,
+    USAGE_PAGE_MAX,
+};
+use crate::server::driver::World;
+use crate::server::soft::Looked;
+use crate::state::access::Access;
+use crate::state::command::{
+    DeviceRegistration, {self},
+};
+use crate::state::recovery::NO_RUN;
+use crate::state::{Outcome, Refusal};
+use crate::upkeep::ViewBytes;
+
+service! {
+    storage_nodes_server::StorageNodes {
+        RegisterNode: register_node(RegisterNodeRequest) -> RegisterNodeResponse;
+        Heartbeat: heartbeat(HeartbeatRequest) -> HeartbeatResponse;
+        ReportInventory: report_inventory(ReportInventoryRequest) -> ReportInventoryResponse;
+        ReportFound: report_found(ReportFoundRequest) -> ReportFoundResponse;
+        ReportUsage: report_usage(ReportUsageRequest) -> ReportUsageResponse;
+    }
+}
+
+/// The node must be registered, by this run of its process.
+fn check_node(world: &World<'_>, access: &Access, id: NodeId, run: [u8; 16]) -> Result<(), Refusal> {
+    world.check_leads()?;
+    match world.state.nodes().get(&id).filter(|node| node.run != NO_RUN) {
+        None => Err(Refusal::new(
+            Code::NodeNotFound,
+            format!("no storage node has the id {id}: register it again"),
+        )),
+        Some(node) if node.principal != access.name => Err(Refusal::new(
+            Code::Denied,
+            format!(
+                "`{}` may not speak for node `{}`: use that node's credential",
+                access.name, node.name
+            ),
+        )),
+        Some(node) if node.run != run => Err(Refusal::new(
+            Code::NodeSuperseded,
+            format!(
+                "another process has registered as node `{}` since: stop one of the two, or give it another name",
+                node.name
+            ),
+        )),
+        Some(_) => Ok(()),
+    }
+}
+
+/// A node speaks only for its own devices.
+fn is_own(world: &World<'_>, access: &Access, node: NodeId, device: &DeviceId) -> bool {
+    let known = world.state.devices().get(device);
+    known.is_some_and(|known| known.node == node && known.principal == access.name)
+}
+
+fn check_own(world: &World<'_>, access: &Access, node: NodeId, device: &DeviceId) -> Result<(), Refusal> {
+    if is_own(world, access, node, device) {
+        return Ok(());
+    }
+    let words = format!("`{}` may not speak for device {device}: register it first", access.name);
+    Err(Refusal::new(Code::Denied, words))
+}
+
+fn registration(device: &RegisterDevice) -> Result<DeviceRegistration, Refusal> {
+    if device.addresses.len() > ADDRESSES_MAX {
+        return Err(invalid(format!("a device has at most {ADDRESSES_MAX} addresses")));
+    }
+    Ok(DeviceRegistration {
+        id: device_id(device.id.as_ref())?,
+        addresses: device.addresses.clone(),
+        capacity_bytes: device.capacity_bytes,
+        used_bytes: device.used_bytes,
+        commit_seq: CommitSeq(device.commit_seq),
+        cluster: cluster_id(&device.cluster_id)?,
+        displace: false,
+        confirms_forgot: device.confirms_forgot,
+    })
+}
+
+/// Whether no node serves the device any more, so that another one may register it. In its first moments a new leader
+/// does not know that, and the node is told to ask again. If it were refused, it would give up a device that was moved
+/// to it.
+fn may_displace(world: &World<'_>, node: &str, uuid: DeviceUuid) -> Result<bool, Refusal> {
+    let formats = world.state.devices().iter().filter(|(id, _)| id.uuid == uuid);
+    let mut is_free = true;
+    for (id, device) in formats {
+        let is_elsewhere = world
+            .state
+            .nodes()
+            .get(&device.node)
+            .is_none_or(|known| known.name != node);
+        if is_elsewhere {
+            world.soft.check_known(id, world.now)?;
+        }
+        is_free &= !world.soft.is_served(id, world.now);
+    }
+    Ok(is_free)
+}
+
+async fn register_node(call: Call, request: RegisterNodeRequest) -> Result<RegisterNodeResponse, Status> {
+    if request.devices.len() > DEVICES_PER_NODE_MAX {
+        return Err(refuse(invalid(format!(
+            "a node serves at most {DEVICES_PER_NODE_MAX} devices"
+        ))));
+    }
+    let devices: Result<Vec<_>, Refusal> = request.devices.iter().map(registration).collect();
+    let mut register = command::RegisterNode {
+        name: request.name,
+        run: run_id(&request.run_id).map_err(refuse)?,
+        domain: domain(request.location),
+        version: request.version,
+        feature_level: request.feature_level,
+        devices: devices.map_err(refuse)?,
+    };
+    let run = register.run;
+    let incarnation = call.calls.succession().card_bytes();
+    let answer = call.propose(
+        move |world, _| {
+            for device in &mut register.devices {
+                device.displace = may_displace(world, &register.name, device.id.uuid)?;
+            }
+            Ok(register.into())
+        },
+        move |outcome, world| {
+            let Outcome::Registered { node, devices } = outcome else {
+                unreachable!("not the outcome of a registration: {outcome:?}")
+            };
+            for (device, told) in devices
+                .iter()
+                .zip(&request.devices)
+                .filter(|(device, _)| device.refusal.is_none())
+            {
+                world
+                    .soft
+                    .evidence
+                    .heard_last_volume(world.state, device.id, told.last_volume_id);
+            }
+            let served = devices.iter().filter(|device| device.refusal.is_none());
+            let served: BTreeSet<DeviceId> = served.map(|device| device.id).collect();
+            let (state, now) = (world.state, world.now);
+            if !world.soft.heal.has_left(node, run) {
+                world.soft.heard_node(node, now);
+                world.soft.heal.heard_start(node, &served, state, now);
+            }
+            let device = |device: crate::state::DeviceOutcome| DeviceOutcome {
+                id: Some(device.id.into()),
+                code: device
+                    .refusal
+                    .as_ref()
+                    .map(|refusal| refusal.code.as_str().to_string())
+                    .unwrap_or_default(),
+                message: device.refusal.map(|refusal| refusal.message).unwrap_or_default(),
+                forgot: device.forgot,
+            };
+            RegisterNodeResponse {
+                incarnation,
+                node_id: node.0,
+                cluster_id: world
+                    .state
+                    .cluster()
+                    .map(|cluster| cluster.0.to_vec())
+                    .unwrap_or_default(),
+                feature_level: world.state.feature_level(),
+                heartbeat_interval_ms: NODE_HEARTBEAT_MS,
+                devices: devices.into_iter().map(device).collect(),
+            }
+        },
+    );
+    answer.await
+}
+
+async fn heartbeat(call: Call, request: HeartbeatRequest) -> Result<HeartbeatResponse, Status> {
+    if request.devices.len().max(request.lights.len()) > DEVICES_PER_NODE_MAX {
+        return Err(refuse(invalid(format!(
+            "a node serves at most {DEVICES_PER_NODE_MAX} devices"
+        ))));
+    }
+    if request.held.len() > HELD_VOLUMES_MAX || request.damaged.len() > DAMAGED_VOLUMES_MAX {
+        return Err(refuse(invalid(format!(
+            "a heartbeat names at most {HELD_VOLUMES_MAX} volumes that are held and {DAMAGED_VOLUMES_MAX} with damage"
+        ))));
+    }
+    let run = run_id(&request.run_id).map_err(refuse)?;
+    let incarnation = call.calls.succession().card_bytes();
+    let answer = call.look(move |world, access| {
+        let node = NodeId(request.node_id);
+        check_node(world, access, node, run)?;
+        if request.leaving || world.soft.heal.has_left(node, run) {
+            world.soft.heal.heard_goodbye(node, run, world.state, world.now);
+            return Ok(HeartbeatResponse::default());
+        }
+        world.soft.heard_node(node, world.now);
+        let (mut send_inventory, mut send_usage) = (Vec::new(), Vec::new());
+        let (mut scrub, mut send_found) = (Vec::new(), Vec::new());
+        for device in &request.devices {
+            let report = device_report(device)?;
+            let id = report.id;
+            if !is_own(world, access, node, &id) {
+                continue;
+            }
+            world.soft.heard_served(id, world.now);
+            if world
+                .soft
+                .heard_device(report, Looked::at(device.inventory_digest, world.state), world.now)
+            {
+                send_inventory.push(id.into());
+            }
+            world.soft.disks.heard(world.state, id, device.hardware.as_ref());
+            world
+                .soft
+                .evidence
+                .heard_last_volume(world.state, id, device.last_volume_id);
+            send_usage.extend((!world.soft.usage.knows(&id)).then(|| id.into()));
+            send_found.extend(world.state.wants_found(&id).then(|| id.into()));
+            world.soft.heard_write_cache(&id, device.write_cache());
+            world.soft.heard_memory(&id, device.memory);
+            if world.soft.heard_scrub(&id, device.scrub) {
+                scrub.push(id.into());
+            }
+        }
+        // A generation that can't be is none that was granted.
+        let held = request.held.iter();
+        let held = held.filter_map(|held| Some((VolumeId(held.volume_id), Generation::new(held.generation)?)));
+        let damaged = request.damaged.iter().map(|volume| VolumeId(*volume));
+        world
+            .soft
+            .heal
+            .heard_volumes(node, held, damaged, world.state, world.now);
+        let task = |(volume, generation): (VolumeId, Generation)| RepairTask {
+            volume_id: volume.0,
+            generation_seen: generation.get(),
+        };
+        Ok(HeartbeatResponse {
+            incarnation,
+            send_found,
+            send_usage,
+            heartbeat_interval_ms: NODE_HEARTBEAT_MS,
+            send_inventory,
+            locate: world
+                .soft
+                .disks
+                .lights_of(world.state, node, &request.lights, world.now),
+            scrub,
+            members: convert::addresses(world),
+            feature_level: world.state.feature_level(),
+            repair_tasks: world.soft.heal.tasks_of(node).into_iter().map(task).collect(),
+        })
+    });
+    answer.await
+}
+
+async fn report_usage(call: Call, request: ReportUsageRequest) -> Result<ReportUsageResponse, Status> {
+    let answer = call.look(move |world, access| {
+        let (node, device) = (NodeId(request.node_id), device_id(request.device.as_ref())?);
+        check_node(world, access, node, run_id(&request.run_id)?)?;
+        check_own(world, access, node, &device)?;
+        heard_usage(world, device, &request).map(|()| ReportUsageResponse {})
+    });
+    answer.await
+}
+
+async fn report_found(call: Call, request: ReportFoundRequest) -> Result<ReportFoundResponse, Status> {
+    if request.volumes.len() > FOUND_PAGE_MAX {
+        return Err(refuse(invalid(format!("a page has at most {FOUND_PAGE_MAX} volumes"))));
+    }
+    let (node, run) = (NodeId(request.node_id), run_id(&request.run_id).map_err(refuse)?);
+    let volumes = request.volumes.iter().map(recovery::found_volume);
+    let mut found = command::NoteFound {
+        device: device_id(request.device.as_ref()).map_err(refuse)?,
+        incarnation: ClusterIncarnation(request.incarnation),
+        volumes: volumes.collect::<Result<_, _>>().map_err(refuse)?,
+        last: request.last,
+    };
+    // A recovery believes the nodes, but only while it lasts, or if the root that has signed is lost.
+    let is_believed = call.look(|world, _| Ok(world.state.is_recovering() || world.state.recovery().has_new_root));
+    if !is_believed.await? {
+        let own = call.calls.identity();
+        for volume in &mut found.volumes {
+            volume
+                .descriptor
+                .take_if(|told| !told.is_valid(own.roots(), own.cluster()));
+        }
+    }
+    let make = move |world: &mut World<'_>, access: &Access| {
+        check_node(world, access, node, run)?;
+        check_own(world, access, node, &found.device).map(|()| found.into())
+    };
+    call.propose(make, |_, _| ReportFoundResponse {}).await
+}
+
+async fn report_inventory(call: Call, request: ReportInventoryRequest) -> Result<ReportInventoryResponse, Status> {
+    if request.groups.len() > INVENTORY_PAGE_MAX {
+        return Err(refuse(invalid(format!(
+            "a page of an inventory has at most {INVENTORY_PAGE_MAX} groups"
+        ))));
+    }
+    let run = run_id(&request.run_id).map_err(refuse)?;
+    let device = device_id(request.device.as_ref()).map_err(refuse)?;
+    // A linearizable read: a Join that has reached the device before the page was begun is in the state then.
+    let answer = call.read(move |world, access| {
+        check_node(world, access, NodeId(request.node_id), run)?;
+        check_own(world, access, NodeId(request.node_id), &device)?;
+        world.soft.evidence.heard_inventory(world.state, device, &request);
+        let looked = Looked::at(request.inventory_digest, world.state);
+        world
+            .soft
+            .heard_inventory(device, request.page, request.last, looked, world.now);
+        let mut is_unneeded = |held: &HeldGroup| {
+            let volume = VolumeId(held.volume_id);
+            let Ok(index) = u8::try_from(held.index).map(GroupIndex) else {
+                return world.state.is_deleted(volume);
+            };
+            let (id, last) = (GroupId { volume, index }, Epoch(held.epoch));
+            let heal = &mut world.soft.heal;
+            let is_unneeded = heal.is_unneeded(world.state, id, &device, last, world.now);
+            if !is_unneeded && world.state.is_unnamed(id, &device, last) {
+                world.soft.look_again(&device);
+            }
+            is_unneeded
+        };
+        Ok(ReportInventoryResponse {
+            drop: request
+                .groups
+                .iter()
+                .filter(|held| is_unneeded(held))
+                .copied()
+                .collect(),
+        })
+    });
+    answer.await
+}
+
+/// Notes a page of a device's usage. The caller has checked that the device is the sender's.
+fn heard_usage(world: &mut World<'_>, device: DeviceId, request: &ReportUsageRequest) -> Result<(), Refusal> {
+    let views: usize = request.replicas.iter().map(|replica| replica.views.len()).sum();
+    if views.max(request.replicas.len()) > USAGE_PAGE_MAX {
+        return Err(invalid(format!(
+            "a page has at most {USAGE_PAGE_MAX} replicas and views"
+        )));
+    }
+    for replica in &request.replicas {
+        let id = GroupId {
+            volume: VolumeId(replica.volume_id),
+            index: group_index(replica.index)?,
+        };
+        let views = replica.views.iter().map(|view| {
+            let [new, exclusive] =
+                [view.new_blocks, view.exclusive_blocks].map(|blocks| blocks.saturating_mul(BLOCK_BYTES as u64));
+            (Layer(view.layer), ViewBytes { new, exclusive })
+        });
+        world
+            .soft
+            .usage
+            .heard(world.state, &device, id, views.collect(), world.now);
+    }
+    world.soft.usage.heard_page(device, request.first, request.last);
+    Ok(())
+}

@@ -1,0 +1,140 @@
+//! The calls of those who read snapshots: readers and clones.
+
+use cairn_api::admin;
+use cairn_api::internal::*;
+use cairn_proto::capability::{Grant, Rights};
+use cairn_proto::ids::{Epoch, Generation, Layer, VolumeId};
+use cairn_proto::keys::Fingerprint;
+use tonic::Status;
+
+use crate::api::call::{Call, refuse};
+use crate::api::convert::{client_id, generation, invalid, routes_of, to_group, to_volume};
+use crate::api::internal::clients::grant;
+use crate::api::snapshots::{check_count, layer_of, to_snapshot};
+use crate::api::volumes::change_volume;
+use crate::limits::{OPEN_SNAPSHOTS_MAX, TEXT_BYTES_MAX};
+use crate::server::driver::World;
+use crate::state::access::Rpc;
+use crate::state::command::{
+    Selector, {self},
+};
+use crate::state::model;
+
+pub(crate) async fn open_snapshot(call: Call, request: OpenSnapshotRequest) -> Result<OpenSnapshotResponse, Status> {
+    let (wanted, key) = (request.snapshot.unwrap_or_default(), call.caller.key);
+    let read = call.read(move |world, access| {
+        let (id, volume) = world.volume_of(access, Rpc::OpenSnapshot, &wanted)?;
+        let mut chain = Vec::new();
+        if wanted.layer.is_some() || !wanted.name.is_empty() {
+            let layer = layer_of(volume, &wanted)?;
+            world.state.find_live(&Selector::Id(id))?.1.snapshot(layer)?;
+            chain.push((id, layer));
+        }
+        let snapshot = chain.first().and_then(|(id, layer)| to_snapshot(world, *id, *layer));
+        // Whoever may read a clone may read its origins.
+        chain.extend(
+            world
+                .state
+                .origins_of(id)
+                .iter()
+                .map(|origin| (origin.volume, origin.layer)),
+        );
+        let (sources, grants): (_, Vec<_>) = chain
+            .into_iter()
+            .map(|(id, layer)| source(world, id, layer, key))
+            .unzip();
+        let answer = OpenSnapshotResponse {
+            snapshot,
+            sources,
+            origin_gone: world.state.is_origin_gone(id),
+            table: volume.history.table.to_bytes(),
+            incarnation: Vec::new(),
+            volume: Some(for_readers(id, volume)),
+        };
+        Ok((answer, grants))
+    });
+    let (mut answer, grants) = read.await?;
+    for (source, grant) in answer.sources.iter_mut().zip(grants) {
+        source.capability = call.calls.capability(Some(grant));
+    }
+    answer.incarnation = call.calls.succession().card_bytes();
+    Ok(answer)
+}
+
+fn source(world: &mut World<'_>, id: VolumeId, layer: Layer, key: Fingerprint) -> (SnapshotSource, Grant) {
+    let state = world.state;
+    let volume = &state.volumes()[&id];
+    let snapshot = &volume.history.snapshots[&layer];
+    world.soft.heal.heard_reader(state, id, world.now);
+    let source = SnapshotSource {
+        volume: Some(for_readers(id, volume)),
+        layer: layer.0,
+        cut: snapshot.cut.to_bits(),
+        size_bytes: snapshot.size_bytes,
+        groups: state
+            .groups_of(id)
+            .map(|(index, group)| to_group(index, group))
+            .collect(),
+        devices: routes_of(state.groups_of(id).map(|(_, group)| group), world),
+        capability: Vec::new(),
+    };
+    (
+        source,
+        Grant {
+            generation: Generation::NONE,
+            ..grant(world, id, volume, Rights::Snapshot(layer), key)
+        },
+    )
+}
+
+/// The reader may be of another tenant.
+fn for_readers(id: VolumeId, volume: &model::Volume) -> admin::Volume {
+    admin::Volume {
+        attachment: None,
+        guest: None,
+        labels: Default::default(),
+        description: String::new(),
+        schedules: Vec::new(),
+        ..to_volume(id, volume)
+    }
+}
+
+pub(crate) async fn report_reading(call: Call, request: ReportReadingRequest) -> Result<ReportReadingResponse, Status> {
+    let heard = call.look(move |world, access| {
+        world.check_leads()?;
+        check_count(request.open.len(), OPEN_SNAPSHOTS_MAX)?;
+        if request.address.len() > TEXT_BYTES_MAX {
+            return Err(invalid(format!(
+                "a client may say at most {TEXT_BYTES_MAX} bytes of itself"
+            )));
+        }
+        // Other tenants must not keep the snapshots of a public volume from expiring.
+        let is_own = |(id, layer): &(VolumeId, Layer)| {
+            let volume = world
+                .state
+                .volumes()
+                .get(id)
+                .filter(|volume| volume.history.snapshots.contains_key(layer));
+            volume.is_some_and(|volume| access.reaches(Rpc::OpenSnapshot, &volume.tenant, false))
+        };
+        let open = request
+            .open
+            .iter()
+            .map(|key| (VolumeId(key.volume_id), Layer(key.layer)))
+            .filter(is_own)
+            .collect();
+        let who = (access.name.clone(), client_id(&request.client_id)?);
+        world.soft.readers.heard(who, request.address, open, world.now);
+        Ok(ReportReadingResponse {})
+    });
+    heard.await
+}
+
+pub(crate) async fn end_origin(mut call: Call, request: EndOriginRequest) -> Result<admin::Volume, Status> {
+    let command = command::EndOrigin {
+        volume: call.about(request.volume)?,
+        generation: generation(request.generation).map_err(refuse)?,
+        epochs: request.epochs.into_iter().map(Epoch).collect(),
+    };
+    change_volume(&call, command).await
+}

@@ -1,0 +1,194 @@
+//! Connects the jobs of snapshots with clients, and with the callers that wait for it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use cairn_api::internal;
+use cairn_api::internal::{AnswerTaskRequest, CloseSpansRequest, EndAttemptRequest, Notice, WatchRequest};
+use cairn_proto::ids::{ClientId, Layer, TableRevision};
+use cairn_proto::tasks::{Task, TaskAnswer};
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, timeout_at};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+
+use crate::api::call::{Call, Calls, refuse};
+use crate::api::convert;
+use crate::api::convert::{generation, invalid};
+use crate::conductor::{Progress, Wish};
+use crate::limits::{NOTICE_TASKS_MAX, PAGE_MAX, TASKS_QUEUED_MAX, WATCH_INTERVAL_MS, WISH_WAIT_MS};
+use crate::state::Outcome;
+use crate::state::command::{CloseSpans, Command, EndAttempt};
+use crate::state::history::RequestId;
+
+/// Those who wait for a word of the conductor.
+#[derive(Debug, Default)]
+pub(crate) struct Listeners {
+    /// The newest `Watch` stream of each process, by principal and process.
+    streams: BTreeMap<(String, ClientId), mpsc::Sender<Task>>,
+    /// One for each wish. Dropping it wakes the callers.
+    pub(crate) callers: BTreeMap<RequestId, watch::Sender<()>>,
+}
+
+impl Listeners {
+    pub(crate) fn watch(&mut self, principal: String, client: ClientId, stream: mpsc::Sender<Task>) {
+        self.streams.retain(|_, stream| !stream.is_closed());
+        self.streams.insert((principal, client), stream);
+    }
+
+    pub(crate) fn tell(&self, principal: String, client: ClientId, task: Task) {
+        if let Some(stream) = self.streams.get(&(principal, client)) {
+            // The conductor repeats a task that finds no room.
+            let _ = stream.try_send(task);
+        }
+    }
+}
+
+/// Waits a while for a wish. Returns what the leader still waits for, or `None` when the wish is fulfilled.
+pub(crate) async fn pursue(call: &Call, wish: Wish) -> Result<Option<String>, Status> {
+    let end = Instant::now() + Duration::from_millis(WISH_WAIT_MS);
+    loop {
+        let (id, wish, by) = (wish.id(), wish.clone(), call.caller.clone());
+        let asked = call.look(move |world, _| {
+            world.check_leads()?;
+            match world.soft.conductor.ask(world.state, world.now, Some(by), wish) {
+                Progress::Done => Ok(None),
+                Progress::Refused(refusal) => Err(refusal),
+                Progress::Waiting(words) => Ok(Some((
+                    words,
+                    world.soft.listeners.callers.entry(id).or_default().subscribe(),
+                ))),
+            }
+        });
+        match asked.await? {
+            Some((_, mut ended)) if Instant::now() < end => {
+                // However the wait ends, the conductor says how things stand.
+                let _ = timeout_at(end, ended.changed()).await;
+            }
+            progress => return Ok(progress.map(|(words, _)| words)),
+        }
+    }
+}
+
+pub(crate) async fn answer_task(
+    call: Call,
+    request: AnswerTaskRequest,
+) -> Result<internal::AnswerTaskResponse, Status> {
+    if request.answers.len() > TASKS_QUEUED_MAX {
+        return Err(refuse(invalid(format!(
+            "at most {TASKS_QUEUED_MAX} tasks can be answered at a time"
+        ))));
+    }
+    let answers: Result<Vec<_>, _> = request.answers.iter().map(TaskAnswer::try_from).collect();
+    let answers = answers.map_err(|error| refuse(invalid(format!("an answer can't be read: {error}"))))?;
+    let heard = call.look(move |world, access| {
+        world.check_leads()?;
+        for answer in answers {
+            if world.holds(access, answer.volume) {
+                world.soft.conductor.heard(answer);
+            }
+        }
+        Ok(internal::AnswerTaskResponse {})
+    });
+    heard.await
+}
+
+pub(crate) async fn end_attempt(mut call: Call, request: EndAttemptRequest) -> Result<internal::VolumeViews, Status> {
+    let command = EndAttempt {
+        volume: call.about(request.volume)?,
+        generation: generation(request.generation).map_err(refuse)?,
+        number: Layer(request.number),
+    };
+    change_views(&call, command.into()).await
+}
+
+pub(crate) async fn close_spans(mut call: Call, request: CloseSpansRequest) -> Result<internal::VolumeViews, Status> {
+    let command = CloseSpans {
+        volume: call.about(request.volume)?,
+        generation: generation(request.generation).map_err(refuse)?,
+        table_revision: TableRevision(request.table_revision),
+    };
+    change_views(&call, command.into()).await
+}
+
+async fn change_views(call: &Call, command: Command) -> Result<internal::VolumeViews, Status> {
+    let views = call.propose(
+        |_, _| Ok(command),
+        |outcome, _| match outcome {
+            Outcome::Volume(_, volume) => internal::VolumeViews::from(&volume.views()),
+            other => unreachable!("not the outcome of a command on a volume: {other:?}"),
+        },
+    );
+    views.await
+}
+
+/// The stream of `Watch`.
+pub(crate) type Notices = ReceiverStream<Result<Notice, Status>>;
+
+/// Sends the revoked keys that the caller lacks, then each new one and each task at once. A notice each second shows
+/// that this member still leads.
+pub(crate) async fn watch(call: Call, request: WatchRequest) -> Result<Notices, Status> {
+    let calls = call.calls.clone();
+    let mut revoked = calls.identity().watch_revoked();
+    let is_same_list = request.incarnation == calls.succession().incarnation().0;
+    let mut next = Ok(notice(&calls, &call, if is_same_list { request.revoked_count } else { 0 }).await?);
+    let (stream, mut tasks) = mpsc::channel(TASKS_QUEUED_MAX);
+    if !request.client_id.is_empty() {
+        let listed = call.look(move |world, access| {
+            world
+                .soft
+                .listeners
+                .watch(access.name.clone(), convert::client_id(&request.client_id)?, stream);
+            Ok(())
+        });
+        listed.await?;
+    }
+    let (sender, notices) = mpsc::channel(1);
+    tokio::spawn(async move {
+        let mut looked = Instant::now();
+        loop {
+            let sent = next.as_ref().ok().map(|notice| Notice {
+                revoked: Vec::new(),
+                ..notice.clone()
+            });
+            let (Ok(()), Some(last)) = (sender.send(next).await, sent) else {
+                return;
+            };
+            let due = looked + Duration::from_millis(if last.more { 0 } else { WATCH_INTERVAL_MS });
+            let mut batch = Vec::new();
+            next = tokio::select! {
+                // Holders may be holding back, so tasks do not wait for another look at the state.
+                1.. = tasks.recv_many(&mut batch, NOTICE_TASKS_MAX) => {
+                    Ok(Notice { tasks: batch.iter().map(internal::Task::from).collect(), ..last })
+                }
+                _ = tokio::time::timeout_at(due, revoked.changed()) => {
+                    looked = Instant::now();
+                    notice(&calls, &call, last.revoked_count).await
+                }
+                () = sender.closed() => return,
+                () = calls.stopping() => return,
+            };
+        }
+    });
+    Ok(ReceiverStream::new(notices))
+}
+
+async fn notice(calls: &Calls, call: &Call, known: u32) -> Result<Notice, Status> {
+    calls.succession().check()?;
+    let incarnation = calls.succession().card_bytes();
+    let look = call.look(move |world, _| {
+        world.check_leads()?;
+        let all = &world.state.revoked;
+        let start = all.len().min(known as usize);
+        let end = all.len().min(start + PAGE_MAX);
+        Ok(Notice {
+            incarnation,
+            revoked: all[start..end].iter().map(|key| key.0.to_vec()).collect(),
+            revoked_count: end as u32,
+            more: end < all.len(),
+            tasks: Vec::new(),
+            members: convert::addresses(world),
+        })
+    });
+    look.await
+}

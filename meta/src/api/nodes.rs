@@ -1,0 +1,241 @@
+//! The service `Nodes`.
+
+use std::collections::BTreeMap;
+use std::ops::Bound::{Excluded, Unbounded};
+
+use cairn_api::Code;
+use cairn_api::admin::*;
+use cairn_proto::ids::{DeviceId, DeviceUuid, Incarnation, NodeId};
+use tonic::Status;
+
+use super::call::{Call, refuse};
+use super::convert::{invalid, page, parse, to_device, to_node};
+use super::explain;
+use crate::limits::DEVICES_PER_NODE_MAX;
+use crate::server::driver::World;
+use crate::state::model::DeviceState;
+use crate::state::{Refusal, State, command};
+
+service! {
+    nodes_server::Nodes {
+        ListNodes: list_nodes(ListNodesRequest) -> ListNodesResponse;
+        ListDevices: list_devices(ListDevicesRequest) -> ListDevicesResponse;
+        ScrubDevices: scrub_devices(ScrubDevicesRequest) -> ScrubDevicesResponse;
+        DrainNode: drain_node(DrainNodeRequest) -> DrainNodeResponse;
+        DrainDevice: drain_device(DrainDeviceRequest) -> DrainDeviceResponse;
+        RemoveNode: remove_node(RemoveNodeRequest) -> RemoveNodeResponse;
+        RemoveDevice: remove_device(RemoveDeviceRequest) -> RemoveDeviceResponse;
+        LocateDevice: locate_device(LocateDeviceRequest) -> LocateDeviceResponse;
+        SetMaintenance: set_maintenance(SetMaintenanceRequest) -> Maintenance;
+        ExplainStop: explain_stop(ExplainStopRequest) -> ExplainStopResponse;
+    }
+}
+
+/// The present format of the device with this UUID. It may be removed.
+pub(super) fn device_named(state: &State, uuid: &str) -> Result<DeviceId, Refusal> {
+    let uuid: DeviceUuid = parse(uuid, "a device's UUID")?;
+    let formats = state
+        .devices_with(uuid)
+        .filter(|(_, device)| device.state != DeviceState::Replaced);
+    let (id, _) = formats.max_by_key(|(_, device)| device.is_in_use()).ok_or_else(|| {
+        let words = format!("there is no device {uuid}: `cairn device list` shows those that exist");
+        Refusal::new(Code::DeviceNotFound, words)
+    })?;
+    Ok(*id)
+}
+
+fn name_of(state: &State, node: NodeId) -> String {
+    state.node(node).map(|node| node.name.clone()).unwrap_or_default()
+}
+
+/// The devices that are not removed, by UUID.
+fn devices<'a>(world: &'a World<'_>, after: Option<DeviceUuid>) -> impl Iterator<Item = Device> + 'a {
+    let incarnation = Incarnation(u64::MAX);
+    let after = after.map_or(Unbounded, |uuid| Excluded(DeviceId { uuid, incarnation }));
+    let all = world.state.devices().range((after, Unbounded));
+    all.filter(|(_, device)| device.state != DeviceState::Removed)
+        .filter_map(|(id, _)| {
+            let groups = world
+                .state
+                .groups_on(id)
+                .iter()
+                .map(|group| &world.state.groups()[group]);
+            let groups = groups.filter(|group| group.in_sync.contains(id) || group.joining.contains(id));
+            Some(Device {
+                groups: groups.count() as u64,
+                ..to_device(id, world)?
+            })
+        })
+}
+
+async fn list_nodes(call: Call, request: ListNodesRequest) -> Result<ListNodesResponse, Status> {
+    let read = call.read(move |world, _| {
+        let mut of_node: BTreeMap<u64, Vec<Device>> = BTreeMap::new();
+        for device in devices(world, None) {
+            of_node.entry(device.node_id).or_default().push(device);
+        }
+        let mut found = world.state.nodes().range((Excluded(NodeId(request.after)), Unbounded));
+        let nodes = found.by_ref().take(page(request.limit));
+        let nodes = nodes.map(|(id, node)| to_node(*id, node, world, of_node.remove(&id.0).unwrap_or_default()));
+        Ok(ListNodesResponse {
+            nodes: nodes.collect(),
+            more: found.next().is_some(),
+        })
+    });
+    read.await
+}
+
+async fn list_devices(call: Call, request: ListDevicesRequest) -> Result<ListDevicesResponse, Status> {
+    let read = call.read(move |world, _| {
+        let after = Some(&request.after).filter(|after| !after.is_empty());
+        let after = after.map(|after| parse(after, "a device's UUID")).transpose()?;
+        let mut found = devices(world, after).peekable();
+        let mut devices = Vec::from_iter(found.by_ref().take(page(request.limit)));
+        while let Some(format) = found.next_if(|next| devices.last().is_some_and(|last| last.uuid == next.uuid)) {
+            devices.push(format);
+        }
+        Ok(ListDevicesResponse {
+            devices,
+            more: found.next().is_some(),
+        })
+    });
+    read.await
+}
+
+async fn scrub_devices(call: Call, request: ScrubDevicesRequest) -> Result<ScrubDevicesResponse, Status> {
+    let devices = request.devices;
+    if devices.len() > DEVICES_PER_NODE_MAX {
+        return Err(refuse(invalid(format!(
+            "at most {DEVICES_PER_NODE_MAX} devices can be named at a time"
+        ))));
+    }
+    let asked = call.look(move |world, _| {
+        world.check_leads()?;
+        let ids = devices.iter().map(|uuid| device_named(world.state, uuid));
+        let ids: Vec<DeviceId> = ids.collect::<Result<_, _>>()?;
+        if let Some(id) = ids.iter().find(|id| !world.state.devices()[id].is_in_use()) {
+            let words = format!("device {id} is not in use: `cairn node show` tells which are");
+            return Err(Refusal::new(Code::DeviceNotFound, words));
+        }
+        ids.into_iter().for_each(|id| world.soft.want_scrub(id));
+        Ok(ScrubDevicesResponse { devices })
+    });
+    asked.await
+}
+
+async fn drain_node(
+    call: Call,
+    DrainNodeRequest { node_id, drain }: DrainNodeRequest,
+) -> Result<DrainNodeResponse, Status> {
+    let node = NodeId(node_id);
+    let answer = call.propose(
+        move |world, _| {
+            let silent = world.soft.known_silent(world.state, world.now)?;
+            Ok(command::DrainNode { node, drain, silent }.into())
+        },
+        move |_, world| DrainNodeResponse {
+            node: name_of(world.state, node),
+            node_id,
+            draining: drain,
+            replicas: world.state.copies_on(node).count() as u64,
+        },
+    );
+    answer.await
+}
+
+async fn drain_device(call: Call, request: DrainDeviceRequest) -> Result<DrainDeviceResponse, Status> {
+    let device = call
+        .read(move |world, _| device_named(world.state, &request.device))
+        .await?;
+    let drain = request.drain;
+    let answer = call.propose(
+        move |world, _| {
+            let silent = world.soft.known_silent(world.state, world.now)?;
+            Ok(command::DrainDevice { device, drain, silent }.into())
+        },
+        move |_, world| DrainDeviceResponse {
+            device: device.uuid.to_string(),
+            draining: drain,
+            replicas: world.state.copies_on_device(device).count() as u64,
+        },
+    );
+    answer.await
+}
+
+async fn remove_node(
+    call: Call,
+    RemoveNodeRequest { node_id }: RemoveNodeRequest,
+) -> Result<RemoveNodeResponse, Status> {
+    let remove = command::RemoveNode { node: NodeId(node_id) };
+    let node = call
+        .read(move |world, _| Ok(name_of(world.state, NodeId(node_id))))
+        .await?;
+    call.propose(
+        |_, _| Ok(remove.into()),
+        move |_, _| RemoveNodeResponse { node, node_id },
+    )
+    .await
+}
+
+async fn remove_device(call: Call, request: RemoveDeviceRequest) -> Result<RemoveDeviceResponse, Status> {
+    let device = call
+        .read(move |world, _| device_named(world.state, &request.device))
+        .await?;
+    let removed = RemoveDeviceResponse {
+        device: device.uuid.to_string(),
+    };
+    call.propose(move |_, _| Ok(command::RemoveDevice { device }.into()), |_, _| removed)
+        .await
+}
+
+async fn locate_device(call: Call, request: LocateDeviceRequest) -> Result<LocateDeviceResponse, Status> {
+    let answer = call.look(move |world, _| {
+        world.check_leads()?;
+        let device = device_named(world.state, &request.device)?;
+        let light = world.soft.disks.switch(device, request.on, world.now);
+        Ok(LocateDeviceResponse {
+            answered: light.is_some(),
+            error: light.map(|light| light.trouble).filter(|error| !error.is_empty()),
+        })
+    });
+    answer.await
+}
+
+async fn set_maintenance(call: Call, request: SetMaintenanceRequest) -> Result<Maintenance, Status> {
+    let (node, duration_ms, force) = (NodeId(request.node_id), request.duration_ms, request.force);
+    let answer = call.propose(
+        move |world, _| {
+            let mut silent = Vec::new();
+            if duration_ms > 0 && !force {
+                silent = world.soft.known_silent(world.state, world.now)?;
+                // Only the leader knows which copies lack blocks.
+                world
+                    .state
+                    .check_may_stop(node, |group, device| world.is_sound(group, device))?;
+            }
+            Ok(command::SetMaintenance {
+                node,
+                duration_ms,
+                force,
+                silent,
+            }
+            .into())
+        },
+        move |_, world| maintenance_of(world.state, node),
+    );
+    answer.await
+}
+
+pub(crate) fn maintenance_of(state: &State, id: NodeId) -> Maintenance {
+    let node = state.nodes().get(&id);
+    Maintenance {
+        node_id: id.0,
+        node: node.map(|node| node.name.clone()).unwrap_or_default(),
+        until_unix_ms: node.and_then(|node| node.maintenance_until_ms),
+    }
+}
+
+async fn explain_stop(call: Call, request: ExplainStopRequest) -> Result<ExplainStopResponse, Status> {
+    call.read(move |world, access| explain::stop(world, access, &request))
+        .await
+}

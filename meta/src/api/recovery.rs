@@ -1,0 +1,215 @@
+//! The calls about a recovery. `state/recovery/` decides.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use cairn_api::admin::*;
+use cairn_api::{Code, ProblemCode, admin, internal};
+use cairn_proto::found::FoundVolume;
+use cairn_proto::ids::{DeviceId, DeviceUuid, VolumeId};
+use cairn_proto::keys::REVOKED_KEYS_MAX;
+use tonic::Status;
+
+use crate::api::call::{Call, refuse};
+use crate::api::convert::{invalid, parse};
+use crate::api::volumes::volume_of;
+use crate::limits::{CLIENTS_RETURN_MS, DEVICES_MAX, PAGE_MAX};
+use crate::server::driver::World;
+use crate::state::recovery::{AdoptVolume, DiscardFound, FinishRecovery, Found, Sight};
+use crate::state::{Refusal, State};
+
+pub(crate) fn found_volume(volume: &internal::FoundVolume) -> Result<FoundVolume, Refusal> {
+    FoundVolume::try_from(volume)
+        .map_err(|error| invalid(format!("the report of volume {}: {error}", volume.volume_id)))
+}
+
+pub(crate) async fn get_recovery(call: Call, _: GetRecoveryRequest) -> Result<Recovery, Status> {
+    call.read(|world, _| Ok(overview(world))).await
+}
+
+fn uuids(list: &[String]) -> Result<Vec<DeviceUuid>, Status> {
+    list.iter()
+        .map(|text| parse(text, "a device's UUID").map_err(refuse))
+        .collect()
+}
+
+pub(crate) async fn finish_recovery(call: Call, request: FinishRecoveryRequest) -> Result<Recovery, Status> {
+    let finish = FinishRecovery {
+        lost: uuids(&request.lost)?,
+        accept_loss: request.accept_loss.into_iter().map(VolumeId).collect(),
+    };
+    let finished = call.propose(
+        |world, _| match awaits_clients(world) {
+            true => Err(Refusal::new(Code::Busy, "clients are still reporting: try again")),
+            false => Ok(finish.into()),
+        },
+        |_, world| {
+            ask_for_usage(world);
+            overview(world)
+        },
+    );
+    finished.await
+}
+
+pub(crate) async fn adopt_volume(call: Call, request: AdoptVolumeRequest) -> Result<admin::Volume, Status> {
+    let adopt = AdoptVolume {
+        volume: VolumeId(request.volume_id),
+        lost: uuids(&request.lost)?,
+        accept_loss: request.accept_loss,
+    };
+    let adopted = call.propose(
+        |_, _| Ok(adopt.into()),
+        |outcome, world| {
+            ask_for_usage(world);
+            volume_of(outcome)
+        },
+    );
+    adopted.await
+}
+
+pub(crate) async fn discard_found(call: Call, request: DiscardFoundRequest) -> Result<Recovery, Status> {
+    let discard = DiscardFound {
+        volume: VolumeId(request.volume_id),
+    };
+    call.propose(|_, _| Ok(discard.into()), |_, world| overview(world))
+        .await
+}
+
+/// Has all nodes report their usage again. What they said of volumes that were not served has been dropped.
+fn ask_for_usage(world: &mut World<'_>) {
+    world.soft.usage = Default::default();
+}
+
+/// Whether running clients may not have called yet. After `finish` an unknown one would need a new credential.
+fn awaits_clients(world: &World<'_>) -> bool {
+    let (state, view) = (world.state, &world.soft.heal);
+    let is_within = |ms| world.now.saturating_since(view.leader_since) < Duration::from_millis(ms);
+    let is_awaited = |(id, found): (&VolumeId, &Found)| found.holder.is_none() && view.is_held(*id, world.now);
+    let (any_ms, holder_ms) = CLIENTS_RETURN_MS;
+    state.is_recovering() && (is_within(any_ms) || is_within(holder_ms) && state.found().iter().any(is_awaited))
+}
+
+pub(crate) fn overview(world: &World<'_>) -> Recovery {
+    let (state, recovery) = (world.state, world.state.recovery());
+    let node_of = |id: &DeviceId| Some(state.nodes().get(&state.devices().get(id)?.node)?.name.clone());
+    let missing = |id: DeviceId| MissingDevice {
+        uuid: id.uuid.to_string(),
+        node: node_of(&id),
+    };
+    let mut volumes = undecided(state);
+    volumes.sort_by_key(|volume| (volume.state() == RecoveredState::Complete, !volume.may_be_newer));
+    let returned = recovery
+        .returned
+        .iter()
+        .filter(|name| state.principals.contains_key(*name));
+    Recovery {
+        recovering: recovery.is_on,
+        incarnation: state.incarnation().0,
+        source_unix_ms: Some(recovery.source_ms).filter(|ms| *ms != 0),
+        nodes_heard: Vec::from_iter(BTreeSet::from_iter(recovery.heard.iter().filter_map(node_of))),
+        missing_devices: state
+            .missing_devices()
+            .into_iter()
+            .take(DEVICES_MAX)
+            .map(missing)
+            .collect(),
+        volume_count: volumes.len() as u64,
+        complete_count: volumes
+            .iter()
+            .filter(|volume| volume.state() == RecoveredState::Complete)
+            .count() as u64,
+        volumes: volumes.into_iter().take(PAGE_MAX).collect(),
+        principals_returned: returned.take(REVOKED_KEYS_MAX).cloned().collect(),
+        awaits_clients: awaits_clients(world),
+    }
+}
+
+pub(crate) fn to_found(state: &State, id: VolumeId, found: &Found) -> RecoveredVolume {
+    let sight = match found.sight(&state.recovery().heard) {
+        Sight::Whole => RecoveredState::Complete,
+        Sight::Short => RecoveredState::Incomplete,
+        Sight::NotSeen => RecoveredState::NotSeen,
+    };
+    RecoveredVolume {
+        id: id.0,
+        name: found.name().unwrap_or_default().to_string(),
+        size_bytes: found.record.as_ref().map_or(0, |volume| volume.size_bytes),
+        state: sight.into(),
+        may_be_newer: found.named().any(|device| state.wants_found(&device)),
+    }
+}
+
+fn undecided(state: &State) -> Vec<RecoveredVolume> {
+    let served = state
+        .recovery()
+        .newer
+        .keys()
+        .filter_map(|id| state.volumes().get_key_value(id));
+    let newer = served.map(|(id, volume)| RecoveredVolume {
+        id: id.0,
+        name: volume.name.clone(),
+        size_bytes: volume.size_bytes,
+        state: RecoveredState::NewerReplica.into(),
+        may_be_newer: true,
+    });
+    state
+        .found()
+        .iter()
+        .map(|(id, found)| to_found(state, *id, found))
+        .chain(newer)
+        .collect()
+}
+
+/// What `cairn status` says of a recovery.
+pub(crate) fn problems(world: &World<'_>, say: &mut impl FnMut(ProblemCode, String)) {
+    let state = world.state;
+    if let Err(refusal) = state.check_not_recovering().and_then(|()| world.check_not_behind()) {
+        let is_behind = refusal.code == Code::MetadataBehind;
+        return say(
+            if is_behind {
+                ProblemCode::MetadataBehind
+            } else {
+                ProblemCode::Recovering
+            },
+            refusal.message,
+        );
+    }
+    let unclaimed = state
+        .volumes()
+        .iter()
+        .take_while(|_| state.recovery().has_begun)
+        .filter(|(_, volume)| volume.unclaimed);
+    let recovered = state.volumes().values().take_while(|_| state.recovery().has_begun);
+    let origins = recovered.filter_map(|volume| volume.history.origin);
+    for (code, count, what) in [
+        (
+            ProblemCode::OriginMissing,
+            origins.filter(|origin| state.source_of(origin).is_none()).count(),
+            "that are clones of a snapshot which the recovery has not brought back",
+        ),
+        (
+            ProblemCode::AttachmentUnknown,
+            unclaimed
+                .filter(|(id, _)| world.soft.heal.is_held(**id, world.now))
+                .count(),
+            "whose client has not reported since the recovery, and may need a new credential",
+        ),
+        (
+            ProblemCode::VolumesNotServed,
+            state.found().len(),
+            "that are not served since the recovery",
+        ),
+        (
+            ProblemCode::NewerReplica,
+            state.recovery().newer.len(),
+            "with a late replica that may be newer than what is served",
+        ),
+    ] {
+        if count > 0 {
+            say(
+                code,
+                format!("volumes {what}: {count}; see `cairn meta recover status`"),
+            );
+        }
+    }
+}

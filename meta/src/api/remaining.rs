@@ -1,0 +1,81 @@
+//! How much repairs have yet to copy, and how long that takes.
+//!
+//! A holder knows what a replica lacks only as far as it has compared it. A replica that is rebuilt lacks all that the
+//! others hold, which their devices report.
+
+use cairn_proto::ids::GroupId;
+use cairn_proto::limits::BLOCK_BYTES;
+
+use crate::heal::condition::{Repair, RepairState, VolumeCondition, time_for};
+use crate::server::driver::World;
+
+/// Completes the repairs of a volume that are rebuilds, under way or waiting for their turn.
+pub(crate) fn estimate(world: &World<'_>, condition: &mut VolumeCondition) {
+    for repair in &mut condition.repairs {
+        let is_rebuild = match repair.state {
+            RepairState::Comparing => repair.rebuild,
+            RepairState::Waiting => repair.rebuild || !world.hears(&repair.device),
+            _ => false,
+        };
+        let (volume, index) = (condition.volume, repair.index);
+        if let Some(held) = world
+            .soft
+            .usage
+            .of_group(GroupId { volume, index })
+            .filter(|_| is_rebuild)
+        {
+            expect(repair, held / BLOCK_BYTES as u64);
+        }
+    }
+}
+
+/// The replica will hold so many blocks.
+fn expect(repair: &mut Repair, blocks: u64) {
+    repair.lacking_blocks = repair.lacking_blocks.max(blocks.saturating_sub(repair.copied_blocks));
+    let rate = repair.bytes_per_second.map(|rate| rate / BLOCK_BYTES as u64);
+    repair.remaining_ms = rate.and_then(|rate| time_for(repair.lacking_blocks, rate));
+}
+
+/// The bytes that all these repairs have yet to copy, and the milliseconds that they need at their present rates.
+pub(crate) fn of_all<'a>(repairs: impl Iterator<Item = &'a Repair>) -> (u64, Option<u64>) {
+    let (mut bytes, mut rate) = (0u64, 0u64);
+    for repair in repairs.filter(|repair| repair.state >= RepairState::Waiting) {
+        bytes = bytes.saturating_add(repair.lacking_blocks.saturating_mul(BLOCK_BYTES as u64));
+        rate = rate.saturating_add(repair.bytes_per_second.unwrap_or(0));
+    }
+    (bytes, time_for(bytes, rate))
+}
+
+#[cfg(test)]
+mod tests {
+    use cairn_proto::ids::{DeviceId, GroupIndex};
+
+    use super::*;
+
+    #[test]
+    fn the_time_left_counts_what_is_not_compared_yet_and_what_waits_for_its_turn() {
+        const GIB: u64 = 1 << 18;
+        let mut running = Repair {
+            index: GroupIndex(0),
+            device: DeviceId::default(),
+            state: RepairState::Comparing,
+            rebuild: true,
+            copied_blocks: 100 * GIB,
+            lacking_blocks: 256 * GIB,
+            bytes_per_second: Some(1 << 30),
+            remaining_ms: None,
+        };
+        let mut waiting = Repair {
+            state: RepairState::Waiting,
+            copied_blocks: 0,
+            lacking_blocks: 0,
+            bytes_per_second: None,
+            ..running
+        };
+        expect(&mut running, 1000 * GIB);
+        expect(&mut waiting, 1000 * GIB);
+        assert_eq!((running.remaining_ms, waiting.remaining_ms), (Some(900_000), None));
+        assert_eq!(of_all([running, waiting].iter()), (1900 << 30, Some(1_900_000)));
+        assert_eq!(of_all([waiting].iter()), (1000 << 30, None));
+    }
+}

@@ -1,0 +1,316 @@
+//! The service `Snapshots`.
+
+use std::time::Duration;
+
+use cairn_api::admin::*;
+use cairn_api::client::code_of;
+use cairn_api::{Code, admin};
+use cairn_proto::ids::{Layer, VolumeId};
+use tokio::time::Instant;
+use tonic::Status;
+
+use crate::api::call::Call;
+use crate::api::convert::{generation, invalid, page, present, request_id, selector, to_volume, uuid_text};
+use crate::api::internal::tasks::pursue;
+use crate::conductor::Wish;
+use crate::limits::{DELETIONS_AT_ONCE_MAX, FIRST_REPORTS_MS, RELEASE_GRACE_MS, TASK_REPEAT_MS, VOLUMES_AT_ONCE_MAX};
+use crate::server::driver::World;
+use crate::state::access::{Access, Rpc};
+use crate::state::codec::Code as _;
+use crate::state::command::{
+    Selector, {self},
+};
+use crate::state::history::{Details, Kind, RequestId, Target};
+use crate::state::{Refusal, model};
+
+service! {
+    snapshots_server::Snapshots {
+        CreateSnapshots: create_snapshots(CreateSnapshotsRequest) -> CreateSnapshotsResponse;
+        ListSnapshots: list_snapshots(ListSnapshotsRequest) -> ListSnapshotsResponse;
+        RollBack: roll_back(RollBackRequest) -> RollBackResponse;
+        DeleteSnapshots: delete_snapshots(DeleteSnapshotsRequest) -> DeleteSnapshotsResponse;
+    }
+}
+
+impl<'a> World<'a> {
+    /// The volume of a snapshot, if it is within the caller's reach.
+    pub(crate) fn volume_of(
+        &self,
+        access: &Access,
+        rpc: Rpc,
+        snapshot: &SnapshotSelector,
+    ) -> Result<(VolumeId, &'a model::Volume), Refusal> {
+        let volume = selector(snapshot.volume.clone())?;
+        access.check_volume(self.state, rpc, &volume, |id| self.repairs(access, id))?;
+        self.state.find(&volume)
+    }
+}
+
+/// The layer that is meant. It may be that of a mark, or of nothing if the caller has named it by number.
+pub(crate) fn layer_of(volume: &model::Volume, snapshot: &SnapshotSelector) -> Result<Layer, Refusal> {
+    let named = || volume.history.named(&snapshot.name).map(|(layer, _)| layer);
+    snapshot
+        .layer
+        .map(Layer)
+        .or_else(named)
+        .ok_or_else(|| volume.no_snapshot(&format!("`{:.128}`", snapshot.name)))
+}
+
+pub(crate) fn to_snapshot(world: &World<'_>, id: VolumeId, layer: Layer) -> Option<admin::Snapshot> {
+    let volume = world.state.volumes().get(&id)?;
+    let snapshot = volume.history.snapshots.get(&layer)?;
+    let bytes = match snapshot.kind {
+        Kind::Mark => Some(Default::default()),
+        Kind::Kept | Kind::Hidden => world.soft.usage.of_view(world.state, id, layer),
+    };
+    Some(admin::Snapshot {
+        id: uuid_text(snapshot.id(id, layer)),
+        volume_id: id.0,
+        volume: volume.name.clone(),
+        name: snapshot.name.clone(),
+        layer: layer.0,
+        cut: snapshot.cut.to_bits(),
+        size_bytes: snapshot.size_bytes,
+        taken_unix_ms: snapshot.taken_ms,
+        clones: snapshot.clones.len() as u32,
+        consistency_group_id: snapshot.is_of_several.then(|| uuid_text(snapshot.request.0)),
+        schedule: present(&snapshot.schedule),
+        expires_unix_ms: snapshot.expires_ms,
+        labels: snapshot.labels.clone(),
+        creator: present(&snapshot.creator),
+        bookmark: snapshot.kind == Kind::Mark,
+        view: snapshot.view.map(|view| view.0),
+        hidden: snapshot.kind == Kind::Hidden,
+        may_have_clones: snapshot.may_have_clones,
+        new_bytes: bytes.map(|bytes| bytes.new),
+        exclusive_bytes: bytes.map(|bytes| bytes.exclusive),
+    })
+}
+
+pub(crate) fn check_count(count: usize, limit: usize) -> Result<(), Refusal> {
+    if count <= limit {
+        Ok(())
+    } else {
+        Err(invalid(format!("name at most {limit} snapshots at a time")))
+    }
+}
+
+/// The id of a request whose caller has drawn none: FNV-1a with 128 bits.
+fn id_of_names(names: &[(VolumeId, String)]) -> [u8; 16] {
+    let mut bytes = Vec::new();
+    names.iter().for_each(|name| name.encode(&mut bytes));
+    let step = |hash: u128, byte: u8| (hash ^ u128::from(byte)).wrapping_mul((1 << 88) + 0x13b);
+    bytes
+        .into_iter()
+        .fold(0x6c62_272e_07bb_0142_62b8_2175_6295_c58d, step)
+        .to_be_bytes()
+}
+
+async fn create_snapshots(call: Call, request: CreateSnapshotsRequest) -> Result<CreateSnapshotsResponse, Status> {
+    let read = call.read(move |world, access| {
+        check_count(request.snapshots.len(), VOLUMES_AT_ONCE_MAX)?;
+        let mut names = Vec::new();
+        for snapshot in request.snapshots {
+            let (id, _) = world.volume_of(access, Rpc::CreateSnapshots, &snapshot)?;
+            world.check_grant_is_new(id)?;
+            names.push((id, snapshot.name));
+        }
+        let details = Details {
+            id: RequestId(if request.id.is_empty() {
+                id_of_names(&names)
+            } else {
+                request_id(&request.id)?
+            }),
+            labels: request.labels,
+            lifetime_ms: request.lifetime_ms,
+            schedule: String::new(),
+        };
+        Ok((names, details))
+    });
+    let (names, details) = read.await?;
+    if let Some(waits_for) = pursue(
+        &call,
+        Wish::Snapshots {
+            names: names.clone(),
+            details,
+        },
+    )
+    .await?
+    {
+        return Ok(CreateSnapshotsResponse {
+            waits_for: Some(waits_for),
+            ..Default::default()
+        });
+    }
+    let taken = call.look(move |world, _| {
+        let taken = |(id, name): &(VolumeId, String)| {
+            let (_, volume) = world.state.find(&Selector::Id(*id))?;
+            let found = volume
+                .history
+                .named(name)
+                .and_then(|(layer, _)| to_snapshot(world, *id, layer));
+            found.ok_or_else(|| volume.no_snapshot(&format!("`{name}` any more")))
+        };
+        Ok(CreateSnapshotsResponse {
+            snapshots: names.iter().map(taken).collect::<Result<_, _>>()?,
+            waits_for: None,
+        })
+    });
+    taken.await
+}
+
+async fn roll_back(call: Call, request: RollBackRequest) -> Result<RollBackResponse, Status> {
+    let is_check = call.is_check;
+    let read = call.read(move |world, access| {
+        check_count(request.targets.len(), VOLUMES_AT_ONCE_MAX)?;
+        let mut targets = Vec::new();
+        for target in request.targets {
+            let snapshot = target.snapshot.unwrap_or_default();
+            let (id, volume) = world.volume_of(access, Rpc::RollBack, &snapshot)?;
+            world.check_grant_is_new(id)?;
+            targets.push(Target {
+                volume: id,
+                snapshot: layer_of(volume, &snapshot)?,
+                generation: generation(target.generation)?,
+                head: Layer(target.head),
+            });
+        }
+        let rollback = command::RollBack {
+            id: RequestId(request_id(&request.id)?),
+            targets,
+            force: request.force,
+            keep_undone: !request.discard_undone,
+        };
+        if is_check {
+            world.state.check_rollback(&rollback)?;
+            return Err(crate::api::call::checked());
+        }
+        Ok(rollback)
+    });
+    let rollback = read.await?;
+    if let Some(waits_for) = pursue(&call, Wish::RollBack(rollback.clone())).await? {
+        return Ok(RollBackResponse {
+            waits_for: Some(waits_for),
+            ..Default::default()
+        });
+    }
+    let done = call.look(move |world, _| {
+        let mut answer = RollBackResponse::default();
+        for target in rollback.targets {
+            let (id, volume) = world.state.find(&Selector::Id(target.volume))?;
+            answer.volumes.push(to_volume(id, volume));
+            answer.undone.extend(
+                volume
+                    .history
+                    .rollback
+                    .as_ref()
+                    .and_then(|last| to_snapshot(world, id, last.undone)),
+            );
+        }
+        Ok(answer)
+    });
+    done.await
+}
+
+async fn delete_snapshots(call: Call, request: DeleteSnapshotsRequest) -> Result<DeleteSnapshotsResponse, Status> {
+    // A reader that has just ended may not have reported that yet.
+    let end = Instant::now() + Duration::from_millis(RELEASE_GRACE_MS);
+    let (command, snapshots) = loop {
+        let request = request.clone();
+        match call.read(move |world, access| deletion(world, access, &request)).await {
+            Err(status) if code_of(&status) == Some(Code::SnapshotInUse) && Instant::now() < end => {
+                tokio::time::sleep(Duration::from_millis(TASK_REPEAT_MS)).await;
+            }
+            result => break result?,
+        }
+    };
+    call.propose(|_, _| Ok(command.into()), |_, _| DeleteSnapshotsResponse { snapshots })
+        .await
+}
+
+fn deletion(
+    world: &World<'_>,
+    access: &Access,
+    request: &DeleteSnapshotsRequest,
+) -> Result<(command::DeleteSnapshots, Vec<admin::Snapshot>), Refusal> {
+    check_count(request.snapshots.len(), DELETIONS_AT_ONCE_MAX)?;
+    let (mut snapshots, mut found) = (Vec::new(), Vec::new());
+    for snapshot in &request.snapshots {
+        let (id, volume) = world.volume_of(access, Rpc::DeleteSnapshots, snapshot)?;
+        // An old copy of the metadata may not know all clones.
+        world.check_ids_are_new()?;
+        world.check_grant_is_new(id)?;
+        let layer = layer_of(volume, snapshot)?;
+        if !request.force
+            && let Ok(known) = volume.snapshot(layer)
+        {
+            check_not_read(world, (id, layer), &format!("{}@{}", volume.name, known.name))?;
+        }
+        snapshots.push((id, layer));
+        found.extend(to_snapshot(world, id, layer));
+    }
+    let DeleteSnapshotsRequest {
+        keep_bookmark: keep_mark,
+        when_unused,
+        force,
+        ..
+    } = *request;
+    Ok((
+        command::DeleteSnapshots {
+            snapshots,
+            keep_mark,
+            when_unused,
+            force,
+            cause: String::new(),
+        },
+        found,
+    ))
+}
+
+fn check_not_read(world: &World<'_>, snapshot: (VolumeId, Layer), name: &str) -> Result<(), Refusal> {
+    if let Some(reader) = world.soft.readers.reader_of(snapshot, world.now) {
+        return Err(Refusal::new(
+            Code::SnapshotInUse,
+            format!("snapshot `{name}` is open in {reader}: close it there, or say --force"),
+        ));
+    }
+    if world.now.saturating_since(world.soft.heal.leader_since) < Duration::from_millis(FIRST_REPORTS_MS) {
+        return Err(Refusal::new(
+            Code::Busy,
+            "a new leader is just finding out who reads snapshots: try again",
+        ));
+    }
+    Ok(())
+}
+
+async fn list_snapshots(mut call: Call, mut request: ListSnapshotsRequest) -> Result<ListSnapshotsResponse, Status> {
+    let only = request
+        .volume
+        .take()
+        .map(|volume| call.about(Some(volume)))
+        .transpose()?;
+    let read = call.read(move |world, access| {
+        world.state.check_not_recovering()?;
+        let after = request.after.map(|key| (VolumeId(key.volume_id), Layer(key.layer)));
+        let ids = match &only {
+            Some(only) => world.state.find(only).map(|(id, _)| id..=id)?,
+            None => after.unwrap_or_default().0..=VolumeId(u64::MAX),
+        };
+        let volumes = world.state.volumes().range(ids).filter(|(id, volume)| {
+            (only.is_some() || volume.trash.is_none())
+                && access.reaches_volume(Rpc::ListSnapshots, volume, world.repairs(access, **id))
+        });
+        let keys = volumes.flat_map(|(id, volume)| volume.history.snapshots.keys().map(|layer| (*id, *layer)));
+        let mut keys = keys.filter(|key| Some(*key) > after);
+        let snapshots = keys
+            .by_ref()
+            .take(page(request.limit))
+            .filter_map(|(id, layer)| to_snapshot(world, id, layer))
+            .collect();
+        Ok(ListSnapshotsResponse {
+            snapshots,
+            more: keys.next().is_some(),
+        })
+    });
+    read.await
+}

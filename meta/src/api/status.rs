@@ -1,0 +1,539 @@
+//! How the cluster is, in numbers and in words.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use cairn_api::admin::{ClientAttachments, ClusterStatus, Drain, DrainState, Health, Problem, VolumeHealth};
+use cairn_api::{ProblemCode, admin};
+use cairn_proto::ids::{ClientId, DeviceId, NodeId, VolumeId};
+use cairn_proto::units::ByteSize;
+
+use crate::api::{convert, nodes, remaining};
+use crate::heal::HealSettings;
+use crate::heal::condition::{Conditions, GroupCondition, RepairState, Totals, VolumeCondition};
+use crate::limits::UNHEALTHY_MAX;
+use crate::server::driver::World;
+use crate::server::waits;
+use crate::state::access::{Access, Rpc};
+use crate::state::model::{
+    Device, DeviceState, {self},
+};
+
+/// Problems in one answer at the most.
+const PROBLEMS_MAX: usize = 100;
+/// Holders in one answer at the most.
+const HOLDERS_MAX: usize = 100;
+/// Volumes that one problem or holder names at the most.
+const NAMES_MAX: usize = 3;
+/// From this part of a device's capacity on it is said to fill up: 90 of 100.
+const FULL_PERCENT: u64 = 90;
+
+/// The numbers are of the whole cluster. Volumes are named only if the caller may look at them.
+pub(crate) fn status(world: &World<'_>, access: &Access, backup: Option<Problem>) -> ClusterStatus {
+    let mut status = survey(world, access);
+    status.problems.extend(backup);
+    status.set_state(match status.groups_unavailable {
+        _ if world.is_anything_unknown() => Health::Unknown,
+        1.. => Health::Unavailable,
+        0 if status.problems.is_empty() => Health::Healthy,
+        0 => Health::Degraded,
+    });
+    status
+}
+
+fn survey(world: &World<'_>, access: &Access) -> ClusterStatus {
+    let state = world.state;
+    let in_maintenance = state
+        .nodes()
+        .iter()
+        .filter(|(_, node)| node.maintenance_until_ms.is_some());
+    let mut answer = ClusterStatus {
+        cluster_id: state.cluster().map(|cluster| cluster.to_string()),
+        answered_by: world.status.id,
+        leader_id: Some(world.status.leader).filter(|id| *id != 0),
+        leader_address: state
+            .members()
+            .get(&world.status.leader)
+            .map(|leader| leader.address.clone()),
+        members: convert::members(world),
+        term: world.status.term,
+        commit_index: world.status.commit,
+        applied_index: world.status.applied,
+        feature_level: state.feature_level(),
+        volumes: state.names().len() as u64,
+        nodes: state.nodes().len() as u64,
+        settings: Some(convert::to_settings(state)),
+        devices_up: world.leads.then_some(0),
+        maintenance: in_maintenance
+            .map(|(id, _)| nodes::maintenance_of(state, *id))
+            .collect(),
+        version: env!("CARGO_PKG_VERSION").to_string(),
+        ..ClusterStatus::default()
+    };
+    for (id, device) in state
+        .devices()
+        .iter()
+        .filter(|(_, device)| device.is_in_use() && !state.is_shut_out(device))
+    {
+        let report = world.soft.report(id);
+        answer.devices += 1;
+        answer.devices_up = answer.devices_up.map(|up| up + u64::from(world.hears(id)));
+        answer.devices_unknown += u64::from(!world.leads || world.is_device_unknown(id));
+        answer.capacity_bytes += report.map_or(device.capacity_bytes, |report| report.capacity_bytes);
+        answer.used_bytes += report.map_or(device.used_bytes, |report| report.used_bytes);
+    }
+    if !world.leads {
+        answer.groups = state.groups().len() as u64;
+        answer.problems = problems(world, &Totals::default(), &[]);
+        return answer;
+    }
+    let (totals, mut unwell) = conditions(world).survey();
+    answer.volumes_unhealthy = unwell.len() as u64;
+    unwell
+        .iter_mut()
+        .for_each(|condition| remaining::estimate(world, condition));
+    let repairs = unwell.iter().flat_map(|condition| &condition.repairs);
+    (answer.repair_remaining_bytes, answer.repair_remaining_ms) = remaining::of_all(repairs);
+    let clones = clone_problem(world, access, &unwell);
+    unwell.retain(|condition| world.reaches(access, Rpc::GetVolume, condition.volume));
+    answer.problems = problems(world, &totals, &unwell);
+    answer.waits = waits::all(world, access);
+    answer.problems.extend(waits::problems(&answer.waits));
+    answer.waits.truncate(UNHEALTHY_MAX);
+    answer.problems.extend(clones);
+    answer.problems.extend(crate::api::volumes::problem(world, access));
+    answer.problems.extend(crate::api::volumes::unfinished(world, access));
+    answer.groups = totals.groups;
+    answer.groups_degraded = totals.degraded;
+    answer.groups_unavailable = totals.below_quorum;
+    answer.repairs = totals.repairs;
+    let shown = unwell.iter().take(UNHEALTHY_MAX);
+    answer.unhealthy = shown
+        .map(|condition| convert::to_volume_health(condition, state, false))
+        .collect();
+    answer.drains = drains(world);
+    answer.attachments = holders(world, access);
+    answer.client_count = answer.attachments.len() as u64;
+    answer.attachments.truncate(HOLDERS_MAX);
+    answer
+}
+
+/// The clients that hold volumes which the caller may look at. Those with the most come first.
+fn holders(world: &World<'_>, access: &Access) -> Vec<ClientAttachments> {
+    let mut by_client: BTreeMap<(&str, ClientId), ClientAttachments> = BTreeMap::new();
+    for (id, volume) in world.state.volumes() {
+        if let Some(holder) = volume.holder.as_ref().filter(|holder| !holder.repair_worker)
+            && world.reaches(access, Rpc::GetVolume, *id)
+        {
+            let held = by_client.entry((&holder.address, holder.client)).or_default();
+            held.volume_count += 1;
+            if held.volumes.len() < NAMES_MAX {
+                held.volumes.push(volume.name.clone());
+            }
+        }
+    }
+    let named = by_client.into_iter().map(|((address, _), held)| ClientAttachments {
+        client: address.to_string(),
+        ..held
+    });
+    let mut holders: Vec<ClientAttachments> = named.collect();
+    holders.sort_by_key(|held| std::cmp::Reverse(held.volume_count));
+    holders
+}
+
+/// A clone with all its copies still waits while an origin can't be read.
+fn clone_problem(world: &World<'_>, access: &Access, unwell: &[VolumeCondition]) -> Option<Problem> {
+    let unreadable = unwell
+        .iter()
+        .filter(|condition| condition.groups.iter().any(|group| group.reachable == 0));
+    let mut clones = world.state.clones_of(unreadable.map(|condition| condition.volume));
+    clones.retain(|id| world.reaches(access, Rpc::GetVolume, *id));
+    let (count, name) = (clones.len(), &world.state.volumes()[clones.first()?].name);
+    let message =
+        format!("clones that wait for their origin: {count}, such as `{name}`. Bring back the nodes that are down");
+    Some(Problem::new(ProblemCode::OriginUnreachable, message))
+}
+
+/// How far nodes and devices are emptied.
+fn drains(world: &World<'_>) -> Vec<Drain> {
+    if world.state.is_recovering() {
+        // No group is served, so each node would seem empty.
+        return Vec::new();
+    }
+    let (state, mut conditions) = (world.state, conditions(world));
+    let draining = state
+        .nodes()
+        .iter()
+        .filter_map(|(id, node)| Some((*id, None, node.draining.as_ref()?)));
+    let devices = state
+        .devices()
+        .iter()
+        .filter_map(|(id, device)| Some((device.node, Some(*id), device.life.draining.as_ref()?)));
+    let drain = |(id, only, draining): (NodeId, Option<DeviceId>, &model::Drain)| {
+        let mut drain = Drain {
+            node_id: id.0,
+            node: state.node(id).map(|node| node.name.clone()).unwrap_or_default(),
+            device: only.map(|id| id.uuid.to_string()),
+            since_unix_ms: draining.since_ms,
+            replicas_at_start: draining.copies,
+            ..Drain::default()
+        };
+        for (group_id, group, device) in state
+            .copies_on(id)
+            .filter(|(.., device)| only.is_none_or(|only| only == *device))
+        {
+            drain.replicas_left += 1;
+            let moves = group.moving.as_ref().is_some_and(|moving| moving.from == device);
+            drain.replicas_moving += u64::from(moves);
+            let waits = !moves && group.has(&device);
+            let volume = &state.volumes()[&group_id.volume];
+            drain.replicas_without_place += u64::from(waits && !conditions.has_spare(volume, group, &device));
+        }
+        let is_here = |device: &&DeviceId| {
+            only.is_none_or(|only| only == **device) && state.device(device).is_ok_and(|device| device.node == id)
+        };
+        let kept = state.kept_copies().chain(world.soft.heal.kept_for_lost_blocks(state));
+        drain.replicas_left += kept.filter(is_here).count() as u64;
+        drain.set_state(
+            match (drain.replicas_left, drain.replicas_moving, drain.replicas_without_place) {
+                (0, ..) => DrainState::Empty,
+                (_, 0, 1..) => DrainState::NoPlace,
+                _ => DrainState::Draining,
+            },
+        );
+        drain
+    };
+    draining.chain(devices).map(drain).collect()
+}
+
+fn problems(world: &World<'_>, totals: &Totals, unwell: &[VolumeCondition]) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    let mut say = |code: ProblemCode, message: String| {
+        if problems.len() < PROBLEMS_MAX {
+            problems.push(Problem::new(code, message));
+        }
+    };
+    if world.status.leader == 0 {
+        say(
+            ProblemCode::NoLeader,
+            "no metadata server leads: volumes in use go on, nothing can be changed; start the others until a majority \
+             runs"
+                .to_string(),
+        );
+    } else if world.is_anything_unknown() {
+        let why = match world.leads {
+            true => "a new leader has not heard everybody yet",
+            false => "the leader does not answer",
+        };
+        say(ProblemCode::HealthUnknown, format!("{why}: ask again in 5 s"));
+    }
+    if !world.leads {
+        return problems;
+    }
+    crate::api::recovery::problems(world, &mut say);
+    for message in world.clocks().problems() {
+        say(ProblemCode::ClockWrong, message);
+    }
+    for member in convert::members(world)
+        .iter()
+        .filter(|member| member.state() == admin::State::Down)
+    {
+        let (id, address) = (member.id, &member.address);
+        say(
+            ProblemCode::MetaDown,
+            format!("metadata server {id} ({address}) is down. Start it, or remove it"),
+        );
+    }
+    for (id, node) in world
+        .state
+        .nodes()
+        .iter()
+        // Nobody waits for a revoked node.
+        .filter(|(_, node)| world.state.principals.contains_key(&node.principal))
+        .filter(|(id, node)| node.maintenance_until_ms.is_none() && !world.soft.is_alive(**id, world.now))
+    {
+        let heard = world.soft.heard_ms_ago(*id, world.now);
+        let since = heard.map_or("since this leader took over".to_string(), |ms| {
+            format!("for {} s", ms / 1000)
+        });
+        say(
+            ProblemCode::NodeDown,
+            format!(
+                "node `{}` is down (no heartbeat {since}). Check its host, and start it or remove it",
+                node.name
+            ),
+        );
+    }
+    let in_use = world.state.devices().values().filter(|device| device.is_in_use());
+    let equipped = BTreeSet::from_iter(in_use.map(|device| device.node));
+    for (id, node) in world.state.nodes() {
+        let is_expected = node.maintenance_until_ms.is_some() || node.draining.is_some();
+        if !equipped.contains(id) && !is_expected && world.soft.is_alive(*id, world.now) {
+            let name = &node.name;
+            let cure = format!("put in a blank disk, or stop the node and run `cairn node remove {name}`");
+            say(
+                ProblemCode::NodeWithoutDevice,
+                format!("storage node `{name}` has no device: {cure}"),
+            );
+        }
+    }
+    for (id, device) in world.state.devices() {
+        if let Some((code, message)) = device_problem(world, id, device) {
+            say(code, message);
+        }
+    }
+    volume_problems(world, totals, unwell, &mut say);
+    problems
+}
+
+/// The next step that gets rid of a lost device. It names a command only if meta would carry it out now.
+fn way_out(world: &World<'_>, id: &DeviceId) -> String {
+    let silent = world.soft.silent(world.state, world.now);
+    if world.state.copies_on_device(*id).next().is_none() {
+        format!("run `cairn device remove {}`", id.uuid)
+    } else if world.state.check_drain(*id, &silent).is_ok() {
+        format!("give it up with `cairn device drain {}`", id.uuid)
+    } else {
+        "put in a blank disk: no other device can take its copies".to_string()
+    }
+}
+
+fn device_problem(world: &World<'_>, id: &DeviceId, device: &Device) -> Option<(ProblemCode, String)> {
+    if matches!(device.state, DeviceState::Replaced | DeviceState::Removed) {
+        // Whatever was wrong with it: what counts from now on is whether its copies are elsewhere.
+        return None;
+    }
+    let found = convert::to_device(id, world)?;
+    let node = world.state.nodes().get(&device.node).map_or("?", |node| &node.name);
+    if world.state.is_shut_out(device) {
+        let words = format!(
+            "device {id} of node `{node}` is shut out, because `{}` was revoked: its copies are made elsewhere",
+            device.principal
+        );
+        return (!world.state.groups_on(id).is_empty()).then_some((ProblemCode::DeviceRevoked, words));
+    }
+    if device.forgot {
+        return Some((
+            ProblemCode::DeviceLostWrites,
+            format!(
+                "device {id} of node `{node}`: {}; replace it, or format it anew",
+                device.trouble
+            ),
+        ));
+    }
+    if found.state() == admin::State::Failed {
+        return Some((
+            ProblemCode::DeviceFailed,
+            format!(
+                "device {id} of node `{node}` can't acknowledge writes ({}). The node opens it anew once its disk \
+                 takes writes. If the disk is lost, {}",
+                found.error(),
+                way_out(world, id)
+            ),
+        ));
+    }
+    // A silent node has a problem of its own. An operator who drains the device knows of it.
+    let is_expected =
+        !found.draining && !world.state.is_in_maintenance(id) && world.soft.is_alive(device.node, world.now);
+    if device.silent && is_expected && !world.soft.is_served(id, world.now) {
+        let words = format!(
+            "node `{node}` does not serve device {id} ({}): bring the disk back, or {}",
+            device.life.hardware.path,
+            way_out(world, id)
+        );
+        return Some((ProblemCode::DeviceDown, words));
+    }
+    // What a device said before it fell silent is of no use: it may be gone for good, with its damage.
+    let scrub = found.scrub.filter(|_| found.state() == admin::State::Up);
+    if let Some(scrub) = scrub.filter(|scrub| scrub.damaged_blocks + scrub.damaged_metadata > 0) {
+        let metadata = match scrub.damaged_metadata {
+            0 => String::new(),
+            parts => format!(" and {parts} parts of its own metadata"),
+        };
+        return Some((
+            ProblemCode::DeviceDamaged,
+            format!(
+                "device {id} of node `{node}` holds {} blocks that can't be read as they were written{metadata}: other \
+                 copies are read instead; check the disk",
+                scrub.damaged_blocks
+            ),
+        ));
+    }
+    if device.state == DeviceState::Active && is_full(&found) {
+        return Some((
+            ProblemCode::DeviceFull,
+            format!(
+                "device {id} of node `{node}` fills up ({} of {}): add devices, or delete what is not needed",
+                ByteSize(found.used_bytes),
+                ByteSize(found.capacity_bytes)
+            ),
+        ));
+    }
+    let scrub = scrub.filter(|scrub| scrub.overdue)?;
+    let percent = (scrub.checked_blocks.saturating_mul(100) / scrub.data_blocks.max(1)).min(99);
+    let message = format!(
+        "the scrub of device {id} of node `{node}` has not ended within its interval ({percent} % done). Raise \
+         `scrub_rate` or `scrub_interval`, or check the disk"
+    );
+    Some((ProblemCode::ScrubOverdue, message))
+}
+
+pub(crate) fn is_full(device: &cairn_api::admin::Device) -> bool {
+    device.used_bytes / FULL_PERCENT >= (device.capacity_bytes / 100).max(1)
+}
+
+/// How a volume is, all its groups included.
+pub(crate) fn volume(world: &World<'_>, id: VolumeId) -> Option<VolumeHealth> {
+    let mut condition = conditions(world).volume(id)?;
+    remaining::estimate(world, &mut condition);
+    let mut health = VolumeHealth {
+        wait: waits::of_volume(world, id),
+        device_full: convert::heard_devices(world, id).iter().any(is_full),
+        ..convert::to_volume_health(&condition, world.state, true)
+    };
+    match health.state() {
+        Health::Healthy | Health::Unknown if health.wait.is_some() => health.set_state(Health::Degraded),
+        Health::Healthy if world.is_volume_unknown(id) => health.set_state(Health::Unknown),
+        _ => {}
+    }
+    Some(health)
+}
+
+fn conditions<'a>(world: &'a World<'_>) -> Conditions<'a> {
+    Conditions::new(world.state, &world.soft.heal, world.now, &HealSettings::of(world.state))
+}
+
+/// Names of volumes, a few of them.
+fn names<'a>(world: &World<'_>, volumes: impl Iterator<Item = &'a VolumeCondition>) -> String {
+    let names: Vec<String> = volumes
+        .filter_map(|condition| world.state.volumes().get(&condition.volume))
+        .map(|volume| format!("`{}`", volume.shown_name()))
+        .collect();
+    match names.len() {
+        0 => "volumes of other tenants".to_string(),
+        count @ 1..=NAMES_MAX => names[..count].join(", "),
+        count => format!("{} and {} more", names[..NAMES_MAX].join(", "), count - NAMES_MAX),
+    }
+}
+
+/// "2 volumes are degraded: `a` (2 of 3 replicas), `b` (1 of 3 replicas)".
+fn described(
+    world: &World<'_>,
+    unwell: &[VolumeCondition],
+    is_hit: fn(&GroupCondition) -> bool,
+    state: &str,
+) -> String {
+    let hit = unwell.iter().filter_map(|volume| {
+        let worst = volume
+            .groups
+            .iter()
+            .filter(|group| is_hit(group))
+            .min_by_key(|group| group.reachable)?;
+        Some((world.state.volumes().get(&volume.volume)?, worst))
+    });
+    let named = hit.clone().take(NAMES_MAX).map(|(volume, worst)| {
+        format!(
+            "`{}` ({} of {} replicas)",
+            volume.shown_name(),
+            worst.reachable,
+            worst.wanted
+        )
+    });
+    let named = Vec::from_iter(named).join(", ");
+    match hit.count() {
+        0 => format!("volumes of other tenants are {state}"),
+        1 => format!("1 volume is {state}: {named}"),
+        count @ ..=NAMES_MAX => format!("{count} volumes are {state}: {named}"),
+        count => format!("{count} volumes are {state}: {named} and {} more", count - NAMES_MAX),
+    }
+}
+
+/// What is to be said about volumes.
+fn volume_problems(
+    world: &World<'_>,
+    totals: &Totals,
+    unwell: &[VolumeCondition],
+    say: &mut impl FnMut(ProblemCode, String),
+) {
+    let that = |filter: fn(&&VolumeCondition) -> bool| names(world, unwell.iter().filter(filter));
+    if totals.below_quorum > 0 {
+        let volumes = described(world, unwell, |group| group.below_quorum, "unavailable");
+        let cure = "I/O waits until enough replicas are back. Bring back the nodes and devices that are down";
+        say(ProblemCode::VolumesUnavailable, format!("{volumes}. {cure}"));
+    }
+    if totals.degraded > totals.excused {
+        let volumes = described(world, unwell, GroupCondition::is_degraded, "degraded");
+        let cure = match (totals.filling, HealSettings::of(world.state).patience().as_secs()) {
+            (0, after) => format!("Cairn rebuilds a replica elsewhere after its device has been down for {after} s"),
+            _ => "Cairn is filling the missing replicas".to_string(),
+        };
+        say(ProblemCode::VolumesDegraded, format!("{volumes}. {cure}"));
+    }
+    if totals.no_spare > 0 {
+        let no_spare = |condition: &&VolumeCondition| {
+            let mut repairs = condition.repairs.iter();
+            repairs.any(|repair| repair.state == RepairState::NoSpare)
+        };
+        say(
+            ProblemCode::NoSpare,
+            format!(
+                "{} copies of {} are lost, and no device with enough room stands far enough from the others to take them: \
+                 add a node, or bring the old ones back",
+                totals.no_spare,
+                that(no_spare)
+            ),
+        );
+    }
+    if totals.damaged_volumes > 0 {
+        say(
+            ProblemCode::VolumesDamaged,
+            format!(
+                "blocks of {} are damaged on some device and not repaired yet: other copies are read instead",
+                that(|condition| condition.damaged)
+            ),
+        );
+    }
+    let cared_for = |condition: &&VolumeCondition| condition.repair_worker;
+    if totals.repair_workers > 0 && unwell.iter().any(|condition| cared_for(&condition)) {
+        say(
+            ProblemCode::RepairWorkerAtWork,
+            format!(
+                "nobody uses {}: a node fills up the copies meanwhile, and gives way to any client",
+                that(cared_for)
+            ),
+        );
+    }
+}
+
+/// The numbers for whoever watches.
+pub(crate) fn gauge(world: &World<'_>) {
+    let (totals, unwell) = match world.leads {
+        true => conditions(world).survey(),
+        false => (Totals::default(), vec![]),
+    };
+    let set = |name: &'static str, value: u64| metrics::gauge!(name).set(value as f64);
+    set("cairn_meta_groups", totals.groups);
+    set("cairn_meta_groups_degraded", totals.degraded - totals.excused);
+    set("cairn_meta_groups_unavailable", totals.below_quorum);
+    set("cairn_meta_volumes_unhealthy", unwell.len() as u64);
+    set("cairn_meta_volumes_damaged", totals.damaged_volumes);
+    set("cairn_meta_repairs", totals.repairs);
+    set("cairn_meta_repairs_without_spare", totals.no_spare);
+    set("cairn_meta_repair_workers", totals.repair_workers);
+    let repairs = unwell.iter().flat_map(|condition| &condition.repairs);
+    let rate = repairs
+        .filter_map(|repair| repair.bytes_per_second)
+        .fold(0, u64::saturating_add);
+    set("cairn_meta_repair_bytes_per_second", rate);
+    let (waiting, longest) = world.soft.waits.totals();
+    set("cairn_meta_volumes_waiting", waiting as u64);
+    set("cairn_meta_longest_wait_seconds", longest.as_secs());
+    set(
+        "cairn_meta_clock_problems",
+        if world.leads {
+            world.clocks().problems().len() as u64
+        } else {
+            0
+        },
+    );
+    set("cairn_meta_events", world.state.last_event());
+}

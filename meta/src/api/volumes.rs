@@ -1,0 +1,477 @@
+//! The service `Volumes`.
+
+use std::ops::Bound::{Excluded, Unbounded};
+
+use cairn_api::admin::*;
+use cairn_api::{Code, ProblemCode, admin};
+use cairn_proto::ids::{Layer, VolumeId};
+use prost::Message as _;
+use tonic::Status;
+
+use crate::api::call::{Call, refuse};
+use crate::api::convert::{invalid, page, parse, spread, to_placement, to_schedule, to_volume, volume_key};
+use crate::api::snapshots::layer_of;
+use crate::api::{recovery, status};
+use crate::limits::{COMMAND_SILENCE_MS, FLATTEN_FREE_PERCENT_MIN, PAGE_BYTES_MAX, PAGE_MAX, UNHEALTHY_MAX};
+use crate::server::driver::World;
+use crate::state::access::{Access, Rpc};
+use crate::state::catalog::{
+    Edits, {self},
+};
+use crate::state::command::{Command, Selector};
+use crate::state::{Outcome, Refusal, State, command, history};
+use crate::upkeep::Moment;
+
+service! {
+    volumes_server::Volumes {
+        CreateVolume: create_volume(CreateVolumeRequest) -> Volume;
+        GetVolume: get_volume(GetVolumeRequest) -> Volume;
+        ListVolumes: list_volumes(ListVolumesRequest) -> ListVolumesResponse;
+        ResizeVolume: resize_volume(ResizeVolumeRequest) -> Volume;
+        UpdateVolume: update_volume(UpdateVolumeRequest) -> Volume;
+        RekeyVolume: rekey_volume(RekeyVolumeRequest) -> Volume;
+        CloneVolume: clone_volume(CloneVolumeRequest) -> Volume;
+        FlattenVolume: flatten_volume(FlattenVolumeRequest) -> FlattenVolumeResponse;
+        TrashVolume: trash_volume(TrashVolumeRequest) -> Volume;
+        RestoreVolume: restore_volume(RestoreVolumeRequest) -> Volume;
+        PurgeVolume: purge_volume(PurgeVolumeRequest) -> Volume;
+        DeleteVolume: delete_volume(DeleteVolumeRequest) -> Volume;
+        ListTrash: list_trash(ListTrashRequest) -> ListTrashResponse;
+        ChangeSchedules: change_schedules(ChangeSchedulesRequest) -> Schedules;
+        ListSchedules: list_schedules(ListSchedulesRequest) -> Schedules;
+    }
+}
+
+pub(crate) fn volume_of(outcome: Outcome) -> admin::Volume {
+    match outcome {
+        Outcome::Volume(id, volume) => to_volume(id, &volume),
+        other => unreachable!("not the outcome of a command on a volume: {other:?}"),
+    }
+}
+
+pub(crate) async fn change_volume(call: &Call, command: impl Into<Command>) -> Result<admin::Volume, Status> {
+    let command = command.into();
+    call.propose(|_, _| Ok(command), |outcome, _| volume_of(outcome)).await
+}
+
+async fn create_volume(call: Call, request: CreateVolumeRequest) -> Result<Volume, Status> {
+    let create = move |world: &mut World<'_>, access: &Access| creation(request, world, access).map(Command::from);
+    call.propose(create, created).await
+}
+
+fn creation(
+    request: CreateVolumeRequest,
+    world: &World<'_>,
+    access: &Access,
+) -> Result<command::CreateVolume, Refusal> {
+    let replicas = if request.replicas == 0 { 3 } else { request.replicas };
+    let quorum = if request.write_quorum == 0 {
+        replicas / 2 + 1
+    } else {
+        request.write_quorum
+    };
+    world.check_ids_are_new()?;
+    Ok(command::CreateVolume {
+        name: request.name,
+        tenant: match &access.tenants[..] {
+            [only] if request.tenant.is_empty() => only.clone(),
+            _ => request.tenant,
+        },
+        size_bytes: request.size_bytes,
+        replicas: small(replicas, "number of replicas")?,
+        write_quorum: small(quorum, "write quorum")?,
+        min_copies_one: request.allow_single_replica,
+        kek: request.kek,
+        spread: spread(request.failure_domain)?,
+        shared: request.shared,
+        silent: world.soft.known_silent(world.state, world.now)?,
+    })
+}
+
+fn created(outcome: Outcome, world: &mut World<'_>) -> Volume {
+    let volume = volume_of(outcome);
+    Volume {
+        replicas_missing: Some(world.state.copies_missing(VolumeId(volume.id)) as u32),
+        ..volume
+    }
+}
+
+/// A small number of a request that must fit where it goes.
+fn small(number: u32, what: &str) -> Result<u8, Refusal> {
+    u8::try_from(number).map_err(|_| invalid(format!("{number} is too large for the {what}")))
+}
+
+async fn clone_volume(call: Call, request: CloneVolumeRequest) -> Result<Volume, Status> {
+    let (wanted, mut new) = (request.source.unwrap_or_default(), request.volume.unwrap_or_default());
+    let read = call.read(move |world, access| {
+        let (id, source) = world.volume_of(access, Rpc::CloneVolume, &wanted)?;
+        let layer = layer_of(source, &wanted)?;
+        if new.size_bytes == 0 {
+            new.size_bytes = source.snapshot(layer)?.size_bytes;
+        }
+        if (new.replicas, new.write_quorum) == (0, 0) {
+            (new.replicas, new.write_quorum) = (source.replicas.into(), source.write_quorum.into());
+        }
+        if new.tenant.is_empty() && access.reaches(Rpc::CreateVolume, &source.tenant, false) {
+            new.tenant.clone_from(&source.tenant);
+        }
+        let has_spread = new.failure_domain != 0;
+        let mut volume = creation(new, world, access)?;
+        if !has_spread {
+            volume.spread = source.spread;
+        }
+        Ok(command::CloneVolume {
+            source: (id, layer),
+            volume,
+        })
+    });
+    let command = read.await?;
+    call.propose(|_, _| Ok(command.into()), created).await
+}
+
+async fn flatten_volume(mut call: Call, request: FlattenVolumeRequest) -> Result<FlattenVolumeResponse, Status> {
+    let selector = call.about(request.volume)?;
+    let read = call.read(move |world, _| {
+        let (id, volume) = world.state.find_live(&selector)?;
+        let is_under_way = volume.history.flatten && volume.holder.is_some();
+        if volume.history.origin.is_some() && !is_under_way {
+            world.state.check_space(id, FLATTEN_FREE_PERCENT_MIN)?;
+        }
+        Ok((to_volume(id, volume), world.soft.heal.flattened_bytes(id)))
+    });
+    let (mut volume, flattened_bytes) = read.await?;
+    if volume.origin.is_some() && !volume.flatten {
+        volume = change_volume(
+            &call,
+            command::FlattenVolume {
+                volume: Selector::Id(VolumeId(volume.id)),
+            },
+        )
+        .await?;
+    }
+    Ok(FlattenVolumeResponse {
+        volume: Some(volume),
+        flattened_bytes,
+    })
+}
+
+async fn get_volume(mut call: Call, request: GetVolumeRequest) -> Result<Volume, Status> {
+    let selector = call.about(request.volume)?;
+    let read = call.read(move |world, access| {
+        let id = world.state.find(&selector)?.0;
+        let mut volume = with_usage(world, id);
+        if request.details && world.reaches(access, Rpc::GetGroups, id) {
+            volume.health = status::volume(world, id);
+            volume.placement = Some(to_placement(world, id));
+        }
+        if let Some(origin) = volume.origin.as_mut().filter(|_| request.details) {
+            let source = world.state.volumes().get(&VolumeId(origin.volume_id));
+            let source = source.filter(|source| access.reaches_volume(Rpc::ListSnapshots, source, false));
+            origin.name = source.and_then(|source| {
+                let snapshot = source.history.snapshots.get(&Layer(origin.layer))?;
+                Some(format!("{}@{}", source.name, snapshot.name))
+            });
+        }
+        Ok(volume)
+    });
+    read.await
+}
+
+async fn resize_volume(mut call: Call, request: ResizeVolumeRequest) -> Result<Volume, Status> {
+    let (volume, size_bytes) = (call.about(request.volume)?, request.size_bytes);
+    change_volume(&call, command::GrowVolume { volume, size_bytes }).await
+}
+
+async fn rekey_volume(mut call: Call, request: RekeyVolumeRequest) -> Result<Volume, Status> {
+    let rekey = command::RekeyVolume {
+        volume: call.about(request.volume)?,
+        old: volume_key(request.old),
+        new: volume_key(request.new),
+    };
+    change_volume(&call, rekey).await
+}
+
+async fn list_volumes(call: Call, request: ListVolumesRequest) -> Result<ListVolumesResponse, Status> {
+    let read = call.read(move |world, access| {
+        world.state.check_not_recovering()?;
+        let ids = world
+            .state
+            .names()
+            .range((Excluded(request.after), Unbounded))
+            .map(|(_, id)| *id);
+        let ids = ids.filter(|id| world.reaches(access, Rpc::ListVolumes, *id));
+        let (volumes, more) = page_of(world, ids, page(request.limit));
+        let found = world.state.found().iter().filter(|(_, found)| {
+            let tenant = found.record.as_ref().map_or("", |volume| &volume.tenant);
+            !more && access.reaches(Rpc::ListVolumes, tenant, false)
+        });
+        let not_served = found
+            .take(PAGE_MAX)
+            .map(|(id, found)| recovery::to_found(world.state, *id, found));
+        Ok(ListVolumesResponse {
+            volumes,
+            more,
+            not_served: not_served.collect(),
+        })
+    });
+    read.await
+}
+
+async fn list_trash(call: Call, request: ListTrashRequest) -> Result<ListTrashResponse, Status> {
+    let read = call.read(move |world, access| {
+        world.state.check_not_recovering()?;
+        let all = world
+            .state
+            .volumes()
+            .range((Excluded(VolumeId(request.after)), Unbounded));
+        let trashed = all.filter(|(id, volume)| volume.trash.is_some() && world.reaches(access, Rpc::ListTrash, **id));
+        let (volumes, more) = page_of(world, trashed.map(|(id, _)| *id), PAGE_MAX);
+        Ok(ListTrashResponse { volumes, more })
+    });
+    read.await
+}
+
+/// The first volumes, and whether more follow.
+fn page_of(world: &World<'_>, ids: impl Iterator<Item = VolumeId>, limit: usize) -> (Vec<Volume>, bool) {
+    let (mut volumes, mut bytes) = (Vec::new(), 0);
+    for id in ids {
+        if volumes.len() >= limit || bytes >= PAGE_BYTES_MAX {
+            return (volumes, true);
+        }
+        let volume = with_usage(world, id);
+        bytes += volume.encoded_len();
+        volumes.push(volume);
+    }
+    (volumes, false)
+}
+
+/// A volume that exists, with what the nodes have reported of it.
+pub(crate) fn with_usage(world: &World<'_>, id: VolumeId) -> Volume {
+    Volume {
+        used_bytes: world.soft.usage.of_volume(world.state, id),
+        ..to_volume(id, &world.state.volumes()[&id])
+    }
+}
+
+async fn update_volume(mut call: Call, request: UpdateVolumeRequest) -> Result<Volume, Status> {
+    if let Some(shared) = request.shared {
+        return set_shared(call, request, shared).await;
+    }
+    let step = |step: ImportStep| {
+        let import = history::Import {
+            client: parse(&step.client_id, "the client's id")?,
+            undo: step.undo_layer.map(Layer),
+        };
+        let (finish, size_bytes) = (step.finish, step.size_bytes);
+        Ok(history::ImportStep {
+            import,
+            finish,
+            size_bytes,
+        })
+    };
+    let update = command::UpdateVolume {
+        import: request.import.map(step).transpose().map_err(refuse)?,
+        volume: call.about(request.volume)?,
+        name: request.name,
+        force: request.force,
+        public: request.public,
+        description: request.description,
+        labels: edits(request.set_labels.into_iter(), request.remove_labels),
+        schedules: edits(
+            request.set_schedules.into_iter().map(schedule),
+            request.remove_schedules,
+        ),
+    };
+    change_volume(&call, update).await
+}
+
+/// A guest must not see half of a request, and the state changes `shared` in a command of its own.
+async fn set_shared(mut call: Call, request: UpdateVolumeRequest, shared: bool) -> Result<Volume, Status> {
+    let (volume, shared, force) = (request.volume.clone(), Some(shared), request.force);
+    if request
+        != (UpdateVolumeRequest {
+            volume,
+            shared,
+            force,
+            ..Default::default()
+        })
+    {
+        return Err(refuse(invalid("change `shared` in a request of its own")));
+    }
+    let volume = call.about(request.volume)?;
+    change_volume(&call, command::SetVolume { volume, shared, force }).await
+}
+
+async fn trash_volume(call: Call, request: TrashVolumeRequest) -> Result<Volume, Status> {
+    remove(call, request.volume, request.force, |volume, force| {
+        command::TrashVolume { volume, force }.into()
+    })
+    .await
+}
+
+async fn delete_volume(call: Call, request: DeleteVolumeRequest) -> Result<Volume, Status> {
+    remove(call, request.volume, request.force, |volume, force| {
+        command::DeleteVolume { volume, force }.into()
+    })
+    .await
+}
+
+/// Proposes either of the two, unless somebody reads a snapshot of the volume.
+async fn remove(
+    mut call: Call,
+    volume: Option<VolumeSelector>,
+    force: bool,
+    make: fn(command::Selector, bool) -> command::Command,
+) -> Result<Volume, Status> {
+    let selector = call.about(volume)?;
+    let answer = call.propose(
+        move |world, _| {
+            let (id, volume) = world.state.find(&selector)?;
+            let mut layers = volume.history.snapshots.keys().filter(|_| !force);
+            if let Some(reader) = layers.find_map(|layer| world.soft.readers.reader_of((id, *layer), world.now)) {
+                let words = format!(
+                    "a snapshot of `{}` is open in {reader}: close it there, or say --force",
+                    volume.name
+                );
+                return Err(Refusal::new(Code::SnapshotInUse, words));
+            }
+            Ok(make(selector, force))
+        },
+        |outcome, _| volume_of(outcome),
+    );
+    answer.await
+}
+
+async fn restore_volume(mut call: Call, request: RestoreVolumeRequest) -> Result<Volume, Status> {
+    let (volume, name) = (call.about(request.volume)?, request.name);
+    change_volume(&call, command::RestoreVolume { volume, name }).await
+}
+
+async fn purge_volume(mut call: Call, request: PurgeVolumeRequest) -> Result<Volume, Status> {
+    let volume = call.about(request.volume)?;
+    let answer = call.propose(
+        |world, _| {
+            check_not_behind(world, world.state.find(&volume)?.0)?;
+            let (stay, cause) = (
+                world.state.find(&volume)?.1.trash,
+                "it was purged from the trash".to_string(),
+            );
+            Ok(command::PurgeVolume { volume, stay, cause }.into())
+        },
+        |outcome, _| volume_of(outcome),
+    );
+    answer.await
+}
+
+async fn change_schedules(call: Call, request: ChangeSchedulesRequest) -> Result<Schedules, Status> {
+    let mut set = Vec::new();
+    for on in request.set {
+        let label = on.label().split_once('=');
+        let (key, value) = label.ok_or_else(|| refuse(invalid("write the schedule's label as KEY=VALUE")))?;
+        let (key, value) = (key.to_string(), value.to_string());
+        let (name, schedule) = schedule(on);
+        set.push((name, catalog::LabelSchedule { key, value, schedule }));
+    }
+    let change = command::ChangeSchedules {
+        schedules: edits(set.into_iter(), request.remove),
+    };
+    call.propose(|_, _| Ok(change.into()), |_, world| label_schedules(world.state))
+        .await
+}
+
+async fn list_schedules(call: Call, _: ListSchedulesRequest) -> Result<Schedules, Status> {
+    call.read(|world, _| Ok(label_schedules(world.state))).await
+}
+
+fn label_schedules(state: &State) -> Schedules {
+    let schedules = state.label_schedules().iter().map(|(name, on)| Schedule {
+        label: Some(format!("{}={}", on.key, on.value)),
+        ..to_schedule(name, &on.schedule)
+    });
+    Schedules {
+        schedules: schedules.collect(),
+    }
+}
+
+fn schedule(
+    Schedule {
+        name, every_ms, keep, ..
+    }: Schedule,
+) -> (String, catalog::Schedule) {
+    (name, catalog::Schedule { every_ms, keep })
+}
+
+/// Runs the leader's upkeep, and returns what it wants proposed.
+pub(crate) fn upkeep(world: &mut World<'_>) -> Vec<command::Command> {
+    // They leave the world for a moment, because the planner looks at the rest of it.
+    let (mut upkeep, mut conductor) = (
+        std::mem::take(&mut world.soft.upkeep),
+        std::mem::take(&mut world.soft.conductor),
+    );
+    let moment = Moment {
+        state: world.state,
+        usage: &world.soft.usage,
+        is_read: &|id, layer| world.soft.readers.reader_of((id, layer), world.now).is_some(),
+        is_in_doubt: &|id| check_not_behind(world, id).is_err(),
+        now: world.now,
+        unix_ms: world.clocks().agreed_ms(),
+    };
+    let plan = upkeep.plan(&moment, &mut conductor);
+    (world.soft.upkeep, world.soft.conductor) = (upkeep, conductor);
+    metrics::counter!("cairn_meta_schedule_failures_total").increment(plan.failures.len() as u64);
+    plan.failures.iter().for_each(|failure| tracing::warn!("{failure}"));
+    plan.commands
+}
+
+/// Tells of scheduled snapshots that fail, as far as the caller may look at their volumes.
+pub(crate) fn problem(world: &World<'_>, access: &Access) -> Option<Problem> {
+    let mut failing = world
+        .soft
+        .upkeep
+        .failing()
+        .filter(|(id, _)| world.reaches(access, Rpc::GetVolume, *id));
+    let (id, why) = failing.next()?;
+    let more = match failing.count() {
+        0 => String::new(),
+        count => format!(" and {count} more"),
+    };
+    let message = format!(
+        "scheduled snapshots fail for volume `{}`{more}: {why}",
+        world.state.volumes()[&id].name
+    );
+    Some(Problem::new(ProblemCode::ScheduleFailing, message))
+}
+
+/// Tells of volumes that a command has left unfinished, as far as the caller may look at them.
+pub(crate) fn unfinished(world: &World<'_>, access: &Access) -> Vec<Problem> {
+    let settled_ms = world.clocks().passed_ms().saturating_sub(COMMAND_SILENCE_MS);
+    let left = world.state.volumes().iter().filter_map(|(id, volume)| {
+        let name = &volume.name;
+        let is_partial = name.ends_with(".copying") || name.contains(".importing-");
+        let is_marked = volume.history.import.is_some() || (is_partial && volume.created_ms <= settled_ms);
+        if !is_marked || volume.trash.is_some() || !world.reaches(access, Rpc::GetVolume, *id) {
+            return None;
+        }
+        if volume.is_held_for_guest() && world.soft.heal.displaceable(*id, world.state, world.now).is_none() {
+            return None;
+        }
+        let message = match volume.history.import {
+            Some(_) => format!("an import into volume `{name}` has ended before it was complete: it is being undone"),
+            None => format!(
+                "a command has left volume `{name}` unfinished: run it again, or run `cairn volume delete {name} --now`"
+            ),
+        };
+        Some(Problem::new(ProblemCode::VolumeUnfinished, message))
+    });
+    left.take(UNHEALTHY_MAX).collect()
+}
+
+/// An old copy of the metadata may lack a restore or a clone, so it must delete nothing.
+fn check_not_behind(world: &World<'_>, id: VolumeId) -> Result<(), Refusal> {
+    world.check_ids_are_new().and_then(|()| world.check_grant_is_new(id))
+}
+
+fn edits<T>(set: impl Iterator<Item = (String, T)>, remove: Vec<String>) -> Edits<T> {
+    let removed = remove.into_iter().map(|key| (key, None));
+    removed.chain(set.map(|(key, value)| (key, Some(value)))).collect()
+}

@@ -1,0 +1,175 @@
+//! The backups that a metadata server makes by itself: one an hour for 2 days, and one a day for 30.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use std::{fs, io};
+
+use cairn_api::ProblemCode;
+use cairn_api::admin::Problem;
+use cairn_trust::whole_file;
+
+use super::driver::{Handle, unix_ms};
+use crate::backup::Backup;
+use crate::config::MetaConfig;
+use crate::limits::{BACKUP_CHECK_S, BACKUP_INTERVAL_S, BACKUP_OLD_S, BACKUPS_KEPT_S};
+use crate::server::lock;
+
+const DAY_S: u64 = 86_400;
+const SUFFIX: &str = ".backup";
+
+/// The backups of one server. Several servers and clusters may share a directory.
+pub(crate) struct Backups {
+    dirs: Vec<PathBuf>,
+    /// A file is named by this, and its Unix time in seconds.
+    prefix: String,
+    started_s: u64,
+    /// When all directories last got a backup, as Unix time in seconds; `None` before the first attempt.
+    newest_s: Mutex<Option<u64>>,
+}
+
+impl Backups {
+    pub(crate) fn new(config: &MetaConfig, member: u64) -> Backups {
+        Backups {
+            dirs: [config.dir.join("backups")]
+                .into_iter()
+                .chain(config.backup_to.clone())
+                .collect(),
+            prefix: format!("{:.8}-meta-{member}-", config.credential.cluster.to_string()),
+            started_s: unix_ms() / 1000,
+            newest_s: Mutex::default(),
+        }
+    }
+
+    /// Never ends.
+    pub(crate) async fn keep(self: Arc<Backups>, handle: Handle) {
+        loop {
+            tokio::time::sleep(Duration::from_secs(BACKUP_CHECK_S)).await;
+            // A server that is superseded, behind or cut off would give an old state today's time.
+            if handle.succession.is_superseded() {
+                return;
+            }
+            let state = handle.look(|world| {
+                let is_current =
+                    world.status.leader != 0 && world.state.cluster().is_some() && world.check_not_behind().is_ok();
+                // A clock that is far ahead would make all earlier backups seem too old.
+                let now_ms = world.clocks().passed_ms();
+                Ok((is_current && !world.state.is_recovering()).then(|| (now_ms, Backup::encode(world.state, now_ms))))
+            });
+            let Ok(Some((now_ms, bytes))) = state.await else {
+                continue;
+            };
+            let backups = self.clone();
+            // `store` logs its errors.
+            let _ = tokio::task::spawn_blocking(move || backups.store(now_ms / 1000, &bytes)).await;
+            tokio::time::sleep(Duration::from_secs(BACKUP_INTERVAL_S - BACKUP_CHECK_S)).await;
+        }
+    }
+
+    /// The problem `backup-old`, at this Unix time in seconds.
+    pub(crate) fn problem(&self, now_s: u64) -> Option<Problem> {
+        let age_s = now_s.saturating_sub(lock(&self.newest_s).unwrap_or(self.started_s));
+        let message = || {
+            format!(
+                "the metadata has had no backup for {} h: the leader's log says why",
+                age_s / 3600
+            )
+        };
+        (age_s >= BACKUP_OLD_S).then(|| Problem::new(ProblemCode::BackupOld, message()))
+    }
+
+    fn store(&self, now_s: u64, bytes: &[u8]) {
+        // Only the own directory is made. A missing `backup_to` may be a disk that is not mounted.
+        let _ = fs::create_dir(&self.dirs[0]);
+        let mut newest_s = now_s;
+        for dir in &self.dirs {
+            if let Err(error) = self.store_in(dir, now_s, bytes) {
+                tracing::error!("can't keep a backup in {}: {error}", dir.display());
+                let before = self.times(dir).last().copied().or(*lock(&self.newest_s));
+                newest_s = newest_s.min(before.unwrap_or(self.started_s));
+            }
+        }
+        *lock(&self.newest_s) = Some(newest_s);
+        metrics::gauge!("cairn_meta_backup_timestamp_seconds").set(newest_s as f64);
+    }
+
+    fn store_in(&self, dir: &Path, now_s: u64, bytes: &[u8]) -> io::Result<()> {
+        let path = |time_s| dir.join(format!("{}{time_s}{SUFFIX}", self.prefix));
+        whole_file::write_bytes(&path(now_s), 0o600, bytes)?;
+        let mut periods = BTreeSet::new();
+        // The oldest backup of a period stays: it may be the last one before a disaster.
+        for time_s in self.times(dir).into_iter().filter(|time_s| *time_s != now_s) {
+            let age_s = now_s.saturating_sub(time_s);
+            let period_s = if age_s < BACKUPS_KEPT_S.0 {
+                BACKUP_INTERVAL_S
+            } else {
+                DAY_S
+            };
+            if age_s >= BACKUPS_KEPT_S.1 || !periods.insert((period_s, time_s / period_s)) {
+                fs::remove_file(path(time_s))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn times(&self, dir: &Path) -> BTreeSet<u64> {
+        let names = fs::read_dir(dir)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|file| file.file_name());
+        names
+            .filter_map(|name| {
+                name.to_str()?
+                    .strip_prefix(&self.prefix)?
+                    .strip_suffix(SUFFIX)?
+                    .parse()
+                    .ok()
+            })
+            .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn old_backups_thin_out_and_a_missing_copy_becomes_a_problem() {
+        let dir = tempfile::tempdir().unwrap();
+        let (own, other, now) = (dir.path().join("own"), dir.path().join("other"), 40 * DAY_S);
+        let dirs = vec![own.clone(), other.clone()];
+        let backups = Backups {
+            dirs,
+            prefix: "a-".into(),
+            started_s: now,
+            newest_s: Mutex::default(),
+        };
+        fs::create_dir(&other).unwrap();
+        for name in (0..now)
+            .step_by(1800)
+            .map(|time| format!("a-{time}"))
+            .chain(["b-1".into()])
+        {
+            fs::write(other.join(name + SUFFIX), "").unwrap();
+        }
+        backups.store(now, b"state");
+        let kept = backups.times(&other);
+        assert_eq!(
+            (kept.range(..=38 * DAY_S).count(), kept.range(38 * DAY_S + 1..).count()),
+            (29, 49)
+        );
+        assert!(other.join("b-1.backup").exists(), "it belongs to another server");
+        assert_eq!(fs::read(own.join(format!("a-{now}.backup"))).unwrap(), b"state");
+
+        fs::remove_dir_all(&other).unwrap();
+        let is_old_after = |hours: u64| {
+            backups.store(now + hours * 3600, b"");
+            backups.problem(now + hours * 3600).is_some()
+        };
+        assert!(!is_old_after(25) && is_old_after(26));
+        fs::create_dir(&other).unwrap();
+        assert!(!is_old_after(27));
+    }
+}

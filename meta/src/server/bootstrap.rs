@@ -1,0 +1,308 @@
+//! A cluster is founded once, by a command. *Why not at a server's first start:* 1. All directories are lost.
+//! 2. Services start by themselves, and found a new cluster. 3. It answers the nodes.
+
+use std::collections::BTreeMap;
+use std::fs::{
+    DirBuilder, File, {self},
+};
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::Path;
+use std::time::Duration;
+
+use cairn_proto::ids::{ClusterId, ClusterIncarnation};
+use cairn_proto::keys::{ClusterKey, SecretKey};
+use cairn_proto::planted::Planted;
+use cairn_trust::{Authority, Credential, Role, Roles, draw_key, random};
+
+use super::driver::unix_ms;
+use super::{MetaError, check_address, new_directory};
+use crate::backup::Backup;
+use crate::log::sled::{Identity, SledLogStore};
+use crate::log::{LogError, file};
+use crate::raft::{MetaNode, NodeConfig, bootstrap_with};
+use crate::state::command::{Command, CreatePrincipal, InitCluster, Logged};
+use crate::state::model::Member;
+use crate::state::principals::Profile;
+use crate::state::recovery::{ReadmitPrincipal, Restart};
+use crate::state::{FEATURE_LEVEL, State};
+
+/// The file with the first state. The first start of the server makes its log from it, and removes it.
+const FILE: &str = "founding";
+const MAGIC: &[u8; 8] = b"CAIRNNEW";
+const FORMAT: u16 = 1;
+
+/// A new or a recovered cluster of one metadata server. It exists only in memory until [`store`](Self::store).
+#[derive(Debug)]
+pub struct Founding {
+    cluster: ClusterId,
+    key: ClusterKey,
+    address: String,
+    state: State,
+}
+
+impl Founding {
+    /// Draws the cluster's id and key. `address` is the `host:port` at which others reach server `id`.
+    ///
+    /// # Errors
+    /// The id is 0, or the address is not valid.
+    pub fn new(id: u64, address: &str) -> Result<Founding, MetaError> {
+        Founding::with_key(ClusterId(*random()), ClusterKey(*random()), id, address)
+    }
+
+    /// As [`new`](Self::new), with a cluster id and key that the caller has drawn.
+    ///
+    /// # Errors
+    /// As [`new`](Self::new).
+    pub fn with_key(cluster: ClusterId, key: ClusterKey, id: u64, address: &str) -> Result<Founding, MetaError> {
+        check_address(address)?;
+        let first = Member {
+            address: address.to_string(),
+            directory: new_directory(id)?.directory,
+        };
+        let mut founding = Founding {
+            cluster,
+            key,
+            address: address.to_string(),
+            state: State::new(BTreeMap::from([(id, first)])),
+        };
+        founding.apply(
+            InitCluster {
+                cluster,
+                incarnation: new_incarnation(),
+                feature_level: FEATURE_LEVEL,
+            }
+            .into(),
+        )?;
+        Ok(founding)
+    }
+
+    /// Makes this cluster the next incarnation of a lost one with the same id. It takes up to a second.
+    ///
+    /// # Errors
+    /// The old state is of another cluster, or is newer than the clock.
+    #[expect(clippy::disallowed_methods, reason = "a command waits here, not a core")]
+    pub fn recover(mut self, old: Backup) -> Result<Founding, MetaError> {
+        // Within one second the order of two incarnations is random.
+        std::thread::sleep(Duration::from_millis(1000 - unix_ms() % 1000));
+        let restart = Restart {
+            cluster: self.cluster,
+            incarnation: new_incarnation(),
+            members: self.state.members,
+            time_ms: unix_ms(),
+            source_ms: old.time_ms,
+            planted: Planted::Nothing,
+        };
+        self.state = old
+            .state
+            .recover(restart)
+            .map_err(|refusal| MetaError::Config(refusal.message))?;
+        Ok(self)
+    }
+
+    /// Forgets all principals of a recovered cluster that has a new key: their certificates are void.
+    pub fn forget_principals(&mut self) {
+        self.state.principals.clear();
+        self.state.revoked.clear();
+        self.state.recovery.has_new_root = true;
+    }
+
+    /// Lists the owner of a credential in a recovered cluster, unless it is listed or revoked.
+    ///
+    /// # Errors
+    /// The credential is not whole.
+    pub fn readmit(&mut self, credential: &Credential) -> Result<(), MetaError> {
+        let owner = credential.owner().map_err(MetaError::Config)?;
+        let mut command = ReadmitPrincipal::of(owner.fingerprint, owner.claims);
+        if credential.cluster_key.is_some() {
+            command.profile.roles = command.profile.roles.with(Role::Meta);
+        }
+        self.apply(command.into())
+    }
+
+    /// The state that [`store`](Self::store) writes.
+    pub fn state(&self) -> &State {
+        &self.state
+    }
+
+    /// Registers a first principal, and returns its credential. With role `meta` that has the cluster key.
+    ///
+    /// # Errors
+    /// The name, the roles or the hosts are not valid.
+    pub fn principal(&mut self, name: &str, roles: &[Role], hosts: &[String]) -> Result<Credential, MetaError> {
+        self.principal_with_key(draw_key(), name, roles, hosts)
+    }
+
+    /// As [`principal`](Self::principal), with a key that the caller has drawn.
+    ///
+    /// # Errors
+    /// As [`principal`](Self::principal).
+    pub fn principal_with_key(
+        &mut self,
+        key: SecretKey,
+        name: &str,
+        roles: &[Role],
+        hosts: &[String],
+    ) -> Result<Credential, MetaError> {
+        self.apply(Command::from(CreatePrincipal {
+            name: name.to_string(),
+            key: key.public().fingerprint(),
+            profile: Profile {
+                roles: Roles::of(roles),
+                hosts: hosts.to_vec(),
+                ..Profile::default()
+            },
+            lifetime_ms: None,
+            replace: false,
+            force: false,
+            silent: Vec::new(),
+        }))?;
+        let authority = Authority::new(self.cluster, &self.key);
+        Ok(Credential {
+            cluster: self.cluster,
+            meta: vec![self.address.clone()],
+            roots: authority.root().public().into(),
+            name: name.to_string(),
+            certificate: authority.certify(key.public(), &self.state.principals[name].claims(name), hosts),
+            key,
+            cluster_key: roles.contains(&Role::Meta).then(|| self.key.clone()),
+        })
+    }
+
+    /// Gives the cluster other settings than the usual ones.
+    ///
+    /// # Errors
+    /// A value is out of its range.
+    pub fn change_settings(&mut self, change: crate::state::command::ChangeSettings) -> Result<(), MetaError> {
+        self.apply(change.into())
+    }
+
+    /// Makes the server's directory, durably. Save the cluster key first: the directory is of no use without it.
+    ///
+    /// # Errors
+    /// The directory belongs to a server already, or can't be written.
+    pub fn store(self, dir: &Path) -> Result<(), MetaError> {
+        if is_used(dir) {
+            return Err(MetaError::Founded(dir.to_path_buf()));
+        }
+        let made = DirBuilder::new().recursive(true).mode(0o700).create(dir);
+        made.and_then(|()| File::open(dir.join(".."))?.sync_all())
+            .map_err(failed("make", dir))?;
+        Ok(file::write(dir, FILE, MAGIC, FORMAT, &self.state.encode())?)
+    }
+
+    fn apply(&mut self, command: Command) -> Result<(), MetaError> {
+        let applied = self.state.apply(&Logged {
+            time_ms: unix_ms(),
+            by: None,
+            command,
+        });
+        applied.map(drop).map_err(|refusal| MetaError::Config(refusal.message))
+    }
+}
+
+fn new_incarnation() -> ClusterIncarnation {
+    ClusterIncarnation::at(unix_ms() / 1000, u32::from_le_bytes(*random()))
+}
+
+impl Backup {
+    /// What a stopped server knows to be committed. Its later entries may contradict what the others committed.
+    ///
+    /// # Errors
+    /// The directory holds no metadata, is damaged, or its server runs.
+    pub fn of_survivor(dir: &Path) -> Result<Backup, MetaError> {
+        let empty = || MetaError::Config(format!("{} holds no metadata: name another directory", dir.display()));
+        if !SledLogStore::exists(dir) {
+            return Err(empty());
+        }
+        let log = SledLogStore::open(dir)?;
+        let id = log.identity().ok_or_else(empty)?.id;
+        let mut node = MetaNode::new(NodeConfig::new(id, 0), log).map_err(MetaError::Node)?;
+        while node.drive().map_err(MetaError::Node)? {
+            while node.poll_action().is_some() {}
+        }
+        let time_ms = node.state().events().next_back().ok_or_else(empty)?.1.time_ms;
+        Ok(Backup {
+            time_ms,
+            state: node.state().clone(),
+        })
+    }
+}
+
+fn failed(doing: &str, path: &Path) -> impl FnOnce(std::io::Error) -> LogError {
+    move |error| LogError::io(format!("{doing} {}", path.display()), error)
+}
+
+/// Whether a cluster was founded in the directory, or a server has run there.
+pub(crate) fn is_used(dir: &Path) -> bool {
+    dir.join(FILE).exists() || SledLogStore::exists(dir)
+}
+
+/// Makes the log from the first state, if that is still to do. The file must go before the server runs: it would
+/// bring the first state back if the log were lost.
+pub(crate) fn finish(dir: &Path, log: &mut SledLogStore) -> Result<(), LogError> {
+    let path = dir.join(FILE);
+    let Some(bytes) = file::read(dir, FILE, MAGIC, FORMAT)? else {
+        return Ok(());
+    };
+    if log.identity().is_none() {
+        let damaged = || LogError::damaged(path.display().to_string());
+        let state = State::decode(&bytes).map_err(|_| damaged())?;
+        let (&id, member) = state.members().first_key_value().ok_or_else(damaged)?;
+        log.initialise(
+            Identity {
+                id,
+                directory: member.directory,
+            },
+            &bootstrap_with(&state),
+        )?;
+    }
+    fs::remove_file(&path)
+        .and_then(|()| File::open(dir)?.sync_all())
+        .map_err(failed("remove", &path))
+}
+
+#[cfg(test)]
+mod tests {
+    use raft::eraftpb::Entry;
+
+    use super::*;
+    use crate::log::LogStore as _;
+    use crate::state::tests::{Fixture, GIB, create};
+
+    #[test]
+    fn a_survivor_tells_only_what_it_knows_to_be_committed() {
+        let mut state = Fixture::new(3).0;
+        // A server that is alone would commit all that it has.
+        let member = state.members[&1].clone();
+        state.members.extend([2, 3].map(|id| {
+            let address = format!("meta:{id}");
+            (id, Member { address, ..member })
+        }));
+        let entries = [(2, "committed"), (3, "tail")].map(|(index, name)| {
+            let logged = Logged {
+                time_ms: index << 40,
+                by: None,
+                command: create(name, GIB).into(),
+            };
+            Entry {
+                index,
+                term: 1,
+                data: logged.encode().unwrap().into(),
+                ..Entry::default()
+            }
+        });
+        for (commit, expected) in [(2, &["committed"][..]), (3, &["committed", "tail"])] {
+            let (dir, mut stored) = (tempfile::tempdir().unwrap(), bootstrap_with(&state));
+            let mut log = SledLogStore::open(dir.path()).unwrap();
+            log.initialise(Identity { id: 1, directory: 7 }, &stored).unwrap();
+            log.load().unwrap();
+            stored.hard_state.commit = commit;
+            log.write(&entries, Some(&stored.hard_state)).unwrap();
+            log.flush().unwrap();
+            drop(log);
+            let backup = Backup::of_survivor(dir.path()).unwrap();
+            let names = Vec::from_iter(backup.state.volumes().values().map(|volume| volume.name.as_str()));
+            assert_eq!((&names[..], backup.time_ms), (expected, commit << 40));
+        }
+    }
+}

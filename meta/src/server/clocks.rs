@@ -1,0 +1,130 @@
+//! The cluster's time. Raft messages carry their sender's wall clock, and a time counts only if a majority agree on it.
+//!
+//! *Why not the leader's clock:* 1. One server is two days ahead, and leads for a second: the trash is empty. 2. Or it
+//! is two days behind, and puts a volume into the trash. The next leader finds that the volume's day is over.
+
+use std::collections::BTreeMap;
+
+use cairn_proto::units::utc;
+
+use super::driver::{World, unix_ms};
+use crate::limits::CLOCK_TOLERANCE_MS;
+
+/// The wall clocks that one server knows. All times are Unix times in milliseconds.
+#[derive(Debug)]
+pub(crate) struct Clocks {
+    own: u64,
+    /// By the id of their server, with the own one.
+    readings: BTreeMap<u64, u64>,
+    /// How many servers there are, heard or not.
+    members: usize,
+}
+
+impl Clocks {
+    /// The time that a majority agree on: the own one, if it is among them.
+    pub(crate) fn agreed_ms(&self) -> Option<u64> {
+        let has_majority =
+            |time: &u64| self.readings.values().filter(|it| agree(**it, *time)).count() * 2 > self.members;
+        std::iter::once(self.own)
+            .chain(self.readings.values().copied())
+            .find(has_majority)
+    }
+
+    /// The time to write down. In doubt it is the latest one, so that what begins now does not end too early.
+    pub(crate) fn stamp_ms(&self) -> u64 {
+        self.agreed_ms()
+            .unwrap_or_else(|| self.readings.values().copied().fold(self.own, u64::max))
+    }
+
+    /// The time to judge by whether something has ended. In doubt it is the earliest one.
+    pub(crate) fn passed_ms(&self) -> u64 {
+        self.agreed_ms()
+            .unwrap_or_else(|| self.readings.values().copied().fold(self.own, u64::min))
+    }
+
+    /// A message for each clock that is wrong, or one for all if nobody can know which is.
+    pub(crate) fn problems(&self) -> Vec<String> {
+        let Some(agreed) = self.agreed_ms() else {
+            let all = self
+                .readings
+                .iter()
+                .map(|(id, time)| format!("server {id} says {}", utc(*time)));
+            let message = format!(
+                "the clocks of the metadata servers disagree ({}): nothing expires, and no schedule runs, until a \
+                 majority agree. Set them with NTP",
+                Vec::from_iter(all).join(", ")
+            );
+            return Vec::from_iter(
+                self.readings
+                    .values()
+                    .any(|time| !agree(*time, self.own))
+                    .then_some(message),
+            );
+        };
+        let wrong = self.readings.iter().filter(|(_, time)| !agree(**time, agreed));
+        let message = |(id, time): (&u64, &u64)| {
+            let (seconds, way) = (
+                time.abs_diff(agreed) / 1000,
+                if *time > agreed { "ahead of" } else { "behind" },
+            );
+            format!("the clock of metadata server {id} is {seconds} s {way} the others, which count: set it with NTP")
+        };
+        wrong.map(message).collect()
+    }
+}
+
+fn agree(one: u64, other: u64) -> bool {
+    one.abs_diff(other) <= CLOCK_TOLERANCE_MS
+}
+
+impl World<'_> {
+    /// The own clock, and those of the members that were heard lately.
+    pub(crate) fn clocks(&self) -> Clocks {
+        let heard = self.state.members().keys().filter_map(|id| {
+            let seen = self
+                .soft
+                .members
+                .get(id)
+                .filter(|_| self.soft.is_member_alive(*id, self.now))?;
+            let since_ms = self.now.saturating_since(seen.heard).as_millis() as u64;
+            Some((*id, seen.unix_ms.saturating_add(since_ms)))
+        });
+        let own = unix_ms();
+        Clocks {
+            own,
+            readings: heard.chain([(self.status.id, own)]).collect(),
+            members: self.state.members().len(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DAY: u64 = 86_400_000;
+
+    fn of_three(days: &[u64]) -> Clocks {
+        Clocks {
+            own: days[0] * DAY,
+            readings: (1..).zip(days.iter().map(|day| day * DAY)).collect(),
+            members: 3,
+        }
+    }
+
+    #[test]
+    fn a_majority_overrules_the_leader_and_without_one_nothing_ends_early() {
+        for (days, wrong) in [([7, 5, 5], "1 is 172800 s ahead"), ([5, 3, 5], "2 is 172800 s behind")] {
+            let clocks = of_three(&days);
+            assert_eq!((clocks.stamp_ms(), clocks.passed_ms()), (5 * DAY, 5 * DAY));
+            assert!(matches!(&clocks.problems()[..], [only] if only.contains(wrong)));
+        }
+        let split = of_three(&[5, 7]);
+        assert_eq!(
+            (split.agreed_ms(), split.stamp_ms(), split.passed_ms()),
+            (None, 7 * DAY, 5 * DAY)
+        );
+        assert!(split.problems()[0].contains("disagree"));
+        assert_eq!((of_three(&[5]).agreed_ms(), of_three(&[5]).problems()), (None, vec![]));
+    }
+}

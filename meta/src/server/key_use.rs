@@ -1,0 +1,136 @@
+//! What the leader has seen of keys: which new keys are in use, and who probes volumes.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use cairn_proto::ids::VolumeId;
+use cairn_proto::keys::Fingerprint;
+use cairn_proto::time::Time;
+
+use crate::limits::{OLD_KEY_GRACE_MS, PROBE_EVENT_INTERVAL_MS, PROBES_NOTED_MAX, ROTATION_SCAN_MS};
+use crate::state::State;
+use crate::state::access::Caller;
+use crate::state::command::{Command, FinishRotation, NoteKeyUsed};
+
+/// Times are of the leader's monotonic clock, so a wall clock that jumps revokes no key. A new leader counts anew.
+#[derive(Debug, Default)]
+pub(crate) struct KeyUse {
+    /// New keys that have made a call, until the state says so. At most one for each principal.
+    used: BTreeMap<String, Fingerprint>,
+    /// Rotations whose new key is in use, and since when this leader knows that.
+    finishing: BTreeMap<(String, Fingerprint), Time>,
+    scanned: Time,
+    /// When the last event was written about a reader of a volume.
+    probes: BTreeMap<(String, VolumeId), Time>,
+}
+
+fn has_passed(ms: u64, since: Time, now: Time) -> bool {
+    now.saturating_since(since) >= Duration::from_millis(ms)
+}
+
+impl KeyUse {
+    /// The caller has made a call.
+    pub(crate) fn heard(&mut self, state: &State, caller: &Caller) {
+        let known = state.principals.get(&caller.name);
+        if known.is_some_and(|known| known.old_key.is_some() && !known.is_key_used && known.key == caller.key) {
+            self.used.insert(caller.name.clone(), caller.key);
+        }
+        // The hour begins anew while a host uses its old key. *Why:* 1. An operator tries the new file. 2. It is not
+        // installed that day. 3. An hour later the host's guests get errors.
+        if let Some(known) = known.filter(|known| known.old_key == Some(caller.key) && known.is_host()) {
+            self.finishing.remove(&(caller.name.clone(), known.key));
+        }
+    }
+
+    /// Whether the first use of a principal's new key is still to be written to the log.
+    pub(crate) fn is_pending(&self, name: &str) -> bool {
+        self.used.contains_key(name)
+    }
+
+    /// The next step of a rotation, if one is due.
+    pub(crate) fn due(&mut self, state: &State, now: Time) -> Option<Command> {
+        let is_news = |name: &String, key: &mut Fingerprint| {
+            state
+                .principals
+                .get(name)
+                .is_some_and(|known| known.key == *key && !known.is_key_used)
+        };
+        self.used.retain(is_news);
+        if let Some((name, key)) = self.used.first_key_value() {
+            return Some(
+                NoteKeyUsed {
+                    name: name.clone(),
+                    key: *key,
+                }
+                .into(),
+            );
+        }
+        if has_passed(ROTATION_SCAN_MS, self.scanned, now) {
+            self.scanned = now;
+            let open = state
+                .principals
+                .iter()
+                .filter(|(_, known)| known.old_key.is_some() && known.is_key_used)
+                // A recovery does not know which of two keys is the newer one.
+                .filter(|(name, _)| !state.recovery().returned.contains(*name));
+            let open = open.map(|(name, known)| (name.clone(), known.key));
+            self.finishing = open
+                .map(|id| (id.clone(), self.finishing.get(&id).copied().unwrap_or(now)))
+                .collect();
+        }
+        let over = self
+            .finishing
+            .iter()
+            .find(|(_, since)| has_passed(OLD_KEY_GRACE_MS, **since, now))?
+            .0
+            .clone();
+        self.finishing.remove(&over);
+        Some(
+            FinishRotation {
+                name: over.0,
+                key: over.1,
+            }
+            .into(),
+        )
+    }
+
+    /// Whether a probe of this reader needs an event.
+    pub(crate) fn is_probe_news(&self, reader: &str, volume: VolumeId, now: Time) -> bool {
+        let noted = self.probes.get(&(reader.to_string(), volume));
+        noted.is_none_or(|at| has_passed(PROBE_EVENT_INTERVAL_MS, *at, now))
+    }
+
+    /// The event of a probe was written.
+    pub(crate) fn noted_probe(&mut self, reader: String, volume: VolumeId, now: Time) {
+        if self.probes.len() >= PROBES_NOTED_MAX {
+            self.probes.clear();
+        }
+        self.probes.insert((reader, volume), now);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cairn_trust::Role;
+
+    use super::*;
+    use crate::state::access_tests::{apply, caller, cluster, principal, rotate};
+
+    #[test]
+    fn an_old_key_is_revoked_an_hour_after_the_host_has_changed_to_the_new_one() {
+        let (mut state, mut keys) = (cluster(), KeyUse::default());
+        let mut valid_at = |state: &mut State, minute: u64, calling| {
+            keys.heard(state, &caller("h", calling));
+            while let Some(command) = keys.due(state, Time::ZERO + Duration::from_secs(60 * minute)) {
+                apply(state, None, command).unwrap();
+            }
+            [10, 11].map(|key| state.access(&caller("h", key), 0).is_ok())
+        };
+        apply(&mut state, None, principal("h", 10, &[Role::Hypervisor])).unwrap();
+        apply(&mut state, None, rotate("h", 11)).unwrap();
+        for (minute, calling) in [(1, 10), (500, 10), (900, 11), (999, 10), (1000, 10), (1059, 11)] {
+            assert_eq!(valid_at(&mut state, minute, calling), [true, true], "minute {minute}");
+        }
+        assert_eq!(valid_at(&mut state, 1060, 11), [false, true]);
+    }
+}

@@ -1,0 +1,82 @@
+//! *Not known yet*: a new leader has not heard somebody, and it is too early to call that silence.
+
+use std::time::Duration;
+
+use cairn_proto::ids::{DeviceId, GroupId, NodeId, VolumeId};
+
+use super::driver::World;
+use crate::api::convert::to_device;
+use crate::api::status::is_full;
+use crate::limits::FIRST_REPORTS_MS;
+
+impl World<'_> {
+    /// Whether this server can't tell yet how the cluster is. For a leader that ends within 5 s.
+    pub(crate) fn is_anything_unknown(&self) -> bool {
+        let state = self.state;
+        !self.leads
+            || state.members().keys().any(|id| self.is_member_unknown(*id))
+            || state.nodes().keys().any(|id| self.is_node_unknown(*id))
+            || state.devices().keys().any(|id| self.is_device_unknown(id))
+            || (self.awaits_reports() && state.volumes().keys().any(|id| self.is_holder_unknown(*id)))
+    }
+
+    pub(crate) fn is_member_unknown(&self, id: u64) -> bool {
+        let seen = self.soft.members.get(&id);
+        let is_heard = id == self.status.id || seen.is_some_and(|seen| seen.heard >= self.soft.heal.leader_since);
+        !is_heard && !self.soft.knows_members(self.now)
+    }
+
+    pub(crate) fn is_node_unknown(&self, id: NodeId) -> bool {
+        self.soft.heal.is_node_unknown(id, self.now)
+            && self
+                .state
+                .node(id)
+                .is_ok_and(|node| self.state.principals.contains_key(&node.principal))
+    }
+
+    pub(crate) fn is_device_unknown(&self, id: &DeviceId) -> bool {
+        self.soft.heal.is_unknown(id, self.now)
+            && self
+                .state
+                .device(id)
+                .is_ok_and(|device| device.is_in_use() && !self.state.is_shut_out(device))
+    }
+
+    pub(crate) fn is_volume_unknown(&self, id: VolumeId) -> bool {
+        let mut members = self.state.groups_of(id).flat_map(|(_, group)| &group.in_sync);
+        members.any(|device| self.is_device_unknown(device)) || self.is_unchecked(id)
+    }
+
+    /// Whether the copies of a volume may differ, and no holder tells this leader what they lack.
+    fn is_unchecked(&self, id: VolumeId) -> bool {
+        let unequal = self.state.volumes().get(&id).filter(|volume| !volume.copies_equal);
+        unequal.is_some_and(|volume| volume.holder.is_none() || self.is_holder_unknown(id))
+    }
+
+    /// Whether this leader hears the device.
+    pub(crate) fn hears(&self, device: &DeviceId) -> bool {
+        self.soft.heal.served_for(device, self.now).is_some()
+    }
+
+    /// Whether a copy is heard, takes writes, and lacks nothing.
+    ///
+    /// An unchecked copy counts if its device has room: the next holder fills it from the other copies of its seal.
+    pub(crate) fn is_sound(&self, group: GroupId, device: &DeviceId) -> bool {
+        let has_failed = self.soft.report(device).is_some_and(|report| report.failed);
+        let may_be_stuck = self.is_unchecked(group.volume) && to_device(device, self).as_ref().is_some_and(is_full);
+        self.hears(device) && !has_failed && !may_be_stuck && !self.soft.heal.lacks(self.state, group, device)
+    }
+
+    fn awaits_reports(&self) -> bool {
+        self.now.saturating_since(self.soft.heal.leader_since) < Duration::from_millis(FIRST_REPORTS_MS)
+    }
+
+    fn is_holder_unknown(&self, id: VolumeId) -> bool {
+        let is_held = self
+            .state
+            .volumes()
+            .get(&id)
+            .is_some_and(|volume| volume.holder.is_some());
+        is_held && self.soft.heal.attachment(id).is_none()
+    }
+}

@@ -1,0 +1,303 @@
+//! The port of a metadata server: TLS, the bounds for strangers, and who is at the other end of each connection.
+//!
+//! A refused peer still reaches the gRPC server, so that it hears why. It keeps the bounds of a stranger there.
+
+use std::collections::BTreeMap;
+use std::future::Future;
+use std::io;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use cairn_api::client::ALPN;
+use cairn_proto::keys::Fingerprint;
+use cairn_trust::limits::{STRANGER_BYTES_MAX, STRANGER_TIMEOUT};
+use cairn_trust::lobby::Lobby;
+use cairn_trust::tokio_rustls::TlsAcceptor;
+use cairn_trust::tokio_rustls::server::TlsStream;
+use cairn_trust::{Distrust, Identity, Peer, Role, tls};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinSet;
+use tonic::transport::server::Connected;
+
+use crate::limits::{CONNECTIONS_MAX, CONNECTIONS_PER_KEY_MAX};
+use crate::server::lock;
+
+/// The pause after `accept` has failed, for example for lack of descriptors.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+/// How long the connection of a revoked key stays open. All its calls are refused, and the peer hears why.
+const REVOKED_GRACE: Duration = Duration::from_secs(1);
+
+/// Who is at the other end of a connection.
+#[derive(Debug)]
+pub(crate) struct Visitor {
+    pub(crate) from: SocketAddr,
+    pub(crate) peer: Result<Peer, Distrust>,
+}
+
+/// Accepts connections for ever, and hands each one over after its handshake.
+pub(crate) async fn run(listener: TcpListener, identity: Identity, to: mpsc::Sender<io::Result<Connection>>) {
+    let mut config = tls::server_config(&identity.key());
+    config.alpn_protocols = vec![ALPN.to_vec()];
+    let acceptor = TlsAcceptor::from(Arc::new(config));
+    let places = Arc::<Mutex<Places>>::default();
+    let mut handshakes = JoinSet::new();
+    for number in 0.. {
+        let Ok((tcp, from)) = listener.accept().await else {
+            tokio::time::sleep(ACCEPT_PAUSE).await;
+            continue;
+        };
+        // An answer is two frames. The second must not wait 40 ms for the acknowledgement of the first.
+        let _ = tcp.set_nodelay(true);
+        let handshake = acceptor.accept(Socket::of_stranger(tcp, from, number, &places));
+        let (identity, to) = (identity.clone(), to.clone());
+        while handshakes.try_join_next().is_some() {}
+        handshakes.spawn(async move {
+            match handshake.await.and_then(|stream| judge(stream, from, &identity)) {
+                // Nobody takes the connection when the server is stopping.
+                Ok(connection) => drop(to.send(Ok(connection)).await),
+                Err(error) => tracing::debug!(%from, %error, "a connection has ended before its first call"),
+            }
+        });
+    }
+}
+
+fn judge(mut stream: TlsStream<Socket>, from: SocketAddr, identity: &Identity) -> io::Result<Connection> {
+    let (socket, session) = stream.get_mut();
+    let peer = identity.check(tls::peer_certificate(session));
+    if let Some(peer) = peer.as_ref().ok().filter(|peer| !peer.claims.roles.has(Role::Guest)) {
+        socket.admit(peer, identity)?;
+    }
+    let visitor = Arc::new(Visitor { from, peer });
+    Ok(Connection { stream, visitor })
+}
+
+/// All connections of the port.
+#[derive(Default)]
+struct Places {
+    lobby: Lobby<u64>,
+    /// A stranger's connection ends when its sender is dropped.
+    strangers: BTreeMap<u64, oneshot::Sender<()>>,
+    known: BTreeMap<Fingerprint, usize>,
+    known_count: usize,
+}
+
+#[derive(Clone, Copy)]
+enum Place {
+    Stranger { number: u64, bytes_left: usize },
+    Known(Fingerprint),
+}
+
+impl Places {
+    fn release(&mut self, place: Place) {
+        match place {
+            Place::Stranger { number, .. } => {
+                self.lobby.leave(&number);
+                self.strangers.remove(&number);
+            }
+            Place::Known(key) => {
+                self.known_count -= 1;
+                if let Some(count) = self.known.remove(&key).filter(|count| *count > 1) {
+                    self.known.insert(key, count - 1);
+                }
+            }
+        }
+    }
+}
+
+/// A TCP stream that fails once its peer has lost its place.
+struct Socket {
+    tcp: TcpStream,
+    place: Place,
+    places: Arc<Mutex<Places>>,
+    /// Completes when the place is lost; `None` from then on.
+    end: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
+}
+
+impl Socket {
+    fn of_stranger(tcp: TcpStream, from: SocketAddr, number: u64, places: &Arc<Mutex<Places>>) -> Socket {
+        let (keep, displaced) = oneshot::channel();
+        let mut all = lock(places);
+        all.strangers.insert(number, keep);
+        if let Some(other) = all.lobby.enter(number, from.ip()) {
+            all.strangers.remove(&other);
+        }
+        let end = tokio::time::timeout(STRANGER_TIMEOUT, displaced);
+        Socket {
+            tcp,
+            place: Place::Stranger {
+                number,
+                bytes_left: STRANGER_BYTES_MAX,
+            },
+            places: places.clone(),
+            end: Some(Box::pin(async { drop(end.await) })),
+        }
+    }
+
+    /// Lifts the bounds of a stranger. The connection then lasts until its key is revoked.
+    fn admit(&mut self, peer: &Peer, identity: &Identity) -> io::Result<()> {
+        let (key, mut places) = (peer.fingerprint, lock(&self.places));
+        let count = places.known.get(&key).copied().unwrap_or(0);
+        let is_full = places.known_count >= CONNECTIONS_MAX || count >= CONNECTIONS_PER_KEY_MAX;
+        // Raft, and an operator who comes to revoke a flooder, always get in.
+        if is_full && !peer.claims.is_self_made() {
+            return Err(io::Error::other("too many connections"));
+        }
+        places.release(std::mem::replace(&mut self.place, Place::Known(key)));
+        places.known.insert(key, count + 1);
+        places.known_count += 1;
+        let mut revoked = identity.watch_revoked();
+        self.end = Some(Box::pin(async move {
+            drop(revoked.wait_for(|revoked| revoked.contains(&key)).await);
+            tokio::time::sleep(REVOKED_GRACE).await;
+        }));
+        Ok(())
+    }
+
+    fn open(&mut self, cx: &mut Context<'_>) -> io::Result<Pin<&mut TcpStream>> {
+        self.end.take_if(|end| end.as_mut().poll(cx).is_ready());
+        match self.end {
+            Some(_) => Ok(Pin::new(&mut self.tcp)),
+            None => Err(io::ErrorKind::ConnectionAborted.into()),
+        }
+    }
+}
+
+impl Drop for Socket {
+    fn drop(&mut self) {
+        lock(&self.places).release(self.place);
+    }
+}
+
+impl AsyncRead for Socket {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let Place::Stranger { number, bytes_left } = self.place else {
+            return self.open(cx)?.poll_read(cx, buf);
+        };
+        if bytes_left == 0 {
+            return Poll::Ready(Err(io::Error::other("a stranger has sent too much")));
+        }
+        let mut allowed = ReadBuf::new(buf.initialize_unfilled_to(bytes_left.min(buf.remaining())));
+        ready!(self.open(cx)?.poll_read(cx, &mut allowed))?;
+        let count = allowed.filled().len();
+        buf.advance(count);
+        self.place = Place::Stranger {
+            number,
+            bytes_left: bytes_left - count,
+        };
+        lock(&self.places).lobby.heard(&number);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for Socket {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        self.open(cx)?.poll_write(cx, buf)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.open(cx)?.poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.open(cx)?.poll_shutdown(cx)
+    }
+}
+
+/// A connection after its handshake. Tonic adds the visitor to each request.
+pub(crate) struct Connection {
+    stream: TlsStream<Socket>,
+    visitor: Arc<Visitor>,
+}
+
+impl Connected for Connection {
+    type ConnectInfo = Arc<Visitor>;
+
+    fn connect_info(&self) -> Arc<Visitor> {
+        self.visitor.clone()
+    }
+}
+
+impl AsyncRead for Connection {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_read(cx, buf)
+    }
+}
+
+impl AsyncWrite for Connection {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(cx, buf)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cairn_proto::ids::ClusterId;
+    use cairn_proto::keys::ClusterKey;
+    use cairn_trust::limits::STRANGERS_PER_ADDRESS_MAX;
+    use cairn_trust::tokio_rustls::{TlsConnector, client};
+    use cairn_trust::{Authority, Claims};
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    use super::*;
+
+    fn identity(role: Role) -> Identity {
+        let authority = Authority::new(ClusterId([1; 16]), &ClusterKey([1; 32]));
+        Identity::new(&authority.issue(&Claims::new("a", &[role]), &[]))
+    }
+
+    /// Both ends of a connection that is made while idle sockets have all places of its address.
+    async fn connect(peer: &Identity, server: &Identity) -> (client::TlsStream<TcpStream>, Connection) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let (to, mut served) = mpsc::channel(1);
+        tokio::spawn(run(listener, server.clone(), to));
+        let mut idle = Vec::new();
+        for _ in 0..2 * STRANGERS_PER_ADDRESS_MAX {
+            idle.push(TcpStream::connect(address).await.unwrap());
+        }
+        let displaced = tokio::time::timeout(STRANGER_TIMEOUT / 2, idle[0].read_u8()).await;
+        assert!(displaced.unwrap().is_err());
+        let config = tls::client_config(peer, &peer.key(), tls::Expect::Keys(vec![server.key().fingerprint]));
+        let tcp = TcpStream::connect(address).await.unwrap();
+        let stream = TlsConnector::from(Arc::new(config))
+            .connect(tls::server_name(), tcp)
+            .await;
+        (stream.unwrap(), served.recv().await.unwrap().unwrap())
+    }
+
+    #[tokio::test]
+    async fn a_principal_has_no_bound_on_bytes_and_stays_until_it_is_revoked() {
+        let (peer, server) = (identity(Role::Observer), identity(Role::Meta));
+        let (mut stream, mut served) = connect(&peer, &server).await;
+        assert!(
+            served.stream.get_ref().0.tcp.nodelay().unwrap(),
+            "answers wait for acknowledgements"
+        );
+        stream.write_all(&[0; 2 * STRANGER_BYTES_MAX]).await.unwrap();
+        served.read_exact(&mut [0; 2 * STRANGER_BYTES_MAX]).await.unwrap();
+        server.revoke([peer.key().fingerprint]);
+        let read = tokio::time::timeout(Duration::from_secs(30), served.read_u8()).await;
+        assert_eq!(read.unwrap().unwrap_err().kind(), io::ErrorKind::ConnectionAborted);
+    }
+
+    #[tokio::test]
+    async fn a_guest_keeps_the_bounds_of_a_stranger() {
+        let (mut stream, mut served) = connect(&identity(Role::Guest), &identity(Role::Meta)).await;
+        stream.write_all(&[0; STRANGER_BYTES_MAX]).await.unwrap();
+        let error = served.read_exact(&mut [0; STRANGER_BYTES_MAX]).await.unwrap_err();
+        assert_eq!(error.to_string(), "a stranger has sent too much");
+    }
+}

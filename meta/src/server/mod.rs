@@ -1,0 +1,405 @@
+//! The process: log, driver thread, gRPC services, connections to the other members.
+
+pub(crate) mod audit;
+pub(crate) mod backups;
+pub(crate) mod bootstrap;
+pub(crate) mod clocks;
+pub(crate) mod disks;
+pub(crate) mod driver;
+pub(crate) mod key_use;
+pub(crate) mod known;
+pub(crate) mod listener;
+pub(crate) mod readers;
+pub(crate) mod search;
+pub(crate) mod soft;
+pub(crate) mod stale_state;
+pub(crate) mod succession;
+#[cfg(test)]
+mod tests;
+pub(crate) mod transport;
+pub(crate) mod waits;
+
+use std::fmt;
+use std::future::Future;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use audit::AuditLog;
+use backups::Backups;
+pub use bootstrap::Founding;
+use cairn_api::client::Boxed;
+use cairn_api::internal::AddMemberRequest;
+use cairn_api::{Code, MetaClient};
+use cairn_http::{MetricsError, serve_metrics};
+use cairn_trust::{Authority, Role, random};
+use driver::{Driver, End, Event, Handle, Myself};
+use succession::Succession;
+use tokio::net::TcpListener;
+use tokio::sync::{mpsc, oneshot};
+use tokio_stream::wrappers::ReceiverStream;
+use transport::Transport;
+
+use crate::api::call::Calls;
+use crate::config::MetaConfig;
+use crate::limits::{RPC_WINDOW_BYTES, RPCS_PER_CONNECTION_MAX};
+use crate::log::sled::{Identity, SledLogStore};
+use crate::log::{LogError, Stored};
+use crate::raft::{MetaNode, NodeConfig, NodeError};
+use crate::state::Refusal;
+use crate::state::devices::is_address;
+
+/// How long requests in work may take to end when the process is to stop.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often a client that says nothing is asked whether it is still there, and how long it may take to answer.
+const KEEPALIVE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(10));
+/// The pause between two attempts to be added to a cluster.
+const JOIN_PAUSE: Duration = Duration::from_millis(500);
+
+/// Why a metadata server does not run, or no longer.
+#[derive(Debug)]
+pub enum MetaError {
+    /// It was told something that can't be.
+    Config(String),
+    /// A cluster was to be founded in a directory that has metadata.
+    Founded(PathBuf),
+    /// Its address can't be listened on.
+    Listen(SocketAddr, std::io::Error),
+    /// Its directory can't be used.
+    Log(LogError),
+    /// Its Raft node has stopped.
+    Node(NodeError),
+    /// Its metrics can't be served.
+    Metrics(MetricsError),
+    /// It was removed from the cluster.
+    Removed(u64),
+    /// The cluster does not want it.
+    Rejected(String),
+    /// The service has ended by itself.
+    Service(String),
+}
+
+impl fmt::Display for MetaError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            MetaError::Config(what) | MetaError::Rejected(what) => f.write_str(what),
+            MetaError::Founded(dir) => write!(
+                f,
+                "{} has metadata already: `cairn serve meta` starts its server",
+                dir.display()
+            ),
+            MetaError::Listen(address, error) => {
+                write!(
+                    f,
+                    "can't listen on {address} ({error}): choose another address, or end what uses it"
+                )
+            }
+            MetaError::Log(error) => write!(f, "{error}"),
+            MetaError::Node(error) => write!(f, "{error}"),
+            MetaError::Metrics(error) => write!(f, "{error}"),
+            MetaError::Removed(id) => write!(
+                f,
+                "metadata server {id} was removed from the cluster: its directory is of no use any more"
+            ),
+            MetaError::Service(what) => write!(f, "the metadata service has ended: {what}"),
+        }
+    }
+}
+
+impl std::error::Error for MetaError {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        match self {
+            MetaError::Listen(_, error) => Some(error),
+            MetaError::Log(error) => Some(error),
+            MetaError::Node(error) => Some(error),
+            MetaError::Metrics(error) => Some(error),
+            _ => None,
+        }
+    }
+}
+
+impl From<LogError> for MetaError {
+    fn from(error: LogError) -> MetaError {
+        MetaError::Log(error)
+    }
+}
+
+/// Runs a metadata server until `shutdown` completes. While nobody leads, it searches the other members at the
+/// addresses that `listed` was given.
+///
+/// # Errors
+/// It could not start, or had to stop: [`MetaError`] says why in words.
+pub async fn run(
+    config: MetaConfig,
+    listed: MetaClient,
+    shutdown: impl Future<Output = ()> + Send,
+) -> Result<(), MetaError> {
+    let listener = TcpListener::bind(config.listen)
+        .await
+        .map_err(|error| MetaError::Listen(config.listen, error))?;
+    boxed(listener, config, listed, Box::pin(shutdown)).await
+}
+
+/// As [`run`], on a socket that listens already, and with the addresses of the credential.
+///
+/// # Errors
+/// As [`run`].
+pub async fn run_on(
+    listener: TcpListener,
+    config: MetaConfig,
+    shutdown: impl Future<Output = ()> + Send,
+) -> Result<(), MetaError> {
+    let listed = MetaClient::of(&config.credential);
+    boxed(listener, config, listed, Box::pin(shutdown)).await
+}
+
+#[inline(never)]
+fn boxed(
+    listener: TcpListener,
+    config: MetaConfig,
+    listed: MetaClient,
+    shutdown: Boxed<'_, ()>,
+) -> Boxed<'_, Result<(), MetaError>> {
+    Box::pin(run_until(listener, config, listed, shutdown))
+}
+
+async fn run_until(
+    listener: TcpListener,
+    config: MetaConfig,
+    listed: MetaClient,
+    shutdown: Boxed<'_, ()>,
+) -> Result<(), MetaError> {
+    check(&config)?;
+    let credential = &config.credential;
+    let (Some(authority), Some(own)) = (credential.authority(), credential.self_made(Role::Meta)) else {
+        return Err(MetaError::Config(format!(
+            "the credential `{}` lacks the cluster key: on a metadata host, create one with --role meta",
+            credential.name
+        )));
+    };
+    let identity = cairn_trust::Identity::new(&own);
+    let _metrics = match config.metrics_listen.clone() {
+        Some(port) => Some(serve_metrics(port, &identity).await.map_err(MetaError::Metrics)?),
+        None => None,
+    };
+    let told = config.clone();
+    let opened = tokio::task::spawn_blocking(move || open(&told)).await;
+    let (node, Identity { id, directory }) = opened.map_err(|error| MetaError::Service(error.to_string()))??;
+    let known = node.state().members().get(&id);
+    let myself = Myself {
+        id,
+        address: address(&config, &listener, known.map(|member| member.address.as_str()))?,
+        directory,
+        identity,
+    };
+    tracing::info!(id, address = %myself.address, dir = %config.dir.display(), "metadata server starts");
+    let join_at = config.join.clone().filter(|_| node.state().cluster().is_none());
+    let audit = config.audit_log.as_ref().map(|path| {
+        AuditLog::open(path)
+            .map_err(|error| MetaError::Config(format!("can't open the audit log {}: {error}", path.display())))
+    });
+    let (handle, events) = driver::channel(Succession::open(&config.dir, authority.clone(), node.state())?);
+    let transport = Transport::new(handle.clone(), myself.clone());
+    let driver = Driver::new(
+        myself.clone(),
+        node,
+        events,
+        transport,
+        handle.rejections.clone(),
+        audit.transpose()?,
+    );
+    let (ended, end) = oneshot::channel();
+    let thread = std::thread::Builder::new().name(format!("meta-{id}")).spawn(move || {
+        // Nobody listens when the service has ended first.
+        let _ = ended.send(driver.run());
+    });
+    let thread = thread.map_err(|error| MetaError::Service(format!("can't start a thread: {error}")))?;
+    let (backups, mut tasks) = (Arc::new(Backups::new(&config, id)), tokio::task::JoinSet::new());
+    tasks.spawn(backups.clone().keep(handle.clone()));
+    tasks.spawn(search::run(listed, myself.identity.clone(), handle.clone()));
+    match join_at {
+        Some(others) => tasks.spawn(join(others, myself.clone(), handle.clone())),
+        None => tasks.spawn(greet(credential.meta.clone(), myself.clone(), handle.clone())),
+    };
+    let result = serve(listener, &myself, authority, backups, handle.clone(), end, shutdown).await;
+    drop(tasks);
+    stop(handle, thread).await;
+    result
+}
+
+/// Ends the driver's thread and with it the use of the directory.
+async fn stop(handle: Handle, thread: std::thread::JoinHandle<()>) {
+    let joined = tokio::task::spawn_blocking(move || {
+        let mut event = Event::Stop;
+        while !thread.is_finished() {
+            match handle.offer(event) {
+                Ok(()) => break,
+                Err(refusal) if refusal.code == Code::Internal => break,
+                // The queue is full; the driver takes from it.
+                Err(_) => std::thread::yield_now(),
+            }
+            event = Event::Stop;
+        }
+        thread.join()
+    });
+    if !matches!(joined.await, Ok(Ok(()))) {
+        tracing::error!("the thread of the metadata server has panicked");
+    }
+}
+
+fn check(config: &MetaConfig) -> Result<(), MetaError> {
+    if config.advertise.is_empty() {
+        Ok(())
+    } else {
+        check_address(&config.advertise)
+    }
+}
+
+fn check_address(address: &str) -> Result<(), MetaError> {
+    if is_address(address) {
+        return Ok(());
+    }
+    Err(MetaError::Config(format!(
+        "`{}` is not an address where metadata servers find each other: write host:port",
+        address.escape_debug()
+    )))
+}
+
+/// Where the others reach this server. `known` is what the cluster has recorded.
+fn address(config: &MetaConfig, listener: &TcpListener, known: Option<&str>) -> Result<String, MetaError> {
+    let local = listener
+        .local_addr()
+        .map_err(|error| MetaError::Listen(config.listen, error))?;
+    match known {
+        _ if !config.advertise.is_empty() => Ok(config.advertise.clone()),
+        _ if !local.ip().is_unspecified() => Ok(local.to_string()),
+        Some(known) => Ok(known.to_string()),
+        None => Err(MetaError::Config(format!(
+            "{local} does not say where the others find this metadata server: set `advertise`"
+        ))),
+    }
+}
+
+/// Opens the directory. Only a server that joins may make a new one.
+fn open(config: &MetaConfig) -> Result<(MetaNode<SledLogStore>, Identity), MetaError> {
+    let dir = config.dir.display();
+    let fail = |words: String| Err(MetaError::Config(words));
+    let empty = format!(
+        "{dir} holds no metadata: `cairn meta init` founds a new cluster, `cairn serve meta --join --id N` joins one, and \
+         `cairn meta recover` brings a lost one back. If this server had metadata, check that its disk is mounted"
+    );
+    if config.join.is_none() && !bootstrap::is_used(&config.dir) {
+        return fail(empty);
+    }
+    let mut log = SledLogStore::open(&config.dir)?;
+    bootstrap::finish(&config.dir, &mut log)?;
+    let identity = match (log.identity(), config.id) {
+        (Some(Identity { id, .. }), Some(told)) if id != told => {
+            return fail(format!(
+                "{dir} belongs to metadata server {id}, not {told}: give each one its own directory"
+            ));
+        }
+        (Some(identity), _) => identity,
+        (None, Some(id)) if config.join.is_some() => {
+            let identity = new_directory(id)?;
+            log.initialise(identity, &Stored::default())?;
+            identity
+        }
+        (None, _) => return fail(empty),
+    };
+    let settings = NodeConfig {
+        audit: config.audit_log.is_some(),
+        ..NodeConfig::new(identity.id, u64::from_le_bytes(*random()))
+    };
+    let node = MetaNode::new(settings, log).map_err(MetaError::Node)?;
+    match (node.state().cluster(), config.credential.cluster) {
+        (Some(own), told) if own != told => fail(format!(
+            "this credential is for cluster {told}, {dir} is of {own}: use another credential"
+        )),
+        (None, _) if config.join.is_none() => fail(empty),
+        _ => Ok((node, identity)),
+    }
+}
+
+fn new_directory(id: u64) -> Result<Identity, MetaError> {
+    if id == 0 {
+        return Err(MetaError::Config("a metadata server needs an id above 0".to_string()));
+    }
+    let directory = u64::from_le_bytes(*random()).max(1);
+    Ok(Identity { id, directory })
+}
+
+/// Compares incarnations with the servers at these addresses, so that the older side stops.
+async fn greet(others: Vec<String>, myself: Myself, handle: Handle) {
+    handle
+        .succession
+        .compare(&MetaClient::new(others, myself.identity))
+        .await;
+}
+
+/// Asks to be added until the cluster accepts this member, or refuses its id.
+async fn join(others: Vec<String>, myself: Myself, handle: Handle) {
+    let client = MetaClient::new(others, myself.identity);
+    handle.succession.compare(&client).await;
+    let request = AddMemberRequest {
+        id: myself.id,
+        address: myself.address,
+        directory: myself.directory,
+    };
+    while let Err(error) = client.add_member(request.clone()).await {
+        tracing::error!("can't be added to the cluster: {error}");
+        if error.code == Code::InvalidMember {
+            // If the queue is full, the next attempt says it again.
+            let _ = handle.offer(Event::Rejected(Refusal::new(error.code, error.message)));
+        }
+        tokio::time::sleep(JOIN_PAUSE).await;
+    }
+}
+
+pub(crate) fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+}
+
+async fn serve(
+    listener: TcpListener,
+    myself: &Myself,
+    authority: Authority,
+    backups: Arc<Backups>,
+    handle: Handle,
+    end: oneshot::Receiver<End>,
+    shutdown: impl Future<Output = ()>,
+) -> Result<(), MetaError> {
+    let calls = Calls::new(handle.clone(), myself.id, myself.identity.clone(), authority, backups);
+    let (admitted, connections) = mpsc::channel(1);
+    let (stop, stopped) = oneshot::channel::<()>();
+    let server = tonic::transport::Server::builder()
+        .concurrency_limit_per_connection(RPCS_PER_CONNECTION_MAX as usize)
+        .max_concurrent_streams(RPCS_PER_CONNECTION_MAX)
+        .initial_stream_window_size(RPC_WINDOW_BYTES)
+        .http2_keepalive_interval(Some(KEEPALIVE.0))
+        .http2_keepalive_timeout(Some(KEEPALIVE.1))
+        .add_routes(crate::api::routes(&calls))
+        .serve_with_incoming_shutdown(ReceiverStream::new(connections), async {
+            // Either way it is time to stop.
+            let _ = stopped.await;
+        });
+    tokio::pin!(server, shutdown, end);
+    let result = tokio::select! {
+        ended = &mut end => Err(match ended {
+            Ok(End::Removed) => MetaError::Removed(myself.id),
+            Ok(End::Rejected(refusal)) => MetaError::Rejected(refusal.message),
+            Ok(End::Failed(error)) => MetaError::Node(error),
+            Ok(End::Stopped) | Err(_) => MetaError::Service("its thread is gone".to_string()),
+        }),
+        result = &mut server => {
+            return Err(MetaError::Service(result.err().map_or("it closed".to_string(), |error| error.to_string())));
+        }
+        () = listener::run(listener, myself.identity.clone(), admitted) => unreachable!("the gate never ends"),
+        () = &mut shutdown => Ok(()),
+    };
+    handle.wind_down().await;
+    drop(stop);
+    let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, server).await;
+    result
+}

@@ -1,0 +1,59 @@
+//! Which snapshots are open, as their readers have told the leader. It guards against mistakes, and is no lock.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use cairn_proto::ids::{ClientId, Layer, VolumeId};
+use cairn_proto::time::Time;
+
+use crate::limits::{OPEN_SNAPSHOTS_MAX, READER_SILENCE_MS};
+
+#[derive(Debug, Default)]
+pub(crate) struct Readers {
+    /// By principal and process.
+    all: BTreeMap<(String, ClientId), Reader>,
+    /// When silent processes are forgotten next.
+    prune_at: Time,
+}
+
+#[derive(Debug)]
+struct Reader {
+    address: String,
+    open: BTreeSet<(VolumeId, Layer)>,
+    until: Time,
+}
+
+impl Readers {
+    /// Replaces the last report of a process.
+    pub(crate) fn heard(
+        &mut self,
+        who: (String, ClientId),
+        address: String,
+        open: BTreeSet<(VolumeId, Layer)>,
+        now: Time,
+    ) {
+        self.all.remove(&who);
+        if now >= self.prune_at {
+            self.all.retain(|_, reader| reader.until > now);
+            self.prune_at = now + Duration::from_millis(READER_SILENCE_MS);
+        }
+        let own = self
+            .all
+            .range((who.0.clone(), ClientId::default())..)
+            .take_while(|(other, _)| other.0 == who.0);
+        let count: usize = own.map(|(_, reader)| reader.open.len()).sum();
+        if !open.is_empty() && count + open.len() <= OPEN_SNAPSHOTS_MAX {
+            let until = now + Duration::from_millis(READER_SILENCE_MS);
+            self.all.insert(who, Reader { address, open, until });
+        }
+    }
+
+    /// What a process that has the snapshot open says of itself.
+    pub(crate) fn reader_of(&self, snapshot: (VolumeId, Layer), now: Time) -> Option<&str> {
+        let found = self
+            .all
+            .values()
+            .find(|reader| reader.until > now && reader.open.contains(&snapshot));
+        found.map(|reader| reader.address.as_str())
+    }
+}

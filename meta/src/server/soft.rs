@@ -1,0 +1,476 @@
+//! What the leader has heard of nodes, devices and metadata servers. It is not in the log: a new leader begins with
+//! nothing, and gives everybody time to be heard before it takes anybody for dead.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use cairn_api::Code;
+use cairn_api::admin::{DeviceMemory, DeviceScrub, WriteCache};
+use cairn_proto::ids::{DeviceId, NodeId};
+use cairn_proto::time::Time;
+
+use super::disks::Disks;
+use super::key_use::KeyUse;
+use super::readers::Readers;
+use super::stale_state::Evidence;
+use super::waits::Waits;
+use crate::api::internal::tasks::Listeners;
+use crate::conductor::Conductor;
+use crate::heal::View;
+use crate::limits::{MEMBER_SILENCE_MS, RELEASE_INTERVAL_MS, REPORT_INTERVAL_MS, REPORTS_MAX};
+use crate::state::Refusal;
+use crate::state::command::DeviceReport;
+use crate::state::devices::is_address;
+use crate::state::model::{DeviceState, State};
+use crate::upkeep::{Upkeep, Usage};
+
+/// What was heard of a device.
+#[derive(Clone, Debug)]
+struct SoftDevice {
+    report: DeviceReport,
+    write_cache: WriteCache,
+    scrub: Option<DeviceScrub>,
+    memory: Option<DeviceMemory>,
+    /// What was known when its inventory was last read completely, and when that was.
+    inventory: Option<(Looked, Time)>,
+    /// The page of its inventory that is expected next, and what was known at the first page.
+    pages: (u32, Looked),
+    written: Time,
+}
+
+/// If any of this has changed, the inventory of a device is worth reading again.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Looked {
+    /// Of the groups that the device holds.
+    pub(crate) digest: u64,
+    /// How many volumes were ever deleted.
+    pub(crate) deletions: u64,
+    /// How often copies may have become superfluous.
+    pub(crate) releases: u64,
+}
+
+impl Looked {
+    /// As it is now.
+    pub(crate) fn at(digest: u64, state: &State) -> Looked {
+        Looked {
+            digest,
+            deletions: state.deletions(),
+            releases: state.releases(),
+        }
+    }
+}
+
+/// What was heard of a metadata server.
+#[derive(Clone, Debug)]
+pub(crate) struct SeenMember {
+    pub(crate) address: String,
+    pub(crate) directory: u64,
+    pub(crate) heard: Time,
+    /// Its wall clock then.
+    pub(crate) unix_ms: u64,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Soft {
+    pub(crate) evidence: Evidence,
+    /// What healing decides by.
+    pub(crate) heal: View,
+    pub(crate) conductor: Conductor,
+    pub(crate) listeners: Listeners,
+    pub(crate) readers: Readers,
+    pub(crate) disks: Disks,
+    pub(crate) usage: Usage,
+    pub(crate) upkeep: Upkeep,
+    pub(crate) keys: KeyUse,
+    pub(crate) waits: Waits,
+    devices: BTreeMap<DeviceId, SoftDevice>,
+    /// Devices that an operator wants to be verified, with the pass that they were at, until they begin.
+    wanted_scrubs: BTreeMap<DeviceId, u64>,
+    pub(crate) members: BTreeMap<u64, SeenMember>,
+    /// Where this server is reached.
+    own_address: String,
+}
+
+impl Soft {
+    pub(crate) fn new(own_address: String) -> Soft {
+        Soft {
+            own_address,
+            ..Soft::default()
+        }
+    }
+
+    /// Where all members are reached. What a member says of itself goes before the state.
+    ///
+    /// *Why:* 1. All servers get new addresses. 2. The new leader answers a node before it has corrected the state.
+    /// 3. The node writes the old addresses back into its credential file, and commands on its host reach nobody.
+    pub(crate) fn addresses(&self, state: &State, own_id: u64, now: Time) -> Vec<String> {
+        let said = |id: u64| match id == own_id {
+            true => Some(&self.own_address),
+            false => self
+                .members
+                .get(&id)
+                .filter(|_| self.is_member_alive(id, now))
+                .map(|seen| &seen.address),
+        };
+        let members = state.members().iter();
+        members
+            .map(|(id, member)| {
+                said(*id)
+                    .filter(|said| is_address(said))
+                    .unwrap_or(&member.address)
+                    .clone()
+            })
+            .collect()
+    }
+
+    /// This member has just become the leader, or has ceased to be.
+    pub(crate) fn reset(&mut self, now: Time) {
+        self.heal.reset(now);
+        self.keys = KeyUse::default();
+        self.waits = Waits::default();
+        self.devices.clear();
+        self.evidence = Evidence::default();
+        self.disks = Disks::default();
+        self.usage = Usage::default();
+        self.upkeep = Upkeep::new(now);
+        self.wanted_scrubs.clear();
+        self.listeners.callers.clear();
+    }
+
+    pub(crate) fn heard_node(&mut self, node: NodeId, now: Time) {
+        self.heal.heard_node(node, now);
+    }
+
+    /// A node said that it serves the device.
+    pub(crate) fn heard_served(&mut self, device: DeviceId, now: Time) {
+        self.heal.heard_device(device, now);
+    }
+
+    /// Whether the device seems to be served by somebody.
+    pub(crate) fn is_served(&self, device: &DeviceId, now: Time) -> bool {
+        self.heal.is_served(device, now)
+    }
+
+    /// Whether the node seems alive.
+    pub(crate) fn is_alive(&self, node: NodeId, now: Time) -> bool {
+        self.heal.is_alive(node, now)
+    }
+
+    /// Milliseconds since the node was heard of.
+    pub(crate) fn heard_ms_ago(&self, node: NodeId, now: Time) -> Option<u64> {
+        self.heal.heard_ms_ago(node, now)
+    }
+
+    pub(crate) fn is_member_alive(&self, id: u64, now: Time) -> bool {
+        let heard = self.members.get(&id).map(|seen| seen.heard);
+        heard.is_some_and(|heard| now.saturating_since(heard) < Duration::from_millis(MEMBER_SILENCE_MS))
+    }
+
+    /// Whether this member has led for long enough to have heard of each metadata server that is there.
+    pub(crate) fn knows_members(&self, now: Time) -> bool {
+        now.saturating_since(self.heal.leader_since) >= Duration::from_millis(MEMBER_SILENCE_MS)
+    }
+
+    /// Notes what a device says of itself. Whether its inventory should be looked at.
+    pub(crate) fn heard_device(&mut self, report: DeviceReport, now_is: Looked, now: Time) -> bool {
+        let device = self.devices.entry(report.id).or_insert_with(|| SoftDevice {
+            report: report.clone(),
+            write_cache: WriteCache::Unspecified,
+            scrub: None,
+            memory: None,
+            inventory: None,
+            pages: (0, now_is),
+            written: Time::ZERO,
+        });
+        device.report = report;
+        let Some((was, at)) = device.inventory else {
+            return true;
+        };
+        // What nobody needs any more takes space, and nothing else: there is no hurry.
+        let is_old = now.saturating_since(at) >= Duration::from_millis(RELEASE_INTERVAL_MS);
+        (was.digest, was.deletions) != (now_is.digest, now_is.deletions) || (was != now_is && is_old)
+    }
+
+    /// Notes what a device that was heard of says about its write cache.
+    pub(crate) fn heard_write_cache(&mut self, device: &DeviceId, write_cache: WriteCache) {
+        if let Some(device) = self.devices.get_mut(device) {
+            device.write_cache = write_cache;
+        }
+    }
+
+    /// Notes what a device that was heard of says about its memory.
+    pub(crate) fn heard_memory(&mut self, device: &DeviceId, memory: Option<DeviceMemory>) {
+        if let Some(device) = self.devices.get_mut(device) {
+            device.memory = memory;
+        }
+    }
+
+    /// What a device has said about its memory.
+    pub(crate) fn memory(&self, device: &DeviceId) -> Option<DeviceMemory> {
+        self.devices.get(device)?.memory
+    }
+
+    /// An operator wants the device to be verified.
+    pub(crate) fn want_scrub(&mut self, device: DeviceId) {
+        let pass = self.scrub(&device).map_or(0, |scrub| scrub.pass);
+        self.wanted_scrubs.insert(device, pass);
+    }
+
+    /// Notes how the verification of a device that was heard of is. Whether it should be told to begin.
+    pub(crate) fn heard_scrub(&mut self, device: &DeviceId, scrub: Option<DeviceScrub>) -> bool {
+        if let Some(known) = self.devices.get_mut(device) {
+            known.scrub = scrub;
+        }
+        let Some(pass) = self.wanted_scrubs.get(device) else {
+            return false;
+        };
+        let has_begun = scrub.is_some_and(|scrub| scrub.under_way || scrub.pass > *pass);
+        if has_begun {
+            self.wanted_scrubs.remove(device);
+        }
+        !has_begun
+    }
+
+    /// How the verification of a device is, as it has said.
+    pub(crate) fn scrub(&self, device: &DeviceId) -> Option<DeviceScrub> {
+        self.devices.get(device)?.scrub
+    }
+
+    /// What a device has said about its write cache.
+    pub(crate) fn write_cache(&self, device: &DeviceId) -> WriteCache {
+        self.devices
+            .get(device)
+            .map_or(WriteCache::Unspecified, |device| device.write_cache)
+    }
+
+    /// Notes a page of an inventory. Pages out of order are answered too, but do not count towards a complete reading.
+    pub(crate) fn heard_inventory(&mut self, device: DeviceId, page: u32, last: bool, now_is: Looked, now: Time) {
+        let Some(device) = self.devices.get_mut(&device) else {
+            return;
+        };
+        if page == 0 {
+            device.pages = (0, now_is);
+        }
+        if device.pages.0 != page {
+            return;
+        }
+        device.pages.0 += 1;
+        if last {
+            let digest = now_is.digest;
+            device.inventory = Some((
+                Looked {
+                    digest,
+                    ..device.pages.1
+                },
+                now,
+            ));
+        }
+    }
+
+    /// The device keeps some superfluous copies for now. After a while its inventory is read again.
+    pub(crate) fn look_again(&mut self, device: &DeviceId) {
+        if let Some(device) = self.devices.get_mut(device) {
+            // A count that is never reached.
+            device.pages.1.releases = u64::MAX;
+            if let Some((looked, _)) = &mut device.inventory {
+                looked.releases = u64::MAX;
+            }
+        }
+    }
+
+    /// The freshest report of a device.
+    pub(crate) fn report(&self, device: &DeviceId) -> Option<&DeviceReport> {
+        self.devices.get(device).map(|device| &device.report)
+    }
+
+    /// The same, but only when this leader knows of each device whether it is served. In its first moments it takes all
+    /// for served.
+    ///
+    /// # Errors
+    /// It does not know yet.
+    pub(crate) fn known_silent(&self, state: &State, now: Time) -> Result<Vec<DeviceId>, Refusal> {
+        let mut active = state
+            .devices()
+            .iter()
+            .filter(|(_, device)| device.state == DeviceState::Active);
+        active.try_for_each(|(id, _)| self.check_known(id, now))?;
+        Ok(self.silent(state, now))
+    }
+
+    /// Refuses while this member can't know whether the device is there.
+    pub(crate) fn check_known(&self, device: &DeviceId, now: Time) -> Result<(), Refusal> {
+        if self.heal.is_unknown(device, now) {
+            return Err(Refusal::new(
+                Code::Busy,
+                "a new leader is just finding out which devices are there: try again",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Devices on which nothing new should be placed.
+    pub(crate) fn silent(&self, state: &State, now: Time) -> Vec<DeviceId> {
+        let devices = state
+            .devices()
+            .iter()
+            .filter(|(_, device)| device.state == DeviceState::Active);
+        let silent = devices.filter(|(id, _)| {
+            let failed = self.report(id).is_some_and(|report| report.failed);
+            failed || !self.is_served(id, now) || state.is_in_maintenance(id)
+        });
+        silent.map(|(id, _)| *id).collect()
+    }
+
+    /// What should be written to the log now: at once when a device fails or recovers, now and then when its usage or
+    /// commit sequence has moved.
+    pub(crate) fn due_reports(&mut self, state: &State, now: Time) -> Vec<DeviceReport> {
+        // The last words of a revoked node count no more.
+        self.devices
+            .retain(|id, _| state.devices().get(id).is_some_and(|device| !state.is_shut_out(device)));
+        let mut due = Vec::new();
+        for (id, soft) in &mut self.devices {
+            let Some(device) = state.devices().get(id) else {
+                continue;
+            };
+            let report = &soft.report;
+            let failed = device.state == DeviceState::Failed;
+            let in_use = matches!(device.state, DeviceState::Active | DeviceState::Failed);
+            let urgent = in_use && failed != report.failed;
+            let moved = device.used_bytes != report.used_bytes
+                || device.capacity_bytes != report.capacity_bytes
+                || device.commit_seq < report.commit_seq
+                || (!device.forgot && device.trouble != report.trouble);
+            let waited = now.saturating_since(soft.written) >= Duration::from_millis(REPORT_INTERVAL_MS);
+            if (urgent || (moved && waited)) && due.len() < REPORTS_MAX {
+                soft.written = now;
+                due.push(report.clone());
+            }
+        }
+        due
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cairn_proto::ids::CommitSeq;
+
+    use super::*;
+    use crate::limits::NODE_SILENCE_MS;
+
+    fn at(ms: u64) -> Time {
+        Time::ZERO + Duration::from_millis(ms)
+    }
+
+    fn report() -> DeviceReport {
+        DeviceReport {
+            id: DeviceId::default(),
+            capacity_bytes: 10,
+            used_bytes: 1,
+            commit_seq: CommitSeq(1),
+            failed: false,
+            trouble: String::new(),
+        }
+    }
+
+    #[test]
+    fn new_addresses_are_told_before_the_state_has_them() {
+        let member = |id| {
+            (
+                id,
+                crate::state::model::Member {
+                    address: format!("old:{id}"),
+                    directory: id,
+                },
+            )
+        };
+        let (state, mut soft) = (State::new([1, 2, 3].map(member).into()), Soft::new("new:1".into()));
+        soft.members.insert(
+            2,
+            SeenMember {
+                unix_ms: 0,
+                address: "new:2".into(),
+                directory: 2,
+                heard: at(1),
+            },
+        );
+        assert_eq!(soft.addresses(&state, 1, at(2)), ["new:1", "new:2", "old:3"]);
+    }
+
+    #[test]
+    fn a_new_leader_gives_everybody_time_to_be_heard() {
+        let mut soft = Soft::default();
+        soft.reset(at(1000));
+        assert!(soft.is_alive(NodeId(1), at(2000)));
+        assert!(!soft.is_alive(NodeId(1), at(1000 + NODE_SILENCE_MS)));
+        soft.heard_node(NodeId(1), at(9000));
+        assert!(soft.is_alive(NodeId(1), at(9001)));
+        assert_eq!(soft.heard_ms_ago(NodeId(1), at(9001)), Some(1));
+        let device = DeviceId::default();
+        assert!(soft.is_served(&device, at(2000)) && !soft.is_served(&device, at(9001)));
+        soft.heard_served(device, at(9000));
+        assert!(soft.is_served(&device, at(9001)));
+    }
+
+    #[test]
+    fn a_device_is_told_to_verify_until_it_does() {
+        let (mut soft, id) = (Soft::default(), DeviceId::default());
+        soft.heard_device(report(), Looked::default(), at(1));
+        let scrub = |pass, under_way| DeviceScrub {
+            pass,
+            under_way,
+            ..DeviceScrub::default()
+        };
+        assert!(!soft.heard_scrub(&id, Some(scrub(3, false))), "nobody wants it");
+        soft.want_scrub(id);
+        assert!(soft.heard_scrub(&id, Some(scrub(3, false))));
+        assert!(
+            soft.heard_scrub(&id, Some(scrub(3, false))),
+            "the answer may have been lost"
+        );
+        assert!(!soft.heard_scrub(&id, Some(scrub(4, true))));
+        soft.want_scrub(id);
+        // So short that it was over before the next heartbeat.
+        assert!(!soft.heard_scrub(&id, Some(scrub(5, false))));
+        assert!(!soft.heard_scrub(&id, Some(scrub(5, false))));
+    }
+
+    #[test]
+    fn an_inventory_is_asked_for_again_when_it_or_what_is_needed_of_it_has_changed() {
+        let (mut soft, id) = (Soft::default(), DeviceId::default());
+        let looked = |digest, deletions, releases| Looked {
+            digest,
+            deletions,
+            releases,
+        };
+        let first = looked(7, 0, 0);
+        assert!(soft.heard_device(report(), first, at(1)));
+        soft.heard_inventory(id, 0, false, first, at(2));
+        assert!(soft.heard_device(report(), first, at(3)), "only a page of it was seen");
+        soft.heard_inventory(id, 1, true, first, at(4));
+        assert!(!soft.heard_device(report(), first, at(5)));
+        assert!(
+            soft.heard_device(report(), looked(7, 1, 0), at(6)),
+            "a volume was deleted"
+        );
+        assert!(
+            soft.heard_device(report(), looked(8, 0, 0), at(7)),
+            "the device holds something else"
+        );
+        assert!(
+            !soft.heard_device(report(), looked(7, 0, 1), at(8)),
+            "what is superfluous can wait"
+        );
+        assert!(soft.heard_device(report(), looked(7, 0, 1), at(4 + RELEASE_INTERVAL_MS)));
+        soft.heard_inventory(id, 0, true, looked(7, 0, 1), at(8));
+        soft.look_again(&id);
+        assert!(!soft.heard_device(report(), looked(7, 0, 1), at(9)));
+        assert!(
+            soft.heard_device(report(), looked(7, 0, 1), at(8 + RELEASE_INTERVAL_MS)),
+            "some of it was only kept for now"
+        );
+        // A deletion between two pages: the first page was answered without it.
+        soft.heard_inventory(id, 0, false, looked(7, 1, 0), at(9));
+        soft.heard_inventory(id, 1, true, looked(7, 2, 0), at(10));
+        assert!(soft.heard_device(report(), looked(7, 2, 0), at(11)));
+    }
+}

@@ -1,0 +1,254 @@
+//! Raft messages between members: one stream and one bounded queue for each. What does not fit is dropped: Raft sends
+//! again, and an old message is worth less than a new one.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use cairn_api::Code;
+use cairn_api::client::{Connector, card_in, code_of, show_card};
+use cairn_api::internal::RaftPiece;
+use cairn_api::internal::members_client::MembersClient;
+use cairn_proto::ids::ClusterId;
+use tokio::runtime;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+use tonic::transport::Endpoint;
+
+use super::driver::{Event, Handle, Myself, unix_ms};
+use super::search::Places;
+use super::succession::Succession;
+use crate::limits::{META_MEMBERS_MAX, OUTGOING_BYTES_MAX, OUTGOING_MAX, PIECE_BYTES_MAX};
+use crate::state::Refusal;
+
+/// How long a piece may wait for room on the wire before the connection is held for dead.
+const SEND_TIMEOUT: Duration = Duration::from_secs(3);
+/// The pause after a connection has ended: the first and the longest.
+const PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
+/// Pieces on their way into one connection.
+const PIECES_MAX: usize = 8;
+/// How long a silent connection lives when the other end does not answer pings.
+const KEEPALIVE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(3));
+
+struct Outgoing {
+    message: Vec<u8>,
+    cluster: Option<ClusterId>,
+}
+
+struct Peer {
+    address: String,
+    queue: mpsc::Sender<Outgoing>,
+    queued_bytes: Arc<AtomicUsize>,
+}
+
+pub(crate) struct Transport {
+    runtime: runtime::Handle,
+    handle: Handle,
+    myself: Myself,
+    peers: BTreeMap<u64, Peer>,
+    places: Places,
+}
+
+impl Transport {
+    /// Must be called within a runtime: that is where the connections live.
+    pub(crate) fn new(handle: Handle, myself: Myself) -> Transport {
+        let runtime = runtime::Handle::current();
+        Transport {
+            runtime,
+            handle,
+            myself,
+            peers: BTreeMap::new(),
+            places: Places::default(),
+        }
+    }
+
+    pub(crate) fn succession(&self) -> &Succession {
+        &self.handle.succession
+    }
+
+    /// A member said where it is, or has answered there.
+    pub(crate) fn learn(&mut self, id: u64, address: &str) {
+        self.places.heard(id, address);
+    }
+
+    pub(crate) fn send(&mut self, to: u64, address: Option<&str>, cluster: Option<ClusterId>, message: Vec<u8>) {
+        if self.succession().is_superseded() {
+            return;
+        }
+        let Some(address) = self.places.address(to, address) else {
+            return;
+        };
+        if self.peers.get(&to).is_none_or(|peer| peer.address != address) {
+            if self.peers.len() > META_MEMBERS_MAX * 2 {
+                self.peers.clear();
+            }
+            let peer = self.connect(to, address);
+            self.peers.insert(to, peer);
+        }
+        let peer = &self.peers[&to];
+        let bytes = message.len();
+        let queued = peer.queued_bytes.load(Ordering::Relaxed);
+        if queued > 0 && queued + bytes > OUTGOING_BYTES_MAX {
+            metrics::counter!("cairn_meta_messages_dropped_total").increment(1);
+            return;
+        }
+        peer.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
+        if peer.queue.try_send(Outgoing { message, cluster }).is_err() {
+            peer.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
+            metrics::counter!("cairn_meta_messages_dropped_total").increment(1);
+        }
+    }
+
+    fn connect(&self, to: u64, address: String) -> Peer {
+        let (queue, messages) = mpsc::channel(OUTGOING_MAX);
+        let queued_bytes = Arc::new(AtomicUsize::new(0));
+        let link = Link {
+            to,
+            address: address.clone(),
+            messages,
+            queued_bytes: queued_bytes.clone(),
+            handle: self.handle.clone(),
+            myself: self.myself.clone(),
+        };
+        self.runtime.spawn(link.run());
+        Peer {
+            address,
+            queue,
+            queued_bytes,
+        }
+    }
+}
+
+struct Link {
+    to: u64,
+    address: String,
+    messages: mpsc::Receiver<Outgoing>,
+    queued_bytes: Arc<AtomicUsize>,
+    handle: Handle,
+    myself: Myself,
+}
+
+impl Link {
+    /// Runs until the queue is given up.
+    async fn run(mut self) {
+        let mut pause = PAUSES.0;
+        loop {
+            let connected = self.serve().await;
+            match connected {
+                Ok(()) => return,
+                Err((status, sent)) => {
+                    if sent {
+                        pause = PAUSES.0;
+                    }
+                    self.explain(&status);
+                }
+            }
+            // It does not matter when the driver is too busy to hear of it.
+            let _ = self.handle.offer(Event::Unreachable(self.to));
+            tokio::time::sleep(pause).await;
+            pause = (pause * 2).min(PAUSES.1);
+            // What has waited meanwhile is stale, and Raft has more.
+            while let Ok(outgoing) = self.messages.try_recv() {
+                self.queued_bytes.fetch_sub(outgoing.message.len(), Ordering::Relaxed);
+            }
+            if self.messages.is_closed() {
+                return;
+            }
+        }
+    }
+
+    /// One connection. `Ok` when the queue is given up; else why it ended, and whether anything was sent.
+    async fn serve(&mut self) -> Result<(), (Status, bool)> {
+        let invalid = |_| {
+            (
+                Status::invalid_argument(format!("`{}` is no address", self.address)),
+                false,
+            )
+        };
+        let endpoint = Endpoint::from_shared(format!("http://{}", self.address)).map_err(invalid)?;
+        let endpoint = endpoint
+            .http2_keep_alive_interval(KEEPALIVE.0)
+            .keep_alive_timeout(KEEPALIVE.1);
+        let channel = endpoint
+            .connect_with_connector(Connector::new(&self.myself.identity, &self.myself.identity.key()))
+            .await
+            .map_err(|error| (Status::from_error(Box::new(error)), false))?;
+        let (pieces, stream) = mpsc::channel(PIECES_MAX);
+        let mut client = MembersClient::new(channel);
+        let mut request = tonic::Request::new(ReceiverStream::new(stream));
+        show_card(request.metadata_mut(), self.handle.succession.card().as_ref());
+        let call = client.deliver(request);
+        tokio::pin!(call);
+        let mut sent = false;
+        loop {
+            tokio::select! {
+                ended = &mut call => {
+                    let status = ended.err().unwrap_or_else(|| Status::unavailable("the other end has closed the stream"));
+                    return Err((status, sent));
+                }
+                outgoing = self.messages.recv() => {
+                    let Some(outgoing) = outgoing else { return Ok(()) };
+                    self.queued_bytes.fetch_sub(outgoing.message.len(), Ordering::Relaxed);
+                    let send = send_pieces(&pieces, self.split(outgoing));
+                    tokio::select! {
+                        ended = &mut call => {
+                            let closed = || Status::unavailable("the other end has closed the stream");
+                            return Err((ended.err().unwrap_or_else(closed), sent));
+                        }
+                        result = send => result.map_err(|status| (status, sent))?,
+                    }
+                    sent = true;
+                }
+            }
+        }
+    }
+
+    fn split(&self, outgoing: Outgoing) -> Vec<RaftPiece> {
+        let chunks: Vec<&[u8]> = outgoing.message.chunks(PIECE_BYTES_MAX).collect();
+        let count = chunks.len();
+        let cluster_id = outgoing.cluster.map(|cluster| cluster.0.to_vec()).unwrap_or_default();
+        let piece = |(place, chunk): (usize, &[u8])| RaftPiece {
+            from: self.myself.id,
+            to: self.to,
+            from_directory: self.myself.directory,
+            data: chunk.to_vec(),
+            last: place + 1 == count,
+            from_address: self.myself.address.clone(),
+            cluster_id: cluster_id.clone(),
+            unix_ms: unix_ms(),
+            incarnation: self.handle.succession.incarnation().0,
+        };
+        chunks
+            .into_iter()
+            .enumerate()
+            .map(|(place, chunk)| piece((place, chunk)))
+            .collect()
+    }
+
+    fn explain(&self, status: &Status) {
+        self.handle.succession.hear_of(card_in(status.metadata()));
+        match code_of(status) {
+            Some(Code::InvalidMember) => {
+                let refusal = Refusal::new(Code::InvalidMember, status.message());
+                // If the queue is full it is said again at the next attempt.
+                let _ = self.handle.offer(Event::Rejected(refusal));
+            }
+            Some(_) => {
+                tracing::warn!(to = self.to, address = %self.address, "messages are refused: {}", status.message())
+            }
+            None => tracing::debug!(to = self.to, address = %self.address, "connection ended: {status}"),
+        }
+    }
+}
+
+async fn send_pieces(pieces: &mpsc::Sender<RaftPiece>, message: Vec<RaftPiece>) -> Result<(), Status> {
+    for piece in message {
+        pieces
+            .send_timeout(piece, SEND_TIMEOUT)
+            .await
+            .map_err(|_| Status::unavailable("the other end takes nothing any more"))?;
+    }
+    Ok(())
+}

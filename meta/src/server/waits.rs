@@ -1,0 +1,138 @@
+//! Guests that have waited for over 5 s, as their clients report them (promise 9).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use cairn_api::admin::{GuestWait, Problem, WaitReason};
+use cairn_api::internal::WaitReport;
+use cairn_api::{ProblemCode, admin};
+use cairn_proto::ids::VolumeId;
+use cairn_proto::time::Time;
+
+use super::driver::World;
+use crate::api::convert::heard_devices;
+use crate::limits::{WAIT_EVENTS_MAX, WAIT_EVENTS_PAUSE_MS, WAIT_SILENCE_MS};
+use crate::state::access::{Access, Rpc};
+use crate::state::command::{Command, NoteWaits};
+
+/// Volumes that get a problem of their own at the most.
+const PROBLEMS_MAX: usize = 10;
+
+/// It has only volumes that existed when they were reported.
+#[derive(Debug, Default)]
+pub(crate) struct Waits {
+    heard: BTreeMap<VolumeId, (WaitReport, Time)>,
+    /// The events of waits that have begun, until they are proposed.
+    news: NoteWaits,
+    news_at: Time,
+}
+
+impl Waits {
+    /// What the leader should write down now. An outage of thousands of volumes must not push out all other events.
+    pub(crate) fn due(&mut self, now: Time, unix_ms: u64) -> Option<Command> {
+        self.heard.retain(|_, (_, at)| is_fresh(*at, now));
+        if self.news.volumes.is_empty() || now < self.news_at {
+            return None;
+        }
+        self.news_at = now + Duration::from_millis(WAIT_EVENTS_PAUSE_MS);
+        self.news.time_ms = unix_ms;
+        Some(std::mem::take(&mut self.news).into())
+    }
+
+    /// How many guests wait, and the longest wait.
+    pub(crate) fn totals(&self) -> (usize, Duration) {
+        let longest = self.heard.values().map(|(report, _)| report.waited_ms).max();
+        (self.heard.len(), Duration::from_millis(longest.unwrap_or(0)))
+    }
+}
+
+fn is_fresh(heard: Time, now: Time) -> bool {
+    now.saturating_since(heard) < Duration::from_millis(WAIT_SILENCE_MS)
+}
+
+/// A client says that a guest waits, or waits no more.
+pub(crate) fn heard(world: &mut World<'_>, access: &Access, report: WaitReport) {
+    let id = VolumeId(report.volume_id);
+    if !world.reaches(access, Rpc::ReportAttachments, id) {
+        return;
+    }
+    if report.reason() == WaitReason::Unspecified {
+        world.soft.waits.heard.remove(&id);
+    } else if world.soft.waits.heard.insert(id, (report, world.now)).is_none() {
+        let message = of_volume(world, id).map(|wait| wait.message).unwrap_or_default();
+        let news = &mut world.soft.waits.news;
+        match news.volumes.len() < WAIT_EVENTS_MAX {
+            true => drop(news.volumes.insert(id, message)),
+            false => news.more += 1,
+        }
+    }
+}
+
+/// What the guest of a volume waits for.
+pub(crate) fn of_volume(world: &World<'_>, id: VolumeId) -> Option<GuestWait> {
+    let (report, _) = world
+        .soft
+        .waits
+        .heard
+        .get(&id)
+        .filter(|(_, at)| is_fresh(*at, world.now))?;
+    let volume = world.state.volumes().get(&id)?.shown_name();
+    let is_full = |device: &admin::Device| device.used_bytes >= device.capacity_bytes;
+    let reason = match report.reason() {
+        WaitReason::Comparison | WaitReason::Devices if heard_devices(world, id).iter().any(is_full) => {
+            WaitReason::Space
+        }
+        reason => reason,
+    };
+    let progress_percent = report.progress_percent.map(|percent| percent.min(100));
+    let progress = progress_percent.map_or(String::new(), |percent| format!(" ({percent} % done)"));
+    let seconds = report.waited_ms / 1000;
+    let what = match reason {
+        WaitReason::Attachment => "its attachment",
+        WaitReason::Replicas => "replicas: too few are within its reach",
+        WaitReason::Comparison => "the comparison of its replicas",
+        WaitReason::Space => "space: a device is full",
+        WaitReason::Metadata => "a change of its replicas in the metadata",
+        WaitReason::Key => "its encryption key",
+        WaitReason::Origin => "the snapshot that it reads from",
+        WaitReason::Devices | WaitReason::Unspecified => "answers of its devices",
+    };
+    Some(GuestWait {
+        volume_id: id.0,
+        message: format!("a guest of `{volume}` has waited {seconds} s for {what}{progress}"),
+        volume,
+        waited_ms: report.waited_ms,
+        reason: reason.into(),
+        progress_percent,
+    })
+}
+
+/// The waits of the volumes that the caller may look at, the longest first.
+pub(crate) fn all(world: &World<'_>, access: &Access) -> Vec<GuestWait> {
+    let ids = world.soft.waits.heard.keys().copied();
+    let ids = ids.filter(|id| world.reaches(access, Rpc::GetVolume, *id));
+    let mut waits: Vec<GuestWait> = ids.filter_map(|id| of_volume(world, id)).collect();
+    waits.sort_by_key(|wait| std::cmp::Reverse(wait.waited_ms));
+    waits
+}
+
+/// The first of these waits as problems, and the number of the others.
+pub(crate) fn problems(waits: &[GuestWait]) -> impl Iterator<Item = Problem> {
+    let named = waits.iter().take(PROBLEMS_MAX).map(|wait| {
+        let advice = match wait.reason() {
+            WaitReason::Attachment | WaitReason::Metadata => "Check the metadata servers, and the log of its export",
+            WaitReason::Replicas => "Check its nodes, and the network between them and its export",
+            WaitReason::Comparison => "It ends by itself",
+            WaitReason::Space => "Add devices, or delete what is not needed",
+            WaitReason::Key => "Check the keys of its export",
+            WaitReason::Origin => "Check the nodes of that snapshot",
+            WaitReason::Devices | WaitReason::Unspecified => "Check the load on its nodes, and their disks",
+        };
+        format!("{}. {advice}", wait.message)
+    });
+    let more = waits.len().saturating_sub(PROBLEMS_MAX);
+    let more = (more > 0).then(|| format!("guests of {more} more volumes wait"));
+    named
+        .chain(more)
+        .map(|message| Problem::new(ProblemCode::GuestWaits, message))
+}

@@ -1,0 +1,75 @@
+//! Whole lists, page by page. Each result is the last page with the items of all pages.
+
+use super::{ClientError, MetaClient};
+use crate::admin::*;
+
+/// Defines a method that asks again after the last item until there are no more.
+macro_rules! all_pages {
+    ($(#[$doc:meta])* $name:ident($($arg:ident: $type:ty),*) -> $response:ty = $call:ident.$items:ident, |$last:ident| $request:expr) => {
+        $(#[$doc])*
+        pub async fn $name(&self, $($arg: $type),*) -> Result<$response, ClientError> {
+            let mut items = Vec::new();
+            loop {
+                let $last = items.last();
+                let mut page = self.$call($request).await?;
+                let is_last = !page.more || page.$items.is_empty();
+                items.append(&mut page.$items);
+                if is_last {
+                    page.$items = items;
+                    return Ok(page);
+                }
+            }
+        }
+    };
+}
+
+impl MetaClient {
+    all_pages! {
+        /// All volumes outside the trash.
+        all_volumes() -> ListVolumesResponse = list_volumes.volumes, |last| ListVolumesRequest {
+            after: last.map_or(String::new(), |it: &Volume| it.name.clone()),
+            limit: 0,
+        }
+    }
+
+    all_pages! {
+        /// All volumes in the trash.
+        all_trash() -> ListTrashResponse = list_trash.volumes, |last| ListTrashRequest {
+            after: last.map_or(0, |it: &Volume| it.id),
+        }
+    }
+
+    all_pages! {
+        /// All snapshots and bookmarks of one volume, or of all volumes.
+        all_snapshots(volume: Option<VolumeSelector>) -> ListSnapshotsResponse = list_snapshots.snapshots,
+        |last| ListSnapshotsRequest {
+            volume: volume.clone(),
+            after: last.map(|it: &Snapshot| SnapshotKey { volume_id: it.volume_id, layer: it.layer }),
+            limit: 0,
+        }
+    }
+
+    all_pages! {
+        /// All nodes, by id.
+        all_nodes() -> ListNodesResponse = list_nodes.nodes, |last| ListNodesRequest {
+            after: last.map_or(0, |it: &Node| it.id),
+            limit: 0,
+        }
+    }
+
+    all_pages! {
+        /// All devices, by UUID.
+        all_devices() -> ListDevicesResponse = list_devices.devices, |last| ListDevicesRequest {
+            after: last.map_or(String::new(), |it: &Device| it.uuid.clone()),
+            limit: 0,
+        }
+    }
+
+    all_pages! {
+        /// All principals.
+        all_principals() -> ListPrincipalsResponse = list_principals.principals, |last| ListPrincipalsRequest {
+            after: last.map_or(String::new(), |it: &Principal| it.name.clone()),
+            limit: 0,
+        }
+    }
+}

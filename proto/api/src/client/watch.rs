@@ -1,0 +1,103 @@
+//! `Watch`: the stream on which the leader tells a process of tasks, revoked keys and the metadata servers.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use cairn_proto::ids::ClientId;
+use cairn_proto::incarnation::IncarnationCard;
+use cairn_proto::keys::Fingerprint;
+use cairn_proto::tasks::Task;
+use tokio::sync::mpsc;
+
+use super::{Boxed, ClientError, MetaClient, PAUSES, lock};
+use crate::Code;
+use crate::internal::WatchRequest;
+use crate::internal::clients_client::ClientsClient;
+use crate::limits::WATCH_INTERVAL_MS;
+
+/// How long the stream may be silent before another leader is searched.
+const SILENCE_MAX: Duration = Duration::from_millis(3 * WATCH_INTERVAL_MS);
+
+impl MetaClient {
+    /// Keeps the revoked keys of this client's identity up to date, and its list of servers. It never ends: drop it.
+    #[inline(never)]
+    pub fn watch(&self) -> Boxed<'_, Infallible> {
+        Box::pin(self.keep_listening(Vec::new(), None))
+    }
+
+    /// As [`watch`](Self::watch), and passes on the tasks for the volumes that this process holds.
+    #[inline(never)]
+    pub fn watch_as(&self, client: ClientId, tasks: mpsc::Sender<Vec<Task>>) -> Boxed<'_, Infallible> {
+        Box::pin(self.keep_listening(client.0.to_vec(), Some(tasks)))
+    }
+
+    async fn keep_listening(&self, client_id: Vec<u8>, tasks: Option<mpsc::Sender<Vec<Task>>>) -> Infallible {
+        let mut key = self.identity().watch_key();
+        let (mut known, mut logged) = (
+            WatchRequest {
+                client_id,
+                ..WatchRequest::default()
+            },
+            None,
+        );
+        loop {
+            let ended = tokio::select! {
+                (ended, ()) = async { tokio::join!(self.listen(&mut known, tasks.as_ref()), self.survey()) } => ended,
+                // The next stream shows the new key, which tells meta that the key is in use.
+                _ = key.changed() => continue,
+            };
+            let refusal = ended.as_ref().err().filter(|error| error.is_about_access());
+            let code: Option<Code> = refusal.map(|error| error.code);
+            if let Some(error) = refusal.filter(|_| logged != code) {
+                tracing::error!(code = error.code.as_str(), "{error}");
+            }
+            logged = code;
+            tokio::time::sleep(if ended.is_ok() { PAUSES.0 } else { PAUSES.1 }).await;
+        }
+    }
+
+    /// Follows one stream to its end. The error says why none could be opened.
+    async fn listen(
+        &self,
+        known: &mut WatchRequest,
+        tasks: Option<&mpsc::Sender<Vec<Task>>>,
+    ) -> Result<(), ClientError> {
+        let open = |channel, request| async move { ClientsClient::new(channel).watch(request).await };
+        let mut stream = self.call(true, known.clone(), open).await?;
+        let leader = lock(&self.shared.state).leader.clone().unwrap_or_default();
+        loop {
+            match tokio::time::timeout(SILENCE_MAX, stream.message()).await {
+                Ok(Ok(Some(notice))) => {
+                    self.identity()
+                        .revoke(notice.revoked.iter().filter_map(|key| Fingerprint::from_slice(key)));
+                    if !notice.more {
+                        self.identity().set_revoked_known();
+                    }
+                    known.revoked_count = notice.revoked_count;
+                    if let Some(card) = IncarnationCard::from_bytes(&notice.incarnation) {
+                        known.incarnation = card.incarnation().0;
+                        self.hear_of(card);
+                    }
+                    if self
+                        .incarnation()
+                        .is_some_and(|card| card.incarnation().0 > known.incarnation)
+                    {
+                        // The next call tells this server that it is superseded.
+                        return Ok(());
+                    }
+                    self.set_endpoints(notice.members);
+                    if let Some(tasks) = tasks.filter(|_| !notice.tasks.is_empty()) {
+                        // The leader repeats a task that finds no room. A task of a later version is left out.
+                        let _ = tasks.try_send(notice.tasks.iter().filter_map(|task| task.try_into().ok()).collect());
+                    }
+                }
+                Ok(_) => return Ok(()),
+                Err(_) => {
+                    lock(&self.shared.state).channels.remove(&leader);
+                    self.forget_leader(&leader);
+                    return Ok(());
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! The JSON of admin messages.
+
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
+use prost_reflect::prost_types::field_options::JsType;
+use prost_reflect::{DescriptorPool, DynamicMessage, FieldDescriptor, Kind, ReflectMessage as _, Value};
+use serde::ser::{Error as _, SerializeMap as _};
+use serde::{Serialize, Serializer};
+
+/// All messages and services, with their comments.
+pub fn descriptors() -> &'static DescriptorPool {
+    static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
+        let bytes = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+        DescriptorPool::decode(&bytes[..]).expect("the build has checked them")
+    });
+    &POOL
+}
+
+/// Serializes a message as Cairn prints it everywhere.
+///
+/// - Keys are the names of the `.proto` file, in its order. Every key is always there.
+/// - What is absent or unspecified is `null`.
+/// - An enum is its value in lower case, without the prefix: `HEALTH_DEGRADED` is `"degraded"`.
+/// - Numbers are numbers. Only fields with `jstype = JS_STRING` are text: many parsers would round them.
+/// - `bytes` are left out. They are keys and certificates, which should not end up in logs.
+#[derive(Clone, Copy, Debug)]
+pub struct Json<'a, M>(pub &'a M);
+
+impl<M: prost::Name> Serialize for Json<'_, M> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let descriptor = descriptors().get_message_by_name(&M::full_name());
+        let descriptor = descriptor.ok_or_else(|| S::Error::custom("not a message of Cairn's API"))?;
+        let message = DynamicMessage::decode(descriptor, &self.0.encode_to_vec()[..]).map_err(S::Error::custom)?;
+        object(&message, serializer)
+    }
+}
+
+fn object<S: Serializer>(message: &DynamicMessage, serializer: S) -> Result<S::Ok, S::Error> {
+    let mut map = serializer.serialize_map(None)?;
+    for field in message
+        .descriptor()
+        .fields()
+        .filter(|field| field.kind() != Kind::Bytes)
+    {
+        let value = (!field.supports_presence() || message.has_field(&field)).then(|| message.get_field(&field));
+        map.serialize_entry(field.name(), &value.as_deref().map(|value| Field(&field, value)))?;
+    }
+    map.end()
+}
+
+/// A value of a field, or an element of it.
+struct Field<'a>(&'a FieldDescriptor, &'a Value);
+
+impl Serialize for Field<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Field(field, value) = *self;
+        let options = field.field_descriptor_proto().options.as_ref();
+        match value {
+            Value::U64(number) if options.is_some_and(|it| it.jstype() == JsType::JsString) => {
+                serializer.collect_str(number)
+            }
+            Value::U64(number) => number.serialize(serializer),
+            Value::U32(number) => number.serialize(serializer),
+            Value::Bool(flag) => flag.serialize(serializer),
+            Value::String(text) => text.serialize(serializer),
+            Value::EnumNumber(number) => enum_name(field, *number).serialize(serializer),
+            Value::Message(message) => object(message, serializer),
+            Value::List(values) => serializer.collect_seq(values.iter().map(|value| Field(field, value))),
+            Value::Map(entries) => {
+                let entries = entries.iter().map(|(key, value)| (key.as_str(), Field(field, value)));
+                BTreeMap::from_iter(entries).serialize(serializer)
+            }
+            other => Err(S::Error::custom(format!(
+                "{} has a type without JSON: {other:?}",
+                field.full_name()
+            ))),
+        }
+    }
+}
+
+/// `None` for the unspecified value, and for one of a later version.
+fn enum_name(field: &FieldDescriptor, number: i32) -> Option<String> {
+    let kind = field.kind();
+    let (unspecified, value) = (kind.as_enum()?.default_value(), kind.as_enum()?.get_value(number)?);
+    let prefix = unspecified.name().strip_suffix("UNSPECIFIED")?;
+    Some(
+        value
+            .name()
+            .strip_prefix(prefix)
+            .filter(|_| number != 0)?
+            .to_lowercase(),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json, to_string, to_value};
+
+    use super::*;
+    use crate::admin;
+
+    #[test]
+    fn a_message_has_all_its_keys_in_order() {
+        let repair = admin::Repair {
+            incarnation: u64::MAX,
+            node_id: Some(0),
+            state: admin::RepairState::NoSpare.into(),
+            copied_bytes: 1 << 40,
+            ..Default::default()
+        };
+        let expected = r#"{"group":0,"device":"","incarnation":"18446744073709551615","node_id":0,"node":null,"state":"no_spare","rebuild":false,"copied_bytes":1099511627776,"remaining_bytes":0,"bytes_per_second":null,"remaining_ms":null}"#;
+        assert_eq!(to_string(&Json(&repair)).unwrap(), expected);
+    }
+
+    #[test]
+    fn a_wrapped_key_is_not_printed() {
+        let (kek, wrapped) = ("default".to_string(), vec![7; 40]);
+        let volume = admin::Volume {
+            key: Some(admin::VolumeKey { kek, wrapped }),
+            labels: [("tier".to_string(), "gold".to_string())].into(),
+            failure_domain: 99,
+            ..Default::default()
+        };
+        let json = to_value(Json(&volume)).unwrap();
+        assert_eq!(json["key"], json!({"kek": "default"}));
+        assert_eq!(json["labels"], json!({"tier": "gold"}));
+        assert_eq!([&json["failure_domain"], &json["attachment"]], [&Value::Null; 2]);
+    }
+
+    #[test]
+    fn each_admin_call_has_its_own_request_and_each_field_has_json() {
+        let is_admin = |name: &str| name.starts_with("cairn.admin.");
+        for service in descriptors().services().filter(|it| is_admin(it.full_name())) {
+            for method in service.methods() {
+                assert_eq!(method.input().name(), format!("{}Request", method.name()));
+            }
+        }
+        let messages = descriptors().all_messages().filter(|it| is_admin(it.full_name()));
+        for field in messages.flat_map(|message| Vec::from_iter(message.fields())) {
+            let has_json = match field.kind() {
+                Kind::Enum(_) => enum_name(&field, 1).is_some(),
+                Kind::Uint32 | Kind::Uint64 | Kind::Fixed64 | Kind::Bool | Kind::String | Kind::Bytes => true,
+                kind => kind.as_message().is_some(),
+            };
+            assert!(has_json, "{}", field.full_name());
+        }
+    }
+}

@@ -1,7 +1,5 @@
 //! Explicit little-endian reading and writing. Every format of this project goes through these two types.
 
-use std::fmt;
-
 const ZEROES: [u8; 256] = [0; 256];
 
 /// Appends little-endian numbers and bytes.
@@ -38,15 +36,19 @@ impl Put for Vec<u8> {
 }
 
 /// Why bytes could not be decoded.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum DecodeError {
     /// They end before the value does.
+    #[error("it ends too early")]
     Truncated,
     /// They go on after the value has ended.
+    #[error("{0} bytes stand after its end")]
     TrailingBytes(usize),
     /// A field has a value that the format does not allow.
+    #[error("field `{0}` has a value that is not allowed")]
     Invalid(&'static str),
     /// A count or length is above its bound.
+    #[error("field `{field}` is {value}, at most {limit} is allowed")]
     TooLarge {
         /// Which field.
         field: &'static str,
@@ -56,21 +58,6 @@ pub enum DecodeError {
         limit: u64,
     },
 }
-
-impl fmt::Display for DecodeError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            DecodeError::Truncated => f.write_str("it ends too early"),
-            DecodeError::TrailingBytes(count) => write!(f, "{count} bytes stand after its end"),
-            DecodeError::Invalid(field) => write!(f, "field `{field}` has a value that is not allowed"),
-            DecodeError::TooLarge { field, value, limit } => {
-                write!(f, "field `{field}` is {value}, at most {limit} is allowed")
-            }
-        }
-    }
-}
-
-impl std::error::Error for DecodeError {}
 
 /// Reads little-endian numbers and bytes from the front of a slice.
 #[derive(Clone, Debug)]

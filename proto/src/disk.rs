@@ -67,19 +67,12 @@ pub struct DiskDone {
 }
 
 /// The device refused an operation. After a failed write or flush nothing is known about what it holds of it.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("device error: {}", std::io::Error::from_raw_os_error(*.errno))]
 pub struct DiskError {
     /// The operating system's error number (`EIO` where there is none better).
     pub errno: i32,
 }
-
-impl fmt::Display for DiskError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "device error: {}", std::io::Error::from_raw_os_error(self.errno))
-    }
-}
-
-impl std::error::Error for DiskError {}
 
 /// What the storage logic must know of a device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

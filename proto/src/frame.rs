@@ -4,8 +4,6 @@
 //! allocated), reads the control part, reads the data into block-aligned memory, and gives all three to
 //! [`Envelope::decode`](crate::message::Envelope::decode).
 
-use std::fmt;
-
 use bytes::Bytes;
 use smallvec::SmallVec;
 
@@ -67,13 +65,16 @@ pub struct FrameHeader {
 }
 
 /// Bytes that are no frame of this protocol. The connection they came from is of no use any more.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum FrameError {
     /// They do not start as a frame does.
+    #[error("not a Cairn peer: the frame starts with {0:02x?}")]
     Magic([u8; 4]),
     /// A frame of a version that is not known here.
+    #[error("frame version {0} is not known here, only {FRAME_VERSION}: upgrade the older side")]
     Version(u8),
     /// The header's CRC does not match.
+    #[error("damaged on the way: CRC is {stored:08x}, content has {computed:08x}")]
     Crc {
         /// As it stands in the header.
         stored: u32,
@@ -81,8 +82,10 @@ pub enum FrameError {
         computed: u32,
     },
     /// A type of message that is not known here.
+    #[error("message type 0x{0:02x} is not known here")]
     Kind(u8),
     /// A part is longer than allowed.
+    #[error("the {part} part is {bytes} bytes long, at most {limit} are allowed")]
     TooLong {
         /// Which part.
         part: &'static str,
@@ -92,8 +95,10 @@ pub enum FrameError {
         limit: u32,
     },
     /// The data part is not whole blocks, or not what the control part says.
+    #[error("{0} bytes of data do not fit the message")]
     DataLength(u32),
     /// The control part can't be decoded.
+    #[error("message type 0x{kind:02x}: {error}")]
     Control {
         /// Of which type of message.
         kind: u8,
@@ -101,34 +106,9 @@ pub enum FrameError {
         error: DecodeError,
     },
     /// A field of the header is not allowed.
+    #[error("frame header: {0}")]
     Header(DecodeError),
 }
-
-impl fmt::Display for FrameError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            FrameError::Magic(bytes) => write!(f, "not a Cairn peer: the frame starts with {bytes:02x?}"),
-            FrameError::Version(version) => {
-                write!(
-                    f,
-                    "frame version {version} is not known here, only {FRAME_VERSION}: upgrade the older side"
-                )
-            }
-            FrameError::Crc { stored, computed } => {
-                write!(f, "damaged on the way: CRC is {stored:08x}, content has {computed:08x}")
-            }
-            FrameError::Kind(kind) => write!(f, "message type 0x{kind:02x} is not known here"),
-            FrameError::TooLong { part, bytes, limit } => {
-                write!(f, "the {part} part is {bytes} bytes long, at most {limit} are allowed")
-            }
-            FrameError::DataLength(bytes) => write!(f, "{bytes} bytes of data do not fit the message"),
-            FrameError::Control { kind, error } => write!(f, "message type 0x{kind:02x}: {error}"),
-            FrameError::Header(error) => write!(f, "frame header: {error}"),
-        }
-    }
-}
-
-impl std::error::Error for FrameError {}
 
 /// A frame ready to be sent: header and control in one piece, then the data as it lies in memory.
 #[derive(Clone, Debug)]

@@ -325,16 +325,9 @@ impl GroupCount {
 }
 
 /// The text is not a UUID: 32 hexadecimal digits, with or without dashes.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("not a UUID: expected 32 hexadecimal digits, with or without dashes")]
 pub struct ParseUuidError;
-
-impl fmt::Display for ParseUuidError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("not a UUID: expected 32 hexadecimal digits, with or without dashes")
-    }
-}
-
-impl std::error::Error for ParseUuidError {}
 
 fn parse_uuid(text: &str) -> Result<[u8; 16], ParseUuidError> {
     let mut uuid = [0; 16];

@@ -153,8 +153,8 @@ fn first_passes(rig: &Rig<'_>, many: &Library, plain: &Library) -> Result<(), St
     );
     let moved = |volume| {
         let passes = || (0..COMPACTING_PASSES).try_for_each(|_| iops(volume, &in_order(false, size), 0).map(drop));
-        let blocks = rig.counted("cairn_node_moved_blocks_total", "", passes)?;
-        Ok::<_, String>(blocks * BLOCK_BYTES as f64 / size as f64)
+        let bytes = rig.counted("cairn_node_compacted_bytes_total", "", passes)?;
+        Ok::<_, String>(bytes / size as f64)
     };
     // Compaction does not move blocks that many snapshots share (rule V7).
     println!(

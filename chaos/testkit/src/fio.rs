@@ -1,7 +1,6 @@
 //! Runs of fio, and what it reports.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -107,19 +106,12 @@ pub struct Report {
 }
 
 /// fio could not run, or found an error.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("fio {what}; it had printed:\n{output}")]
 pub struct FioError {
     what: String,
     output: String,
 }
-
-impl fmt::Display for FioError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "fio {}; it had printed:\n{}", self.what, self.output)
-    }
-}
-
-impl std::error::Error for FioError {}
 
 /// A run in the background.
 #[derive(Debug)]

@@ -15,8 +15,10 @@ pub(crate) const LOCATE_BOUND: Duration = Duration::from_secs(10);
 pub(crate) const ASK_INTERVAL: Duration = Duration::from_millis(250);
 /// The lowest rate of background work, in bytes a second, beside none.
 pub(crate) const RATE_MIN: ByteSize = ByteSize(64 << 10);
-/// Days between two verifications of a device at the most.
-pub(crate) const SCRUB_INTERVAL_DAYS_MAX: u32 = 3650;
+/// The longest time between two scrubs of a device.
+pub(crate) const SCRUB_INTERVAL_MAX: Duration = Duration::from_secs(3650 * 86_400);
+/// The longest `busy_poll`.
+pub(crate) const BUSY_POLL_MAX: Duration = Duration::from_millis(65);
 /// Storage nodes that `cairn dev` starts at the most.
 pub(crate) const DEV_NODES_MAX: i64 = 32;
 /// The `memory` of all nodes of `cairn dev` together, unless told otherwise.
@@ -76,9 +78,7 @@ pub(crate) const REPAIRS_SHOWN_MAX: usize = 20;
 pub(crate) const PATIENCE_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a command waits for a device or volume that is in use. Its user may just be ending.
 pub(crate) const IN_USE_PATIENCE: Duration = Duration::from_secs(2);
-/// How often a long command says how far it is: on a terminal, and in a log.
-pub(crate) const PROGRESS_INTERVAL_TERMINAL: Duration = Duration::from_millis(100);
-/// See [`PROGRESS_INTERVAL_TERMINAL`].
+/// How often a long command says how far it is, if there is no terminal.
 pub(crate) const PROGRESS_INTERVAL_LOG: Duration = Duration::from_secs(10);
 
 /// How often a process reads its credential file.

@@ -168,7 +168,7 @@ impl Calls {
         let Some(code @ (Code::Unauthenticated | Code::Denied | Code::ForeignCluster)) = code_of(&status) else {
             return status;
         };
-        metrics::counter!("cairn_meta_refused_total", "reason" => code.as_str()).increment(1);
+        metrics::counter!("cairn_meta_auth_failures_total", "reason" => code.as_str()).increment(1);
         let who = match &visitor.peer {
             Ok(peer) => peer.claims.name.clone(),
             Err(Distrust::UnknownKey(name, _) | Distrust::Expired(name, _)) => name.clone(),

@@ -6,8 +6,6 @@ pub(crate) mod file;
 pub mod memory;
 pub mod sled;
 
-use std::fmt;
-
 use raft::eraftpb::{Entry, HardState, Snapshot};
 
 /// All that a store holds, as it is read at start.
@@ -64,9 +62,10 @@ pub trait LogStore {
 }
 
 /// Why a log can't be used.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum LogError {
     /// The system refused something.
+    #[error("{what}: {source}")]
     Io {
         /// What was done, and to what.
         what: String,
@@ -74,11 +73,16 @@ pub enum LogError {
         source: std::io::Error,
     },
     /// Something is not as it was written.
+    #[error(
+        "{what} is damaged: this metadata server can't go on with its directory; remove it from the cluster \
+                 and add a new one with another id, which gets everything from the others"
+    )]
     Damaged {
         /// What, and where.
         what: String,
     },
     /// A later version wrote it, or it is of another member.
+    #[error("{what}")]
     Foreign {
         /// What is wrong.
         what: String,
@@ -95,28 +99,5 @@ impl LogError {
 
     pub(crate) fn damaged(what: impl Into<String>) -> LogError {
         LogError::Damaged { what: what.into() }
-    }
-}
-
-impl fmt::Display for LogError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            LogError::Io { what, source } => write!(f, "{what}: {source}"),
-            LogError::Damaged { what } => write!(
-                f,
-                "{what} is damaged: this metadata server can't go on with its directory; remove it from the cluster \
-                 and add a new one with another id, which gets everything from the others"
-            ),
-            LogError::Foreign { what } => f.write_str(what),
-        }
-    }
-}
-
-impl std::error::Error for LogError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            LogError::Io { source, .. } => Some(source),
-            _ => None,
-        }
     }
 }

@@ -1,6 +1,5 @@
 //! What goes into a node and what comes out of it.
 
-use std::fmt;
 use std::time::Duration;
 
 use cairn_api::Code;
@@ -127,11 +126,13 @@ pub enum Answer {
 }
 
 /// Why a message was not taken.
-#[derive(Clone, PartialEq, Debug)]
+#[derive(Clone, PartialEq, Debug, thiserror::Error)]
 pub enum StepError {
     /// It can't be read.
+    #[error("a Raft message can't be read: {0}")]
     Damaged(DecodeError),
     /// It is for another member, or not from whom it says.
+    #[error("a Raft message from {from} to {to} came here: are two addresses mixed up?")]
     Misdirected {
         /// The message's words.
         from: u64,
@@ -139,10 +140,16 @@ pub enum StepError {
         to: u64,
     },
     /// It says what no member that works would say; in words.
+    #[error("a Raft message was refused: {0}; the member that sent it may have lost part of its log")]
     Contradiction(&'static str),
     /// Its snapshot can't be read.
+    #[error("a snapshot from the leader can't be used: {0}")]
     Snapshot(StateError),
     /// The leader believes that this member has entries which it does not have: it has lost some.
+    #[error(
+        "the leader knows of entries up to {expected} here, and the log ends at {last}: entries were lost; \
+                 remove this member, and add a new one with another id"
+    )]
     LostEntries {
         /// What the leader believes.
         expected: u64,
@@ -151,68 +158,21 @@ pub enum StepError {
     },
 }
 
-impl fmt::Display for StepError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            StepError::Damaged(error) => write!(f, "a Raft message can't be read: {error}"),
-            StepError::Misdirected { from, to } => {
-                write!(
-                    f,
-                    "a Raft message from {from} to {to} came here: are two addresses mixed up?"
-                )
-            }
-            StepError::Contradiction(words) => write!(
-                f,
-                "a Raft message was refused: {words}; the member that sent it may have lost part of its log"
-            ),
-            StepError::Snapshot(error) => write!(f, "a snapshot from the leader can't be used: {error}"),
-            StepError::LostEntries { expected, last } => write!(
-                f,
-                "the leader knows of entries up to {expected} here, and the log ends at {last}: entries were lost; \
-                 remove this member, and add a new one with another id"
-            ),
-        }
-    }
-}
-
-impl std::error::Error for StepError {}
-
 /// Why a node has stopped for good.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum NodeError {
     /// Its log can't be used.
-    Log(LogError),
+    #[error("{0}")]
+    Log(#[from] LogError),
     /// Its state can't be read.
+    #[error("{0}")]
     State(StateError),
     /// A committed command can't be applied by this version.
+    #[error("entry {0} of the log can't be applied: {1}")]
     Command(u64, CommandError),
     /// Raft refused to go on.
-    Raft(raft::Error),
-}
-
-impl fmt::Display for NodeError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            NodeError::Log(error) => write!(f, "{error}"),
-            NodeError::State(error) => write!(f, "{error}"),
-            NodeError::Command(index, error) => write!(f, "entry {index} of the log can't be applied: {error}"),
-            NodeError::Raft(error) => write!(f, "Raft can't go on: {error}"),
-        }
-    }
-}
-
-impl std::error::Error for NodeError {}
-
-impl From<LogError> for NodeError {
-    fn from(error: LogError) -> NodeError {
-        NodeError::Log(error)
-    }
-}
-
-impl From<raft::Error> for NodeError {
-    fn from(error: raft::Error) -> NodeError {
-        NodeError::Raft(error)
-    }
+    #[error("Raft can't go on: {0}")]
+    Raft(#[from] raft::Error),
 }
 
 /// How a node is.

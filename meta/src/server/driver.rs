@@ -50,7 +50,7 @@ impl From<Refusal> for Failure {
 impl From<Failure> for Status {
     fn from(failure: Failure) -> Status {
         let code = failure.refusal.code;
-        metrics::counter!("cairn_meta_refusals_total", "code" => code.as_str()).increment(1);
+        metrics::counter!("cairn_meta_request_errors_total", "code" => code.as_str()).increment(1);
         let mut status = Status::new(code.grpc(), failure.refusal.message);
         let metadata = status.metadata_mut();
         metadata.insert(CODE_KEY, tonic::metadata::MetadataValue::from_static(code.as_str()));

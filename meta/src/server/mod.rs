@@ -19,7 +19,6 @@ mod tests;
 pub(crate) mod transport;
 pub(crate) mod waits;
 
-use std::fmt;
 use std::future::Future;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -58,71 +57,35 @@ const KEEPALIVE: (Duration, Duration) = (Duration::from_secs(10), Duration::from
 const JOIN_PAUSE: Duration = Duration::from_millis(500);
 
 /// Why a metadata server does not run, or no longer.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum MetaError {
     /// It was told something that can't be.
+    #[error("{0}")]
     Config(String),
     /// A cluster was to be founded in a directory that has metadata.
+    #[error("{path} has metadata already: `cairn serve meta` starts its server", path = .0.display())]
     Founded(PathBuf),
     /// Its address can't be listened on.
-    Listen(SocketAddr, std::io::Error),
+    #[error("can't listen on {0} ({1}): choose another address, or end what uses it")]
+    Listen(SocketAddr, #[source] std::io::Error),
     /// Its directory can't be used.
-    Log(LogError),
+    #[error("{0}")]
+    Log(#[from] LogError),
     /// Its Raft node has stopped.
-    Node(NodeError),
+    #[error("{0}")]
+    Node(#[source] NodeError),
     /// Its metrics can't be served.
-    Metrics(MetricsError),
+    #[error("{0}")]
+    Metrics(#[source] MetricsError),
     /// It was removed from the cluster.
+    #[error("metadata server {0} was removed from the cluster: its directory is of no use any more")]
     Removed(u64),
     /// The cluster does not want it.
+    #[error("{0}")]
     Rejected(String),
     /// The service has ended by itself.
+    #[error("the metadata service has ended: {0}")]
     Service(String),
-}
-
-impl fmt::Display for MetaError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            MetaError::Config(what) | MetaError::Rejected(what) => f.write_str(what),
-            MetaError::Founded(dir) => write!(
-                f,
-                "{} has metadata already: `cairn serve meta` starts its server",
-                dir.display()
-            ),
-            MetaError::Listen(address, error) => {
-                write!(
-                    f,
-                    "can't listen on {address} ({error}): choose another address, or end what uses it"
-                )
-            }
-            MetaError::Log(error) => write!(f, "{error}"),
-            MetaError::Node(error) => write!(f, "{error}"),
-            MetaError::Metrics(error) => write!(f, "{error}"),
-            MetaError::Removed(id) => write!(
-                f,
-                "metadata server {id} was removed from the cluster: its directory is of no use any more"
-            ),
-            MetaError::Service(what) => write!(f, "the metadata service has ended: {what}"),
-        }
-    }
-}
-
-impl std::error::Error for MetaError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            MetaError::Listen(_, error) => Some(error),
-            MetaError::Log(error) => Some(error),
-            MetaError::Node(error) => Some(error),
-            MetaError::Metrics(error) => Some(error),
-            _ => None,
-        }
-    }
-}
-
-impl From<LogError> for MetaError {
-    fn from(error: LogError) -> MetaError {
-        MetaError::Log(error)
-    }
 }
 
 /// Runs a metadata server until `shutdown` completes. While nobody leads, it searches the other members at the

@@ -5,6 +5,7 @@ mod healing;
 mod support;
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::path::Path;
 
 use cairn_api::admin::*;

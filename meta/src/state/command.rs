@@ -562,11 +562,13 @@ commands! {
 }
 
 /// Why bytes are no command.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum CommandError {
     /// They are damaged.
-    Damaged(DecodeError),
+    #[error("the command is damaged: {0}")]
+    Damaged(#[from] DecodeError),
     /// A later version wrote it.
+    #[error("the command has format {format} and tag {tag}, which this version does not know: run a newer one")]
     Unknown {
         /// Of the command.
         format: u8,
@@ -574,34 +576,9 @@ pub enum CommandError {
         tag: u16,
     },
     /// It is larger than a command may be.
+    #[error("the command has {0} bytes, at most {COMMAND_BYTES_MAX} are allowed")]
     TooLarge(usize),
 }
-
-impl From<DecodeError> for CommandError {
-    fn from(error: DecodeError) -> CommandError {
-        CommandError::Damaged(error)
-    }
-}
-
-impl std::fmt::Display for CommandError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            CommandError::Damaged(error) => write!(f, "the command is damaged: {error}"),
-            CommandError::Unknown { format, tag } => write!(
-                f,
-                "the command has format {format} and tag {tag}, which this version does not know: run a newer one"
-            ),
-            CommandError::TooLarge(bytes) => {
-                write!(
-                    f,
-                    "the command has {bytes} bytes, at most {COMMAND_BYTES_MAX} are allowed"
-                )
-            }
-        }
-    }
-}
-
-impl std::error::Error for CommandError {}
 
 /// A command as it stands in the log.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -39,7 +39,6 @@ mod volume_keys;
 mod volumes;
 
 use std::collections::BTreeMap;
-use std::fmt;
 
 use cairn_api::Code;
 use cairn_proto::ids::*;
@@ -51,7 +50,8 @@ use model::{Group, Volume};
 pub const FEATURE_LEVEL: u32 = 1;
 
 /// Why a command changed nothing.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{message}")]
 pub struct Refusal {
     /// For programs.
     pub code: Code,
@@ -68,14 +68,6 @@ impl Refusal {
         }
     }
 }
-
-impl fmt::Display for Refusal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
-    }
-}
-
-impl std::error::Error for Refusal {}
 
 /// What a command did.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -14,41 +14,23 @@ const MAGIC: &[u8; 8] = b"CAIRNMET";
 pub const STATE_FORMAT: u16 = 1;
 
 /// Why bytes are no state.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum StateError {
     /// They are something else.
+    #[error("this is not the state of a metadata server")]
     NotAState,
     /// A later version wrote them.
+    #[error("the state has format {0}, this version reads {STATE_FORMAT}: run the version that wrote it")]
     Format(u16),
     /// Their checksum does not match.
+    #[error("the state is damaged: its checksum does not match")]
     Checksum,
     /// Their checksum matches, and still they can't be read.
-    Damaged(DecodeError),
+    #[error("the state can't be read: {0}")]
+    Damaged(#[from] DecodeError),
     /// What they say contradicts itself.
+    #[error("the state contradicts itself: {0}")]
     Inconsistent(String),
-}
-
-impl std::fmt::Display for StateError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            StateError::NotAState => f.write_str("this is not the state of a metadata server"),
-            StateError::Format(format) => write!(
-                f,
-                "the state has format {format}, this version reads {STATE_FORMAT}: run the version that wrote it"
-            ),
-            StateError::Checksum => f.write_str("the state is damaged: its checksum does not match"),
-            StateError::Damaged(error) => write!(f, "the state can't be read: {error}"),
-            StateError::Inconsistent(what) => write!(f, "the state contradicts itself: {what}"),
-        }
-    }
-}
-
-impl std::error::Error for StateError {}
-
-impl From<DecodeError> for StateError {
-    fn from(error: DecodeError) -> StateError {
-        StateError::Damaged(error)
-    }
 }
 
 impl State {

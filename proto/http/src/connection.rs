@@ -4,20 +4,28 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use axum::Router;
+use axum::extract::Request;
+use axum::middleware::{
+    Next, {self},
+};
+use axum::response::IntoResponse as _;
 use cairn_proto::collections::Map;
 use cairn_trust::limits::{STRANGER_BYTES_MAX, STRANGER_TIMEOUT};
 use cairn_trust::lobby::Lobby;
 use cairn_trust::tokio_rustls::TlsAcceptor;
 use cairn_trust::{Identity, tls};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use hyper::server::conn::http1;
+use hyper_util::rt::TokioIo;
+use hyper_util::service::TowerToHyperService;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Notify, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
 use super::limits::{ACCEPT_PAUSE, ANSWER_TIMEOUT, ANSWERS_MAX, REFUSAL_LOG_PERIOD};
 use super::port::{HttpPort, Refusal};
-use super::registry::Registry;
 
 /// The first byte of a TLS handshake.
 const TLS_HANDSHAKE: u8 = 22;
@@ -26,26 +34,22 @@ const TLS_HANDSHAKE: u8 = 22;
 trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 
-/// A client that may have the metrics now.
-struct Admitted {
-    stream: Box<dyn Stream>,
-    _turn: OwnedSemaphorePermit,
-}
-
 /// What all connections of a port share.
-struct Door {
+struct Shared {
     port: HttpPort,
     identity: Identity,
-    turns: Arc<Semaphore>,
+    turns: Semaphore,
     next_log: Mutex<Instant>,
+    routes: Router,
 }
 
 /// Serves the port for ever. Idle sockets keep nobody out, because a newcomer takes the place of the oldest stranger.
-pub(super) async fn serve(listener: TcpListener, port: HttpPort, identity: Identity, registry: Registry) {
-    let door = Arc::new(Door {
+pub(super) async fn serve(listener: TcpListener, port: HttpPort, identity: Identity, routes: Router) {
+    let shared = Arc::new(Shared {
+        routes,
         port,
         identity,
-        turns: Arc::new(Semaphore::new(ANSWERS_MAX)),
+        turns: Semaphore::new(ANSWERS_MAX),
         next_log: Mutex::new(Instant::now()),
     });
     let (mut strangers, mut lobby, mut handles) = (JoinSet::new(), Lobby::default(), Map::default());
@@ -53,7 +57,7 @@ pub(super) async fn serve(listener: TcpListener, port: HttpPort, identity: Ident
         tokio::select! {
             accepted = listener.accept() => match accepted {
                 Ok((socket, from)) => {
-                    let handle = strangers.spawn(timeout(STRANGER_TIMEOUT, door.clone().admit(socket, from)));
+                    let handle = strangers.spawn(timeout(STRANGER_TIMEOUT, shared.clone().admit(socket, from)));
                     let displaced = lobby.enter(handle.id(), from.ip());
                     handles.insert(handle.id(), handle);
                     if let Some(handle) = displaced.and_then(|id| handles.remove(&id)) {
@@ -69,22 +73,25 @@ pub(super) async fn serve(listener: TcpListener, port: HttpPort, identity: Ident
                 let id = ended.as_ref().map_or_else(|error| error.id(), |(id, _)| *id);
                 lobby.leave(&id);
                 handles.remove(&id);
-                if let Ok((_, Ok(Ok(admitted)))) = ended {
-                    tokio::spawn(timeout(ANSWER_TIMEOUT, send_metrics(admitted, registry.clone())));
+                if let Ok((_, Ok(Ok(Some(answer))))) = ended {
+                    tokio::spawn(timeout(ANSWER_TIMEOUT, answer));
                 }
             }
         }
     }
 }
 
-impl Door {
-    /// Reads and judges the request. A refused client gets its answer here.
-    async fn admit(self: Arc<Door>, socket: TcpStream, from: SocketAddr) -> io::Result<Admitted> {
+/// The rest of a connection whose request was accepted.
+type Answer = std::pin::Pin<Box<dyn Future<Output = hyper::Result<()>> + Send>>;
+
+impl Shared {
+    /// Drives the connection until its request is accepted. A refused client gets its answer here.
+    async fn admit(self: Arc<Shared>, socket: TcpStream, from: SocketAddr) -> io::Result<Option<Answer>> {
         let mut first = [0];
         socket.peek(&mut first).await?;
         let (reader, writer) = socket.into_split();
         let bounded = tokio::io::join(reader.take(STRANGER_BYTES_MAX as u64), writer);
-        let (mut stream, transport): (Box<dyn Stream>, _) = match (self.port.has_tls(), first) {
+        let (stream, transport): (Box<dyn Stream>, _) = match (self.port.has_tls(), first) {
             (true, [TLS_HANDSHAKE]) => {
                 let acceptor = TlsAcceptor::from(Arc::new(tls::server_config(&self.identity.key())));
                 (Box::new(acceptor.accept(bounded).await?), Ok(()))
@@ -92,20 +99,30 @@ impl Door {
             (true, _) => (Box::new(bounded), Err(Refusal::NoTls)),
             (false, _) => (Box::new(bounded), Ok(())),
         };
-        let mut head = Vec::with_capacity(1024);
-        while !head.windows(4).any(|window| window == b"\r\n\r\n") {
-            if stream.read_buf(&mut head).await? == 0 {
-                return Err(io::ErrorKind::UnexpectedEof.into());
+        let (accepted, shared) = (Arc::new(Notify::new()), self.clone());
+        let notify = accepted.clone();
+        let guard = middleware::from_fn(move |request: Request, next: Next| {
+            let (shared, notify) = (shared.clone(), notify.clone());
+            async move {
+                if let Err(refusal) = transport.and_then(|()| shared.port.judge(request.headers())) {
+                    shared.note_refusal(from, refusal.message().trim_end());
+                    return refusal.into_response();
+                }
+                let _turn = shared.turns.acquire().await;
+                notify.notify_one();
+                next.run(request).await
             }
+        });
+        let service = TowerToHyperService::new(self.routes.clone().layer(guard));
+        let connection = http1::Builder::new()
+            .keep_alive(false)
+            .half_close(true)
+            .serve_connection(TokioIo::new(stream), service);
+        let mut answer: Answer = Box::pin(connection);
+        tokio::select! {
+            _ = &mut answer => Ok(None),
+            () = accepted.notified() => Ok(Some(answer)),
         }
-        if let Err(refusal) = transport.and_then(|()| self.port.judge(&String::from_utf8_lossy(&head))) {
-            let (status, words) = refusal.answer();
-            self.note_refusal(from, words.trim_end());
-            send(&mut *stream, status, words).await?;
-            return Err(io::ErrorKind::PermissionDenied.into());
-        }
-        let _turn = self.turns.clone().acquire_owned().await.map_err(io::Error::other)?;
-        Ok(Admitted { stream, _turn })
     }
 
     fn note_refusal(&self, from: SocketAddr, words: &str) {
@@ -117,19 +134,4 @@ impl Door {
             tracing::warn!(%from, "an HTTP request is refused: {words}");
         }
     }
-}
-
-async fn send_metrics(mut client: Admitted, registry: Registry) -> io::Result<()> {
-    send(&mut *client.stream, "200 OK", &registry.to_string()).await
-}
-
-async fn send(stream: &mut dyn Stream, status: &str, body: &str) -> io::Result<()> {
-    let head = format!(
-        "HTTP/1.1 {status}\r\nContent-Type: text/plain; version=0.0.4; charset=utf-8\r\nContent-Length: {}\r\n\
-         Connection: close\r\n\r\n",
-        body.len()
-    );
-    stream.write_all(head.as_bytes()).await?;
-    stream.write_all(body.as_bytes()).await?;
-    stream.shutdown().await
 }

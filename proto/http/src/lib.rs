@@ -2,15 +2,19 @@
 //!
 //! Metrics name volumes and devices. So every address but loopback has TLS and a bearer token: see [`HttpPort`].
 
+pub mod catalog;
 mod connection;
 mod limits;
 mod port;
 mod registry;
 
-use std::fmt;
 use std::net::SocketAddr;
 use std::sync::OnceLock;
 
+use axum::Router;
+use axum::http::StatusCode;
+use axum::http::header::CONTENT_TYPE;
+use axum::routing::get;
 use cairn_trust::Identity;
 pub use port::HttpPort;
 use registry::Registry;
@@ -18,33 +22,14 @@ use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
 /// Why there is no endpoint.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum MetricsError {
     /// The address can't be listened on.
-    Listen(SocketAddr, std::io::Error),
+    #[error("can't serve metrics on {0} ({1}): choose another address for them, or end what uses it")]
+    Listen(SocketAddr, #[source] std::io::Error),
     /// Another recorder of metrics is installed in this process.
+    #[error("can't record metrics in this process: {0}")]
     Recorder(String),
-}
-
-impl fmt::Display for MetricsError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            MetricsError::Listen(address, error) => write!(
-                f,
-                "can't serve metrics on {address} ({error}): choose another address for them, or end what uses it"
-            ),
-            MetricsError::Recorder(error) => write!(f, "can't record metrics in this process: {error}"),
-        }
-    }
-}
-
-impl std::error::Error for MetricsError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            MetricsError::Listen(_, error) => Some(error),
-            MetricsError::Recorder(_) => None,
-        }
-    }
 }
 
 /// A running endpoint. Dropping it stops it; what was recorded stays.
@@ -96,9 +81,17 @@ pub async fn serve_metrics(port: HttpPort, identity: &Identity) -> Result<Metric
         };
         let scheme = if port.has_tls() { "https" } else { "http" };
         tracing::info!("serving metrics on {scheme}://{local_addr}/metrics");
-        connection::serve(listener, port, identity, registry).await;
+        connection::serve(listener, port, identity, routes(registry)).await;
     });
     Ok(MetricsServer { local_addr, task })
+}
+
+fn routes(registry: Registry) -> Router {
+    let format = [(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")];
+    let metrics = get(move || std::future::ready((format.clone(), registry.to_string())));
+    Router::new()
+        .route("/metrics", metrics)
+        .fallback(async || (StatusCode::NOT_FOUND, "ask for /metrics\n"))
 }
 
 async fn bind_when_free(address: SocketAddr) -> TcpListener {
@@ -173,7 +166,7 @@ mod tests {
         let server = serve("127.0.0.1:0".parse().unwrap()).await.unwrap();
         metrics::counter!("cairn_metrics_test_total").increment(3);
         let garbage = ask(server.local_addr(), b"\x00\xff\r\n\r\n").await;
-        assert!(garbage.starts_with("HTTP/1.1 403"), "{garbage}");
+        assert!(garbage.starts_with("HTTP/1.1 400"), "{garbage}");
         let answer = ask(server.local_addr(), REQUEST).await;
         assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
         assert!(answer.contains("cairn_metrics_test_total 3"), "{answer}");

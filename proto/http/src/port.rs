@@ -5,6 +5,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use axum::http::header::WWW_AUTHENTICATE;
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::{IntoResponse, Response};
 use cairn_trust::secret_file::{
     SecretError, {self},
 };
@@ -58,32 +61,34 @@ impl fmt::Debug for TokenHash {
     }
 }
 
-/// Why a request gets no metrics.
+/// Why a request is refused.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Refusal {
     NoTls,
     WrongToken,
     ForeignHost,
-    NotFound,
 }
 
 impl Refusal {
-    /// The status with the headers that it needs, and words for a person.
-    pub(super) fn answer(self) -> (&'static str, &'static str) {
+    pub(super) fn message(self) -> &'static str {
         match self {
-            Refusal::NoTls => (
-                "400 Bad Request",
-                "this port speaks TLS: use https://; `cairn access ca` prints the CA\n",
-            ),
-            Refusal::WrongToken => (
-                "401 Unauthorized\r\nWWW-Authenticate: Bearer",
-                "this port wants the token of `http_token_file`: send `Authorization: Bearer TOKEN`\n",
-            ),
-            Refusal::ForeignHost => (
-                "403 Forbidden",
-                "this port has no other name: ask for localhost or a loopback address\n",
-            ),
-            Refusal::NotFound => ("404 Not Found", "ask for /metrics\n"),
+            Refusal::NoTls => "this port speaks TLS: use https://; `cairn access ca` prints the CA\n",
+            Refusal::WrongToken => {
+                "this port wants the token of `http_token_file`: send `Authorization: Bearer TOKEN`\n"
+            }
+            Refusal::ForeignHost => "this port has no other name: ask for localhost or a loopback address\n",
+        }
+    }
+}
+
+impl IntoResponse for Refusal {
+    fn into_response(self) -> Response {
+        match self {
+            Refusal::NoTls => (StatusCode::BAD_REQUEST, self.message()).into_response(),
+            Refusal::WrongToken => {
+                (StatusCode::UNAUTHORIZED, [(WWW_AUTHENTICATE, "Bearer")], self.message()).into_response()
+            }
+            Refusal::ForeignHost => (StatusCode::FORBIDDEN, self.message()).into_response(),
         }
     }
 }
@@ -126,8 +131,8 @@ impl HttpPort {
         !self.address.ip().to_canonical().is_loopback()
     }
 
-    /// Judges the head of a request.
-    pub(super) fn judge(&self, head: &str) -> Result<(), Refusal> {
+    /// Judges the headers of a request.
+    pub(super) fn judge(&self, head: &HeaderMap) -> Result<(), Refusal> {
         // 1. The operator opens a web page. 2. The page's DNS name changes to 127.0.0.1. 3. The browser lets the page
         // read this port. Only `Host` gives that away.
         if !self.has_tls() && !header(head, "host").is_some_and(is_loopback_host) {
@@ -139,21 +144,14 @@ impl HttpPort {
         if wanted.is_some() && wanted != shown.map(|(_, token)| TokenHash::of(token.trim().as_bytes())) {
             return Err(Refusal::WrongToken);
         }
-        match head.strip_prefix("GET /metrics") {
-            Some(rest) if rest.starts_with([' ', '?']) => Ok(()),
-            _ => Err(Refusal::NotFound),
-        }
+        Ok(())
     }
 }
 
 /// The value of a header that is there exactly once.
-fn header<'a>(head: &'a str, name: &str) -> Option<&'a str> {
-    let lines = head.lines().skip(1).take_while(|line| !line.is_empty());
-    let mut found = lines
-        .filter_map(|line| line.split_once(':'))
-        .filter(|(key, _)| key.eq_ignore_ascii_case(name));
-    let (_, value) = found.next()?;
-    found.next().is_none().then_some(value.trim())
+fn header<'a>(head: &'a HeaderMap, name: &str) -> Option<&'a str> {
+    let mut found = head.get_all(name).iter();
+    found.next().filter(|_| found.next().is_none())?.to_str().ok()
 }
 
 fn is_loopback_host(host: &str) -> bool {
@@ -174,7 +172,10 @@ mod tests {
             address: address.parse().unwrap(),
             token: Arc::new(Mutex::new(token.map(|token| TokenHash::of(token.as_bytes())))),
         };
-        port.judge(&format!("GET /metrics HTTP/1.1\r\n{headers}\r\n\r\n"))
+        let lines = headers.split("\r\n").map_while(|line| line.split_once(": "));
+        port.judge(&HeaderMap::from_iter(
+            lines.map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())),
+        ))
     }
 
     #[test]

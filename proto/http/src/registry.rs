@@ -9,6 +9,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 
+use crate::catalog::{
+    Metric, {self},
+};
+
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Kind {
     Counter,
@@ -77,15 +81,16 @@ impl fmt::Display for Registry {
         let all = self.series();
         let mut family = "";
         for (key, series) in all.iter() {
-            let kind = match series.kind {
-                Kind::Counter => "counter",
-                Kind::Gauge => "gauge",
-            };
-            if family != key.name() {
-                family = key.name();
-                writeln!(f, "# TYPE {family} {kind}")?;
+            let described = catalog::of_series(key.name());
+            let name = described.map_or(key.name(), |metric| metric.name);
+            if family != name {
+                family = name;
+                match described {
+                    Some(Metric { kind, help, .. }) => writeln!(f, "# HELP {name} {help}\n# TYPE {name} {kind}")?,
+                    None => writeln!(f, "# TYPE {name} untyped")?,
+                }
             }
-            f.write_str(family)?;
+            f.write_str(key.name())?;
             let mut before = '{';
             for label in key.labels() {
                 write!(f, "{before}{}=\"{}\"", label.key(), Escaped(label.value()))?;
@@ -135,10 +140,10 @@ mod tests {
                 metrics::counter!("a_total", "path" => path, "op" => "read").increment(count);
             }
         });
-        let expected = "# TYPE a_total counter\n\
+        let expected = "# TYPE a_total untyped\n\
             a_total{path=\"a \\\"b\\\"\\\\c\\n\",op=\"read\"} 1\n\
             a_total{path=\"d\",op=\"read\"} 5\n\
-            # TYPE b_bytes gauge\n\
+            # TYPE b_bytes untyped\n\
             b_bytes 2.5\n";
         assert_eq!(registry.to_string(), expected);
     }
@@ -148,7 +153,7 @@ mod tests {
         let registry = Registry::default();
         metrics::with_local_recorder(&registry, || {
             // Two threads, and one of them again.
-            let of_thread = || Seconds::new("cairn_test_seconds", vec![Label::new("op", "read")]);
+            let of_thread = || Seconds::new("cairn_node_request_seconds", vec![Label::new("op", "read")]);
             let (mut one, mut other) = (of_thread(), of_thread());
             for micros in [3, 10, 11] {
                 one.record(Duration::from_micros(micros));
@@ -161,14 +166,17 @@ mod tests {
             other.publish();
         });
         let text = registry.to_string();
+        assert_eq!(text.matches("# TYPE").count(), 1, "{text}");
         for line in [
-            "cairn_test_seconds_bucket{op=\"read\",le=\"0.00001\"} 2",
-            "cairn_test_seconds_bucket{op=\"read\",le=\"0.000025\"} 3",
-            "cairn_test_seconds_bucket{op=\"read\",le=\"0.0001\"} 4",
-            "cairn_test_seconds_bucket{op=\"read\",le=\"5\"} 4",
-            "cairn_test_seconds_bucket{op=\"read\",le=\"+Inf\"} 5",
-            "cairn_test_seconds_count{op=\"read\"} 5",
-            "cairn_test_seconds_sum{op=\"read\"} 7.000114",
+            "# HELP cairn_node_request_seconds The time",
+            "# TYPE cairn_node_request_seconds histogram",
+            "cairn_node_request_seconds_bucket{op=\"read\",le=\"0.00001\"} 2",
+            "cairn_node_request_seconds_bucket{op=\"read\",le=\"0.000025\"} 3",
+            "cairn_node_request_seconds_bucket{op=\"read\",le=\"0.0001\"} 4",
+            "cairn_node_request_seconds_bucket{op=\"read\",le=\"5\"} 4",
+            "cairn_node_request_seconds_bucket{op=\"read\",le=\"+Inf\"} 5",
+            "cairn_node_request_seconds_count{op=\"read\"} 5",
+            "cairn_node_request_seconds_sum{op=\"read\"} 7.000114",
         ] {
             assert!(text.contains(line), "{line} is not in\n{text}");
         }

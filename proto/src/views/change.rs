@@ -1,21 +1,23 @@
 //! The changes of a table. Those of meta raise the revision; those of a holder keep it.
 
-use std::fmt;
-
 use super::{Kept, Span, View, ViewTable, position};
 use crate::ids::{Layer, TableRevision, Version};
 use crate::limits::{DEAD_SPANS_MAX, SPANS_MAX, VIEWS_MAX};
 
 /// Why a table was not changed.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum TableError {
     /// The layer is no snapshot of the table.
+    #[error("layer {0} is no snapshot of the volume")]
     NoSnapshot(Layer),
     /// The number for the new head is not above that of the head, or it is [`Layer::HEAD`].
+    #[error("layer {0} can't follow the volume's head")]
     StaleNumber(Layer),
     /// The cut is below an earlier one, or it is zero or [`Version::MAX`].
+    #[error("the cut {0} can't follow the volume's last one")]
     BadCut(Version),
     /// The table would have too many views or spans, or its revisions are used up.
+    #[error("the volume has too many snapshots or rollbacks: delete its snapshots, or copy it")]
     TooMany,
 }
 
@@ -196,18 +198,3 @@ impl Draft {
         ViewTable::new(revision, self.views, spans).expect("each change leaves a table well formed")
     }
 }
-
-impl fmt::Display for TableError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            TableError::NoSnapshot(layer) => write!(f, "layer {layer} is no snapshot of the volume"),
-            TableError::StaleNumber(layer) => write!(f, "layer {layer} can't follow the volume's head"),
-            TableError::BadCut(cut) => write!(f, "the cut {cut} can't follow the volume's last one"),
-            TableError::TooMany => {
-                f.write_str("the volume has too many snapshots or rollbacks: delete its snapshots, or copy it")
-            }
-        }
-    }
-}
-
-impl std::error::Error for TableError {}

@@ -1,6 +1,5 @@
 //! Who a running process is, and which keys it refuses.
 
-use std::fmt;
 use std::sync::Arc;
 
 use cairn_proto::ids::ClusterId;
@@ -167,13 +166,16 @@ impl Identity {
 }
 
 /// Why a peer is refused.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Distrust {
     /// The peer showed no certificate.
+    #[error("no credential was given: say --credential FILE; an operator makes one with `cairn access create`")]
     NoCertificate,
     /// The root of this cluster did not sign the certificate.
+    #[error("this cluster did not sign the certificate: ask for a new credential")]
     NotSigned,
     /// The certificate names another cluster.
+    #[error("this credential is for cluster {theirs}, here is {ours}: check the address, or use another credential")]
     ForeignCluster {
         /// The cluster of this process.
         ours: ClusterId,
@@ -181,40 +183,15 @@ pub enum Distrust {
         theirs: ClusterId,
     },
     /// The key of this principal is revoked, or was never registered.
+    #[error("this cluster knows no `{0}` ({1}): ask for a new credential")]
     UnknownKey(String, Fingerprint),
     /// The certificate of this principal ended at this time, in seconds since 1970.
+    #[error("the credential `{0}` ended on {day}: `cairn access rotate {0}`", day = day(*.1))]
     Expired(String, u64),
     /// This principal belongs to the cluster, but is not the server that was called.
+    #[error("`{0}` ({1}) answered in the place of another server")]
     WrongServer(String, Fingerprint),
 }
-
-impl fmt::Display for Distrust {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Distrust::NoCertificate => f.write_str(
-                "no credential was given: say --credential FILE; an operator makes one with `cairn access create`",
-            ),
-            Distrust::NotSigned => f.write_str("this cluster did not sign the certificate: ask for a new credential"),
-            Distrust::ForeignCluster { ours, theirs } => write!(
-                f,
-                "this credential is for cluster {theirs}, here is {ours}: check the address, or use another credential"
-            ),
-            Distrust::UnknownKey(name, key) => {
-                write!(f, "this cluster knows no `{name}` ({key}): ask for a new credential")
-            }
-            Distrust::Expired(name, end) => {
-                write!(
-                    f,
-                    "the credential `{name}` ended on {}: `cairn access rotate {name}`",
-                    day(*end)
-                )
-            }
-            Distrust::WrongServer(name, key) => write!(f, "`{name}` ({key}) answered in the place of another server"),
-        }
-    }
-}
-
-impl std::error::Error for Distrust {}
 
 #[cfg(test)]
 mod tests {

@@ -1,6 +1,5 @@
 //! Files with secrets.
 
-use std::fmt;
 use std::fs::OpenOptions;
 use std::io::{
     Read as _, {self},
@@ -18,11 +17,13 @@ use crate::limits::SECRET_FILE_BYTES_MAX;
 const OPEN_TO_OTHERS: u32 = 0o037;
 
 /// Why a file with a secret is not used.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum SecretError {
     /// The file can't be read.
+    #[error("can't read {path}: {1}", path = .0.display())]
     Unreadable(PathBuf, io::Error),
     /// The file is not safe, or its content is wrong.
+    #[error("{what}: {hint}")]
     Refused {
         /// What is wrong.
         what: String,
@@ -30,17 +31,6 @@ pub enum SecretError {
         hint: String,
     },
 }
-
-impl fmt::Display for SecretError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            SecretError::Unreadable(path, error) => write!(f, "can't read {}: {error}", path.display()),
-            SecretError::Refused { what, hint } => write!(f, "{what}: {hint}"),
-        }
-    }
-}
-
-impl std::error::Error for SecretError {}
 
 /// Reads a file with a secret, of at most 16 KiB.
 ///

@@ -5,7 +5,6 @@
 //! - Queue plaintext in an [`Outbox`]. Call [`Wire::seal`], and send [`Wire::ready`]. Do that after each step of a
 //!   handshake too, because the handshake has its own messages.
 
-use std::fmt;
 use std::io::{
     IoSlice, Read as _, Write as _, {self},
 };
@@ -271,30 +270,21 @@ impl Tls {
 }
 
 /// Why a TLS session is over.
-#[derive(Clone, PartialEq, Debug)]
+#[derive(Clone, PartialEq, Debug, thiserror::Error)]
 pub enum TlsError {
     /// The peer ended the session in good order.
+    #[error("the peer ended the TLS session")]
     Closed,
     /// The peer sent more than [`STRANGER_BYTES_MAX`] during the handshake.
+    #[error("the TLS handshake takes more than {STRANGER_BYTES_MAX} bytes")]
     LongHandshake,
     /// This end refused the peer's certificate.
+    #[error("{0}")]
     Distrust(Distrust),
     /// The bytes are not TLS, or somebody changed them, or the peer sent an alert.
+    #[error("TLS failed: {0}")]
     Broken(rustls::Error),
 }
-
-impl fmt::Display for TlsError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            TlsError::Closed => f.write_str("the peer ended the TLS session"),
-            TlsError::LongHandshake => write!(f, "the TLS handshake takes more than {STRANGER_BYTES_MAX} bytes"),
-            TlsError::Distrust(why) => why.fmt(f),
-            TlsError::Broken(error) => write!(f, "TLS failed: {error}"),
-        }
-    }
-}
-
-impl std::error::Error for TlsError {}
 
 impl From<TlsError> for io::Error {
     fn from(error: TlsError) -> io::Error {

@@ -65,73 +65,46 @@ pub struct DeviceFile {
 }
 
 /// Why a device can't be opened.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum DeviceError {
     /// There is nothing at the path, and no size to make a file with.
+    #[error("it does not exist: check the path, or give a size to make a file with")]
     Missing,
     /// There is no disk of this name, and a file in its place would be kept in memory.
+    #[error(
+        "there is no disk of this name, and a file in its place would be kept in memory: check whether the machine has lost \
+                 the disk, and remove the file if there is one"
+    )]
     NoDisk,
     /// It is neither a file nor a block device.
+    #[error("it is {0}: a device is a block device or a file")]
     Kind(&'static str),
     /// The operating system refused.
+    #[error("{doing} failed: {error}")]
     Io {
         /// What was being done.
         doing: &'static str,
         /// What it said.
+        #[source]
         error: io::Error,
     },
     /// Another process has it.
+    #[error(
+        "another process uses it (another node, a VM, or a mounted file system): end that, or choose another device"
+    )]
     InUse,
     /// It is too short to hold anything.
+    #[error("it has {}, at least {} are needed", ByteSize(*bytes), ByteSize(DEVICE_BLOCKS_MIN * BLOCK_BYTES as u64))]
     TooSmall {
         /// Its bytes.
         bytes: u64,
     },
     /// Its file system can't do direct I/O.
+    #[error("its file system can't do direct I/O (O_DIRECT): put it on ext4, XFS or another local file system")]
     NoDirectIo,
     /// Its sectors are larger than a block.
-    Sectors(io::Error),
-}
-
-impl fmt::Display for DeviceError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            DeviceError::Missing => {
-                f.write_str("it does not exist: check the path, or give a size to make a file with")
-            }
-            DeviceError::NoDisk => f.write_str(
-                "there is no disk of this name, and a file in its place would be kept in memory: check whether the machine has lost \
-                 the disk, and remove the file if there is one",
-            ),
-            DeviceError::Kind(kind) => write!(f, "it is {kind}: a device is a block device or a file"),
-            DeviceError::Io { doing, error } => write!(f, "{doing} failed: {error}"),
-            DeviceError::InUse => f.write_str(
-                "another process uses it (another node, a VM, or a mounted file system): end that, or choose another device",
-            ),
-            DeviceError::TooSmall { bytes } => write!(
-                f,
-                "it has {}, at least {} are needed",
-                ByteSize(*bytes),
-                ByteSize(DEVICE_BLOCKS_MIN * BLOCK_BYTES as u64)
-            ),
-            DeviceError::NoDirectIo => f.write_str(
-                "its file system can't do direct I/O (O_DIRECT): put it on ext4, XFS or another local file system",
-            ),
-            DeviceError::Sectors(error) => write!(
-                f,
-                "it can't be read in blocks of {BLOCK_BYTES} bytes ({error}): devices with larger sectors are not supported"
-            ),
-        }
-    }
-}
-
-impl std::error::Error for DeviceError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            DeviceError::Io { error, .. } | DeviceError::Sectors(error) => Some(error),
-            _ => None,
-        }
-    }
+    #[error("it can't be read in blocks of {BLOCK_BYTES} bytes ({0}): devices with larger sectors are not supported")]
+    Sectors(#[source] io::Error),
 }
 
 pub(super) fn io_error(doing: &'static str) -> impl Fn(io::Error) -> DeviceError {

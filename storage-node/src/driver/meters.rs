@@ -130,14 +130,14 @@ impl Meters {
                 .map(Total::new),
             accepted: counter!("cairn_node_connections_accepted_total", "device" => device.clone()),
             connections: gauge("cairn_node_connections"),
-            strangers: gauge("cairn_node_connections_without_hello"),
+            strangers: gauge("cairn_node_connections_unauthenticated"),
             requests: gauge("cairn_node_requests_in_flight"),
             queued: gauge("cairn_node_requests_queued"),
             fetching: gauge("cairn_node_fetches_in_flight"),
             fetch_peers: gauge("cairn_node_fetch_connections"),
             receive_bytes: gauge("cairn_node_receive_buffer_bytes"),
-            used: gauge("cairn_node_used_blocks"),
-            capacity: gauge("cairn_node_capacity_blocks"),
+            used: gauge("cairn_node_used_bytes"),
+            capacity: gauge("cairn_node_capacity_bytes"),
             failed: gauge("cairn_node_device_failed"),
             index_memory_limit: gauge("cairn_node_index_memory_limit_bytes"),
             index_hits: Total::new(counter!("cairn_node_index_hits_total", "device" => device.clone())),
@@ -146,12 +146,12 @@ impl Meters {
                 overdue: gauge("cairn_node_scrub_overdue"),
                 pass: gauge("cairn_node_scrub_pass"),
                 progress: gauge("cairn_node_scrub_progress_ratio"),
-                checked: gauge("cairn_node_scrub_checked_blocks"),
+                checked: gauge("cairn_node_scrub_checked_bytes"),
                 finished: gauge("cairn_node_scrub_finished_timestamp_seconds"),
-                damaged: gauge("cairn_node_damaged_blocks"),
+                damaged: gauge("cairn_node_damaged_bytes"),
                 damaged_metadata: gauge("cairn_node_damaged_metadata"),
-                mended: Total::new(counter!("cairn_node_mended_blocks_total", "device" => device.clone())),
-                moved: Total::new(counter!("cairn_node_moved_blocks_total", "device" => device.clone())),
+                mended: Total::new(counter!("cairn_node_repaired_bytes_total", "device" => device.clone())),
+                moved: Total::new(counter!("cairn_node_compacted_bytes_total", "device" => device.clone())),
             },
             device,
         }
@@ -255,8 +255,8 @@ impl Meters {
         self.fetching.set(status.fetching as f64);
         self.fetch_peers.set(status.fetch_peers as f64);
         self.receive_bytes.set(budget.used() as f64);
-        self.used.set(status.used_blocks as f64);
-        self.capacity.set(status.capacity_blocks as f64);
+        self.used.set(bytes(status.used_blocks) as f64);
+        self.capacity.set(bytes(status.capacity_blocks) as f64);
         self.failed.set(if status.failed.is_some() { 1.0 } else { 0.0 });
         self.index_memory_limit.set(status.memory.limit_bytes as f64);
         self.index_hits.set(status.memory.hits);
@@ -268,12 +268,12 @@ impl Meters {
         meters
             .progress
             .set(scrub.percent().map_or(1.0, |percent| f64::from(percent) / 100.0));
-        meters.checked.set(scrub.state.checked as f64);
+        meters.checked.set(bytes(scrub.state.checked) as f64);
         meters.finished.set(scrub.state.finished_s as f64);
-        meters.damaged.set(scrub.damaged_blocks as f64);
+        meters.damaged.set(bytes(scrub.damaged_blocks) as f64);
         meters.damaged_metadata.set(scrub.damaged_metadata as f64);
-        meters.mended.set(scrub.mended_blocks);
-        meters.moved.set(scrub.moved_blocks);
+        meters.mended.set(bytes(scrub.mended_blocks));
+        meters.moved.set(bytes(scrub.moved_blocks));
     }
 }
 
@@ -299,6 +299,10 @@ fn class(class: Class) -> usize {
         Class::Repair => 1,
         Class::Scrub => 2,
     }
+}
+
+fn bytes(blocks: u64) -> u64 {
+    blocks * cairn_proto::limits::BLOCK_BYTES as u64
 }
 
 #[cfg(test)]

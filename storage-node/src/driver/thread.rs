@@ -1,8 +1,8 @@
 //! The thread of a device, as the rest of the process sees it.
 
+use std::io;
 use std::net::TcpListener;
 use std::sync::Arc;
-use std::{fmt, io};
 
 use cairn_proto::disk::DiskError;
 use cairn_proto::found::FoundVolume;
@@ -54,49 +54,32 @@ pub struct Opened {
 }
 
 /// Why a device's thread has ended.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum DriverError {
     /// The store can't be formatted or opened.
-    Store(OpenError),
+    #[error("{0}")]
+    Store(#[source] OpenError),
     /// The operating system refused.
+    #[error("{doing} failed: {error}")]
     Io {
         /// What was being done.
         doing: &'static str,
         /// What it said.
+        #[source]
         error: io::Error,
     },
     /// A write or a flush has failed: the device acknowledges nothing until it is opened anew.
-    Failed(DiskError),
+    #[error("it could not be written to ({0}), and is to be opened anew")]
+    Failed(#[source] DiskError),
     /// Its disk is gone, and another one stands at its path.
+    #[error("its disk is gone, and another one stands at its path")]
     Replaced,
     /// It was asked to end while it was opening the device.
+    #[error("it was stopped while it was opened")]
     Stopped,
     /// It ended without a word: a bug, see the log.
+    #[error("its thread ended by a bug: see the log, and report it")]
     Panicked,
-}
-
-impl fmt::Display for DriverError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            DriverError::Store(error) => error.fmt(f),
-            DriverError::Io { doing, error } => write!(f, "{doing} failed: {error}"),
-            DriverError::Failed(error) => write!(f, "it could not be written to ({error}), and is to be opened anew"),
-            DriverError::Replaced => f.write_str("its disk is gone, and another one stands at its path"),
-            DriverError::Stopped => f.write_str("it was stopped while it was opened"),
-            DriverError::Panicked => f.write_str("its thread ended by a bug: see the log, and report it"),
-        }
-    }
-}
-
-impl std::error::Error for DriverError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            DriverError::Store(error) => Some(error),
-            DriverError::Io { error, .. } => Some(error),
-            DriverError::Failed(error) => Some(error),
-            _ => None,
-        }
-    }
 }
 
 /// A running thread. Dropping it asks the thread to end and does not wait.

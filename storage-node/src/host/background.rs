@@ -13,9 +13,9 @@ use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::time::Time;
 
 use super::limits::{
-    CLEAR_CREDIT_BLOCKS, COMPACT_GUEST_REQUESTS_MAX, COMPACT_PAUSE, COMPACT_READ_PAUSE, DAMAGE_MAX, MOVE_RATE_DEFAULT,
-    RETRY_PAUSE, SCRUB_INTERVAL_DEFAULT, SCRUB_PLANNED_PERCENT, SCRUB_RATE_DEFAULT, SCRUB_RATE_LOW, SCRUB_SAVE_BLOCKS,
-    SCRUB_START_DELAY, SCRUB_STEP_BLOCKS, STEP_BLOCKS_MIN,
+    CLEAR_CREDIT_BLOCKS, COMPACT_GUEST_REQUESTS_MAX, COMPACT_PAUSE, COMPACT_READ_PAUSE, COMPACTION_RATE_DEFAULT,
+    DAMAGE_MAX, RETRY_PAUSE, SCRUB_INTERVAL_DEFAULT, SCRUB_PLANNED_PERCENT, SCRUB_RATE_DEFAULT, SCRUB_RATE_LOW,
+    SCRUB_SAVE_BLOCKS, SCRUB_START_DELAY, SCRUB_STEP_BLOCKS, STEP_BLOCKS_MIN,
 };
 use crate::store::api::{DamagedBlock, DamagedMetadata, ScrubCursor, ScrubState, StoreError, StoreReply, StoreRequest};
 use crate::store::limits::COMPACT_READS_MAX;
@@ -28,7 +28,7 @@ pub struct BackgroundConfig {
     /// From the begin of a pass to the begin of the next.
     pub scrub_interval: Duration,
     /// Bytes a second that are moved at the most while guests ask for little; zero for nothing at any time.
-    pub move_rate: u64,
+    pub compaction_rate: u64,
     /// What the wall clock says at the start, since 1970. `None` if it is not to be trusted.
     pub wall_clock: Option<Duration>,
 }
@@ -39,7 +39,7 @@ impl Default for BackgroundConfig {
         BackgroundConfig {
             scrub_rate: SCRUB_RATE_DEFAULT,
             scrub_interval: SCRUB_INTERVAL_DEFAULT,
-            move_rate: MOVE_RATE_DEFAULT,
+            compaction_rate: COMPACTION_RATE_DEFAULT,
             wall_clock: None,
         }
     }
@@ -50,7 +50,7 @@ impl BackgroundConfig {
     pub const OFF: BackgroundConfig = BackgroundConfig {
         scrub_rate: 0,
         scrub_interval: Duration::MAX,
-        move_rate: 0,
+        compaction_rate: 0,
         wall_clock: None,
     };
 }
@@ -202,8 +202,8 @@ impl Background {
             pass_began: now,
             damage: Vec::new(),
             metadata: Vec::new(),
-            compaction: Pace::new(config.move_rate, now + COMPACT_PAUSE),
-            clearing: Pace::new(config.move_rate, now),
+            compaction: Pace::new(config.compaction_rate, now + COMPACT_PAUSE),
+            clearing: Pace::new(config.compaction_rate, now),
             written: None,
             clears_from: 0,
             cursor: ScrubCursor::START,
@@ -224,8 +224,8 @@ impl Background {
     pub(super) fn reconfigure(&mut self, now: Time, config: BackgroundConfig) {
         let wall_clock = self.config.wall_clock;
         let old = std::mem::replace(&mut self.config, BackgroundConfig { wall_clock, ..config });
-        self.compaction.rate = config.move_rate;
-        self.clearing.rate = config.move_rate;
+        self.compaction.rate = config.compaction_rate;
+        self.clearing.rate = config.compaction_rate;
         // A pass that the operator has asked for may have a rate that the configuration lacks.
         if (old.scrub_rate, old.scrub_interval) != (config.scrub_rate, config.scrub_interval) {
             self.scrub.rate = config.scrub_rate;

@@ -167,7 +167,7 @@ pub const SCRUB_PLANNED_PERCENT: u32 = 75;
 /// From the begin of a pass of the scrub to the begin of the next, unless told otherwise.
 pub const SCRUB_INTERVAL_DEFAULT: Duration = Duration::from_secs(7 * 24 * 3600);
 /// Bytes a second that are moved together at the most, unless told otherwise.
-pub const MOVE_RATE_DEFAULT: u64 = 8 << 20;
+pub const COMPACTION_RATE_DEFAULT: u64 = 8 << 20;
 /// Blocks that the scrub asks for at a time; up to 255 more are checked.
 pub const SCRUB_STEP_BLOCKS: u32 = 256;
 /// What a step of scrub or compaction counts for at the least: it looks at index pages too.

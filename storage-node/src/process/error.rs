@@ -1,8 +1,8 @@
 //! Why a storage node can't start or go on.
 
+use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::{fmt, io};
 
 use cairn_http::MetricsError;
 
@@ -10,43 +10,55 @@ use crate::driver::{DeviceError, DriverError};
 use crate::store::OpenError;
 
 /// Why a storage node can't start or go on.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum NodeError {
     /// The configuration makes no sense.
+    #[error("{0}")]
     Config(String),
     /// A device can't be opened.
+    #[error("can't use the device {}: {error}", path.display())]
     Device {
         /// Which one.
         path: PathBuf,
         /// Why.
+        #[source]
         error: DeviceError,
     },
     /// What is on a device can't be used.
+    #[error("can't use the device {}: {error}", path.display())]
     Store {
         /// Which one.
         path: PathBuf,
         /// Why.
+        #[source]
         error: OpenError,
     },
     /// Two of the devices can't be served together.
+    #[error("{0}")]
     Together(String),
     /// An address can't be listened on.
+    #[error("can't listen on {address} ({error}): choose another address, or end what uses it")]
     Listen {
         /// Which one.
         address: SocketAddr,
         /// Why.
+        #[source]
         error: io::Error,
     },
     /// Metrics can't be served.
-    Metrics(MetricsError),
+    #[error("{0}")]
+    Metrics(#[source] MetricsError),
     /// A device's thread has ended, and no other is left.
+    #[error("the device {} is not served any more: {error}", path.display())]
     Ended {
         /// Which one.
         path: PathBuf,
         /// Why.
+        #[source]
         error: DriverError,
     },
     /// Meta does not let the device be served. The node logs this and goes on.
+    #[error("the metadata servers refuse the device {}: {words}", path.display())]
     Refused {
         /// Which one.
         path: PathBuf,
@@ -54,40 +66,6 @@ pub enum NodeError {
         words: String,
     },
     /// The operating system gives no randomness or no thread.
-    System(io::Error),
-}
-
-impl fmt::Display for NodeError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            NodeError::Config(words) | NodeError::Together(words) => f.write_str(words),
-            NodeError::Device { path, error } => write!(f, "can't use the device {}: {error}", path.display()),
-            NodeError::Store { path, error } => write!(f, "can't use the device {}: {error}", path.display()),
-            NodeError::Listen { address, error } => write!(
-                f,
-                "can't listen on {address} ({error}): choose another address, or end what uses it"
-            ),
-            NodeError::Metrics(error) => error.fmt(f),
-            NodeError::Ended { path, error } => {
-                write!(f, "the device {} is not served any more: {error}", path.display())
-            }
-            NodeError::Refused { path, words } => {
-                write!(f, "the metadata servers refuse the device {}: {words}", path.display())
-            }
-            NodeError::System(error) => write!(f, "the operating system refuses what a node needs: {error}"),
-        }
-    }
-}
-
-impl std::error::Error for NodeError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            NodeError::Device { error, .. } => Some(error),
-            NodeError::Store { error, .. } => Some(error),
-            NodeError::Listen { error, .. } | NodeError::System(error) => Some(error),
-            NodeError::Metrics(error) => Some(error),
-            NodeError::Ended { error, .. } => Some(error),
-            NodeError::Config(_) | NodeError::Together(_) | NodeError::Refused { .. } => None,
-        }
-    }
+    #[error("the operating system refuses what a node needs: {0}")]
+    System(#[source] io::Error),
 }

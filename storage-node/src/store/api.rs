@@ -1,7 +1,5 @@
 //! What a store can be asked, and what it answers.
 
-use std::fmt;
-
 use bytes::Bytes;
 pub use cairn_proto::block::{Apply, BlockState, Content, Cursor, Run};
 use cairn_proto::checksum::Checksums;
@@ -300,49 +298,40 @@ pub enum StoreReply {
 }
 
 /// Why a request was not done.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum StoreError {
     /// The store is not open (yet): see `Store::state`.
+    #[error("the store is not open yet")]
     Opening,
     /// The group has no replica here.
+    #[error("the device has no replica of the group")]
     NoReplica,
     /// The volume's table has no such view, or a version of the request belongs to another view.
+    #[error("the request does not fit the device's table of views")]
     UnknownView,
     /// The device is full.
+    #[error("the device is full: free space on it, or add devices")]
     NoSpace,
     /// The store has stopped acknowledging after a failed write or flush, until it is reopened.
+    #[error("the store stopped after a failed write: {0}")]
     Poisoned(DiskError),
     /// What the store needs to know about these blocks can't be read from the device. Others may be readable.
+    #[error("the blocks can't be read: {0}")]
     Unreadable(DiskError),
     /// What the store knows about these blocks is damaged at the device: they can be neither read nor written until the
     /// replica is dropped and made anew.
+    #[error("the index of these blocks is damaged: rebuild this replica")]
     IndexDamaged,
     /// More requests are queued than the limits allow.
+    #[error("too many requests are queued")]
     Busy,
     /// The space of the group's old replica is being given back: a new one can be created after that.
+    #[error("the space of the group's old replica is still being given back")]
     Reclaiming,
     /// The request is outside what the store allows (the caller's bug or a peer's).
+    #[error("the request is not valid: {0}")]
     Invalid(&'static str),
 }
-
-impl fmt::Display for StoreError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            StoreError::Opening => f.write_str("the store is not open yet"),
-            StoreError::NoReplica => f.write_str("the device has no replica of the group"),
-            StoreError::UnknownView => f.write_str("the request does not fit the device's table of views"),
-            StoreError::NoSpace => f.write_str("the device is full: free space on it, or add devices"),
-            StoreError::Poisoned(error) => write!(f, "the store stopped after a failed write: {error}"),
-            StoreError::Unreadable(error) => write!(f, "the blocks can't be read: {error}"),
-            StoreError::IndexDamaged => f.write_str("the index of these blocks is damaged: rebuild this replica"),
-            StoreError::Busy => f.write_str("too many requests are queued"),
-            StoreError::Reclaiming => f.write_str("the space of the group's old replica is still being given back"),
-            StoreError::Invalid(what) => write!(f, "the request is not valid: {what}"),
-        }
-    }
-}
-
-impl std::error::Error for StoreError {}
 
 /// What the store wants done.
 #[derive(Clone, Debug)]

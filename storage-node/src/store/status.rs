@@ -31,16 +31,24 @@ pub struct OpenExpectation {
 }
 
 /// Why a device can't be opened.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum OpenError {
     /// Nothing is on it: it must be formatted first.
+    #[error("the device is blank: format it before it is opened")]
     Blank,
     /// Something else is on it.
+    #[error(
+        "the device holds {words}, not a store: check the path; to use it all the same, `cairn device format` can erase it"
+    )]
     Foreign {
         /// What it looks like.
         words: String,
     },
     /// Its end is missing.
+    #[error(
+        "the device has {found} blocks of 4096 bytes, but was formatted with {expected}: its end is missing; \
+                 restore its size, or replace the device"
+    )]
     Truncated {
         /// Blocks it was formatted with.
         expected: u64,
@@ -48,11 +56,16 @@ pub enum OpenError {
         found: u64,
     },
     /// It can't be understood, or what can't be done without is damaged.
+    #[error("the device is damaged: {words}; its other copies are on other devices: replace it")]
     Damaged {
         /// What is wrong.
         words: String,
     },
     /// It belongs to another cluster.
+    #[error(
+        "the device belongs to cluster {found}, the credential to {expected}: check which disk stands at this \
+                 path; if the metadata was lost, use the old credential and `cairn meta recover`"
+    )]
     OtherCluster {
         /// Which was expected.
         expected: ClusterId,
@@ -60,6 +73,7 @@ pub enum OpenError {
         found: ClusterId,
     },
     /// It is another device.
+    #[error("the device is {found}, expected is {expected}: check which disk stands at this path")]
     OtherDevice {
         /// Which was expected.
         expected: DeviceUuid,
@@ -67,6 +81,11 @@ pub enum OpenError {
         found: DeviceUuid,
     },
     /// A block of the log can't be read: acknowledged writes may stand there.
+    #[error(
+        "{error}, while reading block {place} of the device, where its log goes on: acknowledged writes may stand \
+                 there, so it is not opened without it; check the disk and its cable, or replace it: its other copies are \
+                 on other devices"
+    )]
     LogUnreadable {
         /// The block of the device.
         place: u64,
@@ -74,6 +93,11 @@ pub enum OpenError {
         error: DiskError,
     },
     /// A commit of the log is gone that was acknowledged: a later one is there.
+    #[error(
+        "the device is damaged: commit {commit} of its log should stand at block {place} and does not, though \
+                 commit {seen} after it was written: acknowledged writes can't be read here any more; their other copies \
+                 are on other devices: format it anew (cairn device format), or replace it, and it is filled from them"
+    )]
     LogDamaged {
         /// The block of the device where it should stand.
         place: u64,
@@ -83,6 +107,7 @@ pub enum OpenError {
         seen: u64,
     },
     /// The device failed an operation that opening (or formatting) needs.
+    #[error("{error}, while {doing}: check the disk and its cable")]
     Device {
         /// What was being done.
         doing: &'static str,
@@ -90,62 +115,16 @@ pub enum OpenError {
         error: DiskError,
     },
     /// It is too short or too long to be formatted.
+    #[error(
+        "the device has {blocks} blocks of 4096 bytes: it must have between {} and {}",
+        crate::store::limits::DEVICE_BLOCKS_MIN,
+        crate::store::limits::DEVICE_BLOCKS_MAX
+    )]
     Length {
         /// Its length in blocks.
         blocks: u64,
     },
 }
-
-impl fmt::Display for OpenError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            OpenError::Blank => f.write_str("the device is blank: format it before it is opened"),
-            OpenError::Foreign { words } => write!(
-                f,
-                "the device holds {words}, not a store: check the path; to use it all the same, `cairn device format` can erase it"
-            ),
-            OpenError::Truncated { expected, found } => write!(
-                f,
-                "the device has {found} blocks of 4096 bytes, but was formatted with {expected}: its end is missing; \
-                 restore its size, or replace the device"
-            ),
-            OpenError::Damaged { words } => write!(
-                f,
-                "the device is damaged: {words}; its other copies are on other devices: replace it"
-            ),
-            OpenError::OtherCluster { expected, found } => write!(
-                f,
-                "the device belongs to cluster {found}, the credential to {expected}: check which disk stands at this \
-                 path; if the metadata was lost, use the old credential and `cairn meta recover`"
-            ),
-            OpenError::OtherDevice { expected, found } => write!(
-                f,
-                "the device is {found}, expected is {expected}: check which disk stands at this path"
-            ),
-            OpenError::LogUnreadable { place, error } => write!(
-                f,
-                "{error}, while reading block {place} of the device, where its log goes on: acknowledged writes may stand \
-                 there, so it is not opened without it; check the disk and its cable, or replace it: its other copies are \
-                 on other devices"
-            ),
-            OpenError::LogDamaged { place, commit, seen } => write!(
-                f,
-                "the device is damaged: commit {commit} of its log should stand at block {place} and does not, though \
-                 commit {seen} after it was written: acknowledged writes can't be read here any more; their other copies \
-                 are on other devices: format it anew (cairn device format), or replace it, and it is filled from them"
-            ),
-            OpenError::Device { doing, error } => write!(f, "{error}, while {doing}: check the disk and its cable"),
-            OpenError::Length { blocks } => write!(
-                f,
-                "the device has {blocks} blocks of 4096 bytes: it must have between {} and {}",
-                crate::store::limits::DEVICE_BLOCKS_MIN,
-                crate::store::limits::DEVICE_BLOCKS_MAX
-            ),
-        }
-    }
-}
-
-impl std::error::Error for OpenError {}
 
 /// How far a store is.
 #[derive(Clone, PartialEq, Eq, Debug)]

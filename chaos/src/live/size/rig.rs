@@ -246,7 +246,7 @@ impl Rig {
             scrub_read: read("scrub")?,
             written: sum("cairn_node_write_bytes_total", "class=\"guest\"")?,
             copied: sum("cairn_node_copied_bytes_total", "")?,
-            damaged: sum("cairn_node_damaged_blocks", "")? * BLOCK_BYTES as u64,
+            damaged: sum("cairn_node_damaged_bytes", "")?,
             index_memory: sum("cairn_node_index_memory_bytes", "")?,
         })
     }

@@ -78,16 +78,9 @@ pub struct ClusterOptions {
 }
 
 /// Something about the cluster itself can't be done.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
 pub struct ClusterError(pub String);
-
-impl fmt::Display for ClusterError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for ClusterError {}
 
 /// What a command against the cluster gave.
 #[derive(Clone, Debug)]

@@ -1,117 +1,82 @@
-//! How far a long command is, on standard error: a line that changes on a terminal, now and then a new line in a log.
+//! How far a long command is, on standard error: a bar on a terminal, and a line now and then in a log.
 
-use std::io::{
-    IsTerminal as _, Write as _, {self},
-};
 use std::time::Instant;
 
 use cairn_api::client::Boxed;
-use cairn_ops::{Failure, Observer};
+use cairn_ops::{Failure, Meter, Observer, Progress};
 use cairn_proto::units::ByteSize;
+use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 
 use super::percent;
-use crate::limits::{PROGRESS_INTERVAL_LOG, PROGRESS_INTERVAL_TERMINAL};
+use crate::limits::PROGRESS_INTERVAL_LOG;
+use crate::output;
 use crate::serve::StopSignals;
 
-/// The line.
-pub(crate) struct Progress {
-    terminal: bool,
-    last: Instant,
-    /// Whether a line stands on the terminal that is to be replaced.
-    shown: bool,
-}
-
-impl Progress {
-    pub(crate) fn new() -> Progress {
-        Progress {
-            terminal: io::stderr().is_terminal(),
-            last: Instant::now(),
-            shown: false,
-        }
-    }
-
-    /// Shows the words, unless the last ones are still new.
-    pub(crate) fn show(&mut self, words: impl FnOnce() -> String) {
-        let interval = if self.terminal {
-            PROGRESS_INTERVAL_TERMINAL
-        } else {
-            PROGRESS_INTERVAL_LOG
-        };
-        if self.last.elapsed() < interval {
-            return;
-        }
-        (self.last, self.shown) = (Instant::now(), self.terminal);
-        // Standard error that can't be written to is no reason to end.
-        let _ = match self.terminal {
-            true => write!(io::stderr(), "\r\x1b[K{}", words()),
-            false => writeln!(io::stderr(), "{}", words()),
-        };
-    }
-
-    /// Takes the line from the terminal.
-    pub(crate) fn end(&mut self) {
-        if std::mem::take(&mut self.shown) {
-            let _ = write!(io::stderr(), "\r\x1b[K");
-        }
-    }
-}
-
-/// Progress in bytes, with their rate.
-struct Meter {
-    line: Progress,
-    what: String,
-    total_bytes: Option<u64>,
-    began: Instant,
-}
-
-impl Meter {
-    fn new(what: &str, total_bytes: Option<u64>) -> Meter {
-        Meter {
-            line: Progress::new(),
-            what: what.to_string(),
-            total_bytes,
-            began: Instant::now(),
-        }
-    }
-}
-
-impl cairn_ops::Progress for Meter {
-    fn reach(&mut self, bytes: u64) {
-        self.line.show(|| {
-            let share = self
-                .total_bytes
-                .map(|total| format!(" of {}   {}", ByteSize(total), percent(bytes, total)));
-            let rate = ByteSize((bytes as f64 / self.began.elapsed().as_secs_f64()) as u64);
-            format!(
-                "{}   {}{}   {rate}/s",
-                self.what,
-                ByteSize(bytes),
-                share.unwrap_or_default()
-            )
-        });
-    }
-}
-
-impl Drop for Meter {
-    fn drop(&mut self) {
-        self.line.end();
-    }
-}
-
-/// Shows on standard error how jobs go, and cancels them at SIGINT or SIGTERM.
+/// Shows how jobs go, and cancels them at SIGINT or SIGTERM.
 pub(crate) struct Terminal;
 
 impl Observer for Terminal {
     fn say(&self, message: &str) {
-        crate::output::say(message);
+        output::say(message);
     }
 
-    fn progress(&self, what: &str, total_bytes: Option<u64>) -> cairn_ops::Meter {
-        Box::new(Meter::new(what, total_bytes))
+    fn progress(&self, what: &str, total_bytes: Option<u64>) -> Meter {
+        let template = match total_bytes {
+            Some(_) => "{prefix}  {wide_bar}  {bytes} of {total_bytes}  {bytes_per_sec}  {eta} left",
+            None => "{prefix}  {bytes}  {bytes_per_sec}",
+        };
+        let bar = total_bytes.map_or_else(ProgressBar::no_length, ProgressBar::new);
+        let bar = bar.with_style(ProgressStyle::with_template(template).expect("the template is valid"));
+        let bar = bar.with_prefix(what.to_string()).with_finish(ProgressFinish::AndClear);
+        Box::new(Bar {
+            bar,
+            logged: Instant::now(),
+        })
     }
 
     fn cancellation(&self) -> Result<Boxed<'static, String>, Failure> {
         let mut signals = StopSignals::listen()?;
         Ok(Box::pin(async move { signals.next_but_hangup().await.to_string() }))
+    }
+}
+
+struct Bar {
+    bar: ProgressBar,
+    logged: Instant,
+}
+
+impl Progress for Bar {
+    fn reach(&mut self, bytes: u64) {
+        self.bar.set_position(bytes);
+        if self.bar.is_hidden() && self.logged.elapsed() >= PROGRESS_INTERVAL_LOG {
+            self.logged = Instant::now();
+            output::say(line(&self.bar));
+        }
+    }
+}
+
+fn line(bar: &ProgressBar) -> String {
+    let share = bar
+        .length()
+        .map(|total| format!(" of {}   {}", ByteSize(total), percent(bar.position(), total)));
+    let (done, rate) = (ByteSize(bar.position()), ByteSize(bar.per_sec() as u64));
+    format!("{}   {done}{}   {rate}/s", bar.prefix(), share.unwrap_or_default())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_log_is_told_what_is_done() {
+        let bar = ProgressBar::hidden()
+            .with_prefix("reading the data")
+            .with_position(1 << 30);
+        bar.set_length(2 << 30);
+        assert!(
+            line(&bar).starts_with("reading the data   1 GiB of 2 GiB   50 %"),
+            "{}",
+            line(&bar)
+        );
     }
 }

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use cairn_proto::units::ByteSize;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use super::Span;
 use super::device::DeviceSection;
 use super::socket_mode::SocketMode;
 
@@ -71,16 +72,15 @@ pub struct NodeSection {
     /// otherwise.
     #[serde(skip_serializing_if = "Option::is_none", with = "size")]
     pub memory: Option<ByteSize>,
-    /// Bytes a second that each device verifies of what it holds, at the most; `0` for no verification.
+    /// Bytes a second that each device scrubs at the most; `"0"` for no scrubs.
     #[serde(skip_serializing_if = "Option::is_none", with = "size")]
     pub scrub_rate: Option<ByteSize>,
-    /// Days from the start of one scrub to the start of the next. A scrub paces itself to end within them.
+    /// The time from the start of one scrub to the start of the next, as `"7d"`. A scrub paces itself to end within it.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub scrub_interval_days: Option<u32>,
-    /// Bytes a second of fragmented data that each device moves together while guests ask for little, at the most; `0` for
-    /// nothing.
+    pub scrub_interval: Option<Span>,
+    /// Bytes a second that each device compacts at the most, while guests are quiet; `"0"` for no compaction.
     #[serde(skip_serializing_if = "Option::is_none", with = "size")]
-    pub move_rate: Option<ByteSize>,
+    pub compaction_rate: Option<ByteSize>,
     /// The host, as a failure domain; the node's name unless told otherwise.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
@@ -153,9 +153,9 @@ pub struct ProcessSection {
     /// Where the process writes its id while it runs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pid_file: Option<PathBuf>,
-    /// Microseconds that threads that serve I/O look for work before they sleep, at the most; `0` to sleep at once.
+    /// How long threads that serve I/O look for work before they sleep, as `"200us"`; at most `"65ms"`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub busy_poll_us: Option<u16>,
+    pub busy_poll: Option<Span>,
 }
 
 impl ProcessSection {

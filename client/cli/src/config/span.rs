@@ -5,19 +5,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// A length of time as people write and read it: `90s`, `10m`, `2h`, `1d`; whole numbers, milliseconds (`500ms`) at the
-/// least.
+/// A length of time as people write and read it: `200us`, `90s`, `10m`, `1h 30m`, `7d`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct Span(pub Duration);
-
-/// Units, the longest first, and the milliseconds that each has.
-const UNITS: [(&str, u64); 5] = [
-    ("d", 86_400_000),
-    ("h", 3_600_000),
-    ("m", 60_000),
-    ("s", 1000),
-    ("ms", 1),
-];
 
 impl Span {
     /// Whole milliseconds; `u64::MAX` if there are more.
@@ -28,41 +18,39 @@ impl Span {
 
 impl fmt::Display for Span {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ms = self.0.as_millis();
-        let fits = |unit: &&(&str, u64)| ms > 0 && ms.is_multiple_of(u128::from(unit.1));
-        let (unit, each) = UNITS.iter().find(fits).unwrap_or(&("s", 1000));
-        write!(f, "{}{unit}", ms / u128::from(*each))
+        // One unit, and none above days: `humantime` would write 45 days as months of 30.44.
+        let units = [
+            ("d", 86_400_000_000),
+            ("h", 3_600_000_000),
+            ("m", 60_000_000),
+            ("s", 1_000_000),
+            ("ms", 1000),
+        ];
+        let micros = self.0.as_micros();
+        let unit = units.into_iter().find(|(_, each)| micros.is_multiple_of(*each));
+        let (unit, each) = if micros == 0 {
+            ("s", 1)
+        } else {
+            unit.unwrap_or(("us", 1))
+        };
+        write!(f, "{}{unit}", micros / each)
     }
 }
 
 /// The text is not a length of time.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("`{0}` is not a length of time: write a number and a unit, as 90s, 10m or 2h")]
 pub struct ParseSpanError(String);
-
-impl fmt::Display for ParseSpanError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "`{}` is not a length of time: write a whole number and a unit, as 90s, 10m or 2h",
-            self.0
-        )
-    }
-}
-
-impl std::error::Error for ParseSpanError {}
 
 impl std::str::FromStr for Span {
     type Err = ParseSpanError;
 
     fn from_str(text: &str) -> Result<Span, ParseSpanError> {
-        let error = || ParseSpanError(text.to_string());
-        let text = text.trim();
-        let digits = text.find(|c: char| !c.is_ascii_digit()).ok_or_else(error)?;
-        let number: u64 = text[..digits].parse().map_err(|_| error())?;
-        let unit = text[digits..].trim();
-        let (_, each) = UNITS.iter().find(|(name, _)| *name == unit).ok_or_else(error)?;
-        let ms = number.checked_mul(*each).ok_or_else(error)?;
-        Ok(Span(Duration::from_millis(ms)))
+        // `10M` is a slip for minutes far more often than it means months.
+        let parsed = humantime::parse_duration(text.trim())
+            .ok()
+            .filter(|_| !text.contains('M'));
+        parsed.map(Span).ok_or_else(|| ParseSpanError(text.to_string()))
     }
 }
 
@@ -87,6 +75,7 @@ mod tests {
     fn times_are_read_as_people_write_them_and_written_back_the_same() {
         for (text, ms) in [
             ("500ms", 500),
+            ("45d", 45 * 86_400_000),
             ("90s", 90_000),
             ("10m", 600_000),
             ("2h", 7_200_000),
@@ -97,13 +86,15 @@ mod tests {
             assert_eq!(text.parse(), Ok(span), "{text}");
             assert_eq!(span.to_string(), text);
         }
+        assert_eq!("1h 30m".parse::<Span>().unwrap().to_string(), "90m");
+        assert_eq!("200us".parse::<Span>().unwrap().to_string(), "200us");
         assert_eq!(" 5 s ".parse(), Ok(Span(Duration::from_secs(5))));
         for text in [
             "",
             "5",
             "s",
             "-1s",
-            "1.5h",
+            "10M",
             "3x",
             "99999999999999999999s",
             "18446744073709551615d",

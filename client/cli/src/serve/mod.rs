@@ -30,7 +30,7 @@ pub(crate) use parent::PARENT_VARIABLE;
 pub(crate) use signals::StopSignals;
 use tokio::sync::watch;
 
-use crate::limits::{SHUTDOWN_BOUND, WORKER_THREADS};
+use crate::limits::{BUSY_POLL_MAX, SHUTDOWN_BOUND, WORKER_THREADS};
 use crate::serve::args::Process;
 
 /// What is logged unless told otherwise.
@@ -68,8 +68,8 @@ impl Settings {
                 .or_else(|| section.http_token_file.clone()),
             pid_file: flags.pid_file.clone().or_else(|| section.pid_file.clone()),
             busy_poll: section
-                .busy_poll_us
-                .map_or(BUSY_POLL_DEFAULT, |us| Duration::from_micros(us.into())),
+                .busy_poll
+                .map_or(BUSY_POLL_DEFAULT, |span| span.0.min(BUSY_POLL_MAX)),
         }
     }
 

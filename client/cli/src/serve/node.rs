@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use cairn_api::MetaClient;
-use cairn_cli::config::{Config, DeviceSection, WriteCache};
+use cairn_cli::config::{Config, DeviceSection, Span, WriteCache};
 use cairn_client::planted;
 use cairn_client::repair_worker::{
     Task, Tasks, {self},
@@ -24,7 +24,7 @@ use crate::args::Global;
 use crate::context::{
     named_config, {self},
 };
-use crate::limits::{RATE_MIN, SCRUB_INTERVAL_DAYS_MAX};
+use crate::limits::{RATE_MIN, SCRUB_INTERVAL_MAX};
 
 pub(crate) fn run(global: &'static Global, args: &'static super::args::Node) -> Result<(), Failure> {
     let config = named_config(global)?;
@@ -158,8 +158,8 @@ fn node_config(
         metrics_listen: settings.http_port()?,
         background: BackgroundConfig {
             scrub_rate: rate("scrub_rate", section.scrub_rate, background.scrub_rate)?,
-            scrub_interval: interval(section.scrub_interval_days)?.unwrap_or(background.scrub_interval),
-            move_rate: rate("move_rate", section.move_rate, background.move_rate)?,
+            scrub_interval: interval(section.scrub_interval)?.unwrap_or(background.scrub_interval),
+            compaction_rate: rate("compaction_rate", section.compaction_rate, background.compaction_rate)?,
             ..background
         },
         limits,
@@ -179,13 +179,13 @@ fn rate(key: &str, told: Option<ByteSize>, usual: u64) -> Result<u64, Failure> {
     }
 }
 
-fn interval(days: Option<u32>) -> Result<Option<Duration>, Failure> {
-    match days {
-        Some(days) if days > SCRUB_INTERVAL_DAYS_MAX => Err(Failure::usage(format!(
-            "`scrub_interval_days` under [node] is {days}: write at most {SCRUB_INTERVAL_DAYS_MAX}, or `scrub_rate = \"0\"` for \
-             no verification"
+fn interval(span: Option<Span>) -> Result<Option<Duration>, Failure> {
+    match span {
+        Some(span) if span.0 > SCRUB_INTERVAL_MAX => Err(Failure::usage(format!(
+            "`scrub_interval` under [node] is {span}: write at most {}, or `scrub_rate = \"0\"` for no scrubs",
+            Span(SCRUB_INTERVAL_MAX)
         ))),
-        days => Ok(days.map(|days| Duration::from_secs(u64::from(days) * 24 * 3600))),
+        span => Ok(span.map(|span| span.0)),
     }
 }
 
@@ -254,17 +254,17 @@ mod tests {
             parse("cairn serve node", &file).map(|config| config.background)
         };
         let usual = told("").unwrap();
-        assert_eq!((usual.scrub_rate, usual.move_rate), (256 << 20, 8 << 20));
+        assert_eq!((usual.scrub_rate, usual.compaction_rate), (256 << 20, 8 << 20));
         assert_eq!(usual.scrub_interval, Duration::from_secs(7 * 24 * 3600));
-        let config = told("scrub_rate = '100MiB'\nscrub_interval_days = 30\nmove_rate = '0'\n").unwrap();
-        assert_eq!((config.scrub_rate, config.move_rate), (100 << 20, 0));
+        let config = told("scrub_rate = '100MiB'\nscrub_interval = '30d'\nmove_rate = '0'\n").unwrap();
+        assert_eq!((config.scrub_rate, config.compaction_rate), (100 << 20, 0));
         assert_eq!(config.scrub_interval, Duration::from_secs(30 * 24 * 3600));
         let failure = told("scrub_rate = '100'\n").unwrap_err().to_string();
         assert!(
             failure.contains("`scrub_rate`") && failure.contains("at least 64 KiB"),
             "{failure}"
         );
-        let failure = told("scrub_interval_days = 5000\n").unwrap_err().to_string();
+        let failure = told("scrub_interval = '5000d'\n").unwrap_err().to_string();
         assert!(failure.contains("at most 3650"), "{failure}");
     }
 

@@ -25,8 +25,8 @@ const LIVE_KEYS: [&str; 9] = [
     "node.device_size",
     "node.memory",
     "node.scrub_rate",
-    "node.scrub_interval_days",
-    "node.move_rate",
+    "node.scrub_interval",
+    "node.compaction_rate",
 ];
 
 /// Checks the section of one kind of server, and applies what it can. If it fails, it has changed nothing.
@@ -136,9 +136,9 @@ mod tests {
     fn a_server_names_only_its_own_keys_that_wait_for_a_restart() {
         let parse = |text| Config::parse("c.toml".as_ref(), &format!("version = 1\n{text}")).unwrap();
         let old = parse("[node]\nname = 'a'\nrack = 'r'\nmove_rate = '1M'");
-        let new = parse("[node]\nname = 'a'\n[process]\nlog = 'debug'\nbusy_poll_us = 0\n[export]\nread_only = true");
+        let new = parse("[node]\nname = 'a'\n[process]\nlog = 'debug'\nbusy_poll = '0us'\n[export]\nread_only = true");
         let named = |section| Vec::from_iter(needing_restart(section, &old, &new));
-        assert_eq!(named("node"), ["node.rack", "process.busy_poll_us"]);
-        assert_eq!(named("export"), ["export.read_only", "process.busy_poll_us"]);
+        assert_eq!(named("node"), ["node.rack", "process.busy_poll"]);
+        assert_eq!(named("export"), ["export.read_only", "process.busy_poll"]);
     }
 }

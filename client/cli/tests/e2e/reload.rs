@@ -177,7 +177,7 @@ fn a_scrub_begins_when_it_gets_a_rate(dev: &Dev) {
     let before = passes();
     edit(dev, "node-1", |config| {
         let node = config.node.as_mut().unwrap();
-        (node.scrub_rate, node.scrub_interval_days) = (Some(ByteSize(1 << 20)), Some(0));
+        (node.scrub_rate, node.scrub_interval) = (Some(ByteSize(1 << 20)), Some(Default::default()));
     });
     hang_up(dev, "node-1", TAKEN);
     assert!(wait_until(WHOLE_BOUND, || passes() > before));
@@ -230,10 +230,10 @@ fn takes_a_log_a_filter_and_a_token(dev: &Dev, part: &str) {
     edit(dev, part, |config| {
         config.cluster.meta = meta;
         config.process.log = Some("warn".into());
-        config.process.busy_poll_us = Some(0);
+        config.process.busy_poll = Some(Default::default());
     });
     // The second warning comes after all that the first signal has logged.
-    (0..2).for_each(|_| hang_up(dev, part, "a restart is needed for: process.busy_poll_us"));
+    (0..2).for_each(|_| hang_up(dev, part, "a restart is needed for: process.busy_poll"));
     assert!(opens(address, second) && !opens(address, first));
     assert!(!log_of(dev, part).contains(TAKEN), "the filter lets only warnings pass");
     edit(dev, part, |config| config.process.log = None);

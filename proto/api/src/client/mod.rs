@@ -40,7 +40,8 @@ const CHANNELS_MAX: usize = 32;
 pub type Boxed<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// Why a call ended without the answer that was asked for.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{message}{}", if *.outcome_unknown { " (it may have been done all the same: look before you ask again)" } else { "" })]
 pub struct ClientError {
     /// For programs.
     pub code: Code,
@@ -59,18 +60,6 @@ impl ClientError {
         )
     }
 }
-
-impl fmt::Display for ClientError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)?;
-        if self.outcome_unknown {
-            f.write_str(" (it may have been done all the same: look before you ask again)")?;
-        }
-        Ok(())
-    }
-}
-
-impl std::error::Error for ClientError {}
 
 /// A client of the metadata servers. Clones share their connections.
 #[derive(Clone)]

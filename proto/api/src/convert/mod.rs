@@ -3,8 +3,6 @@
 mod guests;
 mod tasks;
 
-use std::fmt;
-
 use cairn_proto::codec::{DecodeError, Reader};
 use cairn_proto::descriptor::Descriptor;
 use cairn_proto::found::FoundVolume;
@@ -16,16 +14,9 @@ use cairn_proto::views::StampedTable;
 use crate::{admin, internal};
 
 /// A device's UUID has so many bytes, not 16.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("a device's UUID has {0} bytes, not 16")]
 pub struct UuidLength(pub usize);
-
-impl fmt::Display for UuidLength {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "a device's UUID has {} bytes, not 16", self.0)
-    }
-}
-
-impl std::error::Error for UuidLength {}
 
 impl From<DeviceId> for internal::DeviceId {
     fn from(id: DeviceId) -> internal::DeviceId {

@@ -16,11 +16,11 @@ use crate::store::api::{DamagedBlock, ScrubCursor, ScrubState, StoreReply, Store
 const DAY: Duration = Duration::from_secs(24 * 3600);
 const RATE: u64 = 16 << 20;
 
-fn background(scrub_rate: u64, move_rate: u64) -> BackgroundConfig {
+fn background(scrub_rate: u64, compaction_rate: u64) -> BackgroundConfig {
     BackgroundConfig {
         scrub_rate,
         scrub_interval: 7 * DAY,
-        move_rate,
+        compaction_rate,
         wall_clock: Some(Duration::from_secs(1_700_000_000)),
     }
 }

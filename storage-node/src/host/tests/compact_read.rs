@@ -15,9 +15,9 @@ use crate::store::StoreError;
 use crate::store::api::{StoreReply, StoreRequest, Ticket};
 use crate::store::limits::COMPACT_READS_MAX;
 
-fn world(move_rate: u64) -> World {
+fn world(compaction_rate: u64) -> World {
     let background = BackgroundConfig {
-        move_rate,
+        compaction_rate,
         ..BackgroundConfig::OFF
     };
     World::with(HostConfig { background, ..config() }, HeldStore::default())
@@ -132,7 +132,7 @@ fn neither_small_reads_nor_those_in_few_pieces_move_anything() {
 fn nothing_is_moved_while_a_guest_waits_for_anything_but_large_reads() {
     let mut config = HostConfig {
         background: BackgroundConfig {
-            move_rate: 1,
+            compaction_rate: 1,
             ..BackgroundConfig::OFF
         },
         ..config()

@@ -206,42 +206,27 @@ fn check_places(reader: &mut Reader<'_>, blocks: u64) -> Result<(), DecodeError>
 }
 
 /// Why a block is not a superblock that can be used.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum SuperblockError {
     /// It does not begin as one.
+    #[error("it does not begin as a superblock")]
     NoMagic,
     /// Its CRC is wrong.
+    #[error("its CRC is wrong")]
     Crc,
     /// It is of a format that this version does not know.
+    #[error("it is of format {0}, this version reads {FORMAT}")]
     Format(u16),
     /// The checksum algorithm is not known.
+    #[error("checksum algorithm {0} is not known")]
     Checksum(u8),
     /// It has features that this version does not know.
+    #[error("it has features {0:#x} that this version does not know")]
     Features(u64),
     /// A field has a value that is not allowed.
-    Field(DecodeError),
+    #[error("{0}")]
+    Field(#[from] DecodeError),
 }
-
-impl From<DecodeError> for SuperblockError {
-    fn from(error: DecodeError) -> SuperblockError {
-        SuperblockError::Field(error)
-    }
-}
-
-impl fmt::Display for SuperblockError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            SuperblockError::NoMagic => f.write_str("it does not begin as a superblock"),
-            SuperblockError::Crc => f.write_str("its CRC is wrong"),
-            SuperblockError::Format(number) => write!(f, "it is of format {number}, this version reads {FORMAT}"),
-            SuperblockError::Checksum(number) => write!(f, "checksum algorithm {number} is not known"),
-            SuperblockError::Features(bits) => write!(f, "it has features {bits:#x} that this version does not know"),
-            SuperblockError::Field(error) => write!(f, "{error}"),
-        }
-    }
-}
-
-impl std::error::Error for SuperblockError {}
 
 /// Whether what stands in the place of a copy is to be written anew as `expected`. What a later version may have
 /// written is left alone.

@@ -2,18 +2,18 @@
 
 use std::path::PathBuf;
 
-use cairn_ops::{Failure, Kind};
+use cairn_ops::{Failure, Kind, Meter, Observer as _};
 use cairn_proto::ids::VolumeId;
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_storage_node::driver::{DeviceError, DeviceReader};
-use cairn_storage_node::store::inspect::{InspectOptions, Inspection, inspect};
+use cairn_storage_node::store::inspect::{InspectOptions, InspectProgress, Inspection, inspect};
 use cairn_storage_node::store::{OpenError, Probe};
 use clap::Args;
 
 use super::local::{failure_of, patiently};
-use super::progress::Progress;
 use super::record::Record;
 use crate::args::Global;
+use crate::commands::progress::Terminal;
 use crate::output;
 
 #[derive(Args, Debug)]
@@ -52,9 +52,9 @@ pub(crate) fn run(global: &Global, args: &InspectDevice) -> Result<(), Failure> 
         verify: args.verify,
         volume: args.volume,
     };
-    let mut progress = Progress::new();
-    let found = inspect(&mut device, options, &mut |so_far| progress.tell(so_far));
-    progress.end();
+    let mut progress = None;
+    let found = inspect(&mut device, options, &mut |so_far| show_progress(&mut progress, so_far));
+    drop(progress);
     let record = Record::new(args, &device, &found);
     output::show(global.json, &record, || super::text::describe(&record))?;
     verdict(args, &device, &found)
@@ -102,4 +102,17 @@ fn verdict(args: &InspectDevice, device: &DeviceReader, found: &Inspection) -> R
 /// Blocks as bytes. What a damaged device counts may be any number.
 pub(super) fn bytes(blocks: u64) -> u64 {
     blocks.saturating_mul(BLOCK_BYTES as u64)
+}
+
+/// `shown` is the stage whose bar stands on the terminal.
+fn show_progress(shown: &mut Option<(&'static str, Meter)>, progress: InspectProgress) {
+    let (stage, blocks, total) = match progress {
+        InspectProgress::Opening => ("reading the log", 0, None),
+        InspectProgress::Index(done, all) => ("reading the index", done, Some(all)),
+        InspectProgress::Data(done, all, _) => ("reading the data", done, Some(all)),
+    };
+    let bytes = |blocks: u64| blocks * BLOCK_BYTES as u64;
+    shown.take_if(|(before, _)| *before != stage);
+    let (_, meter) = shown.get_or_insert_with(|| (stage, Terminal.progress(stage, total.map(bytes))));
+    meter.reach(bytes(blocks));
 }

@@ -3,7 +3,6 @@
 mod format;
 mod inspect;
 mod local;
-mod progress;
 mod record;
 mod text;
 

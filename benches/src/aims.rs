@@ -24,15 +24,15 @@ enum Figure {
     Encrypted,
     /// Rate over vhost-user as a part of that of this peer, at least.
     Vhost(Kind),
-    /// Processor time of the whole machine per I/O over vhost-user, as a part of that over NBD, at most.
+    /// CPU time of the whole machine per I/O over vhost-user, as a part of that over NBD, at most.
     VhostProcessor,
-    /// Median latency with three copies as a multiple of that with one, at most.
+    /// Median latency with three replicas as a multiple of that with one, at most.
     Copies,
-    /// Processor time of the export as a multiple of that of only sending the data to three sockets, at most.
+    /// CPU time of the export as a multiple of that of only sending the data to three sockets, at most.
     FanOut,
     /// Mean latency as a multiple of that of this peer, at most.
     Latency(Kind),
-    /// Processor time of the whole machine per I/O in microseconds, at most.
+    /// CPU time of the whole machine per I/O in microseconds, at most.
     Processor,
     /// 99.9th percentile of the latency as a multiple of the median, at most.
     Tail,

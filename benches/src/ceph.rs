@@ -1,5 +1,5 @@
 //! Ceph as a peer: one monitor, one manager and three BlueStore OSDs on files in one directory, all on loopback and
-//! without authentication, three copies of all. Its writes are durable when answered. Needs Debian's packages ceph-mon,
+//! without authentication, three replicas of all. Its writes are durable when answered. Needs Debian's packages ceph-mon,
 //! ceph-mgr, ceph-osd and ceph-common, and root.
 
 use std::fs;
@@ -204,7 +204,7 @@ impl Ceph {
         self.wait_well()
     }
 
-    /// Waits until every placement group has all its copies.
+    /// Waits until every placement group has all its replicas.
     pub fn wait_well(&self) -> Result<(), String> {
         let well = wait_until(READY_BOUND, || {
             let states = self

@@ -12,7 +12,7 @@ const TICKS_PER_S: f64 = 100.0;
 /// A process that is looked at, with the name under which its time is added to others'.
 pub type Role = (&'static str, i32);
 
-/// Processor time up to a moment.
+/// CPU time up to a moment.
 #[derive(Debug)]
 pub struct Cpu {
     machine: Machine,
@@ -21,7 +21,7 @@ pub struct Cpu {
     load: f64,
 }
 
-/// Processor time in microseconds per I/O.
+/// CPU time in microseconds per I/O.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct CpuPerIo {
     /// Of the whole machine, whatever ran.
@@ -58,7 +58,7 @@ impl Cpu {
         }
     }
 
-    /// Share of one processor that each role has used since then, in hundredths.
+    /// Share of one CPU that each role has used since then, in hundredths.
     pub fn percent_of_one(&self, roles: &[Role]) -> BTreeMap<&'static str, f64> {
         let now = Cpu::now(roles);
         let us = (now.machine.at - self.machine.at).as_secs_f64() * 1e6;
@@ -76,7 +76,7 @@ fn process_us(path: &str, skip: usize) -> f64 {
     ticks.filter_map(|field| field.parse::<f64>().ok()).sum::<f64>() * 1e6 / TICKS_PER_S
 }
 
-/// The machine's time as `/proc/stat` counts it: busy and all of it, in ticks of all processors.
+/// The machine's time as `/proc/stat` counts it: busy and all of it, in ticks of all CPUs.
 #[derive(Debug)]
 struct Machine {
     busy: f64,

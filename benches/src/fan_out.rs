@@ -12,7 +12,7 @@ const WRITE_BYTES: usize = 1 << 20;
 const BUFFERS: usize = 8;
 const WRITES: usize = 400;
 
-/// Processor time of a thread that sends 1 MiB to three Unix sockets, in µs.
+/// CPU time of a thread that sends 1 MiB to three Unix sockets, in µs.
 ///
 /// # Errors
 /// A socket could not be made or written.

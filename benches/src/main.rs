@@ -109,7 +109,7 @@ struct ScaleArguments {
     /// Seconds per case.
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=3600))]
     runtime: u32,
-    /// Bytes of the small volume; the large one has a hundred times as many, of which three copies are written twice: that takes
+    /// Bytes of the small volume; the large one has a hundred times as many, of which three replicas are written twice: that takes
     /// room for six hundred times as many.
     #[arg(long, default_value = "16M")]
     size: ByteSize,

@@ -69,7 +69,7 @@ const fn case(name: &'static str, rw: &'static str, bs: &'static str, depth: u32
     Case { name, rw, bs, depth }
 }
 
-/// The cases, in the order in which they run: the first reads find what was written in order, the last ones what random writes have scattered
+/// The cases, in the order in which they run: the first reads find what was written sequentially, the last ones what random writes have scattered
 /// where a target never writes in place.
 pub const CASES: [Case; 10] = [
     case("seqwrite-1m-qd8", "write", "1M", 8),
@@ -116,7 +116,7 @@ pub struct Sample {
     pub round: u32,
     /// What fio reports.
     pub figures: Figures,
-    /// Processor time per I/O.
+    /// CPU time per I/O.
     pub cpu: CpuPerIo,
     /// What the kernel was asked for.
     pub calls: CallsPerIo,

@@ -42,7 +42,7 @@ struct Cluster {
     dead: Option<NodeId>,
 }
 
-/// Prints a table of processor times.
+/// Prints a table of CPU times.
 ///
 /// # Errors
 /// A bound is missed, or the state machine refuses a command.
@@ -66,7 +66,7 @@ pub fn run(options: &MetaOptions) -> Result<(), String> {
         loads.clone().min().unwrap_or(0),
         loads.max().unwrap_or(0)
     );
-    println!("| processor time | mean | longest | bound of the mean |\n|---|---:|---:|---:|");
+    println!("| CPU time | mean | longest | bound of the mean |\n|---|---:|---:|---:|");
     creations.drain(..creations.len().saturating_sub(100));
     let mut is_met = row("one creation", &creations, Some(CREATION_MAX));
 
@@ -87,7 +87,7 @@ pub fn run(options: &MetaOptions) -> Result<(), String> {
         .iter()
         .any(|command| matches!(command, Command::ReplaceMember(_)))
     {
-        return Err("healing replaces no copy of the lost node".to_string());
+        return Err("healing replaces no replica of the lost node".to_string());
     }
     is_met &= row("healing each second, a node lost", &times, Some(HEALING_MAX));
     row("sums of `status`, a node lost", &[cluster.status()], None);
@@ -118,7 +118,7 @@ fn row(what: &str, times: &[Duration], bound: Option<Duration>) -> bool {
     bound.is_none_or(|bound| mean <= bound)
 }
 
-/// Measures this thread's processor time, which other processes hardly change.
+/// Measures this thread's CPU time, which other processes hardly change.
 fn timed<T>(work: impl FnOnce() -> T) -> (Duration, T) {
     let began = thread_cpu();
     let result = black_box(work());

@@ -1,6 +1,6 @@
 //! What a guest feels of its live migration: between two exports over vhost-user, beside the same on a raw file.
 //!
-//! The guest's processors are emulated, so QEMU itself causes much of the dip and of the pause.
+//! The guest's CPUs are emulated, so QEMU itself causes much of the dip and of the pause.
 //! The run on a raw file shows how much.
 
 use std::path::{Path, PathBuf};

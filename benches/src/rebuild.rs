@@ -1,4 +1,4 @@
-//! What guests feel of a rebuild: random writes at depth 4 before a node is lost, and while its copies are made anew.
+//! What guests feel of a rebuild: random writes at depth 4 before a node is lost, and while its replicas are made anew.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -39,7 +39,7 @@ pub struct RebuildOptions {
     pub cairn: Option<PathBuf>,
 }
 
-/// Loses a node of four, and prints what random writes take before and while its copies are made anew on the fourth.
+/// Loses a node of four, and prints what random writes take before and while its replicas are made anew on the fourth.
 pub fn run(options: &RebuildOptions) -> Result<(), String> {
     if tools::find("fio").is_none() {
         return Err("fio is not installed (package fio)".to_string());
@@ -68,7 +68,7 @@ pub fn run(options: &RebuildOptions) -> Result<(), String> {
     let node = wait_for(BOUND, || host_of(&dev)).ok_or("the volume is on no node")?;
     dev.kill(&node);
     line("node lost", write(&target, options)?);
-    let begun = wait_for(BOUND, || repair(&dev).map(|_| Instant::now())).ok_or("no copy is made anew")?;
+    let begun = wait_for(BOUND, || repair(&dev).map(|_| Instant::now())).ok_or("no replica is made anew")?;
     let mut rounds = 0;
     let ended = wait_for(REBUILD_BOUND, || {
         if !options.idle && repair(&dev).is_some_and(|(_, left)| left > options.size.0 / 16) {

@@ -78,7 +78,7 @@ pub fn table(samples: &[Sample], targets: &[Kind], cases: &[Case]) -> String {
     out
 }
 
-/// Processor time per I/O by process: medians of the rounds.
+/// CPU time per I/O by process: medians of the rounds.
 pub fn processors(samples: &[Sample], targets: &[Kind], cases: &[Case]) -> String {
     let mut out = String::from(
         "\nProcessor time per I/O, µs (median of the rounds): all of the machine = load + processes + the rest (kernel's own)\n",
@@ -160,7 +160,7 @@ pub fn stages(samples: &[Sample], cases: &[Case]) -> String {
             continue;
         }
         if out.is_empty() {
-            out.push_str("\nWhere the time of an I/O of cairn goes, mean µs (median of the rounds); of writes the devices' parts are means of all copies\n");
+            out.push_str("\nWhere the time of an I/O of cairn goes, mean µs (median of the rounds); of writes the devices' parts are means of all replicas\n");
             let _ = write!(out, "{:<18} {:>11}", "case", "I/O");
             for (name, _) in PARTS {
                 let _ = write!(out, " {name:>11}");

@@ -186,7 +186,7 @@ impl Grown {
         std::thread::sleep(Duration::from_secs(seconds.into()));
         let percent = before.percent_of_one(&roles);
         let all: f64 = percent.values().sum();
-        print!("{}, attached and idle: {all:.2} % of one processor", self.name);
+        print!("{}, attached and idle: {all:.2} % of one CPU", self.name);
         for (role, percent) in &percent {
             print!(", {role} {percent:.2}");
         }

@@ -29,7 +29,7 @@ pub const VOLUME: &str = "bench";
 /// The kinds of target.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, ValueEnum)]
 pub enum Kind {
-    /// A volume with three copies of a `cairn dev` cluster, over NBD. A write is durable on two when answered.
+    /// A volume with three replicas of a `cairn dev` cluster, over NBD. A write is durable on two when answered.
     Cairn,
     /// The same, a cluster of its own, through the library in this process instead of NBD and fio.
     CairnLibrary,
@@ -42,7 +42,7 @@ pub enum Kind {
     CairnBefore,
     /// The same as `cairn`, a cluster of its own, with an encrypted volume.
     CairnEncrypted,
-    /// The same as `cairn`, a cluster of its own, with a volume of one copy.
+    /// The same as `cairn`, a cluster of its own, with a volume of one replica.
     CairnSingle,
     /// A file opened with `O_DIRECT`, through io_uring. A write is not durable when answered.
     Raw,
@@ -53,9 +53,9 @@ pub enum Kind {
     RawDsync3,
     /// The same file as `raw`, over NBD by `qemu-nbd --cache=none`. A write is not durable when answered.
     QemuNbd,
-    /// An image of Ceph with three copies. A write is durable on all three when answered.
+    /// An image of Ceph with three replicas. A write is durable on all three when answered.
     Ceph,
-    /// An image of Vitastor with three copies, on memory only. A write is on all three when answered.
+    /// An image of Vitastor with three replicas, on memory only. A write is on all three when answered.
     Vitastor,
 }
 

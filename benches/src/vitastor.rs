@@ -1,4 +1,4 @@
-//! Vitastor 3 as a peer: one etcd and three OSDs on files in one directory, all on loopback, three copies of all.
+//! Vitastor 3 as a peer: one etcd and three OSDs on files in one directory, all on loopback, three replicas of all.
 //!
 //! It runs as on drives with power-loss protection, so it is measured on memory only. It needs `etcd`, `etcdctl` and
 //! `vitastor-osd` in `PATH`, and `libfio_vitastor.so` for exactly the installed fio where the loader finds libraries.

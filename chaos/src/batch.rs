@@ -1,4 +1,4 @@
-//! Many seeds, on as many threads as the machine has processors. What one seed does stays within its thread.
+//! Many seeds, on as many threads as the machine has CPUs. What one seed does stays within its thread.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{
@@ -21,7 +21,7 @@ pub struct Seeds {
     pub count: Option<u64>,
     /// For how long at the most; a seed that has begun ends.
     pub span: Option<Duration>,
-    /// On how many threads; as many as there are processors if `None`.
+    /// On how many threads; as many as there are CPUs if `None`.
     pub threads: Option<usize>,
 }
 

@@ -334,7 +334,7 @@ fault("process", "meta-lost", "all metadata is lost; other servers take its plac
     fault(
         "cluster",
         "node-back",
-        "a node comes back when its copies were made anew elsewhere",
+        "a node comes back when its replicas were made anew elsewhere",
         Injected::Yes,
         PAUSE,
     )

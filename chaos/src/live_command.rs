@@ -22,7 +22,7 @@ use crate::size_command::{
 /// Bytes of each node's device; it takes space only as it is written.
 const DEVICE_BYTES: u64 = 1 << 30;
 
-/// After what silence the copies of a node are made anew elsewhere: longer than most faults last.
+/// After what silence the replicas of a node are made anew elsewhere: longer than most faults last.
 const REBUILD_AFTER: Duration = Duration::from_secs(15);
 
 /// Arguments of `chaos live`.
@@ -67,7 +67,7 @@ pub(crate) struct PlaceArgs {
     /// Storage nodes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(3..=9))]
     nodes: u8,
-    /// Racks that nodes stand in, in turn, with copies of volumes in distinct racks [default: none]
+    /// Racks that nodes stand in, in turn, with replicas of volumes in distinct racks [default: none]
     #[arg(long, value_parser = clap::value_parser!(u8).range(3..=9))]
     racks: Option<u8>,
     /// Nodes use their device files directly; without faults of devices (power cuts kill all processes, and no more)

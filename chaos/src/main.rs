@@ -78,15 +78,15 @@ enum Command {
         /// Instead of a number of seeds: as many as fit into so many minutes
         #[arg(long, conflicts_with = "seeds")]
         minutes: Option<f64>,
-        /// Threads; as many as there are processors if not given
+        /// Threads; as many as there are CPUs if not given
         #[arg(long)]
         threads: Option<usize>,
         /// Nodes run on this store, whatever a seed chooses: what fails on both is the protocol's
         #[arg(long)]
         store: Option<Store>,
-        /// All volumes have so many copies, whatever a seed chooses
+        /// All volumes have so many replicas, whatever a seed chooses
         #[arg(long, value_parser = clap::value_parser!(u8).range(1..=5))]
-        copies: Option<u8>,
+        replicas: Option<u8>,
         /// Each seed loses all metadata, and recovers it
         #[arg(long)]
         recover: bool,
@@ -96,14 +96,14 @@ enum Command {
         /// Whether users work with snapshots, clones and rollbacks; without it, each seed chooses
         #[arg(long)]
         snapshots: Option<bool>,
-        /// Guests also read in order, and clients read ahead of them
+        /// Guests also read sequentially, and clients read ahead of them
         #[arg(long)]
         scans: bool,
         /// Each seed is about split holders, whose requests arrive late on connections that have ended
         #[arg(long, conflicts_with = "vhost")]
         strays: bool,
         /// Each seed has a volume that is far larger than the devices' memory, and counts what faults cost
-        #[arg(long, conflicts_with_all = ["store", "copies", "recover", "vhost", "snapshots", "scans", "strays"])]
+        #[arg(long, conflicts_with_all = ["store", "replicas", "recover", "vhost", "snapshots", "scans", "strays"])]
         size: bool,
         /// With a planted bug, in a build with the feature `canary`; prints the trace
         #[arg(long, value_name = "BUG", value_parser = Planted::named)]
@@ -139,7 +139,7 @@ enum Command {
         /// Instead of a number of seeds: as many as fit into so many minutes
         #[arg(long, conflicts_with = "seeds")]
         minutes: Option<f64>,
-        /// Threads; as many as there are processors if not given
+        /// Threads; as many as there are CPUs if not given
         #[arg(long)]
         threads: Option<usize>,
         /// Only the cut at this moment, as a failure names it
@@ -219,7 +219,7 @@ fn main() -> ExitCode {
             minutes,
             threads,
             store,
-            copies,
+            replicas,
             recover,
             vhost,
             snapshots,
@@ -236,7 +236,7 @@ fn main() -> ExitCode {
             let store = store.map(StoreKind::from);
             let given = Given {
                 store,
-                copies,
+                copies: replicas,
                 recover,
                 vhost,
                 snapshots,
@@ -347,8 +347,8 @@ fn explain(report: &Report, given: Given) {
 
 /// The command that runs a seed again.
 fn replay(seed: u64, given: Given) -> String {
-    let copies = given.copies.map(|copies| format!(" --replicas {copies}"));
-    let copies = copies.unwrap_or_default();
+    let replicas = given.copies.map(|replicas| format!(" --replicas {replicas}"));
+    let replicas = replicas.unwrap_or_default();
     let store = match given.store {
         None => "",
         Some(StoreKind::Production) => " --store production",
@@ -363,7 +363,7 @@ fn replay(seed: u64, given: Given) -> String {
         .snapshots
         .map(|are_used| format!(" --snapshots {are_used}"))
         .unwrap_or_default();
-    format!("chaos sim --seed {seed}{store}{copies}{recover}{vhost}{snapshots}{scans}{strays}{size} --trace")
+    format!("chaos sim --seed {seed}{store}{replicas}{recover}{vhost}{snapshots}{scans}{strays}{size} --trace")
 }
 
 fn print_verdict(report: &Report) {
@@ -400,7 +400,7 @@ fn print_totals(totals: &Totals) {
         totals.virtual_ms / 1000,
     );
     println!(
-        "processor time: {:.1} s, {} ms per seed, the dearest ({}) {} ms",
+        "CPU time: {:.1} s, {} ms per seed, the dearest ({}) {} ms",
         totals.cpu_us as f64 / 1e6,
         totals.cpu_us / seeds / 1000,
         totals.dearest.1,

@@ -23,7 +23,7 @@ pub(crate) async fn hello(credential: &str, name: &str) -> Result<String, Box<dy
     // Offsets and lengths are in bytes.
     let mut block = b"Hello, volume!".to_vec();
     block.resize(4096, 0);
-    volume.write(0, block.into()).await?; // Durable on a majority of the copies from here on.
+    volume.write(0, block.into()).await?; // Durable on a majority of the replicas from here on.
     let read = volume.read(0, 512).await?;
     let line = String::from_utf8_lossy(&read[..14]).into_owned();
 

@@ -73,7 +73,7 @@ guest() {
 }
 uri() { echo "nbd+unix:///$1?socket=nbd.sock"; }
 
-day "Monday: found a cluster of three hosts"
+day "Monday: create a cluster of three hosts"
 cairn meta init --dir meta-1 --advertise "$NET.1:7401" --name host-1 --role node,hypervisor
 start meta 1 --dir meta-1 --listen "$NET.1:7401"
 start_node 1

@@ -136,8 +136,8 @@ pub const READY_ENTRIES: u64 = 1024;
 pub const REPORT_INTERVAL_MS: u64 = 30_000;
 /// Events that are kept; the oldest go.
 pub const EVENTS_KEPT: usize = 4096;
-/// How long a device may be silent before its copies are rebuilt elsewhere, unless told otherwise, and the shortest
-/// that can be told: below it a restart of a node would start copies.
+/// How long a device may be down before its replicas are rebuilt elsewhere, unless told otherwise, and the shortest
+/// that can be told: below it a restart of a node would start replicas.
 pub const REBUILD_AFTER_MS: (u64, u64) = (600_000, 1000);
 /// The longest wait for a silent device that can be set.
 pub const REBUILD_AFTER_MS_MAX: u64 = 30 * 86_400_000;
@@ -158,11 +158,11 @@ pub const HEAL_INTERVAL_MS: u64 = 1000;
 /// Spares that are being filled at the same time: in the cluster, and on one device. Each begins with reading all of a
 /// copy, so more at once would make each of them late, and guests wait.
 pub const REBUILDS_MAX: (usize, usize) = (32, 4);
-/// Copies that move at the same time because their node is emptied.
+/// Replicas that move at the same time because their node is emptied.
 pub const DRAINS_MAX: usize = 16;
-/// Copies that move at the same time because they stand too close to each other.
+/// Replicas that move at the same time because they stand too close to each other.
 pub const SPREADS_MAX: usize = 2;
-/// How often it is looked whether copies could stand further apart.
+/// How often it is looked whether replicas could stand further apart.
 pub const SPREAD_INTERVAL_MS: u64 = 10_000;
 /// Groups that are checked each time. The next time goes on behind them.
 pub const SPREAD_GROUPS_MAX: usize = 2048;
@@ -171,14 +171,14 @@ pub const SPREAD_LOOKS_MAX: usize = DEVICES_MAX;
 /// For how long all that have a part in it must have been heard of without a pause: a device that goes to and fro
 /// between two nodes moves nothing.
 pub const SPREAD_STEADY_MS: u64 = 60_000;
-/// Copies for which it is looked whether there is a place, each time that somebody asks how the cluster is, and each
-/// time that it is looked which copies are to move.
+/// Replicas for which it is looked whether there is a place, each time that somebody asks how the cluster is, and each
+/// time that it is looked which replicas are to move.
 pub const SPARE_SEARCHES_MAX: usize = 256;
 /// Volumes that are not well in one answer about the cluster, at the most.
 pub const UNHEALTHY_MAX: usize = 100;
 /// How often the metrics about the health of volumes are derived anew.
 pub const CONDITION_INTERVAL_MS: u64 = 5000;
-/// After so long without any progress another volume gets the repair worker's place; where copies are compared there is
+/// After so long without any progress another volume gets the repair worker's place; where replicas are compared there is
 /// nothing to see for a while.
 pub const REPAIR_STUCK_MS: (u64, u64) = (60_000, 600_000);
 /// For how long a volume is left alone then at first, and at the most; each time in vain it is twice as long.
@@ -207,14 +207,14 @@ pub const HOLDER_SILENCE_MS: u64 = 60_000;
 pub const REPAIR_WORKER_SILENCE_MS: u64 = 30_000;
 /// The same for a command, such as an import. It reports every 10 s. An error only makes the command fail.
 pub const COMMAND_SILENCE_MS: u64 = 15_000;
-/// How long a volume must have been given back with copies that are not equal before a repair worker is asked: whoever
+/// How long a volume must have been given back with replicas that are not equal before a repair worker is asked: whoever
 /// gave it back, or somebody else, may attach it at once, and that makes them equal too.
 pub const UNEQUAL_COPIES_PAUSE_MS: u64 = 5000;
 /// Over how long the speed of a repair is measured at the least.
 pub const RATE_SAMPLE_MS: u64 = 1500;
-/// How often a device's inventory is looked at anew at the most because copies somewhere became superfluous.
+/// How often a device's inventory is looked at anew at the most because replicas somewhere became superfluous.
 pub const RELEASE_INTERVAL_MS: u64 = 30_000;
-/// How many such copies at the most; the others are dropped.
+/// How many such replicas at the most; the others are dropped.
 pub const LATE_COPIES_MAX: usize = 4096;
 
 /// By how much a recovery raises epochs and revisions.
@@ -229,7 +229,7 @@ pub const LATE_EPOCHS_MAX: u64 = 1 << 20;
 pub const START_DOUBT_MS: u64 = 60_000;
 /// The highest epoch that a report may name, so that no later one overflows.
 pub const EPOCH_MAX: u64 = 1 << 62;
-/// Copies of one group that a recovery remembers; the oldest go first.
+/// Replicas of one group that a recovery remembers; the oldest go first.
 pub const FOUND_COPIES_MAX: usize = 64;
 /// How long a leader waits before it finishes a recovery: for any client, and for a holder that nodes still serve.
 pub const CLIENTS_RETURN_MS: (u64, u64) = (3000, 30_000);
@@ -289,7 +289,7 @@ pub const PROBES_NOTED_MAX: usize = 65_536;
 pub const REFUSAL_LOG_INTERVAL_MS: u64 = 60_000;
 /// Pairs of caller and reason that are logged in that time. The metric counts all refusals.
 pub const REFUSED_CALLERS_MAX: usize = 1024;
-/// Snapshots and marks of one cluster at the most.
+/// Snapshots and bookmarks of one cluster at the most.
 pub const SNAPSHOTS_MAX: usize = 50_000;
 /// Bytes of all keys and values of a snapshot's labels at the most.
 pub const SNAPSHOT_LABEL_BYTES_MAX: usize = 512;

@@ -92,7 +92,7 @@ impl Apply {
     pub fn applies(self, held: Version, incoming: Version) -> bool {
         match self {
             Apply::IfNewer => incoming > held,
-            // What a clone has copied from its origin is right, even if the source of a late copy lacked it.
+            // What a clone has copied from its origin is right, even if the source of a late replica lacked it.
             Apply::Resync(_) if held == Version::OF_ORIGIN => incoming > held,
             // A version names one content: what has it already is not written again.
             Apply::Resync(generation) => incoming > held || (held.generation() < generation && incoming != held),

@@ -31,7 +31,7 @@ pub struct Checksum(pub u32);
 /// The checksums of some blocks, in order. Those of a short request need no allocation.
 pub type Checksums = SmallVec<[Checksum; 4]>;
 
-/// An empty CRC-32. The processor's features are looked up once, which costs as much as the CRC of a short message.
+/// An empty CRC-32. The CPU's features are looked up once, which costs as much as the CRC of a short message.
 #[inline]
 pub fn crc32() -> crc32fast::Hasher {
     static EMPTY: LazyLock<crc32fast::Hasher> = LazyLock::new(crc32fast::Hasher::new);

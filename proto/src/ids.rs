@@ -106,7 +106,7 @@ number! {
     Incarnation(u64)
 }
 number! {
-    /// New when a cluster is founded, and at each recovery of its metadata. A later one is higher.
+    /// New when a cluster is created, and at each recovery of its metadata. A later one is higher.
     ClusterIncarnation(u64)
 }
 number! {

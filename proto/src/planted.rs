@@ -89,7 +89,7 @@ planted! {
     AnswerWithoutConfig = ("answer-without-config", "coordinator"),
     /// Members get a changed descriptor only when they connect.
     WriteBeforeDescribe = ("write-before-describe", "coordinator"),
-    /// A write is acknowledged when one copy is durable.
+    /// A write is acknowledged when one replica is durable.
     AckAtOneCopy = ("ack-at-one-copy", "coordinator"),
     /// Members are read that are known to lack blocks of the range.
     ReadFromLagging = ("read-from-lagging", "coordinator"),
@@ -113,7 +113,7 @@ planted! {
     LostTooEarly = ("lost-too-early", "coordinator"),
     /// A block stays lost though a comparison has copied good content of it.
     FoundStaysLost = ("found-stays-lost", "coordinator"),
-    /// A move ejects the old device even if the new one has the only copy then.
+    /// A move ejects the old device even if the new one has the only replica then.
     OnlyCopySwapped = ("only-copy-swapped", "coordinator"),
     /// Blocks that were found blank count as blank after a write too.
     BlankAfterWrite = ("blank-after-write", "coordinator"),
@@ -139,7 +139,7 @@ planted! {
     WholeRejoin = ("whole-rejoin", "coordinator"),
     /// Members are judged by the time to their answer, not by their progress, and also while the holder does not run.
     Impatient = ("impatient", "coordinator"),
-    /// Who gives a volume back says that all its copies are equal, whether they are or not.
+    /// Who gives a volume back says that all its replicas are equal, whether they are or not.
     SettledUnseen = ("settled-unseen", "client"),
     /// A guest gets a new name whenever its export restarts.
     NameOfRun = ("name-of-run", "client"),
@@ -151,13 +151,13 @@ planted! {
     AheadAfterWrite = ("ahead-after-write", "client"),
     /// Blocks that were read ahead are returned although no member confirms the holder.
     AheadUnconfirmed = ("ahead-unconfirmed", "client"),
-    /// A volume that was given back with unequal copies, or whose holder has died, gets no repair worker.
+    /// A volume that was given back with unequal replicas, or whose holder has died, gets no repair worker.
     LeftUnsettled = ("left-unsettled", "meta"),
     /// Copies that stand too close to each other stay there.
     LeftClose = ("left-close", "meta"),
-    /// A node that is to hold nothing keeps its copies.
+    /// A node that is to hold nothing keeps its replicas.
     LeftOnDrained = ("left-on-drained", "meta"),
-    /// Nobody takes the place of a lost copy without which nothing can be written.
+    /// Nobody takes the place of a lost replica without which nothing can be written.
     LeftLost = ("left-lost", "meta"),
     /// A copy that can be neither compared nor ejected gets no spare.
     LeftRefusing = ("left-refusing", "meta"),

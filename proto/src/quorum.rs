@@ -9,7 +9,7 @@
 pub struct Quorums {
     /// `W`: copies that a write needs to be acknowledged.
     pub write_quorum: u8,
-    /// Whether writes go on with a single in-sync copy.
+    /// Whether writes go on with a single in-sync replica.
     pub min_copies_one: bool,
 }
 

@@ -69,7 +69,7 @@ pub enum Step {
     },
     /// All holders have closed their heads: let go what you hold back.
     GoOn,
-    /// For a repair worker: release the volume as soon as its in-sync copies are equal. A rollback waits for that.
+    /// For a repair worker: release the volume as soon as its in-sync replicas are equal. A rollback waits for that.
     Settle,
 }
 

@@ -442,7 +442,7 @@ fn next_held(held: &BTreeSet<Holder>, until: &mut Option<Holder>) -> Vec<Holder>
     next
 }
 
-/// Volumes of which any of the devices has damaged blocks. One that has failed can't have them mended: its copies are
+/// Volumes of which any of the devices has damaged blocks. One that has failed can't have them mended: its replicas are
 /// made elsewhere.
 fn damaged(devices: &[Device]) -> Vec<u64> {
     let statuses = devices.iter().filter_map(|device| device.last_status.as_ref());

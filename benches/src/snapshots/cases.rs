@@ -316,7 +316,7 @@ fn few_reads(rig: &Rig<'_>) -> Load {
 fn both_reads(rig: &Rig<'_>) -> [(&'static str, Load); 2] {
     [
         ("random reads", few_reads(rig)),
-        ("reads in order", in_order(false, rig.options.size.0)),
+        ("reads sequentially", in_order(false, rig.options.size.0)),
     ]
 }
 

@@ -82,7 +82,7 @@ pub fn bench_dir(dir: Option<&Path>) -> Result<PathBuf, String> {
         .map_err(|error| format!("the directory for the files can't be made: {error}"))
 }
 
-/// Bytes of memory per block of data, written in order and at random, when all of the index is in memory.
+/// Bytes of memory per block of data, written sequentially and at random, when all of the index is in memory.
 fn memory(size: ByteSize, outcome: &mut Outcome) -> Result<(), String> {
     // An index large beside everything else that the process holds.
     let span = (size.0 / 4096).clamp(1 << 16, 1 << 20);

@@ -1,4 +1,4 @@
-//! The store on a device that does nothing: what it costs itself, in processor time, instructions and memory.
+//! The store on a device that does nothing: what it costs itself, in CPU time, instructions and memory.
 
 use std::fs;
 use std::process::{Command, Stdio};

@@ -25,7 +25,7 @@ use crate::checker::pattern::{SECTORS_PER_BLOCK, ZEROES, fill, writer_of};
 
 /// How long one step may take, with a server missing.
 const STEP_BOUND: Duration = Duration::from_secs(60);
-/// How long it may take, with no node away, until all volumes have all copies: the holder of one may have died, and is
+/// How long it may take, with no node away, until all volumes have all replicas: the holder of one may have died, and is
 /// given a minute.
 const WHOLE_BOUND: Duration = Duration::from_secs(120);
 /// The pause before something is asked once more.
@@ -67,7 +67,7 @@ pub enum Step {
     Trim(u64, u64),
     /// Reads all blocks.
     Read(u64),
-    /// Kills a storage node, unless another is away, or starts it again. All copies are there when it is killed.
+    /// Kills a storage node, unless another is away, or starts it again. All replicas are there when it is killed.
     Node(u8),
     /// Kills a metadata server (the first, the second, …), unless another is away or too few would be left, or starts
     /// it again.
@@ -417,7 +417,7 @@ impl World {
         )))
     }
 
-    /// Who takes a node away waits until the one before has all copies again: a volume whose second copy goes meanwhile
+    /// Who takes a node away waits until the one before has all replicas again: a volume whose second replica goes meanwhile
     /// has no quorum.
     fn wait_whole(&self, next: Part) -> Result<(), Failure> {
         let lacks = || -> Vec<String> {

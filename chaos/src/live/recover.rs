@@ -151,7 +151,7 @@ fn status(run: &mut Run) -> Result<Value, Failure> {
     Ok(status)
 }
 
-/// Meta compares a late copy with what the first recovery found. After a later one it asks the operator about each.
+/// Meta compares a late replica with what the first recovery found. After a later one it asks the operator about each.
 fn discard_late_copies(run: &mut Run) -> Result<(), Failure> {
     let status = status(run)?;
     for volume in status["volumes"]

@@ -27,7 +27,7 @@ pub enum FailureKind {
     Memory,
     /// An operator's command did something else than it must do.
     Operation,
-    /// Something cost more than it may: reads before an answer, copies, ejections.
+    /// Something cost more than it may: reads before an answer, replicas, ejections.
     Cost,
     /// The run itself could not go on: no program, no directory, no cluster.
     Setup,

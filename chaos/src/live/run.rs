@@ -71,7 +71,7 @@ pub struct RunOptions {
     pub has_proxies: bool,
     /// Whether each process is in a network namespace of its own; there are no proxies then.
     pub has_namespaces: bool,
-    /// Racks that nodes stand in, in turn; in none if it is zero. Copies of volumes are in distinct racks then.
+    /// Racks that nodes stand in, in turn; in none if it is zero. Replicas of volumes are in distinct racks then.
     pub racks: u8,
     /// Whether each metadata server has a disk of its own behind a shim.
     pub has_meta_disks: bool,
@@ -293,7 +293,7 @@ impl Run {
         Ok(node)
     }
 
-    /// After what silence the copies of a node are made anew elsewhere.
+    /// After what silence the replicas of a node are made anew elsewhere.
     pub fn rebuild_after(&self) -> Duration {
         self.cluster.rebuild_after()
     }

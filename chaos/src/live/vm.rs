@@ -21,7 +21,7 @@ use super::stop;
 pub const VOLUME: &str = "vm";
 /// Its size.
 pub const BYTES: u64 = 256 << 20;
-/// How long a machine may take to boot and check everything, on emulated processors that it shares.
+/// How long a machine may take to boot and check everything, on emulated CPUs that it shares.
 const CHECK_BOUND: Duration = Duration::from_secs(180);
 /// For how long it works before its power goes.
 const WORK: (Duration, Duration) = (Duration::from_secs(15), Duration::from_secs(45));

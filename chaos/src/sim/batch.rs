@@ -22,9 +22,9 @@ pub struct Totals {
     pub events: u64,
     /// Frames.
     pub frames: u64,
-    /// Copies that went through a coordinator.
+    /// Replicas that went through a coordinator.
     pub copies: u64,
-    /// Copies that went from node to node.
+    /// Replicas that went from node to node.
     pub fetched: u64,
     /// Sessions.
     pub sessions: u64,
@@ -42,7 +42,7 @@ pub struct Totals {
     pub errors: BTreeMap<String, u64>,
     /// Virtual time.
     pub virtual_ms: u64,
-    /// Processor time of all seeds.
+    /// CPU time of all seeds.
     pub cpu_us: u64,
     /// That of the dearest seed, and which it was.
     pub dearest: (u64, u64),

@@ -18,7 +18,7 @@ pub struct Found {
     pub tried: u64,
     /// What was broken.
     pub promise: &'static str,
-    /// Processor time.
+    /// CPU time.
     pub cpu: Duration,
 }
 
@@ -131,7 +131,7 @@ fn known_seed(planted: Planted) -> Option<u64> {
     }
 }
 
-/// A seed with a bug. Volumes have three copies, where most bugs show best, unless the bug is about others.
+/// A seed with a bug. Volumes have three replicas, where most bugs show best, unless the bug is about others.
 pub fn options_of(planted: Planted, seed: u64) -> Options {
     let mut options = match planted {
         Planted::LateRepairIgnored | Planted::LateWriteBuffered => Options::with_strays(seed),

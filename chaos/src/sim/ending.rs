@@ -20,9 +20,9 @@ const CONVERGE_BOUND: Duration = Duration::from_secs(120);
 /// The same where nobody holds the volumes: a holder that died is given a minute, and a repair worker that came too
 /// early may have to pause.
 const CONVERGE_UNHELD_BOUND: Duration = Duration::from_secs(420);
-/// Virtual time in which copies must stand where they should. Meta moves a copy that stands too close to another one
-/// when all who have a part in it were heard of for a minute; it looks every ten seconds and lets two copies move at a
-/// time, so nine groups take 50 s more. As much again is for the copies themselves, which those who hold the volume, or
+/// Virtual time in which replicas must stand where they should. Meta moves a copy that stands too close to another one
+/// when all who have a part in it were heard of for a minute; it looks every ten seconds and lets two replicas move at a
+/// time, so nine groups take 50 s more. As much again is for the replicas themselves, which those who hold the volume, or
 /// a repair worker, have to make.
 const PLACES_BOUND: Duration = Duration::from_secs(220);
 /// It is looked again whether all is well after this time at the most.
@@ -37,7 +37,7 @@ pub(super) enum Goal {
     Members,
     /// And they hold the same blocks.
     Blocks,
-    /// And nobody is about who could say so by himself: meta knows that each volume was given back with all its copies
+    /// And nobody is about who could say so by himself: meta knows that each volume was given back with all its replicas
     /// equal.
     Settled,
     /// Members stand in distinct failure domains, and not on nodes that are to hold nothing, wherever that is possible.
@@ -47,10 +47,10 @@ pub(super) enum Goal {
 impl Goal {
     fn promise(self) -> &'static str {
         match self {
-            Goal::Members => "every group regains its copies",
+            Goal::Members => "every group regains its replicas",
             Goal::Blocks => "replicas become equal once everything has healed",
             Goal::Settled => "a volume that nobody holds is settled",
-            Goal::Places => "copies stand where they should",
+            Goal::Places => "replicas stand where they should",
         }
     }
 }
@@ -75,8 +75,8 @@ impl World {
         }
     }
 
-    /// Every group gets all the copies that it can have, whether anybody holds its volume or not. Who comes back when
-    /// nobody waits any more does no harm; nor does whoever uses the volumes next, and then all copies are equal.
+    /// Every group gets all the replicas that it can have, whether anybody holds its volume or not. Who comes back when
+    /// nobody waits any more does no harm; nor does whoever uses the volumes next, and then all replicas are equal.
     pub(super) fn regain_copies(&mut self) -> Result<(), Broken> {
         let is_held = self.options.ending == Ending::Held;
         let away = self.losses.away.clone();
@@ -105,7 +105,7 @@ impl World {
         self.read_everything()
     }
 
-    /// Where everything is in the end: all copies are equal, and stand where they should.
+    /// Where everything is in the end: all replicas are equal, and stand where they should.
     pub(super) fn come_to_rest(&mut self) -> Result<(), Broken> {
         self.reach(Goal::Blocks)?;
         self.reach(Goal::Places)?;
@@ -192,7 +192,7 @@ impl World {
         !self.losses.holds(Process::Node(node)) && !self.is_draining(state, node)
     }
 
-    /// How many copies of a group could stand apart: in so many failure domains there is a node that runs, and has one
+    /// How many replicas of a group could stand apart: in so many failure domains there is a node that runs, and has one
     /// or may be given one.
     pub(super) fn places(&self, state: &State, there: &[u8]) -> usize {
         let able = (0..self.options.nodes).filter(|node| there.contains(node) || self.may_hold(state, *node));
@@ -200,7 +200,7 @@ impl World {
         domains.len()
     }
 
-    /// Which copies are missing.
+    /// Which replicas are missing.
     fn is_short(&self, state: &State, id: GroupId, group: &Group, there: &[u8]) -> Option<String> {
         let replicas = usize::from(state.volumes()[&id.volume].replicas);
         let possible = self.places(state, there).min(replicas);
@@ -209,18 +209,18 @@ impl World {
         let mut joining = group.joining.iter().filter_map(|member| self.setup.node_of(member));
         (!is_whole || joining.any(runs)).then(|| {
             format!(
-                "group {id} has copies on nodes {there:?}, not {possible}: {group:?}{}",
+                "group {id} has replicas on nodes {there:?}, not {possible}: {group:?}{}",
                 self.progress()
             )
         })
     }
 
-    /// Which copies should be elsewhere.
+    /// Which replicas should be elsewhere.
     fn is_misplaced(&self, state: &State, id: GroupId, group: &Group, there: &[u8]) -> Option<String> {
         let domains: BTreeSet<u8> = there.iter().map(|node| self.domain(*node)).collect();
         if domains.len() < self.places(state, there).min(there.len()) {
             return Some(format!(
-                "copies of group {id} on nodes {there:?} share a failure domain: {group:?}"
+                "replicas of group {id} on nodes {there:?} share a failure domain: {group:?}"
             ));
         }
         let is_usable = |node: &u8| {
@@ -238,7 +238,7 @@ impl World {
                 let mut places = (0..self.options.nodes).filter(is_usable);
                 let place = places.find(|place| !taken.contains(&self.domain(*place)))?;
                 Some(format!(
-                    "a copy of group {id} is still on node-{node}, which is to hold nothing, and could be on node-{place}: {group:?}"
+                    "a replica of group {id} is still on node-{node}, which is to hold nothing, and could be on node-{place}: {group:?}"
                 ))
             })
     }
@@ -304,7 +304,7 @@ impl World {
             })
     }
 
-    /// What the newest holders say of groups without all their copies.
+    /// What the newest holders say of groups without all their replicas.
     fn progress(&self) -> String {
         let open = self
             .sessions

@@ -51,7 +51,7 @@ pub(super) enum Strike {
     Free(u8),
     /// A node that was away is back.
     Return(u8),
-    /// A node may hold copies again.
+    /// A node may hold replicas again.
     Undrain(NodeId),
     /// A device is lost while a member is being ejected, if that comes to pass within so many looks.
     Race {

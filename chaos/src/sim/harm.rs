@@ -96,7 +96,7 @@ impl World {
 
     /// Whether an operation may be told that a block is damaged. Only where all that is left of the newest content may
     /// be on the device that lies: a write that nobody was ever told of may have reached that device and no other.
-    /// Whether anybody was told is not known there, so an older copy must not take its place. And where one copy is
+    /// Whether anybody was told is not known there, so an older copy must not take its place. And where one replica is
     /// enough, and there is one: it can't be read on a device that fails, or lies.
     pub(super) fn may_be_damaged(&self, number: OpNumber) -> bool {
         let op = self.history.op(number);
@@ -118,8 +118,8 @@ impl World {
         self.has_harmed_only_copy(volume, blocks) || line.iter().any(|id| self.has_one_bad_copy(*id, blocks))
     }
 
-    /// Whether the device that lies has damaged a write to these blocks of which it may have had the only copy: the
-    /// write was never acknowledged, or one copy is enough for the volume. Then the other members mark the block as
+    /// Whether the device that lies has damaged a write to these blocks of which it may have had the only replica: the
+    /// write was never acknowledged, or one replica is enough for the volume. Then the other members mark the block as
     /// lost (rule 37), and a snapshot keeps that mark.
     pub(super) fn has_harmed_only_copy(&self, volume: VolumeId, blocks: &Range<u64>) -> bool {
         let (line, record) = (
@@ -150,7 +150,7 @@ impl World {
         })
     }
 
-    /// Whether a volume for which one copy is enough, or all that it has, has a group with no more than one in sync, on
+    /// Whether a volume for which one replica is enough, or all that it has, has a group with no more than one in sync, on
     /// a device that fails or lies, among those of these blocks.
     fn has_one_bad_copy(&self, of: VolumeId, blocks: &Range<u64>) -> bool {
         let Some(volume) = self.volumes.iter().find(|volume| volume.created.id == of) else {

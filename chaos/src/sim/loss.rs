@@ -1,5 +1,5 @@
 //! Devices that are lost for good, that come back empty, elsewhere, or when nobody waits for them any more: their
-//! copies must be made anew wherever there is room for them, by whoever holds the volume, or by a repair worker.
+//! replicas must be made anew wherever there is room for them, by whoever holds the volume, or by a repair worker.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -182,7 +182,7 @@ impl World {
         self.options.loss && !self.options.race && self.now() < self.losses.noticed_at && !spares_nodes
     }
 
-    /// Whether every group has all its copies on devices that are there, and enough of them elsewhere, or a place for
+    /// Whether every group has all its replicas on devices that are there, and enough of them elsewhere, or a place for
     /// another one: with more losses at a time acknowledged data may be gone, or nobody left to be written to, and
     /// nothing is promised then.
     fn can_lose(&self, kind: FaultKind, nodes: &[u8]) -> bool {
@@ -190,7 +190,7 @@ impl World {
         if !quiet || nodes.iter().any(|node| self.losses.holds(Process::Node(*node))) {
             return false;
         }
-        // An empty device in the place of a lost one is a place for its copies.
+        // An empty device in the place of a lost one is a place for its replicas.
         let without = match kind {
             FaultKind::Wiped | FaultKind::Replaced => &[],
             _ => nodes,
@@ -257,7 +257,7 @@ impl World {
         Some(newest)
     }
 
-    /// How many copies of something acknowledged may be gone: one, if a member in sync of a group of this volume was on
+    /// How many replicas of something acknowledged may be gone: one, if a member in sync of a group of this volume was on
     /// a device that is no more, or the device of one has lied. There is never more than one at a time.
     pub(super) fn copies_lost(&self, volume: VolumeId) -> usize {
         let has_lied = |node: u8| self.disks[usize::from(node)].has_lied();

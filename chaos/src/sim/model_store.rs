@@ -351,7 +351,7 @@ impl Kept {
                 range,
                 ..
             }
-            // Repair copies may use what is kept free for data that takes the place of other data.
+            // Repair replicas may use what is kept free for data that takes the place of other data.
             | StoreRequest::Copy {
                 group,
                 layer,

@@ -127,7 +127,7 @@ kinds! {
     Replaced = ("replaced", 2),
     /// A node is gone for good.
     NodeLost = ("node-lost", 2),
-    /// A node comes back when its copies were made anew elsewhere.
+    /// A node comes back when its replicas were made anew elsewhere.
     NodeBack = ("node-back", 3),
     /// All nodes of a rack are gone for good.
     DomainGone = ("domain-gone", 3),

@@ -189,7 +189,7 @@ impl NetworkOptions {
 pub struct NetworkCounts {
     /// Frames that arrived.
     pub frames: u64,
-    /// Copies among them, that a coordinator has sent.
+    /// Replicas among them, that a coordinator has sent.
     pub copies: u64,
     /// Answers to reads among them that came to a node: what it has fetched from another one.
     pub fetched: u64,

@@ -74,7 +74,7 @@ impl World {
         }
     }
 
-    /// What came of it, for the figures: nodes that were emptied, and added ones that have got copies.
+    /// What came of it, for the figures: nodes that were emptied, and added ones that have got replicas.
     pub(super) fn count_operations(&mut self) {
         let first = self.options.nodes - self.options.late_nodes;
         let Some((_, state)) = self.meta_states().next() else {
@@ -157,7 +157,7 @@ mod tests {
         }
         assert!(
             emptied >= 2,
-            "an added node took the copies of a drained one {emptied} times"
+            "an added node took the replicas of a drained one {emptied} times"
         );
     }
 }

@@ -45,21 +45,21 @@ pub struct VolumeOptions {
     pub blocks_max: u64,
     /// Time between an answer and the next operation.
     pub think: Duration,
-    /// `R`: its copies.
+    /// `R`: its replicas.
     pub copies: u8,
     /// `W`: how many of them each write needs.
     pub write_quorum: u8,
-    /// Whether one copy is enough to write when no more are in sync.
+    /// Whether one replica is enough to write when no more are in sync.
     pub min_copies_one: bool,
 }
 
 impl VolumeOptions {
-    /// As a volume is created with so many copies and nothing said about its quorum.
+    /// As a volume is created with so many replicas and nothing said about its quorum.
     pub(super) fn set_copies(&mut self, copies: u8) {
         (self.copies, self.write_quorum) = (copies, copies / 2 + 1);
     }
 
-    /// Whether nothing can be written while one of them is away, as with two copies.
+    /// Whether nothing can be written while one of them is away, as with two replicas.
     pub fn needs_all_copies(&self) -> bool {
         self.copies == self.write_quorum && !self.min_copies_one
     }
@@ -89,7 +89,7 @@ pub struct FaultOptions {
     pub weights: [u32; FaultKind::COUNT],
 }
 
-/// What becomes of the volumes when everything has been read: whoever holds them, all copies must be there again.
+/// What becomes of the volumes when everything has been read: whoever holds them, all replicas must be there again.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Ending {
     /// Their holders keep them.
@@ -167,9 +167,9 @@ pub struct Options {
     pub loss: bool,
     /// Of these, whether devices may be lost at any moment, above all while another member is being ejected.
     pub race: bool,
-    /// Nodes stand in so many racks, and copies lie in distinct ones; in distinct hosts if zero.
+    /// Nodes stand in so many racks, and replicas lie in distinct ones; in distinct hosts if zero.
     pub racks: u8,
-    /// How long a device may be silent before its copies are made anew elsewhere.
+    /// How long a device may be down before its replicas are made anew elsewhere.
     pub rebuild_after: Duration,
     /// What becomes of the volumes when all is over.
     pub ending: Ending,
@@ -307,7 +307,7 @@ impl Options {
         quorum.filter(|_| is_chosen).unwrap_or(self.nodes)..self.nodes
     }
 
-    /// All volumes have so many copies, or one in every place that there is from the start; two at least where devices
+    /// All volumes have so many replicas, or one in every place that there is from the start; two at least where devices
     /// are lost or lie.
     pub fn set_copies(&mut self, copies: u8) {
         let copies = copies.min(self.places()).max(self.copies_min());
@@ -363,7 +363,7 @@ impl Options {
         self.faults.weights[FaultKind::HandOver as usize] += others / 3 + 1;
     }
 
-    /// Guests also read in order, and clients read ahead of them.
+    /// Guests also read sequentially, and clients read ahead of them.
     pub fn use_scans(&mut self) {
         let rng = &mut Rng::stream(self.seed, "scans");
         for volume in &mut self.volumes {
@@ -402,12 +402,12 @@ impl Options {
         if self.racks > 0 { nodes.min(self.racks) } else { nodes }
     }
 
-    /// Nothing is promised about an only copy on a device that is lost or lies.
+    /// Nothing is promised about an only replica on a device that is lost or lies.
     fn copies_min(&self) -> u8 {
         if self.loss || self.rot { 2 } else { 1 }
     }
 
-    /// Most volumes have three copies, and the others any number that there are places for from the start.
+    /// Most volumes have three replicas, and the others any number that there are places for from the start.
     fn choose_copies(&mut self) {
         let rng = &mut Rng::stream(self.seed, "copies");
         let places = self.places();
@@ -416,19 +416,19 @@ impl Options {
             match rng.below(20) {
                 0..7 => {
                     volume.set_copies(2);
-                    // What one copy alone has may be lost with the next device, unless losses wait for it to be copied.
+                    // What one replica alone has may be lost with the next device, unless losses wait for it to be copied.
                     volume.min_copies_one |= self.loss && !self.race && rng.permille(250);
                 }
                 7 => volume.set_copies(least),
                 8 => volume.set_copies(places.min(5)),
-                // All copies acknowledge each write.
+                // All replicas acknowledge each write.
                 9 => volume.write_quorum = 3,
                 _ => {}
             }
         }
     }
 
-    /// Room for losses: more nodes, time for copies to be made anew, and no volume that one copy is enough for, since
+    /// Room for losses: more nodes, time for replicas to be made anew, and no volume that one replica is enough for, since
     /// that may be the one that is lost.
     fn lose(&mut self, rng: &mut Rng) {
         (self.nodes, self.racks) = *rng.pick(&[(3, 0), (4, 0), (5, 0), (6, 0), (6, 3), (7, 4), (7, 4)]);
@@ -659,7 +659,7 @@ impl fmt::Display for Options {
         writeln!(
             f,
             "seed {}: {} metas, {} nodes ({} of them added later) in {} racks, {} clients, {} volumes, {} limits, {} store, {:?} of faults, {} operations at the \
-             most, then {:?}; copies are made anew after {:?}",
+             most, then {:?}; replicas are made anew after {:?}",
             self.seed,
             self.metas,
             self.nodes,

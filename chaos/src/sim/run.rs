@@ -68,9 +68,9 @@ pub struct Stats {
     pub migrations: u64,
     /// Frames that arrived.
     pub frames: u64,
-    /// Copies that coordinators sent, and that arrived.
+    /// Replicas that coordinators sent, and that arrived.
     pub copies: u64,
-    /// Copies whose content nodes got from each other.
+    /// Replicas whose content nodes got from each other.
     pub fetched: u64,
     /// How often each fault struck.
     pub faults: BTreeMap<&'static str, u64>,
@@ -84,7 +84,7 @@ pub struct Stats {
     pub blocks: u64,
     /// Blocks whose history could not be decided.
     pub undecided: u64,
-    /// Processor time, in microseconds.
+    /// CPU time, in microseconds.
     pub cpu_us: u64,
 }
 
@@ -126,7 +126,7 @@ pub enum StoreKind {
 pub struct Given {
     /// The store that nodes run on.
     pub store: Option<StoreKind>,
-    /// The copies of all volumes.
+    /// The replicas of all volumes.
     pub copies: Option<u8>,
     /// Whether all metadata is lost.
     pub recover: bool,
@@ -134,7 +134,7 @@ pub struct Given {
     pub vhost: bool,
     /// Whether users work with snapshots.
     pub snapshots: Option<bool>,
-    /// Whether guests also read in order.
+    /// Whether guests also read sequentially.
     pub scans: bool,
     /// Whether requests of split holders arrive late.
     pub strays: bool,
@@ -208,7 +208,7 @@ pub fn run(options: Options, keep: Keep) -> (Report, Trace) {
     (report, trace)
 }
 
-/// Processor time of this thread.
+/// CPU time of this thread.
 fn cpu_time() -> Duration {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
@@ -493,7 +493,7 @@ impl World {
         })
     }
 
-    /// How long an operation may take while one node is at fault; as long as that lasts where each write needs all copies.
+    /// How long an operation may take while one node is at fault; as long as that lasts where each write needs all replicas.
     fn wait_bound(&self, volume: VolumeId) -> Option<Duration> {
         let known = self.volumes.iter().find(|known| known.created.id == volume)?;
         let volume = &known.created.volume;
@@ -637,6 +637,6 @@ mod tests {
         let (report, _) = run(with_a_node_lost(Duration::from_secs(3600)), Keep::Hash);
         assert_eq!(lost(&report), Some(1));
         let promise = report.broken.map(|broken| broken.promise);
-        assert_eq!(promise, Some("every group regains its copies"));
+        assert_eq!(promise, Some("every group regains its replicas"));
     }
 }

@@ -413,7 +413,7 @@ impl World {
                 self.exits.push(process);
             }
             Output::Stolen(words) => return Err(self.broken("a capability serves one key", words)),
-            Output::Crossed(words) => return Err(self.broken("no copy crosses a change of the table", words)),
+            Output::Crossed(words) => return Err(self.broken("no replica crosses a change of the table", words)),
             Output::NotWhole(words) => return Err(self.broken("only a whole copy serves a snapshot", words)),
             Output::Broken(words) => return Err(self.broken("components agree with each other", words)),
             Output::Opened(handle) => {

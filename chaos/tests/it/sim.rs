@@ -47,7 +47,7 @@ fn some_seeds_keep_all_promises() {
 
 #[test]
 fn an_attachment_that_follows_its_own_breaks_no_promise() {
-    // Each was called broken once: a flush answered before the second is served, a read answered by it, a single copy
+    // Each was called broken once: a flush answered before the second is served, a read answered by it, a single replica
     // that was moved as damaged as it was, and a write called before the first that ended with an error under the
     // second.
     for seed in [604, 20642, 20495, 5_003_049] {

@@ -103,7 +103,7 @@ fn first_readable<'a>(paths: impl Iterator<Item = &'a Path>) -> Result<(PathBuf,
         }
     }
     Err(Failure::new(Kind::Denied, Distrust::NoCertificate.to_string())
-        .hint("`cairn dev` starts a cluster here, which --config DIR/cairn.toml names. `cairn meta init` founds one."))
+        .hint("`cairn dev` starts a cluster here, which --config DIR/cairn.toml names. `cairn meta init` creates one."))
 }
 
 /// A client for a command. The owner of the cluster key acts as an operator.

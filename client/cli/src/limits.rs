@@ -86,5 +86,5 @@ pub(crate) const CREDENTIAL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The shortest and the longest pause between two looks of `cairn dev` for volumes without a vhost-user socket.
 pub(crate) const SOCKETS_PAUSE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(5));
-/// The pause is so many times as long as the last look took, so that many volumes keep no processor busy.
+/// The pause is so many times as long as the last look took, so that many volumes keep no CPU busy.
 pub(crate) const SOCKETS_PAUSE_FACTOR: u32 = 50;

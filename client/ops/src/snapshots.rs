@@ -56,7 +56,7 @@ impl fmt::Display for SnapshotName {
     }
 }
 
-/// The snapshots and marks of one volume, or of all.
+/// The snapshots and bookmarks of one volume, or of all.
 pub async fn all(meta: &MetaClient, volume: Option<&str>) -> Result<Vec<admin::Snapshot>, Failure> {
     let answer = meta.all_snapshots(volume.and_then(VolumeSelector::name)).await;
     Ok(answer
@@ -64,7 +64,7 @@ pub async fn all(meta: &MetaClient, volume: Option<&str>) -> Result<Vec<admin::S
         .snapshots)
 }
 
-/// The snapshot or mark of this name, among those of its volume.
+/// The snapshot or bookmark of this name, among those of its volume.
 pub fn pick<'a>(all: &'a [admin::Snapshot], name: &SnapshotName) -> Result<&'a admin::Snapshot, Failure> {
     all.iter()
         .find(|known| known.name == name.name && !known.hidden)

@@ -70,7 +70,7 @@ pub(crate) fn stop(
     Ok(answer)
 }
 
-/// A clone stops too if a group of an origin has no copy left.
+/// A clone stops too if a group of an origin has no replica left.
 fn with_clones(
     world: &World<'_>,
     stopped: &BTreeSet<VolumeId>,

@@ -208,7 +208,7 @@ async fn set_maintenance(call: Call, request: SetMaintenanceRequest) -> Result<M
             let mut silent = Vec::new();
             if duration_ms > 0 && !force {
                 silent = world.soft.known_silent(world.state, world.now)?;
-                // Only the leader knows which copies lack blocks.
+                // Only the leader knows which replicas lack blocks.
                 world
                     .state
                     .check_may_stop(node, |group, device| world.is_sound(group, device))?;

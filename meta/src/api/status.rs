@@ -140,7 +140,7 @@ fn holders(world: &World<'_>, access: &Access) -> Vec<ClientAttachments> {
     holders
 }
 
-/// A clone with all its copies still waits while an origin can't be read.
+/// A clone with all its replicas still waits while an origin can't be read.
 fn clone_problem(world: &World<'_>, access: &Access, unwell: &[VolumeCondition]) -> Option<Problem> {
     let unreadable = unwell
         .iter()
@@ -293,20 +293,20 @@ fn way_out(world: &World<'_>, id: &DeviceId) -> String {
     } else if world.state.check_drain(*id, &silent).is_ok() {
         format!("give it up with `cairn device drain {}`", id.uuid)
     } else {
-        "put in a blank disk: no other device can take its copies".to_string()
+        "put in a blank disk: no other device can take its replicas".to_string()
     }
 }
 
 fn device_problem(world: &World<'_>, id: &DeviceId, device: &Device) -> Option<(ProblemCode, String)> {
     if matches!(device.state, DeviceState::Replaced | DeviceState::Removed) {
-        // Whatever was wrong with it: what counts from now on is whether its copies are elsewhere.
+        // Whatever was wrong with it: what counts from now on is whether its replicas are elsewhere.
         return None;
     }
     let found = convert::to_device(id, world)?;
     let node = world.state.nodes().get(&device.node).map_or("?", |node| &node.name);
     if world.state.is_shut_out(device) {
         let words = format!(
-            "device {id} of node `{node}` is shut out, because `{}` was revoked: its copies are made elsewhere",
+            "device {id} of node `{node}` is shut out, because `{}` was revoked: its replicas are made elsewhere",
             device.principal
         );
         return (!world.state.groups_on(id).is_empty()).then_some((ProblemCode::DeviceRevoked, words));
@@ -353,7 +353,7 @@ fn device_problem(world: &World<'_>, id: &DeviceId, device: &Device) -> Option<(
             ProblemCode::DeviceDamaged,
             format!(
                 "device {id} of node `{node}` holds {} blocks that can't be read as they were written{metadata}: other \
-                 copies are read instead; check the disk",
+                 replicas are read instead; check the disk",
                 scrub.damaged_blocks
             ),
         ));
@@ -476,7 +476,7 @@ fn volume_problems(
         say(
             ProblemCode::NoSpare,
             format!(
-                "{} copies of {} are lost, and no device with enough room stands far enough from the others to take them: \
+                "{} replicas of {} are lost, and no device with enough room stands far enough from the others to take them: \
                  add a node, or bring the old ones back",
                 totals.no_spare,
                 that(no_spare)
@@ -487,7 +487,7 @@ fn volume_problems(
         say(
             ProblemCode::VolumesDamaged,
             format!(
-                "blocks of {} are damaged on some device and not repaired yet: other copies are read instead",
+                "blocks of {} are damaged on some device and not repaired yet: other replicas are read instead",
                 that(|condition| condition.damaged)
             ),
         );
@@ -497,7 +497,7 @@ fn volume_problems(
         say(
             ProblemCode::RepairWorkerAtWork,
             format!(
-                "nobody uses {}: a node fills up the copies meanwhile, and gives way to any client",
+                "nobody uses {}: a node fills up the replicas meanwhile, and gives way to any client",
                 that(cared_for)
             ),
         );

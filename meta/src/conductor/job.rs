@@ -74,7 +74,7 @@ impl Job {
         Progress::Waiting(match volume.holder.as_ref().filter(|_| !volume.is_evicted()) {
             Some(holder) => format!("{}, which holds volume `{}`", holder.address, volume.name),
             None => format!(
-                "a repair worker that makes the copies of volume `{}` equal",
+                "a repair worker that makes the replicas of volume `{}` equal",
                 volume.name
             ),
         })
@@ -174,13 +174,13 @@ impl Job {
                 self.end_attempt(turn);
             }
             Next::LetGo => {
-                let words = "the holders of the volumes answer too slowly for snapshots of one instant: try again, or \
+                let words = "the clients of the volumes answer too slowly for snapshots of one instant: try again, or \
                              take them one by one";
                 return Err(Refusal::new(Code::NotAtOneInstant, words));
             }
             Next::GroupWaits(id, group) => {
                 let name = &turn.state.volumes()[&id].name;
-                let words = format!("group {group} of volume `{name}` waits for its copies: see `cairn status`");
+                let words = format!("group {group} of volume `{name}` waits for its replicas: see `cairn status`");
                 return Err(Refusal::new(Code::GroupWaits, words));
             }
         }

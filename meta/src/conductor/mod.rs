@@ -155,7 +155,7 @@ impl Conductor {
         if job.wish != wish {
             return Progress::Refused(Refusal::new(
                 Code::InvalidArgument,
-                "another request has this id: draw a new one",
+                "another request has this id: generate a new one",
             ));
         }
         job.asked = now;

@@ -2,7 +2,7 @@
 //!
 //! The state has the time that leaders have waited, not the moment at which the silence began. *Why:* 1. All nodes are
 //! stopped for a night, then the metadata servers. 2. In the morning some nodes start a minute after the others.
-//! 3. By the clock they were silent for hours, so all their copies would be made again.
+//! 3. By the clock they were silent for hours, so all their replicas would be made again.
 
 use std::time::Duration;
 
@@ -59,9 +59,9 @@ fn note(view: &View, (id, device): (&DeviceId, &Device), absence: Duration, now:
         absent_ms: u64::try_from(absence.as_millis()).unwrap_or(u64::MAX),
         cause: match served {
             _ if silent == device.silent => String::new(),
-            Some(served) => format!("heard of for {} s without a pause", served.as_secs()),
-            None if view.is_alive(device.node, now) => "its node is heard of, and does not serve it".to_string(),
-            None => "its node is not heard of".to_string(),
+            Some(served) => format!("up for {} s without a pause", served.as_secs()),
+            None if view.is_alive(device.node, now) => "its node is up, and does not serve it".to_string(),
+            None => "its node is down".to_string(),
         },
     })
 }

@@ -14,7 +14,7 @@ use crate::limits::{
 };
 use crate::state::model::{State, Volume};
 
-/// Ranks in the queue for repair workers. Repairs rank between the first two, by the copies that they have.
+/// Ranks in the queue for repair workers. Repairs rank between the first two, by the replicas that they have.
 const URGENT: usize = 0;
 const TELLING: usize = usize::MAX - 1;
 const FLATTENING: usize = usize::MAX;
@@ -89,7 +89,7 @@ impl Chores {
         if volume.is_evicted() || is_to_undo || (self.is_wanted(id) && (is_untold || !volume.copies_equal)) {
             Some(URGENT)
         } else if !volume.is_at_rest() || self.resting.contains_key(id) {
-            // Copies that may differ call a repair worker anyway.
+            // Replicas that may differ call a repair worker anyway.
             None
         } else if volume.history.flatten
             && volume.key.is_none()

@@ -19,7 +19,7 @@ use crate::state::placement::Spares;
 pub struct GroupCondition {
     /// Which one.
     pub index: GroupIndex,
-    /// Copies that it should have.
+    /// Replicas that it should have.
     pub wanted: usize,
     /// Members in sync that lack no blocks, and do not refuse to be compared.
     pub in_sync: usize,
@@ -40,12 +40,12 @@ pub struct GroupCondition {
 }
 
 impl GroupCondition {
-    /// Whether it has fewer copies in sync and within reach than it should.
+    /// Whether it has fewer replicas in sync and within reach than it should.
     pub fn is_degraded(&self) -> bool {
         self.reachable < self.wanted
     }
 
-    /// Whether it has all its copies, they were compared, and nobody is to be filled.
+    /// Whether it has all its replicas, they were compared, and nobody is to be filled.
     pub fn is_whole(&self) -> bool {
         !self.is_degraded() && self.joining == 0 && self.stale == 0 && self.compared_percent.is_none()
     }
@@ -56,17 +56,17 @@ impl GroupCondition {
 pub enum RepairState {
     /// The device is silent and has time to come back.
     AwaitingReturn,
-    /// There is no device that could take the copy.
+    /// There is no device that could take the replica.
     NoSpare,
     /// It waits for a holder, for its turn, or for a device that does not answer.
     Waiting,
-    /// Copies are compared; what differs is copied on the way.
+    /// Replicas are compared; what differs is copied on the way.
     Comparing,
     /// What is known to differ is copied.
     Copying,
 }
 
-/// A copy that is not as it should be.
+/// A replica that is not as it should be.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Repair {
     /// Of which group.
@@ -110,7 +110,7 @@ impl VolumeCondition {
         !self.damaged && self.groups.iter().all(GroupCondition::is_whole)
     }
 
-    /// Copies in sync and within reach of the group that has the fewest.
+    /// Replicas in sync and within reach of the group that has the fewest.
     pub fn fewest_copies(&self) -> usize {
         self.groups.iter().map(|group| group.reachable).min().unwrap_or(0)
     }
@@ -142,7 +142,7 @@ impl<'a> Conditions<'a> {
         }
     }
 
-    /// Sums over all volumes, and the volumes that are not well: those with the fewest copies first.
+    /// Sums over all volumes, and the volumes that are not well: those with the fewest replicas first.
     pub fn survey(&mut self) -> (Totals, Vec<VolumeCondition>) {
         let (state, suspects) = (self.state, self.suspects());
         let (mut totals, mut unwell) = (Totals::default(), Vec::new());
@@ -289,7 +289,7 @@ impl<'a> Conditions<'a> {
 
     /// Whether a spare could replace this device in the group. After too many searches the answer is always true.
     pub fn has_spare(&mut self, volume: &Volume, group: &Group, lost: &DeviceId) -> bool {
-        // The copy is then said to wait for a spare, which is true as well.
+        // The replica is then said to wait for a spare, which is true as well.
         let Some(left) = self.spare_searches.checked_sub(1) else {
             return true;
         };
@@ -313,17 +313,17 @@ pub(crate) fn time_for(blocks: u64, blocks_per_second: u64) -> Option<u64> {
 pub struct Totals {
     /// Groups.
     pub groups: u64,
-    /// Those with fewer copies in sync and within reach than they should have.
+    /// Those with fewer replicas in sync and within reach than they should have.
     pub degraded: u64,
-    /// Degraded groups that miss only copies on nodes in maintenance. They are no problem.
+    /// Degraded groups that miss only replicas on nodes in maintenance. They are no problem.
     pub excused: u64,
     /// Those in which writes wait.
     pub below_quorum: u64,
-    /// Degraded groups of which a copy is being filled.
+    /// Degraded groups of which a replica is being filled.
     pub filling: u64,
-    /// Copies that are not as they should be.
+    /// Replicas that are not as they should be.
     pub repairs: u64,
-    /// Copies that are lost, and for which there is no place.
+    /// Replicas that are lost, and for which there is no place.
     pub no_spare: u64,
     /// Volumes with damage that is known and not repaired.
     pub damaged_volumes: u64,

@@ -2,7 +2,7 @@
 //! from what it has heard.
 //!
 //! Safety does not depend on these decisions. [`State::apply`] checks every change of a group, and
-//! [`View::displaceable`] says whom a repair worker may displace. A wrong decision costs time, or a copy too many.
+//! [`View::displaceable`] says whom a repair worker may displace. A wrong decision costs time, or a replica too many.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -25,7 +25,7 @@ use crate::state::placement::Spares;
 /// What an operator decides about healing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct HealSettings {
-    /// How long a device may be silent before its copies are rebuilt elsewhere.
+    /// How long a device may be down before its replicas are rebuilt elsewhere.
     pub rebuild_after: Duration,
 }
 
@@ -55,7 +55,7 @@ fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
 }
 
-/// How a device is, for those that have copies on it.
+/// How a device is, for those that have replicas on it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Standing {
     /// It is heard of, and can be written.
@@ -69,9 +69,9 @@ pub(crate) enum Standing {
 /// How each device is.
 pub(crate) struct Standings {
     unwell: BTreeMap<DeviceId, Standing>,
-    /// Copies that can't be compared though their device may be well. Their group is not served.
+    /// Replicas that can't be compared though their device may be well. Their group is not served.
     refusing: BTreeSet<(GroupId, DeviceId)>,
-    /// Copies that may have blocks which their group has lost.
+    /// Replicas that may have blocks which their group has lost.
     may_mend: BTreeSet<(GroupId, DeviceId)>,
 }
 
@@ -112,7 +112,7 @@ impl Standings {
         self.refusing.contains(&(id, *device))
     }
 
-    /// The groups that may need healing: those that are not whole, name a device that is not well, or have a copy that
+    /// The groups that may need healing: those that are not whole, name a device that is not well, or have a replica that
     /// refuses.
     pub(crate) fn troubled<'a>(&self, state: &'a State) -> BTreeSet<&'a GroupId> {
         let on_unwell = self.unwell.keys().flat_map(|device| state.groups_on(device));
@@ -162,7 +162,7 @@ enum Want {
     Spare(DeviceId),
     /// A spare must replace this member, which stays in sync until the spare is.
     Move(DeviceId),
-    /// The group has enough copies without this member.
+    /// The group has enough replicas without this member.
     Release(DeviceId),
 }
 
@@ -172,7 +172,7 @@ fn want(state: &State, id: GroupId, volume: &Volume, group: &Group, standings: &
     if let Some(lost) = kept_though_lost(id, volume, group, standings).filter(|_| is_idle) {
         return Some(Want::Move(lost));
     }
-    // During a move the group has one copy more.
+    // During a move the group has one replica more.
     let replicas = usize::from(volume.replicas) + usize::from(group.moving.is_some());
     let mut others = group.joining.iter().chain(&group.stale);
     // Filling a device of a node that is being emptied would be in vain too.
@@ -192,14 +192,14 @@ fn want(state: &State, id: GroupId, volume: &Volume, group: &Group, standings: &
         let surplus = group.stale.iter().filter(|_| all_in_sync);
         return lost.iter().chain(surplus).find(can_go).copied().map(Want::Release);
     }
-    // Members of the rescue set keep their copies, and a spare comes beside them.
+    // Members of the rescue set keep their replicas, and a spare comes beside them.
     others.find(|device| is_lost(device)).copied().map(Want::Spare)
 }
 
-/// A lost member that can't be ejected, though the group has all its copies. That happens in volumes that need all
-/// copies to acknowledge a write. Nothing can be written there until another device has replaced the lost one.
+/// A lost member that can't be ejected, though the group has all its replicas. That happens in volumes that need all
+/// replicas to acknowledge a write. Nothing can be written there until another device has replaced the lost one.
 ///
-/// A copy that refuses to be compared counts as lost, if all the other copies are well.
+/// A replica that refuses to be compared counts as lost, if all the other replicas are well.
 pub(super) fn kept_though_lost(id: GroupId, volume: &Volume, group: &Group, standings: &Standings) -> Option<DeviceId> {
     let is_full = group.in_sync.len() >= usize::from(volume.replicas);
     if !is_full || group.in_sync.len() > volume.quorums().in_sync_min() {
@@ -214,13 +214,13 @@ pub(super) fn kept_though_lost(id: GroupId, volume: &Volume, group: &Group, stan
     lost.copied().or_else(refusing)
 }
 
-/// Whether the device is the target of a move, and the group has all its copies without it.
+/// Whether the device is the target of a move, and the group has all its replicas without it.
 fn is_only_target(volume: &Volume, group: &Group, device: &DeviceId) -> bool {
     let is_target = group.moving.as_ref().is_some_and(|moving| moving.to == *device) && !group.rescue.contains(device);
     is_target && group.in_sync.len() >= usize::from(volume.replicas)
 }
 
-/// The members that are replaced now: groups with the fewest copies first, and no more at once than the limits allow.
+/// The members that are replaced now: groups with the fewest replicas first, and no more at once than the limits allow.
 fn replacements(state: &State, view: &View, standings: &Standings, now: Time) -> Vec<Command> {
     let mut wanted: Vec<(usize, GroupId, &Volume, &Group, Want)> = Vec::new();
     let mut filling: BTreeMap<DeviceId, usize> = BTreeMap::new();
@@ -278,7 +278,7 @@ fn replacements(state: &State, view: &View, standings: &Standings, now: Time) ->
             }
         };
         let cause = match standings.refuses(id, &lost) {
-            true => "its copy can't be compared with the others".to_string(),
+            true => "its replica can't be compared with the others".to_string(),
             false => why_lost(state, view, standings, group, &lost, now),
         };
         let (volume, index, epoch) = (id.volume, id.index, group.epoch);
@@ -306,7 +306,7 @@ fn replacements(state: &State, view: &View, standings: &Standings, now: Time) ->
 
 fn why_lost(state: &State, view: &View, standings: &Standings, group: &Group, device: &DeviceId, now: Time) -> String {
     if state.keeps_newer_copy(device) {
-        return "it keeps a copy that may be newer".to_string();
+        return "it keeps a replica that may be newer".to_string();
     }
     if group.is_placeholder(device) {
         return "it was absent when the volume was created".to_string();
@@ -314,7 +314,7 @@ fn why_lost(state: &State, view: &View, standings: &Standings, group: &Group, de
     if !standings.is_lost(device) {
         return match state.is_draining(device) {
             true => "it is to hold nothing".to_string(),
-            false => "the group has all its copies on others".to_string(),
+            false => "the group has all its replicas on others".to_string(),
         };
     }
     match state.devices().get(device).map(|device| device.state) {
@@ -322,7 +322,7 @@ fn why_lost(state: &State, view: &View, standings: &Standings, group: &Group, de
         Some(DeviceState::Replaced) => "it was formatted anew".to_string(),
         Some(DeviceState::Removed) => "it was taken out".to_string(),
         _ => format!(
-            "it was not heard of for {} s",
+            "it was down for {} s",
             view.absence(device, &state.devices()[device], now).as_secs()
         ),
     }
@@ -336,7 +336,7 @@ fn is_actionable(volume: &Volume, group: &Group, standings: &Standings) -> bool 
     if missing && fill.clone().any(|device| standings.is_well(device)) {
         return true;
     }
-    // A spare has replaced a member that was still needed then, and the group has one copy too many.
+    // A spare has replaced a member that was still needed then, and the group has one replica too many.
     if group.in_sync.len() > replicas && group.in_sync.iter().all(|device| standings.is_well(device)) {
         return true;
     }
@@ -344,7 +344,7 @@ fn is_actionable(volume: &Volume, group: &Group, standings: &Standings) -> bool 
     group.in_sync.len() > volume.quorums().in_sync_min() && group.in_sync.iter().any(|device| standings.is_lost(device))
 }
 
-/// Chooses the nodes that repair volumes which no living guest holds. Volumes with the fewest copies come first.
+/// Chooses the nodes that repair volumes which no living guest holds. Volumes with the fewest replicas come first.
 fn assign(state: &State, view: &mut View, standings: &Standings, now: Time) {
     let mut needy = needy(state, view, standings, now);
     view.paused.retain(|volume, _| needy.contains_key(volume));
@@ -393,15 +393,15 @@ fn assign(state: &State, view: &mut View, standings: &Standings, now: Time) {
 /// A client that serves a group leaves too few members to everybody else. So no repair worker is asked for a volume of
 /// which a client serves all groups, however long the client is out of hearing.
 ///
-/// Groups with too few members don't count for the limits of healing. Otherwise: 1. Many groups lose all copies but one
-/// for good. 2. They have the fewest copies, so they get all the spares, which can never be filled. 3. No other group
+/// Groups with too few members don't count for the limits of healing. Otherwise: 1. Many groups lose all replicas but one
+/// for good. 2. They have the fewest replicas, so they get all the spares, which can never be filled. 3. No other group
 /// gets a spare any more.
 pub(super) fn copies_within_reach(volume: &Volume, group: &Group, standings: &Standings) -> Option<usize> {
     let copies = group.in_sync.iter().filter(|device| standings.is_well(device)).count();
     (copies >= volume.quorums().seal(group.in_sync.len())).then_some(copies)
 }
 
-/// Volumes for which a coordinator could do something, with the copies that the worst of its groups has.
+/// Volumes for which a coordinator could do something, with the replicas that the worst of its groups has.
 fn needy(state: &State, view: &View, standings: &Standings, now: Time) -> BTreeMap<VolumeId, usize> {
     let mut needy: BTreeMap<VolumeId, usize> = BTreeMap::new();
     let mut add = |volume: VolumeId, group: &Group| {
@@ -483,7 +483,7 @@ fn end_tasks(view: &mut View, needy: &BTreeMap<VolumeId, usize>, now: Time) {
 /// - A later grant exists, and the volume is free. 1. A guest takes the volume, so the worker ends its task. 2. The
 ///   guest releases the volume, or a forced rollback takes it from the guest, before this function runs again.
 /// - The worker has released the volume, and something is left to do. It did not know of that yet, for example of a
-///   copy that was to move since a moment ago.
+///   replica that was to move since a moment ago.
 fn renew_tasks(state: &State, view: &mut View, now: Time) {
     for (volume, task) in &mut view.tasks {
         let is_free = |known: &&Volume| known.holder.is_none() || known.is_evicted();

@@ -1,9 +1,9 @@
-//! Copies on devices that come back after others have replaced them.
+//! Replicas on devices that come back after others have replaced them.
 //!
-//! Such a copy is needed only if the group has lost blocks meanwhile: it may have the last good ones. So it takes the
+//! Such a replica is needed only if the group has lost blocks meanwhile: it may have the last good ones. So it takes the
 //! place of a member once, and the holder compares it with the others. Until then it is never dropped, also not from a
-//! device that is drained. *Why:* 1. A copy moves from c to d, and d loses a block. 2. c has the only good one. 3. c is
-//! to hold nothing, so it gets no place, and drops its copy.
+//! device that is drained. *Why:* 1. A replica moves from c to d, and d loses a block. 2. c has the only good one. 3. c is
+//! to hold nothing, so it gets no place, and drops its replica.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +19,7 @@ use crate::state::model::State;
 use crate::state::placement::Spares;
 
 impl View {
-    /// Whether a device may drop its copy of the group, which a configuration named `last`.
+    /// Whether a device may drop its replica of the group, which a configuration named `last`.
     pub fn is_unneeded(&mut self, state: &State, id: GroupId, device: &DeviceId, last: Epoch, now: Time) -> bool {
         if !state.is_unnamed(id, device, last) {
             return state.is_deleted(id.volume);
@@ -34,9 +34,9 @@ impl View {
         are_told && self.late.get(&(id, *device)) == Some(&false)
     }
 
-    /// Whether a write quorum is known to have the group's configuration. Until then no copy may go:
+    /// Whether a write quorum is known to have the group's configuration. Until then no replica may go:
     /// 1. `v` is on a and c. The move from c to d is committed, and the holder dies before it tells the members.
-    /// 2. c drops its copy. All metadata is lost, and the recovery finds {a, b, c}.
+    /// 2. c drops its replica. All metadata is lost, and the recovery finds {a, b, c}.
     /// 3. The next holder hears b and the empty c: `v` is gone.
     fn members_are_told(&self, state: &State, id: GroupId) -> bool {
         let (volume, group) = (&state.volumes()[&id.volume], &state.groups()[&id]);
@@ -54,7 +54,7 @@ impl View {
     /// Whether blocks of the group may be damaged on all members. That can't be ruled out when a node has named as many
     /// damaged volumes as one heartbeat holds, or when this leader has not heard of a member yet.
     ///
-    /// Damage in the copy that `device` has left is no reason to keep that copy. Nobody repairs it there.
+    /// Damage in the replica that `device` has left is no reason to keep that replica. Nobody repairs it there.
     fn may_have_lost(&self, state: &State, id: GroupId, device: &DeviceId, now: Time) -> bool {
         let is_cut_short = self.damaged().any(|(_, volumes)| volumes.len() >= DAMAGED_VOLUMES_MAX);
         let mut members = state.groups().get(&id).into_iter().flat_map(|group| &group.in_sync);
@@ -71,7 +71,7 @@ impl View {
         self.late.get(&(id, *device)) == Some(&true)
     }
 
-    /// The device of each copy that is kept, and that no group names.
+    /// The device of each replica that is kept, and that no group names.
     pub fn kept_for_lost_blocks<'a>(&'a self, state: &'a State) -> impl Iterator<Item = &'a DeviceId> {
         let is_named = |id, device| {
             state
@@ -83,7 +83,7 @@ impl View {
         kept.filter_map(move |((id, device), _)| (!is_named(id, device)).then_some(device))
     }
 
-    /// Forgets copies of groups that have lost nothing.
+    /// Forgets replicas of groups that have lost nothing.
     ///
     /// A device that is in sync has had its turn, also when it is replaced later. Otherwise two devices would replace
     /// each other for ever where a block is lost for good.
@@ -99,7 +99,7 @@ impl View {
     }
 }
 
-/// Moves by which a copy that came back takes the place of a member.
+/// Moves by which a replica that came back takes the place of a member.
 pub(super) fn returns(state: &State, view: &View, standings: &Standings, now: Time, load: &mut Load) -> Vec<Command> {
     let mut commands = Vec::new();
     if view.late.values().all(|waits| !waits) {

@@ -1,6 +1,6 @@
-//! Moves of sound copies. Copies leave a node that an operator empties. Copies that stand closer to each other than
+//! Moves of sound replicas. Replicas leave a node that an operator empties. Replicas that stand closer to each other than
 //! they need to, because a device or a node has moved, are spread. Both come last: nothing here touches a group that
-//! lacks a copy.
+//! lacks a replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -32,9 +32,9 @@ fn sites_beside<'a>(state: &'a State, group: &Group, member: &DeviceId) -> Vec<S
     others.filter_map(|other| Site::of(state, other)).collect()
 }
 
-/// Whether a copy should still move as was decided.
+/// Whether a replica should still move as was decided.
 ///
-/// A lost copy moves until its device was really heard of again: for its first moments a new leader takes all devices
+/// A lost replica moves until its device was really heard of again: for its first moments a new leader takes all devices
 /// for served. Any other move gives way to a lost member that can't be ejected. As long as that one stays in sync, too
 /// few members answer for any change of the group.
 fn is_wanted(state: &State, view: &View, standings: &Standings, now: Time, id: &GroupId, moving: &Move) -> bool {
@@ -48,13 +48,13 @@ fn is_wanted(state: &State, view: &View, standings: &Standings, now: Time, id: &
     (state.is_draining(from) || is_closer) && kept_though_lost(*id, volume, group, standings).is_none()
 }
 
-/// The copies that are being made now. They bound how many more may begin.
+/// The replicas that are being made now. They bound how many more may begin.
 pub(super) struct Load {
     /// Spares that are being filled, on each device.
     filling: BTreeMap<DeviceId, usize>,
-    /// Groups of which a copy moves.
+    /// Groups of which a replica moves.
     pub(super) moving: usize,
-    /// Spares that take the place of a lost copy.
+    /// Spares that take the place of a lost replica.
     rebuilding: usize,
 }
 
@@ -88,7 +88,7 @@ pub(super) fn moves(state: &State, view: &mut View, standings: &Standings, now: 
     commands.extend(returns(state, view, standings, now, &mut load));
     if state.devices().keys().any(|id| state.is_draining(id)) && !view.planted.is(Planted::LeftOnDrained) {
         commands.extend(drains(state, view, standings, now, &mut load));
-        // Spreading waits for copies that leave a node now, but not for a node that stays empty or finds no room: that
+        // Spreading waits for replicas that leave a node now, but not for a node that stays empty or finds no room: that
         // can last as long as its operator likes.
         if load.moving > 0 {
             return commands;
@@ -108,7 +108,7 @@ pub(super) fn moves(state: &State, view: &mut View, standings: &Standings, now: 
     commands
 }
 
-/// Copies that leave nodes which are to hold nothing.
+/// Replicas that leave nodes which are to hold nothing.
 fn drains(state: &State, view: &View, standings: &Standings, now: Time, load: &mut Load) -> Vec<Command> {
     let mut spares = None;
     let mut commands = Vec::new();
@@ -129,7 +129,7 @@ fn drains(state: &State, view: &View, standings: &Standings, now: Time, load: &m
     commands
 }
 
-/// Moves copies that could stand further apart. It searches a part of the groups at a time, from `from` on, and returns
+/// Moves replicas that could stand further apart. It searches a part of the groups at a time, from `from` on, and returns
 /// where to go on next time.
 fn spreads(
     state: &State,
@@ -164,14 +164,14 @@ fn spreads(
             Some((*from, spares.choose_within(&mut unbounded, volume, group, *from, able)?))
         });
         if let Some(places) = chosen {
-            let cause = "it stands close to another copy, and there is room further away";
+            let cause = "it stands close to another replica, and there is room further away";
             commands.push(begin(load, id, group, places, cause));
         }
     }
     (commands, ids.next().copied())
 }
 
-/// Whether two copies share a room, rack or host, though the cluster has one that the group does not use.
+/// Whether two replicas share a room, rack or host, though the cluster has one that the group does not use.
 fn is_uneven(state: &State, group: &Group, landmarks: &[Vec<Site<'_>>; 3]) -> bool {
     let sites: Vec<Site<'_>> = group.in_sync.iter().filter_map(|id| Site::of(state, id)).collect();
     let closest = (1..sites.len())
@@ -194,7 +194,7 @@ fn landmarks(state: &State) -> [Vec<Site<'_>>; 3] {
     })
 }
 
-/// The devices that can take a copy: only those that this leader has really heard of.
+/// The devices that can take a replica: only those that this leader has really heard of.
 pub(super) fn usable<'a>(state: &'a State, view: &View, now: Time) -> Spares<'a> {
     Spares::new(state, |device| view.served_for(device, now).is_none())
 }
@@ -223,7 +223,7 @@ pub(super) fn begin(
     command.into()
 }
 
-/// Those of the groups that have all their copies, within reach, and nothing to do.
+/// Those of the groups that have all their replicas, within reach, and nothing to do.
 pub(super) fn whole_groups<'a>(
     state: &'a State,
     standings: &Standings,
@@ -236,7 +236,7 @@ pub(super) fn whole_groups<'a>(
     })
 }
 
-/// Ends moves that are not wanted any more. The device that was to get the copy is released.
+/// Ends moves that are not wanted any more. The device that was to get the replica is released.
 fn ended(state: &State, view: &View, standings: &Standings, now: Time) -> impl Iterator<Item = ReplaceMember> {
     state
         .resolve(state.groups_not_whole())
@@ -252,7 +252,7 @@ fn ended(state: &State, view: &View, standings: &Standings, now: Time) -> impl I
                 epoch: group.epoch,
                 lost: moving.to,
                 spare: None,
-                cause: "the copy stays where it is".to_string(),
+                cause: "the replica stays where it is".to_string(),
             })
         })
 }

@@ -327,7 +327,7 @@ fn groups_with_the_fewest_copies_come_first_and_no_more_than_the_limits_at_once(
     let lost_one = story.eject_everywhere(3);
     assert!(lost_one.len() > 4, "{lost_one:?}");
     story.dies(3);
-    // Device 2 is away, not lost: its groups have one copy within reach.
+    // Device 2 is away, not lost: its groups have one replica within reach.
     story.pass(50);
     story.dies(2);
     story.pass(18);

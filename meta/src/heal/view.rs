@@ -136,15 +136,15 @@ pub struct View {
     pub(super) waited: BTreeMap<DeviceId, (Time, Duration)>,
     /// The grant of each held volume, and since when this leader knows it.
     grants: BTreeMap<VolumeId, (Generation, Time)>,
-    /// Volumes that nobody holds and whose copies may be unequal: the last grant, and since when this leader knows it.
+    /// Volumes that nobody holds and whose replicas may be unequal: the last grant, and since when this leader knows it.
     abandoned: BTreeMap<VolumeId, (Generation, Time)>,
     attachments: BTreeMap<VolumeId, Attachment>,
     /// The highest generation that a node has said a living connection shows, and when it last did.
     held: BTreeMap<VolumeId, (Generation, Time)>,
     damaged: BTreeMap<NodeId, BTreeSet<VolumeId>>,
-    /// Copies that are kept although others have replaced them, and whether they have yet to be compared.
+    /// Replicas that are kept although others have replaced them, and whether they have yet to be compared.
     pub(super) late: BTreeMap<(GroupId, DeviceId), bool>,
-    /// When copies that could stand further apart were searched last.
+    /// When replicas that could stand further apart were searched last.
     pub(crate) spread_at: Option<Time>,
     /// The group from which that search goes on.
     pub(crate) spread_from: Option<GroupId>,
@@ -351,7 +351,7 @@ impl View {
     }
 
     /// Whether this leader has led too shortly to know whether the device is served. Until then the device counts as
-    /// served, so that no copy is moved away from it. But it should not get new copies.
+    /// served, so that no replica is moved away from it. But it should not get new replicas.
     pub fn is_unknown(&self, device: &DeviceId, now: Time) -> bool {
         let has_just_begun = now.saturating_since(self.leader_since) < ms(NODE_SILENCE_MS);
         has_just_begun && !self.devices.contains_key(device) && !self.left.contains(device)
@@ -379,12 +379,12 @@ impl View {
         self.devices.contains_key(device)
     }
 
-    /// Whether the last report of the volume's holder says that this in-sync copy lacks blocks.
+    /// Whether the last report of the volume's holder says that this in-sync replica lacks blocks.
     pub fn lacks(&self, state: &State, id: GroupId, device: &DeviceId) -> bool {
         let said = self
             .attachment(id.volume)
             .and_then(|report| report.groups.get(&id.index));
-        // A release with equal copies is newer than any report.
+        // A release with equal replicas is newer than any report.
         said.is_some_and(|said| said.lacks(device))
             && state
                 .volumes()
@@ -494,7 +494,7 @@ impl View {
         unheard.clone().count() >= quorum && unheard.filter(is_lost).count() < quorum
     }
 
-    /// The volumes whose copies may be unequal, except those whose guest has reported lately. Call it after
+    /// The volumes whose replicas may be unequal, except those whose guest has reported lately. Call it after
     /// [`follow`](Self::follow), which forgets the reports of earlier holders.
     pub(super) fn without_reporting_guest<'a>(
         &'a self,
@@ -516,7 +516,7 @@ impl View {
         reported.map(|(id, _)| *id)
     }
 
-    /// Whether the copies of a volume may be unequal, and only a repair worker can make them equal: it was released so
+    /// Whether the replicas of a volume may be unequal, and only a repair worker can make them equal: it was released so
     /// and nobody has attached it for a moment, or its holder has died, or a repair worker holds it already.
     pub(crate) fn needs_equal_copies(&self, volume: VolumeId, state: &State, now: Time) -> bool {
         let Some(known) = state.volumes().get(&volume).filter(|known| !known.copies_equal) else {
@@ -534,7 +534,7 @@ impl View {
         }
     }
 
-    /// When the last progress of a volume's repair was reported, and whether copies are being compared.
+    /// When the last progress of a volume's repair was reported, and whether replicas are being compared.
     pub(crate) fn progress(&self, volume: VolumeId) -> Option<(Time, bool)> {
         let known = self.attachments.get(&volume)?;
         let compares = |group: &GroupReport| {

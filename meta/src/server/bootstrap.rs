@@ -1,5 +1,5 @@
-//! A cluster is founded once, by a command. *Why not at a server's first start:* 1. All directories are lost.
-//! 2. Services start by themselves, and found a new cluster. 3. It answers the nodes.
+//! A cluster is created once, by a command. *Why not at a server's first start:* 1. All directories are lost.
+//! 2. Services start by themselves, and create a new cluster. 3. It answers the nodes.
 
 use std::collections::BTreeMap;
 use std::fs::{

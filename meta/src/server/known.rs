@@ -47,7 +47,7 @@ impl World<'_> {
         members.any(|device| self.is_device_unknown(device)) || self.is_unchecked(id)
     }
 
-    /// Whether the copies of a volume may differ, and no holder tells this leader what they lack.
+    /// Whether the replicas of a volume may differ, and no holder tells this leader what they lack.
     fn is_unchecked(&self, id: VolumeId) -> bool {
         let unequal = self.state.volumes().get(&id).filter(|volume| !volume.copies_equal);
         unequal.is_some_and(|volume| volume.holder.is_none() || self.is_holder_unknown(id))
@@ -60,7 +60,7 @@ impl World<'_> {
 
     /// Whether a copy is heard, takes writes, and lacks nothing.
     ///
-    /// An unchecked copy counts if its device has room: the next holder fills it from the other copies of its seal.
+    /// An unchecked replica counts if its device has room: the next holder fills it from the other replicas of its seal.
     pub(crate) fn is_sound(&self, group: GroupId, device: &DeviceId) -> bool {
         let has_failed = self.soft.report(device).is_some_and(|report| report.failed);
         let may_be_stuck = self.is_unchecked(group.volume) && to_device(device, self).as_ref().is_some_and(is_full);

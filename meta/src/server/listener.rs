@@ -179,7 +179,7 @@ impl AsyncRead for Socket {
             return self.open(cx)?.poll_read(cx, buf);
         };
         if bytes_left == 0 {
-            return Poll::Ready(Err(io::Error::other("a stranger has sent too much")));
+            return Poll::Ready(Err(io::Error::other("an unauthenticated peer has sent too much")));
         }
         let mut allowed = ReadBuf::new(buf.initialize_unfilled_to(bytes_left.min(buf.remaining())));
         ready!(self.open(cx)?.poll_read(cx, &mut allowed))?;
@@ -298,6 +298,6 @@ mod tests {
         let (mut stream, mut served) = connect(&identity(Role::Guest), &identity(Role::Meta)).await;
         stream.write_all(&[0; STRANGER_BYTES_MAX]).await.unwrap();
         let error = served.read_exact(&mut [0; STRANGER_BYTES_MAX]).await.unwrap_err();
-        assert_eq!(error.to_string(), "a stranger has sent too much");
+        assert_eq!(error.to_string(), "an unauthenticated peer has sent too much");
     }
 }

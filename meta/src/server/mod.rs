@@ -62,7 +62,7 @@ pub enum MetaError {
     /// It was told something that can't be.
     #[error("{0}")]
     Config(String),
-    /// A cluster was to be founded in a directory that has metadata.
+    /// A cluster was to be created in a directory that has metadata.
     #[error("{path} has metadata already: `cairn serve meta` starts its server", path = .0.display())]
     Founded(PathBuf),
     /// Its address can't be listened on.

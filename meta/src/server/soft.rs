@@ -45,7 +45,7 @@ pub(crate) struct Looked {
     pub(crate) digest: u64,
     /// How many volumes were ever deleted.
     pub(crate) deletions: u64,
-    /// How often copies may have become superfluous.
+    /// How often replicas may have become superfluous.
     pub(crate) releases: u64,
 }
 
@@ -267,7 +267,7 @@ impl Soft {
         }
     }
 
-    /// The device keeps some superfluous copies for now. After a while its inventory is read again.
+    /// The device keeps some superfluous replicas for now. After a while its inventory is read again.
     pub(crate) fn look_again(&mut self, device: &DeviceId) {
         if let Some(device) = self.devices.get_mut(device) {
             // A count that is never reached.

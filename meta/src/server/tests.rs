@@ -571,7 +571,7 @@ async fn a_server_without_which_nothing_could_be_decided_is_not_removed() {
 }
 
 /// A new leader takes all devices for served for a moment. A volume that it placed on one that is gone would have no
-/// copy there.
+/// replica there.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_leader_places_no_volume_on_a_device_of_which_it_has_not_heard() {
     let mut cluster = Cluster::start(3).await;

@@ -71,7 +71,7 @@ table! {
     ListDevices:       All      All      No         No          No     No   No   "list devices";
     ExplainStop:       All      All      No         No          No     No   No   "ask what would stop";
     ListPrincipals:    All      All      No         No          No     No   No   "list credentials";
-    GetGroups:         All      Own      Own        No          Own    Task No   "see where copies are";
+    GetGroups:         All      Own      Own        No          Own    Task No   "see where replicas are";
     Attach:            All      No       Own        No          No     Task No   "attach volumes";
     Detach:            All      No       Own        No          No     Task No   "detach volumes";
     ConfigureGroups:   All      No       Own        No          No     Task No   "change groups";
@@ -99,9 +99,9 @@ table! {
     OpenSnapshot:      All      No       Own        No          Own    Task No   "read snapshots";
     ReportReading:     All      No       Own        No          Own    No   No   "read snapshots";
     AnswerTask:        All      No       Own        No          No     Task No   "answer tasks";
-    EndAttempt:        All      No       Own        No          No     Task No   "act for holders";
-    CloseSpans:        All      No       Own        No          No     Task No   "act for holders";
-    EndOrigin:         All      No       Own        No          No     Task No   "act for holders";
+    EndAttempt:        All      No       Own        No          No     Task No   "act for attachments";
+    CloseSpans:        All      No       Own        No          No     Task No   "act for attachments";
+    EndOrigin:         All      No       Own        No          No     Task No   "act for attachments";
     DrainNode:         All      No       No         No          No     No   No   "drain nodes";
     DrainDevice:       All      No       No         No          No     No   No   "drain devices";
     RemoveNode:        All      No       No         No          No     No   No   "remove nodes";
@@ -129,7 +129,7 @@ table! {
     GetRecovery:       All      No       No         No          No     No   No   "look at a recovery";
     FinishRecovery:    All      No       No         No          No     No   No   "finish a recovery";
     AdoptVolume:       All      No       No         No          No     No   No   "adopt volumes";
-    DiscardFound:      All      No       No         No          No     No   No   "discard copies";
+    DiscardFound:      All      No       No         No          No     No   No   "discard replicas";
 }
 
 /// What a caller may do.
@@ -336,7 +336,7 @@ impl State {
             Command::NoteProbe(probe) => on(Rpc::Attach, &probe.volume, false),
             // A node attaches only as a repair worker, which never fences a living guest.
             Command::Attach(attach) => on(Rpc::Attach, &attach.volume, attach.repair_worker),
-            // An operator may end the grant of a process that it has found dead. It can't speak for the copies.
+            // An operator may end the grant of a process that it has found dead. It can't speak for the replicas.
             Command::Detach(detach) if access.roles.has(Role::Operator) && detach.claims_nothing() => Ok(()),
             Command::Detach(detach) => as_holder(Rpc::Detach, &detach.volume, detach.generation),
             Command::ConfigureGroups(change) => as_holder(Rpc::ConfigureGroups, &change.volume, change.generation),
@@ -399,7 +399,7 @@ impl State {
         match is_allowed {
             true => Ok(()),
             false => Err(access.denied(&format!(
-                "act for the holder of volume `{}`: attach it first",
+                "act for the client of volume `{}`: attach it first",
                 volume.name
             ))),
         }

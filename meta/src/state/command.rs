@@ -162,11 +162,11 @@ record! {
         pub replicas: u8,
         /// `W`.
         pub write_quorum: u8,
-        /// Whether writes go on with a single in-sync copy.
+        /// Whether writes go on with a single in-sync replica.
         pub min_copies_one: bool,
         /// The KEK that will wrap its key; `None` for no encryption.
         pub kek: Option<String>,
-        /// How far apart the copies stand at least.
+        /// How far apart the replicas stand at least.
         pub spread: Spread,
         /// Whether all guests of one export may write.
         pub shared: bool,
@@ -227,7 +227,7 @@ record! {
         pub volume: Selector,
         /// Which was granted.
         pub generation: Generation,
-        /// Every in-sync copy of every group holds all that was written.
+        /// Every in-sync replica of every group holds all that was written.
         pub copies_equal: bool,
         /// Of the descriptor that all in-sync members have.
         pub revision: Revision,
@@ -371,7 +371,7 @@ record! {
 }
 
 record! {
-    /// Has another device take the place of a member that is in sync, without a moment in which a copy is missing.
+    /// Has another device take the place of a member that is in sync, without a moment in which a replica is missing.
     pub struct MoveMember {
         /// Of which volume.
         pub volume: VolumeId,
@@ -535,7 +535,7 @@ commands! {
     FinishRecovery = 63,
     /// Serves a volume that came too late for a recovery.
     AdoptVolume = 64,
-    /// Gives up copies that a recovery has kept.
+    /// Gives up replicas that a recovery has kept.
     DiscardFound = 65,
     /// Gives out layer numbers.
     NumberLayers = 140,
@@ -543,7 +543,7 @@ commands! {
     EndAttempt = 141,
     /// Commits snapshots of one instant.
     CreateSnapshots = 142,
-    /// Deletes snapshots and marks.
+    /// Deletes snapshots and bookmarks.
     DeleteSnapshots = 143,
     /// Gives the layers of deleted lines to a view again.
     CloseSpans = 144,

@@ -213,7 +213,7 @@ impl State {
             ));
         }
         // 1. After a power cut all nodes are silent. 2. A broken-into node registers their devices as its own. 3. It
-        // holds every copy of their groups, or has declared them all formatted.
+        // holds every replica of their groups, or has declared them all formatted.
         let by = &self.nodes[&node].principal;
         // A recovery believes the nodes: the disk may have moved after the backup.
         let is_claimed = |(id, known): &(&DeviceId, &Device)| {
@@ -239,7 +239,7 @@ impl State {
                 Err(Refusal::new(
                     Code::DeviceElsewhere,
                     format!(
-                        "device {id} is served by node `{name}`, which is alive: one device can't be served twice; is \
+                        "device {id} is served by node `{name}`, which is up: one device can't be served twice; is \
                          this a copy of it? If it was moved here, stop it there and try again in a few seconds"
                     ),
                 ))

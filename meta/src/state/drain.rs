@@ -19,7 +19,7 @@ impl State {
         })
     }
 
-    /// The copies that a node has or is getting: each group, and the device that it is on. Copies that only a rescue
+    /// The replicas that a node has or is getting: each group, and the device that it is on. Replicas that only a rescue
     /// set names are among them.
     pub fn copies_on(&self, node: NodeId) -> impl Iterator<Item = (&GroupId, &Group, DeviceId)> {
         let devices = self.devices.iter().filter(move |(_, device)| device.node == node);
@@ -51,11 +51,11 @@ impl State {
         let (kind, message) = match command.drain {
             true => (
                 EventKind::NodeDraining,
-                format!("storage node `{name}` is to hold nothing: its copies are made elsewhere"),
+                format!("storage node `{name}` is to hold nothing: its replicas are made elsewhere"),
             ),
             false => (
                 EventKind::NodeUndrained,
-                format!("storage node `{name}` may hold copies again"),
+                format!("storage node `{name}` may hold replicas again"),
             ),
         };
         let mut event = Event::new(time_ms, kind, message).because("an operator wants it");
@@ -64,7 +64,7 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// The copies that a device has or is getting, as in [`Self::copies_on`].
+    /// The replicas that a device has or is getting, as in [`Self::copies_on`].
     pub fn copies_on_device(&self, id: DeviceId) -> impl Iterator<Item = (&GroupId, &Group, DeviceId)> {
         self.groups_on(&id)
             .iter()
@@ -74,7 +74,7 @@ impl State {
     pub(super) fn drain_device(&mut self, time_ms: u64, command: &DrainDevice) -> Result<Outcome, Refusal> {
         let id = command.device;
         let device = self.device(&id)?;
-        // The copies of a replaced device are made elsewhere anyway.
+        // The replicas of a replaced device are made elsewhere anyway.
         if command.drain == device.life.draining.is_some() || !device.is_in_use() {
             return Ok(Outcome::Done);
         }
@@ -90,15 +90,15 @@ impl State {
         let (kind, what) = match command.drain {
             true => (
                 EventKind::DeviceDraining,
-                "is to hold nothing: its copies are made elsewhere",
+                "is to hold nothing: its replicas are made elsewhere",
             ),
-            false => (EventKind::DeviceUndrained, "may hold copies again"),
+            false => (EventKind::DeviceUndrained, "may hold replicas again"),
         };
         self.note_device(Event::new(time_ms, kind, format!("{words} {what}")), id);
         Ok(Outcome::Done)
     }
 
-    /// Checks whether the devices that are not silent can take all copies of this one.
+    /// Checks whether the devices that are not silent can take all replicas of this one.
     pub(crate) fn check_drain(&self, id: DeviceId, silent: &[DeviceId]) -> Result<(), Refusal> {
         self.check_room_elsewhere(
             self.copies_on_device(id),
@@ -107,7 +107,7 @@ impl State {
         )
     }
 
-    /// Checks whether other devices have room for these copies. Their own devices must be draining or in `silent`.
+    /// Checks whether other devices have room for these replicas. Their own devices must be draining or in `silent`.
     fn check_room_elsewhere<'a>(
         &self,
         copies: impl Iterator<Item = (&'a GroupId, &'a Group, DeviceId)>,
@@ -117,12 +117,12 @@ impl State {
         let mut spares = Spares::new(self, |device| silent.contains(device));
         let counted = |(_, group, device): &(&GroupId, &Group, DeviceId)| group.has(device);
         let (mut all, mut stuck, mut first) = (0, 0, None);
-        // The size of a single copy is not known. All copies on a device together have the bytes that are used there.
+        // The size of a single replica is not known. All replicas on a device together have the bytes that are used there.
         let mut rests: BTreeMap<DeviceId, u64> = BTreeMap::new();
         for (group_id, group, device) in copies.filter(counted) {
             all += 1;
             let volume = &self.volumes[&group_id.volume];
-            // A copy that is still being filled has not reached its size, so the used bytes are no bound for it.
+            // A replica that is still being filled has not reached its size, so the used bytes are no bound for it.
             let mut unbounded = u64::MAX;
             let rest = match group.in_sync.contains(&device) {
                 true => rests.entry(device).or_insert(self.devices[&device].used_bytes),
@@ -138,9 +138,9 @@ impl State {
         Err(Refusal::new(
             Code::NotEnoughDevices,
             format!(
-                "{what} can't be emptied: {stuck} of its {all} copies (the first is of group {index} of volume \
+                "{what} can't be emptied: {stuck} of its {all} replicas (the first is of group {index} of volume \
                  `{}`) have no other device that answers, has room, and stands on a distinct {spread} from the other \
-                 copies; add a node, or start those that are down, and try again",
+                 replicas; add a node, or start those that are down, and try again",
                 volume.name
             ),
         ))

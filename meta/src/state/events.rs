@@ -41,17 +41,17 @@ numbered! {
         RepairWorkerBegan = 7,
         /// A repair worker has given a volume back.
         RepairWorkerDone = 8,
-        /// A copy does not count any more.
+        /// A replica does not count any more.
         Ejected = 9,
-        /// A copy is being filled.
+        /// A replica is being filled.
         Joining = 10,
-        /// A copy is not being filled any more, and is not complete.
+        /// A replica is not being filled any more, and is not complete.
         JoinEnded = 11,
-        /// A copy counts.
+        /// A replica counts.
         Admitted = 12,
         /// Another device has taken the place of one that is lost.
         Replaced = 13,
-        /// A copy is not needed any more.
+        /// A replica is not needed any more.
         Released = 14,
         /// A device was registered for the first time.
         DeviceAdded = 15,
@@ -75,7 +75,7 @@ numbered! {
         MemberAdded = 24,
         /// A metadata server was removed.
         MemberRemoved = 25,
-        /// A copy is to be on another device.
+        /// A replica is to be on another device.
         Moving = 26,
         /// A node is to hold nothing.
         NodeDraining = 27,
@@ -83,7 +83,7 @@ numbered! {
         NodeUndrained = 28,
         /// A device is to hold nothing.
         DeviceDraining = 100,
-        /// A device may hold copies again.
+        /// A device may hold replicas again.
         DeviceUndrained = 101,
         /// A device was removed.
         DeviceRemoved = 102,
@@ -119,9 +119,9 @@ numbered! {
         RecoveryFinished = 61,
         /// A volume that came too late for a recovery is served.
         VolumeAdopted = 62,
-        /// A late copy may be newer than what was recovered.
+        /// A late replica may be newer than what was recovered.
         NewerCopy = 63,
-        /// An operator has given up copies that a recovery had kept.
+        /// An operator has given up replicas that a recovery had kept.
         FoundDiscarded = 64,
         /// A snapshot was taken.
         SnapshotTaken = 140,
@@ -143,7 +143,7 @@ impl EventKind {
     pub fn as_str(self) -> &'static str {
         match self {
             EventKind::VolumeCreated => "volume-created",
-            EventKind::VolumeGrown => "volume-grown",
+            EventKind::VolumeGrown => "volume-resized",
             EventKind::VolumeSet => "volume-set",
             EventKind::VolumeRenamed => "volume-renamed",
             EventKind::VolumeTrashed => "volume-trashed",
@@ -172,7 +172,7 @@ impl EventKind {
             EventKind::RecoveryBegan => "recovery-began",
             EventKind::RecoveryFinished => "recovery-finished",
             EventKind::VolumeAdopted => "volume-adopted",
-            EventKind::NewerCopy => "newer-copy",
+            EventKind::NewerCopy => "newer-replica",
             EventKind::FoundDiscarded => "found-discarded",
             EventKind::Ejected => "ejected",
             EventKind::Joining => "joining",
@@ -185,7 +185,7 @@ impl EventKind {
             EventKind::DeviceBack => "device-back",
             EventKind::DeviceFailed => "device-failed",
             EventKind::DeviceRecovered => "device-recovered",
-            EventKind::DeviceForgot => "device-forgot",
+            EventKind::DeviceForgot => "device-lost-writes",
             EventKind::DeviceReformatted => "device-reformatted",
             EventKind::DeviceMoved => "device-moved",
             EventKind::DeviceDraining => "device-draining",

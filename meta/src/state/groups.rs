@@ -68,7 +68,7 @@ impl State {
             let message = match kind {
                 EventKind::Ejected => format!("{words} does not count any more in {groups} of volume `{name}`"),
                 EventKind::Joining => format!("{words} is being filled for {groups} of volume `{name}`"),
-                EventKind::Admitted => format!("{words} has a full copy of {groups} of volume `{name}`"),
+                EventKind::Admitted => format!("{words} has a full replica of {groups} of volume `{name}`"),
                 _ => format!("{words} is not being filled any more for {groups} of volume `{name}`"),
             };
             let mut event = Event::new(time_ms, kind, message).of_volume(id, name).because(cause);
@@ -162,7 +162,7 @@ impl State {
             match self.devices.get(device).map(|found| found.state) {
                 Some(_) if self.may_be_newer(id, device) && !now.has(device) => {
                     return refuse(format!(
-                        "{device} may have a newer copy: see `cairn meta recover status`"
+                        "{device} may have a newer replica: see `cairn meta recover status`"
                     ));
                 }
                 Some(DeviceState::Active) => {}

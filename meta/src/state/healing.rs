@@ -1,4 +1,4 @@
-//! What the leader proposes by itself so that groups get all their copies back.
+//! What the leader proposes by itself so that groups get all their replicas back.
 
 use cairn_api::Code;
 use cairn_proto::ids::*;
@@ -11,7 +11,7 @@ use crate::state::{Outcome, Refusal, placement};
 
 impl State {
     /// Replaces a member that is not in sync by a spare. `I` and the rescue set stay as they are: their devices may
-    /// have the only copy of something, and only a coordinator knows that.
+    /// have the only replica of something, and only a coordinator knows that.
     pub(super) fn replace_member(&mut self, time_ms: u64, command: &ReplaceMember) -> Result<Outcome, Refusal> {
         let ReplaceMember {
             volume: volume_id,
@@ -39,7 +39,7 @@ impl State {
             None => (
                 EventKind::Released,
                 format!(
-                    "the copy of group {index} of volume `{name}` on {} is not needed any more",
+                    "the replica of group {index} of volume `{name}` on {} is not needed any more",
                     self.device_words(&lost)
                 ),
             ),
@@ -102,10 +102,10 @@ impl State {
         }
         let is_kept = now.rescue.contains(&lost);
         if is_kept {
-            // It may have the last copy of an acknowledged write. A device drops its copy if no configuration names it.
+            // It may have the last replica of an acknowledged write. A device drops its replica if no configuration names it.
             next.stale.push(lost);
         }
-        // If a copy was to move to the lost device, it moves to the spare instead.
+        // If a replica was to move to the lost device, it moves to the spare instead.
         next.moving = next.moving.and_then(|moving| match moving.to == lost {
             true => spare.map(|to| Move { to, ..moving }),
             false => Some(moving),
@@ -153,7 +153,7 @@ impl State {
         }
         if !placement::is_apart(self, volume, now, without, lost, spare) {
             return refuse(format!(
-                "{spare} stands too close to another member: the copies of the volume stand on distinct {}s",
+                "{spare} stands too close to another member: the replicas of the volume stand on distinct {}s",
                 format!("{:?}", volume.spread).to_lowercase()
             ));
         }
@@ -180,7 +180,7 @@ impl State {
             return refuse("only a member in sync can give its place to another");
         }
         if now.in_sync.len() < usize::from(volume.replicas) || now.moving.is_some() {
-            return refuse("it lacks a copy, or one is being moved already");
+            return refuse("it lacks a replica, or one is being moved already");
         }
         let mut next = now.clone();
         next.in_sync.retain(|device| *device != from);
@@ -193,7 +193,7 @@ impl State {
         next.moving = Some(Move { from, to });
         let name = volume.name.clone();
         let message = format!(
-            "the copy of group {index} of volume `{name}` on {} moves to {}",
+            "the replica of group {index} of volume `{name}` on {} moves to {}",
             self.device_words(&from),
             self.device_words(&to)
         );
@@ -225,7 +225,7 @@ impl State {
             device.silent = note.silent;
             let words = self.device_words(&note.id);
             let (kind, message) = match note.silent {
-                true => (EventKind::DeviceSilent, format!("{words} is silent")),
+                true => (EventKind::DeviceSilent, format!("{words} is down")),
                 false => (EventKind::DeviceBack, format!("{words} is back")),
             };
             let event = Event::new(time_ms, kind, message).because(&note.cause);

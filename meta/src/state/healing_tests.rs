@@ -24,7 +24,7 @@ fn replace(epoch: u64, lost: u8, spare: Option<u8>) -> ReplaceMember {
         epoch: Epoch(epoch),
         lost: device(lost),
         spare: spare.map(device),
-        cause: "it was not heard of for 600 s".into(),
+        cause: "it was down for 600 s".into(),
     }
 }
 
@@ -55,7 +55,7 @@ fn a_spare_takes_the_place_of_a_lost_member_and_is_filled() {
     assert_eq!(
         fixture.refused(replace(1, 3, Some(4))),
         ErrorCode::InvalidConfiguration,
-        "who is in sync may hold the only copy of something: its coordinator must eject it first"
+        "who is in sync may hold the only replica of something: its coordinator must eject it first"
     );
     fixture.configure(1, 1, &[1, 2], &[]).unwrap();
     assert_eq!(fixture.refused(replace(1, 3, Some(4))), ErrorCode::StaleEpoch);
@@ -211,7 +211,7 @@ fn a_new_disk_takes_the_place_of_a_dead_one_of_its_host_though_there_are_two_cop
                 epoch: Epoch(1),
                 from: device(2),
                 to: device(3),
-                cause: "it was not heard of for 600 s".into(),
+                cause: "it was down for 600 s".into(),
             };
             fixture.apply(moved).unwrap();
             assert_eq!(group(&fixture).rebuilding, [device(3)]);
@@ -244,7 +244,7 @@ fn silence_and_return_are_written_down_once() {
         absent_ms: 0,
         id: device(number),
         silent,
-        cause: "its node is not heard of".into(),
+        cause: "its node is down".into(),
     };
     let before = fixture.0.last_event();
     let devices = vec![note(1, true), note(2, false), note(77, true)];
@@ -311,7 +311,10 @@ fn what_happens_to_a_volume_is_told_with_its_cause() {
         ("volume-created", ""),
         ("attached", ""),
         ("taken-over", "by force"),
-        ("repair-worker-began", "nothing was heard of the client that held it"),
+        (
+            "repair-worker-began",
+            "the client that had attached it no longer answers",
+        ),
         ("repair-worker-done", ""),
     ];
     assert_eq!(told, expected.map(|(kind, cause)| (kind, cause.to_string())));

@@ -96,7 +96,7 @@ impl State {
         removed
     }
 
-    /// Counts the groups of a volume anew. It must follow each change of the volume's size or number of copies.
+    /// Counts the groups of a volume anew. It must follow each change of the volume's size or number of replicas.
     pub(crate) fn reindex_volume(&mut self, volume: VolumeId) {
         for (id, group) in self.remove_groups(volume) {
             self.put_group(id, group);
@@ -177,7 +177,7 @@ impl Index {
             let duties = self.devices.entry(*device).or_default();
             duties.groups.insert(id);
             duties.promised_bytes += u128::from(shape.group_bytes);
-            // While a copy moves, the group names a device more and counts for no replica set.
+            // While a replica moves, the group names a device more and counts for no replica set.
             if named.len() == shape.replicas {
                 *duties.copysets.entry(named.clone()).or_default() += 1;
             }

@@ -57,7 +57,7 @@ record! {
         pub device: DeviceId,
         /// Whether it is to hold nothing.
         pub drain: bool,
-        /// Devices that the proposer does not hear. They can't take a copy.
+        /// Devices that the proposer does not hear. They can't take a replica.
         pub silent: Vec<DeviceId>,
     }
 }
@@ -241,7 +241,7 @@ impl State {
             return Err(Refusal::new(Code::InvalidArgument, words));
         }
         // The leader's own check is not enough. 1. Two operators ask at once, for two nodes. 2. Both pass that check.
-        // 3. Both nodes stop, and so do the volumes with copies on both.
+        // 3. Both nodes stop, and so do the volumes with replicas on both.
         if !command.force {
             let silent: BTreeSet<&DeviceId> = command.silent.iter().collect();
             self.check_may_stop(id, |_, device| !silent.contains(device))?;
@@ -318,7 +318,7 @@ fn check_empty(copies: usize, drain: &str) -> Result<(), Refusal> {
         return Ok(());
     }
     let words = format!(
-        "it still has copies ({copies}): run `cairn {drain}`, and wait until `cairn status` says that it holds nothing"
+        "it still has replicas ({copies}): run `cairn {drain}`, and wait until `cairn status` says that it holds nothing"
     );
     Err(Refusal::new(Code::HoldsCopies, words))
 }

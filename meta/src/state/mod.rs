@@ -295,7 +295,7 @@ impl State {
                 group.in_sync.contains(&moving.from) && (is_filled(&moving.to) || is_taken(&moving.to))
             };
             if !group.moving.as_ref().is_none_or(is_open) {
-                return fail(format!("group {id} moves a copy that is no copy, or to nobody"));
+                return fail(format!("group {id} moves a replica that is none, or to nobody"));
             }
             if let Some(device) = group.named().find(|device| !self.devices.contains_key(device)) {
                 return fail(format!("group {id} names the unknown device {device}"));

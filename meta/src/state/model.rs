@@ -36,7 +36,7 @@ record! {
 }
 
 numbered! {
-    /// How far apart the copies of a group stand at least.
+    /// How far apart the replicas of a group stand at least.
     pub enum Spread {
         /// On distinct devices.
         Device = 1,
@@ -99,7 +99,7 @@ record! {
     pub struct VolumeKey {
         /// The name of the KEK.
         pub kek: String,
-        /// Only clients understand it. Empty until the first holder has drawn the key.
+        /// Only clients understand it. Empty until the first holder has generated the key.
         pub wrapped: Vec<u8>,
     }
 }
@@ -123,15 +123,15 @@ record! {
         pub size_bytes: u64,
         /// Fixed at creation.
         pub group_count: GroupCount,
-        /// `R`: copies that it was created with.
+        /// `R`: replicas that it was created with.
         pub replicas: u8,
         /// `W`: durable answers that acknowledge a write.
         pub write_quorum: u8,
-        /// Whether writes go on with a single in-sync copy.
+        /// Whether writes go on with a single in-sync replica.
         pub min_copies_one: bool,
         /// How block checksums are computed.
         pub checksum: ChecksumAlgorithm,
-        /// How far apart its copies stand at least.
+        /// How far apart its replicas stand at least.
         pub spread: Spread,
         /// `None` for a volume without encryption.
         pub key: Option<VolumeKey>,
@@ -141,7 +141,7 @@ record! {
         pub history: History,
         /// Of its descriptor.
         pub revision: Revision,
-        /// The revision of the last change of name, size or key. The copies are not equal until they have it.
+        /// The revision of the last change of name, size or key. The replicas are not equal until they have it.
         pub revision_needed: Revision,
         /// No lower generation is granted: a lost incarnation may have granted it (rule M4).
         pub generation_floor: u32,
@@ -155,7 +155,7 @@ record! {
         pub guests: Guests,
         /// Unix time of the proposer, in milliseconds.
         pub created_ms: u64,
-        /// All in-sync copies were equal when the last attachment ended, or there never was one. False from each grant
+        /// All in-sync replicas were equal when the last attachment ended, or there never was one. False from each grant
         /// on until it is given back in order, with nothing lacking.
         pub copies_equal: bool,
         /// The last grant or its principal was revoked, so a newer generation must be sealed soon.
@@ -164,7 +164,7 @@ record! {
 }
 
 record! {
-    /// A copy that moves to another device. The coordinator fills that device. One change then admits it and ejects the
+    /// A replica that moves to another device. The coordinator fills that device. One change then admits it and ejects the
     /// old member.
     pub struct Move {
         /// The old member, which is in sync.
@@ -192,7 +192,7 @@ record! {
         pub rescue: Vec<DeviceId>,
         /// Joining or stale members that replace another one and have not been in sync yet.
         pub rebuilding: Vec<DeviceId>,
-        /// The copy that moves, if one does.
+        /// The replica that moves, if one does.
         pub moving: Option<Move>,
     }
 }
@@ -232,7 +232,7 @@ record! {
     pub struct Drain {
         /// Unix time of the proposer, in milliseconds.
         pub since_ms: u64,
-        /// Copies that it had then.
+        /// Replicas that it had then.
         pub copies: u64,
     }
 }
@@ -252,7 +252,7 @@ record! {
         pub version: String,
         /// The highest feature level that it understands.
         pub feature_level: u32,
-        /// An operator empties it: it gets no new copies, and those that it has move to other nodes.
+        /// An operator empties it: it gets no new replicas, and those that it has move to other nodes.
         pub draining: Option<Drain>,
         /// While it is in maintenance: the Unix time in milliseconds at which the leader ends that.
         pub maintenance_until_ms: Option<u64>,
@@ -292,8 +292,8 @@ pub struct State {
     pub(crate) last_node: u64,
     /// Counts deletions of volumes. After one, devices report their inventories again.
     pub(crate) deletions: u64,
-    /// Counts what may have made copies superfluous, for the same purpose: a member was replaced, or a group has got
-    /// all its copies back.
+    /// Counts what may have made replicas superfluous, for the same purpose: a member was replaced, or a group has got
+    /// all its replicas back.
     pub(crate) releases: u64,
     /// Ids of the metadata servers that were removed.
     pub(crate) former_members: Vec<u64>,
@@ -348,7 +348,7 @@ impl State {
         self.deletions
     }
 
-    /// How often copies somewhere may have become superfluous.
+    /// How often replicas somewhere may have become superfluous.
     pub fn releases(&self) -> u64 {
         self.releases
     }
@@ -399,8 +399,8 @@ impl State {
             .map(|(id, group)| (id.index, group))
     }
 
-    /// Whether a device may drop its copy of the group. `last` is the last configuration that named the device. The
-    /// copy is superfluous if no later configuration names it and the group has all its copies in sync. With fewer
+    /// Whether a device may drop its replica of the group. `last` is the last configuration that named the device. The
+    /// replica is superfluous if no later configuration names it and the group has all its replicas in sync. With fewer
     /// copies it is kept: it may be all that is left.
     pub fn is_unnamed(&self, id: GroupId, device: &DeviceId, last: Epoch) -> bool {
         let (Some(group), Some(volume)) = (self.groups.get(&id), self.volumes.get(&id.volume)) else {

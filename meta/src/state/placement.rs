@@ -1,9 +1,9 @@
-//! Where the copies of groups go: into distinct failure domains, into a bounded number of replica sets (copysets), and
+//! Where the replicas of groups go: into distinct failure domains, into a bounded number of replica sets (copysets), and
 //! to the least loaded devices first. The state alone decides it.
 //!
 //! Why copysets are bounded: if every set of three devices were in use, any three devices that die at once would take a
 //! volume with them. With few sets hardly any three do. Why there are not fewer still: all devices that share a set
-//! with a dead one help to make its copies again.
+//! with a dead one help to make its replicas again.
 
 mod site;
 mod spares;
@@ -30,7 +30,7 @@ const NEARLY_FULL_PERCENT: u64 = 95;
 pub(super) struct Placed {
     /// At least a write quorum.
     pub(super) in_sync: Vec<DeviceId>,
-    /// Absent devices. They stand for the copies that have no place now.
+    /// Absent devices. They stand for the replicas that have no place now.
     pub(super) stale: Vec<DeviceId>,
 }
 
@@ -120,8 +120,8 @@ struct Burden {
 }
 
 impl<'a> Placer<'a> {
-    /// Draws devices until there are enough good ones, in a failure domain for each copy. If there are not, it takes
-    /// all. So a sample never costs a volume a copy.
+    /// Draws devices until there are enough good ones, in a failure domain for each replica. If there are not, it takes
+    /// all. So a sample never costs a volume a replica.
     fn sample(&mut self) {
         let CreateVolume { spread, replicas, .. } = *self.command;
         let mut rest: Vec<&DeviceId> = self.state.devices.keys().collect();
@@ -184,7 +184,7 @@ impl<'a> Placer<'a> {
         let counts = fresh.iter().map(|device| self.sets_of(device).count());
         let (fewest, most) = (counts.clone().min()?, counts.max()?);
         // 1. All devices have as many sets as they may. 2. A device is added. 3. Without the exception for devices with
-        // few sets, it would never get a copy.
+        // few sets, it would never get a replica.
         if most < COPYSETS_PER_DEVICE || fewest < COPYSETS_PER_DEVICE_MIN {
             return None;
         }
@@ -242,12 +242,12 @@ impl<'a> Placer<'a> {
         };
         let words = match all < replicas.into() {
             true => format!(
-                "a volume with {replicas} copies needs {replicas} usable devices on distinct {places}, and there are \
-                 {all}: add or start storage nodes, or ask for fewer copies; a device that is drained, or has \
+                "a volume with {replicas} replicas needs {replicas} usable devices on distinct {places}, and there are \
+                 {all}: add or start storage nodes, or ask for fewer replicas; a device that is drained, or has \
                  forgotten data, is not usable"
             ),
             false => format!(
-                "a volume with {replicas} copies needs {write_quorum} working devices on distinct {places} to be \
+                "a volume with {replicas} replicas needs {write_quorum} working devices on distinct {places} to be \
                  written, and has {present} ({} more do not answer, or have failed): start the storage nodes that \
                  `cairn status` names",
                 all - present

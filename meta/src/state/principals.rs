@@ -275,7 +275,7 @@ impl State {
 
     /// Removes a principal, revokes its keys, and takes its volumes away.
     ///
-    /// The copies of these volumes count as unequal, so a repair worker seals a new generation. *Why:* 1. A hypervisor
+    /// The replicas of these volumes count as unequal, so a repair worker seals a new generation. *Why:* 1. A hypervisor
     /// is revoked. 2. A node restarts while meta is away, and has no list. 3. The hypervisor writes there again.
     fn shut_out(&mut self, time_ms: u64, name: &str, force: bool, silent: &[DeviceId]) -> Result<Principal, Refusal> {
         let principal = self.principal(name)?.clone();
@@ -347,7 +347,7 @@ impl State {
         if self.revoked.contains(&key) || in_use.any(|known| known == key) {
             return Err(Refusal::new(
                 Code::InvalidArgument,
-                format!("key {key} was used before: draw a new one"),
+                format!("key {key} was used before: generate a new one"),
             ));
         }
         Ok(())

@@ -13,7 +13,7 @@ use crate::state::{Outcome, Refusal, State};
 record! {
     /// What an operator can set.
     pub struct Settings {
-        /// How long a device may be silent before its copies are rebuilt elsewhere.
+        /// How long a device may be down before its replicas are rebuilt elsewhere.
         pub rebuild_after_ms: u64,
         /// How long a volume stays in the trash.
         pub trash_keep_ms: u64,

@@ -10,21 +10,21 @@ use crate::state::model::DeviceState;
 /// The cluster without some devices.
 #[derive(Debug, Default)]
 pub struct Outage {
-    /// Volumes with a group that has a copy on these devices, and lacks its quorum without them.
+    /// Volumes with a group that has a replica on these devices, and lacks its quorum without them.
     pub stopped: BTreeSet<VolumeId>,
-    /// Other volumes with such a group that keeps a single copy.
+    /// Other volumes with such a group that keeps a single replica.
     pub one_copy_left: BTreeSet<VolumeId>,
-    /// How many more copies each group can miss. Groups without a quorum have no entry.
+    /// How many more replicas each group can miss. Groups without a quorum have no entry.
     slack: BTreeMap<GroupId, usize>,
-    /// How many of the remaining copies of each group a node has.
+    /// How many of the remaining replicas of each group a node has.
     remaining: BTreeMap<NodeId, BTreeMap<GroupId, usize>>,
 }
 
 impl Outage {
-    /// Counts the copies that remain without the devices for which `stops` holds.
+    /// Counts the replicas that remain without the devices for which `stops` holds.
     ///
-    /// A copy remains if it is in sync, `is_sound` holds for it, its device is active, and its node is not in
-    /// maintenance. A group needs enough copies to acknowledge a write, and enough for the seal of its next holder.
+    /// A replica remains if it is in sync, `is_sound` holds for it, its device is active, and its node is not in
+    /// maintenance. A group needs enough replicas to acknowledge a write, and enough for the seal of its next holder.
     pub fn new(
         state: &State,
         stops: impl Fn(&DeviceId) -> bool,

@@ -580,7 +580,7 @@ fn copies_stand_as_far_apart_as_they_can() {
     fixture.apply(create("v", 512 * GIB)).unwrap();
     for group in fixture.0.groups().values() {
         let racks: BTreeSet<u8> = group.in_sync.iter().map(|device| device.uuid.0[0] % 2).collect();
-        assert_eq!(racks.len(), 2, "not all copies in one rack: {group:?}");
+        assert_eq!(racks.len(), 2, "not all replicas in one rack: {group:?}");
     }
     let racks = CreateVolume {
         spread: Spread::Rack,

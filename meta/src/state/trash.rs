@@ -1,4 +1,4 @@
-//! The trash. A volume there has no name and no guest. It keeps its id and its copies, and the cluster still heals it.
+//! The trash. A volume there has no name and no guest. It keeps its id and its replicas, and the cluster still heals it.
 
 use cairn_api::Code;
 use cairn_proto::ids::VolumeId;

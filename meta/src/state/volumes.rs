@@ -188,13 +188,13 @@ impl State {
             );
         }
         let message = format!(
-            "volume `{name}` was created ({}, {} copies)",
+            "volume `{name}` was created ({}, {} replicas)",
             ByteSize(command.size_bytes),
             command.replicas
         );
         let message = match self.copies_missing(id) {
             0 => message,
-            missing => format!("{message}; copies missing until there is a place: {missing}"),
+            missing => format!("{message}; replicas missing until there is a place: {missing}"),
         };
         self.note(Event::new(time_ms, EventKind::VolumeCreated, message).of_volume(id, name));
         Ok(Outcome::Volume(id, volume))
@@ -352,7 +352,7 @@ impl State {
 
     pub(super) fn note_probe(&mut self, time_ms: u64, by: &str, command: &NoteProbe) -> Result<Outcome, Refusal> {
         let (id, volume) = self.find(&command.volume)?;
-        let message = format!("`{by}` may read volume `{}` beside its holder", volume.name);
+        let message = format!("`{by}` may read volume `{}` beside its attachment", volume.name);
         self.note(Event::new(time_ms, EventKind::Probed, message).of_volume(id, &volume.name));
         Ok(Outcome::Done)
     }
@@ -387,12 +387,12 @@ impl State {
                 ),
                 false => (
                     EventKind::Detached,
-                    format!("{} has given volume `{name}` back", say(&holder)),
+                    format!("{} has detached volume `{name}`", say(&holder)),
                 ),
             };
             let cause = match command.copies_equal {
                 true => "",
-                false => "some copies lack what was written last: a node makes them equal",
+                false => "some replicas lack what was written last: a node makes them equal",
             };
             self.note(Event::new(time_ms, kind, message).of_volume(id, &name).because(cause));
         }
@@ -403,11 +403,11 @@ impl State {
 pub(super) fn check_copies(replicas: u8, write_quorum: u8) -> Result<(), Refusal> {
     let refuse = |why: String| Err(Refusal::new(Code::InvalidArgument, why));
     if replicas == 0 || usize::from(replicas) > REPLICAS_MAX {
-        return refuse(format!("a volume has 1 to {REPLICAS_MAX} copies, not {replicas}"));
+        return refuse(format!("a volume has 1 to {REPLICAS_MAX} replicas, not {replicas}"));
     }
     if write_quorum > replicas || u16::from(write_quorum) * 2 <= u16::from(replicas) {
         return refuse(format!(
-            "a write quorum of {write_quorum} does not go with {replicas} copies: it must be more than half of them"
+            "a write quorum of {write_quorum} does not go with {replicas} replicas: it must be more than half of them"
         ));
     }
     Ok(())
@@ -432,13 +432,13 @@ fn attached(time_ms: u64, command: &Attach, former: Option<&Holder>, volume: &Vo
     let cause = match former {
         Some(former) if former.client == command.client => "the same client takes a new grant",
         Some(former) if command.repair_worker && former.repair_worker => {
-            "the repair worker before it has fallen silent"
+            "the repair worker before it no longer answers"
         }
-        Some(_) if command.repair_worker => "nothing was heard of the client that held it",
+        Some(_) if command.repair_worker => "the client that had attached it no longer answers",
         Some(former) if former.repair_worker => "a repair worker gives way to a client",
         Some(_) => "by force",
         None if command.repair_worker => {
-            "no guest holds the volume, and its copies must be repaired, flattened, or told of changed snapshots"
+            "no guest holds the volume, and its replicas must be repaired, flattened, or told of changed snapshots"
         }
         None => "",
     };

@@ -8,7 +8,7 @@ use cairn_proto::time::Time;
 use crate::limits::GROWTH_HALF_LIFE_MS;
 use crate::state::State;
 
-/// The data of one view, in one copy.
+/// The data of one view, in one replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ViewBytes {
     /// What was written in the view. The sum over all views is all data.
@@ -42,7 +42,7 @@ impl Growth {
     }
 }
 
-/// For each group, the last report of an in-sync copy.
+/// For each group, the last report of an in-sync replica.
 #[derive(Debug, Default)]
 pub struct Usage {
     groups: BTreeMap<GroupId, Vec<(Layer, ViewBytes)>>,

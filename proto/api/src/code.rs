@@ -83,10 +83,10 @@ codes! {
     NoSpace = "no-space" / ResourceExhausted,
     /// The holders of the volumes did not close their heads in time.
     NotAtOneInstant = "not-at-one-instant" / Aborted,
-    /// A group of the volume waits for its copies.
+    /// A group of the volume waits for its replicas.
     GroupWaits = "group-waits" / FailedPrecondition,
     /// The mark is on another line, so a full backup is due. The client finds that.
-    MarkUnusable = "mark-unusable" / FailedPrecondition,
+    MarkUnusable = "bookbookmark-unusable" / FailedPrecondition,
     /// The volume has another key or wrapping by now.
     StaleKey = "stale-key" / FailedPrecondition,
     /// The client lacks the KEK of an encrypted volume, or has a wrong one. Metadata servers never say this.
@@ -104,7 +104,7 @@ codes! {
     /// The device belongs to another cluster.
     ForeignDevice = "foreign-device" / FailedPrecondition,
     /// A group still names the device, or a device of the node.
-    HoldsCopies = "holds-copies" / FailedPrecondition,
+    HoldsCopies = "holds-replicas" / FailedPrecondition,
     /// A volume would stop without the node.
     WouldStop = "would-stop" / FailedPrecondition,
     /// The node is not registered: register again.

@@ -310,7 +310,7 @@ pub enum Renewal {
     /// 47).
     MembersReturned,
     /// Guests wait for the next attachment. A recovery has given a group other in-sync members or views (rule 66), or a
-    /// late copy could raise a group's base (rule 68).
+    /// late replica could raise a group's base (rule 68).
     Required,
 }
 
@@ -616,12 +616,12 @@ impl fmt::Display for Notice {
             Notice::Damage { group, device, range } => {
                 write!(
                     f,
-                    "group {group}: {range} is damaged on {device}; it is repaired as soon as another copy can be read"
+                    "group {group}: {range} is damaged on {device}; it is repaired as soon as another replica can be read"
                 )
             }
             Notice::Repaired { group, device, blocks } => write!(
                 f,
-                "group {group}: {blocks} damaged blocks of {device} were written anew from another copy"
+                "group {group}: {blocks} damaged blocks of {device} were written anew from another replica"
             ),
             Notice::NotFetched { device, from, words } => write!(
                 f,

@@ -60,7 +60,7 @@ impl Origin {
 }
 
 /// A member of `I` hands its copy over to another device (rule 35). The new device is filled first; then one change
-/// admits it and ejects the old one. So the group always has all its copies, and never two in one failure domain.
+/// admits it and ejects the old one. So the group always has all its replicas, and never two in one failure domain.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Move {
     /// The member of `I` that has the copy now.

@@ -16,7 +16,7 @@ pub struct ReplicationLimits {
     /// Runs of blocks that a member's dirty map notes, with some 30 bytes for each. Further blocks count as whole
     /// chunks.
     pub dirty_runs_max: usize,
-    /// Blocks of one copy.
+    /// Blocks of one replica.
     pub copy_blocks: u32,
     /// Copies of that size to one member of a group at a time.
     pub copies_in_flight: usize,

@@ -96,7 +96,7 @@ impl ViewTable {
 
     /// Whether [`close_spans`](Self::close_spans) closes any. It does only while the head is the only view.
     ///
-    /// With other views, an ejected copy could not give way, because nobody compares inherited blocks:
+    /// With other views, an ejected replica could not give way, because nobody compares inherited blocks:
     ///
     /// 1. Device c is ejected, with a page of a line that is then deleted.
     /// 2. The line's span goes to a view `v`, and c joins again.

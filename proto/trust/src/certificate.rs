@@ -222,7 +222,7 @@ impl Authority {
         Certificate(signed.expect("the parameters are complete").der().to_vec())
     }
 
-    /// Draws a key and certifies it. The credential names no metadata server, and meta does not know the key yet.
+    /// Generates a key and certifies it. The credential names no metadata server, and meta does not know the key yet.
     pub fn issue(&self, claims: &Claims, hosts: &[String]) -> Credential {
         let key = draw_key();
         Credential {

@@ -1,14 +1,14 @@
 //! How long a thread that serves I/O looks for work before it sleeps.
 //!
-//! Going to sleep and being woken costs a few microseconds and what the processor's caches held, on each of the four
+//! Going to sleep and being woken costs a few microseconds and what the CPU's caches held, on each of the four
 //! hops of a read. So a thread whose waits have been short goes on looking for a while, and lets others run between two
 //! looks; one that waited for long sleeps at once, so that an idle volume costs nothing. The window follows what the
 //! last waits would have needed, as the halt polling of KVM does (`Documentation/virt/kvm/halt-polling.rst` of Linux).
 //!
-//! Where a write takes the device longer than a thread would look, looking gains nothing, and takes the processor from
+//! Where a write takes the device longer than a thread would look, looking gains nothing, and takes the CPU from
 //! the threads of the other devices that have it too. Devices without a volatile cache are quicker than that: there it
 //! goes on. Nor does a thread look while it has many requests in hand: it is woken for several of them at once then,
-//! and others have a use for the processor.
+//! and others have a use for the CPU.
 
 use std::io;
 use std::time::Duration;
@@ -24,7 +24,7 @@ pub const BUSY_POLL_DEFAULT: Duration = Duration::from_micros(200);
 const REQUESTS_MAX: usize = 8;
 /// Where a window that was closed begins.
 const WINDOW_MIN: Duration = Duration::from_micros(10);
-/// When letting others run takes longer than this, somebody else needs the processor.
+/// When letting others run takes longer than this, somebody else needs the CPU.
 const YIELD_MAX: Duration = Duration::from_micros(500);
 /// For how long nothing is looked for then: a thread that sleeps is preferred by the scheduler when it is woken, one
 /// that gave way is not. Twice as long each time that it happens again soon.

@@ -1,6 +1,6 @@
 //! One call of the kernel that sends on several sockets.
 //!
-//! A write goes to three devices. Sent one after the other, each send wakes a thread, which often gets the processor of
+//! A write goes to three devices. Sent one after the other, each send wakes a thread, which often gets the CPU of
 //! whoever sends: where the devices are on this machine, the second copy is begun when the first is on its way to the
 //! disk, and a write is acknowledged with the second. Within one call nobody is preempted, and two calls are saved.
 #![allow(unsafe_code)]

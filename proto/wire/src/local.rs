@@ -1,5 +1,5 @@
 //! The way to a device for clients on the same machine: a Unix socket. It carries a request and its answer in two
-//! thirds of the time that TCP takes through the loopback interface, and for large ones with half of the processor
+//! thirds of the time that TCP takes through the loopback interface, and for large ones with half of the CPU
 //! time.
 //!
 //! It has an abstract name that follows from the TCP address on which the device listens, so nobody has to be told of

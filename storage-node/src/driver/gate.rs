@@ -151,7 +151,7 @@ impl Serving {
         match (error, standing) {
             (TlsError::Closed, _) => {}
             (TlsError::Distrust(why), _) => {
-                tracing::warn!(device = %self.device, "a stranger answers for the device at {address}: {why}");
+                tracing::warn!(device = %self.device, "an unknown peer answers for the device at {address}: {why}");
                 self.meters.closed("wrong-key");
             }
             // Anybody can cause this, so it must not fill the log.

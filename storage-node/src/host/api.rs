@@ -234,7 +234,9 @@ impl fmt::Display for CloseReason {
             CloseReason::Revoked(key) => write!(f, "the key {key} is revoked"),
             CloseReason::Flood => f.write_str("it has far more in flight than its hello was answered with"),
             CloseReason::TooMany(count) => write!(f, "{count} connections are open already"),
-            CloseReason::Displaced => f.write_str("it held no volume and was silent, and another one needed its place"),
+            CloseReason::Displaced => {
+                f.write_str("it had no volume attached and was idle, and another one needed its place")
+            }
         }
     }
 }

@@ -175,7 +175,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         );
         let parked = self.tables.take(is_given_up);
         for request in waiting.into_iter().filter_map(|queued| queued.request).chain(parked) {
-            let words = "its holder has a newer connection: ask there";
+            let words = "its client has a newer connection: ask there";
             self.fail(&request, FailureKind::TooManyInFlight, words);
         }
     }

@@ -161,7 +161,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
         let (capability, holder) = (&fetch.capability, fetch.holder);
         let is_its_own = (capability.volume, capability.generation) == (holder.volume, holder.generation);
         if !is_its_own {
-            let words = "the capability that a fetch is to show is not its holder's";
+            let words = "the capability that a fetch is to show is not its client's";
             return self.fail(request, FailureKind::Unauthorized, words);
         }
         if let Err(failed) = self.check_card(&fetch.from) {
@@ -469,7 +469,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             if seen > pending.request.holder.generation {
                 self.answer(&pending.request, Message::Failed(Failed::fenced(seen)));
             } else {
-                let words = "its holder has begun anew";
+                let words = "its client has begun anew";
                 self.fail(&pending.request, FailureKind::NotFetched, words);
             }
         }

@@ -126,7 +126,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             return Ok(());
         }
         let words =
-            format!("this copy of volume {volume} may lack blocks of layer {layer} up to {cut}: ask another one");
+            format!("this replica of volume {volume} may lack blocks of layer {layer} up to {cut}: ask another one");
         Err(Failed::new(FailureKind::NotWhole, words))
     }
 

@@ -172,7 +172,7 @@ pub(super) fn failed(error: StoreError) -> Failed {
             FailureKind::DeviceFailed,
             "its node opens it anew once its disk takes writes again; else replace it",
         ),
-        StoreError::Unreadable(_) | StoreError::IndexDamaged => (FailureKind::Unreadable, "another copy has them"),
+        StoreError::Unreadable(_) | StoreError::IndexDamaged => (FailureKind::Unreadable, "another replica has them"),
         StoreError::Busy | StoreError::Reclaiming => (FailureKind::TooManyInFlight, "ask again later"),
         StoreError::Invalid(_) => (FailureKind::Invalid, "nothing of it was done"),
     };

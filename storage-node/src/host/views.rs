@@ -109,7 +109,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             .is_some_and(|stamp| stamp.generation == generation);
         if is_awaited || held.is_some_and(|held| held.generation != generation) {
             return Err(other_table(format!(
-                "the device lacks the holder's table of volume {volume}: send it"
+                "the device lacks the client's table of volume {volume}: send it"
             )));
         }
         let held = held.unwrap_or_default().number;
@@ -166,7 +166,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             .filter_map(|(_, it)| it.proof(views.holder).filter(|_| it.is_guest()));
         let is_late = Some(stamp) < newest || later.any(|proof| proof.access == Access::Write);
         if is_late && !self.config.planted.is(Planted::OlderTableTaken) {
-            return Err(other_table("the holder has a newer table or a newer connection"));
+            return Err(other_table("the client has a newer table or a newer connection"));
         }
         match held.filter(|held| held.stamp == stamp) {
             Some(held) if held.table != views.table => {

@@ -162,7 +162,7 @@ fn wiped(run: &mut Run) -> Result<(), Failure> {
 }
 
 /// What an empty device lacks is copied to it once the one that it takes the place of counts as lost. Until then
-/// whoever takes away the next device takes the second of three copies.
+/// whoever takes away the next device takes the second of three replicas.
 fn filled(run: &mut Run) -> Result<(), Failure> {
     run.load(run.rebuild_after() + SPAN)?;
     let end = Instant::now() + WELL_BOUND;

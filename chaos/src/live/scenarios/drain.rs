@@ -9,7 +9,7 @@ use crate::live::report::{Failure, FailureKind};
 use crate::live::run::{Run, WELL_BOUND};
 use crate::live::steps::before;
 
-/// How long a node may take until it holds nothing: some hundred megabytes at the rate of copies that nobody is in need of.
+/// How long a node may take until it holds nothing: some hundred megabytes at the rate of replicas that nobody is in need of.
 const EMPTY_BOUND: Duration = Duration::from_secs(180);
 /// How long it may hold on its device what is copied elsewhere.
 const DROP_BOUND: Duration = Duration::from_secs(60);
@@ -17,7 +17,7 @@ const DROP_BOUND: Duration = Duration::from_secs(60);
 const HEARTBEATS: Duration = Duration::from_secs(6);
 /// How long an empty node is away: longer than its silence would be overlooked.
 const AWAY: Duration = Duration::from_secs(3);
-/// The volume that tells that a node takes copies again.
+/// The volume that tells that a node takes replicas again.
 const PROBE: &str = "drained";
 /// Volumes that are created until one has a copy on it: the emptiest nodes are taken, and there may be a few as empty.
 const PROBES: usize = 8;
@@ -25,7 +25,7 @@ const PROBES: usize = 8;
 const REFUSED: i32 = 6;
 
 /// A node is emptied under load, holds nothing then, and can be stopped with nobody noticing. Back and no longer drained it
-/// is given copies.
+/// is given replicas.
 pub(super) fn drain(run: &mut Run) -> Result<(), Failure> {
     with_a_spare(run)?;
     before(run)?;
@@ -68,7 +68,7 @@ fn must(what: &str, is_so: bool, words: &str) -> Result<(), Failure> {
     ))
 }
 
-/// Waits, under load, until the status says that it holds nothing; meanwhile no volume lacks a copy.
+/// Waits, under load, until the status says that it holds nothing; meanwhile no volume lacks a replica.
 fn wait_empty(run: &mut Run, node: Part) -> Result<(), Failure> {
     let begun = Instant::now();
     loop {
@@ -87,7 +87,7 @@ fn wait_empty(run: &mut Run, node: Part) -> Result<(), Failure> {
         }
     }
     if run.cluster.holders().contains(&node) {
-        let words = format!("{node} is said to be empty, and to hold copies");
+        let words = format!("{node} is said to be empty, and to hold replicas");
         return Err(Failure::new(FailureKind::Operation, words));
     }
     run.timeline.note(format!(
@@ -131,7 +131,7 @@ fn held(run: &Run, node: Part) -> Result<usize, Failure> {
     replicas.ok_or_else(|| Failure::new(FailureKind::Operation, format!("no replicas are told: {}", said.json)))
 }
 
-/// New volumes have copies on it.
+/// New volumes have replicas on it.
 fn takes_copies(run: &mut Run, node: Part) -> Result<(), Failure> {
     let mut made = Vec::new();
     while made.len() < PROBES && !run.cluster.holders().contains(&node) {
@@ -146,8 +146,10 @@ fn takes_copies(run: &mut Run, node: Part) -> Result<(), Failure> {
         must("volume delete", said.is_success(), &said.err)?;
     }
     if takes {
-        run.timeline
-            .note(format!("{node} is given copies again, with new volume {}", made.len()));
+        run.timeline.note(format!(
+            "{node} is given replicas again, with new volume {}",
+            made.len()
+        ));
         return Ok(());
     }
     let words = format!("{node} is drained no longer, and none of {PROBES} new volumes has a copy on it");

@@ -141,7 +141,7 @@ fn corrupt(run: &mut Run) -> Result<(), Failure> {
     run.heal()
 }
 
-/// Bits of what is sent to and by all nodes flip: no two copies of anything can be relied on to arrive.
+/// Bits of what is sent to and by all nodes flip: no two replicas of anything can be relied on to arrive.
 fn corrupt_all(run: &mut Run) -> Result<(), Failure> {
     before(run)?;
     let nodes: Vec<Part> = run.cluster.nodes().collect();

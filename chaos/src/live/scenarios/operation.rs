@@ -57,7 +57,7 @@ fn add_node(run: &mut Run) -> Result<(), Failure> {
     run.load(Duration::from_secs(3))
 }
 
-/// A node that holds copies is away for longer than guests like, and for less than it takes until its copies are made
+/// A node that holds replicas is away for longer than guests like, and for less than it takes until its replicas are made
 /// anew, again and again.
 fn node_gone(run: &mut Run) -> Result<(), Failure> {
     for _ in 0..3 {
@@ -93,19 +93,19 @@ fn node_lost(run: &mut Run) -> Result<(), Failure> {
     run.load(Duration::from_secs(3))
 }
 
-/// A node that holds copies.
+/// A node that holds replicas.
 pub(super) fn holder(run: &mut Run) -> Result<Part, Failure> {
     let holders = run.cluster.holders();
     if holders.is_empty() {
         return Err(Failure::new(
             FailureKind::Operation,
-            "no node holds copies, says the cluster",
+            "no node holds replicas, says the cluster",
         ));
     }
     Ok(*run.rng.pick(&holders))
 }
 
-/// Sees to it that there is a node more than a volume has copies.
+/// Sees to it that there is a node more than a volume has replicas.
 pub(super) fn with_a_spare(run: &mut Run) -> Result<(), Failure> {
     if run.cluster.nodes().count() >= 4 {
         return Ok(());
@@ -116,7 +116,7 @@ pub(super) fn with_a_spare(run: &mut Run) -> Result<(), Failure> {
         .map_err(|problems| unhealed("with a node more", &problems))
 }
 
-/// Kills a node that holds copies, and waits until all volumes are whole without it.
+/// Kills a node that holds replicas, and waits until all volumes are complete without it.
 fn gone_until_rebuilt(run: &mut Run) -> Result<Part, Failure> {
     with_a_spare(run)?;
     before(run)?;
@@ -126,7 +126,7 @@ fn gone_until_rebuilt(run: &mut Run) -> Result<Part, Failure> {
     Ok(node)
 }
 
-/// Waits until all volumes are whole although these are gone.
+/// Waits until all volumes are complete although these are gone.
 fn whole_without(run: &mut Run, gone: &[Part]) -> Result<(), Failure> {
     let names = gone.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     let begun = std::time::Instant::now();
@@ -142,17 +142,17 @@ fn whole_without(run: &mut Run, gone: &[Part]) -> Result<(), Failure> {
     }
     let holders = run.cluster.holders();
     run.timeline.note(format!(
-        "without {names} all volumes are whole again after {:.1} s, and copies are on {}",
+        "without {names} all volumes are complete again after {:.1} s, and replicas are on {}",
         begun.elapsed().as_secs_f64(),
         holders.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
     ));
     if let Some(node) = gone.iter().find(|node| holders.contains(node)) {
-        return Err(unhealed(&names, &[format!("{node} is said to hold copies")]));
+        return Err(unhealed(&names, &[format!("{node} is said to hold replicas")]));
     }
     run.load(Duration::from_secs(2))
 }
 
-/// A whole rack loses its power, for longer than it takes until copies are made anew where that is possible. Then it
+/// A whole rack loses its power, for longer than it takes until replicas are made anew where that is possible. Then it
 /// comes back.
 fn rack_gone(run: &mut Run) -> Result<(), Failure> {
     before(run)?;
@@ -179,7 +179,7 @@ fn rack_gone(run: &mut Run) -> Result<(), Failure> {
     if racks.len() > 3 {
         whole_without(run, &gone)?;
     } else {
-        // There is nowhere else to go: two copies are left, and they do.
+        // There is nowhere else to go: two replicas are left, and they do.
         let span = run.rebuild_after() + Duration::from_secs(5);
         run.load(span)?;
     }

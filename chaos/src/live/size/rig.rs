@@ -199,7 +199,7 @@ impl Rig {
     /// the first copy has reached it. These copies take real room.
     ///
     /// # Errors
-    /// The node does not start, or no copy comes.
+    /// The node does not start, or no replica comes.
     pub fn begin_rebuild(&mut self) -> Result<Part, Failure> {
         let node = self.cluster.add_node()?;
         self.add_device()?;

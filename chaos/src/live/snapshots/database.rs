@@ -17,7 +17,7 @@ use crate::live::vm::{complaints, drive, wrong};
 pub(super) const VOLUME: &str = "db";
 /// Its size.
 pub(super) const BYTES: u64 = 16 << 20;
-/// How long a machine may take to boot or to commit, on emulated processors that it shares.
+/// How long a machine may take to boot or to commit, on emulated CPUs that it shares.
 const BOUND: Duration = Duration::from_secs(180);
 /// The pause between two looks at a machine.
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);

@@ -26,7 +26,7 @@ pub enum Wish {
     Create(Vec<VolumeOptions>, Vec<DeviceId>),
     /// Let a volume have this size.
     Grow(VolumeId, u64),
-    /// Let a node hold nothing, or let it hold copies again.
+    /// Let a node hold nothing, or let it hold replicas again.
     Drain(NodeId, bool),
 }
 
@@ -162,7 +162,7 @@ impl OperatorActor {
         self.draining.insert(call, (node, drain));
     }
 
-    /// A node is to be empty, or not any more. Where its copies have no other place it is refused, which an operator bears.
+    /// A node is to be empty, or not any more. Where its replicas have no other place it is refused, which an operator bears.
     fn drained(&mut self, ctx: &mut Ctx<'_>, (node, asked): (NodeId, bool), answer: Option<Answer>) {
         let wanted = self.drains.get(&node).copied();
         match answer {

@@ -14,7 +14,7 @@ type Stamp = (Generation, TableNumber);
 pub(super) struct TableWatch {
     /// The newest table of each volume that the device has answered.
     viewed: BTreeMap<VolumeId, Stamp>,
-    /// Tables and outdated copies without an answer.
+    /// Tables and outdated replicas without an answer.
     open: BTreeMap<(ConnId, Correlation), (VolumeId, Stamp)>,
 }
 

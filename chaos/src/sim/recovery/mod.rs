@@ -355,7 +355,7 @@ impl World {
         self.work_up_to(2500)
     }
 
-    /// All nodes return. The operator adopts each volume, and discards the late copies.
+    /// All nodes return. The operator adopts each volume, and discards the late replicas.
     fn adopt_the_rest(&mut self) -> Result<(), Broken> {
         self.switch_nodes_on();
         self.wait_until("all volumes are served", |world| {

@@ -1,7 +1,7 @@
 //! Seeds in which users work with snapshots, clones and rollbacks, beside the seed's load and faults.
 //!
 //! `deeds` draws what users do. This file repeats each order until the leader answers, and watches what meta commits.
-//! `readers` reads snapshots through clients. `copies` looks at the devices, and has the end of such a seed.
+//! `readers` reads snapshots through clients. `replicas` looks at the devices, and has the end of such a seed.
 
 mod closing;
 mod copies;

@@ -172,7 +172,7 @@ impl World {
             (Ok(VolumeReply::BlockStatus(extents)), Some(from)) if !extents.is_empty() => {
                 for extent in extents {
                     let end = blocks.start + extent.length / BYTES;
-                    // What no copy can list counts as changed.
+                    // What no replica can list counts as changed.
                     if !(extent.data && self.may_inherit_damage(taken.volume, &(blocks.start..end))) {
                         let images = (self.users.taken[from].image, taken.image);
                         self.history.listed(images, blocks.start..end, extent.data);

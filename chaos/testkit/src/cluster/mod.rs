@@ -71,7 +71,7 @@ pub struct ClusterOptions {
     pub nodes: u8,
     /// Bytes of each device.
     pub device_bytes: u64,
-    /// After what silence the copies of a node are made anew elsewhere.
+    /// After what silence the replicas of a node are made anew elsewhere.
     pub rebuild_after: Duration,
     /// Further variables of the environment of every process.
     pub env: Vec<(String, String)>,
@@ -394,7 +394,7 @@ impl Cluster {
         self.meta_dirs.insert(id, path);
     }
 
-    /// After what silence the copies of a node are made anew elsewhere.
+    /// After what silence the replicas of a node are made anew elsewhere.
     pub fn rebuild_after(&self) -> Duration {
         self.options.rebuild_after
     }
@@ -650,7 +650,7 @@ impl Cluster {
         words
     }
 
-    /// Nodes with devices that hold copies, as the metadata servers say.
+    /// Nodes with devices that hold replicas, as the metadata servers say.
     pub fn holders(&self) -> Vec<Part> {
         let listed = self.ask(&["node", "list"]).json;
         let holds = |node: &Value| {

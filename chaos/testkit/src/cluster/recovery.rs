@@ -9,7 +9,7 @@ use super::{Cluster, PARENT_VARIABLE, Part};
 use crate::process::Guarded;
 
 impl Cluster {
-    /// Founds another cluster, and starts its only server at the address of `meta`, which must not run. Killing `meta`
+    /// Creates another cluster, and starts its only server at the address of `meta`, which must not run. Killing `meta`
     /// ends that server.
     ///
     /// # Errors

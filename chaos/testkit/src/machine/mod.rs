@@ -29,7 +29,7 @@ const MODULES: [&str; 6] = [
 ];
 /// Each with the libraries it needs, from the package e2fsprogs.
 const HOST_PROGRAMS: [&str; 2] = ["mke2fs", "e2fsck"];
-/// 384 MiB and two pages. If the size is a multiple of 256 KiB, QEMU 7.2 loses writes of emulated processors during a
+/// 384 MiB and two pages. If the size is a multiple of 256 KiB, QEMU 7.2 loses writes of emulated CPUs during a
 /// live migration, with any disk. The guest's kernel then crashes at the target.
 const MEMORY: &str = "393224K";
 /// A line of this start and the scenario's status ends its output.
@@ -167,7 +167,7 @@ impl Guest {
             .arg(self.files.join("vmlinuz"))
             .arg("-initrd")
             .arg(&archive);
-        // Where an emulated processor waits for a real one, a kernel that tests its timer takes it for broken and panics.
+        // Where an emulated CPU waits for a real one, a kernel that tests its timer takes it for broken and panics.
         command.args([
             "-append",
             "console=ttyS0 quiet no_timer_check panic=-1 sysctl.kernel.hung_task_timeout_secs=30",

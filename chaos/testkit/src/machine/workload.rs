@@ -7,7 +7,7 @@ use serde_json::json;
 use crate::machine::{Guest, Machine, Monitor, VHOST_USER, said};
 use crate::wait::wait_until;
 
-/// How long a guest on emulated processors, or a step of its migration, may take.
+/// How long a guest on emulated CPUs, or a step of its migration, may take.
 pub const BOUND: Duration = Duration::from_secs(90);
 
 /// Writes files for ever, and compares all of them with what it has in memory, past its cache.

@@ -1,4 +1,4 @@
-//! `cairn access`. Key pairs are drawn here: a private key never reaches a metadata server.
+//! `cairn access`. Key pairs are generated here: a private key never reaches a metadata server.
 
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -47,9 +47,9 @@ pub(crate) enum AccessCommand {
 Roles:
   operator     everything but running servers
   observer     sees the cluster, but no data
-  provisioner  creates, grows and deletes volumes
+  provisioner  creates, resizes and deletes volumes
   hypervisor   reads and writes volumes: runs `cairn serve export`
-  backup       sees volumes and where their copies are
+  backup       sees volumes and where their replicas are
   node         runs `cairn serve node`
   meta         runs `cairn serve meta`; the file gets the cluster key, and with it all rights
   guest        opens the volumes of --volume over NBD with TLS
@@ -126,7 +126,7 @@ pub(crate) struct RotateAccess {
 
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Its connections are closed, its guests get I/O errors, and the copies on its devices are made anew elsewhere.
+Its connections are closed, its guests get I/O errors, and the replicas on its devices are rebuilt elsewhere.
 
 Example:
   cairn access revoke host-4")]

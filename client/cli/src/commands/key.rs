@@ -19,7 +19,7 @@ use crate::output;
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum KeyCommand {
-    /// Draw a key-encryption key
+    /// Generate a key-encryption key
     #[command(after_help = "Example:\n  cairn key create /etc/cairn/default.kek")]
     Create {
         /// A new file for it, which only this user can read; without it the key is printed
@@ -39,7 +39,7 @@ pub(crate) fn run(global: &Global, KeyCommand::Create { file }: &KeyCommand) -> 
     })
 }
 
-/// Draws a key into a new file. It never replaces a file: that would lose the volumes of the old key.
+/// Generates a key into a new file. It never replaces a file: that would lose the volumes of the old key.
 pub(crate) fn create(path: &Path) -> Result<(), Failure> {
     let failed = |error: io::Error| match error.kind() {
         io::ErrorKind::AlreadyExists => Failure::new(Kind::Exists, format!("{} exists already", path.display()))

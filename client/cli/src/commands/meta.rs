@@ -26,7 +26,7 @@ use crate::serve::required;
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum MetaCommand {
-    /// Found a new cluster: make the directory of its first metadata server, and the credential with the cluster key
+    /// Create a new cluster: make the directory of its first metadata server, and the credential with the cluster key
     Init(InitMeta),
     /// List all metadata servers
     #[command(visible_alias = "ls", after_help = "Example:\n  cairn meta list")]
@@ -166,7 +166,7 @@ fn init(global: &Global, args: &InitMeta) -> Result<(), Failure> {
     let founded = serde_json::json!({ "cluster_id": cluster, "id": id, "name": name, "credential_file": path });
     output::show(global.json, &founded, || {
         format!(
-            "founded cluster {cluster}\n\
+            "created cluster {cluster}\n\
              {path} has the cluster key: keep a copy of it outside the cluster\n\
              start the server: cairn serve meta --dir {dir} --listen {address} --credential {path}\n"
         )

@@ -20,11 +20,11 @@ pub(crate) enum NodeCommand {
     List,
     /// Show one storage node and its devices
     Show(ShowNode),
-    /// Have a node verify all that its devices hold, now
+    /// Scrub the devices of a node now: read and check all that they hold
     Scrub(ScrubNode),
-    /// Empty a node while it serves on: its copies are made elsewhere, and it gets no new ones
+    /// Empty a node while it serves on: its replicas are made elsewhere, and it gets no new ones
     Drain(DrainNode),
-    /// Let a node hold copies again
+    /// Let a node hold replicas again
     Undrain(UndrainNode),
     /// Let a node be away for a while, without a rebuild or an alert
     Maintenance(MaintainNode),
@@ -41,7 +41,7 @@ pub(crate) struct ShowNode {
 
 #[derive(Args, Debug)]
 #[command(
-    after_help = "Every device is verified now and then anyway. This begins at once, at the usual rate.\n\nExample:\n  cairn node scrub node-1\n  cairn node scrub node-1 --device 3f2a"
+    after_help = "Every device is scrubbed now and then anyway. This begins at once, at the usual rate.\n\nExample:\n  cairn node scrub node-1\n  cairn node scrub node-1 --device 3f2a"
 )]
 pub(crate) struct ScrubNode {
     /// Its name or number
@@ -53,7 +53,7 @@ pub(crate) struct ScrubNode {
 
 #[derive(Args, Debug)]
 #[command(
-    after_help = "No volume has a copy less at any time. It is refused when some copy has no place elsewhere. When `cairn status` says that the\nnode holds nothing, stop it, and run `cairn node remove`.\n\nExample:\n  cairn node drain node-1 --yes"
+    after_help = "No volume has fewer replicas at any time. It is refused if some replica has no place elsewhere. When `cairn status` says that the\nnode holds nothing, stop it, and run `cairn node remove`.\n\nExample:\n  cairn node drain node-1 --yes"
 )]
 pub(crate) struct DrainNode {
     /// Its name or number

@@ -30,7 +30,7 @@ pub(crate) enum SettingCommand {
 /// A setting of the cluster.
 #[derive(ValueEnum, Clone, Copy, Debug)]
 pub(crate) enum Setting {
-    /// How long a device may be silent before its copies are rebuilt elsewhere: 1s to 30d, at first 10m
+    /// How long a device may be down before its replicas are rebuilt elsewhere: 1s to 30d, at first 10m
     RebuildAfter,
     /// How long a deleted volume stays in the trash
     TrashKeep,

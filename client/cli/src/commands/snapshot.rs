@@ -47,7 +47,7 @@ pub(crate) enum SnapshotCommand {
         visible_alias = "ls",
         after_help = "\
 NEW is what was written since the snapshot before. FREES is what deleting this one alone gives back.
-Both count one copy, and follow a change with a delay.
+Both count one replica, and follow a change with a delay.
 
 Example:
   cairn snapshot list demo"
@@ -101,7 +101,7 @@ pub(crate) struct RollBack {
     /// Keep no snapshot of the present state
     #[arg(long)]
     pub(crate) no_undo: bool,
-    /// How long to wait until the copies are equal
+    /// How long to wait until the replicas are equal
     #[arg(long, value_name = "TIME", default_value = "2m")]
     pub(crate) timeout: Span,
 }
@@ -109,16 +109,16 @@ pub(crate) struct RollBack {
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  cairn snapshot delete demo@monday\n  cairn snapshot delete --all demo")]
 pub(crate) struct DeleteSnapshots {
-    /// Snapshots or marks
+    /// Snapshots or bookmarks
     #[arg(required_unless_present = "all", value_name = "VOLUME@NAME")]
     pub(crate) snapshots: Vec<SnapshotName>,
-    /// All snapshots and marks of this volume
+    /// All snapshots and bookmarks of this volume
     #[arg(long, value_name = "VOLUME", conflicts_with = "snapshots")]
     pub(crate) all: Option<String>,
     /// Do not ask. Needed where there is no terminal to ask on
     #[arg(long, short)]
     pub(crate) yes: bool,
-    /// Free the space, but keep a mark that the next incremental backup can start from
+    /// Free the space, but keep a bookmark that the next incremental backup can start from
     #[arg(long)]
     pub(crate) keep_bookmark: bool,
     /// If it has clones: hide it now, and delete it after the last one
@@ -181,7 +181,7 @@ fn table(snapshots: &[admin::Snapshot]) -> String {
     let mut table = Table::new(&["SNAPSHOT", "TAKEN", "SIZE", "NEW", "FREES", "CLONES", "NOTE"]).right(&[2, 3, 4, 5]);
     for snapshot in snapshots {
         let note = match snapshot.expires_unix_ms {
-            _ if snapshot.bookmark => "only a mark, for incremental backups".to_string(),
+            _ if snapshot.bookmark => "only a bookmark, for incremental backups".to_string(),
             _ if snapshot.hidden => "deleted; stays until its last clone is gone".to_string(),
             Some(end) => format!("expires {}", utc(end)),
             None => snapshot
@@ -271,7 +271,7 @@ async fn delete(global: &Global, meta: &MetaClient, args: &DeleteSnapshots) -> R
     .await?;
     let lines = snapshots.iter().map(|snapshot| match name(snapshot) {
         name if args.when_unused && snapshot.clones > 0 => format!("{name} will be deleted after its last clone\n"),
-        name if args.keep_bookmark => format!("deleted {name}, and kept its mark\n"),
+        name if args.keep_bookmark => format!("deleted {name}, and kept its bookmark\n"),
         name => format!("deleted {name}\n"),
     });
     show(global, &snapshots, lines.collect())

@@ -49,7 +49,7 @@ pub(crate) struct CopyVolume {
     /// Do not encrypt the new volume, even if the source is encrypted
     #[arg(long, conflicts_with_all = ["encrypt", "kek"])]
     pub(crate) decrypt: bool,
-    /// How far apart the copies of the new volume's blocks must stand at least
+    /// What the replicas of a block must not share
     #[arg(long, value_enum, default_value_t = DomainArg::Host)]
     pub(crate) failure_domain: DomainArg,
 }
@@ -88,10 +88,10 @@ pub(crate) struct ImportVolume {
     /// Whose volume it is, for good [default: the only tenant of the credential, else none]
     #[arg(long, value_name = "NAME")]
     pub(crate) tenant: Option<String>,
-    /// Copies of each block
+    /// Replicas of each block
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=REPLICAS_MAX as i64))]
     pub(crate) replicas: u32,
-    /// How far apart the copies must stand at least
+    /// What the replicas of a block must not share
     #[arg(long, value_enum, default_value_t = DomainArg::Host)]
     pub(crate) failure_domain: DomainArg,
     #[command(flatten)]
@@ -116,7 +116,7 @@ pub(crate) struct ExportVolume {
     /// The format [default: by the end of the file's name; qcow2 for standard output]
     #[arg(long, value_parser = format())]
     pub(crate) format: Option<Format>,
-    /// Write only what has changed since this snapshot or mark
+    /// Write only what has changed since this snapshot or bookmark
     #[arg(long, value_name = "SNAPSHOT", requires = "base")]
     pub(crate) since: Option<String>,
     /// The file of that snapshot, relative to the new file, which names it as its backing file

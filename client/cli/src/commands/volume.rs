@@ -40,13 +40,13 @@ pub(crate) enum VolumeCommand {
     #[command(
         visible_alias = "ls",
         after_help = "\
-DATA counts one copy with its snapshots, and follows a change with a delay.
+DATA counts one replica with its snapshots, and follows a change with a delay.
 
 Example:
   cairn volume list --json"
     )]
     List,
-    /// Show one volume and where its copies are
+    /// Show one volume and where its replicas are
     Show(ShowVolume),
     /// Make a volume larger
     Resize(ResizeVolume),
@@ -83,18 +83,18 @@ pub(crate) struct CreateVolume {
     /// Whose volume it is, for good [default: the only tenant of the credential, else none]
     #[arg(long, value_name = "NAME")]
     pub(crate) tenant: Option<String>,
-    /// Copies of each block
+    /// Replicas of each block
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=REPLICAS_MAX as i64))]
     pub(crate) replicas: u32,
-    /// Durable copies that acknowledge a write; a majority unless told otherwise
+    /// Durable replicas that acknowledge a write; a majority unless told otherwise
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=REPLICAS_MAX as i64))]
     pub(crate) write_quorum: Option<u32>,
-    /// Go on writing when a single copy is left: no wait, and no second copy of what is written then
+    /// Go on writing when a single replica is left: no wait, and no second replica of what is written then
     #[arg(long)]
     pub(crate) allow_single_replica: bool,
     #[command(flatten)]
     pub(crate) encrypt: Encrypt,
-    /// How far apart the copies must stand at least
+    /// What the replicas of a block must not share
     #[arg(long, value_enum, default_value_t = DomainArg::Host)]
     pub(crate) failure_domain: DomainArg,
     /// Let all guests of one export write at once: only for cluster file systems
@@ -105,7 +105,7 @@ pub(crate) struct CreateVolume {
     pub(crate) if_missing: bool,
 }
 
-/// How far apart copies stand.
+/// What the replicas of a block must not share.
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum DomainArg {
     /// On distinct devices, perhaps of one host: for trials
@@ -237,10 +237,10 @@ pub(crate) struct CloneVolume {
     /// Whose volume it is, for good
     #[arg(long, value_name = "NAME")]
     pub(crate) tenant: Option<String>,
-    /// Copies of each block [default: as the source]
+    /// Replicas of each block [default: as the source]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=REPLICAS_MAX as i64))]
     pub(crate) replicas: Option<u32>,
-    /// How far apart the copies must stand at least [default: as the source]
+    /// What the replicas of a block must not share [default: as the source]
     #[arg(long, value_enum)]
     pub(crate) failure_domain: Option<DomainArg>,
     #[command(flatten)]

@@ -57,7 +57,7 @@ pub(crate) struct Dev {
     /// Start a process again when it dies
     #[arg(long)]
     pub(crate) supervise: bool,
-    /// Set `rebuild-after`: how long a node may be gone before its copies are rebuilt on others, as 90s or 2h
+    /// Set `rebuild-after`: how long a node may be gone before its replicas are rebuilt on others, as 90s or 2h
     #[arg(long, value_name = "TIME")]
     pub(crate) rebuild_after: Option<Span>,
     /// Serve the volumes on this TCP address too; clients need TLS and a certificate, except on loopback

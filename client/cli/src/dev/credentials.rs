@@ -1,4 +1,4 @@
-//! The credentials of a cluster on this machine. It is founded at the first start, and never again.
+//! The credentials of a cluster on this machine. It is created at the first start, and never again.
 
 use std::path::Path;
 

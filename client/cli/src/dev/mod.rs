@@ -156,7 +156,7 @@ fn counts(memory: &Memory, args: &Dev) -> Result<(u32, u32), Failure> {
     }
     match args.nodes {
         Some(wanted) if wanted < nodes => refuse(format!(
-            "the cluster in this directory has {}: with fewer, copies would be out of reach",
+            "the cluster in this directory has {}: with fewer, replicas would be out of reach",
             count(nodes.into(), "storage node")
         )),
         Some(wanted) => Ok((metas, wanted)),

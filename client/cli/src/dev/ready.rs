@@ -26,7 +26,7 @@ use crate::output::{
 
 /// The volume of a new cluster for which none was asked.
 const FIRST_VOLUME: (&str, ByteSize) = ("demo", ByteSize(1 << 30));
-/// Copies of a volume, if there are as many nodes.
+/// Replicas of a volume, if there are as many nodes.
 const COPIES: u32 = 3;
 
 /// How far the start has come: for those who lose patience, and for those who look after the processes meanwhile.
@@ -255,9 +255,9 @@ impl Start<'_> {
             spec.name,
             spec.size,
             if copies == 1 {
-                "a single copy".to_string()
+                "a single replica".to_string()
             } else {
-                format!("{copies} copies")
+                format!("{copies} replicas")
             }
         );
         Ok(())

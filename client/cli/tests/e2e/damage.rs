@@ -81,7 +81,7 @@ fn rot_that_a_scrub_finds_is_repaired_under_a_guest_and_never_read() {
     let log = log_of(&dev, "export");
     let told = log.matches("is damaged on").count();
     assert!(told >= 6, "six blocks were damaged, {told} told:\n{log}");
-    assert!(log.contains("were written anew from another copy"), "{log}");
+    assert!(log.contains("were written anew from another replica"), "{log}");
     for (i, piece) in content.chunks(64 * BLOCK).enumerate() {
         let read = nbd.read((i * 64 * BLOCK) as u64, piece.len() as u32);
         assert!(read == piece, "piece {i} differs");

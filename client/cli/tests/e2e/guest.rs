@@ -6,7 +6,7 @@ use cairn_testkit::machine::Guest;
 
 use crate::support::start;
 
-/// How long a guest may take for its scenario, on emulated processors.
+/// How long a guest may take for its scenario, on emulated CPUs.
 const BOUND: Duration = Duration::from_secs(180);
 
 /// Makes an ext4 file system, fills it, and says the checksum of every file.

@@ -45,7 +45,7 @@ fn a_stranger_in_the_place_of_a_device_gets_nothing_and_is_reported() {
     assert_eq!(guest.read(0, 4096), [2; 4096]);
     let lines = || {
         let log = std::fs::read_to_string(dev.path().join("log/export.log")).unwrap();
-        log.matches(&format!("at {address}: using the other copies")).count()
+        log.matches(&format!("at {address}: using the other replicas")).count()
     };
     assert!(wait_until(BOUND, || lines() > 0));
     assert_eq!(lines(), 1);

@@ -47,7 +47,7 @@ fn stop(dev: &Dev, part: &str) -> CommandLine {
     line
 }
 
-/// A cluster whose volume `demo` has data, a guest, and the nodes with its copies.
+/// A cluster whose volume `demo` has data, a guest, and the nodes with its replicas.
 fn cluster(nodes: &str) -> (Dev, Connection, [String; 3]) {
     let dev = start_with(DevOptions::new(cairn()).args(&["--metas", "1", "--nodes", nodes]));
     let mut guest = Connection::open(&dev.socket(), "demo").unwrap();
@@ -174,7 +174,7 @@ fn a_new_leader_calls_no_dead_device_alive_and_goes_on_waiting_for_it() {
 fn a_copy_on_a_full_device_is_not_in_sync() {
     let options = DevOptions::new(cairn()).volumes(&["demo:64M"]).device_size("64M");
     let dev = start_with(options.args(&["--metas", "1"]));
-    // A volume with a single copy fills one device.
+    // A volume with a single replica fills one device.
     ends(&dev, 0, "volume create filler 64M --replicas 1");
     let mut filler = Connection::open(&dev.socket(), "filler").unwrap();
     let mut guest = Connection::open(&dev.socket(), "demo").unwrap();
@@ -190,7 +190,7 @@ fn a_copy_on_a_full_device_is_not_in_sync() {
         group["replicas_in_sync"] == 2 && group["stale"] == 0 && group["joining"] == 0,
         "{group}"
     );
-    says(&dev, 0, "volume show demo", "fewer copies");
+    says(&dev, 0, "volume show demo", "fewer replicas");
     says(&dev, 0, "volume show filler", "a device is full");
     ends(&dev, 0, "volume delete filler --now --force --yes");
     wait_healthy(&dev);

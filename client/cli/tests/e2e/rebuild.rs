@@ -1,4 +1,4 @@
-//! A node goes for good, or for a while: its copies are made anew on another one, or get what they have missed and no
+//! A node goes for good, or for a while: its replicas are made anew on another one, or get what they have missed and no
 //! more.
 
 use std::collections::BTreeSet;
@@ -66,7 +66,7 @@ fn regions(seed: u64) -> Vec<Stamped> {
 
 /// The hosts of the volume, and the one that has no copy of it.
 fn hosts(dev: &Dev) -> (BTreeSet<String>, String) {
-    let hosts = wait_for(WHOLE_BOUND, || settled_hosts(dev, "demo")).expect("a new volume has all its copies");
+    let hosts = wait_for(WHOLE_BOUND, || settled_hosts(dev, "demo")).expect("a new volume has all its replicas");
     assert_eq!(hosts.len(), 3, "{hosts:?}");
     let mut nodes = (1..=4).map(|node| format!("node-{node}"));
     let spare = nodes.find(|node| !hosts.contains(node));
@@ -239,7 +239,7 @@ fn a_short_absence_moves_no_copy_and_the_node_gets_only_what_it_missed() {
     assert!(held_on(&dev, &spare).is_empty());
 }
 
-/// Waits until all copies have answered so many writes. Two copies acknowledge a write, so the third may still lack it.
+/// Waits until all replicas have answered so many writes. Two replicas acknowledge a write, so the third may still lack it.
 fn wait_for_all_copies(dev: &Dev, writes: u64) {
     // The export publishes both figures together, now and then. The first one shows that the second one is new.
     let is_new = || metric(dev, "export", "cairn_client_operation_seconds_count") >= writes as f64;
@@ -247,7 +247,7 @@ fn wait_for_all_copies(dev: &Dev, writes: u64) {
     assert!(wait_until(WHOLE_BOUND, is_idle), "a copy does not answer");
 }
 
-/// The copies in sync that the groups of the volume have at the least; 3 while that can't be asked.
+/// The replicas in sync that the groups of the volume have at the least; 3 while that can't be asked.
 fn in_sync_copies(dev: &Dev) -> u64 {
     let shown = json(dev, &["volume", "show", "demo"]);
     let groups = shown["health"]["groups"].as_array();

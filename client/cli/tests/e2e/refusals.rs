@@ -123,7 +123,7 @@ fn node_after(change: impl Fn(&fs::File)) -> Ran {
     let status = child
         .wait(BOUND)
         .expect("a node without a usable device ends by itself");
-    // The volume does not care: two copies are left.
+    // The volume does not care: two replicas are left.
     assert_eq!(nbd.read(0, 65536), [3; 65536]);
     nbd.write(0, &[4; 4096]);
     let mut err = fs::read_to_string(&log).unwrap();

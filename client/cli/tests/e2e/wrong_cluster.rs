@@ -1,4 +1,4 @@
-//! All metadata is lost, and somebody founds another cluster at the same address.
+//! All metadata is lost, and somebody creates another cluster at the same address.
 
 use std::fs;
 use std::time::Duration;

@@ -130,7 +130,7 @@ impl Source {
         .await
     }
 
-    /// Lists what has changed since a snapshot or mark. What has become a hole needs no data.
+    /// Lists what has changed since a snapshot or bookmark. What has become a hole needs no data.
     pub(super) async fn list_changes(&self, since: &str) -> Result<Layout, Failure> {
         let (changes, size) = (self.disk.volume.changes_since(since).await?, self.size_bytes());
         let (mut layout, mut at, mut status) = (Layout::increment(size), 0, Vec::<(Range<u64>, bool)>::new());

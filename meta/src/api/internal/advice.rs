@@ -72,7 +72,7 @@ pub(crate) fn give_causes(world: &World<'_>, configure: &mut command::ConfigureG
             Some(device) if world.soft.report(device).is_some_and(|report| report.failed) => {
                 "it can't acknowledge writes".to_string()
             }
-            Some(device) if !world.soft.is_served(device, world.now) => "it is not heard of".to_string(),
+            Some(device) if !world.soft.is_served(device, world.now) => "it is down".to_string(),
             Some(_) => "its client finds it cut off, slow or behind".to_string(),
         };
     }

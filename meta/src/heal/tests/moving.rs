@@ -1,4 +1,4 @@
-//! Copies that are to be elsewhere: nodes that are emptied, and devices that have moved.
+//! Replicas that are to be elsewhere: nodes that are emptied, and devices that have moved.
 
 use super::*;
 use crate::heal::condition::{Conditions, RepairState};
@@ -17,7 +17,7 @@ fn drain(story: &mut Story, number: u8, drain: bool) -> Result<(), Refusal> {
 fn exchange(story: &mut Story) {
     let number = |device: &DeviceId| device.uuid.0[0];
     let group = story.group();
-    let moving = group.moving.expect("a copy moves");
+    let moving = group.moving.expect("a replica moves");
     let before: Vec<u8> = group.in_sync.iter().map(number).collect();
     story.configure(&before, &[number(&moving.to)]);
     assert!(story.group().moving.is_some(), "it is not done yet");
@@ -39,7 +39,7 @@ fn a_node_that_is_drained_loses_its_copies_one_by_one_and_gets_no_new_ones() {
     assert_eq!(story.count(EventKind::NodeDraining), 1, "once is enough");
     story.pass_with(None, 2);
     let group = story.group();
-    let moving = group.moving.clone().expect("its copy moves");
+    let moving = group.moving.clone().expect("its replica moves");
     assert_eq!((moving.from, moving.to), (device(2), device(4)));
     assert_eq!((group.in_sync.len(), group.stale), (3, vec![device(4)]));
     story.pass_with(None, 100);
@@ -121,7 +121,7 @@ fn it_is_known_which_copy_is_to_go_while_there_is_one_too_many() {
     let mut other = story.fixture.0.clone();
     story.configure(&[1, 3, 4], &[]);
     assert_eq!(story.group().moving, None);
-    // If another one leaves the copy stays where it is, until it is looked anew.
+    // If another one leaves the replica stays where it is, until it is looked anew.
     std::mem::swap(&mut story.fixture.0, &mut other);
     story.configure(&[2, 3, 4], &[]);
     assert_eq!(story.group().moving, None);
@@ -147,7 +147,7 @@ fn who_takes_a_place_is_replaced_when_it_is_lost_and_nobody_moves_while_a_copy_i
     story.configure(&[1, 2], &[]);
     drain(&mut story, 2, true).unwrap();
     story.pass_with(None, 20);
-    assert_eq!(story.group().moving, None, "the third copy comes first");
+    assert_eq!(story.group().moving, None, "the third replica comes first");
     story.pass_with(None, 50);
     assert_eq!((story.group().moving, story.group().stale), (None, vec![device(4)]));
     story.configure(&[1, 2], &[4]);
@@ -259,10 +259,10 @@ fn a_copy_that_is_to_move_when_the_repair_worker_takes_all_for_done_gets_it_once
     let mut story = Story::new();
     drain(&mut story, 2, true).unwrap();
     story.pass(3);
-    let keeper = story.keeper().expect("its copy moves").0 as u8;
+    let keeper = story.keeper().expect("its replica moves").0 as u8;
     story.attach(8, true);
     exchange(&mut story);
-    // Another copy is to move now; the repair worker has not looked since, and gives the volume back.
+    // Another replica is to move now; the repair worker has not looked since, and gives the volume back.
     drain(&mut story, 3, true).unwrap();
     story.pass_with(Some(keeper), 3);
     assert!(story.group().moving.is_some());
@@ -277,7 +277,7 @@ fn a_copy_that_is_to_move_when_the_repair_worker_takes_all_for_done_gets_it_once
     );
 }
 
-/// Of copies that are on their way the others of their groups are lost, and they will never arrive.
+/// Of replicas that are on their way the others of their groups are lost, and they will never arrive.
 #[test]
 fn moves_that_lead_nowhere_do_not_keep_a_node_from_being_emptied() {
     let mut story = Story::new();
@@ -339,7 +339,7 @@ fn copies_need_no_more_room_than_all_of_them_take_on_the_node_that_is_emptied() 
     }
 }
 
-/// Both copies acknowledge each write, so the one that is lost can't be ejected before another device has taken its
+/// Both replicas acknowledge each write, so the one that is lost can't be ejected before another device has taken its
 /// place.
 #[test]
 fn where_all_copies_acknowledge_a_lost_one_gives_its_place_to_a_spare() {
@@ -364,7 +364,7 @@ fn where_all_copies_acknowledge_a_lost_one_gives_its_place_to_a_spare() {
     assert_eq!((group.in_sync, group.stale), (vec![device(1), device(3)], vec![]));
 }
 
-/// A volume with two copies and a holder.
+/// A volume with two replicas and a holder.
 fn held_pair() -> Story {
     let mut story = Story::of(CreateVolume {
         replicas: 2,
@@ -374,7 +374,7 @@ fn held_pair() -> Story {
     story
 }
 
-/// The holder says whether the copy on device 2 refuses to be compared.
+/// The holder says whether the replica on device 2 refuses to be compared.
 fn hear_refuses(story: &mut Story, refuses: bool) {
     let progress = Progress {
         refuses,
@@ -433,7 +433,7 @@ fn a_lost_copy_that_comes_back_before_its_place_is_taken_keeps_it() {
     assert_eq!((group.in_sync, group.stale), (vec![device(1), device(2)], vec![]));
 }
 
-/// The copy that leaves can't be exchanged: of those that would be in sync then too few answer.
+/// The replica that leaves can't be exchanged: of those that would be in sync then too few answer.
 #[test]
 fn a_lost_copy_that_cannot_be_ejected_goes_before_one_that_is_to_leave_its_node() {
     let mut story = Story::of(CreateVolume {
@@ -474,7 +474,7 @@ fn a_lost_copy_that_cannot_be_ejected_and_has_no_spare_is_said_to_have_none() {
     assert_eq!(state(&story), RepairState::Waiting);
 }
 
-/// With two hosts there is no other place for the second copy.
+/// With two hosts there is no other place for the second replica.
 #[test]
 fn a_device_that_was_formatted_anew_takes_the_place_of_what_it_was() {
     let mut story = Story::of(CreateVolume {

@@ -1,4 +1,4 @@
-//! Volumes that were created while a copy had no place.
+//! Volumes that were created while a replica had no place.
 
 use super::*;
 

@@ -224,7 +224,7 @@ async fn a_device_that_is_gone_is_replaced_and_all_of_it_is_told() {
         .collect();
     assert!(places.is_sorted(), "{told:?}");
     assert_eq!(all.events[places[2]].cause(), "it takes too long to answer");
-    assert!(all.events[places[3]].cause().contains("was not heard of"), "{all:?}");
+    assert!(all.events[places[3]].cause().contains("was down"), "{all:?}");
     assert_eq!(all.last_id(), all.events.len() as u64);
     let newest = ListEventsRequest {
         limit: 1,

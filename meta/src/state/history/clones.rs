@@ -34,7 +34,7 @@ record! {
 }
 
 record! {
-    /// Each copy of a clone has all of its origin. The same again is no error.
+    /// Each replica of a clone has all of its origin. The same again is no error.
     pub struct EndOrigin {
         /// The clone.
         pub volume: Selector,

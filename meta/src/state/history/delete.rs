@@ -14,7 +14,7 @@ use crate::state::model::{State, Volume};
 use crate::state::{Outcome, Refusal};
 
 record! {
-    /// Deletes snapshots and marks: all or none. One that is gone already is no error.
+    /// Deletes snapshots and bookmarks: all or none. One that is gone already is no error.
     #[derive(Default)]
     pub struct DeleteSnapshots {
         /// Which ones.
@@ -37,7 +37,7 @@ record! {
         pub volume: Selector,
         /// The grant of its holder.
         pub generation: Generation,
-        /// Of the table under which no copy has pages left to remove.
+        /// Of the table under which no replica has pages left to remove.
         pub table_revision: TableRevision,
     }
 }
@@ -89,7 +89,13 @@ impl State {
         match snapshot.kind {
             Kind::Hidden => return Ok(None),
             Kind::Mark if command.keep_mark => return Ok(None),
-            Kind::Mark => return Ok(volume.history.snapshots.remove(&layer).map(|_| "has no mark any more")),
+            Kind::Mark => {
+                return Ok(volume
+                    .history
+                    .snapshots
+                    .remove(&layer)
+                    .map(|_| "has no bookmark any more"));
+            }
             Kind::Kept => {}
         }
         if volume.history.import.is_some_and(|import| import.undo == Some(layer)) {
@@ -130,7 +136,7 @@ impl State {
         };
         volume.set_table(volume.history.table.delete(layer)?);
         Ok(Some(if command.keep_mark {
-            "was deleted, and its mark stays"
+            "was deleted, and its bookmark stays"
         } else {
             "was deleted"
         }))

@@ -53,7 +53,7 @@ record! {
 }
 
 impl Volume {
-    /// The import that the leader can undo now: its client has gone, and the copies are equal for a rollback.
+    /// The import that the leader can undo now: its client has gone, and the replicas are equal for a rollback.
     pub(crate) fn abandoned_import(&self) -> Option<Import> {
         let import = self.history.import.filter(|_| self.trash.is_none())?;
         (self.is_at_rest() || (import.undo.is_none() && !self.is_held_for_guest())).then_some(import)

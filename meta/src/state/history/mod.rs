@@ -1,4 +1,4 @@
-//! The history of a volume: its table, snapshots and marks, and the origin of a clone. Invariants:
+//! The history of a volume: its table, snapshots and bookmarks, and the origin of a clone. Invariants:
 //!
 //! 1. Each layer number is given out once (rule V11).
 //! 2. The snapshots that are no marks are exactly the kept views of the table, without the head.
@@ -49,9 +49,9 @@ record! {
         pub table: ViewTable,
         /// The last layer number that was given out.
         pub last_number: Layer,
-        /// Each in-sync copy has this table, is whole up to each cut, and has no pages left to remove.
+        /// Each in-sync replica has this table, is whole up to each cut, and has no pages left to remove.
         pub told: bool,
-        /// Its snapshots and marks.
+        /// Its snapshots and bookmarks.
         pub snapshots: BTreeMap<Layer, Snapshot>,
         /// What it was cloned from, until it is flattened.
         pub origin: Option<CloneOrigin>,
@@ -93,7 +93,7 @@ numbered! {
 record! {
     /// A snapshot, or its mark.
     pub struct Snapshot {
-        /// Unique among the snapshots and marks of the volume that are not hidden.
+        /// Unique among the snapshots and bookmarks of the volume that are not hidden.
         pub name: String,
         /// What is left of it.
         pub kind: Kind,
@@ -164,7 +164,7 @@ impl Snapshot {
 }
 
 impl History {
-    /// The snapshot or mark with this name.
+    /// The snapshot or bookmark with this name.
     pub fn named(&self, name: &str) -> Option<(Layer, &Snapshot)> {
         let mut all = self.snapshots.iter().map(|(layer, snapshot)| (*layer, snapshot));
         all.find(|(_, snapshot)| snapshot.name == name && snapshot.kind != Kind::Hidden)
@@ -222,7 +222,7 @@ impl Volume {
         self.size_bytes.max(self.history.largest_bytes)
     }
 
-    /// Whether nobody holds it and its copies are equal. Only then can meta close its head alone.
+    /// Whether nobody holds it and its replicas are equal. Only then can meta close its head alone.
     pub fn is_at_rest(&self) -> bool {
         self.holder.is_none() && self.copies_equal
     }
@@ -283,7 +283,7 @@ impl Volume {
         Refusal::new(
             Code::Busy,
             format!(
-                "volume `{}` was attached meanwhile, or its copies may differ: try again",
+                "volume `{}` was attached meanwhile, or its replicas may differ: try again",
                 self.name
             ),
         )

@@ -146,7 +146,11 @@ impl State {
             let (_, volume) = self.find_live(&Selector::Id(*id))?;
             volume.check_no_import(None)?;
             if let Some((_, other)) = volume.history.named(name) {
-                let what = if other.kind == Kind::Mark { "mark" } else { "snapshot" };
+                let what = if other.kind == Kind::Mark {
+                    "bookmark"
+                } else {
+                    "snapshot"
+                };
                 let words = format!(
                     "there is a {what} `{}@{name}` already: choose another name, or delete that one first",
                     volume.name
@@ -171,11 +175,11 @@ impl State {
         }
         Err(Refusal::new(
             Code::TooMany,
-            format!("a cluster has at most {SNAPSHOTS_MAX} snapshots and marks: delete some first"),
+            format!("a cluster has at most {SNAPSHOTS_MAX} snapshots and bookmarks: delete some first"),
         ))
     }
 
-    /// Refuses if a device with an in-sync copy of the volume has less free space.
+    /// Refuses if a device with an in-sync replica of the volume has less free space.
     pub(crate) fn check_space(&self, id: VolumeId, percent: u64) -> Result<(), Refusal> {
         let is_full = |id: &&DeviceId| {
             let device = &self.devices[*id];
@@ -186,7 +190,7 @@ impl State {
             return Ok(());
         };
         let words = format!(
-            "{} has a copy of volume `{}`, and less than {percent} % free: delete snapshots or volumes first",
+            "{} has a replica of volume `{}`, and less than {percent} % free: delete snapshots or volumes first",
             self.device_words(full),
             self.volumes[&id].name
         );
@@ -245,7 +249,7 @@ impl Volume {
             return Ok(());
         }
         let words = format!(
-            "volume `{}` has {SNAPSHOTS_PER_VOLUME_MAX} snapshots and marks, which is the limit: delete some first",
+            "volume `{}` has {SNAPSHOTS_PER_VOLUME_MAX} snapshots and bookmarks, which is the limit: delete some first",
             self.name
         );
         Err(Refusal::new(Code::TooMany, words))
@@ -289,7 +293,7 @@ impl Volume {
         // With a cut in a later generation, the next holder would write into the snapshot.
         if closed.cut.generation() != self.generation || closed.size_bytes > self.size_bytes {
             let words = format!(
-                "the holder of `{}` names an impossible cut or size: see its log",
+                "the client of `{}` names an impossible cut or size: see its log",
                 self.name
             );
             return Err(Refusal::new(Code::InvalidArgument, words));

@@ -45,7 +45,7 @@ impl<'a> Site<'a> {
         })
     }
 
-    /// The failure domain that two copies must not share under this spread.
+    /// The failure domain that two replicas must not share under this spread.
     pub(crate) fn domain(&self, spread: Spread) -> Site<'a> {
         Site {
             device: self.device.filter(|_| spread == Spread::Device),

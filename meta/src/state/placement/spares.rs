@@ -21,9 +21,9 @@ pub(crate) struct Spares<'a> {
 
 struct Spare<'a> {
     candidate: Candidate<'a>,
-    /// Without the space that running copies will take.
+    /// Without the space that running replicas will take.
     free_bytes: u64,
-    /// The part of `free_bytes` that chosen copies have got.
+    /// The part of `free_bytes` that chosen replicas have got.
     given_bytes: u64,
 }
 
@@ -50,7 +50,7 @@ impl<'a> Spares<'a> {
 
     /// The same with those that are to hold nothing.
     pub(crate) fn with_drained(state: &'a State, is_silent: impl Fn(&DeviceId) -> bool) -> Spares<'a> {
-        // `used_bytes` of a device does not have the copies yet that are being made there.
+        // `used_bytes` of a device does not have the replicas yet that are being made there.
         let mut expected: BTreeMap<DeviceId, u64> = BTreeMap::new();
         for (_, volume, group) in state.resolve(state.groups_not_whole()) {
             for device in &group.rebuilding {
@@ -76,7 +76,7 @@ impl<'a> Spares<'a> {
         }
     }
 
-    /// The best device that can replace a member, among those that `may` get a copy: one that makes no new replica set
+    /// The best device that can replace a member, among those that `may` get a replica: one that makes no new replica set
     /// if it has many already, far from the other members, with the least promised of its capacity.
     ///
     /// A search without result is not repeated for groups in the same failure domains. So `may` must not allow a
@@ -93,8 +93,8 @@ impl<'a> Spares<'a> {
         self.give(volume, &vacancy, vacancy.need, found)
     }
 
-    /// Like [`choose`](Self::choose) with any `may`, for one of several copies that take at most `rest` bytes together.
-    /// What this copy gets is taken off `rest`. The size of each single copy is not known. So there may be room for all
+    /// Like [`choose`](Self::choose) with any `may`, for one of several replicas that take at most `rest` bytes together.
+    /// What this replica gets is taken off `rest`. The size of each single replica is not known. So there may be room for all
     /// of them, and still one may have to wait for another.
     pub(crate) fn choose_within(
         &mut self,
@@ -154,7 +154,7 @@ impl<'a> Spares<'a> {
         found
     }
 
-    /// Gives the copy to the best of the spares that were found.
+    /// Gives the replica to the best of the spares that were found.
     fn give(&mut self, volume: &Volume, vacancy: &Vacancy<'a>, bytes: u64, mut found: Vec<usize>) -> Option<DeviceId> {
         found.retain(|at| vacancy.is_new(&self.spares[*at].candidate.id));
         let sites: Vec<Site<'_>> = vacancy
@@ -192,7 +192,7 @@ impl<'a> Vacancy<'a> {
     }
 
     /// The `lost` device does not count if it can't be a member beside the spare: a new disk may stand where the dead
-    /// one stood. An in-sync member leaves in the same change that admits the spare, and a volume with two copies never
+    /// one stood. An in-sync member leaves in the same change that admits the spare, and a volume with two replicas never
     /// has a third.
     fn between(state: &'a State, volume: &Volume, now: &Group, without: &Group, lost: DeviceId) -> Vacancy<'a> {
         let leaves = now.in_sync.contains(&lost) || volume.replicas <= 2;
@@ -209,7 +209,7 @@ impl<'a> Vacancy<'a> {
             named: now.named().copied().collect(),
             others,
             taken,
-            // An only copy is as large as what its own device holds.
+            // An only replica is as large as what its own device holds.
             need: copy_bytes(state, volume, if without.in_sync.is_empty() { now } else { without }),
         }
     }
@@ -222,9 +222,9 @@ impl<'a> Vacancy<'a> {
 
 /// Whether a device stands far enough from the members of the group, and from those that may come back to it.
 ///
-/// If there is no such device the group goes on with a copy less. A copy that stands too close is worse: 1. Two copies
+/// If there is no such device the group goes on with a replica less. A replica that stands too close is worse: 1. Two replicas
 /// are on one host, and one is on another. 2. The two acknowledge a write. 3. The one host is lost, and the write with
-/// it. With a copy less each write would have been on both hosts.
+/// it. With a replica less each write would have been on both hosts.
 pub(crate) fn is_apart(
     state: &State,
     volume: &Volume,
@@ -238,7 +238,7 @@ pub(crate) fn is_apart(
     vacancy.is_new(&spare) && site.is_some_and(|site| !vacancy.taken.contains(&site.domain(volume.spread)))
 }
 
-/// Bytes that another copy of the group takes now, at the most. No copy is larger than all that is stored on a device
+/// Bytes that another replica of the group takes now, at the most. No copy is larger than all that is stored on a device
 /// that has one.
 fn copy_bytes(state: &State, volume: &Volume, group: &Group) -> u64 {
     let devices = group.in_sync.iter().filter_map(|device| state.devices.get(device));

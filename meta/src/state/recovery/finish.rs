@@ -17,7 +17,7 @@ use crate::state::trash::Trashed;
 use crate::state::{Outcome, Refusal};
 
 record! {
-    /// Ends a recovery, and serves all volumes that are whole.
+    /// Ends a recovery, and serves all volumes that are complete.
     pub struct FinishRecovery {
         /// Devices that are not waited for. They must be switched off.
         pub lost: Vec<DeviceUuid>,
@@ -39,7 +39,7 @@ record! {
 }
 
 record! {
-    /// Deletes a volume that is not served. Of a served volume it gives up the copies that may be newer.
+    /// Deletes a volume that is not served. Of a served volume it gives up the replicas that may be newer.
     pub struct DiscardFound {
         /// The volume.
         pub volume: VolumeId,
@@ -124,10 +124,10 @@ impl State {
         let id = command.volume;
         self.check_is_no_origin(id)?;
         let (name, what) = match (self.recovery.found.remove(&id), self.recovery.newer.remove(&id)) {
-            (Some(found), _) => (found.record.map(|volume| volume.name), "all copies"),
+            (Some(found), _) => (found.record.map(|volume| volume.name), "all replicas"),
             (None, Some(_)) => (
                 self.volumes.get(&id).map(|volume| volume.name.clone()),
-                "the late copies",
+                "the late replicas",
             ),
             (None, None) => return Err(not_listed(id)),
         };
@@ -156,7 +156,7 @@ impl State {
         Err(Refusal::new(Code::NotEnoughDevices, words))
     }
 
-    /// The devices count as failed, so their copies are made elsewhere at once. They may register again.
+    /// The devices count as failed, so their replicas are made elsewhere at once. They may register again.
     fn give_up(&mut self, time_ms: u64, devices: BTreeSet<DeviceId>) {
         for id in devices {
             self.recovery.lost.insert(id);
@@ -182,7 +182,7 @@ impl State {
             } else {
                 "--accept-loss"
             };
-            let words = format!("too few devices show a copy of volume {id}: bring the others back, or use {way}");
+            let words = format!("too few devices show a replica of volume {id}: bring the others back, or use {way}");
             Refusal::new(Code::NotEnoughDevices, words)
         })
     }
@@ -191,7 +191,7 @@ impl State {
     fn raised(&self, volume: &Volume, old: GroupConfig) -> Option<Group> {
         let sorted = |list: &[DeviceId]| Vec::from_iter(BTreeSet::from_iter(list.iter().copied()));
         let in_sync = sorted(&old.in_sync);
-        // A joiner that comes late may have a newer copy, so meta must be asked before it is filled.
+        // A joiner that comes late may have a newer replica, so meta must be asked before it is filled.
         let mut joining = sorted(&old.joining);
         joining.retain(|device| !self.wants_found(device));
         let mut stale = Vec::new();
@@ -300,7 +300,7 @@ impl State {
             }
             if let Some(known) = found.groups.get(&index) {
                 group.epoch = group.epoch.max(Epoch(known.epoch.0 + u64::from(RECOVERY_STEP)));
-                // These copies came too late for an earlier recovery.
+                // These replicas came too late for an earlier recovery.
                 let newer = known
                     .copies
                     .iter()

@@ -64,9 +64,9 @@ record! {
 pub enum Sight {
     /// Each acknowledged write is on a device that has reported.
     Whole,
-    /// There are copies, but too few.
+    /// There are replicas, but too few.
     Short,
-    /// No device has shown a copy.
+    /// No device has shown a replica.
     NotSeen,
 }
 
@@ -161,7 +161,7 @@ impl Found {
         indexes(volume).map(config).collect()
     }
 
-    /// The group's configuration, if enough of its members show a copy (M7).
+    /// The group's configuration, if enough of its members show a replica (M7).
     fn whole(&self, volume: &Volume, index: GroupIndex, heard: &BTreeSet<DeviceId>) -> Option<&GroupConfig> {
         let FoundGroup { config, copies, .. } = self.groups.get(&index)?;
         let is_empty = self.generation == Generation::NONE;
@@ -171,16 +171,16 @@ impl Found {
             true => config.in_sync.iter().chain(&config.rescue).all(shows),
             false => showing >= volume.quorums().seal(config.in_sync.len()),
         };
-        // A member drops its copy only when a later configuration has left it out.
+        // A member drops its replica only when a later configuration has left it out.
         let has_dropped = |device: &DeviceId| self.sealed_on.contains(device) && !copies.contains_key(device);
         // 1. Only c has heard that a snapshot is deleted. 2. The snapshot is recovered without c. 3. c returns, and its
-        // copy does not fit the table. 4. The holder can't eject c, so the group waits.
+        // replica does not fit the table. 4. The holder can't eject c, so the group waits.
         let needs_all = !self.history.table.is_first() && config.in_sync.len() <= volume.quorums().in_sync_min();
         let knows_table = !needs_all || config.in_sync.iter().all(|device| heard.contains(device));
         (is_whole && knows_table && !config.in_sync.iter().any(has_dropped)).then_some(config)
     }
 
-    /// The copies that were heard become the in-sync set. A group without a copy begins empty.
+    /// The replicas that were heard become the in-sync set. A group without a replica begins empty.
     fn with_loss(&self, index: GroupIndex, heard: &BTreeSet<DeviceId>) -> Option<GroupConfig> {
         let own = self.groups.get(&index);
         let mut groups = own.into_iter().chain(self.groups.values());
@@ -200,9 +200,9 @@ impl Found {
 }
 
 impl FoundGroup {
-    /// The devices with the newest copies, or else the members that were heard.
+    /// The devices with the newest replicas, or else the members that were heard.
     ///
-    /// No other copy stands beside one that was in sync. *Why:* 1. a has all data, and b is joining and empty. 2. Both
+    /// No other replica stands beside one that was in sync. *Why:* 1. a has all data, and b is joining and empty. 2. Both
     /// count as in sync. 3. The holder hears b alone, and ejects a.
     fn what_is_left(&self, heard: &BTreeSet<DeviceId>) -> Option<Vec<DeviceId>> {
         let mut left: Vec<DeviceId> = self.copies.keys().filter(|id| heard.contains(id)).copied().collect();

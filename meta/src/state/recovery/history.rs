@@ -23,7 +23,7 @@ record! {
         pub generation: Generation,
         /// The highest layer number that anybody has shown.
         pub last_number: Layer,
-        /// The snapshots and marks of the backup.
+        /// The snapshots and bookmarks of the backup.
         pub snapshots: BTreeMap<Layer, Snapshot>,
     }
 }
@@ -85,7 +85,7 @@ impl State {
             ..volume.history.lasting()
         };
         volume.note_rewritten();
-        // The table may be older than a clone, and all copies of that clone may be on devices that were given up.
+        // The table may be older than a clone, and all replicas of that clone may be on devices that were given up.
         let may_hide_clones = self.recovery.lost.len() >= usize::from(volume.replicas);
         for view in table
             .views()

@@ -67,7 +67,7 @@ record! {
         pub heard: BTreeSet<DeviceId>,
         /// The devices that the operator has given up.
         pub lost: BTreeSet<DeviceId>,
-        /// Devices whose copies of a served volume may be newer than what is served (M5).
+        /// Devices whose replicas of a served volume may be newer than what is served (M5).
         pub newer: BTreeMap<VolumeId, BTreeSet<DeviceId>>,
         /// The principals that were listed again (M9).
         pub returned: BTreeSet<String>,
@@ -183,7 +183,7 @@ impl State {
         self.reindex();
     }
 
-    /// The incarnation of the cluster; 0 before it is founded.
+    /// The incarnation of the cluster; 0 before it is created.
     pub fn incarnation(&self) -> ClusterIncarnation {
         self.incarnation
     }
@@ -237,7 +237,7 @@ impl State {
         is_recovered && (self.wants_found(device) || listed.is_some_and(|devices| devices.contains(device)))
     }
 
-    /// Whether the device keeps a newer copy of some volume. It is no spare until the operator has decided.
+    /// Whether the device keeps a newer replica of some volume. It is no spare until the operator has decided.
     pub(crate) fn keeps_newer_copy(&self, device: &DeviceId) -> bool {
         self.recovery.newer.values().any(|devices| devices.contains(device))
     }
@@ -252,7 +252,7 @@ impl State {
         }
     }
 
-    /// The device of each copy that waits for the operator's decision. No drain moves these copies.
+    /// The device of each replica that waits for the operator's decision. No drain moves these replicas.
     pub(crate) fn kept_copies(&self) -> impl Iterator<Item = &DeviceId> {
         let found = self.found().values().flat_map(|found| found.groups.values());
         found
@@ -260,10 +260,10 @@ impl State {
             .chain(self.recovery.newer.values().flatten())
     }
 
-    /// Refuses to remove devices that have copies which the operator has not decided about.
+    /// Refuses to remove devices that have replicas which the operator has not decided about.
     pub(super) fn check_keeps_nothing(&self, goes: impl Fn(&DeviceId) -> bool) -> Result<(), Refusal> {
         self.check_not_recovering()?;
-        let words = "it has copies that the recovery has kept: see `cairn meta recover status`";
+        let words = "it has replicas that the recovery has kept: see `cairn meta recover status`";
         if self.kept_copies().any(goes) {
             Err(Refusal::new(Code::HoldsCopies, words))
         } else {

@@ -129,7 +129,7 @@ impl State {
             self.recovery.heard.retain(|known| self.devices.contains_key(known));
             self.recovery.heard.insert(device);
             self.recovery.lost.remove(&device);
-            // The device may drop copies from now on.
+            // The device may drop replicas from now on.
             self.releases += 1;
         }
         Ok(Outcome::Done)

@@ -209,7 +209,7 @@ fn members_without_a_copy_do_not_count() {
     assert_eq!(
         new.sight(),
         Sight::Short,
-        "device 3 has dropped its copy, so the group went on elsewhere"
+        "device 3 has dropped its replica, so the group went on elsewhere"
     );
 }
 

@@ -132,7 +132,7 @@ impl Coordinator {
         &self.cx.views.lineage
     }
 
-    /// The revision of meta's table, if each in-sync copy has that table, is whole up to every cut, and has no pages
+    /// The revision of meta's table, if each in-sync replica has that table, is whole up to every cut, and has no pages
     /// left to remove.
     pub fn told(&self) -> Option<TableRevision> {
         let views = &self.cx.views;

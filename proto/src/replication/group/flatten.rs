@@ -1,7 +1,7 @@
 //! Flattening a clone: each block that the oldest view lacks is copied from the origin, as version 1.
 //!
 //! Version 1 is below every write, so a copy needs no lock against the guest. No attach compares it while the origin
-//! is there, even without a watermark. Therefore *each* member lists its own holes and must take each copy. The walk
+//! is there, even without a watermark. Therefore *each* member lists its own holes and must take each replica. The walk
 //! begins anew whenever a member's content is unknown.
 
 use super::{Ask, DirtyMap, Group, Mask, Slot};
@@ -38,7 +38,7 @@ struct Step {
     range: BlockRange,
     /// Blocks that some member lacks, and that were not sent yet.
     holes: DirtyMap,
-    /// Members that have not answered the list, or the last copy.
+    /// Members that have not answered the list, or the last replica.
     awaited: Mask,
     /// The open question to the origin.
     reading: Option<(OriginRead, BlockRange)>,
@@ -75,7 +75,7 @@ impl Group {
             && self.io.writes.values().all(|write| write.undo.is_none())
     }
 
-    /// Members whose copies are not known to be in a checkpoint. A cache that lies may lose them unnoticed.
+    /// Members whose replicas are not known to be in a checkpoint. A cache that lies may lose them unnoticed.
     pub(crate) fn without_checkpoint(&self, cx: &Context) -> Mask {
         let filled = self.flatten.filled.iter().flatten();
         let safe = filled.filter(|(slot, commit)| cx.members[self.member_at(*slot)].viewing.has_checkpoint(*commit));
@@ -261,7 +261,7 @@ impl Group {
         self.send(cx, to, Class::Repair, copy, Ask::Fill { id });
     }
 
-    /// A member has answered the list, or has the last copy durably.
+    /// A member has answered the list, or has the last replica durably.
     pub(super) fn flatten_answered(&mut self, cx: &mut Context, id: u64, slot: Slot) {
         if let Some(step) = self.flatten.step.as_mut().filter(|step| step.id == id) {
             step.awaited.remove(slot);

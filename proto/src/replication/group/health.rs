@@ -143,7 +143,7 @@ impl Group {
             let least = u64::try_from(least.as_nanos()).unwrap_or(u64::MAX);
             least.max(usual.saturating_mul(u64::from(cx.limits.slow_factor)))
         };
-        // Where one copy is enough, the quorum may be all members. Then a slow member would set its own bound.
+        // Where one replica is enough, the quorum may be all members. Then a slow member would set its own bound.
         let members = self.in_sync.len();
         let bound = bound_among(members, cx.limits.slow_min).min(bound_among(members - 1, cx.limits.slow_needed_min));
         // A slow member must get below half of the bound to count as well again.
@@ -217,7 +217,7 @@ impl Group {
         self.writers().len() >= usize::from(cx.settings.replicas)
     }
 
-    /// The member of `I` whose copy is to move to this device, if there is one.
+    /// The member of `I` whose replica is to move to this device, if there is one.
     pub(super) fn gives_place_to(&self, cx: &Context, slot: Slot) -> Mask {
         let device = |slot: Slot| cx.members[self.replicas[slot].member].device;
         let Some(moving) = self.config.moving.filter(|moving| moving.to == device(slot)) else {

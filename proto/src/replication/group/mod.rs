@@ -8,7 +8,7 @@
 //! - `seal`: when members are compared, and when the group is served; `compare`: what they get to be equal
 //! - `early`: how guests are served meanwhile
 //! - `write`: when a write is acknowledged (`acknowledge`); `undo`: when it fails
-//! - `read`: which member is read, and when no copy can be read (`read_out_of_members`); `vouch`: whether the result
+//! - `read`: which member is read, and when no replica can be read (`read_out_of_members`); `vouch`: whether the result
 //!   may be returned; `blank`: whether zeroes must be written
 //! - `inform`: whose answers count
 //! - `copy`: what is copied to a member, and from where

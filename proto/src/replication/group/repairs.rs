@@ -44,7 +44,7 @@ impl Repairs {
         self.has_source_forgotten |= self.sources().contains(slot);
     }
 
-    /// Whether a comparison of these members finds a base that no late copy can raise.
+    /// Whether a comparison of these members finds a base that no late replica can raise.
     pub(super) fn are_covered_by(&self, members: Mask) -> bool {
         !self.has_source_forgotten && self.sources().minus(members).is_empty()
     }

@@ -222,7 +222,7 @@ impl Replica {
             .run_from(range.chunk(), layer, range.start(), BLOCKS_PER_CHUNK)
     }
 
-    /// Whether another copy to it may begin. Small ones count as a part of a whole copy, so that scattered blocks do
+    /// Whether another replica to it may begin. Small ones count as a part of a whole copy, so that scattered blocks do
     /// not wait for each other's round trips.
     pub(super) fn takes_copy(&self, limits: &ReplicationLimits) -> bool {
         let least = limits.copy_blocks.div_ceil(SMALL_COPIES_PER_COPY);

@@ -38,7 +38,7 @@ impl Group {
     /// a takes writes. 2. Each put-back takes new space of their reserve. 3. The reserve ends, and the guest hangs.
     pub(super) fn first_takers(&self, cx: &Context, write: &WriteState) -> Option<Mask> {
         let inherits = cx.views.table.views().len() > 1 || cx.origin_blocks() > 0;
-        // Not for long: no copy comes from a member that is owed a write, and the quorum may need a joining one.
+        // Not for long: no replica comes from a member that is owed a write, and the quorum may need a joining one.
         if !inherits
             || cx.now >= write.began + cx.limits.retry_pause
             || write.bytes == 0

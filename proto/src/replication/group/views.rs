@@ -63,7 +63,7 @@ impl Group {
         Some(replica.whole).filter(|whole| *whole > Version::ZERO)
     }
 
-    /// Whether each in-sync member has the table and its last mark durably, and no pages left to remove.
+    /// Whether each in-sync member has the table and its last bookmark durably, and no pages left to remove.
     pub(crate) fn is_told(&self, cx: &Context) -> bool {
         self.in_sync.iter().all(|slot| {
             let viewing = &cx.members[self.member_at(slot)].viewing;
@@ -78,7 +78,7 @@ impl Group {
         self.phase.is_serving() && !self.awaits_renewal && self.change.is_none() && self.writers().iter().all(is_tidy)
     }
 
-    /// Views of the `old` table are gone: their heirs get all that is known of them (rule V14). No list and no copy
+    /// Views of the `old` table are gone: their heirs get all that is known of them (rule V14). No list and no replica
     /// under way counts any more (rule V16). This sends nothing, because the new table must go first.
     pub(crate) fn merge_views(&mut self, cx: &mut Context, old: &ViewTable) {
         let table = cx.views.table.clone();

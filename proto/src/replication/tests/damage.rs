@@ -538,7 +538,7 @@ fn copies_and_reads_that_are_spoilt_on_the_way_never_make_a_block_lost() {
         world.pass(Duration::from_millis(50));
     }
     assert!(spoilt > 20, "{spoilt} answers were spoilt");
-    assert!(is_damaged(&world, 1), "no copy came through");
+    assert!(is_damaged(&world, 1), "no replica came through");
     world.run_until("repaired", |world| {
         world.is_idle(0) && !is_damaged(world, 1) && world.is_complete(0)
     });

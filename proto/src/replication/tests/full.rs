@@ -77,7 +77,7 @@ fn who_comes_back_takes_the_place_of_a_full_one_in_a_comparison_that_could_not_d
         while world.deliver_any() {}
         world.pass(Duration::from_millis(100));
     }
-    assert!(!is_served(&world, h), "one copy is not enough");
+    assert!(!is_served(&world, h), "one replica is not enough");
     world.restart(2);
     world.connect(h, 2);
     world.run_until("the two others are served", |world| {
@@ -167,7 +167,7 @@ fn a_write_that_one_member_has_no_room_for_goes_to_one_that_was_behind() {
     world.devices[1].full = true;
     world.submit(0, range(7, 1), true);
     while world.deliver_any() {}
-    assert!(!world.is_idle(0), "one copy is not enough");
+    assert!(!world.is_idle(0), "one replica is not enough");
     world.frozen = None;
     ends_soon(&mut world);
 }

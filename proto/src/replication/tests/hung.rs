@@ -170,7 +170,7 @@ fn with_two_in_sync_another_one_stands_in_for_one_that_hangs_for_long() {
 }
 
 /// Two copies, both of which acknowledge each write, and one hangs: writes go on when another device has taken its
-/// place, and that one can be filled from the other copy only.
+/// place, and that one can be filled from the other replica only.
 #[test]
 fn a_device_is_not_filled_from_a_member_that_hangs() {
     for hangs in 0..2 {

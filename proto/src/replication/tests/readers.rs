@@ -88,7 +88,7 @@ fn blocks_that_no_single_member_holds_are_read_from_several() {
         world.run_until("read", |world| world.is_idle(0));
         assert!(world.now.saturating_since(began) < Duration::from_millis(100));
     }
-    assert_eq!(world.arrived.get("Copy"), None, "no copy had to come first");
+    assert_eq!(world.arrived.get("Copy"), None, "no replica had to come first");
     world.history.check().unwrap();
 }
 

@@ -256,7 +256,7 @@ fn a_fresh_attachment_lets_a_device_take_the_place_of_a_lost_one_without_which_n
     check_exchanged(&mut world, h, 0);
 }
 
-/// One copy is enough, only device 0 is in sync, and its copy is to move to device 2. Returns how many are in sync then.
+/// One replica is enough, only device 0 is in sync, and its copy is to move to device 2. Returns how many are in sync then.
 fn copies_after_a_move_of_the_only_one(planted: Planted) -> usize {
     let mut world = World::new(1, Faults::default(), ReplicationLimits { planted, ..usual() });
     world.meta.quorums.min_copies_one = true;
@@ -280,7 +280,7 @@ fn a_move_keeps_the_old_device_if_the_new_one_would_have_the_only_copy() {
     assert_eq!(is_found, BUILT_IN);
 }
 
-/// With two hosts and two copies there is no other device. Its holder dies while it is being filled.
+/// With two hosts and two replicas there is no other device. Its holder dies while it is being filled.
 #[test]
 fn a_device_that_was_formatted_anew_takes_the_place_of_what_it_was() {
     let mut world = with_one_of_two_lost();

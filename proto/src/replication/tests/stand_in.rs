@@ -158,7 +158,11 @@ fn a_member_that_is_ignored_for_a_lost_stand_in_has_a_say_under_the_next_attachm
     world.run_until("member 1 is ignored", |world| world.is_resyncing(h, 2));
     world.crash(2);
     go_on(&mut world, 30);
-    assert_eq!((world.is_idle(h), world.renewals), (false, 0), "one copy is not enough");
+    assert_eq!(
+        (world.is_idle(h), world.renewals),
+        (false, 0),
+        "one replica is not enough"
+    );
     world.connect(h, 1);
     world.run_until("another attachment is wanted", |world| world.renewals > 0);
     assert!(!world.is_idle(h));

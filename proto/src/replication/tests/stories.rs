@@ -234,7 +234,7 @@ pub(super) fn who_is_lost_stays_in_sync_until_the_others_have_what_it_had(limits
         while world.deliver_any() {}
         world.pass(Duration::from_millis(100));
     }
-    assert_eq!(world.meta.configs[0].in_sync.len(), 3, "one copy is not enough");
+    assert_eq!(world.meta.configs[0].in_sync.len(), 3, "one replica is not enough");
     world.devices[2].full = false;
     world.submit(h, range(0, 1), false);
     world.run_until("read", |world| world.is_idle(h) && is_served(world, h));

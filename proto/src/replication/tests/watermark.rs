@@ -163,7 +163,7 @@ fn a_member_that_has_missed_a_flattening_lists_all(limits: ReplicationLimits) {
     assert_equal(&world);
 }
 
-/// Member 2 joins, gets a write and no copy, and its holder dies.
+/// Member 2 joins, gets a write and no replica, and its holder dies.
 fn a_joining_member_keeps_its_own_watermark(limits: ReplicationLimits) {
     let mut world = with_one_ejected(limits);
     world.pace(0, Pace::Paused);

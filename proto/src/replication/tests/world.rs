@@ -95,7 +95,7 @@ pub(super) struct World {
     pub(super) notices: Vec<Notice>,
     remembered: Option<BTreeMap<(ChunkIndex, Layer, u32), Held>>,
     remembered_commit: u64,
-    /// Whether a story has damaged all copies of a block.
+    /// Whether a story has damaged all replicas of a block.
     pub(super) may_be_lost: bool,
     /// Messages that reached a device, by name.
     pub(super) arrived: BTreeMap<&'static str, u64>,

@@ -31,7 +31,7 @@ impl Pace {
         }
     }
 
-    /// Whether the store may get another copy beside those that it has.
+    /// Whether the store may get another replica beside those that it has.
     pub(super) fn allows_repair(&self, now: Time, in_store: Size) -> bool {
         // Guests that were busy a moment ago are likely to return.
         let are_gone = self.was_busy.is_none_or(|at| now >= at + DEPTH_INTERVAL);

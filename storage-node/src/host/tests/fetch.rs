@@ -240,7 +240,7 @@ fn what_was_fetched_for_a_connection_that_is_over_or_that_began_anew_is_not_writ
     type Over = fn(&mut World, ConnId);
     let over: [(&str, Over); 3] = [
         ("closed", |world, conn| world.event(HostEvent::Disconnected { conn })),
-        ("its holder has connected again, and sealed", |world, _| {
+        ("its client has connected again, and sealed", |world, _| {
             let again = world.peer();
             world.send(again, seal(1));
         }),

@@ -216,7 +216,7 @@ impl Index {
     }
 
     /// Splits a leaf that has become too large because of a chunk: at its middle, but after it if it is the last, since
-    /// chunks that are written in order come last each.
+    /// chunks that are written sequentially come last each.
     fn split(&mut self, from: ChunkKey, changed: ChunkKey) {
         let chunks: Vec<(ChunkKey, usize)> = self
             .chunks_in(from)

@@ -42,7 +42,7 @@ fn aged(map_page_blocks: u64) -> Rig {
     rig
 }
 
-/// Long writes in order. Returns the extents that each has got, on average.
+/// Long writes sequentially. Returns the extents that each has got, on average.
 fn extents_of_long_writes(rig: &mut Rig, writes: std::ops::Range<u32>) -> f64 {
     let mut extents = 0;
     for write in writes.clone() {

@@ -73,7 +73,7 @@ fn verdict(args: &InspectDevice, device: &DeviceReader, found: &Inspection) -> R
         Ok(_) => {
             let number = output::count(found.damage.total, "damaged part");
             let failure = Failure::new(Kind::Damaged, format!("{path}: {number}"));
-            Err(failure.hint("Copies of the blocks are on other devices: while they are, replace this one."))
+            Err(failure.hint("Replicas of the blocks are on other devices: while they are, replace this one."))
         }
         // Too short for anything to have been looked for.
         Err(OpenError::Length { .. }) => {

@@ -44,7 +44,7 @@ pub(crate) enum DeviceCommand {
         #[arg(long)]
         off: bool,
     },
-    /// Empty a device: its copies are made elsewhere, and it gets no new ones
+    /// Empty a device: its replicas are made elsewhere, and it gets no new ones
     #[command(after_help = "For a dead device this ends the wait.\n\nExample:\n  cairn device drain bd5cf62d --yes")]
     Drain {
         /// The start of its UUID, or the serial number of its disk
@@ -53,7 +53,7 @@ pub(crate) enum DeviceCommand {
         #[arg(long, short)]
         yes: bool,
     },
-    /// Let a device hold copies again
+    /// Let a device hold replicas again
     #[command(after_help = "Example:\n  cairn device undrain bd5cf62d")]
     Undrain {
         /// The start of its UUID, or the serial number of its disk

@@ -129,7 +129,7 @@ fn head(record: &Record) -> String {
                 damage => count(damage, "damaged part"),
             }
         );
-        table.row(["verified".to_string(), words]);
+        table.row(["checked".to_string(), words]);
     }
     table.render()
 }

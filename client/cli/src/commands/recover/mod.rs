@@ -56,7 +56,7 @@ pub(crate) struct RecoverMeta {
     /// Begin with the directory of a stopped metadata server, or with an old copy of one
     #[arg(long, value_name = "DIR")]
     pub(crate) from_dir: Option<PathBuf>,
-    /// The cluster key is lost too: draw one, and write it to --credential [default: DIR/meta.cairn]. Each host then
+    /// The cluster key is lost too: generate one, and write it to --credential [default: DIR/meta.cairn]. Each host then
     /// needs a new credential
     #[arg(long)]
     pub(crate) new_key: bool,
@@ -70,12 +70,12 @@ pub(crate) struct RecoverMeta {
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum RecoverCommand {
-    /// Show which nodes were heard, and which volumes are whole
+    /// Show which nodes were heard, and which volumes are complete
     #[command(after_help = "Example:\n  cairn meta recover status")]
     Status,
-    /// End the recovery, and serve the volumes that are whole
+    /// End the recovery, and serve the volumes that are complete
     Finish(FinishRecovery),
-    /// Delete a volume that is not served; of a served volume, give up the late copies
+    /// Delete a volume that is not served; of a served volume, give up the late replicas
     Discard(DiscardFound),
 }
 
@@ -84,7 +84,7 @@ pub(crate) enum RecoverCommand {
     after_help = "Example:\n  cairn meta recover finish\n  cairn meta recover finish --lost 3f2a --accept-loss vm1"
 )]
 pub(crate) struct FinishRecovery {
-    /// Serve this volume from the copies that were heard, although writes may be missing; may be repeated
+    /// Serve this volume from the replicas that were heard, although writes may be missing; may be repeated
     #[arg(long, value_name = "VOLUME")]
     pub(crate) accept_loss: Vec<String>,
     #[command(flatten)]
@@ -96,7 +96,7 @@ pub(crate) struct FinishRecovery {
 pub(crate) struct AdoptVolume {
     /// Its id or name, as `cairn meta recover status` shows them
     pub(crate) volume: String,
-    /// Serve it from the copies that were heard, although writes may be missing
+    /// Serve it from the replicas that were heard, although writes may be missing
     #[arg(long)]
     pub(crate) accept_loss: bool,
     #[command(flatten)]
@@ -209,12 +209,12 @@ async fn discard(meta: &MetaClient, args: &DiscardFound) -> Result<Report, Failu
     let report = look(meta).await?;
     let volume_id = report.volume_id(&args.volume)?;
     let what = if report.has_newer_copy(volume_id) {
-        "the late copies, which may be newer,"
+        "the late replicas, which may be newer,"
     } else {
         "all data"
     };
     let question = format!("Erase {what} of volume {} for good?", report.volume_words(volume_id));
-    let answer = super::confirmed(meta, "discard the copies", (&question, args.yes), async |meta| {
+    let answer = super::confirmed(meta, "discard the replicas", (&question, args.yes), async |meta| {
         meta.discard_found(admin::DiscardFoundRequest { volume_id }).await
     });
     answer.await.map(Report)

@@ -142,7 +142,7 @@ impl Report {
             }
             false => {
                 "Bring missing devices back. `cairn volume adopt ID` serves a volume that waits.\n\
-                      `cairn meta recover discard ID` erases it; for a `newer replica` it erases only the late copies."
+                      `cairn meta recover discard ID` erases it; for a `newer replica` it erases only the late replicas."
             }
         };
         let risk = if self.missing_devices.is_empty() {

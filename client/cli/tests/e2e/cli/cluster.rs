@@ -160,18 +160,18 @@ fn a_volume_lives_from_its_creation_to_its_deletion() {
 
     assert_eq!(
         cluster.succeeds(&["volume", "create", "demo", "1GiB"]),
-        "created volume demo (1 GiB, 3 copies)\n"
+        "created volume demo (1 GiB, 3 replicas)\n"
     );
     let text = cluster.fails(&["volume", "create", "demo", "2GiB"], 4);
     assert!(text.contains("`demo`"), "{text}");
     assert_eq!(
         cluster.succeeds(&["volume", "list"]),
-        "NAME   SIZE  DATA  COPIES  KEY  USED BY\ndemo  1 GiB     ?       3  -    -\n"
+        "NAME   SIZE  DATA  REPLICAS  KEY  USED BY\ndemo  1 GiB     ?       3  -    -\n"
     );
     let shown = cluster.succeeds(&["volume", "show", "demo"]);
     for words in [
         "size     1 GiB\n",
-        "copies   3, 2 acknowledge a write\n",
+        "replicas   3, 2 acknowledge a write\n",
         "used by  nobody\n",
         "node-1",
         "node-2",

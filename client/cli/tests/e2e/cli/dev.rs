@@ -186,7 +186,7 @@ fn volumes_that_exist_are_ready_while_there_is_no_room_for_a_new_one() {
     cluster.signal(Signal::INT);
     assert!(cluster.output().status.success());
 
-    // Three copies are wanted now, and the third node never comes up.
+    // Three replicas are wanted now, and the third node never comes up.
     fs::create_dir(dir.path().join("node-3")).unwrap();
     fs::write(dir.path().join("node-3").join("device-1"), "a letter ".repeat(100_000)).unwrap();
     let mut cluster = start(

@@ -52,7 +52,7 @@ pub(crate) fn is_held(dev: &Dev, volume: &str) -> bool {
     !shown["attachment"].is_null()
 }
 
-/// The hosts that have an in-sync copy of every group of a volume, when nobody joins or is stale.
+/// The hosts that have an in-sync replica of every group of a volume, when nobody joins or is stale.
 pub(crate) fn settled_hosts(dev: &Dev, volume: &str) -> Option<BTreeSet<String>> {
     let shown = json(dev, &["volume", "show", volume]);
     let groups = shown["placement"]["groups"].as_array()?;

@@ -1,6 +1,6 @@
 //! Moves together what a read has found scattered, from the content that the read has brought.
 //!
-//! It is a move like the others (see `mod.rs`), but begins with its data in memory: it costs one write in order, and
+//! It is a move like the others (see `mod.rs`), but begins with its data in memory: it costs one write sequentially, and
 //! not the scattered read again. The read has compared the data with its checksums. What was written meanwhile has
 //! another version and stays where it is; it is looked at now, and again when the batch takes in the records.
 

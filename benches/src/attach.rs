@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use anyhow::{anyhow, bail};
 use cairn_testkit::dev::Dev;
 use cairn_testkit::nbd::{Command, Connection};
 use cairn_testkit::scrape::sum;
@@ -21,17 +22,17 @@ const AIM_MS: f64 = 5.0;
 ///
 /// # Errors
 /// A write failed, or a target does not use the transport that it is named for.
-pub fn table(up: &[Up], rounds: u32) -> Result<String, String> {
+pub fn table(up: &[Up], rounds: u32) -> anyhow::Result<String> {
     let cluster = |kind| up.iter().find(|up| up.kind == kind)?.cluster.as_ref();
     let (Some(tls), Some(plain)) = (cluster(Kind::CairnTls), cluster(Kind::Cairn)) else {
         return Ok(String::new());
     };
     let shook = |cluster| metric(cluster, "cairn_client_device_handshakes_total").map(|count| count > 0.0);
     if (shook(tls), shook(plain)) != (Some(true), Some(false)) {
-        return Err("only the target `tls` may use TLS, and it must: unset CAIRN_LOCAL_TLS".to_string());
+        bail!("only the target `tls` may use TLS, and it must: unset CAIRN_LOCAL_TLS");
     }
     let pairs = (0..rounds * ATTACHMENTS).map(|_| Ok((attach_ms(tls)?, attach_ms(plain)?)));
-    let pairs = pairs.collect::<Result<Vec<_>, String>>()?;
+    let pairs = pairs.collect::<anyhow::Result<Vec<_>>>()?;
     let spread = |figure: fn(&(f64, f64)) -> f64| Spread::of(pairs.iter().map(figure));
     let (tls, plain) = (spread(|pair| pair.0), spread(|pair| pair.1));
     let more = tls.median - plain.median;
@@ -45,14 +46,14 @@ fn metric(cluster: &Dev, name: &str) -> Option<f64> {
     Some(sum(&cluster.metrics("export").ok()?, name, ""))
 }
 
-fn attach_ms(cluster: &Dev) -> Result<f64, String> {
+fn attach_ms(cluster: &Dev) -> anyhow::Result<f64> {
     if !wait_until(BOUND, || metric(cluster, "cairn_client_open_volumes") == Some(0.0)) {
-        return Err(format!("the volume was not released within {BOUND:?}"));
+        bail!("the volume was not released within {BOUND:?}");
     }
-    let mut nbd = Connection::open(&cluster.socket(), VOLUME).map_err(|error| error.to_string())?;
+    let mut nbd = Connection::open(&cluster.socket(), VOLUME)?;
     let began = Instant::now();
     match nbd.ask_plainly(Command::Write { fua: false }, 0, 4096, &[1; 4096], BOUND) {
         Ok(Ok(_)) => Ok(began.elapsed().as_secs_f64() * 1e3),
-        failed => Err(format!("the first write failed: {failed:?}")),
+        failed => Err(anyhow!("the first write failed: {failed:?}")),
     }
 }

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use anyhow::{anyhow, bail};
 use cairn_proto::units::ByteSize;
 use cairn_testkit::fio::Target;
 use cairn_testkit::process::Guarded;
@@ -39,7 +40,7 @@ pub struct Ceph {
 
 impl Ceph {
     /// Brings it up in `dir`, with an image of `size` bytes.
-    pub fn start(dir: &Path, size: ByteSize) -> Result<Ceph, String> {
+    pub fn start(dir: &Path, size: ByteSize) -> anyhow::Result<Ceph> {
         for (program, package) in [
             ("ceph-mon", "ceph-mon"),
             ("ceph-mgr", "ceph-mgr"),
@@ -47,13 +48,10 @@ impl Ceph {
             ("rbd", "ceph-common"),
         ] {
             if tools::find(program).is_none() {
-                return Err(format!("{program} is not installed (package {package})"));
+                bail!("{program} is not installed (package {package})");
             }
         }
-        let files = tempfile::Builder::new()
-            .prefix("ceph-")
-            .tempdir_in(dir)
-            .map_err(words)?;
+        let files = tempfile::Builder::new().prefix("ceph-").tempdir_in(dir)?;
         let mut ceph = Ceph {
             daemons: Vec::new(),
             files,
@@ -98,9 +96,9 @@ impl Ceph {
         self.dir().join("ceph.conf")
     }
 
-    fn monitor(&mut self) -> Result<(), String> {
+    fn monitor(&mut self) -> anyhow::Result<()> {
         let dir = self.dir().to_path_buf();
-        let fsid = fs::read_to_string("/proc/sys/kernel/random/uuid").map_err(words)?;
+        let fsid = fs::read_to_string("/proc/sys/kernel/random/uuid")?;
         // An address of its own: a port that was free a moment ago may be the source of somebody's connection.
         let [.., high, low] = std::process::id().to_be_bytes();
         let address = format!("127.77.{high}.{}:3300", low.max(1));
@@ -116,9 +114,9 @@ impl Ceph {
              osd memory target = 2147483648\n[client]\nrbd cache = false\n[mon]\nmon data = {path}/mon\nmon initial members = a\n\
              mgr data = {path}/mgr\n[mgr]\nmgr data = {path}/mgr\nmgr initial modules =\n"
         );
-        fs::write(self.conf(), conf).map_err(words)?;
+        fs::write(self.conf(), conf)?;
         for part in ["mon", "mgr"] {
-            fs::create_dir_all(dir.join(part)).map_err(words)?;
+            fs::create_dir_all(dir.join(part))?;
         }
         let keyring = dir.join("keyring").display().to_string();
         let map = dir.join("monmap").display().to_string();
@@ -151,18 +149,18 @@ impl Ceph {
         let mut why = String::new();
         let answers = wait_until(READY_BOUND, || {
             let asked = self.ceph(&["mon", "stat"]);
-            asked.map_err(|error| why = error).is_ok()
+            asked.map_err(|error| why = error.to_string()).is_ok()
         });
         if !answers {
-            return Err(format!("Ceph's monitor did not answer within {READY_BOUND:?}: {why}"));
+            bail!("Ceph's monitor did not answer within {READY_BOUND:?}: {why}");
         }
         self.daemon("mgr", "ceph-mgr", "x")
     }
 
-    fn osd(&mut self, number: u32) -> Result<(), String> {
+    fn osd(&mut self, number: u32) -> anyhow::Result<()> {
         let (name, id) = (format!("osd.{number}"), number.to_string());
-        fs::create_dir_all(self.dir().join(format!("osd{number}"))).map_err(words)?;
-        let uuid = fs::read_to_string("/proc/sys/kernel/random/uuid").map_err(words)?;
+        fs::create_dir_all(self.dir().join(format!("osd{number}")))?;
+        let uuid = fs::read_to_string("/proc/sys/kernel/random/uuid")?;
         self.ceph(&["osd", "new", uuid.trim(), &id])?;
         self.run("ceph-osd", &["-i", &id, "--mkfs", "--osd-uuid", uuid.trim()])?;
         let host = format!("host=h{number}");
@@ -181,7 +179,7 @@ impl Ceph {
             self.daemons.pop();
         }
         let log = self.dir().join(format!("{name}.log"));
-        Err(format!(
+        Err(anyhow!(
             "{name} of Ceph is not up after {OSD_STARTS_MAX} starts; {} said why",
             log.display()
         ))
@@ -195,7 +193,7 @@ impl Ceph {
         found.is_some_and(|osd| osd["up"].as_u64() == Some(1))
     }
 
-    fn pool(&mut self) -> Result<(), String> {
+    fn pool(&mut self) -> anyhow::Result<()> {
         let groups = GROUPS.to_string();
         self.ceph(&["osd", "pool", "create", "rbd", &groups, &groups])?;
         self.ceph(&["osd", "pool", "application", "enable", "rbd", "rbd"])?;
@@ -205,7 +203,7 @@ impl Ceph {
     }
 
     /// Waits until every placement group has all its replicas.
-    pub fn wait_well(&self) -> Result<(), String> {
+    pub fn wait_well(&self) -> anyhow::Result<()> {
         let well = wait_until(READY_BOUND, || {
             let states = self
                 .ceph(&["pg", "dump", "pgs_brief", "--format", "json"])
@@ -219,35 +217,35 @@ impl Ceph {
         if well {
             return Ok(());
         }
-        Err(format!(
+        Err(anyhow!(
             "Ceph's placement groups are not all active and clean after {READY_BOUND:?}: {}",
             self.ceph(&["-s"]).unwrap_or_default()
         ))
     }
 
-    fn daemon(&mut self, name: &str, program: &str, id: &str) -> Result<(), String> {
-        let log = fs::File::create(self.dir().join(format!("{name}.out"))).map_err(words)?;
+    fn daemon(&mut self, name: &str, program: &str, id: &str) -> anyhow::Result<()> {
+        let log = fs::File::create(self.dir().join(format!("{name}.out")))?;
         let mut command = self.command(program, &["-f", "-i", id])?;
-        let (out, errors) = (log.try_clone().map_err(words)?, log);
+        let (out, errors) = (log.try_clone()?, log);
         let child = command.stdin(Stdio::null()).stdout(out).stderr(errors).spawn();
-        let child = child.map_err(|error| format!("{program} can't be started: {error}"))?;
+        let child = child.map_err(|error| anyhow!("{program} can't be started: {error}"))?;
         self.daemons.push((name.to_string(), Guarded::new(child)));
         Ok(())
     }
 
     /// A command of the `ceph` tool, and what it printed.
-    fn ceph(&self, args: &[&str]) -> Result<String, String> {
+    fn ceph(&self, args: &[&str]) -> anyhow::Result<String> {
         self.run("ceph", &[&["--connect-timeout", "20"], args].concat())
     }
 
-    fn run(&self, program: &str, args: &[&str]) -> Result<String, String> {
+    fn run(&self, program: &str, args: &[&str]) -> anyhow::Result<String> {
         let output = self.command(program, args)?.stdin(Stdio::null()).output();
-        let output = output.map_err(|error| format!("{program} can't be run: {error}"))?;
+        let output = output.map_err(|error| anyhow!("{program} can't be run: {error}"))?;
         if output.status.success() {
             return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
         }
         let errors = String::from_utf8_lossy(&output.stderr);
-        Err(format!(
+        Err(anyhow!(
             "{program} {} failed ({}): {}",
             args.join(" "),
             output.status,
@@ -255,8 +253,8 @@ impl Ceph {
         ))
     }
 
-    fn command(&self, program: &str, args: &[&str]) -> Result<Command, String> {
-        let found = tools::find(program).ok_or_else(|| format!("{program} is not installed"))?;
+    fn command(&self, program: &str, args: &[&str]) -> anyhow::Result<Command> {
+        let found = tools::find(program).ok_or_else(|| anyhow!("{program} is not installed"))?;
         let mut command = Command::new(found);
         if !["monmaptool", "ceph-authtool"].contains(&program) {
             command.arg("-c").arg(self.conf());
@@ -264,8 +262,4 @@ impl Ceph {
         command.args(args).current_dir(self.dir());
         Ok(command)
     }
-}
-
-fn words(error: std::io::Error) -> String {
-    format!("a file of Ceph's can't be made: {error}")
 }

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{Context as _, anyhow};
 use cairn_cli::config::Config;
 use cairn_client::{Client, Credential, Volume};
 use cairn_proto::limits::BLOCK_BYTES;
@@ -32,31 +33,31 @@ pub struct Library {
 
 impl Library {
     /// Opens a volume of the cluster that this configuration file tells of.
-    pub fn open(config: &Path, name: &str) -> Result<Library, String> {
+    pub fn open(config: &Path, name: &str) -> anyhow::Result<Library> {
         Library::open_as(&credential(config)?, name)
     }
 
     /// Opens a volume, or a snapshot as `VOLUME@NAME`, in a new client.
-    pub fn open_as(credential: &Credential, name: &str) -> Result<Library, String> {
+    pub fn open_as(credential: &Credential, name: &str) -> anyhow::Result<Library> {
         // A thread that speaks to the metadata servers also while no load runs; the load has the thread of whoever measures.
         let metas = Builder::new_multi_thread().worker_threads(1).enable_all().build();
         let metas = metas.map_err(no_runtime)?;
         let client = metas.block_on(Client::start(credential, "bench"));
-        Library::open_in(client.map_err(|error| error.to_string())?, Arc::new(metas), name)
+        Library::open_in(client?, Arc::new(metas), name)
     }
 
     /// Opens another volume or snapshot in the same client. They share its cache.
-    pub fn open_beside(&self, name: &str) -> Result<Library, String> {
+    pub fn open_beside(&self, name: &str) -> anyhow::Result<Library> {
         Library::open_in(self.client.clone(), self.metas.clone(), name)
     }
 
-    fn open_in(client: Client, metas: Arc<Runtime>, name: &str) -> Result<Library, String> {
+    fn open_in(client: Client, metas: Arc<Runtime>, name: &str) -> anyhow::Result<Library> {
         let volume = match name.contains('@') {
             true => metas.block_on(client.open_read_only(name)),
             false => metas.block_on(client.open(name)),
         };
         Ok(Library {
-            volume: Arc::new(volume.map_err(|error| error.to_string())?),
+            volume: Arc::new(volume?),
             client,
             load: Builder::new_current_thread().build().map_err(no_runtime)?,
             metas,
@@ -64,26 +65,26 @@ impl Library {
     }
 
     /// Takes the attachment of all of it, from whoever has it.
-    pub fn attach(&self) -> Result<(), String> {
+    pub fn attach(&self) -> anyhow::Result<()> {
         let size = self.volume.size().0;
         self.metas.block_on(async {
             for offset in (0..size).step_by(TOUCH_EVERY as usize) {
                 let read = self.volume.read(offset, BLOCK_BYTES as u32);
                 let read = tokio::time::timeout(TOUCH_BOUND, read).await;
-                let read = read.map_err(|_| format!("a read at {offset} took more than {TOUCH_BOUND:?}"))?;
-                read.map_err(|error| format!("a read at {offset}: {error}"))?;
+                let read = read.map_err(|_| anyhow!("a read at {offset} took more than {TOUCH_BOUND:?}"))?;
+                read.map_err(|error| anyhow!("a read at {offset}: {error}"))?;
             }
             Ok(())
         })
     }
 
     /// Runs one case for so long; `seed` chooses the places. An I/O error ends it.
-    pub fn run(&self, load: &Load, seed: u64) -> Result<Figures, String> {
+    pub fn run(&self, load: &Load, seed: u64) -> anyhow::Result<Figures> {
         self.run_from(0, load, seed)
     }
 
     /// Runs a load whose span begins at byte `start` of the volume.
-    pub fn run_from(&self, start: u64, load: &Load, seed: u64) -> Result<Figures, String> {
+    pub fn run_from(&self, start: u64, load: &Load, seed: u64) -> anyhow::Result<Figures> {
         let mut target = Driving {
             library: self,
             start,
@@ -104,8 +105,8 @@ impl Drop for Library {
     }
 }
 
-fn no_runtime(error: std::io::Error) -> String {
-    format!("no runtime for the library: {error}")
+fn no_runtime(error: std::io::Error) -> anyhow::Error {
+    anyhow!("no runtime for the library: {error}")
 }
 
 /// The figures of a load in this process, as fio would report them.
@@ -123,13 +124,13 @@ pub fn figures(found: work::Figures) -> Figures {
 }
 
 /// The credential that a configuration file names.
-pub fn credential(config: &Path) -> Result<Credential, String> {
-    let config = Config::load(config).map_err(|error| error.to_string())?;
+pub fn credential(config: &Path) -> anyhow::Result<Credential> {
+    let config = Config::load(config)?;
     let path = config
         .cluster
         .credential
-        .ok_or("the configuration names no credential")?;
-    Credential::load(path).map_err(|error| error.to_string())
+        .context("the configuration names no credential")?;
+    Credential::load(path).map_err(anyhow::Error::from)
 }
 
 /// A load of this kind over all of so many bytes.
@@ -149,7 +150,7 @@ struct Driving<'a> {
     library: &'a Library,
     /// The byte at which the load's span begins.
     start: u64,
-    operations: JoinSet<(usize, Result<(), String>)>,
+    operations: JoinSet<(usize, anyhow::Result<()>)>,
     content: Content,
 }
 
@@ -164,18 +165,18 @@ impl Target for Driving<'_> {
                 Some(data) => volume.write(offset, data).await,
                 None => volume.read(offset, length).await.map(drop),
             };
-            let words = |error| format!("{length} bytes at {offset}: {error}");
-            (id, result.map_err(words))
+            let failed = |error| anyhow!("{length} bytes at {offset}: {error}");
+            (id, result.map_err(failed))
         };
         self.operations.spawn_on(operation, self.library.load.handle());
     }
 
-    fn wait(&mut self, done: &mut Vec<usize>) -> Result<(), String> {
+    fn wait(&mut self, done: &mut Vec<usize>) -> anyhow::Result<()> {
         let operations = &mut self.operations;
         self.library.load.block_on(async {
             let mut next = operations.join_next().await;
             while let Some(ended) = next {
-                let (id, result) = ended.map_err(|error| format!("an operation: {error}"))?;
+                let (id, result) = ended.map_err(|error| anyhow!("an operation: {error}"))?;
                 result?;
                 done.push(id);
                 next = operations.try_join_next();

@@ -294,7 +294,7 @@ fn main() -> ExitCode {
         }),
         Benches::Meta(options) => meta::run(&options),
         Benches::Neighbours(options) => neighbours::run(&options),
-        Benches::Size(options) => size::run(&options).map_err(|error| error.to_string()),
+        Benches::Size(options) => size::run(&options).map_err(anyhow::Error::from),
         Benches::Snapshots(options) => snapshots::run(&options),
         Benches::Stall(arguments) => stall::run(&StallOptions {
             runtime_s: arguments.runtime,
@@ -332,13 +332,13 @@ fn main() -> ExitCode {
     match done {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("error: {error}");
+            eprintln!("error: {error:#}");
             ExitCode::FAILURE
         }
     }
 }
 
-fn run_matrix(arguments: FioArguments) -> Result<(), String> {
+fn run_matrix(arguments: FioArguments) -> anyhow::Result<()> {
     matrix::run(&MatrixOptions {
         clusters: arguments.clusters,
         rounds: arguments.rounds,
@@ -360,7 +360,7 @@ fn run_matrix(arguments: FioArguments) -> Result<(), String> {
 }
 
 /// The matrix with these two targets.
-fn run_volume(arguments: VolumeArguments) -> Result<(), String> {
+fn run_volume(arguments: VolumeArguments) -> anyhow::Result<()> {
     matrix::run(&MatrixOptions {
         rounds: arguments.rounds,
         runtime_s: arguments.runtime,
@@ -376,7 +376,7 @@ fn run_volume(arguments: VolumeArguments) -> Result<(), String> {
     })
 }
 
-fn run_spin(arguments: &SpinArguments) -> Result<(), String> {
+fn run_spin(arguments: &SpinArguments) -> anyhow::Result<()> {
     let figures = spin::run(&SpinOptions {
         write: !arguments.read,
         random: arguments.random,

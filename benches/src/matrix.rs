@@ -6,6 +6,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use anyhow::{anyhow, bail};
 use cairn_proto::units::ByteSize;
 use cairn_testkit::dev::{Dev, STOP_BOUND};
 use cairn_testkit::fio::{
@@ -91,8 +92,8 @@ impl Case {
     }
 
     /// The same over all of so many bytes, for what runs without fio.
-    fn load(&self, size: ByteSize, time: Duration) -> Result<Load, String> {
-        let bytes: ByteSize = self.bs.parse().map_err(|error| format!("{}: {error}", self.name))?;
+    fn load(&self, size: ByteSize, time: Duration) -> anyhow::Result<Load> {
+        let bytes: ByteSize = self.bs.parse().map_err(|error| anyhow!("{}: {error}", self.name))?;
         let random = self.rw.starts_with("rand");
         Ok(library::load(
             !self.reads(),
@@ -127,18 +128,18 @@ pub struct Sample {
 }
 
 /// Runs the matrix, and prints the table.
-pub fn run(options: &MatrixOptions) -> Result<(), String> {
+pub fn run(options: &MatrixOptions) -> anyhow::Result<()> {
     if tools::find("fio").is_none() {
-        return Err("fio is not installed (package fio)".to_string());
+        bail!("fio is not installed (package fio)");
     }
-    let size: ByteSize = options.size.parse().map_err(|error| format!("--size: {error}"))?;
+    let size: ByteSize = options.size.parse().map_err(|error| anyhow!("--size: {error}"))?;
     let cases: Vec<Case> = CASES
         .into_iter()
         .filter(|case| wanted(&options.cases, case.name))
         .collect();
     if cases.is_empty() {
         let names: Vec<_> = CASES.iter().map(|case| case.name).collect();
-        return Err(format!("no case is called like this; there are {}", names.join(", ")));
+        bail!("no case is called like this; there are {}", names.join(", "));
     }
     let cairn = match &options.cairn {
         Some(program) => program.clone(),
@@ -155,7 +156,7 @@ pub fn run(options: &MatrixOptions) -> Result<(), String> {
     };
     let dir = options.dir.clone().unwrap_or(default_dir);
     let dir = fs::create_dir_all(&dir).and_then(|()| dir.canonicalize());
-    let dir = dir.map_err(|error| format!("the directory for the files can't be made: {error}"))?;
+    let dir = dir.map_err(|error| anyhow!("the directory for the files can't be made: {error}"))?;
 
     let (mut up, mut samples) = (Vec::new(), Vec::new());
     for cluster in 0..options.clusters {
@@ -189,7 +190,7 @@ pub fn run(options: &MatrixOptions) -> Result<(), String> {
         .for_each(stop_in_order);
     if let Some(path) = &options.json {
         let text = format!("{:#}\n", report::json(&samples));
-        fs::write(path, text).map_err(|error| format!("{}: {error}", path.display()))?;
+        fs::write(path, text).map_err(|error| anyhow!("{}: {error}", path.display()))?;
     }
     Ok(())
 }
@@ -215,7 +216,7 @@ fn in_turn(up: &[Up], round: u32) -> impl Iterator<Item = &Up> {
 
 /// Writes the whole span, untimed, so that reads never meet holes and overwrites never allocate for the first time. Then as much at random as
 /// a device holds: a target that never writes in place has been everywhere on it only then.
-fn fill(up: &Up, size: ByteSize) -> Result<(), String> {
+fn fill(up: &Up, size: ByteSize) -> anyhow::Result<()> {
     let device = format!("--io_size={}", device_size(size).0);
     let size = format!("--size={}", size.0);
     let in_order = vec!["--rw=write", "--bs=1M", "--iodepth=8", &size];
@@ -229,7 +230,7 @@ fn fill(up: &Up, size: ByteSize) -> Result<(), String> {
     ];
     for mut args in [in_order, at_random] {
         args.extend(&up.args);
-        fio::run("fill", &up.target, &args, FILL_BOUND).map_err(|error| error.to_string())?;
+        fio::run("fill", &up.target, &args, FILL_BOUND)?;
     }
     if up.cluster.is_some() {
         calls::settle();
@@ -239,15 +240,15 @@ fn fill(up: &Up, size: ByteSize) -> Result<(), String> {
 
 /// Makes durable whatever the device under `dir` still has in its volatile cache. Targets whose writes are not durable leave much there: the
 /// first flush of whoever came next would pay for it, with up to half a second.
-fn empty_cache(dir: &Path) -> Result<(), String> {
+fn empty_cache(dir: &Path) -> anyhow::Result<()> {
     let flushed = tempfile::tempfile_in(dir).and_then(|mut file| {
         file.write_all(&[1; 4096])?;
         file.sync_all()
     });
-    flushed.map_err(|error| format!("{} can't be flushed: {error}", dir.display()))
+    flushed.map_err(|error| anyhow!("{} can't be flushed: {error}", dir.display()))
 }
 
-fn measure(case: &Case, up: &Up, round: u32, size: ByteSize, runtime_s: u32) -> Result<Sample, String> {
+fn measure(case: &Case, up: &Up, round: u32, size: ByteSize, runtime_s: u32) -> anyhow::Result<Sample> {
     let owned = [
         format!("--rw={}", case.rw),
         format!("--bs={}", case.bs),
@@ -271,7 +272,7 @@ fn measure(case: &Case, up: &Up, round: u32, size: ByteSize, runtime_s: u32) -> 
         }
         (None, _) => {
             let report = fio::run(case.name, &up.target, &args, runtime + CASE_GRACE);
-            let report = report.map_err(|error| error.to_string())?;
+            let report = report?;
             if case.reads() { report.read } else { report.write }
         }
     };
@@ -297,7 +298,7 @@ fn measure(case: &Case, up: &Up, round: u32, size: ByteSize, runtime_s: u32) -> 
         stages: stages.filter(|_| case.rw != "read" || case.depth > 1),
         fan_out_us: fan_out_us
             .transpose()
-            .map_err(|error| format!("sending to three sockets: {error}"))?,
+            .map_err(|error| anyhow!("sending to three sockets: {error}"))?,
     })
 }
 

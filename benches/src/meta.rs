@@ -3,6 +3,7 @@
 use std::hint::black_box;
 use std::time::{Duration, Instant};
 
+use anyhow::{Context as _, anyhow, bail};
 use cairn_meta::heal::condition::Conditions;
 use cairn_meta::heal::{AttachmentReport, HealSettings, View, decide};
 use cairn_meta::limits::{DEVICES_MAX, VOLUMES_MAX};
@@ -46,7 +47,7 @@ struct Cluster {
 ///
 /// # Errors
 /// A bound is missed, or the state machine refuses a command.
-pub fn run(options: &MetaOptions) -> Result<(), String> {
+pub fn run(options: &MetaOptions) -> anyhow::Result<()> {
     let began = Instant::now();
     let mut cluster = Cluster::default();
     cluster.settings.rebuild_after = Duration::from_secs(5);
@@ -87,7 +88,7 @@ pub fn run(options: &MetaOptions) -> Result<(), String> {
         .iter()
         .any(|command| matches!(command, Command::ReplaceMember(_)))
     {
-        return Err("healing replaces no replica of the lost node".to_string());
+        bail!("healing replaces no replica of the lost node");
     }
     is_met &= row("healing each second, a node lost", &times, Some(HEALING_MAX));
     row("sums of `status`, a node lost", &[cluster.status()], None);
@@ -102,11 +103,11 @@ pub fn run(options: &MetaOptions) -> Result<(), String> {
     let (time, decoded) = timed(|| State::decode(&bytes));
     row("decoding it", &[time], None);
     if decoded.as_ref() != Ok(&cluster.state) {
-        return Err("the snapshot gives another state or index".to_string());
+        bail!("the snapshot gives another state or index");
     }
     is_met
         .then_some(())
-        .ok_or_else(|| "a bound is missed; bounds hold for optimised builds".to_string())
+        .context("a bound is missed; bounds hold for optimised builds")
 }
 
 /// Prints a row. Returns whether its bound is met.
@@ -126,16 +127,19 @@ fn timed<T>(work: impl FnOnce() -> T) -> (Duration, T) {
 }
 
 impl Cluster {
-    fn apply(&mut self, command: impl Into<Command>) -> Result<(), String> {
+    fn apply(&mut self, command: impl Into<Command>) -> anyhow::Result<()> {
         let logged = Logged {
             time_ms: 0,
             by: None,
             command: command.into(),
         };
-        self.state.apply(&logged).map(drop).map_err(|refusal| refusal.message)
+        self.state
+            .apply(&logged)
+            .map(drop)
+            .map_err(|refusal| anyhow!(refusal.message))
     }
 
-    fn register(&mut self, nodes: u32) -> Result<(), String> {
+    fn register(&mut self, nodes: u32) -> anyhow::Result<()> {
         self.apply(InitCluster {
             incarnation: Default::default(),
             cluster: ClusterId([1; 16]),
@@ -174,7 +178,7 @@ impl Cluster {
     }
 
     /// Creates and attaches a volume. Returns the time of the creation.
-    fn create(&mut self, number: u32) -> Result<Duration, String> {
+    fn create(&mut self, number: u32) -> anyhow::Result<Duration> {
         let name = format!("volume-{number}");
         let command = CreateVolume {
             name: name.clone(),
@@ -205,7 +209,7 @@ impl Cluster {
     }
 
     /// A node with copies falls silent, and the holders eject its devices.
-    fn lose_node(&mut self) -> Result<(), String> {
+    fn lose_node(&mut self) -> anyhow::Result<()> {
         let first = self.state.groups().values().next().expect("there is a volume");
         let node = self.state.devices()[&first.in_sync[0]].node;
         self.dead = Some(node);

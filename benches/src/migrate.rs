@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
+use anyhow::{Context as _, anyhow, bail};
 use cairn_testkit::dev::{Dev, DevDir, DevOptions};
 use cairn_testkit::machine::{Guest, Machine, Monitor, VHOST_USER, said};
 use cairn_testkit::process::Guarded;
@@ -58,17 +59,17 @@ struct Felt {
 }
 
 /// Measures, and prints the figures beside their aims.
-pub fn run(options: &MigrateOptions) -> Result<(), String> {
-    let guest = Guest::new().ok_or("a guest can't be made here: see the line above")?;
+pub fn run(options: &MigrateOptions) -> anyhow::Result<()> {
+    let guest = Guest::new().context("a guest can't be made here: see the line above")?;
     let cairn = options.cairn.clone().map_or_else(build_cairn, Ok)?;
     let default_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/bench");
-    let dir = DevDir::new(options.dir.as_ref().unwrap_or(&default_dir)).map_err(words)?;
+    let dir = DevDir::new(options.dir.as_ref().unwrap_or(&default_dir))?;
     let volumes = DevOptions::new(cairn).volumes(&[&format!("{VOLUME}:{SIZE}")]);
-    let cluster = Dev::start(volumes, dir).map_err(words)?;
+    let cluster = Dev::start(volumes, dir)?;
     let (_export, there) = second_export(&cluster)?;
     let vhost = [cluster.vhost_socket(VOLUME), there].map(|socket| format!("{VHOST_USER}{}", socket.display()));
     let image = cluster.path().join("image");
-    std::fs::write(&image, vec![0; SIZE as usize]).map_err(words)?;
+    std::fs::write(&image, vec![0; SIZE as usize])?;
     let file = [(); 2].map(|()| format!("file={},format=raw", image.display()));
     let mut sides = [("vhost", vhost, Vec::new()), ("file", file, Vec::new())];
     for round in 1..=options.rounds {
@@ -94,29 +95,29 @@ pub fn run(options: &MigrateOptions) -> Result<(), String> {
 }
 
 /// Starts an export beside that of the cluster. Returns it with the volume's socket.
-fn second_export(cluster: &Dev) -> Result<(Guarded, PathBuf), String> {
+fn second_export(cluster: &Dev) -> anyhow::Result<(Guarded, PathBuf)> {
     let dir = cluster.path().join("x");
     let mut export = cluster.cairn(&["serve", "export", "--dir"]);
-    let export = Guarded::new(export.arg(&dir).stderr(Stdio::null()).spawn().map_err(words)?);
+    let export = Guarded::new(export.arg(&dir).stderr(Stdio::null()).spawn()?);
     let is_attached = || {
         let attached = cluster.cairn(&["attach", VOLUME, "--dir"]).arg(&dir).output();
         attached.is_ok_and(|attached| attached.status.success())
     };
     match wait_until(BOUND, is_attached) {
         true => Ok((export, dir.join(format!("vhost/{VOLUME}.sock")))),
-        false => Err(format!("the second export does not serve after {BOUND:?}")),
+        false => Err(anyhow!("the second export does not serve after {BOUND:?}")),
     }
 }
 
-fn migrate(guest: &Guest, [here, there]: &[String; 2]) -> Result<Felt, String> {
-    let dirs = [tempfile::tempdir().map_err(words)?, tempfile::tempdir().map_err(words)?];
+fn migrate(guest: &Guest, [here, there]: &[String; 2]) -> anyhow::Result<Felt> {
+    let dirs = [tempfile::tempdir()?, tempfile::tempdir()?];
     let (qmp, incoming) = (dirs[0].path().join("monitor"), dirs[1].path().join("incoming"));
     let uri = format!("unix:{}", incoming.display());
     let source = guest.boot_with(here, WORK, &[], dirs[0].path(), &["-qmp", &Monitor::option(&qmp)]);
     let target = guest.boot_with(there, WORK, &[], dirs[1].path(), &["-incoming", &uri]);
     let mut monitor = Monitor::connect(&qmp);
     if !wait_until(BOUND, || ticks(&source) >= 20 && incoming.exists()) {
-        return Err(format!("the guest does not work:\n{}", source.console()));
+        bail!("the guest does not work:\n{}", source.console());
     }
     let before = rate(&source);
     monitor.run(
@@ -129,7 +130,7 @@ fn migrate(guest: &Guest, [here, there]: &[String; 2]) -> Result<Felt, String> {
     let (began, mut seen, mut seen_at) = (Instant::now(), ticks(&source), Instant::now());
     while ticks(&target) == 0 {
         if began.elapsed() > BOUND {
-            return Err(format!("the guest does not go on at its target:\n{}", target.console()));
+            bail!("the guest does not go on at its target:\n{}", target.console());
         }
         let now = ticks(&source);
         if now > seen {
@@ -150,8 +151,4 @@ fn rate(machine: &Machine) -> f64 {
     let before = ticks(machine);
     std::thread::sleep(SPAN);
     (ticks(machine) - before) as f64
-}
-
-fn words(error: impl std::fmt::Display) -> String {
-    error.to_string()
 }

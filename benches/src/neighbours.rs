@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use anyhow::anyhow;
 use cairn_proto::capability::{ClusterKey, Grant, Rights};
 use cairn_proto::checksum::range_checksums;
 use cairn_proto::frame::Class;
@@ -86,11 +87,11 @@ const ALONE: (&str, &[Load]) = ("nobody", &[]);
 ///
 /// # Errors
 /// A busy guest gets less than its share beside copies, or the device fails.
-pub fn run(options: &NeighboursOptions) -> Result<(), String> {
+pub fn run(options: &NeighboursOptions) -> anyhow::Result<()> {
     let default_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/bench");
     let dir = options.dir.clone().unwrap_or(default_dir);
     let made = std::fs::create_dir_all(&dir).and_then(|()| tempfile::tempdir_in(&dir));
-    let dir = made.map_err(|error| format!("{}: {error}", dir.display()))?;
+    let dir = made.map_err(|error| anyhow!("{}: {error}", dir.display()))?;
     let mut device = Device::start(&dir.path().join("device"))?;
     let cases = [
         (
@@ -135,7 +136,7 @@ pub fn run(options: &NeighboursOptions) -> Result<(), String> {
     device.disk.settle()?;
     is_met
         .then_some(())
-        .ok_or_else(|| format!("a busy guest got less than {SHARE_MIN} % beside copies, or these got nothing"))
+        .ok_or_else(|| anyhow!("a busy guest got less than {SHARE_MIN} % beside copies, or these got nothing"))
 }
 
 /// Answered requests.
@@ -164,10 +165,10 @@ fn holder(sender: usize) -> Holder {
 }
 
 impl Device {
-    fn start(path: &Path) -> Result<Device, String> {
+    fn start(path: &Path) -> anyhow::Result<Device> {
         let mut disk = prepare(path, ByteSize(512 << 20))?;
-        let identity = disk.format(format_params()).map_err(|error| error.to_string())?;
-        let store = disk.open(StoreLimits::default()).map_err(|error| error.to_string())?;
+        let identity = disk.format(format_params())?;
+        let store = disk.open(StoreLimits::default())?;
         let mut driven = Driven::new(disk, store);
         (0..=COPIED).try_for_each(|sender| driven.create_replica_of(holder(sender).group(GroupIndex(0))))?;
         let config = HostConfig::new(identity.cluster, KEY.root().public().into(), identity.device);
@@ -189,7 +190,7 @@ impl Device {
         Ok(device)
     }
 
-    fn attach(&mut self, sender: usize, cluster: ClusterId, device: DeviceId) -> Result<(), String> {
+    fn attach(&mut self, sender: usize, cluster: ClusterId, device: DeviceId) -> anyhow::Result<()> {
         let conn = ConnId(sender as u64);
         self.host.handle(now(), HostEvent::Connected { conn, remote: None });
         let hello = Hello {
@@ -216,7 +217,7 @@ impl Device {
     }
 
     /// Runs the loads. Returns what the first one got, and what the others got together.
-    fn measure(&mut self, loads: &[Load], runtime: Duration) -> Result<[Tally; 2], String> {
+    fn measure(&mut self, loads: &[Load], runtime: Duration) -> anyhow::Result<[Tally; 2]> {
         for (sender, load) in loads.iter().enumerate() {
             (0..load.depth).for_each(|_| self.request(sender, *load));
         }
@@ -287,7 +288,7 @@ impl Device {
     }
 
     /// Waits for at least one answer. Returns the sender of each request, and when it was sent.
-    fn answers(&mut self) -> Result<Vec<(usize, Time)>, String> {
+    fn answers(&mut self) -> anyhow::Result<Vec<(usize, Time)>> {
         let (mut answers, deadline) = (Vec::new(), now() + PATIENCE);
         while now() < deadline {
             while let Some(action) = self.host.poll_action() {
@@ -300,7 +301,7 @@ impl Device {
                                 .map(|sent| (conn.0 as usize, sent)),
                         );
                     }
-                    other => return Err(format!("the device says {other:?}")),
+                    other => return Err(anyhow!("the device says {other:?}")),
                 }
             }
             if !answers.is_empty() {
@@ -317,7 +318,7 @@ impl Device {
                 self.host.handle_timeout(now());
             }
         }
-        Err(format!("the device gave no answer for {PATIENCE:?}"))
+        Err(anyhow!("the device gave no answer for {PATIENCE:?}"))
     }
 
     /// Tells the host what the disk has done. Returns whether there was anything.

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use anyhow::{Context as _, anyhow, bail};
 use cairn_proto::units::ByteSize;
 use cairn_testkit::dev::{Dev, DevDir, DevOptions};
 use cairn_testkit::fio::{
@@ -40,9 +41,9 @@ pub struct RebuildOptions {
 }
 
 /// Loses a node of four, and prints what random writes take before and while its replicas are made anew on the fourth.
-pub fn run(options: &RebuildOptions) -> Result<(), String> {
+pub fn run(options: &RebuildOptions) -> anyhow::Result<()> {
     if tools::find("fio").is_none() {
-        return Err("fio is not installed (package fio)".to_string());
+        bail!("fio is not installed (package fio)");
     }
     let cairn = match &options.cairn {
         Some(program) => program.clone(),
@@ -50,25 +51,25 @@ pub fn run(options: &RebuildOptions) -> Result<(), String> {
     };
     let default_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/bench");
     let dir = options.dir.clone().unwrap_or(default_dir);
-    let dir = DevDir::new(&dir).map_err(|error| format!("{}: {error}", dir.display()))?;
+    let dir = DevDir::new(&dir).map_err(|error| anyhow!("{}: {error}", dir.display()))?;
     let device = ByteSize(options.size.0 * 2);
     let dev = DevOptions::new(cairn)
         .volumes(&[&format!("{VOLUME}:{}", options.size.0)])
         .device_size(&device.0.to_string())
         .args(&["--nodes", "4", "--rebuild-after", REBUILD_AFTER]);
-    let mut dev = Dev::start(dev, dir).map_err(|error| error.to_string())?;
+    let mut dev = Dev::start(dev, dir)?;
     let target = Target::Nbd(dev.uri(VOLUME));
     let size = format!("--size={}", options.size.0);
     let fill = ["--rw=write", "--bs=1M", "--iodepth=8", &size];
-    fio::run("fill", &target, &fill, BOUND).map_err(|error| error.to_string())?;
+    fio::run("fill", &target, &fill, BOUND)?;
 
     // What nobody holds is repaired by a repair worker; here it is to be its guest who does.
     let held = hold(&dev.socket())?;
     line("before", write(&target, options)?);
-    let node = wait_for(BOUND, || host_of(&dev)).ok_or("the volume is on no node")?;
+    let node = wait_for(BOUND, || host_of(&dev)).context("the volume is on no node")?;
     dev.kill(&node);
     line("node lost", write(&target, options)?);
-    let begun = wait_for(BOUND, || repair(&dev).map(|_| Instant::now())).ok_or("no replica is made anew")?;
+    let begun = wait_for(BOUND, || repair(&dev).map(|_| Instant::now())).context("no replica is made anew")?;
     let mut rounds = 0;
     let ended = wait_for(REBUILD_BOUND, || {
         if !options.idle && repair(&dev).is_some_and(|(_, left)| left > options.size.0 / 16) {
@@ -81,9 +82,9 @@ pub fn run(options: &RebuildOptions) -> Result<(), String> {
         repair(&dev).is_none().then(|| Ok(begun.elapsed()))
     });
     drop(held);
-    let took = ended.ok_or("the rebuild does not end")??;
+    let took = ended.context("the rebuild does not end")??;
     if rounds == 0 && !options.idle {
-        return Err("the rebuild was over before anything was measured: take a larger volume".to_string());
+        bail!("the rebuild was over before anything was measured: take a larger volume");
     }
     let rate = options.size.0 as f64 / took.as_secs_f64() / f64::from(1 << 20);
     println!(
@@ -95,7 +96,7 @@ pub fn run(options: &RebuildOptions) -> Result<(), String> {
     Ok(())
 }
 
-fn write(target: &Target, options: &RebuildOptions) -> Result<Figures, String> {
+fn write(target: &Target, options: &RebuildOptions) -> anyhow::Result<Figures> {
     let (runtime, size) = (
         format!("--runtime={}", options.runtime_s),
         format!("--size={}", options.size.0),
@@ -108,20 +109,20 @@ fn write(target: &Target, options: &RebuildOptions) -> Result<Figures, String> {
         &runtime,
         &size,
     ];
-    let report = fio::run("write", target, &load, BOUND).map_err(|error| error.to_string())?;
+    let report = fio::run("write", target, &load, BOUND)?;
     Ok(report.write)
 }
 
 /// Attaches the volume, and keeps it.
-pub(crate) fn hold(socket: &Path) -> Result<Connection, String> {
+pub(crate) fn hold(socket: &Path) -> anyhow::Result<Connection> {
     hold_of(socket, VOLUME)
 }
 
 /// Attaches this volume, and keeps it.
-pub(crate) fn hold_of(socket: &Path, volume: &str) -> Result<Connection, String> {
-    let words = |error: std::io::Error| format!("{volume} can't be attached: {error}");
-    let mut connection = Connection::open(socket, volume).map_err(words)?;
-    connection.ask(Command::Read, 0, 4096, &[], BOUND).map_err(words)?;
+pub(crate) fn hold_of(socket: &Path, volume: &str) -> anyhow::Result<Connection> {
+    let failed = |error: std::io::Error| anyhow!("{volume} can't be attached: {error}");
+    let mut connection = Connection::open(socket, volume).map_err(failed)?;
+    connection.ask(Command::Read, 0, 4096, &[], BOUND).map_err(failed)?;
     Ok(connection)
 }
 

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use anyhow::{anyhow, bail};
 use cairn_proto::units::ByteSize;
 use cairn_testkit::dev::{Dev, DevDir, DevOptions};
 use cairn_testkit::fio::{
@@ -61,12 +62,12 @@ struct Grown {
 }
 
 /// Runs it, and prints two tables.
-pub fn run(options: &ScaleOptions) -> Result<(), String> {
+pub fn run(options: &ScaleOptions) -> anyhow::Result<()> {
     if tools::find("fio").is_none() {
-        return Err("fio is not installed (package fio)".to_string());
+        bail!("fio is not installed (package fio)");
     }
     let cairn = match &options.cairn {
-        Some(program) => program.canonicalize().map_err(|error| error.to_string())?,
+        Some(program) => program.canonicalize()?,
         None => build_cairn()?,
     };
     let default_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/bench");
@@ -147,21 +148,21 @@ fn line(mine: &[Cost], base: &[Cost]) -> String {
 }
 
 impl Grown {
-    fn start(name: &str, cairn: &Path, dir: &Path, size: ByteSize, volumes: usize) -> Result<Grown, String> {
-        let dir = DevDir::new(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
+    fn start(name: &str, cairn: &Path, dir: &Path, size: ByteSize, volumes: usize) -> anyhow::Result<Grown> {
+        let dir = DevDir::new(dir).map_err(|error| anyhow!("{}: {error}", dir.display()))?;
         let device = ByteSize((size.0 * TWICE).max(1 << 30));
         let options = DevOptions::new(cairn)
             .volumes(&[&format!("{VOLUME}:{}", size.0)])
             .device_size(&device.0.to_string());
-        let dev = Dev::start(options, dir).map_err(|error| error.to_string())?;
+        let dev = Dev::start(options, dir)?;
         let begun = Instant::now();
         let mut held = Vec::new();
         for number in 1..volumes {
             let volume = format!("other-{number}");
             let made = dev.cairn(&["volume", "create", &volume, &size.0.to_string()]).output();
-            let made = made.map_err(|error| format!("{volume}: {error}"))?;
+            let made = made.map_err(|error| anyhow!("{volume}: {error}"))?;
             if !made.status.success() {
-                return Err(format!("{volume}: {}", String::from_utf8_lossy(&made.stderr)));
+                bail!("{volume}: {}", String::from_utf8_lossy(&made.stderr));
             }
             if held.len() < ATTACHED {
                 held.push(hold_of(&dev.socket(), &volume)?);
@@ -198,15 +199,15 @@ impl Grown {
         println!();
     }
 
-    fn measure(&self, case: &str, runtime_s: u32) -> Result<Cost, String> {
+    fn measure(&self, case: &str, runtime_s: u32) -> anyhow::Result<Cost> {
         let target = Target::Nbd(self.dev.uri(VOLUME));
         let size = format!("--size={}", self.size.0);
-        let words = |error: fio::FioError| format!("{}: {error}", self.name);
+        let failed = |error: fio::FioError| anyhow!("{}: {error}", self.name);
         let roles = roles_of(&self.dev);
         let (rw, runtime) = (format!("--rw={case}"), format!("--runtime={runtime_s}"));
         let load = [&rw, "--bs=4k", "--iodepth=64", "--time_based", &runtime, &size];
         let cpu = Cpu::now(&roles);
-        let report = fio::run(case, &target, &load, BOUND).map_err(words)?;
+        let report = fio::run(case, &target, &load, BOUND).map_err(failed)?;
         let figures = if case == "randread" { report.read } else { report.write };
         Ok(Cost {
             iops: figures.iops,
@@ -215,13 +216,13 @@ impl Grown {
     }
 
     /// Writes all of the volume.
-    fn fill(&self) -> Result<(), String> {
+    fn fill(&self) -> anyhow::Result<()> {
         let size = format!("--size={}", self.size.0);
         let fill = ["--rw=write", "--bs=1M", "--iodepth=8", &size];
         let target = Target::Nbd(self.dev.uri(VOLUME));
         // Twice, as for the fio matrix.
         for _ in 0..2 {
-            fio::run("fill", &target, &fill, BOUND).map_err(|error| format!("{}: {error}", self.name))?;
+            fio::run("fill", &target, &fill, BOUND).map_err(|error| anyhow!("{}: {error}", self.name))?;
         }
         Ok(())
     }
@@ -234,7 +235,7 @@ mod tests {
     #[test]
     fn a_disk_without_room_is_refused_before_anything_is_started() {
         let dir = tempfile::tempdir().unwrap();
-        let why = check_room(dir.path(), ByteSize(1 << 60)).unwrap_err();
+        let why = check_room(dir.path(), ByteSize(1 << 60)).unwrap_err().to_string();
         assert!(why.contains("free") && why.contains("--size"), "{why}");
     }
 

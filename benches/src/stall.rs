@@ -10,6 +10,7 @@ use std::sync::mpsc::{
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use anyhow::{Context as _, anyhow, bail};
 use cairn_proto::limits::CHUNK_BYTES;
 use cairn_proto::units::ByteSize;
 use cairn_testkit::cluster::{Cluster, ClusterOptions, Part};
@@ -89,11 +90,16 @@ const FAULTS: [(&str, Act); 9] = [
         Ok(())
     }),
     ("node cut off", |world| {
-        world.proxy.set(proxy::Fault::BlackHole).map_err(words)
+        world.proxy.set(proxy::Fault::BlackHole).map_err(anyhow::Error::msg)
     }),
-    ("disk stuck", |world| world.shim.add(Rule::always(None, Effect::Stick))),
+    ("disk stuck", |world| {
+        world
+            .shim
+            .add(Rule::always(None, Effect::Stick))
+            .map_err(anyhow::Error::msg)
+    }),
     ("meta leader killed", |world| {
-        let leader = world.cluster.leader().ok_or("the metadata servers have no leader")?;
+        let leader = world.cluster.leader().context("the metadata servers have no leader")?;
         world.cluster.kill(&[leader]);
         Ok(())
     }),
@@ -104,7 +110,7 @@ const FAULTS: [(&str, Act); 9] = [
     }),
 ];
 
-type Act = fn(&mut World) -> Result<(), String>;
+type Act = fn(&mut World) -> anyhow::Result<()>;
 
 /// Has what a shim keeps written to the disk evenly. The shim does not flush it, so that the kernel would write all of
 /// it when it is 30 s old, hundreds of MiB at once: everybody on the same disk then waits for as long as 300 ms, which
@@ -115,8 +121,8 @@ struct WrittenBack {
 }
 
 impl WrittenBack {
-    fn start(backing: &Path) -> Result<WrittenBack, String> {
-        let file = fs::File::open(backing).map_err(words)?;
+    fn start(backing: &Path) -> anyhow::Result<WrittenBack> {
+        let file = fs::File::open(backing)?;
         let (stop, stopped) = mpsc::channel::<()>();
         let thread = std::thread::spawn(move || {
             while stopped.recv_timeout(WRITE_BACK_EVERY) == Err(RecvTimeoutError::Timeout) {
@@ -153,19 +159,19 @@ struct World {
 }
 
 /// Runs all faults, and prints the longest I/O of each.
-pub fn run(options: &StallOptions) -> Result<(), String> {
+pub fn run(options: &StallOptions) -> anyhow::Result<()> {
     if tools::find("fio").is_none() {
-        return Err("fio is not installed (package fio)".to_string());
+        bail!("fio is not installed (package fio)");
     }
     let wanted = |name: &str| options.only.is_empty() || options.only.iter().any(|part| name.contains(part.as_str()));
     let cairn = match &options.cairn {
         // Processes are started in a directory of their own.
-        Some(program) => program.canonicalize().map_err(words)?,
+        Some(program) => program.canonicalize()?,
         None => build_cairn()?,
     };
     let default_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/bench");
     let dir = options.dir.clone().unwrap_or(default_dir);
-    fs::create_dir_all(&dir).map_err(words)?;
+    fs::create_dir_all(&dir)?;
     let mut world = World::start(&cairn, &dir)?;
     println!(
         "{:40} {:>9} {:>9} {:>9} {:>9} {:>9}",
@@ -174,7 +180,7 @@ pub fn run(options: &StallOptions) -> Result<(), String> {
     for (name, act) in FAULTS.into_iter().filter(|(name, _)| wanted(name)) {
         let report = world
             .measure(options.runtime_s, act)
-            .map_err(|why| format!("{name}: {why}"))?;
+            .map_err(|why| anyhow!("{name}: {why}"))?;
         line(name, &report, longest_at(&world.logs));
         world.heal()?;
     }
@@ -187,18 +193,15 @@ pub fn run(options: &StallOptions) -> Result<(), String> {
 }
 
 /// The same load on Ceph, with one of its three OSDs frozen and then killed.
-fn beside(dir: &Path, runtime_s: u32) -> Result<(), String> {
+fn beside(dir: &Path, runtime_s: u32) -> anyhow::Result<()> {
     let size: ByteSize = SIZE.parse().expect("a size");
     let ceph = Ceph::start(dir, size)?;
     let target = ceph.target();
     let span = format!("--size={}", size.0);
     let fill = ["--rw=write", "--bs=1M", "--iodepth=8", &span];
-    fio::run("fill", &target, &fill, WELL_BOUND).map_err(words)?;
-    let pid = ceph.osd_pid(2).ok_or("Ceph has no third OSD")?;
-    let logs = tempfile::Builder::new()
-        .prefix("stall-")
-        .tempdir_in(dir)
-        .map_err(words)?;
+    fio::run("fill", &target, &fill, WELL_BOUND)?;
+    let pid = ceph.osd_pid(2).context("Ceph has no third OSD")?;
+    let logs = tempfile::Builder::new().prefix("stall-").tempdir_in(dir)?;
     let measure = |name: &str, runtime_s: u32, act: &dyn Fn()| {
         let running = fio::start(
             "stall",
@@ -208,9 +211,9 @@ fn beside(dir: &Path, runtime_s: u32) -> Result<(), String> {
         std::thread::sleep(BEFORE);
         act();
         let bound = Duration::from_secs(runtime_s.into()) + LATE_MAX;
-        let report = running.finish(bound).map_err(|why| format!("{name}: {why}"))?;
+        let report = running.finish(bound).map_err(|why| anyhow!("{name}: {why}"))?;
         line(name, &report, longest_at(logs.path()));
-        Ok::<(), String>(())
+        anyhow::Ok(())
     };
     measure("ceph: nothing", runtime_s, &|| {})?;
     measure("ceph: OSD frozen", runtime_s.max(CEPH_FROZEN_S), &|| {
@@ -267,12 +270,9 @@ fn line(name: &str, report: &Report, at: Option<f64>) {
 }
 
 impl World {
-    fn start(cairn: &Path, dir: &Path) -> Result<World, String> {
-        let dir = tempfile::Builder::new()
-            .prefix("stall-")
-            .tempdir_in(dir)
-            .map_err(words)?;
-        let path = dir.path().canonicalize().map_err(words)?;
+    fn start(cairn: &Path, dir: &Path) -> anyhow::Result<World> {
+        let dir = tempfile::Builder::new().prefix("stall-").tempdir_in(dir)?;
+        let path = dir.path().canonicalize()?;
         let mut cluster = Cluster::new(ClusterOptions {
             program: cairn.to_path_buf(),
             dir: path.clone(),
@@ -281,22 +281,19 @@ impl World {
             device_bytes: DEVICE_BYTES,
             rebuild_after: Duration::from_secs(600),
             env: Vec::new(),
-        })
-        .map_err(words)?;
+        })?;
         let (backing, mount) = (path.join("backing"), path.join("shim"));
-        fs::File::create(&backing)
-            .and_then(|file| file.set_len(DEVICE_BYTES))
-            .map_err(words)?;
-        fs::create_dir_all(&mount).map_err(words)?;
-        let shim = Shim::start(&backing, &mount, 1).map_err(words)?;
+        fs::File::create(&backing).and_then(|file| file.set_len(DEVICE_BYTES))?;
+        fs::create_dir_all(&mount)?;
+        let shim = Shim::start(&backing, &mount, 1)?;
         let written_back = WrittenBack::start(&backing)?;
         cluster.use_device(DISK, shim.device());
-        let parse = |address: String| address.parse::<SocketAddr>().map_err(words);
+        let parse = |address: String| address.parse::<SocketAddr>().map_err(anyhow::Error::msg);
         let (before, behind) = (parse(cluster.address_before(HIT))?, parse(cluster.address(HIT))?);
-        let proxy = Proxy::start(before, behind, 1).map_err(words)?;
+        let proxy = Proxy::start(before, behind, 1)?;
         cluster.advertise(HIT, proxy.address());
-        cluster.begin().map_err(words)?;
-        cluster.create_volume(VOLUME, SIZE).map_err(words)?;
+        cluster.begin()?;
+        cluster.create_volume(VOLUME, SIZE)?;
         start(&mut cluster, Part::Export(1))?;
         let socket = cluster.socket(1);
         let target = Target::Nbd(format!("nbd+unix:///{VOLUME}?socket={}", socket.display()));
@@ -312,30 +309,30 @@ impl World {
         world.well()?;
         let size = format!("--size={SIZE}");
         let fill = ["--rw=write", "--bs=1M", "--iodepth=8", &size];
-        fio::run("fill", &world.target, &fill, WELL_BOUND).map_err(words)?;
+        fio::run("fill", &world.target, &fill, WELL_BOUND)?;
         Ok(world)
     }
 
     /// Reads and writes at depth 4, with the fault in the middle.
-    fn measure(&mut self, runtime_s: u32, act: Act) -> Result<Report, String> {
+    fn measure(&mut self, runtime_s: u32, act: Act) -> anyhow::Result<Report> {
         let (runtime, size) = (format!("--runtime={runtime_s}"), format!("--size={SIZE}"));
         // The attachment itself is not what is measured, and groups are attached one by one.
         let mut held = hold(&self.cluster.socket(1))?;
         let bytes = SIZE.parse::<ByteSize>().expect("a size").0;
         for offset in (0..bytes).step_by(CHUNK_BYTES as usize) {
-            held.ask(Command::Read, offset, 4096, &[], WELL_BOUND).map_err(words)?;
+            held.ask(Command::Read, offset, 4096, &[], WELL_BOUND)?;
         }
         let running = fio::start("stall", &self.target, &load(&runtime, &size, &log(&self.logs)));
         std::thread::sleep(BEFORE);
         act(self)?;
         let bound = Duration::from_secs(runtime_s.into()) + LATE_MAX;
-        running.finish(bound).map_err(words)
+        running.finish(bound).map_err(anyhow::Error::msg)
     }
 
     /// Undoes what was done, and waits until all is well.
-    fn heal(&mut self) -> Result<(), String> {
+    fn heal(&mut self) -> anyhow::Result<()> {
         self.shim.heal();
-        self.proxy.heal().map_err(words)?;
+        self.proxy.heal()?;
         for part in self.cluster.servers() {
             if self.cluster.is_running(part) {
                 process::resume(self.cluster.pid(part));
@@ -346,19 +343,15 @@ impl World {
         self.well()
     }
 
-    fn well(&mut self) -> Result<(), String> {
+    fn well(&mut self) -> anyhow::Result<()> {
         let well = self.cluster.wait_well(WELL_BOUND);
         well.map(drop)
-            .map_err(|problems| format!("not well within {WELL_BOUND:?}: {}", problems.join("; ")))
+            .map_err(|problems| anyhow!("not well within {WELL_BOUND:?}: {}", problems.join("; ")))
     }
 }
 
-fn start(cluster: &mut Cluster, part: Part) -> Result<(), String> {
-    cluster.start(part).map_err(words)
-}
-
-fn words(error: impl std::fmt::Display) -> String {
-    error.to_string()
+fn start(cluster: &mut Cluster, part: Part) -> anyhow::Result<()> {
+    cluster.start(part).map_err(anyhow::Error::msg)
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use anyhow::{Context as _, anyhow, bail};
 use cairn_cli::config::{Config, WriteCache};
 use cairn_proto::units::ByteSize;
 use cairn_testkit::dev::{Dev, DevDir, DevOptions};
@@ -123,7 +124,7 @@ pub struct Up {
 }
 
 /// Brings a target up in `dir`, with room for `size` bytes. `cairn` is the program, used where there is a cluster.
-pub fn bring_up(kind: Kind, medium: Medium, dir: &Path, size: ByteSize, cairn: &Path) -> Result<Up, String> {
+pub fn bring_up(kind: Kind, medium: Medium, dir: &Path, size: ByteSize, cairn: &Path) -> anyhow::Result<Up> {
     match kind {
         _ if kind.is_cairn() => return bring_up_cairn(kind, medium, dir, size, cairn),
         Kind::Ceph => {
@@ -134,28 +135,28 @@ pub fn bring_up(kind: Kind, medium: Medium, dir: &Path, size: ByteSize, cairn: &
             let vitastor = Vitastor::start(dir, size)?;
             return Ok(peer(kind, vitastor.target(), vitastor.processes(), vitastor));
         }
-        Kind::Vitastor => return Err("Vitastor is set up without flushes: add --medium memory".to_string()),
+        Kind::Vitastor => return Err(anyhow!("Vitastor is set up without flushes: add --medium memory")),
         _ => {}
     }
-    let words = |error: std::io::Error| format!("{} in {}: {error}", kind.name(), dir.display());
+    let failed = |error: std::io::Error| anyhow!("{} in {}: {error}", kind.name(), dir.display());
     let files = tempfile::Builder::new()
         .prefix("bench-")
         .tempdir_in(dir)
-        .map_err(words)?;
+        .map_err(failed)?;
     let image = files.path().join("image");
     fs::File::create(&image)
         .and_then(|file| file.set_len(size.0))
-        .map_err(words)?;
+        .map_err(failed)?;
     let mut server = None;
     let mut roles = Vec::new();
     let mut target = Target::File(image.clone());
     if kind == Kind::RawDsync3 {
         // One file for each writer; fio makes them, and they are written in full before anything is measured, as all are.
-        fs::remove_file(&image).map_err(words)?;
+        fs::remove_file(&image).map_err(failed)?;
         target = Target::FilePerJob(files.path().to_path_buf());
     }
     if kind == Kind::QemuNbd {
-        let program = tools::find("qemu-nbd").ok_or("qemu-nbd is not installed (package qemu-utils)")?;
+        let program = tools::find("qemu-nbd").context("qemu-nbd is not installed (package qemu-utils)")?;
         let socket = files.path().join("sock");
         let mut command = Command::new(program);
         command.args([
@@ -176,14 +177,14 @@ pub fn bring_up(kind: Kind, medium: Medium, dir: &Path, size: ByteSize, cairn: &
             "-k",
         ]);
         command.arg(&socket).arg(&image).stdin(Stdio::null());
-        let child = Guarded::new(command.spawn().map_err(words)?);
+        let child = Guarded::new(command.spawn().map_err(failed)?);
         roles.push(("qemu-nbd", child.pid()));
         server = Some(child);
         if !wait_until(LISTEN_BOUND, || socket.exists()) {
-            return Err(format!(
+            bail!(
                 "qemu-nbd did not listen on {} within {LISTEN_BOUND:?}",
                 socket.display()
-            ));
+            );
         }
         target = Target::Nbd(format!("nbd+unix:///{VOLUME}?socket={}", socket.display()));
     }
@@ -208,29 +209,27 @@ pub fn device_size(volume: ByteSize) -> ByteSize {
 }
 
 /// Refuses a bench whose files would fill the disk under `dir`. It would measure full devices.
-pub fn check_room(dir: &Path, files: ByteSize) -> Result<(), String> {
-    let words = |error: std::io::Error| format!("{}: {error}", dir.display());
-    fs::create_dir_all(dir).map_err(words)?;
-    let found = rustix::fs::statvfs(dir).map_err(|error| words(error.into()))?;
+pub fn check_room(dir: &Path, files: ByteSize) -> anyhow::Result<()> {
+    let failed = |error: std::io::Error| anyhow!("{}: {error}", dir.display());
+    fs::create_dir_all(dir).map_err(failed)?;
+    let found = rustix::fs::statvfs(dir).map_err(|error| failed(error.into()))?;
     let free = ByteSize(found.f_bavail.saturating_mul(found.f_frsize));
     let needed = ByteSize(files.0.saturating_add(SPARE.0));
     if free < needed {
         let dir = dir.display();
-        return Err(format!(
-            "{dir} has {free} free, and the bench needs {needed}: choose another --dir, or a smaller --size"
-        ));
+        bail!("{dir} has {free} free, and the bench needs {needed}: choose another --dir, or a smaller --size");
     }
     Ok(())
 }
 
-fn bring_up_cairn(kind: Kind, medium: Medium, dir: &Path, size: ByteSize, cairn: &Path) -> Result<Up, String> {
+fn bring_up_cairn(kind: Kind, medium: Medium, dir: &Path, size: ByteSize, cairn: &Path) -> anyhow::Result<Up> {
     check_room(dir, ByteSize(device_size(size).0 * 3))?;
     let options = DevOptions::new(cairn)
         .local_tls(kind == Kind::CairnTls)
         .volumes(&[&format!("{VOLUME}:{}", size.0)])
         .device_size(&device_size(size).0.to_string());
-    let dir = DevDir::new(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
-    let mut cluster = Dev::start(options, dir).map_err(|error| error.to_string())?;
+    let dir = DevDir::new(dir).map_err(|error| anyhow!("{}: {error}", dir.display()))?;
+    let mut cluster = Dev::start(options, dir)?;
     if medium == Medium::Memory {
         stop_flushing(&mut cluster)?;
     }
@@ -259,14 +258,14 @@ fn bring_up_cairn(kind: Kind, medium: Medium, dir: &Path, size: ByteSize, cairn:
 }
 
 /// Restarts each node with write cache `none`.
-pub fn stop_flushing(cluster: &mut Dev) -> Result<(), String> {
+pub fn stop_flushing(cluster: &mut Dev) -> anyhow::Result<()> {
     for node in cluster.pids().into_keys().filter(|part| part.starts_with("node")) {
         let path = cluster.path().join("conf").join(format!("{node}.toml"));
-        let mut config = Config::load(&path).map_err(|error| error.to_string())?;
+        let mut config = Config::load(&path)?;
         for device in config.node.iter_mut().flat_map(|node| &mut node.devices) {
             device.write_cache = Some(WriteCache::None);
         }
-        fs::write(&path, config.to_toml()).map_err(|error| format!("{}: {error}", path.display()))?;
+        fs::write(&path, config.to_toml()).map_err(|error| anyhow!("{}: {error}", path.display()))?;
         let line = cluster.kill(&node);
         cluster.restart(&node, &line);
     }
@@ -276,14 +275,14 @@ pub fn stop_flushing(cluster: &mut Dev) -> Result<(), String> {
     };
     match wait_until(LISTEN_BOUND, is_healthy) {
         true => Ok(()),
-        false => Err(format!(
+        false => Err(anyhow!(
             "the cluster is not healthy {LISTEN_BOUND:?} after its nodes restarted"
         )),
     }
 }
 
 /// Replaces the cluster's empty volume by one that is created with this flag.
-fn create_anew(cluster: &Dev, size: ByteSize, flag: &str) -> Result<(), String> {
+fn create_anew(cluster: &Dev, size: ByteSize, flag: &str) -> anyhow::Result<()> {
     let size = size.0.to_string();
     for args in [
         ["volume", "delete", VOLUME, "--yes", "--force", "--now"].as_slice(),
@@ -292,9 +291,9 @@ fn create_anew(cluster: &Dev, size: ByteSize, flag: &str) -> Result<(), String> 
         let ran = cluster
             .cairn(args)
             .output()
-            .map_err(|error| format!("cairn can't be run: {error}"))?;
+            .map_err(|error| anyhow!("cairn can't be run: {error}"))?;
         if !ran.status.success() {
-            return Err(String::from_utf8_lossy(&ran.stderr).into_owned());
+            return Err(anyhow!("{}", String::from_utf8_lossy(&ran.stderr)));
         }
     }
     Ok(())
@@ -325,9 +324,9 @@ fn peer(kind: Kind, target: Target, roles: Vec<Role>, cluster: impl std::fmt::De
 }
 
 /// The `cairn` program of this build: built with the cargo that runs this, in the same profile.
-pub fn build_cairn() -> Result<PathBuf, String> {
-    let own = std::env::current_exe().map_err(|error| format!("the path of this program is not known: {error}"))?;
-    let folder = own.parent().ok_or("this program lies in no directory")?;
+pub fn build_cairn() -> anyhow::Result<PathBuf> {
+    let own = std::env::current_exe().map_err(|error| anyhow!("the path of this program is not known: {error}"))?;
+    let folder = own.parent().context("this program lies in no directory")?;
     let program = folder.join("cairn");
     let profile = match folder.file_name().and_then(|name| name.to_str()) {
         Some("debug") | None => "dev",
@@ -338,18 +337,18 @@ pub fn build_cairn() -> Result<PathBuf, String> {
         Some(cargo) => {
             let status = Command::new(cargo).args(build).stdin(Stdio::null()).status();
             let built = status
-                .map_err(|error| format!("cargo can't be run: {error}"))?
+                .map_err(|error| anyhow!("cargo can't be run: {error}"))?
                 .success();
             if !built {
-                return Err(format!("cargo {} failed", build.join(" ")));
+                bail!("cargo {} failed", build.join(" "));
             }
         }
         None if !program.is_file() => {
-            return Err(format!(
+            bail!(
                 "there is no {}: build it with cargo {}",
                 program.display(),
                 build.join(" ")
-            ));
+            );
         }
         None => {}
     }

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use anyhow::anyhow;
 use cairn_proto::units::ByteSize;
 use cairn_testkit::dev::{Dev, DevDir, DevOptions};
 use cairn_testkit::fio::{
@@ -35,7 +36,7 @@ pub struct ThreadsOptions {
 }
 
 /// Measures, and prints the ratio beside its aim.
-pub fn run(options: &ThreadsOptions) -> Result<(), String> {
+pub fn run(options: &ThreadsOptions) -> anyhow::Result<()> {
     let cairn = options.cairn.clone().map_or_else(build_cairn, Ok)?;
     let clusters = [bring_up(&cairn, "1")?, bring_up(&cairn, "2")?];
     let runtime = format!("--runtime={}", options.runtime);
@@ -65,7 +66,7 @@ pub fn run(options: &ThreadsOptions) -> Result<(), String> {
     Ok(())
 }
 
-fn bring_up(cairn: &Path, threads: &str) -> Result<Dev, String> {
+fn bring_up(cairn: &Path, threads: &str) -> anyhow::Result<Dev> {
     let (dir, device) = (Path::new("/dev/shm"), device_size(SIZE).0);
     check_room(dir, ByteSize(device * 3))?;
     let volumes = VOLUMES.map(|name| format!("{name}:{}", SIZE.0));
@@ -73,19 +74,19 @@ fn bring_up(cairn: &Path, threads: &str) -> Result<Dev, String> {
         .volumes(&[&volumes[0], &volumes[1]])
         .device_size(&device.to_string())
         .args(&["--export-threads", threads]);
-    let dir = DevDir::new(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
-    let mut cluster = Dev::start(options, dir).map_err(|error| error.to_string())?;
+    let dir = DevDir::new(dir).map_err(|error| anyhow!("{}: {error}", dir.display()))?;
+    let mut cluster = Dev::start(options, dir)?;
     stop_flushing(&mut cluster)?;
     on_both(&cluster, &["--rw=write", "--bs=1M", "--iodepth=8"], GRACE)?;
     Ok(cluster)
 }
 
 /// Runs fio on both volumes at once. Returns the reads a second of both together.
-fn on_both(cluster: &Dev, args: &[&str], bound: Duration) -> Result<f64, String> {
+fn on_both(cluster: &Dev, args: &[&str], bound: Duration) -> anyhow::Result<f64> {
     let size = format!("--size={}", SIZE.0);
     let args = [args, &[&size]].concat();
     let running = VOLUMES.map(|name| fio::start(name, &Target::Nbd(cluster.uri(name)), &args));
     let reports = running.into_iter().map(|fio| fio.finish(bound));
-    let rates = reports.map(|report| report.map(|report| report.read.iops).map_err(|error| error.to_string()));
+    let rates = reports.map(|report| report.map(|report| report.read.iops).map_err(anyhow::Error::from));
     rates.sum()
 }

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_testkit::fio::Figures;
 use cairn_testkit::vhost::{Client, Request};
@@ -19,11 +20,12 @@ const ANSWER_BOUND: Duration = Duration::from_secs(60);
 struct Driving(Client);
 
 /// Runs one case over a new connection; `seed` chooses the places. An I/O error ends it.
-pub fn run(socket: &Path, load: &Load, seed: u64) -> Result<Figures, String> {
-    let mut client = Client::connect(socket, 1, load.depth, load.blocks as usize * BLOCK_BYTES)?;
+pub fn run(socket: &Path, load: &Load, seed: u64) -> anyhow::Result<Figures> {
+    let mut client =
+        Client::connect(socket, 1, load.depth, load.blocks as usize * BLOCK_BYTES).map_err(anyhow::Error::msg)?;
     // The first request waits until the volume is attached. That is not what is measured.
     client.submit(0, Request::Read, 0, BLOCK_BYTES);
-    client.wait(0, 1, ANSWER_BOUND)?;
+    client.wait(0, 1, ANSWER_BOUND).map_err(anyhow::Error::msg)?;
     let mut content = Content::new();
     for slot in 0..load.depth {
         client.buffer(slot).copy_from_slice(&content.next(load.blocks));
@@ -38,9 +40,9 @@ impl Target for Driving {
         self.0.submit(id, request, offset, bytes);
     }
 
-    fn wait(&mut self, done: &mut Vec<usize>) -> Result<(), String> {
-        for (slot, is_done) in self.0.wait(0, 1, ANSWER_BOUND)? {
-            done.push(is_done.then_some(slot).ok_or("an I/O error over vhost-user")?);
+    fn wait(&mut self, done: &mut Vec<usize>) -> anyhow::Result<()> {
+        for (slot, is_done) in self.0.wait(0, 1, ANSWER_BOUND).map_err(anyhow::Error::msg)? {
+            done.push(is_done.then_some(slot).context("an I/O error over vhost-user")?);
         }
         Ok(())
     }

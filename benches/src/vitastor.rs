@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use anyhow::anyhow;
 use cairn_proto::units::ByteSize;
 use cairn_testkit::fio::Target;
 use cairn_testkit::process::Guarded;
@@ -41,14 +42,14 @@ pub struct Vitastor {
 
 impl Vitastor {
     /// Brings it up in `dir`, with an image of `size` bytes.
-    pub fn start(dir: &Path, size: ByteSize) -> Result<Vitastor, String> {
+    pub fn start(dir: &Path, size: ByteSize) -> anyhow::Result<Vitastor> {
         let osd_bytes = DATA_OFFSET + device_size(size).0;
         check_room(dir, ByteSize(osd_bytes * u64::from(OSDS)))?;
         let files = tempfile::Builder::new().prefix("vitastor-").tempdir_in(dir);
         let [.., high, low] = std::process::id().to_be_bytes();
         let mut cluster = Vitastor {
             daemons: Vec::new(),
-            files: files.map_err(words)?,
+            files: files?,
             host: format!("127.78.{high}.{}", low.max(1)),
         };
         cluster.start_etcd()?;
@@ -64,7 +65,7 @@ impl Vitastor {
             return Ok(cluster);
         }
         let log = fs::read_to_string(cluster.path("osd-1.log")).unwrap_or_default();
-        Err(format!(
+        Err(anyhow!(
             "Vitastor is not ready after {READY_BOUND:?}. Its first OSD says:\n{log}"
         ))
     }
@@ -89,7 +90,7 @@ impl Vitastor {
         self.files.path().join(name)
     }
 
-    fn start_etcd(&mut self) -> Result<(), String> {
+    fn start_etcd(&mut self) -> anyhow::Result<()> {
         let [client, peer] = [2379, 2380].map(|port| format!("http://{}:{port}", self.host));
         let mut etcd = command("etcd")?;
         etcd.arg("--data-dir").arg(self.path("etcd"));
@@ -100,14 +101,14 @@ impl Vitastor {
     }
 
     /// The options are those that `vitastor-disk` chooses for such drives. The groups never move, so no monitor runs.
-    fn configure(&self, size: ByteSize) -> Result<(), String> {
+    fn configure(&self, size: ByteSize) -> anyhow::Result<()> {
         let conf = json!({
             "etcd_address": format!("{}:2379", self.host), "bind_address": "127.0.0.1", "use_rdma": false,
             "meta_format": 3, "journal_no_same_sector_overwrites": true, "journal_sector_buffer_count": 1024,
             "immediate_commit": "all", "data_io": "cached",
             "disable_data_fsync": true, "disable_meta_fsync": true, "disable_journal_fsync": true,
         });
-        fs::write(self.path("conf"), conf.to_string()).map_err(words)?;
+        fs::write(self.path("conf"), conf.to_string())?;
         let pool = json!({
             "name": "p", "scheme": "replicated", "failure_domain": "osd",
             "pg_size": OSDS, "pg_minsize": 2, "pg_count": GROUPS,
@@ -131,11 +132,9 @@ impl Vitastor {
         Ok(())
     }
 
-    fn start_osd(&mut self, number: u32, bytes: u64) -> Result<(), String> {
+    fn start_osd(&mut self, number: u32, bytes: u64) -> anyhow::Result<()> {
         let device = self.path(&format!("osd-{number}"));
-        fs::File::create(&device)
-            .and_then(|file| file.set_len(bytes))
-            .map_err(words)?;
+        fs::File::create(&device).and_then(|file| file.set_len(bytes))?;
         let mut osd = command("vitastor-osd")?;
         osd.arg("--config_path").arg(self.path("conf"));
         osd.arg("--data_device").arg(device);
@@ -145,32 +144,28 @@ impl Vitastor {
         self.spawn("osd", &format!("osd-{number}.log"), osd)
     }
 
-    fn spawn(&mut self, role: &'static str, log: &str, mut command: Command) -> Result<(), String> {
-        let log = fs::File::create(self.path(log)).map_err(words)?;
-        command.stdout(log.try_clone().map_err(words)?).stderr(log);
-        self.daemons.push((role, Guarded::new(command.spawn().map_err(words)?)));
+    fn spawn(&mut self, role: &'static str, log: &str, mut command: Command) -> anyhow::Result<()> {
+        let log = fs::File::create(self.path(log))?;
+        command.stdout(log.try_clone()?).stderr(log);
+        self.daemons.push((role, Guarded::new(command.spawn()?)));
         Ok(())
     }
 
-    fn etcdctl(&self, args: &[&str]) -> Result<String, String> {
+    fn etcdctl(&self, args: &[&str]) -> anyhow::Result<String> {
         let mut etcdctl = command("etcdctl")?;
         etcdctl.arg(format!("--endpoints={}:2379", self.host));
         etcdctl.args(["--dial-timeout=20s", "--command-timeout=20s"]).args(args);
-        let output = etcdctl.output().map_err(words)?;
+        let output = etcdctl.output()?;
         match output.status.success() {
             true => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
-            false => Err(format!("etcdctl failed: {}", String::from_utf8_lossy(&output.stderr))),
+            false => Err(anyhow!("etcdctl failed: {}", String::from_utf8_lossy(&output.stderr))),
         }
     }
 }
 
-fn command(program: &str) -> Result<Command, String> {
-    let found = tools::find(program).ok_or_else(|| format!("Vitastor needs {program}, which is not installed"))?;
+fn command(program: &str) -> anyhow::Result<Command> {
+    let found = tools::find(program).ok_or_else(|| anyhow!("Vitastor needs {program}, which is not installed"))?;
     let mut command = Command::new(found);
     command.stdin(Stdio::null());
     Ok(command)
-}
-
-fn words(error: std::io::Error) -> String {
-    format!("Vitastor can't be brought up: {error}")
 }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use anyhow::anyhow;
 use cairn_chaos::sim::wire;
 use cairn_client::core::ClientCore;
 use cairn_client::core::api::{
@@ -71,7 +72,7 @@ impl Cluster {
     ///
     /// # Errors
     /// In words.
-    pub fn start(blocks: u64) -> Result<Cluster, String> {
+    pub fn start(blocks: u64) -> anyhow::Result<Cluster> {
         let mut core = ClientCore::new(CoreConfig {
             cluster: CLUSTER,
             client: ClientId([9; 16]),
@@ -223,7 +224,7 @@ impl Cluster {
 }
 
 impl Node {
-    fn start(node: u8, blocks: u64) -> Result<Node, String> {
+    fn start(node: u8, blocks: u64) -> anyhow::Result<Node> {
         let limits = StoreLimits {
             // Nothing can be read back from a device that keeps nothing.
             index_memory_max: usize::MAX,
@@ -317,18 +318,18 @@ impl Target for Cluster {
         self.core.handle(now(), Event::Submit { volume, op, request });
     }
 
-    fn wait(&mut self, done: &mut Vec<usize>) -> Result<(), String> {
+    fn wait(&mut self, done: &mut Vec<usize>) -> anyhow::Result<()> {
         for _ in 0..TURNS_MAX {
             self.turn();
             if let Some(words) = self.failed.take() {
-                return Err(words);
+                return Err(anyhow!(words));
             }
             if !self.done.is_empty() {
                 done.append(&mut self.done);
                 return Ok(());
             }
         }
-        Err(format!("no operation has ended in {TURNS_MAX} turns"))
+        Err(anyhow!("no operation has ended in {TURNS_MAX} turns"))
     }
 
     fn device_bytes(&self) -> u64 {

@@ -3,6 +3,7 @@
 
 use std::process::{Command, Stdio};
 
+use anyhow::{Context as _, anyhow, bail};
 use serde_json::{Value, json};
 
 use super::PathOptions;
@@ -33,7 +34,7 @@ struct Taken {
 ///
 /// # Errors
 /// valgrind is not installed, or a run failed, in words.
-pub fn run() -> Result<Value, String> {
+pub fn run() -> anyhow::Result<Value> {
     let mut found = Vec::new();
     println!(
         "{:<12} {:>18} {:>18} {:>18}",
@@ -66,24 +67,24 @@ pub fn run() -> Result<Value, String> {
     Ok(Value::Array(found))
 }
 
-fn taken(options: &PathOptions) -> Result<Taken, String> {
+fn taken(options: &PathOptions) -> anyhow::Result<Taken> {
     let callgrind = valgrind(&["--tool=callgrind", "--callgrind-out-file=/dev/null"], options)?;
     let memcheck = valgrind(
         &["--tool=memcheck", "--leak-check=no", "--undef-value-errors=no"],
         options,
     )?;
     let heap = number_after(&memcheck, "total heap usage:", 0).zip(number_after(&memcheck, "total heap usage:", 2));
-    let (allocations, bytes) = heap.ok_or("valgrind said nothing of the heap")?;
+    let (allocations, bytes) = heap.context("valgrind said nothing of the heap")?;
     Ok(Taken {
-        instructions: number_after(&callgrind, "Collected :", 0).ok_or("valgrind counted no instructions")?,
+        instructions: number_after(&callgrind, "Collected :", 0).context("valgrind counted no instructions")?,
         allocations,
         bytes,
     })
 }
 
 /// What valgrind says of a run.
-fn valgrind(tool: &[&str], options: &PathOptions) -> Result<String, String> {
-    let own = std::env::current_exe().map_err(|error| format!("the path of this program is not known: {error}"))?;
+fn valgrind(tool: &[&str], options: &PathOptions) -> anyhow::Result<String> {
+    let own = std::env::current_exe().map_err(|error| anyhow!("the path of this program is not known: {error}"))?;
     let mut command = Command::new("valgrind");
     command.args(tool).arg(own);
     command.arg(if options.write { "--write" } else { "--read" });
@@ -97,10 +98,10 @@ fn valgrind(tool: &[&str], options: &PathOptions) -> Result<String, String> {
     }
     let output = command.stdin(Stdio::null()).stdout(Stdio::null()).output();
     let output =
-        output.map_err(|error| format!("valgrind can't be run: {error}; install Debian's package of that name"))?;
+        output.map_err(|error| anyhow!("valgrind can't be run: {error}; install Debian's package of that name"))?;
     let words = String::from_utf8_lossy(&output.stderr).into_owned();
     if !output.status.success() {
-        return Err(format!("a run under valgrind failed: {words}"));
+        bail!("a run under valgrind failed: {words}");
     }
     Ok(words)
 }

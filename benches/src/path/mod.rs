@@ -33,7 +33,7 @@ pub struct PathOptions {
 ///
 /// # Errors
 /// An operation failed, in words.
-pub fn run(options: &PathOptions) -> Result<Value, String> {
+pub fn run(options: &PathOptions) -> anyhow::Result<Value> {
     let mut cluster = Cluster::start(options.span)?;
     let load = Load {
         write: options.write,

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use anyhow::anyhow;
 use cairn_client::Client;
 use cairn_client::core::limits::CoreLimits;
 use cairn_proto::limits::BLOCK_BYTES;
@@ -14,7 +15,7 @@ use super::{MIB, report};
 use crate::library::Library;
 use crate::store::work::{Load, Stop};
 
-type Case = fn(&Rig<'_>) -> Result<(), String>;
+type Case = fn(&Rig<'_>) -> anyhow::Result<()>;
 
 pub(super) const ALL: [(&str, Case); 8] = [
     ("take", take),
@@ -40,7 +41,7 @@ const COMPACTING_PASSES: u32 = 4;
 /// Clients among which the clones are dealt out.
 const HOSTS: u64 = 10;
 
-fn take(rig: &Rig<'_>) -> Result<(), String> {
+fn take(rig: &Rig<'_>) -> anyhow::Result<()> {
     let (size, count) = (rig.options.size, TAKEN_MAX.min(rig.options.rounds * TAKEN_PER_ROUND));
     let small = ByteSize((size.0 / MIB / 100).max(1) * MIB);
     let names = ["large", "b", "c", "d", "e", "f", "g", "h"];
@@ -81,7 +82,7 @@ fn take(rig: &Rig<'_>) -> Result<(), String> {
     Ok(())
 }
 
-fn overwrite(rig: &Rig<'_>) -> Result<(), String> {
+fn overwrite(rig: &Rig<'_>) -> anyhow::Result<()> {
     let (size, load) = (rig.options.size.0, rig.random(true));
     let (taken, plain) = (rig.filled("taken", size)?, rig.filled("plain", size)?);
     let after = |round| {
@@ -97,7 +98,7 @@ fn overwrite(rig: &Rig<'_>) -> Result<(), String> {
     Ok(())
 }
 
-fn many(rig: &Rig<'_>) -> Result<(), String> {
+fn many(rig: &Rig<'_>) -> anyhow::Result<()> {
     let (size, count, rounds) = (rig.options.size.0, rig.options.snapshots, rig.options.rounds);
     let (many, plain) = (rig.filled("many", size)?, rig.filled("plain", size)?);
     let writes = rig.random(true);
@@ -140,7 +141,7 @@ fn many(rig: &Rig<'_>) -> Result<(), String> {
 }
 
 /// Reads both volumes in order for the first time, a part in each round. Then compaction has its turn.
-fn first_passes(rig: &Rig<'_>, many: &Library, plain: &Library) -> Result<(), String> {
+fn first_passes(rig: &Rig<'_>, many: &Library, plain: &Library) -> anyhow::Result<()> {
     let (size, count) = (rig.options.size.0, rig.options.snapshots);
     let parts = u64::from(rig.options.rounds).min(size / MIB);
     let part = size / MIB / parts * MIB;
@@ -154,7 +155,7 @@ fn first_passes(rig: &Rig<'_>, many: &Library, plain: &Library) -> Result<(), St
     let moved = |volume| {
         let passes = || (0..COMPACTING_PASSES).try_for_each(|_| iops(volume, &in_order(false, size), 0).map(drop));
         let bytes = rig.counted("cairn_node_compacted_bytes_total", "", passes)?;
-        Ok::<_, String>(bytes / size as f64)
+        anyhow::Ok(bytes / size as f64)
     };
     // Compaction does not move blocks that many snapshots share (rule V7).
     println!(
@@ -165,7 +166,7 @@ fn first_passes(rig: &Rig<'_>, many: &Library, plain: &Library) -> Result<(), St
     Ok(())
 }
 
-fn delete(rig: &Rig<'_>) -> Result<(), String> {
+fn delete(rig: &Rig<'_>) -> anyhow::Result<()> {
     let (size, load) = (
         rig.options.size,
         Load {
@@ -190,7 +191,7 @@ fn delete(rig: &Rig<'_>) -> Result<(), String> {
     Ok(())
 }
 
-fn clone(rig: &Rig<'_>) -> Result<(), String> {
+fn clone(rig: &Rig<'_>) -> anyhow::Result<()> {
     let (size, rounds) = (rig.options.size.0, rig.options.rounds);
     let image = rig.filled("image", size)?;
     rig.snapshot(&["image"], "v1")?;
@@ -214,7 +215,7 @@ fn clone(rig: &Rig<'_>) -> Result<(), String> {
 
 /// One client reads the image and all clones, as an export that has run for long. Its cache needs no new memory.
 /// Each clone has a snapshot of its own, so no read finds its blocks in the cache.
-fn full_cache(rig: &Rig<'_>) -> Result<(), String> {
+fn full_cache(rig: &Rig<'_>) -> anyhow::Result<()> {
     let (size, rounds) = (rig.options.size.0, rig.options.rounds);
     let image = rig.filled("image", size)?;
     let new_clone = |name: String| {
@@ -244,7 +245,7 @@ fn full_cache(rig: &Rig<'_>) -> Result<(), String> {
     Ok(())
 }
 
-fn boot(rig: &Rig<'_>) -> Result<(), String> {
+fn boot(rig: &Rig<'_>) -> anyhow::Result<()> {
     let (count, boot) = (rig.options.clones, rig.options.boot);
     let _held = rig.filled("image", boot.0)?;
     rig.snapshot(&["image"], "v1")?;
@@ -273,7 +274,7 @@ fn boot(rig: &Rig<'_>) -> Result<(), String> {
     Ok(())
 }
 
-fn increment(rig: &Rig<'_>) -> Result<(), String> {
+fn increment(rig: &Rig<'_>) -> anyhow::Result<()> {
     let changed = rig.options.size;
     let size = ByteSize(changed.0 * 1024);
     let volume = rig.create("vm", size.0)?;
@@ -294,7 +295,7 @@ fn increment(rig: &Rig<'_>) -> Result<(), String> {
     export.arg(rig.cluster.path().join("new.qcow2"));
     let read = rig.bytes_read(|| match export.output() {
         Ok(output) if output.status.success() => Ok(()),
-        failed => Err(format!("the export failed: {failed:?}")),
+        failed => Err(anyhow!("the export failed: {failed:?}")),
     })?;
     report(
         &format!("increment of {changed} in {size}: bytes read / changed"),
@@ -320,12 +321,12 @@ fn both_reads(rig: &Rig<'_>) -> [(&'static str, Load); 2] {
     ]
 }
 
-fn iops(volume: &Library, load: &Load, seed: u64) -> Result<f64, String> {
+fn iops(volume: &Library, load: &Load, seed: u64) -> anyhow::Result<f64> {
     Ok(volume.run(load, seed)?.iops)
 }
 
 /// Runs a load while something else happens.
-fn beside(volume: &Library, load: &Load, event: impl FnOnce() -> Result<(), String>) -> Result<Figures, String> {
+fn beside(volume: &Library, load: &Load, event: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<Figures> {
     std::thread::scope(|scope| {
         let running = scope.spawn(|| volume.run(load, u64::MAX));
         std::thread::sleep(LEAD);
@@ -337,9 +338,9 @@ fn beside(volume: &Library, load: &Load, event: impl FnOnce() -> Result<(), Stri
 /// Measures both sides in each round.
 fn pairs(
     rounds: u32,
-    one: impl Fn(u64) -> Result<f64, String>,
-    other: impl Fn(u64) -> Result<f64, String>,
-) -> Result<Vec<(f64, f64)>, String> {
+    one: impl Fn(u64) -> anyhow::Result<f64>,
+    other: impl Fn(u64) -> anyhow::Result<f64>,
+) -> anyhow::Result<Vec<(f64, f64)>> {
     let pair = |round: u64| match round % 2 {
         0 => Ok((one(round)?, other(round)?)),
         _ => other(round).and_then(|other| Ok((one(round)?, other))),

@@ -5,6 +5,7 @@ mod rig;
 
 use std::path::PathBuf;
 
+use anyhow::{anyhow, bail};
 use cairn_proto::units::ByteSize;
 
 use self::rig::Rig;
@@ -59,13 +60,13 @@ enum Aim {
 ///
 /// # Errors
 /// The sizes do not fit, or an operation failed. A missed aim is no error.
-pub fn run(options: &SnapshotsOptions) -> Result<(), String> {
+pub fn run(options: &SnapshotsOptions) -> anyhow::Result<()> {
     let (size, boot) = (options.size.0, options.boot.0);
     if !size.is_multiple_of(MIB) || !boot.is_multiple_of(MIB) || !(MIB..=size).contains(&boot) {
-        return Err("give --size and --boot in whole MiB, with --boot no larger than --size".to_string());
+        bail!("give --size and --boot in whole MiB, with --boot no larger than --size");
     }
     if size < SIZE_MIN.0 {
-        return Err(format!("give --size as {SIZE_MIN} or more"));
+        bail!("give --size as {SIZE_MIN} or more");
     }
     let cairn = options.cairn.clone().map_or_else(build_cairn, Ok)?;
     let mut failures = Vec::new();
@@ -78,7 +79,7 @@ pub fn run(options: &SnapshotsOptions) -> Result<(), String> {
     if failures.is_empty() {
         Ok(())
     } else {
-        Err(failures.join("\n"))
+        Err(anyhow!(failures.join("\n")))
     }
 }
 

@@ -4,6 +4,7 @@ use std::fmt::Display;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use anyhow::anyhow;
 use cairn_api::{MetaClient, admin};
 use cairn_client::Credential;
 use cairn_testkit::dev::{Dev, DevDir, DevOptions};
@@ -29,17 +30,13 @@ pub(super) struct Rig<'a> {
 }
 
 impl Rig<'_> {
-    pub(super) fn start<'a>(options: &'a SnapshotsOptions, cairn: &Path) -> Result<Rig<'a>, String> {
-        let dir = DevDir::new(&bench_dir(options.dir.as_deref())?).map_err(|error| error.to_string())?;
+    pub(super) fn start<'a>(options: &'a SnapshotsOptions, cairn: &Path) -> anyhow::Result<Rig<'a>> {
+        let dir = DevDir::new(&bench_dir(options.dir.as_deref())?)?;
         let device = (options.size.0 * 2 * u64::from(options.rounds + 4)).max(1 << 30);
         let cluster = DevOptions::new(cairn).device_size(&device.to_string());
-        let cluster = Dev::start(cluster, dir).map_err(|error| error.to_string())?;
+        let cluster = Dev::start(cluster, dir)?;
         let credential = library::credential(&cluster.path().join("cairn.toml"))?;
-        let runtime = Builder::new_multi_thread()
-            .worker_threads(1)
-            .enable_all()
-            .build()
-            .map_err(|error| error.to_string())?;
+        let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
         let meta = MetaClient::of(&credential);
         Ok(Rig {
             options,
@@ -50,17 +47,17 @@ impl Rig<'_> {
         })
     }
 
-    pub(super) fn wait<T, E: Display>(&self, call: impl Future<Output = Result<T, E>>) -> Result<T, String> {
-        self.runtime.block_on(call).map_err(|error| error.to_string())
+    pub(super) fn wait<T, E: Display>(&self, call: impl Future<Output = Result<T, E>>) -> anyhow::Result<T> {
+        self.runtime.block_on(call).map_err(|error| anyhow!("{error}"))
     }
 
     /// Opens a volume or a snapshot in a new client, whose cache is empty.
-    pub(super) fn open(&self, name: &str) -> Result<Library, String> {
+    pub(super) fn open(&self, name: &str) -> anyhow::Result<Library> {
         let library = Library::open_as(&self.credential, name)?;
         library.attach().map(|()| library)
     }
 
-    pub(super) fn create(&self, name: &str, size_bytes: u64) -> Result<Library, String> {
+    pub(super) fn create(&self, name: &str, size_bytes: u64) -> anyhow::Result<Library> {
         self.wait(self.meta.create_volume(admin::CreateVolumeRequest {
             name: name.to_string(),
             size_bytes,
@@ -70,13 +67,13 @@ impl Rig<'_> {
     }
 
     /// Creates a volume, and writes all of it.
-    pub(super) fn filled(&self, name: &str, bytes: u64) -> Result<Library, String> {
+    pub(super) fn filled(&self, name: &str, bytes: u64) -> anyhow::Result<Library> {
         let volume = self.create(name, bytes)?;
         fill(&volume, bytes).map(|()| volume)
     }
 
     /// Takes snapshots at one instant, and returns the milliseconds that it took.
-    pub(super) fn snapshot(&self, volumes: &[&str], name: impl Display) -> Result<f64, String> {
+    pub(super) fn snapshot(&self, volumes: &[&str], name: impl Display) -> anyhow::Result<f64> {
         let request = admin::CreateSnapshotsRequest {
             snapshots: volumes.iter().map(|volume| select(volume, &name)).collect(),
             ..Default::default()
@@ -84,7 +81,7 @@ impl Rig<'_> {
         self.timed(self.meta.take_snapshots(request, BOUND))
     }
 
-    pub(super) fn delete(&self, volume: &str, name: &str) -> Result<(), String> {
+    pub(super) fn delete(&self, volume: &str, name: &str) -> anyhow::Result<()> {
         let request = admin::DeleteSnapshotsRequest {
             snapshots: vec![select(volume, name)],
             ..Default::default()
@@ -93,7 +90,7 @@ impl Rig<'_> {
     }
 
     /// Makes a clone, and returns the milliseconds that it took.
-    pub(super) fn clone_of(&self, volume: &str, snapshot: &str, name: &str) -> Result<f64, String> {
+    pub(super) fn clone_of(&self, volume: &str, snapshot: &str, name: &str) -> anyhow::Result<f64> {
         self.timed(self.meta.clone_volume(admin::CloneVolumeRequest {
             source: Some(select(volume, snapshot)),
             volume: Some(admin::CreateVolumeRequest {
@@ -105,12 +102,14 @@ impl Rig<'_> {
 
     /// Bytes that nodes read for clients while `work` runs. Repairs do not count: a slow copy may still catch up with the
     /// writes from before.
-    pub(super) fn bytes_read(&self, work: impl FnOnce() -> Result<(), String>) -> Result<f64, String> {
+    pub(super) fn bytes_read(&self, work: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<f64> {
         let bytes = self.counted("cairn_node_read_bytes_total", "class=\"guest\"", work)?;
         // Zero would meet every aim.
         match bytes > 0.0 {
             true => Ok(bytes),
-            false => Err("the nodes count no reads: check the name and the labels of their metric".to_string()),
+            false => Err(anyhow!(
+                "the nodes count no reads: check the name and the labels of their metric"
+            )),
         }
     }
 
@@ -119,8 +118,8 @@ impl Rig<'_> {
         &self,
         counter: &str,
         label: &str,
-        work: impl FnOnce() -> Result<(), String>,
-    ) -> Result<f64, String> {
+        work: impl FnOnce() -> anyhow::Result<()>,
+    ) -> anyhow::Result<f64> {
         let of = |node: String| {
             self.cluster
                 .metrics(&node)
@@ -131,7 +130,7 @@ impl Rig<'_> {
             nodes
                 .map(of)
                 .sum::<Result<f64, _>>()
-                .map_err(|error| format!("a node shows no metrics: {error}"))
+                .map_err(|error| anyhow!("a node shows no metrics: {error}"))
         };
         let before = total()?;
         work()?;
@@ -150,7 +149,7 @@ impl Rig<'_> {
         )
     }
 
-    fn timed<T, E: Display>(&self, call: impl Future<Output = Result<T, E>>) -> Result<f64, String> {
+    fn timed<T, E: Display>(&self, call: impl Future<Output = Result<T, E>>) -> anyhow::Result<f64> {
         let began = Instant::now();
         self.wait(call).map(|_| began.elapsed().as_secs_f64() * 1e3)
     }
@@ -164,7 +163,7 @@ pub(super) fn in_order(write: bool, bytes: u64) -> Load {
     }
 }
 
-pub(super) fn fill(volume: &Library, bytes: u64) -> Result<(), String> {
+pub(super) fn fill(volume: &Library, bytes: u64) -> anyhow::Result<()> {
     volume.run(&in_order(true, bytes), 0).map(drop)
 }
 

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use anyhow::{anyhow, bail};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::units::ByteSize;
 use cairn_storage_node::driver::{BareDevice, DeviceFile, DevicePath};
@@ -96,11 +97,11 @@ impl Setup {
 ///
 /// # Errors
 /// A device can't be made, or an operation failed, in words.
-pub fn round(setup: &Setup, number: u32, out: &mut Outcome) -> Result<(), String> {
+pub fn round(setup: &Setup, number: u32, out: &mut Outcome) -> anyhow::Result<()> {
     let files = tempfile::Builder::new()
         .prefix("store-bench-")
         .tempdir_in(&setup.dir)
-        .map_err(|error| format!("{}: {error}", setup.dir.display()))?;
+        .map_err(|error| anyhow!("{}: {error}", setup.dir.display()))?;
     // Each round begins with another file, so that neither always has the better place on the disk.
     let mut devices = Vec::new();
     let names = if number.is_multiple_of(2) {
@@ -116,8 +117,8 @@ pub fn round(setup: &Setup, number: u32, out: &mut Outcome) -> Result<(), String
     }
     let raw = devices.pop().expect("two were made");
     let mut disk = devices.pop().expect("two were made");
-    disk.format(format_params()).map_err(|error| error.to_string())?;
-    let store = disk.open(StoreLimits::default()).map_err(|error| error.to_string())?;
+    disk.format(format_params())?;
+    let store = disk.open(StoreLimits::default())?;
     let mut driven = Driven::new(disk, store);
     driven.create_replica()?;
     let mut round = Round {
@@ -139,15 +140,15 @@ pub fn round(setup: &Setup, number: u32, out: &mut Outcome) -> Result<(), String
 }
 
 /// A file that was written in full.
-pub(crate) fn prepare(path: &Path, size: ByteSize) -> Result<BareDevice, String> {
+pub(crate) fn prepare(path: &Path, size: ByteSize) -> anyhow::Result<BareDevice> {
     let place = DevicePath {
         path: path.to_path_buf(),
         create_size: Some(size),
         volatile_cache: None,
     };
-    let words = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
-    let file = DeviceFile::open(&place).map_err(|error| words(&error))?;
-    let mut device = BareDevice::new(file).map_err(|error| words(&error))?;
+    let failed = |error: &dyn std::fmt::Display| anyhow!("{}: {error}", path.display());
+    let file = DeviceFile::open(&place).map_err(|error| failed(&error))?;
+    let mut device = BareDevice::new(file).map_err(|error| failed(&error))?;
     let load = Load {
         write: true,
         random: false,
@@ -157,7 +158,7 @@ pub(crate) fn prepare(path: &Path, size: ByteSize) -> Result<BareDevice, String>
         stop: Stop::Once,
     };
     let mut raw = Raw::new(&mut device, 0, Durability::FlushPerBatch);
-    work::run(&mut raw, &load, 0).map_err(|error| words(&error))?;
+    work::run(&mut raw, &load, 0).map_err(|error| failed(&error))?;
     Ok(device)
 }
 
@@ -178,7 +179,7 @@ impl Round<'_> {
     }
 
     /// Runs a case on each side in turn.
-    fn compare(&mut self, case: &'static str, sides: &[Side], load: &Load) -> Result<(), String> {
+    fn compare(&mut self, case: &'static str, sides: &[Side], load: &Load) -> anyhow::Result<()> {
         if !self.setup.wants(case) {
             return Ok(());
         }
@@ -189,7 +190,7 @@ impl Round<'_> {
         Ok(())
     }
 
-    fn measure(&mut self, case: &'static str, side: Side, load: &Load) -> Result<(), String> {
+    fn measure(&mut self, case: &'static str, side: Side, load: &Load) -> anyhow::Result<()> {
         self.seed += 1;
         let seed = self.seed;
         let figures = match side {
@@ -201,7 +202,7 @@ impl Round<'_> {
             case,
             side,
             round: self.number,
-            figures: figures.map_err(|error| format!("{case} on {}: {error}", side.name()))?,
+            figures: figures.map_err(|error| anyhow!("{case} on {}: {error}", side.name()))?,
         };
         eprintln!("round {}: {}", self.number, super::report::line(&sample));
         self.out.samples.push(sample);
@@ -215,7 +216,7 @@ impl Round<'_> {
     }
 
     /// The first writes of the span, which every later case needs, then reads.
-    fn sequential(&mut self) -> Result<(), String> {
+    fn sequential(&mut self) -> anyhow::Result<()> {
         let fill = Load {
             stop: Stop::Once,
             ..self.load(true, false, 256, SEQUENTIAL_DEPTH)
@@ -229,7 +230,7 @@ impl Round<'_> {
         self.compare("seqread-1m", &READS, &read)
     }
 
-    fn random(&mut self) -> Result<(), String> {
+    fn random(&mut self) -> anyhow::Result<()> {
         let names = [
             ("randread-4k-qd1", "randwrite-4k-qd1"),
             ("randread-4k-qd16", "randwrite-4k-qd16"),
@@ -245,7 +246,7 @@ impl Round<'_> {
     }
 
     /// Sequential reads of what was written at random.
-    fn rewritten(&mut self) -> Result<(), String> {
+    fn rewritten(&mut self) -> anyhow::Result<()> {
         if !self.setup.wants("rewritten") {
             return Ok(());
         }
@@ -261,7 +262,7 @@ impl Round<'_> {
     }
 
     /// The same on a device that is 80 % full.
-    fn rewritten_full(&mut self) -> Result<(), String> {
+    fn rewritten_full(&mut self) -> anyhow::Result<()> {
         if !self.setup.wants("rewritten80") {
             return Ok(());
         }
@@ -272,7 +273,7 @@ impl Round<'_> {
             stop: Stop::Once,
             ..self.load(true, false, 256, 4)
         };
-        work::run(self.store(), &fill, 0).map_err(|error| format!("filling the device: {error}"))?;
+        work::run(self.store(), &fill, 0).map_err(|error| anyhow!("filling the device: {error}"))?;
         let rewrite = Load {
             span,
             stop: Stop::Operations(2 * span),
@@ -289,15 +290,15 @@ impl Round<'_> {
     }
 
     /// A fresh store that is filled to 86 %, and the same after its data was overwritten twice at random.
-    fn aged(&mut self) -> Result<(), String> {
+    fn aged(&mut self) -> anyhow::Result<()> {
         if !self.setup.wants("aged") {
             return Ok(());
         }
         let mut disk = self.store.take().expect("the store is open").kill()?;
         let mut params = format_params();
         params.incarnation.0 += 1;
-        disk.format(params).map_err(|error| error.to_string())?;
-        let store = disk.open(StoreLimits::default()).map_err(|error| error.to_string())?;
+        disk.format(params)?;
+        let store = disk.open(StoreLimits::default())?;
         self.store.insert(Driven::new(disk, store)).create_replica()?;
         let capacity = self.store().store.space().capacity;
         let span = capacity * AGED_PERCENT / 100 / 256 * 256;
@@ -342,7 +343,7 @@ impl Round<'_> {
     }
 
     /// Runs a case on the store, and notes the device's writes for each of its own.
-    fn count_writes(&mut self, [case, fact]: [&'static str; 2], load: &Load) -> Result<(), String> {
+    fn count_writes(&mut self, [case, fact]: [&'static str; 2], load: &Load) -> anyhow::Result<()> {
         let before = self.store().store.counters();
         self.measure(case, Side::Store, load)?;
         let after = self.store().store.counters();
@@ -355,7 +356,7 @@ impl Round<'_> {
     }
 
     /// Moves everything that is fragmented, as fast as it goes.
-    fn move_all(&mut self, full: &str) -> Result<(), String> {
+    fn move_all(&mut self, full: &str) -> anyhow::Result<()> {
         let begun = Instant::now();
         let (mut blocks, mut is_full) = (0, false);
         let moved_for_room = self.store().store.counters().blocks_moved_for_room;
@@ -369,7 +370,7 @@ impl Round<'_> {
                 ..
             } = reply
             else {
-                return Err(format!("moving was answered by {reply:?}"));
+                bail!("moving was answered by {reply:?}");
             };
             blocks += u64::from(moved);
             is_full |= short;
@@ -400,7 +401,7 @@ impl Round<'_> {
     }
 
     /// How long it takes to open after a kill when the log is as long as it gets.
-    fn recovery(&mut self) -> Result<(), String> {
+    fn recovery(&mut self) -> anyhow::Result<()> {
         if !self.setup.wants("recovery") {
             return Ok(());
         }
@@ -434,11 +435,11 @@ impl Round<'_> {
     }
 
     /// Kills the store and opens it again; notes how long that takes.
-    fn reopen(&mut self, limits: StoreLimits) -> Result<Driven<BareDevice>, String> {
+    fn reopen(&mut self, limits: StoreLimits) -> anyhow::Result<Driven<BareDevice>> {
         let driven = self.store.take().expect("the store is open");
         let mut disk = driven.kill()?;
         let begun = Instant::now();
-        let store = disk.open(limits).map_err(|error| error.to_string())?;
+        let store = disk.open(limits)?;
         self.fact("recovery-ms", begun.elapsed().as_secs_f64() * 1e3);
         let mut again = Driven::new(disk, store);
         again.go_on();
@@ -446,7 +447,7 @@ impl Round<'_> {
     }
 
     /// The index is ten times larger than its memory.
-    fn small_index(&mut self) -> Result<(), String> {
+    fn small_index(&mut self) -> anyhow::Result<()> {
         if !self.setup.wants("index") {
             return Ok(());
         }
@@ -470,7 +471,7 @@ impl Round<'_> {
     }
 
     /// Overwrites of a device that is 90 % full, once all of it was overwritten.
-    fn full(&mut self) -> Result<(), String> {
+    fn full(&mut self) -> anyhow::Result<()> {
         let case = "full90-randwrite-4k-qd64";
         if !self.setup.wants(case) {
             return Ok(());
@@ -482,7 +483,7 @@ impl Round<'_> {
             stop: Stop::Once,
             ..self.load(true, false, 256, 4)
         };
-        work::run(self.store(), &fill, 0).map_err(|error| format!("filling the device: {error}"))?;
+        work::run(self.store(), &fill, 0).map_err(|error| anyhow!("filling the device: {error}"))?;
         let steady = Load {
             random: true,
             blocks: 1,

@@ -21,7 +21,7 @@ pub trait Disk {
     ///
     /// # Errors
     /// In words.
-    fn wait(&mut self, timeout: Duration) -> Result<(), String>;
+    fn wait(&mut self, timeout: Duration) -> anyhow::Result<()>;
     /// What has ended next.
     fn completion(&mut self) -> Option<DiskDone>;
     /// Operations that have not ended.
@@ -31,7 +31,7 @@ pub trait Disk {
     ///
     /// # Errors
     /// In words.
-    fn settle(&mut self) -> Result<(), String> {
+    fn settle(&mut self) -> anyhow::Result<()> {
         while self.in_flight() > 0 {
             if self.completion().is_none() {
                 self.wait(PATIENCE)?;
@@ -46,8 +46,8 @@ impl Disk for BareDevice {
         BareDevice::submit(self, op);
     }
 
-    fn wait(&mut self, timeout: Duration) -> Result<(), String> {
-        BareDevice::wait(self, timeout).map_err(|error| error.to_string())
+    fn wait(&mut self, timeout: Duration) -> anyhow::Result<()> {
+        BareDevice::wait(self, timeout).map_err(anyhow::Error::from)
     }
 
     fn completion(&mut self) -> Option<DiskDone> {
@@ -96,7 +96,7 @@ impl Disk for NullDevice {
         self.done.push_back(DiskDone { token, result });
     }
 
-    fn wait(&mut self, _timeout: Duration) -> Result<(), String> {
+    fn wait(&mut self, _timeout: Duration) -> anyhow::Result<()> {
         Ok(())
     }
 

@@ -3,6 +3,7 @@
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
+use anyhow::anyhow;
 use bytes::Bytes;
 use cairn_proto::block::Content as BlockContent;
 use cairn_proto::checksum::{ChecksumAlgorithm, range_checksums};
@@ -73,11 +74,11 @@ impl<D: Disk> Driven<D> {
     ///
     /// # Errors
     /// The store refused, in words.
-    pub fn create_replica(&mut self) -> Result<(), String> {
+    pub fn create_replica(&mut self) -> anyhow::Result<()> {
         self.create_replica_of(GROUP)
     }
 
-    pub(crate) fn create_replica_of(&mut self, group: GroupId) -> Result<(), String> {
+    pub(crate) fn create_replica_of(&mut self, group: GroupId) -> anyhow::Result<()> {
         let create = StoreRequest::CreateReplica {
             group,
             role: 1,
@@ -96,12 +97,12 @@ impl<D: Disk> Driven<D> {
     ///
     /// # Errors
     /// The store refused, in words.
-    pub fn alone(&mut self, request: StoreRequest) -> Result<StoreReply, String> {
+    pub fn alone(&mut self, request: StoreRequest) -> anyhow::Result<StoreReply> {
         self.store.submit(now(), ALONE, request);
         loop {
             self.turn()?;
             match self.replies.pop() {
-                Some((_, StoreReply::Failed(error))) => return Err(error.to_string()),
+                Some((_, StoreReply::Failed(error))) => return Err(anyhow!("{error}")),
                 Some((_, reply)) => return Ok(reply),
                 None => {}
             }
@@ -112,7 +113,7 @@ impl<D: Disk> Driven<D> {
     ///
     /// # Errors
     /// The store refused, in words.
-    pub fn write_zeroes(&mut self, block: u64) -> Result<(), String> {
+    pub fn write_zeroes(&mut self, block: u64) -> anyhow::Result<()> {
         self.seq += 1;
         let zeroes = StoreRequest::Write {
             group: GROUP,
@@ -129,7 +130,7 @@ impl<D: Disk> Driven<D> {
     ///
     /// # Errors
     /// The store refused, in words, or knows of something else there.
-    pub fn read_zeroes(&mut self, block: u64) -> Result<(), String> {
+    pub fn read_zeroes(&mut self, block: u64) -> anyhow::Result<()> {
         let read = StoreRequest::Read {
             group: GROUP,
             layer: Layer(0),
@@ -138,7 +139,7 @@ impl<D: Disk> Driven<D> {
         };
         match self.alone(read)? {
             StoreReply::Read { blocks, .. } if blocks.iter().all(|b| b.content == BlockContent::Zero) => Ok(()),
-            other => Err(format!("a block of zeroes reads as {other:?}")),
+            other => Err(anyhow!("a block of zeroes reads as {other:?}")),
         }
     }
 
@@ -146,13 +147,13 @@ impl<D: Disk> Driven<D> {
     ///
     /// # Errors
     /// In words.
-    pub fn kill(mut self) -> Result<D, String> {
+    pub fn kill(mut self) -> anyhow::Result<D> {
         self.disk.settle()?;
         Ok(self.disk)
     }
 
     /// Does what the store wants, waits for the device, tells the store.
-    fn turn(&mut self) -> Result<(), String> {
+    fn turn(&mut self) -> anyhow::Result<()> {
         self.act();
         if !self.replies.is_empty() {
             return Ok(());
@@ -214,13 +215,13 @@ impl<D: Disk> Driven<D> {
         }
     }
 
-    fn check(reply: &StoreReply) -> Result<(), String> {
+    fn check(reply: &StoreReply) -> anyhow::Result<()> {
         match reply {
-            StoreReply::Failed(error) => Err(error.to_string()),
+            StoreReply::Failed(error) => Err(anyhow!("{error}")),
             StoreReply::Read { blocks, .. } => {
                 let bad = blocks.iter().find(|b| !matches!(b.content, BlockContent::Data(_)));
                 bad.map_or(Ok(()), |block| {
-                    Err(format!("a block that was written reads as {block:?}"))
+                    Err(anyhow!("a block that was written reads as {block:?}"))
                 })
             }
             _ => Ok(()),
@@ -250,7 +251,7 @@ pub(crate) fn version(seq: u64) -> Version {
 ///
 /// # Errors
 /// In words.
-pub fn on_null_device(blocks: u64, limits: StoreLimits) -> Result<Driven<NullDevice>, String> {
+pub fn on_null_device(blocks: u64, limits: StoreLimits) -> anyhow::Result<Driven<NullDevice>> {
     let (disk, store) = open_on_null_device(blocks, limits, format_params())?;
     let mut driven = Driven::new(disk, store);
     driven.content = Content::zeroes();
@@ -266,10 +267,10 @@ pub fn open_on_null_device(
     blocks: u64,
     limits: StoreLimits,
     params: FormatParams,
-) -> Result<(NullDevice, Store), String> {
+) -> anyhow::Result<(NullDevice, Store)> {
     let mut disk = NullDevice::new(blocks);
     let mut memory = cairn_storage_node::testing::MemoryDevice::new(disk.geometry());
-    let mut formatter = Store::format(params, disk.geometry()).map_err(|error| error.to_string())?;
+    let mut formatter = Store::format(params, disk.geometry())?;
     while formatter.result().is_none() {
         while let Some(op) = formatter.poll_op() {
             memory.submit(op);
@@ -289,7 +290,7 @@ pub fn open_on_null_device(
             store.handle_disk(now(), done);
         }
         if let StoreState::Refused(error) = store.state() {
-            return Err(error.to_string());
+            return Err(anyhow!("{error}"));
         }
     }
     disk.settle()?;
@@ -314,7 +315,7 @@ impl<D: Disk> Target for Driven<D> {
         self.store.submit(now(), Ticket(id as u64), request);
     }
 
-    fn wait(&mut self, done: &mut Vec<usize>) -> Result<(), String> {
+    fn wait(&mut self, done: &mut Vec<usize>) -> anyhow::Result<()> {
         while done.is_empty() {
             self.turn()?;
             for (ticket, reply) in std::mem::take(&mut self.replies) {

@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant};
 
+use anyhow::{anyhow, bail};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::units::ByteSize;
 use cairn_storage_node::store::StoreLimits;
@@ -60,9 +61,9 @@ impl Figures {
 ///
 /// # Errors
 /// A bound was missed, in words.
-pub fn run(options: &IndexOptions) -> Result<(), String> {
+pub fn run(options: &IndexOptions) -> anyhow::Result<()> {
     if !options.scale.is_power_of_two() || options.size.0 == 0 || !options.size.0.is_multiple_of(64 << 20) {
-        return Err("--scale must be a power of two, and --size a multiple of 64M".to_string());
+        bail!("--scale must be a power of two, and --size a multiple of 64M");
     }
     let limits = |memory: u64| scaled_limits(options.scale as usize, memory as usize);
     let blocks = |bytes: u64| (bytes / options.scale / BLOCK_BYTES as u64).next_multiple_of(256);
@@ -100,7 +101,7 @@ pub fn run(options: &IndexOptions) -> Result<(), String> {
     open(&mut dense, limits(options.memory.0), options.scale, &mut figures);
     match figures.missed.is_empty() {
         true => Ok(()),
-        false => Err(format!("bounds were missed: {}", figures.missed.join("; "))),
+        false => Err(anyhow!("bounds were missed: {}", figures.missed.join("; "))),
     }
 }
 

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
+use anyhow::anyhow;
 use cairn_proto::disk::{DeviceBlock, DiskOp, DiskToken};
 use cairn_proto::units::ByteSize;
 use cairn_storage_node::driver::BareDevice;
@@ -60,12 +61,12 @@ const WAYS: [(Layout, Flush, &str); 8] = [
 ///
 /// # Errors
 /// The device failed, in words.
-pub fn run(rounds: u32, runtime: Duration, size: ByteSize, dir: Option<&Path>) -> Result<(), String> {
+pub fn run(rounds: u32, runtime: Duration, size: ByteSize, dir: Option<&Path>) -> anyhow::Result<()> {
     let dir = super::bench_dir(dir)?;
     let mut found = vec![Vec::<Figures>::new(); WAYS.len() * BATCHES.len()];
     for round in 0..rounds as usize {
         let files = tempfile::Builder::new().prefix("layouts-").tempdir_in(&dir);
-        let files = files.map_err(|error| format!("{}: {error}", dir.display()))?;
+        let files = files.map_err(|error| anyhow!("{}: {error}", dir.display()))?;
         let device = prepare(&files.path().join("device"), size)?;
         let mut bench = Bench::new(device)?;
         for (batch, blocks) in BATCHES.into_iter().enumerate() {
@@ -112,8 +113,8 @@ struct Bench {
 }
 
 impl Bench {
-    fn new(device: BareDevice) -> Result<Bench, String> {
-        let clone = || device.descriptor().map_err(|error| error.to_string());
+    fn new(device: BareDevice) -> anyhow::Result<Bench> {
+        let clone = || device.descriptor().map_err(anyhow::Error::from);
         let (descriptor, theirs) = (clone()?, clone()?);
         let (ask, asked) = sync_channel(1);
         let (done, answer) = sync_channel(1);
@@ -136,7 +137,7 @@ impl Bench {
     }
 
     /// All ways in turn, a short time each, again and again: what disturbs the machine disturbs all of them.
-    fn round(&mut self, blocks: u32, first: usize, runtime: Duration) -> Result<Vec<Figures>, String> {
+    fn round(&mut self, blocks: u32, first: usize, runtime: Duration) -> anyhow::Result<Vec<Figures>> {
         let mut latencies = vec![Latencies::default(); WAYS.len()];
         let slices = (runtime.as_millis() / SLICE.as_millis()).max(1) as usize;
         for turn in 0..slices * WAYS.len() {
@@ -156,7 +157,7 @@ impl Bench {
         Ok(figures.collect())
     }
 
-    fn batch(&mut self, layout: Layout, flush: Flush, blocks: u32) -> Result<(), String> {
+    fn batch(&mut self, layout: Layout, flush: Flush, blocks: u32) -> anyhow::Result<()> {
         let end = self.device.geometry().blocks;
         let sync = flush == Flush::Durable;
         let at = |prng: &mut Prng, blocks: u32| prng.below(end - u64::from(blocks));
@@ -184,12 +185,12 @@ impl Bench {
                 self.device.submit(DiskOp::Flush { token: DiskToken(1) });
                 self.wait()
             }
-            Flush::Inline => rustix::fs::fdatasync(&self.descriptor).map_err(|error| error.to_string()),
+            Flush::Inline => rustix::fs::fdatasync(&self.descriptor).map_err(anyhow::Error::from),
             Flush::Thread => {
                 let gone = "the thread that flushes is gone";
-                self.ask.send(()).map_err(|_| gone)?;
-                let flushed = self.answer.recv().map_err(|_| gone)?;
-                flushed.map_err(|error| error.to_string())
+                self.ask.send(()).map_err(|_| anyhow!(gone))?;
+                let flushed = self.answer.recv().map_err(|_| anyhow!(gone))?;
+                flushed.map_err(anyhow::Error::from)
             }
         }
     }
@@ -205,11 +206,11 @@ impl Bench {
         });
     }
 
-    fn wait(&mut self) -> Result<(), String> {
+    fn wait(&mut self) -> anyhow::Result<()> {
         while self.device.in_flight() > 0 {
             Disk::wait(&mut self.device, PATIENCE)?;
             while let Some(done) = Disk::completion(&mut self.device) {
-                done.result.map_err(|error| error.to_string())?;
+                done.result?;
             }
         }
         Ok(())

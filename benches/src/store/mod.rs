@@ -16,6 +16,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use anyhow::{anyhow, bail};
 use cairn_proto::units::ByteSize;
 use cases::Setup;
 use report::{Fact, Outcome};
@@ -45,9 +46,9 @@ pub struct StoreOptions {
 ///
 /// # Errors
 /// In words; no figure is taken from a run with an I/O error.
-pub fn run(options: &StoreOptions) -> Result<(), String> {
+pub fn run(options: &StoreOptions) -> anyhow::Result<()> {
     if options.size.0 < SIZE_MIN || !options.size.0.is_multiple_of(2 << 20) {
-        return Err(format!("--size: at least {}, in steps of 2M", ByteSize(SIZE_MIN)));
+        bail!("--size: at least {}, in steps of 2M", ByteSize(SIZE_MIN));
     }
     let setup = Setup {
         dir: bench_dir(options.dir.as_deref())?,
@@ -65,7 +66,7 @@ pub fn run(options: &StoreOptions) -> Result<(), String> {
     print!("{}", outcome.table());
     if let Some(path) = &options.json {
         let text = format!("{:#}\n", outcome.json());
-        fs::write(path, text).map_err(|error| format!("{}: {error}", path.display()))?;
+        fs::write(path, text).map_err(|error| anyhow!("{}: {error}", path.display()))?;
     }
     Ok(())
 }
@@ -74,16 +75,16 @@ pub fn run(options: &StoreOptions) -> Result<(), String> {
 ///
 /// # Errors
 /// In words.
-pub fn bench_dir(dir: Option<&Path>) -> Result<PathBuf, String> {
+pub fn bench_dir(dir: Option<&Path>) -> anyhow::Result<PathBuf> {
     let default = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/bench");
     let dir = dir.map_or(default, Path::to_path_buf);
     fs::create_dir_all(&dir)
         .and_then(|()| dir.canonicalize())
-        .map_err(|error| format!("the directory for the files can't be made: {error}"))
+        .map_err(|error| anyhow!("the directory for the files can't be made: {error}"))
 }
 
 /// Bytes of memory per block of data, written sequentially and at random, when all of the index is in memory.
-fn memory(size: ByteSize, outcome: &mut Outcome) -> Result<(), String> {
+fn memory(size: ByteSize, outcome: &mut Outcome) -> anyhow::Result<()> {
     // An index large beside everything else that the process holds.
     let span = (size.0 / 4096).clamp(1 << 16, 1 << 20);
     for (name, random) in [

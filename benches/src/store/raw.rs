@@ -87,11 +87,11 @@ impl<D: Disk> Target for Raw<'_, D> {
         self.disk.submit(op);
     }
 
-    fn wait(&mut self, done: &mut Vec<usize>) -> Result<(), String> {
+    fn wait(&mut self, done: &mut Vec<usize>) -> anyhow::Result<()> {
         while done.is_empty() {
             self.disk.wait(PATIENCE)?;
             while let Some(ended) = self.disk.completion() {
-                ended.result.map_err(|error| error.to_string())?;
+                ended.result?;
                 self.completed(ended.token, done);
             }
         }

@@ -4,6 +4,7 @@ use std::fs;
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
+use anyhow::{anyhow, bail};
 use cairn_storage_node::store::StoreLimits;
 use serde_json::{Value, json};
 
@@ -35,7 +36,7 @@ pub struct SpinOptions {
 ///
 /// # Errors
 /// The store refused an operation, in words.
-pub fn run(options: &SpinOptions) -> Result<Value, String> {
+pub fn run(options: &SpinOptions) -> anyhow::Result<Value> {
     let limits = StoreLimits {
         // Nothing can be read back from a device that keeps nothing.
         index_memory_max: usize::MAX,
@@ -99,8 +100,8 @@ pub(super) fn resident_bytes() -> u64 {
 ///
 /// # Errors
 /// In words.
-pub fn run_apart(options: &SpinOptions) -> Result<Value, String> {
-    let own = std::env::current_exe().map_err(|error| format!("the path of this program is not known: {error}"))?;
+pub fn run_apart(options: &SpinOptions) -> anyhow::Result<Value> {
+    let own = std::env::current_exe().map_err(|error| anyhow!("the path of this program is not known: {error}"))?;
     let mut command = Command::new(own);
     command
         .arg("spin")
@@ -118,9 +119,9 @@ pub fn run_apart(options: &SpinOptions) -> Result<Value, String> {
         command.arg(name).arg(value.to_string());
     }
     let output = command.stdin(Stdio::null()).stderr(Stdio::inherit()).output();
-    let output = output.map_err(|error| format!("this program can't be run again: {error}"))?;
+    let output = output.map_err(|error| anyhow!("this program can't be run again: {error}"))?;
     if !output.status.success() {
-        return Err("measuring memory failed".to_string());
+        bail!("measuring memory failed");
     }
-    serde_json::from_slice(&output.stdout).map_err(|error| format!("measuring memory gave nonsense: {error}"))
+    serde_json::from_slice(&output.stdout).map_err(|error| anyhow!("measuring memory gave nonsense: {error}"))
 }

@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant};
 
+use anyhow::Context as _;
 use cairn_storage_node::testing::Prng;
 
 use super::stats::Latencies;
@@ -26,7 +27,7 @@ pub trait Target {
     ///
     /// # Errors
     /// The device or the store failed an operation, in words.
-    fn wait(&mut self, done: &mut Vec<usize>) -> Result<(), String>;
+    fn wait(&mut self, done: &mut Vec<usize>) -> anyhow::Result<()>;
     /// Bytes written to the device so far.
     fn device_bytes(&self) -> u64;
 }
@@ -88,7 +89,7 @@ pub struct Figures {
 ///
 /// # Errors
 /// An operation failed: no figure is taken from such a run.
-pub fn run(target: &mut dyn Target, load: &Load, seed: u64) -> Result<Figures, String> {
+pub fn run(target: &mut dyn Target, load: &Load, seed: u64) -> anyhow::Result<Figures> {
     let mut source = Source::new(load, seed);
     let mut begun: Vec<Option<(Instant, u64)>> = vec![None; load.depth];
     let mut latencies = Latencies::default();
@@ -253,8 +254,8 @@ mod tests {
             self.deepest = self.deepest.max(self.in_flight.len());
         }
 
-        fn wait(&mut self, done: &mut Vec<usize>) -> Result<(), String> {
-            let (id, work) = self.in_flight.pop_front().ok_or("nothing is in flight")?;
+        fn wait(&mut self, done: &mut Vec<usize>) -> anyhow::Result<()> {
+            let (id, work) = self.in_flight.pop_front().context("nothing is in flight")?;
             done.push(id);
             self.done.push(work);
             Ok(())

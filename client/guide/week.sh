@@ -78,12 +78,12 @@ cairn meta init --dir meta-1 --advertise "$NET.1:7401" --name host-1 --role node
 start meta 1 --dir meta-1 --listen "$NET.1:7401"
 start_node 1
 start export 1 --nbd-unix nbd.sock
-eventually check 0 "1 of 1 device alive"
+eventually check 0 "1 of 1 device up"
 for n in 2 3; do
   cairn access create host-$n --role meta,node --out host-$n.cairn
   start meta $n --join --id $n --dir meta-$n --listen "$NET.$n:7401"
   start_node $n
-  eventually check 0 "$n of $n alive.*$n of $n devices alive"
+  eventually check 0 "$n of $n up.*$n of $n devices up"
 done
 cairn volume create vm1 64MiB
 eventually test -S nbd.sock
@@ -96,7 +96,7 @@ for n in 4 5; do
   cairn access create host-$n --role node --out host-$n.cairn
   start_node $n
 done
-eventually check 0 "5 of 5 devices alive"
+eventually check 0 "5 of 5 devices up"
 expect 6 "vm1.*NO majority" explain stop host-1 host-2
 guest_works
 
@@ -108,12 +108,12 @@ rm disk-2
 check 8 node-silent
 start_node 2
 guest_works
-eventually check 8 "5 of 6 devices alive.*device-silent.*groups-degraded"
+eventually check 8 "5 of 6 devices up.*device-down.*volumes-degraded"
 cairn device show "$dead"
 cairn device drain "$dead" --yes
 eventually check 0 "holds nothing"
 cairn device remove "$dead" --yes
-check 0 "5 of 5 devices alive"
+check 0 "5 of 5 devices up"
 
 day "Thursday: retire a node"
 cairn node drain host-3 --yes
@@ -122,7 +122,7 @@ eventually check 0 "holds nothing"
 stop TERM node-3
 check 8 node-silent
 cairn node remove host-3 --yes
-check 0 "4 nodes, 4 of 4 devices alive"
+check 0 "4 nodes, 4 of 4 devices up"
 
 day "Friday: give all metadata servers new addresses"
 stop TERM meta-1 meta-2 meta-3
@@ -131,7 +131,7 @@ guest_works
 sed -i "s/^meta = .*/meta = [\"$NET.11:7401\", \"$NET.12:7401\", \"$NET.13:7401\"]/" host-*.cairn
 for n in 1 2 3; do start meta $n --dir meta-$n --listen "$NET.1$n:7401"; done
 for name in node-{1,2,4,5} export-1; do kill -HUP "${pids[$name]}"; done
-eventually check 0 "4 of 4 devices alive.*$NET.11:.*$NET.12:.*$NET.13:"
+eventually check 0 "4 of 4 devices up.*$NET.11:.*$NET.12:.*$NET.13:"
 
 day "Saturday: back up, and work on"
 cairn meta backup meta.backup
@@ -150,7 +150,7 @@ eventually check 8 recovering
 eventually expect 0 '"missing_devices": \[\]' meta recover status --json
 cairn meta recover finish
 for n in 2 3; do start meta $n --join --id 1$n --dir meta-$n --listen "$NET.1$n:7401"; done
-eventually check 0 "3 of 3 alive.*4 of 4 devices alive"
+eventually check 0 "3 of 3 up.*4 of 4 devices up"
 guest_works
 # The backup does not know vm2. A new volume must not get its id, and with that its data.
 cairn volume create vm3 32MiB

@@ -681,7 +681,7 @@ fn no_message_of_a_member_ends_another_one() {
         MessageType::MsgTimeoutNow,
     ];
     let mut refused = 0;
-    for seed in 1..=200 {
+    for seed in 1..=cairn_testkit::seeds(50, 200) {
         let mut world = World::new(3, seed);
         world.init();
         world.write(30);

@@ -427,7 +427,7 @@ fn attached(time_ms: u64, command: &Attach, former: Option<&Holder>, volume: &Vo
             EventKind::TakenOver,
             format!("{holder} has taken volume `{name}` over from {}", say(former)),
         ),
-        _ => (EventKind::Attached, format!("{holder} holds volume `{name}`")),
+        _ => (EventKind::Attached, format!("{holder} has attached volume `{name}`")),
     };
     let cause = match former {
         Some(former) if former.client == command.client => "the same client takes a new grant",

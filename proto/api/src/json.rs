@@ -68,7 +68,9 @@ impl Serialize for Field<'_> {
             Value::Message(message) => object(message, serializer),
             Value::List(values) => serializer.collect_seq(values.iter().map(|value| Field(field, value))),
             Value::Map(entries) => {
-                let entries = entries.iter().map(|(key, value)| (key.as_str(), Field(field, value)));
+                let entries = entries
+                    .iter()
+                    .map(|(key, value)| (key.as_str().unwrap_or_default(), Field(field, value)));
                 BTreeMap::from_iter(entries).serialize(serializer)
             }
             other => Err(S::Error::custom(format!(

@@ -131,7 +131,7 @@ fn whole_without(run: &mut Run, gone: &[Part]) -> Result<(), Failure> {
     let names = gone.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     let begun = std::time::Instant::now();
     // That a node is silent remains, of course.
-    let of_volumes = |words: &String| !words.starts_with("node-down") && !words.contains("devices are alive");
+    let of_volumes = |words: &String| !words.starts_with("node-down") && !words.contains("devices are up");
     let left = |run: &Run| -> Vec<String> { run.cluster.problems().into_iter().filter(of_volumes).collect() };
     run.load(run.rebuild_after())?;
     while !left(run).is_empty() {

@@ -645,7 +645,7 @@ impl Cluster {
         }
         let alive = said.json["devices_up"].as_u64().unwrap_or(0);
         if alive < u64::from(self.options.nodes) {
-            words.push(format!("{alive} of {} devices are alive", self.options.nodes));
+            words.push(format!("{alive} of {} devices are up", self.options.nodes));
         }
         words
     }

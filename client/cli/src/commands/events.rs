@@ -144,6 +144,6 @@ mod tests {
 
     #[test]
     fn an_event_has_stable_keys_for_programs() {
-        insta::assert_snapshot!(output::keys(&Json(&admin::Event::default())), @"");
+        insta::assert_snapshot!(output::keys(&Json(&admin::Event::default())), @"by by_key cause device from group id incarnation kind message node_id unix_ms volume volume_id");
     }
 }

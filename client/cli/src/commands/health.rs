@@ -163,7 +163,11 @@ pub(crate) mod tests {
 
     #[test]
     fn repairs_are_told_with_how_far_they_are() {
-        insta::assert_snapshot!(table(&[health()], 10), @"");
+        insta::assert_snapshot!(table(&[health()], 10), @"
+        VOLUME  GROUP  REPLICA ON  STATE                                COPIED  REMAINING    SPEED  LEFT
+        demo        0  node-4      copying (new replica)                 1 MiB     10 MiB  1 MiB/s  about 10 s
+        demo        1  node-3      down, is rebuilt elsewhere in 5 min       -          -        -  -
+        ");
         assert!(table(&[health()], 1).ends_with("and 1 more\n"));
         assert_eq!(table(&[], 1), "");
         assert_eq!(describe(&health()), "degraded: replicas are missing in 2 groups");
@@ -171,7 +175,11 @@ pub(crate) mod tests {
 
     #[test]
     fn health_has_stable_keys_for_programs() {
-        insta::assert_snapshot!(output::keys(&Json(&health())), @"");
+        insta::assert_snapshot!(output::keys(&Json(&health())), @"
+        damaged damaged_blocks device_full groups groups_comparing groups_degraded groups_healthy groups_unavailable repair_worker repaired_blocks repairs state volume volume_id wait
+        compared_percent index joining phase replicas_in_sync replicas_reachable replicas_wanted stale state
+        bytes_per_second copied_bytes device group incarnation node node_id rebuild remaining_bytes remaining_ms state
+        ");
     }
 
     #[test]

@@ -271,7 +271,10 @@ mod tests {
         assert!(asked(3).contains("which is down"), "{}", asked(3));
         assert_eq!(find(&status, 9).unwrap_err().kind, Kind::NotFound);
         let (id, members) = (status.members.remove(1).id, status.members);
-        insta::assert_snapshot!(words(&admin::RemoveMemberResponse { id, members }), @"");
+        insta::assert_snapshot!(words(&admin::RemoveMemberResponse { id, members }), @"
+        metadata server 2 is removed, and its process ends: 2 metadata servers left, of which 0 may be down
+        credential files should list: 127.0.0.1:7401,127.0.0.1:7403
+        ");
     }
 
     #[test]

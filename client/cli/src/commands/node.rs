@@ -382,7 +382,11 @@ mod tests {
 
     #[test]
     fn nodes_are_a_table_for_people() {
-        insta::assert_snapshot!(table(&[node(1, "node-1", State::Up), node(2, "node-2", State::Down)]), @"");
+        insta::assert_snapshot!(table(&[node(1, "node-1", State::Up), node(2, "node-2", State::Down)]), @"
+        NAME    STATE           DEVICES   SIZE  USED  GROUPS  LOCATION
+        node-1  up                    1  8 GiB  25 %       5  r1/node-1
+        node-2  down for 6 min        1  8 GiB  25 %       5  r1/node-2
+        ");
     }
 
     #[test]
@@ -391,7 +395,16 @@ mod tests {
         assert_eq!(find(&nodes, "1").unwrap().id, 2, "a name goes before a number");
         assert_eq!(find(&nodes, "2").unwrap().id, 2);
         assert_eq!(find(&nodes, "node-9").unwrap_err().kind, Kind::NotFound);
-        insta::assert_snapshot!(describe(&nodes[0]), @"");
+        insta::assert_snapshot!(describe(&nodes[0]), @"
+        name      node-1
+        id        1
+        state     up
+        location  r1/node-1
+        version   0.1.0
+
+        DEVICE    STATE   SIZE  USED  GROUPS  WRITE CACHE  SCRUB        DAMAGED   ADDRESS         PATH  SERIAL  ERROR
+        01010101  up     8 GiB  25 %       5  volatile     pass 3 25 %  2 blocks  127.0.0.1:7402  -     -
+        ");
     }
 
     #[test]
@@ -408,6 +421,11 @@ mod tests {
 
     #[test]
     fn nodes_have_stable_keys_for_programs() {
-        insta::assert_snapshot!(output::keys(&Json(&node(1, "node-1", State::Up))), @"");
+        insta::assert_snapshot!(output::keys(&Json(&node(1, "node-1", State::Up))), @"
+        devices draining heard_ms_ago id location maintenance_until_unix_ms name principal state version
+        addresses by_id capacity_bytes draining error groups incarnation location medium memory model node node_id path scrub serial size_bytes state used_bytes uuid write_cache
+        begun_unix_ms checked_blocks compacted_bytes damaged_blocks damaged_metadata data_blocks finished_pass finished_unix_ms overdue pass under_way
+        host rack room
+        ");
     }
 }

@@ -227,7 +227,21 @@ pub(super) mod tests {
 
     #[test]
     fn the_state_of_the_cluster_is_told_to_people() {
-        insta::assert_snapshot!(describe(&status()), @"");
+        insta::assert_snapshot!(describe(&status()), @"
+        cluster   11111111-1111-1111-1111-111111111111
+        state     degraded
+        metadata  2 of 3 up, meta 2 at 127.0.0.1:7402 leads
+        storage   3 nodes, 2 of 3 devices up, 6 GiB used of 24 GiB (25 %)
+        volumes   1
+
+        problems:
+          meta-down: meta 3 is down
+
+        META  ADDRESS         STATE
+        1     127.0.0.1:7401  up
+        2     127.0.0.1:7402  leads
+        3     127.0.0.1:7403  down
+        ");
         let text = describe(&ClusterStatus::default());
         assert!(
             ["not initialised yet", "nobody leads", "problems  none\n"]
@@ -284,12 +298,21 @@ pub(super) mod tests {
             drain(5, 0, DrainState::NoPlace),
             drain(0, 0, DrainState::Empty),
         ];
-        insta::assert_snapshot!(drains_table(&drains), @"");
+        insta::assert_snapshot!(drains_table(&drains), @"
+        NODE    LEFT  OF  MOVING  SINCE  STATE
+        node-3     5   8       2  0 s    its replicas move elsewhere
+        node-3     5   8       0  0 s    waits: no other failure domain has room, so add a node
+        node-3     0   8       0  0 s    holds nothing: it may be stopped and removed
+        ");
         assert_eq!(drains_table(&[]), "");
     }
 
     #[test]
     fn the_state_of_the_cluster_has_stable_keys_for_programs() {
-        insta::assert_snapshot!(output::keys(&Json(&status())), @"");
+        insta::assert_snapshot!(output::keys(&Json(&status())), @"
+        answered_by applied_index attachments capacity_bytes client_count cluster_id commit_index devices devices_unknown devices_up drains feature_level groups groups_degraded groups_unavailable leader_address leader_id maintenance members nodes problems repair_remaining_bytes repair_remaining_ms repairs settings state term unhealthy used_bytes version volumes volumes_unhealthy waits
+        address directory id matched_index state
+        code message
+        ");
     }
 }

@@ -666,13 +666,18 @@ mod tests {
             guest,
             ..volume("b", Some("export on host-1"))
         };
-        insta::assert_snapshot!(table(&[volume("demo", None), volume("a", Some("export on host-1")), with_guest]), @"");
+        insta::assert_snapshot!(table(&[volume("demo", None), volume("a", Some("export on host-1")), with_guest]), @"
+        NAME    SIZE  DATA  REPLICAS  KEY  USED BY
+        demo  10 GiB     ?         3  -    -
+        a     10 GiB     ?         3  -    export on host-1
+        b     10 GiB     ?         3  -    qemu on host-1
+        ");
         assert!(table(&[]).contains("cairn volume create"));
     }
 
     #[test]
     fn volumes_have_stable_keys_for_programs() {
-        insta::assert_snapshot!(output::keys(&Json(&volume("demo", None))), @"");
+        insta::assert_snapshot!(output::keys(&Json(&volume("demo", None))), @"allow_single_replica attachment checksum_algorithm created_unix_ms description failure_domain flatten generation group_count guest guest_turn health id importing key labels layer name origin placement public purge_unix_ms replicas replicas_missing schedules shared size_before_import size_bytes tenant trashed_unix_ms used_bytes write_quorum");
     }
 
     #[test]
@@ -698,7 +703,24 @@ mod tests {
             health: Some(health::tests::health()),
             ..volume("demo", None)
         };
-        insta::assert_snapshot!(describe(&volume), @"");
+        insta::assert_snapshot!(describe(&volume), @"
+        name      demo
+        id        7
+        size      10 GiB
+        data      not encrypted
+        replicas  3, 2 acknowledge a write
+        created   0 s ago
+        used by   nobody
+        state     degraded: replicas are missing in 2 groups
+
+        GROUP  IN SYNC                                    JOINING  STALE
+        0      09090909 (unknown), node-1, node-2 (down)  -        -
+
+        repairs:
+        VOLUME  GROUP  REPLICA ON  STATE                                COPIED  REMAINING    SPEED  LEFT
+        demo        0  node-4      copying (new replica)                 1 MiB     10 MiB  1 MiB/s  about 10 s
+        demo        1  node-3      down, is rebuilt elsewhere in 5 min       -          -        -  -
+        ");
         volume.health.as_mut().unwrap().groups[0].compared_percent = Some(40);
         assert!(describe(&volume).contains("\n0      not compared yet: 09090909"));
     }

@@ -74,7 +74,7 @@ pub(crate) fn running(layout: &Layout) -> Vec<(Part, u32)> {
     running
 }
 
-/// Which part of this cluster a process is: one whose command line is `cairn ROLE --config DIR/conf/PART.toml`.
+/// Which part of this cluster a process is: one whose command line is `cairn serve ROLE --config DIR/conf/PART.toml`.
 fn part_of(layout: &Layout, pid: u32) -> Option<Part> {
     let line = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
     let args: Vec<&str> = line
@@ -157,12 +157,15 @@ mod tests {
         }
     }
 
-    /// Runs `sh ROLE --config FILE`, where ROLE is a script: from outside it looks as a part of the cluster does.
+    /// Runs `sh serve ROLE --config FILE`, where `serve` is a script: from outside it looks as a part of the cluster does.
     fn stand_in(layout: &Layout, role: &str, config: &Path) -> std::process::Child {
         // It waits for input without another process: that would look the same for a moment.
-        fs::write(layout.dir().join(role), "read line\n").unwrap();
+        fs::write(layout.dir().join("serve"), "read line\n").unwrap();
         let mut command = Command::new("sh");
-        command.arg(role).arg("--config").arg(config).current_dir(layout.dir());
+        command
+            .args(["serve", role, "--config"])
+            .arg(config)
+            .current_dir(layout.dir());
         command.stdin(Stdio::piped()).spawn().unwrap()
     }
 

@@ -111,7 +111,7 @@ fn sizes_are_exact_or_refused_with_the_nearest(dev: &Dev) {
         );
     }
     for (size, nearest) in [("1.1Gi", "1181115904 or 1181116416"), ("1000000", "999936 or 1000448")] {
-        for command in [["create", "inexact"], ["grow", "tiny"]] {
+        for command in [["create", "inexact"], ["resize", "tiny"]] {
             let ran = run(dev.cairn(&["volume"]).args(command).arg(size));
             assert!(ran.status.code() == Some(2) && ran.err.contains(nearest), "{ran:#?}");
         }
@@ -142,7 +142,7 @@ fn a_disk_of_an_odd_size_is_mirrored_copied_and_grown(dev: &Dev, name: &str, fla
     mirror(dev, &image, name);
     let copy = format!("{name}-copy");
     volume(dev, &["copy", name, &copy]);
-    volume(dev, &["grow", name, &(ODD_BYTES + 4608).to_string()]);
+    volume(dev, &["resize", name, &(ODD_BYTES + 4608).to_string()]);
     for (name, grown) in [(copy.as_str(), 0), (name, 4608)] {
         libnbd(
             &dev.uri(name),

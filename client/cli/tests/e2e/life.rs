@@ -133,7 +133,7 @@ fn a_device_is_found_drained_and_removed_and_a_removed_node_is_no_alarm() {
     dev.restart(&a, &line);
     assert!(wait_until(WHOLE_BOUND, || log_of(&dev, &a)
         .contains("an operator has removed device")));
-    says(&dev, 0, "status --check", "3 nodes, 3 of 3 devices alive");
+    says(&dev, 0, "status --check", "3 nodes, 3 of 3 devices up");
     assert_eq!(guest.read(0, 8192), [7; 8192]);
 }
 
@@ -167,7 +167,7 @@ fn a_new_leader_calls_no_dead_device_alive_and_goes_on_waiting_for_it() {
     dev.kill("meta-2");
     let alone = wait_status(&dev, |status| status["problems"][0]["code"] == "no-leader");
     assert_eq!(alone["devices_up"], Value::Null);
-    says(&dev, 5, "status", "3 devices (state not known");
+    says(&dev, 5, "status", "3 devices (state unknown");
 }
 
 #[test]
@@ -190,7 +190,7 @@ fn a_copy_on_a_full_device_is_not_in_sync() {
         group["replicas_in_sync"] == 2 && group["stale"] == 0 && group["joining"] == 0,
         "{group}"
     );
-    says(&dev, 0, "volume show demo", "fewer replicas");
+    says(&dev, 0, "volume show demo", "degraded: replicas are missing");
     says(&dev, 0, "volume show filler", "a device is full");
     ends(&dev, 0, "volume delete filler --now --force --yes");
     wait_healthy(&dev);

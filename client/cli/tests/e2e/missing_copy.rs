@@ -16,7 +16,7 @@ fn a_volume_is_created_on_two_of_three_nodes_and_gets_its_third_copy_later() {
     assert!(wait_until(WHOLE_BOUND, is_noticed));
 
     let said = run(&mut dev.cairn(&["volume", "create", "used", "64MiB"])).expect_success();
-    assert!(said.out.contains("1 of 3 copies missing"), "{said:?}");
+    assert!(said.out.contains("1 of 3 replicas missing"), "{said:?}");
     let idle = json(&dev, &["volume", "create", "idle", "64MiB"]);
     assert_eq!(idle["replicas_missing"], 1, "{idle}");
     let strict = run(&mut dev.cairn(&["volume", "create", "strict", "64MiB", "--write-quorum", "3"]));

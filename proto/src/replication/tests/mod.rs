@@ -98,11 +98,8 @@ fn run(seed: u64, faults: Faults, limits: ReplicationLimits) -> World {
 
 fn sweep(seeds: std::ops::Range<u64>, faults: Faults, expected: &[&str]) {
     let mut seen = std::collections::BTreeMap::new();
-    // More seeds, for who changes something here: CAIRN_SEEDS=1000.
-    let more = std::env::var("CAIRN_SEEDS")
-        .ok()
-        .and_then(|text| text.parse::<u64>().ok());
-    for seed in more.map_or(seeds, |more| 0..more) {
+    let count = seeds.end - seeds.start;
+    for seed in seeds.start..seeds.start + cairn_testkit::seeds(count, count) {
         let limits = if seed.is_multiple_of(2) { tiny() } else { usual() };
         let limits = if faults.forget || faults.damage {
             all_members(limits)

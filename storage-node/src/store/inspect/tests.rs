@@ -78,7 +78,7 @@ fn a_sound_device_is_counted_as_its_store_counts_and_nothing_is_written() {
 
 #[test]
 fn what_was_cut_off_by_a_power_failure_is_no_damage() {
-    for seed in 0..40 {
+    for seed in 0..cairn_testkit::seeds(10, 40) {
         let mut rig = used();
         rig.prng = Prng::new(seed);
         for seq in 200..203 {
@@ -419,7 +419,7 @@ fn a_leaf_that_rots_is_reported_once_and_nothing_is_concluded_from_it() {
 fn nothing_that_stands_on_a_device_makes_it_panic() {
     let sound = used().device;
     let blocks = MemoryDevice::geometry(&sound).blocks;
-    for seed in 0..60 {
+    for seed in 0..cairn_testkit::seeds(15, 60) {
         let mut prng = Prng::new(seed);
         let mut device = sound.clone();
         for _ in 0..prng.between(1, 12) {

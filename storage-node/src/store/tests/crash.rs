@@ -166,7 +166,7 @@ fn small_limits(seed: u64) -> StoreLimits {
 
 #[test]
 fn whatever_power_cut_all_that_was_acknowledged_is_there() {
-    for seed in 0..5 {
+    for seed in 0..cairn_testkit::seeds(2, 5) {
         crash_run(1100, &small_limits(seed), seed, 100).unwrap();
     }
 }

@@ -373,7 +373,7 @@ fn a_bad_sector_is_damage_of_its_block_alone_and_forgotten_when_it_can_be_read_a
 
 #[test]
 fn what_is_written_meanwhile_is_never_taken_for_damage() {
-    for seed in 0..20 {
+    for seed in 0..cairn_testkit::seeds(5, 20) {
         let limits = StoreLimits {
             overwrite_reserve_blocks: 32,
             ..StoreLimits::tiny()

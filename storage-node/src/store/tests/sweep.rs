@@ -460,7 +460,7 @@ fn what_is_swept_is_not_used_before_a_checkpoint_does_without_it() {
 #[test]
 fn a_block_given_back_under_a_lost_page_belongs_to_the_log_that_took_it() {
     let mut met = 0;
-    for seed in 0..12 {
+    for seed in 0..cairn_testkit::seeds(3, 12) {
         let limits = StoreLimits {
             checkpoint_log_pages: 100 + 10 * (seed % 4),
             checkpoint_dirty_pages: 64,

@@ -389,7 +389,7 @@ fn exports_and_copies_are_killed(sh: &Shell) {
         assert!(
             events
                 .lines()
-                .any(|it| it.contains(&holder) && it.contains("has given volume")),
+                .any(|it| it.contains(&holder) && it.contains("has detached volume")),
             "{events}"
         );
     }

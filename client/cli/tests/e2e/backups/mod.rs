@@ -30,7 +30,7 @@ impl Shell {
     fn run(&self, script: &str) -> Ran {
         let (dir, programs) = (&self.dir, Path::new(cairn()).parent().unwrap().display());
         let path = format!(
-            "{programs}:{}/guide:{}",
+            "{programs}:{}/../guide:{}",
             env!("CARGO_MANIFEST_DIR"),
             std::env::var("PATH").unwrap()
         );

@@ -39,7 +39,7 @@ fn a_newcomer_follows_the_help(sh: &Shell) {
     sh.fails(&format!("{roll_back} -y"), 6, "in use");
     let names_the_guest = format!("(process {}) at cairn serve export", std::process::id());
     sh.fails(&format!("{roll_back} -y"), 6, &names_the_guest);
-    sh.fails("cairn snapshot restore demo@monday -y", 6, "--force");
+    sh.fails("cairn snapshot rollback demo@monday -y", 6, "--force");
     sh.fails("cairn volume delete demo -y", 6, &names_the_guest);
     sh.fails("cairn volume delete demo@monday -y", 3, "cairn snapshot --help");
     sh.fails("cairn volume export demo -o head.raw", 6, "cairn snapshot create");

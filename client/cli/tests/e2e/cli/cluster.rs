@@ -166,13 +166,13 @@ fn a_volume_lives_from_its_creation_to_its_deletion() {
     assert!(text.contains("`demo`"), "{text}");
     assert_eq!(
         cluster.succeeds(&["volume", "list"]),
-        "NAME   SIZE  DATA  REPLICAS  KEY  USED BY\ndemo  1 GiB     ?       3  -    -\n"
+        "NAME   SIZE  DATA  REPLICAS  KEY  USED BY\ndemo  1 GiB     ?         3  -    -\n"
     );
     let shown = cluster.succeeds(&["volume", "show", "demo"]);
     for words in [
-        "size     1 GiB\n",
-        "replicas   3, 2 acknowledge a write\n",
-        "used by  nobody\n",
+        "size      1 GiB\n",
+        "replicas  3, 2 acknowledge a write\n",
+        "used by   nobody\n",
         "node-1",
         "node-2",
         "node-3",
@@ -183,7 +183,7 @@ fn a_volume_lives_from_its_creation_to_its_deletion() {
     assert_eq!(shown["placement"]["groups"][0]["in_sync"].as_array().unwrap().len(), 3);
     assert_eq!((&shown["name"], &shown["attachment"]), (&"demo".into(), &Value::Null));
 
-    for (verb, size, now) in [("resize", "1.5GiB", "1.5 GiB"), ("grow", "+512M", "2 GiB")] {
+    for (verb, size, now) in [("resize", "1.5GiB", "1.5 GiB"), ("resize", "+512M", "2 GiB")] {
         let said = cluster.succeeds(&["volume", verb, "demo", size]);
         assert_eq!(said, format!("volume demo has {now} now\n"));
     }
@@ -264,7 +264,7 @@ fn nodes_and_the_state_of_the_cluster_are_shown() {
     assert_eq!(names, ["node-1", "node-2"]);
     let text = cluster.succeeds(&["node", "show", "node-2"]);
     assert!(
-        text.contains("name     node-2\n") && text.contains("02020202"),
+        text.contains("name      node-2\n") && text.contains("02020202"),
         "{text}"
     );
     assert!(
@@ -278,7 +278,7 @@ fn nodes_and_the_state_of_the_cluster_are_shown() {
     assert_eq!(status["leader_address"], cluster.address);
     let text = cluster.succeeds(&["status"]);
     assert!(
-        text.contains("1 of 1 alive, meta 1 at") && text.contains("2 nodes"),
+        text.contains("1 of 1 up, meta 1 at") && text.contains("2 nodes"),
         "{text}"
     );
 }
@@ -337,7 +337,7 @@ fn a_process_takes_all_descriptors_that_it_may_have() {
     stop(&cluster.meta);
     assert_eq!(wait(&mut cluster.meta), Some(0));
     let mut few = Command::new("sh");
-    few.args(["-c", "ulimit -S -n 256 && exec \"$0\" meta --config \"$1\""]);
+    few.args(["-c", "ulimit -S -n 256 && exec \"$0\" serve meta --config \"$1\""]);
     few.arg(cairn()).arg(cluster.path("c.toml"));
     cluster.meta = few.spawn().unwrap();
     cluster.wait_until_up();

@@ -74,7 +74,7 @@ pub(super) async fn by_openssl(dev: &Dev, volume: &str, number: u64, words: &str
     let by = Some(admin::volume_selector::By::Name(volume.to_string()));
     let volume = Some(admin::VolumeSelector { by });
     let volume = meta.get_volume(volume.into()).await.unwrap();
-    let (key, cluster) = (volume.key.unwrap(), meta.status().await.unwrap().cluster_id);
+    let (key, cluster) = (volume.key.unwrap(), meta.identity().cluster().0);
     let kek = fs::read_to_string(kek_file(dev, &key.kek)).unwrap();
     let input = serde_json::json!([kek, key.wrapped, cluster, volume.id, number, block(words)]);
     let ran = run(Command::new(PYTHON).args(["-c", ENCRYPT, &input.to_string()]));

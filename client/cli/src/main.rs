@@ -11,6 +11,8 @@ mod args;
 mod commands;
 mod context;
 mod dev;
+#[cfg(test)]
+mod guide;
 mod limits;
 mod output;
 mod serve;

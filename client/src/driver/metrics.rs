@@ -79,7 +79,8 @@ pub(super) struct Metrics {
     /// Time in which the thread has worked, and operations that it has ended. Neither is published yet.
     pub(super) busy: Duration,
     pub(super) operations: u64,
-    thread_busy: Counter,
+    /// A counter of seconds. Only the handle of a gauge takes fractions.
+    thread_busy: Gauge,
     thread_operations: Counter,
     thread_volumes: Share,
     kinds: [KindMetrics; KINDS.len()],
@@ -107,7 +108,7 @@ pub(super) struct Metrics {
     read_ahead_used_bytes: Counter,
     written_back_bytes: Counter,
     copied_bytes: Counter,
-    copied_hole_blocks: Counter,
+    copied_hole_bytes: Counter,
     pub(super) meta_questions: Counter,
     damaged: Counter,
     repaired: Counter,
@@ -126,7 +127,7 @@ impl Metrics {
         Metrics {
             busy: Duration::ZERO,
             operations: 0,
-            thread_busy: counter!("cairn_client_thread_busy_microseconds_total", &thread),
+            thread_busy: gauge!("cairn_client_thread_busy_seconds_total", &thread),
             thread_operations: counter!("cairn_client_thread_operations_total", &thread),
             thread_volumes: Share::of(gauge!("cairn_client_thread_volumes", &thread)),
             kinds: KINDS.map(|(_, name)| KindMetrics {
@@ -158,10 +159,10 @@ impl Metrics {
             read_ahead_used_bytes: counter!("cairn_client_read_ahead_used_bytes_total"),
             written_back_bytes: counter!("cairn_client_written_back_bytes_total"),
             copied_bytes: counter!("cairn_client_copied_bytes_total"),
-            copied_hole_blocks: counter!("cairn_client_copied_hole_blocks_total"),
-            meta_questions: counter!("cairn_client_meta_questions_total"),
-            damaged: counter!("cairn_client_damaged_blocks_total"),
-            repaired: counter!("cairn_client_repaired_blocks_total"),
+            copied_hole_bytes: counter!("cairn_client_copied_hole_bytes_total"),
+            meta_questions: counter!("cairn_client_meta_requests_total"),
+            damaged: counter!("cairn_client_damaged_bytes_total"),
+            repaired: counter!("cairn_client_repaired_bytes_total"),
             round_trip: Seconds::new("cairn_client_device_round_trip_seconds", Vec::new()),
             queue: stage("queue"),
             read: stage("read"),
@@ -202,8 +203,8 @@ impl Metrics {
     /// Something has happened to a volume.
     pub(super) fn notice(&self, notice: &Notice) {
         match notice {
-            Notice::Damage { .. } => self.damaged.increment(1),
-            Notice::Repaired { blocks, .. } => self.repaired.increment(*blocks),
+            Notice::Damage { .. } => self.damaged.increment(BLOCK_BYTES as u64),
+            Notice::Repaired { blocks, .. } => self.repaired.increment(blocks * BLOCK_BYTES as u64),
             _ => {}
         }
     }
@@ -212,7 +213,9 @@ impl Metrics {
     pub(super) fn sent(&self, message: &Message) {
         match message {
             Message::Copy(copy) => self.copied_bytes.increment(copy.bytes.len() as u64),
-            Message::CopyHole(hole) => self.copied_hole_blocks.increment(u64::from(hole.range.count())),
+            Message::CopyHole(hole) => self
+                .copied_hole_bytes
+                .increment(u64::from(hole.range.count()) * BLOCK_BYTES as u64),
             _ => {}
         }
     }
@@ -244,8 +247,7 @@ impl Metrics {
 
     /// Shows what was counted since the last time.
     pub(super) fn publish(&mut self) {
-        self.thread_busy
-            .increment(std::mem::take(&mut self.busy).as_micros() as u64);
+        self.thread_busy.increment(std::mem::take(&mut self.busy).as_secs_f64());
         self.thread_operations.increment(std::mem::take(&mut self.operations));
         let stages = [&mut self.queue, &mut self.read, &mut self.write, &mut self.flush];
         let kinds = self.kinds.iter_mut().map(|kind| &mut kind.seconds);

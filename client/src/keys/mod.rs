@@ -1,6 +1,6 @@
 //! Key-encryption keys (KEKs): where a client finds them, and how it wraps the keys of volumes with them.
 //!
-//! Give [`Keks`] to [`Client::start_with_keys`](crate::Client::start_with_keys). `guide/encrypt.md` is the page
+//! Give [`Keks`] to [`Client::start_with_keys`](crate::Client::start_with_keys). `guide/use/encryption.md` is the page
 //! for users; [`cairn_crypt`] has the invariants and formats.
 
 mod command;
@@ -27,7 +27,7 @@ pub enum KekSource {
     Given(Kek),
     /// In a file of 64 hexadecimal digits that other users can't read. The file is read at each use.
     File(PathBuf),
-    /// Behind a program, with its arguments. `guide/encrypt.md` says what the program reads and answers.
+    /// Behind a program, with its arguments. `guide/use/encryption.md` says what the program reads and answers.
     Command(Vec<String>),
 }
 

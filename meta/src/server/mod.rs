@@ -249,7 +249,7 @@ fn open(config: &MetaConfig) -> Result<(MetaNode<SledLogStore>, Identity), MetaE
     let dir = config.dir.display();
     let fail = |words: String| Err(MetaError::Config(words));
     let empty = format!(
-        "{dir} holds no metadata: `cairn meta init` founds a new cluster, `cairn serve meta --join --id N` joins one, and \
+        "{dir} holds no metadata: `cairn meta init` creates a cluster, `cairn serve meta --join --id N` joins one, and \
          `cairn meta recover` brings a lost one back. If this server had metadata, check that its disk is mounted"
     );
     if config.join.is_none() && !bootstrap::is_used(&config.dir) {

@@ -31,23 +31,23 @@ numbered! {
         VolumeRestored = 172,
         /// A volume was deleted.
         VolumeDeleted = 3,
-        /// A client holds a volume.
+        /// A client has attached a volume.
         Attached = 4,
         /// A guest or a client has taken a volume from another one.
         TakenOver = 5,
-        /// A client has given a volume back.
+        /// A client has detached a volume.
         Detached = 6,
-        /// A repair worker holds a volume.
+        /// A repair worker has attached a volume.
         RepairWorkerBegan = 7,
-        /// A repair worker has given a volume back.
+        /// A repair worker has detached a volume.
         RepairWorkerDone = 8,
-        /// A replica does not count any more.
+        /// A replica is not in sync any more.
         Ejected = 9,
         /// A replica is being filled.
         Joining = 10,
         /// A replica is not being filled any more, and is not complete.
         JoinEnded = 11,
-        /// A replica counts.
+        /// A replica is in sync.
         Admitted = 12,
         /// Another device has taken the place of one that is lost.
         Replaced = 13,
@@ -55,9 +55,9 @@ numbered! {
         Released = 14,
         /// A device was registered for the first time.
         DeviceAdded = 15,
-        /// A device is not heard of.
+        /// A device is down.
         DeviceSilent = 16,
-        /// A device that was silent is heard of again.
+        /// A device that was down is up again.
         DeviceBack = 17,
         /// A device can't acknowledge writes.
         DeviceFailed = 18,
@@ -109,7 +109,7 @@ numbered! {
         PrincipalRevoked = 34,
         /// Another principal may serve a device.
         DeviceAssigned = 35,
-        /// Somebody reads a volume beside its holder.
+        /// Somebody reads a volume beside the client that has attached it.
         Probed = 36,
         /// A guest has waited for over 5 s.
         GuestWaits = 37,
@@ -125,7 +125,7 @@ numbered! {
         FoundDiscarded = 64,
         /// A snapshot was taken.
         SnapshotTaken = 140,
-        /// A snapshot or a mark was deleted, or a snapshot was hidden.
+        /// A snapshot or a bookmark was deleted, or a snapshot was hidden.
         SnapshotDeleted = 141,
         /// A volume was rolled back.
         RolledBack = 142,

@@ -55,7 +55,7 @@ codes! {
     NameTaken = "name-taken" / AlreadyExists,
     /// There is no such volume.
     VolumeNotFound = "volume-not-found" / NotFound,
-    /// The volume is held by a client.
+    /// The volume is attached by a client.
     VolumeAttached = "volume-attached" / FailedPrecondition,
     /// Another guest has taken the volume.
     LostDisk = "lost-disk" / FailedPrecondition,
@@ -81,11 +81,11 @@ codes! {
     TooDeep = "too-deep" / FailedPrecondition,
     /// A device of the volume is nearly full.
     NoSpace = "no-space" / ResourceExhausted,
-    /// The holders of the volumes did not close their heads in time.
+    /// The clients of the volumes did not take the snapshot in time.
     NotAtOneInstant = "not-at-one-instant" / Aborted,
     /// A group of the volume waits for its replicas.
     GroupWaits = "group-waits" / FailedPrecondition,
-    /// The mark is on another line, so a full backup is due. The client finds that.
+    /// The bookmark is on another line, so a full backup is due. The client finds that.
     MarkUnusable = "bookbookmark-unusable" / FailedPrecondition,
     /// The volume has another key or wrapping by now.
     StaleKey = "stale-key" / FailedPrecondition,
@@ -97,7 +97,7 @@ codes! {
     GenerationsExhausted = "generations-exhausted" / ResourceExhausted,
     /// A group or device that the call names is not known.
     DeviceNotFound = "device-not-found" / NotFound,
-    /// The device is served by another node that is alive.
+    /// The device is served by another node that is up.
     DeviceElsewhere = "device-elsewhere" / FailedPrecondition,
     /// A later format of the device is registered, or it was taken out.
     DeviceSuperseded = "device-superseded" / FailedPrecondition,

@@ -43,7 +43,7 @@ pub const CONFIG_BYTES_MAX: u64 = 1 << 20;
 #[derive(Clone, PartialEq, Eq, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
-    /// [`CONFIG_VERSION`].
+    /// The version of the format: 1. Required.
     pub version: i64,
     /// Where the cluster is: what every command needs.
     #[serde(default)]
@@ -63,7 +63,7 @@ pub struct Config {
     /// The key-encryption keys of encrypted volumes, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub keys: BTreeMap<String, KeySection>,
-    /// A directory with a file `NAME.kek` for each such key that has no section.
+    /// A directory with a file `NAME.kek` for each key-encryption key that has no section `[keys.NAME]`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kek_dir: Option<PathBuf>,
     /// The file that it was loaded from, if that can be read again.
@@ -195,31 +195,6 @@ mod tests {
             Config::parse(&path, &config.to_toml()).unwrap(),
             Config { path: None, ..config }
         );
-    }
-
-    #[test]
-    fn the_file_in_the_manual_has_every_key_and_is_valid() {
-        let manual = include_str!("../../../CLI.md");
-        let text = manual.split("```toml\n").nth(1).unwrap().split("```").next().unwrap();
-        let config = Config::parse(Path::new("CLI.md"), text).unwrap();
-        let written: toml::Table = config.to_toml().parse().unwrap();
-        let read: toml::Table = text.parse().unwrap();
-        for (section, keys) in &written {
-            if let (toml::Value::Table(keys), Some(read)) = (keys, read[section].as_table()) {
-                assert!(keys.keys().all(|key| read.contains_key(key)), "[{section}]");
-            }
-        }
-        // What the error for a key that does not exist lists is what exists.
-        for section in ["cluster", "meta", "node", "export", "process"] {
-            let text = refusal(&format!("version = 1\n[{section}]\nxyzzy = 1\n"));
-            let known = text.split("known here: `").nth(1).unwrap().trim_end_matches("`)");
-            for key in known.split("`, `") {
-                assert!(
-                    read[section].get(key).is_some(),
-                    "[{section}] {key} is not in the manual"
-                );
-            }
-        }
     }
 
     #[test]

@@ -56,13 +56,13 @@ pub struct NodeSection {
     /// Its name in the cluster; the host's name unless told otherwise.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// Where it listens for clients and other nodes.
+    /// Where its first device listens for clients and other nodes. Each further device takes the next free port.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub listen: Option<SocketAddr>,
     /// How others reach it, `host:port`; where it listens unless told otherwise.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub advertise: Option<String>,
-    /// Its devices: block devices or files.
+    /// Its block devices or files, each as `"/dev/sdb"` or `{ path = "/dev/sdb", write_cache = "none" }`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub devices: Vec<DeviceSection>,
     /// How large a device file is made that does not exist yet; without it a missing file is an error.
@@ -72,13 +72,13 @@ pub struct NodeSection {
     /// otherwise.
     #[serde(skip_serializing_if = "Option::is_none", with = "size")]
     pub memory: Option<ByteSize>,
-    /// Bytes a second that each device scrubs at the most; `"0"` for no scrubs.
+    /// Bytes a second that each device scrubs at the most; by default `"256MiB"`, and `"0"` for no scrubs.
     #[serde(skip_serializing_if = "Option::is_none", with = "size")]
     pub scrub_rate: Option<ByteSize>,
-    /// The time from the start of one scrub to the start of the next, as `"7d"`. A scrub paces itself to end within it.
+    /// The time from the start of one scrub to the start of the next; by default `"7d"`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub scrub_interval: Option<Span>,
-    /// Bytes a second that each device compacts at the most, while guests are quiet; `"0"` for no compaction.
+    /// Bytes a second that each device compacts at the most; by default `"8MiB"`, and `"0"` for no compaction.
     #[serde(skip_serializing_if = "Option::is_none", with = "size")]
     pub compaction_rate: Option<ByteSize>,
     /// The host, as a failure domain; the node's name unless told otherwise.
@@ -123,7 +123,7 @@ pub struct ExportSection {
     /// How many threads serve the volumes; by default one for two cores, and at most four.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub threads: Option<usize>,
-    /// Memory of each thread for blocks that clones read from their origins.
+    /// Memory of each thread for blocks that clones read from their origins; by default `"256MiB"`.
     #[serde(skip_serializing_if = "Option::is_none", with = "size")]
     pub snapshot_cache: Option<ByteSize>,
     /// Only these volumes; all of them when empty.
@@ -153,7 +153,7 @@ pub struct ProcessSection {
     /// Where the process writes its id while it runs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pid_file: Option<PathBuf>,
-    /// How long threads that serve I/O look for work before they sleep, as `"200us"`; at most `"65ms"`.
+    /// How long threads that serve I/O look for work before they sleep; by default `"200us"`, at most `"65ms"`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub busy_poll: Option<Span>,
 }

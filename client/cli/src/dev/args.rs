@@ -11,10 +11,11 @@ use clap::Args;
 use crate::limits::{DEV_METAS_MAX, DEV_NODES_MAX};
 use crate::serve::args::Socket;
 
-/// Start a whole cluster on this machine: metadata servers, storage nodes, an NBD export
+/// Start a whole cluster on this machine: metadata servers, storage nodes, an export
 ///
-/// Each is a process of its own. When the volumes can be used it prints a line `ready nbd+unix:///NAME?socket=DIR/nbd.sock` for each, then `cluster
-/// ready`, and stays in the foreground; Ctrl-C stops everything. All data stays in DIR: start it again and it is back.
+/// Each is a process of its own. When the volumes can be used it prints a line
+/// `ready nbd+unix:///NAME?socket=DIR/nbd.sock` for each, then `cluster ready`, and stays in the foreground.
+/// Ctrl-C stops everything. All data stays in DIR: start it again and it is back.
 #[derive(Args, Debug)]
 #[command(
     verbatim_doc_comment,

@@ -12,7 +12,7 @@ pub(crate) mod meta;
 pub(crate) mod node;
 mod parent;
 mod pid_file;
-mod reload;
+pub(crate) mod reload;
 mod signals;
 
 use std::future::Future;

@@ -256,7 +256,7 @@ mod tests {
         let usual = told("").unwrap();
         assert_eq!((usual.scrub_rate, usual.compaction_rate), (256 << 20, 8 << 20));
         assert_eq!(usual.scrub_interval, Duration::from_secs(7 * 24 * 3600));
-        let config = told("scrub_rate = '100MiB'\nscrub_interval = '30d'\nmove_rate = '0'\n").unwrap();
+        let config = told("scrub_rate = '100MiB'\nscrub_interval = '30d'\ncompaction_rate = '0'\n").unwrap();
         assert_eq!((config.scrub_rate, config.compaction_rate), (100 << 20, 0));
         assert_eq!(config.scrub_interval, Duration::from_secs(30 * 24 * 3600));
         let failure = told("scrub_rate = '100'\n").unwrap_err().to_string();

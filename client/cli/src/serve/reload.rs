@@ -17,7 +17,7 @@ use crate::limits::CREDENTIAL_INTERVAL;
 use crate::serve::args::Process;
 
 /// The keys that take effect without a restart.
-const LIVE_KEYS: [&str; 9] = [
+pub(crate) const LIVE_KEYS: [&str; 9] = [
     "cluster.meta",
     "process.log",
     "process.http_token_file",
@@ -135,7 +135,7 @@ mod tests {
     #[test]
     fn a_server_names_only_its_own_keys_that_wait_for_a_restart() {
         let parse = |text| Config::parse("c.toml".as_ref(), &format!("version = 1\n{text}")).unwrap();
-        let old = parse("[node]\nname = 'a'\nrack = 'r'\nmove_rate = '1M'");
+        let old = parse("[node]\nname = 'a'\nrack = 'r'\ncompaction_rate = '1M'");
         let new = parse("[node]\nname = 'a'\n[process]\nlog = 'debug'\nbusy_poll = '0us'\n[export]\nread_only = true");
         let named = |section| Vec::from_iter(needing_restart(section, &old, &new));
         assert_eq!(named("node"), ["node.rack", "process.busy_poll"]);

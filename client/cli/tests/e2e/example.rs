@@ -19,5 +19,5 @@ fn the_example_writes_a_line_and_reads_it_back() {
 fn the_guide_shows_the_example() {
     let example = include_str!("../../../examples/hello.rs");
     let (_, code) = example.split_once("\n\n").expect("a description comes first");
-    assert!(include_str!("../../../guide/rust.md").contains(code));
+    assert!(include_str!("../../../guide/use/rust.md").contains(code));
 }

@@ -23,6 +23,7 @@ mod export;
 mod faults;
 mod full_file_system;
 mod guest;
+mod guide;
 mod impostor;
 mod life;
 mod members;

@@ -1,4 +1,4 @@
-//! The metadata is lost, or is an old copy. The commands of `guide/recover.md` bring the volumes back.
+//! The metadata is lost, or is an old copy. The commands of `guide/operate/lost-metadata.md` bring the volumes back.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -48,7 +48,7 @@ fn status_and_metrics_say_what_each_thread_does() {
             let (name, label) = (format!("cairn_client_thread_{name}"), format!("thread=\"{thread}\""));
             scrape::sum(&dev.metrics("export").unwrap(), &name, &label)
         };
-        let has_worked = || of_thread("operations_total") > 0.0 && of_thread("busy_microseconds_total") > 0.0;
+        let has_worked = || of_thread("operations_total") > 0.0 && of_thread("busy_seconds_total") > 0.0;
         assert!(wait_until(ANSWER_BOUND, has_worked), "thread {thread}");
         assert_eq!(of_thread("volumes"), 1.0);
     }

@@ -1,4 +1,4 @@
-//! The script of `guide/week.md` does what the page says.
+//! The script of `guide/operate/week.md` does what the page says.
 
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -12,13 +12,13 @@ use crate::support::{cairn, cluster_dir};
 const WEEK_BOUND: Duration = Duration::from_secs(400);
 
 #[test]
-fn an_operator_founds_grows_repairs_renumbers_and_recovers_a_cluster() {
+fn an_operator_creates_grows_repairs_renumbers_and_recovers_a_cluster() {
     if !tools::available(&[("qemu-io", "qemu-utils")]) {
         return;
     }
     let (dir, log) = (cluster_dir(), tempfile::NamedTempFile::new().unwrap());
     let output = || log.as_file().try_clone().unwrap();
-    let mut script = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../guide/week.sh"));
+    let mut script = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../guide/operate/week.sh"));
     script.arg(dir.path()).env("CAIRN", cairn());
     script.stdin(Stdio::null()).stdout(output()).stderr(output());
     let status = Guarded::new(script.spawn().unwrap()).wait(WEEK_BOUND);

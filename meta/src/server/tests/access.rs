@@ -8,7 +8,7 @@ use tonic::transport::Channel;
 use super::*;
 use crate::state::access::Rpc;
 
-const GUIDE: &str = include_str!("../../../../client/guide/access.md");
+const GUIDE: &str = include_str!("../../../../client/guide/reference/roles.md");
 /// Volumes by name, with their tenants. Callers have the tenant `own` where their role may have one.
 const VOLUMES: [(&str, &str); 3] = [("own", "own"), ("foreign", "foreign"), ("none", "")];
 
@@ -40,7 +40,7 @@ fn methods() -> Vec<Method> {
 
 /// The guide's cell for a call and a role.
 fn documented(call: &str, role: Role) -> &'static str {
-    let mut table = GUIDE.lines().skip_while(|line| !line.starts_with("| calls |"));
+    let mut table = GUIDE.lines().skip_while(|line| !line.starts_with("| call |"));
     let column = table
         .next()
         .unwrap()

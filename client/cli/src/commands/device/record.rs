@@ -1,4 +1,4 @@
-//! What `cairn device inspect` has found, for programs. The keys are in CLI.md.
+//! What `cairn device inspect` has found, for programs. The keys are in `guide/reference/devices.md`.
 
 use std::collections::BTreeMap;
 

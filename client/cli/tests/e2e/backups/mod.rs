@@ -1,4 +1,4 @@
-//! What `guide/snapshots.md` says, typed into a shell. `qemu-img` judges all content.
+//! What the guide says of snapshots and backups, typed into a shell. `qemu-img` judges all content.
 
 mod hazards;
 mod images;
@@ -30,7 +30,7 @@ impl Shell {
     fn run(&self, script: &str) -> Ran {
         let (dir, programs) = (&self.dir, Path::new(cairn()).parent().unwrap().display());
         let path = format!(
-            "{programs}:{}/../guide:{}",
+            "{programs}:{}/../guide/use:{}",
             env!("CARGO_MANIFEST_DIR"),
             std::env::var("PATH").unwrap()
         );

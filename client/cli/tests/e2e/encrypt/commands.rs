@@ -10,7 +10,7 @@ pub(super) fn the_key_command_of_the_guide_works(dev: &Dev, other: &Host) {
     if !tools::available(&[("jq", "jq"), ("openssl", "openssl")]) {
         return;
     }
-    let guide = include_str!("../../../../guide/encrypt.md");
+    let guide = include_str!("../../../../guide/use/encryption.md");
     let script = guide.split("```bash\n").nth(1).unwrap().split("```").next().unwrap();
     let (program, secret) = (other.dir.join("kms"), other.dir.join("secret"));
     fs::write(&program, script).unwrap();

@@ -9,7 +9,7 @@ use crate::support::cairn;
 
 const BOUND: Duration = Duration::from_secs(300);
 
-/// The commands of `guide/encrypt.md`, with a cheap derivation of the key, on a disk with and without a write cache.
+/// The commands of `guide/use/encryption.md`, with a cheap derivation of the key, with and without a write cache.
 const SCENARIO: &str = r#"
 export DM_DISABLE_UDEV=1 CAIRN_PLANTED=none
 mkdir -p /run/cryptsetup

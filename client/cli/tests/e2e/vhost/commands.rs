@@ -114,7 +114,7 @@ fn the_line_of_the_guide_starts_with_65_cpus_and_mistakes_get_their_cure() {
         return;
     }
     let dev = start(&["demo:16M"]);
-    let (_, line) = include_str!("../../../../guide/vm.md")
+    let (_, line) = include_str!("../../../../guide/use/qemu.md")
         .split_once("\nqemu-system-x86_64 ")
         .unwrap();
     let line = line.split_once("```").unwrap().0.replace("\\\n", "");

@@ -105,7 +105,7 @@ eventually expect 0 disk-2 device list
 dead=$(cairn device list | awk '$NF ~ /disk-2$/ { print $1 }')
 stop TERM node-2
 rm disk-2
-check 8 node-silent
+check 8 node-down
 start_node 2
 guest_works
 eventually check 8 "5 of 6 devices up.*device-down.*volumes-degraded"
@@ -120,7 +120,7 @@ cairn node drain host-3 --yes
 guest_works
 eventually check 0 "holds nothing"
 stop TERM node-3
-check 8 node-silent
+check 8 node-down
 cairn node remove host-3 --yes
 check 0 "4 nodes, 4 of 4 devices up"
 

@@ -1,5 +1,5 @@
 #!/bin/bash
-# Incremental backups with public tools (packages qemu-utils and libnbd-bin). snapshots.md explains it.
+# Incremental backups with public tools (packages qemu-utils and libnbd-bin). backup.md explains it.
 #
 #   nightly.sh backup SOCKET VOLUME DIR        adds a qcow2 file to DIR, and prints its path
 #   nightly.sh restore SOCKET NEW_VOLUME FILE  makes a volume of any of these files
@@ -48,7 +48,7 @@ backup() {
   sync "$dir"
   trap - EXIT
 
-  # The next backup needs only the new mark, which takes no space.
+  # The next backup needs only the new bookmark, which takes no space.
   cairn snapshot delete "$volume@$new" --keep-bookmark --yes >&2
   if [[ $last ]]; then
     cairn snapshot delete "$volume@$last" --yes >&2 || (($? == 3)) # 3: it is gone already

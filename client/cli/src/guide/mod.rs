@@ -1,0 +1,176 @@
+//! Tests that keep the guide true. `tests/e2e/guide.rs` runs its commands.
+
+mod reference;
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use cairn_api::ProblemCode;
+use cairn_cli::config::Config;
+use cairn_http::catalog;
+
+/// Words that the field does not use, or that Cairn has a better one for.
+#[rustfmt::skip]
+const OLD_WORDS: &[&str] = &[
+    "--copies", "copies_in", "copies_wanted", "three copies", "its copies", "the copies", "single-copy", "single_copy",
+    "min_copies", "not whole", "below_quorum", "below-quorum", "silent", "alive", "not_known_yet", "not-known-yet",
+    "holder", "holders", "given back", "mark", "marks", "--spread", "verification", "mended", "move_rate",
+    "moved_blocks", "trouble", "lacking_bytes", "device-forgot", "cairn export", "node inspect", "node format",
+    "volume grow", "snapshot clone", "scrub_interval_days", "busy_poll_us", "blocks_total", "microseconds_total",
+    "meta_refused", "meta_refusals", "founds", "founded", "processor", "stranger", "strangers", "door", "doors",
+];
+
+fn repository() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap()
+}
+
+fn read(path: impl AsRef<Path>) -> String {
+    let path = repository().join(path);
+    fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
+}
+
+/// The files with this extension below a directory of the repository, without what builds and clusters leave.
+fn files(dir: &str, extension: &str) -> Vec<PathBuf> {
+    let (mut paths, mut found) = (vec![repository().join(dir)], Vec::new());
+    while let Some(path) = paths.pop() {
+        if path.extension().is_some_and(|it| it == extension) {
+            found.push(path);
+        } else if !["target", ".git", "cairn-data"].iter().any(|name| path.ends_with(name)) {
+            paths.extend(path.read_dir().into_iter().flatten().map(|entry| entry.unwrap().path()));
+        }
+    }
+    found
+}
+
+/// A page without its blocks of code.
+fn prose(page: &str) -> String {
+    String::from_iter(page.split("```").step_by(2))
+}
+
+/// The anchors of a page's headings, as GitHub makes them.
+fn anchors(page: &str) -> BTreeSet<String> {
+    let anchor = |line: &str| {
+        let title = line.strip_prefix('#')?.trim_start_matches('#').trim().to_lowercase();
+        let kept = title.replace(|c: char| !c.is_alphanumeric() && !" -_".contains(c), "");
+        Some(kept.replace(' ', "-"))
+    };
+    prose(page).lines().filter_map(anchor).collect()
+}
+
+#[test]
+fn each_link_leads_somewhere() {
+    let (mut count, mut broken) = (0, Vec::new());
+    for page in files("", "md") {
+        let text = prose(&read(&page));
+        let links = text
+            .split("](")
+            .skip(1)
+            .filter_map(|rest| Some(rest.split_once(')')?.0));
+        for link in links.filter(|link| !link.contains("://") && !link.contains("::")) {
+            let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
+            let target = if file.is_empty() {
+                page.clone()
+            } else {
+                page.with_file_name(file)
+            };
+            count += 1;
+            if !target.exists() || !(anchor.is_empty() || anchors(&read(&target)).contains(anchor)) {
+                broken.push(format!("{}: {link}", page.display()));
+            }
+        }
+    }
+    assert!(count > 100 && broken.is_empty(), "of {count}: {broken:#?}");
+}
+
+#[test]
+fn each_page_is_in_the_index() {
+    let index = read("client/guide/README.md");
+    for page in files("client/guide", "md") {
+        let name = page
+            .strip_prefix(repository().join("client/guide"))
+            .unwrap()
+            .display()
+            .to_string();
+        assert!(name == "README.md" || index.contains(&format!("]({name})")), "{name}");
+    }
+}
+
+#[test]
+fn each_problem_has_its_meaning_its_risk_and_what_to_do() {
+    let page = read("client/guide/operate/troubleshooting.md");
+    let sections = page.split("\n### ").skip(1).map(|it| it.split_once('\n').unwrap());
+    let mut codes = BTreeSet::new();
+    for (code, text) in sections {
+        assert!(text.contains("**Risk:**") && text.contains("**Do:**"), "{code}");
+        codes.insert(code);
+    }
+    assert_eq!(codes, ProblemCode::ALL.iter().map(|code| code.as_str()).collect());
+}
+
+/// The names of metrics that follow this quotation mark.
+fn metrics_in(text: &str, quote: char) -> Vec<String> {
+    let name = |rest: &str| {
+        let end = rest.find(|c: char| !c.is_ascii_lowercase() && c != '_')?;
+        let is_metric = rest[..end].contains('_') && rest[end..].starts_with(quote);
+        is_metric.then(|| format!("cairn_{}", &rest[..end]))
+    };
+    text.split(&format!("{quote}cairn_")).skip(1).filter_map(name).collect()
+}
+
+#[test]
+fn the_catalog_has_the_metrics_of_the_code_and_of_the_guide() {
+    let sources = ["client", "meta", "proto", "storage-node"].map(|dir| files(dir, "rs"));
+    let mut in_code = BTreeSet::new();
+    for path in sources.concat() {
+        let is_test = path
+            .strip_prefix(repository())
+            .unwrap()
+            .to_string_lossy()
+            .contains("tests");
+        if !is_test && !path.ends_with("http/src/catalog.rs") {
+            in_code.extend(metrics_in(read(&path).split("\nmod tests {").next().unwrap(), '"'));
+        }
+    }
+    let metrics = catalog::ALL.iter().flat_map(|(_, metrics)| *metrics);
+    let listed = BTreeSet::from_iter(metrics.map(|metric| metric.name.to_string()));
+    let mut wrong = Vec::from_iter(in_code.symmetric_difference(&listed).cloned());
+    let in_guide = files("client/guide", "md")
+        .into_iter()
+        .flat_map(|page| metrics_in(&read(page), '`'));
+    wrong.extend(in_guide.filter(|name| !listed.contains(name)));
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[test]
+fn each_configuration_in_the_guide_is_valid() {
+    for page in files("client/guide", "md") {
+        let text = read(&page);
+        let blocks = text
+            .split("```toml\n")
+            .skip(1)
+            .map(|rest| rest.split_once("```").unwrap().0);
+        for block in blocks.filter(|block| !block.starts_with("[dependencies]")) {
+            let file = format!("version = 1\n{}", block.trim_start_matches("version = 1\n"));
+            Config::parse(&page, &file).unwrap_or_else(|error| panic!("{error}"));
+        }
+    }
+}
+
+/// The reference has all help, so this checks the help too.
+#[test]
+fn no_page_has_an_old_word() {
+    let mut found = Vec::new();
+    let top = ["README.md", "CHANGELOG.md"].map(PathBuf::from);
+    for page in files("client/guide", "md").into_iter().chain(top) {
+        let text = read(&page).to_lowercase().replace('\n', " ");
+        let stands_alone = |(at, word): (usize, &str)| {
+            !text[..at].ends_with(char::is_alphabetic) && !text[at + word.len()..].starts_with(char::is_alphabetic)
+        };
+        let old = OLD_WORDS
+            .iter()
+            .filter(|word| text.match_indices(**word).any(stands_alone));
+        found.extend(old.map(|word| format!("{}: {word}", page.display())));
+    }
+    assert!(found.is_empty(), "{found:#?}");
+}

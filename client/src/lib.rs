@@ -4,7 +4,7 @@ pub mod accounts;
 pub mod core;
 pub mod driver;
 pub mod export;
-pub mod gate;
+pub mod fencing;
 pub mod keys;
 pub mod nbd;
 pub mod planted;

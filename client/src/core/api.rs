@@ -24,7 +24,7 @@ pub use cairn_proto::replication::{
 use cairn_proto::tasks::{Task, TaskAnswer};
 use cairn_proto::units::ByteSize;
 
-use crate::gate::api::{GuestAction, GuestEvent, SessionId};
+use crate::fencing::api::{GuestAction, GuestEvent, SessionId};
 use crate::volume::api::{OpId, VolumeError, VolumeOp, VolumeReply};
 pub use crate::volume::crypt::Encryption;
 
@@ -116,7 +116,7 @@ pub enum Event {
     },
     /// Something about the guests of a volume. Its sessions must have left before it is closed.
     Guest(VolumeId, Box<GuestEvent>),
-    /// Do this for a guest, if the volume's [gate](crate::gate) allows it. Answered with exactly one [`Action::Reply`].
+    /// Do this for a guest, if the volume's [gate](crate::fencing) allows it. Answered with exactly one [`Action::Reply`].
     Request {
         /// On which volume.
         volume: VolumeHandle,

@@ -20,7 +20,7 @@ use super::phase::{Asker, Asking, Attachment, Phase};
 use super::recovery::Reported;
 use super::volume::{Closing, ClosingStep};
 use super::{ClientCore, Device};
-use crate::gate::Gate;
+use crate::fencing::Gate;
 use crate::volume::api::VolumeError;
 
 impl ClientCore {

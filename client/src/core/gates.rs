@@ -1,4 +1,4 @@
-//! Connects the [gates](crate::gate) of volumes with their attachments.
+//! Connects the [gates](crate::fencing) of volumes with their attachments.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -11,8 +11,8 @@ use cairn_proto::timers::Timers;
 use super::ClientCore;
 use super::api::{Action, MetaError, MetaQuestion, VolumeHandle};
 use super::phase::Phase;
-use crate::gate::Gate;
-use crate::gate::api::{Effect, GuestEvent, Need, SessionId};
+use crate::fencing::Gate;
+use crate::fencing::api::{Effect, GuestEvent, Need, SessionId};
 use crate::volume::api::{OpId, VolumeError, VolumeOp};
 
 type Request = (VolumeHandle, OpId, VolumeOp);

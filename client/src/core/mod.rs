@@ -45,7 +45,7 @@ use self::device::{Device, Link, envelope};
 use self::pace::Pacing;
 use self::phase::Phase;
 use self::volume::{Closing, ClosingStep, Volume};
-use crate::gate::Gate;
+use crate::fencing::Gate;
 use crate::volume::Output;
 use crate::volume::api::{AheadBytes, OpId, VolumeError, VolumeOp};
 

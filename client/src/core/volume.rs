@@ -8,7 +8,7 @@ use super::api::{AttachmentPhase, VolumeDescription, VolumeHandle, VolumeStatus}
 use super::limits::CoreLimits;
 use super::phase::{Attachment, Phase};
 use super::snapshot::Resolver;
-use crate::gate::api::SessionId;
+use crate::fencing::api::SessionId;
 use crate::volume::VolumeLayer;
 use crate::volume::api::OpId;
 

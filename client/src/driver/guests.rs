@@ -27,7 +27,7 @@ use super::socket::{Calls, ReadOutcome, Readiness, Stream};
 use super::thread::{Asker, Driver, Phase, Source, token_of};
 use super::volumes::{DiskId, User, disk_id};
 use crate::core::api::{MetaError, VolumeDescription};
-use crate::gate::api::SessionId;
+use crate::fencing::api::SessionId;
 use crate::nbd::limits::LISTED_EXPORTS_MAX;
 use crate::nbd::{
     CloseReason, Context, ExportInfo, Handshake, HandshakeAction, Input, Negotiated, Refusal, RequestToken,

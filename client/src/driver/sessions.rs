@@ -1,4 +1,4 @@
-//! The driver's part of "one disk, one guest": it names guests, and does what their [gates](crate::gate) want.
+//! The driver's part of "one disk, one guest": it names guests, and does what their [gates](crate::fencing) want.
 
 use std::fmt::Display;
 
@@ -13,7 +13,7 @@ use super::meta::Job;
 use super::thread::Driver;
 use super::volumes::User;
 use crate::core::api::{Event, VolumeDescription};
-use crate::gate::api::{Arrival, Door, GuestAction, GuestEvent, SessionId};
+use crate::fencing::api::{Arrival, ClaimMode, GuestAction, GuestEvent, SessionId};
 
 /// The guest that the volumes of the library belong to.
 #[derive(Clone, Copy, Debug, Default)]
@@ -53,7 +53,7 @@ impl<C: Core> Driver<C> {
         session: SessionId,
         volume: &VolumeDescription,
         mut guest: Guest,
-        door: Door,
+        mode: ClaimMode,
         rings: Option<RingPosition>,
     ) {
         guest.export = self.host.export;
@@ -66,7 +66,7 @@ impl<C: Core> Driver<C> {
         let is_marked = self.host.mark_of(volume.id, guest.name).is_some();
         let arrival = Arrival {
             guest,
-            door,
+            mode,
             turn: volume.turn,
             is_marked,
             rings,
@@ -78,9 +78,9 @@ impl<C: Core> Driver<C> {
         if volume.kind.snapshot().is_some() {
             return;
         }
-        let (name, door) = match self.settings.program {
-            Program::Command => (GuestName::NONE, Door::Command),
-            Program::Drawn(name) | Program::Named(name) => (name, Door::Direct),
+        let (name, mode) = match self.settings.program {
+            Program::Command => (GuestName::NONE, ClaimMode::Command),
+            Program::Drawn(name) | Program::Named(name) => (name, ClaimMode::Direct),
         };
         let words = format!("process {}", std::process::id());
         self.arrive(
@@ -91,7 +91,7 @@ impl<C: Core> Driver<C> {
                 words,
                 ..Guest::default()
             },
-            door,
+            mode,
             None,
         );
     }

@@ -38,7 +38,7 @@ use super::vhost::{
 };
 use super::volumes::{User, Volumes};
 use crate::core::api::{Action, ConnId, Event, MetaAnswer, MetaError, Notice, VolumeDescription, VolumeHandle};
-use crate::gate::api::{GuestEvent, SessionId};
+use crate::fencing::api::{GuestEvent, SessionId};
 use crate::keys::Keks;
 use crate::nbd::RequestToken;
 use crate::volume::api::{OpId, VolumeError, VolumeOp, VolumeReply};

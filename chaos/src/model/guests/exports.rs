@@ -4,8 +4,8 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use cairn_client::core::api::MetaError;
-use cairn_client::gate::Gate;
-use cairn_client::gate::api::{Arrival, Door, Effect, GuestAction, GuestEvent, Need, SessionId};
+use cairn_client::fencing::Gate;
+use cairn_client::fencing::api::{Arrival, ClaimMode, Effect, GuestAction, GuestEvent, Need, SessionId};
 use cairn_meta::state::guests::Guests;
 use cairn_proto::guests::{Claim, Guest, Ruling, Verdict, Want};
 use cairn_proto::ids::{ClaimNumber, ClientId, ExportId, Generation, GuestName, GuestTurn};
@@ -76,10 +76,10 @@ impl World {
                 process: (!self.is_tcp).then_some(vm as u32),
                 words: String::new(),
             },
-            door: if self.is_tcp && !inherits {
-                Door::Remote
+            mode: if self.is_tcp && !inherits {
+                ClaimMode::Remote
             } else {
-                Door::Local
+                ClaimMode::Local
             },
             turn: self.record.turn,
             is_marked: self.exports[export].marks.contains(&name),

@@ -1,7 +1,7 @@
 //! Migrations over vhost-user (D6), by a platform that takes no care: it moves any VM at any time, and lets both the
 //! source and the target go on.
 
-use cairn_client::gate::api::{GuestEvent, SessionId};
+use cairn_client::fencing::api::{GuestEvent, SessionId};
 use cairn_proto::ids::RingPosition;
 
 use super::vms::{Memory, VMS_MAX, Vm, name_of};

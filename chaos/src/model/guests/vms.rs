@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use cairn_client::gate::limits::HANDOVER_PATIENCE;
+use cairn_client::fencing::limits::HANDOVER_PATIENCE;
 use cairn_proto::ids::GuestName;
 
 use super::Rule;

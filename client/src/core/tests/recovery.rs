@@ -5,7 +5,7 @@ use cairn_proto::guests::{Guest, Ruling, Verdict};
 use cairn_proto::planted::{BUILT_IN, Planted};
 
 use super::*;
-use crate::gate::api::{Arrival, Door, GuestEvent, SessionId};
+use crate::fencing::api::{Arrival, ClaimMode, GuestEvent, SessionId};
 
 const NEW: ClusterIncarnation = ClusterIncarnation(5);
 const A_WHILE: Duration = Duration::from_secs(5);
@@ -290,7 +290,7 @@ fn a_guest_under_a_running_attachment_writes_only_when_the_devices_have_its_name
             session,
             Arrival {
                 guest,
-                door: Door::Local,
+                mode: ClaimMode::Local,
                 turn,
                 is_marked: false,
                 rings: None,

@@ -8,7 +8,7 @@ use crate::driver::Core;
 use crate::driver::limits::ROUNDS_MAX;
 use crate::driver::socket::Calls;
 use crate::driver::thread::Driver;
-use crate::gate::api::{Door, SessionId};
+use crate::fencing::api::{ClaimMode, SessionId};
 use crate::nbd::{CloseReason, Input};
 
 /// Splits the export name `VOLUME:ID`. An empty ID stays a part of the volume's name, so the client is refused:
@@ -56,16 +56,16 @@ impl<C: Core> Driver<C> {
             Caller::Tcp(_) => None,
         };
         let named = self.name_guest(guest.id.as_deref(), process, guest.caller);
-        let door = match named.name {
-            GuestName::NONE => Door::Direct,
-            _ if guest.is_remote() => Door::Remote,
-            _ => Door::Local,
+        let mode = match named.name {
+            GuestName::NONE => ClaimMode::Direct,
+            _ if guest.is_remote() => ClaimMode::Remote,
+            _ => ClaimMode::Local,
         };
-        if door == Door::Direct && !self.settings.read_only {
+        if mode == ClaimMode::Direct && !self.settings.read_only {
             let (words, name) = (&named.words, &volume.name);
             tracing::warn!("{words} has connected, and can take back a disk that it has lost: let it open `{name}:ID`");
         }
-        self.arrive(SessionId(guest.serial), volume, named, door, None);
+        self.arrive(SessionId(guest.serial), volume, named, mode, None);
     }
 
     pub(in crate::driver) fn close_outdated(&mut self, session: SessionId) {

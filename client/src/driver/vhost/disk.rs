@@ -11,7 +11,7 @@ use crate::driver::limits::{DESCRIBE_DEADLINE, DESCRIBE_PAUSE, HANDOVER_DEADLINE
 use crate::driver::meta::{Job, OpenError};
 use crate::driver::thread::{Asker, Driver, Origin};
 use crate::driver::volumes::{User, disk_id};
-use crate::gate::api::{GuestEvent, SessionId};
+use crate::fencing::api::{GuestEvent, SessionId};
 use crate::vhost;
 use crate::volume::api::VolumeOp;
 
@@ -177,7 +177,7 @@ impl<C: Core> Driver<C> {
                 if !connection.is_snapshot() {
                     // Meta can't tell a guest without a name from its own target.
                     let rings = rings.filter(|_| connection.guest.name != GuestName::NONE);
-                    self.arrive(session, volume, connection.guest.clone(), connection.door, rings);
+                    self.arrive(session, volume, connection.guest.clone(), connection.mode, rings);
                 }
                 self.claim_disk(key, connection, session);
             }

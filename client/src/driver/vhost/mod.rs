@@ -33,7 +33,7 @@ use super::limits::{GUEST_BYTES_MAX, REMOVED_MEMORY_KEPT, RING_REQUESTS_PER_TURN
 use super::socket::{Readiness, Stream};
 use super::thread::{Driver, Origin, Phase, Source, kick_token, token_of};
 use super::volumes::{DiskId, User};
-use crate::gate::api::Door;
+use crate::fencing::api::ClaimMode;
 use crate::vhost::{Action, Device, Header, Message, Token, Violation};
 use crate::volume::api::{VolumeError, VolumeReply};
 
@@ -70,7 +70,7 @@ pub(super) struct Connection {
     /// Whether its memory needs no seal.
     is_trusted: bool,
     guest: guests::Guest,
-    door: Door,
+    mode: ClaimMode,
     device: Device<Mapping>,
     files: BTreeMap<usize, RingFiles>,
     /// The socket for the export's own requests.
@@ -198,10 +198,10 @@ impl<C: Core> Driver<C> {
             channel: Channel::new(stream),
             // These two users can end the export anyway.
             is_trusted: user == 0 || user == own_user || self.settings.access.vhost_unsealed,
-            door: if guest.name == GuestName::NONE {
-                Door::Direct
+            mode: if guest.name == GuestName::NONE {
+                ClaimMode::Direct
             } else {
-                Door::Local
+                ClaimMode::Local
             },
             guest,
             device: Device::new(self.settings.read_only || volume_of(&disk_name) != disk_name),

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_client::core::api::{Event, MetaError, VolumeHandle};
-use cairn_client::gate::api::{Arrival, Door, GuestAction, GuestEvent, SessionId};
+use cairn_client::fencing::api::{Arrival, ClaimMode, GuestAction, GuestEvent, SessionId};
 use cairn_client::volume::api::{OpId, VolumeOp};
 use cairn_meta::state::Outcome;
 use cairn_meta::state::command::{ClaimVolume, Selector};
@@ -41,7 +41,7 @@ impl ClientActor {
         };
         let arrival = Arrival {
             guest,
-            door: Door::Direct,
+            mode: ClaimMode::Direct,
             turn,
             is_marked: false,
             rings: named.source.map(|session| end_of_rings(session as u32)),

@@ -4,7 +4,7 @@ use cairn_proto::guests::{Claim, Guest, Ruling, Verdict, Want};
 use cairn_proto::ids::{ClaimNumber, GuestName, RingPosition};
 use cairn_proto::time::Time;
 
-use super::api::{Door, Effect, GuestAction, Need, SessionId};
+use super::api::{ClaimMode, Effect, GuestAction, Need, SessionId};
 use super::limits::{CLAIM_PAUSE, HANDOVER_PAUSE};
 use super::{Gate, Link, Session, Stage, Standing};
 use crate::core::api::MetaError;
@@ -83,16 +83,18 @@ impl<T> Gate<T> {
         }
         let name = session.arrival.guest.name;
         let (known, need) = (&self.guests[&name], session.waiting.front().map(|(need, _)| *need));
-        match (known.standing, need, session.arrival.door) {
+        match (known.standing, need, session.arrival.mode) {
             (Standing::Spoiled, ..) | (Standing::None, None, _) => None,
-            (Standing::None, _, Door::Command) => Some(Want::Unused),
-            (Standing::None, Some(Need::Read), Door::Local) if self.owner.is_some() => Some(Want::Beside),
-            (Standing::None, Some(Need::Read), Door::Local) => Some(Want::Read),
+            (Standing::None, _, ClaimMode::Command) => Some(Want::Unused),
+            (Standing::None, Some(Need::Read), ClaimMode::Local) if self.owner.is_some() => Some(Want::Beside),
+            (Standing::None, Some(Need::Read), ClaimMode::Local) => Some(Want::Read),
             (Standing::None, ..) => Some(Want::Take),
             (_, Some(Need::Write), _) if !self.is_stale(name) => Some(Want::Take),
             _ if known.is_marked => Some(Want::Beside),
             // The first guest has left. As a reader, this one would not outlive a restart of the export.
-            (_, _, Door::Local) if self.is_vacant && self.owner.is_none() && !self.is_stale(name) => Some(Want::Read),
+            (_, _, ClaimMode::Local) if self.is_vacant && self.owner.is_none() && !self.is_stale(name) => {
+                Some(Want::Read)
+            }
             _ => None,
         }
     }
@@ -101,7 +103,7 @@ impl<T> Gate<T> {
         let number = self.next_claim;
         self.next_claim = ClaimNumber(number.0 + 1);
         let arrival = session.map(|id| &self.sessions[&id].arrival);
-        let remote = arrival.filter(|arrival| arrival.door == Door::Remote && !self.is_shared);
+        let remote = arrival.filter(|arrival| arrival.mode == ClaimMode::Remote && !self.is_shared);
         let known = self.guests.get(&guest.name);
         let has_read = known.is_some_and(|known| matches!(known.standing, Standing::Reading(_)));
         let claim = Claim {
@@ -216,7 +218,7 @@ impl<T> Gate<T> {
         let Some(id) = self.claimant(pending) else { return };
         let session = &self.sessions[&id];
         // D4. The claim for a volume that seemed shared did not name the connection's own turn.
-        let is_remote = session.arrival.door == Door::Remote && !ruling.is_shared;
+        let is_remote = session.arrival.mode == ClaimMode::Remote && !ruling.is_shared;
         let is_old = was_shared || (ruling.verdict == Verdict::Nothing && ruling.turn != session.arrival.turn);
         if is_remote && is_old {
             return self.restage(|other, _| (other == id).then_some(Stage::Closed));

@@ -18,8 +18,8 @@ struct Bench {
 }
 
 impl Bench {
-    /// Sessions from 0 on, each with a name and a door.
-    fn new(shared: bool, sessions: &[(u8, Door)]) -> Bench {
+    /// Sessions from 0 on, each with a name and a claim mode.
+    fn new(shared: bool, sessions: &[(u8, ClaimMode)]) -> Bench {
         let gate = Gate::new(ClientId([1; 16]), ClaimNumber(0));
         let meta = Guests::of_names(shared, None, &[]);
         let mut bench = Bench {
@@ -30,13 +30,13 @@ impl Bench {
             failed: vec![],
             closed: vec![],
         };
-        for (&(name, door), id) in sessions.iter().zip(0..) {
-            bench.arrive(id, name, door);
+        for (&(name, mode), id) in sessions.iter().zip(0..) {
+            bench.arrive(id, name, mode);
         }
         bench
     }
 
-    fn arrive(&mut self, id: u64, name: u8, door: Door) {
+    fn arrive(&mut self, id: u64, name: u8, mode: ClaimMode) {
         let guest = Guest {
             name: GuestName([name; 16]),
             ..Guest::default()
@@ -45,7 +45,7 @@ impl Bench {
             SessionId(id),
             Arrival {
                 guest,
-                door,
+                mode,
                 turn: self.meta.turn,
                 is_marked: false,
                 rings: None,
@@ -96,7 +96,7 @@ impl Bench {
 #[test]
 fn the_owner_waits_for_a_readers_claim_only_if_meta_has_just_answered() {
     for is_meta_up in [false, true] {
-        let mut bench = Bench::new(false, &[(1, Door::Local), (2, Door::Local)]);
+        let mut bench = Bench::new(false, &[(1, ClaimMode::Local), (2, ClaimMode::Local)]);
         bench
             .submit(0, Need::Write, 1)
             .rule()
@@ -114,7 +114,7 @@ fn the_owner_waits_for_a_readers_claim_only_if_meta_has_just_answered() {
 
 #[test]
 fn a_reader_becomes_the_guest_when_the_first_one_has_left() {
-    let mut bench = Bench::new(false, &[(1, Door::Local), (2, Door::Local)]);
+    let mut bench = Bench::new(false, &[(1, ClaimMode::Local), (2, ClaimMode::Local)]);
     bench.submit(0, Need::Write, 1).rule().submit(1, Need::Read, 2).rule();
     bench.tell(GuestEvent::Left {
         session: SessionId(0),
@@ -129,7 +129,7 @@ fn a_reader_becomes_the_guest_when_the_first_one_has_left() {
 
 #[test]
 fn only_the_goodbye_is_asked_again_for_a_guest_that_has_left() {
-    let mut bench = Bench::new(false, &[(1, Door::Local)]);
+    let mut bench = Bench::new(false, &[(1, ClaimMode::Local)]);
     bench.submit(0, Need::Write, 1);
     bench.tell(GuestEvent::Left {
         session: SessionId(0),
@@ -154,10 +154,10 @@ fn on_a_shared_volume_all_write_and_a_new_connection_ends_the_older_ones() {
     let mut bench = Bench::new(
         true,
         &[
-            (1, Door::Remote),
-            (2, Door::Remote),
-            (3, Door::Local),
-            (1, Door::Remote),
+            (1, ClaimMode::Remote),
+            (2, ClaimMode::Remote),
+            (3, ClaimMode::Local),
+            (1, ClaimMode::Remote),
         ],
     );
     bench.submit(0, Need::Write, 1).rule();
@@ -172,7 +172,10 @@ fn on_a_shared_volume_all_write_and_a_new_connection_ends_the_older_ones() {
 
 #[test]
 fn connections_without_a_name_are_one_guest_and_a_new_one_takes_the_disk_back() {
-    let mut bench = Bench::new(false, &[(0, Door::Direct), (0, Door::Direct), (1, Door::Local)]);
+    let mut bench = Bench::new(
+        false,
+        &[(0, ClaimMode::Direct), (0, ClaimMode::Direct), (1, ClaimMode::Local)],
+    );
     bench.submit(0, Need::Write, 1).rule().submit(1, Need::Write, 2);
     bench
         .submit(2, Need::Write, 3)
@@ -180,17 +183,17 @@ fn connections_without_a_name_are_one_guest_and_a_new_one_takes_the_disk_back() 
         .rule()
         .submit(0, Need::Nothing, 4)
         .submit(1, Need::Read, 5);
-    bench.arrive(3, 0, Door::Direct);
+    bench.arrive(3, 0, ClaimMode::Direct);
     bench.submit(3, Need::Read, 6).rule().rule().submit(2, Need::Read, 7);
     assert_eq!((bench.started, bench.failed), (vec![1, 2, 3, 6], vec![4, 5, 7]));
 }
 
 #[test]
 fn old_knowledge_neither_closes_a_connection_nor_ends_the_owner() {
-    let mut bench = Bench::new(false, &[(1, Door::Remote), (2, Door::Local)]);
+    let mut bench = Bench::new(false, &[(1, ClaimMode::Remote), (2, ClaimMode::Local)]);
     bench.submit(0, Need::Write, 1).rule();
     let present = std::mem::take(&mut bench.meta);
-    bench.arrive(2, 1, Door::Remote);
+    bench.arrive(2, 1, ClaimMode::Remote);
     let mut old = std::mem::replace(&mut bench.meta, present);
     bench.submit(2, Need::Write, 2).rule().submit(1, Need::Read, 3);
     let ruling = old.judge(1, &bench.claim.take().unwrap(), None);

@@ -12,7 +12,7 @@ pub struct SessionId(pub u64);
 
 /// How a session gets the disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Door {
+pub enum ClaimMode {
     /// A named guest on a Unix socket. It may read beside another guest (D5).
     Local,
     /// A named guest over TCP. Each connection claims for itself (D4).
@@ -29,7 +29,7 @@ pub struct Arrival {
     /// Whose it is.
     pub guest: Guest,
     /// How it gets the disk.
-    pub door: Door,
+    pub mode: ClaimMode,
     /// A turn that meta named before the guest could send a request.
     pub turn: GuestTurn,
     /// Whether the guest has a mark: see [`GuestAction::Mark`].

@@ -22,7 +22,7 @@ use cairn_proto::guests::Want;
 use cairn_proto::ids::{ClaimNumber, ClientId, GuestName, GuestTurn, RingPosition};
 use cairn_proto::time::Time;
 
-use self::api::{Arrival, Door, Effect, GuestAction, GuestEvent, Need, SessionId};
+use self::api::{Arrival, ClaimMode, Effect, GuestAction, GuestEvent, Need, SessionId};
 use self::claims::{Goodbye, Pending};
 use self::limits::{ABSENT_MAX, GOODBYES_MAX, HANDOVER_PATIENCE, READER_PATIENCE};
 use crate::volume::api::VolumeError;
@@ -427,7 +427,7 @@ impl<T> Gate<T> {
     fn close_former(&mut self, name: GuestName, newest: SessionId) {
         self.restage(|id, session| {
             let is_former = id < newest || (id > newest && session.stage != Stage::Fresh);
-            let is_own = session.arrival.door == Door::Remote && session.arrival.guest.name == name;
+            let is_own = session.arrival.mode == ClaimMode::Remote && session.arrival.guest.name == name;
             (is_own && is_former).then_some(Stage::Closed)
         });
     }
@@ -505,7 +505,7 @@ impl<T> Gate<T> {
 
     /// Whether the session needs no claim.
     fn is_entitled(&self, session: &Session<T>) -> bool {
-        let is_owner = self.owner == Some(session.arrival.guest.name) && session.arrival.door != Door::Remote;
+        let is_owner = self.owner == Some(session.arrival.guest.name) && session.arrival.mode != ClaimMode::Remote;
         is_owner || session.stage == Stage::Granted || (self.is_shared && self.link != Link::Free)
     }
 

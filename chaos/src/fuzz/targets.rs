@@ -1,10 +1,10 @@
 //! What is fuzzed.
 
 use bytes::Bytes;
-use cairn_client::nbd::{
+use cairn_client::volume::api::{VolumeError, VolumeOp};
+use cairn_export::nbd::protocol::{
     ExportInfo, Handshake, HandshakeAction, Input, Negotiated, Refusal, TlsMode, Transmission, TransmissionLimits,
 };
-use cairn_client::volume::api::{VolumeError, VolumeOp};
 use cairn_proto::block::{BlockState, Content, Cursor, Run};
 use cairn_proto::checksum::Checksum;
 use cairn_proto::frame::FrameHeader;
@@ -305,7 +305,7 @@ fn run_handshake_with(tls: TlsMode, input: &[u8]) {
                 {
                     panic!("{action:?} before TLS")
                 }
-                HandshakeAction::ListBitmaps(_) => handshake.bitmaps(&[cairn_client::nbd::Bitmap {
+                HandshakeAction::ListBitmaps(_) => handshake.bitmaps(&[cairn_export::nbd::protocol::Bitmap {
                     name: "a".to_string(),
                     above: Default::default(),
                 }]),
@@ -367,7 +367,7 @@ fn run_transmission(input: &[u8]) {
         export: "demo".to_string(),
         info: ExportInfo { size, read_only: false },
         structured: true,
-        contexts: vec![cairn_client::nbd::Context::Allocation],
+        contexts: vec![cairn_export::nbd::protocol::Context::Allocation],
     };
     let mut transmission = Transmission::new(negotiated, &[], TransmissionLimits::default());
     let mut rest = input;

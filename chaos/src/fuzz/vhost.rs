@@ -1,8 +1,8 @@
 //! What a hypervisor says over vhost-user, and what its guest puts into the rings.
 
-use cairn_client::vhost::limits::{HELD_BYTES_MAX, REQUESTS_MAX};
-use cairn_client::vhost::{Action, Device, Disk, Memory as _, Message};
 use cairn_client::volume::api::{OP_BYTES_MAX, VolumeError, VolumeOp, VolumeReply};
+use cairn_export::vhost::protocol::limits::{HELD_BYTES_MAX, REQUESTS_MAX};
+use cairn_export::vhost::protocol::{Action, Device, Disk, Memory as _, Message};
 use cairn_proto::ids::VolumeId;
 
 use super::Target;

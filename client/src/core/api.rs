@@ -1,6 +1,5 @@
 //! What [`ClientCore`](super::ClientCore) is told and what it wants done: the seam to the driver and to the simulator.
 
-use std::fmt;
 use std::sync::Arc;
 
 use cairn_crypt::VolumeKey;
@@ -495,40 +494,30 @@ pub struct HeldVolume {
 }
 
 /// Why meta did not do it.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum MetaError {
     /// No metadata server answered, or no leader was found: the core asks again later.
+    #[error("the metadata servers can't be reached: {0}")]
     Unreachable(String),
     /// The metadata is being recovered: a holder reports, and the core asks again later.
+    #[error("{0}")]
     Recovering(String),
     /// Meta does not know the client's key. A recovery may have lost it, so the core asks again unless it is revoked.
+    #[error("{0}")]
     UnknownKey(String),
     /// A newer generation than that of the question was granted.
+    #[error("generation {0} has taken the volume over")]
     Superseded(Generation),
     /// The volume does not exist, or no more.
+    #[error("refused by the metadata servers: {0}")]
     NotFound(String),
     /// This client may not have it: the core does not ask again.
+    #[error("refused by the metadata servers: {0}")]
     Refused(String),
     /// The volume is encrypted, and this client can't get its key: the core does not ask again.
+    #[error("{0}")]
     KeyUnavailable(String),
 }
-
-impl fmt::Display for MetaError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            MetaError::Unreachable(why) => write!(f, "the metadata servers can't be reached: {why}"),
-            MetaError::Superseded(generation) => {
-                write!(f, "generation {generation} has taken the volume over")
-            }
-            MetaError::Recovering(why) | MetaError::UnknownKey(why) | MetaError::KeyUnavailable(why) => {
-                f.write_str(why)
-            }
-            MetaError::NotFound(why) | MetaError::Refused(why) => write!(f, "refused by the metadata servers: {why}"),
-        }
-    }
-}
-
-impl std::error::Error for MetaError {}
 
 /// A volume as its holder sees it, for meta.
 #[derive(Clone, PartialEq, Eq, Debug)]

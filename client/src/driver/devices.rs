@@ -25,7 +25,6 @@ use cairn_wire::tls::{Records, TlsError, Wire};
 use mio::Interest;
 use mio::net::{TcpStream, UnixStream};
 
-use super::Core;
 use super::limits::{
     ADDRESS_TIMEOUT, ADDRESSES_MAX, DEVICE_OUTBOX_BYTES_MAX, FRAME_READ_AHEAD_BYTES, LOST_LATELY, LOST_MAX,
     RECONNECT_JITTER_MAX, ROUNDS_MAX,
@@ -76,28 +75,21 @@ pub(super) struct Device {
 }
 
 /// Why a connection is over.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 enum Over {
+    #[error("the node closed it")]
     Closed,
+    #[error("{0}")]
     Lost(io::Error),
+    #[error("{0}")]
     Frame(FrameError),
+    #[error("{0}")]
     Tls(TlsError),
+    #[error("the key of its node is revoked")]
     Revoked,
     /// It takes nothing.
+    #[error("{0} bytes wait to be sent, more than any device may ask for")]
     Stuck(u64),
-}
-
-impl std::fmt::Display for Over {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Over::Closed => f.write_str("the node closed it"),
-            Over::Lost(error) => error.fmt(f),
-            Over::Frame(error) => error.fmt(f),
-            Over::Tls(error) => error.fmt(f),
-            Over::Revoked => f.write_str("the key of its node is revoked"),
-            Over::Stuck(bytes) => write!(f, "{bytes} bytes wait to be sent, more than any device may ask for"),
-        }
-    }
 }
 
 impl Device {
@@ -122,7 +114,7 @@ impl Device {
     }
 }
 
-impl<C: Core> Driver<C> {
+impl Driver {
     pub(super) fn connect(
         &mut self,
         conn: ConnId,

@@ -109,7 +109,7 @@ impl Directory {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::driver::tests::description;
+    use crate::driver::testing::description;
 
     fn disk(id: u64, name: &str) -> VolumeDescription {
         VolumeDescription {

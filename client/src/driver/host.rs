@@ -13,7 +13,6 @@ use cairn_proto::ids::{ExportId, GuestName, VolumeId};
 use rustix::process::{Pid, geteuid, test_kill_process};
 
 use super::limits::WATCHED_MAX;
-use super::listen::{Listen, Listener};
 
 /// A process as the guest of a volume.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -113,11 +112,7 @@ impl LocalGuest {
 
 impl Host {
     /// An export is known by its first Unix socket.
-    pub(super) fn of(listeners: &[Listener]) -> io::Result<Host> {
-        let socket = listeners.iter().find_map(|listener| match listener.place() {
-            Listen::Unix(path) => Some(path.as_path()),
-            Listen::Tcp(_) => None,
-        });
+    pub(super) fn of(socket: Option<&Path>) -> io::Result<Host> {
         socket.map_or_else(|| Ok(Host::default()), Host::new)
     }
 

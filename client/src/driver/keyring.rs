@@ -11,7 +11,6 @@ use cairn_wire::limits::RECORDS_PER_KEY;
 use cairn_wire::local::LOCAL_TLS_VARIABLE;
 use cairn_wire::tls::{Tls, Wire};
 
-use super::Core;
 use super::thread::Driver;
 use crate::core::api::Event;
 use crate::core::limits::OWN_KEYS_MAX;
@@ -55,7 +54,7 @@ impl Keyring {
     }
 }
 
-impl<C: Core> Driver<C> {
+impl Driver {
     /// Acts on a new key of the process, and on newly revoked keys.
     pub(super) fn follow_identity(&mut self) {
         let keyring = &mut self.keyring;

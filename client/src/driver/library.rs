@@ -1,140 +1,33 @@
 //! Volumes for programs: an asynchronous face of the driver.
 
 mod changes;
+mod handle;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::time::Duration;
-use std::{fmt, io};
 
 use bytes::{Bytes, BytesMut};
-use cairn_api::{ClientError, Code, MetaClient};
-use cairn_proto::ids::{ClientId, GuestName};
+use cairn_api::MetaClient;
+use cairn_proto::ids::GuestName;
 use cairn_proto::units::ByteSize;
 use cairn_trust::Credential;
 use cairn_wire::busy_poll::BUSY_POLL_DEFAULT;
 use tokio::sync::{Semaphore, oneshot};
 
 pub use self::changes::Changes;
-use super::directory::ThreadIndex;
-use super::limits::{
-    GUEST_ID_SHOWN_MAX, LIBRARY_BYTES_MAX, LIBRARY_OPS_MAX, LIBRARY_PERMIT_BYTES, REVOKED_KEYS_DEADLINE,
-};
-use super::mailbox::{Command, Usage, Waiter};
-use super::meta::{Identity, OpenError, answer_jobs, attend, permits};
-use super::running::Questions;
-use super::sessions::Program;
-use super::{Core, Died, Ended, Listener, Running, Settings, start};
-use crate::core::ClientCore;
-use crate::core::api::{CoreConfig, VolumeDescription};
-use crate::core::limits::CoreLimits;
+use self::handle::{Handle, Program, Usage};
+use super::limits::{GUEST_ID_SHOWN_MAX, LIBRARY_BYTES_MAX, LIBRARY_OPS_MAX, LIBRARY_PERMIT_BYTES};
+use super::mailbox::{Command, Waiter};
+use super::{Died, Ended, OpenError, Running, Settings, StartError};
+use crate::core::api::VolumeDescription;
+use crate::frontend::Event;
 use crate::keys::Keks;
 use crate::volume::api::{OP_BYTES_MAX, StatusExtent, VolumeError, VolumeOp, VolumeReply};
-
-/// How long a client waits at its start to hear whether its credential is refused.
-const START_DEADLINE: Duration = Duration::from_secs(1);
-
-/// Why a client could not start.
-#[derive(Debug)]
-pub enum StartError {
-    /// The metadata servers refuse the credential.
-    Meta(ClientError),
-    /// The system refused a thread or a descriptor.
-    System(io::Error),
-}
-
-impl fmt::Display for StartError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            StartError::Meta(why) => write!(f, "the metadata servers can't be used: {why}"),
-            StartError::System(error) => write!(f, "the client can't start: {error}"),
-        }
-    }
-}
-
-impl std::error::Error for StartError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            StartError::Meta(_) => None,
-            StartError::System(error) => Some(error),
-        }
-    }
-}
-
-/// Starts the driver's threads for the cluster of these metadata servers. Each thread is a client of its own to them.
-/// Must be called within a tokio runtime, which then speaks to them.
-pub(crate) async fn start_client<C: Core>(
-    meta: MetaClient,
-    words: String,
-    settings: Settings,
-    listeners: Vec<Listener>,
-    make_core: impl Fn(CoreConfig) -> C,
-) -> Result<Running, StartError> {
-    // Silence is no reason not to start: after a loss of power the metadata servers may come last.
-    // Nor is a stranger at one of their addresses.
-    if let Ok(Err(error)) = tokio::time::timeout(START_DEADLINE, meta.status()).await
-        && matches!(error.code, Code::Unauthenticated | Code::Denied)
-    {
-        return Err(StartError::Meta(error));
-    }
-    // Guests' certificates are refused until the revoked keys are known. Early guests rather wait in the listen queue.
-    if listeners
-        .iter()
-        .any(|listener| matches!(listener.place(), super::Listen::Tcp(_)))
-    {
-        tokio::select! {
-            _ = tokio::time::timeout(REVOKED_KEYS_DEADLINE, meta.identity().wait_revoked_known()) => {}
-            never = meta.watch() => match never {},
-        }
-    }
-    let cluster = meta.identity().cluster();
-    let clients: Vec<ClientId> = (0..settings.threads.max(1))
-        .map(|_| ClientId(*cairn_trust::random()))
-        .collect();
-    let mut limits = CoreLimits::default();
-    limits.replication.planted = crate::planted::chosen();
-    if let Some(size) = settings.snapshot_cache {
-        limits.snapshots.cache_bytes = size.0;
-    }
-    let cores = clients.iter().map(|&client| {
-        make_core(CoreConfig {
-            cluster,
-            client,
-            limits,
-        })
-    });
-    let started = start(cores.collect(), meta.identity().clone(), &settings, listeners);
-    let (running, questions) = started.map_err(StartError::System)?;
-    let (is_wrong_cluster, permits) = (Arc::<AtomicBool>::default(), permits());
-    for (index, (Questions { jobs, mailbox }, &client)) in questions.into_iter().zip(&clients).enumerate() {
-        let identity = Identity {
-            cluster,
-            client,
-            words: match clients.len() {
-                1 => words.clone(),
-                count => format!("{words}, thread {} of {count}", ThreadIndex(index).number()),
-            },
-            node_id: settings.node_id,
-            is_command: settings.is_command,
-            keys: settings.keys.clone(),
-            is_wrong_cluster: is_wrong_cluster.clone(),
-        };
-        answer_jobs(&meta, identity, jobs, permits.clone(), &mailbox);
-        let (meta, ended) = (meta.clone(), running.ended());
-        tokio::spawn(async move {
-            tokio::select! {
-                _ = ended => {}
-                () = attend(&meta, client, &mailbox) => {}
-            }
-        });
-    }
-    Ok(running)
-}
 
 /// A client of one cluster: a thread that serves any number of volumes. It is one guest of each of them.
 #[derive(Clone, Debug)]
 pub struct Client {
     running: Arc<Running>,
+    program: Program,
 }
 
 impl Client {
@@ -183,21 +76,14 @@ impl Client {
         program: Program,
     ) -> Result<Client, StartError> {
         let settings = Settings {
-            program,
             is_command: matches!(program, Program::Command),
             keys,
             busy_poll: BUSY_POLL_DEFAULT,
             ..Settings::default()
         };
-        let running = start_client(
-            MetaClient::of(credential),
-            words.to_string(),
-            settings,
-            Vec::new(),
-            ClientCore::new,
-        )
-        .await?;
-        Ok(Client::from(running))
+        let running = Running::start(MetaClient::of(credential), words, settings, Vec::new()).await?;
+        let running = Arc::new(running);
+        Ok(Client { running, program })
     }
 
     /// Goes on with the credential that `cairn access rotate` has made. Open volumes notice nothing.
@@ -214,15 +100,19 @@ impl Client {
     /// # Errors
     /// There is no such volume, its key-encryption key is missing or wrong, or the metadata servers can't be asked.
     pub async fn open(&self, name: &str) -> Result<Volume, OpenError> {
+        self.open_as(name, false).await
+    }
+
+    async fn open_as(&self, name: &str, is_read_only: bool) -> Result<Volume, OpenError> {
         let (reply, answer) = oneshot::channel();
-        let name = name.to_string();
-        self.running.send(Command::Open { name, reply });
+        let handle = Handle::new(name, self.program, is_read_only, reply);
+        self.running.send(Command::Add(Box::new(handle)));
         let (usage, description) = answer.await.map_err(|_| OpenError::Shutdown)??;
         Ok(Volume {
-            running: self.running.clone(),
+            client: self.clone(),
             usage,
             description,
-            is_read_only: false,
+            is_read_only,
             operations: Arc::new(Semaphore::new(LIBRARY_OPS_MAX)),
             bytes: Arc::new(Semaphore::new(LIBRARY_BYTES_MAX / LIBRARY_PERMIT_BYTES)),
         })
@@ -233,9 +123,7 @@ impl Client {
     /// # Errors
     /// As [`open`](Self::open).
     pub async fn open_read_only(&self, name: &str) -> Result<Volume, OpenError> {
-        let mut volume = self.open(name).await?;
-        volume.is_read_only = true;
-        Ok(volume)
+        self.open_as(name, true).await
     }
 
     /// Ends the client in order: what is in flight ends, attachments are released. Other clones, and volumes, are of no
@@ -249,10 +137,12 @@ impl Client {
     }
 }
 
+#[cfg(test)]
 impl From<Running> for Client {
     fn from(running: Running) -> Client {
         Client {
             running: Arc::new(running),
+            program: Program::Command,
         }
     }
 }
@@ -262,7 +152,7 @@ impl From<Running> for Client {
 /// [`VolumeError`] says. Dropping the future of an operation does not undo it.
 #[derive(Debug)]
 pub struct Volume {
-    running: Arc<Running>,
+    client: Client,
     usage: Usage,
     description: VolumeDescription,
     is_read_only: bool,
@@ -372,12 +262,7 @@ impl Volume {
         }];
         let (reply, answer) = oneshot::channel();
         let waiter = Waiter { reply, permits };
-        self.running.send(Command::Submit {
-            user: self.usage.user,
-            op,
-            is_probe: self.is_read_only,
-            waiter,
-        });
+        self.usage.address.tell(Event::Request(op, waiter));
         answer.await.unwrap_or(Err(VolumeError::Shutdown))
     }
 }

@@ -1,9 +1,9 @@
 //! How other threads speak to the driver's thread.
 
+use std::any::Any;
 use std::collections::VecDeque;
 use std::fmt;
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use cairn_crypt::VolumeKey;
@@ -13,74 +13,58 @@ use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::tasks::Task;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
-use super::control::AttachError;
-use super::guests::Guest;
+use super::frontends::{Entry, FrontendId};
 use super::meta::OpenError;
 use super::meta::snapshots::Bases;
-use super::snapshots::{BasesAsker, BasesQuestion};
-use super::vhost;
 use crate::core::api::{Advice, ConnId, MetaAnswer, MetaError, VolumeDescription, VolumeHandle};
-use crate::volume::api::{VolumeError, VolumeOp, VolumeReply};
+use crate::frontend::{Event, Frontend, Tag};
+use crate::volume::api::{VolumeError, VolumeReply};
 
-/// A volume that the library has opened.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub(super) struct UserId(pub(super) u64);
-
-/// The library's use of a volume. It ends when this is dropped, also within an answer that nobody takes any more.
-pub(super) struct Usage {
-    pub(super) user: UserId,
+/// Where a frontend gets messages from any thread. What comes after its end is dropped.
+#[derive(Clone)]
+pub struct Address {
+    id: FrontendId,
     mailbox: Arc<Mailbox>,
-    /// Who waits until the attachment is released.
-    waiter: Option<oneshot::Sender<()>>,
 }
 
-impl Usage {
-    pub(super) fn new(user: UserId, mailbox: Arc<Mailbox>) -> Usage {
-        let waiter = None;
-        Usage { user, mailbox, waiter }
+impl Address {
+    pub(super) fn new(id: FrontendId, mailbox: Arc<Mailbox>) -> Address {
+        Address { id, mailbox }
     }
 
-    /// Ends it; answered when the attachment is released.
-    pub(super) fn end(mut self) -> oneshot::Receiver<()> {
-        let (waiter, answer) = oneshot::channel();
-        self.waiter = Some(waiter);
-        answer
+    /// Sends an [`Event::Message`]. The sender must bound how many of them wait.
+    pub fn send(&self, message: impl Any + Send) {
+        self.tell(Event::Message(Box::new(message)));
     }
-}
 
-impl Drop for Usage {
-    fn drop(&mut self) {
-        let is_closed = self.waiter.is_some();
-        let reply = self.waiter.take().unwrap_or_else(|| oneshot::channel().0);
-        self.mailbox.send(Command::Leave {
-            user: self.user,
-            is_closed,
-            reply,
-        });
+    pub(super) fn tell(&self, event: Event) {
+        self.mailbox.send(Command::Tell(self.id, event));
     }
 }
 
-impl fmt::Debug for Usage {
+impl PartialEq for Address {
+    fn eq(&self, other: &Address) -> bool {
+        self.id == other.id
+    }
+}
+
+impl fmt::Debug for Address {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Usage").field(&self.user).finish()
+        f.debug_tuple("Address").field(&self.id).finish()
     }
 }
 
-/// Who waits for the path of a vhost-user socket.
-pub(super) type SocketReply = oneshot::Sender<Result<PathBuf, AttachError>>;
-
-/// Who waits in the library for an open volume.
-pub(super) type OpenReply = oneshot::Sender<Result<(Usage, VolumeDescription), OpenError>>;
-
-/// Who waits in the library for an operation, with the permits for it: given back when it is done, not when nobody
+/// Who waits on another thread for an operation, with the permits for it: given back when it is done, not when nobody
 /// waits any more.
-pub(super) struct Waiter {
+#[derive(Debug)]
+pub struct Waiter {
     pub(super) reply: oneshot::Sender<Result<VolumeReply, VolumeError>>,
     pub(super) permits: [OwnedSemaphorePermit; 2],
 }
 
 impl Waiter {
-    pub(super) fn tell(self, result: Result<VolumeReply, VolumeError>) {
+    /// Ends the wait.
+    pub fn tell(self, result: Result<VolumeReply, VolumeError>) {
         drop(self.permits);
         let _ = self.reply.send(result);
     }
@@ -113,28 +97,10 @@ pub(super) enum Command {
     Ruled(VolumeId, Result<Ruling, MetaError>),
     /// An answer to [`Job::Resolve`](super::meta::Job::Resolve).
     Resolved { conn: ConnId, addresses: Vec<SocketAddr> },
-    /// The library wants to list changes.
-    AskBases(BasesQuestion),
     /// An answer to [`Job::Bases`](super::meta::Job::Bases).
-    Bases(BasesAsker, Result<Bases, MetaError>),
+    Bases((FrontendId, Tag), Result<Bases, MetaError>),
     /// [`Job::Reading`](super::meta::Job::Reading) has ended.
     ReadingReported,
-    /// Open a volume for the library.
-    Open { name: String, reply: OpenReply },
-    /// An operation of the library.
-    Submit {
-        user: UserId,
-        op: VolumeOp,
-        is_probe: bool,
-        waiter: Waiter,
-    },
-    /// The library closes a volume; answered when its attachment is released.
-    Leave {
-        user: UserId,
-        /// The program has called `close`.
-        is_closed: bool,
-        reply: oneshot::Sender<()>,
-    },
     /// An answer to [`Job::Report`](super::meta::Job::Report).
     Advice(Vec<Advice>),
     /// Tasks of the leader. The next ones come when the sender is dropped.
@@ -148,14 +114,12 @@ pub(super) enum Command {
         description: VolumeDescription,
         reply: oneshot::Sender<RepairEnded>,
     },
-    /// Serve a vhost-user socket of this name.
-    Attach { name: String, reply: SocketReply },
-    /// Remove it.
-    Detach { name: String, reply: SocketReply },
-    /// An NBD connection that has chosen a volume of this thread.
-    Guest(Box<Guest>),
-    /// A vhost-user connection whose volume is of this thread.
-    Vhost(Box<vhost::Connection>),
+    /// A new frontend.
+    Add(Box<dyn Frontend>),
+    /// A frontend that opens a volume of this thread.
+    Moved(Box<Entry>),
+    /// An event for a frontend.
+    Tell(FrontendId, Event),
     /// A guest of a volume of this thread has ended for good.
     GuestEnded(VolumeId, GuestName),
     /// End in order.

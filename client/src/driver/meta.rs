@@ -1,11 +1,10 @@
 //! Questions to the metadata servers, asked on the tokio runtime and answered through the mailbox.
 
 mod recovery;
-pub(super) mod snapshots;
+pub(crate) mod snapshots;
 mod tasks;
 mod waits;
 
-use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -28,11 +27,11 @@ use tokio::sync::{Semaphore, mpsc};
 
 pub(super) use self::tasks::attend;
 use super::limits::{
-    ADDRESSES_MAX, ATTACH_TRIES, BITMAPS_DEADLINE, CLAIM_DEADLINE, DESCRIBE_DEADLINE, META_CONCURRENCY_MAX,
+    ADDRESSES_MAX, ATTACH_TRIES, CLAIM_DEADLINE, DESCRIBE_DEADLINE, LISTED_VOLUMES_MAX, META_CONCURRENCY_MAX,
     META_QUEUE_MAX, REPORTED_MEMBERS_MAX,
 };
 use super::mailbox::{Command, Mailbox};
-use super::snapshots::{BasesAsker, BasesQuestion};
+use super::snapshots::BasesQuestion;
 use super::unlock::Unlocker;
 use super::volumes::Wanted;
 use crate::core::api::{
@@ -41,52 +40,38 @@ use crate::core::api::{
     MetaRequest, VolumeDescription, WaitReport,
 };
 use crate::keys::{Keks, get_volume};
-use crate::nbd::limits::LISTED_EXPORTS_MAX;
 use crate::volume::crypt::{Draft, Encryption};
 
 /// Why a volume can't be opened.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum OpenError {
     /// There is no volume or snapshot of that name.
+    #[error("{}", not_found(.0))]
     NotFound(String),
     /// The metadata servers can't be asked.
+    #[error("the metadata servers can't be reached: {0}")]
     Unreachable(String),
     /// They refused, or what they said makes no sense here.
+    #[error("{0}")]
     Refused(String),
     /// The volume is encrypted, and its key-encryption key is missing or wrong.
+    #[error("{0}")]
     KeyUnavailable(String),
     /// Changes can't be listed since this mark, in words. A full backup is due.
+    #[error("{0}")]
     MarkUnusable(String),
     /// Too many volumes are open in this process.
+    #[error("too many volumes are open in this process: close some, or start another")]
     TooMany,
     /// The client is shutting down.
+    #[error("the client is shutting down")]
     Shutdown,
 }
 
-impl fmt::Display for OpenError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            OpenError::NotFound(name) if name.contains('@') => write!(
-                f,
-                "there is no snapshot `{name}`: `cairn snapshot list` shows those that exist"
-            ),
-            OpenError::NotFound(name) => {
-                write!(
-                    f,
-                    "there is no volume `{name}`: `cairn volume list` shows those that exist"
-                )
-            }
-            OpenError::Unreachable(why) => write!(f, "the metadata servers can't be reached: {why}"),
-            OpenError::Refused(why) | OpenError::KeyUnavailable(why) | OpenError::MarkUnusable(why) => f.write_str(why),
-            OpenError::TooMany => {
-                f.write_str("too many volumes are open in this process: close some, or start another")
-            }
-            OpenError::Shutdown => f.write_str("the client is shutting down"),
-        }
-    }
+fn not_found(name: &str) -> String {
+    let noun = if name.contains('@') { "snapshot" } else { "volume" };
+    format!("there is no {noun} `{name}`: `cairn {noun} list` shows those that exist")
 }
-
-impl std::error::Error for OpenError {}
 
 impl From<MetaError> for OpenError {
     fn from(error: MetaError) -> OpenError {
@@ -292,13 +277,8 @@ async fn answer(client: MetaClient, identity: &Identity, job: Job) -> Command {
                 Err(error) => Command::Meta(answer(Err(error))),
             }
         }
-        Job::Bases(BasesQuestion { disk, asker }) => {
-            let deadline = if matches!(asker, BasesAsker::Guest { .. }) {
-                BITMAPS_DEADLINE
-            } else {
-                DESCRIBE_DEADLINE
-            };
-            Command::Bases(asker, snapshots::bases(&client.with_deadline(deadline), disk).await)
+        Job::Bases(BasesQuestion { disk, asker, timeout }) => {
+            Command::Bases(asker, snapshots::bases(&client.with_deadline(timeout), disk).await)
         }
         Job::Reading(open) => {
             snapshots::report(client, identity, &open).await;
@@ -453,7 +433,7 @@ async fn catalogue(client: &MetaClient) -> Result<Vec<(String, VolumeId)>, MetaE
             .list_volumes(admin::ListVolumesRequest { after, limit: 0 })
             .await
             .map_err(failed)?;
-        let more = page.more && !page.volumes.is_empty() && names.len() <= LISTED_EXPORTS_MAX;
+        let more = page.more && !page.volumes.is_empty() && names.len() <= LISTED_VOLUMES_MAX;
         names.extend(
             page.volumes
                 .into_iter()

@@ -1,57 +1,49 @@
-//! The driver: a thread that owns sockets of guests and devices, and runs the client's [core](crate::core). An export
-//! has several such threads, each with its own core and volumes.
+//! The driver: a thread that runs the client's [core](crate::core) and its [frontends](crate::frontend), and owns the
+//! sockets to devices. An export has several such threads, each with its own core and volumes.
 //!
-//! Everything that decides is elsewhere, without I/O: the core for volumes and replication, [`nbd`](crate::nbd) for the
-//! protocol of exports. Here bytes are moved: an epoll loop over non-blocking sockets, vectored reads straight into
-//! block-aligned memory, vectored writes of what was queued, deadlines by a clock that goes on while the machine
-//! sleeps. What may wait for long (metadata servers, names of hosts) is asked on the tokio runtime, through a bounded
-//! channel, and answered through a mailbox that wakes the thread.
+//! Everything that decides is in the core, without I/O. Here bytes are moved: an epoll loop over non-blocking sockets,
+//! vectored reads straight into block-aligned memory, vectored writes of what was queued, deadlines by a clock that
+//! goes on while the machine sleeps. What may wait for long (metadata servers, names of hosts) is sent to the tokio
+//! runtime, through a bounded channel, and answered through a mailbox that wakes the thread.
 //!
-//! Reading order: `thread` (the loop), `guests`, `vhost` and `devices` (the kinds of connections), `volumes` (who uses
-//! which), `meta`, `unlock`, `control` and `mailbox` (the other threads), [`library`] (the public face).
-//! `access` says which volumes an NBD client may open, and `channel` carries its TLS.
-//! `sessions` and `host` give guests their names. `running` starts the threads; `peers` and `directory` are all that
-//! they share.
+//! Reading order: `thread` (the loop), `frontends` and `context` (the guests' side), `devices` (the other side),
+//! `volumes` (who uses which), `meta`, `unlock` and `mailbox` (the other threads), [`library`] (the frontend for
+//! programs). `sessions` and `host` give guests their names. `running` starts the threads; `peers` and `directory` are
+//! all that they share.
 
 pub mod library;
 pub mod limits;
+pub mod socket;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
 
-mod access;
-mod channel;
-mod control;
+pub(crate) mod context;
 mod devices;
 mod directory;
-mod guests;
+mod frontends;
 mod host;
 mod keyring;
-mod listen;
-mod mailbox;
-mod meta;
+pub(crate) mod mailbox;
+pub(crate) mod meta;
 mod metrics;
 mod peers;
 mod running;
 mod sessions;
 mod snapshots;
-mod socket;
 mod thread;
 mod unlock;
-mod vhost;
-mod volumes;
+pub(crate) mod volumes;
 
-pub use access::{Access, SocketAccess};
 use cairn_proto::time::Time;
-pub use control::{AttachError, CONTROL_SOCKET, attach, detach};
 pub use host::has_ended;
 use host::own_process;
-pub(crate) use listen::Listener;
-pub use listen::{Listen, ListenError};
 pub(crate) use mailbox::RepairEnded;
 pub use meta::OpenError;
 pub(crate) use meta::describe_id;
-pub use running::Died;
-pub(crate) use running::{Running, start};
+#[cfg(any(test, feature = "testing"))]
+pub(crate) use running::spawn;
+pub use running::{Died, Running, Settings, StartError};
 pub use thread::Ended;
-pub(crate) use thread::Settings;
 
 use crate::core::ClientCore;
 use crate::core::api::{Action, Event, VolumeHandle};
@@ -67,7 +59,7 @@ pub trait Core: Send + 'static {
     fn poll_action(&mut self) -> Option<Action>;
     /// When it wants to be told of the passing of time.
     fn poll_timeout(&self) -> Option<Time>;
-    /// Whether the exports of a volume should go on to submit. If not they wait for the next reply.
+    /// Whether the frontends of a volume should go on to submit. If not they wait for the next reply.
     fn has_room(&self, volume: VolumeHandle) -> bool;
     /// Whether the attachment of a volume has ended for good: everything ends with an error until the volume is opened
     /// anew.

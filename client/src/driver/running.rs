@@ -1,34 +1,68 @@
 //! Starts the threads of a client, and tells how they have ended.
 
+use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::thread::JoinHandle;
+use std::time::Duration;
 use std::{fmt, io};
 
+use cairn_api::{ClientError, Code, MetaClient};
+use cairn_proto::ids::ClientId;
+use cairn_proto::units::ByteSize;
 use mio::{Poll, Waker};
 use tokio::sync::{oneshot, watch};
 
+use super::directory::ThreadIndex;
 use super::host::Host;
+use super::limits::{REVOKED_KEYS_DEADLINE, START_DEADLINE};
 use super::mailbox::{Command, Mailbox, RepairEnded};
+use super::meta::{Identity, answer_jobs, attend, permits};
 use super::peers::Peers;
-use super::thread::{Driver, Ended, Settings, WAKER};
-use super::{Core, Listener, control, meta};
-use crate::core::api::VolumeDescription;
+use super::thread::{Driver, Ended, WAKER};
+use super::{Core, meta};
+use crate::core::ClientCore;
+use crate::core::api::{CoreConfig, VolumeDescription};
+use crate::core::limits::CoreLimits;
+use crate::frontend::Frontend;
+use crate::keys::Keks;
 
-/// A driver's thread has ended without being told to.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Died(String);
-
-impl fmt::Display for Died {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "a thread that serves I/O has ended: {}; start the process again",
-            self.0
-        )
-    }
+/// How a client runs.
+#[derive(Clone, Debug, Default)]
+pub struct Settings {
+    /// How many threads serve the volumes; one if this is zero.
+    pub threads: usize,
+    /// How long a thread looks for work before it sleeps, at the most; zero to sleep at once.
+    pub busy_poll: Duration,
+    /// The size of each thread's cache for origins, if it is not the default.
+    pub snapshot_cache: Option<ByteSize>,
+    /// Opens encrypted volumes.
+    pub keys: Keks,
+    /// The Unix socket by which an export is known across its restarts. Without one, no guest is named by its process.
+    pub socket: Option<PathBuf>,
+    /// Whether a frontend checks certificates. The start then waits a while for the list of revoked keys.
+    pub checks_certificates: bool,
+    /// It is a command, which has no guest.
+    pub is_command: bool,
+    /// Of a repair worker: the node that it runs on; else 0.
+    pub node_id: u64,
 }
 
-impl std::error::Error for Died {}
+/// Why a client could not start.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// The metadata servers refuse the credential.
+    #[error("the metadata servers can't be used: {0}")]
+    Meta(ClientError),
+    /// The system refused a thread or a descriptor.
+    #[error("the client can't start: {0}")]
+    System(#[source] io::Error),
+}
+
+/// A driver's thread has ended without being told to.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("a thread that serves I/O has ended: {0}; start the process again")]
+pub struct Died(String);
 
 /// How the threads have ended so far.
 struct Ends {
@@ -72,7 +106,7 @@ impl Drop for End {
 }
 
 /// The running threads of a client. Dropping this tells them to end, and does not wait.
-pub(crate) struct Running {
+pub struct Running {
     pub(super) identity: cairn_trust::Identity,
     /// Of the first thread.
     mailbox: Arc<Mailbox>,
@@ -87,32 +121,34 @@ pub(crate) struct Questions {
 }
 
 /// Starts a thread for each core. The caller answers the questions of each thread.
-pub(crate) fn start<C: Core>(
+pub(crate) fn spawn<C: Core>(
     cores: Vec<C>,
     identity: cairn_trust::Identity,
     settings: &Settings,
-    listeners: Vec<Listener>,
+    frontends: Vec<Box<dyn Frontend>>,
 ) -> io::Result<(Running, Vec<Questions>)> {
     let polls: Vec<Poll> = cores.iter().map(|_| Poll::new()).collect::<io::Result<_>>()?;
     let mailbox = |poll: &Poll| Ok(Arc::new(Mailbox::new(Waker::new(poll.registry(), WAKER)?)));
     let mailboxes: Vec<Arc<Mailbox>> = polls.iter().map(mailbox).collect::<io::Result<_>>()?;
-    let host = Host::of(&listeners)?;
+    let host = Host::of(settings.socket.as_deref())?;
     let (mut drivers, mut questions) = (Vec::new(), Vec::new());
     for ((core, poll), peers) in cores.into_iter().zip(polls).zip(Peers::of(&mailboxes)) {
         let ((asked, jobs), mailbox) = (meta::lanes(), peers.own_mailbox().clone());
         questions.push(Questions { jobs, mailbox });
         let host = host.part(|volume| peers.elsewhere(volume).is_none());
         drivers.push(Driver::new(
-            core,
+            Box::new(core),
             identity.clone(),
             poll,
             peers,
             asked,
-            settings.clone(),
+            settings.busy_poll,
             host,
         ));
     }
-    drivers[0].listen(listeners)?;
+    for frontend in frontends {
+        drivers[0].add(frontend)?;
+    }
     let (sender, ends) = watch::channel(Ends {
         running: drivers.len(),
         sum: Ok(Ended::default()),
@@ -135,8 +171,81 @@ pub(crate) fn start<C: Core>(
 }
 
 impl Running {
+    /// Starts the threads for the cluster of these metadata servers, with these frontends on the first. Each thread is a
+    /// client of its own to meta. `description` is what people read who ask who holds a volume. Must be called within a
+    /// tokio runtime, which then speaks to meta.
+    ///
+    /// # Errors
+    /// The metadata servers refuse the credential, the system gives no thread, or a frontend can't start.
+    pub async fn start(
+        meta: MetaClient,
+        description: &str,
+        settings: Settings,
+        frontends: Vec<Box<dyn Frontend>>,
+    ) -> Result<Running, StartError> {
+        // Silence is no reason not to start: after a loss of power the metadata servers may come last.
+        // Nor is an impostor at one of their addresses.
+        if let Ok(Err(error)) = tokio::time::timeout(START_DEADLINE, meta.status()).await
+            && matches!(error.code, Code::Unauthenticated | Code::Denied)
+        {
+            return Err(StartError::Meta(error));
+        }
+        // Guests' certificates are refused until the revoked keys are known. Early guests rather wait in the listen queue.
+        if settings.checks_certificates {
+            tokio::select! {
+                _ = tokio::time::timeout(REVOKED_KEYS_DEADLINE, meta.identity().wait_revoked_known()) => {}
+                never = meta.watch() => match never {},
+            }
+        }
+        let cluster = meta.identity().cluster();
+        let clients: Vec<ClientId> = (0..settings.threads.max(1))
+            .map(|_| ClientId(*cairn_trust::random()))
+            .collect();
+        let mut limits = CoreLimits::default();
+        limits.replication.planted = crate::planted::chosen();
+        if let Some(size) = settings.snapshot_cache {
+            limits.snapshots.cache_bytes = size.0;
+        }
+        let cores = clients.iter().map(|&client| {
+            ClientCore::new(CoreConfig {
+                cluster,
+                client,
+                limits,
+            })
+        });
+        let started = spawn(cores.collect(), meta.identity().clone(), &settings, frontends);
+        let (running, questions) = started.map_err(StartError::System)?;
+        let (is_wrong_cluster, permits) = (Arc::<AtomicBool>::default(), permits());
+        for (index, (Questions { jobs, mailbox }, &client)) in questions.into_iter().zip(&clients).enumerate() {
+            let identity = Identity {
+                cluster,
+                client,
+                words: match clients.len() {
+                    1 => description.to_string(),
+                    count => format!("{description}, thread {} of {count}", ThreadIndex(index).number()),
+                },
+                node_id: settings.node_id,
+                is_command: settings.is_command,
+                keys: settings.keys.clone(),
+                is_wrong_cluster: is_wrong_cluster.clone(),
+            };
+            answer_jobs(&meta, identity, jobs, permits.clone(), &mailbox);
+            let (meta, ended) = (meta.clone(), running.ended());
+            tokio::spawn(async move {
+                tokio::select! {
+                    _ = ended => {}
+                    () = attend(&meta, client, &mailbox) => {}
+                }
+            });
+        }
+        Ok(running)
+    }
+
     /// Waits until all threads have ended, or one has died.
-    pub(crate) fn ended(&self) -> impl Future<Output = Result<Ended, Died>> + use<> {
+    ///
+    /// # Errors
+    /// A thread has died.
+    pub fn ended(&self) -> impl Future<Output = Result<Ended, Died>> + use<> {
         let mut ends = self.ends.clone();
         async move {
             let ends = ends.wait_for(Ends::are_known).await;
@@ -145,7 +254,10 @@ impl Running {
     }
 
     /// Lets what is in flight end, releases the attachments, and ends the threads.
-    pub(crate) async fn shut_down(mut self) -> Result<Ended, Died> {
+    ///
+    /// # Errors
+    /// A thread had died before.
+    pub async fn shut_down(mut self) -> Result<Ended, Died> {
         self.stop();
         let ended = self.ended().await?;
         // They have nothing left to do but return.
@@ -159,27 +271,13 @@ impl Running {
     }
 
     /// Whether the threads have ended.
-    pub(crate) fn is_over(&self) -> bool {
+    pub fn is_over(&self) -> bool {
         self.ends.borrow().are_known()
     }
 
     /// Tells the threads to end in order, and does not wait.
-    pub(crate) fn stop(&self) {
+    pub fn stop(&self) {
         self.send(Command::Shutdown);
-    }
-
-    /// Answers `cairn attach` and `cairn detach` at this socket, until the threads have ended. Must be called within a
-    /// tokio runtime.
-    pub(crate) fn serve_control(&self, socket: Listener) -> io::Result<()> {
-        let serving = control::serve(socket.for_tokio()?, self.mailbox.clone());
-        let ended = self.ended();
-        tokio::spawn(async move {
-            tokio::select! {
-                _ = ended => drop(socket),
-                () = serving => {}
-            }
-        });
-        Ok(())
     }
 
     /// Repairs a volume, until it is whole or somebody else holds it.

@@ -1,28 +1,24 @@
 //! What the driver's thread does for snapshots: it reports the open ones, and asks since when changes can be listed.
 
+use std::time::Duration;
+
 use cairn_api::admin;
 use cairn_proto::ids::{Layer, VolumeId};
 use cairn_proto::time::Time;
-use tokio::sync::oneshot;
 
-use super::Core;
+use super::frontends::FrontendId;
 use super::limits::READING_INTERVAL;
 use super::meta::Job;
-use super::meta::snapshots::Bases;
 use super::thread::Driver;
-use crate::core::api::{MetaError, VolumeHandle};
+use crate::core::api::VolumeHandle;
+use crate::frontend::Tag;
 
-/// Asks for the [`Bases`] of a disk.
+/// Asks for the [`Bases`](crate::frontend::Bases) of a disk.
 #[derive(Debug)]
 pub(super) struct BasesQuestion {
     pub(super) disk: admin::SnapshotSelector,
-    pub(super) asker: BasesAsker,
-}
-
-#[derive(Debug)]
-pub(super) enum BasesAsker {
-    Guest { key: usize, serial: u64, name: String },
-    Library(oneshot::Sender<Result<Bases, MetaError>>),
+    pub(super) asker: (FrontendId, Tag),
+    pub(super) timeout: Duration,
 }
 
 /// What meta knows of the open snapshots. One report is under way at a time, so that none overtakes another.
@@ -37,7 +33,7 @@ pub(super) struct Reading {
     closed_in_report: Vec<VolumeHandle>,
 }
 
-impl<C: Core> Driver<C> {
+impl Driver {
     /// Sends a report if the open snapshots have changed, or if it is time.
     pub(super) fn report_reading(&mut self) {
         if self.reading.is_under_way {
@@ -65,12 +61,5 @@ impl<C: Core> Driver<C> {
     pub(super) fn snapshot_closed(&mut self, volume: VolumeHandle) {
         self.reading.closed.push(volume);
         self.report_reading();
-    }
-
-    pub(super) fn bases_answered(&mut self, asker: BasesAsker, answer: Result<Bases, MetaError>) {
-        match asker {
-            BasesAsker::Guest { key, serial, name } => self.guest_bitmaps(key, serial, &name, answer),
-            BasesAsker::Library(reply) => drop(reply.send(answer)),
-        }
     }
 }

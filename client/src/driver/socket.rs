@@ -13,14 +13,16 @@ use mio::{Interest, Registry, Token};
 use super::limits::SLICES_MAX;
 
 /// A connected socket.
-pub(super) enum Stream {
+pub enum Stream {
+    /// Over TCP.
     Tcp(TcpStream),
+    /// Within this host.
     Unix(UnixStream),
 }
 
 /// What one read gave.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum ReadOutcome {
+pub enum ReadOutcome {
     /// So many bytes; there may be more.
     Bytes(usize),
     /// So many bytes, and then nothing for now.
@@ -33,7 +35,7 @@ pub(super) enum ReadOutcome {
 
 impl ReadOutcome {
     /// The bytes that were read.
-    pub(super) fn count(self) -> usize {
+    pub fn count(self) -> usize {
         match self {
             ReadOutcome::Bytes(count) | ReadOutcome::BytesThenNothing(count) => count,
             ReadOutcome::Nothing | ReadOutcome::End => 0,
@@ -44,7 +46,7 @@ impl ReadOutcome {
 /// System calls of the driver's thread. Plain numbers, told to the metrics now and then, so that counting costs an I/O
 /// nothing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(super) struct Calls {
+pub struct Calls {
     /// Of `epoll_wait`.
     pub(super) epoll_wait: u64,
     /// Of `readv`.
@@ -57,12 +59,7 @@ pub(super) struct Calls {
 
 impl Stream {
     /// Reads into the two in turn, which together are not empty.
-    pub(super) fn read_into(
-        &mut self,
-        first: &mut [u8],
-        second: &mut [u8],
-        calls: &mut Calls,
-    ) -> io::Result<ReadOutcome> {
+    pub fn read_into(&mut self, first: &mut [u8], second: &mut [u8], calls: &mut Calls) -> io::Result<ReadOutcome> {
         let room = first.len() + second.len();
         assert!(room > 0, "a read needs room");
         let mut slices = [IoSliceMut::new(first), IoSliceMut::new(second)];
@@ -89,7 +86,7 @@ impl Stream {
     }
 
     /// Writes as much as the socket takes. Gives whether it takes more.
-    pub(super) fn write_from(&mut self, outbox: &mut Outbox, calls: &mut Calls) -> io::Result<bool> {
+    pub fn write_from(&mut self, outbox: &mut Outbox, calls: &mut Calls) -> io::Result<bool> {
         while !outbox.is_empty() {
             calls.writev += 1;
             let mut slices = [IoSlice::new(&[]); SLICES_MAX];
@@ -144,13 +141,15 @@ impl Source for Stream {
 
 /// What the kernel last said of a socket that reports changes only.
 #[derive(Clone, Copy, Default, Debug)]
-pub(super) struct Readiness {
-    pub(super) readable: bool,
-    pub(super) writable: bool,
+pub struct Readiness {
+    /// A read may give something.
+    pub readable: bool,
+    /// A write may find room.
+    pub writable: bool,
     /// The other side has closed: a short read is not the end of what there is to see.
-    pub(super) closed: bool,
+    pub closed: bool,
     /// The other side has gone altogether: it takes nothing any more either.
-    pub(super) gone: bool,
+    pub gone: bool,
     /// It waits in the list of sockets to be served.
     pub(super) queued: bool,
     /// The kernel was told not to say when it is writable.
@@ -158,34 +157,36 @@ pub(super) struct Readiness {
 }
 
 impl Readiness {
-    pub(super) fn note(&mut self, event: &mio::event::Event) {
+    /// Takes a report of the kernel.
+    pub fn note(&mut self, event: &mio::event::Event) {
         self.readable |= event.is_readable() || event.is_read_closed() || event.is_error();
         self.writable |= event.is_writable() || event.is_write_closed() || event.is_error();
         self.closed |= event.is_read_closed() || event.is_error();
         self.gone |= event.is_write_closed() || event.is_error();
     }
 
-    /// The socket goes to another thread. There it counts as writable when the kernel has first reported it.
-    pub(super) fn moved(&mut self) {
-        (self.writable, self.queued, self.unwatched) = (false, false, false);
-    }
-
-    /// Has the kernel say that a Unix socket is writable only while that is waited for: else it wakes the thread each
-    /// time that the other side has read something. TCP says it only after a write that found no room.
-    pub(super) fn watch(&mut self, stream: &mut Stream, registry: &Registry, token: Token) -> io::Result<()> {
+    /// The interest that the socket must be watched with from now on, if that has changed. The kernel is to say that a
+    /// Unix socket is writable only while that is waited for: else it wakes the thread each time that the other side
+    /// has read something. TCP says it only after a write that found no room.
+    pub fn new_interest(&mut self, stream: &Stream) -> Option<Interest> {
         if self.unwatched == self.writable || matches!(stream, Stream::Tcp(_)) {
-            return Ok(());
+            return None;
         }
-        let interests = match self.writable {
+        self.unwatched = self.writable;
+        Some(match self.writable {
             true => Interest::READABLE,
             false => Interest::READABLE | Interest::WRITABLE,
-        };
-        self.unwatched = self.writable;
-        registry.reregister(stream, token, interests)
+        })
+    }
+
+    /// Tells the kernel of a [new interest](Self::new_interest).
+    pub(super) fn watch(&mut self, stream: &mut Stream, registry: &Registry, token: Token) -> io::Result<()> {
+        let interest = self.new_interest(stream);
+        interest.map_or(Ok(()), |interest| registry.reregister(stream, token, interest))
     }
 
     /// After a read: whether another one is worth it.
-    pub(super) fn after_read(&mut self, outcome: ReadOutcome) -> bool {
+    pub fn after_read(&mut self, outcome: ReadOutcome) -> bool {
         self.readable = match outcome {
             ReadOutcome::Bytes(_) => true,
             ReadOutcome::BytesThenNothing(_) => self.closed,

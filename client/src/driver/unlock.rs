@@ -133,7 +133,7 @@ impl Unlocker<'_> {
     }
 }
 
-/// Logs the words too, because not every NBD client shows them.
+/// Logs the words too, because not every client shows them.
 fn unavailable(error: ClientError) -> MetaError {
     tracing::warn!("{error}");
     MetaError::KeyUnavailable(error.message)

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use cairn_crypt::VolumeKey;
 use cairn_proto::ids::{Layer, VolumeId};
@@ -10,27 +9,21 @@ use slab::Slab;
 use tokio::sync::oneshot;
 
 use super::directory::Directory;
-use super::limits::{DESCRIBE_AGAIN_DEADLINE, DESCRIBE_DEADLINE, VOLUMES_MAX};
-use super::mailbox::{OpenReply, Usage, UserId};
+use super::limits::VOLUMES_MAX;
 use super::meta::OpenError;
 use crate::core::api::{Event, MetaRequest, VolumeDescription, VolumeHandle};
 use crate::volume::crypt::{Draft, Encryption};
 
 /// A volume, or one of its snapshots.
-pub(super) type DiskId = (VolumeId, Option<Layer>);
+pub type DiskId = (VolumeId, Option<Layer>);
 
-pub(super) fn disk_id(description: &VolumeDescription) -> DiskId {
+/// Which disk a description is of.
+pub fn disk_id(description: &VolumeDescription) -> DiskId {
     (description.id, description.kind.snapshot())
 }
 
-/// Who uses a volume.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) enum User {
-    /// An NBD or vhost-user connection, by its key.
-    Guest(usize),
-    /// The library.
-    Library(UserId),
-}
+/// Who uses a volume: the key of a frontend.
+pub(super) type User = usize;
 
 struct Entry {
     handle: VolumeHandle,
@@ -38,7 +31,6 @@ struct Entry {
     users: BTreeSet<User>,
     /// It is being closed; who has come since then waits until it can be opened again.
     closing: bool,
-    opening: Vec<(Usage, OpenReply)>,
     leaving: Vec<oneshot::Sender<()>>,
     /// Lives while the last question for a grant is [`Wanted`].
     question: Option<Arc<()>>,
@@ -51,7 +43,6 @@ impl Entry {
             description,
             users: BTreeSet::new(),
             closing: false,
-            opening: Vec::new(),
             leaving: Vec::new(),
             question: None,
         }
@@ -101,10 +92,6 @@ impl Volumes {
         VolumeHandle(self.last_handle)
     }
 
-    pub(super) fn users(&self) -> Vec<User> {
-        self.by_user.keys().copied().collect()
-    }
-
     pub(super) fn name_of(&self, handle: VolumeHandle) -> &str {
         let mut entries = self.entries.iter().map(|(_, entry)| entry);
         let entry = entries.find(|entry| entry.handle == handle);
@@ -115,12 +102,6 @@ impl Volumes {
         self.by_id
             .get(&(id, None))
             .map_or("(closed)", |key| &self.entries[*key].description.name)
-    }
-
-    /// The volume of which this user is a guest. A snapshot has no guests.
-    pub(super) fn id_of_user(&self, user: User) -> Option<VolumeId> {
-        let (id, snapshot) = disk_id(&self.entries[*self.by_user.get(&user)?].description);
-        snapshot.is_none().then_some(id)
     }
 
     pub(super) fn is_snapshot(&self, handle: VolumeHandle) -> bool {
@@ -163,27 +144,6 @@ impl Volumes {
         if let Some((_, entry)) = self.entries.iter_mut().find(|(_, entry)| entry.handle == handle) {
             entry.description.encryption = Encryption::Unlocked(key.clone());
             self.directory.unlocked(disk_id(&entry.description), key);
-        }
-    }
-
-    /// Short when there is an answer already: an open volume is served with all metadata servers down.
-    pub(super) fn describe_deadline(&self, name: &str) -> Duration {
-        if self.directory.known(name).is_some() {
-            DESCRIBE_AGAIN_DEADLINE
-        } else {
-            DESCRIBE_DEADLINE
-        }
-    }
-
-    /// The answer, or what is known of an open volume if there is none.
-    pub(super) fn or_known(
-        &self,
-        name: &str,
-        answer: Result<VolumeDescription, OpenError>,
-    ) -> Result<VolumeDescription, OpenError> {
-        match answer {
-            Err(OpenError::Unreachable(why)) => self.directory.known(name).ok_or(OpenError::Unreachable(why)),
-            answer => answer,
         }
     }
 
@@ -245,15 +205,6 @@ impl Volumes {
         (!entry.closing).then_some(entry.handle)
     }
 
-    /// Tells the library when its volume is open.
-    pub(super) fn when_open(&mut self, usage: Usage, reply: OpenReply, description: VolumeDescription) {
-        let key = self.by_user.get(&User::Library(usage.user));
-        match key.map(|key| &mut self.entries[*key]) {
-            Some(entry) if entry.closing => entry.opening.push((usage, reply)),
-            _ => drop(reply.send(Ok((usage, description)))),
-        }
-    }
-
     /// Takes a user away; gives a number for [`when_closed`](Self::when_closed), and what the core must be told.
     pub(super) fn leave(&mut self, user: User) -> Option<(usize, Option<Event>)> {
         let key = self.by_user.remove(&user)?;
@@ -294,9 +245,6 @@ impl Volumes {
         entry.handle = VolumeHandle(self.last_handle);
         (entry.closing, entry.question) = (false, None);
         let description = entry.description.clone();
-        for (usage, reply) in entry.opening.drain(..) {
-            let _ = reply.send(Ok((usage, description.clone())));
-        }
         let volume = entry.handle;
         let mut event = Some(Event::OpenVolume { volume, description });
         entry.users.iter().map(|user| (*user, event.take())).collect()

@@ -34,7 +34,7 @@ pub struct Arrival {
     pub turn: GuestTurn,
     /// Whether the guest has a mark: see [`GuestAction::Mark`].
     pub is_marked: bool,
-    /// Where its vhost-user rings begin, if not at zero (D6).
+    /// Where its rings begin, if not at zero (D6).
     pub rings: Option<RingPosition>,
 }
 
@@ -72,7 +72,7 @@ pub enum GuestEvent {
         /// Whether the guest ended it on purpose (D2).
         said_goodbye: bool,
     },
-    /// A session has ended after its guest had stopped all its vhost-user rings (D6).
+    /// A session has ended after its guest had stopped all its rings (D6).
     Stopped {
         /// Which one.
         session: SessionId,

@@ -187,7 +187,7 @@ impl Keeper<'_> {
         let code = Code::KeyUnavailable;
         ClientError {
             code,
-            // NBD has no other place for the code.
+            // A guest's protocol may have no other place for the code.
             message: format!(
                 "volume `{}` needs the key `{kek}`: {why} ({})",
                 self.name,

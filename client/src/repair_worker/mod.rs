@@ -24,8 +24,6 @@ use tokio::task::JoinSet;
 
 use self::limits::TICK;
 use self::plan::Plan;
-use crate::core::ClientCore;
-use crate::driver::library::start_client;
 use crate::driver::{RepairEnded, Running, Settings, describe_id};
 
 /// A volume to repair.
@@ -152,13 +150,7 @@ impl RepairWorker {
             node_id,
             ..Settings::default()
         };
-        let started = start_client(
-            self.meta.clone(),
-            self.words.clone(),
-            settings,
-            Vec::new(),
-            ClientCore::new,
-        );
+        let started = Running::start(self.meta.clone(), &self.words, settings, Vec::new());
         match started.await {
             Ok(running) => {
                 let running = std::sync::Arc::new(running);
@@ -184,9 +176,10 @@ mod tests {
     use cairn_proto::ids::{ClientId, ClusterId};
 
     use super::*;
+    use crate::core::ClientCore;
     use crate::core::api::CoreConfig;
     use crate::core::limits::CoreLimits;
-    use crate::driver::start;
+    use crate::driver::spawn;
 
     #[tokio::test]
     async fn a_node_that_ends_does_not_wait_for_metadata_servers_that_say_nothing() {
@@ -198,7 +191,7 @@ mod tests {
         });
         let mut founding = cairn_meta::Founding::new(1, &silent.local_addr().unwrap().to_string()).unwrap();
         let credential = founding.principal("n", &[cairn_trust::Role::Node], &[]).unwrap();
-        let (running, _questions) = start(
+        let (running, _questions) = spawn(
             vec![core],
             cairn_trust::Identity::new(&credential),
             &Settings::default(),

@@ -1,7 +1,5 @@
 //! What a volume can be asked, and what it answers: the seam between exports and the data path.
 
-use std::fmt;
-
 use bytes::Bytes;
 use cairn_proto::ids::Version;
 
@@ -74,7 +72,7 @@ impl VolumeOp {
     }
 }
 
-/// Bytes of one read or write at the most: NBD's maximum block size here.
+/// Bytes of one read or write at the most.
 pub const OP_BYTES_MAX: u32 = 32 << 20;
 
 /// What an operation gave.
@@ -102,39 +100,30 @@ pub struct StatusExtent {
 pub const STATUS_EXTENTS_MAX: usize = 1024;
 
 /// Why an operation was not done. Nothing else ever ends one: while a quorum is out of reach it waits.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum VolumeError {
     /// It is outside the volume, or too long.
+    #[error("invalid request: {0}")]
     Invalid(&'static str),
     /// The devices of its group are full.
+    #[error("the devices that hold this part of the volume are full: add devices")]
     NoSpace,
     /// A newer attachment has taken the volume over; every operation from now on ends like this.
+    #[error("another client has taken the volume over: `cairn events` tells which")]
     Fenced,
     /// The disk belongs to another guest, for this reason (`lost-disk`).
+    #[error("this guest may not use the disk: {0}; stop it, or start it anew")]
     Lost(String),
     /// The volume was deleted, or the client was refused it.
+    #[error("the volume can't be used: {0}")]
     Gone(String),
     /// No copy can read the newest version of a block (rule 37).
+    #[error("every copy of the block is damaged")]
     Damaged,
     /// The client is shutting down.
+    #[error("the client is shutting down")]
     Shutdown,
 }
-
-impl fmt::Display for VolumeError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            VolumeError::Invalid(what) => write!(f, "invalid request: {what}"),
-            VolumeError::NoSpace => f.write_str("the devices that hold this part of the volume are full: add devices"),
-            VolumeError::Fenced => f.write_str("another client has taken the volume over: `cairn events` tells which"),
-            VolumeError::Lost(why) => write!(f, "this guest may not use the disk: {why}; stop it, or start it anew"),
-            VolumeError::Gone(why) => write!(f, "the volume can't be used: {why}"),
-            VolumeError::Damaged => f.write_str("every copy of the block is damaged"),
-            VolumeError::Shutdown => f.write_str("the client is shutting down"),
-        }
-    }
-}
-
-impl std::error::Error for VolumeError {}
 
 /// Counts of bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

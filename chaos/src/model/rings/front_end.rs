@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
-use cairn_client::vhost::{Device, Fault, HEADER_BYTES, Header, Memory, Message, Violation, Window};
+use cairn_export::vhost::protocol::{Device, Fault, HEADER_BYTES, Header, Memory, Message, Violation, Window};
 
 /// Rings of the disk.
 pub const RINGS: usize = 2;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use cairn_client::vhost::Memory as _;
+use cairn_export::vhost::protocol::Memory as _;
 use cairn_testkit::rng::Rng;
 
 use super::front_end::{RING_SIZE, RINGS, Ram, places};

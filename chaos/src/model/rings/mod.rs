@@ -1,6 +1,6 @@
 //! The rings of vhost-user-blk, under an export that dies between any two accesses to shared memory.
 //!
-//! The model runs production's [device](cairn_client::vhost::Device). Around it, it plays the hypervisor (`front_end`),
+//! The model runs production's [device](cairn_export::vhost::protocol::Device). Around it, it plays the hypervisor (`front_end`),
 //! the guest (`guest`), and the export's driver (`world`). The guest and the hypervisor's copying also take their steps
 //! between any two accesses of the export. Reordering by the processor is not modelled.
 //!

@@ -3,8 +3,8 @@
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
-use cairn_client::vhost::{Action, Device, Disk, Fault, Memory, Message, Token};
 use cairn_client::volume::api::{VolumeOp, VolumeReply};
+use cairn_export::vhost::protocol::{Action, Device, Disk, Fault, Memory, Message, Token};
 use cairn_proto::ids::VolumeId;
 use cairn_testkit::rng::Rng;
 

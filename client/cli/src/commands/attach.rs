@@ -4,9 +4,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use cairn_api::{admin, internal};
-use cairn_client::export::{
-    AttachError, CONTROL_SOCKET, {self},
-};
+use cairn_export::{AttachError, CONTROL_SOCKET};
 use cairn_ops::{Failure, Kind};
 use clap::Args;
 use serde_json::json;
@@ -77,7 +75,8 @@ pub(crate) fn attach(global: &Global, args: &Attach) -> Result<(), Failure> {
     let (dir, socket) = locate(global, &args.attachment)?;
     let name = &args.attachment.name;
     check_exists(global, name)?;
-    let path = block_on(export::attach(&dir, &socket)).map_err(|error| failure("attach", &socket, &dir, error))?;
+    let path =
+        block_on(cairn_export::attach(&dir, &socket)).map_err(|error| failure("attach", &socket, &dir, error))?;
     let xml = disk_xml(&path, &args.target);
     let record = json!({
         "name": name, "guest": args.attachment.guest, "path": path,
@@ -94,7 +93,8 @@ pub(crate) fn attach(global: &Global, args: &Attach) -> Result<(), Failure> {
 
 pub(crate) fn detach(global: &Global, Detach { attachment }: &Detach) -> Result<(), Failure> {
     let (dir, socket) = locate(global, attachment)?;
-    let path = block_on(export::detach(&dir, &socket)).map_err(|error| failure("detach", &socket, &dir, error))?;
+    let path =
+        block_on(cairn_export::detach(&dir, &socket)).map_err(|error| failure("detach", &socket, &dir, error))?;
     let record = json!({ "name": attachment.name, "guest": attachment.guest, "path": path });
     output::show(global.json, &record, || format!("removed {}\n", path.display()))
 }

@@ -8,7 +8,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::process::Stdio;
 
 use cairn_api::MetaClient;
-use cairn_client::export::{ExportConfig, ExportServer, Listen};
+use cairn_export::{ExportConfig, ExportServer, Listen};
 use cairn_ops::image::Format;
 use cairn_ops::transfer::export::{Conversion, Export};
 use cairn_ops::{Failure, Ops};

@@ -9,7 +9,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
 
-use cairn_client::export::{CONTROL_SOCKET, SocketAccess};
+use cairn_export::{CONTROL_SOCKET, SocketAccess};
 use cairn_ops::Failure;
 
 use crate::limits::UNIX_PATH_BYTES_MAX;

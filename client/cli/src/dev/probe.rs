@@ -119,7 +119,7 @@ async fn choose(stream: &mut UnixStream, volume: &str) -> Result<(), ProbeError>
 
 #[cfg(test)]
 mod tests {
-    use cairn_client::nbd::{ExportInfo, Handshake, HandshakeAction, Refusal};
+    use cairn_export::nbd::protocol::{ExportInfo, Handshake, HandshakeAction, Refusal};
     use tokio::net::UnixListener;
 
     use super::*;

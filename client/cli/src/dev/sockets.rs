@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Instant;
 
 use cairn_api::MetaClient;
-use cairn_client::export::{AttachError, attach, detach};
+use cairn_export::{AttachError, attach, detach};
 
 use super::layout::Layout;
 use super::say;

@@ -8,10 +8,10 @@ use std::sync::{Arc, Mutex};
 use std::{fs, thread};
 
 use bytes::Bytes;
-use cairn_client::nbd::{
+use cairn_client::volume::api::{StatusExtent, VolumeError, VolumeOp, VolumeReply};
+use cairn_export::nbd::protocol::{
     ExportInfo, Handshake, HandshakeAction, Input, Negotiated, Refusal, Transmission, TransmissionLimits,
 };
-use cairn_client::volume::api::{StatusExtent, VolumeError, VolumeOp, VolumeReply};
 use cairn_testkit::tools;
 
 const BLOCK: usize = 4096;

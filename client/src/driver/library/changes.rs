@@ -3,12 +3,10 @@
 use cairn_proto::ids::Version;
 use tokio::sync::oneshot;
 
-use super::{Client, Volume};
+use super::Volume;
+use super::handle::Message;
 use crate::driver::OpenError;
-use crate::driver::mailbox::Command;
-use crate::driver::meta::snapshots::{Base, select_id};
-use crate::driver::snapshots::{BasesAsker, BasesQuestion};
-use crate::driver::volumes::disk_id;
+use crate::frontend::{Base, disk_id};
 use crate::volume::api::{StatusExtent, VolumeError, VolumeOp, VolumeReply};
 
 /// The changes of a volume or a snapshot since another snapshot. See [`Volume::changes_since`].
@@ -28,11 +26,7 @@ impl Volume {
     /// metadata servers can't be asked.
     pub async fn changes_since(&self, name: &str) -> Result<Changes<'_>, OpenError> {
         let (reply, answer) = oneshot::channel();
-        let disk = select_id(disk_id(&self.description));
-        self.running.send(Command::AskBases(BasesQuestion {
-            disk,
-            asker: BasesAsker::Library(reply),
-        }));
+        self.usage.address.send(Message::ListBases(reply));
         let bases = answer
             .await
             .map_err(|_| OpenError::Unreachable("the client is busy or ends".to_string()))??;
@@ -53,11 +47,7 @@ impl Volume {
             }
             Some(Base::Ancestor(cut)) => (cut, None),
             Some(Base::OtherLine(layer, parted)) => {
-                let other = Client {
-                    running: self.running.clone(),
-                }
-                .open(&since)
-                .await?;
+                let other = self.client.open(&since).await?;
                 if disk_id(&other.description) != (self.description.id, Some(layer)) {
                     return Err(OpenError::NotFound(since));
                 }

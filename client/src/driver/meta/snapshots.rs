@@ -14,7 +14,7 @@ use crate::keys::by_id;
 
 /// How the changes since a snapshot or a mark are listed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::driver) enum Base {
+pub enum Base {
     /// The disk descends from it. It has this cut.
     Ancestor(Version),
     /// It is this snapshot on another line. The lines parted at this cut.
@@ -25,11 +25,13 @@ pub(in crate::driver) enum Base {
 
 /// The snapshots and marks of a disk's volume.
 #[derive(Debug)]
-pub(in crate::driver) struct Bases {
-    pub(in crate::driver) disk: DiskId,
+pub struct Bases {
+    /// The disk that the name meant.
+    pub disk: DiskId,
     /// The volume's name now.
-    pub(in crate::driver) volume: String,
-    pub(in crate::driver) by_name: Vec<(String, Base)>,
+    pub volume: String,
+    /// Each one by the part of its name behind the `@`.
+    pub by_name: Vec<(String, Base)>,
 }
 
 /// Selects `VOLUME` or `VOLUME@SNAPSHOT`.

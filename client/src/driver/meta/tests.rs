@@ -9,7 +9,7 @@ use cairn_proto::ids::Epoch;
 use super::*;
 use crate::core::api::{MetaRequestId, VolumeHandle};
 use crate::driver::unlock::tests::Cluster;
-use crate::driver::volumes::{User, Volumes};
+use crate::driver::volumes::Volumes;
 
 fn volume() -> admin::Volume {
     admin::Volume {
@@ -94,7 +94,7 @@ async fn a_question_takes_no_grant_after_the_next_one_or_when_its_volume_is_clos
         Volumes::new(Arc::new(crate::driver::directory::Directory::new(1))),
         describe_id(meta, id).await.unwrap(),
     );
-    volumes.enter(User::Guest(0), &described, |_| false).unwrap();
+    volumes.enter(0, &described, |_| false).unwrap();
     let questions = [
         MetaQuestion::AttachFree,
         MetaQuestion::AttachFor(described.turn),
@@ -113,7 +113,7 @@ async fn a_question_takes_no_grant_after_the_next_one_or_when_its_volume_is_clos
         async |(wanted, request): &(Wanted, MetaRequest)| ask(meta, &identity, request, true, wanted).await.is_ok();
     assert!(is_granted(&guest).await);
     assert!(!is_granted(&probe).await);
-    volumes.leave(User::Guest(0));
+    volumes.leave(0);
     assert!(!is_granted(&guest).await);
     assert_eq!(crate::keys::get_volume(meta, id).await.unwrap().generation, 1);
 }

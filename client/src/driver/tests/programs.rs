@@ -1,10 +1,10 @@
-//! Programs that open volumes with the library, without NBD.
+//! Programs that open volumes with the library.
 
 use super::*;
 
 #[test]
 fn the_library_reads_what_it_wrote_and_closes() {
-    let mut world = World::start();
+    let mut world = start();
     let client = library::Client::from(world.running.take().unwrap());
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     runtime.block_on(async {
@@ -37,7 +37,7 @@ fn the_library_reads_what_it_wrote_and_closes() {
 
 #[test]
 fn an_open_that_was_given_up_leaves_no_volume_open() {
-    let mut world = World::start();
+    let mut world = start();
     let client = library::Client::from(world.running.take().unwrap());
     let runtime = tokio::runtime::Builder::new_current_thread().build();
     runtime.unwrap().block_on(async {
@@ -68,7 +68,7 @@ async fn ask_and_go_on(question: &mut (impl Future + Unpin)) {
 #[test]
 fn whoever_asks_a_thread_that_has_ended_is_told_so() {
     for panics in [false, true] {
-        let mut world = World::start();
+        let mut world = start();
         let client = library::Client::from(world.running.take().unwrap());
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_time()

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use cairn_api::{MetaClient, admin};
-use cairn_client::export::{ExportConfig, ExportServer, Listen};
 use cairn_client::{Client, Credential};
+use cairn_export::{ExportConfig, ExportServer, Listen};
 use cairn_proto::units::ByteSize;
 use cairn_storage_node::config::{DeviceConfig, FailureDomain, NodeConfig, NodeLimits};
 use cairn_storage_node::host::BackgroundConfig;

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use cairn_api::{MetaClient, admin};
-use cairn_client::export::{ExportConfig, ExportServer, Listen};
+use cairn_export::{ExportConfig, ExportServer, Listen};
 use cairn_proto::limits::CHUNK_BYTES;
 use cairn_proto::units::ByteSize;
 use cairn_storage_node::config::{DeviceConfig, FailureDomain, NodeConfig};

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use cairn_api::{MetaClient, admin, internal};
 use cairn_client::driver::OpenError;
-use cairn_client::export::{ExportConfig, ExportError, ExportServer, Listen, ListenError};
 use cairn_client::{Client, Credential};
+use cairn_export::{ExportConfig, ExportError, ExportServer, Listen, ListenError};
 use cairn_testkit::tools;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;

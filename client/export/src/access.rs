@@ -1,0 +1,173 @@
+//! Which volumes a guest may open.
+
+use std::collections::BTreeMap;
+
+use cairn_proto::ids::VolumeId;
+use cairn_trust::{Distrust, Identity, Peer, Role};
+
+/// Who may use an export. By default these are its own user, root, and guests with a certificate.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Access {
+    /// Who can connect to the Unix sockets.
+    pub socket: SocketAccess,
+    /// The volumes that each user id may open over a Unix socket. A `*` in a name stands for any text. Root and the
+    /// export's user may open all volumes. Without this table, so may every user who can connect.
+    pub users: Option<BTreeMap<u32, Vec<String>>>,
+    /// Whether TCP clients may do without TLS. Everybody who reaches the port can then open all volumes.
+    pub plain_tcp: bool,
+    /// Whether the vhost-user clients of all users may share memory that can shrink. Such a client can kill the export.
+    pub vhost_unsealed: bool,
+}
+
+/// The permissions of a Unix socket's file.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct SocketAccess {
+    /// The permission bits; 0o600 by default. A client needs the right to write.
+    pub mode: u32,
+    /// The id of the file's group; by default that of the process.
+    pub group: Option<u32>,
+}
+
+impl Default for SocketAccess {
+    fn default() -> SocketAccess {
+        SocketAccess {
+            mode: 0o600,
+            group: None,
+        }
+    }
+}
+
+/// What one connection may open.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum Pass {
+    /// The client has not proved who it is, or was refused.
+    Nothing,
+    /// All volumes of the export.
+    Everything,
+    /// The volumes whose names match a pattern of this user id.
+    User(u32, Vec<String>),
+    /// The volumes whose ids are in the certificate. Names would not do:
+    /// 1. `vm1` is deleted. 2. Another tenant creates `vm1`. 3. The old certificate opens it.
+    Certificate(Box<Peer>),
+}
+
+impl Pass {
+    /// Judges the user at the other end of a Unix socket. The error has words for the client.
+    pub(crate) fn of_user(access: &Access, own_user: u32, user: u32) -> Result<Pass, String> {
+        let Some(users) = access.users.as_ref().filter(|_| user != 0 && user != own_user) else {
+            return Ok(Pass::Everything);
+        };
+        match users.get(&user) {
+            Some(patterns) => Ok(Pass::User(user, patterns.clone())),
+            None => Err(format!(
+                "user {user} may open no volume here: add the user to [export.users]"
+            )),
+        }
+    }
+
+    /// Judges the certificate of a finished TLS handshake. The error has words for the client.
+    pub(crate) fn of_certificate(identity: &Identity, certificate: Option<&[u8]>) -> Result<Pass, String> {
+        let knows_revoked = identity.is_revoked_known();
+        match identity.check(certificate) {
+            Ok(_) if !knows_revoked => Err(
+                "this export has not yet heard which certificates are revoked: try again, or see `cairn status`"
+                    .to_string(),
+            ),
+            Ok(peer) if peer.claims.roles.has(Role::Guest) => Ok(Pass::Certificate(Box::new(peer))),
+            Ok(peer) => Err(format!("`{}` is no guest: {}", peer.claims.name, how_to_get("VOLUME"))),
+            Err(Distrust::NoCertificate) => Err(format!("this export wants a certificate: {}", how_to_get("VOLUME"))),
+            Err(distrust) => Err(distrust.to_string()),
+        }
+    }
+
+    /// The owner of the certificate, if the client showed one.
+    pub(crate) fn peer(&self) -> Option<&Peer> {
+        match self {
+            Pass::Certificate(peer) => Some(peer),
+            _ => None,
+        }
+    }
+
+    /// Whether the client may open the volume. `id` is `None` if there is no such volume.
+    pub(crate) fn opens(&self, name: &str, id: Option<VolumeId>) -> bool {
+        match self {
+            Pass::Nothing => false,
+            Pass::Everything => true,
+            Pass::User(_, patterns) => patterns
+                .iter()
+                .any(|pattern| matches(pattern, volume_of(name)) || (pattern.contains('@') && matches(pattern, name))),
+            Pass::Certificate(peer) => id.is_some_and(|id| peer.claims.volumes.contains(&id)),
+        }
+    }
+
+    /// The answer for a volume that the client may not open. It does not tell whether the volume exists.
+    pub(crate) fn refusal(&self, name: &str) -> String {
+        let name = name.escape_debug().to_string();
+        match self {
+            Pass::User(user, _) => format!("user {user} may not open `{name}`: add the volume to [export.users]"),
+            _ => format!(
+                "this export wants a certificate, and yours is not for `{name}`: {}",
+                how_to_get(volume_of(&name))
+            ),
+        }
+    }
+}
+
+/// The volume in `VOLUME` or `VOLUME@SNAPSHOT`. Whoever may open a volume may open its snapshots.
+pub(crate) fn volume_of(name: &str) -> &str {
+    name.split_once('@').map_or(name, |(volume, _)| volume)
+}
+
+fn how_to_get(volume: &str) -> String {
+    format!(
+        "an operator makes a guest's certificate with `cairn access create NAME --role guest --volume {volume} --pem DIR`"
+    )
+}
+
+/// Whether the whole name matches. A `*` stands for any text.
+fn matches(pattern: &str, name: &str) -> bool {
+    let mut parts = pattern.split('*');
+    let (first, last) = (parts.next().unwrap_or_default(), parts.next_back());
+    let Some(last) = last else { return pattern == name };
+    let middle = name.strip_prefix(first).and_then(|rest| rest.strip_suffix(last));
+    middle.is_some_and(|middle| {
+        parts
+            .try_fold(middle, |rest, part| Some(rest.split_once(part)?.1))
+            .is_some()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pattern_matches_whole_names() {
+        for (pattern, yes, no) in [
+            ("vm-a", "vm-a", "vm-a1"),
+            ("vm-a*", "vm-a", "xvm-a"),
+            ("*-a", "vm-a", "vm-ab"),
+            ("ab*ba", "abba", "aba"),
+            ("a*b**c*d", "a1b2c3d", "acbd"),
+        ] {
+            assert!(matches(pattern, yes) && !matches(pattern, no), "{pattern}");
+        }
+    }
+
+    #[test]
+    fn the_name_of_a_snapshot_does_not_pass_for_that_of_a_volume() {
+        let pass = Pass::User(6, vec!["*-a".to_string(), "db@*".to_string()]);
+        let opens = ["vm-a@x", "db@x", "db", "vm-b@x-a"].map(|name| pass.opens(name, None));
+        assert_eq!(opens, [true, true, false, false]);
+    }
+
+    #[test]
+    fn a_table_of_users_limits_all_but_root_and_the_exports_user() {
+        let mut access = Access::default();
+        assert_eq!(Pass::of_user(&access, 5, 6), Ok(Pass::Everything));
+        access.users = Some(BTreeMap::new());
+        assert!(Pass::of_user(&access, 5, 6).is_err());
+        assert_eq!(Pass::of_user(&access, 5, 5), Ok(Pass::Everything));
+        assert_eq!(Pass::of_user(&access, 5, 0), Ok(Pass::Everything));
+    }
+}

@@ -1,0 +1,58 @@
+//! Every bound of the export. Those of the protocols themselves are beside their code.
+
+use std::time::Duration;
+
+/// Threads that an export chooses by itself: one for two cores, up to this many. The other cores are for the guests.
+pub const THREADS_DEFAULT_MAX: usize = 4;
+/// Connections that wait at a Unix socket until they are accepted.
+pub const BACKLOG_MAX: i32 = 4096;
+/// The pause before meta is asked again for guests that wait.
+pub const DESCRIBE_PAUSE: Duration = Duration::from_secs(1);
+/// Bytes of a request or an answer on the control socket.
+pub const CONTROL_BYTES_MAX: u64 = 4096;
+/// How long both may take together.
+pub const CONTROL_DEADLINE: Duration = Duration::from_secs(10);
+
+/// NBD connections at a time. Unauthenticated peers have places of their own.
+pub const GUESTS_MAX: usize = 256;
+/// NBD connections with one certificate, so that one guest can't take all places.
+pub const GUESTS_PER_KEY_MAX: usize = 64;
+/// NBD connections of one user of `[export.users]`. libvirt runs all its VMs as one user.
+pub const GUESTS_PER_USER_MAX: usize = 192;
+/// Bytes read at once during the handshake of an NBD connection.
+pub const HANDSHAKE_READ_BYTES: usize = 4096;
+/// Bytes of TLS records read at once after that handshake.
+pub const GUEST_RECORDS_BYTES: usize = 64 << 10;
+/// Steps of NBD clients' TLS handshakes in one turn of the loop. Each delays all I/O by a signature or two.
+pub const TLS_STEPS_MAX: u32 = 4;
+/// How long a read of the very start of a volume may be that only probes, on an export that writes.
+pub const PROBE_BYTES_MAX: u32 = 64 << 10;
+/// How many of the first operations of an NBD connection may be such reads. A hypervisor probes the format and guesses
+/// the geometry before its guest runs; a guest that has started must soon hold the volume, as it relies on what it
+/// reads.
+pub const PROBES_MAX: u32 = 2;
+/// How long a client may be silent during its handshake.
+pub const HANDSHAKE_IDLE: Duration = Duration::from_secs(60);
+/// After how long a silence the host of an NBD client on TCP is asked whether it is there.
+pub const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
+/// How often it is asked.
+pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
+/// How often it may leave that unanswered.
+pub const KEEPALIVE_PROBES: u32 = 3;
+/// How long an NBD client waits for each answer of meta about dirty bitmaps. After that it gets none.
+pub const BITMAPS_DEADLINE: Duration = Duration::from_secs(3);
+
+/// vhost-user sockets of one export.
+pub const VHOST_SOCKETS_MAX: usize = 4096;
+/// vhost-user connections at a time.
+pub const VHOST_CONNECTIONS_MAX: usize = 256;
+/// Requests taken from one disk's rings before the others have their turn.
+pub const RING_REQUESTS_PER_TURN: usize = 32;
+/// How long the source of a migration waits for meta to note its handover. After that only the target waits.
+pub const HANDOVER_DEADLINE: Duration = Duration::from_secs(5);
+/// How long memory stays mapped after a hypervisor has removed it.
+pub const REMOVED_MEMORY_KEPT: Duration = Duration::from_secs(10);
+/// Bytes of all hypervisors' memory that a process maps: half of its address space.
+pub const MAPPED_BYTES_MAX: u64 = 64 << 40;
+/// Mappings that wait for the thread that ends them.
+pub const UNMAP_QUEUE_MAX: usize = 1024;

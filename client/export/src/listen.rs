@@ -1,0 +1,318 @@
+//! Where exports listen: unix sockets and TCP.
+
+use std::net::SocketAddr;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt, lchown};
+use std::path::{Path, PathBuf};
+use std::{fmt, fs, io};
+
+use mio::net::{TcpListener, TcpStream, UnixListener};
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+use rustix::io::Errno;
+use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, sockopt};
+
+use crate::access::SocketAccess;
+use crate::limits::{BACKLOG_MAX, KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, KEEPALIVE_PROBES};
+use cairn_client::driver::socket::Stream;
+
+/// The longest path of a unix socket, in bytes, on Linux.
+const SOCKET_PATH_BYTES_MAX: usize = 107;
+
+/// A place to listen at.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Listen {
+    /// A unix socket at this path. One that a killed process left behind is replaced.
+    Unix(PathBuf),
+    /// A TCP port. Port 0 takes a free one.
+    Tcp(SocketAddr),
+}
+
+impl fmt::Display for Listen {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Listen::Unix(path) => write!(f, "unix socket {}", path.display()),
+            Listen::Tcp(address) => write!(f, "TCP {address}"),
+        }
+    }
+}
+
+/// Why nothing can be served at a place.
+#[derive(Debug, thiserror::Error)]
+pub enum ListenError {
+    /// Another process serves there.
+    #[error("{}", in_use(.0))]
+    InUse(Listen),
+    /// There is a file that is no socket.
+    #[error(
+        "can't listen on {0}: there is a file that is no socket, and it stays; move it away or choose another path"
+    )]
+    NotASocket(PathBuf),
+    /// A unix socket's path is longer than the system allows.
+    #[error(
+        "can't listen on {0}: a unix socket's path has at most {SOCKET_PATH_BYTES_MAX} bytes, this has {bytes}; \
+         choose a shorter directory",
+        bytes = .0.as_os_str().len()
+    )]
+    PathTooLong(PathBuf),
+    /// The system refused.
+    #[error("can't listen on {0}: {1}")]
+    Io(Listen, #[source] io::Error),
+}
+
+fn in_use(place: &Listen) -> String {
+    match place {
+        Listen::Unix(path) => format!(
+            "can't listen on {}: another process serves there; end it or choose another path",
+            path.display()
+        ),
+        Listen::Tcp(address) => {
+            format!("can't listen on {address}: the port is taken; end what uses it or choose another port")
+        }
+    }
+}
+
+enum Socket {
+    Unix {
+        socket: UnixListener,
+        path: PathBuf,
+        inode: Option<u64>,
+    },
+    Tcp(TcpListener),
+}
+
+/// A socket that accepts connections. A unix socket's file goes with it, unless it is [lasting](Listener::lasting).
+pub(crate) struct Listener {
+    socket: Socket,
+    listen: Listen,
+    is_lasting: bool,
+}
+
+impl Listener {
+    pub(crate) fn bind(listen: &Listen, access: SocketAccess) -> Result<Listener, ListenError> {
+        if let Listen::Unix(path) = listen
+            && is_stale(path)?
+        {
+            fs::remove_file(path).map_err(|error| ListenError::Io(listen.clone(), error))?;
+        }
+        Listener::new(listen, access, false)
+    }
+
+    /// A unix socket whose file stays when the process ends.
+    pub(crate) fn lasting(path: &Path, access: SocketAccess) -> Result<Listener, ListenError> {
+        Listener::new(&Listen::Unix(path.to_path_buf()), access, true)
+    }
+
+    fn new(listen: &Listen, access: SocketAccess, is_lasting: bool) -> Result<Listener, ListenError> {
+        let failed = |error: io::Error| match error.kind() {
+            io::ErrorKind::AddrInUse | io::ErrorKind::AlreadyExists => ListenError::InUse(listen.clone()),
+            _ => ListenError::Io(listen.clone(), error),
+        };
+        let (socket, listen) = match listen {
+            Listen::Tcp(address) => {
+                let socket = TcpListener::bind(*address).map_err(failed)?;
+                let address = socket.local_addr().map_err(failed)?;
+                (Socket::Tcp(socket), Listen::Tcp(address))
+            }
+            Listen::Unix(path) => {
+                // The new socket replaces a stale one in one step, so the name is never missing.
+                let socket = bind_unix(path, access, is_stale(path)? && is_lasting).map_err(failed)?;
+                let (path, inode) = (path.clone(), inode_of(path));
+                (Socket::Unix { socket, path, inode }, listen.clone())
+            }
+        };
+        Ok(Listener {
+            socket,
+            listen,
+            is_lasting,
+        })
+    }
+
+    /// Removes the file of a unix socket, unless somebody has put another one in its place. Returns its path.
+    pub(crate) fn remove_file(&mut self) -> PathBuf {
+        let Socket::Unix { path, inode, .. } = &mut self.socket else {
+            return PathBuf::new();
+        };
+        if inode.take().is_some_and(|inode| inode_of(path) == Some(inode)) {
+            let _ = fs::remove_file(&path);
+        }
+        path.clone()
+    }
+
+    /// A second handle of a unix socket. Must be called within a tokio runtime.
+    pub(crate) fn for_tokio(&self) -> io::Result<tokio::net::UnixListener> {
+        let Socket::Unix { socket, .. } = &self.socket else {
+            return Err(io::ErrorKind::InvalidInput.into());
+        };
+        tokio::net::UnixListener::from_std(socket.as_fd().try_clone_to_owned()?.into())
+    }
+
+    /// Where it listens: with the real port where 0 was asked for.
+    pub(crate) fn place(&self) -> &Listen {
+        &self.listen
+    }
+
+    /// The next connection; `None` when there is none for now.
+    pub(crate) fn accept(&self) -> io::Result<Option<Stream>> {
+        let accepted = match &self.socket {
+            Socket::Unix { socket, .. } => socket.accept().map(|(stream, _)| Stream::Unix(stream)),
+            Socket::Tcp(socket) => socket.accept().and_then(|(stream, _)| {
+                stream.set_nodelay(true)?;
+                detect_death(&stream)?;
+                Ok(Stream::Tcp(stream))
+            }),
+        };
+        match accepted {
+            Ok(stream) => Ok(Some(stream)),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+/// The socket gets its group and mode under another name, and before it listens. So nobody connects too early, and a
+/// client that finds the socket is not turned away.
+fn bind_unix(path: &Path, access: SocketAccess, replaces: bool) -> io::Result<UnixListener> {
+    let mut name = format!("{:016x}.new", u64::from_le_bytes(*cairn_trust::random()));
+    name.truncate(SOCKET_PATH_BYTES_MAX.saturating_sub(path.with_file_name("").as_os_str().len()));
+    let draft = path.with_file_name(name);
+    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+    let socket = rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
+    rustix::net::bind(&socket, &SocketAddrUnix::new(&draft)?)?;
+    let publish = || {
+        if let Some(group) = access.group {
+            lchown(&draft, None, Some(group)).map_err(|error| {
+                io::Error::other(format!(
+                    "can't give it to group {group} ({error}): add this user to the group"
+                ))
+            })?;
+        }
+        fs::set_permissions(&draft, fs::Permissions::from_mode(access.mode))?;
+        rustix::net::listen(&socket, BACKLOG_MAX)?;
+        if replaces {
+            return fs::rename(&draft, path);
+        }
+        // Another export may have taken the name meanwhile.
+        match renameat_with(CWD, &draft, CWD, path, RenameFlags::NOREPLACE) {
+            // The file system does not know the flag.
+            Err(Errno::INVAL) => fs::rename(&draft, path),
+            renamed => Ok(renamed?),
+        }
+    };
+    publish().inspect_err(|_| drop(fs::remove_file(&draft)))?;
+    Ok(UnixListener::from_std(socket.into()))
+}
+
+/// A client whose host has vanished would hold its volume for ever.
+fn detect_death(stream: &TcpStream) -> io::Result<()> {
+    sockopt::set_socket_keepalive(stream, true)?;
+    sockopt::set_tcp_keepidle(stream, KEEPALIVE_IDLE)?;
+    sockopt::set_tcp_keepintvl(stream, KEEPALIVE_INTERVAL)?;
+    sockopt::set_tcp_keepcnt(stream, KEEPALIVE_PROBES)?;
+    Ok(())
+}
+
+impl AsFd for Listener {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        match &self.socket {
+            Socket::Unix { socket, .. } => socket.as_fd(),
+            Socket::Tcp(socket) => socket.as_fd(),
+        }
+    }
+}
+
+impl Drop for Listener {
+    fn drop(&mut self) {
+        if !self.is_lasting {
+            self.remove_file();
+        }
+    }
+}
+
+fn inode_of(path: &Path) -> Option<u64> {
+    fs::symlink_metadata(path).ok().map(|metadata| metadata.ino())
+}
+
+/// Whether there is a socket at which nobody listens any more. Anything else at the path is an error.
+fn is_stale(path: &Path) -> Result<bool, ListenError> {
+    let listen = || Listen::Unix(path.to_path_buf());
+    if path.as_os_str().len() > SOCKET_PATH_BYTES_MAX {
+        return Err(ListenError::PathTooLong(path.to_path_buf()));
+    }
+    match fs::symlink_metadata(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+        Err(error) => return Err(ListenError::Io(listen(), error)),
+        Ok(metadata) if !metadata.file_type().is_socket() => return Err(ListenError::NotASocket(path.to_path_buf())),
+        Ok(_) => {}
+    }
+    match std::os::unix::net::UnixStream::connect(path) {
+        // Nobody listens: a killed process left it.
+        Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => Ok(true),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        Err(error) if error.kind() != io::ErrorKind::WouldBlock => Err(ListenError::Io(listen(), error)),
+        Ok(_) | Err(_) => Err(ListenError::InUse(listen())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn bind(listen: &Listen) -> Result<Listener, ListenError> {
+        Listener::bind(listen, SocketAccess::default())
+    }
+
+    #[test]
+    fn a_socket_gets_its_mode_at_the_longest_path_and_replaces_no_rival() {
+        let top = tempfile::tempdir().unwrap();
+        let room = SOCKET_PATH_BYTES_MAX - top.path().as_os_str().len() - "//sock".len();
+        let dir = top.path().join("d".repeat(room));
+        fs::create_dir(&dir).unwrap();
+        let path = dir.join("sock");
+        for mode in [0o600, 0o666] {
+            let access = SocketAccess { mode, group: None };
+            let _listener = Listener::bind(&Listen::Unix(path.clone()), access).unwrap();
+            assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, mode);
+            assert_eq!(
+                bind_unix(&path, access, false).unwrap_err().kind(),
+                io::ErrorKind::AlreadyExists
+            );
+            assert_eq!(fs::read_dir(&dir).unwrap().count(), 1);
+        }
+    }
+
+    #[test]
+    fn a_socket_left_behind_is_replaced_and_one_in_use_is_not() {
+        let dir = tempfile::tempdir().unwrap();
+        let listen = Listen::Unix(dir.path().join("sock"));
+        let path = dir.path().join("sock");
+        // Dropped without removal of the file, as after a kill.
+        drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
+        assert!(path.exists());
+        let listener = bind(&listen).unwrap();
+        let error = bind(&listen).err().unwrap();
+        assert!(matches!(error, ListenError::InUse(_)), "{error}");
+        assert!(path.exists(), "the refused one took nothing away");
+        drop(listener);
+        assert!(!path.exists());
+    }
+
+    #[test]
+    fn a_file_that_is_no_socket_stays() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("precious");
+        fs::write(&path, "data").unwrap();
+        let error = bind(&Listen::Unix(path.clone())).err().unwrap();
+        assert!(matches!(error, ListenError::NotASocket(_)), "{error}");
+        assert_eq!(fs::read(&path).unwrap(), b"data");
+        let long = dir.path().join("x".repeat(120));
+        let error = bind(&Listen::Unix(long)).err().unwrap();
+        assert!(error.to_string().contains("at most 107 bytes"), "{error}");
+    }
+
+    #[test]
+    fn a_taken_port_is_said_so() {
+        let first = bind(&Listen::Tcp("127.0.0.1:0".parse().unwrap())).unwrap();
+        let error = bind(first.place()).err().unwrap();
+        assert!(error.to_string().contains("the port is taken"), "{error}");
+    }
+}

@@ -1,0 +1,123 @@
+//! The socket of an NBD connection. It begins plain, and may change to TLS.
+
+use std::io;
+
+use cairn_wire::outbox::Outbox;
+use cairn_wire::tls::{Records, Tls, TlsError, Wire};
+
+use crate::limits::{GUEST_RECORDS_BYTES, HANDSHAKE_READ_BYTES};
+use cairn_client::driver::socket::{Calls, ReadOutcome, Stream};
+
+/// A socket that carries plaintext, with or without TLS.
+pub(super) struct Channel {
+    pub(super) stream: Stream,
+    wire: Wire,
+    records: Records,
+    /// Plain bytes that must leave before the first TLS record.
+    preamble: Outbox,
+    /// All bytes that the socket has delivered.
+    received_bytes: u64,
+}
+
+impl Channel {
+    pub(super) fn new(stream: Stream) -> Channel {
+        Channel {
+            stream,
+            wire: Wire::Plain,
+            records: Records::default(),
+            preamble: Outbox::default(),
+            received_bytes: 0,
+        }
+    }
+
+    /// From now on all bytes go through TLS. `preamble` is sent first, as it is.
+    pub(super) fn start_tls(&mut self, tls: Tls, preamble: Outbox) {
+        self.wire = Wire::Tls(Box::new(tls));
+        self.records = Records::new(HANDSHAKE_READ_BYTES);
+        self.preamble = preamble;
+    }
+
+    /// Makes room for large reads. Unauthenticated peers don't get that memory.
+    pub(super) fn widen(&mut self) {
+        if self.tls().is_some() {
+            self.records.grow(GUEST_RECORDS_BYTES);
+        }
+    }
+
+    pub(super) fn tls(&self) -> Option<&Tls> {
+        match &self.wire {
+            Wire::Plain => None,
+            Wire::Tls(tls) => Some(tls),
+        }
+    }
+
+    pub(super) fn is_tls_handshaking(&self) -> bool {
+        self.tls().is_some_and(Tls::is_handshaking)
+    }
+
+    pub(super) fn received_bytes(&self) -> u64 {
+        self.received_bytes
+    }
+
+    /// Whether the socket has taken all of `plain`, and all that was encrypted earlier.
+    pub(super) fn has_sent(&self, plain: &Outbox) -> bool {
+        self.wire.unsent_bytes(plain) == 0
+    }
+
+    /// Reads plaintext into the two buffers in turn. With TLS the count can be zero although bytes have arrived.
+    pub(super) fn read_into(
+        &mut self,
+        first: &mut [u8],
+        second: &mut [u8],
+        calls: &mut Calls,
+    ) -> io::Result<ReadOutcome> {
+        let Wire::Tls(tls) = &mut self.wire else {
+            let outcome = self.stream.read_into(first, second, calls)?;
+            self.received_bytes += outcome.count() as u64;
+            return Ok(outcome);
+        };
+        let mut decrypted = tls.read(&mut self.records, [&mut *first, &mut *second]);
+        let mut is_drained = false;
+        if decrypted == Ok(0) {
+            let outcome = self.stream.read_into(self.records.room(), &mut [], calls)?;
+            if outcome.count() == 0 {
+                return Ok(outcome);
+            }
+            is_drained = matches!(outcome, ReadOutcome::BytesThenNothing(_));
+            self.received_bytes += outcome.count() as u64;
+            self.records.received(outcome.count());
+            decrypted = tls.read(&mut self.records, [&mut *first, &mut *second]);
+        }
+        match decrypted {
+            // Behind full buffers more plaintext may wait, and the kernel would not tell of it.
+            Ok(count) if is_drained && count < first.len() + second.len() => Ok(ReadOutcome::BytesThenNothing(count)),
+            Ok(count) => Ok(ReadOutcome::Bytes(count)),
+            Err(TlsError::Closed) => Ok(ReadOutcome::End),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Writes as much as the socket takes. Returns whether it takes more.
+    pub(super) fn write_from(&mut self, plain: &mut Outbox, calls: &mut Calls) -> io::Result<bool> {
+        if self.tls().is_none() {
+            return self.stream.write_from(plain, calls);
+        }
+        let mut has_room = self.stream.write_from(&mut self.preamble, calls)?;
+        while has_room {
+            self.wire.seal(plain);
+            if self.wire.ready(plain).is_empty() {
+                break;
+            }
+            has_room = self.stream.write_from(self.wire.ready_mut(plain), calls)?;
+        }
+        Ok(has_room)
+    }
+
+    /// Ends TLS in good order, if the socket takes that now. Otherwise GnuTLS reports an error to its program.
+    pub(super) fn close(&mut self, calls: &mut Calls) {
+        if let Wire::Tls(tls) = &mut self.wire {
+            tls.close();
+            let _ = self.write_from(&mut Outbox::default(), calls);
+        }
+    }
+}

@@ -1,0 +1,395 @@
+//! One NBD connection: moves the bytes between its socket and the [protocol](super::protocol).
+//!
+//! `admission` gives it a pass, and `options` its volume.
+
+mod admission;
+mod options;
+
+use std::io;
+use std::sync::Arc;
+
+use cairn_client::core::api::VolumeDescription;
+use cairn_client::driver::OpenError;
+use cairn_client::driver::limits::ROUNDS_MAX;
+use cairn_client::driver::socket::{Calls, ReadOutcome, Readiness, Stream};
+use cairn_client::frontend::{
+    Cause, Context, Departure, DiskId, Event, FileEvent, Flow, Frontend, Interest, Lookup, Tag,
+};
+use cairn_client::volume::api::{VolumeError, VolumeOp, VolumeReply};
+use cairn_proto::time::Time;
+use cairn_trust::Distrust;
+use cairn_wire::outbox::Outbox;
+
+pub(crate) use self::admission::Admission;
+use self::admission::{Caller, Displaced};
+use super::channel::Channel;
+use super::protocol::{CloseReason, Handshake, Input, Negotiated, RequestToken, Transmission};
+use crate::access::Pass;
+use crate::limits::{HANDSHAKE_IDLE, PROBE_BYTES_MAX, PROBES_MAX};
+use crate::shared::{Counted, Shared};
+
+enum Stage {
+    Handshake(Box<Handshake>),
+    Transmission(Box<Transmission>),
+}
+
+pub(super) struct Connection {
+    export: Arc<Shared>,
+    _counted: Counted,
+    readiness: Readiness,
+    channel: Channel,
+    caller: Caller,
+    /// The connection counts towards the export's bounds for as long as it holds this pass.
+    pass: Arc<Pass>,
+    /// Whether it is an unauthenticated peer whose refusal is counted already.
+    was_refused: bool,
+    stage: Stage,
+    /// What the handshake has to say.
+    outbox: Outbox,
+    /// The volume or snapshot that the client has named last.
+    name: String,
+    /// The ID in the export name that was described last.
+    id: Option<String>,
+    /// When that name is described again, because meta has not answered.
+    describe_at: Option<Time>,
+    /// What the client was last told of; the one it goes on with.
+    described: Option<Box<VolumeDescription>>,
+    /// What the handshake has agreed, until the volume is open.
+    chosen: Option<Negotiated>,
+    /// The disk whose dirty bitmaps it has selected.
+    bitmaps_of: Option<DiskId>,
+    /// Whether its `NBD_CMD_DISC` was read.
+    said_goodbye: bool,
+    /// How many more of its reads may only probe, if nothing else comes first.
+    probes: u32,
+    /// Until when it must have spoken, during the handshake. An unauthenticated peer must have its pass by then.
+    deadline: Time,
+    closing: Option<CloseReason>,
+}
+
+/// Why a connection is over.
+#[derive(Debug, thiserror::Error)]
+enum Over {
+    #[error("{0}")]
+    Closed(CloseReason),
+    #[error("the connection was lost: {0}")]
+    Lost(#[from] io::Error),
+    #[error("the client said nothing for {} s", HANDSHAKE_IDLE.as_secs())]
+    Overdue,
+    /// Rule D4.
+    #[error("a newer connection has got the volume: the client must connect again")]
+    Outdated,
+    #[error("this server is shutting down")]
+    Shutdown,
+    #[error("{0}")]
+    Full(OpenError),
+    /// An unauthenticated peer has met one of its bounds.
+    #[error("{0}")]
+    Unauthenticated(&'static str),
+    #[error("{0}")]
+    Distrusted(Box<Distrust>),
+}
+
+impl Frontend for Connection {
+    fn start(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        cx.watch(0, &self.channel.stream, Interest::READABLE | Interest::WRITABLE)?;
+        self.welcome(cx);
+        Ok(())
+    }
+
+    fn handle(&mut self, cx: &mut Context<'_>, event: Event) -> Flow {
+        if let Err(over) = self.act(cx, event) {
+            self.end(cx, &over);
+            return Flow::Close;
+        }
+        if let Stage::Transmission(transmission) = &self.stage {
+            cx.hold(transmission.held_bytes());
+        }
+        if self.may_read() { Flow::Again } else { Flow::Wait }
+    }
+
+    /// The reply goes into the outbox here, and [`Connection::flush`] sends it.
+    fn complete(&mut self, tag: Tag, result: Result<VolumeReply, VolumeError>) {
+        let Stage::Transmission(transmission) = &mut self.stage else {
+            panic!("a result for a connection in its handshake");
+        };
+        transmission.complete(RequestToken(tag.0), result);
+    }
+
+    fn may_open(&self, volume: &VolumeDescription) -> bool {
+        self.pass.opens(&self.name, Some(volume.id))
+    }
+
+    fn note(&mut self, _file: usize, event: &FileEvent) {
+        self.readiness.note(event);
+    }
+}
+
+impl Connection {
+    pub(super) fn new(export: Arc<Shared>, stream: Stream, now: Time) -> io::Result<Connection> {
+        let caller = Caller::of(&stream)?;
+        Ok(Connection {
+            _counted: Counted::new(&export.nbd_connections),
+            readiness: Readiness::default(),
+            channel: Channel::new(stream),
+            caller,
+            pass: Arc::new(Pass::Nothing),
+            was_refused: false,
+            stage: Stage::Handshake(Box::new(Handshake::with_tls(caller.tls_mode(&export.config.access)))),
+            outbox: Outbox::default(),
+            name: String::new(),
+            id: None,
+            describe_at: None,
+            described: None,
+            chosen: None,
+            bitmaps_of: None,
+            said_goodbye: false,
+            probes: PROBES_MAX,
+            deadline: now + HANDSHAKE_IDLE,
+            closing: None,
+            export,
+        })
+    }
+
+    fn act(&mut self, cx: &mut Context<'_>, event: Event) -> Result<(), Over> {
+        match event {
+            Event::Turn => return self.drive(cx, true),
+            Event::Tick => return self.tick(cx),
+            Event::Listed(answer) => self.listed(answer),
+            Event::Bases(_, answer) => self.bitmaps_listed(answer),
+            Event::Described(answer) => self.described(cx, answer),
+            Event::Opened(volume) => self.start_transmission(cx, &*volume.map_err(Over::Full)?),
+            Event::Message(message) if message.is::<Displaced>() => {
+                return Err(Over::Unauthenticated("a newer connection took its place"));
+            }
+            Event::Close(Cause::Shutdown) => return Err(Over::Shutdown),
+            Event::Close(Cause::Outdated) => return Err(Over::Outdated),
+            Event::Close(Cause::Io(error)) => return Err(error.into()),
+            Event::Resume | Event::HandedOver | Event::Request(..) | Event::Message(_) => {}
+        }
+        self.drive(cx, false)
+    }
+
+    fn tick(&mut self, cx: &mut Context<'_>) -> Result<(), Over> {
+        self.check_deadline(cx.now())?;
+        // Its certificate may have been revoked, or have expired.
+        if let Some(Err(why)) = self.pass.peer().map(|peer| cx.identity().recheck(peer)) {
+            return Err(Over::Distrusted(Box::new(why)));
+        }
+        if self.describe_at.take_if(|at| *at <= cx.now()).is_some() {
+            cx.describe(&self.name, Lookup::NameOrOpen);
+        }
+        Ok(())
+    }
+
+    fn check_deadline(&self, now: Time) -> Result<(), Over> {
+        match self.stage {
+            Stage::Handshake(_) if now >= self.deadline => Err(match self.is_unauthenticated() {
+                true => Over::Unauthenticated("its time is over"),
+                false => Over::Overdue,
+            }),
+            _ => Ok(()),
+        }
+    }
+
+    fn drive(&mut self, cx: &mut Context<'_>, may_read: bool) -> Result<(), Over> {
+        self.check_deadline(cx.now())?;
+        for round in 0..=ROUNDS_MAX {
+            loop {
+                match &self.stage {
+                    Stage::Handshake(_) => self.take_options(cx)?,
+                    // Somebody else may have its place by now, and have written: nothing that it asked for is begun any
+                    // more.
+                    Stage::Transmission(_) if self.readiness.gone => {
+                        return Err(Over::Closed(self.closing.take().unwrap_or(CloseReason::Finished)));
+                    }
+                    Stage::Transmission(_) => self.take_requests(cx),
+                }
+                if self.chosen.is_some() {
+                    return Ok(());
+                }
+                // What was written makes room for more.
+                if !self.flush(cx.calls())? {
+                    break;
+                }
+            }
+            self.take_now_or_never();
+            self.check_over(cx.is_draining())?;
+            if !may_read || round == ROUNDS_MAX || !self.read(cx)? {
+                break;
+            }
+        }
+        if let Some(interest) = self.readiness.new_interest(&self.channel.stream) {
+            cx.watch(0, &self.channel.stream, interest)?;
+        }
+        Ok(())
+    }
+
+    fn take_requests(&mut self, cx: &mut Context<'_>) {
+        let read_only = self.export.config.read_only;
+        while let Stage::Transmission(transmission) = &mut self.stage {
+            if let Some((token, op)) = transmission.next_follow_up() {
+                cx.submit(Tag(token.0), op, read_only);
+                continue;
+            }
+            // Not told by the bytes that it holds: the payload of the very request that is to be let in is among them.
+            if !cx.has_room(transmission.is_idle()) {
+                return;
+            }
+            match transmission.next_input() {
+                None => return,
+                Some(Input::End(reason)) => {
+                    self.said_goodbye = reason == CloseReason::Finished;
+                    self.closing = Some(reason);
+                }
+                Some(Input::Request { token, op }) => {
+                    cx.hold(transmission.held_bytes());
+                    let is_probe = read_only || self.only_probes(&op);
+                    cx.submit(Tag(token.0), op, is_probe);
+                }
+            }
+        }
+    }
+
+    /// Whether an operation may leave the volume to another holder: the reads with which a program sees what kind of
+    /// disk it has.
+    fn only_probes(&mut self, op: &VolumeOp) -> bool {
+        let left = match op {
+            VolumeOp::Flush => return true,
+            VolumeOp::Read { offset: 0, length } if *length <= PROBE_BYTES_MAX => self.probes.checked_sub(1),
+            _ => None,
+        };
+        self.probes = left.unwrap_or(0);
+        left.is_some()
+    }
+
+    /// Writes what the socket takes. Gives whether something was written and nothing is left.
+    fn flush(&mut self, calls: &mut Calls) -> io::Result<bool> {
+        if !self.readiness.writable {
+            return Ok(false);
+        }
+        let mut wrote = !self.outbox.is_empty();
+        self.readiness.writable = self.channel.write_from(&mut self.outbox, calls)?;
+        if let Stage::Transmission(transmission) = &mut self.stage
+            && self.readiness.writable
+        {
+            wrote |= !transmission.outbox().is_empty();
+            self.readiness.writable = self.channel.write_from(transmission.outbox(), calls)?;
+        }
+        Ok(wrote && self.readiness.writable)
+    }
+
+    /// Drops what can't be taken now of a client that may have gone. Over TCP one that has gone looks like one that
+    /// only sends no more, until it is written to; a Unix socket tells them apart.
+    fn take_now_or_never(&mut self) {
+        if let Stage::Transmission(transmission) = &mut self.stage
+            && self.readiness.closed
+            && matches!(self.channel.stream, Stream::Tcp(_))
+            && transmission.read_target().is_none()
+        {
+            transmission.close_input();
+        }
+    }
+
+    /// Whether reading would go on now.
+    fn may_read(&mut self) -> bool {
+        self.readiness.readable
+            && self.chosen.is_none()
+            && match &mut self.stage {
+                Stage::Handshake(handshake) => handshake.wants_input() && self.closing.is_none(),
+                Stage::Transmission(transmission) => transmission.read_target().is_some(),
+            }
+    }
+
+    /// Reads once. Returns false if nothing may be read now.
+    fn read(&mut self, cx: &mut Context<'_>) -> Result<bool, Over> {
+        if !self.readiness.readable {
+            return Ok(false);
+        }
+        let outcome = match &mut self.stage {
+            Stage::Handshake(handshake) if !handshake.wants_input() || self.closing.is_some() => return Ok(false),
+            Stage::Handshake(_) => match self.read_options(cx)? {
+                Some(outcome) => outcome,
+                None => return Ok(false),
+            },
+            Stage::Transmission(transmission) => {
+                let Some((payload, ahead)) = transmission.read_target() else {
+                    return Ok(false);
+                };
+                let outcome = self.channel.read_into(payload, ahead, cx.calls())?;
+                match outcome {
+                    ReadOutcome::Bytes(count) | ReadOutcome::BytesThenNothing(count) => transmission.received(count),
+                    ReadOutcome::End => transmission.close_input(),
+                    ReadOutcome::Nothing => {}
+                }
+                outcome
+            }
+        };
+        if outcome == ReadOutcome::End {
+            self.closing.get_or_insert(CloseReason::Finished);
+        }
+        self.readiness.after_read(outcome);
+        Ok(true)
+    }
+
+    fn check_over(&mut self, shutdown: bool) -> Result<(), Over> {
+        let has_sent = self.channel.has_sent(&self.outbox);
+        match &mut self.stage {
+            Stage::Transmission(transmission) => {
+                if has_sent && transmission.is_finished() {
+                    return Err(Over::Closed(self.closing.take().unwrap_or(CloseReason::Finished)));
+                }
+                if shutdown && has_sent && transmission.is_idle() {
+                    Err(Over::Shutdown)
+                } else {
+                    Ok(())
+                }
+            }
+            Stage::Handshake(_) => match &self.closing {
+                // The last words are not worth waiting for when the socket does not take them.
+                Some(reason) if has_sent || self.readiness.closed => Err(Over::Closed(reason.clone())),
+                _ if shutdown => Err(Over::Shutdown),
+                _ => Ok(()),
+            },
+        }
+    }
+
+    fn end(&mut self, cx: &mut Context<'_>, over: &Over) {
+        let export = self.described.as_ref().map_or("", |description| &description.name);
+        let from = self.caller;
+        match over {
+            _ if self.was_refused => {}
+            _ if self.is_unauthenticated() => self.note_refusal(cx, &format_args!("it showed no certificate: {over}")),
+            Over::Closed(CloseReason::Finished) | Over::Shutdown => {
+                tracing::debug!(export, %from, "an NBD connection ended: {over}");
+            }
+            _ => tracing::warn!(export, %from, "an NBD connection was closed: {over}"),
+        }
+        if self.has_said_goodbye(cx.calls()) {
+            cx.end_session(Departure::Goodbye);
+        }
+        self.channel.close(cx.calls());
+        self.leave_pending(cx);
+    }
+
+    /// Whether the client has sent `NBD_CMD_DISC`. Most clients close right behind it, so it may still be unread.
+    /// Requests in front of it are dropped: call this only when the connection ends.
+    fn has_said_goodbye(&mut self, calls: &mut Calls) -> bool {
+        let Stage::Transmission(transmission) = &mut self.stage else {
+            return false;
+        };
+        for _ in 0..ROUNDS_MAX {
+            while let Some(input) = transmission.next_input() {
+                self.said_goodbye |= matches!(input, Input::End(CloseReason::Finished));
+            }
+            let Some((payload, ahead)) = transmission.read_target() else {
+                break;
+            };
+            match self.channel.read_into(payload, ahead, calls) {
+                Ok(outcome) if outcome.count() > 0 => transmission.received(outcome.count()),
+                _ => break,
+            }
+        }
+        self.said_goodbye
+    }
+}

@@ -1,0 +1,209 @@
+//! How an NBD connection gets its [`Pass`], and loses it.
+//!
+//! A connection without a pass is an *unauthenticated peer*. These have the bounds of [`cairn_trust::limits`], and take
+//! no place from other connections.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::{Arc, Weak};
+use std::{fmt, io};
+
+use cairn_client::driver::socket::{ReadOutcome, Stream};
+use cairn_client::frontend::{Address, Context};
+use cairn_proto::time::Time;
+use cairn_trust::limits::{STRANGER_BYTES_MAX, STRANGER_TIMEOUT};
+use cairn_trust::lobby::Lobby;
+use cairn_trust::tls::server_config;
+use cairn_wire::tls::Tls;
+
+use super::{Connection, Over};
+use crate::access::{Access, Pass};
+use crate::limits::{
+    GUESTS_MAX, GUESTS_PER_KEY_MAX, GUESTS_PER_USER_MAX, HANDSHAKE_IDLE, HANDSHAKE_READ_BYTES, TLS_STEPS_MAX,
+};
+use crate::nbd::protocol::TlsMode;
+
+/// The other end of a connection, as the kernel tells it.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Caller {
+    /// The id of a user of this host.
+    User(u32),
+    Tcp(SocketAddr),
+}
+
+impl Caller {
+    pub(super) fn of(stream: &Stream) -> io::Result<Caller> {
+        Ok(match stream {
+            Stream::Tcp(stream) => Caller::Tcp(stream.peer_addr()?),
+            Stream::Unix(stream) => Caller::User(cairn_wire::local::peer_user(stream)?),
+        })
+    }
+
+    pub(super) fn tls_mode(self, access: &Access) -> TlsMode {
+        match self {
+            Caller::User(_) => TlsMode::Off,
+            Caller::Tcp(_) if access.plain_tcp => TlsMode::Optional,
+            Caller::Tcp(_) => TlsMode::Required,
+        }
+    }
+
+    /// All refused users of this host share one address.
+    fn address(self) -> IpAddr {
+        match self {
+            Caller::User(_) => Ipv4Addr::UNSPECIFIED.into(),
+            Caller::Tcp(address) => address.ip(),
+        }
+    }
+}
+
+impl fmt::Display for Caller {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Caller::User(id) => write!(f, "user {id}"),
+            Caller::Tcp(address) => address.fmt(f),
+        }
+    }
+}
+
+/// What an export keeps about all its NBD connections.
+#[derive(Default)]
+pub(crate) struct Admission {
+    /// The unauthenticated peers. All of them are on the first thread.
+    pending: Lobby<Address>,
+    /// The passes that were given out. Their connections may have moved to other threads.
+    admitted: Vec<Weak<Pass>>,
+    /// Steps of TLS handshakes in the turn of the loop that began then.
+    tls_steps: (u32, Time),
+    /// When the log may say again that clients wait for meta.
+    pub(super) next_wait_log: Time,
+}
+
+/// Tells an unauthenticated peer that a newer one has its place.
+pub(super) struct Displaced;
+
+impl Admission {
+    fn admit(&mut self, pass: Pass) -> Result<Arc<Pass>, String> {
+        self.check_room(&pass)?;
+        let pass = Arc::new(pass);
+        self.admitted.push(Arc::downgrade(&pass));
+        Ok(pass)
+    }
+
+    fn check_room(&mut self, pass: &Pass) -> Result<(), String> {
+        self.admitted.retain(|pass| pass.strong_count() > 0);
+        let passes = || self.admitted.iter().filter_map(Weak::upgrade);
+        if passes().count() >= GUESTS_MAX {
+            return Err(format!(
+                "this export has {GUESTS_MAX} connections already: close some, or start another export"
+            ));
+        }
+        if matches!(pass, Pass::User(..)) && passes().filter(|other| **other == *pass).count() >= GUESTS_PER_USER_MAX {
+            return Err(format!(
+                "this user has {GUESTS_PER_USER_MAX} connections already: close some"
+            ));
+        }
+        if pass.peer().is_some() && passes().filter(|other| **other == *pass).count() >= GUESTS_PER_KEY_MAX {
+            return Err(format!(
+                "this certificate has {GUESTS_PER_KEY_MAX} connections already: close some"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Counts a step of a TLS handshake. Returns false if it must wait for the next turn.
+    fn take_tls_step(&mut self, now: Time) -> bool {
+        let (count, turn) = self.tls_steps;
+        self.tls_steps = (if turn == now { count + 1 } else { 1 }, now);
+        self.tls_steps.0 <= TLS_STEPS_MAX
+    }
+}
+
+impl Connection {
+    pub(super) fn is_unauthenticated(&self) -> bool {
+        matches!(*self.pass, Pass::Nothing)
+    }
+
+    /// Gives a new connection what it may have without a certificate.
+    pub(super) fn welcome(&mut self, cx: &mut Context<'_>) {
+        let access = &self.export.config.access;
+        match self.caller {
+            Caller::User(user) => self.admit(cx, Pass::of_user(access, rustix::process::geteuid().as_raw(), user)),
+            Caller::Tcp(_) if access.plain_tcp => self.admit(cx, Ok(Pass::Everything)),
+            Caller::Tcp(_) => {}
+        }
+        if self.is_unauthenticated() {
+            self.enter_pending(cx);
+        }
+    }
+
+    fn enter_pending(&mut self, cx: &Context<'_>) {
+        self.pass = Arc::new(Pass::Nothing);
+        self.deadline = cx.now() + STRANGER_TIMEOUT;
+        let displaced = self
+            .export
+            .admission()
+            .pending
+            .enter(cx.address(), self.caller.address());
+        if let Some(displaced) = displaced {
+            displaced.send(Displaced);
+        }
+    }
+
+    pub(super) fn leave_pending(&self, cx: &Context<'_>) {
+        self.export.admission().pending.leave(&cx.address());
+    }
+
+    /// Lets a peer in, or has all its options refused with a message.
+    fn admit(&mut self, cx: &mut Context<'_>, pass: Result<Pass, String>) {
+        match pass.and_then(|pass| self.export.admission().admit(pass)) {
+            Ok(pass) => {
+                self.leave_pending(cx);
+                (self.pass, self.deadline) = (pass, cx.now() + HANDSHAKE_IDLE);
+            }
+            Err(message) => {
+                self.note_refusal(cx, &message);
+                self.was_refused = true;
+                self.handshake().deny(message);
+            }
+        }
+    }
+
+    /// Starts TLS with the newest key of this process. From now on only the client's certificate counts.
+    pub(super) fn start_tls(&mut self, cx: &Context<'_>) {
+        let tls = Tls::server(server_config(&cx.identity().key()));
+        self.channel.start_tls(tls, std::mem::take(&mut self.outbox));
+        if !self.is_unauthenticated() {
+            self.enter_pending(cx);
+        }
+    }
+
+    /// Reads once during the NBD handshake. Returns `None` if the connection must wait for the next turn.
+    pub(super) fn read_options(&mut self, cx: &mut Context<'_>) -> Result<Option<ReadOutcome>, Over> {
+        let was_handshaking = self.channel.is_tls_handshaking();
+        if was_handshaking && !self.export.admission().take_tls_step(cx.now()) {
+            return Ok(None);
+        }
+        let mut buf = [0; HANDSHAKE_READ_BYTES];
+        let outcome = self.channel.read_into(&mut buf, &mut [], cx.calls())?;
+        if was_handshaking && !self.channel.is_tls_handshaking() {
+            let certificate = self.channel.tls().and_then(Tls::peer_certificate);
+            let pass = Pass::of_certificate(cx.identity(), certificate);
+            self.admit(cx, pass);
+        }
+        if self.is_unauthenticated() {
+            if self.channel.received_bytes() > STRANGER_BYTES_MAX as u64 {
+                return Err(Over::Unauthenticated("it sent too much"));
+            }
+            self.export.admission().pending.heard(&cx.address());
+        } else if outcome.count() > 0 {
+            self.deadline = cx.now() + HANDSHAKE_IDLE;
+        }
+        self.handshake().receive(&buf[..outcome.count()]);
+        Ok(Some(outcome))
+    }
+
+    pub(super) fn note_refusal(&self, cx: &mut Context<'_>, message: &dyn fmt::Display) {
+        if self.export.count_refusal(cx) {
+            tracing::warn!(from = %self.caller, "an NBD client is refused: {message}");
+        }
+    }
+}

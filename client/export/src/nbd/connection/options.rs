@@ -1,0 +1,187 @@
+//! The options of the handshake that need meta: lists of exports and of dirty bitmaps, and the choice of an export.
+
+use cairn_client::core::api::{MetaError, VolumeDescription};
+use cairn_client::driver::OpenError;
+use cairn_client::driver::limits::WARNING_PERIOD;
+use cairn_client::fencing::api::ClaimMode;
+use cairn_client::frontend::{Base, Bases, Context, Lookup, Tag, disk_id};
+use cairn_proto::ids::VolumeId;
+
+use super::{Caller, Connection, Over, Stage};
+use crate::access::volume_of;
+use crate::limits::{BITMAPS_DEADLINE, DESCRIBE_PAUSE, HANDSHAKE_IDLE};
+use crate::nbd::protocol::limits::LISTED_EXPORTS_MAX;
+use crate::nbd::protocol::{
+    self, Bitmap, CloseReason, ExportInfo, Handshake, HandshakeAction, Negotiated, Refusal, Transmission,
+    TransmissionLimits,
+};
+use crate::shared::{claim_mode, split_name};
+
+impl Connection {
+    /// Does what the handshake wants, until it waits or has chosen an export.
+    pub(super) fn take_options(&mut self, cx: &mut Context<'_>) -> Result<(), Over> {
+        while self.closing.is_none()
+            && self.chosen.is_none()
+            && let Some(action) = self.handshake().poll_action()
+        {
+            match action {
+                HandshakeAction::Send(bytes) => self.outbox.push(bytes.into()),
+                HandshakeAction::StartTls => self.start_tls(cx),
+                HandshakeAction::Close(reason) => self.closing = Some(reason),
+                HandshakeAction::ListExports => cx.list(),
+                HandshakeAction::ListBitmaps(export) => {
+                    let is_sent =
+                        self.select(&export) && cx.list_bases(Tag(0), Some(&self.name), BITMAPS_DEADLINE).is_ok();
+                    if !is_sent {
+                        self.handshake().bitmaps(&[]);
+                    }
+                }
+                HandshakeAction::Describe(export) => {
+                    self.id = split_name(&export).1;
+                    match self.select(&export) {
+                        true => cx.describe(&self.name, Lookup::NameOrOpen),
+                        false => self.handshake().description(Err(Refusal::Unknown)),
+                    }
+                }
+                HandshakeAction::Transmission(negotiated) => self.choose(cx, negotiated)?,
+            }
+        }
+        Ok(())
+    }
+
+    /// The handshake waits for each answer of meta, so none comes after its end.
+    pub(super) fn handshake(&mut self) -> &mut Handshake {
+        match &mut self.stage {
+            Stage::Handshake(handshake) => handshake,
+            Stage::Transmission(_) => unreachable!("the handshake is over"),
+        }
+    }
+
+    /// Notes the volume or snapshot that the client means. Returns whether it is served here.
+    fn select(&mut self, export: &str) -> bool {
+        let name = Some(split_name(export).0).filter(|name| !name.is_empty());
+        let name = name.or_else(|| self.export.config.default_export.clone());
+        let served = name.filter(|name| self.export.serves(name));
+        served.map(|name| self.name = name).is_some()
+    }
+
+    pub(super) fn listed(&mut self, answer: Result<Vec<(String, VolumeId)>, MetaError>) {
+        let names = answer.map(|mut volumes| {
+            volumes.retain(|(name, id)| self.export.serves(name) && self.pass.opens(name, Some(*id)));
+            if volumes.len() > LISTED_EXPORTS_MAX {
+                volumes.retain(|(name, _)| volume_of(name) == name);
+            }
+            volumes.into_iter().map(|(name, _)| name).collect()
+        });
+        let names = names.map_err(|error| Refusal::Unavailable(error.to_string()));
+        self.handshake().catalogue(names);
+    }
+
+    /// The dirty bitmaps are the snapshots and marks from which the disk descends. Without an answer of meta there are
+    /// none: the client must still get `base:allocation`.
+    pub(super) fn bitmaps_listed(&mut self, answer: Result<Bases, MetaError>) {
+        if let Err(error @ MetaError::Unreachable(_)) = &answer {
+            tracing::warn!(export = self.name, "an NBD client gets no dirty bitmaps: {error}");
+        }
+        let bases = answer
+            .ok()
+            .filter(|bases| self.pass.opens(&self.name, Some(bases.disk.0)));
+        if self.handshake().is_selecting() {
+            self.bitmaps_of = bases.as_ref().map(|bases| bases.disk);
+        }
+        let bitmaps = bases
+            .into_iter()
+            .flat_map(|bases| bases.by_name)
+            .filter_map(|(name, base)| match base {
+                Base::Ancestor(above) => Some(Bitmap { name, above }),
+                Base::OtherLine(..) | Base::Unusable => None,
+            });
+        self.handshake().bitmaps(&bitmaps.collect::<Vec<_>>());
+    }
+
+    pub(super) fn described(&mut self, cx: &mut Context<'_>, answer: Result<Box<VolumeDescription>, OpenError>) {
+        let read_only = self.export.is_read_only(&self.name);
+        let info = match answer {
+            Ok(volume) => {
+                let size = self.described.insert(volume).size.0;
+                Ok(ExportInfo { size, read_only })
+            }
+            Err(OpenError::Unreachable(why)) if !self.readiness.closed => return self.wait_for_meta(cx, &why),
+            Err(OpenError::NotFound(_)) if !self.pass.opens(&self.name, None) => {
+                let refusal = self.pass.refusal(&self.name);
+                self.note_refusal(cx, &refusal);
+                Err(Refusal::Denied(refusal))
+            }
+            Err(OpenError::NotFound(_)) => Err(Refusal::Unknown),
+            Err(OpenError::Shutdown) => Err(Refusal::Shutdown),
+            Err(error) => Err(Refusal::Unavailable(error.to_string())),
+        };
+        let is_single = self.is_remote() && !read_only;
+        self.handshake().set_single(is_single);
+        self.handshake().description(info);
+    }
+
+    /// After a loss of power the metadata servers may start last, and a VM whose disk is refused does not start again
+    /// by itself.
+    fn wait_for_meta(&mut self, cx: &Context<'_>, why: &str) {
+        let now = cx.now();
+        (self.deadline, self.describe_at) = (now + HANDSHAKE_IDLE, Some(now + DESCRIBE_PAUSE));
+        let next_log = &mut self.export.admission().next_wait_log;
+        if now >= *next_log {
+            *next_log = now + WARNING_PERIOD;
+            tracing::warn!(
+                volume = self.name,
+                "NBD clients wait until the metadata servers answer: {why}"
+            );
+        }
+    }
+
+    /// The last answer of the handshake stays in the outbox. So the client hears it when the volume is open.
+    fn choose(&mut self, cx: &mut Context<'_>, negotiated: Negotiated) -> Result<(), Over> {
+        let volume = self
+            .described
+            .clone()
+            .expect("an export is chosen after it was described");
+        let has_bitmaps = negotiated
+            .contexts
+            .iter()
+            .any(|it| *it != protocol::Context::Allocation);
+        if has_bitmaps && self.bitmaps_of != Some(disk_id(&volume)) {
+            let why = "another disk has got its name since the dirty bitmaps were selected";
+            return Err(Over::Closed(CloseReason::Refused(why.to_string())));
+        }
+        self.chosen = Some(negotiated);
+        cx.open(volume);
+        Ok(())
+    }
+
+    /// Tells the fencing who has connected, and ends the handshake.
+    pub(super) fn start_transmission(&mut self, cx: &mut Context<'_>, volume: &VolumeDescription) {
+        let process = match self.caller {
+            Caller::User(_) => cairn_wire::local::peer_process(&self.channel.stream),
+            Caller::Tcp(_) => None,
+        };
+        let guest = cx.name_guest(self.id.as_deref(), process, self.caller);
+        let (mode, name) = (claim_mode(&guest, self.is_remote()), &volume.name);
+        if mode == ClaimMode::Direct && !self.export.is_read_only(name) {
+            let who = &guest.words;
+            tracing::warn!("{who} has connected, and can take back a disk that it has lost: let it open `{name}:ID`");
+        }
+        cx.begin_session(guest, mode, None);
+        let negotiated = self.chosen.take().expect("a volume is opened when it is chosen");
+        let rest = std::mem::take(self.handshake()).into_rest();
+        self.channel.widen();
+        tracing::debug!(
+            export = name,
+            structured = negotiated.structured,
+            "an NBD connection started"
+        );
+        let transmission = Transmission::new(negotiated, &rest, TransmissionLimits::default());
+        self.stage = Stage::Transmission(Box::new(transmission));
+    }
+
+    /// Whether each connection of this client claims the volume for itself (D4).
+    fn is_remote(&self) -> bool {
+        self.id.is_some() && matches!(self.caller, Caller::Tcp(_))
+    }
+}

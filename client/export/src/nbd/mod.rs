@@ -1,0 +1,12 @@
+//! The Network Block Device protocol.
+//!
+//! Reading order: [`protocol`] (without I/O), `port` (accepts), `connection` (moves the bytes), `channel` (TLS).
+
+pub mod protocol;
+
+mod channel;
+mod connection;
+mod port;
+
+pub(crate) use connection::Admission;
+pub(crate) use port::Port;

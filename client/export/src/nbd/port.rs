@@ -1,0 +1,73 @@
+//! A socket that accepts NBD connections.
+
+use std::io;
+use std::sync::Arc;
+
+use cairn_client::driver::limits::ROUNDS_MAX;
+use cairn_client::frontend::{Context, Event, Flow, Frontend, Interest};
+
+use super::connection::Connection;
+use crate::listen::{Listen, Listener};
+use crate::shared::Shared;
+
+pub(crate) struct Port {
+    export: Arc<Shared>,
+    listener: Listener,
+    /// Clients wait in the listen queue until the next tick.
+    is_stalled: bool,
+}
+
+impl Port {
+    pub(crate) fn new(export: Arc<Shared>, listener: Listener) -> Port {
+        Port {
+            export,
+            listener,
+            is_stalled: false,
+        }
+    }
+
+    fn accept(&mut self, cx: &mut Context<'_>) -> Flow {
+        let place = self.listener.place();
+        // No certificate counts until meta has told the revoked keys.
+        let needs_certificate = matches!(place, Listen::Tcp(_)) && !self.export.config.access.plain_tcp;
+        self.is_stalled = needs_certificate && !cx.identity().is_revoked_known();
+        if self.is_stalled {
+            return Flow::Wait;
+        }
+        for _ in 0..ROUNDS_MAX {
+            match self.listener.accept() {
+                Ok(Some(stream)) => {
+                    // `new` fails only if the client has gone already.
+                    if let Ok(connection) = Connection::new(self.export.clone(), stream, cx.now())
+                        && let Err(error) = cx.add(connection)
+                    {
+                        tracing::warn!(%error, "an NBD connection can't be watched");
+                    }
+                }
+                Ok(None) => return Flow::Wait,
+                Err(error) => {
+                    // Out of descriptors, most likely: those that wait are accepted when others have gone.
+                    tracing::warn!(%error, listen = %place, "can't accept an NBD connection");
+                    self.is_stalled = true;
+                    return Flow::Wait;
+                }
+            }
+        }
+        Flow::Again
+    }
+}
+
+impl Frontend for Port {
+    fn start(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        cx.watch(0, &self.listener, Interest::READABLE)
+    }
+
+    fn handle(&mut self, cx: &mut Context<'_>, event: Event) -> Flow {
+        match event {
+            _ if cx.is_draining() => Flow::Close,
+            Event::Turn => self.accept(cx),
+            Event::Tick if self.is_stalled => Flow::Again,
+            _ => Flow::Wait,
+        }
+    }
+}

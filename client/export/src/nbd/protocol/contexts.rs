@@ -1,0 +1,127 @@
+//! Metadata contexts: what a block status tells.
+
+use bytes::BufMut;
+use cairn_proto::ids::Version;
+
+use super::limits::CONTEXTS_MAX;
+use super::options::MetaContextRequest;
+use super::wire::{BASE_ALLOCATION, DIRTY_BITMAP_PREFIX, STATE_DIRTY, STATE_HOLE, STATE_ZERO};
+use cairn_client::volume::api::VolumeOp;
+
+/// A snapshot or a mark since which an export can list its changes.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Bitmap {
+    /// The `NAME` in `qemu:dirty-bitmap:NAME`.
+    pub name: String,
+    /// Its cut.
+    pub above: Version,
+}
+
+/// A selected context. Its id on the wire is its place among the selected ones, from 1.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Context {
+    /// `base:allocation`.
+    Allocation,
+    /// `qemu:dirty-bitmap:NAME` (`docs/interop/nbd.rst` of QEMU), with the cut of `NAME`.
+    Dirty(Version),
+}
+
+impl Context {
+    pub(super) fn op(self, offset: u64, length: u64) -> VolumeOp {
+        match self {
+            Context::Allocation => VolumeOp::BlockStatus { offset, length },
+            Context::Dirty(above) => VolumeOp::Changes { offset, length, above },
+        }
+    }
+
+    /// The flags of an extent that the volume has answered.
+    pub(super) fn flags(self, data: bool) -> u32 {
+        match (self, data) {
+            (Context::Allocation, false) => STATE_HOLE | STATE_ZERO,
+            (Context::Dirty(_), true) => STATE_DIRTY,
+            _ => 0,
+        }
+    }
+}
+
+/// A client lists or selects contexts.
+#[derive(Debug)]
+pub(super) struct ContextQuestion {
+    pub(super) selects: bool,
+    pub(super) export: String,
+    queries: Vec<String>,
+}
+
+impl ContextQuestion {
+    pub(super) fn new(selects: bool, request: &MetaContextRequest<'_>) -> ContextQuestion {
+        let queries = request.queries.iter().map(|query| query.to_string()).collect();
+        ContextQuestion {
+            selects,
+            export: request.name.to_string(),
+            queries,
+        }
+    }
+
+    /// Whether the answer depends on the export's snapshots.
+    pub(super) fn needs_bitmaps(&self) -> bool {
+        self.means(DIRTY_BITMAP_PREFIX) || self.queries.iter().any(|query| query.starts_with(DIRTY_BITMAP_PREFIX))
+    }
+
+    /// Only a list knows wildcards: no query at all, or one that ends with a colon.
+    fn means(&self, name: &str) -> bool {
+        let is_wildcard = |query: &String| !self.selects && query.ends_with(':') && name.starts_with(query);
+        (!self.selects && self.queries.is_empty())
+            || self.queries.iter().any(|query| query == name || is_wildcard(query))
+    }
+
+    /// The contexts that are meant, each with the data of its `NBD_REP_META_CONTEXT`.
+    pub(super) fn answer(&self, bitmaps: &[Bitmap]) -> Vec<(Context, Vec<u8>)> {
+        let dirty = bitmaps
+            .iter()
+            .map(|it| (Context::Dirty(it.above), format!("{DIRTY_BITMAP_PREFIX}{}", it.name)));
+        let all = std::iter::once((Context::Allocation, BASE_ALLOCATION.to_string())).chain(dirty);
+        let meant = all
+            .filter(|(_, name)| self.means(name))
+            .take(if self.selects { CONTEXTS_MAX } else { usize::MAX });
+        let reply = |((context, name), id): ((Context, String), u32)| {
+            let mut data = Vec::new();
+            data.put_u32(if self.selects { id } else { 0 });
+            data.put_slice(name.as_bytes());
+            (context, data)
+        };
+        meant.zip(1..).map(reply).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wildcards_list_bitmaps_and_only_whole_names_select_them() {
+        let bitmaps = ["a", "ab"].map(|name| Bitmap {
+            name: name.to_string(),
+            above: Version::ZERO,
+        });
+        for (selects, queries, needs_bitmaps, ids) in [
+            (false, vec![], true, vec![0, 0, 0]),
+            (false, vec!["qemu:"], true, vec![0, 0]),
+            (false, vec!["base:"], false, vec![0]),
+            (true, vec!["qemu:", "base:allocation"], false, vec![1]),
+            (
+                true,
+                vec!["qemu:dirty-bitmap:a", "base:allocation", "qemu:dirty-bitmap:c"],
+                true,
+                vec![1, 2],
+            ),
+        ] {
+            let question = ContextQuestion::new(selects, &MetaContextRequest { name: "v", queries });
+            let answered: Vec<u8> = question.answer(&bitmaps).iter().map(|(_, data)| data[3]).collect();
+            assert_eq!(
+                (question.needs_bitmaps(), answered),
+                (needs_bitmaps, ids),
+                "{question:?}"
+            );
+        }
+    }
+}

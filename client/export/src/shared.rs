@@ -1,0 +1,96 @@
+//! What the frontends of one export have in common, on all its threads. No I/O of a guest takes its lock.
+
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+
+use cairn_client::fencing::api::ClaimMode;
+use cairn_client::frontend::{Address, Context};
+use cairn_proto::guests::Guest;
+use cairn_proto::ids::GuestName;
+use metrics::{Counter, Gauge, counter, gauge};
+
+use crate::ExportConfig;
+use crate::access::volume_of;
+use crate::nbd::Admission;
+
+pub(crate) struct Shared {
+    pub(crate) config: ExportConfig,
+    admission: Mutex<Admission>,
+    /// Counts the vhost-user connections, for their bound: each holds a clone.
+    pub(crate) vhost_places: Arc<()>,
+    /// The frontend that has the vhost-user sockets.
+    pub(crate) vhost_sockets: OnceLock<Address>,
+    pub(crate) nbd_connections: Gauge,
+    pub(crate) vhost_connections: Gauge,
+    pub(crate) rings_broken: Counter,
+    refused: Counter,
+}
+
+impl Shared {
+    pub(crate) fn new(config: ExportConfig) -> Shared {
+        Shared {
+            config,
+            admission: Mutex::default(),
+            vhost_places: Arc::default(),
+            vhost_sockets: OnceLock::new(),
+            nbd_connections: gauge!("cairn_export_connections"),
+            vhost_connections: gauge!("cairn_export_vhost_connections"),
+            rings_broken: counter!("cairn_export_broken_rings_total"),
+            refused: counter!("cairn_export_refused_total"),
+        }
+    }
+
+    pub(crate) fn admission(&self) -> MutexGuard<'_, Admission> {
+        self.admission.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether this volume or snapshot is served here.
+    pub(crate) fn serves(&self, name: &str) -> bool {
+        let only = self.config.only.as_ref();
+        only.is_none_or(|only| only.contains(name) || only.contains(volume_of(name)))
+    }
+
+    /// Whether writes to this volume or snapshot are refused.
+    pub(crate) fn is_read_only(&self, name: &str) -> bool {
+        self.config.read_only || volume_of(name) != name
+    }
+
+    /// Counts a refusal. Returns whether to log it.
+    pub(crate) fn count_refusal(&self, cx: &mut Context<'_>) -> bool {
+        self.refused.increment(1);
+        cx.may_log()
+    }
+}
+
+/// Adds one to a gauge for as long as it lives.
+pub(crate) struct Counted(Gauge);
+
+impl Counted {
+    pub(crate) fn new(gauge: &Gauge) -> Counted {
+        gauge.increment(1);
+        Counted(gauge.clone())
+    }
+}
+
+impl Drop for Counted {
+    fn drop(&mut self) {
+        self.0.decrement(1);
+    }
+}
+
+/// Splits the name `VOLUME:ID`. An empty ID stays a part of the volume's name, so the client is refused: a script with
+/// an unset variable must not run its VM without a name.
+pub(crate) fn split_name(export: &str) -> (String, Option<String>) {
+    match export.split_once(':') {
+        Some((volume, id)) if !id.is_empty() => (volume.to_string(), Some(id.to_string())),
+        _ => (export.to_string(), None),
+    }
+}
+
+/// How a guest gets its disk.
+pub(crate) fn claim_mode(guest: &Guest, is_remote: bool) -> ClaimMode {
+    match guest.name {
+        GuestName::NONE => ClaimMode::Direct,
+        _ if is_remote => ClaimMode::Remote,
+        _ => ClaimMode::Local,
+    }
+}

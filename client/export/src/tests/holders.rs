@@ -1,0 +1,60 @@
+//! Volumes that other clients hold too, or have taken over.
+
+use super::*;
+
+fn probes(world: &World) -> usize {
+    world.shared().probes
+}
+
+#[test]
+fn only_what_a_hypervisor_reads_before_its_guest_runs_may_leave_the_volume_to_its_holder() {
+    let world = World::start();
+    let mut probing = world.client();
+    probing.read_at(0, 2048);
+    probing.send(FLUSH, 7, 0, 0, &[]);
+    assert_eq!(probing.reply(), (0, 7));
+    probing.read_at(0, 512);
+    let before = probes(&world);
+    probing.read_at(0, 512);
+    assert_eq!(probes(&world), before, "a third one is a guest's");
+
+    let mut far = world.client();
+    far.read_at(512, 512);
+    far.read_at(0, 512);
+    assert_eq!(probes(&world), before, "whoever reads further wants the volume");
+    let mut writing = world.client();
+    writing.write_at(0, &[1; 512]);
+    writing.read_at(0, 512);
+    assert_eq!(probes(&world), before, "and so does who writes");
+    assert_eq!(before, 3, "two reads and the flush between them");
+}
+
+#[test]
+fn all_that_a_read_only_export_is_asked_may_leave_the_volume_to_its_holder() {
+    let world = World::with(ExportConfig {
+        read_only: true,
+        ..ExportConfig::default()
+    });
+    let mut client = world.client();
+    (0..10).for_each(|i| drop(client.read_at(i << 20, 1 << 20)));
+    assert_eq!(probes(&world), 10);
+}
+
+#[test]
+fn a_volume_that_was_taken_over_is_opened_anew_for_who_comes_while_others_still_have_it() {
+    let world = World::start();
+    let mut old = world.client();
+    old.write_at(0, &[1; 512]);
+    world.change(|shared| shared.fenced = shared.handles.keys().copied().collect());
+    let mut new = world.client();
+    assert_eq!(new.read_at(0, 512), [1; 512]);
+    let mut second = world.client();
+    second.write_at(0, &[2; 512]);
+    assert_eq!(world.count("open disk"), 2, "the second one is shared");
+    old.send(READ, 5, 0, 512, &[]);
+    assert_eq!(old.reply(), (5, 5), "EIO, for good");
+    drop(old);
+    world.wait_told("close");
+    assert_eq!(new.read_at(0, 512), [2; 512]);
+    assert_eq!(world.count("close"), 1);
+}

@@ -1,0 +1,111 @@
+//! Connections that move to the thread of their volume. `disk` is opened first, so it gets the last thread.
+
+use super::*;
+use crate::limits::GUESTS_MAX;
+
+fn told(core: &Mutex<Shared>) -> Vec<String> {
+    core.lock().unwrap().told.clone()
+}
+
+#[test]
+fn all_connections_of_a_volume_meet_on_one_thread_and_another_volume_gets_another() {
+    let world = World::with_threads(2);
+    world.client().write_at(0, &[1; 512]);
+    wait("it is closed", || world.count("close") == 1);
+    let mut other = Client::connect(&world.socket(), "other");
+    let (mut unix, mut tcp) = (world.client(), Client::connect_tcp(world.port));
+    other.write_at(512, &[2; 512]);
+    unix.write_at(1024, &[3; 512]);
+    assert_eq!(tcp.read_at(1024, 512), [3; 512]);
+    assert_eq!(told(&world.cores[0]), ["open other", "write 512+512"]);
+    let of_disk = [
+        "open disk",
+        "write 0+512",
+        "close",
+        "open disk",
+        "write 1024+512",
+        "read 1024+512",
+    ];
+    assert_eq!(told(&world.cores[1]), of_disk);
+}
+
+#[test]
+fn a_thread_that_is_stuck_does_not_hold_up_the_volumes_of_another() {
+    let world = World::with_threads(2);
+    let mut stuck = world.client();
+    let mut other = Client::connect(&world.socket(), "other");
+    let held = world.shared();
+    stuck.send(FLUSH, 1, 0, 0, &[]);
+    other.write_at(0, &[2; 512]);
+    drop(held);
+    assert_eq!(stuck.reply(), (0, 1));
+}
+
+#[test]
+fn a_volume_that_is_open_on_another_thread_is_served_without_meta() {
+    let world = World::with_threads(2);
+    let mut first = world.client();
+    first.write_at(0, &[1; 512]);
+    world.change(|shared| shared.meta_down = true);
+    assert_eq!(world.client().read_at(0, 512), [1; 512]);
+}
+
+#[test]
+fn a_request_right_behind_the_handshake_moves_with_its_connection() {
+    let world = World::with_threads(2);
+    let mut stream = UnixStream::connect(world.socket()).unwrap();
+    stream.set_read_timeout(Some(BOUND)).unwrap();
+    // No zeroes, NBD_OPT_EXPORT_NAME, and a flush with the cookie 9.
+    let mut bytes = b"\0\0\0\x03IHAVEOPT\0\0\0\x01\0\0\0\x04disk".to_vec();
+    bytes.extend(b"\x25\x60\x95\x13\0\0\0\x03\0\0\0\0\0\0\0\x09\0\0\0\0\0\0\0\0\0\0\0\0");
+    stream.write_all(&bytes).unwrap();
+    let stream = Box::new(stream);
+    let mut client = Client { stream };
+    client.read(18 + 10);
+    assert_eq!(client.reply(), (0, 9));
+}
+
+#[test]
+fn connections_that_have_moved_keep_their_places_until_they_end() {
+    let world = World::with_threads(2);
+    let try_one = || {
+        let stream = Box::new(UnixStream::connect(world.socket()).unwrap());
+        Client { stream }.go("disk")
+    };
+    let mut all: Vec<Client> = (0..GUESTS_MAX).map(|_| world.client()).collect();
+    let refusal = try_one().err().expect("the export is full");
+    assert!(refusal.contains("connections already"), "{refusal}");
+    all.pop();
+    wait("a place is free", || try_one().is_ok());
+}
+
+#[test]
+fn the_end_waits_for_all_threads() {
+    let mut world = World::with_threads(3);
+    let mut client = world.client();
+    world.change(|shared| shared.hold = true);
+    client.send(FLUSH, 1, 0, 0, &[]);
+    world.wait_told("Flush");
+    let running = world.running.take().unwrap();
+    running.stop();
+    wait("the first thread ends", || !world.socket().exists());
+    assert!(!running.is_over());
+    world.change(|shared| shared.hold = false);
+    assert_eq!(client.reply(), (0, 1));
+    world.running = Some(running);
+    assert_eq!(world.shut_down().join().unwrap(), Ok(Ended::default()));
+    assert_eq!(world.count("close"), 1);
+}
+
+#[test]
+fn the_death_of_one_thread_is_the_end_of_the_export() {
+    let world = World::with_threads(2);
+    let poison = || {
+        let _held = world.shared();
+        panic!("the core of the last thread panics from now on");
+    };
+    assert!(std::thread::scope(|scope| scope.spawn(poison).join()).is_err());
+    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    let died = runtime.block_on(world.running.as_ref().unwrap().ended()).unwrap_err();
+    assert!(died.to_string().contains("panicked"), "{died}");
+}

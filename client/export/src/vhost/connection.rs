@@ -1,0 +1,365 @@
+//! A hypervisor's connection for one disk. The [device](Device) decides; this moves its messages and files.
+//!
+//! `disk` gives it its volume.
+
+mod disk;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::sync::Arc;
+
+use cairn_client::core::api::VolumeDescription;
+use cairn_client::driver::limits::ROUNDS_MAX;
+use cairn_client::driver::socket::{Readiness, Stream};
+use cairn_client::frontend::{Cause, Context, DiskId, Event, FileEvent, Flow, Frontend, Interest, Tag, disk_id};
+use cairn_client::volume::api::{VolumeError, VolumeReply};
+use cairn_proto::guests::Guest;
+use cairn_proto::ids::GuestName;
+use cairn_proto::time::Time;
+
+use self::disk::{Disk, Session};
+use super::channel::{self, Channel};
+use super::mapping::{self, Mapping};
+use super::protocol::limits::RINGS_MAX;
+use super::protocol::{Action, Device, Header, Message, Token, Violation};
+use super::seat::{Seat, Sitting};
+use crate::access::Pass;
+use crate::limits::{REMOVED_MEMORY_KEPT, RING_REQUESTS_PER_TURN, VHOST_CONNECTIONS_MAX};
+use crate::shared::{Counted, Shared, split_name};
+
+/// The number under which the socket is watched. The eventfd that kicks a ring has the ring's number.
+const SOCKET: usize = RINGS_MAX;
+/// The tag of the export's own first read.
+const CLAIM: Tag = Tag(usize::MAX);
+
+/// The eventfds of one ring.
+#[derive(Default)]
+struct RingFiles {
+    kick: Option<OwnedFd>,
+    call: Option<OwnedFd>,
+    error: Option<OwnedFd>,
+}
+
+pub(super) struct Connection {
+    export: Arc<Shared>,
+    _counted: Counted,
+    readiness: Readiness,
+    sitting: Sitting,
+    _place: Arc<()>,
+    /// The name of its socket, with and without the ID.
+    name: String,
+    disk_name: String,
+    channel: Channel,
+    /// Whether its memory needs no seal.
+    is_trusted: bool,
+    guest: Guest,
+    device: Device<Mapping>,
+    files: BTreeMap<usize, RingFiles>,
+    /// The socket for the export's own requests.
+    backend: Option<OwnedFd>,
+    /// Until when memory stays mapped that the hypervisor has removed.
+    removed_until: Option<Time>,
+    disk: Disk,
+    /// The disk that it has opened. It never gets another one.
+    opened: Option<DiskId>,
+    session: Session,
+    /// Its requests wait for room. Whoever makes room resumes it.
+    is_blocked: bool,
+    /// A request was given up. The hypervisor must connect again, so that it is taken up.
+    is_abandoned: bool,
+}
+
+/// Why a connection is over.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Over {
+    #[error("the hypervisor has closed it")]
+    Closed,
+    #[error("this export is shutting down")]
+    Shutdown,
+    #[error("{0}")]
+    Refused(String),
+    #[error("{0}")]
+    Violation(#[from] Violation),
+    #[error("{0}")]
+    Io(#[from] io::Error),
+}
+
+impl Frontend for Connection {
+    fn start(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        cx.watch(SOCKET, &self.channel.stream, Interest::READABLE)
+    }
+
+    fn handle(&mut self, cx: &mut Context<'_>, event: Event) -> Flow {
+        if let Err(over) = self.act(cx, event) {
+            self.end(cx, &over);
+            return Flow::Close;
+        }
+        cx.hold(self.device.held_bytes());
+        if self.poll() { Flow::Again } else { Flow::Wait }
+    }
+
+    /// The answer goes into the used ring here, and [`Connection::drive`] interrupts the guest.
+    fn complete(&mut self, tag: Tag, result: Result<VolumeReply, VolumeError>) {
+        match result {
+            Err(VolumeError::Shutdown) => self.is_abandoned = true,
+            // After a refusal the fencing refuses each request.
+            _ if tag == CLAIM => self.serve(),
+            result => self.device.complete(Token(tag.0), result),
+        }
+    }
+
+    /// A running guest keeps its volume after a rename. But the hypervisor can
+    /// forge the id in the marks, so meta must know its process as that volume's guest. An ID proves nothing: other
+    /// volumes may have guests with the same one.
+    fn may_open(&self, volume: &VolumeDescription) -> bool {
+        let is_guest = |name| self.guest.process.is_some() && volume.guest.as_ref().is_some_and(|it| it.name == name);
+        let is_entitled = match self.opened {
+            Some(opened) => opened == disk_id(volume),
+            None => volume.name == self.disk_name || is_guest(self.guest.name),
+        };
+        is_entitled && self.device.volume().is_none_or(|id| id == volume.id)
+    }
+
+    fn note(&mut self, file: usize, event: &FileEvent) {
+        match file {
+            SOCKET => self.readiness.note(event),
+            ring => self.device.kicked(ring),
+        }
+    }
+
+    fn poll(&self) -> bool {
+        let has_message = self.readiness.readable && self.device.wants_message();
+        has_message || (!self.is_blocked && self.device.has_requests())
+    }
+
+    fn rest(&mut self) {
+        self.device.rest();
+    }
+}
+
+impl Connection {
+    /// A connection that was accepted at the socket of this name. The error says why it is refused.
+    pub(super) fn new(
+        cx: &Context<'_>,
+        export: &Arc<Shared>,
+        seat: &Seat,
+        name: &str,
+        stream: Stream,
+    ) -> Result<Connection, String> {
+        if let Some(client) = seat.client() {
+            return Err(format!("{client} uses the socket"));
+        }
+        let (disk_name, id) = split_name(name);
+        let user = cairn_wire::local::peer_user(&stream).map_err(|error| error.to_string())?;
+        let own_user = rustix::process::geteuid().as_raw();
+        let pass = Pass::of_user(&export.config.access, own_user, user)?;
+        if !pass.opens(&disk_name, None) {
+            return Err(pass.refusal(&disk_name));
+        }
+        if Arc::strong_count(&export.vhost_places) > VHOST_CONNECTIONS_MAX {
+            return Err(format!(
+                "this export has {VHOST_CONNECTIONS_MAX} of them: start another export"
+            ));
+        }
+        let process = cairn_wire::local::peer_process(&stream);
+        let guest = cx.name_guest(id.as_deref(), process, format_args!("user {user}"));
+        if guest.name == GuestName::NONE && !export.config.read_only {
+            let words = &guest.words;
+            tracing::warn!("{words} can take back a disk that it has lost: use `cairn attach {name} --guest ID`");
+        }
+        let sitting = seat.take(&guest.words, stream.as_fd());
+        Ok(Connection {
+            export: export.clone(),
+            _counted: Counted::new(&export.vhost_connections),
+            readiness: Readiness::default(),
+            sitting: sitting.map_err(|error| error.to_string())?,
+            _place: export.vhost_places.clone(),
+            name: name.to_string(),
+            channel: Channel::new(stream),
+            // These two users can end the export anyway.
+            is_trusted: user == 0 || user == own_user || export.config.access.vhost_unsealed,
+            guest,
+            device: Device::new(export.is_read_only(&disk_name)),
+            disk_name,
+            files: BTreeMap::new(),
+            backend: None,
+            removed_until: None,
+            disk: Disk::Closed,
+            opened: None,
+            session: Session::None,
+            is_blocked: false,
+            is_abandoned: false,
+        })
+    }
+
+    fn act(&mut self, cx: &mut Context<'_>, event: Event) -> Result<(), Over> {
+        match event {
+            Event::Close(Cause::Io(error)) => return Err(error.into()),
+            Event::Close(Cause::Shutdown | Cause::Outdated) => return Err(Over::Shutdown),
+            // Nothing more begins for a hypervisor that has gone. Its guest may be at work elsewhere.
+            _ if self.readiness.closed => return Err(Over::Closed),
+            Event::Turn => {
+                cx.keep_polling();
+                return self.drive(cx, true);
+            }
+            Event::Tick => self.tick(cx),
+            // Nobody reads the eventfds. So a new thread hears at once of each ring that was ever kicked.
+            Event::Described(Ok(volume)) => {
+                cx.open(volume);
+                return Ok(());
+            }
+            Event::Described(answer) | Event::Opened(answer) => self.take_disk(cx, answer)?,
+            Event::HandedOver if matches!(self.session, Session::HandingOver(_)) => self.end_handover(),
+            _ => {}
+        }
+        self.drive(cx, false)
+    }
+
+    /// It takes new messages and requests only in its turn: a guest can fill its ring as fast as the ring is emptied.
+    fn drive(&mut self, cx: &mut Context<'_>, has_turn: bool) -> Result<(), Over> {
+        self.is_blocked = cx.is_draining();
+        // The volume was being closed for another guest, and is open again now.
+        if let (Session::Wanted(rings), Disk::Open(_), false) = (self.session, self.disk, self.is_blocked) {
+            self.begin_session(cx, rings);
+        }
+        if has_turn {
+            for _ in 0..ROUNDS_MAX {
+                if !self.read_message(cx)? {
+                    break;
+                }
+                self.act_for_device(cx)?;
+            }
+            self.take_ring_requests(cx);
+        }
+        self.device.signal();
+        self.act_for_device(cx)?;
+        match self.is_abandoned || (cx.is_draining() && self.device.is_idle()) {
+            true => Err(Over::Shutdown),
+            false => Ok(()),
+        }
+    }
+
+    /// Handles one message. Returns false if there is none, or if it must wait.
+    fn read_message(&mut self, cx: &mut Context<'_>) -> Result<bool, Over> {
+        if !self.readiness.readable || !self.device.wants_message() {
+            return Ok(false);
+        }
+        let received = self.channel.receive()?;
+        self.readiness.readable = received.is_some();
+        if let Some((header, message, files)) = received {
+            self.handle_message(cx, header, &message, files)?;
+        }
+        Ok(self.readiness.readable)
+    }
+
+    fn handle_message(
+        &mut self,
+        cx: &mut Context<'_>,
+        header: Header,
+        message: &Message,
+        files: Vec<OwnedFd>,
+    ) -> Result<(), Over> {
+        let (mut files, mut mappings) = (files.into_iter(), Vec::new());
+        for (window, file) in message.windows().into_iter().zip(&mut files) {
+            mappings.push(Mapping::new(file, window, self.is_trusted)?);
+        }
+        let mut eventfd = || files.next().map(mapping::check_eventfd).transpose();
+        match *message {
+            Message::SetVringKick(ring) => {
+                let kick = eventfd()?.expect("the message has a file");
+                cx.unwatch(ring);
+                // Each write to the eventfd is an event, so nobody has to read it.
+                cx.watch(ring, &kick, Interest::READABLE)?;
+                self.files.entry(ring).or_default().kick = Some(kick);
+            }
+            Message::SetVringCall(ring) => self.files.entry(ring).or_default().call = eventfd()?,
+            Message::SetVringErr(ring) => self.files.entry(ring).or_default().error = eventfd()?,
+            Message::RemMemReg(_) => self.removed_until = Some(cx.now() + REMOVED_MEMORY_KEPT),
+            Message::SetBackendReqFd => self.backend = files.next(),
+            _ => {}
+        }
+        Ok(self.device.handle(header, message, mappings)?)
+    }
+
+    fn act_for_device(&mut self, cx: &mut Context<'_>) -> Result<(), Over> {
+        while let Some(action) = self.device.poll_action() {
+            let stream = &self.channel.stream;
+            match action {
+                Action::Reply(bytes) => channel::send(stream, &bytes, &[])?,
+                Action::ReplyWithFile(bytes, size) => {
+                    channel::send(stream, &bytes, &[mapping::new_file(size)?.as_fd()])?
+                }
+                // A hypervisor that does not read its socket only misses a growth.
+                Action::Notify(bytes) => drop(self.backend.as_ref().map(|to| channel::send(to, &bytes, &[]))),
+                Action::NeedDisk => match self.disk {
+                    Disk::Closed => self.open_disk(cx),
+                    Disk::Gone => return Err(Over::Refused("its volume is gone".to_string())),
+                    Disk::Opening(_) | Disk::Open(_) => {}
+                },
+                Action::Started(rings) => self.begin_session(cx, rings),
+                Action::HandOver(rings) => self.hand_over(cx, rings),
+                Action::Interrupt(ring) => self.signal(ring, |files| &files.call),
+                Action::Broken(ring, why) => {
+                    self.export.rings_broken.increment(1);
+                    if cx.may_log() {
+                        tracing::warn!(
+                            socket = self.name,
+                            ring,
+                            "a ring stops until its guest resets it: {why}"
+                        );
+                    }
+                    self.signal(ring, |files| &files.error);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn signal(&self, ring: usize, file: impl Fn(&RingFiles) -> &Option<OwnedFd>) {
+        if let Some(file) = self.files.get(&ring).and_then(|files| file(files).as_ref()) {
+            // It fails only if earlier signals are unread.
+            let _ = rustix::io::write(file, &1u64.to_ne_bytes());
+        }
+    }
+
+    fn take_ring_requests(&mut self, cx: &mut Context<'_>) {
+        for _ in 0..RING_REQUESTS_PER_TURN {
+            if self.is_blocked || !self.device.has_requests() {
+                return;
+            }
+            if !cx.has_room(self.device.is_idle()) {
+                self.is_blocked = true;
+                return;
+            }
+            // A write that has failed in the device may have cost a long copy, and holds nothing. So the turn ends.
+            let Some((token, op)) = self.device.next_request() else {
+                return;
+            };
+            if self.session != Session::Serving {
+                let gone = VolumeError::Gone("it does not exist".to_string());
+                return self.device.complete(token, Err(gone));
+            }
+            cx.submit(Tag(token.0), op, self.export.config.read_only);
+            cx.hold(self.device.held_bytes());
+        }
+    }
+
+    /// Open requests stay marked, for the next export.
+    fn end(&mut self, cx: &mut Context<'_>, over: &Over) {
+        let (socket, from) = (&self.name, &self.guest.words);
+        if matches!(over, Over::Closed | Over::Io(_)) && self.device.is_unused() && cx.may_log() {
+            tracing::warn!(
+                socket,
+                from,
+                "the hypervisor has left before it used the disk. QEMU wants a queue for each CPU, and a disk has at most \
+                 {RINGS_MAX}: add `num-queues=4` to its device"
+            );
+        } else if matches!(over, Over::Closed | Over::Shutdown) {
+            tracing::debug!(socket, from, "a vhost-user connection ended: {over}");
+        } else if cx.may_log() {
+            tracing::warn!(socket, from, "a vhost-user connection was closed: {over}");
+        }
+        self.end_session(cx, over);
+    }
+}

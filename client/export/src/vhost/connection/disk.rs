@@ -1,0 +1,184 @@
+//! How a vhost-user guest gets its volume, and how it gives the volume up.
+
+use cairn_client::core::api::VolumeDescription;
+use cairn_client::driver::OpenError;
+use cairn_client::frontend::{Context, Departure, Lookup, disk_id};
+use cairn_client::volume::api::VolumeOp;
+use cairn_proto::ids::{GuestName, RingPosition, VolumeId};
+use cairn_proto::time::Time;
+
+use super::{CLAIM, Connection, Over};
+use crate::access::volume_of;
+use crate::limits::{DESCRIBE_PAUSE, HANDOVER_DEADLINE};
+use crate::shared::claim_mode;
+use crate::vhost::protocol;
+
+/// The volume of a connection.
+#[derive(Clone, Copy)]
+pub(super) enum Disk {
+    /// Nothing needs it yet.
+    Closed,
+    /// It is looked up; again at this time, if meta has not answered.
+    Opening(Option<Time>),
+    Open(VolumeId),
+    /// The running guest's volume is gone. All requests fail.
+    Gone,
+}
+
+/// The guest's standing with the fencing. A session outlasts pauses and resets, so these need no metadata server.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Session {
+    None,
+    /// It begins when the volume is open, with the rings there.
+    Wanted(Option<RingPosition>),
+    /// The export's own first read runs.
+    Claiming,
+    Serving,
+    /// It has ended for a migration. The hypervisor waits for meta's note, at most until then.
+    HandingOver(Time),
+}
+
+impl Connection {
+    fn is_snapshot(&self) -> bool {
+        volume_of(&self.disk_name) != self.disk_name
+    }
+
+    pub(super) fn open_disk(&mut self, cx: &mut Context<'_>) {
+        let id = self.device.volume().filter(|_| !self.is_snapshot());
+        cx.describe(&self.disk_name, id.map_or(Lookup::Name, Lookup::Id));
+        self.disk = Disk::Opening(None);
+    }
+
+    /// Takes the opened volume, or the reason why there is none.
+    pub(super) fn take_disk(
+        &mut self,
+        cx: &mut Context<'_>,
+        opened: Result<Box<VolumeDescription>, OpenError>,
+    ) -> Result<(), Over> {
+        // A hypervisor that waits for the size has not started its guest. It is better refused than kept waiting.
+        let is_running = self.session != Session::None;
+        match opened {
+            Ok(volume) => {
+                self.device.set_disk(protocol::Disk {
+                    volume: volume.id,
+                    bytes: volume.size.0,
+                });
+                (self.opened, self.disk) = (Some(disk_id(&volume)), Disk::Open(volume.id));
+            }
+            Err(error @ OpenError::NotFound(_)) if is_running && self.device.wants_message() => {
+                tracing::warn!(socket = self.name, "the guest gets I/O errors: {error}");
+                self.disk = Disk::Gone;
+            }
+            Err(error) if matches!(error, OpenError::Unreachable(_)) || (is_running && self.device.wants_message()) => {
+                if cx.may_log() {
+                    tracing::warn!(socket = self.name, "the guest waits: {error}");
+                }
+                self.disk = Disk::Opening(Some(cx.now() + DESCRIBE_PAUSE));
+            }
+            Err(error) => return Err(Over::Refused(error.to_string())),
+        }
+        if let Session::Wanted(rings) = self.session {
+            self.begin_session(cx, rings);
+        }
+        Ok(())
+    }
+
+    /// The rings have started there.
+    pub(super) fn begin_session(&mut self, cx: &mut Context<'_>, rings: Option<RingPosition>) {
+        match (self.session, self.disk) {
+            (Session::Claiming, _) => {}
+            (Session::Serving, _) | (_, Disk::Gone) => self.device.serve(),
+            (_, Disk::Open(_)) if cx.is_open() => {
+                // Meta can't tell a guest without a name from its own target.
+                let rings = rings.filter(|_| self.guest.name != GuestName::NONE);
+                cx.begin_session(self.guest.clone(), claim_mode(&self.guest, false), rings);
+                self.claim_disk(cx);
+            }
+            (_, disk) => {
+                self.session = Session::Wanted(rings);
+                if matches!(disk, Disk::Closed) {
+                    self.open_disk(cx);
+                }
+            }
+        }
+    }
+
+    /// A read has the fencing claim the disk, before the guest's first request. So meta knows the name of each guest
+    /// whose rings have moved, and a guest can be migrated without any I/O (D6).
+    fn claim_disk(&mut self, cx: &mut Context<'_>) {
+        if self.export.is_read_only(&self.disk_name) {
+            return self.serve();
+        }
+        self.session = Session::Claiming;
+        cx.submit(CLAIM, VolumeOp::Read { offset: 0, length: 1 }, false);
+    }
+
+    pub(super) fn serve(&mut self) {
+        self.session = Session::Serving;
+        self.device.serve();
+    }
+
+    /// The rings have stopped there for a migration. Leaving the volume releases it, so the target need not wait.
+    pub(super) fn hand_over(&mut self, cx: &mut Context<'_>, rings: Option<RingPosition>) {
+        if self.session != Session::Serving || self.is_snapshot() {
+            return self.device.handed_over();
+        }
+        let is_handover = true;
+        cx.end_session(Departure::Stopped { rings, is_handover });
+        cx.leave();
+        (self.disk, self.session) = (Disk::Closed, Session::HandingOver(cx.now() + HANDOVER_DEADLINE));
+    }
+
+    /// Ends the wait for meta's note of the handover.
+    pub(super) fn end_handover(&mut self) {
+        self.session = Session::None;
+        self.device.handed_over();
+    }
+
+    /// Ends the session of a connection that is over. Only a guest that has stopped its rings says goodbye (D2). One
+    /// whose rings are idle hands over, and so does a paused one when the export ends: a paused VM may be migrated, and
+    /// the next export never sees its rings stop.
+    pub(super) fn end_session(&mut self, cx: &mut Context<'_>, over: &Over) {
+        let is_named = self.guest.name != GuestName::NONE;
+        let (rings, is_stopped) = self.device.at_rest().unzip();
+        let is_goodbye = matches!((over, is_stopped), (Over::Closed, Some(true)));
+        let is_handover = is_named
+            && matches!(
+                (over, is_stopped),
+                (Over::Closed, Some(false)) | (Over::Shutdown, Some(true))
+            );
+        let mut absent = self.opened.map(|(volume, _)| (volume, self.guest.name));
+        if matches!(self.session, Session::Claiming | Session::Serving) && !self.is_snapshot() {
+            cx.end_session(match rings {
+                Some(rings) if is_goodbye || is_handover => Departure::Stopped { rings, is_handover },
+                _ => Departure::Lost,
+            });
+            absent.take_if(|_| is_goodbye);
+        }
+        // The end of a process is noticed anyway. The process may also use the volume over another socket.
+        let absent = absent.filter(|_| self.name != self.disk_name);
+        if let Some((volume, guest)) = self.sitting.leave(absent) {
+            cx.guest_ended(volume, guest);
+        }
+    }
+
+    /// Does what is due, and follows the volume's size.
+    pub(super) fn tick(&mut self, cx: &mut Context<'_>) {
+        if matches!(self.session, Session::HandingOver(until) if until <= cx.now()) {
+            let socket = &self.name;
+            tracing::warn!(
+                socket,
+                "the metadata servers have not noted the handover: the target waits for them"
+            );
+            self.end_handover();
+        }
+        if self.removed_until.take_if(|until| *until <= cx.now()).is_some() {
+            self.device.drop_removed_memory();
+        }
+        match (self.disk, cx.size()) {
+            (Disk::Opening(Some(at)), _) if at <= cx.now() => self.open_disk(cx),
+            (Disk::Open(volume), Some(bytes)) => self.device.set_disk(protocol::Disk { volume, bytes }),
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,14 @@
+//! vhost-user-blk.
+//!
+//! Reading order: [`protocol`] (without I/O), `sockets` and `seat` (where hypervisors connect), `connection` (moves
+//! messages and files), `channel` and `mapping` (system calls).
+
+pub mod protocol;
+
+mod channel;
+mod connection;
+mod mapping;
+mod seat;
+mod sockets;
+
+pub(crate) use sockets::Sockets;

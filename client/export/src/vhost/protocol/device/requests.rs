@@ -1,0 +1,184 @@
+//! The way of a guest's request: out of its ring, to the driver, and back.
+
+use super::{Action, Awaited, Device, Run};
+use crate::vhost::protocol::block::{
+    Request, Status, {self},
+};
+use crate::vhost::protocol::limits::{HELD_BYTES_MAX, REQUESTS_MAX};
+use crate::vhost::protocol::memory::Memory;
+use crate::vhost::protocol::ring::{Broken, Chain};
+use cairn_client::volume::api::{VolumeError, VolumeOp, VolumeReply};
+
+/// Pairs a result with its request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Token(pub usize);
+
+/// A request that the driver works on.
+pub(super) struct Taken {
+    ring: usize,
+    chain: Chain,
+    bytes: u64,
+}
+
+/// The members of a set of rings, from ring `first` on.
+fn members(set: u64, first: u32) -> impl Iterator<Item = usize> {
+    let mut left = set.rotate_right(first);
+    std::iter::from_fn(move || {
+        let at = (left != 0).then(|| left.trailing_zeros())?;
+        left &= left - 1;
+        Some(((at + first) % u64::BITS) as usize)
+    })
+}
+
+impl<M: Memory> Device<M> {
+    /// The guest has kicked. The ring is polled from now on, until [`rest`](Self::rest).
+    pub fn kicked(&mut self, number: usize) {
+        if let Some(ring) = &self.queues[number].ring {
+            ring.want_kicks(&self.memory, false);
+            self.polled |= 1 << number;
+        }
+    }
+
+    /// Whether a request waits in a polled ring, and may begin.
+    pub fn has_requests(&self) -> bool {
+        self.has_room() && members(self.polled, 0).any(|number| self.has_more(number))
+    }
+
+    /// Asks for kicks again. Rings with requests stay polled: look at [`has_requests`](Self::has_requests) after this,
+    /// and after each result.
+    pub fn rest(&mut self) {
+        for number in members(self.polled, 0) {
+            if let Some(ring) = &self.queues[number].ring {
+                ring.want_kicks(&self.memory, true);
+            }
+            if !self.has_more(number) {
+                self.polled &= !(1 << number);
+            }
+        }
+    }
+
+    /// Bytes of data of the requests in progress.
+    pub fn held_bytes(&self) -> u64 {
+        self.held_bytes
+    }
+
+    /// Whether no request is in progress.
+    pub fn is_idle(&self) -> bool {
+        self.taken.is_empty()
+    }
+
+    fn has_room(&self) -> bool {
+        self.run == Run::Serving && self.taken.len() < REQUESTS_MAX && self.held_bytes < HELD_BYTES_MAX
+    }
+
+    /// A ring that stops takes only what an earlier export has begun. The hypervisor counts that as taken.
+    pub(super) fn may_take(&self, number: usize) -> bool {
+        let queue = &self.queues[number];
+        let Some(ring) = queue.ring.as_ref().filter(|_| !queue.is_broken) else {
+            return false;
+        };
+        match self.awaited {
+            Some((_, Awaited::Stop(stopping))) if stopping == number => ring.has_inherited(),
+            _ => queue.is_enabled,
+        }
+    }
+
+    fn has_more(&self, number: usize) -> bool {
+        let ring = self.queues[number].ring.as_ref();
+        self.may_take(number) && ring.is_some_and(|ring| ring.has_more(&self.memory))
+    }
+
+    /// Takes one request; the rings take turns. Returns `None` if none may begin, or if the device has answered it
+    /// itself.
+    pub fn next_request(&mut self) -> Option<(Token, VolumeOp)> {
+        let number = members(self.polled, self.turn).find(|number| self.has_room() && self.has_more(*number))?;
+        self.turn = (number as u32 + 1) % u64::BITS;
+        let request = self.take(number).unwrap_or_else(|why| {
+            self.break_ring(number, why);
+            None
+        });
+        if request.is_none() {
+            self.check_stop();
+        }
+        request
+    }
+
+    fn take(&mut self, number: usize) -> Result<Option<(Token, VolumeOp)>, Broken> {
+        let ring = self.queues[number].ring.as_mut().expect("it has more");
+        let Some(chain) = ring.take(&self.memory, self.marks.as_ref().map(|marks| marks.of(number)))? else {
+            return Ok(None);
+        };
+        block::status_address(&chain)?;
+        let outcome = match (block::parse(&self.memory, &chain), self.disk) {
+            (Ok(Request::Op(op)), _) if !(self.is_read_only && op.writes()) => {
+                return Ok(Some((self.begin(number, chain, &op), op)));
+            }
+            (Ok(Request::Serial), Some(disk)) => {
+                block::scatter(&self.memory, &chain, &[disk.serial(&chain)]).map_err(Status::from)
+            }
+            (Ok(_), _) => Err(Status::IoError),
+            (Err(status), _) => Err(status),
+        };
+        self.answer(number, &chain, outcome).map(|()| None)
+    }
+
+    fn begin(&mut self, ring: usize, chain: Chain, op: &VolumeOp) -> Token {
+        let bytes = match op {
+            VolumeOp::Read { length, .. } => u64::from(*length),
+            VolumeOp::Write { data, .. } => data.len() as u64,
+            _ => 0,
+        };
+        self.queues[ring].open += 1;
+        self.held_bytes += bytes;
+        Token(self.taken.insert(Taken { ring, chain, bytes }))
+    }
+
+    /// Answers a request. Call [`signal`](Self::signal) after the last one of a batch. Each error is an I/O error to
+    /// the guest, because virtio knows no other.
+    pub fn complete(&mut self, token: Token, result: Result<VolumeReply, VolumeError>) {
+        let Taken { ring, chain, bytes } = self.taken.remove(token.0);
+        self.queues[ring].open -= 1;
+        self.held_bytes -= bytes;
+        let outcome = match result {
+            Ok(VolumeReply::Read(pieces)) => block::scatter(&self.memory, &chain, &pieces).map_err(Status::from),
+            Ok(_) => Ok(0),
+            Err(_) => Err(Status::IoError),
+        };
+        if let Err(why) = self.answer(ring, &chain, outcome) {
+            self.break_ring(ring, why);
+        }
+        self.check_stop();
+    }
+
+    /// `outcome` counts the bytes of data that were put into the buffers.
+    fn answer(&mut self, number: usize, chain: &Chain, outcome: Result<u32, Status>) -> Result<(), Broken> {
+        let status = outcome.err().unwrap_or(Status::Done);
+        self.memory.write(block::status_address(chain)?, &[status as u8])?;
+        self.answered |= 1 << number;
+        let ring = self.queues[number].ring.as_mut().expect("a ring outlasts its requests");
+        let marks = self.marks.as_ref().map(|marks| marks.of(number));
+        ring.answer(&self.memory, marks, chain.head, outcome.unwrap_or(0) + 1)
+    }
+
+    /// Interrupts the guest once for each ring that has new answers, if the guest wants that.
+    pub fn signal(&mut self) {
+        for number in members(std::mem::take(&mut self.answered), 0) {
+            let ring = self.queues[number].ring.as_mut();
+            if ring.is_some_and(|ring| ring.wants_interrupt(&self.memory)) {
+                self.actions.push_back(Action::Interrupt(number));
+            }
+        }
+    }
+
+    fn break_ring(&mut self, number: usize, Broken(why): Broken) {
+        if !std::mem::replace(&mut self.queues[number].is_broken, true) {
+            self.actions.push_back(Action::Broken(number, why));
+        }
+    }
+
+    fn check_stop(&mut self) {
+        if let Some((header, Awaited::Stop(number))) = self.awaited {
+            self.stop_ring(header, number);
+        }
+    }
+}

@@ -1,0 +1,280 @@
+//! Messages on the control socket: a header, a payload, and files beside them. All numbers are little-endian.
+
+use cairn_proto::codec::{DecodeError, Put, Reader};
+
+use super::limits::{CONFIG_BYTES_MAX, FILES_MAX, PAYLOAD_BYTES_MAX, RING_SIZE_MAX, RINGS_MAX};
+use super::marks;
+
+/// Bytes of a header: request, flags, and length of the payload.
+pub const HEADER_BYTES: usize = 12;
+
+const VERSION: u32 = 1;
+const VERSION_MASK: u32 = 3;
+const IS_REPLY: u32 = 4;
+const NEEDS_REPLY: u32 = 8;
+/// Beside a ring's number: no file comes with the message.
+const HAS_NO_FILE: u64 = 0x100;
+/// The back end's request that says that the configuration space has changed.
+const CONFIG_CHANGED: u32 = 2;
+
+/// The hypervisor has broken the protocol, in this way. Its connection ends.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("the hypervisor does not follow vhost-user: {0}")]
+pub struct Violation(pub &'static str);
+
+impl From<DecodeError> for Violation {
+    fn from(_: DecodeError) -> Violation {
+        Violation("a message is too short")
+    }
+}
+
+/// The header of a request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Header {
+    request: u32,
+    pub(super) needs_reply: bool,
+    /// Bytes that follow; at most [`PAYLOAD_BYTES_MAX`].
+    pub payload_bytes: usize,
+}
+
+/// A part of a file that is to be mapped. Its end does not overflow.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Window {
+    /// Where it begins in the file.
+    pub offset: u64,
+    /// Its length; not zero.
+    pub bytes: u64,
+}
+
+/// Where a region of the guest's memory is. Its end does not overflow.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct RegionPlace {
+    pub(super) address: u64,
+    pub(super) bytes: u64,
+    /// Its address in the hypervisor's process.
+    pub(super) host_address: u64,
+    file_offset: u64,
+}
+
+/// A request of the hypervisor. Ring numbers are below [`RINGS_MAX`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[allow(missing_docs, reason = "the names are those of the specification")]
+pub enum Message {
+    GetFeatures,
+    SetFeatures(u64),
+    SetMemTable(Vec<RegionPlace>),
+    SetLogBase(Window),
+    SetVringNum(usize, u16),
+    /// Descriptors, used ring and available ring, in the hypervisor's addresses.
+    SetVringAddr(usize, [u64; 3]),
+    SetVringBase(usize, u16),
+    GetVringBase(usize),
+    SetVringKick(usize),
+    SetVringCall(usize),
+    SetVringErr(usize),
+    GetProtocolFeatures,
+    SetProtocolFeatures(u64),
+    GetQueueNum,
+    SetVringEnable(usize, bool),
+    SetBackendReqFd,
+    /// A range within [`CONFIG_BYTES_MAX`].
+    GetConfig {
+        offset: usize,
+        bytes: usize,
+    },
+    GetInflightFd {
+        rings: u16,
+        ring_size: u16,
+    },
+    SetInflightFd {
+        window: Window,
+        rings: u16,
+        ring_size: u16,
+    },
+    GetMaxMemSlots,
+    AddMemReg(RegionPlace),
+    RemMemReg(RegionPlace),
+    /// `SET_OWNER`, `RESET_OWNER`, `SET_LOG_FD` and `SET_CONFIG`: nothing here depends on them.
+    Ignored,
+}
+
+impl Header {
+    /// Reads a header.
+    ///
+    /// # Errors
+    /// It is of another version, is a reply, or announces too long a payload.
+    pub fn decode(bytes: &[u8]) -> Result<Header, Violation> {
+        let mut reader = Reader::new(bytes);
+        let (request, flags, payload_bytes) = (reader.u32()?, reader.u32()?, reader.u32()? as usize);
+        if flags & (VERSION_MASK | IS_REPLY) != VERSION || payload_bytes > PAYLOAD_BYTES_MAX {
+            return Err(Violation("a header makes no sense; is this an NBD client?"));
+        }
+        Ok(Header {
+            request,
+            needs_reply: flags & NEEDS_REPLY != 0,
+            payload_bytes,
+        })
+    }
+
+    /// The whole reply to this request.
+    pub(super) fn reply(&self, payload: &[u8]) -> Vec<u8> {
+        frame(self.request, IS_REPLY, payload)
+    }
+}
+
+fn frame(request: u32, flags: u32, payload: &[u8]) -> Vec<u8> {
+    let mut out = Vec::with_capacity(HEADER_BYTES + payload.len());
+    for number in [request, VERSION | flags, payload.len() as u32] {
+        out.put_u32(number);
+    }
+    out.extend_from_slice(payload);
+    out
+}
+
+/// Tells the hypervisor to read the configuration space again.
+pub(super) fn config_changed() -> Vec<u8> {
+    frame(CONFIG_CHANGED, 0, &[])
+}
+
+impl Window {
+    fn new(offset: u64, bytes: u64) -> Result<Window, Violation> {
+        match offset.checked_add(bytes) {
+            Some(_) if bytes > 0 => Ok(Window { offset, bytes }),
+            _ => Err(Violation("a region of memory is empty or endless")),
+        }
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Result<Window, Violation> {
+        let bytes = reader.u64()?;
+        Window::new(reader.u64()?, bytes)
+    }
+}
+
+impl RegionPlace {
+    fn decode(reader: &mut Reader<'_>) -> Result<RegionPlace, Violation> {
+        let place = RegionPlace {
+            address: reader.u64()?,
+            bytes: reader.u64()?,
+            host_address: reader.u64()?,
+            file_offset: reader.u64()?,
+        };
+        Window::new(place.address.max(place.file_offset), place.bytes)?;
+        Ok(place)
+    }
+
+    pub(super) fn end(&self) -> u64 {
+        self.address + self.bytes
+    }
+
+    fn window(&self) -> Window {
+        Window {
+            offset: self.file_offset,
+            bytes: self.bytes,
+        }
+    }
+}
+
+impl Message {
+    /// Reads the payload of a request with which so many files have come.
+    ///
+    /// # Errors
+    /// The request is unknown, a number is out of its range, or a file is missing.
+    pub fn decode(header: Header, payload: &[u8], files: usize) -> Result<Message, Violation> {
+        let reader = &mut Reader::new(payload);
+        let message = match header.request {
+            1 => Message::GetFeatures,
+            2 => Message::SetFeatures(reader.u64()?),
+            3 | 4 | 7 | 25 => Message::Ignored,
+            5 => {
+                let count = (reader.u64()? as u32 as usize).min(FILES_MAX + 1);
+                Message::SetMemTable(
+                    (0..count)
+                        .map(|_| RegionPlace::decode(reader))
+                        .collect::<Result<_, _>>()?,
+                )
+            }
+            6 => Message::SetLogBase(Window::decode(reader)?),
+            8 => Message::SetVringNum(ring(reader.u32()?)?, ring_size(reader.u32()?)?),
+            9 => {
+                let (number, _flags) = (ring(reader.u32()?)?, reader.u32()?);
+                Message::SetVringAddr(number, [reader.u64()?, reader.u64()?, reader.u64()?])
+            }
+            10 => Message::SetVringBase(ring(reader.u32()?)?, reader.u32()? as u16),
+            11 => Message::GetVringBase(ring(reader.u32()?)?),
+            12 if files == 0 => return Err(Violation("a ring has no eventfd for kicks")),
+            12 => Message::SetVringKick(ring_with_file(reader, files)?),
+            13 => Message::SetVringCall(ring_with_file(reader, files)?),
+            14 => Message::SetVringErr(ring_with_file(reader, files)?),
+            15 => Message::GetProtocolFeatures,
+            16 => Message::SetProtocolFeatures(reader.u64()?),
+            17 => Message::GetQueueNum,
+            18 => Message::SetVringEnable(ring(reader.u32()?)?, reader.u32()? != 0),
+            21 => Message::SetBackendReqFd,
+            24 => match (reader.u32()? as usize, reader.u32()? as usize) {
+                (offset, bytes) if offset + bytes <= CONFIG_BYTES_MAX => Message::GetConfig { offset, bytes },
+                _ => return Err(Violation("it reads beyond the configuration space")),
+            },
+            31 => {
+                let (_bytes, _offset) = (reader.u64()?, reader.u64()?);
+                let (rings, ring_size) = rings_of_marks(reader)?;
+                Message::GetInflightFd { rings, ring_size }
+            }
+            32 => {
+                let (window, (rings, ring_size)) = (Window::decode(reader)?, rings_of_marks(reader)?);
+                if window.bytes < marks::bytes_for(rings, ring_size) {
+                    return Err(Violation("the memory for requests in flight is too small"));
+                }
+                Message::SetInflightFd {
+                    window,
+                    rings,
+                    ring_size,
+                }
+            }
+            36 => Message::GetMaxMemSlots,
+            37 => Message::AddMemReg(reader.u64().map(|_padding| RegionPlace::decode(reader))??),
+            38 => Message::RemMemReg(reader.u64().map(|_padding| RegionPlace::decode(reader))??),
+            _ => return Err(Violation("it uses a feature that was not offered")),
+        };
+        match message.windows().len() {
+            count if count == 0 || count == files => Ok(message),
+            _ => Err(Violation("memory comes without its file")),
+        }
+    }
+
+    /// What to map of each of its files; nothing if they are no memory.
+    pub fn windows(&self) -> Vec<Window> {
+        match self {
+            Message::SetMemTable(places) => places.iter().map(RegionPlace::window).collect(),
+            Message::AddMemReg(place) => vec![place.window()],
+            Message::SetLogBase(window) | Message::SetInflightFd { window, .. } => vec![*window],
+            _ => Vec::new(),
+        }
+    }
+}
+
+fn ring(number: u32) -> Result<usize, Violation> {
+    let number = number as usize;
+    (number < RINGS_MAX)
+        .then_some(number)
+        .ok_or(Violation("it has too many rings"))
+}
+
+fn ring_size(size: u32) -> Result<u16, Violation> {
+    (size.is_power_of_two() && size <= RING_SIZE_MAX.into())
+        .then_some(size as u16)
+        .ok_or(Violation("the size of a ring is no power of two up to 1024"))
+}
+
+fn ring_with_file(reader: &mut Reader<'_>, files: usize) -> Result<usize, Violation> {
+    let word = reader.u64()?;
+    match files == usize::from(word & HAS_NO_FILE == 0) {
+        true => ring(u32::from(word as u8)),
+        false => Err(Violation("an eventfd is missing, or is one too many")),
+    }
+}
+
+fn rings_of_marks(reader: &mut Reader<'_>) -> Result<(u16, u16), Violation> {
+    let rings = reader.u16()?;
+    ring(u32::from(rings).wrapping_sub(1))?;
+    Ok((rings, ring_size(reader.u16()?.into())?))
+}

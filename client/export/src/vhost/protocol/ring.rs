@@ -1,0 +1,252 @@
+//! One split virtqueue. The guest offers chains of descriptors in the *available* ring. The export answers in the *used*
+//! ring.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{Ordering, fence};
+
+use smallvec::SmallVec;
+
+use super::limits::RING_SIZE_MAX;
+use super::marks::Marks;
+use super::memory::{Fault, GuestMemory, Memory};
+
+const DESCRIPTOR_BYTES: u64 = 16;
+const HAS_NEXT: u16 = 1;
+const IS_WRITABLE: u16 = 2;
+const IS_INDIRECT: u16 = 4;
+/// In the flags of either ring: its writer wants no notifications.
+const IS_QUIET: u16 = 1;
+
+/// The guest has broken the rules of its ring, in this way.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Broken(pub(super) &'static str);
+
+impl From<Fault> for Broken {
+    fn from(_: Fault) -> Broken {
+        Broken("it names memory that the guest does not have")
+    }
+}
+
+/// Where a ring is, in physical addresses.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Layout {
+    /// A power of two.
+    pub(super) size: u16,
+    pub(super) descriptors: u64,
+    pub(super) available: u64,
+    pub(super) used: u64,
+    /// Whether notifications are asked for by index (`EVENT_IDX`), and not by flags.
+    pub(super) has_events: bool,
+}
+
+/// Bytes of the guest's memory that follow each other.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Segment {
+    pub(super) address: u64,
+    pub(super) bytes: u32,
+}
+
+/// The export's own copy of a request's descriptors.
+#[derive(Default, Debug)]
+pub(super) struct Chain {
+    pub(super) head: u16,
+    pub(super) readable: SmallVec<[Segment; 2]>,
+    pub(super) writable: SmallVec<[Segment; 2]>,
+}
+
+/// A ring that runs.
+pub(super) struct Ring {
+    layout: Layout,
+    next_available: u16,
+    next_used: u16,
+    /// The used index when the guest was last considered for an interrupt.
+    signalled: u16,
+    /// Requests that an earlier export has taken, the oldest first.
+    inherited: VecDeque<u16>,
+    /// By head: whether the request is taken and not answered.
+    is_open: Vec<bool>,
+    order: u64,
+}
+
+impl Layout {
+    fn available_at(&self, slot: u16) -> u64 {
+        self.available + 4 + 2 * u64::from(slot)
+    }
+
+    fn used_at(&self, slot: u16) -> u64 {
+        self.used + 4 + 8 * u64::from(slot)
+    }
+}
+
+impl Ring {
+    /// Starts at `base`. With marks, it starts behind the requests that are answered or marked: a hypervisor that has
+    /// lost its export does not know how far that export was.
+    pub(super) fn start<M: Memory>(
+        layout: Layout,
+        base: u16,
+        memory: &GuestMemory<M>,
+        marks: Option<Marks<'_, M>>,
+    ) -> Result<Ring, Broken> {
+        let size = u64::from(layout.size);
+        let parts = [
+            (layout.descriptors, DESCRIPTOR_BYTES * size),
+            (layout.available, 6 + 2 * size),
+            (layout.used, 6 + 8 * size),
+        ];
+        if !parts.iter().all(|(address, bytes)| memory.has(*address, *bytes)) {
+            return Err(Fault.into());
+        }
+        // The last export may have died between a write and its bit in the dirty log.
+        memory.note_dirty(parts[2].0, parts[2].1);
+        let used = memory.load(layout.used + 2)?;
+        let marked = marks.map(|marks| marks.recover(layout.size, used)).transpose()?;
+        let mut ring = Ring {
+            layout,
+            next_available: marked.as_ref().map_or(base, |all| used.wrapping_add(all.len() as u16)),
+            next_used: used,
+            signalled: used,
+            inherited: VecDeque::new(),
+            is_open: vec![false; layout.size.into()],
+            order: 0,
+        };
+        for (order, head) in marked.into_iter().flatten() {
+            (ring.order, ring.is_open[usize::from(head)]) = (order, true);
+            ring.inherited.push_back(head);
+        }
+        Ok(ring)
+    }
+
+    /// The index of the first request that no export has taken.
+    pub(super) fn next_available(&self) -> u16 {
+        self.next_available
+    }
+
+    pub(super) fn has_inherited(&self) -> bool {
+        !self.inherited.is_empty()
+    }
+
+    /// Whether [`take`](Self::take) would give something, or fail.
+    pub(super) fn has_more<M: Memory>(&self, memory: &GuestMemory<M>) -> bool {
+        self.has_inherited() || memory.load(self.layout.available + 2) != Ok(self.next_available)
+    }
+
+    /// Takes the next request, and marks it.
+    pub(super) fn take<M: Memory>(
+        &mut self,
+        memory: &GuestMemory<M>,
+        marks: Option<Marks<'_, M>>,
+    ) -> Result<Option<Chain>, Broken> {
+        if let Some(head) = self.inherited.pop_front() {
+            return self.walk(memory, head).map(Some);
+        }
+        let layout = &self.layout;
+        match memory.load(layout.available + 2)?.wrapping_sub(self.next_available) {
+            0 => return Ok(None),
+            count if count > layout.size => return Err(Broken("it offers more requests than it has room for")),
+            _ => {}
+        }
+        let head = memory.load(layout.available_at(self.next_available % layout.size))?;
+        let chain = self.walk(memory, head)?;
+        if std::mem::replace(&mut self.is_open[usize::from(head)], true) {
+            return Err(Broken("it offers a request that is in progress"));
+        }
+        self.order = self.order.wrapping_add(1);
+        if let Some(marks) = marks {
+            marks.mark(head, self.order)?;
+        }
+        self.next_available = self.next_available.wrapping_add(1);
+        Ok(Some(chain))
+    }
+
+    /// Reads each descriptor once.
+    fn walk<M: Memory>(&self, memory: &GuestMemory<M>, head: u16) -> Result<Chain, Broken> {
+        let mut chain = Chain {
+            head,
+            ..Chain::default()
+        };
+        let (mut table, mut entries, mut is_indirect) = (self.layout.descriptors, u64::from(self.layout.size), false);
+        let mut index = head;
+        for _ in 0..=RING_SIZE_MAX {
+            if u64::from(index) >= entries {
+                return Err(Broken("a descriptor is outside its table"));
+            }
+            let mut raw = [0; DESCRIPTOR_BYTES as usize];
+            memory.read(table + DESCRIPTOR_BYTES * u64::from(index), &mut raw)?;
+            let raw = u128::from_le_bytes(raw);
+            let (address, bytes, flags, next) =
+                (raw as u64, (raw >> 64) as u32, (raw >> 96) as u16, (raw >> 112) as u16);
+            address.checked_add(bytes.into()).ok_or(Fault)?;
+            if flags & IS_INDIRECT != 0 {
+                if std::mem::replace(&mut is_indirect, true) {
+                    return Err(Broken("an indirect table names another one"));
+                }
+                (table, entries, index) = (address, u64::from(bytes) / DESCRIPTOR_BYTES, 0);
+                continue;
+            }
+            match flags & IS_WRITABLE != 0 {
+                true => chain.writable.push(Segment { address, bytes }),
+                false if chain.writable.is_empty() => chain.readable.push(Segment { address, bytes }),
+                false => return Err(Broken("a readable buffer follows a writable one")),
+            }
+            if flags & HAS_NEXT == 0 {
+                return Ok(chain);
+            }
+            index = next;
+        }
+        Err(Broken("a chain of descriptors does not end"))
+    }
+
+    /// Gives a request back. `written` counts the bytes that were put into its buffers.
+    pub(super) fn answer<M: Memory>(
+        &mut self,
+        memory: &GuestMemory<M>,
+        marks: Option<Marks<'_, M>>,
+        head: u16,
+        written: u32,
+    ) -> Result<(), Broken> {
+        assert!(
+            std::mem::take(&mut self.is_open[usize::from(head)]),
+            "{head} is answered twice"
+        );
+        let element = u64::from(written) << 32 | u64::from(head);
+        memory.write(
+            self.layout.used_at(self.next_used % self.layout.size),
+            &element.to_le_bytes(),
+        )?;
+        self.next_used = self.next_used.wrapping_add(1);
+        if let Some(marks) = &marks {
+            marks.announce(head)?;
+        }
+        memory.store(self.layout.used + 2, self.next_used)?;
+        if let Some(marks) = &marks {
+            marks.clear(head, self.next_used)?;
+        }
+        Ok(())
+    }
+
+    /// Whether the guest wants an interrupt for the answers since the last call.
+    pub(super) fn wants_interrupt<M: Memory>(&mut self, memory: &GuestMemory<M>) -> bool {
+        let before = std::mem::replace(&mut self.signalled, self.next_used);
+        // The guest asks, then looks. The export answers, then looks. One of them must see the other.
+        fence(Ordering::SeqCst);
+        let wanted = match self.layout.has_events {
+            true => memory
+                .load(self.layout.available_at(self.layout.size))
+                .map(|event| event.wrapping_sub(before) < self.next_used.wrapping_sub(before)),
+            false => memory.load(self.layout.available).map(|flags| flags & IS_QUIET == 0),
+        };
+        wanted.unwrap_or(true)
+    }
+
+    /// Tells the guest whether to kick for its next request. After asking for kicks, look at the ring once more.
+    pub(super) fn want_kicks<M: Memory>(&self, memory: &GuestMemory<M>, wants: bool) {
+        // A fault shows at the next request or answer.
+        let _ = match (self.layout.has_events, wants) {
+            (true, true) => memory.store(self.layout.used_at(self.layout.size), self.next_available),
+            // The guest kicks only when it passes the index that stands there.
+            (true, false) => return,
+            (false, _) => memory.store(self.layout.used, if wants { 0 } else { IS_QUIET }),
+        };
+        fence(Ordering::SeqCst);
+    }
+}

@@ -1,0 +1,186 @@
+//! The sockets `DIR/vhost/NAME.sock`. Their files are the export's only record of what is attached: they stay when the
+//! export ends, and the next export serves them.
+
+use std::collections::BTreeSet;
+use std::os::unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::{fs, io};
+
+use cairn_client::driver::limits::ROUNDS_MAX;
+use cairn_client::frontend::{Context, Event, FileEvent, Flow, Frontend, Interest};
+use slab::Slab;
+
+use super::connection::Connection;
+use super::seat::Seat;
+use crate::control::{AttachError, Request, is_socket_name};
+use crate::limits::VHOST_SOCKETS_MAX;
+use crate::listen::Listener;
+use crate::shared::{Shared, split_name};
+
+const SUFFIX: &str = ".sock";
+
+/// All sockets of an export, as one frontend. Each is watched under its key.
+pub(crate) struct Sockets {
+    export: Arc<Shared>,
+    dir: PathBuf,
+    sockets: Slab<Socket>,
+    /// Those at which a hypervisor may wait.
+    ready: BTreeSet<usize>,
+}
+
+/// The socket of one disk.
+struct Socket {
+    listener: Listener,
+    /// `VOLUME`, `VOLUME@SNAPSHOT`, or either with `:ID`.
+    name: String,
+    seat: Seat,
+}
+
+impl Frontend for Sockets {
+    /// Makes the directory of the sockets, and serves those that are there.
+    fn start(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        self.export.vhost_sockets.get_or_init(|| cx.address());
+        let dir = &self.dir;
+        for name in left_names(dir).map_err(|error| io::Error::other(format!("{}: {error}", dir.display())))? {
+            if let Err(error) = self.attach(cx, &name) {
+                tracing::warn!("`{name}` is not served over vhost-user: {error}");
+            }
+        }
+        Ok(())
+    }
+
+    fn handle(&mut self, cx: &mut Context<'_>, event: Event) -> Flow {
+        match event {
+            _ if cx.is_draining() => Flow::Close,
+            Event::Turn | Event::Tick => self.accept(cx),
+            Event::Message(message) => {
+                let request: Request = *message.downcast().expect("only the control socket has its address");
+                drop(request.reply.send(match request.is_attach {
+                    true => self.attach(cx, &request.name),
+                    false => self.detach(cx, &request.name),
+                }));
+                Flow::Wait
+            }
+            _ => Flow::Wait,
+        }
+    }
+
+    fn note(&mut self, key: usize, _event: &FileEvent) {
+        self.ready.insert(key);
+    }
+}
+
+impl Sockets {
+    pub(crate) fn new(export: Arc<Shared>, dir: PathBuf) -> Sockets {
+        Sockets {
+            export,
+            dir,
+            sockets: Slab::new(),
+            ready: BTreeSet::new(),
+        }
+    }
+
+    /// Serves a socket of this name, unless it is served already. Returns its path.
+    fn attach(&mut self, cx: &mut Context<'_>, name: &str) -> Result<PathBuf, AttachError> {
+        let refused = |message: String| Err(AttachError::Refused(message));
+        if !is_socket_name(name) {
+            return refused("write NAME or NAME@SNAPSHOT; an ID has letters, digits, `-`, `_` and `.`".to_string());
+        }
+        if !self.export.serves(&split_name(name).0) {
+            return refused(format!(
+                "this export does not serve `{name}`: add it to `volumes` under [export]"
+            ));
+        }
+        let path = self.dir.join(format!("{name}{SUFFIX}"));
+        if self.key_of(name).is_some() {
+            if path.exists() {
+                return Ok(path);
+            }
+            // Somebody has removed the file.
+            self.remove(cx, name)?;
+        }
+        if self.sockets.len() >= VHOST_SOCKETS_MAX {
+            return refused(format!("this export has {VHOST_SOCKETS_MAX} sockets: detach some"));
+        }
+        let failed = |error: &dyn std::error::Error| AttachError::Refused(error.to_string());
+        let listener = Listener::lasting(&path, self.export.config.access.socket).map_err(|error| failed(&error))?;
+        let watched = cx.watch(self.sockets.vacant_key(), &listener, Interest::READABLE);
+        watched.map_err(|error| failed(&error))?;
+        let (name, seat) = (name.to_string(), Seat::default());
+        self.sockets.insert(Socket { listener, name, seat });
+        Ok(path)
+    }
+
+    /// Removes a socket that has no client. That is the goodbye of its last guest (D2).
+    fn detach(&mut self, cx: &mut Context<'_>, name: &str) -> Result<PathBuf, AttachError> {
+        let mut socket = self.remove(cx, name)?;
+        if let Some((volume, guest)) = socket.seat.detach() {
+            cx.guest_ended(volume, guest);
+        }
+        Ok(socket.listener.remove_file())
+    }
+
+    fn remove(&mut self, cx: &mut Context<'_>, name: &str) -> Result<Socket, AttachError> {
+        let key = self.key_of(name).ok_or(AttachError::NotAttached)?;
+        if let Some(client) = self.sockets[key].seat.client() {
+            return Err(AttachError::InUse(client));
+        }
+        cx.unwatch(key);
+        self.ready.remove(&key);
+        Ok(self.sockets.remove(key))
+    }
+
+    fn key_of(&self, name: &str) -> Option<usize> {
+        let found = self.sockets.iter().find(|(_, socket)| socket.name == name);
+        found.map(|(key, _)| key)
+    }
+
+    /// Accepts a bounded number of connections at each ready socket. One that fails is tried again at the next tick.
+    fn accept(&mut self, cx: &mut Context<'_>) -> Flow {
+        let mut flow = Flow::Wait;
+        self.ready.retain(|key| {
+            let Socket { listener, name, seat } = &self.sockets[*key];
+            for _ in 0..ROUNDS_MAX {
+                let connection = match listener.accept() {
+                    Ok(Some(stream)) => Connection::new(cx, &self.export, seat, name, stream),
+                    Ok(None) => return false,
+                    Err(error) => {
+                        tracing::warn!(%error, socket = name, "can't accept a vhost-user connection");
+                        return true;
+                    }
+                };
+                if let Err(why) = connection.and_then(|it| cx.add(it).map_err(|error| error.to_string()))
+                    && self.export.count_refusal(cx)
+                {
+                    tracing::warn!(socket = name, "a vhost-user client is refused: {why}");
+                }
+            }
+            flow = Flow::Again;
+            true
+        });
+        flow
+    }
+}
+
+/// The names of the sockets in the directory, which is made if it is missing.
+fn left_names(dir: &Path) -> io::Result<Vec<String>> {
+    // The mode of each socket says who may connect.
+    fs::DirBuilder::new().recursive(true).mode(0o755).create(dir)?;
+    let found = fs::symlink_metadata(dir)?;
+    if !found.is_dir() || found.uid() != rustix::process::geteuid().as_raw() || found.mode() & 0o022 != 0 {
+        return Err(io::Error::other(
+            "it must be a directory that only this user can change",
+        ));
+    }
+    let mut names = Vec::new();
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        let name = entry
+            .file_name()
+            .to_str()
+            .and_then(|name| name.strip_suffix(SUFFIX).map(str::to_string));
+        names.extend(name.filter(|_| entry.file_type().is_ok_and(|kind| kind.is_socket())));
+    }
+    Ok(names)
+}

@@ -1,0 +1,327 @@
+//! The life of a frontend on the driver's threads: it starts, finds its volume, moves to that volume's thread, and ends.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::fd::{AsRawFd as _, OwnedFd, RawFd};
+
+use mio::unix::SourceFd;
+use mio::{Interest, Token};
+use rustix::event::{EventfdFlags, eventfd};
+
+use super::context::Context;
+use super::directory::ThreadIndex;
+use super::limits::{DESCRIBE_AGAIN_DEADLINE, DESCRIBE_DEADLINE};
+use super::mailbox::Command;
+use super::meta::{Job, OpenError};
+use super::thread::{Driver, FILE_SHIFT, Phase, Source, token_of};
+use super::volumes::disk_id;
+use crate::core::api::{Encryption, VolumeDescription};
+use crate::fencing::api::SessionId;
+use crate::frontend::{Cause, Event, Flow, Frontend, Lookup};
+
+/// A frontend of one thread. The serial tells it from others that had its key before.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct FrontendId {
+    pub(super) key: usize,
+    pub(super) serial: u64,
+}
+
+/// A frontend in the driver's table.
+pub(super) struct Entry {
+    pub(super) frontend: Box<dyn Frontend>,
+    slot: Slot,
+}
+
+/// What the driver keeps about a frontend.
+pub(super) struct Slot {
+    pub(super) id: FrontendId,
+    /// Its watched files, by their numbers.
+    pub(super) files: BTreeMap<usize, (RawFd, Interest)>,
+    /// It waits for its turn.
+    is_queued: bool,
+    /// The volume that it has asked to open.
+    pub(super) opening: Option<Box<VolumeDescription>>,
+    /// It has come from another thread, and gets no event until the kernel has reported this file.
+    arrival: Option<OwnedFd>,
+    /// The volume that it uses, as it was described.
+    pub(super) volume: Option<Box<VolumeDescription>>,
+    /// Its last session.
+    pub(super) session: Option<SessionId>,
+    pub(super) is_in_session: bool,
+    /// Its share of the bytes that all guests hold.
+    pub(super) held: u64,
+}
+
+/// A frontend's request to meta.
+pub(super) struct MetaTicket {
+    pub(super) from: FrontendId,
+    name: String,
+    lookup: Lookup,
+}
+
+/// The token of a frontend's file.
+pub(super) fn file_token(key: usize, number: usize) -> Token {
+    Token(token_of(key).0 | (number + 1) << FILE_SHIFT)
+}
+
+impl Entry {
+    /// Takes a report of the kernel. Returns whether the frontend is to be queued for a turn.
+    pub(super) fn note(&mut self, file: Option<usize>, event: &mio::event::Event) -> bool {
+        match file {
+            Some(number) => self.frontend.note(number, event),
+            None => self.slot.arrival = None,
+        }
+        self.slot.arrival.is_none() && !std::mem::replace(&mut self.slot.is_queued, true)
+    }
+}
+
+impl Driver {
+    pub(super) fn add(&mut self, frontend: Box<dyn Frontend>) -> io::Result<()> {
+        let (key, serial) = (self.insert(), self.peers.next_serial());
+        let slot = Slot {
+            id: FrontendId { key, serial },
+            files: BTreeMap::new(),
+            is_queued: false,
+            opening: None,
+            arrival: None,
+            volume: None,
+            session: None,
+            is_in_session: false,
+            held: 0,
+        };
+        let mut entry = Box::new(Entry { frontend, slot });
+        let slot = &mut entry.slot;
+        let started = entry.frontend.start(&mut Context { driver: self, slot });
+        self.follow(entry, if started.is_ok() { Flow::Wait } else { Flow::Close });
+        started
+    }
+
+    /// Reserves a key for a frontend.
+    fn insert(&mut self) -> usize {
+        let key = self.sources.insert(None);
+        self.frontends.insert(key);
+        key
+    }
+
+    fn entry_at(&mut self, key: usize) -> Option<&mut Entry> {
+        match self.sources.get_mut(key)? {
+            Some(Source::Frontend(entry)) => Some(entry),
+            _ => None,
+        }
+    }
+
+    /// The frontend, if it is still there.
+    pub(super) fn entry(&mut self, id: FrontendId) -> Option<&mut Entry> {
+        self.entry_at(id.key).filter(|entry| entry.slot.id == id)
+    }
+
+    /// Gives an event to a frontend, if it is still there.
+    pub(super) fn tell(&mut self, id: FrontendId, event: Event) {
+        if self.entry(id).is_some() {
+            self.tell_at(id.key, event);
+        }
+    }
+
+    /// Gives an event to the frontend whose last session this is.
+    pub(super) fn tell_session(&mut self, session: SessionId, event: Event) {
+        let has_it = |key: &&usize| matches!(&self.sources[**key], Some(Source::Frontend(it)) if it.slot.session == Some(session));
+        if let Some(&key) = self.frontends.iter().find(has_it) {
+            self.tell_at(key, event);
+        }
+    }
+
+    /// Gives an event to each frontend.
+    pub(super) fn tell_all(&mut self, event: impl Fn() -> Event) {
+        for key in self.frontends.clone() {
+            self.tell_at(key, event());
+        }
+    }
+
+    /// Gives an event to whichever frontend has this key now.
+    pub(super) fn tell_at(&mut self, key: usize, event: Event) {
+        let is_due = |source: &mut Source| match source {
+            Source::Frontend(entry) => entry.slot.opening.is_none() || matches!(event, Event::Close(_)),
+            Source::Device(_) => false,
+        };
+        if let Some(Source::Frontend(entry)) = self.sources.get_mut(key).and_then(|source| source.take_if(is_due)) {
+            self.call(entry, event);
+        }
+    }
+
+    /// Gives its turn to a frontend that was taken out of the table. After a move that opens its volume.
+    pub(super) fn give_turn(&mut self, mut entry: Box<Entry>) {
+        entry.slot.is_queued = false;
+        match entry.slot.opening {
+            None => self.call(entry, Event::Turn),
+            Some(_) => self.follow(entry, Flow::Wait),
+        }
+    }
+
+    fn call(&mut self, mut entry: Box<Entry>, event: Event) {
+        let (is_last, slot) = (matches!(event, Event::Close(_)), &mut entry.slot);
+        let flow = entry.frontend.handle(&mut Context { driver: self, slot }, event);
+        self.follow(entry, if is_last { Flow::Close } else { flow });
+    }
+
+    /// Does what a frontend wants, and puts it back into the table unless it ends or moves.
+    fn follow(&mut self, mut entry: Box<Entry>, flow: Flow) {
+        let slot = &mut entry.slot;
+        if flow == Flow::Close {
+            return self.remove(slot);
+        }
+        if let Some(volume) = slot.opening.take_if(|_| slot.arrival.is_none()) {
+            return self.open(entry, volume);
+        }
+        let key = slot.id.key;
+        if flow == Flow::Again && !std::mem::replace(&mut slot.is_queued, true) {
+            self.ready.push_back(key);
+        }
+        self.sources[key] = Some(Source::Frontend(entry));
+    }
+
+    /// Forgets a frontend on this thread.
+    fn remove(&mut self, slot: &mut Slot) {
+        let mut cx = Context { driver: self, slot };
+        cx.leave();
+        cx.hold(0);
+        for (fd, _) in slot.files.values() {
+            let _ = self.poll.registry().deregister(&mut SourceFd(fd));
+        }
+        self.sources.remove(slot.id.key);
+        let waiting = [&mut self.resumed, &mut self.starved, &mut self.crowded];
+        for keys in waiting.into_iter().chain([&mut self.frontends, &mut self.polled]) {
+            keys.remove(&slot.id.key);
+        }
+    }
+
+    pub(super) fn list(&mut self, from: FrontendId) {
+        let (name, lookup) = (String::new(), Lookup::Name);
+        let ticket = self.tickets.insert(MetaTicket { from, name, lookup });
+        if let Err(error) = self.ask(Job::Catalogue { ticket }) {
+            let answer = Err(error);
+            self.peers.own_mailbox().send(Command::Catalogue { ticket, answer });
+        }
+    }
+
+    pub(super) fn describe(&mut self, from: FrontendId, name: &str, lookup: Lookup) {
+        // Short if there is an answer already: an open volume is served with all metadata servers down.
+        let deadline = match lookup == Lookup::NameOrOpen && self.peers.directory.known(name).is_some() {
+            true => DESCRIBE_AGAIN_DEADLINE,
+            false => DESCRIBE_DEADLINE,
+        };
+        let ticket = self.tickets.insert(MetaTicket {
+            from,
+            name: name.to_string(),
+            lookup,
+        });
+        let name = name.to_string();
+        let job = match lookup {
+            Lookup::Id(id) => Job::DescribeId { ticket, id },
+            Lookup::Name | Lookup::NameOrOpen => Job::Describe { ticket, name, deadline },
+        };
+        self.send_for_description(ticket, job);
+    }
+
+    fn send_for_description(&mut self, ticket: usize, job: Job) {
+        if let Err(error) = self.ask(job) {
+            // Not at once: the frontend may be out of the table.
+            let answer = Err(error.into());
+            self.peers.own_mailbox().send(Command::Described { ticket, answer });
+        }
+    }
+
+    /// Takes meta's description of a volume, or the same again with its key.
+    pub(super) fn described(&mut self, ticket: usize, answer: Result<VolumeDescription, OpenError>) {
+        let MetaTicket { from, name, lookup } = &self.tickets[ticket];
+        let (from, name) = (*from, name.clone());
+        let answer = match answer {
+            Err(error @ OpenError::Unreachable(_)) if *lookup == Lookup::NameOrOpen => {
+                self.peers.directory.known(&name).ok_or(error)
+            }
+            answer => answer,
+        };
+        let answer = match answer {
+            // Before the key: only who may open a volume may have a key command run, or hear of a KEK.
+            Ok(volume) if !self.entry(from).is_some_and(|entry| entry.frontend.may_open(&volume)) => {
+                Err(OpenError::NotFound(name))
+            }
+            Ok(volume) if !self.volumes.has_room(disk_id(&volume)) => Err(OpenError::TooMany),
+            Ok(mut volume) if matches!(volume.encryption, Encryption::Locked(_)) => {
+                // An open volume needs no KEK.
+                let Some(key) = self.peers.directory.key_of(disk_id(&volume)) else {
+                    return self.send_for_description(ticket, Job::Unlock { ticket, volume });
+                };
+                volume.encryption = Encryption::Unlocked(key);
+                Ok(volume)
+            }
+            answer => answer,
+        };
+        self.tickets.remove(ticket);
+        self.tell(from, Event::Described(answer.map(Box::new)));
+    }
+
+    fn open(&mut self, mut entry: Box<Entry>, volume: Box<VolumeDescription>) {
+        if self.phase != Phase::Running {
+            return self.call(entry, Event::Close(Cause::Shutdown));
+        }
+        if let Some(home) = self.peers.elsewhere(volume.id) {
+            return self.send_to(home, entry, volume);
+        }
+        let opened = self.enter(entry.slot.id.key, &volume).map(|()| volume);
+        entry.slot.volume = opened.as_ref().ok().cloned();
+        self.call(entry, Event::Opened(opened));
+    }
+
+    fn send_to(&mut self, home: ThreadIndex, mut entry: Box<Entry>, volume: Box<VolumeDescription>) {
+        self.remove(&mut entry.slot);
+        (entry.slot.opening, entry.slot.is_queued) = (Some(volume), false);
+        self.peers.send(home, Command::Moved(entry));
+    }
+
+    /// Takes a frontend from another thread.
+    pub(super) fn take_over(&mut self, mut entry: Box<Entry>) {
+        entry.slot.id.key = self.insert();
+        match self.watch_arrival(&mut entry.slot) {
+            Ok(()) => self.follow(entry, Flow::Wait),
+            Err(error) => self.call(entry, Event::Close(Cause::Io(error))),
+        }
+    }
+
+    /// The kernel reports files in the order in which they became ready. So when it reports the new eventfd, this
+    /// thread has seen the end of each older connection, and a guest's old session ends before its new one begins.
+    fn watch_arrival(&self, slot: &mut Slot) -> io::Result<()> {
+        let (registry, key) = (self.poll.registry(), slot.id.key);
+        for (number, (fd, interest)) in &slot.files {
+            registry.register(&mut SourceFd(fd), file_token(key, *number), *interest)?;
+        }
+        let arrival = slot.arrival.insert(eventfd(1, EventfdFlags::CLOEXEC)?);
+        registry.register(&mut SourceFd(&arrival.as_raw_fd()), token_of(key), Interest::READABLE)
+    }
+
+    /// Queues each polled frontend that wants a turn. Returns whether there is one.
+    pub(super) fn poll_frontends(&mut self) -> bool {
+        let before = self.ready.len();
+        for key in &self.polled {
+            if let Some(Source::Frontend(entry)) = &mut self.sources[*key]
+                && !entry.slot.is_queued
+                && entry.frontend.poll()
+            {
+                entry.slot.is_queued = true;
+                self.ready.push_back(*key);
+            }
+        }
+        self.ready.len() > before
+    }
+
+    /// Ends all polling, before the thread sleeps. Returns whether a request came meanwhile.
+    pub(super) fn rest_frontends(&mut self) -> bool {
+        for key in &self.polled {
+            if let Some(Source::Frontend(entry)) = &mut self.sources[*key] {
+                entry.frontend.rest();
+            }
+        }
+        let has_news = self.poll_frontends();
+        self.polled.clear();
+        has_news
+    }
+}

@@ -1,0 +1,166 @@
+//! The library as a frontend: the end of a [`Volume`](super::Volume) on the driver's thread.
+
+use std::io;
+
+use cairn_proto::guests::Guest;
+use cairn_proto::ids::GuestName;
+use slab::Slab;
+use tokio::sync::oneshot;
+
+use crate::core::api::{MetaError, VolumeDescription};
+use crate::driver::OpenError;
+use crate::driver::limits::DESCRIBE_DEADLINE;
+use crate::fencing::api::ClaimMode;
+use crate::frontend::{Address, Bases, Context, Departure, Event, Flow, Frontend, Lookup, Tag, Waiter};
+use crate::volume::api::{VolumeError, VolumeReply};
+
+/// The guest that the volumes of the library belong to.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Program {
+    /// A command: it has no name, and takes only volumes that are not in use.
+    Command,
+    /// Its name ends with the client, so it says goodbye however it leaves.
+    Drawn(GuestName),
+    /// It may restart under this name, so only `close` is a goodbye.
+    Named(GuestName),
+}
+
+type OpenReply = oneshot::Sender<Result<(Usage, VolumeDescription), OpenError>>;
+type BasesReply = oneshot::Sender<Result<Bases, MetaError>>;
+
+/// What a volume sends besides its operations.
+pub(super) enum Message {
+    ListBases(BasesReply),
+    /// With a sender if the program has called `close`, and waits until the attachment is released.
+    Leave(Option<oneshot::Sender<()>>),
+}
+
+/// The library's use of a volume. It ends when this is dropped, also within an answer that nobody takes any more.
+#[derive(Debug)]
+pub(super) struct Usage {
+    pub(super) address: Address,
+    closer: Option<oneshot::Sender<()>>,
+}
+
+impl Usage {
+    /// Ends it; answered when the attachment is released.
+    pub(super) fn end(mut self) -> oneshot::Receiver<()> {
+        let (closer, answer) = oneshot::channel();
+        self.closer = Some(closer);
+        answer
+    }
+}
+
+impl Drop for Usage {
+    fn drop(&mut self) {
+        self.address.send(Message::Leave(self.closer.take()));
+    }
+}
+
+/// Whoever waits for a dropped handle learns from the end of its channel that the client shuts down.
+pub(super) struct Handle {
+    name: String,
+    program: Program,
+    is_read_only: bool,
+    opener: Option<OpenReply>,
+    /// The volume, until the opener has got it.
+    opened: Option<Box<VolumeDescription>>,
+    waiters: Slab<Waiter>,
+    listers: Slab<BasesReply>,
+}
+
+impl Handle {
+    pub(super) fn new(name: &str, program: Program, is_read_only: bool, opener: OpenReply) -> Handle {
+        Handle {
+            name: name.to_string(),
+            program,
+            is_read_only,
+            opener: Some(opener),
+            opened: None,
+            waiters: Slab::new(),
+            listers: Slab::new(),
+        }
+    }
+
+    fn begin(&self, cx: &mut Context<'_>) {
+        let (name, mode) = match self.program {
+            Program::Command => (GuestName::NONE, ClaimMode::Command),
+            Program::Drawn(name) | Program::Named(name) => (name, ClaimMode::Direct),
+        };
+        let guest = Guest {
+            name,
+            words: format!("process {}", std::process::id()),
+            ..Guest::default()
+        };
+        cx.begin_session(guest, mode, None);
+    }
+
+    fn answer_opener(&mut self, answer: Result<(Usage, VolumeDescription), OpenError>) {
+        if let Some(opener) = self.opener.take() {
+            drop(opener.send(answer));
+        }
+    }
+
+    fn end(&self, cx: &mut Context<'_>, closer: Option<oneshot::Sender<()>>) -> Flow {
+        if closer.is_some() || !matches!(self.program, Program::Named(_)) {
+            cx.end_session(Departure::Goodbye);
+        }
+        if let Some(closer) = closer {
+            cx.leave_and_tell(closer);
+        }
+        Flow::Close
+    }
+}
+
+impl Frontend for Handle {
+    fn start(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        cx.describe(&self.name, Lookup::NameOrOpen);
+        Ok(())
+    }
+
+    fn handle(&mut self, cx: &mut Context<'_>, event: Event) -> Flow {
+        match event {
+            Event::Described(Ok(volume)) => cx.open(volume),
+            Event::Opened(Ok(volume)) => {
+                self.begin(cx);
+                self.opened = Some(volume);
+            }
+            Event::Described(Err(error)) | Event::Opened(Err(error)) => {
+                self.answer_opener(Err(error));
+                return Flow::Close;
+            }
+            Event::Request(_, waiter) if cx.is_draining() => waiter.tell(Err(VolumeError::Shutdown)),
+            // The program's permits push back, so this needs no room.
+            Event::Request(op, waiter) => cx.submit(Tag(self.waiters.insert(waiter)), op, self.is_read_only),
+            Event::Message(message) => match *message.downcast().expect("only its volume has its address") {
+                Message::Leave(closer) => return self.end(cx, closer),
+                Message::ListBases(reply) => {
+                    let entry = self.listers.vacant_entry();
+                    if cx.list_bases(Tag(entry.key()), None, DESCRIBE_DEADLINE).is_ok() {
+                        entry.insert(reply);
+                    }
+                }
+            },
+            Event::Bases(tag, answer) => drop(self.listers.remove(tag.0).send(answer)),
+            Event::Close(_) => return self.end(cx, None),
+            Event::Turn | Event::Resume | Event::Tick | Event::Listed(_) | Event::HandedOver => {}
+        }
+        if cx.is_draining() && self.waiters.is_empty() {
+            return self.end(cx, None);
+        }
+        if let Some(volume) = self.opened.take_if(|_| cx.is_open()) {
+            let (address, closer) = (cx.address(), None);
+            self.answer_opener(Ok((Usage { address, closer }, *volume)));
+        }
+        Flow::Wait
+    }
+
+    fn complete(&mut self, tag: Tag, result: Result<VolumeReply, VolumeError>) {
+        self.waiters.remove(tag.0).tell(result);
+    }
+
+    /// The program has the client's credential, so meta decides.
+    fn may_open(&self, _volume: &VolumeDescription) -> bool {
+        true
+    }
+}

@@ -1,0 +1,327 @@
+//! A driver with stand-ins for its core and for meta: volumes in memory, and whatever a test wants to be done.
+
+#![allow(
+    clippy::unwrap_used,
+    missing_docs,
+    reason = "it serves tests, and a panic is how a test fails"
+)]
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use cairn_proto::checksum::ChecksumAlgorithm;
+use cairn_proto::ids::{ClusterId, GroupCount, Layer, VolumeId};
+use cairn_proto::keys::ClusterKey;
+use cairn_proto::message::Envelope;
+use cairn_proto::quorum::Quorums;
+use cairn_proto::time::Time;
+use cairn_proto::units::ByteSize;
+use cairn_trust::{Authority, Claims, Identity, Role};
+use tokio::sync::mpsc;
+
+use super::mailbox::{Command, Mailbox};
+use super::meta::Job;
+use super::{Core, DeviceLoad, Died, Ended, OpenError, Running, Settings, spawn};
+use crate::core::api::{Action, ConnId, Event, MetaError, VolumeDescription, VolumeHandle};
+use crate::frontend::Frontend;
+use crate::volume::api::{AheadBytes, StatusExtent, VolumeError, VolumeOp, VolumeReply};
+
+/// The identity of the driver, and of the devices that tests play.
+pub static HOST: LazyLock<Identity> = LazyLock::new(|| {
+    let claims = Claims::new("host", &[Role::Node, Role::Hypervisor]);
+    Identity::new(&Authority::new(ClusterId([1; 16]), &ClusterKey([1; 32])).issue(&claims, &[]))
+});
+
+pub const SIZE: usize = 16 << 20;
+pub const BOUND: Duration = Duration::from_secs(20);
+
+#[derive(Default)]
+pub struct Shared {
+    /// Everything the core was told, in short.
+    pub told: Vec<String>,
+    pub frames: Vec<(ConnId, Envelope)>,
+    pub actions: VecDeque<Action>,
+    pub handles: BTreeMap<VolumeHandle, VolumeId>,
+    pub content: BTreeMap<VolumeId, Vec<u8>>,
+    /// Replies wait until it is lifted.
+    pub hold: bool,
+    pub held: Vec<Action>,
+    /// So many operations and no more.
+    pub room: Option<usize>,
+    /// Closing takes until it is lifted.
+    pub hold_closing: bool,
+    pub closing: Vec<VolumeHandle>,
+    /// Volumes that another client has taken over.
+    pub fenced: Vec<VolumeHandle>,
+    /// How many operations were told that they may only probe.
+    pub probes: usize,
+    /// No metadata server answers.
+    pub meta_down: bool,
+}
+
+impl Shared {
+    fn run(&mut self, volume: VolumeHandle, op: VolumeOp) -> Result<VolumeReply, VolumeError> {
+        let id = self
+            .handles
+            .get(&volume)
+            .copied()
+            .ok_or(VolumeError::Invalid("a volume that is not open"))?;
+        if self.fenced.contains(&volume) {
+            return Err(VolumeError::Fenced);
+        }
+        let content = self.content.entry(id).or_insert_with(|| vec![0; SIZE]);
+        let range = |offset: u64, length: u64| offset as usize..(offset + length) as usize;
+        Ok(match op {
+            VolumeOp::Read { offset, length } => {
+                VolumeReply::Read(vec![Bytes::copy_from_slice(&content[range(offset, length.into())])])
+            }
+            VolumeOp::Write { offset, data } => {
+                content[range(offset, data.len() as u64)].copy_from_slice(&data);
+                VolumeReply::Done
+            }
+            VolumeOp::Discard { offset, length } | VolumeOp::WriteZeroes { offset, length, .. } => {
+                content[range(offset, length)].fill(0);
+                VolumeReply::Done
+            }
+            VolumeOp::BlockStatus { length, .. } | VolumeOp::Changes { length, .. } => {
+                VolumeReply::BlockStatus(vec![StatusExtent { length, data: true }])
+            }
+            VolumeOp::Flush => VolumeReply::Done,
+        })
+    }
+}
+
+struct TestCore(Arc<Mutex<Shared>>);
+
+impl Core for TestCore {
+    fn handle(&mut self, _now: Time, event: Event) {
+        let mut shared = self.0.lock().unwrap();
+        shared.probes += usize::from(matches!(event, Event::Request { is_probe: true, .. }));
+        let told = match event {
+            Event::OpenVolume { volume, description } => {
+                shared.handles.insert(volume, description.id);
+                format!("open {}", description.name)
+            }
+            Event::CloseVolume { volume } => {
+                shared.handles.remove(&volume);
+                shared.closing.push(volume);
+                "close".to_string()
+            }
+            Event::Guest(..) => return,
+            Event::Submit { .. } | Event::Probe { .. } => panic!("an operation has gone around the gate"),
+            Event::Request {
+                volume, op, request, ..
+            } => {
+                let told = match &request {
+                    VolumeOp::Write { offset, data } => format!("write {offset}+{}", data.len()),
+                    VolumeOp::Read { offset, length } => format!("read {offset}+{length}"),
+                    other => format!("{other:?}"),
+                };
+                let result = shared.run(volume, request);
+                shared.held.push(Action::Reply { volume, op, result });
+                told
+            }
+            Event::Connected { conn } => format!("connected {}", conn.0),
+            Event::Disconnected { conn, refused } => format!("disconnected {} refused={refused}", conn.0),
+            Event::Frame { conn, envelope } => {
+                let told = format!("frame {} {}", conn.0, envelope.message.name());
+                shared.frames.push((conn, envelope));
+                told
+            }
+            Event::Rotated(_) => "rotated".to_string(),
+            Event::Incarnation(_) => "incarnation".to_string(),
+            Event::Revoked(_) => "revoked".to_string(),
+            Event::Unlocked { .. } => "unlocked".to_string(),
+            Event::Grown { size, .. } => format!("grown {}", size.0),
+            Event::Meta(answer) => format!("meta {}", answer.request.0),
+            Event::RepairVolume { description, .. } => format!("repair {}", description.name),
+            Event::Task(task) => format!("task for {}", task.volume),
+            Event::Advice(advice) => format!("advice on {}", advice.len()),
+        };
+        shared.told.push(told);
+    }
+
+    fn handle_timeout(&mut self, _now: Time) {}
+
+    fn poll_action(&mut self) -> Option<Action> {
+        let mut shared = self.0.lock().unwrap();
+        if !shared.hold {
+            let held = std::mem::take(&mut shared.held);
+            shared.actions.extend(held);
+        }
+        if !shared.hold_closing {
+            let closing = std::mem::take(&mut shared.closing);
+            shared
+                .actions
+                .extend(closing.into_iter().map(|volume| Action::Closed { volume }));
+        }
+        shared.actions.pop_front()
+    }
+
+    fn poll_timeout(&self) -> Option<Time> {
+        None
+    }
+
+    fn has_room(&self, _volume: VolumeHandle) -> bool {
+        let shared = self.0.lock().unwrap();
+        shared.held.len() < shared.room.unwrap_or(usize::MAX)
+    }
+
+    fn size(&self, _volume: VolumeHandle) -> Option<u64> {
+        None
+    }
+
+    fn is_over(&self, volume: VolumeHandle) -> bool {
+        self.0.lock().unwrap().fenced.contains(&volume)
+    }
+
+    fn device_load(&self) -> DeviceLoad {
+        DeviceLoad::default()
+    }
+
+    fn take_ahead_bytes(&mut self) -> AheadBytes {
+        AheadBytes::default()
+    }
+
+    fn take_written_back_blocks(&mut self) -> u64 {
+        0
+    }
+}
+
+pub(super) fn description(name: &str) -> Option<VolumeDescription> {
+    let id = match name {
+        "disk" => 1,
+        "other" => 2,
+        _ => return None,
+    };
+    Some(VolumeDescription {
+        id: VolumeId(id),
+        name: name.to_string(),
+        size: ByteSize(SIZE as u64),
+        groups: GroupCount::new(1).unwrap(),
+        replicas: 3,
+        quorums: Quorums {
+            write_quorum: 2,
+            min_copies_one: false,
+        },
+        layer: Layer(0),
+        checksum: ChecksumAlgorithm::Crc32,
+        kind: Default::default(),
+        turn: Default::default(),
+        guest: None,
+        encryption: Default::default(),
+    })
+}
+
+/// A driver with the volumes `disk` and `other`, and threads that play meta.
+pub struct Rig {
+    pub identity: Identity,
+    /// The core of each thread, and the last one again.
+    pub cores: Vec<Arc<Mutex<Shared>>>,
+    pub shared: Arc<Mutex<Shared>>,
+    mailbox: Arc<Mailbox>,
+    pub running: Option<Running>,
+}
+
+impl Rig {
+    pub fn start(identity: Identity, settings: &Settings, frontends: Vec<Box<dyn Frontend>>) -> Rig {
+        let cores: Vec<Arc<Mutex<Shared>>> = (0..settings.threads.max(1)).map(|_| Arc::default()).collect();
+        let shared = cores[cores.len() - 1].clone();
+        let test_cores = cores.iter().cloned().map(TestCore).collect();
+        let (running, questions) = spawn(test_cores, identity.clone(), settings, frontends).unwrap();
+        let mailbox = questions[cores.len() - 1].mailbox.clone();
+        for of_thread in questions {
+            for jobs in of_thread.jobs {
+                let (mailbox, meta) = (of_thread.mailbox.clone(), shared.clone());
+                std::thread::spawn(move || play_meta(jobs, &mailbox, &meta));
+            }
+        }
+        Rig {
+            identity,
+            cores,
+            shared,
+            mailbox,
+            running: Some(running),
+        }
+    }
+
+    pub fn shared(&self) -> MutexGuard<'_, Shared> {
+        self.shared.lock().unwrap()
+    }
+
+    /// Changes what the core does, and has the driver look.
+    pub fn change(&self, change: impl FnOnce(&mut Shared)) {
+        change(&mut self.shared());
+        // A command that means nothing.
+        let nothing = Command::Resolved {
+            conn: ConnId(u64::MAX),
+            addresses: Vec::new(),
+        };
+        self.mailbox.send(nothing);
+    }
+
+    pub fn act(&self, action: Action) {
+        self.change(|shared| shared.actions.push_back(action));
+    }
+
+    pub fn wait_told(&self, what: &str) {
+        wait(what, || self.shared().told.iter().any(|told| told == what));
+    }
+
+    pub fn count(&self, what: &str) -> usize {
+        self.shared().told.iter().filter(|told| *told == what).count()
+    }
+
+    /// Ends the driver on another thread, as the caller has something to do meanwhile.
+    pub fn shut_down(&mut self) -> std::thread::JoinHandle<Result<Ended, Died>> {
+        let running = self.running.take().unwrap();
+        std::thread::spawn(move || {
+            let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+            runtime.block_on(running.shut_down())
+        })
+    }
+}
+
+fn play_meta(mut jobs: mpsc::Receiver<Job>, mailbox: &Mailbox, shared: &Mutex<Shared>) {
+    while let Some(job) = jobs.blocking_recv() {
+        let down = shared.lock().unwrap().meta_down;
+        let unreachable = || MetaError::Unreachable("they sleep".to_string());
+        let command = match job {
+            Job::Describe { ticket, name, .. } => {
+                let known = description(&name).ok_or(OpenError::NotFound(name));
+                let answer = if down { Err(unreachable().into()) } else { known };
+                Command::Described { ticket, answer }
+            }
+            Job::Catalogue { ticket } => Command::Catalogue {
+                ticket,
+                answer: if down {
+                    Err(unreachable())
+                } else {
+                    Ok(vec![
+                        ("disk".to_string(), VolumeId(1)),
+                        ("other".to_string(), VolumeId(2)),
+                    ])
+                },
+            },
+            Job::Resolve { conn, .. } => Command::Resolved {
+                conn,
+                addresses: Vec::new(),
+            },
+            _ => {
+                continue;
+            }
+        };
+        mailbox.send(command);
+    }
+}
+
+#[expect(clippy::disallowed_methods, reason = "a test waits in real time, with a bound")]
+pub fn wait(what: &str, mut done: impl FnMut() -> bool) {
+    let end = Instant::now() + BOUND;
+    while !done() {
+        assert!(Instant::now() < end, "never happened: {what}");
+        std::thread::sleep(Duration::from_millis(2));
+    }
+}

@@ -21,6 +21,7 @@ mod encrypt;
 mod example;
 mod export;
 mod faults;
+mod frontends;
 mod full_file_system;
 mod guest;
 mod guide;

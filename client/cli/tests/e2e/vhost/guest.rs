@@ -51,7 +51,7 @@ fn a_guest_works_on_while_its_export_is_killed_and_replaced_ten_times() {
             // The guest keeps its volume, though another one has the name now. It also hears of the growth.
             3 => {
                 dev.kill("export");
-                for line in ["grow demo 80M", "rename demo old --force", "create demo 64M"] {
+                for line in ["resize demo 80M", "rename demo old --force", "create demo 64M"] {
                     run(dev.cairn(&["volume"]).args(line.split(' '))).expect_success();
                 }
             }

@@ -294,7 +294,7 @@ fn main() -> ExitCode {
         }),
         Benches::Meta(options) => meta::run(&options),
         Benches::Neighbours(options) => neighbours::run(&options),
-        Benches::Size(options) => size::run(&options).map_err(anyhow::Error::from),
+        Benches::Size(options) => size::run(&options),
         Benches::Snapshots(options) => snapshots::run(&options),
         Benches::Stall(arguments) => stall::run(&StallOptions {
             runtime_s: arguments.runtime,

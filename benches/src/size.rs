@@ -1,5 +1,6 @@
 //! A cluster at a user's size, on hollow devices: a full volume of 1 TiB beside one of 1 GiB.
 
+use anyhow::Result;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -32,7 +33,6 @@ const NEIGHBOUR_AIM: f64 = 0.5;
 /// The most seconds from the start of all processes to the first answer.
 const FIRST_IO_AIM_S: f64 = 3.0;
 
-type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
 /// What to run.
 #[derive(clap::Args, Debug)]

@@ -158,7 +158,7 @@ pub enum Event {
     Incarnation(IncarnationCard),
 }
 
-/// Some connections. Those of a write to three copies need no allocation.
+/// Some connections. Those of a write to three replicas need no allocation.
 pub type Conns = smallvec::SmallVec<[ConnId; 3]>;
 
 /// What the core wants done, in this order.
@@ -261,11 +261,11 @@ pub enum MetaQuestion {
     Detach {
         /// Which attachment.
         generation: Generation,
-        /// Whether every in-sync copy of every group holds all that was written. Else somebody must make them equal.
+        /// Whether every in-sync replica of every group holds all that was written. Else somebody must make them equal.
         copies_equal: bool,
         /// The revision of the descriptor that all in-sync members have; zero if that is not known.
         revision: Revision,
-        /// The table that every in-sync copy has, if each is whole up to every cut and has no pages left to remove.
+        /// The table that every in-sync replica has, if each is whole up to every cut and has no pages left to remove.
         told: Option<TableRevision>,
         /// The write number at which a snapshot would be cut now. It tells meta whether anything was written.
         next_write: Option<cairn_proto::ids::Seq>,

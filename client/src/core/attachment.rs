@@ -259,7 +259,7 @@ impl ClientCore {
     }
 
     /// Replaces the attachment by another one, as after a restart, if its coordinator wants that and meta has just
-    /// answered. If the guest does not wait for the next attachment, the change must cost the guest nothing: all copies
+    /// answered. If the guest does not wait for the next attachment, the change must cost the guest nothing: all replicas
     /// have to be equal. DESIGN.md, "Write numbers".
     fn renew(&mut self, handle: VolumeHandle) {
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");

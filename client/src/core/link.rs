@@ -291,7 +291,7 @@ impl ClientCore {
                 self.drop_link(id, "it did not answer in time", true);
             }
             Link::Up { .. } if device.is_silent(now, &limits) => {
-                self.drop_link(id, "it is silent", true);
+                self.drop_link(id, "it does not answer", true);
             }
             Link::Up { .. } => {
                 let correlation = self.correlation();

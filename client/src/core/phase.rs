@@ -203,7 +203,7 @@ impl Attachment {
         groups.all(|group| is_whole(&group, replicas.into()))
     }
 
-    /// Whether another attachment would be served nearly at once: all groups are served, and their in-sync copies are
+    /// Whether another attachment would be served nearly at once: all groups are served, and their in-sync replicas are
     /// equal and within reach.
     pub(super) fn can_renew_at_once(&self) -> bool {
         let is_even = |group: &GroupStatus| {
@@ -212,7 +212,7 @@ impl Attachment {
         self.coordinator.status().iter().all(is_even)
     }
 
-    /// Whether the in-sync copies of every group are equal, so that nobody has to make them equal after the release.
+    /// Whether the in-sync replicas of every group are equal, so that nobody has to make them equal after the release.
     pub(super) fn has_equal_copies(&self) -> bool {
         self.coordinator.status().iter().all(has_equal_copies)
     }
@@ -235,9 +235,9 @@ fn in_sync(group: &GroupStatus) -> impl Iterator<Item = &MemberStatus> {
     group.members.iter().filter(|member| member.role == MemberRole::InSync)
 }
 
-/// Whether the in-sync copies of a group are equal, and no request to them is unanswered.
+/// Whether the in-sync replicas of a group are equal, and no request to them is unanswered.
 ///
-/// A damaged block counts as lacking if another copy has it. If it is damaged on all copies, nobody can repair it: it
+/// A damaged block counts as lacking if another replica has it. If it is damaged on all replicas, nobody can repair it: it
 /// stays so until it is written again.
 fn has_equal_copies(group: &GroupStatus) -> bool {
     let is_equal = |member: &MemberStatus| member.complete && member.joined && member.lacking_blocks == 0;

@@ -73,7 +73,7 @@ enum Asked {
     Waiting,
     /// The device could not answer it. It is asked again later.
     Refused,
-    /// It has no copy of the group. So is every member where the holder has died before it made any; otherwise it
+    /// It has no replica of the group. So is every member where the holder has died before it made any; otherwise it
     /// counts as a refusal.
     Empty,
     Answered,

@@ -615,7 +615,7 @@ fn a_silent_device_is_pinged_and_then_given_up_while_writes_go_on() {
     bench.pass(Duration::from_secs(10));
     assert_eq!(bench.sent["Ping"], 1);
     assert!(
-        bench.words.iter().any(|words| words == "it is silent"),
+        bench.words.iter().any(|words| words == "it does not answer"),
         "{:?}",
         bench.words
     );
@@ -704,7 +704,7 @@ fn meta_is_told_whether_the_copies_are_equal_when_a_volume_is_released() {
     bench.write(1, 0);
     bench.nodes.get_mut(&device(3)).unwrap().mute = true;
     bench.write(2, 0);
-    assert!(bench.replies[&OpId(2)].is_ok(), "two copies are enough");
+    assert!(bench.replies[&OpId(2)].is_ok(), "two replicas are enough");
     bench.tell(Event::CloseVolume { volume: V });
     assert!(!bench.sent.contains_key("Release"), "the third answer is waited for");
     bench.pass(CoreLimits::DEFAULT.equal_copies_timeout);

@@ -123,7 +123,7 @@ impl Context<'_> {
         self.driver.list(self.slot.id);
     }
 
-    /// Lists the snapshots and marks since which a disk can tell its changes. Without a name it is the open disk.
+    /// Lists the snapshots and bookmarks since which a disk can tell its changes. Without a name it is the open disk.
     ///
     /// # Errors
     /// Too many requests wait for meta. No event follows.

@@ -251,8 +251,8 @@ impl Driver {
             self.keyring.impersonated.clear();
         }
         if self.keyring.impersonated.insert(device.id) {
-            let advice = "using the other copies; find out who listens at that address";
-            tracing::warn!(%why, "a stranger answers for device {} at {address}: {advice}", device.id);
+            let advice = "using the other replicas; find out who listens at that address";
+            tracing::warn!(%why, "an unknown peer answers for device {} at {address}: {advice}", device.id);
         }
         device.wire = Wire::Plain;
         self.try_addresses(key, device, rest);

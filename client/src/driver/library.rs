@@ -148,7 +148,7 @@ impl From<Running> for Client {
 }
 
 /// An open volume. Offsets and lengths are in bytes, within the volume. A write is durable, and seen
-/// by every reader, when it has ended. An operation waits while too few copies can be reached; it fails only as
+/// by every reader, when it has ended. An operation waits while too few replicas can be reached; it fails only as
 /// [`VolumeError`] says. Dropping the future of an operation does not undo it.
 #[derive(Debug)]
 pub struct Volume {

@@ -101,7 +101,7 @@ pub(super) enum Job {
     Unlock { ticket: usize, volume: VolumeDescription },
     /// For the core, with the draft of an encrypted volume that has no key here yet.
     Core(MetaRequest, Option<Arc<Draft>>, Wanted),
-    /// Since which snapshots and marks can a disk list its changes?
+    /// Since which snapshots and bookmarks can a disk list its changes?
     Bases(BasesQuestion),
     /// Tell which snapshots are open.
     Reading(Vec<(VolumeId, Layer)>),

@@ -139,7 +139,7 @@ pub(crate) struct Keeper<'a> {
 }
 
 impl Keeper<'_> {
-    /// Draws a key, and wraps it.
+    /// Generates a key, and wraps it.
     pub(crate) async fn draft(&self, kek: &str) -> Result<Draft, ClientError> {
         let key = VolumeKey::new(&random());
         let stored = self.wrap(&key, kek).await?;

@@ -1,4 +1,4 @@
-//! Finds a guest that reads in order, and keeps what was read ahead (rule 67).
+//! Finds a guest that reads sequentially, and keeps what was read ahead (rule 67).
 //!
 //! A *scan* is a run of reads of which each begins where the last one ended. A *window* is what one request reads
 //! ahead. The longer a scan lasts, the more windows lie ahead of it.

@@ -118,7 +118,7 @@ pub enum VolumeError {
     #[error("the volume can't be used: {0}")]
     Gone(String),
     /// No copy can read the newest version of a block (rule 37).
-    #[error("every copy of the block is damaged")]
+    #[error("every replica of the block is damaged")]
     Damaged,
     /// The client is shutting down.
     #[error("the client is shutting down")]

@@ -238,7 +238,7 @@ impl VolumeLayer {
         self.ahead.allow();
     }
 
-    /// Whether the guest reads in order. Then [`age_scan`](Self::age_scan) must be called now and then.
+    /// Whether the guest reads sequentially. Then [`age_scan`](Self::age_scan) must be called now and then.
     pub fn is_scanning(&self) -> bool {
         self.ahead.is_scanning()
     }

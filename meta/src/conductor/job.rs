@@ -72,7 +72,7 @@ impl Job {
             return Progress::Waiting("its turn".to_string());
         };
         Progress::Waiting(match volume.holder.as_ref().filter(|_| !volume.is_evicted()) {
-            Some(holder) => format!("{}, which holds volume `{}`", holder.address, volume.name),
+            Some(holder) => format!("{}, which has attached volume `{}`", holder.address, volume.name),
             None => format!(
                 "a repair worker that makes the replicas of volume `{}` equal",
                 volume.name

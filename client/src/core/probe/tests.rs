@@ -106,7 +106,7 @@ impl World {
         self.members.iter().filter(has).count()
     }
 
-    /// One copy of a write becomes durable; with enough of them it is acknowledged.
+    /// One replica of a write becomes durable; with enough of them it is acknowledged.
     fn write(&mut self, choice: usize) {
         if self.begun == self.acknowledged {
             let number = (self.begun as u32).wrapping_add(1);

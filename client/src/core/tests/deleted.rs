@@ -54,7 +54,7 @@ fn a_replica_is_made_anew_when_meta_has_said_that_the_volume_exists() {
     bench.meta_down = true;
     bench.drop_replica(3);
     bench.write(2, 0);
-    assert!(bench.replies[&OpId(2)].is_ok(), "two copies are enough");
+    assert!(bench.replies[&OpId(2)].is_ok(), "two replicas are enough");
     bench.pass(Duration::from_secs(10));
     assert!(bench.nodes[&device(3)].dropped, "meta may have deleted the volume");
     bench.read(3, 0);

@@ -40,7 +40,7 @@ impl Volume {
             None => return Err(OpenError::NotFound(since)),
             Some(Base::Unusable) => {
                 let words = format!(
-                    "`{}` does not descend from the mark `{since}`: make a full backup",
+                    "`{}` does not descend from the bookmark `{since}`: make a full backup",
                     self.name()
                 );
                 return Err(OpenError::MarkUnusable(words));

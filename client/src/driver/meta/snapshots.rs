@@ -23,7 +23,7 @@ pub enum Base {
     Unusable,
 }
 
-/// The snapshots and marks of a disk's volume.
+/// The snapshots and bookmarks of a disk's volume.
 #[derive(Debug)]
 pub struct Bases {
     /// The disk that the name meant.

@@ -77,7 +77,7 @@ impl Connection {
         self.handshake().catalogue(names);
     }
 
-    /// The dirty bitmaps are the snapshots and marks from which the disk descends. Without an answer of meta there are
+    /// The dirty bitmaps are the snapshots and bookmarks from which the disk descends. Without an answer of meta there are
     /// none: the client must still get `base:allocation`.
     pub(super) fn bitmaps_listed(&mut self, answer: Result<Bases, MetaError>) {
         if let Err(error @ MetaError::Unreachable(_)) = &answer {

@@ -2,7 +2,7 @@
 
 use cairn_client::volume::api::OP_BYTES_MAX;
 
-/// Rings of one disk. QEMU wants one for each processor of its guest, unless it is told otherwise.
+/// Rings of one disk. QEMU wants one for each CPU of its guest, unless it is told otherwise.
 pub const RINGS_MAX: usize = 64;
 /// Descriptors of one ring, and of one request. QEMU allows as many.
 pub const RING_SIZE_MAX: u16 = 1024;

@@ -186,7 +186,7 @@ impl Cluster {
             size_bytes: 100 << 30,
             replicas: 3,
             write_quorum: 2,
-            min_copies_one: false,
+            allow_single_replica: false,
             kek: None,
             spread: Spread::Host,
             shared: false,
@@ -213,7 +213,7 @@ impl Cluster {
         let first = self.state.groups().values().next().expect("there is a volume");
         let node = self.state.devices()[&first.in_sync[0]].node;
         self.dead = Some(node);
-        let ejections = self.state.copies_on(node).map(|(id, group, device)| ConfigureGroups {
+        let ejections = self.state.replicas_on(node).map(|(id, group, device)| ConfigureGroups {
             volume: Selector::Id(id.volume),
             generation: self.state.volumes()[&id.volume].generation,
             changes: vec![GroupChange {

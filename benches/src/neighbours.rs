@@ -32,7 +32,7 @@ const GUEST_BLOCKS: u64 = 8192;
 /// The depth needs a second to adapt.
 const WARM_UP: Duration = Duration::from_millis(1500);
 /// How long the device may give no answer.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// What a busy guest must keep of its rate beside copies, in percent.
 const SHARE_MIN: f64 = 75.0;
 
@@ -289,7 +289,7 @@ impl Device {
 
     /// Waits for at least one answer. Returns the sender of each request, and when it was sent.
     fn answers(&mut self) -> anyhow::Result<Vec<(usize, Time)>> {
-        let (mut answers, deadline) = (Vec::new(), now() + PATIENCE);
+        let (mut answers, deadline) = (Vec::new(), now() + TIMEOUT);
         while now() < deadline {
             while let Some(action) = self.host.poll_action() {
                 match action {
@@ -318,7 +318,7 @@ impl Device {
                 self.host.handle_timeout(now());
             }
         }
-        Err(anyhow!("the device gave no answer for {PATIENCE:?}"))
+        Err(anyhow!("the device gave no answer for {TIMEOUT:?}"))
     }
 
     /// Tells the host what the disk has done. Returns whether there was anything.

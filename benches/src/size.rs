@@ -1,9 +1,9 @@
 //! A cluster at a user's size, on hollow devices: a full volume of 1 TiB beside one of 1 GiB.
 
-use anyhow::Result;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use anyhow::{Context, Result, anyhow};
 use cairn_chaos::live::size::figures::mib;
 use cairn_chaos::live::size::rig::{Counts, NODES, Rig, RigOptions, whole_chunks};
 use cairn_proto::limits::BLOCK_BYTES;
@@ -33,7 +33,6 @@ const NEIGHBOUR_AIM: f64 = 0.5;
 /// The most seconds from the start of all processes to the first answer.
 const FIRST_IO_AIM_S: f64 = 3.0;
 
-
 /// What to run.
 #[derive(clap::Args, Debug)]
 pub struct SizeOptions {
@@ -59,7 +58,7 @@ pub struct SizeOptions {
 
 /// Measures, and prints each figure beside its aim. It needs root and loop devices.
 pub fn run(options: &SizeOptions) -> Result<()> {
-    tools::find("fio").ok_or("fio is not installed (package fio)")?;
+    tools::find("fio").context("fio is not installed (package fio)")?;
     let default_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/bench");
     let dir = DevDir::new(&std::path::absolute(options.dir.as_ref().unwrap_or(&default_dir))?)?;
     let rig = Rig::new(&RigOptions {
@@ -180,12 +179,12 @@ impl Bench<'_> {
 
     fn cairn(&self, args: &[&str]) -> Result<()> {
         let said = self.rig.cluster.ask(args);
-        said.is_success().then_some(()).ok_or_else(|| said.err.into())
+        said.is_success().then_some(()).ok_or_else(|| anyhow!(said.err))
     }
 
     fn attach(&self, volume: &str) -> Result<Connection> {
         let connection = wait_for(BOUND, || Connection::open(&self.rig.cluster.socket(1), volume).ok());
-        let mut connection = connection.ok_or("the export does not answer")?;
+        let mut connection = connection.context("the export does not answer")?;
         // A read at the start would only probe.
         connection.ask(Command::Read, connection.size / 2, BLOCK_BYTES as u32, &[], BOUND)?;
         Ok(connection)

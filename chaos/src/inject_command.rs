@@ -112,7 +112,7 @@ pub(crate) fn proxy(args: &ProxyArgs) -> ExitCode {
         Err(error) => return fail(&format!("listening at {}", args.listen), &error),
     };
     let obeying = Arc::clone(&proxy);
-    let control = Control::serve(&args.control, Arc::new(move |line: &str| obeying.obey(line)));
+    let control = Control::serve(&args.control, Arc::new(move |line: &str| obeying.handle_command(line)));
     match control {
         Ok(_control) => {
             println!("proxy {} to {}", proxy.address(), args.to);
@@ -133,11 +133,11 @@ pub(crate) fn shim(args: &ShimArgs) -> ExitCode {
     };
     let (end, ended) = channel();
     let obeying = Arc::clone(&shim);
-    let obey = move |line: &str| {
+    let handle_command = move |line: &str| {
         let done = match (line, line.strip_prefix("die")) {
             ("exit", _) => Ok(String::new()),
-            (_, Some(seed)) => obeying.obey(&format!("power-cut{seed}")),
-            _ => return obeying.obey(line),
+            (_, Some(seed)) => obeying.handle_command(&format!("power-cut{seed}")),
+            _ => return obeying.handle_command(line),
         };
         if done.is_ok() {
             // The receiver lives as long as the process.
@@ -145,7 +145,7 @@ pub(crate) fn shim(args: &ShimArgs) -> ExitCode {
         }
         done
     };
-    match Control::serve(&args.control, Arc::new(obey)) {
+    match Control::serve(&args.control, Arc::new(handle_command)) {
         Ok(control) => {
             println!("shim {} on {}", shim.device().display(), args.backing.display());
             // An error would mean that nobody can end it any more.

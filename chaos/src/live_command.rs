@@ -117,7 +117,7 @@ enum Story {
     Power,
     /// What operators do, at random, against a model
     Operators,
-    /// Strangers at every socket, for three minutes or as told
+    /// Unauthenticated peers at every socket, for three minutes or as told
     Garbage,
     /// Faults on three hollow devices with the index of a full volume, judged by counts. It needs root and loop devices
     Size,

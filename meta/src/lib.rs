@@ -3,14 +3,14 @@
 
 mod api;
 pub mod backup;
-pub mod conductor;
 pub mod config;
 pub mod heal;
 pub mod limits;
 pub mod log;
 pub mod raft;
+pub mod retention;
 mod server;
+pub mod snapshot_jobs;
 pub mod state;
-pub mod upkeep;
 
-pub use server::{Founding, MetaError, run, run_on};
+pub use server::{Bootstrap, MetaError, run, run_on};

@@ -59,11 +59,11 @@ pub const SCHEDULE_KEEP_MAX: u32 = 200;
 /// Scheduled snapshots under way at the most.
 pub const SCHEDULED_AT_ONCE_MAX: usize = 32;
 /// How long a scheduled snapshot may wait. A dead holder takes [`HOLDER_SILENCE_MS`] of that.
-pub const SCHEDULE_PATIENCE_MS: u64 = 120_000;
+pub const SCHEDULE_TIMEOUT_MS: u64 = 120_000;
 /// The pause after a scheduled snapshot has failed.
 pub const SCHEDULE_PAUSE_MS: u64 = 60_000;
 /// Deletions that the leader proposes at a time because of age, and again because of space.
-pub const UPKEEP_COMMANDS_MAX: usize = 32;
+pub const RETENTION_COMMANDS_MAX: usize = 32;
 /// Wall clocks of metadata servers agree if they differ by at most this.
 pub const CLOCK_TOLERANCE_MS: u64 = 60_000;
 /// What a volume has grown by counts half after this time.
@@ -209,7 +209,7 @@ pub const REPAIR_WORKER_SILENCE_MS: u64 = 30_000;
 pub const COMMAND_SILENCE_MS: u64 = 15_000;
 /// How long a volume must have been given back with replicas that are not equal before a repair worker is asked: whoever
 /// gave it back, or somebody else, may attach it at once, and that makes them equal too.
-pub const UNEQUAL_COPIES_PAUSE_MS: u64 = 5000;
+pub const UNEQUAL_REPLICAS_PAUSE_MS: u64 = 5000;
 /// Over how long the speed of a repair is measured at the least.
 pub const RATE_SAMPLE_MS: u64 = 1500;
 /// How often a device's inventory is looked at anew at the most because replicas somewhere became superfluous.
@@ -230,7 +230,7 @@ pub const START_DOUBT_MS: u64 = 60_000;
 /// The highest epoch that a report may name, so that no later one overflows.
 pub const EPOCH_MAX: u64 = 1 << 62;
 /// Replicas of one group that a recovery remembers; the oldest go first.
-pub const FOUND_COPIES_MAX: usize = 64;
+pub const FOUND_REPLICAS_MAX: usize = 64;
 /// How long a leader waits before it finishes a recovery: for any client, and for a holder that nodes still serve.
 pub const CLIENTS_RETURN_MS: (u64, u64) = (3000, 30_000);
 /// How long a log that is dropped waits until `sled` has released its lock.

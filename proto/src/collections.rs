@@ -3,7 +3,8 @@
 use std::collections::VecDeque;
 use std::hash::{BuildHasherDefault, Hasher};
 
-/// A hash map with a fixed, cheap hasher. Not for keys that a stranger may choose: those go into a `BTreeMap`.
+/// A hash map with a fixed, cheap hasher. Not for keys that an unauthenticated peer may choose: those go into a
+/// `BTreeMap`.
 #[expect(
     clippy::disallowed_types,
     reason = "with a fixed hasher its order is the same in every run"

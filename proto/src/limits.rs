@@ -20,7 +20,7 @@ pub const VOLUME_NAME_BYTES_MAX: usize = 128;
 /// Guests of one volume that meta remembers as having lost it.
 pub const LOST_GUESTS_MAX: usize = 64;
 /// Bytes that describe a guest to people.
-pub const GUEST_WORDS_BYTES_MAX: usize = 128;
+pub const GUEST_MESSAGE_BYTES_MAX: usize = 128;
 /// The longest name of a key-encryption key, in bytes.
 pub const KEK_NAME_BYTES_MAX: usize = 64;
 /// Bytes of a volume's wrapped key at the most.

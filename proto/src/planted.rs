@@ -62,7 +62,7 @@ planted! {
     /// Changes leave the list of recent changes, and it claims to reach as far as before.
     RecentKeepsFloor = ("recent-keeps-floor", "store"),
     /// A copy that replaces a higher version leaves that version in the list of recent changes.
-    RecentTrustsCopies = ("recent-trusts-copies", "store"),
+    RecentTrustsReplicas = ("recent-trusts-copies", "store"),
     /// Writes and copies of lower generations are applied.
     GenerationIgnored = ("generation-ignored", "host"),
     /// A seal is answered before it is durable.

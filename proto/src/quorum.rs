@@ -10,7 +10,7 @@ pub struct Quorums {
     /// `W`: copies that a write needs to be acknowledged.
     pub write_quorum: u8,
     /// Whether writes go on with a single in-sync replica.
-    pub min_copies_one: bool,
+    pub allow_single_replica: bool,
 }
 
 impl Quorums {
@@ -26,7 +26,7 @@ impl Quorums {
 
     /// `q(I)`: how many members must have a write durably before it is acknowledged (rule 12).
     pub fn write(self, in_sync: usize) -> usize {
-        match self.min_copies_one {
+        match self.allow_single_replica {
             true => self.w().min(in_sync).max(1),
             false => self.w(),
         }
@@ -39,7 +39,7 @@ impl Quorums {
 
     /// How few members an ejection may leave in sync (rule 20).
     pub fn in_sync_min(self) -> usize {
-        match self.min_copies_one {
+        match self.allow_single_replica {
             true => 1,
             false => self.w(),
         }
@@ -57,10 +57,10 @@ mod tests {
     #[test]
     fn sealed_members_meet_whoever_has_a_write_or_confirms_a_read() {
         for write_quorum in 1..=5 {
-            for min_copies_one in [false, true] {
+            for allow_single_replica in [false, true] {
                 let quorums = Quorums {
                     write_quorum,
-                    min_copies_one,
+                    allow_single_replica,
                 };
                 for in_sync in quorums.in_sync_min()..=7 {
                     let (seal, write) = (quorums.seal(in_sync), quorums.write(in_sync));

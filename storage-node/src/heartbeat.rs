@@ -543,7 +543,7 @@ mod tests {
             inventory_digest: 0,
             incarnation: None,
             peers: 1,
-            strangers: 0,
+            unauthenticated_peers: 0,
             requests: 0,
             queued: 0,
             fetching: 0,

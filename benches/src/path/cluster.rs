@@ -6,7 +6,7 @@ use anyhow::anyhow;
 use cairn_chaos::sim::wire;
 use cairn_client::core::ClientCore;
 use cairn_client::core::api::{
-    Action, ConnId, CoreConfig, Described, DeviceEntry, Event, Grant, GroupConfig, MetaAnswer, MetaQuestion, MetaReply,
+    Action, ConnId, CoreConfig, Described, DeviceEntry, Event, Grant, GroupConfig, MetaAnswer, MetaCall, MetaReply,
     MetaRequest, VolumeDescription, VolumeHandle,
 };
 use cairn_client::core::limits::CoreLimits;
@@ -86,7 +86,7 @@ impl Cluster {
             replicas: COPIES,
             quorums: Quorums {
                 write_quorum: 2,
-                min_copies_one: false,
+                allow_single_replica: false,
             },
             layer: Layer(0),
             checksum: ChecksumAlgorithm::Crc32,
@@ -261,41 +261,28 @@ fn meta_says(request: &MetaRequest) -> MetaReply {
         ..DeviceEntry::default()
     });
     match &request.question {
-        MetaQuestion::Attach | MetaQuestion::AttachFree | MetaQuestion::Renew | MetaQuestion::AttachForRepair => {
-            MetaReply::Attached {
-                lineage: Default::default(),
-                described: Described {
-                    descriptor: Descriptor::sign(
-                        &KEY.root(),
-                        CLUSTER,
-                        request.id,
-                        (Default::default(), Revision(1)),
-                        &[],
-                    ),
-                    size: ByteSize(cairn_proto::limits::VOLUME_BYTES_MAX),
-                },
-                grant: Grant {
-                    generation,
-                    capability: capability::Grant::of_any_size(
-                        request.id,
-                        generation,
-                        Rights::Write,
-                        Fingerprint([0; 32]),
-                    )
+        MetaCall::Attach | MetaCall::AttachFree | MetaCall::Renew | MetaCall::AttachForRepair => MetaReply::Attached {
+            lineage: Default::default(),
+            described: Described {
+                descriptor: Descriptor::sign(&KEY.root(), CLUSTER, request.id, (Default::default(), Revision(1)), &[]),
+                size: ByteSize(cairn_proto::limits::VOLUME_BYTES_MAX),
+            },
+            grant: Grant {
+                generation,
+                capability: capability::Grant::of_any_size(request.id, generation, Rights::Write, Fingerprint([0; 32]))
                     .sign(&KEY.root(), CLUSTER),
-                },
-                groups: vec![config],
-                devices: devices.collect(),
-            }
-        }
-        MetaQuestion::Detach { .. } => MetaReply::Detached,
-        MetaQuestion::AttachFor(_)
-        | MetaQuestion::Refresh
-        | MetaQuestion::Holding(_)
-        | MetaQuestion::Amend { .. }
-        | MetaQuestion::Probe
-        | MetaQuestion::Sources { .. }
-        | MetaQuestion::Configure { .. } => {
+            },
+            groups: vec![config],
+            devices: devices.collect(),
+        },
+        MetaCall::Detach { .. } => MetaReply::Detached,
+        MetaCall::AttachFor(_)
+        | MetaCall::Refresh
+        | MetaCall::Holding(_)
+        | MetaCall::Amend { .. }
+        | MetaCall::Probe
+        | MetaCall::Sources { .. }
+        | MetaCall::Configure { .. } => {
             unreachable!("nothing changes")
         }
     }

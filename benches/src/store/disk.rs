@@ -11,7 +11,7 @@ use cairn_proto::limits::BLOCK_BYTES;
 use cairn_storage_node::driver::BareDevice;
 
 /// How long an operation may take before the run is given up.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A device.
 pub trait Disk {
@@ -34,7 +34,7 @@ pub trait Disk {
     fn settle(&mut self) -> anyhow::Result<()> {
         while self.in_flight() > 0 {
             if self.completion().is_none() {
-                self.wait(PATIENCE)?;
+                self.wait(TIMEOUT)?;
             }
         }
         Ok(())

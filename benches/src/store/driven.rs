@@ -33,7 +33,7 @@ pub const GROUP: GroupId = GroupId {
 };
 /// The ticket of requests that are no part of a load.
 const ALONE: Ticket = Ticket(u64::MAX);
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How a bench formats a device.
 pub fn format_params() -> FormatParams {
@@ -160,7 +160,7 @@ impl<D: Disk> Driven<D> {
         }
         let at = now();
         let timer = self.store.poll_timeout().map(|until| until.saturating_since(at));
-        self.disk.wait(timer.unwrap_or(PATIENCE).min(PATIENCE))?;
+        self.disk.wait(timer.unwrap_or(TIMEOUT).min(TIMEOUT))?;
         let at = now();
         while let Some(done) = self.disk.completion() {
             self.store.handle_disk(at, done);

@@ -20,7 +20,7 @@ use super::stats::{Latencies, Spread};
 const BATCHES: [u32; 2] = [1, 64];
 /// How long one way is measured before it is the next one's turn.
 const SLICE: Duration = Duration::from_millis(20);
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Where the record goes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -208,7 +208,7 @@ impl Bench {
 
     fn wait(&mut self) -> anyhow::Result<()> {
         while self.device.in_flight() > 0 {
-            Disk::wait(&mut self.device, PATIENCE)?;
+            Disk::wait(&mut self.device, TIMEOUT)?;
             while let Some(done) = Disk::completion(&mut self.device) {
                 done.result?;
             }

@@ -31,7 +31,7 @@ pub struct Raw<'a, D> {
 }
 
 const FLUSH: DiskToken = DiskToken(u64::MAX);
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 impl<'a, D: Disk> Raw<'a, D> {
     /// Nothing may be in flight on the device.
@@ -89,7 +89,7 @@ impl<D: Disk> Target for Raw<'_, D> {
 
     fn wait(&mut self, done: &mut Vec<usize>) -> anyhow::Result<()> {
         while done.is_empty() {
-            self.disk.wait(PATIENCE)?;
+            self.disk.wait(TIMEOUT)?;
             while let Some(ended) = self.disk.completion() {
                 ended.result?;
                 self.completed(ended.token, done);

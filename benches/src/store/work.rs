@@ -3,7 +3,6 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::Context as _;
 use cairn_storage_node::testing::Prng;
 
 use super::stats::Latencies;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use cairn_testkit::cluster::Part;
 use cairn_testkit::inject::garbage::{
-    Door, Manner, Memory, {self},
+    Manner, Memory, Port, {self},
 };
 use cairn_testkit::{process, tls};
 use cairn_trust::{Credential, Identity};
@@ -18,46 +18,46 @@ const SPAN: Duration = Duration::from_secs(8);
 /// How much the resident memory of a process may grow meanwhile: what its own load needs, caches too, and some for
 /// connections with bounded buffers.
 const GROWTH_MAX: u64 = 96 << 20;
-/// For how long strangers must come before growth in the second half of the time counts.
+/// For how long unauthenticated peers must come before growth in the second half of the time counts.
 const LATE_AFTER: Duration = Duration::from_secs(60);
 /// How much more the most of the second half may be than that of the first half.
 const LATE_GROWTH_MAX: u64 = 16 << 20;
-/// Connections that say nothing or little, at a time, of each stranger.
+/// Connections that say nothing or little, at a time, of each unauthenticated peer.
 const LINGERING: usize = 120;
-/// Strangers at a time; each makes one connection after another.
-const STRANGERS: u64 = 2;
+/// Unauthenticated peers at a time; each makes one connection after another.
+const UNAUTHENTICATED: u64 = 2;
 
 /// The step.
 pub(super) fn foreign(run: &mut Run) -> Result<(), Failure> {
-    strangers(run, SPAN)
+    unauthenticated_peers(run, SPAN)
 }
 
-/// All sockets on which the processes of the cluster listen. A port with TLS is two doors: before and behind the
+/// All sockets on which the processes of the cluster listen. A port with TLS is two ports: before and behind the
 /// handshake.
-fn doors(run: &Run, member: &Identity) -> Vec<Door> {
+fn ports(run: &Run, member: &Identity) -> Vec<Port> {
     let running = run.cluster.running();
     let tcp: Vec<_> = running
         .iter()
         .flat_map(|part| process::listening(run.cluster.pid(*part)))
         .collect();
-    let inner: Vec<Door> = std::thread::scope(|scope| {
-        let ask = |at| scope.spawn(move || Some(Door::Tls(at, tls::key_at(member, at, garbage::HANDSHAKE_BOUND)?)));
+    let inner: Vec<Port> = std::thread::scope(|scope| {
+        let ask = |at| scope.spawn(move || Some(Port::Tls(at, tls::key_at(member, at, garbage::HANDSHAKE_BOUND)?)));
         let asked: Vec<_> = tcp.iter().copied().map(ask).collect();
         asked.into_iter().filter_map(|thread| thread.join().ok()?).collect()
     });
     let exports = running.iter().filter_map(|part| match part {
-        Part::Export(k) => Some(Door::Unix(run.cluster.socket(*k))),
+        Part::Export(k) => Some(Port::Unix(run.cluster.socket(*k))),
         _ => None,
     });
-    tcp.into_iter().map(Door::Tcp).chain(inner).chain(exports).collect()
+    tcp.into_iter().map(Port::Tcp).chain(inner).chain(exports).collect()
 }
 
-/// A volume for strangers who know the words: who reads it takes it over, which guests of the others must not suffer
-/// from.
+/// A volume for unauthenticated peers who know the words: who reads it takes it over, which guests of the others must
+/// not suffer from.
 const VOLUME: &str = "s";
 const VOLUME_BYTES: &str = "32M";
 
-/// Right beginnings of what the doors speak: NBD's greeting and the choice of an export, a frame's header, HTTP/2 as
+/// Right beginnings of what the ports speak: NBD's greeting and the choice of an export, a frame's header, HTTP/2 as
 /// gRPC has it, a TLS handshake.
 fn beginnings(member: &Identity) -> Vec<Vec<u8>> {
     let mut go = b"\0\0\0\x03IHAVEOPT\0\0\0\x07\0\0\0\x07\0\0\0\x01s\0\0".to_vec();
@@ -69,7 +69,7 @@ fn beginnings(member: &Identity) -> Vec<Vec<u8>> {
 }
 
 /// For so long.
-pub(super) fn strangers(run: &mut Run, span: Duration) -> Result<(), Failure> {
+pub(super) fn unauthenticated_peers(run: &mut Run, span: Duration) -> Result<(), Failure> {
     run.load(Duration::from_secs(1))?;
     if !run.cluster.ask(&["volume", "show", VOLUME]).is_success() {
         run.cluster.create_volume(VOLUME, VOLUME_BYTES)?;
@@ -78,12 +78,12 @@ pub(super) fn strangers(run: &mut Run, span: Duration) -> Result<(), Failure> {
     let seed = run.rng.word();
     let credential = Credential::load(run.cluster.credential(Part::Meta(1)));
     let member = Identity::new(&credential.map_err(|error| Failure::new(FailureKind::Setup, error.to_string()))?);
-    let doors = doors(run, &member);
-    if !doors.iter().any(|door| matches!(door, Door::Tls(..))) {
+    let ports = ports(run, &member);
+    if !ports.iter().any(|port| matches!(port, Port::Tls(..))) {
         return Err(Failure::new(FailureKind::Setup, "no port has answered a TLS handshake"));
     }
     let plan = |seed: u64| garbage::Plan {
-        doors: doors.clone(),
+        ports: ports.clone(),
         member: Some(member.clone()),
         pids: running.iter().map(|part| run.cluster.pid(*part)).collect(),
         span,
@@ -91,8 +91,8 @@ pub(super) fn strangers(run: &mut Run, span: Duration) -> Result<(), Failure> {
         lingering: LINGERING,
         beginnings: beginnings(&member),
     };
-    let doors = doors.len();
-    let plans: Vec<garbage::Plan> = (0..STRANGERS).map(|k| plan(seed.wrapping_add(k))).collect();
+    let ports = ports.len();
+    let plans: Vec<garbage::Plan> = (0..UNAUTHENTICATED).map(|k| plan(seed.wrapping_add(k))).collect();
     let threads: Vec<_> = plans
         .into_iter()
         .map(|plan| std::thread::spawn(move || garbage::run(&plan)))
@@ -104,8 +104,8 @@ pub(super) fn strangers(run: &mut Run, span: Duration) -> Result<(), Failure> {
     }
     let outcomes: Vec<garbage::Outcome> = threads.into_iter().filter_map(|thread| thread.join().ok()).collect();
     result?;
-    if outcomes.len() as u64 != STRANGERS {
-        return Err(Failure::new(FailureKind::Setup, "a stranger has panicked"));
+    if outcomes.len() as u64 != UNAUTHENTICATED {
+        return Err(Failure::new(FailureKind::Setup, "an unauthenticated peer has panicked"));
     }
     let count = |manner: &Manner| -> u64 {
         let of = |outcome: &garbage::Outcome| outcome.connections.get(manner).copied().unwrap_or(0);
@@ -117,7 +117,7 @@ pub(super) fn strangers(run: &mut Run, span: Duration) -> Result<(), Failure> {
         .collect();
     let sent: u64 = outcomes.iter().map(|outcome| outcome.bytes_sent).sum();
     run.timeline.note(format!(
-        "foreign connections to {doors} sockets, {} MiB sent: {}",
+        "foreign connections to {ports} sockets, {} MiB sent: {}",
         sent >> 20,
         told.join(", ")
     ));

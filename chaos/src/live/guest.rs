@@ -17,7 +17,7 @@ use cairn_proto::limits::{BLOCKS_PER_CHUNK, SECTOR_BYTES};
 use cairn_testkit::nbd::{Command, Connection};
 use cairn_testkit::rng::Rng;
 
-use super::door::{DEPTH, Door, Link, REQUEST_BLOCKS_MAX};
+use super::frontend::{DEPTH, Frontend, Link, REQUEST_BLOCKS_MAX};
 use super::ledger::{Ledger, Sectors};
 use super::report::{Failure, FailureKind};
 use crate::checker::history::{OpKind, OpNumber};
@@ -95,7 +95,7 @@ enum Phase {
 /// What is shared with a guest's thread.
 struct Shared {
     disk: Disk,
-    door: Door,
+    frontend: Frontend,
     ledger: Arc<Ledger>,
     place: Arc<Mutex<Place>>,
     phase: AtomicU8,
@@ -127,23 +127,30 @@ pub struct Guest {
 impl Guest {
     /// Begins at once.
     pub fn start(disk: Disk, ledger: Arc<Ledger>, place: Arc<Mutex<Place>>, rng: Rng) -> Guest {
-        Guest::start_at(Door::Nbd, disk, ledger, place, rng)
+        Guest::start_at(Frontend::Nbd, disk, ledger, place, rng)
     }
 
-    /// The same through any door.
-    pub fn start_at(door: Door, disk: Disk, ledger: Arc<Ledger>, place: Arc<Mutex<Place>>, rng: Rng) -> Guest {
-        Guest::spawn(door, disk, ledger, place, rng, false)
+    /// The same through any frontend.
+    pub fn start_at(frontend: Frontend, disk: Disk, ledger: Arc<Ledger>, place: Arc<Mutex<Place>>, rng: Rng) -> Guest {
+        Guest::spawn(frontend, disk, ledger, place, rng, false)
     }
 
     /// One that stays with the first connection that it gets.
     pub fn start_once(disk: Disk, ledger: Arc<Ledger>, place: Arc<Mutex<Place>>, rng: Rng) -> Guest {
-        Guest::spawn(Door::Nbd, disk, ledger, place, rng, true)
+        Guest::spawn(Frontend::Nbd, disk, ledger, place, rng, true)
     }
 
-    fn spawn(door: Door, disk: Disk, ledger: Arc<Ledger>, place: Arc<Mutex<Place>>, rng: Rng, once: bool) -> Guest {
+    fn spawn(
+        frontend: Frontend,
+        disk: Disk,
+        ledger: Arc<Ledger>,
+        place: Arc<Mutex<Place>>,
+        rng: Rng,
+        once: bool,
+    ) -> Guest {
         let shared = Arc::new(Shared {
             disk,
-            door,
+            frontend,
             ledger,
             place,
             phase: AtomicU8::new(Phase::Run as u8),
@@ -199,8 +206,8 @@ impl Guest {
     }
 
     /// How it reaches its disk.
-    pub fn door(&self) -> Door {
-        self.shared.door
+    pub fn frontend(&self) -> Frontend {
+        self.shared.frontend
     }
 
     /// Its disk.
@@ -264,7 +271,7 @@ impl Worker {
         }
         self.waits_since.get_or_insert_with(Instant::now);
         let place = self.shared.place();
-        let Ok(connection) = Link::open(self.shared.door, &place.socket, &self.shared.disk.name) else {
+        let Ok(connection) = Link::open(self.shared.frontend, &place.socket, &self.shared.disk.name) else {
             return false;
         };
         self.shared.ledger.attached(place.session);
@@ -295,7 +302,7 @@ impl Worker {
         let link = self.link.as_mut().expect("connected before");
         let has_moved = !self.shared.once && self.shared.place().session != link.session;
         // Guests are idle when they are moved. So an export that still owes answers over vhost-user has died.
-        let is_vhost = self.shared.door == Door::VhostUser;
+        let is_vhost = self.shared.frontend == Frontend::VhostUser;
         if has_moved && (is_vhost || link.under_way.is_empty()) {
             // A good-bye, so that the export lets go of the volume; one that is gone needs none.
             let _ = link.connection.submit(Command::Disconnect, 0, 0, &[]);

@@ -9,8 +9,8 @@
     reason = "this part watches real processes in real time; nothing of it runs in the simulator"
 )]
 
-pub mod door;
 mod foreign;
+pub mod frontend;
 pub mod guest;
 pub mod ledger;
 pub mod operators;

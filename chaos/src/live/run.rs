@@ -19,7 +19,7 @@ use cairn_testkit::process;
 use cairn_testkit::rng::Rng;
 use cairn_testkit::wait::wait_until;
 
-use super::door::Door;
+use super::frontend::Frontend;
 use super::guest::{Disk, Guest, Held, Place, sweep};
 use super::ledger::Ledger;
 use super::report::{Failure, FailureKind, Table, Timeline};
@@ -319,7 +319,7 @@ impl Run {
             return Err(Failure::new(FailureKind::Stall, words));
         }
         for guest in &self.guests {
-            if guest.is_at(&place) && guest.door() == Door::VhostUser {
+            if guest.is_at(&place) && guest.frontend() == Frontend::VhostUser {
                 vm::attach(&self.cluster, to, &guest.disk().name)?;
             }
         }
@@ -365,14 +365,18 @@ impl Run {
     fn add_guests(&mut self) -> Result<(), Failure> {
         for (index, (disk, export)) in self.disks.iter().enumerate() {
             for k in 0..GUESTS_PER_DISK {
-                let door = if index > 0 && k > 0 { Door::VhostUser } else { Door::Nbd };
-                if door == Door::VhostUser {
+                let frontend = if index > 0 && k > 0 {
+                    Frontend::VhostUser
+                } else {
+                    Frontend::Nbd
+                };
+                if frontend == Frontend::VhostUser {
                     vm::attach(&self.cluster, *export, &disk.name)?;
                 }
                 let rng = Rng::stream(self.seed, &format!("guest {} {k}", disk.name));
                 let (ledger, place) = (Arc::clone(&self.ledger), Arc::clone(&self.places[export]));
                 self.guests
-                    .push(Guest::start_at(door, disk.clone(), ledger, place, rng));
+                    .push(Guest::start_at(frontend, disk.clone(), ledger, place, rng));
             }
         }
         Ok(())

@@ -14,7 +14,7 @@ use super::{foreign, recover, rekey, snapshots, stop};
 
 /// Load before the first fault.
 const CALM: Duration = Duration::from_secs(2);
-/// How long strangers come unless told otherwise.
+/// How long unauthenticated peers come unless told otherwise.
 const GARBAGE_SPAN: Duration = Duration::from_secs(180);
 /// Faults that are no part of a mix: they last too long.
 const LONG: &[&str] = &[
@@ -44,7 +44,7 @@ pub enum Scenario {
     Snapshots,
     /// So many cuts of the power of everything.
     Power(u64),
-    /// Strangers at every socket, for as long as the plan says.
+    /// Unauthenticated peers at every socket, for as long as the plan says.
     Garbage,
     /// Faults drawn at random, and at the end a cut of the power of everything, from which it returns unattended.
     Nightly,
@@ -189,8 +189,10 @@ fn play(run: &mut Run, plan: &Plan, begun: Instant, first_io: &mut Vec<Duration>
         }
         Scenario::Garbage => {
             let span = plan.span.unwrap_or(GARBAGE_SPAN);
-            run.step("garbage", Some(steps::PAUSE_MAX), |run| foreign::strangers(run, span))
-                .map(drop)
+            run.step("garbage", Some(steps::PAUSE_MAX), |run| {
+                foreign::unauthenticated_peers(run, span)
+            })
+            .map(drop)
         }
         Scenario::Snapshots => snapshots::play(run, is_over),
         Scenario::Recover => recover::play(run, is_over),

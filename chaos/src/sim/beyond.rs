@@ -40,7 +40,11 @@ impl World {
             };
             let on = group.in_sync.iter().filter_map(|member| self.setup.node_of(member));
             let left: Vec<u8> = on.filter(|node| !is_missing(*node)).collect();
-            let needed = if volume.min_copies_one { 1 } else { volume.write_quorum };
+            let needed = if volume.allow_single_replica {
+                1
+            } else {
+                volume.write_quorum
+            };
             let needed = usize::from(needed);
             let others = group.joining.iter().chain(&group.stale);
             let mut others = others.filter_map(|member| self.setup.node_of(member));

@@ -37,7 +37,7 @@ fn is_about(planted: Planted, options: &Options) -> bool {
         Planted::LeftClose => options.racks > 0 && options.faults.weights[FaultKind::Swapped as usize] > 0,
         Planted::LeftOnDrained => options.faults.weights[FaultKind::Drain as usize] > 0,
         Planted::AheadUnconfirmed => options.faults.weights[FaultKind::TakeOver as usize] > 0 && options.clients > 1,
-        Planted::LeftLost => options.loss && options.volumes.iter().any(VolumeOptions::needs_all_copies),
+        Planted::LeftLost => options.loss && options.volumes.iter().any(VolumeOptions::needs_all_replicas),
         Planted::ChangeBeforeRemove | Planted::LateWriteBuffered | Planted::MergeFreesInherited => {
             options.tiny_limits && !options.model_store
         }
@@ -56,7 +56,7 @@ const HIDDEN: &[Planted] = &[
     Planted::MapJournalCutShort,
     Planted::FlushNothingElse,
     Planted::RecentKeepsFloor,
-    Planted::RecentTrustsCopies,
+    Planted::RecentTrustsReplicas,
     Planted::NodesObeyEmptyServer,
     Planted::GoOnEarly,
     Planted::LeftRefusing,

@@ -77,7 +77,7 @@ impl World {
 
     /// Every group gets all the replicas that it can have, whether anybody holds its volume or not. Who comes back when
     /// nobody waits any more does no harm; nor does whoever uses the volumes next, and then all replicas are equal.
-    pub(super) fn regain_copies(&mut self) -> Result<(), Broken> {
+    pub(super) fn regain_replicas(&mut self) -> Result<(), Broken> {
         let is_held = self.options.ending == Ending::Held;
         let away = self.losses.away.clone();
         if is_held && away.is_empty() {
@@ -168,7 +168,7 @@ impl World {
             Goal::Settled => {
                 let is_beyond = |volume: VolumeId| beyond.keys().any(|group| group.volume == volume);
                 let mut volumes = state.volumes().iter().filter(|(id, _)| !is_beyond(**id));
-                let open = volumes.find(|(_, volume)| volume.holder.is_some() || !volume.copies_equal);
+                let open = volumes.find(|(_, volume)| volume.holder.is_some() || !volume.replicas_equal);
                 match open {
                     Some((id, volume)) => Ok(Some(format!("volume {id} is {volume:?}"))),
                     None => self.blocks_differ(groups),

@@ -85,7 +85,7 @@ impl World {
     }
 
     /// Whether the simulator damaged what `op` wrote to `block` on this node. False for a device that has lied about a
-    /// write: `copies_lost` allows for that device already.
+    /// write: `replicas_lost` allows for that device already.
     pub(super) fn has_rotted(&self, node: u8, op: &Op, block: u64) -> bool {
         let disk = &self.disks[usize::from(node)];
         let is_of_op = |content: &Content| {
@@ -127,7 +127,7 @@ impl World {
             &self.volumes[self.index_of(volume)].created.volume,
         );
         let may_be_only_copy = |writer: OpNumber| {
-            record.min_copies_one || !matches!(self.history.op(writer).ended, Some((.., End::Done(_))))
+            record.allow_single_replica || !matches!(self.history.op(writer).ended, Some((.., End::Done(_))))
         };
         let is_lost = |content: &Content| {
             line.contains(&content.volume)
@@ -156,7 +156,7 @@ impl World {
         let Some(volume) = self.volumes.iter().find(|volume| volume.created.id == of) else {
             return false;
         };
-        if !volume.created.volume.min_copies_one && volume.created.volume.replicas > 1 {
+        if !volume.created.volume.allow_single_replica && volume.created.volume.replicas > 1 {
             return false;
         }
         // What was harmed may have been copied elsewhere since, as damaged as it was, until it is written anew.

@@ -124,7 +124,7 @@ mod tests {
             ..Options::of_seed(seed)
         };
         options.volumes.truncate(1);
-        options.volumes[0].min_copies_one = false;
+        options.volumes[0].allow_single_replica = false;
         options.volumes[0].think = Duration::from_millis(100);
         options.network = NetworkOptions {
             reset_ppm: 0,

@@ -50,7 +50,7 @@ pub struct VolumeOptions {
     /// `W`: how many of them each write needs.
     pub write_quorum: u8,
     /// Whether one replica is enough to write when no more are in sync.
-    pub min_copies_one: bool,
+    pub allow_single_replica: bool,
 }
 
 impl VolumeOptions {
@@ -60,8 +60,8 @@ impl VolumeOptions {
     }
 
     /// Whether nothing can be written while one of them is away, as with two replicas.
-    pub fn needs_all_copies(&self) -> bool {
-        self.copies == self.write_quorum && !self.min_copies_one
+    pub fn needs_all_replicas(&self) -> bool {
+        self.copies == self.write_quorum && !self.allow_single_replica
     }
 }
 
@@ -216,7 +216,7 @@ impl Options {
         options.network = network(&mut Rng::stream(seed, "plot"), true);
         options.faults.weights = FaultKind::ALL.map(|kind| u32::from(kind == FaultKind::Split));
         options.volumes.truncate(1);
-        options.volumes[0].min_copies_one = false;
+        options.volumes[0].allow_single_replica = false;
         options.set_copies(3);
         if plot == Plot::LostStandIn {
             // The play waits long for an answer. Its guests must not run out of operations meanwhile.
@@ -313,7 +313,7 @@ impl Options {
         let copies = copies.min(self.places()).max(self.copies_min());
         for volume in &mut self.volumes {
             volume.set_copies(copies);
-            volume.min_copies_one &= !self.loss;
+            volume.allow_single_replica &= !self.loss;
         }
     }
 
@@ -417,7 +417,7 @@ impl Options {
                 0..7 => {
                     volume.set_copies(2);
                     // What one replica alone has may be lost with the next device, unless losses wait for it to be copied.
-                    volume.min_copies_one |= self.loss && !self.race && rng.permille(250);
+                    volume.allow_single_replica |= self.loss && !self.race && rng.permille(250);
                 }
                 7 => volume.set_copies(least),
                 8 => volume.set_copies(places.min(5)),
@@ -435,7 +435,7 @@ impl Options {
         self.rebuild_after = Duration::from_secs(*rng.pick(&[1, 6, 10]));
         self.faulty = rng.span(Duration::from_secs(15), Duration::from_secs(50));
         for volume in &mut self.volumes {
-            volume.min_copies_one = false;
+            volume.allow_single_replica = false;
         }
     }
 
@@ -518,7 +518,7 @@ fn volume(rng: &mut Rng) -> VolumeOptions {
         think: Duration::from_micros(*rng.pick(&[0, 500, 5000, 30_000])),
         copies: 3,
         write_quorum: 2,
-        min_copies_one: rng.permille(250),
+        allow_single_replica: rng.permille(250),
     }
 }
 

@@ -25,12 +25,12 @@ impl World {
         session.seal_probed = Some(generation);
         let created = &self.volumes[session.volume].created;
         let (id, volume) = (created.id, &created.volume);
-        let quorum = if volume.min_copies_one {
+        let quorum = if volume.allow_single_replica {
             1
         } else {
             usize::from(volume.replicas - volume.write_quorum + 1)
         };
-        let quorum = quorum - self.copies_lost(id);
+        let quorum = quorum - self.replicas_lost(id);
         let mut sealed = 0;
         for node in 0..self.options.nodes {
             let opened = self.after_power_cut(node)?;
@@ -76,14 +76,17 @@ impl World {
         };
         let at = (block % u64::from(BLOCKS_PER_CHUNK)) as u32;
         let range = BlockRange::new(chunk, at, 1).expect("one block of a chunk");
-        let (quorum, alone) = (usize::from(created.volume.write_quorum), created.volume.min_copies_one);
+        let (quorum, alone) = (
+            usize::from(created.volume.write_quorum),
+            created.volume.allow_single_replica,
+        );
         let known = self.in_sync_nodes(group);
         let quorum = match &known {
             Some(in_sync) if alone => quorum.min(in_sync.len()),
             None if alone => 1,
             _ => quorum,
         };
-        let quorum = quorum - self.copies_lost(group.volume);
+        let quorum = quorum - self.replicas_lost(group.volume);
         let in_sync = known.unwrap_or_else(|| (0..self.options.nodes).collect());
         let mut has = 0;
         let mut seen: BTreeMap<u8, String> = BTreeMap::new();

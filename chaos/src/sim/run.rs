@@ -231,7 +231,7 @@ impl World {
         self.finish_orders(restores)?;
         self.end_sessions()?;
         self.take_last_snapshot()?;
-        self.regain_copies()?;
+        self.regain_replicas()?;
         self.come_to_rest()?;
         self.end_snapshots()?;
         self.count_operations();
@@ -500,7 +500,7 @@ impl World {
         match volume.replicas > volume.write_quorum {
             true => Some(WAIT_BOUND),
             // Once that one was ejected the others are enough.
-            false if volume.min_copies_one && volume.replicas > 1 => Some(WAIT_BOUND + self.setup.eject_after()),
+            false if volume.allow_single_replica && volume.replicas > 1 => Some(WAIT_BOUND + self.setup.eject_after()),
             false => None,
         }
     }
@@ -617,7 +617,7 @@ mod tests {
             ..Options::of_seed(1)
         };
         options.volumes.truncate(1);
-        options.volumes[0].min_copies_one = false;
+        options.volumes[0].allow_single_replica = false;
         options.volumes[0].think = Duration::from_millis(100);
         options.network = CALM;
         options.faults = FaultOptions {

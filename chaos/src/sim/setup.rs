@@ -423,12 +423,12 @@ fn core_limits(options: &Options, rng: &mut Rng) -> CoreLimits {
         replication.copies_in_flight = rng.within(1, 3) as usize;
         limits.volume.ops_max = rng.within(1, 6) as usize;
     }
-    // Faults last for seconds, so patience does too; some seeds keep what production has.
+    // Faults last for seconds, so timeouts do too; some seeds keep what production has.
     if rng.permille(800) {
         let replication = &mut limits.replication;
         replication.eject_after = rng.span(Duration::from_millis(300), Duration::from_secs(4));
         replication.eject_inexact_after = replication.eject_after / 3;
-        replication.source_patience = replication.eject_after / 2;
+        replication.source_timeout = replication.eject_after / 2;
         replication.rejoin_min = Duration::from_millis(rng.within(100, 1000));
         replication.rejoin_max = Duration::from_secs(rng.within(1, 8));
         replication.well_after = Duration::from_millis(rng.within(100, 1000));
@@ -458,7 +458,7 @@ fn core_limits(options: &Options, rng: &mut Rng) -> CoreLimits {
             window_bytes: *rng.pick(&[4 << 10, 8 << 10, 16 << 10]),
             bytes_max: *rng.pick(&[32 << 10, 128 << 10]),
             ending_bytes: *rng.pick(&[12 << 10, 64 << 10]),
-            patience: Duration::from_millis(*rng.pick(&[100, 1000, 30_000])),
+            timeout: Duration::from_millis(*rng.pick(&[100, 1000, 30_000])),
         };
     }
     limits.replication.planted = options.planted;

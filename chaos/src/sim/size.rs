@@ -31,7 +31,7 @@ const FIRST_ANSWER_FRAMES_MAX: u64 = 200;
 const FIRST_ANSWER_READS_MAX: u64 = 300;
 /// Virtual time in which a step must end.
 const STEP_BOUND: Duration = Duration::from_secs(120);
-/// For how long a node is away, or a holder is frozen: longer than all patience.
+/// For how long a node is away, or a holder is frozen: longer than every timeout.
 const ABSENCE: Duration = Duration::from_secs(30);
 
 const FIRST_IO: &str = "the first I/O does not wait for the past";
@@ -95,7 +95,7 @@ impl Options {
             regions: (0..HELD).map(|block| (block * STRIDE_BLOCKS, 1)).collect(),
             copies: 3,
             write_quorum: 2,
-            min_copies_one: false,
+            allow_single_replica: false,
             ..options.volumes[0].clone()
         }];
         options

@@ -71,7 +71,7 @@ fn a_new_disk_gets_the_copy_of_the_dead_one_that_it_replaces() {
 }
 
 #[test]
-fn a_volume_with_a_block_that_is_damaged_on_all_copies_is_settled() {
+fn a_volume_with_a_block_that_is_damaged_on_all_replicas_is_settled() {
     assert_kept(&run(Options::of_seed(20_003_254), Keep::Hash).0);
 }
 

@@ -111,7 +111,7 @@ pub(crate) fn client_of(credential: &Credential) -> MetaClient {
     MetaClient::of(credential.self_made(Role::Operator).as_ref().unwrap_or(credential))
 }
 
-/// A client of the cluster that a command is about, with a bounded patience.
+/// A client of the cluster that a command is about, with a timeout.
 pub(crate) fn meta_client(global: &Global) -> Result<MetaClient, Failure> {
     let found = credential(global, &command_config(global)?)?;
     Ok(client_of(&found.credential).with_deadline(META_DEADLINE))
@@ -136,8 +136,8 @@ pub(crate) mod tests {
 
     /// The credential of a host that does everything, in a cluster at `h:1`.
     pub(crate) fn host(name: &str) -> Credential {
-        let mut founding = cairn_meta::Founding::new(1, "h:1").unwrap();
-        founding
+        let mut bootstrap = cairn_meta::Bootstrap::new(1, "h:1").unwrap();
+        bootstrap
             .principal(name, &[Role::Meta, Role::Node, Role::Hypervisor], &[])
             .unwrap()
     }

@@ -75,9 +75,9 @@ pub(crate) const CLIENTS_SHOWN_MAX: usize = 16;
 /// Repairs that `cairn status` shows to people at the most.
 pub(crate) const REPAIRS_SHOWN_MAX: usize = 20;
 /// How often `cairn dev` says what it waits for.
-pub(crate) const PATIENCE_INTERVAL: Duration = Duration::from_secs(5);
+pub(crate) const TIMEOUT_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a command waits for a device or volume that is in use. Its user may just be ending.
-pub(crate) const IN_USE_PATIENCE: Duration = Duration::from_secs(2);
+pub(crate) const IN_USE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a long command says how far it is, if there is no terminal.
 pub(crate) const PROGRESS_INTERVAL_LOG: Duration = Duration::from_secs(10);
 

@@ -6,6 +6,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt, lchown};
 use std::path::{Path, PathBuf};
 use std::{fmt, fs, io};
 
+use cairn_client::driver::socket::Stream;
 use mio::net::{TcpListener, TcpStream, UnixListener};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
@@ -13,7 +14,6 @@ use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, sockop
 
 use crate::access::SocketAccess;
 use crate::limits::{BACKLOG_MAX, KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, KEEPALIVE_PROBES};
-use cairn_client::driver::socket::Stream;
 
 /// The longest path of a unix socket, in bytes, on Linux.
 const SOCKET_PATH_BYTES_MAX: usize = 107;

@@ -167,7 +167,7 @@ fn kind_of(code: Code) -> Kind {
         | Code::MarkUnusable
         | Code::LostDisk
         | Code::NotEnoughDevices
-        | Code::HoldsCopies
+        | Code::HoldsReplicas
         | Code::WouldStop
         | Code::Recovering
         | Code::MetadataBehind
@@ -217,7 +217,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_meta_says_becomes_a_kind_and_words() {
+    fn what_meta_says_becomes_a_kind_and_message() {
         let error = |code, message: &str| ClientError {
             code,
             message: message.to_string(),

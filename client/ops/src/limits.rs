@@ -39,12 +39,12 @@ pub(crate) const QCOW2_BACKING_BYTES_MAX: usize = 1023;
 /// The largest disk whose increments have clusters of 4 KiB. Near 8 TiB their tables get too large for QEMU.
 pub(crate) const SMALL_CLUSTERS_BYTES_MAX: u64 = 4 << 40;
 /// How long a command waits for an export to notice that a guest without a connection has ended.
-pub(crate) const GOODBYE_PATIENCE: Duration = Duration::from_secs(5);
+pub(crate) const GOODBYE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a job waits for a volume that is in use. Its user may just be ending.
-pub(crate) const IN_USE_PATIENCE: Duration = Duration::from_secs(2);
+pub(crate) const IN_USE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a job looks whether a volume has become free.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How often a job asks how far the cluster is.
 pub(crate) const ASK_INTERVAL: Duration = Duration::from_millis(250);
 /// After this time a job says why a snapshot or a rollback takes long.
-pub(crate) const PATIENCE_INTERVAL: Duration = Duration::from_secs(5);
+pub(crate) const TIMEOUT_INTERVAL: Duration = Duration::from_secs(5);

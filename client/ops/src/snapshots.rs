@@ -7,7 +7,7 @@ use std::time::Duration;
 use cairn_api::admin::VolumeSelector;
 use cairn_api::{MetaClient, admin};
 
-use crate::limits::{COPY_IO_BOUND, COPY_SNAPSHOT_LIFETIME, PATIENCE_INTERVAL};
+use crate::limits::{COPY_IO_BOUND, COPY_SNAPSHOT_LIFETIME, TIMEOUT_INTERVAL};
 use crate::settle::{Obstacle, look_up_settled};
 use crate::volumes::failed;
 use crate::{Failure, Kind, Ops};
@@ -100,7 +100,7 @@ pub fn exactly(snapshot: &admin::Snapshot) -> admin::SnapshotSelector {
 /// Tells the user why a call takes long.
 pub async fn explained<T>(ops: &Ops, call: impl Future<Output = T>) -> T {
     let mut call = std::pin::pin!(call);
-    if let Ok(answer) = tokio::time::timeout(PATIENCE_INTERVAL, &mut call).await {
+    if let Ok(answer) = tokio::time::timeout(TIMEOUT_INTERVAL, &mut call).await {
         return answer;
     }
     ops.say("waiting for the volume's client and its replicas: this takes a minute if that client's host has died");

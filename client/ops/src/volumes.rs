@@ -4,7 +4,7 @@ use cairn_api::admin::VolumeSelector;
 use cairn_api::{ClientError, Code, MetaClient, admin};
 use cairn_proto::units::ByteSize;
 
-use crate::limits::{IN_USE_PATIENCE, POLL_INTERVAL};
+use crate::limits::{IN_USE_TIMEOUT, POLL_INTERVAL};
 use crate::{Failure, Kind};
 
 /// The key-encryption key of a volume unless told otherwise.
@@ -116,7 +116,7 @@ pub async fn patiently<T>(call: impl AsyncFn() -> Result<T, ClientError>) -> Res
         match call().await {
             Err(error)
                 if matches!(error.code, Code::VolumeAttached | Code::SnapshotInUse)
-                    && began.elapsed() < IN_USE_PATIENCE => {}
+                    && began.elapsed() < IN_USE_TIMEOUT => {}
             answer => return answer,
         }
         tokio::time::sleep(POLL_INTERVAL).await;

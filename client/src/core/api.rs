@@ -244,12 +244,12 @@ pub struct MetaRequest {
     /// That volume's id.
     pub id: VolumeId,
     /// What.
-    pub question: MetaQuestion,
+    pub question: MetaCall,
 }
 
 /// What is asked of meta.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum MetaQuestion {
+pub enum MetaCall {
     /// Grant the right to write the volume: a new generation each time. The group map of the answer must have been read
     /// at or after the grant's commit (rule 2).
     Attach,
@@ -262,7 +262,7 @@ pub enum MetaQuestion {
         /// Which attachment.
         generation: Generation,
         /// Whether every in-sync replica of every group holds all that was written. Else somebody must make them equal.
-        copies_equal: bool,
+        replicas_equal: bool,
         /// The revision of the descriptor that all in-sync members have; zero if that is not known.
         revision: Revision,
         /// The table that every in-sync replica has, if each is whole up to every cut and has no pages left to remove.
@@ -332,11 +332,11 @@ pub struct MetaAnswer {
     pub result: Result<MetaReply, MetaError>,
 }
 
-impl MetaQuestion {
+impl MetaCall {
     /// The turn in which alone the attachment may be granted.
     pub fn turn(&self) -> Option<GuestTurn> {
         match self {
-            MetaQuestion::AttachFor(turn) => Some(*turn),
+            MetaCall::AttachFor(turn) => Some(*turn),
             _ => None,
         }
     }
@@ -347,7 +347,7 @@ impl MetaQuestion {
     /// look at the volume and its request for the grant. *Why:* 1. A probe's question is delayed. 2. A guest of the
     /// same client attaches. 3. The question arrives, and fences the guest for a grant that nobody uses.
     pub fn may_fence(&self) -> bool {
-        use MetaQuestion::{Attach, AttachFor, AttachFree, Renew};
+        use MetaCall::{Attach, AttachFor, AttachFree, Renew};
         matches!(self, Attach | AttachFor(_) | AttachFree | Renew)
     }
 
@@ -355,8 +355,8 @@ impl MetaQuestion {
     /// generation after that guest's, so nobody can come in between.
     pub fn may_attach(&self, client: ClientId, holder: Option<ClientId>) -> bool {
         match self {
-            MetaQuestion::AttachFree => holder.is_none_or(|holder| holder == client),
-            MetaQuestion::Renew => holder == Some(client),
+            MetaCall::AttachFree => holder.is_none_or(|holder| holder == client),
+            MetaCall::Renew => holder == Some(client),
             _ => true,
         }
     }

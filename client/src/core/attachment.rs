@@ -5,17 +5,17 @@ use std::collections::VecDeque;
 use cairn_proto::ids::{DeviceId, Generation, Revision, TableRevision};
 use cairn_proto::planted::Planted;
 use cairn_proto::replication::{
-    Coordinator, MetaAsk, MetaTold, OpToken, Operation, Renewal, {self},
+    Coordinator, MetaQuery, MetaTold, OpToken, Operation, Renewal, {self},
 };
 use cairn_proto::units::ByteSize;
 
 use super::api::{
-    Action, Described, DeviceEntry, Grant, GroupConfig, Holding, Lineage, MetaAnswer, MetaError, MetaQuestion,
-    MetaReply, MetaRequest, MetaRequestId, Notice, VolumeHandle,
+    Action, Described, DeviceEntry, Grant, GroupConfig, Holding, Lineage, MetaAnswer, MetaCall, MetaError, MetaReply,
+    MetaRequest, MetaRequestId, Notice, VolumeHandle,
 };
 use super::backoff::Backoff;
 use super::keys::Capabilities;
-use super::limits::GRANT_PATIENCE;
+use super::limits::GRANT_TIMEOUT;
 use super::phase::{Asker, Asking, Attachment, Phase};
 use super::recovery::Reported;
 use super::volume::{Closing, ClosingStep};
@@ -43,7 +43,7 @@ impl ClientCore {
         }
     }
 
-    pub(super) fn ask_meta(&mut self, handle: VolumeHandle, question: MetaQuestion) -> MetaRequestId {
+    pub(super) fn ask_meta(&mut self, handle: VolumeHandle, question: MetaCall) -> MetaRequestId {
         let request = self.meta_request_id();
         let id = self.volumes[&handle].description.id;
         self.actions.push_back(Action::Meta(MetaRequest {
@@ -58,8 +58,8 @@ impl ClientCore {
     /// Asks for the attachment: a new generation each time (rule 1). These operations wait for it.
     pub(super) fn ask_attach(&mut self, handle: VolumeHandle, held: VecDeque<(OpToken, Operation)>) {
         let question = match self.volumes[&handle].is_repair {
-            true => MetaQuestion::AttachForRepair,
-            false => MetaQuestion::Attach,
+            true => MetaCall::AttachForRepair,
+            false => MetaCall::Attach,
         };
         self.ask_attach_with(handle, question, held, None);
     }
@@ -67,7 +67,7 @@ impl ClientCore {
     pub(super) fn ask_attach_with(
         &mut self,
         handle: VolumeHandle,
-        question: MetaQuestion,
+        question: MetaCall,
         held: VecDeque<(OpToken, Operation)>,
         former: Option<Box<Holding>>,
     ) {
@@ -136,12 +136,12 @@ impl ClientCore {
             Err(MetaError::Superseded(seen)) => match (&asking.question, asking.former.clone()) {
                 // Meta refuses the report too, unless it had only forgotten the holder (rule 66). Each further recovery
                 // forgets it again.
-                (MetaQuestion::Renew, Some(former)) => {
-                    (asking.question, asking.retry_at) = (MetaQuestion::Holding(former), self.now);
+                (MetaCall::Renew, Some(former)) => {
+                    (asking.question, asking.retry_at) = (MetaCall::Holding(former), self.now);
                 }
                 _ => self.notice(handle, Notice::Fenced { seen }),
             },
-            Ok(MetaReply::Noted) => (asking.question, asking.retry_at) = (MetaQuestion::Renew, self.now),
+            Ok(MetaReply::Noted) => (asking.question, asking.retry_at) = (MetaCall::Renew, self.now),
             Err(MetaError::Unreachable(_) | MetaError::Recovering(_) | MetaError::UnknownKey(_)) | Ok(_) => {
                 asking.retry_at = asking.backoff.next(self.now, &self.config.limits);
             }
@@ -264,8 +264,8 @@ impl ClientCore {
     fn renew(&mut self, handle: VolumeHandle) {
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
         let question = match volume.is_repair {
-            true => MetaQuestion::AttachForRepair,
-            false => MetaQuestion::Renew,
+            true => MetaCall::AttachForRepair,
+            false => MetaCall::Renew,
         };
         let is_closing = volume.closing.is_some();
         let Some(attachment) = volume.attachment().filter(|attachment| attachment.wants_renewal) else {
@@ -286,7 +286,7 @@ impl ClientCore {
             attachment.refresh.is_wanted = true;
             return;
         }
-        let former = (question == MetaQuestion::Renew).then(|| attachment.holding(false));
+        let former = (question == MetaCall::Renew).then(|| attachment.holding(false));
         self.leave_attachment(handle);
         self.ask_attach_with(handle, question, VecDeque::new(), former);
     }
@@ -301,16 +301,16 @@ impl ClientCore {
     }
 
     /// The coordinator asks meta.
-    pub(super) fn ask_for_coordinator(&mut self, handle: VolumeHandle, ask: MetaAsk) {
+    pub(super) fn ask_for_coordinator(&mut self, handle: VolumeHandle, ask: MetaQuery) {
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
         let Some(coordinator) = volume.coordinator() else {
             return;
         };
         let generation = coordinator.generation();
         let question = match ask {
-            MetaAsk::Look => MetaQuestion::Refresh,
-            MetaAsk::Amend(amendment) => MetaQuestion::Amend { generation, amendment },
-            MetaAsk::Change(changes) => MetaQuestion::Configure { generation, changes },
+            MetaQuery::Look => MetaCall::Refresh,
+            MetaQuery::Amend(amendment) => MetaCall::Amend { generation, amendment },
+            MetaQuery::Change(changes) => MetaCall::Configure { generation, changes },
         };
         let request = self.ask_meta(handle, question);
         let volume = self.volumes.get_mut(&handle).expect("it was there");
@@ -467,12 +467,12 @@ impl ClientCore {
         match &mut volume.phase {
             Phase::Attached(_) if !volume.layer.is_idle() => {}
             Phase::Attached(attachment) => {
-                if closing.step != ClosingStep::Release && attachment.awaits_equal_copies() {
+                if closing.step != ClosingStep::Release && attachment.awaits_equal_replicas() {
                     let until = match closing.step {
-                        ClosingStep::EqualizeCopies { until } => until,
-                        _ => now + self.config.limits.equal_copies_timeout,
+                        ClosingStep::EqualizeReplicas { until } => until,
+                        _ => now + self.config.limits.equal_replicas_timeout,
                     };
-                    closing.step = ClosingStep::EqualizeCopies { until };
+                    closing.step = ClosingStep::EqualizeReplicas { until };
                     if now < until {
                         return;
                     }
@@ -483,7 +483,7 @@ impl ClientCore {
             }
             // Meta may grant it. Then the volume would count as held, and nobody would look after it for a while.
             Phase::Asking(asking) if asking.request.is_some() => {
-                closing.by = closing.by.min(now + GRANT_PATIENCE);
+                closing.by = closing.by.min(now + GRANT_TIMEOUT);
                 asking.held.clear();
                 volume.layer.close(&VolumeError::Shutdown);
                 while self.step(handle) {}
@@ -503,9 +503,9 @@ impl ClientCore {
         };
         let generation = attachment.coordinator.generation();
         let told = attachment.coordinator.told();
-        let copies_equal =
-            attachment.has_equal_copies() || self.config.limits.replication.planted.is(Planted::SettledUnseen);
-        let equal_at = copies_equal.then(|| attachment.revision());
+        let replicas_equal =
+            attachment.has_equal_replicas() || self.config.limits.replication.planted.is(Planted::SettledUnseen);
+        let equal_at = replicas_equal.then(|| attachment.revision());
         self.detach(handle, generation, equal_at, told);
     }
 
@@ -518,10 +518,10 @@ impl ClientCore {
         told: Option<TableRevision>,
     ) {
         let attachment = self.volumes.get_mut(&handle).and_then(|volume| volume.attachment());
-        let question = MetaQuestion::Detach {
+        let question = MetaCall::Detach {
             next_write: attachment.and_then(|attachment| attachment.coordinator.next_cut()),
             generation,
-            copies_equal: equal_at.is_some(),
+            replicas_equal: equal_at.is_some(),
             revision: equal_at.unwrap_or_default(),
             told,
         };

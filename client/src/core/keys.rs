@@ -20,7 +20,7 @@ use cairn_proto::units::{BlockRange, ByteSize};
 
 use super::ClientCore;
 use super::api::{Described, MemberRole, Notice, VolumeHandle};
-use super::limits::{OWN_KEYS_MAX, ROTATION_PATIENCE, ROTATION_TICK};
+use super::limits::{OWN_KEYS_MAX, ROTATION_TICK, ROTATION_TIMEOUT};
 use super::phase::{Attachment, Phase};
 
 /// The capabilities of an attachment.
@@ -232,7 +232,7 @@ impl ClientCore {
             // A volume that was attached with the new key can't use the old connection at all.
             let is_due = is_next || self.users(id).any(|user| user.capabilities.of(key).is_none());
             if is_due && self.key_for(id) == self.rotation.key {
-                (self.rotation.replaced, is_next) = (Some((id, now + ROTATION_PATIENCE)), false);
+                (self.rotation.replaced, is_next) = (Some((id, now + ROTATION_TIMEOUT)), false);
                 self.drop_link(id, "connecting again with the new key", true);
                 self.connect(id);
             }

@@ -29,7 +29,7 @@ pub struct CoreLimits {
     pub close_timeout: Duration,
     /// How long a release waits for members that have not answered the last writes. It saves a repair after the
     /// release.
-    pub equal_copies_timeout: Duration,
+    pub equal_replicas_timeout: Duration,
     /// How often an attached volume is reported to meta while one of its groups is not whole.
     pub report_interval: Duration,
     /// How often it is reported while all groups are whole.
@@ -57,7 +57,7 @@ impl CoreLimits {
         refresh_interval: Duration::from_secs(2),
         refresh_interval_max: Duration::from_secs(60),
         close_timeout: Duration::from_secs(10),
-        equal_copies_timeout: Duration::from_millis(100),
+        equal_replicas_timeout: Duration::from_millis(100),
         report_interval: Duration::from_secs(2),
         report_interval_whole: Duration::from_secs(10),
         repair_whole_for: Duration::from_secs(5),
@@ -90,14 +90,14 @@ pub struct SnapshotLimits {
 }
 
 /// How long a volume that is closed waits for a grant that it has asked for, to give it back.
-pub const GRANT_PATIENCE: Duration = Duration::from_secs(2);
+pub const GRANT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maps that one clone fills at a time.
 pub const MAP_FILLS_MAX: usize = 4;
-/// A clone's read of its origin that takes longer goes to another member too. Others wait [`SNAPSHOT_PATIENCE`].
+/// A clone's read of its origin that takes longer goes to another member too. Others wait [`SNAPSHOT_TIMEOUT`].
 pub const SNAPSHOT_TICK: Duration = Duration::from_millis(50);
 /// While a snapshot can't be read, its members and meta are asked again after this time.
-pub const SNAPSHOT_PATIENCE: Duration = Duration::from_millis(500);
+pub const SNAPSHOT_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a device may owe an answer about a snapshot before its connection is made anew.
 pub const SNAPSHOT_SILENCE: Duration = Duration::from_secs(10);
 /// How often a snapshot or a clone asks meta where its sources are, while all is well.
@@ -122,7 +122,7 @@ pub const OWN_KEYS_MAX: usize = 4;
 /// How often a rotation checks whether it can replace the next connection.
 pub const ROTATION_TICK: Duration = Duration::from_millis(50);
 /// How long a rotation waits for a device to catch up, before it replaces the next connection.
-pub const ROTATION_PATIENCE: Duration = Duration::from_secs(2);
+pub const ROTATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How often a holder reports again while a recovery lasts. Another recovery may have begun unnoticed.
 pub const HOLDING_INTERVAL: Duration = Duration::from_secs(20);

@@ -2,7 +2,7 @@
 //!
 //! Reading order: [`api`] (the seam to the driver), this file (where events go), `attachment` (what is asked of meta),
 //! `link` (connections), `probe` and `probing` (reads beside another holder), `pace` (of copies), `volume` and `device`
-//! (state), `keys` (capabilities and rotation), `recovery` (lost metadata), `gates` (which guest is served),
+//! (state), `keys` (capabilities and rotation), `recovery` (lost metadata), `fencing` (which guest is served),
 //! `tasks` (snapshots of a held volume), `waits` (guests that wait for long).
 //! `snapshot` reads snapshots and the origins of clones.
 
@@ -11,7 +11,7 @@ mod attachment;
 mod backoff;
 mod device;
 mod doubt;
-mod gates;
+mod fencing;
 mod keys;
 pub mod limits;
 mod link;
@@ -68,7 +68,7 @@ pub struct ClientCore {
     timers: Timers<VolumeHandle>,
     actions: VecDeque<Action>,
     pacing: Pacing,
-    gates: gates::Gates,
+    gates: fencing::Gates,
     rotation: keys::Rotation,
     waits: waits::Waits,
     /// See [`ClientCore::take_written_back_blocks`].
@@ -82,7 +82,7 @@ impl ClientCore {
     pub fn new(config: CoreConfig) -> ClientCore {
         ClientCore {
             pacing: Pacing::new(config.limits.pace),
-            gates: gates::Gates::default(),
+            gates: fencing::Gates::default(),
             rotation: keys::Rotation::default(),
             waits: waits::Waits::default(),
             written_back_blocks: 0,
@@ -312,7 +312,7 @@ impl ClientCore {
         let limits = &self.config.limits;
         let at = self.volumes.get_mut(&handle).and_then(|volume| {
             if volume.layer.is_scanning() {
-                volume.scan_at.get_or_insert(self.now + limits.volume.ahead.patience);
+                volume.scan_at.get_or_insert(self.now + limits.volume.ahead.timeout);
             }
             volume.timeout(limits)
         });

@@ -9,7 +9,7 @@ use cairn_proto::replication::{
 };
 use cairn_proto::time::{Time, earliest};
 
-use super::api::{GroupPhase, GroupStatus, Holding, MemberRole, MemberStatus, MetaQuestion, MetaRequestId};
+use super::api::{GroupPhase, GroupStatus, Holding, MemberRole, MemberStatus, MetaCall, MetaRequestId};
 use super::backoff::Backoff;
 use super::doubt::{Doubts, Verdict};
 use super::keys::Capabilities;
@@ -47,7 +47,7 @@ pub(super) struct Probing {
 
 /// A question for the attachment.
 pub(super) struct Asking {
-    pub(super) question: MetaQuestion,
+    pub(super) question: MetaCall,
     /// `None` in the pause before the question is asked again.
     pub(super) request: Option<MetaRequestId>,
     pub(super) retry_at: Time,
@@ -213,16 +213,16 @@ impl Attachment {
     }
 
     /// Whether the in-sync replicas of every group are equal, so that nobody has to make them equal after the release.
-    pub(super) fn has_equal_copies(&self) -> bool {
-        self.coordinator.status().iter().all(has_equal_copies)
+    pub(super) fn has_equal_replicas(&self) -> bool {
+        self.coordinator.status().iter().all(has_equal_replicas)
     }
 
     /// Whether the copies become [equal](Self::has_equal_copies) within moments without help: all groups are served,
     /// all in-sync members are within reach, and the missing answers are on their way. The same for the last table.
-    pub(super) fn awaits_equal_copies(&self) -> bool {
+    pub(super) fn awaits_equal_replicas(&self) -> bool {
         let status = self.coordinator.status();
         let is_up = |group: &GroupStatus| is_served(group) && in_sync(group).all(|member| member.joined);
-        let is_done = status.iter().all(has_equal_copies) && self.coordinator.told().is_some();
+        let is_done = status.iter().all(has_equal_replicas) && self.coordinator.told().is_some();
         !is_done && status.iter().all(is_up)
     }
 }
@@ -239,7 +239,7 @@ fn in_sync(group: &GroupStatus) -> impl Iterator<Item = &MemberStatus> {
 ///
 /// A damaged block counts as lacking if another replica has it. If it is damaged on all replicas, nobody can repair it: it
 /// stays so until it is written again.
-fn has_equal_copies(group: &GroupStatus) -> bool {
+fn has_equal_replicas(group: &GroupStatus) -> bool {
     let is_equal = |member: &MemberStatus| member.complete && member.joined && member.lacking_blocks == 0;
     is_served(group) && !group.changing && in_sync(group).all(|member| is_equal(member) && member.outstanding == 0)
 }

@@ -9,7 +9,7 @@ use cairn_proto::replication::{OpToken, Operation};
 use smallvec::smallvec;
 
 use super::ClientCore;
-use super::api::{Action, ConnId, DeviceEntry, MetaError, MetaQuestion, MetaReply, VolumeHandle};
+use super::api::{Action, ConnId, DeviceEntry, MetaCall, MetaError, MetaReply, VolumeHandle};
 use super::phase::{Phase, Probing};
 use super::probe::{Probe, ProbeAction};
 
@@ -66,8 +66,8 @@ impl ClientCore {
 
     pub(super) fn do_for_probe(&mut self, handle: VolumeHandle, action: ProbeAction) {
         match action {
-            ProbeAction::Ask => self.ask_for_probe(handle, MetaQuestion::Probe),
-            ProbeAction::Attach => self.ask_for_probe(handle, MetaQuestion::AttachFree),
+            ProbeAction::Ask => self.ask_for_probe(handle, MetaCall::Probe),
+            ProbeAction::Attach => self.ask_for_probe(handle, MetaCall::AttachFree),
             ProbeAction::Connect(DeviceEntry {
                 device,
                 addresses,
@@ -102,7 +102,7 @@ impl ClientCore {
         }
     }
 
-    fn ask_for_probe(&mut self, handle: VolumeHandle, question: MetaQuestion) {
+    fn ask_for_probe(&mut self, handle: VolumeHandle, question: MetaCall) {
         let request = self.ask_meta(handle, question);
         let volume = self.volumes.get_mut(&handle).expect("the caller has it");
         if let Phase::Probing(probing) = &mut volume.phase {

@@ -10,7 +10,7 @@ use cairn_proto::message::{Envelope, Message};
 use cairn_proto::time::Time;
 
 use super::ClientCore;
-use super::api::{Action, ChangeOutcome, ConnId, Holding, MetaError, MetaQuestion, MetaReply};
+use super::api::{Action, ChangeOutcome, ConnId, Holding, MetaCall, MetaError, MetaReply};
 use super::limits::HOLDING_INTERVAL;
 use super::phase::Attachment;
 use super::volume::Volume;
@@ -40,11 +40,11 @@ impl Attachment {
     }
 
     /// The next question for the groups, or the report that has to come before it.
-    pub(super) fn refresh_question(&self, is_repair_worker: bool) -> MetaQuestion {
+    pub(super) fn refresh_question(&self, is_repair_worker: bool) -> MetaCall {
         if self.refresh.reported != Reported::Due {
-            return MetaQuestion::Refresh;
+            return MetaCall::Refresh;
         }
-        MetaQuestion::Holding(self.holding(is_repair_worker))
+        MetaCall::Holding(self.holding(is_repair_worker))
     }
 
     pub(super) fn holding(&self, is_repair_worker: bool) -> Box<Holding> {

@@ -67,7 +67,7 @@ impl ClientCore {
     /// A repair worker for which a rollback waits releases its volume as soon as the copies are equal.
     pub(super) fn check_settled(&mut self, handle: VolumeHandle) {
         let attachment = self.volumes.get_mut(&handle).and_then(Volume::attachment);
-        if attachment.is_some_and(|attachment| attachment.settles && attachment.has_equal_copies()) {
+        if attachment.is_some_and(|attachment| attachment.settles && attachment.has_equal_replicas()) {
             self.close(handle);
         }
     }

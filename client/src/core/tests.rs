@@ -63,7 +63,7 @@ struct Bench {
     generation: u32,
     configs: Vec<GroupConfig>,
     replies: BTreeMap<OpId, Result<VolumeReply, VolumeError>>,
-    asked: Vec<MetaQuestion>,
+    asked: Vec<MetaCall>,
     sent: BTreeMap<&'static str, u64>,
     words: Vec<String>,
     closed: bool,
@@ -109,7 +109,7 @@ fn description() -> VolumeDescription {
         replicas: 3,
         quorums: Quorums {
             write_quorum: 2,
-            min_copies_one: false,
+            allow_single_replica: false,
         },
         layer: Layer(0),
         checksum: ChecksumAlgorithm::Crc32,
@@ -242,7 +242,7 @@ impl Bench {
             let (request, result) = (request.request, Err(error));
             return self.core.handle(self.now, Event::Meta(MetaAnswer { request, result }));
         }
-        if request.question == MetaQuestion::AttachFree && std::mem::take(&mut self.rival) {
+        if request.question == MetaCall::AttachFree && std::mem::take(&mut self.rival) {
             self.taken_by_another();
         }
         let holder = if self.holder { ClientId([8; 16]) } else { US };
@@ -257,11 +257,11 @@ impl Bench {
             ..DeviceEntry::default()
         });
         let reply = match &request.question {
-            MetaQuestion::Attach
-            | MetaQuestion::AttachFor(_)
-            | MetaQuestion::AttachFree
-            | MetaQuestion::Renew
-            | MetaQuestion::AttachForRepair => {
+            MetaCall::Attach
+            | MetaCall::AttachFor(_)
+            | MetaCall::AttachFree
+            | MetaCall::Renew
+            | MetaCall::AttachForRepair => {
                 self.generation += 1;
                 let generation = Generation::new(self.generation).unwrap();
                 let capability = self.capability(request.id, Rights::Write);
@@ -273,10 +273,10 @@ impl Bench {
                     devices: devices.collect(),
                 }
             }
-            MetaQuestion::Sources { with_keys, .. } => self.sources(*with_keys, &devices.collect::<Vec<_>>()),
-            MetaQuestion::Holding(_) => MetaReply::Noted,
-            MetaQuestion::Detach { .. } => MetaReply::Detached,
-            MetaQuestion::Refresh | MetaQuestion::Amend { .. } => MetaReply::Refreshed {
+            MetaCall::Sources { with_keys, .. } => self.sources(*with_keys, &devices.collect::<Vec<_>>()),
+            MetaCall::Holding(_) => MetaReply::Noted,
+            MetaCall::Detach { .. } => MetaReply::Detached,
+            MetaCall::Refresh | MetaCall::Amend { .. } => MetaReply::Refreshed {
                 lineage: self.lineage.clone().into(),
                 capability: (!self.holder).then(|| self.capability(request.id, Rights::Write)),
                 size: self.metadata.size,
@@ -285,7 +285,7 @@ impl Bench {
                 groups: self.configs.clone(),
                 devices: devices.collect(),
             },
-            MetaQuestion::Probe => {
+            MetaCall::Probe => {
                 let generation = Generation::new(self.generation).unwrap();
                 MetaReply::Probed(self.holder.then(|| HeldVolume {
                     head: Layer(0),
@@ -295,13 +295,13 @@ impl Bench {
                     devices: devices.collect(),
                 }))
             }
-            MetaQuestion::Configure { generation, changes } => {
+            MetaCall::Configure { generation, changes } => {
                 assert_eq!(generation.get(), self.generation);
                 let configs = &mut self.configs;
                 MetaReply::Configured(changes.iter().map(|change| configure(configs, change)).collect())
             }
         };
-        let result = if self.held && request.question == MetaQuestion::AttachForRepair {
+        let result = if self.held && request.question == MetaCall::AttachForRepair {
             Err(MetaError::Refused("a guest holds it".to_string()))
         } else if self.meta_down {
             Err(MetaError::Unreachable("no leader".to_string()))
@@ -483,7 +483,7 @@ fn a_volume_is_attached_at_its_first_operation_and_costs_nothing_when_idle() {
     );
     bench.write(1, 0);
     bench.write(2, 64 << 20);
-    assert_eq!(bench.asked, [MetaQuestion::Attach]);
+    assert_eq!(bench.asked, [MetaCall::Attach]);
     assert!(matches!(bench.replies[&OpId(1)], Ok(VolumeReply::Done)));
     assert!(
         matches!(bench.replies[&OpId(2)], Ok(VolumeReply::Done)),
@@ -508,7 +508,7 @@ fn a_volume_is_attached_at_its_first_operation_and_costs_nothing_when_idle() {
         bench.sent, sent,
         "devices are told nothing while nothing is outstanding"
     );
-    assert_eq!(bench.asked, [MetaQuestion::Attach]);
+    assert_eq!(bench.asked, [MetaCall::Attach]);
     let soon = bench.now + CoreLimits::DEFAULT.report_interval;
     assert!(
         bench.core.poll_timeout().is_some_and(|at| at <= soon),
@@ -577,7 +577,7 @@ fn a_device_of_another_cluster_is_told_apart_with_words_said_once() {
     assert_eq!(told, 1, "{:?}", bench.words);
     assert!(bench.replies[&OpId(1)].is_ok(), "the two others are served without it");
     assert!(bench.configs.iter().all(|config| config.stale == [device(3)]));
-    assert!(bench.asked.contains(&MetaQuestion::Refresh), "it may have moved");
+    assert!(bench.asked.contains(&MetaCall::Refresh), "it may have moved");
     assert!(bench.asked.len() < 20, "and that is not asked too often");
     bench.nodes.get_mut(&device(3)).unwrap().cluster = CLUSTER;
     bench.pass(Duration::from_secs(10));
@@ -679,10 +679,7 @@ fn closing_releases_the_members_and_tells_meta() {
     bench.tell(Event::CloseVolume { volume: V });
     assert!(bench.closed);
     assert_eq!(bench.sent["Release"], 3);
-    assert!(matches!(
-        bench.asked[..],
-        [MetaQuestion::Attach, MetaQuestion::Detach { .. }]
-    ));
+    assert!(matches!(bench.asked[..], [MetaCall::Attach, MetaCall::Detach { .. }]));
     assert!(bench.conns.is_empty());
     assert!(bench.core.status(V).is_none());
     bench.write(2, 0);
@@ -691,14 +688,14 @@ fn closing_releases_the_members_and_tells_meta() {
 
 #[test]
 fn meta_is_told_whether_the_copies_are_equal_when_a_volume_is_released() {
-    let copies_equal = |bench: &Bench| match bench.asked.last() {
-        Some(MetaQuestion::Detach { copies_equal, .. }) => *copies_equal,
+    let replicas_equal = |bench: &Bench| match bench.asked.last() {
+        Some(MetaCall::Detach { replicas_equal, .. }) => *replicas_equal,
         other => panic!("not released: {other:?}"),
     };
     let mut bench = Bench::new();
     bench.write(1, 0);
     bench.tell(Event::CloseVolume { volume: V });
-    assert!(copies_equal(&bench));
+    assert!(replicas_equal(&bench));
 
     let mut bench = Bench::new();
     bench.write(1, 0);
@@ -707,11 +704,11 @@ fn meta_is_told_whether_the_copies_are_equal_when_a_volume_is_released() {
     assert!(bench.replies[&OpId(2)].is_ok(), "two replicas are enough");
     bench.tell(Event::CloseVolume { volume: V });
     assert!(!bench.sent.contains_key("Release"), "the third answer is waited for");
-    bench.pass(CoreLimits::DEFAULT.equal_copies_timeout);
+    bench.pass(CoreLimits::DEFAULT.equal_replicas_timeout);
     assert_eq!(bench.sent["Release"], 3, "but not for long");
     bench.refuse = true;
     bench.lose(device(3));
-    assert!(bench.closed && !copies_equal(&bench));
+    assert!(bench.closed && !replicas_equal(&bench));
 }
 
 #[test]
@@ -737,7 +734,7 @@ fn what_was_not_begun_for_a_guest_that_has_gone_takes_the_volume_from_nobody() {
     bench.meta_down = false;
     bench.pass(Duration::from_secs(20));
     assert!(bench.closed && matches!(bench.replies[&OpId(1)], Err(VolumeError::Shutdown)));
-    assert_eq!(bench.asked, [MetaQuestion::Attach], "once, when the guest was there");
+    assert_eq!(bench.asked, [MetaCall::Attach], "once, when the guest was there");
     assert!(bench.nodes.values().all(|node| node.blocks.is_empty()));
 }
 
@@ -752,10 +749,7 @@ fn a_grant_that_comes_after_the_close_is_given_back_at_once() {
     bench.core.handle(bench.now, Event::Submit { volume, op, request });
     bench.tell(Event::CloseVolume { volume });
     assert!(bench.closed && matches!(bench.replies[&op], Err(VolumeError::Shutdown)));
-    assert!(matches!(
-        bench.asked[..],
-        [MetaQuestion::Attach, MetaQuestion::Detach { .. }]
-    ));
+    assert!(matches!(bench.asked[..], [MetaCall::Attach, MetaCall::Detach { .. }]));
     assert!(bench.sent.is_empty(), "no device hears of it");
 }
 

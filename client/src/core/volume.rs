@@ -44,7 +44,7 @@ pub(super) enum ClosingStep {
     /// Operations run.
     FinishOperations,
     /// Some in-sync members have not answered the last writes. They have until then.
-    EqualizeCopies { until: Time },
+    EqualizeReplicas { until: Time },
     /// The attachment, if there is one, is released.
     Release,
 }
@@ -93,7 +93,7 @@ impl Volume {
     /// When something is due.
     pub(super) fn timeout(&self, limits: &CoreLimits) -> Option<Time> {
         let closing = self.closing.as_ref().map(|closing| match closing.step {
-            ClosingStep::EqualizeCopies { until } => until.min(closing.by),
+            ClosingStep::EqualizeReplicas { until } => until.min(closing.by),
             ClosingStep::FinishOperations | ClosingStep::Release => closing.by,
         });
         let resolver = self.resolver.as_ref().and_then(|resolver| resolver.timeout());

@@ -18,7 +18,7 @@ use super::limits::{GUEST_BYTES_MAX, WARNING_PERIOD, WARNINGS_MAX};
 use super::mailbox::{Address, Command};
 use super::meta::Job;
 use super::meta::snapshots::{select_id, select_name};
-use super::snapshots::BasesQuestion;
+use super::snapshots::BasesRequest;
 use super::socket::Calls;
 use super::thread::{Driver, Phase};
 use super::volumes::disk_id;
@@ -130,7 +130,7 @@ impl Context<'_> {
     pub fn list_bases(&mut self, tag: Tag, name: Option<&str>, timeout: Duration) -> Result<(), MetaError> {
         let disk = name.map_or_else(|| select_id(disk_id(self.volume())), select_name);
         let asker = (self.slot.id, tag);
-        self.driver.ask(Job::Bases(BasesQuestion { disk, asker, timeout }))
+        self.driver.ask(Job::Bases(BasesRequest { disk, asker, timeout }))
     }
 
     /// Opens a volume as it was described, on that volume's thread. The frontend's next event is the answer, unless

@@ -49,7 +49,7 @@ enum Stage {
         rest: VecDeque<SocketAddr>,
         deadline: Time,
     },
-    /// The socket is connected. The rest is tried if a stranger answers the handshake.
+    /// The socket is connected. The rest is tried if an unauthenticated peer answers the handshake.
     Up {
         stream: Stream,
         reader: FrameReader<BlockBuf>,
@@ -236,13 +236,13 @@ impl Driver {
             }
         }
         match self.receive(&mut device) {
-            Err(Over::Tls(TlsError::Distrust(why))) => self.met_stranger(key, device, &why),
+            Err(Over::Tls(TlsError::Distrust(why))) => self.met_unauthenticated_peer(key, device, &why),
             result => self.put_back(key, device, result),
         }
     }
 
     /// Somebody without the device's key has answered. Nothing was sent to it. The next address may be the right one.
-    fn met_stranger(&mut self, key: usize, mut device: Box<Device>, why: &Distrust) {
+    fn met_unauthenticated_peer(&mut self, key: usize, mut device: Box<Device>, why: &Distrust) {
         let Stage::Up { address, rest, .. } = std::mem::replace(&mut device.stage, Stage::Resolving) else {
             unreachable!("a handshake was under way")
         };

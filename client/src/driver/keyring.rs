@@ -25,7 +25,7 @@ pub(super) struct Keyring {
     is_refused: bool,
     /// Whether devices on this machine are reached over TLS too.
     pub(super) is_tls_only: bool,
-    /// Devices for which the log has named a stranger since their last good handshake.
+    /// Devices for which the log has named an unauthenticated peer since their last good handshake.
     pub(super) impersonated: BTreeSet<DeviceId>,
 }
 

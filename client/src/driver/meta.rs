@@ -19,24 +19,24 @@ use cairn_proto::guests::{Claim, Ruling};
 use cairn_proto::ids::{ClientId, ClusterId, DeviceId, Generation, GroupCount, GuestTurn, Layer, Revision, VolumeId};
 use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::keys::Fingerprint;
-use cairn_proto::limits::GUEST_WORDS_BYTES_MAX;
+use cairn_proto::limits::GUEST_MESSAGE_BYTES_MAX;
 use cairn_proto::quorum::Quorums;
 use cairn_proto::tasks::TaskAnswer;
 use cairn_proto::units::ByteSize;
 use tokio::sync::{Semaphore, mpsc};
 
-pub(super) use self::tasks::attend;
+pub(super) use self::tasks::watch;
 use super::limits::{
     ADDRESSES_MAX, ATTACH_TRIES, CLAIM_DEADLINE, DESCRIBE_DEADLINE, LISTED_VOLUMES_MAX, META_CONCURRENCY_MAX,
     META_QUEUE_MAX, REPORTED_MEMBERS_MAX,
 };
 use super::mailbox::{Command, Mailbox};
-use super::snapshots::BasesQuestion;
+use super::snapshots::BasesRequest;
 use super::unlock::Unlocker;
 use super::volumes::Wanted;
 use crate::core::api::{
     Advice, AttachmentReport, ChangeOutcome, ConfigChange, ConnId, Described, DeviceEntry, DiskKind, Grant,
-    GroupConfig, GroupStatus, HeldVolume, MemberRole, MemberStatus, MetaAnswer, MetaError, MetaQuestion, MetaReply,
+    GroupConfig, GroupStatus, HeldVolume, MemberRole, MemberStatus, MetaAnswer, MetaCall, MetaError, MetaReply,
     MetaRequest, VolumeDescription, WaitReport,
 };
 use crate::keys::{Keks, get_volume};
@@ -102,7 +102,7 @@ pub(super) enum Job {
     /// For the core, with the draft of an encrypted volume that has no key here yet.
     Core(MetaRequest, Option<Arc<Draft>>, Wanted),
     /// Since which snapshots and bookmarks can a disk list its changes?
-    Bases(BasesQuestion),
+    Bases(BasesRequest),
     /// Tell which snapshots are open.
     Reading(Vec<(VolumeId, Layer)>),
     /// Judge a guest of this volume.
@@ -119,8 +119,8 @@ pub(super) enum Job {
     Answer(TaskAnswer),
 }
 
-/// Questions of different patience wait apart from each other. Without a metadata server those of the core take as long
-/// as a call may, and there are several for each volume; a device that is back is to be found all the same, and a
+/// Questions with different timeouts wait apart from each other. Without a metadata server those of the core take as
+/// long as a call may, and there are several for each volume; a device that is back is to be found all the same, and a
 /// volume that is open to be served to new connections. A silent key service must delay only the volumes that need it.
 const LANES: usize = 5;
 
@@ -277,7 +277,7 @@ async fn answer(client: MetaClient, identity: &Identity, job: Job) -> Command {
                 Err(error) => Command::Meta(answer(Err(error))),
             }
         }
-        Job::Bases(BasesQuestion { disk, asker, timeout }) => {
+        Job::Bases(BasesRequest { disk, asker, timeout }) => {
             Command::Bases(asker, snapshots::bases(&client.with_deadline(timeout), disk).await)
         }
         Job::Reading(open) => {
@@ -302,7 +302,7 @@ async fn answer(client: MetaClient, identity: &Identity, job: Job) -> Command {
 async fn claim(client: MetaClient, identity: &Identity, id: VolumeId, mut claim: Claim) -> Result<Ruling, MetaError> {
     let words = &mut claim.guest.words;
     *words = format!("{words} at {}", identity.words);
-    while words.len() > GUEST_WORDS_BYTES_MAX {
+    while words.len() > GUEST_MESSAGE_BYTES_MAX {
         words.pop();
     }
     let by = Some(admin::volume_selector::By::Id(id.0));
@@ -456,24 +456,24 @@ async fn ask(
     let by = Some(admin::volume_selector::By::Id(request.id.0));
     let volume = Some(admin::VolumeSelector { by });
     match &request.question {
-        MetaQuestion::Attach
-        | MetaQuestion::AttachFor(_)
-        | MetaQuestion::AttachFree
-        | MetaQuestion::Renew
-        | MetaQuestion::AttachForRepair => attach(client, identity, volume, &request.question, has_draft, wanted).await,
-        MetaQuestion::Detach {
+        MetaCall::Attach
+        | MetaCall::AttachFor(_)
+        | MetaCall::AttachFree
+        | MetaCall::Renew
+        | MetaCall::AttachForRepair => attach(client, identity, volume, &request.question, has_draft, wanted).await,
+        MetaCall::Detach {
             generation,
-            copies_equal,
+            replicas_equal,
             revision,
             told,
             next_write,
         } => {
-            let (generation, copies_equal) = (generation.get(), *copies_equal);
+            let (generation, replicas_equal) = (generation.get(), *replicas_equal);
             client
                 .detach(internal::DetachRequest {
                     volume,
                     generation,
-                    copies_equal,
+                    replicas_equal,
                     revision: revision.0,
                     told_revision: told.map(|told| told.0),
                     next_write: next_write.map(|seq| seq.get()),
@@ -482,16 +482,16 @@ async fn ask(
                 .map_err(failed)?;
             Ok(MetaReply::Detached)
         }
-        MetaQuestion::Amend { generation, amendment } => {
+        MetaCall::Amend { generation, amendment } => {
             tasks::amend(client, volume, *generation, amendment).await?;
             refresh(client, identity, request.id).await
         }
-        MetaQuestion::Refresh => refresh(client, identity, request.id).await,
-        MetaQuestion::Holding(holding) => recovery::report_holding(client, identity, holding).await,
-        MetaQuestion::Sources { snapshot, with_keys } => {
+        MetaCall::Refresh => refresh(client, identity, request.id).await,
+        MetaCall::Holding(holding) => recovery::report_holding(client, identity, holding).await,
+        MetaCall::Sources { snapshot, with_keys } => {
             snapshots::sources(&identity.unlocker(client), (request.id, *snapshot), *with_keys).await
         }
-        MetaQuestion::Probe => {
+        MetaCall::Probe => {
             let request = internal::GetGroupsRequest {
                 volume,
                 probe: true,
@@ -500,7 +500,7 @@ async fn ask(
             let response = client.get_groups(request).await.map_err(failed)?;
             Ok(MetaReply::Probed(held(identity, response)?))
         }
-        MetaQuestion::Configure { generation, changes } => configure(client, volume, *generation, changes).await,
+        MetaCall::Configure { generation, changes } => configure(client, volume, *generation, changes).await,
     }
 }
 
@@ -540,11 +540,11 @@ async fn attach(
     client: &MetaClient,
     identity: &Identity,
     volume: Option<admin::VolumeSelector>,
-    question: &MetaQuestion,
+    question: &MetaCall,
     has_draft: bool,
     wanted: &Wanted,
 ) -> Result<MetaReply, MetaError> {
-    let repair_worker = *question == MetaQuestion::AttachForRepair;
+    let repair_worker = *question == MetaCall::AttachForRepair;
     for _ in 0..ATTACH_TRIES {
         let seen = client.get_volume(volume.clone().into()).await;
         let seen = seen.map_err(failed)?;
@@ -737,7 +737,7 @@ fn description(volume: &admin::Volume) -> Result<VolumeDescription, MetaError> {
         replicas: byte(volume.replicas, "replicas")?,
         quorums: Quorums {
             write_quorum: byte(volume.write_quorum, "write quorum")?,
-            min_copies_one: volume.allow_single_replica,
+            allow_single_replica: volume.allow_single_replica,
         },
         layer: Layer(volume.layer),
         kind: if volume.origin.is_some() {

@@ -17,7 +17,7 @@ use super::directory::ThreadIndex;
 use super::host::Host;
 use super::limits::{REVOKED_KEYS_DEADLINE, START_DEADLINE};
 use super::mailbox::{Command, Mailbox, RepairEnded};
-use super::meta::{Identity, answer_jobs, attend, permits};
+use super::meta::{Identity, answer_jobs, permits, watch};
 use super::peers::Peers;
 use super::thread::{Driver, Ended, WAKER};
 use super::{Core, meta};
@@ -234,7 +234,7 @@ impl Running {
             tokio::spawn(async move {
                 tokio::select! {
                     _ = ended => {}
-                    () = attend(&meta, client, &mailbox) => {}
+                    () = watch(&meta, client, &mailbox) => {}
                 }
             });
         }

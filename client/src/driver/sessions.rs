@@ -1,6 +1,5 @@
 //! The driver's part of "one disk, one guest": it names guests, and does what their [gates](crate::fencing) want.
 
-use crate::frontend::{self, Cause};
 use std::fmt::Display;
 
 use cairn_proto::guests::Guest;
@@ -12,6 +11,7 @@ use super::meta::Job;
 use super::thread::Driver;
 use crate::core::api::{Event, VolumeDescription};
 use crate::fencing::api::{Arrival, ClaimMode, GuestAction, GuestEvent, SessionId};
+use crate::frontend::{self, Cause};
 
 impl Driver {
     /// Names a guest by its ID, or else by its process. `caller` describes one that has neither.

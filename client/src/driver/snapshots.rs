@@ -15,7 +15,7 @@ use crate::frontend::Tag;
 
 /// Asks for the [`Bases`](crate::frontend::Bases) of a disk.
 #[derive(Debug)]
-pub(super) struct BasesQuestion {
+pub(super) struct BasesRequest {
     pub(super) disk: admin::SnapshotSelector,
     pub(super) asker: (FrontendId, Tag),
     pub(super) timeout: Duration,

@@ -204,7 +204,7 @@ pub(super) fn description(name: &str) -> Option<VolumeDescription> {
         replicas: 3,
         quorums: Quorums {
             write_quorum: 2,
-            min_copies_one: false,
+            allow_single_replica: false,
         },
         layer: Layer(0),
         checksum: ChecksumAlgorithm::Crc32,

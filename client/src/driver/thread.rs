@@ -184,7 +184,7 @@ impl Driver {
                 self.note(event);
             }
             for command in self.peers.own_mailbox().take() {
-                self.obey(command);
+                self.handle_command(command);
             }
             if self.core.poll_timeout().is_some_and(|at| at <= self.now) {
                 self.core.handle_timeout(self.now);
@@ -372,11 +372,11 @@ impl Driver {
 
     /// Hands a question over to those who may wait for an answer.
     pub(super) fn ask(&mut self, job: Job) -> Result<(), MetaError> {
-        self.metrics.meta_questions.increment(1);
+        self.metrics.meta_calls.increment(1);
         self.asked.put(job)
     }
 
-    fn obey(&mut self, command: Command) {
+    fn handle_command(&mut self, command: Command) {
         match command {
             Command::Described { ticket, answer } => self.described(ticket, answer),
             Command::Catalogue { ticket, answer } => {
@@ -391,7 +391,7 @@ impl Driver {
             Command::MetaWithKey(answer, volume, key) => {
                 self.volumes.unlock(volume, &key);
                 self.core.handle(self.now, Event::Unlocked { volume, key });
-                self.obey(Command::Meta(answer));
+                self.handle_command(Command::Meta(answer));
             }
             Command::Ruled(volume, ruling) => {
                 self.claims -= 1;

@@ -121,7 +121,7 @@ impl Unlocker<'_> {
             next_write: None,
             volume: by_id(id),
             generation: generation.get(),
-            copies_equal: false,
+            replicas_equal: false,
             revision: 0,
         };
         let _ = self.meta.detach(request).await;

@@ -181,7 +181,7 @@ impl<T> Gate<T> {
                 if let Some(id) = pending.handover_of {
                     self.tell(GuestAction::HandedOver(id));
                 } else if !pending.claim.want.is_goodbye() {
-                    self.obey(now, &pending, ruling);
+                    self.handle_command(now, &pending, ruling);
                 }
                 self.serve();
                 self.claim(pending.claim.want == Want::Look);
@@ -203,7 +203,7 @@ impl<T> Gate<T> {
         }
     }
 
-    fn obey(&mut self, now: Time, pending: &Pending, ruling: Ruling) {
+    fn handle_command(&mut self, now: Time, pending: &Pending, ruling: Ruling) {
         let (claim, name) = (&pending.claim, pending.claim.guest.name);
         let was_shared = std::mem::replace(&mut self.is_shared, ruling.is_shared);
         if self.link == Link::Attached && ruling.held.is_none() {

@@ -24,7 +24,7 @@ use cairn_proto::time::Time;
 
 use self::api::{Arrival, ClaimMode, Effect, GuestAction, GuestEvent, Need, SessionId};
 use self::claims::{Goodbye, Pending};
-use self::limits::{ABSENT_MAX, GOODBYES_MAX, HANDOVER_PATIENCE, READER_PATIENCE};
+use self::limits::{ABSENT_MAX, GOODBYES_MAX, HANDOVER_TIMEOUT, READER_TIMEOUT};
 use crate::volume::api::VolumeError;
 
 /// The guests of one volume in one run of an export. `T` is an operation.
@@ -180,7 +180,7 @@ impl<T> Gate<T> {
         }
         // Only meta knows whether a moved guest may read.
         if session.waiting.is_empty() && need == Need::Read && session.arrival.rings.is_none() {
-            session.mark_at = Some(now + READER_PATIENCE);
+            session.mark_at = Some(now + READER_TIMEOUT);
         }
         if session.waiting.is_empty() {
             session.waits_since = now;
@@ -293,7 +293,7 @@ impl<T> Gate<T> {
             is_marked: arrival.is_marked,
         });
         let session = Session {
-            patient_until: arrival.rings.map(|_| now + HANDOVER_PATIENCE),
+            patient_until: arrival.rings.map(|_| now + HANDOVER_TIMEOUT),
             ask_at: None,
             arrival,
             stage: Stage::Fresh,

@@ -55,7 +55,7 @@ impl Bench {
 
     fn tell(&mut self, event: GuestEvent) {
         self.gate.handle(Time::ZERO, event);
-        self.obey();
+        self.handle_command();
     }
 
     fn submit(&mut self, id: u64, need: Need, op: u32) -> &mut Bench {
@@ -63,7 +63,7 @@ impl Bench {
         self.gate
             .effects
             .extend(at_once.map(|op| Effect::Start(SessionId(id), need, op)));
-        self.obey();
+        self.handle_command();
         self
     }
 
@@ -74,7 +74,7 @@ impl Bench {
         self
     }
 
-    fn obey(&mut self) {
+    fn handle_command(&mut self) {
         while let Some(effect) = self.gate.poll_effect() {
             match effect {
                 Effect::Start(id, need, op) => {
@@ -139,7 +139,7 @@ fn only_the_goodbye_is_asked_again_for_a_guest_that_has_left() {
         bench.claim = None;
         bench.tell(GuestEvent::Ruled(Err(MetaError::Unreachable(String::new()))));
         bench.gate.handle_timeout(Time::MAX);
-        bench.obey();
+        bench.handle_command();
         assert_eq!(
             (bench.claim.as_ref().unwrap().want, bench.gate.finished()),
             (Want::Goodbye, None)

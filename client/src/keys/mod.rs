@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_kek_that_is_missing_wrong_or_exposed_is_refused_with_words() {
+    async fn a_kek_that_is_missing_wrong_or_exposed_is_refused_with_message() {
         let dir = tempfile::tempdir().unwrap();
         let file = |name: &str, mode, text: &str| {
             let path = dir.path().join(name);

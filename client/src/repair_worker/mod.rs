@@ -189,8 +189,8 @@ mod tests {
             client: ClientId([2; 16]),
             limits: CoreLimits::DEFAULT,
         });
-        let mut founding = cairn_meta::Founding::new(1, &silent.local_addr().unwrap().to_string()).unwrap();
-        let credential = founding.principal("n", &[cairn_trust::Role::Node], &[]).unwrap();
+        let mut bootstrap = cairn_meta::Bootstrap::new(1, &silent.local_addr().unwrap().to_string()).unwrap();
+        let credential = bootstrap.principal("n", &[cairn_trust::Role::Node], &[]).unwrap();
         let (running, _questions) = spawn(
             vec![core],
             cairn_trust::Identity::new(&credential),

@@ -32,7 +32,7 @@ pub struct AheadLimits {
     /// A read elsewhere ends a scan if it has so many bytes. Smaller ones may be another program's.
     pub ending_bytes: u64,
     /// A scan that stands still ends after one to two times this duration.
-    pub patience: Duration,
+    pub timeout: Duration,
 }
 
 impl VolumeLimits {
@@ -47,7 +47,7 @@ impl VolumeLimits {
             window_bytes: 256 << 10,
             bytes_max: 1 << 20,
             ending_bytes: 64 << 10,
-            patience: Duration::from_secs(1),
+            timeout: Duration::from_secs(1),
         },
     };
 }

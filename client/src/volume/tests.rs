@@ -162,7 +162,7 @@ impl Bench {
 }
 
 #[test]
-fn what_lies_outside_is_refused_with_words() {
+fn what_lies_outside_is_refused_with_message() {
     let mut bench = Bench::new(VolumeLimits::DEFAULT);
     let refused = [
         VolumeOp::Read {

@@ -16,7 +16,7 @@ use crate::state::model::{
     DeviceState, Group, Holder, Node, Spread, Volume, {self},
 };
 use crate::state::principals::Principal;
-use crate::state::{Refusal, State, catalog, events};
+use crate::state::{Refusal, State, events, labels};
 
 pub(crate) fn invalid(message: impl Into<String>) -> Refusal {
     Refusal::new(Code::InvalidArgument, message)
@@ -220,7 +220,7 @@ pub(crate) fn to_volume(id: VolumeId, volume: &Volume) -> admin::Volume {
         group_count: volume.group_count.get().into(),
         replicas: volume.replicas.into(),
         write_quorum: volume.write_quorum.into(),
-        allow_single_replica: volume.min_copies_one,
+        allow_single_replica: volume.allow_single_replica,
         checksum_algorithm: volume.checksum as u32,
         key: volume
             .key
@@ -296,7 +296,7 @@ fn to_domain(domain: &model::FailureDomain) -> admin::Location {
     admin::Location { room, rack, host }
 }
 
-pub(crate) fn to_schedule(name: &str, schedule: &catalog::Schedule) -> admin::Schedule {
+pub(crate) fn to_schedule(name: &str, schedule: &labels::Schedule) -> admin::Schedule {
     admin::Schedule {
         name: name.to_string(),
         every_ms: schedule.every_ms,

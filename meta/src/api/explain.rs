@@ -51,7 +51,7 @@ pub(crate) fn stop(
 
     let mut answer = ExplainStopResponse {
         stopped: Some(names(world, access, &with_clones(world, &outage.stopped, stops))),
-        one_replica_left: Some(names(world, access, &outage.one_copy_left)),
+        one_replica_left: Some(names(world, access, &outage.one_replica_left)),
         metadata_stops: !hit.is_empty() && !leaves_majority(&down),
         member_ids: hit.into_iter().collect(),
         more: Vec::new(),

@@ -137,7 +137,7 @@ async fn drain_node(
             node: name_of(world.state, node),
             node_id,
             draining: drain,
-            replicas: world.state.copies_on(node).count() as u64,
+            replicas: world.state.replicas_on(node).count() as u64,
         },
     );
     answer.await
@@ -156,7 +156,7 @@ async fn drain_device(call: Call, request: DrainDeviceRequest) -> Result<DrainDe
         move |_, world| DrainDeviceResponse {
             device: device.uuid.to_string(),
             draining: drain,
-            replicas: world.state.copies_on_device(device).count() as u64,
+            replicas: world.state.replicas_on_device(device).count() as u64,
         },
     );
     answer.await

@@ -12,9 +12,9 @@ use tonic::Status;
 use crate::api::call::Call;
 use crate::api::convert::{generation, invalid, page, present, request_id, selector, to_volume, uuid_text};
 use crate::api::internal::tasks::pursue;
-use crate::conductor::Wish;
 use crate::limits::{DELETIONS_AT_ONCE_MAX, FIRST_REPORTS_MS, RELEASE_GRACE_MS, TASK_REPEAT_MS, VOLUMES_AT_ONCE_MAX};
 use crate::server::driver::World;
+use crate::snapshot_jobs::Wish;
 use crate::state::access::{Access, Rpc};
 use crate::state::codec::Code as _;
 use crate::state::command::{
@@ -250,7 +250,7 @@ fn deletion(
         found.extend(to_snapshot(world, id, layer));
     }
     let DeleteSnapshotsRequest {
-        keep_bookmark: keep_mark,
+        keep_bookmark,
         when_unused,
         force,
         ..
@@ -258,7 +258,7 @@ fn deletion(
     Ok((
         command::DeleteSnapshots {
             snapshots,
-            keep_mark,
+            keep_bookmark,
             when_unused,
             force,
             cause: String::new(),

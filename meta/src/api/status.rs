@@ -178,7 +178,7 @@ fn drains(world: &World<'_>) -> Vec<Drain> {
             ..Drain::default()
         };
         for (group_id, group, device) in state
-            .copies_on(id)
+            .replicas_on(id)
             .filter(|(.., device)| only.is_none_or(|only| only == *device))
         {
             drain.replicas_left += 1;
@@ -288,7 +288,7 @@ fn problems(world: &World<'_>, totals: &Totals, unwell: &[VolumeCondition]) -> V
 /// The next step that gets rid of a lost device. It names a command only if meta would carry it out now.
 fn way_out(world: &World<'_>, id: &DeviceId) -> String {
     let silent = world.soft.silent(world.state, world.now);
-    if world.state.copies_on_device(*id).next().is_none() {
+    if world.state.replicas_on_device(*id).next().is_none() {
         format!("run `cairn device remove {}`", id.uuid)
     } else if world.state.check_drain(*id, &silent).is_ok() {
         format!("give it up with `cairn device drain {}`", id.uuid)
@@ -462,7 +462,7 @@ fn volume_problems(
     }
     if totals.degraded > totals.excused {
         let volumes = described(world, unwell, GroupCondition::is_degraded, "degraded");
-        let cure = match (totals.filling, HealSettings::of(world.state).patience().as_secs()) {
+        let cure = match (totals.filling, HealSettings::of(world.state).timeout().as_secs()) {
             (0, after) => format!("Cairn rebuilds a replica elsewhere after its device has been down for {after} s"),
             _ => "Cairn is filling the missing replicas".to_string(),
         };

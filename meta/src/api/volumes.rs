@@ -13,14 +13,14 @@ use crate::api::convert::{invalid, page, parse, spread, to_placement, to_schedul
 use crate::api::snapshots::layer_of;
 use crate::api::{recovery, status};
 use crate::limits::{COMMAND_SILENCE_MS, FLATTEN_FREE_PERCENT_MIN, PAGE_BYTES_MAX, PAGE_MAX, UNHEALTHY_MAX};
+use crate::retention::Moment;
 use crate::server::driver::World;
 use crate::state::access::{Access, Rpc};
-use crate::state::catalog::{
+use crate::state::command::{Command, Selector};
+use crate::state::labels::{
     Edits, {self},
 };
-use crate::state::command::{Command, Selector};
 use crate::state::{Outcome, Refusal, State, command, history};
-use crate::upkeep::Moment;
 
 service! {
     volumes_server::Volumes {
@@ -80,7 +80,7 @@ fn creation(
         size_bytes: request.size_bytes,
         replicas: small(replicas, "number of replicas")?,
         write_quorum: small(quorum, "write quorum")?,
-        min_copies_one: request.allow_single_replica,
+        allow_single_replica: request.allow_single_replica,
         kek: request.kek,
         spread: spread(request.failure_domain)?,
         shared: request.shared,
@@ -91,7 +91,7 @@ fn creation(
 fn created(outcome: Outcome, world: &mut World<'_>) -> Volume {
     let volume = volume_of(outcome);
     Volume {
-        replicas_missing: Some(world.state.copies_missing(VolumeId(volume.id)) as u32),
+        replicas_missing: Some(world.state.replicas_missing(VolumeId(volume.id)) as u32),
         ..volume
     }
 }
@@ -370,7 +370,7 @@ async fn change_schedules(call: Call, request: ChangeSchedulesRequest) -> Result
         let (key, value) = label.ok_or_else(|| refuse(invalid("write the schedule's label as KEY=VALUE")))?;
         let (key, value) = (key.to_string(), value.to_string());
         let (name, schedule) = schedule(on);
-        set.push((name, catalog::LabelSchedule { key, value, schedule }));
+        set.push((name, labels::LabelSchedule { key, value, schedule }));
     }
     let change = command::ChangeSchedules {
         schedules: edits(set.into_iter(), request.remove),
@@ -397,16 +397,16 @@ fn schedule(
     Schedule {
         name, every_ms, keep, ..
     }: Schedule,
-) -> (String, catalog::Schedule) {
-    (name, catalog::Schedule { every_ms, keep })
+) -> (String, labels::Schedule) {
+    (name, labels::Schedule { every_ms, keep })
 }
 
-/// Runs the leader's upkeep, and returns what it wants proposed.
-pub(crate) fn upkeep(world: &mut World<'_>) -> Vec<command::Command> {
+/// Runs the leader's retention work, and returns what it wants proposed.
+pub(crate) fn retention(world: &mut World<'_>) -> Vec<command::Command> {
     // They leave the world for a moment, because the planner looks at the rest of it.
-    let (mut upkeep, mut conductor) = (
-        std::mem::take(&mut world.soft.upkeep),
-        std::mem::take(&mut world.soft.conductor),
+    let (mut retention, mut snapshot_jobs) = (
+        std::mem::take(&mut world.soft.retention),
+        std::mem::take(&mut world.soft.snapshot_jobs),
     );
     let moment = Moment {
         state: world.state,
@@ -416,8 +416,8 @@ pub(crate) fn upkeep(world: &mut World<'_>) -> Vec<command::Command> {
         now: world.now,
         unix_ms: world.clocks().agreed_ms(),
     };
-    let plan = upkeep.plan(&moment, &mut conductor);
-    (world.soft.upkeep, world.soft.conductor) = (upkeep, conductor);
+    let plan = retention.plan(&moment, &mut snapshot_jobs);
+    (world.soft.retention, world.soft.snapshot_jobs) = (retention, snapshot_jobs);
     metrics::counter!("cairn_meta_schedule_failures_total").increment(plan.failures.len() as u64);
     plan.failures.iter().for_each(|failure| tracing::warn!("{failure}"));
     plan.commands
@@ -427,7 +427,7 @@ pub(crate) fn upkeep(world: &mut World<'_>) -> Vec<command::Command> {
 pub(crate) fn problem(world: &World<'_>, access: &Access) -> Option<Problem> {
     let mut failing = world
         .soft
-        .upkeep
+        .retention
         .failing()
         .filter(|(id, _)| world.reaches(access, Rpc::GetVolume, *id));
     let (id, why) = failing.next()?;

@@ -52,7 +52,7 @@ fn note(view: &View, (id, device): (&DeviceId, &Device), absence: Duration, now:
         false => view.silence(id, now) >= ms(SILENCE_NOTED_MS.0),
     };
     let noted = ms(device.life.absent_ms);
-    let has_grown = noted < view.patience && absence >= noted + ms(ABSENCE_STEP_MS);
+    let has_grown = noted < view.timeout && absence >= noted + ms(ABSENCE_STEP_MS);
     (silent != device.silent || has_grown || absence < noted).then(|| DeviceNote {
         id: *id,
         silent,

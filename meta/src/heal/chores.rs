@@ -7,7 +7,7 @@ use cairn_proto::ids::VolumeId;
 use cairn_proto::planted::Planted;
 use cairn_proto::time::Time;
 
-use super::decide::{Standings, copies_within_reach};
+use super::decide::{Standings, replicas_within_reach};
 use super::view::View;
 use crate::limits::{
     FLATTEN_FREE_PERCENT_MIN, HOLDER_WANTED_MS, REPAIR_PAUSE_MS, REPAIRS_PER_NODE_MAX, URGENT_TASKS_PER_NODE_MAX,
@@ -72,7 +72,7 @@ impl Chores {
             };
             // A repair worker ejects a member that is away. Only somebody who waits is worth that.
             let is_possible = state.groups_of(*id).all(|(_, group)| match rank {
-                URGENT => copies_within_reach(volume, group, standings).is_some(),
+                URGENT => replicas_within_reach(volume, group, standings).is_some(),
                 _ => group.in_sync.iter().all(|device| standings.is_well(device)),
             });
             if is_possible {
@@ -85,8 +85,8 @@ impl Chores {
     fn rank(&self, state: &State, id: &VolumeId, volume: &Volume, planted: Planted) -> Option<usize> {
         let is_untold = volume.history.is_untold() && !planted.is(Planted::LeftUntold);
         // Guests wait until an import is undone. A living importer keeps its volume.
-        let is_to_undo = volume.history.import.is_some() && !volume.copies_equal;
-        if volume.is_evicted() || is_to_undo || (self.is_wanted(id) && (is_untold || !volume.copies_equal)) {
+        let is_to_undo = volume.history.import.is_some() && !volume.replicas_equal;
+        if volume.is_evicted() || is_to_undo || (self.is_wanted(id) && (is_untold || !volume.replicas_equal)) {
             Some(URGENT)
         } else if !volume.is_at_rest() || self.resting.contains_key(id) {
             // Replicas that may differ call a repair worker anyway.

@@ -111,7 +111,7 @@ impl VolumeCondition {
     }
 
     /// Replicas in sync and within reach of the group that has the fewest.
-    pub fn fewest_copies(&self) -> usize {
+    pub fn fewest_replicas(&self) -> usize {
         self.groups.iter().map(|group| group.reachable).min().unwrap_or(0)
     }
 }
@@ -162,7 +162,7 @@ impl<'a> Conditions<'a> {
             }
         }
         totals.groups = state.groups().len() as u64;
-        unwell.sort_by_key(|condition| (condition.fewest_copies(), condition.volume));
+        unwell.sort_by_key(|condition| (condition.fewest_replicas(), condition.volume));
         (totals, unwell)
     }
 
@@ -228,7 +228,7 @@ impl<'a> Conditions<'a> {
             phase: said.map(|said| said.phase),
             // A release with equal replicas is newer than any report.
             compared_percent: said
-                .filter(|said| said.is_comparing() && !volume.copies_equal)
+                .filter(|said| said.is_comparing() && !volume.replicas_equal)
                 .map(|said| said.compared_percent),
         }
     }
@@ -268,7 +268,7 @@ impl<'a> Conditions<'a> {
             let remaining_ms = match state {
                 RepairState::AwaitingReturn if !self.state.is_in_maintenance(device) => {
                     let silence = self.view.absence(device, &self.state.devices()[device], self.now);
-                    let left = self.settings.patience().saturating_sub(silence);
+                    let left = self.settings.timeout().saturating_sub(silence);
                     Some(u64::try_from(left.as_millis()).unwrap_or(u64::MAX))
                 }
                 RepairState::Copying => rate.and_then(|rate| time_for(progress.lacking_blocks, rate)),

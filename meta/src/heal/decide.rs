@@ -16,7 +16,7 @@ use super::chores::places;
 use super::moves::moves;
 use super::view::{Task, View};
 use crate::limits::{
-    NODE_SILENCE_MS, REBUILD_AFTER_MS, REBUILDS_MAX, REPAIR_PAUSE_MS, REPAIR_STUCK_MS, UNEQUAL_COPIES_PAUSE_MS,
+    NODE_SILENCE_MS, REBUILD_AFTER_MS, REBUILDS_MAX, REPAIR_PAUSE_MS, REPAIR_STUCK_MS, UNEQUAL_REPLICAS_PAUSE_MS,
 };
 use crate::state::command::{Command, MoveMember, NoteDevices, ReplaceMember};
 use crate::state::model::{DeviceState, Group, State, Volume};
@@ -38,7 +38,7 @@ impl HealSettings {
     }
 
     /// How long a silent device is waited for: at least the [`NODE_SILENCE_MS`] after which it counts as silent.
-    pub fn patience(&self) -> Duration {
+    pub fn timeout(&self) -> Duration {
         self.rebuild_after.max(ms(NODE_SILENCE_MS))
     }
 }
@@ -77,14 +77,14 @@ pub(crate) struct Standings {
 
 impl Standings {
     pub(crate) fn new(state: &State, view: &View, now: Time, settings: &HealSettings) -> Standings {
-        let patience = settings.patience();
+        let timeout = settings.timeout();
         let standing = |id: &DeviceId, device: &crate::state::model::Device| match device.state {
             DeviceState::Failed | DeviceState::Replaced | DeviceState::Removed => Standing::Lost,
             DeviceState::Active if view.is_served(id, now) => Standing::Well,
             DeviceState::Active if state.is_in_maintenance(id) => Standing::Away,
             // An operator drains a dead disk to end the wait for it.
             DeviceState::Active if device.silent && device.life.draining.is_some() => Standing::Lost,
-            DeviceState::Active if view.absence(id, device, now) >= patience => Standing::Lost,
+            DeviceState::Active if view.absence(id, device, now) >= timeout => Standing::Lost,
             DeviceState::Active => Standing::Away,
         };
         let all = state.devices().iter().map(|(id, device)| (*id, standing(id, device)));
@@ -138,7 +138,7 @@ impl Standings {
 
 /// What the leader should propose now, in order. The nodes that shall repair volumes are noted in the view.
 pub fn decide(state: &State, view: &mut View, now: Time, settings: &HealSettings) -> Vec<Command> {
-    view.patience = settings.patience();
+    view.timeout = settings.timeout();
     view.follow(state, now);
     let standings = Standings::new(state, view, now, settings);
     assign(state, view, &standings, now);
@@ -229,7 +229,7 @@ fn replacements(state: &State, view: &View, standings: &Standings, now: Time) ->
         if want.is_none() && group.rebuilding.is_empty() {
             continue;
         }
-        let copies = copies_within_reach(volume, group, standings);
+        let copies = replicas_within_reach(volume, group, standings);
         if copies.is_some() {
             for device in &group.rebuilding {
                 *filling.entry(*device).or_default() += 1;
@@ -396,7 +396,7 @@ fn assign(state: &State, view: &mut View, standings: &Standings, now: Time) {
 /// Groups with too few members don't count for the limits of healing. Otherwise: 1. Many groups lose all replicas but one
 /// for good. 2. They have the fewest replicas, so they get all the spares, which can never be filled. 3. No other group
 /// gets a spare any more.
-pub(super) fn copies_within_reach(volume: &Volume, group: &Group, standings: &Standings) -> Option<usize> {
+pub(super) fn replicas_within_reach(volume: &Volume, group: &Group, standings: &Standings) -> Option<usize> {
     let copies = group.in_sync.iter().filter(|device| standings.is_well(device)).count();
     (copies >= volume.quorums().seal(group.in_sync.len())).then_some(copies)
 }
@@ -405,7 +405,7 @@ pub(super) fn copies_within_reach(volume: &Volume, group: &Group, standings: &St
 fn needy(state: &State, view: &View, standings: &Standings, now: Time) -> BTreeMap<VolumeId, usize> {
     let mut needy: BTreeMap<VolumeId, usize> = BTreeMap::new();
     let mut add = |volume: VolumeId, group: &Group| {
-        if let Some(copies) = copies_within_reach(&state.volumes()[&volume], group, standings) {
+        if let Some(copies) = replicas_within_reach(&state.volumes()[&volume], group, standings) {
             let least = needy.entry(volume).or_insert(copies);
             *least = copies.min(*least);
         }
@@ -423,7 +423,7 @@ fn needy(state: &State, view: &View, standings: &Standings, now: Time) -> BTreeM
     }
     for volume in view
         .without_reporting_guest(state, now)
-        .filter(|id| view.needs_equal_copies(**id, state, now))
+        .filter(|id| view.needs_equal_replicas(**id, state, now))
     {
         // While a member is away the volume waits for it: a coordinator that started now would have to eject it.
         // But a revoked holder must be fenced now.
@@ -495,7 +495,7 @@ fn renew_tasks(state: &State, view: &mut View, now: Time) {
             (task.generation_seen, task.over) = (known.generation, None);
         } else if known.generation.get() == own {
             let over = *task.over.get_or_insert(now);
-            if now.saturating_since(over) >= ms(UNEQUAL_COPIES_PAUSE_MS) || view.chores.is_wanted(volume) {
+            if now.saturating_since(over) >= ms(UNEQUAL_REPLICAS_PAUSE_MS) || view.chores.is_wanted(volume) {
                 (task.generation_seen, task.since, task.over) = (known.generation, now, None);
             }
         }

@@ -48,7 +48,7 @@ impl View {
             .into_iter()
             .flat_map(|it| &it.members);
         let told = members.filter(|(device, progress)| progress.complete && group.in_sync.contains(device));
-        (volume.holder.is_none() && volume.copies_equal) || told.count() >= usize::from(volume.write_quorum)
+        (volume.holder.is_none() && volume.replicas_equal) || told.count() >= usize::from(volume.write_quorum)
     }
 
     /// Whether blocks of the group may be damaged on all members. That can't be ruled out when a node has named as many

@@ -10,7 +10,7 @@ use cairn_proto::limits::MEMBERS_MAX;
 use cairn_proto::planted::Planted;
 use cairn_proto::time::Time;
 
-use super::decide::{Standings, copies_within_reach, kept_though_lost};
+use super::decide::{Standings, kept_though_lost, replicas_within_reach};
 use super::late::returns;
 use super::view::View;
 use crate::limits::{
@@ -67,7 +67,7 @@ impl Load {
             rebuilding: 0,
         };
         for (_, volume, group) in state.resolve(state.groups_not_whole()) {
-            if group.rebuilding.is_empty() || copies_within_reach(volume, group, standings).is_none() {
+            if group.rebuilding.is_empty() || replicas_within_reach(volume, group, standings).is_none() {
                 continue;
             }
             let moves = usize::from(group.moving.is_some());

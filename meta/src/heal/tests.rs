@@ -1,10 +1,10 @@
 //! What the leader decides, without a leader.
 
 mod late;
-mod life;
 mod moving;
+mod nodes;
 mod placeholders;
-mod unequal_copies;
+mod unequal_replicas;
 
 use std::time::Duration;
 
@@ -109,14 +109,14 @@ impl Story {
     }
 
     /// The holder gives the volume back.
-    fn detach(&mut self, copies_equal: bool) {
+    fn detach(&mut self, replicas_equal: bool) {
         let generation = self.fixture.0.volumes()[&VolumeId(1)].generation;
         let detach = Detach {
             told: None,
             revision: Default::default(),
             volume: by_name("v"),
             generation,
-            copies_equal,
+            replicas_equal,
             next_write: None,
         };
         self.fixture.apply(detach).unwrap();
@@ -239,7 +239,7 @@ fn a_device_that_is_lost_is_replaced_after_the_set_time_and_not_before() {
     story.attach(1, false);
     story.dies(3);
     story.pass_with(None, 12);
-    assert_eq!(story.count(EventKind::DeviceSilent), 1);
+    assert_eq!(story.count(EventKind::DeviceDown), 1);
     story.configure(&[1, 2], &[]);
     story.pass_with(None, 46);
     assert_eq!(story.group().stale, [device(3)], "it has time to come back");
@@ -262,7 +262,7 @@ fn a_device_that_comes_back_in_time_is_not_replaced() {
     story.pass_with(None, 100);
     assert_eq!(story.group().stale, [device(3)]);
     assert_eq!(
-        (story.count(EventKind::DeviceSilent), story.count(EventKind::DeviceBack)),
+        (story.count(EventKind::DeviceDown), story.count(EventKind::DeviceBack)),
         (1, 1)
     );
 }
@@ -278,7 +278,7 @@ fn a_device_that_flaps_makes_no_more_events_than_the_hysteresis_allows() {
             story.pass(3);
         }
     }
-    let events = story.count(EventKind::DeviceSilent) + story.count(EventKind::DeviceBack);
+    let events = story.count(EventKind::DeviceDown) + story.count(EventKind::DeviceBack);
     assert_eq!(events, 1, "it was silent once, and never back for long enough");
 }
 
@@ -319,7 +319,7 @@ fn without_a_device_that_stands_apart_there_is_rather_a_copy_less() {
 }
 
 #[test]
-fn groups_with_the_fewest_copies_come_first_and_no_more_than_the_limits_at_once() {
+fn groups_with_the_fewest_replicas_come_first_and_no_more_than_the_limits_at_once() {
     let mut story = Story::new();
     for number in 0..12 {
         story.fixture.apply(create(&format!("w{number}"), GIB)).unwrap();
@@ -603,7 +603,7 @@ fn a_guest_that_comes_and_goes_between_two_looks_leaves_the_volume_to_its_repair
             revision: Default::default(),
             volume: Selector::Id(VolumeId(1)),
             generation,
-            copies_equal: true,
+            replicas_equal: true,
             next_write: None,
         })
         .unwrap();
@@ -618,7 +618,7 @@ fn a_guest_that_comes_and_goes_between_two_looks_leaves_the_volume_to_its_repair
             revision: Default::default(),
             volume: Selector::Id(VolumeId(1)),
             generation,
-            copies_equal: true,
+            replicas_equal: true,
             next_write: None,
         })
         .unwrap();

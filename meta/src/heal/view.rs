@@ -14,7 +14,7 @@ use super::chores::Chores;
 use super::cursor::Cursor;
 use crate::limits::{
     ATTACHMENTS_HEARD_MAX, COMMAND_SILENCE_MS, DAMAGED_VOLUMES_MAX, HELD_VOLUMES_MAX, HOLDER_SILENCE_MS,
-    NODE_SILENCE_MS, RATE_SAMPLE_MS, REPAIR_WORKER_SILENCE_MS, UNEQUAL_COPIES_PAUSE_MS,
+    NODE_SILENCE_MS, RATE_SAMPLE_MS, REPAIR_WORKER_SILENCE_MS, UNEQUAL_REPLICAS_PAUSE_MS,
 };
 use crate::state::model::{Group, State, Volume};
 
@@ -125,7 +125,7 @@ struct Heard {
 pub struct View {
     pub(crate) leader_since: Time,
     /// How long a silent device is waited for.
-    pub(crate) patience: Duration,
+    pub(crate) timeout: Duration,
     devices: BTreeMap<DeviceId, Heard>,
     /// Devices that their node did not serve any more when it was restarted, until they are heard of again.
     left: BTreeSet<DeviceId>,
@@ -303,7 +303,7 @@ impl View {
             .collect();
 
         let mut abandoned = Cursor::new(&self.abandoned);
-        let unequal = state.volumes().iter().filter(|(_, known)| !known.copies_equal);
+        let unequal = state.volumes().iter().filter(|(_, known)| !known.replicas_equal);
         let free = unequal.filter(|(_, known)| known.holder.is_none());
         self.abandoned = free
             .map(|(volume, known)| {
@@ -389,7 +389,7 @@ impl View {
             && state
                 .volumes()
                 .get(&id.volume)
-                .is_some_and(|volume| !volume.copies_equal)
+                .is_some_and(|volume| !volume.replicas_equal)
     }
 
     /// The members that keep their group from being served, as living holders say.
@@ -490,7 +490,7 @@ impl View {
             served.is_some_and(|served| served >= ms(HOLDER_SILENCE_MS))
         };
         let unheard = group.in_sync.iter().filter(|device| !is_heard(device));
-        let is_lost = |device: &&DeviceId| self.silence(device, now) >= self.patience;
+        let is_lost = |device: &&DeviceId| self.silence(device, now) >= self.timeout;
         unheard.clone().count() >= quorum && unheard.filter(is_lost).count() < quorum
     }
 
@@ -506,7 +506,7 @@ impl View {
             let is_guest = volume.holder.as_ref().is_some_and(|holder| !holder.repair_worker);
             let is_fresh = |known: &Attachment| now.saturating_since(known.heard) < ms(HOLDER_SILENCE_MS);
             let reports = is_guest && attachments.seek(id).is_some_and(is_fresh);
-            (!volume.copies_equal && !reports).then_some(id)
+            (!volume.replicas_equal && !reports).then_some(id)
         })
     }
 
@@ -518,8 +518,8 @@ impl View {
 
     /// Whether the replicas of a volume may be unequal, and only a repair worker can make them equal: it was released so
     /// and nobody has attached it for a moment, or its holder has died, or a repair worker holds it already.
-    pub(crate) fn needs_equal_copies(&self, volume: VolumeId, state: &State, now: Time) -> bool {
-        let Some(known) = state.volumes().get(&volume).filter(|known| !known.copies_equal) else {
+    pub(crate) fn needs_equal_replicas(&self, volume: VolumeId, state: &State, now: Time) -> bool {
+        let Some(known) = state.volumes().get(&volume).filter(|known| !known.replicas_equal) else {
             return false;
         };
         if self.planted.is(Planted::LeftUnsettled) {
@@ -528,7 +528,7 @@ impl View {
         match &known.holder {
             None => {
                 let since = self.abandoned.get(&volume).map(|(_, since)| *since);
-                since.is_some_and(|since| now.saturating_since(since) >= ms(UNEQUAL_COPIES_PAUSE_MS))
+                since.is_some_and(|since| now.saturating_since(since) >= ms(UNEQUAL_REPLICAS_PAUSE_MS))
             }
             Some(holder) => holder.repair_worker || self.displaceable(volume, state, now).is_some(),
         }

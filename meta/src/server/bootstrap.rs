@@ -33,39 +33,39 @@ const FORMAT: u16 = 1;
 
 /// A new or a recovered cluster of one metadata server. It exists only in memory until [`store`](Self::store).
 #[derive(Debug)]
-pub struct Founding {
+pub struct Bootstrap {
     cluster: ClusterId,
     key: ClusterKey,
     address: String,
     state: State,
 }
 
-impl Founding {
+impl Bootstrap {
     /// Draws the cluster's id and key. `address` is the `host:port` at which others reach server `id`.
     ///
     /// # Errors
     /// The id is 0, or the address is not valid.
-    pub fn new(id: u64, address: &str) -> Result<Founding, MetaError> {
-        Founding::with_key(ClusterId(*random()), ClusterKey(*random()), id, address)
+    pub fn new(id: u64, address: &str) -> Result<Bootstrap, MetaError> {
+        Bootstrap::with_key(ClusterId(*random()), ClusterKey(*random()), id, address)
     }
 
     /// As [`new`](Self::new), with a cluster id and key that the caller has drawn.
     ///
     /// # Errors
     /// As [`new`](Self::new).
-    pub fn with_key(cluster: ClusterId, key: ClusterKey, id: u64, address: &str) -> Result<Founding, MetaError> {
+    pub fn with_key(cluster: ClusterId, key: ClusterKey, id: u64, address: &str) -> Result<Bootstrap, MetaError> {
         check_address(address)?;
         let first = Member {
             address: address.to_string(),
             directory: new_directory(id)?.directory,
         };
-        let mut founding = Founding {
+        let mut bootstrap = Bootstrap {
             cluster,
             key,
             address: address.to_string(),
             state: State::new(BTreeMap::from([(id, first)])),
         };
-        founding.apply(
+        bootstrap.apply(
             InitCluster {
                 cluster,
                 incarnation: new_incarnation(),
@@ -73,7 +73,7 @@ impl Founding {
             }
             .into(),
         )?;
-        Ok(founding)
+        Ok(bootstrap)
     }
 
     /// Makes this cluster the next incarnation of a lost one with the same id. It takes up to a second.
@@ -81,7 +81,7 @@ impl Founding {
     /// # Errors
     /// The old state is of another cluster, or is newer than the clock.
     #[expect(clippy::disallowed_methods, reason = "a command waits here, not a core")]
-    pub fn recover(mut self, old: Backup) -> Result<Founding, MetaError> {
+    pub fn recover(mut self, old: Backup) -> Result<Bootstrap, MetaError> {
         // Within one second the order of two incarnations is random.
         std::thread::sleep(Duration::from_millis(1000 - unix_ms() % 1000));
         let restart = Restart {
@@ -182,7 +182,7 @@ impl Founding {
     /// The directory belongs to a server already, or can't be written.
     pub fn store(self, dir: &Path) -> Result<(), MetaError> {
         if is_used(dir) {
-            return Err(MetaError::Founded(dir.to_path_buf()));
+            return Err(MetaError::Created(dir.to_path_buf()));
         }
         let made = DirBuilder::new().recursive(true).mode(0o700).create(dir);
         made.and_then(|()| File::open(dir.join(".."))?.sync_all())

@@ -10,7 +10,7 @@ use cairn_proto::time::Time;
 use crate::limits::{HARDWARE_NOTES_MAX, LOCATE_MS, TEXT_BYTES_MAX};
 use crate::state::State;
 use crate::state::command::{Command, NoteHardware};
-use crate::state::life::Hardware;
+use crate::state::nodes::Hardware;
 
 /// Both maps have only registered devices.
 #[derive(Debug, Default)]

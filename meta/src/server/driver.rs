@@ -17,11 +17,11 @@ use super::soft::{SeenMember, Soft};
 use super::succession::Succession;
 use super::transport::Transport;
 use crate::api::status;
-use crate::conductor::{Action, Proposal};
 use crate::heal;
 use crate::limits::{CONDITION_INTERVAL_MS, EVENTS_MAX, HEAL_INTERVAL_MS, REQUEST_TIMEOUT_MS};
 use crate::log::sled::SledLogStore;
 use crate::raft::{Answer, MetaAction, MetaNode, MetaStatus, NodeError, Ticket};
+use crate::snapshot_jobs::{Action, Proposal};
 use crate::state::access::Caller;
 use crate::state::command::{Command, Logged, ReportDevices};
 use crate::state::model::State;
@@ -284,10 +284,10 @@ pub(crate) struct Driver {
     healed: Time,
     /// When the metrics of health were derived last.
     gauged: Time,
-    /// What healing or the upkeep has proposed and is not answered yet.
+    /// What healing or retention has proposed and is not answered yet.
     healing: BTreeSet<Ticket>,
-    /// The same for the conductor.
-    conducted: BTreeMap<Ticket, Proposal>,
+    /// The same for the snapshot scheduler.
+    job_outputs: BTreeMap<Ticket, Proposal>,
     /// How long turns took in which there was something to do.
     drive_seconds: Seconds,
     /// How long proposals took.
@@ -322,7 +322,7 @@ impl Driver {
             healed: Time::ZERO,
             gauged: Time::ZERO,
             healing: BTreeSet::new(),
-            conducted: BTreeMap::new(),
+            job_outputs: BTreeMap::new(),
             drive_seconds: Seconds::new("cairn_meta_drive_seconds", Vec::new()),
             proposal_seconds: Seconds::new("cairn_meta_proposal_seconds", Vec::new()),
         }
@@ -479,28 +479,33 @@ impl Driver {
         }
     }
 
-    /// Lets the conductor and the node work until both wait. The conductor is first: no task should wait for a flush.
+    /// Lets the snapshot scheduler and the node work until both wait. The snapshot scheduler is first: no task should
+    /// wait for a flush.
     fn work(&mut self) -> Result<(), NodeError> {
-        self.conduct();
+        self.run_snapshot_jobs();
         self.pump()?;
-        while self.conduct() {
+        while self.run_snapshot_jobs() {
             self.pump()?;
         }
         Ok(())
     }
 
-    /// Returns whether the conductor has proposed something.
-    fn conduct(&mut self) -> bool {
+    /// Returns whether the snapshot scheduler has proposed something.
+    fn run_snapshot_jobs(&mut self) -> bool {
         if !self.node.leads() {
             return false;
         }
         let (now, before) = (self.now(), self.last_ticket);
-        for action in self.soft.conductor.step(self.node.state(), &mut self.soft.heal, now) {
+        for action in self
+            .soft
+            .snapshot_jobs
+            .step(self.node.state(), &mut self.soft.heal, now)
+        {
             match action {
                 Action::Propose { proposal, by, command } => {
                     metrics::counter!("cairn_meta_proposals_total", "command" => command.tag().1).increment(1);
                     let (ticket, time_ms) = (self.ticket(), self.stamp_ms());
-                    self.conducted.insert(ticket, proposal);
+                    self.job_outputs.insert(ticket, proposal);
                     self.node.propose_logged(ticket, Logged { time_ms, by, command });
                 }
                 Action::Tell {
@@ -559,7 +564,7 @@ impl Driver {
                 MetaAction::Leader { id, term } => {
                     let now = self.now();
                     self.soft.reset(now);
-                    self.soft.conductor.reset(self.node.state());
+                    self.soft.snapshot_jobs.reset(self.node.state());
                     metrics::counter!("cairn_meta_leader_changes_total").increment(1);
                     tracing::info!(
                         leader = id,
@@ -577,13 +582,13 @@ impl Driver {
             self.housekeeping = None;
             return;
         }
-        if let Some(proposal) = self.conducted.remove(&ticket) {
+        if let Some(proposal) = self.job_outputs.remove(&ticket) {
             let outcome = match answer {
                 Answer::Applied(result) => *result,
                 Answer::Refused(refusal) | Answer::Unknown(refusal) => Err(refusal),
                 Answer::Readable => unreachable!("a command is no read"),
             };
-            return self.soft.conductor.applied(proposal, outcome);
+            return self.soft.snapshot_jobs.applied(proposal, outcome);
         }
         if self.healing.remove(&ticket) {
             match answer {
@@ -639,7 +644,7 @@ impl Driver {
         }
     }
 
-    /// Does what the leader should do about devices that are lost, and the upkeep.
+    /// Does what the leader should do about devices that are lost, and retention.
     fn heal(&mut self, now: Time) {
         let is_due = now.saturating_since(self.healed) >= Duration::from_millis(HEAL_INTERVAL_MS);
         let is_able = self.node.leads() && self.node.state().cluster().is_some() && self.healing.is_empty();
@@ -651,7 +656,7 @@ impl Driver {
         let commands = heal::decide(self.node.state(), &mut self.soft.heal, now, &settings);
         for command in commands
             .into_iter()
-            .chain(crate::api::volumes::upkeep(&mut self.world()))
+            .chain(crate::api::volumes::retention(&mut self.world()))
         {
             metrics::counter!("cairn_meta_proposals_total", "command" => command.tag().1).increment(1);
             let (ticket, time_ms) = (self.ticket(), self.stamp_ms());

@@ -49,7 +49,7 @@ impl World<'_> {
 
     /// Whether the replicas of a volume may differ, and no holder tells this leader what they lack.
     fn is_unchecked(&self, id: VolumeId) -> bool {
-        let unequal = self.state.volumes().get(&id).filter(|volume| !volume.copies_equal);
+        let unequal = self.state.volumes().get(&id).filter(|volume| !volume.replicas_equal);
         unequal.is_some_and(|volume| volume.holder.is_none() || self.is_holder_unknown(id))
     }
 

@@ -1,6 +1,8 @@
-//! The port of a metadata server: TLS, the bounds for strangers, and who is at the other end of each connection.
+//! The port of a metadata server: TLS, the bounds for unauthenticated peers, and who is at the other end of each
+//! connection.
 //!
-//! A refused peer still reaches the gRPC server, so that it hears why. It keeps the bounds of a stranger there.
+//! A refused peer still reaches the gRPC server, so that it hears why. It keeps the bounds of an unauthenticated peer
+//! there.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -13,8 +15,8 @@ use std::time::Duration;
 
 use cairn_api::client::ALPN;
 use cairn_proto::keys::Fingerprint;
-use cairn_trust::limits::{STRANGER_BYTES_MAX, STRANGER_TIMEOUT};
-use cairn_trust::lobby::Lobby;
+use cairn_trust::limits::{UNAUTHENTICATED_BYTES_MAX, UNAUTHENTICATED_TIMEOUT};
+use cairn_trust::pending_connections::PendingConnections;
 use cairn_trust::tokio_rustls::TlsAcceptor;
 use cairn_trust::tokio_rustls::server::TlsStream;
 use cairn_trust::{Distrust, Identity, Peer, Role, tls};
@@ -53,7 +55,7 @@ pub(crate) async fn run(listener: TcpListener, identity: Identity, to: mpsc::Sen
         };
         // An answer is two frames. The second must not wait 40 ms for the acknowledgement of the first.
         let _ = tcp.set_nodelay(true);
-        let handshake = acceptor.accept(Socket::of_stranger(tcp, from, number, &places));
+        let handshake = acceptor.accept(Socket::of_unauthenticated_peer(tcp, from, number, &places));
         let (identity, to) = (identity.clone(), to.clone());
         while handshakes.try_join_next().is_some() {}
         handshakes.spawn(async move {
@@ -79,25 +81,25 @@ fn judge(mut stream: TlsStream<Socket>, from: SocketAddr, identity: &Identity) -
 /// All connections of the port.
 #[derive(Default)]
 struct Places {
-    lobby: Lobby<u64>,
-    /// A stranger's connection ends when its sender is dropped.
-    strangers: BTreeMap<u64, oneshot::Sender<()>>,
+    pending_connections: PendingConnections<u64>,
+    /// An unauthenticated peer's connection ends when its sender is dropped.
+    unauthenticated_peers: BTreeMap<u64, oneshot::Sender<()>>,
     known: BTreeMap<Fingerprint, usize>,
     known_count: usize,
 }
 
 #[derive(Clone, Copy)]
 enum Place {
-    Stranger { number: u64, bytes_left: usize },
+    Unauthenticated { number: u64, bytes_left: usize },
     Known(Fingerprint),
 }
 
 impl Places {
     fn release(&mut self, place: Place) {
         match place {
-            Place::Stranger { number, .. } => {
-                self.lobby.leave(&number);
-                self.strangers.remove(&number);
+            Place::Unauthenticated { number, .. } => {
+                self.pending_connections.leave(&number);
+                self.unauthenticated_peers.remove(&number);
             }
             Place::Known(key) => {
                 self.known_count -= 1;
@@ -119,26 +121,26 @@ struct Socket {
 }
 
 impl Socket {
-    fn of_stranger(tcp: TcpStream, from: SocketAddr, number: u64, places: &Arc<Mutex<Places>>) -> Socket {
+    fn of_unauthenticated_peer(tcp: TcpStream, from: SocketAddr, number: u64, places: &Arc<Mutex<Places>>) -> Socket {
         let (keep, displaced) = oneshot::channel();
         let mut all = lock(places);
-        all.strangers.insert(number, keep);
-        if let Some(other) = all.lobby.enter(number, from.ip()) {
-            all.strangers.remove(&other);
+        all.unauthenticated_peers.insert(number, keep);
+        if let Some(other) = all.pending_connections.enter(number, from.ip()) {
+            all.unauthenticated_peers.remove(&other);
         }
-        let end = tokio::time::timeout(STRANGER_TIMEOUT, displaced);
+        let end = tokio::time::timeout(UNAUTHENTICATED_TIMEOUT, displaced);
         Socket {
             tcp,
-            place: Place::Stranger {
+            place: Place::Unauthenticated {
                 number,
-                bytes_left: STRANGER_BYTES_MAX,
+                bytes_left: UNAUTHENTICATED_BYTES_MAX,
             },
             places: places.clone(),
             end: Some(Box::pin(async { drop(end.await) })),
         }
     }
 
-    /// Lifts the bounds of a stranger. The connection then lasts until its key is revoked.
+    /// Lifts the bounds of an unauthenticated peer. The connection then lasts until its key is revoked.
     fn admit(&mut self, peer: &Peer, identity: &Identity) -> io::Result<()> {
         let (key, mut places) = (peer.fingerprint, lock(&self.places));
         let count = places.known.get(&key).copied().unwrap_or(0);
@@ -175,7 +177,7 @@ impl Drop for Socket {
 
 impl AsyncRead for Socket {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let Place::Stranger { number, bytes_left } = self.place else {
+        let Place::Unauthenticated { number, bytes_left } = self.place else {
             return self.open(cx)?.poll_read(cx, buf);
         };
         if bytes_left == 0 {
@@ -185,11 +187,11 @@ impl AsyncRead for Socket {
         ready!(self.open(cx)?.poll_read(cx, &mut allowed))?;
         let count = allowed.filled().len();
         buf.advance(count);
-        self.place = Place::Stranger {
+        self.place = Place::Unauthenticated {
             number,
             bytes_left: bytes_left - count,
         };
-        lock(&self.places).lobby.heard(&number);
+        lock(&self.places).pending_connections.heard(&number);
         Poll::Ready(Ok(()))
     }
 }
@@ -246,7 +248,7 @@ impl AsyncWrite for Connection {
 mod tests {
     use cairn_proto::ids::ClusterId;
     use cairn_proto::keys::ClusterKey;
-    use cairn_trust::limits::STRANGERS_PER_ADDRESS_MAX;
+    use cairn_trust::limits::UNAUTHENTICATED_PER_ADDRESS_MAX;
     use cairn_trust::tokio_rustls::{TlsConnector, client};
     use cairn_trust::{Authority, Claims};
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -265,10 +267,10 @@ mod tests {
         let (to, mut served) = mpsc::channel(1);
         tokio::spawn(run(listener, server.clone(), to));
         let mut idle = Vec::new();
-        for _ in 0..2 * STRANGERS_PER_ADDRESS_MAX {
+        for _ in 0..2 * UNAUTHENTICATED_PER_ADDRESS_MAX {
             idle.push(TcpStream::connect(address).await.unwrap());
         }
-        let displaced = tokio::time::timeout(STRANGER_TIMEOUT / 2, idle[0].read_u8()).await;
+        let displaced = tokio::time::timeout(UNAUTHENTICATED_TIMEOUT / 2, idle[0].read_u8()).await;
         assert!(displaced.unwrap().is_err());
         let config = tls::client_config(peer, &peer.key(), tls::Expect::Keys(vec![server.key().fingerprint]));
         let tcp = TcpStream::connect(address).await.unwrap();
@@ -286,18 +288,24 @@ mod tests {
             served.stream.get_ref().0.tcp.nodelay().unwrap(),
             "answers wait for acknowledgements"
         );
-        stream.write_all(&[0; 2 * STRANGER_BYTES_MAX]).await.unwrap();
-        served.read_exact(&mut [0; 2 * STRANGER_BYTES_MAX]).await.unwrap();
+        stream.write_all(&[0; 2 * UNAUTHENTICATED_BYTES_MAX]).await.unwrap();
+        served
+            .read_exact(&mut [0; 2 * UNAUTHENTICATED_BYTES_MAX])
+            .await
+            .unwrap();
         server.revoke([peer.key().fingerprint]);
         let read = tokio::time::timeout(Duration::from_secs(30), served.read_u8()).await;
         assert_eq!(read.unwrap().unwrap_err().kind(), io::ErrorKind::ConnectionAborted);
     }
 
     #[tokio::test]
-    async fn a_guest_keeps_the_bounds_of_a_stranger() {
+    async fn a_guest_keeps_the_bounds_of_a_unauthenticated_peer() {
         let (mut stream, mut served) = connect(&identity(Role::Guest), &identity(Role::Meta)).await;
-        stream.write_all(&[0; STRANGER_BYTES_MAX]).await.unwrap();
-        let error = served.read_exact(&mut [0; STRANGER_BYTES_MAX]).await.unwrap_err();
+        stream.write_all(&[0; UNAUTHENTICATED_BYTES_MAX]).await.unwrap();
+        let error = served
+            .read_exact(&mut [0; UNAUTHENTICATED_BYTES_MAX])
+            .await
+            .unwrap_err();
         assert_eq!(error.to_string(), "an unauthenticated peer has sent too much");
     }
 }

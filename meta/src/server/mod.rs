@@ -27,7 +27,7 @@ use std::time::Duration;
 
 use audit::AuditLog;
 use backups::Backups;
-pub use bootstrap::Founding;
+pub use bootstrap::Bootstrap;
 use cairn_api::client::Boxed;
 use cairn_api::internal::AddMemberRequest;
 use cairn_api::{Code, MetaClient};
@@ -64,7 +64,7 @@ pub enum MetaError {
     Config(String),
     /// A cluster was to be created in a directory that has metadata.
     #[error("{path} has metadata already: `cairn serve meta` starts its server", path = .0.display())]
-    Founded(PathBuf),
+    Created(PathBuf),
     /// Its address can't be listened on.
     #[error("can't listen on {0} ({1}): choose another address, or end what uses it")]
     Listen(SocketAddr, #[source] std::io::Error),

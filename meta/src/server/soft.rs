@@ -15,14 +15,14 @@ use super::readers::Readers;
 use super::stale_state::Evidence;
 use super::waits::Waits;
 use crate::api::internal::tasks::Listeners;
-use crate::conductor::Conductor;
 use crate::heal::View;
 use crate::limits::{MEMBER_SILENCE_MS, RELEASE_INTERVAL_MS, REPORT_INTERVAL_MS, REPORTS_MAX};
+use crate::retention::{Retention, Usage};
+use crate::snapshot_jobs::SnapshotJobs;
 use crate::state::Refusal;
 use crate::state::command::DeviceReport;
 use crate::state::devices::is_address;
 use crate::state::model::{DeviceState, State};
-use crate::upkeep::{Upkeep, Usage};
 
 /// What was heard of a device.
 #[derive(Clone, Debug)]
@@ -75,12 +75,12 @@ pub(crate) struct Soft {
     pub(crate) evidence: Evidence,
     /// What healing decides by.
     pub(crate) heal: View,
-    pub(crate) conductor: Conductor,
+    pub(crate) snapshot_jobs: SnapshotJobs,
     pub(crate) listeners: Listeners,
     pub(crate) readers: Readers,
     pub(crate) disks: Disks,
     pub(crate) usage: Usage,
-    pub(crate) upkeep: Upkeep,
+    pub(crate) retention: Retention,
     pub(crate) keys: KeyUse,
     pub(crate) waits: Waits,
     devices: BTreeMap<DeviceId, SoftDevice>,
@@ -132,7 +132,7 @@ impl Soft {
         self.evidence = Evidence::default();
         self.disks = Disks::default();
         self.usage = Usage::default();
-        self.upkeep = Upkeep::new(now);
+        self.retention = Retention::new(now);
         self.wanted_scrubs.clear();
         self.listeners.callers.clear();
     }

@@ -39,7 +39,7 @@ fn config(dir: &Path, id: u64, listen: SocketAddr) -> MetaConfig {
         listen,
         advertise: String::new(),
         join: None,
-        credential: founding(listen).1,
+        credential: bootstrap(listen).1,
         audit_log: None,
         backup_to: None,
         metrics_listen: None,
@@ -276,7 +276,7 @@ async fn a_single_server_does_all_that_clients_and_nodes_ask() {
             revision: Default::default(),
             volume: by_name("a"),
             generation: 2,
-            copies_equal: true,
+            replicas_equal: true,
             next_write: None,
         })
         .await
@@ -519,7 +519,7 @@ async fn a_server_that_is_not_where_it_says_is_not_added() {
             address: address.to_string(),
             directory: 1,
         };
-        let member = MetaClient::of(&founding(cluster.addresses[&1]).1.self_made(Role::Meta).unwrap());
+        let member = MetaClient::of(&bootstrap(cluster.addresses[&1]).1.self_made(Role::Meta).unwrap());
         let refused = member.add_member(join).await.unwrap_err();
         assert_eq!(refused.code, Code::MemberUnreachable, "{refused}");
         assert!(refused.message.contains(&address.to_string()), "{refused}");
@@ -644,7 +644,7 @@ async fn a_member_that_lost_its_directory_is_turned_away() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn strangers_and_garbage_get_nothing_and_take_nothing_down() {
+async fn unauthenticated_peers_and_garbage_get_nothing_and_take_nothing_down() {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     let cluster = Cluster::start(1).await;

@@ -97,7 +97,7 @@ fn a_revoked_holder_loses_its_volume_and_its_late_commands_do_nothing() {
     assert_eq!(state.events().last().unwrap().1.by, Some(caller("a", 4)));
     apply(state, None, revoke("a", false)).unwrap();
     let volume = state.find(&by_name("v")).unwrap().1;
-    assert!(volume.holder.is_none() && !volume.copies_equal);
+    assert!(volume.holder.is_none() && !volume.replicas_equal);
     assert_eq!(state.revoked, [Fingerprint([4; 32])]);
     assert_eq!(apply(state, A, attach("v", 1, true)), Err(Code::Unauthenticated));
     assert_eq!(
@@ -118,7 +118,7 @@ fn only_the_holders_principal_acts_under_its_grant() {
         revision: Default::default(),
         volume: by_name("v"),
         generation,
-        copies_equal: true,
+        replicas_equal: true,
         next_write: None,
     };
     let configure = ConfigureGroups {

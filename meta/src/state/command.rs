@@ -10,7 +10,6 @@ use cairn_proto::ids::*;
 pub use super::history::UndoImport;
 use crate::limits::COMMAND_BYTES_MAX;
 use crate::state::access::Caller;
-pub use crate::state::catalog::{ChangeSchedules, UpdateVolume};
 use crate::state::codec::{Code, record};
 pub use crate::state::events::NoteWaits;
 pub use crate::state::guests::{ClaimVolume, SetVolume};
@@ -18,8 +17,9 @@ pub use crate::state::history::{
     CloneVolume, CloseSpans, CreateSnapshots, DeleteSnapshots, EndAttempt, EndOrigin, EvictGuests, FlattenVolume,
     NumberLayers, RollBack,
 };
-pub use crate::state::life::{DrainDevice, Expire, NoteHardware, RemoveDevice, RemoveNode, SetMaintenance};
+pub use crate::state::labels::{ChangeSchedules, UpdateVolume};
 use crate::state::model::{FailureDomain, Spread, VolumeKey};
+pub use crate::state::nodes::{DrainDevice, Expire, NoteHardware, RemoveDevice, RemoveNode, SetMaintenance};
 pub use crate::state::principals::{
     AssignDevice, CreatePrincipal, FinishRotation, NoteKeyUsed, RevokePrincipal, RotatePrincipal,
 };
@@ -163,7 +163,7 @@ record! {
         /// `W`.
         pub write_quorum: u8,
         /// Whether writes go on with a single in-sync replica.
-        pub min_copies_one: bool,
+        pub allow_single_replica: bool,
         /// The KEK that will wrap its key; `None` for no encryption.
         pub kek: Option<String>,
         /// How far apart the replicas stand at least.
@@ -228,7 +228,7 @@ record! {
         /// Which was granted.
         pub generation: Generation,
         /// Every in-sync replica of every group holds all that was written.
-        pub copies_equal: bool,
+        pub replicas_equal: bool,
         /// Of the descriptor that all in-sync members have.
         pub revision: Revision,
         /// The table for which [`History::told`](super::history::History::told) holds, if any.

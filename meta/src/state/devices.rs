@@ -164,7 +164,7 @@ impl State {
         let words = record.trouble.clone();
         self.devices.insert(id, record);
         let note = |state: &mut State, kind, what: &str, cause: &str| {
-            let message = format!("{} {what}", state.device_words(&id));
+            let message = format!("{} {what}", state.device_message(&id));
             state.note_device(Event::new(time_ms, kind, message).because(cause), id);
         };
         match former_node {
@@ -183,7 +183,7 @@ impl State {
         if forgot_now {
             note(
                 self,
-                EventKind::DeviceForgot,
+                EventKind::DeviceLostWrites,
                 "has lost what it had acknowledged",
                 &words,
             );
@@ -277,7 +277,7 @@ impl State {
             device.state = after;
             if before != after {
                 let cause = device.trouble.clone();
-                let words = self.device_words(&report.id);
+                let words = self.device_message(&report.id);
                 let (kind, message) = match after {
                     DeviceState::Failed => (EventKind::DeviceFailed, format!("{words} can't acknowledge writes")),
                     _ => (EventKind::DeviceRecovered, format!("{words} can be written again")),

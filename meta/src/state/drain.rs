@@ -21,9 +21,9 @@ impl State {
 
     /// The replicas that a node has or is getting: each group, and the device that it is on. Replicas that only a rescue
     /// set names are among them.
-    pub fn copies_on(&self, node: NodeId) -> impl Iterator<Item = (&GroupId, &Group, DeviceId)> {
+    pub fn replicas_on(&self, node: NodeId) -> impl Iterator<Item = (&GroupId, &Group, DeviceId)> {
         let devices = self.devices.iter().filter(move |(_, device)| device.node == node);
-        devices.flat_map(|(device, _)| self.copies_on_device(*device))
+        devices.flat_map(|(device, _)| self.replicas_on_device(*device))
     }
 
     pub(super) fn drain_node(&mut self, time_ms: u64, command: &DrainNode) -> Result<Outcome, Refusal> {
@@ -36,14 +36,14 @@ impl State {
         let draining = match command.drain {
             true => Some(Drain {
                 since_ms: time_ms,
-                copies: self.copies_on(id).count() as u64,
+                copies: self.replicas_on(id).count() as u64,
             }),
             false => None,
         };
         self.nodes.get_mut(&id).expect("it was just there").draining = draining;
         if command.drain
             && let Err(refusal) =
-                self.check_room_elsewhere(self.copies_on(id), &format!("node `{name}`"), &command.silent)
+                self.check_room_elsewhere(self.replicas_on(id), &format!("node `{name}`"), &command.silent)
         {
             self.nodes.get_mut(&id).expect("it was just there").draining = None;
             return Err(refusal);
@@ -64,8 +64,8 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// The replicas that a device has or is getting, as in [`Self::copies_on`].
-    pub fn copies_on_device(&self, id: DeviceId) -> impl Iterator<Item = (&GroupId, &Group, DeviceId)> {
+    /// The replicas that a device has or is getting, as in [`Self::replicas_on`].
+    pub fn replicas_on_device(&self, id: DeviceId) -> impl Iterator<Item = (&GroupId, &Group, DeviceId)> {
         self.groups_on(&id)
             .iter()
             .map(move |group| (group, &self.groups[group], id))
@@ -78,13 +78,13 @@ impl State {
         if command.drain == device.life.draining.is_some() || !device.is_in_use() {
             return Ok(Outcome::Done);
         }
-        let words = self.device_words(&id);
+        let words = self.device_message(&id);
         if command.drain {
             self.check_drain(id, &command.silent)?;
         }
         let draining = command.drain.then(|| Drain {
             since_ms: time_ms,
-            copies: self.copies_on_device(id).count() as u64,
+            copies: self.replicas_on_device(id).count() as u64,
         });
         self.devices.get_mut(&id).expect("it was just there").life.draining = draining;
         let (kind, what) = match command.drain {
@@ -101,8 +101,8 @@ impl State {
     /// Checks whether the devices that are not silent can take all replicas of this one.
     pub(crate) fn check_drain(&self, id: DeviceId, silent: &[DeviceId]) -> Result<(), Refusal> {
         self.check_room_elsewhere(
-            self.copies_on_device(id),
-            &self.device_words(&id),
+            self.replicas_on_device(id),
+            &self.device_message(&id),
             &[silent, &[id]].concat(),
         )
     }

@@ -56,7 +56,7 @@ numbered! {
         /// A device was registered for the first time.
         DeviceAdded = 15,
         /// A device is down.
-        DeviceSilent = 16,
+        DeviceDown = 16,
         /// A device that was down is up again.
         DeviceBack = 17,
         /// A device can't acknowledge writes.
@@ -64,7 +64,7 @@ numbered! {
         /// A device that had failed can acknowledge writes again.
         DeviceRecovered = 19,
         /// A device has lost what it had acknowledged.
-        DeviceForgot = 20,
+        DeviceLostWrites = 20,
         /// A device was formatted anew.
         DeviceReformatted = 21,
         /// A device is served by another node.
@@ -120,7 +120,7 @@ numbered! {
         /// A volume that came too late for a recovery is served.
         VolumeAdopted = 62,
         /// A late replica may be newer than what was recovered.
-        NewerCopy = 63,
+        NewerReplica = 63,
         /// An operator has given up replicas that a recovery had kept.
         FoundDiscarded = 64,
         /// A snapshot was taken.
@@ -172,7 +172,7 @@ impl EventKind {
             EventKind::RecoveryBegan => "recovery-began",
             EventKind::RecoveryFinished => "recovery-finished",
             EventKind::VolumeAdopted => "volume-adopted",
-            EventKind::NewerCopy => "newer-replica",
+            EventKind::NewerReplica => "newer-replica",
             EventKind::FoundDiscarded => "found-discarded",
             EventKind::Ejected => "ejected",
             EventKind::Joining => "joining",
@@ -181,11 +181,11 @@ impl EventKind {
             EventKind::Replaced => "replaced",
             EventKind::Released => "released",
             EventKind::DeviceAdded => "device-added",
-            EventKind::DeviceSilent => "device-down",
+            EventKind::DeviceDown => "device-down",
             EventKind::DeviceBack => "device-back",
             EventKind::DeviceFailed => "device-failed",
             EventKind::DeviceRecovered => "device-recovered",
-            EventKind::DeviceForgot => "device-lost-writes",
+            EventKind::DeviceLostWrites => "device-lost-writes",
             EventKind::DeviceReformatted => "device-reformatted",
             EventKind::DeviceMoved => "device-moved",
             EventKind::DeviceDraining => "device-draining",
@@ -315,7 +315,7 @@ impl State {
         }
     }
 
-    /// Writes down an event about a device, which [`Self::device_words`] names.
+    /// Writes down an event about a device, which [`Self::device_message`] names.
     pub(super) fn note_device(&mut self, mut event: Event, device: DeviceId) {
         event.device = Some(device);
         event.node = self.devices.get(&device).map(|device| device.node);
@@ -329,7 +329,7 @@ impl State {
     }
 
     /// A device as people know it.
-    pub(crate) fn device_words(&self, id: &DeviceId) -> String {
+    pub(crate) fn device_message(&self, id: &DeviceId) -> String {
         let node = self.devices.get(id).and_then(|device| self.nodes.get(&device.node));
         let uuid = id.uuid.to_string();
         let short: String = uuid.chars().take(8).collect();
@@ -357,7 +357,7 @@ impl State {
 }
 
 /// Group numbers as people write them: `0-3, 7`.
-pub(super) fn group_words(indexes: &[GroupIndex]) -> String {
+pub(super) fn group_message(indexes: &[GroupIndex]) -> String {
     let mut runs: Vec<(u8, u8)> = Vec::new();
     for index in indexes {
         match runs.last_mut() {
@@ -380,7 +380,8 @@ mod tests {
 
     #[test]
     fn groups_are_named_in_runs() {
-        let words = |numbers: &[u8]| group_words(&numbers.iter().map(|number| GroupIndex(*number)).collect::<Vec<_>>());
+        let words =
+            |numbers: &[u8]| group_message(&numbers.iter().map(|number| GroupIndex(*number)).collect::<Vec<_>>());
         assert_eq!(words(&[4]), "group 4");
         assert_eq!(words(&[0, 1, 2, 7, 9, 10]), "groups 0-2, 7, 9-10");
     }

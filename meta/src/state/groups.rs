@@ -8,7 +8,7 @@ use cairn_proto::limits::MEMBERS_MAX;
 
 use crate::limits::{CHANGES_MAX, STALE_MAX};
 use crate::state::command::{ConfigureGroups, GroupChange};
-use crate::state::events::{Event, EventKind, group_words};
+use crate::state::events::{Event, EventKind, group_message};
 use crate::state::model::{DeviceState, Group, Move, State, Volume};
 use crate::state::{Outcome, Refusal};
 
@@ -64,7 +64,7 @@ impl State {
     /// Writes one event for each device and what it became, however many groups are concerned.
     fn note_moves(&mut self, time_ms: u64, id: VolumeId, name: &str, moves: Moves) {
         for ((kind, device, cause), indexes) in moves {
-            let (words, groups) = (self.device_words(&device), group_words(&indexes));
+            let (words, groups) = (self.device_message(&device), group_message(&indexes));
             let message = match kind {
                 EventKind::Ejected => format!("{words} does not count any more in {groups} of volume `{name}`"),
                 EventKind::Joining => format!("{words} is being filled for {groups} of volume `{name}`"),

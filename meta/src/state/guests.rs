@@ -7,7 +7,7 @@ use cairn_api::Code;
 use cairn_proto::codec::{DecodeError, Reader};
 use cairn_proto::guests::{Claim, Guest, Ruling, Verdict, Want};
 use cairn_proto::ids::{ClaimNumber, ClientId, Generation, GuestName, GuestTurn, RingPosition};
-use cairn_proto::limits::{GUEST_WORDS_BYTES_MAX, LOST_GUESTS_MAX};
+use cairn_proto::limits::{GUEST_MESSAGE_BYTES_MAX, LOST_GUESTS_MAX};
 
 use super::codec::{
     fields, record, {self},
@@ -343,8 +343,8 @@ impl Volume {
 impl State {
     pub(super) fn claim_volume(&mut self, time_ms: u64, by: &str, command: &ClaimVolume) -> Result<Outcome, Refusal> {
         let claim = &command.claim;
-        if claim.guest.words.len() > GUEST_WORDS_BYTES_MAX {
-            let words = format!("an export may say at most {GUEST_WORDS_BYTES_MAX} bytes of a guest");
+        if claim.guest.words.len() > GUEST_MESSAGE_BYTES_MAX {
+            let words = format!("an export may say at most {GUEST_MESSAGE_BYTES_MAX} bytes of a guest");
             return Err(Refusal::new(Code::InvalidArgument, words));
         }
         if !claim.want.is_goodbye() {

@@ -32,15 +32,15 @@ impl State {
                 EventKind::Replaced,
                 format!(
                     "{} takes the place of {} in group {index} of volume `{name}`",
-                    self.device_words(&spare),
-                    self.device_words(&lost)
+                    self.device_message(&spare),
+                    self.device_message(&lost)
                 ),
             ),
             None => (
                 EventKind::Released,
                 format!(
                     "the replica of group {index} of volume `{name}` on {} is not needed any more",
-                    self.device_words(&lost)
+                    self.device_message(&lost)
                 ),
             ),
         };
@@ -194,8 +194,8 @@ impl State {
         let name = volume.name.clone();
         let message = format!(
             "the replica of group {index} of volume `{name}` on {} moves to {}",
-            self.device_words(&from),
-            self.device_words(&to)
+            self.device_message(&from),
+            self.device_message(&to)
         );
         let event = Event::new(time_ms, EventKind::Moving, message);
         let mut event = event.of_volume(volume_id, &name).because(&command.cause);
@@ -223,9 +223,9 @@ impl State {
                 continue;
             }
             device.silent = note.silent;
-            let words = self.device_words(&note.id);
+            let words = self.device_message(&note.id);
             let (kind, message) = match note.silent {
-                true => (EventKind::DeviceSilent, format!("{words} is down")),
+                true => (EventKind::DeviceDown, format!("{words} is down")),
                 false => (EventKind::DeviceBack, format!("{words} is back")),
             };
             let event = Event::new(time_ms, kind, message).because(&note.cause);

@@ -160,7 +160,7 @@ fn who_is_of_the_rescue_set_stays_named_until_there_is_a_quorum_again() {
     fixture
         .apply(CreateVolume {
             replicas: 2,
-            min_copies_one: true,
+            allow_single_replica: true,
             ..create("v", GIB)
         })
         .unwrap();
@@ -188,18 +188,18 @@ fn who_is_of_the_rescue_set_stays_named_until_there_is_a_quorum_again() {
 
 #[test]
 fn a_new_disk_takes_the_place_of_a_dead_one_of_its_host_though_there_are_two_copies_only() {
-    for min_copies_one in [true, false] {
+    for allow_single_replica in [true, false] {
         let mut fixture = Fixture::new(2);
         let volume = CreateVolume {
             replicas: 2,
-            min_copies_one,
+            allow_single_replica,
             ..create("v", GIB)
         };
         fixture.apply(volume).unwrap();
         fixture.apply(attach("v", 1, false)).unwrap();
         let disks = vec![registration(device(2)), registration(device(3))];
         fixture.apply(node("n2", [""; 3], disks)).unwrap();
-        if min_copies_one {
+        if allow_single_replica {
             // It was ejected, and may come back with data of the rescue set.
             fixture.configure(1, 1, &[1], &[]).unwrap();
             fixture.apply(replace(2, 2, Some(3))).unwrap();
@@ -258,7 +258,7 @@ fn silence_and_return_are_written_down_once() {
     assert_eq!(noted.len(), 1, "only what has changed, of devices that are known");
     assert_eq!(
         (noted[0].1.kind, noted[0].1.device),
-        (EventKind::DeviceSilent, Some(device(1)))
+        (EventKind::DeviceDown, Some(device(1)))
     );
     assert_eq!(noted[0].1.message, "device 01010101 of node `n1` is silent");
     fixture
@@ -296,7 +296,7 @@ fn what_happens_to_a_volume_is_told_with_its_cause() {
         revision: Default::default(),
         volume: by_name("v"),
         generation: Generation::new(3).unwrap(),
-        copies_equal: true,
+        replicas_equal: true,
         next_write: None,
     };
     fixture.apply(detach.clone()).unwrap();

@@ -6,7 +6,6 @@
 pub mod access;
 #[cfg(test)]
 pub(crate) mod access_tests;
-pub mod catalog;
 pub(crate) mod codec;
 pub mod command;
 pub(crate) mod devices;
@@ -19,11 +18,12 @@ mod healing;
 mod healing_tests;
 pub mod history;
 mod index;
-pub mod life;
-#[cfg(test)]
-mod life_tests;
+pub mod labels;
 mod members;
 pub mod model;
+pub mod nodes;
+#[cfg(test)]
+mod nodes_tests;
 pub(crate) mod placement;
 pub mod principals;
 #[cfg(test)]

@@ -11,13 +11,13 @@ use cairn_proto::replication::{
     GroupConfig, Origin, {self},
 };
 
-use crate::state::catalog::Notes;
 use crate::state::codec::{Code, numbered, record};
 use crate::state::events::Event;
 use crate::state::guests::Guests;
 use crate::state::history::History;
 use crate::state::index::Groups;
-use crate::state::life::DeviceLife;
+use crate::state::labels::Notes;
+use crate::state::nodes::DeviceLife;
 use crate::state::principals::Principal;
 use crate::state::recovery::Recovery;
 use crate::state::settings::Settings;
@@ -128,7 +128,7 @@ record! {
         /// `W`: durable answers that acknowledge a write.
         pub write_quorum: u8,
         /// Whether writes go on with a single in-sync replica.
-        pub min_copies_one: bool,
+        pub allow_single_replica: bool,
         /// How block checksums are computed.
         pub checksum: ChecksumAlgorithm,
         /// How far apart its replicas stand at least.
@@ -157,7 +157,7 @@ record! {
         pub created_ms: u64,
         /// All in-sync replicas were equal when the last attachment ended, or there never was one. False from each grant
         /// on until it is given back in order, with nothing lacking.
-        pub copies_equal: bool,
+        pub replicas_equal: bool,
         /// The last grant or its principal was revoked, so a newer generation must be sealed soon.
         pub holder_revoked: bool,
     }
@@ -274,7 +274,7 @@ impl Volume {
     pub fn quorums(&self) -> Quorums {
         Quorums {
             write_quorum: self.write_quorum,
-            min_copies_one: self.min_copies_one,
+            allow_single_replica: self.allow_single_replica,
         }
     }
 }

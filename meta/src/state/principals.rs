@@ -264,7 +264,7 @@ impl State {
             }
         }
         for id in failed {
-            let message = format!("{} counts as failed", self.device_words(&id));
+            let message = format!("{} counts as failed", self.device_message(&id));
             self.note_device(
                 Event::new(time_ms, EventKind::DeviceFailed, message).because(&cause),
                 id,
@@ -289,7 +289,7 @@ impl State {
         let mut held = 0;
         for volume in self.volumes.values_mut() {
             if volume.holder.take_if(|holder| holder.principal == name).is_some() {
-                (volume.copies_equal, volume.holder_revoked) = (false, true);
+                (volume.replicas_equal, volume.holder_revoked) = (false, true);
                 held += 1;
             }
         }
@@ -312,7 +312,11 @@ impl State {
             .filter(|(_, group)| group.in_sync.iter().any(is_theirs))
         {
             let volume = &self.volumes[&id.volume];
-            let needed = if volume.min_copies_one { 1 } else { volume.write_quorum };
+            let needed = if volume.allow_single_replica {
+                1
+            } else {
+                volume.write_quorum
+            };
             if group.in_sync.iter().filter(stays).count() < usize::from(needed) {
                 let words = format!(
                     "volume `{}` would stop without the devices of `{name}`: drain their node first, or say --force",
@@ -337,7 +341,7 @@ impl State {
         }
         let words = format!("there is no device {uuid}: `cairn node show` lists the devices of a node");
         let id = last.ok_or_else(|| Refusal::new(Code::DeviceNotFound, words))?;
-        let message = format!("{} was assigned to `{name}`", self.device_words(&id));
+        let message = format!("{} was assigned to `{name}`", self.device_message(&id));
         self.note_device(Event::new(time_ms, EventKind::DeviceAssigned, message), id);
         Ok(Outcome::Done)
     }

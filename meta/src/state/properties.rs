@@ -114,7 +114,7 @@ fn any_command() -> impl Strategy<Value = Command> {
             .prop_map(|(name, rack, devices)| { node(&name, ["", &rack, ""], devices).into() }),
         proptest::collection::vec(report, 0..4).prop_map(|devices| ReportDevices { devices }.into()),
         ("[a-c]", sizes.clone(), 0..4u8, 0..4u8, any::<bool>(), any_devices()).prop_map(
-            |(name, size_bytes, replicas, write_quorum, min_copies_one, silent)| {
+            |(name, size_bytes, replicas, write_quorum, allow_single_replica, silent)| {
                 let spread = Spread::Device;
                 let kek = (name != "a").then(|| "k".to_string());
                 CreateVolume {
@@ -123,7 +123,7 @@ fn any_command() -> impl Strategy<Value = Command> {
                     size_bytes,
                     replicas,
                     write_quorum,
-                    min_copies_one,
+                    allow_single_replica,
                     kek,
                     spread,
                     shared: false,
@@ -157,13 +157,13 @@ fn any_command() -> impl Strategy<Value = Command> {
             }
             .into()
         }),
-        (any_selector(), any_generation(), any::<bool>()).prop_map(|(volume, generation, copies_equal)| {
+        (any_selector(), any_generation(), any::<bool>()).prop_map(|(volume, generation, replicas_equal)| {
             Detach {
                 told: None,
                 revision: Default::default(),
                 volume,
                 generation,
-                copies_equal,
+                replicas_equal,
                 next_write: None,
             }
             .into()
@@ -267,7 +267,7 @@ fn check_replacement(
 fn any_story() -> impl Strategy<Value = Vec<Command>> {
     let first: Vec<Command> = vec![
         CreateVolume {
-            min_copies_one: true,
+            allow_single_replica: true,
             ..super::tests::create("a", GIB)
         }
         .into(),

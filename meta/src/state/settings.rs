@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use cairn_api::Code;
 
 use crate::limits::{REBUILD_AFTER_MS, REBUILD_AFTER_MS_MAX, TRASH_KEEP_MS, TRASH_KEEP_MS_MAX};
-use crate::state::catalog::LabelSchedule;
 use crate::state::codec::record;
 use crate::state::events::{Event, EventKind};
+use crate::state::labels::LabelSchedule;
 use crate::state::{Outcome, Refusal, State};
 
 record! {

@@ -13,7 +13,7 @@ pub struct Outage {
     /// Volumes with a group that has a replica on these devices, and lacks its quorum without them.
     pub stopped: BTreeSet<VolumeId>,
     /// Other volumes with such a group that keeps a single replica.
-    pub one_copy_left: BTreeSet<VolumeId>,
+    pub one_replica_left: BTreeSet<VolumeId>,
     /// How many more replicas each group can miss. Groups without a quorum have no entry.
     slack: BTreeMap<GroupId, usize>,
     /// How many of the remaining replicas of each group a node has.
@@ -50,10 +50,12 @@ impl Outage {
             if is_hit && left < needed {
                 outage.stopped.insert(id.volume);
             } else if is_hit && left == 1 {
-                outage.one_copy_left.insert(id.volume);
+                outage.one_replica_left.insert(id.volume);
             }
         }
-        outage.one_copy_left.retain(|volume| !outage.stopped.contains(volume));
+        outage
+            .one_replica_left
+            .retain(|volume| !outage.stopped.contains(volume));
         outage
     }
 

@@ -52,7 +52,7 @@ pub(crate) fn create(name: &str, size_bytes: u64) -> CreateVolume {
         size_bytes,
         replicas: 3,
         write_quorum: 2,
-        min_copies_one: false,
+        allow_single_replica: false,
         kek: None,
         tenant: String::new(),
         spread: Spread::Host,
@@ -300,7 +300,7 @@ fn generations_only_grow_and_the_last_holder_alone_counts() {
         revision: Default::default(),
         volume: by_name("v"),
         generation: Generation::new(generation).unwrap(),
-        copies_equal: true,
+        replicas_equal: true,
         next_write: None,
     };
     fixture.apply(detach(2)).unwrap();
@@ -414,7 +414,7 @@ fn the_rescue_set_is_the_last_one_with_a_quorum_until_there_is_one_again() {
     let mut fixture = Fixture::new(4);
     fixture
         .apply(CreateVolume {
-            min_copies_one: true,
+            allow_single_replica: true,
             ..create("v", GIB)
         })
         .unwrap();
@@ -635,7 +635,7 @@ fn bounds_hold() {
 }
 
 #[test]
-fn later_formats_and_unknown_tags_are_refused_with_words() {
+fn later_formats_and_unknown_tags_are_refused_with_message() {
     let bytes = Logged {
         by: None,
         time_ms: 1,

@@ -65,7 +65,7 @@ pub(super) fn not_found(selector: &Selector) -> Refusal {
 impl Detach {
     /// Whether it ends the grant, and says nothing of what the holder has left.
     pub(super) fn claims_nothing(&self) -> bool {
-        !self.copies_equal && self.told.is_none() && self.next_write.is_none()
+        !self.replicas_equal && self.told.is_none() && self.next_write.is_none()
     }
 }
 
@@ -98,7 +98,7 @@ impl State {
     }
 
     /// How many in-sync copies the worst group of the volume lacks.
-    pub fn copies_missing(&self, id: VolumeId) -> usize {
+    pub fn replicas_missing(&self, id: VolumeId) -> usize {
         let missing =
             |(_, group): (_, &Group)| usize::from(self.volumes[&id].replicas).saturating_sub(group.in_sync.len());
         self.groups_of(id).map(missing).max().unwrap_or(0)
@@ -142,7 +142,7 @@ impl State {
             group_count,
             replicas: command.replicas,
             write_quorum: command.write_quorum,
-            min_copies_one: command.min_copies_one,
+            allow_single_replica: command.allow_single_replica,
             checksum: ChecksumAlgorithm::Crc32,
             key,
             spread: command.spread,
@@ -160,7 +160,7 @@ impl State {
                 ..Guests::default()
             },
             created_ms: time_ms,
-            copies_equal: true,
+            replicas_equal: true,
             holder_revoked: false,
         };
         self.names.insert(name.clone(), id);
@@ -192,7 +192,7 @@ impl State {
             ByteSize(command.size_bytes),
             command.replicas
         );
-        let message = match self.copies_missing(id) {
+        let message = match self.replicas_missing(id) {
             0 => message,
             missing => format!("{message}; replicas missing until there is a place: {missing}"),
         };
@@ -333,7 +333,7 @@ impl State {
                 )
             })?;
         (volume.generation, volume.unclaimed) = (generation, false);
-        (volume.copies_equal, volume.holder_revoked) = (false, false);
+        (volume.replicas_equal, volume.holder_revoked) = (false, false);
         volume.history.granted(generation, command.repair_worker);
         let former = volume.holder.replace(Holder {
             client: command.client,
@@ -374,7 +374,7 @@ impl State {
         if let Some(holder) = volume.holder.take_if(|_| is_last) {
             // A holder from before a recovery may speak of other members.
             let is_current = command.generation.get() >= volume.generation_floor;
-            volume.copies_equal = command.copies_equal && is_current && command.revision >= volume.revision_needed;
+            volume.replicas_equal = command.replicas_equal && is_current && command.revision >= volume.revision_needed;
             volume.history.told = is_current && command.told == Some(volume.history.table.revision());
             if !holder.repair_worker {
                 volume.history.changes.end(command.generation, command.next_write);
@@ -390,7 +390,7 @@ impl State {
                     format!("{} has detached volume `{name}`", say(&holder)),
                 ),
             };
-            let cause = match command.copies_equal {
+            let cause = match command.replicas_equal {
                 true => "",
                 false => "some replicas lack what was written last: a node makes them equal",
             };
@@ -438,7 +438,7 @@ fn attached(time_ms: u64, command: &Attach, former: Option<&Holder>, volume: &Vo
         Some(former) if former.repair_worker => "a repair worker gives way to a client",
         Some(_) => "by force",
         None if command.repair_worker => {
-            "no guest holds the volume, and its replicas must be repaired, flattened, or told of changed snapshots"
+            "no guest has attached the volume, and its replicas must be repaired, flattened, or told of changed snapshots"
         }
         None => "",
     };

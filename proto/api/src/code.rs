@@ -104,7 +104,7 @@ codes! {
     /// The device belongs to another cluster.
     ForeignDevice = "foreign-device" / FailedPrecondition,
     /// A group still names the device, or a device of the node.
-    HoldsCopies = "holds-replicas" / FailedPrecondition,
+    HoldsReplicas = "holds-replicas" / FailedPrecondition,
     /// A volume would stop without the node.
     WouldStop = "would-stop" / FailedPrecondition,
     /// The node is not registered: register again.

@@ -11,8 +11,8 @@ use axum::middleware::{
 };
 use axum::response::IntoResponse as _;
 use cairn_proto::collections::Map;
-use cairn_trust::limits::{STRANGER_BYTES_MAX, STRANGER_TIMEOUT};
-use cairn_trust::lobby::Lobby;
+use cairn_trust::limits::{UNAUTHENTICATED_BYTES_MAX, UNAUTHENTICATED_TIMEOUT};
+use cairn_trust::pending_connections::PendingConnections;
 use cairn_trust::tokio_rustls::TlsAcceptor;
 use cairn_trust::{Identity, tls};
 use hyper::server::conn::http1;
@@ -43,7 +43,8 @@ struct Shared {
     routes: Router,
 }
 
-/// Serves the port for ever. Idle sockets keep nobody out, because a newcomer takes the place of the oldest stranger.
+/// Serves the port for ever. Idle sockets keep nobody out, because a newcomer takes the place of the oldest
+/// unauthenticated peer.
 pub(super) async fn serve(listener: TcpListener, port: HttpPort, identity: Identity, routes: Router) {
     let shared = Arc::new(Shared {
         routes,
@@ -52,13 +53,14 @@ pub(super) async fn serve(listener: TcpListener, port: HttpPort, identity: Ident
         turns: Semaphore::new(ANSWERS_MAX),
         next_log: Mutex::new(Instant::now()),
     });
-    let (mut strangers, mut lobby, mut handles) = (JoinSet::new(), Lobby::default(), Map::default());
+    let (mut unauthenticated_peers, mut pending_connections, mut handles) =
+        (JoinSet::new(), PendingConnections::default(), Map::default());
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted {
                 Ok((socket, from)) => {
-                    let handle = strangers.spawn(timeout(STRANGER_TIMEOUT, shared.clone().admit(socket, from)));
-                    let displaced = lobby.enter(handle.id(), from.ip());
+                    let handle = unauthenticated_peers.spawn(timeout(UNAUTHENTICATED_TIMEOUT, shared.clone().admit(socket, from)));
+                    let displaced = pending_connections.enter(handle.id(), from.ip());
                     handles.insert(handle.id(), handle);
                     if let Some(handle) = displaced.and_then(|id| handles.remove(&id)) {
                         handle.abort();
@@ -69,9 +71,9 @@ pub(super) async fn serve(listener: TcpListener, port: HttpPort, identity: Ident
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                 }
             },
-            Some(ended) = strangers.join_next_with_id() => {
+            Some(ended) = unauthenticated_peers.join_next_with_id() => {
                 let id = ended.as_ref().map_or_else(|error| error.id(), |(id, _)| *id);
-                lobby.leave(&id);
+                pending_connections.leave(&id);
                 handles.remove(&id);
                 if let Ok((_, Ok(Ok(Some(answer))))) = ended {
                     tokio::spawn(timeout(ANSWER_TIMEOUT, answer));
@@ -90,7 +92,7 @@ impl Shared {
         let mut first = [0];
         socket.peek(&mut first).await?;
         let (reader, writer) = socket.into_split();
-        let bounded = tokio::io::join(reader.take(STRANGER_BYTES_MAX as u64), writer);
+        let bounded = tokio::io::join(reader.take(UNAUTHENTICATED_BYTES_MAX as u64), writer);
         let (stream, transport): (Box<dyn Stream>, _) = match (self.port.has_tls(), first) {
             (true, [TLS_HANDSHAKE]) => {
                 let acceptor = TlsAcceptor::from(Arc::new(tls::server_config(&self.identity.key())));

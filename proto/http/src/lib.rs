@@ -117,7 +117,7 @@ fn recorder() -> Result<Registry, MetricsError> {
 mod tests {
     use cairn_proto::ids::ClusterId;
     use cairn_proto::keys::ClusterKey;
-    use cairn_trust::limits::{STRANGER_BYTES_MAX, STRANGERS_PER_ADDRESS_MAX};
+    use cairn_trust::limits::{UNAUTHENTICATED_BYTES_MAX, UNAUTHENTICATED_PER_ADDRESS_MAX};
     use cairn_trust::{Authority, Claims, Role};
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpStream;
@@ -148,7 +148,7 @@ mod tests {
     async fn idle_sockets_keep_nobody_out_and_a_long_request_gets_no_answer() {
         let server = serve("127.0.0.1:0".parse().unwrap()).await.unwrap();
         let mut idle = Vec::new();
-        for _ in 0..STRANGERS_PER_ADDRESS_MAX {
+        for _ in 0..UNAUTHENTICATED_PER_ADDRESS_MAX {
             idle.push(TcpStream::connect(server.local_addr()).await.unwrap());
         }
         assert!(ask(server.local_addr(), REQUEST).await.starts_with("HTTP/1.1 200"));
@@ -156,7 +156,7 @@ mod tests {
         assert!(ask_on(idle.remove(0), REQUEST).await.starts_with("HTTP/1.1 200"));
         let long = format!(
             "GET /metrics?{} HTTP/1.1\r\nHost: localhost\r\n\r\n",
-            "x".repeat(STRANGER_BYTES_MAX)
+            "x".repeat(UNAUTHENTICATED_BYTES_MAX)
         );
         assert_eq!(ask(server.local_addr(), long.as_bytes()).await, "");
     }

@@ -8,7 +8,7 @@ pub(super) const ANSWERS_MAX: usize = 8;
 pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Characters of a bearer token at least, so that nobody guesses it.
 pub(super) const TOKEN_CHARS_MIN: usize = 16;
-/// Characters of a bearer token at the most, so that it fits into a stranger's request.
+/// Characters of a bearer token at the most, so that it fits into an unauthenticated peer's request.
 pub(super) const TOKEN_CHARS_MAX: usize = 1024;
 /// The pause after a connection could not be accepted.
 pub(super) const ACCEPT_PAUSE: Duration = Duration::from_millis(100);

@@ -10,7 +10,7 @@ use crate::frame::DataPart;
 use crate::ids::Generation;
 
 /// Bytes of the words at the most.
-const WORDS_BYTES_MAX: usize = 512;
+const MESSAGE_BYTES_MAX: usize = 512;
 
 /// Why a request was not done. The numbers are final and never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -103,7 +103,7 @@ impl Failed {
     /// Words longer than the bound are cut.
     pub fn new(kind: FailureKind, words: impl Into<String>) -> Failed {
         let mut words = words.into();
-        let mut end = words.len().min(WORDS_BYTES_MAX);
+        let mut end = words.len().min(MESSAGE_BYTES_MAX);
         while !words.is_char_boundary(end) {
             end -= 1;
         }
@@ -141,7 +141,7 @@ impl Failed {
         let kind = kind.ok_or(DecodeError::Invalid("failure kind"))?;
         reader.zeroes(2)?;
         let seen = Generation::new(reader.u32()?).ok_or(DecodeError::Invalid("generation"))?;
-        let length = reader.count("words", WORDS_BYTES_MAX)?;
+        let length = reader.count("words", MESSAGE_BYTES_MAX)?;
         let words = std::str::from_utf8(reader.bytes(length)?).map_err(|_| DecodeError::Invalid("words"))?;
         Ok(Failed {
             kind,

@@ -270,7 +270,7 @@ pub enum Action {
         message: Message,
     },
     /// Ask meta. Answered with exactly one [`Event::Meta`]; the next question is asked only after that.
-    Meta(MetaAsk),
+    Meta(MetaQuery),
     /// Answer a task of the leader. The answer may be lost.
     Answer(TaskAnswer),
     /// Read the origin of this clone. Answered with exactly one [`Event::Origin`].
@@ -316,7 +316,7 @@ pub enum Renewal {
 
 /// A question to meta.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum MetaAsk {
+pub enum MetaQuery {
     /// What are the configurations, and which generation was granted last?
     Look,
     /// Commit these changes. Asking again for the same is harmless.
@@ -345,14 +345,14 @@ pub enum MetaTold {
     Unreachable,
     /// A newer generation was granted. This request changed nothing; an earlier one may have.
     Superseded(Generation),
-    /// The answer to [`MetaAsk::Look`].
+    /// The answer to [`MetaQuery::Look`].
     Looked {
         /// The last generation that was granted.
         generation: Generation,
         /// The configuration of each group, in order of the group index.
         groups: Vec<GroupConfig>,
     },
-    /// The answer to [`MetaAsk::Change`]: the outcome of each change, in their order.
+    /// The answer to [`MetaQuery::Change`]: the outcome of each change, in their order.
     Changed(Vec<ChangeOutcome>),
 }
 

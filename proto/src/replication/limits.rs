@@ -24,7 +24,7 @@ pub struct ReplicationLimits {
     pub fetch_pause: Duration,
     /// A member that leaves a list or a copy for another member unanswered for so long is asked for no more until it
     /// answers.
-    pub source_patience: Duration,
+    pub source_timeout: Duration,
     /// An unanswered read is sent to another member after at least this long.
     pub hedge_min: Duration,
     /// And after at most this long.
@@ -36,18 +36,18 @@ pub struct ReplicationLimits {
     /// How long a read grant is trusted, counted from the sending of the request.
     pub grant_trusted: Duration,
     /// At attach, when enough members are there: how long to wait for one whose connection was refused.
-    pub refused_patience: Duration,
+    pub refused_timeout: Duration,
     /// The same for one that is silent: four times as long as the others took, but at least this, ...
-    pub silent_patience_min: Duration,
+    pub silent_timeout_min: Duration,
     /// ... and at most this.
-    pub silent_patience_max: Duration,
+    pub silent_timeout_max: Duration,
     /// The same for one that is connected and has not answered the seal: it may wait for an older holder's read grants
     /// (rule 8).
-    pub seal_patience: Duration,
+    pub seal_timeout: Duration,
     /// How long guests wait for a comparison before they are served early (rule 69). A short one spares write-backs.
     pub early_after: Duration,
     /// How long a member may hold up an early read, or a comparison that somebody waits for (rule 31).
-    pub reconcile_patience: Duration,
+    pub reconcile_timeout: Duration,
     /// How often a comparison may begin anew because a member came late.
     pub reconcile_restarts_max: u32,
     /// How often the health of members is checked.
@@ -82,7 +82,7 @@ pub struct ReplicationLimits {
     /// The most writes that one group takes; further ones fail.
     pub writes_max: u64,
     /// How long an attempt to take a snapshot waits: for the groups, for the writes below its cut, and for its commit.
-    pub attempt_patience: Duration,
+    pub attempt_timeout: Duration,
     /// A planted bug.
     pub planted: Planted,
 }
@@ -96,18 +96,18 @@ impl ReplicationLimits {
         copy_blocks: 64,
         copies_in_flight: 4,
         fetch_pause: Duration::from_secs(30),
-        source_patience: Duration::from_secs(5),
+        source_timeout: Duration::from_secs(5),
         hedge_min: Duration::from_millis(5),
         hedge_max: Duration::from_millis(200),
         retry_pause: Duration::from_millis(500),
         queued_max: 4096,
         grant_trusted: Duration::from_millis(READ_GRANT_TRUSTED_MS),
-        refused_patience: Duration::from_millis(100),
-        silent_patience_min: Duration::from_millis(100),
-        silent_patience_max: Duration::from_millis(300),
-        seal_patience: Duration::from_millis(READ_GRANT_MS + 300),
+        refused_timeout: Duration::from_millis(100),
+        silent_timeout_min: Duration::from_millis(100),
+        silent_timeout_max: Duration::from_millis(300),
+        seal_timeout: Duration::from_millis(READ_GRANT_MS + 300),
         early_after: Duration::from_millis(250),
-        reconcile_patience: Duration::from_millis(500),
+        reconcile_timeout: Duration::from_millis(500),
         reconcile_restarts_max: 2,
         health_interval: Duration::from_millis(250),
         slow_min: Duration::from_millis(100),
@@ -124,7 +124,7 @@ impl ReplicationLimits {
         meta_fresh: Duration::from_secs(1),
         renew_after: Seq::MAX.get() / 2,
         writes_max: Seq::MAX.get() - (1 << 24),
-        attempt_patience: Duration::from_secs(10),
+        attempt_timeout: Duration::from_secs(10),
         planted: Planted::Nothing,
     };
 }
@@ -157,7 +157,7 @@ pub(super) const EARLY_WRITE_BLOCKS_MAX: u32 = 128;
 
 /// For how long of early I/O a list or a block status waits for the comparison. Then the list makes the group
 /// impatient, and the status says "data".
-pub(super) const LIST_PATIENCE: Duration = Duration::from_secs(2);
+pub(super) const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A member that leaves one request unanswered for so long counts as silent, whatever else it answers.
 pub(super) const HANG_MAX: Duration = Duration::from_secs(60);

@@ -11,7 +11,7 @@ pub mod limits;
 mod lineage;
 
 pub use api::{
-    Action, ChangeOutcome, ConfigChange, Event, GroupPhase, GroupStatus, Listed, MemberRole, MemberStatus, MetaAsk,
+    Action, ChangeOutcome, ConfigChange, Event, GroupPhase, GroupStatus, Listed, MemberRole, MemberStatus, MetaQuery,
     MetaTold, Notice, OpError, OpToken, Operation, Outcome, ReadOutcome, Renewal, RequestId,
 };
 pub use attachment::Coordinator;

@@ -5,7 +5,7 @@ mod certificate;
 mod credential;
 mod identity;
 pub mod limits;
-pub mod lobby;
+pub mod pending_connections;
 mod role;
 pub mod secret_file;
 pub mod tls;

@@ -9,14 +9,14 @@ pub const CERTIFICATE_BYTES_MAX: usize = 5 << 10;
 /// Roots in a credential at the most: two while the root is replaced.
 pub const ROOTS_MAX: usize = 2;
 
-/// Bytes that a stranger may send.
-pub const STRANGER_BYTES_MAX: usize = 8 << 10;
-/// How long a stranger may stay.
-pub const STRANGER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Strangers at one port at the most.
-pub const STRANGERS_MAX: usize = 256;
-/// Strangers from one address at one port at the most.
-pub const STRANGERS_PER_ADDRESS_MAX: usize = 16;
+/// Bytes that an unauthenticated peer may send.
+pub const UNAUTHENTICATED_BYTES_MAX: usize = 8 << 10;
+/// How long an unauthenticated peer may stay.
+pub const UNAUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(5);
+/// Unauthenticated peers at one port at the most.
+pub const UNAUTHENTICATED_MAX: usize = 256;
+/// Unauthenticated peers from one address at one port at the most.
+pub const UNAUTHENTICATED_PER_ADDRESS_MAX: usize = 16;
 
 // The rest of a handshake must fit beside the certificate.
-const _: () = assert!(CERTIFICATE_BYTES_MAX + (3 << 10) <= STRANGER_BYTES_MAX);
+const _: () = assert!(CERTIFICATE_BYTES_MAX + (3 << 10) <= UNAUTHENTICATED_BYTES_MAX);

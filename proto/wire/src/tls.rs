@@ -11,7 +11,7 @@ use std::io::{
 use std::sync::Arc;
 
 use cairn_trust::Distrust;
-use cairn_trust::limits::STRANGER_BYTES_MAX;
+use cairn_trust::limits::UNAUTHENTICATED_BYTES_MAX;
 use cairn_trust::rustls::{
     ClientConfig, ClientConnection, Connection, ServerConfig, ServerConnection, {self},
 };
@@ -143,7 +143,7 @@ impl Tls {
         let mut tls = Tls {
             connection,
             sealed: Outbox::default(),
-            allowance: STRANGER_BYTES_MAX,
+            allowance: UNAUTHENTICATED_BYTES_MAX,
             records: 0,
             records_per_key: usize::MAX,
         };
@@ -275,8 +275,8 @@ pub enum TlsError {
     /// The peer ended the session in good order.
     #[error("the peer ended the TLS session")]
     Closed,
-    /// The peer sent more than [`STRANGER_BYTES_MAX`] during the handshake.
-    #[error("the TLS handshake takes more than {STRANGER_BYTES_MAX} bytes")]
+    /// The peer sent more than [`UNAUTHENTICATED_BYTES_MAX`] during the handshake.
+    #[error("the TLS handshake takes more than {UNAUTHENTICATED_BYTES_MAX} bytes")]
     LongHandshake,
     /// This end refused the peer's certificate.
     #[error("{0}")]

@@ -16,12 +16,12 @@ use cairn_wire::limits::{RECEIVE_BYTES_MAX, RECORDS_PER_KEY};
 use cairn_wire::outbox::Outbox;
 use cairn_wire::tls::{Records, Tls, TlsError, Wire};
 
+use super::auth::Standing;
 use super::budget::{Budget, BudgetBuf};
-use super::gate::Standing;
-use super::limits::{DriverLimits, SEND_PIECES_MAX, STAGE_BYTES_PEER, STAGE_BYTES_STRANGER};
+use super::limits::{DriverLimits, SEND_PIECES_MAX, STAGE_BYTES_PEER, STAGE_BYTES_UNAUTHENTICATED};
 use crate::host::{ConnId, PeerId};
 
-/// Type number of a hello, the only frame that a stranger may send.
+/// Type number of a hello, the only frame that an unauthenticated peer may send.
 const HELLO_KIND: u8 = 0x01;
 
 /// What comes next out of what came in.
@@ -41,7 +41,7 @@ pub(super) enum Parsed {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Trust {
     /// A hello, and nothing else.
-    Stranger,
+    Unauthenticated,
     /// Frames without data, for which no memory is taken.
     Greeted,
     /// Everything.
@@ -87,11 +87,11 @@ pub(super) struct Inbox {
 impl Inbox {
     pub(super) fn new() -> Inbox {
         Inbox {
-            reader: Some(FrameReader::new(STAGE_BYTES_STRANGER)),
+            reader: Some(FrameReader::new(STAGE_BYTES_UNAUTHENTICATED)),
             records: None,
             is_receiving: false,
             has_begun: false,
-            trust: Trust::Stranger,
+            trust: Trust::Unauthenticated,
             since: None,
             progress: Time::ZERO,
         }
@@ -144,7 +144,7 @@ impl Inbox {
 
     /// Gives a peer that was greeted its larger buffers.
     fn grow(&mut self) {
-        if self.trust > Trust::Stranger {
+        if self.trust > Trust::Unauthenticated {
             self.reader.iter_mut().for_each(|reader| reader.grow(STAGE_BYTES_PEER));
             self.records
                 .iter_mut()
@@ -215,10 +215,10 @@ impl Inbox {
 /// Whether the peer may send such a frame.
 fn admit(header: &FrameHeader, trust: Trust) -> Result<(), FrameError> {
     let refuse = |why| Err(FrameError::Header(DecodeError::Invalid(why)));
-    // Strangers get no memory: a hello is short and has no data.
+    // Unauthenticated peers get no memory: a hello is short and has no data.
     let head_bytes = FRAME_HEADER_BYTES + header.control_bytes as usize;
-    let is_hello = header.kind == HELLO_KIND && header.data_bytes == 0 && head_bytes <= STAGE_BYTES_STRANGER;
-    if trust == Trust::Stranger && !is_hello {
+    let is_hello = header.kind == HELLO_KIND && header.data_bytes == 0 && head_bytes <= STAGE_BYTES_UNAUTHENTICATED;
+    if trust == Trust::Unauthenticated && !is_hello {
         return refuse("type: the first frame is a hello");
     }
     if trust < Trust::Holder && header.data_bytes > 0 {
@@ -299,8 +299,8 @@ impl Outgoing {
     }
 
     /// Whether the peer takes nothing of it any more.
-    pub(super) fn is_stuck(&self, now: Time, patience: Duration) -> bool {
-        self.bytes() > 0 && now.saturating_since(self.progress) >= patience
+    pub(super) fn is_stuck(&self, now: Time, timeout: Duration) -> bool {
+        self.bytes() > 0 && now.saturating_since(self.progress) >= timeout
     }
 
     /// The connection is over: forgets what is not sent, also what is being sent, and says how many bytes that was.
@@ -341,7 +341,7 @@ impl Connection {
             standing,
             ..Connection::local(socket)
         };
-        connection.inbox.records = Some(Records::new(STAGE_BYTES_STRANGER));
+        connection.inbox.records = Some(Records::new(STAGE_BYTES_UNAUTHENTICATED));
         connection.outgoing.wire = Wire::Tls(Box::new(tls.renewing_keys_after(RECORDS_PER_KEY)));
         connection.outgoing.progress = now;
         connection
@@ -499,7 +499,7 @@ mod tests {
         #[test]
         fn garbage_is_refused_and_never_panics(garbage in prop::collection::vec(any::<u8>(), 0..5000)) {
             let mut budget = Budget::new(1 << 20);
-            for trust in [Trust::Stranger, Trust::Greeted, Trust::Holder] {
+            for trust in [Trust::Unauthenticated, Trust::Greeted, Trust::Holder] {
                 let mut inbox = Inbox::new();
                 inbox.trust(trust);
                 receive(&mut inbox, Time::ZERO, &garbage);
@@ -523,7 +523,7 @@ mod tests {
 
     #[test]
     fn who_has_sealed_no_volume_gets_no_memory() {
-        for trust in [Trust::Stranger, Trust::Greeted] {
+        for trust in [Trust::Unauthenticated, Trust::Greeted] {
             let mut inbox = Inbox::new();
             inbox.trust(trust);
             receive(&mut inbox, Time::ZERO, &write(1, 1).encode().head);

@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_device_is_refused_with_words() {
+    fn what_is_no_device_is_refused_with_message() {
         let dir = tempfile::tempdir().unwrap();
         let error = DeviceFile::open(&path(&dir, "none", None)).unwrap_err();
         assert!(error.to_string().contains("does not exist"), "{error}");

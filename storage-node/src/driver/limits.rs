@@ -14,7 +14,7 @@ pub(super) const RING_COMPLETIONS: u32 = 4096;
 pub(super) const READ_THREADS: usize = 16;
 
 /// Bytes that a connection receives into before it has said hello.
-pub(super) const STAGE_BYTES_STRANGER: usize = 4 << 10;
+pub(super) const STAGE_BYTES_UNAUTHENTICATED: usize = 4 << 10;
 /// Bytes that a connection receives into afterwards: a whole header with the longest control part, and then some, so
 /// that many small requests come with one completion.
 pub(super) const STAGE_BYTES_PEER: usize = 68 << 10;

@@ -32,7 +32,7 @@ pub(super) struct Meters {
     calls: [Total; 2],
     accepted: Counter,
     connections: Gauge,
-    strangers: Gauge,
+    unauthenticated_peers: Gauge,
     requests: Gauge,
     queued: Gauge,
     fetching: Gauge,
@@ -130,7 +130,7 @@ impl Meters {
                 .map(Total::new),
             accepted: counter!("cairn_node_connections_accepted_total", "device" => device.clone()),
             connections: gauge("cairn_node_connections"),
-            strangers: gauge("cairn_node_connections_unauthenticated"),
+            unauthenticated_peers: gauge("cairn_node_connections_unauthenticated"),
             requests: gauge("cairn_node_requests_in_flight"),
             queued: gauge("cairn_node_requests_queued"),
             fetching: gauge("cairn_node_fetches_in_flight"),
@@ -249,7 +249,7 @@ impl Meters {
             stage.publish();
         }
         self.connections.set(status.peers as f64);
-        self.strangers.set(status.strangers as f64);
+        self.unauthenticated_peers.set(status.unauthenticated_peers as f64);
         self.requests.set(status.requests as f64);
         self.queued.set(status.queued as f64);
         self.fetching.set(status.fetching as f64);
@@ -282,7 +282,7 @@ impl Drop for Meters {
     fn drop(&mut self) {
         let now = [
             &self.connections,
-            &self.strangers,
+            &self.unauthenticated_peers,
             &self.requests,
             &self.queued,
             &self.fetching,

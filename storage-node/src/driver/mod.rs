@@ -2,13 +2,13 @@
 //! completions, tells the [`DeviceHost`](crate::host::DeviceHost), does what that wants, and submits once. DESIGN.md,
 //! "Driver".
 
+mod auth;
 mod bare;
 mod budget;
 mod connection;
 mod control;
 mod device;
 mod format;
-mod gate;
 mod limits;
 mod listeners;
 mod medium;

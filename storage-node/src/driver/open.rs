@@ -15,7 +15,7 @@ use super::thread::DriverError;
 use crate::store::{FormatParams, Formatter, Identity, OpenExpectation, Store, StoreAction, StoreLimits, StoreState};
 
 /// How long the ring is waited for before the control thread is looked at again.
-const PATIENCE: Duration = Duration::from_millis(200);
+const TIMEOUT: Duration = Duration::from_millis(200);
 
 /// How often a device that takes long to open says how far it is.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
@@ -35,7 +35,7 @@ pub(super) fn format(
         if let Some(result) = formatter.result() {
             return result.map_err(DriverError::Store);
         }
-        ring.submit_and_wait(PATIENCE).map_err(ring_error)?;
+        ring.submit_and_wait(TIMEOUT).map_err(ring_error)?;
         while let Some(completion) = ring.completion() {
             match completion {
                 Completion::Disk(done) => formatter.handle_disk(done),
@@ -88,8 +88,8 @@ pub(super) fn open(
             StoreState::Opening(_) => {}
         }
         let now = clock::now();
-        let timer = store.poll_timeout().map_or(PATIENCE, |at| at.saturating_since(now));
-        ring.submit_and_wait(timer.min(PATIENCE)).map_err(ring_error)?;
+        let timer = store.poll_timeout().map_or(TIMEOUT, |at| at.saturating_since(now));
+        ring.submit_and_wait(timer.min(TIMEOUT)).map_err(ring_error)?;
         let now = clock::now();
         while let Some(completion) = ring.completion() {
             match completion {

@@ -9,9 +9,9 @@ use std::time::Duration;
 use cairn_proto::card::DeviceCard;
 use cairn_proto::message::{Envelope, Message};
 
+use super::auth::Standing;
 use super::connection::{Connection, Trust};
 use super::control::{Control, ControlQueue};
-use super::gate::Standing;
 use super::limits::{LINGER, REACH_ADDRESSES_MAX, REACH_THREADS_MAX, REACH_TIMEOUT};
 use super::serve::{Serving, prepare};
 use crate::host::{ConnId, HostEvent, PeerId};
@@ -53,7 +53,7 @@ impl Serving {
                     .peer_addr()
                     .map_or_else(|_| "unknown".to_string(), |at| at.to_string());
                 tracing::debug!(device = %self.device, %conn, %address, "connected to another device");
-                let (tls, standing) = (self.gate.call(&card), Standing::Called(peer));
+                let (tls, standing) = (self.auth.call(&card), Standing::Called(peer));
                 let mut connection = Connection::remote(self.now, socket.into(), address, tls, standing);
                 connection.peer = Some(peer);
                 // Once it has proved its key, it may send whatever a device answers with.

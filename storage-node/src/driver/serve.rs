@@ -20,10 +20,10 @@ use cairn_wire::clock;
 use cairn_wire::tcp::send_at_once;
 use rustix::net::{SendAncillaryBuffer, SendFlags, Shutdown, sendmsg, shutdown, sockopt};
 
+use super::auth::{Auth, Standing};
 use super::budget::Budget;
 use super::connection::{Connection, Parsed, Target, Trust};
 use super::control::{Control, ControlQueue};
-use super::gate::{Gate, Standing};
 use super::limits::{
     ACCEPT_PAUSE, DRAIN_TIMEOUT, DriverLimits, KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, KEEPALIVE_PROBES, LINGER,
     SEND_PIECES_NOW, SWEEP_INTERVAL,
@@ -46,7 +46,7 @@ pub(super) struct Serving {
     pub(super) host: DeviceHost,
     pub(super) device: DeviceId,
     listeners: Listeners,
-    pub(super) gate: Gate,
+    pub(super) auth: Auth,
     event: Rc<OwnedFd>,
     pub(super) control: Arc<ControlQueue>,
     pub(super) limits: DriverLimits,
@@ -84,7 +84,7 @@ impl Serving {
         file: Rc<OwnedFd>,
         host: DeviceHost,
         device: DeviceId,
-        (listener, gate): (TcpListener, Gate),
+        (listener, auth): (TcpListener, Auth),
         limits: DriverLimits,
         control: Arc<ControlQueue>,
     ) -> Result<Serving, DriverError> {
@@ -99,7 +99,7 @@ impl Serving {
             host,
             device,
             listeners: Listeners::new(listener).map_err(prepare)?,
-            gate,
+            auth,
             event: Rc::new(control.event().map_err(prepare)?),
             control,
             limits,
@@ -213,7 +213,7 @@ impl Serving {
                 self.meters.accepted();
                 self.dirty.insert(conn);
                 match origin {
-                    Some(from) => self.admit_stranger(conn, socket, from),
+                    Some(from) => self.admit_unauthenticated_peer(conn, socket, from),
                     None => self.admit_local(conn, socket),
                 }
             }
@@ -244,9 +244,9 @@ impl Serving {
         }
         match connection.standing {
             Standing::Local | Standing::Known(_) => self.parse(conn),
-            Standing::Stranger(..) | Standing::Called(_) => {
-                self.gate.lobby.heard(&conn);
-                self.gate.waiting.push_back(conn);
+            Standing::Unauthenticated(..) | Standing::Called(_) => {
+                self.auth.pending_connections.heard(&conn);
+                self.auth.waiting.push_back(conn);
             }
         }
     }
@@ -324,8 +324,8 @@ impl Serving {
 
     /// The connection does not stand any more.
     pub(super) fn broken(&mut self, conn: ConnId) {
-        self.gate.lobby.leave(&conn);
-        self.gate.waiting.retain(|waiting| *waiting != conn);
+        self.auth.pending_connections.leave(&conn);
+        self.auth.waiting.retain(|waiting| *waiting != conn);
         let connection = self.connections.get_mut(&conn).expect("the caller has looked");
         connection.closing = Some(self.now);
         self.sending -= connection.outgoing.discard();
@@ -397,7 +397,7 @@ impl Serving {
             let _ = self.listeners.listen_locally();
         }
         self.try_disk();
-        self.sweep_gate();
+        self.sweep_auth();
         self.meters.status(&self.status(), &self.budget);
         self.meters.store(&self.host.counters());
         self.meters.system_calls(self.ring.enters(), self.sends);
@@ -409,12 +409,12 @@ impl Serving {
             .filter_map(|(conn, connection)| {
                 let (now, limits) = (self.now, &self.limits);
                 // The requests of a congested one wait, with their data.
-                let patience = match others_wait && connection.congested {
+                let timeout = match others_wait && connection.congested {
                     true => limits.stall_timeout,
                     false => limits.send_timeout,
                 };
                 let is_stalled = others_wait && connection.inbox.is_stalled(now, limits);
-                if connection.outgoing.is_stuck(now, patience) {
+                if connection.outgoing.is_stuck(now, timeout) {
                     Some((*conn, "it does not take its answers"))
                 } else if (is_stalled || connection.inbox.is_late(now, limits)) && !connection.congested {
                     Some((*conn, "a frame has begun and does not end"))
@@ -645,7 +645,7 @@ impl Serving {
             .flatten()
             .min();
         match wake {
-            _ if !self.dirty.is_empty() || !self.gate.waiting.is_empty() => Duration::ZERO,
+            _ if !self.dirty.is_empty() || !self.auth.waiting.is_empty() => Duration::ZERO,
             Some(at) => at.saturating_since(now).min(IDLE),
             None => IDLE,
         }

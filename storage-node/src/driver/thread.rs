@@ -11,9 +11,9 @@ use cairn_proto::incarnation::IncarnationCard;
 use cairn_wire::clock;
 use tokio::sync::oneshot;
 
+use super::auth::Auth;
 use super::control::{Control, ControlQueue};
 use super::device::DeviceFile;
-use super::gate::Gate;
 use super::limits::DriverLimits;
 use super::open;
 use super::ring::Ring;
@@ -245,7 +245,7 @@ fn run(config: ThreadConfig, control: &Arc<ControlQueue>, opened: oneshot::Sende
         file,
         host,
         identity.device,
-        (config.listener, Gate::new(config.node)),
+        (config.listener, Auth::new(config.node)),
         config.driver,
         control.clone(),
     )?

@@ -261,7 +261,7 @@ pub struct HostStatus {
     /// Connections that have said hello.
     pub peers: usize,
     /// Connections that have not.
-    pub strangers: usize,
+    pub unauthenticated_peers: usize,
     /// Requests without an answer.
     pub requests: usize,
     /// Of these, how many wait to be given to the store.

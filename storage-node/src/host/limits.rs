@@ -15,9 +15,9 @@ pub struct HostLimits {
     /// Connections at the most.
     pub connections: usize,
     /// Connections that have shown no capability, at the most.
-    pub strangers: usize,
+    pub unauthenticated_peers: usize,
     /// Those of them that come from one address.
-    pub strangers_per_origin: usize,
+    pub unauthenticated_peers_per_origin: usize,
     /// Volumes that one connection may have sealed.
     pub volumes_per_connection: usize,
     /// Requests without an answer on one connection. Told in the hello; twice as many close the connection.
@@ -57,8 +57,8 @@ impl Default for HostLimits {
     fn default() -> HostLimits {
         HostLimits {
             connections: 1024,
-            strangers: 256,
-            strangers_per_origin: 16,
+            unauthenticated_peers: 256,
+            unauthenticated_peers_per_origin: 16,
             volumes_per_connection: 1024,
             requests_in_flight: REQUESTS_IN_FLIGHT_MAX,
             request_bytes_in_flight: REQUEST_BYTES_IN_FLIGHT_MAX,

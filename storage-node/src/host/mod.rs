@@ -268,7 +268,7 @@ impl<S: ReplicaStore> DeviceHost<S> {
             inventory_digest: digest(&replicas),
             last_volume: replicas.iter().map(|held| held.group.volume).max().unwrap_or_default(),
             peers,
-            strangers: self.connections.len() - peers,
+            unauthenticated_peers: self.connections.len() - peers,
             requests: self.requests(),
             queued: self.queues.len(),
             fetching: self.fetches.len(),
@@ -358,13 +358,15 @@ impl<S: ReplicaStore> DeviceHost<S> {
     /// nobody who only occupies places keeps a guest from its volume.
     fn make_room(&mut self, origin: Option<IpAddr>) {
         let limits = &self.config.limits;
-        let strangers = self
+        let unauthenticated_peers = self
             .connections
             .iter()
-            .filter(|(_, connection)| connection.is_stranger());
-        let (own, others): (Vec<_>, Vec<_>) = strangers.partition(|(_, connection)| connection.origin() == origin);
-        let is_full = own.len() + others.len() >= limits.strangers || self.connections.len() >= limits.connections;
-        let among = if own.len() >= limits.strangers_per_origin {
+            .filter(|(_, connection)| connection.is_unauthenticated_peer());
+        let (own, others): (Vec<_>, Vec<_>) =
+            unauthenticated_peers.partition(|(_, connection)| connection.origin() == origin);
+        let is_full =
+            own.len() + others.len() >= limits.unauthenticated_peers || self.connections.len() >= limits.connections;
+        let among = if own.len() >= limits.unauthenticated_peers_per_origin {
             own
         } else if is_full {
             [own, others].concat()

@@ -152,7 +152,7 @@ impl Connection {
     }
 
     /// Whether it has shown no capability, and is not about to: a seal may take a while.
-    pub(super) fn is_stranger(&self) -> bool {
+    pub(super) fn is_unauthenticated_peer(&self) -> bool {
         self.is_bare() && self.snapshots.is_empty() && self.requests == 0
     }
 

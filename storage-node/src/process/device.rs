@@ -89,7 +89,7 @@ pub(crate) struct Device {
 impl Device {
     /// Opens the device with this index of the configuration, sees what is on it, and binds its port. While another
     /// process uses the device, it is waited for that long.
-    pub(super) fn prepare(config: &NodeConfig, index: usize, patience: Duration) -> Result<Device, NodeError> {
+    pub(super) fn prepare(config: &NodeConfig, index: usize, timeout: Duration) -> Result<Device, NodeError> {
         let wanted = &config.devices[index];
         let path = wanted.path.clone();
         let of_device = |error| NodeError::Device {
@@ -102,7 +102,7 @@ impl Device {
             volatile_cache: wanted.volatile_cache,
         };
         let in_use = |error: &DeviceError| matches!(error, DeviceError::InUse);
-        let file = after_predecessor(patience, || DeviceFile::open(&place), in_use).map_err(of_device)?;
+        let file = after_predecessor(timeout, || DeviceFile::open(&place), in_use).map_err(of_device)?;
         let found = file.probe().map_err(of_device)?;
         let mut address = config.listen;
         if address.port() != 0 {
@@ -404,11 +404,11 @@ fn nth_port(first: u16, index: usize) -> Result<u16, NodeError> {
 /// Tries again, for a bounded time, while something is in use.
 #[allow(clippy::disallowed_methods, reason = "the kernel takes real time to let go")]
 fn after_predecessor<T, E>(
-    patience: Duration,
+    timeout: Duration,
     mut attempt: impl FnMut() -> Result<T, E>,
     in_use: impl Fn(&E) -> bool,
 ) -> Result<T, E> {
-    let end = Instant::now() + patience;
+    let end = Instant::now() + timeout;
     loop {
         match attempt() {
             Err(error) if in_use(&error) && Instant::now() < end => std::thread::sleep(PREDECESSOR_INTERVAL),

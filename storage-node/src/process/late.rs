@@ -55,14 +55,14 @@ pub(super) async fn prepare_each(
         attempts.spawn_blocking(move || (index, prepare(&config, index, PREDECESSOR_BOUND)));
     }
     let (mut devices, mut unusable) = (BTreeMap::new(), BTreeMap::new());
-    let patience = tokio::time::sleep(bound);
-    tokio::pin!(patience);
+    let timeout = tokio::time::sleep(bound);
+    tokio::pin!(timeout);
     loop {
         let ended = tokio::select! {
             biased;
             ended = attempts.join_next() => ended,
             // While all that is known is that none answers, nobody is kept waiting.
-            () = &mut patience, if !devices.is_empty() || !unusable.is_empty() => break,
+            () = &mut timeout, if !devices.is_empty() || !unusable.is_empty() => break,
         };
         let Some(ended) = ended else { break };
         match ended.expect("a device is opened, or there is an error") {

@@ -1,9 +1,9 @@
 //! A real node over loopback, with a real metadata server or none.
 
 mod absent;
+mod auth;
 mod failed;
 mod fetch;
-mod gate;
 mod operators;
 mod refusals;
 mod wire;
@@ -17,7 +17,7 @@ use std::path::Path;
 use std::sync::{Arc, LazyLock};
 
 use cairn_api::admin;
-use cairn_meta::Founding;
+use cairn_meta::Bootstrap;
 use cairn_meta::config::MetaConfig;
 use cairn_proto::buffer::BlockBuf;
 use cairn_proto::capability::{Capability, ClusterKey, Grant, Rights};
@@ -45,12 +45,12 @@ const VOLUME: VolumeId = VolumeId(7);
 const CLUSTER: ClusterId = ClusterId([5; 16]);
 
 /// A cluster with fixed keys, and the credential that its nodes and the tests use.
-fn founding(cluster: ClusterId, meta: &str) -> (Founding, Credential) {
+fn bootstrap(cluster: ClusterId, meta: &str) -> (Bootstrap, Credential) {
     use cairn_trust::Role::{Meta, Node, Operator};
-    let mut founding = Founding::with_key(cluster, KEY, 1, meta).unwrap();
+    let mut bootstrap = Bootstrap::with_key(cluster, KEY, 1, meta).unwrap();
     let key = cairn_proto::keys::SecretKey::from_seed(&[1; 32]);
-    let credential = founding.principal_with_key(key, "host", &[Operator, Node, Meta], &[]);
-    (founding, credential.unwrap())
+    let credential = bootstrap.principal_with_key(key, "host", &[Operator, Node, Meta], &[]);
+    (bootstrap, credential.unwrap())
 }
 
 fn config(dir: &Path, meta: &str) -> NodeConfig {
@@ -62,7 +62,7 @@ fn config(dir: &Path, meta: &str) -> NodeConfig {
         }],
         listen: "127.0.0.1:0".parse().unwrap(),
         advertise: String::new(),
-        meta: MetaClient::of(&founding(CLUSTER, meta).1),
+        meta: MetaClient::of(&bootstrap(CLUSTER, meta).1),
         domain: FailureDomain {
             host: "node-1".to_string(),
             ..FailureDomain::default()
@@ -113,8 +113,8 @@ impl Meta {
     async fn start_of(cluster: ClusterId, dir: &Path) -> Meta {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let (founding, credential) = founding(cluster, &address);
-        founding.store(&dir.join("meta")).unwrap();
+        let (bootstrap, credential) = bootstrap(cluster, &address);
+        bootstrap.store(&dir.join("meta")).unwrap();
         let client = MetaClient::of(&credential);
         let config = MetaConfig {
             id: None,
@@ -219,7 +219,7 @@ fn holder(generation: u32) -> Holder {
 }
 
 /// The identity of the nodes, and of their clients.
-static HOST: LazyLock<Identity> = LazyLock::new(|| Identity::new(&founding(CLUSTER, "127.0.0.1:1").1));
+static HOST: LazyLock<Identity> = LazyLock::new(|| Identity::new(&bootstrap(CLUSTER, "127.0.0.1:1").1));
 
 const ANSWER_BOUND: Duration = Duration::from_secs(20);
 

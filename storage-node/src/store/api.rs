@@ -8,10 +8,10 @@ use cairn_proto::ids::{ChunkIndex, CommitSeq, Epoch, Generation, GroupId, GroupI
 use cairn_proto::units::BlockRange;
 use cairn_proto::views::StampedTable;
 
+pub use crate::store::background::scrub::{DamagedBlock, DamagedMetadata, MetadataKind};
+pub use crate::store::background::window::Why;
 pub use crate::store::format::note::{Note, Subject};
 pub use crate::store::format::scrub_state::{ScrubCursor, ScrubState};
-pub use crate::store::upkeep::scrub::{DamagedBlock, DamagedMetadata, MetadataKind};
-pub use crate::store::upkeep::window::Why;
 
 /// Pairs an answer with its request. Chosen by the caller, unique among the requests in flight.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]

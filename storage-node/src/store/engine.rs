@@ -7,6 +7,10 @@ use cairn_proto::ids::{GroupId, Version};
 use cairn_proto::time::Time;
 
 use crate::store::api::{StoreAction, StoreRequest, Ticket};
+use crate::store::background::compaction::Compaction;
+use crate::store::background::reclaim::Reclaim;
+use crate::store::background::scrub::Scrub;
+use crate::store::background::window::Walker;
 use crate::store::commit::LogPosition;
 use crate::store::commit::batch::Log;
 use crate::store::commit::checkpoint::{Checkpoints, FoundCheckpoint};
@@ -18,10 +22,6 @@ use crate::store::limits::{MemoryShare, SHRINK_PAUSE};
 use crate::store::read::{CollectRequest, Reads};
 use crate::store::space::{PageRead, RoomFor};
 use crate::store::status::LostParts;
-use crate::store::upkeep::compaction::Compaction;
-use crate::store::upkeep::reclaim::Reclaim;
-use crate::store::upkeep::scrub::Scrub;
-use crate::store::upkeep::window::Walker;
 
 /// What stops a store whose index contradicts itself: `EUCLEAN`, "structure needs cleaning".
 const CONTRADICTION: DiskError = DiskError { errno: 117 };

@@ -1,6 +1,7 @@
 //! The store of one device: sans-I/O. See [the crate's page](crate) for formats and invariants.
 
 pub mod api;
+mod background;
 mod commit;
 mod context;
 mod engine;
@@ -13,7 +14,6 @@ mod read;
 mod recovery;
 mod space;
 mod status;
-mod upkeep;
 
 use std::ops::Range;
 

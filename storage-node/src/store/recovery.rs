@@ -21,6 +21,7 @@ use self::log::{After, DataBlock, LogPlace, LogRead, ReadRecord, Wanted};
 use self::map::MapRead;
 use self::reads::{BlockRead, ReadSet};
 use self::sweep::Sweep;
+use crate::store::background::scrub::Scrub;
 use crate::store::commit::LogPosition;
 use crate::store::commit::checkpoint::FoundCheckpoint;
 use crate::store::context::Context;
@@ -39,7 +40,6 @@ use crate::store::limits::{REPLAY_READ_PAUSES, StoreLimits};
 use crate::store::space::map::FreeSpaceMap;
 use crate::store::space::{FoundSpace, SpaceMap};
 use crate::store::status::{LostParts, OpenError, OpenExpectation, Progress};
-use crate::store::upkeep::scrub::Scrub;
 
 /// A store that is being opened.
 #[derive(Debug)]

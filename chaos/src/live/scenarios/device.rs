@@ -48,7 +48,7 @@ pub const FAULTS: &[Fault] = &[
 /// How long a device does harm.
 const SPAN: Duration = Duration::from_secs(4);
 /// How long a problem of a device may be there before operators do what it says.
-const PATIENCE: Duration = Duration::from_secs(25);
+const TIMEOUT: Duration = Duration::from_secs(25);
 /// How long a node must run before it is believed that it can.
 const SETTLED: Duration = Duration::from_secs(4);
 /// How long they wait for the end of it.
@@ -237,7 +237,7 @@ fn mend(run: &mut Run, k: u8) -> Result<(), Failure> {
     loop {
         run.load(Duration::from_millis(500))?;
         if !run.cluster.is_running(node) {
-            if restarts == 2 || begun.elapsed() > PATIENCE {
+            if restarts == 2 || begun.elapsed() > TIMEOUT {
                 let words = run.log_end(node).pop().unwrap_or_default();
                 run.timeline
                     .note(format!("{node} does not run with its device: {words}"));
@@ -255,7 +255,7 @@ fn mend(run: &mut Run, k: u8) -> Result<(), Failure> {
             .collect();
         // What has just been started may end in a moment, and the status does not know yet.
         let is_settled = begun.elapsed() >= SETTLED && started.elapsed() >= SETTLED;
-        if is_settled && (problems.is_empty() || (of_device.is_empty() && begun.elapsed() > PATIENCE)) {
+        if is_settled && (problems.is_empty() || (of_device.is_empty() && begun.elapsed() > TIMEOUT)) {
             run.never_ends(node);
             return Ok(());
         }
@@ -274,7 +274,7 @@ fn mend(run: &mut Run, k: u8) -> Result<(), Failure> {
                 run.timeline
                     .note(format!("it can't be verified now: {}", said.err.trim()));
             }
-        } else if !of_device.is_empty() && begun.elapsed() > PATIENCE {
+        } else if !of_device.is_empty() && begun.elapsed() > TIMEOUT {
             run.timeline.note(format!("it stays: {}", of_device[0]));
             return renew(run, k);
         }

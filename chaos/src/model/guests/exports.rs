@@ -134,7 +134,7 @@ impl World {
         if let Some(request) = state.gate.submit(self.now, session, need, request) {
             self.start(export, session, need, request);
         }
-        self.obey(export);
+        self.handle_command(export);
     }
 
     fn start(&mut self, export: usize, session: SessionId, need: Need, request: Request) {
@@ -157,7 +157,7 @@ impl World {
             return self.detach(export);
         }
         self.end_operation(export, pick % state.running.len(), true);
-        self.obey(export);
+        self.handle_command(export);
     }
 
     fn end_operation(&mut self, export: usize, index: usize, is_done: bool) {
@@ -171,7 +171,7 @@ impl World {
     fn detach(&mut self, export: usize) {
         self.exports[export].gate.detached();
         self.end_attachment(export);
-        self.obey(export);
+        self.handle_command(export);
     }
 
     fn end_attachment(&mut self, export: usize) {
@@ -201,7 +201,7 @@ impl World {
             }
             self.attach(export);
             self.exports[export].gate.attached();
-            self.obey(export);
+            self.handle_command(export);
         }
     }
 
@@ -286,7 +286,7 @@ impl World {
     pub(super) fn tick(&mut self, export: usize) {
         self.now += Duration::from_secs(1);
         self.exports[export].gate.handle_timeout(self.now);
-        self.obey(export);
+        self.handle_command(export);
         let watched = std::mem::take(&mut self.exports[export].watched).into_iter();
         let (ended, alive) = watched.partition(|name| self.vms[vm_of(*name)].is_dead);
         self.exports[export].watched = alive;
@@ -348,11 +348,11 @@ impl World {
 
     fn tell(&mut self, export: usize, event: GuestEvent) {
         self.exports[export].gate.handle(self.now, event);
-        self.obey(export);
+        self.handle_command(export);
     }
 
     /// Like the core, does all effects before the driver's part.
-    fn obey(&mut self, export: usize) {
+    fn handle_command(&mut self, export: usize) {
         let mut actions = Vec::new();
         while let Some(effect) = self.exports[export].gate.poll_effect() {
             let state = &mut self.exports[export];

@@ -21,7 +21,7 @@ use self::world::{Act, Protocol, World};
 
 /// Steps of one walk.
 const STEPS: usize = 150;
-const DOORS: [Protocol; 4] = [
+const PORTS: [Protocol; 4] = [
     Protocol::NbdTcp,
     Protocol::NbdUnix,
     Protocol::NbdUnix,
@@ -69,12 +69,12 @@ pub struct Found {
     pub story: Vec<String>,
 }
 
-/// Takes a random walk for each seed, until one does harm. The seeds take turns between the doors.
+/// Takes a random walk for each seed, until one does harm. The seeds take turns between the frontends.
 pub fn search(seeds: std::ops::Range<u64>, without: Option<Rule>) -> Option<Found> {
     seeds.into_iter().find_map(|seed| {
         let rng = &mut Rng::stream(seed, "guests");
         let mut acts = Act::draw(rng, STEPS);
-        let play = |acts: &[Act], tells| World::new(DOORS[seed as usize % DOORS.len()], without, tells).play(acts);
+        let play = |acts: &[Act], tells| World::new(PORTS[seed as usize % PORTS.len()], without, tells).play(acts);
         play(&acts, false)?;
         for _ in 0..2 {
             for at in (0..acts.len()).rev() {

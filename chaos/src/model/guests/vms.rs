@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use cairn_client::fencing::limits::HANDOVER_PATIENCE;
+use cairn_client::fencing::limits::HANDOVER_TIMEOUT;
 use cairn_proto::ids::GuestName;
 
 use super::Rule;
@@ -105,7 +105,7 @@ impl World {
     pub(super) fn finish(&mut self, vm: usize) {
         // Each attempt takes a second.
         let waits = if self.is_vhost {
-            HANDOVER_PATIENCE.as_secs() as usize
+            HANDOVER_TIMEOUT.as_secs() as usize
         } else {
             0
         };

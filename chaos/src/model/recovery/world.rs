@@ -309,11 +309,11 @@ pub(super) struct World {
 impl World {
     /// A cluster that was just founded.
     pub(super) fn new(without: Option<Rule>) -> World {
-        let mut founded = Cluster::default();
-        (founded.incarnation, founded.state.principals) = (1, Devices::ALL);
+        let mut created = Cluster::default();
+        (created.incarnation, created.state.principals) = (1, Devices::ALL);
         World {
             without,
-            clusters: vec![founded],
+            clusters: vec![created],
             ..World::default()
         }
     }

@@ -139,7 +139,7 @@ impl World {
                 38 => self.end_migration()?,
                 _ => self.settle()?,
             }
-            self.obey(false)?;
+            self.handle_command(false)?;
             if self.is_dead() {
                 self.connect(None)?;
             }
@@ -174,7 +174,7 @@ impl World {
             volume: VolumeId(1),
             bytes: 1 << 30,
         });
-        self.obey(self.machine.without == Some(Rule::Interrupt))?;
+        self.handle_command(self.machine.without == Some(Rule::Interrupt))?;
         if self.is_dead() { self.connect(None) } else { Ok(()) }
     }
 
@@ -193,7 +193,7 @@ impl World {
         told.map(drop).map_err(|violation| violation.to_string())
     }
 
-    fn obey(&mut self, drops_interrupts: bool) -> Harm {
+    fn handle_command(&mut self, drops_interrupts: bool) -> Harm {
         self.device.signal();
         while let Some(action) = self.device.poll_action().filter(|_| !self.is_dead()) {
             match action {
@@ -254,7 +254,7 @@ impl World {
         for _ in 0..TURNS_MAX {
             self.take()?;
             self.complete();
-            self.obey(false)?;
+            self.handle_command(false)?;
             self.device.rest();
             (0..RINGS).for_each(|ring| self.machine.guest.borrow_mut().reap(ring));
             if self.running.is_empty() && !self.device.has_requests() {
@@ -294,7 +294,7 @@ impl World {
         for (ring, base) in bases.iter_mut().enumerate() {
             self.tell(&front_end::stop(ring))?;
             for _ in 0..TURNS_MAX {
-                self.obey(false)?;
+                self.handle_command(false)?;
                 if self.device.wants_message() {
                     break;
                 }

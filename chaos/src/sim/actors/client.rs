@@ -10,7 +10,7 @@ use cairn_api::Code;
 use cairn_client::core::ClientCore;
 use cairn_client::core::api::{
     Action, AttachmentPhase, ChangeOutcome, ConfigChange, ConnId, CoreConfig, Described, DeviceEntry, DiskKind, Event,
-    Grant, MetaAnswer, MetaError, MetaQuestion, MetaReply, MetaRequest, MetaRequestId, VolumeDescription, VolumeHandle,
+    Grant, MetaAnswer, MetaCall, MetaError, MetaReply, MetaRequest, MetaRequestId, VolumeDescription, VolumeHandle,
 };
 use cairn_client::volume::api::{OpId, VolumeOp};
 use cairn_meta::state::command::{Attach, Command, ConfigureGroups, Detach, GroupChange, Selector};
@@ -321,16 +321,16 @@ impl ClientActor {
         }
         let volume = Selector::Id(request.id);
         let question = match &request.question {
-            MetaQuestion::Attach
-            | MetaQuestion::AttachFor(_)
-            | MetaQuestion::AttachFree
-            | MetaQuestion::Renew
-            | MetaQuestion::AttachForRepair => {
+            MetaCall::Attach
+            | MetaCall::AttachFor(_)
+            | MetaCall::AttachFree
+            | MetaCall::Renew
+            | MetaCall::AttachForRepair => {
                 return self.look_to_attach(ctx, request, ATTACH_TRIES);
             }
-            MetaQuestion::Detach {
+            MetaCall::Detach {
                 generation,
-                copies_equal,
+                replicas_equal,
                 revision,
                 told,
                 next_write,
@@ -339,21 +339,21 @@ impl ClientActor {
                 told: *told,
                 volume,
                 generation: *generation,
-                copies_equal: *copies_equal,
+                replicas_equal: *replicas_equal,
                 revision: *revision,
             })),
-            MetaQuestion::Holding(holding) => Request::Command(Command::NoteHolding(NoteHolding {
+            MetaCall::Holding(holding) => Request::Command(Command::NoteHolding(NoteHolding {
                 client: self.client,
                 address: ctx.me.to_string(),
                 repair_worker: holding.is_repair_worker,
                 volume: holding.volume.clone(),
             })),
-            MetaQuestion::Sources { snapshot, .. } => Request::Sources(request.id, *snapshot),
-            MetaQuestion::Amend { generation, amendment } => {
+            MetaCall::Sources { snapshot, .. } => Request::Sources(request.id, *snapshot),
+            MetaCall::Amend { generation, amendment } => {
                 Request::Command(snapshots::amend(volume, *generation, amendment))
             }
-            MetaQuestion::Refresh | MetaQuestion::Probe => Request::Volume(request.id),
-            MetaQuestion::Configure { generation, changes } => {
+            MetaCall::Refresh | MetaCall::Probe => Request::Volume(request.id),
+            MetaCall::Configure { generation, changes } => {
                 Request::Command(Command::ConfigureGroups(ConfigureGroups {
                     volume,
                     generation: *generation,
@@ -397,7 +397,7 @@ impl ClientActor {
                 self.core.handle(ctx.now, Event::Meta(MetaAnswer { request, result }));
             }
             Some(Answer::Volume(Some(placed))) if !has_looked => {
-                let repair_worker = request.question == MetaQuestion::AttachForRepair;
+                let repair_worker = request.question == MetaCall::AttachForRepair;
                 let attach = Attach {
                     volume: Selector::Id(request.id),
                     client: self.client,
@@ -464,8 +464,8 @@ impl ClientActor {
         }
         if let Some(mut request) = self.asked.remove(&call) {
             let is_decided = matches!(answer, Some(Answer::Done { .. } | Answer::Refused(_)));
-            if is_decided && matches!(request.question, MetaQuestion::Amend { .. }) {
-                request.question = MetaQuestion::Refresh;
+            if is_decided && matches!(request.question, MetaCall::Amend { .. }) {
+                request.question = MetaCall::Refresh;
                 return self.ask(ctx, request);
             }
             let result = self.meta_reply(ctx, &request, answer);
@@ -549,14 +549,14 @@ impl ClientActor {
                 devices: entries(&self.signer, &placed.devices),
                 groups: placed.groups.iter().map(Group::config).collect(),
             }),
-            Some(Answer::Refused(refusal)) if matches!(request.question, MetaQuestion::Detach { .. }) => {
+            Some(Answer::Refused(refusal)) if matches!(request.question, MetaCall::Detach { .. }) => {
                 ctx.note(format_args!("detach: {refusal}"));
                 Ok(MetaReply::Detached)
             }
             Some(Answer::Refused(refusal)) => match (&request.question, refusal.code) {
                 (_, Code::SnapshotNotFound) => Err(MetaError::NotFound(refusal.message)),
                 (_, Code::LostDisk) => Err(MetaError::Superseded(Default::default())),
-                (MetaQuestion::Configure { generation, .. }, Code::StaleGeneration) => {
+                (MetaCall::Configure { generation, .. }, Code::StaleGeneration) => {
                     Err(MetaError::Superseded(generation.next().unwrap_or(*generation)))
                 }
                 _ => Err(MetaError::Refused(refusal.message)),
@@ -572,16 +572,16 @@ impl ClientActor {
 }
 
 /// What the core is told of an answer that is about a recovery; `None` for all others.
-fn recovery_reply(question: &MetaQuestion, answer: &Answer) -> Option<Result<MetaReply, MetaError>> {
+fn recovery_reply(question: &MetaCall, answer: &Answer) -> Option<Result<MetaReply, MetaError>> {
     Some(match (question, answer) {
         (_, Answer::Refused(refusal)) if refusal.code == Code::Recovering => {
             Err(MetaError::Recovering(refusal.message.clone()))
         }
-        (MetaQuestion::Refresh, Answer::Volume(Some(placed))) if placed.volume.unclaimed => {
+        (MetaCall::Refresh, Answer::Volume(Some(placed))) if placed.volume.unclaimed => {
             Err(MetaError::Recovering("the holder has not reported".to_string()))
         }
-        (MetaQuestion::Holding(_), Answer::Done { .. }) => Ok(MetaReply::Noted),
-        (MetaQuestion::Holding(holding), Answer::Refused(refusal)) if refusal.code == Code::StaleGeneration => {
+        (MetaCall::Holding(_), Answer::Done { .. }) => Ok(MetaReply::Noted),
+        (MetaCall::Holding(holding), Answer::Refused(refusal)) if refusal.code == Code::StaleGeneration => {
             Err(MetaError::Superseded(holding.capability.generation.next()?))
         }
         _ => return None,

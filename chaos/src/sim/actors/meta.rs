@@ -69,7 +69,7 @@ pub struct MetaActor {
     waiting: VecDeque<Input>,
     asked: BTreeMap<Ticket, Asked>,
     next_ticket: u64,
-    founding: bool,
+    bootstrap: bool,
     /// Whether it has heard of a later incarnation. Then it only says so.
     is_superseded: bool,
     healing: Healing,
@@ -92,7 +92,7 @@ impl MetaActor {
             waiting: VecDeque::new(),
             asked: BTreeMap::new(),
             next_ticket: 0,
-            founding: false,
+            bootstrap: false,
             is_superseded: false,
             healing,
             orders: Default::default(),
@@ -177,7 +177,7 @@ impl MetaActor {
         }
         if self.writing_until.is_none() && self.node.leads() {
             self.heal(ctx);
-            self.conduct(ctx);
+            self.run_snapshot_jobs(ctx);
         }
     }
 
@@ -229,7 +229,7 @@ impl MetaActor {
                 }
                 self.asked.insert(ticket, Asked { from, id, request });
             }
-            Msg::TaskAnswer(answer) => self.orders.conductor.heard(answer),
+            Msg::TaskAnswer(answer) => self.orders.snapshot_jobs.heard(answer),
             Msg::Answer { .. } | Msg::WithCard(..) | Msg::Task(..) => {}
         }
     }
@@ -263,10 +263,10 @@ impl MetaActor {
 
     /// The first leader gives the cluster its id.
     fn found(&mut self, ctx: &mut Ctx<'_>) {
-        if self.founding || !self.node.leads() || self.node.state().cluster().is_some() {
+        if self.bootstrap || !self.node.leads() || self.node.state().cluster().is_some() {
             return;
         }
-        self.founding = true;
+        self.bootstrap = true;
         let ticket = self.ticket();
         let command = InitCluster {
             incarnation: Default::default(),
@@ -292,7 +292,7 @@ impl MetaActor {
                     return;
                 }
                 let Some(asked) = self.asked.remove(&ticket) else {
-                    self.founding = false;
+                    self.bootstrap = false;
                     return;
                 };
                 let mut answer = self.answer(&asked.request, answer);
@@ -304,7 +304,7 @@ impl MetaActor {
             }
             MetaAction::Leader { id, term } => {
                 self.healing.reset(ctx.now);
-                self.orders.conductor.reset(self.node.state());
+                self.orders.snapshot_jobs.reset(self.node.state());
                 ctx.note(format_args!("sees {id} lead in term {term}"));
             }
         }

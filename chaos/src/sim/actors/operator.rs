@@ -129,7 +129,7 @@ impl OperatorActor {
             size_bytes: volume.bytes,
             replicas: volume.copies,
             write_quorum: volume.write_quorum,
-            min_copies_one: volume.min_copies_one,
+            allow_single_replica: volume.allow_single_replica,
             kek: None,
             tenant: String::new(),
             spread: self.spread,

@@ -280,7 +280,7 @@ impl World {
             (0..self.options.nodes).filter(|node| self.listing(*node).is_none_or(|(_, all)| all.iter().any(shows)));
         let (count, volume) = (nodes.count(), &self.volumes[session.volume].created.volume);
         if count
-            >= if volume.min_copies_one {
+            >= if volume.allow_single_replica {
                 1
             } else {
                 volume.write_quorum.into()

@@ -34,7 +34,7 @@ const LOOK: Duration = Duration::from_millis(200);
 /// Operations that guests may begin between two looks.
 const OPS_PER_LOOK: u32 = 10;
 /// When the operator has waited for so long, no further fault begins.
-const PATIENCE: Duration = Duration::from_secs(3);
+const TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the operator waits at the most. A fault that has begun may last for minutes.
 const WAIT_BOUND: Duration = Duration::from_secs(300);
 /// When a new volume has found no place for so long, the operator ends all drains.
@@ -146,7 +146,7 @@ impl World {
             // The loss comes right after a configuration is committed, before the members have it.
             let before = self.recoveries.seen.configurations();
             self.collect_network();
-            self.run_until(PATIENCE, |world| world.recoveries.seen.configurations() > before)?;
+            self.run_until(TIMEOUT, |world| world.recoveries.seen.configurations() > before)?;
             return Ok(());
         }
         self.work_up_to(20)
@@ -440,7 +440,7 @@ impl World {
                 );
                 return Err(self.broken("lost metadata is recovered", words));
             }
-            self.recoveries.is_calm = waited > PATIENCE;
+            self.recoveries.is_calm = waited > TIMEOUT;
             if waited > UNDRAIN_AFTER {
                 self.make_room()?;
             }

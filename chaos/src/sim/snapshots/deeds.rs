@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use cairn_meta::conductor::Wish;
+use cairn_meta::snapshot_jobs::Wish;
 use cairn_meta::state::command::{CloneVolume, CreateVolume, DeleteSnapshots, RollBack};
 use cairn_meta::state::history::{Details, Target};
 use cairn_meta::state::model::Volume;
@@ -158,12 +158,12 @@ impl World {
             return Some(self.read_snapshot(at));
         }
         taken.may_vanish = true;
-        let keep_mark = self.users.rng.permille(250);
+        let keep_bookmark = self.users.rng.permille(250);
         let snapshots = vec![(taken.volume, taken.layer)];
         let command = DeleteSnapshots {
             snapshots,
-            keep_mark,
-            when_unused: !keep_mark,
+            keep_bookmark,
+            when_unused: !keep_bookmark,
             ..Default::default()
         };
         Some(self.order(Order::Command(command.into()), Vec::new()))
@@ -235,7 +235,7 @@ impl World {
                 .max(more_bytes),
             replicas: source.replicas,
             write_quorum: source.write_quorum,
-            min_copies_one: source.min_copies_one,
+            allow_single_replica: source.allow_single_replica,
             kek: None,
             tenant: String::new(),
             spread: source.spread,

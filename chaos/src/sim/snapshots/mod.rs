@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use cairn_api::Code;
 use cairn_client::core::api::VolumeHandle;
-use cairn_meta::conductor::Wish;
+use cairn_meta::snapshot_jobs::Wish;
 use cairn_meta::state::command::{Command, FlattenVolume, Selector};
 use cairn_meta::state::history::{Kind, RequestId, Snapshot};
 use cairn_meta::state::model::Volume;

@@ -16,7 +16,7 @@ use super::limits::{ANSWER_BOUND, COMMAND_BYTES_MAX, CONTROLLERS_MAX};
 use crate::wait::wait_until;
 
 /// What obeys: a command without its newline in; words for the answer, or why not, out. Without newlines.
-pub type Obey = dyn Fn(&str) -> Result<String, String> + Send + Sync;
+pub type Handler = dyn Fn(&str) -> Result<String, String> + Send + Sync;
 
 /// How long a silent controller keeps one of the few connections.
 const IDLE_BOUND: Duration = Duration::from_secs(600);
@@ -44,7 +44,7 @@ impl Control {
     /// # Errors
     /// The socket can't be made: there is something else at `path`, a living process serves it, or its directory is
     /// missing.
-    pub fn serve(path: &Path, obey: Arc<Obey>) -> io::Result<Control> {
+    pub fn serve(path: &Path, handle_command: Arc<Handler>) -> io::Result<Control> {
         let listener = bind(path)?;
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
@@ -61,10 +61,14 @@ impl Control {
                     controllers.fetch_sub(1, Ordering::AcqRel);
                     continue;
                 }
-                let (obey, count, busy) = (Arc::clone(&obey), Arc::clone(&controllers), Arc::clone(&counting));
+                let (handle_command, count, busy) = (
+                    Arc::clone(&handle_command),
+                    Arc::clone(&controllers),
+                    Arc::clone(&counting),
+                );
                 let served = std::thread::Builder::new().name("controller".into()).spawn(move || {
                     // A controller that goes away in the middle of a command is nobody's trouble.
-                    let _ = converse(stream, &*obey, &busy);
+                    let _ = converse(stream, &*handle_command, &busy);
                     count.fetch_sub(1, Ordering::AcqRel);
                 });
                 if served.is_err() {
@@ -110,7 +114,7 @@ fn bind(path: &Path) -> io::Result<UnixListener> {
     }
 }
 
-fn converse(stream: UnixStream, obey: &Obey, busy: &AtomicUsize) -> io::Result<()> {
+fn converse(stream: UnixStream, handle_command: &Handler, busy: &AtomicUsize) -> io::Result<()> {
     stream.set_read_timeout(Some(IDLE_BOUND))?;
     stream.set_write_timeout(Some(ANSWER_BOUND))?;
     let mut answers = stream.try_clone()?;
@@ -124,7 +128,7 @@ fn converse(stream: UnixStream, obey: &Obey, busy: &AtomicUsize) -> io::Result<(
         busy.fetch_add(1, Ordering::AcqRel);
         let complete = line.ends_with('\n');
         let answer = if complete {
-            match obey(line.trim()) {
+            match handle_command(line.trim()) {
                 Ok(words) if words.is_empty() => "ok\n".to_string(),
                 Ok(words) => format!("ok {words}\n"),
                 Err(words) => format!("error: {words}\n"),
@@ -167,12 +171,12 @@ mod tests {
 
     fn echo(dir: &Path) -> (PathBuf, Control) {
         let path = dir.join("control");
-        let obey = |line: &str| match line {
+        let handle_command = |line: &str| match line {
             "quiet" => Ok(String::new()),
             "bad" => Err("that is bad".to_string()),
             line => Ok(format!("<{line}>")),
         };
-        let control = Control::serve(&path, Arc::new(obey)).unwrap();
+        let control = Control::serve(&path, Arc::new(handle_command)).unwrap();
         (path, control)
     }
 

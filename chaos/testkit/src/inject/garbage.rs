@@ -1,5 +1,6 @@
-//! Strangers at every door: seeded garbage, wrong protocols, oversized and truncated frames, connections that trickle
-//! or do nothing, and port scans, at listening TCP and Unix sockets, while the memory of their owners is watched.
+//! Unauthenticated peers at every port: seeded garbage, wrong protocols, oversized and truncated frames, connections
+//! that trickle or do nothing, and port scans, at listening TCP and Unix sockets, while the memory of their owners is
+//! watched.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -31,7 +32,7 @@ pub const HANDSHAKE_BOUND: Duration = Duration::from_secs(2);
 
 /// A listening socket.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Door {
+pub enum Port {
     /// By its address.
     Tcp(SocketAddr),
     /// By its address and its key. [`Plan::member`] shakes hands there, and misbehaves inside the session.
@@ -40,31 +41,31 @@ pub enum Door {
     Unix(PathBuf),
 }
 
-impl fmt::Display for Door {
+impl fmt::Display for Port {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Door::Tcp(address) => write!(f, "{address}"),
-            Door::Tls(address, _) => write!(f, "{address} with TLS"),
-            Door::Unix(path) => write!(f, "{}", path.display()),
+            Port::Tcp(address) => write!(f, "{address}"),
+            Port::Tls(address, _) => write!(f, "{address} with TLS"),
+            Port::Unix(path) => write!(f, "{}", path.display()),
         }
     }
 }
 
-impl FromStr for Door {
+impl FromStr for Port {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<Door, String> {
+    fn from_str(text: &str) -> Result<Port, String> {
         if text.starts_with('/') {
-            return Ok(Door::Unix(text.into()));
+            return Ok(Port::Unix(text.into()));
         }
         let address = text.parse();
-        address.map(Door::Tcp).map_err(|_| {
+        address.map(Port::Tcp).map_err(|_| {
             format!("`{text}` is neither an address, as in 127.0.0.1:7402, nor the absolute path of a socket")
         })
     }
 }
 
-/// What a stranger does.
+/// What an unauthenticated peer does.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Manner {
     /// Connects and goes away at once.
@@ -122,8 +123,8 @@ impl fmt::Display for Manner {
 #[derive(Clone, Debug)]
 pub struct Plan {
     /// Where.
-    pub doors: Vec<Door>,
-    /// A member of the cluster, for doors with TLS.
+    pub ports: Vec<Port>,
+    /// A member of the cluster, for ports with TLS.
     pub member: Option<Identity>,
     /// Processes whose resident memory is watched.
     pub pids: Vec<i32>,
@@ -131,9 +132,9 @@ pub struct Plan {
     pub span: Duration,
     /// Chooses everything.
     pub seed: u64,
-    /// Connections kept open at a time that trickle or say nothing, for all doors together.
+    /// Connections kept open at a time that trickle or say nothing, for all ports together.
     pub lingering: usize,
-    /// Beginnings of the protocols that the doors speak, to be broken off or followed by nonsense: a valid message, for
+    /// Beginnings of the protocols that the ports speak, to be broken off or followed by nonsense: a valid message, for
     /// instance.
     pub beginnings: Vec<Vec<u8>>,
 }
@@ -147,7 +148,8 @@ pub struct Memory {
     pub before: u64,
     /// Bytes over time, twice a second at first, evenly thinned out when there are many.
     pub samples: Vec<u64>,
-    /// Bytes when all strangers had gone; `None` when it had ended, which no stranger may bring about.
+    /// Bytes when all unauthenticated peers had gone; `None` when it had ended, which no unauthenticated peer may bring
+    /// about.
     pub after: Option<u64>,
 }
 
@@ -181,8 +183,8 @@ pub struct Outcome {
     pub bytes_sent: u64,
     /// Bytes that came back.
     pub bytes_received: u64,
-    /// Connections that failed at once, by door.
-    pub refused: BTreeMap<Door, u64>,
+    /// Connections that failed at once, by port.
+    pub refused: BTreeMap<Port, u64>,
     /// The memory of each process.
     pub memory: Vec<Memory>,
 }
@@ -193,8 +195,8 @@ impl fmt::Display for Outcome {
             writeln!(f, "{manner:<15} {count:>8} connections")?;
         }
         writeln!(f, "{} bytes sent, {} received", self.bytes_sent, self.bytes_received)?;
-        for (door, count) in &self.refused {
-            writeln!(f, "{count} connections refused at {door}")?;
+        for (port, count) in &self.refused {
+            writeln!(f, "{count} connections refused at {port}")?;
         }
         for memory in &self.memory {
             let mib = |bytes: u64| bytes as f64 / f64::from(1 << 20);
@@ -221,14 +223,14 @@ enum Stream {
 }
 
 impl Stream {
-    fn connect(door: &Door, member: Option<&Identity>) -> io::Result<Stream> {
-        let stream = match door {
-            Door::Tcp(address) => Stream::Tcp(TcpStream::connect_timeout(address, GARBAGE_ANSWER_BOUND)?),
-            Door::Tls(address, key) => {
+    fn connect(port: &Port, member: Option<&Identity>) -> io::Result<Stream> {
+        let stream = match port {
+            Port::Tcp(address) => Stream::Tcp(TcpStream::connect_timeout(address, GARBAGE_ANSWER_BOUND)?),
+            Port::Tls(address, key) => {
                 let member = member.ok_or(io::ErrorKind::InvalidInput)?;
                 Stream::Tls(Box::new(tls::connect(member, *address, &[*key], HANDSHAKE_BOUND)?))
             }
-            Door::Unix(path) => Stream::Unix(UnixStream::connect(path)?),
+            Port::Unix(path) => Stream::Unix(UnixStream::connect(path)?),
         };
         let bound = Some(GARBAGE_ANSWER_BOUND);
         match &stream {
@@ -297,7 +299,7 @@ struct Run<'a> {
     outcome: Outcome,
 }
 
-/// Annoys the doors for as long as planned, in each manner at least once, then goes away and lets the processes come to
+/// Annoys the ports for as long as planned, in each manner at least once, then goes away and lets the processes come to
 /// rest for a moment.
 pub fn run(plan: &Plan) -> Outcome {
     let resident = |pid: &i32| process::resident(*pid).map(|resident| resident.now);
@@ -325,7 +327,7 @@ pub fn run(plan: &Plan) -> Outcome {
     let mut interval = SAMPLE_INTERVAL;
     let is_over = |visits: usize| {
         let has_ended = Instant::now() >= end && visits >= Manner::ALL.len();
-        has_ended || plan.doors.is_empty() || crate::signals::asked().is_some()
+        has_ended || plan.ports.is_empty() || crate::signals::asked().is_some()
     };
     while !is_over(run.visits) {
         run.visit();
@@ -336,7 +338,7 @@ pub fn run(plan: &Plan) -> Outcome {
         }
     }
     run.lingering.clear();
-    // Those who are left alone give back what they held for strangers.
+    // Those who are left alone give back what they held for unauthenticated peers.
     std::thread::sleep(SAMPLE_INTERVAL);
     for memory in &mut run.outcome.memory {
         memory.after = resident(&memory.pid);
@@ -368,18 +370,18 @@ impl Run<'_> {
     }
 
     fn visit(&mut self) {
-        let door = self.rng.pick(&self.plan.doors).clone();
+        let port = self.rng.pick(&self.plan.ports).clone();
         let manner = Manner::ALL[self.visits % Manner::ALL.len()];
         self.visits += 1;
-        let stream = match Stream::connect(&door, self.plan.member.as_ref()) {
+        let stream = match Stream::connect(&port, self.plan.member.as_ref()) {
             Ok(stream) => stream,
             Err(_) => {
-                *self.outcome.refused.entry(door).or_default() += 1;
+                *self.outcome.refused.entry(port).or_default() += 1;
                 return;
             }
         };
         *self.outcome.connections.entry(manner).or_default() += 1;
-        // That the other end hangs up on a stranger is as it should be.
+        // That the other end hangs up on an unauthenticated peer is as it should be.
         let _ = self.behave(stream, manner);
     }
 
@@ -528,10 +530,10 @@ mod tests {
     use super::*;
 
     /// Takes connections, and hears each out for a short while; or keeps everything that it hears.
-    fn doors(dir: &std::path::Path, heard: &'static AtomicU64) -> Vec<Door> {
+    fn ports(dir: &std::path::Path, heard: &'static AtomicU64) -> Vec<Port> {
         let tcp = TcpListener::bind("127.0.0.1:0").unwrap();
-        let unix = UnixListener::bind(dir.join("door")).unwrap();
-        let doors = vec![Door::Tcp(tcp.local_addr().unwrap()), Door::Unix(dir.join("door"))];
+        let unix = UnixListener::bind(dir.join("port")).unwrap();
+        let ports = vec![Port::Tcp(tcp.local_addr().unwrap()), Port::Unix(dir.join("port"))];
         fn hear(mut stream: impl Read, heard: &AtomicU64) {
             let mut bytes = [0; 4096];
             while let Ok(read @ 1..) = stream.read(&mut bytes) {
@@ -550,7 +552,7 @@ mod tests {
                 std::thread::spawn(move || hear(stream, heard));
             }
         });
-        doors
+        ports
     }
 
     #[test]
@@ -558,7 +560,7 @@ mod tests {
         static HEARD: AtomicU64 = AtomicU64::new(0);
         let dir = tempfile::tempdir().unwrap();
         let mut plan = Plan {
-            doors: doors(dir.path(), &HEARD),
+            ports: ports(dir.path(), &HEARD),
             pids: vec![std::process::id() as i32],
             span: Duration::from_millis(1500),
             seed: 1,
@@ -572,11 +574,11 @@ mod tests {
         assert!(outcome.refused.is_empty(), "{outcome}");
         let memory = &outcome.memory[0];
         assert!(memory.before > 0 && memory.after.is_some() && !memory.samples.is_empty());
-        // A door that is not there is said, not hidden.
-        plan.doors = vec![Door::Unix(dir.path().join("nowhere"))];
+        // A port that is not there is said, not hidden.
+        plan.ports = vec![Port::Unix(dir.path().join("nowhere"))];
         plan.span = Duration::from_millis(50);
         let refused = run(&plan).refused;
-        assert!(refused[&plan.doors[0]] > 0);
+        assert!(refused[&plan.ports[0]] > 0);
     }
 
     #[test]
@@ -593,10 +595,10 @@ mod tests {
     }
 
     #[test]
-    fn doors_are_read_as_they_are_written() {
+    fn ports_are_read_as_they_are_written() {
         for text in ["127.0.0.1:7402", "/run/x.sock", "[::1]:80"] {
-            assert_eq!(text.parse::<Door>().unwrap().to_string(), text);
+            assert_eq!(text.parse::<Port>().unwrap().to_string(), text);
         }
-        assert!("localhost".parse::<Door>().unwrap_err().contains("neither"));
+        assert!("localhost".parse::<Port>().unwrap_err().contains("neither"));
     }
 }

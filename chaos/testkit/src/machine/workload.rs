@@ -48,12 +48,12 @@ impl Vm {
         if awaits_another {
             args.extend(["-incoming", &incoming]);
         }
-        let patience = if drive.starts_with(VHOST_USER) {
+        let timeout = if drive.starts_with(VHOST_USER) {
             ""
         } else {
             ",file.reconnect-delay=600"
         };
-        let drive = format!("{drive}{patience}");
+        let drive = format!("{drive}{timeout}");
         let machine = guest.boot_with(&drive, WORK, &[], dir.path(), &args);
         let monitor = Monitor::connect(&dir.path().join("monitor"));
         Vm { machine, monitor, dir }
@@ -81,7 +81,7 @@ impl Vm {
 
     /// Waits until these words have come over the serial line.
     #[track_caller]
-    pub fn expect_words(&self, words: &str) {
+    pub fn expect_message(&self, words: &str) {
         let has_them = wait_until(BOUND, || self.machine.console().contains(words));
         assert!(has_them, "no `{words}` in:\n{}", self.machine.console());
     }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use cairn_api::admin::{ClusterStatus, Member, State};
 use cairn_api::{Json, MetaClient, admin};
 use cairn_cli::config::Config;
-use cairn_meta::Founding;
+use cairn_meta::Bootstrap;
 use cairn_ops::{Failure, Kind};
 use cairn_trust::{Credential, Role};
 use clap::{Args, Subcommand};
@@ -120,7 +120,7 @@ impl Server {
     }
 
     /// Writes the credential with a new cluster key, and then the server's directory.
-    pub(super) fn store(&self, founding: Founding, credential: &Credential, path: &Path) -> Result<(), Failure> {
+    pub(super) fn store(&self, bootstrap: Bootstrap, credential: &Credential, path: &Path) -> Result<(), Failure> {
         if path.symlink_metadata().is_ok() {
             let what = format!("{} exists already, and may hold the key of a cluster", path.display());
             return Err(Failure::new(Kind::Exists, what)
@@ -133,7 +133,7 @@ impl Server {
         credential
             .save(path)
             .map_err(|error| Failure::unwritable(path, &error))?;
-        if let Err(error) = founding.store(&self.dir) {
+        if let Err(error) = bootstrap.store(&self.dir) {
             // The key opens nothing, and its file would make the next attempt fail.
             let _ = std::fs::remove_file(path);
             return Err(failure(error));
@@ -155,16 +155,16 @@ fn init(global: &Global, args: &InitMeta) -> Result<(), Failure> {
     )?;
     let name = args.name.clone().unwrap_or_else(|| format!("meta-{id}"));
     let roles = [&args.roles[..], &[Role::Meta]].concat();
-    let mut founding = Founding::new(*id, address).map_err(failure)?;
-    let credential = founding.principal(&name, &roles, &args.hosts).map_err(failure)?;
-    server.store(founding, &credential, &path)?;
+    let mut bootstrap = Bootstrap::new(*id, address).map_err(failure)?;
+    let credential = bootstrap.principal(&name, &roles, &args.hosts).map_err(failure)?;
+    server.store(bootstrap, &credential, &path)?;
     let (cluster, path, dir) = (
         credential.cluster.to_string(),
         path.display().to_string(),
         dir.display(),
     );
-    let founded = serde_json::json!({ "cluster_id": cluster, "id": id, "name": name, "credential_file": path });
-    output::show(global.json, &founded, || {
+    let created = serde_json::json!({ "cluster_id": cluster, "id": id, "name": name, "credential_file": path });
+    output::show(global.json, &created, || {
         format!(
             "created cluster {cluster}\n\
              {path} has the cluster key: keep a copy of it outside the cluster\n\

@@ -21,9 +21,12 @@ pub(super) async fn export(
     job: &Export,
     Conversion { format, file, client }: Conversion,
 ) -> Result<(), Failure> {
-    let door = Door::open(ops, &job.source, client).await?;
+    let private_server = PrivateServer::open(ops, &job.source, client).await?;
     // A VMDK file contains its own name, so `qemu-img` must see the final one.
-    let alias = door.dir.path().join(job.output.file_name().unwrap_or_default());
+    let alias = private_server
+        .dir
+        .path()
+        .join(job.output.file_name().unwrap_or_default());
     let linked = std::os::unix::fs::symlink(file, &alias);
     linked.map_err(|error| Failure::unwritable(&alias, &error))?;
     // Without the option, a VHD gets the next size that cylinders and heads can give.
@@ -32,7 +35,7 @@ pub(super) async fn export(
     } else {
         &[]
     };
-    let files = [door.name.as_ref(), alias.as_os_str()];
+    let files = [private_server.name.as_ref(), alias.as_os_str()];
     let done = async {
         run(
             "convert",
@@ -43,20 +46,20 @@ pub(super) async fn export(
         run("compare", &["-f", "raw", "-F", format.driver()], files).await
     };
     let done = done.await;
-    let _ = door.server.shut_down().await;
+    let _ = private_server.server.shut_down().await;
     done
 }
 
 /// An NBD server that only this user reaches.
-struct Door {
+struct PrivateServer {
     server: ExportServer,
     /// The volume, for `qemu-img`.
     name: String,
     dir: TempDir,
 }
 
-impl Door {
-    async fn open(ops: &Ops, volume: &str, words: String) -> Result<Door, Failure> {
+impl PrivateServer {
+    async fn open(ops: &Ops, volume: &str, words: String) -> Result<PrivateServer, Failure> {
         let mode = std::fs::Permissions::from_mode(0o700);
         let dir = tempfile::Builder::new().prefix("cairn-").permissions(mode).tempdir();
         let dir = dir.map_err(|error| Failure::unwritable(&std::env::temp_dir(), &error))?;
@@ -70,7 +73,7 @@ impl Door {
             ..ExportConfig::default()
         };
         let server = ExportServer::start(MetaClient::of(&ops.credential), config).await;
-        Ok(Door {
+        Ok(PrivateServer {
             server: server.map_err(|error| Failure::failed(error.to_string()))?,
             name,
             dir,

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use cairn_meta::Founding;
+use cairn_meta::Bootstrap;
 use cairn_ops::{Failure, Kind};
 use cairn_trust::{Credential, Role};
 
@@ -57,13 +57,13 @@ pub(crate) fn prepare(layout: &Layout, memory: &Memory, recover: bool) -> Result
 /// The metadata is stored last, so a start that is cut short founds the cluster anew.
 fn found(layout: &Layout, addresses: &[String]) -> Result<(), Failure> {
     let hosts = ["localhost", "127.0.0.1", "::1"].map(String::from);
-    let mut founding = Founding::new(1, &addresses[0]).map_err(failure)?;
+    let mut bootstrap = Bootstrap::new(1, &addresses[0]).map_err(failure)?;
     for (name, roles) in PRINCIPALS {
-        let mut credential = founding.principal(name, roles, &hosts).map_err(failure)?;
+        let mut credential = bootstrap.principal(name, roles, &hosts).map_err(failure)?;
         credential.meta = addresses.to_vec();
         save(&credential, &layout.credential(name))?;
     }
-    founding.store(&layout.data(Part::Meta(1))).map_err(failure)
+    bootstrap.store(&layout.data(Part::Meta(1))).map_err(failure)
 }
 
 fn save(credential: &Credential, path: &Path) -> Result<(), Failure> {

@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_too_long_for_a_socket_is_refused_with_words() {
+    fn a_path_too_long_for_a_socket_is_refused_with_message() {
         let long = format!("/{}", "x".repeat(110));
         let failure = Layout::new(Some(Path::new(&long))).unwrap_err();
         assert!(

@@ -37,7 +37,7 @@ use crate::args::Global;
 use crate::commands::block_on;
 use crate::context::client_of;
 use crate::dev::args::Dev;
-use crate::limits::{DEV_MEMORY, LOG_FOLLOW_INTERVAL, PATIENCE_INTERVAL, RESTART_CALM, RESTART_PAUSES, START_BOUND};
+use crate::limits::{DEV_MEMORY, LOG_FOLLOW_INTERVAL, RESTART_CALM, RESTART_PAUSES, START_BOUND, TIMEOUT_INTERVAL};
 use crate::output::{
     count, {self},
 };
@@ -238,7 +238,7 @@ impl Cluster<'_> {
         };
         let up = start.bring_up();
         let bound = tokio::time::sleep(START_BOUND);
-        let mut patience = tokio::time::interval_at(tokio::time::Instant::now() + PATIENCE_INTERVAL, PATIENCE_INTERVAL);
+        let mut timeout = tokio::time::interval_at(tokio::time::Instant::now() + TIMEOUT_INTERVAL, TIMEOUT_INTERVAL);
         let behind = recover::found_behind(self.meta.clone());
         tokio::pin!(up, bound, behind);
         let (mut said, mut gave_up) = (String::new(), false);
@@ -252,7 +252,7 @@ impl Cluster<'_> {
                     say!("{signal} received before the cluster was ready, stopping");
                     return Ok(None);
                 }
-                _ = patience.tick() => {
+                _ = timeout.tick() => {
                     let now = format!("{}{}", progress.waiting_for(), progress.losses());
                     if now != said {
                         say!("waiting for {now}");

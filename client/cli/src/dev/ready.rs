@@ -29,7 +29,7 @@ const FIRST_VOLUME: (&str, ByteSize) = ("demo", ByteSize(1 << 30));
 /// Replicas of a volume, if there are as many nodes.
 const COPIES: u32 = 3;
 
-/// How far the start has come: for those who lose patience, and for those who look after the processes meanwhile.
+/// How far the start has come: for those who give up, and for those who look after the processes meanwhile.
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
     waiting_for: RefCell<String>,

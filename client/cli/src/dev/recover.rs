@@ -3,7 +3,7 @@
 use std::fs;
 
 use cairn_api::{Code, MetaClient, admin};
-use cairn_meta::Founding;
+use cairn_meta::Bootstrap;
 use cairn_meta::backup::Backup;
 use cairn_ops::{Failure, Kind};
 use cairn_trust::Credential;
@@ -35,25 +35,25 @@ pub(super) fn begin(layout: &Layout, memory: &Memory) -> Result<(), Failure> {
         say!("you lose volumes that were never used, names and dates of snapshots, schedules, settings and events");
         say!("make your own credentials anew with `cairn access create`, and schedules with `cairn schedule set`");
     }
-    let founding = Founding::with_key(operator.cluster, key, 1, &memory.meta_addresses()[0]);
-    let mut founding = founding
-        .and_then(|founding| founding.recover(newest.unwrap_or_default()))
+    let bootstrap = Bootstrap::with_key(operator.cluster, key, 1, &memory.meta_addresses()[0]);
+    let mut bootstrap = bootstrap
+        .and_then(|bootstrap| bootstrap.recover(newest.unwrap_or_default()))
         .map_err(failure)?;
     for (name, _) in PRINCIPALS {
-        founding
+        bootstrap
             .readmit(&Credential::load(layout.credential(name))?)
             .map_err(failure)?;
     }
     let aside = layout
         .dir()
-        .join(format!("before-recovery-{}", founding.state().incarnation().unix_s()));
+        .join(format!("before-recovery-{}", bootstrap.state().incarnation().unix_s()));
     for part in old {
         let moved =
             fs::create_dir_all(&aside).and_then(|()| fs::rename(layout.data(part), aside.join(part.to_string())));
         moved.map_err(|error| Failure::unwritable(&aside, &error))?;
         say!("moved the old {part} to {}", aside.display());
     }
-    founding.store(&layout.data(Part::Meta(1))).map_err(failure)
+    bootstrap.store(&layout.data(Part::Meta(1))).map_err(failure)
 }
 
 /// Ends only if the metadata turns out to be an old copy.

@@ -55,7 +55,7 @@ fn use_small_pages() {
 pub(crate) fn failure(error: MetaError) -> Failure {
     let kind = match &error {
         MetaError::Config(_) => Kind::Usage,
-        MetaError::Founded(_) => Kind::Exists,
+        MetaError::Created(_) => Kind::Exists,
         MetaError::Listen(_, source) if source.kind() == std::io::ErrorKind::AddrInUse => Kind::Occupied,
         MetaError::Metrics(MetricsError::Listen(..)) => Kind::Occupied,
         MetaError::Removed(_) | MetaError::Rejected(_) => Kind::Refused,

@@ -36,7 +36,7 @@ fn ask(dir: &Path, line: &str) -> Ran {
 }
 
 #[test]
-fn each_wrong_credential_gets_its_code_and_words() {
+fn each_wrong_credential_gets_its_code_and_message() {
     let dev = start(&["demo:64M"]);
     let dir = dev.path();
     for line in [

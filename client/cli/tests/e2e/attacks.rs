@@ -86,7 +86,7 @@ fn endless_messages_take_little_memory_of_a_metadata_server() {
         .enable_all()
         .build()
         .unwrap();
-    // A stranger gets 8 KiB, so the attacker has a credential.
+    // An unauthenticated peer gets 8 KiB, so the attacker has a credential.
     let identity = Identity::new(&Credential::load(dev.path().join("node.cairn")).unwrap());
     let sent = Arc::new(AtomicU64::new(0));
     for (service, bytes) in [

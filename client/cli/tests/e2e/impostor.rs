@@ -17,13 +17,13 @@ use crate::support::start;
 const BOUND: Duration = Duration::from_secs(60);
 
 #[test]
-fn a_stranger_in_the_place_of_a_device_gets_nothing_and_is_reported() {
+fn a_unauthenticated_peer_in_the_place_of_a_device_gets_nothing_and_is_reported() {
     let mut dev = start(&["demo:64M"]);
-    let stranger = Identity::new(&Credential::load(dev.path().join("operator.cairn")).unwrap());
+    let unauthenticated_peer = Identity::new(&Credential::load(dev.path().join("operator.cairn")).unwrap());
     let mut guest = Connection::open(&dev.socket(), "demo").unwrap();
     guest.write(0, &[1; 4096]);
     let ports = process::listening(dev.pid("node-1"));
-    let is_device = |at: &_| tls::key_at(&stranger, *at, Duration::from_secs(1)).is_some();
+    let is_device = |at: &_| tls::key_at(&unauthenticated_peer, *at, Duration::from_secs(1)).is_some();
     let address = wait_for(BOUND, || ports.iter().copied().find(is_device)).unwrap();
     dev.kill("node-1");
     let listener = wait_for(BOUND, || TcpListener::bind(address).ok()).unwrap();
@@ -31,7 +31,7 @@ fn a_stranger_in_the_place_of_a_device_gets_nothing_and_is_reported() {
     let is_counted = wait_until(BOUND, || {
         if let Ok((mut socket, _)) = listener.accept() {
             socket.set_read_timeout(Some(BOUND)).unwrap();
-            let mut session = ServerConnection::new(Arc::new(server_config(&stranger.key()))).unwrap();
+            let mut session = ServerConnection::new(Arc::new(server_config(&unauthenticated_peer.key()))).unwrap();
             assert!(session.complete_io(&mut socket).is_err() && session.peer_certificates().is_none());
         }
         sum(

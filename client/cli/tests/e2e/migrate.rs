@@ -113,7 +113,7 @@ fn neither_a_twin_nor_the_source_of_a_migration_gets_the_disk() {
     dev.restart("export", &line);
     for mut zombie in [first, second] {
         zombie.monitor.run("cont", json!({}));
-        zombie.expect_words("I/O error");
+        zombie.expect_message("I/O error");
     }
     third.expect_work();
     third.expect_work();

@@ -93,7 +93,7 @@ impl Drop for Cluster {
                 eprintln!(
                     "{}: {}",
                     shim.device().display(),
-                    shim.obey("status").unwrap_or_default()
+                    shim.handle_command("status").unwrap_or_default()
                 );
             }
             eprintln!("backing files are in {}", self.backings.path().display());

@@ -117,7 +117,7 @@ fn under_load(dev: &mut Dev, regions: &mut [Stamped], then: impl FnOnce(&mut Dev
 }
 
 /// All that was written is read, lies on the device of `node`, and the devices of all hosts have as much as it has.
-fn assert_equal_copies(dev: &mut Dev, regions: &mut [Stamped], hosts: &BTreeSet<String>, node: &str) {
+fn assert_equal_replicas(dev: &mut Dev, regions: &mut [Stamped], hosts: &BTreeSet<String>, node: &str) {
     let mut nbd = connect(dev);
     for (region, (first, count)) in regions.iter_mut().zip(REGIONS) {
         region.check(&mut nbd);
@@ -150,7 +150,7 @@ fn a_node_that_is_gone_is_replaced_under_load_and_drops_its_copies_when_it_is_ba
     });
     assert_eq!(metric(&dev, "export", "cairn_client_operation_errors_total"), 0.0);
     drop(nbd);
-    assert_equal_copies(&mut dev, &mut regions, &wanted, &spare);
+    assert_equal_replicas(&mut dev, &mut regions, &wanted, &spare);
     // It comes back to a cluster that has no use for what it holds.
     dev.restart(&gone, &line.expect("it was killed"));
     let used = |node: &str| json(&dev, &["node", "show", node])["devices"][0]["used_bytes"].as_u64();
@@ -193,7 +193,7 @@ fn a_node_that_is_gone_is_replaced_though_nobody_holds_the_volume() {
     let kinds = events(&dev);
     assert_eq!(kinds.get("replaced"), Some(&1), "{kinds:?}");
     assert!(kinds.contains_key("repair-worker-done"), "{kinds:?}");
-    assert_equal_copies(&mut dev, &mut regions, &wanted, &spare);
+    assert_equal_replicas(&mut dev, &mut regions, &wanted, &spare);
 }
 
 #[test]
@@ -206,7 +206,7 @@ fn a_short_absence_moves_no_copy_and_the_node_gets_only_what_it_missed() {
     for region in &mut regions {
         region.write_all(&mut nbd).unwrap();
     }
-    wait_for_all_copies(&dev, REGIONS.iter().map(|(_, count)| count.div_ceil(SPAN_MAX)).sum());
+    wait_for_all_replicas(&dev, REGIONS.iter().map(|(_, count)| count.div_ceil(SPAN_MAX)).sum());
     let line = dev.kill(&away);
     let before = metric(&dev, "export", COPIED_BYTES);
     const MISSED: u64 = 150;
@@ -234,13 +234,13 @@ fn a_short_absence_moves_no_copy_and_the_node_gets_only_what_it_missed() {
     assert_eq!(settled_hosts(&dev, "demo"), Some(hosts.clone()));
     missed.check(&mut nbd);
     drop(nbd);
-    assert_equal_copies(&mut dev, &mut regions, &hosts, &away);
+    assert_equal_replicas(&mut dev, &mut regions, &hosts, &away);
     dev.kill(&spare);
     assert!(held_on(&dev, &spare).is_empty());
 }
 
 /// Waits until all replicas have answered so many writes. Two replicas acknowledge a write, so the third may still lack it.
-fn wait_for_all_copies(dev: &Dev, writes: u64) {
+fn wait_for_all_replicas(dev: &Dev, writes: u64) {
     // The export publishes both figures together, now and then. The first one shows that the second one is new.
     let is_new = || metric(dev, "export", "cairn_client_operation_seconds_count") >= writes as f64;
     let is_idle = || is_new() && metric(dev, "export", "cairn_client_device_requests") == 0.0;
@@ -248,7 +248,7 @@ fn wait_for_all_copies(dev: &Dev, writes: u64) {
 }
 
 /// The replicas in sync that the groups of the volume have at the least; 3 while that can't be asked.
-fn in_sync_copies(dev: &Dev) -> u64 {
+fn in_sync_replicas(dev: &Dev) -> u64 {
     let shown = json(dev, &["volume", "show", "demo"]);
     let groups = shown["health"]["groups"].as_array();
     let counts = groups
@@ -321,7 +321,7 @@ fn a_node_that_is_added_takes_over_all_of_one_that_is_drained_under_load_and_no_
         let state = |dev: &Dev| json(dev, &["status"])["drains"][0]["state"].clone();
         let empty = wait_until(WHOLE_BOUND, || {
             let is_empty = state(dev) == "empty";
-            assert!(in_sync_copies(dev) >= 3, "a copy is missing");
+            assert!(in_sync_replicas(dev) >= 3, "a copy is missing");
             is_empty
         });
         assert!(empty, "{}", json(dev, &["status"]));
@@ -342,7 +342,7 @@ fn a_node_that_is_added_takes_over_all_of_one_that_is_drained_under_load_and_no_
     wait_healthy(&dev);
     dev.kill(gone);
     assert!(held_on(&dev, gone).is_empty(), "{:?}", held_on(&dev, gone));
-    assert_equal_copies(&mut dev, &mut regions, &BTreeSet::from(wanted), "node-4");
+    assert_equal_replicas(&mut dev, &mut regions, &BTreeSet::from(wanted), "node-4");
 }
 
 /// Steps on a region until told to stop; when the connection breaks it is made anew, as guests do. How often it was.

@@ -47,7 +47,7 @@ fn running(dev: &Dev) -> BTreeMap<String, i32> {
 }
 
 #[test]
-fn wrong_volumes_are_refused_with_words() {
+fn wrong_volumes_are_refused_with_message() {
     let dev = start(&["demo:64M"]);
     let cairn = |args: &[&str]| run(&mut dev.cairn(args));
     refused(&cairn(&["volume", "show", "nothing"]), 3, &["nothing"]);
@@ -74,9 +74,7 @@ fn wrong_volumes_are_refused_with_words() {
     );
 
     // Unknown to the export too, which goes on.
-    let unknown = Connection::open(&dev.socket(), "nothing")
-        .err()
-        .expect("an unknown export is refused");
+    let unknown = Connection::open(&dev.socket(), "nothing").expect_err("an unknown export is refused");
     assert!(unknown.to_string().contains("no such volume"), "{unknown}");
     assert_eq!(Connection::open(&dev.socket(), "demo").unwrap().size, 64 << 20);
     running(&dev);

@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
-use cairn_meta::Founding;
+use cairn_meta::Bootstrap;
 use cairn_testkit::cluster::{Cluster, ClusterOptions, Part, READY_BOUND};
 use cairn_testkit::nbd::Connection;
 use cairn_testkit::scrape::sum;
@@ -21,10 +21,10 @@ fn found_another(cluster: &mut Cluster) {
     cluster.kill(&cluster.metas().collect::<Vec<_>>());
     fs::remove_dir_all(cluster.meta_dir(1)).unwrap();
     fs::remove_file(cluster.credential(META)).unwrap();
-    let mut founding = Founding::new(1, &cluster.address(META)).unwrap();
-    let credential = founding.principal("other", &[Role::Meta], &[]).unwrap();
+    let mut bootstrap = Bootstrap::new(1, &cluster.address(META)).unwrap();
+    let credential = bootstrap.principal("other", &[Role::Meta], &[]).unwrap();
     credential.save(&cluster.credential(META)).unwrap();
-    founding.store(&cluster.meta_dir(1)).unwrap();
+    bootstrap.store(&cluster.meta_dir(1)).unwrap();
     cluster.start(META).unwrap();
 }
 

@@ -2,11 +2,11 @@
 
 use std::io;
 
+use cairn_client::driver::socket::{Calls, ReadOutcome, Stream};
 use cairn_wire::outbox::Outbox;
 use cairn_wire::tls::{Records, Tls, TlsError, Wire};
 
 use crate::limits::{GUEST_RECORDS_BYTES, HANDSHAKE_READ_BYTES};
-use cairn_client::driver::socket::{Calls, ReadOutcome, Stream};
 
 /// A socket that carries plaintext, with or without TLS.
 pub(super) struct Channel {

@@ -2,7 +2,7 @@
 
 use cairn_proto::ids::ClusterId;
 use cairn_proto::keys::ClusterKey;
-use cairn_trust::limits::{STRANGER_BYTES_MAX, STRANGERS_PER_ADDRESS_MAX};
+use cairn_trust::limits::{UNAUTHENTICATED_BYTES_MAX, UNAUTHENTICATED_PER_ADDRESS_MAX};
 use cairn_trust::rustls::pki_types::UnixTime;
 use cairn_trust::rustls::{ClientConnection, StreamOwned};
 use cairn_trust::tls::{Expect, client_config, server_name};
@@ -134,7 +134,7 @@ fn neither_unauthenticated_peers_nor_one_guest_take_all_places() {
     assert_refused(open(&world, &greedy, "disk"), "this certificate has 64 connections");
     let idle: Vec<TcpStream> = (0..GUESTS_MAX).map(|_| greeted(&world)).collect();
     let answers = |mut socket: &TcpStream| socket.write_all(LIST).is_ok() && socket.read_exact(&mut [0; 20]).is_ok();
-    assert!(idle.iter().filter(|socket| answers(socket)).count() <= STRANGERS_PER_ADDRESS_MAX);
+    assert!(idle.iter().filter(|socket| answers(socket)).count() <= UNAUTHENTICATED_PER_ADDRESS_MAX);
     open(&world, &owner(Role::Guest, None), "disk")
         .unwrap()
         .write_at(0, &[1; 512]);
@@ -146,8 +146,8 @@ fn an_unauthenticated_peer_has_few_bytes_and_little_time() {
     let world = tls_world();
     let (mut silent, mut talker) = (greeted(&world), greeted(&world));
     let mut long = b"IHAVEOPT\0\0\0\x63".to_vec();
-    long.put_u32(STRANGER_BYTES_MAX as u32);
-    long.put_bytes(0, STRANGER_BYTES_MAX);
+    long.put_u32(UNAUTHENTICATED_BYTES_MAX as u32);
+    long.put_bytes(0, UNAUTHENTICATED_BYTES_MAX);
     talker.write_all(&long).unwrap();
     assert!(talker.read_exact(&mut [0; 1]).is_err(), "the option was answered");
     // A client with a pass could be silent for longer than this read waits.

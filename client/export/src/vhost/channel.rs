@@ -6,6 +6,7 @@ use std::io::{
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
+use cairn_client::driver::socket::Stream;
 use rustix::io::Errno;
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
@@ -15,7 +16,6 @@ use rustix::net::{
 use super::connection::Over;
 use crate::vhost::protocol::limits::{FILES_MAX, PAYLOAD_BYTES_MAX};
 use crate::vhost::protocol::{HEADER_BYTES, Header, Message, Violation};
-use cairn_client::driver::socket::Stream;
 
 /// The socket, and the part of a message that has come.
 pub(super) struct Channel {

@@ -23,7 +23,7 @@ pub(crate) use disk::Disk;
 use disk::Writer;
 use source::Source;
 
-use crate::limits::{GOODBYE_PATIENCE, IN_USE_PATIENCE, POLL_INTERVAL};
+use crate::limits::{GOODBYE_TIMEOUT, IN_USE_TIMEOUT, POLL_INTERVAL};
 use crate::settle::{Obstacle, look_up_settled};
 use crate::volumes::{failed, update};
 use crate::{Failure, Kind, Ops};
@@ -122,7 +122,7 @@ impl Session {
                 Some(holder) if holder.command && began.is_none() && has_ended(holder.process()).is_none() => {
                     return Err(self.in_use(name, &holder.address).hint(hint));
                 }
-                Some(holder) if began.get_or_insert_with(Instant::now).elapsed() > IN_USE_PATIENCE => {
+                Some(holder) if began.get_or_insert_with(Instant::now).elapsed() > IN_USE_TIMEOUT => {
                     let by = volume
                         .guest
                         .as_ref()
@@ -150,7 +150,7 @@ impl Session {
                 ));
                 Instant::now()
             });
-            if since.elapsed() > GOODBYE_PATIENCE {
+            if since.elapsed() > GOODBYE_TIMEOUT {
                 let by = format!("{}, which has not said goodbye", guest.description);
                 return Err(self.in_use(name, &by).hint(hint));
             }

@@ -78,7 +78,7 @@ impl World {
             replicas: 3,
             quorums: Quorums {
                 write_quorum: QUORUM as u8,
-                min_copies_one: false,
+                allow_single_replica: false,
             },
         };
         let device = Device {

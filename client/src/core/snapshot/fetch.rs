@@ -20,7 +20,7 @@ use super::peer::{Link, Peer, PeerKey, Sent};
 use crate::core::api::{DeviceEntry, Source};
 use crate::core::backoff::Backoff;
 use crate::core::device::envelope;
-use crate::core::limits::{CoreLimits, SNAPSHOT_PATIENCE, SNAPSHOT_SILENCE, SNAPSHOT_TICK};
+use crate::core::limits::{CoreLimits, SNAPSHOT_SILENCE, SNAPSHOT_TICK, SNAPSHOT_TIMEOUT};
 
 /// Names a snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -236,7 +236,7 @@ impl Fetcher {
         };
         // When all members are busy, a second request would only add to their load. Long reads are often late.
         let is_second = !fetch.asked.is_empty() && fetch.tried.is_empty();
-        if (is_late || key.is_bulk) && is_second && now < fetch.asked_at + SNAPSHOT_PATIENCE {
+        if (is_late || key.is_bulk) && is_second && now < fetch.asked_at + SNAPSHOT_TIMEOUT {
             return;
         }
         fetch.asked.push(key);
@@ -362,12 +362,12 @@ impl Fetcher {
             .iter_mut()
             .filter(|(_, fetch)| fetch.asked_at + SNAPSHOT_TICK <= now)
         {
-            if fetch.asked.is_empty() || !fetch.tried.is_empty() || fetch.asked_at + SNAPSHOT_PATIENCE <= now {
+            if fetch.asked.is_empty() || !fetch.tried.is_empty() || fetch.asked_at + SNAPSHOT_TIMEOUT <= now {
                 stuck.insert(fetch.source);
             }
             if fetch.retry_at <= now {
                 fetch.tried.clear();
-                fetch.retry_at = fetch.backoff.next_within(now, (SNAPSHOT_TICK, SNAPSHOT_PATIENCE));
+                fetch.retry_at = fetch.backoff.next_within(now, (SNAPSHOT_TICK, SNAPSHOT_TIMEOUT));
             }
             late.push(*id);
         }

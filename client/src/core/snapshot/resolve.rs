@@ -15,8 +15,8 @@ use cairn_proto::units::BlockRange;
 use super::blocks::{Block, ChunkMap, between, split};
 use super::fetch::{Lane, SourceKey};
 use super::reader::{Chain, Goal, Level, Mapped, Reader, Walked};
-use crate::core::api::{ChainEnd, DiskKind, MetaQuestion, MetaRequestId, Source, VolumeHandle};
-use crate::core::limits::{MAP_FILLS_MAX, SNAPSHOT_PATIENCE, SOURCES_INTERVAL};
+use crate::core::api::{ChainEnd, DiskKind, MetaCall, MetaRequestId, Source, VolumeHandle};
+use crate::core::limits::{MAP_FILLS_MAX, SNAPSHOT_TIMEOUT, SOURCES_INTERVAL};
 
 /// The list for a map has this token plus the chunk's index. The tokens of the layer are small.
 const FILL_TOKENS: u64 = 1 << 62;
@@ -39,7 +39,7 @@ pub(in crate::core) enum Step {
     /// Give the coordinator these plain blocks from the start of the range.
     Origin(OriginRead, BlockRange, Option<OriginBlocks>),
     /// Ask meta, and set [`Resolver::asked`].
-    Ask(MetaQuestion),
+    Ask(MetaCall),
 }
 
 /// What a task waits for.
@@ -95,7 +95,7 @@ impl Resolver {
     pub(in crate::core) fn poll(&mut self, now: Time) -> Option<Step> {
         if self.timeout().is_some_and(|at| at <= now) {
             let with_keys = self.needs_sources || self.chain.as_ref().is_none_or(|chain| chain.end != ChainEnd::Whole);
-            return Some(Step::Ask(MetaQuestion::Sources {
+            return Some(Step::Ask(MetaCall::Sources {
                 snapshot: self.snapshot,
                 with_keys,
             }));
@@ -109,7 +109,7 @@ impl Resolver {
             return None;
         }
         let pause = if self.is_urgent || self.needs_sources {
-            SNAPSHOT_PATIENCE
+            SNAPSHOT_TIMEOUT
         } else {
             SOURCES_INTERVAL
         };

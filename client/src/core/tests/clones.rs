@@ -225,7 +225,7 @@ fn a_snapshot_is_read_and_listed_without_an_attachment_until_it_is_deleted() {
     ));
     assert_eq!(
         bench.asked,
-        [MetaQuestion::Sources {
+        [MetaCall::Sources {
             snapshot: Some(Layer(0)),
             with_keys: true
         }]

@@ -78,7 +78,7 @@ fn what_meta_does_not_know_and_devices_keep_is_served_on() {
     bench.unknown = true;
     bench.lose(device(3));
     bench.pass(Duration::from_secs(10));
-    assert!(bench.asked.contains(&MetaQuestion::Refresh));
+    assert!(bench.asked.contains(&MetaCall::Refresh));
     bench.write(2, 0);
     assert!(bench.replies[&OpId(2)].is_ok());
 }

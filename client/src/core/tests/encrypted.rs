@@ -31,7 +31,7 @@ fn a_write_asks_for_the_volume_and_waits_for_the_committed_key() {
     reopen(&mut bench);
     bench.write(7, 0);
     bench.pass(Duration::from_secs(2));
-    assert_eq!(bench.asked, [MetaQuestion::Attach]);
+    assert_eq!(bench.asked, [MetaCall::Attach]);
     assert!(bench.replies.is_empty() && bench.nodes.values().all(|node| node.blocks.is_empty()));
 
     let key = VolumeKey::new(&[2; 64]);

@@ -57,7 +57,7 @@ fn a_rotation_replaces_one_connection_at_a_time_under_the_same_generation() {
     let mut bench = Bench::attached();
     bench.nodes.get_mut(&device(1)).unwrap().mute = true;
     bench.rotate();
-    bench.pass(limits::ROTATION_PATIENCE / 2);
+    bench.pass(limits::ROTATION_TIMEOUT / 2);
     assert_eq!(bench.new_connections(), 1, "the first device is not back");
     bench.write(2, 0);
     assert!(bench.replies[&OpId(2)].is_ok());

@@ -31,7 +31,7 @@ fn without_a_device() -> Bench {
 fn questions_in(bench: &mut Bench, span: Duration) -> usize {
     bench.asked.clear();
     bench.pass(span);
-    let is_refresh = |asked: &&MetaQuestion| **asked == MetaQuestion::Refresh;
+    let is_refresh = |asked: &&MetaCall| **asked == MetaCall::Refresh;
     bench.asked.iter().filter(is_refresh).count()
 }
 

@@ -24,7 +24,7 @@ impl Bench {
     }
 
     fn took_it(&self) -> bool {
-        let takes = |question: &MetaQuestion| matches!(question, MetaQuestion::Attach | MetaQuestion::AttachFree);
+        let takes = |question: &MetaCall| matches!(question, MetaCall::Attach | MetaCall::AttachFree);
         self.asked.iter().any(takes)
     }
 
@@ -83,7 +83,7 @@ fn a_probe_at_what_nobody_holds_attaches_it() {
     let mut bench = Bench::new();
     bench.probe(1, 0);
     bench.assert_read(1, 0);
-    assert_eq!(bench.asked, [MetaQuestion::Probe, MetaQuestion::AttachFree]);
+    assert_eq!(bench.asked, [MetaCall::Probe, MetaCall::AttachFree]);
 }
 
 #[test]
@@ -172,7 +172,7 @@ fn closing_a_volume_that_was_only_probed_tells_nobody() {
     bench.tell(Event::CloseVolume { volume: V });
     assert!(bench.closed && bench.conns.is_empty());
     assert_eq!(bench.core.poll_timeout(), None);
-    let detached = |question: &MetaQuestion| matches!(question, MetaQuestion::Detach { .. });
+    let detached = |question: &MetaCall| matches!(question, MetaCall::Detach { .. });
     assert!(!bench.asked.iter().any(detached));
 }
 

@@ -47,13 +47,13 @@ impl Metadata {
         }
     }
 
-    pub(super) fn refusal(&mut self, question: &MetaQuestion, is_taken: bool) -> Option<MetaError> {
+    pub(super) fn refusal(&mut self, question: &MetaCall, is_taken: bool) -> Option<MetaError> {
         match question {
-            MetaQuestion::Holding(_) => {
+            MetaCall::Holding(_) => {
                 self.reports_missing = self.reports_missing.saturating_sub(1);
                 is_taken.then_some(MetaError::Superseded(Generation::MAX))
             }
-            MetaQuestion::Renew if self.reports_missing > 0 => Some(MetaError::Superseded(Generation::MAX)),
+            MetaCall::Renew if self.reports_missing > 0 => Some(MetaError::Superseded(Generation::MAX)),
             _ => self.error.clone(),
         }
     }
@@ -177,7 +177,7 @@ fn a_holder_names_only_a_revision_that_all_members_have() {
         bench.pass(A_WHILE);
         bench.tell(Event::CloseVolume { volume: V });
         bench.pass(A_WHILE);
-        assert!(matches!(bench.asked.last(), Some(MetaQuestion::Detach { revision, .. }) if revision.0 == expected));
+        assert!(matches!(bench.asked.last(), Some(MetaCall::Detach { revision, .. }) if revision.0 == expected));
     }
 }
 
@@ -189,9 +189,9 @@ fn a_holder_reports_once_and_keeps_its_generation() {
     let reports: Vec<_> = bench
         .asked
         .iter()
-        .filter(|it| matches!(it, MetaQuestion::Holding(_)))
+        .filter(|it| matches!(it, MetaCall::Holding(_)))
         .collect();
-    let [MetaQuestion::Holding(holding)] = reports[..] else {
+    let [MetaCall::Holding(holding)] = reports[..] else {
         panic!("{reports:?}")
     };
     assert!(
@@ -229,7 +229,7 @@ fn other_members_after_a_recovery_take_another_attachment_and_no_error() {
         bench.metadata.reports_missing = further_recoveries;
         bench.finish_recovery();
         bench.write(2, 0);
-        assert!(bench.has_done(2) && bench.asked.contains(&MetaQuestion::Renew));
+        assert!(bench.has_done(2) && bench.asked.contains(&MetaCall::Renew));
         assert_eq!(bench.generation, 2);
     }
 }

@@ -18,7 +18,7 @@ impl Bench {
     }
 
     fn renewals(&self) -> u32 {
-        let renewals = self.asked.iter().filter(|question| **question == MetaQuestion::Renew);
+        let renewals = self.asked.iter().filter(|question| **question == MetaCall::Renew);
         u32::try_from(renewals.count()).unwrap()
     }
 

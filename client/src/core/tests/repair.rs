@@ -77,7 +77,7 @@ fn a_newer_configuration_is_asked_for_when_meta_says_that_there_is_one() {
     bench.tell(Event::Advice(vec![advice(false)]));
     assert!(bench.asked.is_empty() && !bench.closed, "a guest gives way to nobody");
     bench.tell(Event::Advice(vec![advice(true)]));
-    assert_eq!(bench.asked, [MetaQuestion::Refresh]);
+    assert_eq!(bench.asked, [MetaCall::Refresh]);
     bench.pass(seconds(20));
     assert_eq!(bench.configs[1].in_sync, [device(1), device(2), device(4)]);
     let status = bench.core.status(V).unwrap();
@@ -89,7 +89,7 @@ fn a_newer_configuration_is_asked_for_when_meta_says_that_there_is_one() {
 }
 
 #[test]
-fn a_copy_moves_with_one_change_and_all_copies_are_there_all_the_time() {
+fn a_copy_moves_with_one_change_and_all_replicas_are_there_all_the_time() {
     let mut bench = caring(|bench| {
         let empty = Node {
             cluster: CLUSTER,
@@ -109,7 +109,7 @@ fn a_copy_moves_with_one_change_and_all_copies_are_there_all_the_time() {
         (vec![device(3)], None)
     );
     let changes = bench.asked.iter().filter_map(|question| match question {
-        MetaQuestion::Configure { changes, .. } => Some(changes),
+        MetaCall::Configure { changes, .. } => Some(changes),
         _ => None,
     });
     let counts: Vec<(usize, usize)> = changes
@@ -127,13 +127,13 @@ fn a_volume_is_taken_care_of_until_it_has_been_whole_for_a_while() {
         bench.configs[0].in_sync.pop();
         bench.configs[0].stale = vec![device(3)];
     });
-    assert_eq!(bench.asked[0], MetaQuestion::AttachForRepair);
+    assert_eq!(bench.asked[0], MetaCall::AttachForRepair);
     bench.pass(seconds(4));
     assert_eq!(bench.configs[0].in_sync.len(), 3, "the one that was ejected has joined");
     assert!(!bench.closed, "whole, but not for long");
     bench.pass(seconds(8));
     assert!(bench.closed);
-    assert!(matches!(bench.asked.last(), Some(MetaQuestion::Detach { .. })));
+    assert!(matches!(bench.asked.last(), Some(MetaCall::Detach { .. })));
     assert_eq!(bench.sent["Release"], 3);
     assert!(bench.reports.iter().all(|(_, report)| report.is_repair_worker));
     // But for the hello, nothing was sent in the class of guests.

@@ -22,7 +22,7 @@ impl Bench {
     }
 
     fn told(&self) -> Option<TableRevision> {
-        let Some(MetaQuestion::Detach { told, .. }) = self.asked.last() else {
+        let Some(MetaCall::Detach { told, .. }) = self.asked.last() else {
             panic!("{:?}", self.asked)
         };
         *told

@@ -12,7 +12,7 @@ use crate::driver::limits::{ANSWER_DEADLINE, TASK_BATCHES_MAX};
 use crate::driver::mailbox::{Command, Mailbox};
 
 /// Listens to the leader, and passes its tasks to the driver's thread. One batch at a time is in the mailbox.
-pub(in crate::driver) async fn attend(meta: &MetaClient, client: ClientId, mailbox: &Mailbox) {
+pub(in crate::driver) async fn watch(meta: &MetaClient, client: ClientId, mailbox: &Mailbox) {
     let (sender, mut batches) = mpsc::channel(TASK_BATCHES_MAX);
     let pass_on = async {
         while let Some(tasks) = batches.recv().await {

@@ -34,14 +34,14 @@ fn a_description_is_taken_over_and_nonsense_is_refused() {
     );
     let mut quorums = Quorums {
         write_quorum: 2,
-        min_copies_one: false,
+        allow_single_replica: false,
     };
     assert_eq!((described.quorums, described.layer), (quorums, Layer(4)));
     let one = admin::Volume {
         allow_single_replica: true,
         ..volume()
     };
-    quorums.min_copies_one = true;
+    quorums.allow_single_replica = true;
     assert_eq!(description(&one).unwrap().quorums, quorums);
     let bad: [fn(&mut admin::Volume); 5] = [
         |volume| volume.group_count = 33,
@@ -68,13 +68,13 @@ fn who_asks_for_no_more_than_is_free_is_kept_off_by_guests_alone() {
         }),
         ..volume()
     };
-    let may = |question: MetaQuestion| {
+    let may = |question: MetaCall| {
         let volumes = [held(us, false), held(them, false), held(them, true), volume()];
         volumes.map(|volume| question.may_attach(us, guest_of(&volume)))
     };
-    assert_eq!(may(MetaQuestion::Attach), [true; 4]);
-    assert_eq!(may(MetaQuestion::AttachFree), [true, false, true, true]);
-    assert_eq!(may(MetaQuestion::Renew), [true, false, false, false]);
+    assert_eq!(may(MetaCall::Attach), [true; 4]);
+    assert_eq!(may(MetaCall::AttachFree), [true, false, true, true]);
+    assert_eq!(may(MetaCall::Renew), [true, false, false, false]);
 }
 
 #[tokio::test]
@@ -96,9 +96,9 @@ async fn a_question_takes_no_grant_after_the_next_one_or_when_its_volume_is_clos
     );
     volumes.enter(0, &described, |_| false).unwrap();
     let questions = [
-        MetaQuestion::AttachFree,
-        MetaQuestion::AttachFor(described.turn),
-        MetaQuestion::Refresh,
+        MetaCall::AttachFree,
+        MetaCall::AttachFor(described.turn),
+        MetaCall::Refresh,
     ];
     let [probe, guest, _] = questions.map(|question| {
         let request = MetaRequest {
@@ -203,8 +203,8 @@ fn a_grant_is_taken_over_in_the_order_of_its_groups() {
 fn names_are_looked_up_while_the_metadata_servers_keep_everybody_waiting() {
     // It takes connections and never says a word.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let mut founding = cairn_meta::Founding::new(1, &silent.local_addr().unwrap().to_string()).unwrap();
-    let client = MetaClient::of(&founding.principal("h", &[cairn_trust::Role::Hypervisor], &[]).unwrap());
+    let mut bootstrap = cairn_meta::Bootstrap::new(1, &silent.local_addr().unwrap().to_string()).unwrap();
+    let client = MetaClient::of(&bootstrap.principal("h", &[cairn_trust::Role::Hypervisor], &[]).unwrap());
     let identity = Identity {
         is_command: false,
         cluster: ClusterId([9; 16]),
@@ -236,8 +236,8 @@ fn names_are_looked_up_while_the_metadata_servers_keep_everybody_waiting() {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        let patience = Duration::from_secs(5);
-        tokio::time::timeout(patience, found)
+        let timeout = Duration::from_secs(5);
+        tokio::time::timeout(timeout, found)
             .await
             .expect("it waits for them too");
     });

@@ -22,10 +22,10 @@ impl Cluster {
         let dir = tempfile::tempdir().unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let listen = listener.local_addr().unwrap();
-        let mut founding = cairn_meta::Founding::new(1, &listen.to_string()).unwrap();
-        let credential = founding.principal("h0", &[Meta, Node, Operator], &[]).unwrap();
-        let hosts = [&credential, &founding.principal("h1", &[Hypervisor], &[]).unwrap()].map(MetaClient::of);
-        founding.store(&dir.path().join("meta")).unwrap();
+        let mut bootstrap = cairn_meta::Bootstrap::new(1, &listen.to_string()).unwrap();
+        let credential = bootstrap.principal("h0", &[Meta, Node, Operator], &[]).unwrap();
+        let hosts = [&credential, &bootstrap.principal("h1", &[Hypervisor], &[]).unwrap()].map(MetaClient::of);
+        bootstrap.store(&dir.path().join("meta")).unwrap();
         let config = MetaConfig {
             id: None,
             dir: dir.path().join("meta"),

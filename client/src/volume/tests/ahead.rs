@@ -173,7 +173,7 @@ proptest! {
             window_bytes: 8 << 10,
             bytes_max: 128 << 10,
             ending_bytes: 8 << 10,
-            patience: Duration::ZERO,
+            timeout: Duration::ZERO,
         };
         let mut bench = attached(VolumeLimits { ahead, ..VolumeLimits::DEFAULT });
         bench.layer.shrink(base + BYTES as u64);

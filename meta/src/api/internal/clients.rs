@@ -199,7 +199,7 @@ async fn detach(mut call: Call, request: DetachRequest) -> Result<DetachResponse
     let detach = command::Detach {
         volume: call.about(request.volume)?,
         generation: generation(request.generation).map_err(refuse)?,
-        copies_equal: request.copies_equal,
+        replicas_equal: request.replicas_equal,
         revision: Revision(request.revision),
         told: request.told_revision.map(TableRevision),
         next_write: request.next_write,

@@ -18,6 +18,7 @@ use crate::limits::{
     ADDRESSES_MAX, DAMAGED_VOLUMES_MAX, DEVICES_PER_NODE_MAX, HELD_VOLUMES_MAX, INVENTORY_PAGE_MAX, NODE_HEARTBEAT_MS,
     USAGE_PAGE_MAX,
 };
+use crate::retention::ViewBytes;
 use crate::server::driver::World;
 use crate::server::soft::Looked;
 use crate::state::access::Access;
@@ -26,7 +27,6 @@ use crate::state::command::{
 };
 use crate::state::recovery::NO_RUN;
 use crate::state::{Outcome, Refusal};
-use crate::upkeep::ViewBytes;
 
 service! {
     storage_nodes_server::StorageNodes {

@@ -15,13 +15,13 @@ use tonic::Status;
 use crate::api::call::{Call, Calls, refuse};
 use crate::api::convert;
 use crate::api::convert::{generation, invalid};
-use crate::conductor::{Progress, Wish};
 use crate::limits::{NOTICE_TASKS_MAX, PAGE_MAX, TASKS_QUEUED_MAX, WATCH_INTERVAL_MS, WISH_WAIT_MS};
+use crate::snapshot_jobs::{Progress, Wish};
 use crate::state::Outcome;
 use crate::state::command::{CloseSpans, Command, EndAttempt};
 use crate::state::history::RequestId;
 
-/// Those who wait for a word of the conductor.
+/// Those who wait for a word of the snapshot scheduler.
 #[derive(Debug, Default)]
 pub(crate) struct Listeners {
     /// The newest `Watch` stream of each process, by principal and process.
@@ -38,7 +38,7 @@ impl Listeners {
 
     pub(crate) fn tell(&self, principal: String, client: ClientId, task: Task) {
         if let Some(stream) = self.streams.get(&(principal, client)) {
-            // The conductor repeats a task that finds no room.
+            // The snapshot scheduler repeats a task that finds no room.
             let _ = stream.try_send(task);
         }
     }
@@ -51,7 +51,7 @@ pub(crate) async fn pursue(call: &Call, wish: Wish) -> Result<Option<String>, St
         let (id, wish, by) = (wish.id(), wish.clone(), call.caller.clone());
         let asked = call.look(move |world, _| {
             world.check_leads()?;
-            match world.soft.conductor.ask(world.state, world.now, Some(by), wish) {
+            match world.soft.snapshot_jobs.ask(world.state, world.now, Some(by), wish) {
                 Progress::Done => Ok(None),
                 Progress::Refused(refusal) => Err(refusal),
                 Progress::Waiting(words) => Ok(Some((
@@ -62,7 +62,7 @@ pub(crate) async fn pursue(call: &Call, wish: Wish) -> Result<Option<String>, St
         });
         match asked.await? {
             Some((_, mut ended)) if Instant::now() < end => {
-                // However the wait ends, the conductor says how things stand.
+                // However the wait ends, the snapshot scheduler says how things stand.
                 let _ = timeout_at(end, ended.changed()).await;
             }
             progress => return Ok(progress.map(|(words, _)| words)),
@@ -85,7 +85,7 @@ pub(crate) async fn answer_task(
         world.check_leads()?;
         for answer in answers {
             if world.holds(access, answer.volume) {
-                world.soft.conductor.heard(answer);
+                world.soft.snapshot_jobs.heard(answer);
             }
         }
         Ok(internal::AnswerTaskResponse {})

@@ -27,7 +27,7 @@ fn exchange(story: &mut Story) {
 }
 
 fn left_on(story: &Story, number: u8) -> usize {
-    story.fixture.0.copies_on(NodeId(number.into())).count()
+    story.fixture.0.replicas_on(NodeId(number.into())).count()
 }
 
 #[test]
@@ -268,7 +268,7 @@ fn a_copy_that_is_to_move_when_the_repair_worker_takes_all_for_done_gets_it_once
     assert!(story.group().moving.is_some());
     story.detach(true);
     let given_back = story.fixture.0.volumes()[&VolumeId(1)].generation;
-    story.pass(UNEQUAL_COPIES_PAUSE_MS / 1000 + 1);
+    story.pass(UNEQUAL_REPLICAS_PAUSE_MS / 1000 + 1);
     let task = story.view.tasks.get(&VolumeId(1)).copied();
     assert_eq!(
         task.map(|task| task.generation_seen),
@@ -342,7 +342,7 @@ fn copies_need_no_more_room_than_all_of_them_take_on_the_node_that_is_emptied() 
 /// Both replicas acknowledge each write, so the one that is lost can't be ejected before another device has taken its
 /// place.
 #[test]
-fn where_all_copies_acknowledge_a_lost_one_gives_its_place_to_a_spare() {
+fn where_all_replicas_acknowledge_a_lost_one_gives_its_place_to_a_spare() {
     let mut story = Story::of(CreateVolume {
         replicas: 2,
         ..create("v", GIB)

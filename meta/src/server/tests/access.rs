@@ -96,7 +96,7 @@ async fn furnish(admin: &MetaClient) {
 
 /// A client whose principal has this role, and the role's name.
 async fn with_role(admin: &MetaClient, role: Role) -> MetaClient {
-    let (host, key) = (founding(&admin.endpoints()[0]).1, draw_key());
+    let (host, key) = (bootstrap(&admin.endpoints()[0]).1, draw_key());
     if role == Role::Meta {
         return MetaClient::of(&host.self_made(role).unwrap());
     }
@@ -285,7 +285,7 @@ async fn attending_processes_hear_of_revocations_from_a_new_leader_too() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stranger_who_does_not_check_the_server_is_refused_in_words() {
+async fn a_unauthenticated_peer_who_does_not_check_the_server_is_refused_in_message() {
     use cairn_trust::rustls::SignatureScheme;
     use cairn_trust::rustls::client::ResolvesClientCert;
     use cairn_trust::rustls::sign::CertifiedKey;
@@ -339,7 +339,7 @@ async fn a_stranger_who_does_not_check_the_server_is_refused_in_words() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn more_callers_than_one_address_has_places_are_all_answered() {
     let cluster = Cluster::start(1).await;
-    let clients: Vec<_> = (0..2 * cairn_trust::limits::STRANGERS_PER_ADDRESS_MAX)
+    let clients: Vec<_> = (0..2 * cairn_trust::limits::UNAUTHENTICATED_PER_ADDRESS_MAX)
         .map(|_| cluster.client())
         .collect();
     let calls: tokio::task::JoinSet<_> = clients

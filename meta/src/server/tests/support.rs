@@ -8,21 +8,21 @@ use tonic::transport::{Channel, Endpoint};
 use super::*;
 
 /// A cluster whose first server is at this address, and the credential of its only principal.
-pub(super) fn founding(first: impl fmt::Display) -> (Founding, Credential) {
-    let mut founding = Founding::with_key(ClusterId([7; 16]), KEY, 1, &first.to_string()).unwrap();
+pub(super) fn bootstrap(first: impl fmt::Display) -> (Bootstrap, Credential) {
+    let mut bootstrap = Bootstrap::with_key(ClusterId([7; 16]), KEY, 1, &first.to_string()).unwrap();
     let roles = [Role::Operator, Role::Node, Role::Meta];
-    let credential = founding.principal_with_key(SecretKey::from_seed(&[1; 32]), "host", &roles, &[]);
-    (founding, credential.unwrap())
+    let credential = bootstrap.principal_with_key(SecretKey::from_seed(&[1; 32]), "host", &roles, &[]);
+    (bootstrap, credential.unwrap())
 }
 
 pub(super) fn found(dir: &Path, first: SocketAddr) {
-    founding(first).0.store(&dir.join("meta-1")).unwrap();
+    bootstrap(first).0.store(&dir.join("meta-1")).unwrap();
 }
 
 pub(super) fn client_of(meta: Vec<String>) -> MetaClient {
     MetaClient::of(&Credential {
         meta,
-        ..founding("a:1").1
+        ..bootstrap("a:1").1
     })
 }
 

@@ -159,7 +159,7 @@ fn a_released_volume_is_in_use_until_its_guest_says_goodbye() {
             revision: Default::default(),
             volume: volume(),
             generation,
-            copies_equal: true,
+            replicas_equal: true,
             next_write: None,
         })
         .unwrap();

@@ -20,7 +20,7 @@ record! {
         /// Which ones.
         pub snapshots: Vec<(VolumeId, Layer)>,
         /// Leaves a mark of each.
-        pub keep_mark: bool,
+        pub keep_bookmark: bool,
         /// Hides those that have clones.
         pub when_unused: bool,
         /// Even if a recovery may have missed a clone.
@@ -54,7 +54,7 @@ impl State {
                 format!("name 1 to {DELETIONS_AT_ONCE_MAX} snapshots"),
             ));
         }
-        if command.keep_mark && command.when_unused {
+        if command.keep_bookmark && command.when_unused {
             return Err(Refusal::new(
                 Code::InvalidArgument,
                 "say either --keep-bookmark or --when-unused",
@@ -88,7 +88,7 @@ impl State {
     ) -> Result<Option<&'static str>, Refusal> {
         match snapshot.kind {
             Kind::Hidden => return Ok(None),
-            Kind::Mark if command.keep_mark => return Ok(None),
+            Kind::Mark if command.keep_bookmark => return Ok(None),
             Kind::Mark => {
                 return Ok(volume
                     .history
@@ -124,7 +124,7 @@ impl State {
             );
             return Ok(Some("is hidden, and will be deleted after its last clone"));
         }
-        match command.keep_mark {
+        match command.keep_bookmark {
             true => volume.history.snapshots.insert(
                 layer,
                 Snapshot {
@@ -135,7 +135,7 @@ impl State {
             false => volume.history.snapshots.remove(&layer),
         };
         volume.set_table(volume.history.table.delete(layer)?);
-        Ok(Some(if command.keep_mark {
+        Ok(Some(if command.keep_bookmark {
             "was deleted, and its bookmark stays"
         } else {
             "was deleted"

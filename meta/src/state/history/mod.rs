@@ -224,7 +224,7 @@ impl Volume {
 
     /// Whether nobody holds it and its replicas are equal. Only then can meta close its head alone.
     pub fn is_at_rest(&self) -> bool {
-        self.holder.is_none() && self.copies_equal
+        self.holder.is_none() && self.replicas_equal
     }
 
     /// Whether a guest may have written since the snapshot, or the volume has grown or was rolled back.

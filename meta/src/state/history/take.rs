@@ -8,10 +8,10 @@ use cairn_proto::limits::{SNAPSHOTS_PER_VOLUME_MAX, VOLUME_NAME_BYTES_MAX};
 
 use super::{Kind, RequestId, Snapshot, check_distinct};
 use crate::limits::{SNAPSHOT_FREE_PERCENT_MIN, SNAPSHOT_LABEL_BYTES_MAX, SNAPSHOTS_MAX};
-use crate::state::catalog::check_labels;
 use crate::state::codec::record;
 use crate::state::command::Selector;
 use crate::state::events::EventKind;
+use crate::state::labels::check_labels;
 use crate::state::model::{State, Volume};
 use crate::state::principals::check_name;
 use crate::state::volumes::check_size;
@@ -191,7 +191,7 @@ impl State {
         };
         let words = format!(
             "{} has a replica of volume `{}`, and less than {percent} % free: delete snapshots or volumes first",
-            self.device_words(full),
+            self.device_message(full),
             self.volumes[&id].name
         );
         Err(Refusal::new(Code::NoSpace, words))

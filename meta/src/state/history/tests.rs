@@ -88,18 +88,18 @@ impl Fixture {
         layer
     }
 
-    pub(crate) fn release(&mut self, id: VolumeId, copies_equal: bool) {
+    pub(crate) fn release(&mut self, id: VolumeId, replicas_equal: bool) {
         let Volume {
             generation,
             revision,
             ref history,
             ..
         } = self.0.volumes[&id];
-        let told = copies_equal.then(|| history.table.revision());
+        let told = replicas_equal.then(|| history.table.revision());
         self.apply(Detach {
             volume: Selector::Id(id),
             generation,
-            copies_equal,
+            replicas_equal,
             revision,
             told,
             next_write: None,
@@ -243,7 +243,7 @@ fn a_mark_follows_its_heir_and_stays_unusable_without_one() {
     let mut fixture = Fixture::with_volume();
     let [a, b] = ["a", "b"].map(|name| fixture.take(V, name));
     let mark = |layer| DeleteSnapshots {
-        keep_mark: true,
+        keep_bookmark: true,
         ..delete(layer)
     };
     fixture.apply(mark(b)).unwrap();

@@ -95,7 +95,7 @@ fn an_absent_device_is_named_only_if_no_other_fits_and_the_rest_can_write() {
     for command in [
         without("v", &[1, 2, 3]),
         CreateVolume {
-            min_copies_one: true,
+            allow_single_replica: true,
             ..without("v", &[1, 2, 3])
         },
         CreateVolume {

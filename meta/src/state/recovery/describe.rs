@@ -76,7 +76,7 @@ impl Volume {
             generation: Generation::NONE,
             holder: None,
             notes: Default::default(),
-            copies_equal: false,
+            replicas_equal: false,
             holder_revoked: false,
             unclaimed: false,
             guests: Guests::default(),
@@ -117,6 +117,6 @@ impl Volume {
         self.revise();
         self.revision_needed = self.revision;
         // The devices know nothing of a volume that was never attached.
-        self.copies_equal &= self.generation == Generation::NONE;
+        self.replicas_equal &= self.generation == Generation::NONE;
     }
 }

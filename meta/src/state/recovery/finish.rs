@@ -150,7 +150,7 @@ impl State {
         };
         let words = format!(
             "{} {others} not reported: start the node, or switch the device off and say --lost {}",
-            self.device_words(first),
+            self.device_message(first),
             first.uuid
         );
         Err(Refusal::new(Code::NotEnoughDevices, words))
@@ -162,7 +162,7 @@ impl State {
             self.recovery.lost.insert(id);
             let device = self.devices.entry(id).or_insert_with(unheard_device);
             (device.state, device.trouble) = (DeviceState::Failed, "given up in a recovery".to_string());
-            let message = format!("{} was given up", self.device_words(&id));
+            let message = format!("{} was given up", self.device_message(&id));
             self.note_device(Event::new(time_ms, EventKind::DeviceFailed, message), id);
         }
     }
@@ -277,7 +277,7 @@ impl State {
             unclaimed: found.holder.is_none(),
             holder: found.holder.filter(|_| !holder_revoked),
             holder_revoked,
-            copies_equal: false,
+            replicas_equal: false,
             // For rule D4 a recovery is a grant to a guest. An incarnation has 53 bits.
             guests: Guests {
                 turn: GuestTurn(self.incarnation.0 << 11),

@@ -9,7 +9,7 @@ use cairn_proto::limits::REPLICAS_MAX;
 use cairn_proto::replication::{GroupConfig, Origin};
 
 use super::FoundHistory;
-use crate::limits::FOUND_COPIES_MAX;
+use crate::limits::FOUND_REPLICAS_MAX;
 use crate::state::codec::record;
 use crate::state::model::{Holder, Volume};
 
@@ -135,7 +135,7 @@ impl Found {
         for (index, config) in &report.groups {
             let copies = &mut self.learn_config(*index, config).copies;
             copies.extend(device.map(|device| (device, Shown::of(config))));
-            if copies.len() > FOUND_COPIES_MAX {
+            if copies.len() > FOUND_REPLICAS_MAX {
                 let oldest = copies.iter().min_by_key(|(_, shown)| shown.epoch).map(|(id, _)| *id);
                 copies.retain(|id, _| Some(*id) != oldest);
             }
@@ -167,7 +167,7 @@ impl Found {
         let is_empty = self.generation == Generation::NONE;
         let shows = |device: &DeviceId| heard.contains(device) && (is_empty || copies.contains_key(device));
         let showing = config.in_sync.iter().filter(|device| shows(device)).count();
-        let is_whole = match volume.min_copies_one {
+        let is_whole = match volume.allow_single_replica {
             true => config.in_sync.iter().chain(&config.rescue).all(shows),
             false => showing >= volume.quorums().seal(config.in_sync.len()),
         };

@@ -24,10 +24,10 @@ impl State {
 
     pub(super) fn keep_newer(&mut self, time_ms: u64, id: VolumeId, device: DeviceId) {
         if self.recovery.newer.entry(id).or_default().insert(device) {
-            let (words, name) = (self.device_words(&device), &self.volumes[&id].name);
+            let (words, name) = (self.device_message(&device), &self.volumes[&id].name);
             let message = format!("{words} may have a newer replica of volume `{name}` than the one that is served");
             self.note_device(
-                Event::new(time_ms, EventKind::NewerCopy, message).of_volume(id, name),
+                Event::new(time_ms, EventKind::NewerReplica, message).of_volume(id, name),
                 device,
             );
         }

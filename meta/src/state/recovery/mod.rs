@@ -265,7 +265,7 @@ impl State {
         self.check_not_recovering()?;
         let words = "it has replicas that the recovery has kept: see `cairn meta recover status`";
         if self.kept_copies().any(goes) {
-            Err(Refusal::new(Code::HoldsCopies, words))
+            Err(Refusal::new(Code::HoldsReplicas, words))
         } else {
             Ok(())
         }

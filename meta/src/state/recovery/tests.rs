@@ -365,15 +365,15 @@ fn copies_are_not_equal_until_they_know_the_size() {
             told: None,
             volume: by_name("v"),
             generation,
-            copies_equal: true,
+            replicas_equal: true,
             revision,
             next_write: None,
         })
         .unwrap();
-        assert_eq!(old.0.volumes[&V].copies_equal, is_told);
+        assert_eq!(old.0.volumes[&V].replicas_equal, is_told);
     }
     old.grow(3 * GIB);
-    assert!(!old.0.volumes[&V].copies_equal);
+    assert!(!old.0.volumes[&V].replicas_equal);
 }
 
 #[test]

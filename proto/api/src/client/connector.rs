@@ -58,7 +58,8 @@ impl Connector {
                 .connect(tls::server_name(), tcp)
                 .await?;
             // The server sends its HTTP/2 settings when it has admitted the connection. Until then it may drop the
-            // connection as a stranger's, and a request that was sent already would have an unknown outcome.
+            // connection as an unauthenticated peer's, and a request that was sent already would have an unknown
+            // outcome.
             if stream.fill_buf().await?.is_empty() {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }

@@ -250,7 +250,7 @@ impl MetaClient {
         let mut unknown = false;
         loop {
             let mut queue = self.order();
-            let (mut pointed, mut only_strangers) = (0, !queue.is_empty());
+            let (mut pointed, mut only_unauthenticated_peers) = (0, !queue.is_empty());
             while let Some(address) = queue.pop() {
                 let left = end.saturating_duration_since(Instant::now());
                 if left.is_zero() {
@@ -277,7 +277,7 @@ impl MetaClient {
                             queue.retain(|other| *other != leader);
                             queue.push(leader);
                         }
-                        only_strangers &= error.is_about_access();
+                        only_unauthenticated_peers &= error.is_about_access();
                         // A server of another cluster says more than one that is down.
                         if error.code != Code::Unreachable || !last_error.is_about_access() {
                             last_error = error;
@@ -285,7 +285,7 @@ impl MetaClient {
                     }
                     Attempt::Unknown(error) => {
                         self.forget_leader(&address);
-                        (unknown, only_strangers) = (true, false);
+                        (unknown, only_unauthenticated_peers) = (true, false);
                         if !repeat || !last_error.is_about_access() {
                             last_error = error;
                         }
@@ -298,7 +298,7 @@ impl MetaClient {
                     }
                 }
             }
-            if only_strangers || Instant::now() + pause >= end {
+            if only_unauthenticated_peers || Instant::now() + pause >= end {
                 return Err(ClientError {
                     outcome_unknown: unknown,
                     ..last_error
@@ -535,7 +535,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn with_nobody_there_a_call_ends_at_its_deadline_with_words() {
+    async fn with_nobody_there_a_call_ends_at_its_deadline_with_message() {
         let address = cairn_testkit::addresses::unused().to_string();
         let client = client_of(vec![address.clone()]).with_deadline(Duration::from_millis(300));
         let error = client.create_volume(CreateVolumeRequest::default()).await.unwrap_err();
@@ -600,13 +600,13 @@ mod tests {
             .iter()
             .map(|it| it.local_addr().unwrap().to_string())
             .collect();
-        let stranger = listeners.remove(1);
+        let unauthenticated_peer = listeners.remove(1);
         tokio::spawn(async move {
             let other = Authority::new(Default::default(), &cairn_proto::keys::ClusterKey([2; 32]));
             let identity = Identity::new(&other.issue(&Claims::new("b", &[Role::Operator]), &[]));
             let acceptor = TlsAcceptor::from(Arc::new(tls::server_config(&identity.key())));
             loop {
-                drop(acceptor.accept(stranger.accept().await.unwrap().0).await);
+                drop(acceptor.accept(unauthenticated_peer.accept().await.unwrap().0).await);
             }
         });
         let client = client_of(addresses).with_deadline(Duration::from_millis(1500));

@@ -95,7 +95,7 @@ impl Coordinator {
             }
             (Step::GoOn, Some(attempt), _) if attempt.stage == Stage::Holding => {
                 self.let_go();
-                self.enter_stage(attempt, Stage::Writing, self.cx.limits.attempt_patience);
+                self.enter_stage(attempt, Stage::Writing, self.cx.limits.attempt_timeout);
             }
             (_, Some(attempt), _) => self.tell_stage(attempt),
             (_, None, Some((_, reply))) => self.answer(number, reply),
@@ -115,7 +115,7 @@ impl Coordinator {
             return true;
         };
         let since = waiting.map_or(self.cx.now, |(_, since)| since);
-        if self.cx.now < since + self.cx.limits.attempt_patience {
+        if self.cx.now < since + self.cx.limits.attempt_timeout {
             self.attempts.waiting = Some((number, since));
         } else if !self.attempts.is_open() {
             self.give_up(number, Reply::GivenUp { group: Some(group) });
@@ -148,9 +148,9 @@ impl Coordinator {
             self.groups[g].continue_above(&mut self.cx, last);
         }
         self.switch_table(table);
-        let (stage, patience) = match hold {
+        let (stage, timeout) = match hold {
             Some(hold) => (Stage::Holding, hold.min(HOLD_MAX)),
-            None => (Stage::Writing, self.cx.limits.attempt_patience),
+            None => (Stage::Writing, self.cx.limits.attempt_timeout),
         };
         if stage == Stage::Holding && !self.cx.limits.ack_before_all_closed() {
             self.cx.held_back = Some(Vec::new());
@@ -165,12 +165,12 @@ impl Coordinator {
                 until,
             },
             stage,
-            patience,
+            timeout,
         );
     }
 
-    fn enter_stage(&mut self, attempt: Attempt, stage: Stage, patience: Duration) {
-        let until = self.cx.now + patience;
+    fn enter_stage(&mut self, attempt: Attempt, stage: Stage, timeout: Duration) {
+        let until = self.cx.now + timeout;
         let attempt = Attempt {
             stage,
             until,
@@ -196,7 +196,7 @@ impl Coordinator {
             && self.cx.is_active()
             && (self.unready_group(attempt.cut).is_none() || self.cx.limits.early_proposal())
         {
-            self.enter_stage(attempt, Stage::Ready, self.cx.limits.attempt_patience);
+            self.enter_stage(attempt, Stage::Ready, self.cx.limits.attempt_timeout);
             self.cx.look_at_views_soon();
         }
     }

@@ -2,7 +2,7 @@
 
 use super::Coordinator;
 use super::members::MemberId;
-use super::requests::DeviceAsk;
+use super::requests::DeviceQuery;
 use crate::descriptor::Descriptor;
 use crate::found::FoundVolume;
 use crate::ids::TableNumber;
@@ -87,7 +87,7 @@ impl Coordinator {
         self.cx.ask(
             m,
             Message::Describe(Describe { holder, descriptor }),
-            DeviceAsk::Describe,
+            DeviceQuery::Describe,
         );
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::context::Context;
 use super::describe::Describing;
-use super::requests::{DeviceAsk, Purpose};
+use super::requests::{DeviceQuery, Purpose};
 use super::views::Viewing;
 use super::{Coordinator, Timer};
 use crate::capability::Capability;
@@ -266,7 +266,7 @@ impl Context {
     }
 
     /// Asks a device as a whole.
-    pub(super) fn ask(&mut self, m: MemberId, message: Message, ask: DeviceAsk) -> RequestId {
+    pub(super) fn ask(&mut self, m: MemberId, message: Message, ask: DeviceQuery) -> RequestId {
         let devices = vec![self.members[m].device];
         self.send(
             devices,
@@ -299,13 +299,13 @@ impl Context {
 
     fn seal(&mut self, m: MemberId) {
         let capability = self.grant.capability;
-        self.ask(m, Message::Seal(Seal::new(capability)), DeviceAsk::Seal);
+        self.ask(m, Message::Seal(Seal::new(capability)), DeviceQuery::Seal);
     }
 
     /// Asks a device whether it is still at our generation.
     pub(crate) fn confirm(&mut self, m: MemberId) {
         let message = Message::Confirm(Confirm { holder: self.holder });
-        self.members[m].confirming = Some(self.ask(m, message, DeviceAsk::Confirm));
+        self.members[m].confirming = Some(self.ask(m, message, DeviceQuery::Confirm));
     }
 
     /// A device is asked again after a while for what it refused.
@@ -378,7 +378,7 @@ impl Coordinator {
             return;
         }
         if !member.sealed {
-            let is_seal = |purpose| purpose == Purpose::Device(m, DeviceAsk::Seal);
+            let is_seal = |purpose| purpose == Purpose::Device(m, DeviceQuery::Seal);
             if !self.cx.requests.is_asked(is_seal) {
                 self.cx.seal(m);
             }

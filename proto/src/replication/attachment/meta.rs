@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::context::Context;
 use super::{Coordinator, Timer};
 use crate::ids::{Generation, GroupIndex};
-use crate::replication::api::{Action, MetaAsk, MetaTold};
+use crate::replication::api::{Action, MetaQuery, MetaTold};
 use crate::replication::group::Step;
 use crate::time::Time;
 
@@ -63,13 +63,13 @@ impl Coordinator {
         if !asked.is_empty() {
             let changes = asked.iter().map(|g| self.groups[*g].propose(&self.cx)).collect();
             self.questions.open = Some(Question::Change(asked));
-            self.cx.actions.push_back(Action::Meta(MetaAsk::Change(changes)));
+            self.cx.actions.push_back(Action::Meta(MetaQuery::Change(changes)));
         } else if let Some(amendment) = self.cx.views.amendment.take() {
             self.questions.open = Some(Question::Look);
-            self.cx.actions.push_back(Action::Meta(MetaAsk::Amend(amendment)));
+            self.cx.actions.push_back(Action::Meta(MetaQuery::Amend(amendment)));
         } else if std::mem::take(&mut self.cx.meta.is_wanted) {
             self.questions.open = Some(Question::Look);
-            self.cx.actions.push_back(Action::Meta(MetaAsk::Look));
+            self.cx.actions.push_back(Action::Meta(MetaQuery::Look));
         }
     }
 

@@ -55,7 +55,7 @@ pub(crate) enum Timer {
     /// Members of a group are asked again for what they refused.
     Group(GroupIndex),
     /// A group has waited long enough for members that are missing at attach, or that hold up the comparison.
-    Patience(GroupIndex),
+    Timeout(GroupIndex),
     /// A group begins to serve early, or an early read has waited long enough for a member.
     Early(GroupIndex),
     /// The health of all members is checked.
@@ -196,7 +196,7 @@ impl Coordinator {
                 Timer::Hedge(g) => self.groups[g].hedge_reads(&mut self.cx),
                 Timer::Member(m) => self.retry_member(m),
                 Timer::Group(g) => self.groups[g].retry(&mut self.cx),
-                Timer::Patience(g) => self.groups[g].patience_over(&mut self.cx),
+                Timer::Timeout(g) => self.groups[g].timeout_over(&mut self.cx),
                 Timer::Early(g) => self.groups[g].look_at_early(&mut self.cx),
                 Timer::Health => self.look_at_members(),
                 Timer::Meta => {}
@@ -276,7 +276,7 @@ impl Coordinator {
 
     /// Finds members that have left a list or a copy for another member unanswered for long.
     fn note_silence(&mut self) {
-        let late = self.cx.requests.late(self.cx.now, self.cx.limits.source_patience);
+        let late = self.cx.requests.late(self.cx.now, self.cx.limits.source_timeout);
         for g in self.groups.keys() {
             self.groups[g].forgive_silence(&mut self.cx);
         }

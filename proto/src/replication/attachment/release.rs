@@ -1,7 +1,7 @@
 //! The release of a volume: all operations end first, then the devices are told (rule 8).
 
 use super::Coordinator;
-use super::requests::{DeviceAsk, Purpose};
+use super::requests::{DeviceQuery, Purpose};
 use crate::message::{Message, Release as Done};
 use crate::replication::api::Action;
 use crate::time::Time;
@@ -51,12 +51,12 @@ impl Coordinator {
                     let stable = groups.filter_map(|(g, slot)| Some((*g, self.groups[*g].stable_for(*slot)?)));
                     let stable = stable.collect();
                     self.cx
-                        .ask(m, Message::Release(Done { holder, stable }), DeviceAsk::Release);
+                        .ask(m, Message::Release(Done { holder, stable }), DeviceQuery::Release);
                 }
             }
         }
         if self.cx.release == Release::Asked {
-            let is_release = |purpose| matches!(purpose, Purpose::Device(_, DeviceAsk::Release));
+            let is_release = |purpose| matches!(purpose, Purpose::Device(_, DeviceQuery::Release));
             if !self.cx.requests.is_asked(is_release) {
                 self.cx.release = Release::Done;
                 self.cx.timers.clear();

@@ -16,14 +16,14 @@ use crate::time::Time;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Purpose {
     /// For a device as a whole.
-    Device(MemberId, DeviceAsk),
+    Device(MemberId, DeviceQuery),
     /// For a member of a group.
     Group(GroupIndex, Ask),
 }
 
 /// What a device as a whole is asked.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum DeviceAsk {
+pub(crate) enum DeviceQuery {
     /// To make our generation durable.
     Seal,
     /// To keep the volume's descriptor.
@@ -118,11 +118,11 @@ impl Requests {
     }
 
     /// Requests that have been open for so long, in order.
-    pub(super) fn late(&self, now: Time, patience: std::time::Duration) -> Vec<(RequestId, Sent)> {
+    pub(super) fn late(&self, now: Time, timeout: std::time::Duration) -> Vec<(RequestId, Sent)> {
         let late = self
             .sent
             .iter()
-            .filter(|(_, sent)| now.saturating_since(sent.at) >= patience);
+            .filter(|(_, sent)| now.saturating_since(sent.at) >= timeout);
         let mut late: Vec<_> = late.map(|(request, sent)| (*request, *sent)).collect();
         late.sort_unstable_by_key(|(request, ..)| *request);
         late
@@ -184,17 +184,17 @@ impl Coordinator {
         }
         match (purpose, message) {
             (Purpose::Group(group, ask), message) => self.groups[group].answered(&mut self.cx, slot, ask, at, message),
-            (Purpose::Device(_, DeviceAsk::Seal), Message::Sealed(sealed)) if sealed.holder == self.cx.holder => {
+            (Purpose::Device(_, DeviceQuery::Seal), Message::Sealed(sealed)) if sealed.holder == self.cx.holder => {
                 self.sealed(m);
             }
-            (Purpose::Device(_, DeviceAsk::Describe), Message::Described(_)) => self.described(m),
-            (Purpose::Device(_, DeviceAsk::Views(number)), Message::Viewed(viewed)) => self.viewed(m, number, viewed),
-            (Purpose::Device(_, DeviceAsk::Confirm), Message::Confirmed(_)) => {
+            (Purpose::Device(_, DeviceQuery::Describe), Message::Described(_)) => self.described(m),
+            (Purpose::Device(_, DeviceQuery::Views(number)), Message::Viewed(viewed)) => self.viewed(m, number, viewed),
+            (Purpose::Device(_, DeviceQuery::Confirm), Message::Confirmed(_)) => {
                 let member = &mut self.cx.members[m];
                 member.confirming = None;
                 member.confirm_latency.sample(self.cx.now.saturating_since(at));
             }
-            (Purpose::Device(_, DeviceAsk::Release), Message::Released(_)) => {}
+            (Purpose::Device(_, DeviceQuery::Release), Message::Released(_)) => {}
             (purpose, message) => {
                 let words = format!("it answered {purpose:?} with {}", message.name());
                 self.cx.refused(m, words);
@@ -242,7 +242,7 @@ impl Coordinator {
             FailureKind::NotSealed | FailureKind::NoReplica => {
                 // The device has forgotten its seal or its copy: it joins again, and is then compared.
                 self.request_lost(m, slot, purpose, ReadFailure::Lost);
-                let is_seal = matches!(purpose, Purpose::Device(_, DeviceAsk::Seal));
+                let is_seal = matches!(purpose, Purpose::Device(_, DeviceQuery::Seal));
                 if !is_seal && self.cx.members[m].sealed {
                     self.cx.refused(m, failed.to_string());
                     self.forgot(m);
@@ -283,14 +283,14 @@ impl Coordinator {
     /// A request was refused, or will not be answered. What waits for it is asked again, or of another member.
     fn request_lost(&mut self, m: MemberId, slot: Slot, purpose: Purpose, failure: ReadFailure) {
         match purpose {
-            Purpose::Device(_, DeviceAsk::Seal) => self.cx.arm_member(m),
-            Purpose::Device(_, DeviceAsk::Describe) => {
+            Purpose::Device(_, DeviceQuery::Seal) => self.cx.arm_member(m),
+            Purpose::Device(_, DeviceQuery::Describe) => {
                 self.cx.members[m].describing = Describing::Due;
                 self.cx.arm_member(m);
             }
-            Purpose::Device(_, DeviceAsk::Confirm) => self.cx.members[m].confirming = None,
-            Purpose::Device(_, DeviceAsk::Views(number)) => self.views_lost(m, number, failure),
-            Purpose::Device(_, DeviceAsk::Release) => {}
+            Purpose::Device(_, DeviceQuery::Confirm) => self.cx.members[m].confirming = None,
+            Purpose::Device(_, DeviceQuery::Views(number)) => self.views_lost(m, number, failure),
+            Purpose::Device(_, DeviceQuery::Release) => {}
             Purpose::Group(group, ask) => self.groups[group].request_lost(&mut self.cx, slot, ask, failure),
         }
     }

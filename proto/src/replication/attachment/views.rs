@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::context::Context;
 use super::members::MemberId;
-use super::requests::DeviceAsk;
+use super::requests::DeviceQuery;
 use super::{Coordinator, Timer};
 use crate::ids::{ClusterIncarnation, CommitSeq, GroupIndex, Layer, TableNumber, TableRevision, Version};
 use crate::limits::BLOCK_BYTES;
@@ -272,7 +272,7 @@ impl Coordinator {
         (viewing.is_sent, viewing.answer) = (true, None);
         viewing.open += 1;
         viewing.marks.clone_from(&views.whole);
-        let ask = DeviceAsk::Views(views.number);
+        let ask = DeviceQuery::Views(views.number);
         self.cx.ask(m, Message::Views(views), ask);
     }
 

@@ -110,15 +110,15 @@ impl Group {
         });
         self.tell_phase(cx);
         self.ask_pages(cx);
-        self.arm_patience(cx);
+        self.arm_timeout(cx);
         self.serve_early_from(cx, cx.now + cx.limits.early_after);
         // Members that were behind get the open writes now.
         self.send_open_writes(cx);
     }
 
-    fn arm_patience(&mut self, cx: &mut Context) {
-        let at = cx.now + cx.limits.reconcile_patience / 2;
-        cx.timers.set(Timer::Patience(self.index), at);
+    fn arm_timeout(&mut self, cx: &mut Context) {
+        let at = cx.now + cx.limits.reconcile_timeout / 2;
+        cx.timers.set(Timer::Timeout(self.index), at);
     }
 
     /// Skips members that have made no progress for long while the others answer (rule 31). A device that is stuck, or
@@ -128,7 +128,7 @@ impl Group {
             return;
         };
         let participants = reconcile.participants();
-        let patience = cx.limits.reconcile_patience;
+        let timeout = cx.limits.reconcile_timeout;
         let (mut stalled, mut late, mut hanging) = (Mask::NONE, Mask::NONE, Mask::NONE);
         for (_, sent) in cx
             .requests
@@ -137,9 +137,9 @@ impl Group {
         {
             for slot in sent.to.and(participants).iter() {
                 let silent = self.silent_for(cx, slot, sent.at);
-                if silent >= patience {
+                if silent >= timeout {
                     stalled.insert(slot);
-                } else if silent * 2 >= patience {
+                } else if silent * 2 >= timeout {
                     late.insert(slot);
                 }
                 if silent >= cx.limits.eject_after {
@@ -163,7 +163,7 @@ impl Group {
         let skipped = others_answer && self.go_on_comparing_without(cx, stalled, Skipped::Silent, enough);
         if !skipped {
             cx.meta.is_wanted |= !cx.is_meta_fresh() && !late.is_empty();
-            self.arm_patience(cx);
+            self.arm_timeout(cx);
         }
     }
 

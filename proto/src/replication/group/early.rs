@@ -21,7 +21,7 @@ use crate::message::{Blocks, Message, Read, ReadAnswer};
 use crate::replication::api::{Notice, OpToken, Operation, Outcome, RequestId};
 use crate::replication::attachment::Timer;
 use crate::replication::attachment::context::Context;
-use crate::replication::limits::{EARLY_WRITE_BLOCKS_MAX, LIST_PATIENCE};
+use crate::replication::limits::{EARLY_WRITE_BLOCKS_MAX, LIST_TIMEOUT};
 use crate::replication::lineage::{OriginBlocks, OriginRead};
 use crate::time::Time;
 use crate::units::BlockRange;
@@ -147,7 +147,7 @@ impl Group {
     }
 
     fn start_early(&mut self, cx: &mut Context, op: OpToken, operation: Operation) {
-        let is_long = |at: Time| cx.now.saturating_since(at) >= LIST_PATIENCE;
+        let is_long = |at: Time| cx.now.saturating_since(at) >= LIST_TIMEOUT;
         let is_long = self.opening.early_at.is_some_and(is_long);
         match operation {
             Operation::Read { range } if !self.lost.touches(range) => self.start_early_read(cx, op, range),
@@ -282,7 +282,7 @@ impl Group {
             true => 1,
             false => cx.settings.quorums.seal(self.in_sync.len()),
         };
-        let until = cx.after_waiting(state.began_at, cx.limits.reconcile_patience);
+        let until = cx.after_waiting(state.began_at, cx.limits.reconcile_timeout);
         let is_overdue = until <= cx.now;
         if !awaited.is_empty() && !is_overdue {
             cx.timers.set_if_earlier(Timer::Early(self.index), until);

@@ -234,12 +234,12 @@ impl Group {
         let mut troubled: Vec<(Time, Slot)> = Vec::new();
         for slot in self.in_sync.iter() {
             let replica = &self.replicas[slot];
-            let patience = if replica.dirty.is_full() {
+            let timeout = if replica.dirty.is_full() {
                 cx.limits.eject_inexact_after
             } else {
                 cx.limits.eject_after
             };
-            if replica.health.is_troubled_for(cx, patience) {
+            if replica.health.is_troubled_for(cx, timeout) {
                 troubled.push((replica.health.troubled_since.unwrap_or_default(), slot));
             }
         }
@@ -278,8 +278,8 @@ impl Group {
         ) {
             return;
         }
-        let (now, patience) = (cx.now, cx.limits.reconcile_patience);
-        let asked_again = cx.limits.retry_pause * 2 + patience;
+        let (now, timeout) = (cx.now, cx.limits.reconcile_timeout);
+        let asked_again = cx.limits.retry_pause * 2 + timeout;
         let health = &mut self.replicas[slot].health;
         let since = match health.refuses {
             Some(refuses) if now.saturating_since(refuses.last) <= asked_again => refuses.since,
@@ -288,7 +288,7 @@ impl Group {
         health.refuses = Some(Refuses { since, last: now });
         self.watch(cx);
         let compared = self.phase.comparison().map(Comparison::participants);
-        if now.saturating_since(since) >= patience && compared.is_some_and(|compared| compared.contains(slot)) {
+        if now.saturating_since(since) >= timeout && compared.is_some_and(|compared| compared.contains(slot)) {
             let enough = self.needed_to_go_on(cx);
             self.go_on_comparing_without(cx, Mask::one(slot), Skipped::Refused, enough);
         }
@@ -315,7 +315,7 @@ impl Group {
             Ask::Compare { .. } | Ask::Survey { .. } | Ask::CopyRead { .. } | Ask::Holes { .. } | Ask::Fill { .. }
         );
         // A member that holds up the comparison of all is skipped instead (rule 31).
-        let is_silent = |slot: &Slot| self.silent_for(cx, *slot, at) >= cx.limits.source_patience;
+        let is_silent = |slot: &Slot| self.silent_for(cx, *slot, at) >= cx.limits.source_timeout;
         let silent: Mask = to.iter().filter(is_silent).collect();
         if !fills || !self.phase.is_serving() || silent.is_empty() {
             return;

@@ -157,7 +157,7 @@ impl Group {
         }
         let since = *self.opening.enough_since.get_or_insert(cx.now);
         let missing = self.in_sync.minus(self.joined());
-        let usual = missing.iter().map(|slot| self.patience(cx, slot, since)).max();
+        let usual = missing.iter().map(|slot| self.timeout(cx, slot, since)).max();
         self.serve_early_from(cx, usual.unwrap_or_default().max(cx.now) + cx.limits.early_after);
         // A member that has not refused the connection may just be slow (rule 73).
         let may_work = |slot: Slot| !cx.members[self.replicas[slot].member].refused;
@@ -167,7 +167,7 @@ impl Group {
             // Somebody may begin to wait meanwhile.
             let next = usual.filter(|usual| *usual > cx.now);
             let next = next.unwrap_or(until.min(cx.now + cx.limits.health_interval));
-            cx.timers.set(Timer::Patience(self.index), next);
+            cx.timers.set(Timer::Timeout(self.index), next);
             return;
         }
         // The planted bug spares a comparison that stalled copies have asked for: they would ask again without end.
@@ -180,24 +180,24 @@ impl Group {
     }
 
     /// The wait is over for members that are missing at attach, or that hold up the comparison.
-    pub(crate) fn patience_over(&mut self, cx: &mut Context) {
+    pub(crate) fn timeout_over(&mut self, cx: &mut Context) {
         self.skip_stalled(cx);
         self.update_phase(cx);
     }
 
     /// How long guests wait for a member that is missing at attach. Enough others have been there since `since`.
-    fn patience(&self, cx: &Context, slot: Slot, since: Time) -> Time {
+    fn timeout(&self, cx: &Context, slot: Slot, since: Time) -> Time {
         let limits = &cx.limits;
         let member = &cx.members[self.replicas[slot].member];
         if member.connected {
-            return cx.after_waiting(since.max(member.since), limits.seal_patience);
+            return cx.after_waiting(since.max(member.since), limits.seal_timeout);
         }
         if member.refused {
-            return cx.after_waiting(since, limits.refused_patience);
+            return cx.after_waiting(since, limits.refused_timeout);
         }
         let took = since.saturating_since(cx.began.unwrap_or(since));
-        let patience = (took * 4).clamp(limits.silent_patience_min, limits.silent_patience_max);
-        cx.after_waiting(since, patience)
+        let timeout = (took * 4).clamp(limits.silent_timeout_min, limits.silent_timeout_max);
+        cx.after_waiting(since, timeout)
     }
 
     /// Every member is known to be equal to the base: from now on I/O is served (rule 11).

@@ -1,4 +1,4 @@
-//! Stories of early I/O (rules 69 to 71), and of patience with members that work (rule 73).
+//! Stories of early I/O (rules 69 to 71), and of timeouts for members that work (rule 73).
 
 use std::time::Duration;
 

@@ -15,7 +15,7 @@ const MESSAGE: Duration = Duration::from_micros(100);
 /// Two copies, one of which is enough to go on; all is well, and has been for long.
 fn with_two_copies() -> World {
     let mut world = World::new(1, Faults::default(), usual());
-    world.meta.quorums.min_copies_one = true;
+    world.meta.quorums.allow_single_replica = true;
     for config in &mut world.meta.configs {
         config.in_sync.truncate(2);
     }

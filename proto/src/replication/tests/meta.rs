@@ -2,7 +2,7 @@
 
 use crate::ids::*;
 use crate::quorum::Quorums;
-use crate::replication::{Amendment, ChangeOutcome, ConfigChange, GroupConfig, Lineage, MetaAsk, MetaTold, Move};
+use crate::replication::{Amendment, ChangeOutcome, ConfigChange, GroupConfig, Lineage, MetaQuery, MetaTold, Move};
 
 pub(super) struct Meta {
     pub(super) generation: Generation,
@@ -30,7 +30,7 @@ impl Meta {
             lineage: Lineage::default(),
             quorums: Quorums {
                 write_quorum: 2,
-                min_copies_one: false,
+                allow_single_replica: false,
             },
             copies: 3,
         }
@@ -41,19 +41,19 @@ impl Meta {
         self.generation
     }
 
-    pub(super) fn answer(&mut self, generation: Generation, ask: &MetaAsk) -> MetaTold {
-        if let MetaAsk::Amend(amendment) = ask
+    pub(super) fn answer(&mut self, generation: Generation, ask: &MetaQuery) -> MetaTold {
+        if let MetaQuery::Amend(amendment) = ask
             && generation == self.generation
         {
             self.amend(amendment);
         }
         match ask {
-            MetaAsk::Look | MetaAsk::Amend(_) => MetaTold::Looked {
+            MetaQuery::Look | MetaQuery::Amend(_) => MetaTold::Looked {
                 generation: self.generation,
                 groups: self.configs.clone(),
             },
-            MetaAsk::Change(_) if generation != self.generation => MetaTold::Superseded(self.generation),
-            MetaAsk::Change(changes) => MetaTold::Changed(changes.iter().map(|change| self.change(change)).collect()),
+            MetaQuery::Change(_) if generation != self.generation => MetaTold::Superseded(self.generation),
+            MetaQuery::Change(changes) => MetaTold::Changed(changes.iter().map(|change| self.change(change)).collect()),
         }
     }
 

@@ -44,12 +44,12 @@ fn tiny() -> ReplicationLimits {
     }
 }
 
-/// Patience so short that it runs out in a run.
+/// Timeouts so short that they run out in a run.
 fn usual() -> ReplicationLimits {
     ReplicationLimits {
         eject_after: Duration::from_millis(800),
         eject_inexact_after: Duration::from_millis(300),
-        source_patience: Duration::from_millis(400),
+        source_timeout: Duration::from_millis(400),
         well_after: Duration::from_millis(200),
         rejoin_min: Duration::from_millis(200),
         rejoin_max: Duration::from_secs(2),
@@ -63,10 +63,10 @@ fn usual() -> ReplicationLimits {
 fn all_members(limits: ReplicationLimits) -> ReplicationLimits {
     let long = Duration::from_secs(1_000_000);
     ReplicationLimits {
-        refused_patience: long,
-        silent_patience_min: long,
-        silent_patience_max: long,
-        seal_patience: long,
+        refused_timeout: long,
+        silent_timeout_min: long,
+        silent_timeout_max: long,
+        seal_timeout: long,
         ..limits
     }
 }

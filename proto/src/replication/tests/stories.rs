@@ -7,7 +7,7 @@ use super::{ReplicationLimits, tiny, usual};
 use crate::block::Content;
 use crate::ids::{ChunkIndex, Epoch, GroupIndex};
 use crate::message::{Failed, FailureKind, Message};
-use crate::replication::{ConfigChange, GroupPhase, MemberRole, MemberStatus, MetaAsk, Notice};
+use crate::replication::{ConfigChange, GroupPhase, MemberRole, MemberStatus, MetaQuery, Notice};
 use crate::units::BlockRange;
 
 pub(super) fn range(start: u32, count: u32) -> BlockRange {
@@ -496,7 +496,7 @@ fn a_change_that_a_newer_holder_has_made_is_not_taken_for_ones_own() {
         in_sync: devices.clone(),
         joining: Vec::new(),
     };
-    let ask = MetaAsk::Change(vec![change(0), change(1)]);
+    let ask = MetaQuery::Change(vec![change(0), change(1)]);
     world.meta.answer(world.meta.generation, &ask);
     assert!(world.meta.configs.iter().all(|config| config.epoch == Epoch(2)));
     let is_over = |world: &World| world.status(0).iter().all(|group| group.phase == GroupPhase::Fenced);
@@ -505,7 +505,7 @@ fn a_change_that_a_newer_holder_has_made_is_not_taken_for_ones_own() {
 }
 
 /// All devices hold the same of every block, and the whole chunk was not listed block by block to get there.
-fn equal_by_few_copies(world: &World) {
+fn equal_by_few_replicas(world: &World) {
     let states = |d: usize| {
         let blocks = world.devices[d].blocks.iter();
         blocks
@@ -536,7 +536,7 @@ fn a_chunk_discarded_while_a_member_was_away_is_caught_up_with_as_one_hole() {
         world.run_until("written", |world| world.is_idle(0));
         world.connect(0, 2);
         world.run_until("it has caught up", |world| world.is_complete(0));
-        equal_by_few_copies(&world);
+        equal_by_few_replicas(&world);
     }
 }
 
@@ -555,7 +555,7 @@ fn members_that_differ_by_a_discarded_chunk_are_repaired_by_one_hole_before_they
         world.submit(h, range(3, 1), false);
         world.run_until("read", |world| world.is_idle(h));
         world.run_until("they are equal", |world| world.is_complete(h));
-        equal_by_few_copies(&world);
+        equal_by_few_replicas(&world);
     }
 }
 
@@ -583,7 +583,7 @@ fn a_discard_of_a_chunk_that_nobody_was_told_of_gives_way_as_a_hole_when_its_mem
             2,
             "what was never written elsewhere is gone"
         );
-        equal_by_few_copies(&world);
+        equal_by_few_replicas(&world);
     }
 }
 

@@ -42,7 +42,7 @@ pub(super) struct Holder {
     released: bool,
     generation: Generation,
     /// What it asks of meta.
-    ask: Option<MetaAsk>,
+    ask: Option<MetaQuery>,
 }
 
 struct InFlight {
@@ -88,7 +88,7 @@ pub(super) struct World {
     pub(super) meta: Meta,
     leader: snapshots::Leader,
     /// Requests to meta without an asker, which may still arrive.
-    ghosts: Vec<(Generation, MetaAsk)>,
+    ghosts: Vec<(Generation, MetaQuery)>,
     /// The newest version of each block that was acknowledged.
     pub(super) acked: BTreeMap<(ChunkIndex, Layer, u32), Version>,
     pub(super) results: BTreeMap<&'static str, u64>,

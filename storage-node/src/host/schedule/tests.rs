@@ -205,7 +205,7 @@ fn a_busy_guest_keeps_three_quarters_beside_copies_of_100_volumes() {
 }
 
 #[test]
-fn small_copies_get_their_share_beside_small_writes() {
+fn small_replicas_get_their_share_beside_small_writes() {
     let mut rig = Rig::new();
     rig.add(Class::Guest, 1, 64)
         .add(Class::Repair, 1, 64)

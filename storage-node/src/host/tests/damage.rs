@@ -56,7 +56,7 @@ fn the_holder_is_told_of_damage_again_and_again_until_there_is_none() {
 #[test]
 fn nobody_is_told_but_who_holds_the_volume_now() {
     let mut world = World::new();
-    let stranger = world.peer();
+    let unauthenticated_peer = world.peer();
     let older = world.take(3);
     let newer = world.peer();
     world.send(newer, seal(4));
@@ -67,7 +67,10 @@ fn nobody_is_told_but_who_holds_the_volume_now() {
     world.pass(2_000);
     assert!(matches!(world.answer(newer), Some((Message::Sealed(_), _))));
     assert!(told(&mut world, newer).is_some());
-    assert_eq!((told(&mut world, older), told(&mut world, stranger)), (None, None));
+    assert_eq!(
+        (told(&mut world, older), told(&mut world, unauthenticated_peer)),
+        (None, None)
+    );
     // One that has a capability of another volume only is not told either.
     world.host.store.damaged = vec![(
         GroupId {
@@ -86,7 +89,7 @@ fn nobody_is_told_but_who_holds_the_volume_now() {
 #[test]
 fn who_holds_a_volume_is_who_is_connected_with_its_newest_generation_and_has_not_released_it() {
     let mut world = World::new();
-    let _stranger = world.peer();
+    let _unauthenticated_peer = world.peer();
     assert!(world.host.status().held.is_empty());
     let older = world.take(3);
     assert_eq!(world.host.status().held, [holder(3)]);

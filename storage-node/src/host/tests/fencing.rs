@@ -26,15 +26,15 @@ fn a_seal_is_answered_when_it_is_durable_and_not_before() {
 fn a_seal_without_a_valid_capability_is_refused_and_fences_nobody() {
     let mut world = World::new();
     let owner = world.take(1);
-    let stranger = world.peer();
+    let unauthenticated_peer = world.peer();
     let other_key = ClusterKey([8; 32]);
     let capability =
         Grant::of_any_size(VOLUME, holder(9).generation, Rights::Write, CLIENT_KEY).sign(&other_key.root(), CLUSTER);
-    let answer = world.ask(stranger, Message::Seal(Seal::new(capability)));
+    let answer = world.ask(unauthenticated_peer, Message::Seal(Seal::new(capability)));
     assert_eq!(kind(answer), Some(FailureKind::Unauthorized));
     assert!(matches!(world.ask(owner, confirm(1)), Some(Message::Confirmed(_))));
     let zero = Grant::of_any_size(VOLUME, Generation::NONE, Rights::Write, CLIENT_KEY).sign(&KEY.root(), CLUSTER);
-    let answer = world.ask(stranger, Message::Seal(Seal::new(zero)));
+    let answer = world.ask(unauthenticated_peer, Message::Seal(Seal::new(zero)));
     assert_eq!(kind(answer), Some(FailureKind::Unauthorized));
 }
 
@@ -42,11 +42,11 @@ fn a_seal_without_a_valid_capability_is_refused_and_fences_nobody() {
 fn a_connection_that_has_shown_no_capability_reaches_nothing() {
     let mut world = World::new();
     world.take(1);
-    let stranger = world.peer();
+    let unauthenticated_peer = world.peer();
     for message in [read(1), write(1, 1, WriteData::Zero), join(1), confirm(1), release(1)] {
         let name = message.name();
         assert_eq!(
-            kind(world.ask(stranger, message)),
+            kind(world.ask(unauthenticated_peer, message)),
             Some(FailureKind::NotSealed),
             "{name}"
         );

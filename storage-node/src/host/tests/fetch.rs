@@ -404,8 +404,11 @@ fn reads_connections_and_bytes_are_bounded_and_idle_connections_go() {
 fn a_fetch_needs_the_right_to_write_and_the_capability_of_its_holder() {
     let mut world = World::new();
     let conn = world.take(1);
-    let stranger = world.peer();
-    assert_eq!(kind(world.ask(stranger, fetch(1))), Some(FailureKind::NotSealed));
+    let unauthenticated_peer = world.peer();
+    assert_eq!(
+        kind(world.ask(unauthenticated_peer, fetch(1))),
+        Some(FailureKind::NotSealed)
+    );
     let other = Fetch {
         capability: capability(2).into(),
         ..fetch_of(1, 4)

@@ -189,8 +189,11 @@ fn only_the_highest_signed_descriptor_of_the_volume_is_kept() {
             Some(FailureKind::Unauthorized)
         );
     }
-    let stranger = world.peer();
-    assert_eq!(world.refusal(stranger, describe(3)), Some(FailureKind::NotSealed));
+    let unauthenticated_peer = world.peer();
+    assert_eq!(
+        world.refusal(unauthenticated_peer, describe(3)),
+        Some(FailureKind::NotSealed)
+    );
     let found = world.host.found(ClusterIncarnation(0)).unwrap();
     assert_eq!(found[0].descriptor, Some(descriptor(&KEY, VOLUME, 2)));
 }

@@ -107,7 +107,10 @@ fn who_says_no_hello_or_nothing_any_more_is_closed() {
 #[test]
 fn who_only_occupies_places_keeps_nobody_out() {
     let mut config = config();
-    (config.limits.strangers, config.limits.strangers_per_origin) = (4, 2);
+    (
+        config.limits.unauthenticated_peers,
+        config.limits.unauthenticated_peers_per_origin,
+    ) = (4, 2);
     let mut world = World::with(config, Default::default());
     let holder = world.take(1);
     let from = |host: u8| Some(IpAddr::from([10, 0, 0, host]));

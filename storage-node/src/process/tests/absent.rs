@@ -30,11 +30,11 @@ fn first_hangs(
     answered: std::sync::mpsc::Receiver<()>,
 ) -> impl Fn(&NodeConfig, usize, Duration) -> Result<Device, NodeError> + Clone + Send + 'static {
     let answered = Arc::new(Mutex::new(answered));
-    move |config, index, patience| {
+    move |config, index, timeout| {
         if index == 0 {
             let _ = answered.lock().unwrap().recv();
         }
-        Device::prepare(config, index, patience)
+        Device::prepare(config, index, timeout)
     }
 }
 

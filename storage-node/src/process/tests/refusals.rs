@@ -10,7 +10,7 @@ async fn refusal(config: NodeConfig) -> NodeError {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn devices_that_cannot_be_used_are_refused_with_words() {
+async fn devices_that_cannot_be_used_are_refused_with_message() {
     let dir = tempfile::tempdir().unwrap();
     let meta = Meta::start(dir.path()).await;
     let served = Served::start(config(dir.path(), &meta.address)).await;
@@ -90,7 +90,7 @@ async fn a_device_of_another_cluster_is_not_served() {
 }
 
 #[tokio::test]
-async fn configurations_that_make_no_sense_are_refused_with_words() {
+async fn configurations_that_make_no_sense_are_refused_with_message() {
     let dir = tempfile::tempdir().unwrap();
     let good = config(dir.path(), "127.0.0.1:1");
     let cases = [

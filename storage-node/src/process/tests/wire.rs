@@ -79,17 +79,17 @@ async fn whoever_sends_nonsense_loses_its_connection_and_nobody_else_notices() {
     impatient.send(Message::Ping(Empty));
     assert!(impatient.is_closed());
 
-    let mut stranger = Client::connect(served.address);
+    let mut unauthenticated_peer = Client::connect(served.address);
     let other = Whom {
         cluster: ClusterId([9; 16]),
         ..whom
     };
-    let answer = stranger.hello(other);
+    let answer = unauthenticated_peer.hello(other);
     assert!(
         matches!(&answer, Message::Failed(failed) if failed.kind == FailureKind::WrongCluster),
         "{answer:?}"
     );
-    assert!(stranger.is_closed());
+    assert!(unauthenticated_peer.is_closed());
 
     let mut thief = Client::connect(served.address);
     assert!(matches!(thief.hello(whom), Message::Hello(_)));

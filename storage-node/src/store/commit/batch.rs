@@ -17,6 +17,9 @@ use cairn_proto::time::Time;
 
 use crate::store::Few;
 use crate::store::api::{StoreError, StoreReply, StoreRequest, Ticket};
+use crate::store::background::compaction::Compaction;
+use crate::store::background::merge::Merges;
+use crate::store::background::reclaim::Reclaim;
 use crate::store::commit::LogPosition;
 use crate::store::commit::checkpoint::Checkpoints;
 use crate::store::commit::plan::{Building, Draft, Planner, Queued, Verdict, check_request, pages_for};
@@ -28,9 +31,6 @@ use crate::store::index::load::{For, PendingRecords};
 use crate::store::io::{Purpose, WriteList};
 use crate::store::limits::LONG_WRITE_PART;
 use crate::store::status::Counters;
-use crate::store::upkeep::compaction::Compaction;
-use crate::store::upkeep::merge::Merges;
-use crate::store::upkeep::reclaim::Reclaim;
 
 /// The log: what waits for a batch, and the batch in flight.
 #[derive(Debug)]
@@ -125,7 +125,7 @@ impl Log {
         });
     }
 
-    /// Builds a batch of what waits and of what upkeep has for it, if anything can be done.
+    /// Builds a batch of what waits and of what background work has for it, if anything can be done.
     pub(crate) fn build_batch(
         &mut self,
         now: Time,

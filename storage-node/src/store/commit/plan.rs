@@ -17,6 +17,8 @@ use cairn_proto::units::BlockRange;
 use self::ranges::Ranges;
 use crate::store::Few;
 use crate::store::api::{Note, StoreError, StoreRequest, Subject, Ticket, WriteContent};
+use crate::store::background::merge::Merges;
+use crate::store::background::reclaim::Reclaim;
 use crate::store::commit::checkpoint::Checkpoints;
 use crate::store::context::Context;
 use crate::store::format::directory::{growth_blocks_max, note_bytes_max};
@@ -29,8 +31,6 @@ use crate::store::limits::{
     BATCH_BLOCKS_MAX, CHECKPOINTS_FOR_SPACE, LEAVES_PER_CHANGE, NOTE_BYTES_MAX, PAGE_ENTRIES, PAGES_PER_CHUNK,
     REQUEST_BLOCKS_MAX, StoreLimits, WHOLE_MARKS_MAX,
 };
-use crate::store::upkeep::merge::Merges;
-use crate::store::upkeep::reclaim::Reclaim;
 
 /// A request that waits.
 #[derive(Debug)]

@@ -356,7 +356,7 @@ fn probe_unusable(first: &[u8], last: &[u8], decoded: &[Result<Superblock, Super
         return Probe::Unfinished;
     }
     Probe::Foreign {
-        words: foreign_words(first).to_string(),
+        words: foreign_message(first).to_string(),
     }
 }
 
@@ -381,7 +381,7 @@ pub fn probe_edges(first: &[u8], last: &[u8]) -> Probe {
 }
 
 /// Names what people keep on disks, so that the refusal says what would have been lost.
-fn foreign_words(first: &[u8]) -> &'static str {
+fn foreign_message(first: &[u8]) -> &'static str {
     let has = |at: usize, magic: &[u8]| first[at..].starts_with(magic);
     if has(512, b"EFI PART") || has(4096, b"EFI PART") {
         "a partition table (GPT)"
@@ -550,7 +550,7 @@ mod tests {
     }
 
     #[test]
-    fn features_of_a_later_version_are_refused_with_words() {
+    fn features_of_a_later_version_are_refused_with_message() {
         let mut later = superblock(0);
         later.incompat = 4;
         let error = Superblock::decode(&later.encode()).unwrap_err();

@@ -392,7 +392,7 @@ impl Index {
             (replica.newest, replica.top) = (replica.newest.max(version), replica.top.max(at.layer));
         }
         // A copy may replace a higher version. Its look must overrule that change, and stay as long.
-        let replaced = match kind == Kind::Look && !self.planted.is(Planted::RecentTrustsCopies) {
+        let replaced = match kind == Kind::Look && !self.planted.is(Planted::RecentTrustsReplicas) {
             true => self.layers_of(at.key()).map(|(_, chunk)| chunk.newest).max(),
             false => None,
         };

@@ -1,10 +1,10 @@
 //! What an operation in flight is for.
 
 use crate::store::api::Ticket;
+use crate::store::background::window::Walker;
 use crate::store::index::load::LoadKey;
 use crate::store::read::{PieceNumber, ReadKey};
 use crate::store::space::map::MapPage;
-use crate::store::upkeep::window::Walker;
 
 /// What an operation in flight is for: by this its end finds the part that waits for it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -76,7 +76,7 @@ fn relying_on_what_was_moved_and_not_flushed_is_caught() {
 
 #[test]
 fn a_list_of_recent_changes_that_lies_is_caught() {
-    for planted in [Planted::RecentKeepsFloor, Planted::RecentTrustsCopies] {
+    for planted in [Planted::RecentKeepsFloor, Planted::RecentTrustsReplicas] {
         let caught = (0..6).any(|seed| catch_unwind(|| super::recent::story(seed, planted)).is_err());
         assert!(caught, "{planted} is not caught");
     }

@@ -292,7 +292,7 @@ fn refusal(device: MemoryDevice, expect: OpenExpectation, geometry: DiskGeometry
 }
 
 #[test]
-fn a_device_that_is_not_the_expected_one_is_refused_with_words() {
+fn a_device_that_is_not_the_expected_one_is_refused_with_message() {
     let geometry = DiskGeometry {
         blocks: 1024,
         volatile_cache: true,

@@ -1,11 +1,12 @@
-//! What the leader's service does about snapshots: it connects production's [`Conductor`] to Raft and to the holders.
+//! What the leader's service does about snapshots: it connects production's [`SnapshotJobs`] to Raft and to the
+//! holders.
 
 use std::collections::BTreeMap;
 
-use cairn_meta::conductor::{Action, Conductor, Progress, Proposal, Wish};
 use cairn_meta::raft::{
     Ticket, {self},
 };
+use cairn_meta::snapshot_jobs::{Action, Progress, Proposal, SnapshotJobs, Wish};
 use cairn_meta::state::Refusal;
 use cairn_meta::state::command::{Command, Selector};
 use cairn_meta::state::model::State;
@@ -26,13 +27,13 @@ pub enum Order {
 
 /// Who waits for a proposal.
 pub(super) enum Proposer {
-    Conductor(Proposal),
+    SnapshotJobs(Proposal),
     Order(usize),
 }
 
 #[derive(Default)]
 pub(super) struct Orders {
-    pub(super) conductor: Conductor,
+    pub(super) snapshot_jobs: SnapshotJobs,
     pub(super) proposed: BTreeMap<Ticket, Proposer>,
 }
 
@@ -45,7 +46,7 @@ impl MetaActor {
     pub(super) fn take_order(&mut self, ctx: &mut Ctx<'_>, number: usize, order: Order) {
         match order {
             _ if !self.leads() => {}
-            Order::Wish(wish) => match self.orders.conductor.ask(self.node.state(), ctx.now, None, wish) {
+            Order::Wish(wish) => match self.orders.snapshot_jobs.ask(self.node.state(), ctx.now, None, wish) {
                 Progress::Done => ctx.out.push(Output::OrderEnded(number, Ok(()))),
                 Progress::Refused(refusal) => ctx.out.push(Output::OrderEnded(number, Err(refusal))),
                 Progress::Waiting(words) => ctx.note(format_args!("order {number} waits for {words}")),
@@ -69,22 +70,22 @@ impl MetaActor {
             (Proposer::Order(number), raft::Answer::Applied(result)) => {
                 ctx.out.push(Output::OrderEnded(number, result.map(drop)))
             }
-            (Proposer::Conductor(proposal), raft::Answer::Applied(result)) => {
-                self.orders.conductor.applied(proposal, *result)
+            (Proposer::SnapshotJobs(proposal), raft::Answer::Applied(result)) => {
+                self.orders.snapshot_jobs.applied(proposal, *result)
             }
-            (Proposer::Conductor(proposal), raft::Answer::Refused(refusal) | raft::Answer::Unknown(refusal)) => {
-                self.orders.conductor.applied(proposal, Err(refusal));
+            (Proposer::SnapshotJobs(proposal), raft::Answer::Refused(refusal) | raft::Answer::Unknown(refusal)) => {
+                self.orders.snapshot_jobs.applied(proposal, Err(refusal));
             }
             _ => {}
         }
     }
 
-    /// Lets the conductor work until it has nothing to do, or the log is being written.
-    pub(super) fn conduct(&mut self, ctx: &mut Ctx<'_>) {
+    /// Lets the snapshot scheduler work until it has nothing to do, or the log is being written.
+    pub(super) fn run_snapshot_jobs(&mut self, ctx: &mut Ctx<'_>) {
         while self.writing_until.is_none() && self.leads() {
             let actions = self
                 .orders
-                .conductor
+                .snapshot_jobs
                 .step(self.node.state(), &mut self.healing.view, ctx.now);
             if actions.is_empty() {
                 return;
@@ -92,7 +93,7 @@ impl MetaActor {
             for action in actions {
                 match action {
                     Action::Propose { proposal, command, .. } => {
-                        self.propose_for(ctx, Proposer::Conductor(proposal), command)
+                        self.propose_for(ctx, Proposer::SnapshotJobs(proposal), command)
                     }
                     Action::Tell { client, task, .. } => ctx.send(process_of(client), Msg::Task(client, task)),
                     Action::Ended(_) => {}

@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_fault_is_refused_in_words() {
+    fn what_is_no_fault_is_refused_in_message() {
         for (text, words) in [
             ("", "no fault is called ``: there are delay MS"),
             ("delay", "no fault is called `delay`"),

@@ -128,8 +128,8 @@ impl Proxy {
         let state = Loop {
             address: listen,
             target,
-            door: Door::Open(listener),
-            local_door: None,
+            listener: Listener::Open(listener),
+            local_port: None,
             requests,
             waker: Arc::clone(&waker),
             connections: BTreeMap::new(),
@@ -183,7 +183,7 @@ impl Proxy {
     ///
     /// # Errors
     /// In words: it is no command, or it could not be done.
-    pub fn obey(&self, line: &str) -> Result<String, String> {
+    pub fn handle_command(&self, line: &str) -> Result<String, String> {
         let done = match line {
             "status" => return Ok(self.counters().to_string()),
             "heal" => self.heal(),
@@ -213,7 +213,7 @@ impl Drop for Proxy {
 
 /// What stands at the address.
 #[derive(Debug)]
-enum Door {
+enum Listener {
     Open(TcpListener),
     /// A socket that keeps the address and does not listen: who connects is refused.
     Shut(OwnedFd),
@@ -224,9 +224,9 @@ enum Door {
 struct Loop {
     address: SocketAddr,
     target: SocketAddr,
-    door: Door,
+    listener: Listener,
     /// The Unix socket that a device at this address would have. It is open only while bits are flipped.
-    local_door: Option<UnixListener>,
+    local_port: Option<UnixListener>,
     requests: Receiver<Request>,
     waker: Arc<OwnedFd>,
     connections: BTreeMap<u64, Connection>,
@@ -241,8 +241,8 @@ struct Loop {
 #[derive(Clone, Copy, Debug)]
 enum Source {
     Waker,
-    Door,
-    LocalDoor,
+    Listener,
+    LocalPort,
     Connection(u64, End),
 }
 
@@ -254,13 +254,13 @@ impl Loop {
             for (source, flags) in ready {
                 match source {
                     Source::Waker => woken = true,
-                    Source::Door => self.accept(),
-                    Source::LocalDoor => self.accept_locally(),
+                    Source::Listener => self.accept(),
+                    Source::LocalPort => self.accept_locally(),
                     Source::Connection(id, end) => self.step(id, end, flags),
                 }
             }
             self.show();
-            if woken && self.obey_all() {
+            if woken && self.handle_commands() {
                 return;
             }
         }
@@ -275,12 +275,12 @@ impl Loop {
         let now = Instant::now();
         let mut sources = vec![Source::Waker];
         let mut fds = vec![PollFd::new(&*self.waker, PollFlags::IN)];
-        if let Door::Open(listener) = &self.door {
-            sources.push(Source::Door);
+        if let Listener::Open(listener) = &self.listener {
+            sources.push(Source::Listener);
             fds.push(PollFd::new(listener, PollFlags::IN));
         }
-        if let Some(listener) = &self.local_door {
-            sources.push(Source::LocalDoor);
+        if let Some(listener) = &self.local_port {
+            sources.push(Source::LocalPort);
             fds.push(PollFd::new(listener, PollFlags::IN));
         }
         let mut until = now + IDLE;
@@ -305,7 +305,9 @@ impl Loop {
     }
 
     fn accept(&mut self) {
-        let Door::Open(listener) = &self.door else { return };
+        let Listener::Open(listener) = &self.listener else {
+            return;
+        };
         // Errors here are the client's that has gone away again, or of a system without free descriptors: the next look
         // will show.
         let Ok((client, _)) = listener.accept() else { return };
@@ -313,7 +315,7 @@ impl Loop {
     }
 
     fn accept_locally(&mut self) {
-        if let Some(Ok((client, _))) = self.local_door.as_ref().map(UnixListener::accept) {
+        if let Some(Ok((client, _))) = self.local_port.as_ref().map(UnixListener::accept) {
             self.admit(Connection::local(client, self.target, &self.switches));
         }
     }
@@ -372,7 +374,7 @@ impl Loop {
     }
 
     /// Whether this was the last order.
-    fn obey_all(&mut self) -> bool {
+    fn handle_commands(&mut self) -> bool {
         let mut count = [0; 8];
         // It says that it was woken; if that is already read, nothing is lost.
         let _ = rustix::io::read(&*self.waker, &mut count);
@@ -384,7 +386,7 @@ impl Loop {
                 Order::Count => Ok(()),
                 Order::End => {
                     self.drop_all();
-                    self.door = Door::None;
+                    self.listener = Listener::None;
                     Ok(())
                 }
             };
@@ -413,8 +415,8 @@ impl Loop {
                     connection.reset_after(Some(bytes));
                 }
             }
-            Fault::Corrupt { .. } if self.local_door.is_none() && !self.switches.refuse => {
-                self.local_door
+            Fault::Corrupt { .. } if self.local_port.is_none() && !self.switches.refuse => {
+                self.local_port
                     .insert(listen_beside(self.address)?)
                     .set_nonblocking(true)?;
             }
@@ -426,7 +428,7 @@ impl Loop {
 
     fn heal(&mut self) -> io::Result<()> {
         self.switches = Switches::default();
-        self.local_door = None;
+        self.local_port = None;
         self.connections.retain(|_, connection| !connection.is_local);
         let ids: Vec<u64> = self.connections.keys().copied().collect();
         for id in ids {
@@ -446,27 +448,27 @@ impl Loop {
     }
 
     fn shut(&mut self) -> io::Result<()> {
-        self.local_door = None;
-        if matches!(self.door, Door::Shut(_)) {
+        self.local_port = None;
+        if matches!(self.listener, Listener::Shut(_)) {
             return Ok(());
         }
         // The listener goes first: two sockets may share an address only while neither listens.
-        self.door = Door::None;
-        self.door = Door::Shut(bound(self.address)?);
+        self.listener = Listener::None;
+        self.listener = Listener::Shut(bound(self.address)?);
         Ok(())
     }
 
     fn open(&mut self) -> io::Result<()> {
-        let socket = match std::mem::replace(&mut self.door, Door::None) {
-            Door::Open(listener) => {
-                self.door = Door::Open(listener);
+        let socket = match std::mem::replace(&mut self.listener, Listener::None) {
+            Listener::Open(listener) => {
+                self.listener = Listener::Open(listener);
                 return Ok(());
             }
-            Door::Shut(socket) => socket,
-            Door::None => bound(self.address)?,
+            Listener::Shut(socket) => socket,
+            Listener::None => bound(self.address)?,
         };
         listen(&socket, BACKLOG)?;
-        self.door = Door::Open(TcpListener::from(socket));
+        self.listener = Listener::Open(TcpListener::from(socket));
         Ok(())
     }
 }

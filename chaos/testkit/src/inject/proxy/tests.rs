@@ -298,7 +298,7 @@ fn it_obeys_commands_over_a_socket() {
     let path = dir.path().join("control");
     let proxy = Arc::new(proxy_to(echo()));
     let behind = Arc::clone(&proxy);
-    let _control = Control::serve(&path, Arc::new(move |line: &str| behind.obey(line))).unwrap();
+    let _control = Control::serve(&path, Arc::new(move |line: &str| behind.handle_command(line))).unwrap();
     control::ask(&path, "refuse").unwrap();
     assert!(TcpStream::connect(proxy.address()).is_err());
     control::ask(&path, "heal").unwrap();

@@ -220,7 +220,7 @@ impl Shim {
     ///
     /// # Errors
     /// In words: it is no command, or it could not be done.
-    pub fn obey(&self, line: &str) -> Result<String, String> {
+    pub fn handle_command(&self, line: &str) -> Result<String, String> {
         let (verb, rest) = line.split_once(' ').unwrap_or((line, ""));
         let words: Vec<&str> = rest.split_whitespace().collect();
         let nothing = |()| String::new();

@@ -101,30 +101,30 @@ fn commands_have_the_effects_they_name() {
     let (shim, file) = (&place.shim, open(&place.shim));
     let kind = |result: io::Result<()>| result.unwrap_err().raw_os_error().unwrap();
     let (eio, enospc) = (5, 28);
-    shim.obey("on write enospc once").unwrap();
+    shim.handle_command("on write enospc once").unwrap();
     assert_eq!(kind(file.write_all_at(&[1; 4096], 0)), enospc);
     file.write_all_at(&[1; 4096], 0).unwrap();
-    shim.obey("on flush eio once").unwrap();
+    shim.handle_command("on flush eio once").unwrap();
     assert_eq!(kind(file.sync_data()), eio);
     file.sync_data().unwrap();
     file.write_all_at(&[2; 4096], 4096).unwrap();
-    let cut = shim.obey("power-cut 1").unwrap();
+    let cut = shim.handle_command("power-cut 1").unwrap();
     assert!(cut.starts_with("kept "), "{cut}");
     assert_eq!(kind(file.read_exact_at(&mut [0; 4096], 0)), eio);
-    shim.obey("power-on").unwrap();
+    shim.handle_command("power-on").unwrap();
     let mut found = [0; 4096];
     file.read_exact_at(&mut found, 0).unwrap();
     assert_eq!(found, [1; 4096], "what was flushed is there");
-    assert_eq!(shim.obey("rot 3 0..4096").unwrap(), "rotten 3");
+    assert_eq!(shim.handle_command("rot 3 0..4096").unwrap(), "rotten 3");
     file.read_exact_at(&mut found, 0).unwrap();
     assert_ne!(found, [1; 4096]);
-    shim.obey("wipe").unwrap();
+    shim.handle_command("wipe").unwrap();
     file.read_exact_at(&mut found, 0).unwrap();
     assert_eq!(found, [0; 4096]);
-    let status = shim.obey("status").unwrap();
+    let status = shim.handle_command("status").unwrap();
     assert!(status.starts_with("power on waiting 0 unflushed 0 "), "{status}");
     for nonsense in ["", "explode", "power-cut x", "on read", "rot", "swap /nowhere/at/all"] {
-        assert!(shim.obey(nonsense).is_err(), "{nonsense}");
+        assert!(shim.handle_command(nonsense).is_err(), "{nonsense}");
     }
 }
 
@@ -135,11 +135,11 @@ fn slow_io_is_slow_and_stuck_io_ends_when_it_is_healed() {
     }
     let place = place();
     let file = open(&place.shim);
-    place.shim.obey("on read delay 80 once").unwrap();
+    place.shim.handle_command("on read delay 80 once").unwrap();
     let start = std::time::Instant::now();
     file.read_exact_at(&mut [0; 4096], 0).unwrap();
     assert!(start.elapsed() >= Duration::from_millis(80));
-    place.shim.obey("on write stick").unwrap();
+    place.shim.handle_command("on write stick").unwrap();
     let writer = {
         let file = file.try_clone().unwrap();
         std::thread::spawn(move || file.write_all_at(&[3; 4096], 0))
@@ -159,7 +159,7 @@ fn what_still_has_the_file_open_gets_errors_when_the_shim_goes_and_nothing_is_lo
     let place = place();
     let file = open(&place.shim);
     file.write_all_at(&[4; 4096], 0).unwrap();
-    place.shim.obey("on read stick").unwrap();
+    place.shim.handle_command("on read stick").unwrap();
     let reader = {
         let file = file.try_clone().unwrap();
         std::thread::spawn(move || file.read_exact_at(&mut [0; 4096], 0))

@@ -6,11 +6,11 @@ use std::time::Instant;
 use cairn_ops::{Failure, Kind};
 use cairn_storage_node::driver::DeviceError;
 
-use crate::limits::{IN_USE_PATIENCE, POLL_INTERVAL};
+use crate::limits::{IN_USE_TIMEOUT, POLL_INTERVAL};
 
 /// Opens a device. A node that was just stopped or killed may have it for a moment longer: that is waited for.
 pub(super) fn patiently<T, E>(mut open: impl FnMut() -> Result<T, E>, in_use: impl Fn(&E) -> bool) -> Result<T, E> {
-    let end = Instant::now() + IN_USE_PATIENCE;
+    let end = Instant::now() + IN_USE_TIMEOUT;
     loop {
         match open() {
             Err(error) if in_use(&error) && Instant::now() < end => std::thread::sleep(POLL_INTERVAL),

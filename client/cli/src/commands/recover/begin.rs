@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use cairn_meta::Founding;
+use cairn_meta::Bootstrap;
 use cairn_meta::backup::Backup;
 use cairn_ops::{Failure, Kind};
 use cairn_proto::keys::ClusterKey;
@@ -119,11 +119,13 @@ fn with_old_key(args: &RecoverMeta, server: &Server, old: Backup, found: Found) 
         )
         .hint("Use the credential of a metadata server. If all of these are lost, see --new-key.")
     })?;
-    let founding = Founding::with_key(credential.cluster, key, server.id, &server.address);
-    let mut founding = founding.and_then(|founding| founding.recover(old)).map_err(failure)?;
-    founding
+    let bootstrap = Bootstrap::with_key(credential.cluster, key, server.id, &server.address);
+    let mut bootstrap = bootstrap
+        .and_then(|bootstrap| bootstrap.recover(old))
+        .map_err(failure)?;
+    bootstrap
         .readmit(&credential)
-        .and_then(|()| founding.store(&server.dir))
+        .and_then(|()| bootstrap.store(&server.dir))
         .map_err(failure)?;
     if has_own_addresses && !credential.meta.contains(&server.address) {
         credential.meta.insert(0, server.address.clone());
@@ -142,12 +144,14 @@ fn with_new_key(args: &RecoverMeta, server: &Server, old: Backup, path: Option<P
     let cluster = args.cluster.or(old.state.cluster()).ok_or_else(|| {
         Failure::usage("--new-key needs --cluster ID").hint("Each credential file has the id, and so has each device.")
     })?;
-    let founding = Founding::with_key(cluster, ClusterKey(*random()), server.id, &server.address);
-    let mut founding = founding.and_then(|founding| founding.recover(old)).map_err(failure)?;
-    founding.forget_principals();
-    let credential = founding
+    let bootstrap = Bootstrap::with_key(cluster, ClusterKey(*random()), server.id, &server.address);
+    let mut bootstrap = bootstrap
+        .and_then(|bootstrap| bootstrap.recover(old))
+        .map_err(failure)?;
+    bootstrap.forget_principals();
+    let credential = bootstrap
         .principal(&format!("meta-{}", server.id), &[Role::Meta], &[])
         .map_err(failure)?;
     let path = path.unwrap_or_else(|| server.dir.join("meta.cairn"));
-    server.store(founding, &credential, &path).map(|()| path)
+    server.store(bootstrap, &credential, &path).map(|()| path)
 }

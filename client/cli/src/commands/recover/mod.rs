@@ -213,7 +213,7 @@ async fn discard(meta: &MetaClient, args: &DiscardFound) -> Result<Report, Failu
     } else {
         "all data"
     };
-    let question = format!("Erase {what} of volume {} for good?", report.volume_words(volume_id));
+    let question = format!("Erase {what} of volume {} for good?", report.volume_message(volume_id));
     let answer = super::confirmed(meta, "discard the replicas", (&question, args.yes), async |meta| {
         meta.discard_found(admin::DiscardFoundRequest { volume_id }).await
     });

@@ -43,7 +43,7 @@ impl Report {
     }
 
     /// A volume in the words of a question.
-    pub(super) fn volume_words(&self, id: u64) -> String {
+    pub(super) fn volume_message(&self, id: u64) -> String {
         let known = self.volumes.iter().find(|volume| volume.id == id);
         known.map_or(id.to_string(), |volume| {
             format!("`{}` (id {id}, {})", volume.name, ByteSize(volume.size_bytes))

@@ -109,7 +109,7 @@ fn remembering(dir: &Path, first_port: u16) {
 }
 
 #[test]
-fn a_directory_that_can_not_be_used_is_refused_with_words() {
+fn a_directory_that_can_not_be_used_is_refused_with_message() {
     let dir = tempfile::tempdir().unwrap();
     let long = dir.path().join("x".repeat(100));
     let text = refused(&long, &[], 2);

@@ -27,8 +27,8 @@ fn stderr(output: &Output) -> String {
 /// Writes the credential of a cluster that runs nowhere.
 fn write_credential(path: &std::path::Path) {
     use cairn_trust::Role::{Hypervisor, Meta};
-    let mut founding = cairn_meta::Founding::new(1, "127.0.0.1:1").unwrap();
-    founding
+    let mut bootstrap = cairn_meta::Bootstrap::new(1, "127.0.0.1:1").unwrap();
+    bootstrap
         .principal("host", &[Meta, Hypervisor], &[])
         .unwrap()
         .save(path)

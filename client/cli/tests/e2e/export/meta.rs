@@ -198,7 +198,7 @@ async fn the_first_operation_takes_the_attachment_from_whoever_has_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_place_that_is_taken_is_refused_with_words() {
+async fn a_place_that_is_taken_is_refused_with_message() {
     let meta = Meta::start().await;
     let server = meta.export().await;
     let second = ExportServer::start(meta.client.clone(), meta.export_config())

@@ -13,9 +13,9 @@ mod tamper;
 
 /// A metadata server that is its whole cluster, with its state in `dir`.
 fn lone_meta(dir: &Path, listen: SocketAddr) -> MetaConfig {
-    let mut founding = cairn_meta::Founding::new(1, &listen.to_string()).unwrap();
-    let credential = founding.principal("host", &[Meta, Node, Operator], &[]).unwrap();
-    founding.store(&dir.join("meta")).unwrap();
+    let mut bootstrap = cairn_meta::Bootstrap::new(1, &listen.to_string()).unwrap();
+    let credential = bootstrap.principal("host", &[Meta, Node, Operator], &[]).unwrap();
+    bootstrap.store(&dir.join("meta")).unwrap();
     MetaConfig {
         id: None,
         dir: dir.join("meta"),

@@ -50,10 +50,10 @@ fn sockets_are_attached_outlast_their_export_and_are_detached() {
     let _export = start_export();
 
     // Nonsense ends its own connection, and a second client does not disturb the first.
-    let mut stranger = UnixStream::connect(&socket).unwrap();
-    stranger.write_all(b"IHAVEOPT\0\0\0\x07").unwrap();
-    stranger.set_read_timeout(Some(ANSWER_BOUND)).unwrap();
-    assert_eq!(stranger.read(&mut [0]).unwrap(), 0);
+    let mut unauthenticated_peer = UnixStream::connect(&socket).unwrap();
+    unauthenticated_peer.write_all(b"IHAVEOPT\0\0\0\x07").unwrap();
+    unauthenticated_peer.set_read_timeout(Some(ANSWER_BOUND)).unwrap();
+    assert_eq!(unauthenticated_peer.read(&mut [0]).unwrap(), 0);
     let mut first = connect(&socket).unwrap();
     first.buffer(0).fill(1);
     assert!(connect(&socket).is_err());

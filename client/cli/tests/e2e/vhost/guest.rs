@@ -65,9 +65,9 @@ fn a_guest_works_on_while_its_export_is_killed_and_replaced_ten_times() {
         dev.restart("export", if round % 4 < 2 { &other } else { &line });
         vm.expect_work();
     }
-    vm.expect_words("size 163840");
+    vm.expect_message("size 163840");
     run(&mut dev.cairn(&["volume", "resize", "old", "96M"])).expect_success();
-    vm.expect_words("size 196608");
+    vm.expect_message("size 196608");
 
     // A pause needs no metadata server.
     let metas = ["meta-1", "meta-2", "meta-3"].map(|meta| dev.pid(meta));
@@ -99,7 +99,7 @@ fn a_guest_is_handed_over_and_no_copy_of_it_gets_the_disk() {
     first.monitor.run("cont", json!({}));
     first.expect_work();
     late.monitor.run("cont", json!({}));
-    late.expect_words("I/O error");
+    late.expect_message("I/O error");
     drop(late);
     first.expect_work();
 
@@ -108,7 +108,7 @@ fn a_guest_is_handed_over_and_no_copy_of_it_gets_the_disk() {
     second.expect_work();
     second.expect_work();
     first.monitor.run("cont", json!({}));
-    first.expect_words("I/O error");
+    first.expect_message("I/O error");
     drop(first);
 
     // A VM that was paused first hands over when it ends. Its target waits for that.

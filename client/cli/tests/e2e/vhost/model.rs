@@ -132,6 +132,9 @@ fn many_queues_read_what_they_wrote_through_disconnects_and_growth() {
     client.buffer(0).fill(7);
     assert!(ask(&mut client, Request::Write, (200 << 20) - 512, 512));
     let mut nbd = Connection::open(&dev.socket(), "demo").unwrap();
-    assert!(nbd.read(0, disk.len() as u32) == disk, "both doors show the same disk");
+    assert!(
+        nbd.read(0, disk.len() as u32) == disk,
+        "both frontends show the same disk"
+    );
     assert_eq!(nbd.read((200 << 20) - 512, 512), [7; 512]);
 }

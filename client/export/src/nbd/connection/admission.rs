@@ -10,8 +10,8 @@ use std::{fmt, io};
 use cairn_client::driver::socket::{ReadOutcome, Stream};
 use cairn_client::frontend::{Address, Context};
 use cairn_proto::time::Time;
-use cairn_trust::limits::{STRANGER_BYTES_MAX, STRANGER_TIMEOUT};
-use cairn_trust::lobby::Lobby;
+use cairn_trust::limits::{UNAUTHENTICATED_BYTES_MAX, UNAUTHENTICATED_TIMEOUT};
+use cairn_trust::pending_connections::PendingConnections;
 use cairn_trust::tls::server_config;
 use cairn_wire::tls::Tls;
 
@@ -68,7 +68,7 @@ impl fmt::Display for Caller {
 #[derive(Default)]
 pub(crate) struct Admission {
     /// The unauthenticated peers. All of them are on the first thread.
-    pending: Lobby<Address>,
+    pending: PendingConnections<Address>,
     /// The passes that were given out. Their connections may have moved to other threads.
     admitted: Vec<Weak<Pass>>,
     /// Steps of TLS handshakes in the turn of the loop that began then.
@@ -137,7 +137,7 @@ impl Connection {
 
     fn enter_pending(&mut self, cx: &Context<'_>) {
         self.pass = Arc::new(Pass::Nothing);
-        self.deadline = cx.now() + STRANGER_TIMEOUT;
+        self.deadline = cx.now() + UNAUTHENTICATED_TIMEOUT;
         let displaced = self
             .export
             .admission()
@@ -190,7 +190,7 @@ impl Connection {
             self.admit(cx, pass);
         }
         if self.is_unauthenticated() {
-            if self.channel.received_bytes() > STRANGER_BYTES_MAX as u64 {
+            if self.channel.received_bytes() > UNAUTHENTICATED_BYTES_MAX as u64 {
                 return Err(Over::Unauthenticated("it sent too much"));
             }
             self.export.admission().pending.heard(&cx.address());

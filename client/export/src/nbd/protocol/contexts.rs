@@ -1,12 +1,12 @@
 //! Metadata contexts: what a block status tells.
 
 use bytes::BufMut;
+use cairn_client::volume::api::VolumeOp;
 use cairn_proto::ids::Version;
 
 use super::limits::CONTEXTS_MAX;
 use super::options::MetaContextRequest;
 use super::wire::{BASE_ALLOCATION, DIRTY_BITMAP_PREFIX, STATE_DIRTY, STATE_HOLE, STATE_ZERO};
-use cairn_client::volume::api::VolumeOp;
 
 /// A snapshot or a mark since which an export can list its changes.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -46,16 +46,16 @@ impl Context {
 
 /// A client lists or selects contexts.
 #[derive(Debug)]
-pub(super) struct ContextQuestion {
+pub(super) struct ContextRequest {
     pub(super) selects: bool,
     pub(super) export: String,
     queries: Vec<String>,
 }
 
-impl ContextQuestion {
-    pub(super) fn new(selects: bool, request: &MetaContextRequest<'_>) -> ContextQuestion {
+impl ContextRequest {
+    pub(super) fn new(selects: bool, request: &MetaContextRequest<'_>) -> ContextRequest {
         let queries = request.queries.iter().map(|query| query.to_string()).collect();
-        ContextQuestion {
+        ContextRequest {
             selects,
             export: request.name.to_string(),
             queries,
@@ -115,7 +115,7 @@ mod tests {
                 vec![1, 2],
             ),
         ] {
-            let question = ContextQuestion::new(selects, &MetaContextRequest { name: "v", queries });
+            let question = ContextRequest::new(selects, &MetaContextRequest { name: "v", queries });
             let answered: Vec<u8> = question.answer(&bitmaps).iter().map(|(_, data)| data[3]).collect();
             assert_eq!(
                 (question.needs_bitmaps(), answered),

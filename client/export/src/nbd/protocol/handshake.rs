@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use bytes::{Buf, BufMut};
 
-use super::contexts::{Bitmap, Context, ContextQuestion};
+use super::contexts::{Bitmap, Context, ContextRequest};
 use super::limits::{
     BLOCK_BYTES_MIN, BLOCK_BYTES_PREFERRED, EXPORT_NAME_BYTES_MAX, LISTED_EXPORTS_MAX, OPTION_BYTES_MAX,
     OPTION_SKIP_BYTES_MAX, OPTIONS_MAX, PAYLOAD_BYTES_MAX,
@@ -129,7 +129,7 @@ enum State {
     Option,
     Skip { option: u32, remaining: u32 },
     AwaitCatalogue,
-    AwaitBitmaps(ContextQuestion),
+    AwaitBitmaps(ContextRequest),
     AwaitDescription(Question),
     Over,
 }
@@ -466,7 +466,7 @@ impl Handshake {
             Ok(request) => request,
             Err(Malformed(words)) => return self.reply(option, option_reply::ERR_INVALID, words.as_bytes()),
         };
-        let question = ContextQuestion::new(set, &request);
+        let question = ContextRequest::new(set, &request);
         if !question.needs_bitmaps() || request.name.len() > EXPORT_NAME_BYTES_MAX {
             return self.send_contexts(question, &[]);
         }
@@ -475,7 +475,7 @@ impl Handshake {
         self.state = State::AwaitBitmaps(question);
     }
 
-    fn send_contexts(&mut self, question: ContextQuestion, bitmaps: &[Bitmap]) {
+    fn send_contexts(&mut self, question: ContextRequest, bitmaps: &[Bitmap]) {
         let option = if question.selects {
             option::SET_META_CONTEXT
         } else {

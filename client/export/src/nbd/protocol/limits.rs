@@ -1,9 +1,8 @@
 //! Every bound of the NBD server.
 
 use cairn_client::driver::limits::LISTED_VOLUMES_MAX;
-use cairn_proto::limits::{BLOCK_BYTES, VOLUME_NAME_BYTES_MAX};
-
 use cairn_client::volume::api::OP_BYTES_MAX;
+use cairn_proto::limits::{BLOCK_BYTES, VOLUME_NAME_BYTES_MAX};
 
 /// Bytes of one option's data that are looked at. A longer one is skipped and refused.
 pub const OPTION_BYTES_MAX: u32 = 16 << 10;

@@ -1,12 +1,12 @@
 //! Replies, simple and structured.
 
 use bytes::{BufMut, Bytes};
+use cairn_client::volume::api::{StatusExtent, VolumeError, VolumeReply};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_wire::outbox::Outbox;
 
 use super::contexts::Context;
 use super::wire::{Errno, SIMPLE_REPLY_MAGIC, STRUCTURED_REPLY_MAGIC, chunk};
-use cairn_client::volume::api::{StatusExtent, VolumeError, VolumeReply};
 
 /// What is kept of a request to shape its reply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -1,11 +1,11 @@
 //! A request's header, and what it asks of a volume.
 
 use bytes::Bytes;
+use cairn_client::volume::api::VolumeOp;
 
 use super::handshake::{ExportInfo, Negotiated};
 use super::limits::{BLOCK_BYTES_PREFERRED, PAYLOAD_BYTES_MAX};
 use super::wire::{Errno, REQUEST_BYTES, command, command_flag};
-use cairn_client::volume::api::VolumeOp;
 
 /// The 28 bytes at the start of every request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -1,5 +1,6 @@
 //! The transmission: requests in, operations out; results in, replies out.
 
+use cairn_client::volume::api::{StatusExtent, VolumeError, VolumeOp, VolumeReply};
 use cairn_proto::buffer::BlockBuf;
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_wire::outbox::Outbox;
@@ -13,7 +14,6 @@ use super::limits::{
 use super::reply::{Replier, ReplyShape, StatusShape, block_status};
 use super::request::{Refused, RequestHeader};
 use super::wire::{REQUEST_BYTES, REQUEST_MAGIC, command, command_flag};
-use cairn_client::volume::api::{StatusExtent, VolumeError, VolumeOp, VolumeReply};
 
 /// Pairs a result with its request: unique among the requests in flight of one connection, whatever the client's
 /// cookies are.

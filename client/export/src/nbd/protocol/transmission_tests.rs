@@ -1,11 +1,11 @@
 use bytes::{Buf, BufMut, Bytes};
+use cairn_client::volume::api::StatusExtent;
 use cairn_proto::buffer::is_aligned;
 use proptest::prelude::*;
 
 use super::super::handshake::ExportInfo;
 use super::super::wire::{Errno, SIMPLE_REPLY_MAGIC, STRUCTURED_REPLY_MAGIC, chunk};
 use super::*;
-use cairn_client::volume::api::StatusExtent;
 
 const SIZE: u64 = 64 << 20;
 

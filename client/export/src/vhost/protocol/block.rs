@@ -1,6 +1,7 @@
 //! What the buffers of a virtio-blk request mean: a header of 16 bytes, the data, and one byte of status. The guest may
 //! cut them into segments anywhere.
 
+use cairn_client::volume::api::{OP_BYTES_MAX, VolumeOp};
 use cairn_proto::buffer::BlockBuf;
 use cairn_proto::ids::VolumeId;
 use cairn_proto::limits::BLOCK_BYTES;
@@ -8,7 +9,6 @@ use cairn_proto::limits::BLOCK_BYTES;
 use super::limits::{CONFIG_BYTES_MAX, RANGE_SECTORS_MAX, RINGS_MAX, SEGMENT_BYTES_MAX, SEGMENTS_MAX};
 use super::memory::{Fault, GuestMemory, Memory};
 use super::ring::{Broken, Chain, Segment};
-use cairn_client::volume::api::{OP_BYTES_MAX, VolumeOp};
 
 const SECTOR_BYTES: u64 = 512;
 const HEADER_BYTES: u64 = 16;

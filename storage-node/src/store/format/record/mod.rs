@@ -8,7 +8,7 @@
 //!   compiler does not remind you of `decode` and `data`
 //! - `tests.rs`: a case in `record`
 //! - `store/index/`: which index pages it changes (`pages` and `needs_of` in `mod.rs`), and how (`apply.rs`)
-//! - what makes it: `store/commit/plan.rs` for a request, `store/upkeep/` for work in the background
+//! - what makes it: `store/commit/plan.rs` for a request, `store/background/` for work in the background
 //! - DESIGN.md, "Record": its number and layout
 
 mod ahead;

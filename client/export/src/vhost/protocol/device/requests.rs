@@ -1,5 +1,7 @@
 //! The way of a guest's request: out of its ring, to the driver, and back.
 
+use cairn_client::volume::api::{VolumeError, VolumeOp, VolumeReply};
+
 use super::{Action, Awaited, Device, Run};
 use crate::vhost::protocol::block::{
     Request, Status, {self},
@@ -7,7 +9,6 @@ use crate::vhost::protocol::block::{
 use crate::vhost::protocol::limits::{HELD_BYTES_MAX, REQUESTS_MAX};
 use crate::vhost::protocol::memory::Memory;
 use crate::vhost::protocol::ring::{Broken, Chain};
-use cairn_client::volume::api::{VolumeError, VolumeOp, VolumeReply};
 
 /// Pairs a result with its request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

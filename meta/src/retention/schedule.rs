@@ -10,8 +10,8 @@ use cairn_proto::ids::VolumeId;
 use cairn_proto::time::Time;
 
 use super::Moment;
-use crate::conductor::{Conductor, Progress, Wish};
-use crate::limits::{SCHEDULE_PATIENCE_MS, SCHEDULE_PAUSE_MS, SCHEDULED_AT_ONCE_MAX};
+use crate::limits::{SCHEDULE_PAUSE_MS, SCHEDULE_TIMEOUT_MS, SCHEDULED_AT_ONCE_MAX};
+use crate::snapshot_jobs::{Progress, SnapshotJobs, Wish};
 use crate::state::history::{Details, Kind, RequestId, utc_stamp};
 use crate::state::model::Volume;
 
@@ -27,7 +27,7 @@ pub(super) struct Scheduler {
 
 impl Scheduler {
     /// Returns why snapshots have failed.
-    pub(super) fn step(&mut self, moment: &Moment<'_>, conductor: &mut Conductor) -> Vec<String> {
+    pub(super) fn step(&mut self, moment: &Moment<'_>, snapshot_jobs: &mut SnapshotJobs) -> Vec<String> {
         let (now, volumes, mut failures) = (moment.now, moment.state.volumes(), Vec::new());
         self.failing
             .retain(|id, _| volumes.get(id).is_some_and(|volume| due(moment, *id, volume).is_some()));
@@ -41,11 +41,11 @@ impl Scheduler {
                 && let Some(wish) = due(moment, *id, volume)
             {
                 self.taking
-                    .insert(*id, (wish, now + Duration::from_millis(SCHEDULE_PATIENCE_MS)));
+                    .insert(*id, (wish, now + Duration::from_millis(SCHEDULE_TIMEOUT_MS)));
             }
         }
         self.taking.retain(|id, (wish, until)| {
-            let why = match conductor.ask(moment.state, now, None, wish.clone()) {
+            let why = match snapshot_jobs.ask(moment.state, now, None, wish.clone()) {
                 Progress::Done => return false,
                 Progress::Waiting(_) if now < *until => return true,
                 Progress::Waiting(what) => format!("it has waited too long for {what}"),

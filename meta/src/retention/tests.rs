@@ -4,13 +4,13 @@ use cairn_api::Code;
 use cairn_proto::ids::{GroupId, GroupIndex};
 
 use super::*;
-use crate::conductor::Action;
 use crate::heal::View;
-use crate::state::catalog::Schedule;
-use crate::state::catalog::tests::update;
+use crate::snapshot_jobs::Action;
 use crate::state::command::{ChangeSettings, Detach, GrowVolume, Logged, Selector};
 use crate::state::history::tests::{V, clone};
 use crate::state::history::{Import, ImportStep};
+use crate::state::labels::Schedule;
+use crate::state::labels::tests::update;
 use crate::state::tests::{Fixture, GIB, attach, create, device};
 use crate::state::trash::tests::trash;
 
@@ -19,8 +19,8 @@ const HOUR: u64 = 60 * MINUTE;
 
 struct Leader {
     fixture: Fixture,
-    upkeep: Upkeep,
-    conductor: Conductor,
+    retention: Retention,
+    snapshot_jobs: SnapshotJobs,
     usage: Usage,
     read: Option<Layer>,
     unix_ms: u64,
@@ -38,11 +38,11 @@ impl Leader {
                 it.schedules = [("hourly".into(), Some(Schedule { every_ms: HOUR, keep }))].into()
             }))
             .unwrap();
-        let (upkeep, conductor, usage, failures) = Default::default();
+        let (retention, snapshot_jobs, usage, failures) = Default::default();
         Leader {
             fixture,
-            upkeep,
-            conductor,
+            retention,
+            snapshot_jobs,
             usage,
             read: None,
             unix_ms: 0,
@@ -70,14 +70,14 @@ impl Leader {
                 now,
                 unix_ms: Some(unix_ms).filter(|_| self.clocks_agree),
             };
-            let plan = self.upkeep.plan(&moment, &mut self.conductor);
+            let plan = self.retention.plan(&moment, &mut self.snapshot_jobs);
             self.failures.extend(plan.failures);
             for command in plan.commands {
                 state.apply(&logged(command)).unwrap();
             }
-            for action in self.conductor.step(state, &mut View::default(), now) {
+            for action in self.snapshot_jobs.step(state, &mut View::default(), now) {
                 if let Action::Propose { proposal, command, .. } = action {
-                    self.conductor.applied(proposal, state.apply(&logged(command)));
+                    self.snapshot_jobs.applied(proposal, state.apply(&logged(command)));
                 }
             }
         }
@@ -98,7 +98,7 @@ impl Leader {
         let detach = Detach {
             volume: Selector::Id(V),
             generation: volume.generation,
-            copies_equal: true,
+            replicas_equal: true,
             revision: volume.revision,
             told: Some(volume.history.table.revision()),
             next_write: Some(1),
@@ -201,10 +201,10 @@ fn a_refused_snapshot_is_reported_once_and_tried_again() {
     let mut leader = Leader::keeping(1);
     leader.set_free(10);
     assert_eq!((leader.pass(0).as_str(), leader.failures.len()), ("mine", 1));
-    assert!(leader.upkeep.failing().any(|(_, why)| why.contains("5 % free")));
+    assert!(leader.retention.failing().any(|(_, why)| why.contains("5 % free")));
     leader.set_free(500);
     assert_eq!(leader.pass(MINUTE), "mine 0001Z");
-    assert_eq!(leader.upkeep.failing().count(), 0);
+    assert_eq!(leader.retention.failing().count(), 0);
 }
 
 #[test]

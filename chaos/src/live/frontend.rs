@@ -22,7 +22,7 @@ const EIO: u32 = 5;
 
 /// The protocol by which a guest reaches its disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Door {
+pub enum Frontend {
     /// NBD over a Unix socket.
     Nbd,
     /// vhost-user-blk. `cairn attach` must have made the socket.
@@ -43,8 +43,8 @@ pub(super) struct Ring {
 
 impl Link {
     /// Connects to a volume at the export that has this NBD socket.
-    pub(super) fn open(door: Door, nbd_socket: &Path, volume: &str) -> io::Result<Link> {
-        if door == Door::Nbd {
+    pub(super) fn open(frontend: Frontend, nbd_socket: &Path, volume: &str) -> io::Result<Link> {
+        if frontend == Frontend::Nbd {
             return Connection::open(nbd_socket, volume).map(Link::Nbd);
         }
         let socket = export_dir(nbd_socket).join(format!("vhost/{volume}.sock"));

@@ -12,6 +12,8 @@
 //! better order than before. A block is moved out of a region like any other (see `mod.rs`), so a crash harms nothing.
 
 use crate::store::api::Ticket;
+use crate::store::background::compaction::{Compaction, Job, Outcome, Stage, reserve};
+use crate::store::background::window::Window;
 use crate::store::commit::checkpoint::Checkpoints;
 use crate::store::context::Context;
 use crate::store::format::entry::Entry;
@@ -20,8 +22,6 @@ use crate::store::format::scrub_state::ScrubCursor;
 use crate::store::limits::{CLEAR_FREE_PART, CLEAR_REGIONS_MAX, CLEAR_REST_PART, PAGE_ENTRIES, SURVEY_REGIONS_MAX};
 use crate::store::space::SpaceMap;
 use crate::store::space::allocator::Region;
-use crate::store::upkeep::compaction::{Compaction, Job, Outcome, Stage, reserve};
-use crate::store::upkeep::window::Window;
 
 /// What the walk of compaction is for.
 #[derive(Debug, Default)]

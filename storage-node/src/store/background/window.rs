@@ -17,6 +17,7 @@ use cairn_proto::ids::{Layer, Version};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::units::BlockRange;
 
+use crate::store::background::scrub::DamagedBlock;
 use crate::store::context::Context;
 use crate::store::format::entry::Entry;
 use crate::store::format::scrub_state::ScrubCursor;
@@ -29,7 +30,6 @@ use crate::store::index::{Index, Unknown};
 use crate::store::io::Purpose;
 use crate::store::limits::{PAGE_ENTRIES, PAGES_PER_CHUNK, WALK_CHUNKS_MAX, WALK_WINDOWS_MAX};
 use crate::store::space::{ReadNumber, SpaceMap};
-use crate::store::upkeep::scrub::DamagedBlock;
 
 /// For which part a window is open.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

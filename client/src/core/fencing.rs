@@ -9,7 +9,7 @@ use cairn_proto::time::Time;
 use cairn_proto::timers::Timers;
 
 use super::ClientCore;
-use super::api::{Action, MetaError, MetaQuestion, VolumeHandle};
+use super::api::{Action, MetaCall, MetaError, VolumeHandle};
 use super::phase::Phase;
 use crate::fencing::Gate;
 use crate::fencing::api::{Effect, GuestEvent, Need, SessionId};
@@ -228,7 +228,7 @@ impl ClientCore {
             }
             _ => {
                 self.leave_attachment(handle);
-                self.ask_attach_with(handle, MetaQuestion::AttachFor(turn), VecDeque::new(), None);
+                self.ask_attach_with(handle, MetaCall::AttachFor(turn), VecDeque::new(), None);
             }
         }
     }

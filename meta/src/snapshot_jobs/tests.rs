@@ -1,4 +1,4 @@
-//! The conductor beside healing, with holders that the test plays.
+//! The snapshot scheduler beside healing, with holders that the test plays.
 
 use cairn_proto::ids::{GroupIndex, NodeId, Version};
 use cairn_proto::planted::{BUILT_IN, Planted};
@@ -13,7 +13,7 @@ use crate::state::tests::{Fixture, GIB, attach, by_name, create, device};
 
 struct Story {
     fixture: Fixture,
-    conductor: Conductor,
+    snapshot_jobs: SnapshotJobs,
     view: View,
     now: Time,
     wish: Option<Wish>,
@@ -38,7 +38,7 @@ impl Story {
         });
         let mut story = Story {
             fixture,
-            conductor: Conductor::default(),
+            snapshot_jobs: SnapshotJobs::default(),
             view: View::default(),
             now: Time::ZERO,
             wish,
@@ -54,13 +54,13 @@ impl Story {
         for _ in 0..seconds * 10 {
             self.now += Duration::from_millis(100);
             if let Some(wish) = self.wish.take() {
-                self.progress = Some(self.conductor.ask(&self.fixture.0, self.now, None, wish.clone()));
+                self.progress = Some(self.snapshot_jobs.ask(&self.fixture.0, self.now, None, wish.clone()));
                 self.wish = matches!(self.progress, Some(Progress::Waiting(_))).then_some(wish);
             }
-            for action in self.conductor.step(&self.fixture.0, &mut self.view, self.now) {
+            for action in self.snapshot_jobs.step(&self.fixture.0, &mut self.view, self.now) {
                 match action {
                     Action::Propose { proposal, command, .. } => {
-                        self.conductor.applied(proposal, self.fixture.apply(command))
+                        self.snapshot_jobs.applied(proposal, self.fixture.apply(command))
                     }
                     Action::Tell { task, .. } if task.step != Step::Refresh => {
                         drop(self.tasks.insert(task.volume, task))
@@ -78,7 +78,7 @@ impl Story {
 
     fn answer(&mut self, volumes: &[VolumeId], reply: Reply) {
         for task in volumes.iter().map(|id| &self.tasks[id]) {
-            self.conductor.heard(TaskAnswer {
+            self.snapshot_jobs.heard(TaskAnswer {
                 volume: task.volume,
                 generation: task.generation,
                 number: task.views.last_number,
@@ -190,7 +190,7 @@ fn a_wish_ends_with_slow_holders_a_waiting_group_or_a_caller_that_is_gone() {
     let mut story = Story::new(&[V]);
     story.wish = None;
     story.pass(WISH_KEPT_MS / 1000);
-    assert!(story.conductor.jobs.is_empty());
+    assert!(story.snapshot_jobs.jobs.is_empty());
     assert!(story.fixture.history().last_number > story.tasks[&V].views.last_number);
 }
 

@@ -21,8 +21,8 @@ use cairn_proto::ids::{Layer, VolumeId};
 use cairn_proto::time::Time;
 pub use usage::{Usage, ViewBytes};
 
-use crate::conductor::Conductor;
-use crate::limits::{FIRST_REPORTS_MS, ROOM_INTERVAL_MS, UPKEEP_COMMANDS_MAX};
+use crate::limits::{FIRST_REPORTS_MS, RETENTION_COMMANDS_MAX, ROOM_INTERVAL_MS};
+use crate::snapshot_jobs::SnapshotJobs;
 use crate::state::State;
 use crate::state::command::Command;
 
@@ -53,7 +53,7 @@ pub struct Plan {
 
 /// The memory of one leader.
 #[derive(Debug, Default)]
-pub struct Upkeep {
+pub struct Retention {
     scheduler: schedule::Scheduler,
     /// Until then readers may not have reported.
     begins: Time,
@@ -61,13 +61,13 @@ pub struct Upkeep {
     makes_room_from: Time,
 }
 
-impl Upkeep {
+impl Retention {
     /// For a member that leads from now on.
-    pub fn new(now: Time) -> Upkeep {
-        Upkeep {
+    pub fn new(now: Time) -> Retention {
+        Retention {
             begins: now + Duration::from_millis(FIRST_REPORTS_MS),
             makes_room_from: now + Duration::from_millis(ROOM_INTERVAL_MS),
-            ..Upkeep::default()
+            ..Retention::default()
         }
     }
 
@@ -76,20 +76,21 @@ impl Upkeep {
         self.scheduler.failing.iter().map(|(id, (_, why))| (*id, why.as_str()))
     }
 
-    /// Asks the conductor for the snapshots that are due, and returns the deletions. Call it about once a second.
-    pub fn plan(&mut self, moment: &Moment<'_>, conductor: &mut Conductor) -> Plan {
+    /// Asks the snapshot scheduler for the snapshots that are due, and returns the deletions. Call it about once a
+    /// second.
+    pub fn plan(&mut self, moment: &Moment<'_>, snapshot_jobs: &mut SnapshotJobs) -> Plan {
         if moment.now < self.begins {
             return Plan::default();
         }
         let due = moment.abandoned_imports().chain(moment.outdated());
-        let mut commands = Vec::from_iter(due.take(UPKEEP_COMMANDS_MAX));
+        let mut commands = Vec::from_iter(due.take(RETENTION_COMMANDS_MAX));
         if moment.now >= self.makes_room_from && moment.state.settings().purge_when_full {
             self.makes_room_from = moment.now + Duration::from_millis(ROOM_INTERVAL_MS);
             commands.extend(moment.make_room());
         }
         Plan {
             commands,
-            failures: self.scheduler.step(moment, conductor),
+            failures: self.scheduler.step(moment, snapshot_jobs),
         }
     }
 }

@@ -9,6 +9,9 @@ use cairn_proto::block::{BlockState, Content};
 use cairn_proto::limits::BLOCK_BYTES;
 
 use crate::store::api::{StoreError, Ticket};
+use crate::store::background::compaction::{
+    Compaction, Job, Move, MovedBlock, extents, is_fragmented, is_widely_shared,
+};
 use crate::store::commit::checkpoint::Checkpoints;
 use crate::store::context::Context;
 use crate::store::format::entry::Entry;
@@ -17,7 +20,6 @@ use crate::store::format::scrub_state::ScrubCursor;
 use crate::store::index::Index;
 use crate::store::io::WriteList;
 use crate::store::limits::{COMPACT_READS_MAX, REQUEST_BLOCKS_MAX};
-use crate::store::upkeep::compaction::{Compaction, Job, Move, MovedBlock, extents, is_fragmented, is_widely_shared};
 
 impl Compaction {
     /// `states` and `bytes` are what a read of `at` has returned.

@@ -25,6 +25,8 @@ use cairn_proto::units::BlockRange;
 use regions::{Demand, Phase};
 
 use crate::store::api::{StoreError, StoreReply, Ticket};
+use crate::store::background::scrub::DamagedBlock;
+use crate::store::background::window::{Found, Step, Walk, Walked, Walker, Window};
 use crate::store::commit::checkpoint::Checkpoints;
 use crate::store::commit::plan::{Building, Draft, pages_for};
 use crate::store::context::Context;
@@ -38,8 +40,6 @@ use crate::store::io::{Purpose, WriteList};
 use crate::store::limits::{MOVE_BATCHES_MAX, MOVE_EXTENT_BLOCKS, MOVE_EXTENTS_MIN, MOVE_PAGES_MAX, MOVE_RUNS_MAX};
 use crate::store::space::SpaceMap;
 use crate::store::space::allocator::Runs;
-use crate::store::upkeep::scrub::DamagedBlock;
-use crate::store::upkeep::window::{Found, Step, Walk, Walked, Walker, Window};
 
 /// The compaction of a store.
 #[derive(Debug, Default)]

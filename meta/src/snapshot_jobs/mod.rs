@@ -64,7 +64,7 @@ pub struct Proposal(u64);
     reason = "actions are carried out at once, and never stored"
 )]
 pub enum Action {
-    /// Propose a command, and pass its outcome to [`Conductor::applied`].
+    /// Propose a command, and pass its outcome to [`SnapshotJobs::applied`].
     Propose {
         /// Names the outcome.
         proposal: Proposal,
@@ -88,7 +88,7 @@ pub enum Action {
 
 /// The wishes that the leader works on.
 #[derive(Debug, Default)]
-pub struct Conductor {
+pub struct SnapshotJobs {
     jobs: BTreeMap<RequestId, Job>,
     last_proposal: Proposal,
     /// The last event of the state that was looked at.
@@ -125,13 +125,13 @@ impl Wish {
     }
 }
 
-impl Conductor {
+impl SnapshotJobs {
     /// The leader is known anew. Outcomes of earlier proposals may still come, and end no wish.
     pub fn reset(&mut self, state: &State) {
-        *self = Conductor {
+        *self = SnapshotJobs {
             last_proposal: self.last_proposal,
             last_event: state.last_event(),
-            ..Conductor::default()
+            ..SnapshotJobs::default()
         };
     }
 

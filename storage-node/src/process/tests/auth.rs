@@ -1,6 +1,6 @@
-//! Who gets past the handshake, and what strangers can hold.
+//! Who gets past the handshake, and what unauthenticated peers can hold.
 
-use cairn_trust::limits::{STRANGER_BYTES_MAX, STRANGERS_PER_ADDRESS_MAX};
+use cairn_trust::limits::{UNAUTHENTICATED_BYTES_MAX, UNAUTHENTICATED_PER_ADDRESS_MAX};
 use cairn_trust::{Authority, Claims, Role};
 
 use super::*;
@@ -16,7 +16,7 @@ fn assert_refused(answer: &Message, words: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wrong_certificates_stolen_capabilities_and_revoked_keys_are_refused_in_words() {
+async fn wrong_certificates_stolen_capabilities_and_revoked_keys_are_refused_in_message() {
     let dir = tempfile::tempdir().unwrap();
     let meta = Meta::start(dir.path()).await;
     let config = config(dir.path(), &meta.address);
@@ -60,7 +60,7 @@ async fn wrong_certificates_stolen_capabilities_and_revoked_keys_are_refused_in_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn strangers_get_few_places_few_bytes_and_little_time() {
+async fn unauthenticated_peers_get_few_places_few_bytes_and_little_time() {
     let dir = tempfile::tempdir().unwrap();
     let meta = Meta::start(dir.path()).await;
     let mut config = config(dir.path(), &meta.address);
@@ -72,10 +72,10 @@ async fn strangers_get_few_places_few_bytes_and_little_time() {
     let (mut plain, mut endless) = (Client::without_tls(address), Client::without_tls(address));
     plain.send(Message::Ping(Empty));
     // The start of a record of 16 KiB.
-    let record = [&[0x16, 3, 1, 0x40, 0][..], &[1; STRANGER_BYTES_MAX]].concat();
+    let record = [&[0x16, 3, 1, 0x40, 0][..], &[1; UNAUTHENTICATED_BYTES_MAX]].concat();
     endless.stream.write_all(&record).unwrap();
     assert!(plain.is_closed() && endless.is_closed());
-    let mut idle: Vec<_> = (0..STRANGERS_PER_ADDRESS_MAX)
+    let mut idle: Vec<_> = (0..UNAUTHENTICATED_PER_ADDRESS_MAX)
         .map(|_| Client::without_tls(address))
         .collect();
     let mut holder = Client::attached(address, whom, 1);

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use cairn_proto::ids::{DeviceId, Layer, VolumeId};
 
 use super::Moment;
-use crate::limits::{ROOM_FREE_PERCENT, UPKEEP_COMMANDS_MAX};
+use crate::limits::{RETENTION_COMMANDS_MAX, ROOM_FREE_PERCENT};
 use crate::state::command::{Command, DeleteSnapshots, PurgeVolume, Selector, UndoImport};
 use crate::state::history::{Kind, Snapshot};
 use crate::state::model::{Device, DeviceState};
@@ -69,13 +69,13 @@ impl Moment<'_> {
         };
         let (mut chosen, mut commands) = (BTreeSet::new(), Vec::new());
         for (id, device) in &full {
-            let (mut lacking, words) = (lacking(device), self.state.device_words(id));
+            let (mut lacking, words) = (lacking(device), self.state.device_message(id));
             let cause = format!("{words} had less than {ROOM_FREE_PERCENT} % free, and purge-when-full is on");
             for (victim, bytes) in self
                 .victims_on(id)
                 .filter(|((volume, _), _)| is_confirmed(*volume, device))
             {
-                if lacking == 0 || commands.len() >= UPKEEP_COMMANDS_MAX {
+                if lacking == 0 || commands.len() >= RETENTION_COMMANDS_MAX {
                     break;
                 }
                 commands.extend(chosen.insert(victim).then(|| self.delete(victim, &cause)));

@@ -151,7 +151,7 @@ impl Attempt {
         Next::Wait
     }
 
-    /// Lets the holders give up now, and not only when their patience ends.
+    /// Lets the holders give up now, and not only when their timeout ends.
     pub(super) fn end(self, turn: &mut Turn<'_>) {
         for part in self.parts {
             if let Some(number) = part.number.filter(|_| part.is_current(turn.state)) {

@@ -8,6 +8,8 @@ use cairn_proto::disk::{DeviceBlock, DiskError};
 use cairn_proto::ids::{ChunkIndex, GroupId, Layer, Version};
 
 use crate::store::api::{StoreError, StoreReply, Ticket};
+use crate::store::background::mend::Mends;
+use crate::store::background::window::{Found, Step, Walk, Walked, Walker, Why, Window, page_range};
 use crate::store::commit::checkpoint::Checkpoints;
 use crate::store::context::Context;
 use crate::store::format::checkpoint_header::{CheckpointHeader, HeaderSlot};
@@ -19,8 +21,6 @@ use crate::store::io::Purpose;
 use crate::store::limits::SCRUB_MAP_PAGES_MAX;
 use crate::store::space::ReadNumber;
 use crate::store::space::map::{MapHome, MapPage};
-use crate::store::upkeep::mend::Mends;
-use crate::store::upkeep::window::{Found, Step, Walk, Walked, Walker, Why, Window, page_range};
 
 /// A block of data that is not what the index says, or can't be read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -152,7 +152,7 @@ impl State {
     pub(super) fn remove_node(&mut self, time_ms: u64, command: &RemoveNode) -> Result<Outcome, Refusal> {
         let (id, name) = (command.node, self.node(command.node)?.name.clone());
         self.check_keeps_nothing(|device| self.devices.get(device).is_some_and(|device| device.node == id))?;
-        check_empty(self.copies_on(id).count(), &format!("node drain {name}"))?;
+        check_empty(self.replicas_on(id).count(), &format!("node drain {name}"))?;
         for device in self.devices.values_mut().filter(|device| device.node == id) {
             device.retire(DeviceState::Removed, time_ms);
         }
@@ -171,7 +171,7 @@ impl State {
         // Its earlier formats go with it.
         let goes = |other: &DeviceId, device: &Device| *other == id || !device.is_in_use();
         let formats = self.devices_with(id.uuid).filter(|(other, device)| goes(other, device));
-        let copies = formats.flat_map(|(other, _)| self.copies_on_device(*other));
+        let copies = formats.flat_map(|(other, _)| self.replicas_on_device(*other));
         check_empty(copies.count(), &format!("device drain {}", id.uuid))?;
         for (_, device) in self
             .formats_of_mut(id.uuid)
@@ -179,7 +179,7 @@ impl State {
         {
             device.retire(DeviceState::Removed, time_ms);
         }
-        let message = format!("{} was removed", self.device_words(&id));
+        let message = format!("{} was removed", self.device_message(&id));
         self.note_device(Event::new(time_ms, EventKind::DeviceRemoved, message), id);
         Ok(Outcome::Done)
     }
@@ -288,7 +288,7 @@ impl State {
             .iter()
             .filter(|(_, device)| is_old(device))
             .map(|(id, _)| *id);
-        let unnamed = old.filter(|id| self.copies_on_device(*id).next().is_none());
+        let unnamed = old.filter(|id| self.replicas_on_device(*id).next().is_none());
         (nodes.map(|(id, _)| *id).collect(), unnamed.collect())
     }
 
@@ -320,5 +320,5 @@ fn check_empty(copies: usize, drain: &str) -> Result<(), Refusal> {
     let words = format!(
         "it still has replicas ({copies}): run `cairn {drain}`, and wait until `cairn status` says that it holds nothing"
     );
-    Err(Refusal::new(Code::HoldsCopies, words))
+    Err(Refusal::new(Code::HoldsReplicas, words))
 }

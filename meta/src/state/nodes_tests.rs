@@ -37,8 +37,8 @@ fn maintenance(node: u64, duration_ms: u64) -> SetMaintenance {
 #[test]
 fn only_what_holds_nothing_is_removed_and_it_does_not_come_back() {
     let mut fixture = fixture();
-    assert_eq!(fixture.refused(RemoveNode { node: NodeId(1) }), Code::HoldsCopies);
-    assert_eq!(fixture.refused(RemoveDevice { device: device(1) }), Code::HoldsCopies);
+    assert_eq!(fixture.refused(RemoveNode { node: NodeId(1) }), Code::HoldsReplicas);
+    assert_eq!(fixture.refused(RemoveDevice { device: device(1) }), Code::HoldsReplicas);
     fixture.apply(RemoveNode { node: NodeId(4) }).unwrap();
     fixture.apply(RemoveDevice { device: device(5) }).unwrap();
     for number in [4, 5] {
@@ -123,17 +123,17 @@ fn an_outage_tells_single_copies_and_which_nodes_may_stop_too() {
         [true, false, false, true]
     );
     let mut pair = Fixture::new(2);
-    for (name, min_copies_one) in [("strict", false), ("single", true)] {
+    for (name, allow_single_replica) in [("strict", false), ("single", true)] {
         pair.apply(CreateVolume {
             replicas: 2,
-            min_copies_one,
+            allow_single_replica,
             ..create(name, GIB)
         })
         .unwrap();
     }
     let outage = Outage::new(&pair.0, |id| *id == device(1), |_, _| true);
     assert_eq!(
-        (outage.stopped, outage.one_copy_left),
+        (outage.stopped, outage.one_replica_left),
         ([VolumeId(1)].into(), [VolumeId(2)].into())
     );
 }
@@ -153,5 +153,9 @@ fn a_device_is_not_drained_without_another_place() {
     fixture.apply(drain(vec![])).unwrap();
     fixture.apply(start(1, 2)).unwrap();
     fixture.apply(create("w", 500 * GIB)).unwrap();
-    assert_eq!(fixture.0.copies_on_device(device(1)).count(), 1, "it gets nothing new");
+    assert_eq!(
+        fixture.0.replicas_on_device(device(1)).count(),
+        1,
+        "it gets nothing new"
+    );
 }

@@ -2,10 +2,10 @@
 
 use super::*;
 
-const PAUSE: u64 = UNEQUAL_COPIES_PAUSE_MS / 1000;
+const PAUSE: u64 = UNEQUAL_REPLICAS_PAUSE_MS / 1000;
 
 #[test]
-fn a_volume_that_was_given_back_with_unequal_copies_is_cared_for_after_a_moment() {
+fn a_volume_that_was_given_back_with_unequal_replicas_is_cared_for_after_a_moment() {
     let mut story = Story::new();
     story.attach(1, false);
     story.pass_with(None, 20);

@@ -19,7 +19,7 @@ use crate::support::export::{Export, guest_certificate, port_after, qemu_credent
 use crate::support::{cairn, start_with};
 
 /// A cluster with an export that wants TLS.
-struct Door {
+struct TlsExport {
     export: Export,
     dev: Dev,
     /// The directory with a right certificate for `vm1`.
@@ -37,20 +37,20 @@ fn only_the_right_certificate_opens_a_volume_over_tcp() {
     }
     let options = DevOptions::new(cairn()).volumes(&["vm1:8M", "vm2:8M", "vm3:8M"]);
     let dev = start_with(options.args(&["--metas", "1", "--nbd-tcp", "127.0.0.1:0"]));
-    let mut door = Door {
+    let mut tls_export = TlsExport {
         export: Export::with_tls(&dev),
         right: guest_certificate(&dev, "right", "vm1", &[]),
         dev,
     };
-    door.carries_data();
-    door.wants_tls_unless_it_is_that_of_cairn_dev();
-    door.refuses_wrong_certificates();
-    door.knows_volumes_by_id();
-    door.shuts_out_a_revoked_guest();
-    door.has_certificates_with_the_right_usages();
+    tls_export.carries_data();
+    tls_export.wants_tls_unless_it_is_that_of_cairn_dev();
+    tls_export.refuses_wrong_certificates();
+    tls_export.knows_volumes_by_id();
+    tls_export.shuts_out_a_revoked_guest();
+    tls_export.has_certificates_with_the_right_usages();
 }
 
-impl Door {
+impl TlsExport {
     fn uri(&self, certificate: &Path, volume: &str) -> String {
         format!(
             "nbds://127.0.0.1:{}/{volume}?tls-certificates={}",

@@ -1,4 +1,4 @@
-//! Who gets in: TLS handshakes, the bounds for strangers, and revoked keys.
+//! Who gets in: TLS handshakes, the bounds for unauthenticated peers, and revoked keys.
 //!
 //! The host hears of a TCP connection only after the peer has proved its key.
 
@@ -12,8 +12,8 @@ use cairn_proto::ids::Correlation;
 use cairn_proto::keys::RevokedKeys;
 use cairn_proto::message::{Envelope, Failed, FailureKind, Message};
 use cairn_proto::time::Time;
-use cairn_trust::limits::STRANGER_TIMEOUT;
-use cairn_trust::lobby::Lobby;
+use cairn_trust::limits::UNAUTHENTICATED_TIMEOUT;
+use cairn_trust::pending_connections::PendingConnections;
 use cairn_trust::tls::{Expect, client_config, server_config};
 use cairn_trust::{Identity, Peer, Role};
 use cairn_wire::local::check_owner;
@@ -30,7 +30,7 @@ pub(super) enum Standing {
     /// It runs on this machine, as the node's user or as root.
     Local,
     /// Nothing yet. It connected from this address at this time.
-    Stranger(IpAddr, Time),
+    Unauthenticated(IpAddr, Time),
     /// Nothing yet. This device has called it, and the host bounds the wait.
     Called(PeerId),
     /// It has the key of this certificate.
@@ -38,21 +38,21 @@ pub(super) enum Standing {
 }
 
 /// The node's identity, and the handshakes of one device.
-pub(super) struct Gate {
+pub(super) struct Auth {
     identity: Identity,
     /// The list that the host has.
     revoked: Arc<RevokedKeys>,
-    pub(super) lobby: Lobby<ConnId>,
+    pub(super) pending_connections: PendingConnections<ConnId>,
     /// Connections that have received a part of a handshake. They receive no more until their turn.
     pub(super) waiting: VecDeque<ConnId>,
 }
 
-impl Gate {
-    pub(super) fn new(identity: Identity) -> Gate {
-        Gate {
+impl Auth {
+    pub(super) fn new(identity: Identity) -> Auth {
+        Auth {
             identity,
             revoked: Arc::default(),
-            lobby: Lobby::default(),
+            pending_connections: PendingConnections::default(),
             waiting: VecDeque::new(),
         }
     }
@@ -75,15 +75,15 @@ impl Serving {
         self.host.handle(self.now, HostEvent::Connected { conn, remote: None });
     }
 
-    /// Gives a TCP connection a place among the strangers.
-    pub(super) fn admit_stranger(&mut self, conn: ConnId, socket: OwnedFd, from: SocketAddr) {
-        let tls = Tls::server(server_config(&self.gate.identity.key()));
-        let standing = Standing::Stranger(from.ip(), self.now);
+    /// Gives a TCP connection a place among the unauthenticated peers.
+    pub(super) fn admit_unauthenticated_peer(&mut self, conn: ConnId, socket: OwnedFd, from: SocketAddr) {
+        let tls = Tls::server(server_config(&self.auth.identity.key()));
+        let standing = Standing::Unauthenticated(from.ip(), self.now);
         self.connections.insert(
             conn,
             Connection::remote(self.now, socket, from.to_string(), tls, standing),
         );
-        if let Some(displaced) = self.gate.lobby.enter(conn, from.ip()) {
+        if let Some(displaced) = self.auth.pending_connections.enter(conn, from.ip()) {
             self.meters.closed("displaced");
             self.broken(displaced);
         }
@@ -92,7 +92,7 @@ impl Serving {
     /// Takes a few steps of handshakes. The others wait for the next turn, so that a flood delays no guest for long.
     pub(super) fn shake_hands(&mut self) {
         for _ in 0..HANDSHAKE_STEPS_MAX {
-            let Some(conn) = self.gate.waiting.pop_front() else {
+            let Some(conn) = self.auth.waiting.pop_front() else {
                 return;
             };
             self.shake(conn);
@@ -108,11 +108,11 @@ impl Serving {
         };
         self.dirty.insert(conn);
         match tls.shake(records) {
-            Ok(true) => self.gate.lobby.leave(&conn),
+            Ok(true) => self.auth.pending_connections.leave(&conn),
             Ok(false) => return,
             Err(error) => return self.tls_failed(conn, &error),
         }
-        let peer = match self.gate.identity.check(tls.peer_certificate()) {
+        let peer = match self.auth.identity.check(tls.peer_certificate()) {
             Ok(peer) if peer.claims.roles.iter().any(|role| role != Role::Guest) => peer,
             Ok(peer) => return self.refuse(conn, format!("`{}` is a guest: connect to an export", peer.claims.name)),
             Err(why) => return self.refuse(conn, why.to_string()),
@@ -120,7 +120,7 @@ impl Serving {
         let (key, is_node) = (peer.fingerprint, peer.claims.roles.has(Role::Node));
         tracing::debug!(device = %self.device, %conn, name = peer.claims.name, %key, "handshake done");
         let event = match std::mem::replace(&mut connection.standing, Standing::Known(Box::new(peer))) {
-            Standing::Stranger(address, _) => HostEvent::Connected {
+            Standing::Unauthenticated(address, _) => HostEvent::Connected {
                 conn,
                 remote: Some(Remote { address, key, is_node }),
             },
@@ -137,7 +137,7 @@ impl Serving {
         if connection.peer.is_some() {
             return self.broken(conn);
         }
-        // A stranger must not fill the log. The metric counts refusals, and the peer hears the words.
+        // An unauthenticated peer must not fill the log. The metric counts refusals, and the peer hears the words.
         tracing::debug!(device = %self.device, %conn, address = connection.address, "refused: {words}");
         self.meters.closed("unauthenticated");
         connection.closing = Some(self.now + LINGER);
@@ -155,7 +155,7 @@ impl Serving {
                 self.meters.closed("wrong-key");
             }
             // Anybody can cause this, so it must not fill the log.
-            (_, Standing::Stranger(..)) => {
+            (_, Standing::Unauthenticated(..)) => {
                 tracing::debug!(device = %self.device, %conn, address, "closing the connection: {error}");
                 self.meters.closed("bad-handshake");
             }
@@ -167,13 +167,13 @@ impl Serving {
         self.broken(conn);
     }
 
-    /// Closes the connections of slow strangers, and of peers whose credential is revoked or has expired.
-    pub(super) fn sweep_gate(&mut self) {
+    /// Closes the connections of slow unauthenticated peers, and of peers whose credential is revoked or has expired.
+    pub(super) fn sweep_auth(&mut self) {
         let open = self.connections.iter().filter(|(_, it)| it.closing.is_none());
         let over = open.filter_map(|(conn, connection)| match &connection.standing {
-            Standing::Stranger(_, since) => (*since + STRANGER_TIMEOUT <= self.now).then_some((*conn, "no-handshake")),
+            Standing::Unauthenticated(_, since) => (*since + UNAUTHENTICATED_TIMEOUT <= self.now).then_some((*conn, "no-handshake")),
             Standing::Known(peer) => {
-                let why = self.gate.identity.recheck(peer).err()?;
+                let why = self.auth.identity.recheck(peer).err()?;
                 tracing::info!(device = %self.device, %conn, address = connection.address, "closing the connection: {why}");
                 Some((*conn, "revoked"))
             }
@@ -183,9 +183,9 @@ impl Serving {
             self.meters.closed(why);
             self.broken(conn);
         }
-        let revoked = self.gate.identity.revoked();
-        if !Arc::ptr_eq(&revoked, &self.gate.revoked) {
-            self.gate.revoked = revoked.clone();
+        let revoked = self.auth.identity.revoked();
+        if !Arc::ptr_eq(&revoked, &self.auth.revoked) {
+            self.auth.revoked = revoked.clone();
             self.host.handle(self.now, HostEvent::Revoked(revoked));
         }
     }

@@ -3,10 +3,10 @@
 
 use bytes::Bytes;
 
+use crate::store::background::scrub::{DamagedMetadata, MetadataKind};
 use crate::store::context::Context;
 use crate::store::format::superblock::{Identity, Superblock};
 use crate::store::io::Purpose;
-use crate::store::upkeep::scrub::{DamagedMetadata, MetadataKind};
 
 /// Copies to be written.
 #[derive(Debug, Default)]

@@ -11,9 +11,7 @@ use std::hint::black_box;
 
 use cairn_benches::path::cluster::Cluster;
 use cairn_benches::store::driven::on_null_device;
-use cairn_benches::store::work::{
-    Load, Stop, Target, {self},
-};
+use cairn_benches::store::work::{self, Load, Stop, Target};
 use cairn_storage_node::store::StoreLimits;
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 

@@ -1,8 +1,6 @@
 //! The least that an export must do for a large write: send it to three sockets.
 
-use std::io::{
-    Read as _, Write as _, {self},
-};
+use std::io::{self, Read as _, Write as _};
 use std::os::unix::net::UnixStream;
 
 use crate::store::work::thread_cpu;

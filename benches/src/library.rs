@@ -13,9 +13,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinSet;
 
 use crate::store::content::Content;
-use crate::store::work::{
-    Load, Stop, Target, Work, {self},
-};
+use crate::store::work::{self, Load, Stop, Target, Work};
 
 /// How often it is read from before anything is measured: each group is attached when it is first used.
 const TOUCH_EVERY: u64 = 64 << 20;

@@ -4,43 +4,19 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use cairn_benches::matrix::{
-    MatrixOptions, {self},
-};
-use cairn_benches::meta::{
-    MetaOptions, {self},
-};
-use cairn_benches::migrate::{
-    MigrateOptions, {self},
-};
-use cairn_benches::neighbours::{
-    NeighboursOptions, {self},
-};
-use cairn_benches::rebuild::{
-    RebuildOptions, {self},
-};
-use cairn_benches::scale::{
-    ScaleOptions, {self},
-};
-use cairn_benches::size::{
-    SizeOptions, {self},
-};
-use cairn_benches::snapshots::{
-    SnapshotsOptions, {self},
-};
-use cairn_benches::stall::{
-    StallOptions, {self},
-};
-use cairn_benches::store::spin::{
-    SpinOptions, {self},
-};
-use cairn_benches::store::{
-    StoreOptions, {self},
-};
+use cairn_benches::matrix::{self, MatrixOptions};
+use cairn_benches::meta::{self, MetaOptions};
+use cairn_benches::migrate::{self, MigrateOptions};
+use cairn_benches::neighbours::{self, NeighboursOptions};
+use cairn_benches::rebuild::{self, RebuildOptions};
+use cairn_benches::scale::{self, ScaleOptions};
+use cairn_benches::size::{self, SizeOptions};
+use cairn_benches::snapshots::{self, SnapshotsOptions};
+use cairn_benches::stall::{self, StallOptions};
+use cairn_benches::store::spin::{self, SpinOptions};
+use cairn_benches::store::{self, StoreOptions};
 use cairn_benches::targets::{Kind, Medium};
-use cairn_benches::threads::{
-    ThreadsOptions, {self},
-};
+use cairn_benches::threads::{self, ThreadsOptions};
 use cairn_proto::units::ByteSize;
 use clap::{Parser, Subcommand};
 

@@ -9,16 +9,12 @@ use std::time::Duration;
 use anyhow::{anyhow, bail};
 use cairn_proto::units::ByteSize;
 use cairn_testkit::dev::{Dev, STOP_BOUND};
-use cairn_testkit::fio::{
-    Figures, {self},
-};
+use cairn_testkit::fio::{self, Figures};
 use cairn_testkit::wait::wait_until;
 use cairn_testkit::{process, tools};
 use rustix::process::Signal;
 
-use crate::calls::{
-    CallsPerIo, SystemCalls, WakeUps, {self},
-};
+use crate::calls::{self, CallsPerIo, SystemCalls, WakeUps};
 use crate::cost::{Counted, Cpu, CpuPerIo, Stages};
 use crate::store::work::Load;
 use crate::targets::{Kind, Medium, Up, VOLUME, bring_up, build_cairn, device_size};

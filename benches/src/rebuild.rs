@@ -6,9 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, anyhow, bail};
 use cairn_proto::units::ByteSize;
 use cairn_testkit::dev::{Dev, DevDir, DevOptions};
-use cairn_testkit::fio::{
-    Figures, Target, {self},
-};
+use cairn_testkit::fio::{self, Figures, Target};
 use cairn_testkit::nbd::{Command, Connection};
 use cairn_testkit::tools;
 use cairn_testkit::wait::wait_for;

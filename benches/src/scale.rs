@@ -8,9 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{anyhow, bail};
 use cairn_proto::units::ByteSize;
 use cairn_testkit::dev::{Dev, DevDir, DevOptions};
-use cairn_testkit::fio::{
-    Target, {self},
-};
+use cairn_testkit::fio::{self, Target};
 use cairn_testkit::nbd::Connection;
 use cairn_testkit::{process, tools};
 

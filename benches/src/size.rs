@@ -10,9 +10,7 @@ use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::units::ByteSize;
 use cairn_testkit::cluster::Part;
 use cairn_testkit::dev::DevDir;
-use cairn_testkit::fio::{
-    Running, Target, {self},
-};
+use cairn_testkit::fio::{self, Running, Target};
 use cairn_testkit::nbd::{Command, Connection};
 use cairn_testkit::tools;
 use cairn_testkit::wait::wait_for;

@@ -4,9 +4,7 @@
 use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::{
-    RecvTimeoutError, {self},
-};
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -14,12 +12,8 @@ use anyhow::{Context as _, anyhow, bail};
 use cairn_proto::limits::CHUNK_BYTES;
 use cairn_proto::units::ByteSize;
 use cairn_testkit::cluster::{Cluster, ClusterOptions, Part};
-use cairn_testkit::fio::{
-    Report, Target, {self},
-};
-use cairn_testkit::inject::proxy::{
-    Proxy, {self},
-};
+use cairn_testkit::fio::{self, Report, Target};
+use cairn_testkit::inject::proxy::{self, Proxy};
 use cairn_testkit::inject::shim::{Effect, Rule, Shim};
 use cairn_testkit::nbd::Command;
 use cairn_testkit::{process, tools};

@@ -6,9 +6,7 @@ use std::time::Duration;
 use anyhow::anyhow;
 use cairn_proto::units::ByteSize;
 use cairn_testkit::dev::{Dev, DevDir, DevOptions};
-use cairn_testkit::fio::{
-    Target, {self},
-};
+use cairn_testkit::fio::{self, Target};
 
 use crate::store::stats::Spread;
 use crate::targets::{build_cairn, check_room, device_size, stop_flushing};

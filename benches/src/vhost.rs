@@ -10,9 +10,7 @@ use cairn_testkit::vhost::{Client, Request};
 
 use crate::library::figures;
 use crate::store::content::Content;
-use crate::store::work::{
-    Load, Target, Work, {self},
-};
+use crate::store::work::{self, Load, Target, Work};
 
 /// How long one operation may take.
 const ANSWER_BOUND: Duration = Duration::from_secs(60);

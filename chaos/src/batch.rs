@@ -1,9 +1,7 @@
 //! Many seeds, on as many threads as the machine has CPUs. What one seed does stays within its thread.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::mpsc::{
-    RecvTimeoutError, {self},
-};
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 /// Failing seeds after which a batch ends.

@@ -6,13 +6,9 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::mpsc::channel;
 
-use cairn_testkit::inject::control::{
-    Control, {self},
-};
+use cairn_testkit::inject::control::{self, Control};
 use cairn_testkit::inject::proxy::Proxy;
-use cairn_testkit::inject::shim::{
-    Shim, {self},
-};
+use cairn_testkit::inject::shim::{self, Shim};
 use clap::Args;
 
 #[derive(Args)]

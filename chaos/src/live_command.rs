@@ -6,18 +6,14 @@ use std::time::Duration;
 
 use cairn_chaos::live::report::{FailureKind, Timeline};
 use cairn_chaos::live::run::{RunOptions, VolumeOptions};
-use cairn_chaos::live::scenario::{
-    Outcome, Plan, Scenario, quantiles, {self},
-};
+use cairn_chaos::live::scenario::{self, Outcome, Plan, Scenario, quantiles};
 use cairn_chaos::live::{operators, size};
 use cairn_client::planted::{Planted, VARIABLE};
 use cairn_testkit::cluster::ClusterOptions;
 use cairn_testkit::tools;
 use clap::{Args, ValueEnum};
 
-use crate::size_command::{
-    Play, SizeArgs, {self},
-};
+use crate::size_command::{self, Play, SizeArgs};
 
 /// Bytes of each node's device; it takes space only as it is written.
 const DEVICE_BYTES: u64 = 1 << 30;

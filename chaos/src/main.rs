@@ -16,9 +16,7 @@ use cairn_chaos::sim::canary;
 use cairn_chaos::sim::run::{Given, Report, StoreKind, run, run_seed, run_seed_with};
 use cairn_chaos::sim::trace::{Keep, first_difference};
 use cairn_chaos::{faults, store};
-use cairn_proto::planted::{
-    Planted, {self},
-};
+use cairn_proto::planted::{self, Planted};
 use clap::{Parser, Subcommand, ValueEnum};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 

@@ -20,8 +20,11 @@ pub fn choose() -> Result<(), String> {
         return Ok(());
     }
     let refused = |words: &str| format!("this build has planted bugs (feature `canary`) and serves nothing: {words}");
-    let name = std::env::var(VARIABLE)
-        .map_err(|_| refused(&format!("only tests of the tests name one of them in {VARIABLE}")))?;
+    let name = std::env::var(VARIABLE).map_err(|_| {
+        refused(&format!(
+            "build it anew with `cargo build`. Only tests name a bug, in {VARIABLE}"
+        ))
+    })?;
     let planted = Planted::named(&name).map_err(|words| refused(&words))?;
     CHOSEN.get_or_init(|| planted);
     Ok(())

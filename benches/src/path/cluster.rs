@@ -11,9 +11,7 @@ use cairn_client::core::api::{
 };
 use cairn_client::core::limits::CoreLimits;
 use cairn_client::volume::api::{OpId, VolumeOp};
-use cairn_proto::capability::{
-    ClusterKey, Rights, {self},
-};
+use cairn_proto::capability::{self, ClusterKey, Rights};
 use cairn_proto::checksum::ChecksumAlgorithm;
 use cairn_proto::descriptor::Descriptor;
 use cairn_proto::ids::{
@@ -24,9 +22,7 @@ use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::message::Envelope;
 use cairn_proto::quorum::Quorums;
 use cairn_proto::units::ByteSize;
-use cairn_storage_node::host::{
-    DeviceHost, HostAction, HostConfig, HostEvent, {self},
-};
+use cairn_storage_node::host::{self, DeviceHost, HostAction, HostConfig, HostEvent};
 use cairn_storage_node::store::{FormatParams, Store, StoreLimits};
 
 use crate::store::content::Content;

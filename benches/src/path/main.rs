@@ -2,9 +2,7 @@
 
 use std::process::ExitCode;
 
-use cairn_benches::path::{
-    PathOptions, {self},
-};
+use cairn_benches::path::{self, PathOptions};
 use clap::Parser;
 
 /// Measures all that a client and three nodes compute for an I/O, in one process and without a kernel. Prints JSON.

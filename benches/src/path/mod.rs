@@ -10,9 +10,7 @@ pub mod count;
 use serde_json::{Value, json};
 
 use self::cluster::Cluster;
-use crate::store::work::{
-    Load, Stop, {self},
-};
+use crate::store::work::{self, Load, Stop};
 
 /// What to do.
 #[derive(Clone, Copy, PartialEq, Debug)]

@@ -148,7 +148,7 @@ fn first_passes(rig: &Rig<'_>, many: &Library, plain: &Library) -> anyhow::Resul
     let read = |volume: &Library, round| Ok(volume.run_from(round * part, &in_order(false, part), 0)?.iops);
     let rates = pairs(parts as u32, |round| read(many, round), |round| read(plain, round))?;
     report(
-        &format!("first pass in order: with {count} snapshots / none"),
+        &format!("first sequential pass: with {count} snapshots / none"),
         AtLeast(0.95),
         ratios(rates),
     );

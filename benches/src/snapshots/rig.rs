@@ -12,9 +12,7 @@ use cairn_testkit::scrape;
 use tokio::runtime::{Builder, Runtime};
 
 use super::{MIB, SnapshotsOptions};
-use crate::library::{
-    Library, {self},
-};
+use crate::library::{self, Library};
 use crate::store::bench_dir;
 use crate::store::work::{Load, Stop};
 

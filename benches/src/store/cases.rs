@@ -13,9 +13,7 @@ use cairn_storage_node::store::{ScrubCursor, StoreLimits, StoreReply, StoreReque
 use super::driven::{Driven, format_params};
 use super::raw::{Durability, Raw};
 use super::report::{Fact, Outcome, Sample};
-use super::work::{
-    Load, Stop, {self},
-};
+use super::work::{self, Load, Stop};
 
 /// Operations of 1 MiB in flight in the sequential cases.
 const SEQUENTIAL_DEPTH: usize = 8;

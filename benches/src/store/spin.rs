@@ -9,9 +9,7 @@ use cairn_storage_node::store::StoreLimits;
 use serde_json::{Value, json};
 
 use super::driven;
-use super::work::{
-    Load, Stop, {self},
-};
+use super::work::{self, Load, Stop};
 
 /// What to do.
 #[derive(Clone, Copy, PartialEq, Debug)]

@@ -10,9 +10,7 @@ use cairn_proto::ids::{Generation, VolumeId};
 use cairn_proto::limits::SECTOR_BYTES;
 use cairn_proto::time::Time;
 
-use super::linear::{
-    BlockContent, BlockOp, Effect, Instant, Sectors, Verdict, {self},
-};
+use super::linear::{self, BlockContent, BlockOp, Effect, Instant, Sectors, Verdict};
 use super::pattern::{SECTORS_PER_BLOCK, Writer, ZEROES, writer_in};
 
 /// The number of an operation, from one on.

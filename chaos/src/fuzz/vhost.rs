@@ -7,9 +7,7 @@ use cairn_proto::ids::VolumeId;
 
 use super::Target;
 use crate::model::rings::descriptor;
-use crate::model::rings::front_end::{
-    EVENT_IDX, LOG_ALL, PLAIN_FEATURES, RINGS, Ram, frame, places, {self},
-};
+use crate::model::rings::front_end::{self, EVENT_IDX, LOG_ALL, PLAIN_FEATURES, RINGS, Ram, frame, places};
 
 pub(super) const TARGETS: [Target; 2] = [
     Target {

@@ -4,9 +4,7 @@
 use std::time::{Duration, Instant};
 
 use cairn_testkit::cluster::Part;
-use cairn_testkit::inject::garbage::{
-    Manner, Memory, Port, {self},
-};
+use cairn_testkit::inject::garbage::{self, Manner, Memory, Port};
 use cairn_testkit::{process, tls};
 use cairn_trust::{Credential, Identity};
 

@@ -11,9 +11,7 @@ use std::time::{Duration, Instant};
 use cairn_proto::ids::{GroupCount, VolumeId};
 use cairn_testkit::cluster::{Cluster, ClusterError, ClusterOptions, Part};
 use cairn_testkit::inject::proxy::Proxy;
-use cairn_testkit::inject::shim::{
-    Effect, Kind, Rule, Shim, {self},
-};
+use cairn_testkit::inject::shim::{self, Effect, Kind, Rule, Shim};
 use cairn_testkit::meta_disk::MetaDisk;
 use cairn_testkit::process;
 use cairn_testkit::rng::Rng;
@@ -24,9 +22,7 @@ use super::guest::{Disk, Guest, Held, Place, sweep};
 use super::ledger::Ledger;
 use super::report::{Failure, FailureKind, Table, Timeline};
 use super::stop;
-use super::vm::{
-    Vm, {self},
-};
+use super::vm::{self, Vm};
 use crate::checker::history::Broken;
 
 /// How long operations may take once every fault has ended.

@@ -7,9 +7,7 @@ use serde_json::{Value, json};
 use super::report::{Failure, FailureKind, Table};
 use super::run::{Run, RunOptions};
 use super::scenarios::disk::power_cut as cut;
-use super::steps::{
-    Fault, {self},
-};
+use super::steps::{self, Fault};
 use super::{foreign, recover, rekey, snapshots, stop};
 
 /// Load before the first fault.

@@ -1,9 +1,7 @@
 //! What happened, as a hash chain that costs little, and as text where somebody reads it.
 
 use std::collections::VecDeque;
-use std::fmt::{
-    Write as _, {self},
-};
+use std::fmt::{self, Write as _};
 
 use cairn_proto::time::Time;
 use cairn_testkit::rng::mix;

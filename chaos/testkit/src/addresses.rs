@@ -3,9 +3,7 @@
 //! Asking the kernel for a free port is not enough: 1. A test kills a node. 2. Another test gets the node's port.
 //! 3. The node can't start again. So each range has a lock file, and belongs to whoever holds the lock.
 
-use std::fs::{
-    File, {self},
-};
+use std::fs::{self, File};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU16, Ordering};

@@ -11,9 +11,7 @@ use std::{fmt, fs};
 use rustix::process::Signal;
 
 use super::addresses::DevPorts;
-use super::process::{
-    CommandLine, Guarded, {self},
-};
+use super::process::{self, CommandLine, Guarded};
 use super::scrape::scrape;
 use super::wait::wait_until;
 

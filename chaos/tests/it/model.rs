@@ -5,9 +5,7 @@ use std::ops::ControlFlow;
 use cairn_chaos::model::message::{End, Message};
 use cairn_chaos::model::rules::{Rule, Rules};
 use cairn_chaos::model::scope::{DEEP, Reads, SCOPES, Scope};
-use cairn_chaos::model::search::{
-    Bounds, Found, search, {self},
-};
+use cairn_chaos::model::search::{self, Bounds, Found, search};
 use cairn_chaos::model::state::State;
 use cairn_chaos::model::step::{Action, Fate, Model};
 use cairn_chaos::model::{canary, story, walk};

@@ -6,9 +6,7 @@ use std::process::Stdio;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::Duration;
 
-use cairn_testkit::inject::netns::{
-    Namespace, Network, {self},
-};
+use cairn_testkit::inject::netns::{self, Namespace, Network};
 use cairn_testkit::process::Guarded;
 use cairn_testkit::tools;
 

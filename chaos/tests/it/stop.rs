@@ -5,9 +5,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use cairn_testkit::inject::netns;
-use cairn_testkit::process::{
-    Guarded, {self},
-};
+use cairn_testkit::process::{self, Guarded};
 use cairn_testkit::tools;
 use cairn_testkit::wait::wait_until;
 use rustix::process::Signal;

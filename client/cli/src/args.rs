@@ -56,7 +56,7 @@ pub(crate) struct Cli {
 #[derive(Args, Clone, Debug, Default)]
 #[command(next_help_heading = "Global options")]
 pub(crate) struct Global {
-    /// Configuration file, see `cairn --help`
+    /// Configuration file; without it CAIRN_CONFIG, ./cairn-data/cairn.toml or /etc/cairn/cairn.toml
     #[arg(long, value_name = "FILE", global = true)]
     pub(crate) config: Option<PathBuf>,
     /// Credential file: who asks, and which cluster
@@ -100,7 +100,10 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Node(NodeCommand),
     /// List, show, find, drain, remove, inspect and format devices
-    #[command(subcommand)]
+    #[command(
+        subcommand,
+        after_help = "To replace a disk: put in the new one, then `drain` and `remove` the old one."
+    )]
     Device(DeviceCommand),
     /// Create, list, rotate and revoke credentials
     #[command(subcommand)]

@@ -1,9 +1,7 @@
 //! Standard output: tables for people, JSON for programs. Standard error: what is said beside that.
 
 use std::fmt::Display;
-use std::io::{
-    IsTerminal as _, Write as _, {self},
-};
+use std::io::{self, IsTerminal as _, Write as _};
 
 use cairn_ops::Failure;
 use serde::Serialize;

@@ -1,8 +1,6 @@
 //! A volume's key under a key-encryption key (KEK). DESIGN.md has the format.
 
-use std::fmt::{
-    Write as _, {self},
-};
+use std::fmt::{self, Write as _};
 
 use cairn_proto::ids::{ClusterId, VolumeId};
 use cairn_proto::limits::WRAPPED_KEY_BYTES_MAX;

@@ -6,9 +6,7 @@
 use cairn_api::admin;
 use cairn_proto::units::{ByteSize, utc};
 
-use crate::transfer::{
-    Session, {self},
-};
+use crate::transfer::{self, Session};
 use crate::volumes::{DEFAULT_KEK, create_request, look_up, look_up_if_there, name_taken};
 use crate::{Failure, Ops, clones, snapshots};
 

@@ -4,9 +4,7 @@ use std::collections::VecDeque;
 
 use cairn_proto::ids::{DeviceId, Generation, Revision, TableRevision};
 use cairn_proto::planted::Planted;
-use cairn_proto::replication::{
-    Coordinator, MetaQuery, MetaTold, OpToken, Operation, Renewal, {self},
-};
+use cairn_proto::replication::{self, Coordinator, MetaQuery, MetaTold, OpToken, Operation, Renewal};
 use cairn_proto::units::ByteSize;
 
 use super::api::{

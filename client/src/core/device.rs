@@ -7,9 +7,7 @@ use cairn_proto::frame::Class;
 use cairn_proto::ids::{CommitSeq, Correlation, DeviceId};
 use cairn_proto::keys::Fingerprint;
 use cairn_proto::message::{Envelope, Hello, Message, PeerLimits, WriteData, features};
-use cairn_proto::replication::{
-    RequestId, {self},
-};
+use cairn_proto::replication::{self, RequestId};
 use cairn_proto::time::Time;
 
 use super::api::{ConnId, DeviceEntry, VolumeHandle};

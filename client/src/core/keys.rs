@@ -12,9 +12,7 @@ use cairn_proto::capability::Capability;
 use cairn_proto::ids::{DeviceId, Generation};
 use cairn_proto::keys::Fingerprint;
 use cairn_proto::limits::BLOCK_BYTES;
-use cairn_proto::replication::{
-    OpToken, Operation, {self},
-};
+use cairn_proto::replication::{self, OpToken, Operation};
 use cairn_proto::time::Time;
 use cairn_proto::units::{BlockRange, ByteSize};
 

@@ -3,9 +3,7 @@
 
 use cairn_proto::ids::{CommitSeq, DeviceId};
 use cairn_proto::message::{Damaged, Envelope, Hello, Message, PeerLimits, Purpose, features};
-use cairn_proto::replication::{
-    RequestId, {self},
-};
+use cairn_proto::replication::{self, RequestId};
 use smallvec::smallvec;
 
 use super::api::{Action, ConnId, Conns, VolumeHandle};

@@ -34,9 +34,7 @@ use cairn_proto::frame::Class;
 use cairn_proto::ids::{Correlation, DeviceId};
 use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::message::Message;
-use cairn_proto::replication::{
-    OpToken, Operation, {self},
-};
+use cairn_proto::replication::{self, OpToken, Operation};
 use cairn_proto::time::Time;
 use cairn_proto::timers::Timers;
 

@@ -4,9 +4,7 @@
 use std::collections::VecDeque;
 
 use cairn_proto::ids::{DeviceId, Revision};
-use cairn_proto::replication::{
-    Coordinator, OpToken, Operation, {self},
-};
+use cairn_proto::replication::{self, Coordinator, OpToken, Operation};
 use cairn_proto::time::{Time, earliest};
 
 use super::api::{GroupPhase, GroupStatus, Holding, MemberRole, MemberStatus, MetaCall, MetaRequestId};

@@ -16,9 +16,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cairn_proto::block::{BlockState, Content};
-use cairn_proto::capability::{
-    ClusterKey, Rights, {self},
-};
+use cairn_proto::capability::{self, ClusterKey, Rights};
 use cairn_proto::checksum::ChecksumAlgorithm;
 use cairn_proto::ids::*;
 use cairn_proto::keys::Fingerprint;

@@ -1,9 +1,7 @@
 //! Connections to devices.
 
 use std::collections::VecDeque;
-use std::io::{
-    IoSlice, {self},
-};
+use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::os::fd::AsFd;
 

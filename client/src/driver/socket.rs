@@ -1,8 +1,6 @@
 //! Non-blocking stream sockets of either kind.
 
-use std::io::{
-    IoSlice, IoSliceMut, Read, Write, {self},
-};
+use std::io::{self, IoSlice, IoSliceMut, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
 
 use cairn_wire::outbox::Outbox;

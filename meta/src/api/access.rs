@@ -10,14 +10,10 @@ use cairn_trust::{Authority, Role, Roles};
 use tonic::Status;
 
 use crate::api::call::{Call, refuse};
-use crate::api::convert::{
-    invalid, page, {self},
-};
+use crate::api::convert::{self, invalid, page};
 use crate::server::driver::World;
 use crate::state::access::Access;
-use crate::state::command::{
-    Command, Selector, {self},
-};
+use crate::state::command::{self, Command, Selector};
 use crate::state::principals::{Principal, Profile};
 use crate::state::{Outcome, Refusal};
 

@@ -12,9 +12,7 @@ use crate::heal::{AttachmentReport, GroupReport, Progress};
 use crate::limits::{PAGE_MAX, REPORTED_MEMBERS_MAX};
 use crate::server::driver::World;
 use crate::state::command::{DeviceReport, Selector};
-use crate::state::model::{
-    DeviceState, Group, Holder, Node, Spread, Volume, {self},
-};
+use crate::state::model::{self, DeviceState, Group, Holder, Node, Spread, Volume};
 use crate::state::principals::Principal;
 use crate::state::{Refusal, State, events, labels};
 

@@ -17,9 +17,7 @@ use crate::server::driver::World;
 use crate::snapshot_jobs::Wish;
 use crate::state::access::{Access, Rpc};
 use crate::state::codec::Code as _;
-use crate::state::command::{
-    Selector, {self},
-};
+use crate::state::command::{self, Selector};
 use crate::state::history::{Details, Kind, RequestId, Target};
 use crate::state::{Refusal, model};
 

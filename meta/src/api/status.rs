@@ -14,9 +14,7 @@ use crate::limits::UNHEALTHY_MAX;
 use crate::server::driver::World;
 use crate::server::waits;
 use crate::state::access::{Access, Rpc};
-use crate::state::model::{
-    Device, DeviceState, {self},
-};
+use crate::state::model::{self, Device, DeviceState};
 
 /// Problems in one answer at the most.
 const PROBLEMS_MAX: usize = 100;

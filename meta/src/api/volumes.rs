@@ -17,9 +17,7 @@ use crate::retention::Moment;
 use crate::server::driver::World;
 use crate::state::access::{Access, Rpc};
 use crate::state::command::{Command, Selector};
-use crate::state::labels::{
-    Edits, {self},
-};
+use crate::state::labels::{self, Edits};
 use crate::state::{Outcome, Refusal, State, command, history};
 
 service! {

@@ -4,9 +4,7 @@
 //! it can't, because a snapshot has replaced the entries, a line marks the gap.
 
 use std::fs::{File, OpenOptions};
-use std::io::{
-    Read as _, Seek as _, SeekFrom, Write as _, {self},
-};
+use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
@@ -20,7 +18,7 @@ const TAIL_BYTES: u64 = 1 << 20;
 #[derive(Debug)]
 pub(crate) struct AuditLog {
     path: PathBuf,
-    /// The index of the last line. The founding state has index 1.
+    /// The index of the last line. The first state has index 1.
     written: u64,
     /// Entries up to this index are missing, if it is above `written`.
     missed: u64,

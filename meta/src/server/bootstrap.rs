@@ -2,9 +2,7 @@
 //! 2. Services start by themselves, and create a new cluster. 3. It answers the nodes.
 
 use std::collections::BTreeMap;
-use std::fs::{
-    DirBuilder, File, {self},
-};
+use std::fs::{self, DirBuilder, File};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 use std::time::Duration;
@@ -27,7 +25,7 @@ use crate::state::recovery::{ReadmitPrincipal, Restart};
 use crate::state::{FEATURE_LEVEL, State};
 
 /// The file with the first state. The first start of the server makes its log from it, and removes it.
-const FILE: &str = "founding";
+const FILE: &str = "bootstrap";
 const MAGIC: &[u8; 8] = b"CAIRNNEW";
 const FORMAT: u16 = 1;
 

@@ -2,9 +2,7 @@
 
 use cairn_api::Code;
 use cairn_proto::keys::{Fingerprint, REVOKED_KEYS_MAX};
-use cairn_trust::Role::{
-    *, {self},
-};
+use cairn_trust::Role::{self, *};
 use cairn_trust::Roles;
 
 use super::access::Caller;

@@ -9,9 +9,7 @@ use cairn_proto::guests::{Claim, Guest, Ruling, Verdict, Want};
 use cairn_proto::ids::{ClaimNumber, ClientId, Generation, GuestName, GuestTurn, RingPosition};
 use cairn_proto::limits::{GUEST_MESSAGE_BYTES_MAX, LOST_GUESTS_MAX};
 
-use super::codec::{
-    fields, record, {self},
-};
+use super::codec::{self, fields, record};
 use super::command::Selector;
 use super::events::{Event, EventKind};
 use super::model::{State, Volume};
@@ -354,7 +352,7 @@ impl State {
         // A ruling would tell this export that it holds nothing, and end its guest.
         if claim.holds && volume.unclaimed && !claim.want.is_goodbye() {
             let words = format!(
-                "the holder of volume `{}` has not reported since the recovery: try again",
+                "the client of volume `{}` has not reported since the recovery: try again",
                 volume.name
             );
             return Err(Refusal::new(Code::Recovering, words));

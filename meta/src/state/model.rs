@@ -7,9 +7,7 @@ use cairn_proto::codec::{DecodeError, Reader};
 use cairn_proto::ids::*;
 use cairn_proto::keys::Fingerprint;
 use cairn_proto::quorum::Quorums;
-use cairn_proto::replication::{
-    GroupConfig, Origin, {self},
-};
+use cairn_proto::replication::{self, GroupConfig, Origin};
 
 use crate::state::codec::{Code, numbered, record};
 use crate::state::events::Event;

@@ -8,9 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use axum::http::header::WWW_AUTHENTICATE;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
-use cairn_trust::secret_file::{
-    SecretError, {self},
-};
+use cairn_trust::secret_file::{self, SecretError};
 use ring::digest::{SHA256, digest};
 
 use super::limits::{TOKEN_CHARS_MAX, TOKEN_CHARS_MIN};

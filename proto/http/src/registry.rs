@@ -1,17 +1,13 @@
 //! Every counter and gauge of the process, and their text for Prometheus.
 
 use std::collections::BTreeMap;
-use std::fmt::{
-    Write as _, {self},
-};
+use std::fmt::{self, Write as _};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 
-use crate::catalog::{
-    Metric, {self},
-};
+use crate::catalog::{self, Metric};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Kind {

@@ -11,9 +11,7 @@ use zeroize::Zeroizing;
 
 use crate::certificate::pem;
 use crate::limits::{ROOTS_MAX, SECRET_FILE_BYTES_MAX};
-use crate::secret_file::{
-    SecretError, {self},
-};
+use crate::secret_file::{self, SecretError};
 use crate::{Authority, Certificate, Claims, Peer, Role, whole_file};
 
 const KEY_PREFIX: &str = "ed25519:";

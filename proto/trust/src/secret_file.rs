@@ -1,9 +1,7 @@
 //! Files with secrets.
 
 use std::fs::OpenOptions;
-use std::io::{
-    Read as _, {self},
-};
+use std::io::{self, Read as _};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 

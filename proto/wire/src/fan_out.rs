@@ -5,9 +5,7 @@
 //! disk, and a write is acknowledged with the second. Within one call nobody is preempted, and two calls are saved.
 #![allow(unsafe_code)]
 
-use std::io::{
-    IoSlice, {self},
-};
+use std::io::{self, IoSlice};
 use std::os::fd::{AsRawFd, BorrowedFd};
 
 use io_uring::{IoUring, opcode, types};

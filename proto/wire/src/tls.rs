@@ -5,16 +5,12 @@
 //! - Queue plaintext in an [`Outbox`]. Call [`Wire::seal`], and send [`Wire::ready`]. Do that after each step of a
 //!   handshake too, because the handshake has its own messages.
 
-use std::io::{
-    IoSlice, Read as _, Write as _, {self},
-};
+use std::io::{self, IoSlice, Read as _, Write as _};
 use std::sync::Arc;
 
 use cairn_trust::Distrust;
 use cairn_trust::limits::UNAUTHENTICATED_BYTES_MAX;
-use cairn_trust::rustls::{
-    ClientConfig, ClientConnection, Connection, ServerConfig, ServerConnection, {self},
-};
+use cairn_trust::rustls::{self, ClientConfig, ClientConnection, Connection, ServerConfig, ServerConnection};
 use cairn_trust::tls::{distrust_in, peer_certificate, server_name};
 
 use crate::limits::{RECORD_BYTES_MAX, SEAL_BYTES_MAX, SEAL_PIECES_MAX, SEALED_BYTES_MAX};

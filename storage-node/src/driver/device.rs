@@ -68,7 +68,7 @@ pub struct DeviceFile {
 #[derive(Debug, thiserror::Error)]
 pub enum DeviceError {
     /// There is nothing at the path, and no size to make a file with.
-    #[error("it does not exist: check the path, or give a size to make a file with")]
+    #[error("it does not exist: check the path. A node creates a file only if it is given a size")]
     Missing,
     /// There is no disk of this name, and a file in its place would be kept in memory.
     #[error(

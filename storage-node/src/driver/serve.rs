@@ -1,9 +1,7 @@
 //! The loop of a device's thread: completions in, the host, actions out, one submit.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{
-    IoSlice, {self},
-};
+use std::io::{self, IoSlice};
 use std::net::{TcpListener, TcpStream};
 use std::os::fd::OwnedFd;
 use std::rc::Rc;

@@ -9,9 +9,7 @@ use cairn_proto::units::ByteSize;
 
 use super::NodeError;
 use super::device::random;
-use crate::driver::{
-    DeviceFile, DevicePath, DriverError, {self},
-};
+use crate::driver::{self, DeviceFile, DevicePath, DriverError};
 use crate::store::{FormatParams, Identity, OpenError, Probe};
 
 /// What formatting a device would destroy.

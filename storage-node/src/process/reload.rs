@@ -89,7 +89,7 @@ impl Node {
                 Some(device) if device.volatile_cache == own.volatile_cache => {}
                 Some(_) => tracing::warn!(%path, "a restart is needed for: write_cache"),
                 None => {
-                    tracing::warn!(%path, "the device is taken out: copies that it still has count as away");
+                    tracing::warn!(%path, "the device is taken out: replicas that it still has count as down");
                     // Its thread ends what is in flight, and closes the device.
                     self.devices.retain(|device| device.index != place);
                     self.changes.vacant.insert(place);

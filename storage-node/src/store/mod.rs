@@ -27,9 +27,7 @@ use cairn_proto::views::StampedTable;
 use engine::Engine;
 pub use format::formatter::Formatter;
 pub use format::scrub_state::{ScrubCursor, ScrubState};
-pub use format::superblock::{
-    Identity, Probe, Superblock, Unused, probe, {self},
-};
+pub use format::superblock::{self, Identity, Probe, Superblock, Unused, probe};
 use index::Replica;
 use io::Io;
 pub use limits::{MemoryShare, StoreLimits};

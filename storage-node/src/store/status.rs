@@ -56,7 +56,7 @@ pub enum OpenError {
         found: u64,
     },
     /// It can't be understood, or what can't be done without is damaged.
-    #[error("the device is damaged: {words}; its other copies are on other devices: replace it")]
+    #[error("the device is damaged: {words}; its other replicas are on other devices: replace it")]
     Damaged {
         /// What is wrong.
         words: String,
@@ -83,7 +83,7 @@ pub enum OpenError {
     /// A block of the log can't be read: acknowledged writes may stand there.
     #[error(
         "{error}, while reading block {place} of the device, where its log goes on: acknowledged writes may stand \
-                 there, so it is not opened without it; check the disk and its cable, or replace it: its other copies are \
+                 there, so it is not opened without it; check the disk and its cable, or replace it: its other replicas are \
                  on other devices"
     )]
     LogUnreadable {

@@ -15,9 +15,7 @@ use cairn_proto::limits::{BLOCK_BYTES, SECTOR_BYTES};
 use cairn_proto::time::Time;
 
 use super::{Broken, History, Op, OpKind};
-use crate::checker::linear::{
-    BlockContent, BlockOp, Effect, Instant, Sectors, Verdict, {self},
-};
+use crate::checker::linear::{self, BlockContent, BlockOp, Effect, Instant, Sectors, Verdict};
 use crate::checker::pattern::{SECTORS_PER_BLOCK, ZEROES, writer_in};
 
 const ONE_INSTANT: &str = "a snapshot shows one instant";

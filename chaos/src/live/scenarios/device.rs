@@ -279,7 +279,7 @@ fn mend(run: &mut Run, k: u8) -> Result<(), Failure> {
             return renew(run, k);
         }
         if begun.elapsed() > MENDED_BOUND {
-            let words = format!("{node} is not mended after {MENDED_BOUND:?}: {}", problems.join("; "));
+            let words = format!("{node} is not repaired after {MENDED_BOUND:?}: {}", problems.join("; "));
             return Err(Failure::new(FailureKind::Unhealed, words));
         }
     }

@@ -19,7 +19,7 @@ const HEARTBEATS: Duration = Duration::from_secs(6);
 const AWAY: Duration = Duration::from_secs(3);
 /// The volume that tells that a node takes replicas again.
 const PROBE: &str = "drained";
-/// Volumes that are created until one has a copy on it: the emptiest nodes are taken, and there may be a few as empty.
+/// Volumes that are created until one has a replica on it: the emptiest nodes are taken, and there may be a few as empty.
 const PROBES: usize = 8;
 /// `cairn` was refused as things are now.
 const REFUSED: i32 = 6;
@@ -152,6 +152,6 @@ fn takes_copies(run: &mut Run, node: Part) -> Result<(), Failure> {
         ));
         return Ok(());
     }
-    let words = format!("{node} is drained no longer, and none of {PROBES} new volumes has a copy on it");
+    let words = format!("{node} is drained no longer, and none of {PROBES} new volumes has a replica on it");
     Err(Failure::new(FailureKind::Operation, words))
 }

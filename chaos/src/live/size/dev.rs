@@ -9,9 +9,7 @@ use cairn_testkit::dev::{Dev, DevDir, DevOptions};
 use serde_json::Value;
 
 use super::SizeOptions;
-use super::events::{
-    Events, {self},
-};
+use super::events::{self, Events};
 use super::figures::Figures;
 use super::guest::{Guest, under_load};
 use super::rig::setup;

@@ -11,9 +11,7 @@ use cairn_testkit::wait::wait_until;
 use serde_json::Value;
 
 use super::SizeOptions;
-use super::events::{
-    Events, {self},
-};
+use super::events::{self, Events};
 use super::figures::{Figures, mib};
 use super::guest::{Guest, Load, under_load};
 use super::rig::{Counts, EXPORT, NODES, Rig, RigOptions, setup};

@@ -17,9 +17,7 @@ use cairn_testkit::nbd::{Command, Connection};
 use cairn_testkit::rng::Rng;
 use cairn_testkit::wait::wait_until;
 
-use crate::checker::pattern::{
-    SECTORS_PER_BLOCK, Writer, ZEROES, {self},
-};
+use crate::checker::pattern::{self, SECTORS_PER_BLOCK, Writer, ZEROES};
 use crate::live::report::{Failure, FailureKind};
 use crate::live::run::IO_BOUND;
 use crate::live::stop;

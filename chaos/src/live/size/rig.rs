@@ -13,9 +13,7 @@ use cairn_testkit::scrape;
 use cairn_testkit::wait::wait_for;
 use serde_json::Value;
 
-use super::hollow::{
-    Filling, LoopDevice, {self},
-};
+use super::hollow::{self, Filling, LoopDevice};
 use crate::live::report::{Failure, FailureKind};
 use crate::live::run::IO_BOUND;
 use crate::live::stop;

@@ -9,9 +9,7 @@ use cairn_proto::ids::VolumeId;
 use cairn_testkit::rng::Rng;
 
 use super::Rule;
-use super::front_end::{
-    EVENT_IDX, LOG_ALL, MARKS_BYTES, PLAIN_FEATURES, RINGS, Ram, places, {self},
-};
+use super::front_end::{self, EVENT_IDX, LOG_ALL, MARKS_BYTES, PLAIN_FEATURES, RINGS, Ram, places};
 use super::guest::{Guest, MEMORY_BYTES, available_event, content};
 
 /// Steps of one walk.

@@ -7,9 +7,7 @@ use std::time::Duration;
 use cairn_api::Code;
 use cairn_client::core::api::{Advice, AttachmentReport};
 use cairn_client::repair_worker::Task;
-use cairn_meta::heal::{
-    HealSettings, View, {self},
-};
+use cairn_meta::heal::{self, HealSettings, View};
 use cairn_meta::limits::{HEAL_INTERVAL_MS, REPORT_INTERVAL_MS};
 use cairn_meta::raft::Ticket;
 use cairn_meta::state::command::{Command, DeviceReport, ReportDevices};

@@ -10,9 +10,7 @@ use std::time::Duration;
 use cairn_api::Code;
 use cairn_meta::heal::HealSettings;
 use cairn_meta::log::memory::MemoryLogStore;
-use cairn_meta::raft::{
-    MetaAction, MetaNode, NodeConfig, Ticket, {self},
-};
+use cairn_meta::raft::{self, MetaAction, MetaNode, NodeConfig, Ticket};
 use cairn_meta::state::command::{Command, InitCluster, Selector};
 use cairn_meta::state::model::{Device, Group, State};
 use cairn_meta::state::{FEATURE_LEVEL, Outcome};

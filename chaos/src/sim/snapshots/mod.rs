@@ -25,9 +25,7 @@ use cairn_proto::views::Kept;
 use cairn_testkit::rng::Rng;
 
 use super::actors::meta::Order;
-use super::actors::operator::{
-    Created, {self},
-};
+use super::actors::operator::{self, Created};
 use super::actors::{Actor, Input};
 use super::options::Options;
 use super::process::Process;

@@ -19,9 +19,7 @@ use serde_json::Value;
 
 use super::addresses::Loopback;
 use super::inject::netns::{Namespace, Network};
-use super::process::{
-    Guarded, {self},
-};
+use super::process::{self, Guarded};
 use super::wait::wait_for;
 
 /// How long a cluster may take to be able to create volumes, on a busy machine.

@@ -1,9 +1,7 @@
 //! Commands to an injector that runs as a process of its own: lines of text over a Unix socket, each with one line for
 //! an answer, `ok`, `ok WORDS` or `error: WORDS`.
 
-use std::io::{
-    BufRead as _, BufReader, Read as _, Write as _, {self},
-};
+use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -4,9 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::io::{
-    Read, Write, {self},
-};
+use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
@@ -19,9 +17,7 @@ use cairn_trust::Identity;
 use super::limits::{GARBAGE_ANSWER_BOUND, GARBAGE_BYTES_MAX, GARBAGE_CONNECTIONS_MAX, GARBAGE_SAMPLES_MAX};
 use crate::process;
 use crate::rng::Rng;
-use crate::tls::{
-    TlsStream, {self},
-};
+use crate::tls::{self, TlsStream};
 
 /// How often memory is looked at.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);

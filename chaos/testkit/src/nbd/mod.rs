@@ -6,9 +6,7 @@
 mod blocking;
 
 use std::collections::BTreeMap;
-use std::io::{
-    Read as _, Write as _, {self},
-};
+use std::io::{self, Read as _, Write as _};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Duration;

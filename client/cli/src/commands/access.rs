@@ -20,9 +20,7 @@ use super::{block_on, since, utc};
 use crate::args::Global;
 use crate::context::{client_of, command_config, credential};
 use crate::limits::META_DEADLINE;
-use crate::output::{
-    Table, {self},
-};
+use crate::output::{self, Table};
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum AccessCommand {

@@ -49,9 +49,9 @@ pub(crate) struct Detach {
 /// Which socket of which export.
 #[derive(Args, Debug)]
 pub(crate) struct Attachment {
-    /// The volume, or VOLUME@SNAPSHOT to read a snapshot
+    /// The volume, or VOLUME@SNAPSHOT for a read-only snapshot
     pub(crate) name: String,
-    /// Name the guest by this ID instead of by its process; take a new ID for each start and each migration
+    /// The ID that names the guest instead of its process; each start and each migration has a new one
     #[arg(long, value_name = "ID")]
     pub(crate) guest: Option<String>,
     /// The export's directory [default: `dir` under `[export]`, that of `cairn dev`, or /run/cairn]

@@ -6,9 +6,7 @@ use clap::Subcommand;
 
 use super::{call, node, status};
 use crate::args::Global;
-use crate::output::{
-    Table, {self},
-};
+use crate::output::{self, Table};
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum ExplainCommand {

@@ -1,11 +1,7 @@
 //! `cairn key`: key-encryption keys.
 
-use std::fs::{
-    File, OpenOptions, {self},
-};
-use std::io::{
-    Write as _, {self},
-};
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 

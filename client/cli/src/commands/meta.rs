@@ -12,15 +12,11 @@ use cairn_ops::{Failure, Kind};
 use cairn_trust::{Credential, Role};
 use clap::{Args, Subcommand};
 
-use super::recover::{
-    BackupMeta, RecoverMeta, {self},
-};
+use super::recover::{self, BackupMeta, RecoverMeta};
 use super::{call, health};
 use crate::args::{Global, host_port};
 use crate::context::{credential_path, named_config};
-use crate::output::{
-    Table, count, {self},
-};
+use crate::output::{self, Table, count};
 use crate::serve::meta::failure;
 use crate::serve::required;
 

@@ -9,9 +9,7 @@ use clap::{Args, Subcommand};
 
 use super::{ago, call, call_confirmed, explain, health, or_dash, percent, status};
 use crate::args::Global;
-use crate::output::{
-    Table, count, {self},
-};
+use crate::output::{self, Table, count};
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum NodeCommand {
@@ -46,7 +44,7 @@ pub(crate) struct ShowNode {
 pub(crate) struct ScrubNode {
     /// Its name or number
     pub(crate) node: String,
-    /// Only this device: the begin of its UUID; may be given more than once
+    /// Only this device: the start of its UUID; may be given more than once
     #[arg(long = "device", value_name = "UUID")]
     pub(crate) devices: Vec<String>,
 }

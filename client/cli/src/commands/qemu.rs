@@ -1,9 +1,7 @@
 //! Exports in other formats than raw and qcow2: `qemu-img convert` talks to an NBD server in this process.
 
 use std::ffi::OsStr;
-use std::io::{
-    IsTerminal as _, {self},
-};
+use std::io::{self, IsTerminal as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Stdio;
 

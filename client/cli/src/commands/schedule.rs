@@ -10,9 +10,7 @@ use clap::Subcommand;
 
 use super::{call, label, or_dash};
 use crate::args::Global;
-use crate::output::{
-    Table, {self},
-};
+use crate::output::{self, Table};
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum ScheduleCommand {

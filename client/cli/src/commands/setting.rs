@@ -30,11 +30,11 @@ pub(crate) enum SettingCommand {
 /// A setting of the cluster.
 #[derive(ValueEnum, Clone, Copy, Debug)]
 pub(crate) enum Setting {
-    /// How long a device may be down before its replicas are rebuilt elsewhere: 1s to 30d, at first 10m
+    /// How long a device may be down before its replicas are rebuilt elsewhere: 1s to 30d; default 10m
     RebuildAfter,
     /// How long a deleted volume stays in the trash
     TrashKeep,
-    /// Whether the trash and scheduled snapshots may go early to free a full device: on or off, at first off
+    /// Whether the trash and scheduled snapshots may go early to free a full device: on or off; default off
     PurgeWhenFull,
 }
 

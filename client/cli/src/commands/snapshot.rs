@@ -3,9 +3,7 @@
 use cairn_api::{Json, MetaClient, admin};
 use cairn_cli::config::Span;
 use cairn_ops::settle::{Obstacle, look_up_settled};
-use cairn_ops::snapshots::{
-    SnapshotName, all, exactly, explained, find, {self},
-};
+use cairn_ops::snapshots::{self, SnapshotName, all, exactly, explained, find};
 use cairn_ops::{Failure, Ops};
 use cairn_proto::units::ByteSize;
 use clap::{Args, Subcommand};
@@ -14,9 +12,7 @@ use serde_json::json;
 use super::{block_on, confirmed, label, size_if_known, utc};
 use crate::args::Global;
 use crate::context;
-use crate::output::{
-    Table, {self},
-};
+use crate::output::{self, Table};
 
 /// A test runs the indented lines in this order.
 pub(crate) const SNAPSHOT_HELP: &str = "\

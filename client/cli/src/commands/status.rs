@@ -11,9 +11,7 @@ use clap::Args;
 use super::{ago, call, health, meta, node, percent, since};
 use crate::args::Global;
 use crate::limits::{ASK_INTERVAL, CLIENTS_SHOWN_MAX, KNOWN_BOUND, REPAIRS_SHOWN_MAX};
-use crate::output::{
-    Table, count, {self},
-};
+use crate::output::{self, Table, count};
 
 /// Show how the cluster is.
 #[derive(Args, Debug)]
@@ -166,8 +164,9 @@ fn drains_table(drains: &[Drain]) -> String {
             drain.replicas_moving.to_string(),
             ago(since(drain.since_unix_ms)),
             match drain.state() {
+                DrainState::Empty if drain.device.is_some() => "holds nothing: `cairn device remove` can remove it",
                 DrainState::Empty => "holds nothing: it may be stopped and removed",
-                DrainState::NoPlace => "waits: no other failure domain has room, so add a node",
+                DrainState::NoPlace => "waits: no other failure domain has room, so add a node or a disk",
                 _ => "its replicas move elsewhere",
             }
             .to_string(),
@@ -301,7 +300,7 @@ pub(super) mod tests {
         insta::assert_snapshot!(drains_table(&drains), @"
         NODE    LEFT  OF  MOVING  SINCE  STATE
         node-3     5   8       2  0 s    its replicas move elsewhere
-        node-3     5   8       0  0 s    waits: no other failure domain has room, so add a node
+        node-3     5   8       0  0 s    waits: no other failure domain has room, so add a node or a disk
         node-3     0   8       0  0 s    holds nothing: it may be stopped and removed
         ");
         assert_eq!(drains_table(&[]), "");

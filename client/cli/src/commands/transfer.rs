@@ -3,16 +3,10 @@
 use std::path::PathBuf;
 
 use cairn_api::{Json, admin};
-use cairn_ops::copy::{
-    CopyJob, {self},
-};
+use cairn_ops::copy::{self, CopyJob};
 use cairn_ops::image::{Format, Told};
-use cairn_ops::transfer::export::{
-    Export, is_stdout, {self},
-};
-use cairn_ops::transfer::import::{
-    Destination, Import, {self},
-};
+use cairn_ops::transfer::export::{self, Export, is_stdout};
+use cairn_ops::transfer::import::{self, Destination, Import};
 use cairn_ops::volumes::create_request;
 use cairn_ops::{Failure, Ops};
 use cairn_proto::limits::REPLICAS_MAX;

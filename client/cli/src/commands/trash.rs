@@ -12,14 +12,12 @@ use serde_json::json;
 use super::{block_on, confirmed, size_if_known, utc};
 use crate::args::Global;
 use crate::context;
-use crate::output::{
-    Table, {self},
-};
+use crate::output::{self, Table};
 
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  cairn volume delete demo\n  cairn volume delete demo --now --yes")]
 pub(crate) struct DeleteVolume {
-    /// Which
+    /// The volume's name
     pub(crate) name: String,
     /// Do not ask. Needed where there is no terminal to ask on
     #[arg(long, short)]

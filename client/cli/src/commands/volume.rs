@@ -5,9 +5,7 @@ use std::str::FromStr;
 use cairn_api::admin::*;
 use cairn_api::{Code, Json, MetaClient};
 use cairn_ops::settle::{Obstacle, look_up_settled};
-use cairn_ops::snapshots::{
-    SnapshotName, {self},
-};
+use cairn_ops::snapshots::{self, SnapshotName};
 use cairn_ops::volumes::{DEFAULT_KEK, create_request, failed, look_up_same, update};
 use cairn_ops::{Failure, Ops, clones};
 use cairn_proto::ids::VolumeId;
@@ -16,21 +14,13 @@ use cairn_proto::units::ByteSize;
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::json;
 
-use super::recover::{
-    AdoptVolume, {self},
-};
-use super::transfer::{
-    CopyVolume, ExportVolume, ImportVolume, {self},
-};
-use super::trash::{
-    DeleteVolume, {self},
-};
+use super::recover::{self, AdoptVolume};
+use super::transfer::{self, CopyVolume, ExportVolume, ImportVolume};
+use super::trash::{self, DeleteVolume};
 use super::{ago, block_on, health, label, since, size_if_known};
 use crate::args::Global;
 use crate::context;
-use crate::output::{
-    Table, count, {self},
-};
+use crate::output::{self, Table, count};
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum VolumeCommand {
@@ -140,14 +130,14 @@ impl Encrypt {
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  cairn volume show demo")]
 pub(crate) struct ShowVolume {
-    /// Which
+    /// The volume's name
     pub(crate) name: String,
 }
 
 #[derive(Args, Debug)]
 #[command(after_help = "Example:\n  cairn volume resize demo 20GiB\n  cairn volume resize demo +5GiB")]
 pub(crate) struct ResizeVolume {
-    /// Which
+    /// The volume's name
     pub(crate) name: String,
     /// Its new size, as 20GiB, or what to add, as +5GiB; it can't become smaller
     pub(crate) size: Growth,
@@ -179,7 +169,7 @@ whichever volume has it then. Give that name to no volume until the guest has st
 Example:
   cairn volume rename demo web-1")]
 pub(crate) struct RenameVolume {
-    /// Which
+    /// The volume's name
     pub(crate) name: String,
     /// Its new name
     pub(crate) new_name: String,
@@ -196,7 +186,7 @@ Example:
   cairn volume set golden --public
   cairn volume set demo --shared=false")]
 pub(crate) struct SetVolume {
-    /// Which
+    /// The volume's name
     pub(crate) name: String,
     /// Add or replace a label; may be repeated
     #[arg(long = "label", group = "change", value_name = "KEY=VALUE", value_parser = label)]
@@ -214,7 +204,7 @@ pub(crate) struct SetVolume {
     #[arg(long, group = "change", value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     #[arg(conflicts_with_all = ["labels", "remove_labels", "description", "public"])]
     pub(crate) shared: Option<bool>,
-    /// With --shared: take the disk from a guest that has left without a goodbye
+    /// With --shared: take the disk from a guest that did not disconnect cleanly
     #[arg(long, requires = "shared")]
     pub(crate) force: bool,
 }
@@ -268,7 +258,7 @@ pub(crate) struct FlattenVolume {
                         Example:\n  cairn volume rekey vm1 --kek 2027"
 )]
 pub(crate) struct RekeyVolume {
-    /// Which
+    /// The volume's name
     pub(crate) name: String,
     /// The new key-encryption key
     #[arg(long, value_name = "NAME")]

@@ -1,9 +1,7 @@
 //! The logs of the parts, shown here.
 
 use std::fs::File;
-use std::io::{
-    Read as _, Seek as _, SeekFrom, {self},
-};
+use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
 
 use super::layout::{Layout, Part};

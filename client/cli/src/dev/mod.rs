@@ -38,9 +38,7 @@ use crate::commands::block_on;
 use crate::context::client_of;
 use crate::dev::args::Dev;
 use crate::limits::{DEV_MEMORY, LOG_FOLLOW_INTERVAL, RESTART_CALM, RESTART_PAUSES, START_BOUND, TIMEOUT_INTERVAL};
-use crate::output::{
-    count, {self},
-};
+use crate::output::{self, count};
 use crate::serve::export::socket_access;
 use crate::serve::{StopSignals, refuse_canary};
 

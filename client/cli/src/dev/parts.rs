@@ -1,9 +1,7 @@
 //! The processes of the cluster: their configuration, their start, their end.
 
 use std::collections::BTreeMap;
-use std::fs::{
-    OpenOptions, {self},
-};
+use std::fs::{self, OpenOptions};
 use std::io;
 use std::net::SocketAddr;
 use std::os::unix::fs::DirBuilderExt as _;

@@ -20,9 +20,7 @@ use super::probe::{ProbeError, read_first_block};
 use super::say;
 use crate::dev::args::VolumeSpec;
 use crate::limits::{POLL_INTERVAL, PROBES_MAX};
-use crate::output::{
-    count, {self},
-};
+use crate::output::{self, count};
 
 /// The volume of a new cluster for which none was asked.
 const FIRST_VOLUME: (&str, ByteSize) = ("demo", ByteSize(1 << 30));

@@ -16,9 +16,7 @@ use cairn_trust::Role;
 use super::reload::Reloader;
 use super::{Settings, Shutdown, credential, shutdown_requested};
 use crate::args::Global;
-use crate::context::{
-    named_config, {self},
-};
+use crate::context::{self, named_config};
 use crate::serve::args::{Export, Socket};
 
 pub(crate) fn run(global: &'static Global, args: &'static Export) -> Result<(), Failure> {

@@ -1,9 +1,7 @@
 //! Where logs go.
 
 use std::fs::{File, OpenOptions};
-use std::io::{
-    IsTerminal as _, {self},
-};
+use std::io::{self, IsTerminal as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock, PoisonError};
 

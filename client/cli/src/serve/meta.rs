@@ -10,9 +10,7 @@ use cairn_trust::Credential;
 use super::reload::Reloader;
 use super::{Settings, credential, required};
 use crate::args::Global;
-use crate::context::{
-    named_config, {self},
-};
+use crate::context::{self, named_config};
 use crate::serve::args::Meta;
 
 pub(crate) fn run(global: &'static Global, args: &'static Meta) -> Result<(), Failure> {

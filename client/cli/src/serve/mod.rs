@@ -20,9 +20,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use cairn_cli::config::ProcessSection;
-use cairn_client::planted::{
-    Planted, {self},
-};
+use cairn_client::planted::{self, Planted};
 use cairn_http::{HttpPort, MetricsError};
 use cairn_ops::{Failure, Kind};
 use cairn_wire::busy_poll::BUSY_POLL_DEFAULT;

@@ -5,9 +5,7 @@ use std::time::Duration;
 use cairn_api::MetaClient;
 use cairn_cli::config::{Config, DeviceSection, Span, WriteCache};
 use cairn_client::planted;
-use cairn_client::repair_worker::{
-    Task, Tasks, {self},
-};
+use cairn_client::repair_worker::{self, Task, Tasks};
 use cairn_http::MetricsError;
 use cairn_ops::{Failure, Kind};
 use cairn_proto::ids::{Generation, VolumeId};
@@ -21,9 +19,7 @@ use tokio::sync::watch;
 use super::reload::Reloader;
 use super::{Settings, Shutdown, credential, host_name, required};
 use crate::args::Global;
-use crate::context::{
-    named_config, {self},
-};
+use crate::context::{self, named_config};
 use crate::limits::{RATE_MIN, SCRUB_INTERVAL_MAX};
 
 pub(crate) fn run(global: &'static Global, args: &'static super::args::Node) -> Result<(), Failure> {

@@ -1,9 +1,7 @@
 //! What libnbd and QEMU meet at the edges: odd sizes and offsets, refused requests, empty images, and a cluster that
 //! starts after them.
 
-use std::fs::{
-    File, {self},
-};
+use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::net::UnixStream;
 use std::process::Command;

@@ -1,9 +1,7 @@
 //! Parts of the cluster die, freeze and come back while it is used: no error, no mismatch, nothing stale.
 
 use cairn_testkit::dev::Dev;
-use cairn_testkit::fio::{
-    Target, {self},
-};
+use cairn_testkit::fio::{self, Target};
 use cairn_testkit::nbd::Connection;
 use cairn_testkit::process::run;
 use cairn_testkit::stamped::Stamped;

@@ -4,12 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cairn_testkit::dev::Dev;
-use cairn_testkit::fio::{
-    Target, {self},
-};
-use cairn_testkit::process::{
-    Resident, {self},
-};
+use cairn_testkit::fio::{self, Target};
+use cairn_testkit::process::{self, Resident};
 use cairn_testkit::tools;
 
 use crate::support::start;

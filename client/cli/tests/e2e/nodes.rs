@@ -2,9 +2,7 @@
 
 use cairn_testkit::dev::{Dev, DevOptions};
 use cairn_testkit::nbd::Connection;
-use cairn_testkit::process::{
-    CommandLine, run, {self},
-};
+use cairn_testkit::process::{self, CommandLine, run};
 use cairn_testkit::wait::wait_until;
 use rustix::process::Signal;
 use serde_json::{Value, json};

@@ -8,9 +8,7 @@ use std::time::Duration;
 use cairn_testkit::cluster::{Cluster, ClusterOptions, Part};
 use cairn_testkit::inject::netns;
 use cairn_testkit::nbd::Connection;
-use cairn_testkit::process::{
-    Guarded, {self},
-};
+use cairn_testkit::process::{self, Guarded};
 use cairn_testkit::tools;
 use cairn_testkit::wait::{wait_for, wait_until};
 use cairn_trust::Credential;

@@ -17,9 +17,7 @@ use cairn_testkit::dev::Dev;
 use cairn_testkit::nbd::{ANSWER_BOUND, Connection};
 use cairn_testkit::process::{Ran, run};
 use cairn_testkit::rng::Rng;
-use cairn_testkit::tls::{
-    TlsStream, {self},
-};
+use cairn_testkit::tls::{self, TlsStream};
 use cairn_testkit::wait::{wait_for, wait_until};
 use cairn_testkit::{nbd, process};
 use cairn_trust::{Credential, Identity};

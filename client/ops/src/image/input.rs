@@ -1,9 +1,7 @@
 //! A file or a pipe that is read by offset.
 
 use std::fs::File;
-use std::io::{
-    BufReader, Read, Seek as _, SeekFrom, {self},
-};
+use std::io::{self, BufReader, Read, Seek as _, SeekFrom};
 use std::ops::Range;
 use std::os::unix::fs::{FileExt as _, FileTypeExt as _};
 use std::sync::Arc;

@@ -4,9 +4,7 @@
 use std::io::BufRead as _;
 use std::path::{Path, PathBuf};
 
-use ring::digest::{
-    Context, {self},
-};
+use ring::digest::{self, Context};
 
 use super::input::{needs_file, unreadable};
 use super::{Format, Input, Packing, cut_off, damaged};

@@ -1,9 +1,7 @@
 //! Writes qcow2 in one pass: header, refcount table, refcount blocks, L1 table, L2 tables, data.
 
 use std::fs::File;
-use std::io::{
-    Write, {self},
-};
+use std::io::{self, Write};
 use std::os::unix::fs::FileExt as _;
 use std::time::{Duration, UNIX_EPOCH};
 

@@ -1,9 +1,7 @@
 //! `cairn volume export`.
 
 use std::fs::File;
-use std::io::{
-    BufWriter, Read as _, Write, {self},
-};
+use std::io::{self, BufWriter, Read as _, Write};
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 
@@ -15,9 +13,7 @@ use super::base::{Base, Digests};
 use super::target::Target;
 pub use super::target::is_stdout;
 use super::{Disk, Session, Source, in_thread};
-use crate::image::{
-    Backing, Content, Digest, Format, Layout, Lineage, Packing, SnapshotId, {self},
-};
+use crate::image::{self, Backing, Content, Digest, Format, Layout, Lineage, Packing, SnapshotId};
 use crate::limits::COPY_PIECE_BYTES;
 use crate::snapshots::SnapshotName;
 use crate::volumes::look_up;

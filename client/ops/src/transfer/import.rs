@@ -10,9 +10,7 @@ use cairn_proto::units::ByteSize;
 use cairn_wire::file_lock::Usage;
 
 use super::file::Locked;
-use super::increment::{
-    Known, {self},
-};
+use super::increment::{self, Known};
 use super::{Leftover, Session, Writer, in_thread};
 use crate::image::{Format, Header, Image, Input, Told, names_other_files};
 use crate::volumes::{look_up, look_up_if_there, name_taken, update};

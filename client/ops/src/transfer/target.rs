@@ -1,11 +1,7 @@
 //! Where an export goes. A file gets its name only when it is complete and durable.
 
-use std::fs::{
-    File, {self},
-};
-use std::io::{
-    IsTerminal as _, Seek as _, SeekFrom, {self},
-};
+use std::fs::{self, File};
+use std::io::{self, IsTerminal as _, Seek as _, SeekFrom};
 use std::os::fd::{AsFd as _, AsRawFd as _};
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};

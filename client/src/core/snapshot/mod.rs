@@ -15,9 +15,7 @@ use std::collections::BTreeMap;
 
 use cairn_proto::ids::Correlation;
 use cairn_proto::message::{Envelope, Hello, Message, Purpose};
-use cairn_proto::replication::{
-    OpError, OpToken, Operation, OriginBlocks, OriginRead, Outcome, {self},
-};
+use cairn_proto::replication::{self, OpError, OpToken, Operation, OriginBlocks, OriginRead, Outcome};
 use cairn_proto::time::Time;
 use cairn_proto::units::BlockRange;
 use smallvec::smallvec;

@@ -1,8 +1,6 @@
 //! What the driver makes of the answers of meta.
 
-use cairn_proto::capability::{
-    ClusterKey, Rights, {self},
-};
+use cairn_proto::capability::{self, ClusterKey, Rights};
 use cairn_proto::descriptor::Descriptor;
 use cairn_proto::ids::Epoch;
 

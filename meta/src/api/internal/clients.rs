@@ -22,9 +22,7 @@ use crate::api::volumes::{change_volume, with_usage};
 use crate::limits::{ATTACHMENT_REPORTS_MAX, CHANGES_MAX, TEXT_BYTES_MAX};
 use crate::server::driver::World;
 use crate::state::access::Rpc;
-use crate::state::command::{
-    Selector, {self},
-};
+use crate::state::command::{self, Selector};
 use crate::state::recovery::{NoteHolding, holder_unknown};
 use crate::state::{Outcome, Refusal, model};
 

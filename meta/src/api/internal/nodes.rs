@@ -22,9 +22,7 @@ use crate::retention::ViewBytes;
 use crate::server::driver::World;
 use crate::server::soft::Looked;
 use crate::state::access::Access;
-use crate::state::command::{
-    DeviceRegistration, {self},
-};
+use crate::state::command::{self, DeviceRegistration};
 use crate::state::recovery::NO_RUN;
 use crate::state::{Outcome, Refusal};
 

@@ -15,9 +15,7 @@ use crate::api::volumes::change_volume;
 use crate::limits::{OPEN_SNAPSHOTS_MAX, TEXT_BYTES_MAX};
 use crate::server::driver::World;
 use crate::state::access::Rpc;
-use crate::state::command::{
-    Selector, {self},
-};
+use crate::state::command::{self, Selector};
 use crate::state::model;
 
 pub(crate) async fn open_snapshot(call: Call, request: OpenSnapshotRequest) -> Result<OpenSnapshotResponse, Status> {

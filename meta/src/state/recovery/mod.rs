@@ -293,6 +293,6 @@ impl State {
 pub(crate) fn holder_unknown() -> Refusal {
     Refusal::new(
         Code::Recovering,
-        "the metadata was recovered, and the volume's holder has not reported yet: try again",
+        "the metadata was recovered, and the volume's client has not reported yet: try again",
     )
 }

@@ -473,6 +473,11 @@ fn error_of(status: &Status, address: &str) -> ClientError {
             message: status.message().to_string(),
             outcome_unknown: false,
         },
+        None if status.code() == tonic::Code::Unimplemented => ClientError {
+            code: Code::Unreachable,
+            message: format!("{address} answers, but does not know this call: does it run another version of Cairn?"),
+            outcome_unknown: false,
+        },
         None => ClientError {
             code: Code::Unreachable,
             message: format!(

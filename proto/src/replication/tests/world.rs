@@ -13,9 +13,7 @@ use super::model::{Answer, Device, Held, content, write_of};
 use super::random::Random;
 use super::{GROUPS, VOLUME};
 use crate::block::{BlockState, Content};
-use crate::capability::{
-    ClusterKey, Rights, {self},
-};
+use crate::capability::{self, ClusterKey, Rights};
 use crate::card::DeviceCard;
 use crate::ids::*;
 use crate::keys::Fingerprint;

@@ -3,9 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use cairn_meta::raft::{
-    Ticket, {self},
-};
+use cairn_meta::raft::{self, Ticket};
 use cairn_meta::snapshot_jobs::{Action, Progress, Proposal, SnapshotJobs, Wish};
 use cairn_meta::state::Refusal;
 use cairn_meta::state::command::{Command, Selector};

@@ -1,9 +1,7 @@
 //! One direction of one connection: bytes that were read from one end and not yet written to the other.
 
 use std::collections::VecDeque;
-use std::io::{
-    Read as _, Write as _, {self},
-};
+use std::io::{self, Read as _, Write as _};
 use std::net::{Shutdown, TcpStream};
 use std::time::{Duration, Instant};
 

@@ -3,9 +3,7 @@ use std::net::{TcpListener, TcpStream};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::super::control::{
-    Control, {self},
-};
+use super::super::control::{self, Control};
 use super::*;
 use crate::wait::wait_until;
 

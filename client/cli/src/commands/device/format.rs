@@ -1,8 +1,6 @@
 //! `cairn device format`.
 
-use std::io::{
-    IsTerminal as _, {self},
-};
+use std::io::{self, IsTerminal as _};
 use std::path::PathBuf;
 
 use cairn_ops::{Failure, Kind};
@@ -28,9 +26,8 @@ Examples:
   cairn device format /dev/sdb --wipe-foreign /dev/sdb
 
 A device that holds anything is refused unless that is named. A blank device needs no formatting: the node that is started
-with it formats it for its cluster. Other devices are made blank, but a device of Cairn, which is formatted for the cluster
-that it belonged to, with its UUID and a new incarnation: what it held is gone, and the cluster knows. --cluster and --blank
-say otherwise.")]
+with it formats it for its cluster. A device of Cairn is formatted for its old cluster, with its UUID and a new incarnation: its
+data is gone, and the cluster knows that. Any other device is made blank. --cluster and --blank change this.")]
 pub(crate) struct FormatDevice {
     /// A block device or a file
     #[arg(value_name = "DEVICE")]

@@ -20,9 +20,7 @@ use super::node::{device_state, location};
 use super::{call, call_confirmed, explain, or_dash, percent};
 use crate::args::Global;
 use crate::limits::{ASK_INTERVAL, LOCATE_BOUND};
-use crate::output::{
-    Table, count, {self},
-};
+use crate::output::{self, Table, count};
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum DeviceCommand {
@@ -45,7 +43,9 @@ pub(crate) enum DeviceCommand {
         off: bool,
     },
     /// Empty a device: its replicas are made elsewhere, and it gets no new ones
-    #[command(after_help = "For a dead device this ends the wait.\n\nExample:\n  cairn device drain bd5cf62d --yes")]
+    #[command(
+        after_help = "The replicas of a dead device are rebuilt at once, without the wait of `rebuild-after`.\n\nExample:\n  cairn device drain bd5cf62d --yes"
+    )]
     Drain {
         /// The start of its UUID, or the serial number of its disk
         device: String,

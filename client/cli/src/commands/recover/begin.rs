@@ -13,13 +13,9 @@ use crate::args::Global;
 use crate::commands::meta::Server;
 use crate::commands::recover::{BackupMeta, RecoverMeta};
 use crate::commands::{block_on, utc};
-use crate::context::{
-    Found, credential_path, meta_client, named_config, {self},
-};
+use crate::context::{self, Found, credential_path, meta_client, named_config};
 use crate::limits::RECOVERY_ASK_DEADLINE;
-use crate::output::{
-    count, {self},
-};
+use crate::output::{self, count};
 use crate::serve::meta::failure;
 
 pub(crate) fn backup(global: &Global, args: &BackupMeta) -> Result<(), Failure> {

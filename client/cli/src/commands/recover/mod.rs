@@ -17,9 +17,7 @@ use super::meta::FirstServer;
 use crate::args::Global;
 use crate::context::meta_client;
 use crate::limits::RECOVERY_POLL_INTERVAL;
-use crate::output::{
-    confirm, count, {self},
-};
+use crate::output::{self, confirm, count};
 
 #[derive(Args, Debug)]
 #[command(after_help = "\

@@ -4,9 +4,7 @@ use std::path::Path;
 
 use cairn_testkit::machine::workload::{BOUND, Vm};
 use cairn_testkit::machine::{Guest, VHOST_USER};
-use cairn_testkit::process::{
-    CommandLine, run, {self},
-};
+use cairn_testkit::process::{self, CommandLine, run};
 use cairn_testkit::wait::wait_until;
 use rustix::process::Signal;
 use serde_json::json;

@@ -15,13 +15,9 @@ use self::requests::Taken;
 pub use self::requests::Token;
 use super::block::Disk;
 use super::limits::{REGIONS_MAX, RINGS_MAX};
-use super::marks::{
-    AllMarks, {self},
-};
+use super::marks::{self, AllMarks};
 use super::memory::{GuestMemory, Memory};
-use super::message::{
-    Header, Message, Violation, {self},
-};
+use super::message::{self, Header, Message, Violation};
 use super::ring::{Broken, Layout, Ring};
 
 const READ_ONLY: u64 = 1 << 5;

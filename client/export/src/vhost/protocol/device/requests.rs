@@ -3,9 +3,7 @@
 use cairn_client::volume::api::{VolumeError, VolumeOp, VolumeReply};
 
 use super::{Action, Awaited, Device, Run};
-use crate::vhost::protocol::block::{
-    Request, Status, {self},
-};
+use crate::vhost::protocol::block::{self, Request, Status};
 use crate::vhost::protocol::limits::{HELD_BYTES_MAX, REQUESTS_MAX};
 use crate::vhost::protocol::memory::Memory;
 use crate::vhost::protocol::ring::{Broken, Chain};

@@ -226,6 +226,8 @@ fn permuted(index: u64, count: u64) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use anyhow::Context;
+
     use super::*;
 
     #[test]

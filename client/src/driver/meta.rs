@@ -69,8 +69,10 @@ pub enum OpenError {
 }
 
 fn not_found(name: &str) -> String {
-    let noun = if name.contains('@') { "snapshot" } else { "volume" };
-    format!("there is no {noun} `{name}`: `cairn {noun} list` shows those that exist")
+    match name.contains('@') {
+        true => format!("there is no snapshot `{name}`: `cairn snapshot list` shows those that exist"),
+        false => format!("there is no volume `{name}`: `cairn volume list` shows those that exist"),
+    }
 }
 
 impl From<MetaError> for OpenError {

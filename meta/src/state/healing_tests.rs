@@ -260,7 +260,7 @@ fn silence_and_return_are_written_down_once() {
         (noted[0].1.kind, noted[0].1.device),
         (EventKind::DeviceDown, Some(device(1)))
     );
-    assert_eq!(noted[0].1.message, "device 01010101 of node `n1` is silent");
+    assert_eq!(noted[0].1.message, "device 01010101 of node `n1` is down");
     fixture
         .apply(node("n1", [""; 3], vec![registration(device(1))]))
         .unwrap();

@@ -157,8 +157,6 @@ mod tests {
 
     /// Runs `sh serve ROLE --config FILE`, where `serve` is a script: from outside it looks as a part of the cluster does.
     fn stand_in(layout: &Layout, role: &str, config: &Path) -> std::process::Child {
-        // It waits for input without another process: that would look the same for a moment.
-        fs::write(layout.dir().join("serve"), "read line\n").unwrap();
         let mut command = Command::new("sh");
         command
             .args(["serve", role, "--config"])
@@ -172,6 +170,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let layout = Layout::new(Some(dir.path())).unwrap();
         layout.create().unwrap();
+        // The script waits for input without another process: that would look the same for a moment.
+        fs::write(layout.dir().join("serve"), "read line\n").unwrap();
         let mut ours = stand_in(&layout, "node", &layout.part_config(Part::Node(2)));
         let mut other = stand_in(&layout, "node", Path::new("/elsewhere/conf/node-2.toml"));
         let mut role = stand_in(&layout, "meta", &layout.part_config(Part::Node(2)));

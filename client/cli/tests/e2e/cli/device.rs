@@ -172,7 +172,7 @@ fn the_device_of_a_killed_cluster_is_read_and_a_flipped_bit_is_found_and_named()
         serde_json::json!([{ "volume_id": id, "data_bytes": bytes }])
     );
     assert_eq!(
-        (&found["checked"]["data_bytes"], &found["space"]["data_bytes"]),
+        (&found["verified"]["data_bytes"], &found["space"]["data_bytes"]),
         (&bytes.into(), &bytes.into())
     );
     let (text, _) = ends(0, &["device", "inspect", path]);

@@ -16,7 +16,7 @@ const ENCRYPT: &str = r#"
 import json, sys
 from cryptography.hazmat.primitives.ciphers import Cipher, aead, algorithms, modes
 kek, wrapped, cluster, volume, number, plain = json.loads(sys.argv[1])
-owner = b"cairn-volume-key-1" + bytes.fromhex(cluster.replace('-', '')) + volume.to_bytes(8, "little")
+owner = b"cairn-volume-key-1" + bytes(cluster) + volume.to_bytes(8, "little")
 key = aead.AESGCM(bytes.fromhex(kek)).decrypt(bytes(wrapped[1:13]), bytes(wrapped[13:]), owner)
 print(list(Cipher(algorithms.AES(key), modes.XTS(number.to_bytes(16, "little"))).encryptor().update(bytes(plain))))
 "#;

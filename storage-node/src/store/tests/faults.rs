@@ -228,7 +228,7 @@ fn a_last_batch_that_can_not_be_read_is_kept_and_its_damage_reported() {
 #[test]
 fn damage_to_any_one_block_of_the_newest_checkpoint_loses_nothing() {
     let mut damaged = 0;
-    for seed in 0..cairn_testkit::seeds(2, 6) {
+    for seed in 0..6 {
         let mut prng = Prng::new(seed);
         let mut rig = Rig::new(1100, StoreLimits::tiny(), seed);
         rig.create();

@@ -331,7 +331,7 @@ fn difference_but_for(broken: &Broken, expected: &Model, found: &Model) -> Optio
 #[test]
 fn the_store_does_what_a_plain_map_does() {
     let (mut done, mut in_part) = ([0; 7], 0);
-    for seed in 0..cairn_testkit::seeds(2, 10) {
+    for seed in 0..10 {
         let mut story = Story::new(seed);
         for _ in 0..60 {
             story.step();

@@ -513,7 +513,7 @@ fn the_images_have_records_of_several_pages_and_a_log_that_changed_its_run() {
 #[test]
 fn a_dropped_batch_whose_successor_was_lost_is_found_out() {
     let (mut found, mut survived) = (0, 0);
-    for seed in 0..cairn_testkit::seeds(10, 40) {
+    for seed in 0..40 {
         let mut rig = Rig::new(BLOCKS, limits(), seed);
         rig.create();
         rig.write(0, 0, 3, 1);

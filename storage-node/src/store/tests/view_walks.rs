@@ -161,16 +161,14 @@ pub(super) fn walk(seed: u64, planted: Planted) -> u32 {
 
 #[test]
 fn all_views_are_right_while_pages_are_being_removed() {
-    let with_pages_left: u32 = (0..cairn_testkit::seeds(1, 4))
-        .map(|seed| walk(seed, Planted::Nothing))
-        .sum();
+    let with_pages_left: u32 = (0..4).map(|seed| walk(seed, Planted::Nothing)).sum();
     assert!(with_pages_left > 20, "{with_pages_left}");
 }
 
 #[test]
 fn what_replay_loses_shows_no_wrong_block_and_frees_none_twice() {
     let mut losses = 0;
-    for seed in 0..cairn_testkit::seeds(4, 16) {
+    for seed in 0..16 {
         let limits = StoreLimits {
             checkpoint_log_pages: 200,
             checkpoint_dirty_pages: 200,

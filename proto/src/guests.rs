@@ -36,7 +36,7 @@ pub struct Guest {
     pub export: ExportId,
     /// Its process id on the export's host, if the name is that of a process.
     pub process: Option<u32>,
-    /// For people; at most [`GUEST_MESSAGE_BYTES_MAX`](crate::limits::GUEST_WORDS_BYTES_MAX).
+    /// For people; at most [`GUEST_MESSAGE_BYTES_MAX`](crate::limits::GUEST_MESSAGE_BYTES_MAX).
     pub words: String,
 }
 

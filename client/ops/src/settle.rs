@@ -33,7 +33,7 @@ impl Obstacle {
 /// Looks up a volume, and first takes it from a holder that has died on this host.
 ///
 /// Only the cluster notices the death of a command on another host, and only it undoes an import. If that is the
-/// obstacle, this waits for at most [`DEAD_COMMAND_BOUND`]. The volume may still be in use afterwards.
+/// obstacle, this waits for at most `DEAD_COMMAND_BOUND`. The volume may still be in use afterwards.
 pub async fn look_up_settled(ops: &Ops, verb: &str, name: &str, obstacle: Obstacle) -> Result<admin::Volume, Failure> {
     let (began, mut said) = (Instant::now(), String::new());
     loop {

@@ -83,7 +83,7 @@ fn issued(authority: &Authority, name: &str, key: PublicKey, changed: (Principal
 
 /// The dead devices, if they decide whether volumes can do without this principal.
 fn silent(world: &World<'_>, name: &str, force: bool) -> Result<Vec<cairn_proto::ids::DeviceId>, Refusal> {
-    match !force && world.state.devices().values().any(|device| device.principal == name) {
+    match !force && world.state.lookup().devices_by_principal.of(name).next().is_some() {
         true => world.soft.known_silent(world.state, world.now),
         false => Ok(Vec::new()),
     }

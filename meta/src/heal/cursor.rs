@@ -1,14 +1,13 @@
 //! Look-ups in rising order, for what the leader does with every volume each second.
 
-use std::collections::{BTreeMap, btree_map};
 use std::iter::Peekable;
 
 /// Walks through a map once, instead of searching it for each key.
-pub(super) struct Cursor<'a, K, V>(Peekable<btree_map::Iter<'a, K, V>>);
+pub(super) struct Cursor<I: Iterator>(Peekable<I>);
 
-impl<'a, K: Ord, V> Cursor<'a, K, V> {
-    pub(super) fn new(map: &'a BTreeMap<K, V>) -> Self {
-        Cursor(map.iter().peekable())
+impl<'a, K: Ord + 'a, V: 'a, I: Iterator<Item = (&'a K, &'a V)>> Cursor<I> {
+    pub(super) fn new(map: impl IntoIterator<IntoIter = I>) -> Self {
+        Cursor(map.into_iter().peekable())
     }
 
     /// The value of a key that is greater than all keys asked for before.

@@ -249,8 +249,8 @@ impl<T: Code> Code for Vec<T> {
 
     fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let count = reader.count("list", LIST_MAX)?;
-        // Grows as items are really there: a count alone allocates nothing.
-        let mut items = Vec::new();
+        // A count alone allocates little. The short lists, of which there are millions, waste nothing.
+        let mut items = Vec::with_capacity(count.min(8));
         for _ in 0..count {
             items.push(T::decode(reader)?);
         }
@@ -278,6 +278,20 @@ impl<K: Code + Ord, V: Code> Code for std::collections::BTreeMap<K, V> {
             map.insert(key, value);
         }
         Ok(map)
+    }
+}
+
+impl<K: Code + Ord + Clone, V: Code + Clone> Code for crate::state::map::Map<K, V> {
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.put_u32(self.len() as u32);
+        for (key, value) in self {
+            key.encode(out);
+            value.encode(out);
+        }
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        std::collections::BTreeMap::decode(reader).map(Self::from_iter)
     }
 }
 

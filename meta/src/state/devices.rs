@@ -25,8 +25,8 @@ impl State {
                 ),
             ));
         }
-        let known = self.nodes.iter().find(|(_, node)| node.name == command.name);
-        let id = match known {
+        let known = self.lookup().nodes_by_name.of(&command.name).next();
+        let id = match known.map(|id| (id, &self.nodes[id])) {
             Some((_, node)) if node.principal != by && !(self.is_recovering() && node.run == NO_RUN) => {
                 let (name, owner) = (&node.name, &node.principal);
                 let words = format!("node `{name}` belongs to `{owner}`: use that credential, or another --name");
@@ -43,7 +43,7 @@ impl State {
             None => {
                 check_share(
                     by,
-                    self.nodes.values().map(|node| &node.principal),
+                    self.lookup().nodes_by_principal.of(by),
                     NODES_PER_PRINCIPAL_MAX,
                     "nodes",
                 )?;
@@ -102,22 +102,24 @@ impl State {
             ));
         }
         self.check_owner(node, device)?;
-        let known = self.devices.get(&id);
-        if known.is_none() && self.devices.len() >= DEVICES_MAX {
+        let is_new = !self.devices.contains_key(&id);
+        if is_new && self.devices.len() >= DEVICES_MAX {
             return Err(Refusal::new(
                 Code::TooMany,
                 format!("the cluster has {DEVICES_MAX} devices, and that is the limit: remove some first"),
             ));
         }
-        if known.is_none() {
-            let owners = self.devices.values().map(|device| &device.principal);
+        if is_new {
+            self.follow_changes();
+            let by = &self.nodes[&node].principal;
             check_share(
-                &self.nodes[&node].principal,
-                owners,
+                by,
+                self.lookup().devices_by_principal.of(by),
                 DEVICES_PER_PRINCIPAL_MAX,
                 "devices",
             )?;
         }
+        let known = self.devices.get(&id);
         // A run opens a device once, so what the same run says with a lower sequence is an earlier message that comes late.
         let run = self.nodes[&node].run;
         let known_before = known.filter(|known| known.run != run);
@@ -154,13 +156,13 @@ impl State {
         let was_failed = known.is_some_and(|known| known.state == DeviceState::Failed);
         // Formatted anew: what was a member under the former incarnation will not come back.
         let mut superseded = Vec::new();
-        for (former_id, former) in self.formats_of_mut(id.uuid).filter(|(former, _)| **former != id) {
-            if former.is_in_use() {
+        self.devices.change_range(formats(id.uuid), |former_id, former| {
+            if *former_id != id && former.is_in_use() {
                 superseded.push(*former_id);
                 former.retire(DeviceState::Replaced, time_ms);
             }
             former.principal.clone_from(&record.principal);
-        }
+        });
         let words = record.trouble.clone();
         self.devices.insert(id, record);
         let note = |state: &mut State, kind, what: &str, cause: &str| {
@@ -291,13 +293,10 @@ impl State {
     pub(crate) fn devices_with(&self, uuid: DeviceUuid) -> impl Iterator<Item = (&DeviceId, &Device)> {
         self.devices.range(formats(uuid))
     }
-
-    pub(super) fn formats_of_mut(&mut self, uuid: DeviceUuid) -> impl Iterator<Item = (&DeviceId, &mut Device)> {
-        self.devices.range_mut(formats(uuid))
-    }
 }
 
-fn formats(uuid: DeviceUuid) -> std::ops::RangeInclusive<DeviceId> {
+/// The ids of a device in all its formats.
+pub(super) fn formats(uuid: DeviceUuid) -> std::ops::RangeInclusive<DeviceId> {
     let id = |incarnation| DeviceId {
         uuid,
         incarnation: Incarnation(incarnation),
@@ -306,8 +305,8 @@ fn formats(uuid: DeviceUuid) -> std::ops::RangeInclusive<DeviceId> {
 }
 
 /// Refuses one more of something if the principal has its share already.
-fn check_share<'a>(by: &str, owners: impl Iterator<Item = &'a String>, max: usize, what: &str) -> Result<(), Refusal> {
-    if by.is_empty() || owners.filter(|owner| *owner == by).count() < max {
+fn check_share(by: &str, owned: impl Iterator, max: usize, what: &str) -> Result<(), Refusal> {
+    if by.is_empty() || owned.count() < max {
         return Ok(());
     }
     let words = format!("`{by}` has {max} {what}, which is the limit: give each host a credential of its own");

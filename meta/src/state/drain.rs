@@ -22,7 +22,7 @@ impl State {
     /// The replicas that a node has or is getting: each group, and the device that it is on. Replicas that only a rescue
     /// set names are among them.
     pub fn replicas_on(&self, node: NodeId) -> impl Iterator<Item = (&GroupId, &Group, DeviceId)> {
-        let devices = self.devices.iter().filter(move |(_, device)| device.node == node);
+        let devices = self.devices_of(node);
         devices.flat_map(|(device, _)| self.replicas_on_device(*device))
     }
 

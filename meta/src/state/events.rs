@@ -311,7 +311,7 @@ impl State {
         self.last_event += 1;
         self.events.insert(self.last_event, event);
         while self.events.len() > EVENTS_KEPT {
-            self.events.pop_first();
+            self.events.remove(&(self.last_event + 1 - self.events.len() as u64));
         }
     }
 

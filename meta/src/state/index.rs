@@ -9,23 +9,24 @@ use std::ops::Deref;
 use cairn_proto::ids::{DeviceId, GroupId, VolumeId};
 
 use crate::limits::SELF_CHECK_RECORDS_MAX;
+use crate::state::map::{Map, Set};
 use crate::state::model::{Group, State, Volume};
 
 /// All groups. Other modules read them as a map, and change them only through [`State::put_group`] and
 /// [`State::remove_groups`].
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Groups {
-    map: BTreeMap<GroupId, Group>,
+    map: Map<GroupId, Group>,
     index: Index,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 struct Index {
     /// The shape with which the groups of each volume are counted.
-    shapes: BTreeMap<VolumeId, Shape>,
+    shapes: Map<VolumeId, Shape>,
     /// Has only devices that a group names.
-    devices: BTreeMap<DeviceId, Duties>,
-    not_whole: BTreeSet<GroupId>,
+    devices: Map<DeviceId, Duties>,
+    not_whole: Set<GroupId>,
 }
 
 /// What the index needs of a volume.
@@ -53,7 +54,7 @@ static NO_DUTIES: Duties = Duties {
 };
 
 impl Deref for Groups {
-    type Target = BTreeMap<GroupId, Group>;
+    type Target = Map<GroupId, Group>;
 
     fn deref(&self) -> &Self::Target {
         &self.map
@@ -62,7 +63,7 @@ impl Deref for Groups {
 
 impl Groups {
     /// Groups without an index. [`State::reindex`] must follow.
-    pub(super) fn unindexed(map: BTreeMap<GroupId, Group>) -> Groups {
+    pub(super) fn unindexed(map: Map<GroupId, Group>) -> Groups {
         Groups {
             map,
             index: Index::default(),
@@ -88,7 +89,7 @@ impl State {
             .map(|(index, _)| GroupId { volume, index })
             .collect();
         let Groups { map, index } = &mut self.groups;
-        let removed: Vec<_> = ids.iter().filter_map(|id| map.remove_entry(id)).collect();
+        let removed: Vec<_> = ids.iter().filter_map(|id| Some((*id, map.remove(id)?))).collect();
         for (id, group) in &removed {
             index.subtract(*id, group);
         }
@@ -112,6 +113,7 @@ impl State {
             .map(|(id, volume)| (volume.name.clone(), *id))
             .collect();
         self.groups.index = Index::of(self);
+        self.follow_changes();
     }
 
     /// Whether the index equals one that is computed anew.
@@ -130,7 +132,7 @@ impl State {
     }
 
     /// All groups except those that have exactly `R` members, all in sync.
-    pub fn groups_not_whole(&self) -> &BTreeSet<GroupId> {
+    pub fn groups_not_whole(&self) -> &Set<GroupId> {
         &self.groups.index.not_whole
     }
 
@@ -165,7 +167,7 @@ impl Index {
     }
 
     fn add(&mut self, id: GroupId, group: &Group, volume: &Volume) {
-        let shape = *self.shapes.entry(id.volume).or_insert(Shape {
+        let shape = *self.shapes.get_or_insert_with(id.volume, || Shape {
             group_bytes: volume.group_bytes(),
             replicas: volume.replicas.into(),
         });
@@ -174,7 +176,7 @@ impl Index {
             self.not_whole.insert(id);
         }
         for device in &named {
-            let duties = self.devices.entry(*device).or_default();
+            let duties = self.devices.get_or_insert_with(*device, Duties::default);
             duties.groups.insert(id);
             duties.promised_bytes += u128::from(shape.group_bytes);
             // While a replica moves, the group names a device more and counts for no replica set.

@@ -19,6 +19,8 @@ mod healing_tests;
 pub mod history;
 mod index;
 pub mod labels;
+mod lookup;
+pub mod map;
 mod members;
 pub mod model;
 pub mod nodes;
@@ -129,9 +131,9 @@ impl State {
         let by = logged.by.as_ref().map_or("", |caller| &caller.name);
         let first_event = self.last_event + 1;
         let outcome = self.dispatch(time_ms, by, &logged.command);
-        for (_, event) in self.events.range_mut(first_event..) {
-            event.by.clone_from(&logged.by);
-        }
+        self.events
+            .change_range(first_event.., |_, event| event.by.clone_from(&logged.by));
+        self.follow_changes();
         if self.checks_itself() {
             assert_eq!(self.check_invariants(), Ok(()), "after {:?}", logged.command);
             assert!(self.is_indexed(), "the index is wrong after {:?}", logged.command);
@@ -264,7 +266,7 @@ impl State {
         if groups != self.groups.len() {
             return fail("a group has no volume".to_string());
         }
-        let oldest = self.events.first_key_value().map(|(id, _)| *id);
+        let oldest = self.events.keys().next().copied();
         if oldest.is_some_and(|id| id == 0 || id + self.events.len() as u64 != self.last_event + 1) {
             return fail("the events have a gap".to_string());
         }

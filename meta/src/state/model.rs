@@ -15,6 +15,8 @@ use crate::state::guests::Guests;
 use crate::state::history::History;
 use crate::state::index::Groups;
 use crate::state::labels::Notes;
+use crate::state::lookup::Lookup;
+use crate::state::map::Map;
 use crate::state::nodes::DeviceLife;
 use crate::state::principals::Principal;
 use crate::state::recovery::Recovery;
@@ -278,7 +280,7 @@ impl Volume {
 }
 
 /// Everything that Raft agrees on. Pure: it changes through [`State::apply`] alone, and equal commands give equal
-/// bytes.
+/// bytes. A copy shares the large maps, and costs almost nothing.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct State {
     pub(crate) cluster: Option<ClusterId>,
@@ -295,21 +297,22 @@ pub struct State {
     pub(crate) releases: u64,
     /// Ids of the metadata servers that were removed.
     pub(crate) former_members: Vec<u64>,
-    pub(crate) principals: BTreeMap<String, Principal>,
+    pub(crate) principals: Map<String, Principal>,
     /// Revoked keys, the oldest first. The list only grows.
     pub(crate) revoked: Vec<Fingerprint>,
-    pub(crate) volumes: BTreeMap<VolumeId, Volume>,
+    pub(crate) volumes: Map<VolumeId, Volume>,
     pub(crate) groups: Groups,
-    pub(crate) devices: BTreeMap<DeviceId, Device>,
-    pub(crate) nodes: BTreeMap<NodeId, Node>,
+    pub(crate) devices: Map<DeviceId, Device>,
+    pub(crate) nodes: Map<NodeId, Node>,
     pub(crate) settings: Settings,
     pub(crate) members: BTreeMap<u64, Member>,
     /// The id of the newest event.
     pub(crate) last_event: u64,
     /// The last events, by id.
-    pub(crate) events: BTreeMap<u64, Event>,
+    pub(crate) events: Map<u64, Event>,
     /// Derived from `volumes`, not encoded.
-    pub(crate) names: BTreeMap<String, VolumeId>,
+    pub(crate) names: Map<String, VolumeId>,
+    pub(crate) lookup: Lookup,
 }
 
 impl Code for ChecksumAlgorithm {
@@ -352,22 +355,22 @@ impl State {
     }
 
     /// The volumes.
-    pub fn volumes(&self) -> &BTreeMap<VolumeId, Volume> {
+    pub fn volumes(&self) -> &Map<VolumeId, Volume> {
         &self.volumes
     }
 
     /// The groups of all volumes.
-    pub fn groups(&self) -> &BTreeMap<GroupId, Group> {
+    pub fn groups(&self) -> &Map<GroupId, Group> {
         &self.groups
     }
 
     /// The devices.
-    pub fn devices(&self) -> &BTreeMap<DeviceId, Device> {
+    pub fn devices(&self) -> &Map<DeviceId, Device> {
         &self.devices
     }
 
     /// The storage nodes.
-    pub fn nodes(&self) -> &BTreeMap<NodeId, Node> {
+    pub fn nodes(&self) -> &Map<NodeId, Node> {
         &self.nodes
     }
 
@@ -382,7 +385,7 @@ impl State {
     }
 
     /// The volumes outside the trash, by name.
-    pub fn names(&self) -> &BTreeMap<String, VolumeId> {
+    pub fn names(&self) -> &Map<String, VolumeId> {
         &self.names
     }
 

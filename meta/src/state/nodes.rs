@@ -11,6 +11,7 @@ use cairn_proto::ids::{DeviceId, GroupId, NodeId};
 use crate::limits::{GONE_KEPT_MS, MAINTENANCE_MS_MAX};
 use crate::state::codec::record;
 use crate::state::command::{DeviceRegistration, RegisterNode};
+use crate::state::devices::formats;
 use crate::state::events::{Event, EventKind};
 use crate::state::model::{Device, DeviceState, Drain, Node};
 use crate::state::stop::Outage;
@@ -153,7 +154,8 @@ impl State {
         let (id, name) = (command.node, self.node(command.node)?.name.clone());
         self.check_keeps_nothing(|device| self.devices.get(device).is_some_and(|device| device.node == id))?;
         check_empty(self.replicas_on(id).count(), &format!("node drain {name}"))?;
-        for device in self.devices.values_mut().filter(|device| device.node == id) {
+        for device in Vec::from_iter(self.lookup().devices_by_node.of(id).copied()) {
+            let device = self.devices.get_mut(&device).expect("it was just found");
             device.retire(DeviceState::Removed, time_ms);
         }
         self.nodes.remove(&id);
@@ -170,15 +172,14 @@ impl State {
         self.check_keeps_nothing(|device| *device == id)?;
         // Its earlier formats go with it.
         let goes = |other: &DeviceId, device: &Device| *other == id || !device.is_in_use();
-        let formats = self.devices_with(id.uuid).filter(|(other, device)| goes(other, device));
-        let copies = formats.flat_map(|(other, _)| self.replicas_on_device(*other));
+        let going = self.devices_with(id.uuid).filter(|(other, device)| goes(other, device));
+        let copies = going.flat_map(|(other, _)| self.replicas_on_device(*other));
         check_empty(copies.count(), &format!("device drain {}", id.uuid))?;
-        for (_, device) in self
-            .formats_of_mut(id.uuid)
-            .filter(|(other, device)| goes(other, device))
-        {
-            device.retire(DeviceState::Removed, time_ms);
-        }
+        self.devices.change_range(formats(id.uuid), |other, device| {
+            if goes(other, device) {
+                device.retire(DeviceState::Removed, time_ms);
+            }
+        });
         let message = format!("{} was removed", self.device_message(&id));
         self.note_device(Event::new(time_ms, EventKind::DeviceRemoved, message), id);
         Ok(Outcome::Done)

@@ -10,6 +10,7 @@ use crate::limits::{
     TEXT_BYTES_MAX,
 };
 use crate::state::codec::record;
+use crate::state::devices::formats;
 use crate::state::events::{Event, EventKind};
 use crate::state::model::{Device, DeviceState, State};
 use crate::state::{Outcome, Refusal, is_name};
@@ -257,10 +258,11 @@ impl State {
         let principal = self.shut_out(time_ms, name, command.force, &command.silent)?;
         let mut failed = Vec::new();
         let cause = format!("credential `{name}` was revoked");
-        for (id, device) in &mut self.devices {
-            if device.principal == *name && device.state == DeviceState::Active {
+        for id in Vec::from_iter(self.lookup().devices_by_principal.of(name).copied()) {
+            let device = self.devices.get_mut(&id).expect("it was just found");
+            if device.state == DeviceState::Active {
                 (device.state, device.trouble) = (DeviceState::Failed, cause.clone());
-                failed.push(*id);
+                failed.push(id);
             }
         }
         for id in failed {
@@ -286,12 +288,11 @@ impl State {
         self.principals.remove(name);
         self.recovery.returned.remove(name);
         self.revoked.extend(principal.keys());
-        let mut held = 0;
-        for volume in self.volumes.values_mut() {
-            if volume.holder.take_if(|holder| holder.principal == name).is_some() {
-                (volume.replicas_equal, volume.holder_revoked) = (false, true);
-                held += 1;
-            }
+        let volumes = Vec::from_iter(self.lookup().volumes_by_holder.of(name).copied());
+        let held = volumes.len();
+        for id in volumes {
+            let volume = self.volumes.get_mut(&id).expect("it was just found");
+            (volume.holder, volume.replicas_equal, volume.holder_revoked) = (None, false, true);
         }
         let message = format!(
             "credential `{name}` ({}) was revoked; volumes that it held: {held}",
@@ -306,12 +307,9 @@ impl State {
         let is_theirs = |id: &DeviceId| self.devices[id].principal == name;
         let stays =
             |id: &&DeviceId| !is_theirs(id) && self.devices[*id].state == DeviceState::Active && !silent.contains(id);
-        for (id, group) in self
-            .groups
-            .iter()
-            .filter(|(_, group)| group.in_sync.iter().any(is_theirs))
-        {
-            let volume = &self.volumes[&id.volume];
+        let devices = self.lookup().devices_by_principal.of(name);
+        let groups = self.resolve(devices.flat_map(|device| self.groups_on(device)));
+        for (_, volume, group) in groups.filter(|(_, _, group)| group.in_sync.iter().any(is_theirs)) {
             let needed = if volume.allow_single_replica {
                 1
             } else {
@@ -335,10 +333,10 @@ impl State {
             return Err(Refusal::new(Code::InvalidArgument, words));
         }
         let mut last = None;
-        for (id, device) in self.formats_of_mut(*uuid) {
+        self.devices.change_range(formats(*uuid), |id, device| {
             device.principal.clone_from(name);
             last = Some(*id);
-        }
+        });
         let words = format!("there is no device {uuid}: `cairn node show` lists the devices of a node");
         let id = last.ok_or_else(|| Refusal::new(Code::DeviceNotFound, words))?;
         let message = format!("{} was assigned to `{name}`", self.device_message(&id));
@@ -347,8 +345,7 @@ impl State {
     }
 
     fn check_new_key(&self, key: Fingerprint) -> Result<(), Refusal> {
-        let mut in_use = self.principals.values().flat_map(Principal::keys);
-        if self.revoked.contains(&key) || in_use.any(|known| known == key) {
+        if self.revoked.contains(&key) || self.lookup().principals_by_key.of(key).next().is_some() {
             return Err(Refusal::new(
                 Code::InvalidArgument,
                 format!("key {key} was used before: generate a new one"),

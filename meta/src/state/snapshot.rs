@@ -101,7 +101,7 @@ impl State {
             members: Code::decode(&mut reader)?,
             last_event: Code::decode(&mut reader)?,
             events: Code::decode(&mut reader)?,
-            names: Default::default(),
+            ..State::default()
         };
         reader.finish()?;
         if let Some(id) = state.groups.keys().find(|id| !state.volumes.contains_key(&id.volume)) {

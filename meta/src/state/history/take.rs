@@ -169,7 +169,7 @@ impl State {
     }
 
     pub(super) fn check_snapshot_count(&self, more: usize) -> Result<(), Refusal> {
-        let count: usize = self.volumes.values().map(|volume| volume.history.snapshots.len()).sum();
+        let count = self.lookup().snapshots;
         if count + more <= SNAPSHOTS_MAX {
             return Ok(());
         }

@@ -160,7 +160,7 @@ impl State {
     fn give_up(&mut self, time_ms: u64, devices: BTreeSet<DeviceId>) {
         for id in devices {
             self.recovery.lost.insert(id);
-            let device = self.devices.entry(id).or_insert_with(unheard_device);
+            let device = self.devices.get_or_insert_with(id, unheard_device);
             (device.state, device.trouble) = (DeviceState::Failed, "given up in a recovery".to_string());
             let message = format!("{} was given up", self.device_message(&id));
             self.note_device(Event::new(time_ms, EventKind::DeviceFailed, message), id);
@@ -292,7 +292,7 @@ impl State {
         self.volumes.insert(id, volume);
         for (mut group, index) in groups.into_iter().zip((0..).map(GroupIndex)) {
             for device in group.named() {
-                self.devices.entry(*device).or_insert_with(|| {
+                self.devices.get_or_insert_with(*device, || {
                     let mut gone = unheard_device();
                     gone.retire(DeviceState::Replaced, time_ms);
                     gone

@@ -23,7 +23,12 @@ impl State {
     }
 
     pub(super) fn keep_newer(&mut self, time_ms: u64, id: VolumeId, device: DeviceId) {
-        if self.recovery.newer.entry(id).or_default().insert(device) {
+        if self
+            .recovery
+            .newer
+            .get_or_insert_with(id, Default::default)
+            .insert(device)
+        {
             let (words, name) = (self.device_message(&device), &self.volumes[&id].name);
             let message = format!("{words} may have a newer replica of volume `{name}` than the one that is served");
             self.note_device(

@@ -34,6 +34,7 @@ use crate::limits::GENERATION_STEP;
 use crate::state::codec::record;
 use crate::state::command::Selector;
 use crate::state::events::{Event, EventKind};
+use crate::state::map::Map;
 use crate::state::model::{Member, State};
 use crate::state::volumes::not_found;
 use crate::state::{FEATURE_LEVEL, Refusal};
@@ -60,15 +61,15 @@ record! {
         /// Ids that earlier incarnations may have drawn (M3).
         pub unknown: UnknownIds,
         /// The volumes that are not served.
-        pub found: BTreeMap<VolumeId, Found>,
+        pub found: Map<VolumeId, Found>,
         /// The last grant that the old state knows, for each volume that had a guest (M4).
-        pub last_grants: BTreeMap<VolumeId, LastGrant>,
+        pub last_grants: Map<VolumeId, LastGrant>,
         /// The devices that have reported all that they hold.
         pub heard: BTreeSet<DeviceId>,
         /// The devices that the operator has given up.
         pub lost: BTreeSet<DeviceId>,
         /// Devices whose replicas of a served volume may be newer than what is served (M5).
-        pub newer: BTreeMap<VolumeId, BTreeSet<DeviceId>>,
+        pub newer: Map<VolumeId, BTreeSet<DeviceId>>,
         /// The principals that were listed again (M9).
         pub returned: BTreeSet<String>,
     }
@@ -104,9 +105,7 @@ impl State {
         self.recovery.last_grants = self.last_grants();
         self.unserve_all();
         (self.incarnation, self.members, self.former_members) = (restart.incarnation, restart.members, Vec::new());
-        for node in self.nodes.values_mut() {
-            node.run = NO_RUN;
-        }
+        self.nodes.change_range(.., |_, node| node.run = NO_RUN);
         let first = restart.incarnation.0;
         if !restart.planted.is(Planted::IdsNotRaised) {
             self.recovery.unknown.insert(self.last_volume + 1..=first);
@@ -147,7 +146,7 @@ impl State {
     }
 
     /// A volume whose holder has not reported since an earlier recovery keeps its entry.
-    fn last_grants(&self) -> BTreeMap<VolumeId, LastGrant> {
+    fn last_grants(&self) -> Map<VolumeId, LastGrant> {
         let served = self.volumes.iter().map(|(id, it)| (id, &it.holder, it.unclaimed));
         let found = self.found().iter().map(|(id, it)| (id, &it.holder, true));
         let grants = served.chain(found).filter_map(|(id, holder, is_unclaimed)| {
@@ -161,11 +160,12 @@ impl State {
     }
 
     fn unserve_all(&mut self) {
-        for found in self.recovery.found.values_mut() {
+        self.recovery.found.change_range(.., |_, found| {
             (found.holder, found.sealed_on) = (None, BTreeSet::new());
             found.groups.values_mut().for_each(|group| group.copies.clear());
-        }
-        for (id, mut volume) in std::mem::take(&mut self.volumes) {
+        });
+        for (&id, volume) in std::mem::take(&mut self.volumes).iter() {
+            let mut volume = volume.clone();
             let mut found = Found {
                 generation: volume.generation,
                 described_by: self.incarnation,
@@ -199,7 +199,7 @@ impl State {
     }
 
     /// The volumes that are known, and not served.
-    pub fn found(&self) -> &BTreeMap<VolumeId, Found> {
+    pub fn found(&self) -> &Map<VolumeId, Found> {
         &self.recovery.found
     }
 
@@ -275,7 +275,7 @@ impl State {
     pub(super) fn not_served(&self, selector: &Selector) -> Refusal {
         let may_exist = match selector {
             Selector::Id(id) => self.is_undecided(*id),
-            Selector::Name(name) => self.found().values().any(|found| found.name() == Some(name)),
+            Selector::Name(name) => self.lookup().found_by_name.of(name).next().is_some(),
         };
         self.check_not_recovering().err().unwrap_or_else(|| match may_exist {
             true => Refusal::new(

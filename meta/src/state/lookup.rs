@@ -1,0 +1,144 @@
+//! Finds records by something other than their key, so that no command visits all of them.
+//!
+//! It keeps a copy of each map, and follows what differs from it. So no change can bypass it. It is current between
+//! commands; a command that needs its own changes calls [`State::follow_changes`].
+
+use cairn_proto::ids::{DeviceId, NodeId, VolumeId};
+use cairn_proto::keys::Fingerprint;
+
+use crate::state::map::{Map, Set};
+use crate::state::model::{Device, Node, State, Volume};
+use crate::state::principals::Principal;
+use crate::state::recovery::Found;
+
+/// Derived, not encoded.
+#[derive(Clone, Default)]
+pub(crate) struct Lookup {
+    volumes: Map<VolumeId, Volume>,
+    found: Map<VolumeId, Found>,
+    devices: Map<DeviceId, Device>,
+    nodes: Map<NodeId, Node>,
+    principals: Map<String, Principal>,
+    tables: Tables,
+}
+
+/// What can be looked up.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Tables {
+    /// Snapshots and bookmarks of all volumes.
+    pub(crate) snapshots: usize,
+    pub(crate) volumes_with_snapshots: Set<VolumeId>,
+    pub(crate) volumes_in_trash: Set<VolumeId>,
+    /// By the principal of the holder.
+    pub(crate) volumes_by_holder: Table<String, VolumeId>,
+    pub(crate) volumes_by_origin: Table<VolumeId, VolumeId>,
+    pub(crate) found_by_origin: Table<VolumeId, VolumeId>,
+    pub(crate) found_by_name: Table<String, VolumeId>,
+    pub(crate) devices_by_node: Table<NodeId, DeviceId>,
+    pub(crate) devices_by_principal: Table<String, DeviceId>,
+    pub(crate) nodes_by_name: Table<String, NodeId>,
+    pub(crate) nodes_by_principal: Table<String, NodeId>,
+    pub(crate) principals_by_key: Table<Fingerprint, String>,
+}
+
+/// The ids of the records that have some value. `None` is never stored: it is where a search begins.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Table<K: Ord, I: Ord>(Set<(K, Option<I>)>);
+
+impl<K: Ord + Clone, I: Ord + Clone> Table<K, I> {
+    /// The ids, in order.
+    pub(crate) fn of<Q: Into<K>>(&self, key: Q) -> impl Iterator<Item = &I> + use<'_, K, I, Q> {
+        let key = key.into();
+        let later = self.0.range((key.clone(), None)..);
+        later.map_while(move |(found, id)| id.as_ref().filter(|_| *found == key))
+    }
+
+    fn follow<V, L: IntoIterator<Item = K>>(&mut self, (id, old, new): Change<'_, I, V>, keys: impl Fn(&V) -> L) {
+        let of = |record: Option<&V>| record.map(&keys).into_iter().flatten();
+        if of(old).ne(of(new)) {
+            for key in of(old) {
+                self.0.remove(&(key, Some(id.clone())));
+            }
+            self.0.extend(of(new).map(|key| (key, Some(id.clone()))));
+        }
+    }
+}
+
+impl<K: Ord, I: Ord> Default for Table<K, I> {
+    fn default() -> Self {
+        Table(Set::new())
+    }
+}
+
+type Change<'a, K, V> = (&'a K, Option<&'a V>, Option<&'a V>);
+
+fn follow<K: Ord + Clone, V: Clone + Eq>(seen: &mut Map<K, V>, now: &Map<K, V>, note: impl FnMut(Change<'_, K, V>)) {
+    now.changes_since(seen).for_each(note);
+    *seen = now.clone();
+}
+
+fn follow_set(set: &mut Set<VolumeId>, (id, old, new): Change<'_, VolumeId, Volume>, belongs: fn(&Volume) -> bool) {
+    match (old.is_some_and(belongs), new.is_some_and(belongs)) {
+        (false, true) => set.insert(*id),
+        (true, false) => set.remove(id),
+        _ => None,
+    };
+}
+
+impl State {
+    pub(crate) fn lookup(&self) -> &Tables {
+        &self.lookup.tables
+    }
+
+    /// The devices of a node, former ones included.
+    pub fn devices_of(&self, node: NodeId) -> impl Iterator<Item = (&DeviceId, &Device)> {
+        self.lookup().devices_by_node.of(node).map(|id| (id, &self.devices[id]))
+    }
+
+    pub(super) fn follow_changes(&mut self) {
+        let (seen, origin) = (&mut self.lookup, |it: &Volume| Some(it.history.origin?.volume));
+        let tables = &mut seen.tables;
+        follow(&mut seen.volumes, &self.volumes, |change| {
+            let count = |volume: Option<&Volume>| volume.map_or(0, |it| it.history.snapshots.len());
+            tables.snapshots = tables.snapshots + count(change.2) - count(change.1);
+            follow_set(&mut tables.volumes_with_snapshots, change, |it| {
+                !it.history.snapshots.is_empty()
+            });
+            follow_set(&mut tables.volumes_in_trash, change, |it| it.trash.is_some());
+            tables
+                .volumes_by_holder
+                .follow(change, |it| Some(it.holder.as_ref()?.principal.clone()));
+            tables.volumes_by_origin.follow(change, origin);
+        });
+        follow(&mut seen.found, &self.recovery.found, |change| {
+            tables.found_by_origin.follow(change, |it| origin(it.record.as_ref()?));
+            tables.found_by_name.follow(change, |it| it.name().map(String::from));
+        });
+        follow(&mut seen.devices, &self.devices, |change| {
+            tables.devices_by_node.follow(change, |it| [it.node]);
+            tables.devices_by_principal.follow(change, |it| [it.principal.clone()]);
+        });
+        follow(&mut seen.nodes, &self.nodes, |change| {
+            tables.nodes_by_name.follow(change, |it| [it.name.clone()]);
+            tables.nodes_by_principal.follow(change, |it| [it.principal.clone()]);
+        });
+        follow(&mut seen.principals, &self.principals, |change| {
+            tables.principals_by_key.follow(change, Principal::keys);
+        });
+    }
+}
+
+/// The copies are left out: the state compares the maps themselves.
+impl PartialEq for Lookup {
+    fn eq(&self, other: &Lookup) -> bool {
+        self.tables == other.tables
+    }
+}
+
+impl Eq for Lookup {}
+
+impl std::fmt::Debug for Lookup {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.tables.fmt(f)
+    }
+}

@@ -147,7 +147,7 @@ impl Story {
     /// Clients attach all volumes, and eject the device from the groups that it is in.
     fn eject_everywhere(&mut self, number: u8) -> Vec<GroupId> {
         let mut ejected = vec![];
-        for (id, group) in self.fixture.0.groups().clone() {
+        for (&id, group) in &self.fixture.0.groups().clone() {
             let volume = Selector::Id(id.volume);
             let attach = Attach {
                 volume: volume.clone(),

@@ -174,9 +174,9 @@ impl Leader {
     }
 
     fn set_free(&mut self, bytes_of_1000: u64) {
-        for device in self.fixture.0.devices.values_mut() {
+        self.fixture.0.devices.change_range(.., |_, device| {
             (device.capacity_bytes, device.used_bytes) = (1000, 1000 - bytes_of_1000);
-        }
+        });
     }
 }
 

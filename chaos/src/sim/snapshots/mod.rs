@@ -317,7 +317,7 @@ impl World {
             );
             return Err(self.broken("a snapshot stays until it is deleted", words));
         }
-        for (id, volume) in state.volumes().clone() {
+        for (&id, volume) in &state.volumes().clone() {
             self.note_clone(id, &volume)?;
             for (layer, snapshot) in &volume.history.snapshots {
                 if volume.history.rollback.as_ref().is_some_and(|last| last.head <= *layer) {

@@ -66,6 +66,8 @@ const _: () = assert!(DRAIN_DEADLINE.as_millis() + RELEASE_DEADLINE.as_millis() 
 pub(crate) const PROBES_MAX: usize = 256;
 /// How often `cairn dev --foreground-logs` looks for new lines.
 pub(crate) const LOG_FOLLOW_INTERVAL: Duration = Duration::from_millis(100);
+/// How often `cairn dev` looks for a request to add nodes.
+pub(crate) const GROWTH_INTERVAL: Duration = Duration::from_millis(250);
 /// How often `cairn events --follow` asks.
 pub(crate) const EVENTS_INTERVAL: Duration = Duration::from_secs(1);
 /// Events that are shown unless told otherwise.

@@ -33,7 +33,7 @@ pub(crate) struct Dev {
     /// A volume to create unless it exists, as demo:1GiB; may be repeated [default: demo:1GiB in a new cluster]
     #[arg(long = "volume", value_name = "NAME:SIZE")]
     pub(crate) volumes: Vec<VolumeSpec>,
-    /// Storage nodes [default: 3, or as many as DIR has]
+    /// Storage nodes; adds those that DIR lacks, also while its cluster runs [default: 3, or as many as DIR has]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=DEV_NODES_MAX))]
     pub(crate) nodes: Option<u32>,
     /// Metadata servers: 1, 3 or 5 [default: 3, or as many as DIR has]

@@ -165,6 +165,11 @@ impl Layout {
         self.sub("dev.toml")
     }
 
+    /// A request for more nodes, while the cluster runs.
+    pub(crate) fn growth(&self) -> PathBuf {
+        self.sub("run").join("grow.toml")
+    }
+
     /// The key-encryption keys of encrypted volumes.
     pub(crate) fn keks(&self) -> PathBuf {
         self.sub("keys")

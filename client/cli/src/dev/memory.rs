@@ -152,6 +152,19 @@ impl Memory {
         }
         Ok(changed)
     }
+
+    /// Adds nodes with free ports until there are so many. Returns the new ones.
+    pub(crate) fn add_nodes(&mut self, nodes: u32) -> Result<Vec<Part>, Failure> {
+        let mut chooser = Chooser::new(self.parts.values());
+        let added: Vec<Part> = (self.counts().1 + 1..=nodes).map(Part::Node).collect();
+        let mut parts = self.parts.clone();
+        for part in &added {
+            let (listen, metrics) = (Some(chooser.choose()?), chooser.choose()?);
+            parts.insert(part.to_string(), Ports { listen, metrics });
+        }
+        self.parts = parts;
+        Ok(added)
+    }
 }
 
 fn loopback(port: u16) -> SocketAddr {

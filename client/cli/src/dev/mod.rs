@@ -4,10 +4,11 @@
 //! else.
 //!
 //! Reading order: `layout` (the directory), `memory` (ports that stay the same), `lock` (one at a time), `parts` (the
-//! processes), `ready` and `probe` (until volumes can be used), `logs`.
+//! processes), `ready` and `probe` (until volumes can be used), `logs`, `grow` (more nodes while it runs).
 
 pub(crate) mod args;
 mod credentials;
+mod grow;
 mod layout;
 mod lock;
 mod logs;
@@ -37,7 +38,9 @@ use crate::args::Global;
 use crate::commands::block_on;
 use crate::context::client_of;
 use crate::dev::args::Dev;
-use crate::limits::{DEV_MEMORY, LOG_FOLLOW_INTERVAL, RESTART_CALM, RESTART_PAUSES, START_BOUND, TIMEOUT_INTERVAL};
+use crate::limits::{
+    DEV_MEMORY, GROWTH_INTERVAL, LOG_FOLLOW_INTERVAL, RESTART_CALM, RESTART_PAUSES, START_BOUND, TIMEOUT_INTERVAL,
+};
 use crate::output::{self, count};
 use crate::serve::export::socket_access;
 use crate::serve::{StopSignals, refuse_canary};
@@ -63,7 +66,11 @@ pub(crate) fn run(global: &Global, args: &Dev) -> Result<(), Failure> {
         node_memory(args.memory.unwrap_or(DEV_MEMORY), args.nodes.unwrap_or(COUNTS.1))?;
     }
     layout.create()?;
-    let _lock = lock::DirLock::acquire(&layout)?;
+    let _lock = match lock::DirLock::acquire(&layout) {
+        Err(failure) if failure.kind == Kind::Occupied => return grow::request(&layout, args, failure),
+        lock => lock?,
+    };
+    grow::withdraw(&layout);
     let leftovers = lock::stop_leftovers(&layout)?;
     if !leftovers.is_empty() {
         let names: Vec<_> = leftovers
@@ -98,7 +105,7 @@ pub(crate) fn run(global: &Global, args: &Dev) -> Result<(), Failure> {
         export_threads: args.export_threads.map(usize::from),
         log: global.log.clone(),
     };
-    write_configs(&layout, &memory, &wishes)?;
+    write_configs(&layout, &memory, &memory.parts(), &wishes)?;
     Parts::forget(&layout, &memory.parts());
     // All on this thread: the processes die with the thread that started them.
     block_on(async {
@@ -108,6 +115,7 @@ pub(crate) fn run(global: &Global, args: &Dev) -> Result<(), Failure> {
             layout: &layout,
             memory: &mut memory,
             args,
+            wishes,
             meta,
             signals,
             parts,
@@ -153,10 +161,11 @@ fn counts(memory: &Memory, args: &Dev) -> Result<(u32, u32), Failure> {
         ));
     }
     match args.nodes {
-        Some(wanted) if wanted < nodes => refuse(format!(
+        Some(wanted) if wanted < nodes => Err(Failure::usage(format!(
             "the cluster in this directory has {}: with fewer, replicas would be out of reach",
             count(nodes.into(), "storage node")
-        )),
+        ))
+        .hint("Nothing was changed. Leave --nodes out. `cairn node drain NAME` moves all replicas off a node.")),
         Some(wanted) => Ok((metas, wanted)),
         None => Ok((metas, nodes)),
     }
@@ -167,6 +176,7 @@ struct Cluster<'a> {
     layout: &'a Layout,
     memory: &'a mut Memory,
     args: &'a Dev,
+    wishes: Wishes,
     meta: MetaClient,
     signals: StopSignals,
     parts: Parts,
@@ -204,6 +214,9 @@ impl Cluster<'_> {
         loop {
             tokio::select! {
                 never = &mut following => match never {},
+                () = tokio::time::sleep(GROWTH_INTERVAL) => if let Err(failure) = self.grow() {
+                    say!("can't add nodes: {failure}");
+                },
                 signal = self.signals.next() => {
                     say!("{signal} received, stopping");
                     break;

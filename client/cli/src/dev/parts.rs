@@ -47,9 +47,8 @@ pub(crate) struct Wishes {
     pub(crate) log: Option<String>,
 }
 
-/// Writes the configuration of each part, and the one for other commands.
-pub(crate) fn write_configs(layout: &Layout, memory: &Memory, wishes: &Wishes) -> Result<(), Failure> {
-    let parts = memory.parts();
+/// Writes the configuration of these parts. The one for other commands goes with the export's.
+pub(crate) fn write_configs(layout: &Layout, memory: &Memory, parts: &[Part], wishes: &Wishes) -> Result<(), Failure> {
     let common = Config {
         cluster: ClusterSection {
             meta: memory.meta_addresses(),
@@ -58,7 +57,7 @@ pub(crate) fn write_configs(layout: &Layout, memory: &Memory, wishes: &Wishes) -
         kek_dir: Some(layout.keks()),
         ..Config::default()
     };
-    for part in parts {
+    for &part in parts {
         let data = layout.data(part);
         if part != Part::Export {
             // What guests write is nobody else's business.
@@ -99,6 +98,7 @@ pub(crate) fn write_configs(layout: &Layout, memory: &Memory, wishes: &Wishes) -
                 });
             }
             Part::Export => {
+                write(&layout.config(), &common)?;
                 config.export = Some(ExportSection {
                     dir: Some(layout.dir().to_path_buf()),
                     nbd_unix: Some(layout.socket()),
@@ -113,7 +113,7 @@ pub(crate) fn write_configs(layout: &Layout, memory: &Memory, wishes: &Wishes) -
         }
         write(&layout.part_config(part), &config)?;
     }
-    write(&layout.config(), &common)
+    Ok(())
 }
 
 fn write(path: &Path, config: &Config) -> Result<(), Failure> {
@@ -172,7 +172,7 @@ impl Parts {
     pub(crate) fn command_line(&self, part: Part) -> String {
         let config = self.layout.part_config(part);
         format!(
-            "{} {} --config {}",
+            "{} serve {} --config {}",
             self.program.display(),
             part.command(),
             config.display()
@@ -313,7 +313,7 @@ mod tests {
             socket: Socket::default(),
             log: Some("debug".to_string()),
         };
-        write_configs(&layout, &memory, &wishes).unwrap();
+        write_configs(&layout, &memory, &memory.parts(), &wishes).unwrap();
         let load = |part| Config::load(&layout.part_config(part)).unwrap();
         let meta = load(Part::Meta(2));
         let section = meta.meta.unwrap();

@@ -230,3 +230,41 @@ fn a_killed_cairn_dev_takes_its_processes_with_it() {
     assert_eq!(cluster.output().status.code(), None);
     wait_until("the end of all processes", || processes_of(dir.path()).is_empty());
 }
+
+#[test]
+fn a_cluster_gets_more_nodes_while_it_runs_and_at_a_start() {
+    let dir = tempfile::tempdir().unwrap();
+    let stop = |cluster: Guarded| {
+        cluster.signal(Signal::INT);
+        assert!(cluster.output().status.success());
+        assert_eq!(processes_of(dir.path()), [] as [String; 0]);
+    };
+    let mut cluster = start(dir.path(), &["--metas", "1", "--nodes", "1", "--device-size", "512MiB"]);
+    cluster.wait_for_line("cluster ready");
+    let second = |nodes| {
+        dev(dir.path(), &["--nodes", nodes, "--device-size", "1GiB"])
+            .output()
+            .unwrap()
+    };
+    let grown = second("3");
+    assert!(
+        grown.status.success() && grown.stdout == b"cluster ready\n",
+        "{grown:?}"
+    );
+    assert!(dir.path().join("run/node-3.pid").exists());
+    let fewer = second("2");
+    assert!(String::from_utf8_lossy(&fewer.stderr).contains("cairn node drain"));
+    assert_eq!((fewer.status.code(), second("3").status.code()), (Some(2), Some(7)));
+    stop(cluster);
+
+    let mut cluster = start(dir.path(), &["--nodes", "4", "--device-size", "2GiB"]);
+    cluster.wait_for_line("cluster ready");
+    let mib = |k| {
+        fs::metadata(dir.path().join(format!("node-{k}/device-1")))
+            .unwrap()
+            .len()
+            >> 20
+    };
+    assert_eq!([1, 2, 3, 4].map(mib), [512, 1024, 1024, 2048]);
+    stop(cluster);
+}

@@ -1,0 +1,93 @@
+//! `cairn dev --nodes N` while the cluster runs. The second command leaves a request in the directory. The first one
+//! starts the nodes, so they end with it.
+
+use std::fs;
+use std::time::Instant;
+
+use cairn_api::admin;
+use cairn_ops::Failure;
+use cairn_proto::units::ByteSize;
+use cairn_trust::Credential;
+use serde::{Deserialize, Serialize};
+
+use super::args::Dev;
+use super::credentials::OPERATOR;
+use super::layout::{Layout, Part};
+use super::memory::Memory;
+use super::parts::write_configs;
+use super::{Cluster, DEVICE_SIZE, counts, node_memory, say};
+use crate::commands::block_on;
+use crate::context::client_of;
+use crate::limits::{DEV_MEMORY, POLL_INTERVAL, START_BOUND};
+use crate::output::{self, count};
+
+#[derive(Serialize, Deserialize)]
+struct Request {
+    nodes: u32,
+    device_bytes: u64,
+    node_memory_bytes: u64,
+}
+
+/// Has the running cluster add the missing nodes, and waits until they are up. Returns `occupied` if none is missing.
+pub(super) fn request(layout: &Layout, args: &Dev, occupied: Failure) -> Result<(), Failure> {
+    let memory = Memory::load(&layout.state())?;
+    let (before, nodes) = (memory.counts().1, counts(&memory, args)?.1);
+    if !memory.was_ready() || nodes == before || args.recover {
+        return Err(occupied);
+    }
+    let request = Request {
+        nodes,
+        device_bytes: args.device_size.unwrap_or(DEVICE_SIZE).0,
+        node_memory_bytes: node_memory(args.memory.unwrap_or(DEV_MEMORY), nodes)?.0,
+    };
+    let (path, text) = (layout.growth(), toml::to_string(&request).expect("numbers are TOML"));
+    let draft = path.with_extension("new");
+    let written = fs::write(&draft, text).and_then(|()| fs::rename(&draft, &path));
+    written.map_err(|error| Failure::unwritable(&path, &error))?;
+    let added = count((nodes - before).into(), "storage node");
+    say!("adding {added} to the running cluster; only --device-size and --memory apply");
+    let meta = client_of(&Credential::load(layout.credential(OPERATOR))?);
+    let mut missing: Vec<String> = (before + 1..=nodes).map(|k| Part::Node(k).to_string()).collect();
+    block_on(async {
+        let end = Instant::now() + START_BOUND;
+        while Instant::now() < end {
+            for node in meta.all_nodes().await.into_iter().flat_map(|list| list.nodes) {
+                let is_up = node.devices.iter().any(|device| device.state() == admin::State::Up);
+                missing.retain(|name| !is_up || *name != node.name);
+            }
+            if missing.is_empty() {
+                return output::print("cluster ready\n");
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        withdraw(layout);
+        let what = format!("{} did not come up in {} s", missing.join(", "), START_BOUND.as_secs());
+        Err(Failure::failed(what).hint("Look at the output of the running `cairn dev`, and at its logs."))
+    })
+}
+
+/// Removes the request, if there is one.
+pub(super) fn withdraw(layout: &Layout) {
+    let _ = fs::remove_file(layout.growth());
+}
+
+impl Cluster<'_> {
+    /// Starts the nodes that another command has requested, if any.
+    pub(super) fn grow(&mut self) -> Result<(), Failure> {
+        let text = fs::read_to_string(self.layout.growth()).unwrap_or_default();
+        let Ok(request) = toml::from_str::<Request>(&text) else {
+            return Ok(());
+        };
+        withdraw(self.layout);
+        let added = self.memory.add_nodes(request.nodes)?;
+        self.memory.store(&self.layout.state())?;
+        self.wishes.device_size = ByteSize(request.device_bytes);
+        self.wishes.node_memory = ByteSize(request.node_memory_bytes);
+        write_configs(self.layout, self.memory, &added, &self.wishes)?;
+        for part in added {
+            self.parts.start(part)?;
+            say!("added {part}");
+        }
+        Ok(())
+    }
+}

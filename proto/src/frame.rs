@@ -9,7 +9,9 @@ use smallvec::SmallVec;
 
 use crate::codec::{DecodeError, Reader};
 use crate::ids::Correlation;
-use crate::limits::{BLOCK_BYTES, FRAME_CONTROL_BYTES_MAX, FRAME_DATA_BYTES_MAX, FRAME_HEADER_BYTES};
+use crate::limits::{
+    BLOCK_BYTES, FRAME_CONTROL_BYTES_MAX, FRAME_DATA_BYTES_MAX, FRAME_HEADER_BYTES, FRAME_OVERHEAD_BYTES,
+};
 
 /// The first four bytes of every frame.
 pub const FRAME_MAGIC: [u8; 4] = *b"CRNF";
@@ -17,6 +19,23 @@ pub const FRAME_MAGIC: [u8; 4] = *b"CRNF";
 pub const FRAME_VERSION: u8 = 1;
 /// Where the CRC stands: it covers what is before it, and the control part.
 const CRC_AT: usize = FRAME_HEADER_BYTES - 4;
+
+/// Where the channel stands.
+const CHANNEL_AT: std::ops::Range<usize> = 32..36;
+
+/// A session with one device, within a connection to its node. The client counts them up.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct ChannelId(pub u32);
+
+impl ChannelId {
+    /// The first of a connection, and the only one unless the connection is shared.
+    pub const FIRST: ChannelId = ChannelId(0);
+}
+
+/// What a frame of so many bytes takes of its channel's window.
+pub fn window_cost(frame_bytes: usize) -> usize {
+    frame_bytes + FRAME_OVERHEAD_BYTES
+}
 
 /// What a frame is scheduled as.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
@@ -60,6 +79,8 @@ pub struct FrameHeader {
     pub correlation: Correlation,
     /// What logs call it; zero without the trace bit.
     pub trace_id: u64,
+    /// The session that it belongs to.
+    pub channel: ChannelId,
     /// Over the first 60 bytes of the header and the control part.
     pub crc: u32,
 }
@@ -120,6 +141,20 @@ pub struct EncodedFrame {
 }
 
 impl EncodedFrame {
+    /// A newly encoded frame for this channel. It shares the data, and for the first channel the head too.
+    #[must_use]
+    #[inline]
+    pub fn on_channel(mut self, channel: ChannelId) -> EncodedFrame {
+        if channel != ChannelId::FIRST {
+            let mut head = Vec::from(self.head);
+            head[CHANNEL_AT].copy_from_slice(&channel.0.to_le_bytes());
+            let crc = frame_crc(&head[..CRC_AT], &head[FRAME_HEADER_BYTES..]);
+            head[CRC_AT..FRAME_HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
+            self.head = head.into();
+        }
+        self
+    }
+
     /// Bytes of all of it.
     pub fn len(&self) -> usize {
         self.head.len() + self.data.iter().map(Bytes::len).sum::<usize>()
@@ -179,7 +214,8 @@ impl FrameHeader {
         };
         let (control_bytes, data_bytes) = (reader.u32()?, reader.u32()?);
         let (correlation, trace_id) = (Correlation(reader.u64()?), reader.u64()?);
-        reader.zeroes(28)?;
+        let channel = ChannelId(reader.u32()?);
+        reader.zeroes(24)?;
         Ok(FrameHeader {
             kind,
             class,
@@ -188,6 +224,7 @@ impl FrameHeader {
             data_bytes,
             correlation,
             trace_id,
+            channel,
             crc: reader.u32()?,
         })
     }
@@ -220,6 +257,7 @@ impl FrameHeader {
         header[12..16].copy_from_slice(&self.data_bytes.to_le_bytes());
         header[16..24].copy_from_slice(&self.correlation.0.to_le_bytes());
         header[24..32].copy_from_slice(&self.trace_id.to_le_bytes());
+        header[CHANNEL_AT].copy_from_slice(&self.channel.0.to_le_bytes());
         let crc = frame_crc(&header[..CRC_AT], control);
         header[CRC_AT..].copy_from_slice(&crc.to_le_bytes());
     }

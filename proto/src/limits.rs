@@ -73,6 +73,13 @@ pub const REQUESTS_IN_FLIGHT_MAX: u32 = 1024;
 /// Bytes of data in requests without an answer on one connection at the most.
 pub const REQUEST_BYTES_IN_FLIGHT_MAX: u64 = 64 << 20;
 
+/// Channels of one connection at the most.
+pub const CHANNELS_MAX: usize = 256;
+/// A client begins no frame on a channel while frames of this cost have no credit yet.
+pub const CHANNEL_WINDOW_BYTES: usize = 2 << 20;
+/// What a frame costs of the window besides its bytes: the memory of its decoded form.
+pub const FRAME_OVERHEAD_BYTES: usize = 512;
+
 /// How long a member's read grant lasts, in milliseconds (rule 8's `T`).
 pub const READ_GRANT_MS: u64 = 1000;
 /// The part of the grant that its holder trusts, in milliseconds: 0.8 `T`.

@@ -24,11 +24,10 @@ pub struct NodeConfig {
     pub name: String,
     /// Its devices: 1 to 64.
     pub devices: Vec<DeviceConfig>,
-    /// Where clients connect to the first device. The second device listens at the next port, and so on. With port 0
-    /// the system chooses, and it may choose another one at the next start.
+    /// Where clients connect, for all devices. With port 0 the system chooses, and it may choose another one at the
+    /// next start.
     pub listen: SocketAddr,
-    /// `host:port` where clients reach the first device, counted up for the others in the same way; empty for where it
-    /// listens.
+    /// `host:port` where clients reach it; empty for where it listens.
     pub advertise: String,
     /// The metadata servers, and who the node is. Its principal needs role `node`.
     pub meta: MetaClient,

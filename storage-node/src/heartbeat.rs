@@ -46,6 +46,8 @@ const SUPERSEDED_PAUSE: Duration = Duration::from_secs(10);
 pub(crate) struct Reporter {
     meta: MetaClient,
     name: String,
+    /// Where clients reach all its devices.
+    advertised: String,
     domain: admin::Location,
     run: [u8; 16],
     /// As registered, and with which devices.
@@ -72,6 +74,7 @@ impl Reporter {
             meta,
             repair_tasks,
             name: config.name.clone(),
+            advertised: config.advertise.clone(),
             domain: admin::Location {
                 room: config.domain.room.clone(),
                 rack: config.domain.rack.clone(),
@@ -179,7 +182,7 @@ impl Reporter {
             self.disks.examine(opened.identity.device, &device.path);
             registrations.push(internal::RegisterDevice {
                 id: Some(opened.identity.device.into()),
-                addresses: vec![device.advertised.clone()],
+                addresses: vec![self.advertised.clone()],
                 capacity_bytes: bytes(status.capacity_blocks),
                 used_bytes: bytes(status.used_blocks),
                 commit_seq: status.commit.0,
@@ -513,8 +516,6 @@ mod tests {
             failures: 0,
             served_since: None,
             path: "device".into(),
-            address: "127.0.0.1:1".parse().unwrap(),
-            advertised: String::new(),
             write_cache: WriteCache {
                 volatile: true,
                 by_operator: false,

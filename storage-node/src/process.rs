@@ -23,6 +23,7 @@ pub use reload::check_change;
 use tokio::sync::{mpsc, watch};
 
 use crate::config::{DEVICES_MAX, NodeConfig};
+use crate::driver::Port;
 use crate::heartbeat::Reporter;
 
 /// How often the node looks at a device that is being opened.
@@ -41,12 +42,13 @@ pub struct RepairTasks {
     pub volumes: Vec<(VolumeId, Generation)>,
 }
 
-/// A storage node that has its devices and its ports, and serves nothing yet.
+/// A storage node that has its devices and its port, and serves nothing yet.
 #[derive(Debug)]
 pub struct Node {
     config: NodeConfig,
     meta: MetaClient,
     devices: Vec<Device>,
+    port: Port,
     /// Where devices come that could not be used at the start or not be opened, or have failed.
     late: mpsc::Receiver<Device>,
     found: mpsc::Sender<Device>,
@@ -64,12 +66,12 @@ pub async fn run(config: NodeConfig, shutdown: impl Future<Output = ()>) -> Resu
 }
 
 impl Node {
-    /// Opens the devices and binds the ports. Connections wait until [`run`](Self::run). A device that can't be used is
+    /// Opens the devices and binds the port. Connections wait until [`run`](Self::run). A device that can't be used is
     /// tried again while the others are served.
     ///
     /// # Errors
     /// No device can be used, one is a copy of another, an address is taken, or the configuration makes no sense.
-    pub async fn start(config: NodeConfig) -> Result<Node, NodeError> {
+    pub async fn start(mut config: NodeConfig) -> Result<Node, NodeError> {
         check(&config)?;
         let metrics = match config.metrics_listen.clone() {
             Some(port) => Some(
@@ -81,11 +83,19 @@ impl Node {
         };
         let meta = config.meta.clone().with_deadline(CALL_DEADLINE);
         let Prepared { devices, late, found } = late::prepare_all(&config).await?;
-        tracing::info!(node = config.name, devices = devices.len(), "storage node starts");
+        let wanted = config.clone();
+        let bound = tokio::task::spawn_blocking(move || device::bind_port(&wanted));
+        let port = bound.await.expect("the port is bound, or there is an error")?;
+        if config.advertise.is_empty() {
+            config.advertise = port.address().to_string();
+        }
+        let (address, advertised) = (port.address(), &config.advertise);
+        tracing::info!(node = config.name, devices = devices.len(), %address, advertised, "storage node starts");
         Ok(Node {
             config,
             meta,
             devices,
+            port,
             late,
             found,
             changes: reload::Changes::default(),
@@ -94,9 +104,9 @@ impl Node {
         })
     }
 
-    /// Where each device is served, in the order of the configuration, without those that can't be used.
-    pub fn addresses(&self) -> Vec<SocketAddr> {
-        self.devices.iter().map(|device| device.address).collect()
+    /// Where it listens.
+    pub fn address(&self) -> SocketAddr {
+        self.port.address()
     }
 
     /// What meta wants this node to repair. Whoever has a client for that does it: a node only serves devices.
@@ -135,8 +145,9 @@ impl Node {
             }
 
             for device in &mut self.devices {
-                device.start(&self.config);
+                device.start(&self.config, &self.port);
             }
+            self.port.serve(self.places().len());
             for device in &mut self.devices {
                 device.look().await;
             }
@@ -187,6 +198,7 @@ impl Node {
     }
 
     async fn stop(&mut self) {
+        self.port.close();
         for device in &self.devices {
             if let Phase::Running(thread) | Phase::Opening(thread, _) = &device.phase {
                 thread.stop();

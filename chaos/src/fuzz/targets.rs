@@ -197,6 +197,8 @@ fn frames() -> Vec<Vec<u8>> {
             ],
             ..Collected::default()
         }),
+        Message::Credit(cairn_proto::message::Credit { bytes: 1 << 20 }),
+        Message::Close(Empty),
         Message::Damaged(Damaged {
             holder,
             group,
@@ -246,7 +248,7 @@ fn run_frame(input: &[u8]) {
     };
     let data = Bytes::copy_from_slice(data);
     if let Ok(envelope) = Envelope::decode(&header, head, data.clone()) {
-        let again = envelope.encode();
+        let again = envelope.encode().on_channel(header.channel);
         assert_eq!(&again.head[..], head, "a message has one encoding");
         assert_eq!(again.data.concat(), data, "data goes through as it is");
     }

@@ -178,6 +178,8 @@ pub enum Action {
         keys: Vec<Fingerprint>,
         /// The key that the client proves; `None` for its newest one.
         own_key: Option<Fingerprint>,
+        /// Whether it is for long reads that no guest may wait behind.
+        is_bulk: bool,
     },
     /// Close a connection or give up an attempt; nothing of it may be delivered from now on.
     Disconnect {

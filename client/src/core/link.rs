@@ -47,6 +47,7 @@ impl ClientCore {
             addresses: device.entry.addresses.clone(),
             keys: device.entry.keys.clone(),
             own_key,
+            is_bulk: false,
         });
     }
 

@@ -47,7 +47,7 @@ use crate::fencing::Gate;
 use crate::volume::Output;
 use crate::volume::api::{AheadBytes, OpId, VolumeError, VolumeOp};
 
-/// The state machine of a client process: every volume that it serves, over one guest connection per device.
+/// The state machine of a client process: every volume that it serves, over one guest session per device.
 pub struct ClientCore {
     config: CoreConfig,
     now: Time,

@@ -85,6 +85,7 @@ impl ClientCore {
                     addresses,
                     keys,
                     own_key,
+                    is_bulk: false,
                 });
             }
             ProbeAction::Disconnect(device) => self.close_probes(|volume, of| (volume, of) == (handle, device)),

@@ -141,7 +141,7 @@ impl Driver {
     pub(super) fn tell_at(&mut self, key: usize, event: Event) {
         let is_due = |source: &mut Source| match source {
             Source::Frontend(entry) => entry.slot.opening.is_none() || matches!(event, Event::Close(_)),
-            Source::Device(_) => false,
+            Source::Node(_) => false,
         };
         if let Some(Source::Frontend(entry)) = self.sources.get_mut(key).and_then(|source| source.take_if(is_due)) {
             self.call(entry, event);

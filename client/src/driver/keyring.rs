@@ -42,10 +42,14 @@ impl Keyring {
     }
 
     /// A session with a device that has one of these keys. The client shows `own_key`, or else its newest key.
-    pub(super) fn call(&self, own_key: Option<Fingerprint>, keys: &[Fingerprint]) -> Wire {
-        let own = self.own.iter().find(|key| Some(key.fingerprint) == own_key);
+    pub(super) fn call(&self, own_key: Fingerprint, keys: &[Fingerprint]) -> Wire {
+        let own = self.own.iter().find(|key| key.fingerprint == own_key);
         let config = client_config(&self.identity, own.unwrap_or(&self.own[0]), Expect::Keys(keys.to_vec()));
         Wire::Tls(Box::new(Tls::client(config).renewing_keys_after(RECORDS_PER_KEY)))
+    }
+
+    pub(super) fn newest(&self) -> Fingerprint {
+        self.own[0].fingerprint
     }
 
     /// Whether none of a device's keys can be trusted.

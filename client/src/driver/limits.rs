@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use cairn_proto::limits::{FRAME_CONTROL_BYTES_MAX, FRAME_HEADER_BYTES, REQUEST_BYTES_IN_FLIGHT_MAX};
+use cairn_proto::limits::{
+    CHANNEL_WINDOW_BYTES, CHANNELS_MAX, FRAME_CONTROL_BYTES_MAX, FRAME_HEADER_BYTES, REQUEST_BYTES_IN_FLIGHT_MAX,
+};
 
 use crate::core::limits::CoreLimits;
 use crate::volume::api::OP_BYTES_MAX;
@@ -56,6 +58,8 @@ pub const FRAME_READ_AHEAD_BYTES: usize = 128 << 10;
 const _: () = assert!(FRAME_READ_AHEAD_BYTES >= FRAME_HEADER_BYTES + FRAME_CONTROL_BYTES_MAX);
 /// Bytes queued for one device. The core keeps well below: beyond it the connection is closed.
 pub const DEVICE_OUTBOX_BYTES_MAX: u64 = 2 * REQUEST_BYTES_IN_FLIGHT_MAX;
+/// Bytes queued for a shared connection. The windows of its channels keep below.
+pub const SHARED_OUTBOX_BYTES_MAX: u64 = 2 * (CHANNELS_MAX * CHANNEL_WINDOW_BYTES) as u64;
 /// How long one address of a device may take to answer before the next is tried.
 pub const ADDRESS_TIMEOUT: Duration = Duration::from_secs(1);
 /// For how long a device that was lost is reached again with a pause that is drawn at random.

@@ -6,7 +6,7 @@
 //! goes on while the machine sleeps. What may wait for long (metadata servers, names of hosts) is sent to the tokio
 //! runtime, through a bounded channel, and answered through a mailbox that wakes the thread.
 //!
-//! Reading order: `thread` (the loop), `frontends` and `context` (the guests' side), `devices` (the other side),
+//! Reading order: `thread` (the loop), `frontends` and `context` (the guests' side), `nodes` and `channels`,
 //! `volumes` (who uses which), `meta`, `unlock` and `mailbox` (the other threads), [`library`] (the frontend for
 //! programs). `sessions` and `host` give guests their names. `running` starts the threads; `peers` and `directory` are
 //! all that they share.
@@ -17,8 +17,8 @@ pub mod socket;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 
+mod channels;
 pub(crate) mod context;
-mod devices;
 mod directory;
 mod frontends;
 mod host;
@@ -26,6 +26,7 @@ mod keyring;
 pub(crate) mod mailbox;
 pub(crate) mod meta;
 mod metrics;
+mod nodes;
 mod peers;
 mod running;
 mod sessions;

@@ -1,5 +1,6 @@
 //! The driver with stand-ins for the core and for meta. `cairn-export` has the tests with guests.
 
+mod channels;
 mod programs;
 mod tls;
 
@@ -33,6 +34,7 @@ fn connect_action(conn: u64, addresses: &[String]) -> Action {
         addresses: addresses.to_vec(),
         keys: vec![HOST.key().fingerprint],
         own_key: None,
+        is_bulk: false,
     }
 }
 

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::time::Duration;
 
+use cairn_proto::frame::ChannelId;
 use cairn_proto::ids::DeviceId;
 use cairn_proto::time::Time;
 use cairn_wire::busy_poll::BusyPoll;
@@ -16,7 +17,7 @@ use slab::Slab;
 use tokio::sync::oneshot;
 
 use super::Core;
-use super::devices::Device;
+use super::channels::Session;
 use super::frontends::{Entry, FrontendId, MetaTicket};
 use super::host::Host;
 use super::keyring::Keyring;
@@ -24,6 +25,7 @@ use super::limits::{DEADLINE_CHECK, EVENTS_MAX, REPAIRING_MAX, WATCHED_PER_CHECK
 use super::mailbox::{Command, RepairEnded};
 use super::meta::{Asked, Job, OpenError};
 use super::metrics::{Kind, Metrics};
+use super::nodes::{Link, Target};
 use super::peers::Peers;
 use super::snapshots::Reading;
 use super::socket::Calls;
@@ -49,7 +51,7 @@ pub struct Ended {
 
 pub(super) enum Source {
     Frontend(Box<Entry>),
-    Device(Box<Device>),
+    Node(Box<Link>),
 }
 
 /// A volume that is only repaired, and who waits for the end of that.
@@ -82,7 +84,10 @@ pub(super) struct Driver {
     pub(super) sources: Slab<Option<Source>>,
     /// The keys of all frontends among them.
     pub(super) frontends: BTreeSet<usize>,
-    pub(super) by_conn: BTreeMap<ConnId, usize>,
+    /// The connection and the channel of each session of the core.
+    pub(super) by_conn: BTreeMap<ConnId, (usize, ChannelId)>,
+    /// The keys of all connections to nodes.
+    pub(super) links: BTreeSet<(Target, usize)>,
     /// Sockets that are to be served again.
     pub(super) ready: VecDeque<usize>,
     /// Frontends with results to be written, or that may go on.
@@ -141,6 +146,7 @@ impl Driver {
             frontends: BTreeSet::new(),
             sources: Slab::new(),
             by_conn: BTreeMap::new(),
+            links: BTreeSet::new(),
             ready: VecDeque::new(),
             resumed: BTreeSet::new(),
             starved: BTreeSet::new(),
@@ -260,9 +266,9 @@ impl Driver {
         let (key, file) = (token % (1 << FILE_SHIFT) - 1, (token >> FILE_SHIFT).checked_sub(1));
         let is_due = match self.sources.get_mut(key) {
             Some(Some(Source::Frontend(entry))) => entry.note(file, event),
-            Some(Some(Source::Device(device))) => {
-                device.readiness.note(event);
-                !std::mem::replace(&mut device.readiness.queued, true)
+            Some(Some(Source::Node(link))) => {
+                link.readiness.note(event);
+                !std::mem::replace(&mut link.readiness.queued, true)
             }
             Some(None) | None => false,
         };
@@ -276,9 +282,9 @@ impl Driver {
         match self.sources.get_mut(key).and_then(Option::take) {
             None => {}
             Some(Source::Frontend(entry)) => self.give_turn(entry),
-            Some(Source::Device(mut device)) => {
-                device.readiness.queued = false;
-                self.with_device(key, device);
+            Some(Source::Node(mut link)) => {
+                link.readiness.queued = false;
+                self.with_link(key, link);
             }
         }
     }
@@ -308,8 +314,21 @@ impl Driver {
                 addresses,
                 keys,
                 own_key,
-                ..
-            } => self.connect(conn, device, addresses, keys, own_key),
+                purpose,
+                is_bulk,
+            } => {
+                let own_key = own_key.unwrap_or(self.keyring.newest());
+                self.connect(
+                    Session { conn, device },
+                    Target {
+                        addresses,
+                        keys,
+                        own_key,
+                        purpose,
+                        is_bulk,
+                    },
+                );
+            }
             Action::Disconnect { conn } => self.disconnect(conn),
             Action::Send { to, envelope } => self.send(&to, &envelope),
             Action::Reply { op, result, .. } => self.reply(op, result),
@@ -507,13 +526,13 @@ impl Driver {
         let keys: Vec<usize> = self.sources.iter().map(|(key, _)| key).collect();
         for key in keys {
             match &self.sources[key] {
-                Some(Source::Device(device)) if device.is_overdue(self.now) => {
-                    if let Some(Source::Device(device)) = self.sources[key].take() {
-                        self.try_next_address(key, device);
+                Some(Source::Node(link)) if link.is_overdue(self.now) => {
+                    if let Some(Source::Node(link)) = self.sources[key].take() {
+                        self.try_next_address(key, link);
                     }
                 }
-                Some(Source::Device(device)) => {
-                    let held = device.held_until().unwrap_or(Time::MAX);
+                Some(Source::Node(link)) => {
+                    let held = link.held_until().unwrap_or(Time::MAX);
                     self.next_check = self.next_check.min(held);
                 }
                 _ => {}

@@ -18,6 +18,8 @@ pub mod features {
     pub const NONE: u64 = 0;
     /// The device knows [`Fetch`](super::super::Fetch): it reads from another device what it is to write.
     pub const FETCH: u64 = 1;
+    /// The client can share this connection among the devices of the node.
+    pub const CHANNELS: u64 = 2;
 }
 
 /// What a connection is for. Repair and scrub never share one with guest I/O.

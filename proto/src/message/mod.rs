@@ -1,5 +1,6 @@
 //! The messages of the data plane: one file per exchange. Byte by byte in DESIGN.md, "Messages".
 
+mod channel;
 mod collect;
 mod copy;
 mod copy_hole;
@@ -15,6 +16,7 @@ mod views;
 mod write;
 
 use bytes::Bytes;
+pub use channel::Credit;
 pub use collect::{Collect, Collected};
 pub use copy::{Copy, CopySource};
 pub use copy_hole::CopyHole;
@@ -30,7 +32,7 @@ pub use views::{Blocks, Viewed, Views};
 pub use write::{Durable, Write, WriteData};
 
 use crate::codec::{DecodeError, Put, Reader};
-use crate::frame::{Class, DataPart, EncodedFrame, Flags, FrameError, FrameHeader};
+use crate::frame::{ChannelId, Class, DataPart, EncodedFrame, Flags, FrameError, FrameHeader};
 use crate::ids::{Correlation, Generation, GroupId, GroupIndex, Layer, VolumeId};
 use crate::limits::{BLOCK_BYTES, FRAME_BLOCKS_MAX, FRAME_HEADER_BYTES};
 use crate::units::BlockRange;
@@ -98,6 +100,10 @@ messages! {
     Pong(Empty) = 0x03,
     /// The cluster has this incarnation. Either side may say so after the hellos, and nobody answers.
     Incarnation(ShownIncarnation) = 0x04,
+    /// The client may send more on this channel.
+    Credit(Credit) = 0x05,
+    /// This channel is over. Either side may say so.
+    Close(Empty) = 0x06,
     /// Make a generation durable, and refuse every lower one from then on.
     Seal(Seal) = 0x10,
     /// The generation is durable.
@@ -175,7 +181,7 @@ impl Message {
             M::Views(_) | M::ReadSnapshot(_) | M::CollectSnapshot(_) => true,
             M::Hello(_) | M::Pong(_) | M::Sealed(_) | M::Joined(_) | M::Confirmed(_) | M::Released(_) => false,
             M::Durable(_) | M::ReadAnswer(_) | M::Collected(_) | M::Damaged(_) | M::Failed(_) => false,
-            M::Incarnation(_) | M::Described(_) | M::Viewed(_) => false,
+            M::Incarnation(_) | M::Described(_) | M::Viewed(_) | M::Credit(_) | M::Close(_) => false,
         }
     }
 
@@ -219,6 +225,7 @@ impl Envelope {
             data_bytes: u32::try_from(data_bytes).expect("a data part is bounded"),
             correlation: self.correlation,
             trace_id: self.trace_id,
+            channel: ChannelId::FIRST,
             crc: 0,
         };
         header.encode_before_control(&mut head);

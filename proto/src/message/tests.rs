@@ -499,6 +499,7 @@ proptest! {
             data_bytes: (data_blocks * BLOCK_BYTES) as u32,
             correlation: Correlation(1),
             trace_id: 0,
+            channel: ChannelId::FIRST,
             crc: 0,
         };
         let mut head = [&FrameHeader::UNWRITTEN[..], &control].concat();
@@ -601,9 +602,21 @@ fn a_header_that_asks_for_too_much_is_refused_before_anything_is_read() {
     assert!(matches!(with(12, 100), Err(FrameError::DataLength(100))));
     assert!(matches!(with(4, 9), Err(FrameError::Version(9))));
     assert!(matches!(
-        with(32, 1),
+        with(36, 1),
         Err(FrameError::Header(DecodeError::Invalid("reserved")))
     ));
+}
+
+#[test]
+fn the_crc_covers_the_channel() {
+    for message in [Message::Credit(Credit { bytes: 7 }), Message::Close(Empty)] {
+        let envelope = Envelope::new(Correlation(0), message);
+        let mut head = envelope.encode().on_channel(ChannelId(0x0102)).head.to_vec();
+        assert_eq!(head[32..36], [2, 1, 0, 0]);
+        assert_eq!(receive(&head, Bytes::new()), Ok(envelope));
+        head[32] = 3;
+        assert!(matches!(receive(&head, Bytes::new()), Err(FrameError::Crc { .. })));
+    }
 }
 
 /// The layout is final: these bytes may never change.

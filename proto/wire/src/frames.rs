@@ -4,7 +4,7 @@
 use std::ops::DerefMut;
 
 use bytes::Bytes;
-use cairn_proto::frame::{FrameError, FrameHeader};
+use cairn_proto::frame::{ChannelId, FrameError, FrameHeader};
 use cairn_proto::limits::FRAME_HEADER_BYTES;
 use cairn_proto::message::Envelope;
 
@@ -45,6 +45,7 @@ pub struct FrameReader<B> {
     begun: Option<Begun<B>>,
     /// Whether the last frame was long. The next one probably is too.
     was_long: bool,
+    last: (ChannelId, usize),
 }
 
 impl<B: DerefMut<Target = [u8]> + Into<Bytes>> FrameReader<B> {
@@ -56,6 +57,7 @@ impl<B: DerefMut<Target = [u8]> + Into<Bytes>> FrameReader<B> {
             filled: 0,
             begun: None,
             was_long: false,
+            last: (ChannelId::FIRST, 0),
         }
     }
 
@@ -108,6 +110,11 @@ impl<B: DerefMut<Target = [u8]> + Into<Bytes>> FrameReader<B> {
         self.begun.is_some()
     }
 
+    /// The channel and the length of the frame that has just come out.
+    pub fn last_frame(&self) -> (ChannelId, usize) {
+        self.last
+    }
+
     /// The next frame. `admit` may refuse it by its header, before memory is taken; `buffer` gives so many bytes for
     /// its data part.
     ///
@@ -129,6 +136,7 @@ impl<B: DerefMut<Target = [u8]> + Into<Bytes>> FrameReader<B> {
             let Some((head, rest)) = waiting.split_at_checked(head_bytes) else {
                 return Ok(Next::More);
             };
+            self.last = (header.channel, head_bytes + header.data_bytes as usize);
             self.was_long = header.data_bytes as usize >= LONG_BYTES_MIN;
             if header.data_bytes == 0 {
                 let envelope = Envelope::decode(&header, head, Bytes::new())?;

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use std::io::IoSlice;
 
 use bytes::{Buf, Bytes};
+use cairn_proto::frame::EncodedFrame;
 
 /// The largest piece that is kept in the queue itself, without memory of its own: a frame's header.
 pub const INLINE_BYTES_MAX: usize = 64;
@@ -62,6 +63,13 @@ impl Outbox {
             self.bytes += bytes.len() as u64;
             self.pieces.push_back(Piece::Shared(bytes));
         }
+    }
+
+    /// Queues a frame without a copy.
+    #[inline]
+    pub fn push_frame(&mut self, frame: EncodedFrame) {
+        self.push(frame.head);
+        frame.data.into_iter().for_each(|piece| self.push(piece));
     }
 
     /// Nothing is left to write.

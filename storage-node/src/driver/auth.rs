@@ -20,8 +20,8 @@ use cairn_wire::local::check_owner;
 use cairn_wire::tls::{Tls, TlsError, Wire};
 
 use super::connection::Connection;
-use super::limits::{HANDSHAKE_STEPS_MAX, LINGER};
-use super::serve::Serving;
+use super::limits::HANDSHAKE_STEPS_MAX;
+use super::network::Network;
 use crate::host::{ConnId, HostEvent, PeerId, Remote};
 
 /// What the other end of a connection has proved.
@@ -37,7 +37,7 @@ pub(super) enum Standing {
     Known(Box<Peer>),
 }
 
-/// The node's identity, and the handshakes of one device.
+/// The node's identity, and the handshakes of one thread.
 pub(super) struct Auth {
     identity: Identity,
     /// The list that the host has.
@@ -57,6 +57,12 @@ impl Auth {
         }
     }
 
+    /// The revoked keys, if the list has changed since the last call.
+    pub(super) fn newly_revoked(&mut self) -> Option<Arc<RevokedKeys>> {
+        let before = std::mem::replace(&mut self.revoked, self.identity.revoked());
+        (!Arc::ptr_eq(&before, &self.revoked)).then(|| self.revoked.clone())
+    }
+
     /// A session with the device of this card.
     pub(super) fn call(&self, card: &DeviceCard) -> Tls {
         let expect = Expect::Keys(card.keys().to_vec());
@@ -64,15 +70,15 @@ impl Auth {
     }
 }
 
-impl Serving {
+impl Network {
     /// Takes a connection from the Unix socket, unless another user made it.
     pub(super) fn admit_local(&mut self, conn: ConnId, socket: OwnedFd) {
         if let Err(error) = check_owner(&socket) {
             tracing::debug!(device = %self.device, %conn, %error, "refused on the Unix socket");
-            return self.meters.closed("other-user");
+            return self.count_closed("other-user");
         }
         self.connections.insert(conn, Connection::local(socket));
-        self.host.handle(self.now, HostEvent::Connected { conn, remote: None });
+        self.events.push_back(HostEvent::Connected { conn, remote: None });
     }
 
     /// Gives a TCP connection a place among the unauthenticated peers.
@@ -84,7 +90,7 @@ impl Serving {
             Connection::remote(self.now, socket, from.to_string(), tls, standing),
         );
         if let Some(displaced) = self.auth.pending_connections.enter(conn, from.ip()) {
-            self.meters.closed("displaced");
+            self.count_closed("displaced");
             self.broken(displaced);
         }
     }
@@ -127,8 +133,8 @@ impl Serving {
             Standing::Called(peer) => HostEvent::PeerConnected { peer },
             other => unreachable!("{conn} has no handshake to finish: {other:?}"),
         };
-        self.host.handle(self.now, event);
-        self.parse(conn);
+        self.events.push_back(event);
+        self.readable.push_back(conn);
     }
 
     /// Tells a peer why its certificate is refused, and closes the connection.
@@ -139,10 +145,10 @@ impl Serving {
         }
         // An unauthenticated peer must not fill the log. The metric counts refusals, and the peer hears the words.
         tracing::debug!(device = %self.device, %conn, address = connection.address, "refused: {words}");
-        self.meters.closed("unauthenticated");
-        connection.closing = Some(self.now + LINGER);
+        self.count_closed("unauthenticated");
         let failed = Failed::new(FailureKind::Unauthorized, words);
-        self.enqueue(conn, &Envelope::new(Correlation(0), Message::Failed(failed)));
+        self.enqueue(conn, Envelope::new(Correlation(0), Message::Failed(failed)).encode());
+        self.close(conn);
     }
 
     /// Ends a connection whose TLS session is over.
@@ -152,16 +158,16 @@ impl Serving {
             (TlsError::Closed, _) => {}
             (TlsError::Distrust(why), _) => {
                 tracing::warn!(device = %self.device, "an unknown peer answers for the device at {address}: {why}");
-                self.meters.closed("wrong-key");
+                self.count_closed("wrong-key");
             }
             // Anybody can cause this, so it must not fill the log.
             (_, Standing::Unauthenticated(..)) => {
                 tracing::debug!(device = %self.device, %conn, address, "closing the connection: {error}");
-                self.meters.closed("bad-handshake");
+                self.count_closed("bad-handshake");
             }
             _ => {
                 tracing::warn!(device = %self.device, %conn, address, "closing the connection: {error}");
-                self.meters.closed("bad-record");
+                self.count_closed("bad-record");
             }
         }
         self.broken(conn);
@@ -180,13 +186,8 @@ impl Serving {
             Standing::Local | Standing::Called(_) => None,
         });
         for (conn, why) in over.collect::<Vec<_>>() {
-            self.meters.closed(why);
+            self.count_closed(why);
             self.broken(conn);
-        }
-        let revoked = self.auth.identity.revoked();
-        if !Arc::ptr_eq(&revoked, &self.auth.revoked) {
-            self.auth.revoked = revoked.clone();
-            self.host.handle(self.now, HostEvent::Revoked(revoked));
         }
     }
 }

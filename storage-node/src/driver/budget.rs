@@ -11,20 +11,67 @@ use cairn_proto::limits::BLOCK_BYTES;
 
 use crate::host::ConnId;
 
+/// A sum of [`Charge`]s, which any thread may drop.
+#[derive(Debug, Default)]
+pub(super) struct Account(Arc<AtomicUsize>);
+
+impl Account {
+    pub(super) fn used(&self) -> usize {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn charge(&self, amount: usize) -> Charge {
+        self.0.fetch_add(amount, Ordering::Relaxed);
+        Charge(self.0.clone(), amount)
+    }
+}
+
+/// Counts in its account until it is dropped.
+#[derive(Debug)]
+pub(super) struct Charge(Arc<AtomicUsize>, usize);
+
+impl Charge {
+    pub(super) fn amount(&self) -> usize {
+        self.1
+    }
+
+    /// The same bytes. The charge counts until their last share is gone.
+    pub(super) fn attach(self, bytes: Bytes) -> Bytes {
+        struct Charged {
+            bytes: Bytes,
+            _charge: Charge,
+        }
+        impl AsRef<[u8]> for Charged {
+            fn as_ref(&self) -> &[u8] {
+                &self.bytes
+            }
+        }
+        Bytes::from_owner(Charged { bytes, _charge: self })
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.0.fetch_sub(self.1, Ordering::Relaxed);
+    }
+}
+
 /// Bytes that may be held at the same time.
 #[derive(Debug)]
 pub(super) struct Budget {
-    used: Arc<AtomicUsize>,
+    account: Account,
     limit: usize,
-    /// Who waits for a buffer, the longest first.
-    waiting: VecDeque<ConnId>,
+    counts_complete_frames: bool,
+    /// Who waits for how many bytes, the longest first.
+    waiting: VecDeque<(ConnId, usize)>,
 }
 
-/// A buffer that counts against its budget until it is dropped.
+/// A buffer that counts against its budget.
 #[derive(Debug)]
 pub(super) struct BudgetBuf {
     buf: BlockBufDebug,
-    used: Arc<AtomicUsize>,
+    _charge: Charge,
+    counts_when_complete: bool,
 }
 
 struct BlockBufDebug(BlockBuf);
@@ -38,20 +85,36 @@ impl std::fmt::Debug for BlockBufDebug {
 impl Budget {
     pub(super) fn new(limit: usize) -> Budget {
         Budget {
-            used: Arc::default(),
+            account: Account::default(),
             limit,
+            counts_complete_frames: true,
             waiting: VecDeque::new(),
+        }
+    }
+
+    /// For a relay. A complete frame counts for its device instead, so a device that hangs holds nothing here.
+    pub(super) fn for_incomplete_frames(limit: usize) -> Budget {
+        Budget {
+            counts_complete_frames: false,
+            ..Budget::new(limit)
         }
     }
 
     /// Bytes held now.
     pub(super) fn used(&self) -> usize {
-        self.used.load(Ordering::Relaxed)
+        self.account.used()
     }
 
-    /// Who has waited longest for a buffer.
-    pub(super) fn first_waiting(&self) -> Option<ConnId> {
-        self.waiting.front().copied()
+    fn has_room(&self, bytes: usize) -> bool {
+        // Only the driver's thread adds, others only take away: what is read here is an upper bound.
+        let used = self.used();
+        used == 0 || used + bytes <= self.limit
+    }
+
+    /// Who has waited longest, if there is room for it now.
+    pub(super) fn first_with_room(&self) -> Option<ConnId> {
+        let (who, bytes) = self.waiting.front()?;
+        self.has_room(*bytes).then_some(*who)
     }
 
     /// How many wait for a buffer.
@@ -59,39 +122,42 @@ impl Budget {
         self.waiting.len()
     }
 
-    /// The first of those that wait is gone.
-    pub(super) fn skip_first(&mut self) {
-        self.waiting.pop_front();
+    /// It does not wait any more.
+    pub(super) fn leave(&mut self, who: ConnId) {
+        self.waiting.retain(|(other, _)| *other != who);
     }
 
-    /// A buffer of whole blocks, to be filled; `None` while too much is held, or another one waits for it already.
-    /// Whoever gets none waits from then on, and asks again when it is the first. One buffer is always to be had when
-    /// nothing is held.
+    /// Room for so many bytes; `None` while too much is held, or another one waits for it already. Whoever gets none
+    /// waits from then on, and asks again when it is the first. There is always room when nothing is held.
+    pub(super) fn reserve(&mut self, who: ConnId, bytes: usize) -> Option<Charge> {
+        if self.has_room(bytes) && self.waiting.front().is_none_or(|(first, _)| *first == who) {
+            self.waiting.pop_front();
+            return Some(self.account.charge(bytes));
+        }
+        if self.waiting.iter().all(|(other, _)| *other != who) {
+            self.waiting.push_back((who, bytes));
+        }
+        None
+    }
+
+    /// The same, with a buffer of whole blocks to be filled.
     pub(super) fn take(&mut self, who: ConnId, bytes: usize) -> Option<BudgetBuf> {
         assert!(bytes.is_multiple_of(BLOCK_BYTES), "{bytes} bytes are not whole blocks");
-        // Only the driver's thread adds, others only take away: what is read here is an upper bound.
-        let used = self.used.load(Ordering::Relaxed);
-        let has_room = used == 0 || used + bytes <= self.limit;
-        match self.first_waiting() {
-            Some(first) if first == who && has_room => self.skip_first(),
-            Some(first) if first == who => return None,
-            None if has_room => {}
-            _ => {
-                self.waiting.push_back(who);
-                return None;
-            }
-        }
-        self.used.fetch_add(bytes, Ordering::Relaxed);
-        let buf = BlockBufDebug(BlockBuf::to_be_filled(bytes / BLOCK_BYTES));
-        let used = self.used.clone();
-        Some(BudgetBuf { buf, used })
+        Some(BudgetBuf {
+            _charge: self.reserve(who, bytes)?,
+            buf: BlockBufDebug(BlockBuf::to_be_filled(bytes / BLOCK_BYTES)),
+            counts_when_complete: self.counts_complete_frames,
+        })
     }
 }
 
-/// For sharing, without a copy. It counts until the last share is gone.
+/// For sharing, without a copy.
 impl From<BudgetBuf> for Bytes {
     fn from(buf: BudgetBuf) -> Bytes {
-        Bytes::from_owner(buf)
+        match buf.counts_when_complete {
+            true => Bytes::from_owner(buf),
+            false => buf.buf.0.freeze(),
+        }
     }
 }
 
@@ -112,12 +178,6 @@ impl std::ops::DerefMut for BudgetBuf {
 impl AsRef<[u8]> for BudgetBuf {
     fn as_ref(&self) -> &[u8] {
         self
-    }
-}
-
-impl Drop for BudgetBuf {
-    fn drop(&mut self) {
-        self.used.fetch_sub(self.buf.0.len(), Ordering::Relaxed);
     }
 }
 
@@ -154,12 +214,12 @@ mod tests {
             "what is there is for who waits"
         );
         drop(other);
-        assert_eq!((budget.first_waiting(), budget.waiting()), (Some(newest), 3));
+        assert_eq!((budget.first_with_room(), budget.waiting()), (Some(newest), 3));
         let held = budget.take(newest, 2 * BLOCK_BYTES).unwrap();
         assert!(budget.take(newest, BLOCK_BYTES).is_none());
         drop(held);
         for who in [new, old, newest] {
-            assert_eq!(budget.first_waiting(), Some(who));
+            assert_eq!(budget.first_with_room(), Some(who));
             assert!(budget.take(who, BLOCK_BYTES).is_some());
         }
         assert_eq!(budget.waiting(), 0);

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cairn_proto::codec::DecodeError;
-use cairn_proto::frame::{EncodedFrame, FrameError, FrameHeader};
+use cairn_proto::frame::{ChannelId, EncodedFrame, FrameError, FrameHeader};
 use cairn_proto::limits::FRAME_HEADER_BYTES;
 use cairn_proto::message::Envelope;
 use cairn_proto::time::Time;
@@ -196,6 +196,11 @@ impl Inbox {
         }
     }
 
+    /// The channel and the length of the frame that was just parsed.
+    pub(super) fn last_frame(&self) -> (ChannelId, usize) {
+        self.reader.as_ref().expect("it has just parsed").last_frame()
+    }
+
     /// Whether nothing comes any more of a frame for which memory was taken.
     pub(super) fn is_stalled(&self, now: Time, limits: &DriverLimits) -> bool {
         self.has_begun && now.saturating_since(self.progress) >= limits.stall_timeout
@@ -245,8 +250,7 @@ impl Outgoing {
         if self.bytes() == 0 {
             self.progress = now;
         }
-        self.queue.push(frame.head);
-        frame.data.into_iter().for_each(|piece| self.queue.push(piece));
+        self.queue.push_frame(frame);
     }
 
     /// Bytes that are not sent yet.

@@ -41,6 +41,9 @@ pub(super) enum Control {
     /// End by a bug.
     #[cfg(test)]
     Panic,
+    /// Do nothing until the sender is dropped.
+    #[cfg(test)]
+    Hang(std::sync::mpsc::Receiver<()>),
 }
 
 /// The queue, shared by both threads.

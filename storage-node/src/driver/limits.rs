@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use cairn_proto::limits::{FRAME_CONTROL_BYTES_MAX, FRAME_DATA_BYTES_MAX, FRAME_HEADER_BYTES};
+use cairn_proto::limits::{CHANNEL_WINDOW_BYTES, FRAME_CONTROL_BYTES_MAX, FRAME_DATA_BYTES_MAX, FRAME_HEADER_BYTES};
 use cairn_wire::busy_poll::BUSY_POLL_DEFAULT;
 
 /// Entries of the submission queue; more wait in memory until the kernel has taken those.
@@ -26,6 +26,12 @@ pub(super) const SEND_PIECES_MAX: usize = 256;
 /// Steps of TLS handshakes in one turn of the thread. A step takes a few tenths of a millisecond.
 pub(super) const HANDSHAKE_STEPS_MAX: usize = 4;
 
+/// Relays of a node. There are also no more than devices, or than half the cores.
+pub(super) const RELAYS_MAX: usize = 16;
+/// Channels that wait for a device's thread to hear of them.
+pub(super) const NEW_CHANNELS_MAX: usize = 1024;
+/// A device gives credit when it has taken so much of a channel's window.
+pub(super) const CREDIT_BYTES_MIN: usize = CHANNEL_WINDOW_BYTES / 4;
 /// Threads that connect to other devices at the same time.
 pub(super) const REACH_THREADS_MAX: usize = 64;
 /// How long one of them tries one address.
@@ -57,6 +63,8 @@ pub(super) const CLAIM_PAUSE: Duration = Duration::from_millis(25);
 pub struct DriverLimits {
     /// Bytes of received data that are held at the same time, for all connections; more is not received.
     pub receive_bytes: usize,
+    /// Bytes of frames that wait for that memory, in the windows of all channels. A channel that sends more is closed.
+    pub backlog_bytes: usize,
     /// Bytes that wait to be sent on one connection, above which its requests wait and nothing more is received from
     /// it.
     pub send_bytes_high: usize,
@@ -86,10 +94,18 @@ pub struct DriverLimits {
     pub busy_poll: Duration,
 }
 
+impl DriverLimits {
+    /// Whether a peer's requests must wait while so many bytes are unsent: of its own, and of all peers.
+    pub(super) fn is_congested(&self, own: usize, all: usize) -> bool {
+        own > self.send_bytes_high || (all > self.send_bytes_total && own > self.send_bytes_low)
+    }
+}
+
 impl Default for DriverLimits {
     fn default() -> DriverLimits {
         DriverLimits {
             receive_bytes: 64 << 20,
+            backlog_bytes: 256 << 20,
             send_bytes_high: 4 << 20,
             send_bytes_low: 1 << 20,
             send_bytes_total: 64 << 20,

@@ -1,52 +1,43 @@
-//! Where a device's thread accepts connections: over TCP, and from this machine over a Unix socket as well.
+//! Where a node accepts connections: over TCP, and from this machine over a Unix socket as well.
 
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::os::fd::OwnedFd;
-use std::rc::Rc;
+use std::os::unix::net::UnixListener;
+use std::sync::mpsc;
 
 use cairn_wire::local::{listen_beside, prepare_local};
-use rustix::net::{Shutdown, shutdown};
+use cairn_wire::tcp::send_at_once;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::net::sockopt;
 
-use super::ring::Ring;
-use super::serve::prepare;
+use super::limits::{KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, KEEPALIVE_PROBES, SWEEP_INTERVAL};
 
-/// Which way a connection came.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Way {
-    Tcp,
-    Local,
-}
-
-struct Listener {
-    way: Way,
-    socket: Rc<OwnedFd>,
-    accepting: bool,
-}
-
-impl Listener {
-    fn new(way: Way, socket: OwnedFd) -> Listener {
-        Listener {
-            way,
-            socket: Rc::new(socket),
-            accepting: false,
-        }
-    }
+/// A new connection on its way to the thread that serves it.
+pub(super) struct Accepted {
+    pub(super) socket: OwnedFd,
+    /// `None` for the Unix socket.
+    pub(super) origin: Option<SocketAddr>,
+    /// The port accepts the next one when this is dropped. So a flood waits in the kernel.
+    pub(super) _turn: mpsc::Sender<()>,
 }
 
 pub(super) struct Listeners {
-    /// Where it listens over TCP.
-    address: SocketAddr,
-    all: Vec<Listener>,
+    pub(super) address: SocketAddr,
+    tcp: TcpListener,
+    local: Option<UnixListener>,
 }
 
 impl Listeners {
-    pub(super) fn new(tcp: TcpListener) -> io::Result<Listeners> {
-        // The ring waits by itself; a descriptor that does not block would make it come back at once.
-        tcp.set_nonblocking(false)?;
+    pub(super) fn bind(address: SocketAddr) -> io::Result<Listeners> {
+        let tcp = TcpListener::bind(address)?;
+        tcp.set_nonblocking(true)?;
         let address = tcp.local_addr()?;
-        let all = vec![Listener::new(Way::Tcp, tcp.into())];
-        let mut listeners = Listeners { address, all };
+        let mut listeners = Listeners {
+            address,
+            tcp,
+            local: None,
+        };
         if let Err(error) = listeners.listen_locally() {
             tracing::warn!(%address, %error, "no Unix socket yet: clients on this machine come over TCP");
         }
@@ -55,75 +46,55 @@ impl Listeners {
 
     /// Takes the name on this machine unless it has it. A process that has just ended may keep it for a moment longer
     /// than its port.
-    pub(super) fn listen_locally(&mut self) -> io::Result<()> {
-        if self.all.iter().all(|listener| listener.way != Way::Local) {
+    fn listen_locally(&mut self) -> io::Result<()> {
+        if self.local.is_none() {
             let local = listen_beside(self.address)?;
-            self.all.push(Listener::new(Way::Local, local.into()));
+            local.set_nonblocking(true)?;
+            self.local = Some(local);
         }
         Ok(())
     }
 
-    /// Accepts wherever it does not yet.
-    pub(super) fn accept(&mut self, ring: &mut Ring) {
-        for listener in self.all.iter_mut().filter(|listener| !listener.accepting) {
-            listener.accepting = true;
-            ring.accept(listener.way, &listener.socket);
-        }
+    /// Waits a moment for a connection, or for the eventfd.
+    pub(super) fn wait(&mut self, event: &OwnedFd) {
+        // It was said at the start if somebody else has the name.
+        let _ = self.listen_locally();
+        let mut files = vec![PollFd::new(event, PollFlags::IN), PollFd::new(&self.tcp, PollFlags::IN)];
+        files.extend(self.local.iter().map(|local| PollFd::new(local, PollFlags::IN)));
+        // An accept tells what is wrong.
+        let _ = poll(&mut files, Timespec::try_from(SWEEP_INTERVAL).ok().as_ref());
     }
 
-    /// An accept has ended.
-    pub(super) fn accepted(&mut self, way: Way) {
-        let mut all = self.all.iter_mut();
-        all.find(|listener| listener.way == way)
-            .expect("it was accepting")
-            .accepting = false;
-    }
-
-    pub(super) fn is_accepting(&self) -> bool {
-        self.all.iter().any(|listener| listener.accepting)
-    }
-
-    /// Ends the accepts that are in flight.
-    pub(super) fn stop(&self) {
-        for listener in &self.all {
-            let _ = shutdown(&listener.socket, Shutdown::Both);
-        }
-    }
-}
-
-/// Sets up what was accepted. Gives where it comes from; `None` for this machine.
-pub(super) fn welcome(way: Way, socket: OwnedFd) -> (OwnedFd, Option<SocketAddr>, io::Result<()>) {
-    match way {
-        Way::Local => {
-            let prepared = prepare_local(&socket);
-            (socket, None, prepared)
-        }
-        Way::Tcp => {
-            let socket = TcpStream::from(socket);
-            // A peer that is gone already has none.
-            let unknown = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
-            let origin = socket.peer_addr().unwrap_or(unknown);
-            let prepared = prepare(&socket);
-            (socket.into(), Some(origin), prepared)
-        }
+    /// Tries each listener once. Gives the sockets, and where they come from.
+    pub(super) fn accept(&self) -> impl Iterator<Item = io::Result<(OwnedFd, Option<SocketAddr>)>> {
+        let note = |prepared: io::Result<()>| {
+            if let Err(error) = prepared {
+                tracing::debug!(%error, "can't set options of a socket");
+            }
+        };
+        let remote = self.tcp.accept().map(|(socket, origin)| {
+            note(prepare(&socket));
+            (socket.into(), Some(origin))
+        });
+        let local = self.local.as_ref().map(|local| {
+            let (socket, _) = local.accept()?;
+            note(prepare_local(&socket));
+            Ok((socket.into(), None))
+        });
+        let is_nobody = |error: &io::Error| error.kind() == io::ErrorKind::WouldBlock;
+        local
+            .into_iter()
+            .chain([remote])
+            .filter(move |it| !it.as_ref().is_err_and(is_nobody))
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_name_that_is_given_up_late_is_taken_later() {
-        let tcp = TcpListener::bind("127.0.0.1:0").unwrap();
-        let predecessor = listen_beside(tcp.local_addr().unwrap()).unwrap();
-        let mut listeners = Listeners::new(tcp).unwrap();
-        assert!(listeners.listen_locally().is_err());
-        assert_eq!(listeners.all.len(), 1);
-        drop(predecessor);
-        for _ in 0..2 {
-            listeners.listen_locally().unwrap();
-            assert_eq!(listeners.all.len(), 2, "once");
-        }
-    }
+/// Answers are small and waited for. A peer whose machine is gone is found out although it owes nothing.
+pub(super) fn prepare(socket: &TcpStream) -> io::Result<()> {
+    send_at_once(socket)?;
+    sockopt::set_tcp_keepidle(socket, KEEPALIVE_IDLE)?;
+    sockopt::set_tcp_keepintvl(socket, KEEPALIVE_INTERVAL)?;
+    sockopt::set_tcp_keepcnt(socket, KEEPALIVE_PROBES)?;
+    sockopt::set_socket_keepalive(socket, true)?;
+    Ok(())
 }

@@ -30,7 +30,6 @@ pub(super) struct Meters {
     map_memory: Gauge,
     long_runs: Gauge,
     calls: [Total; 2],
-    accepted: Counter,
     connections: Gauge,
     unauthenticated_peers: Gauge,
     requests: Gauge,
@@ -128,7 +127,6 @@ impl Meters {
             calls: ["io_uring_enter", "sendmsg"]
                 .map(|call| counter!("cairn_node_system_calls_total", "device" => device.clone(), "call" => call))
                 .map(Total::new),
-            accepted: counter!("cairn_node_connections_accepted_total", "device" => device.clone()),
             connections: gauge("cairn_node_connections"),
             unauthenticated_peers: gauge("cairn_node_connections_unauthenticated"),
             requests: gauge("cairn_node_requests_in_flight"),
@@ -155,11 +153,6 @@ impl Meters {
             },
             device,
         }
-    }
-
-    /// Somebody has connected.
-    pub(super) fn accepted(&self) {
-        self.accepted.increment(1);
     }
 
     /// Data came from another device.
@@ -229,11 +222,6 @@ impl Meters {
         self.map_memory.set(counters.map_bytes_resident as f64);
         self.long_runs
             .set((counters.long_run_blocks * BLOCK_BYTES as u64) as f64);
-    }
-
-    /// A connection was closed because of what its peer did.
-    pub(super) fn closed(&self, why: &'static str) {
-        counter!("cairn_node_connections_closed_total", "device" => self.device.clone(), "why" => why).increment(1);
     }
 
     /// How the device is, now and then.

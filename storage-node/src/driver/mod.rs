@@ -1,21 +1,26 @@
 //! The driver of one device: a thread with an io_uring that serves the device file and its sockets. It takes
 //! completions, tells the [`DeviceHost`](crate::host::DeviceHost), does what that wants, and submits once. DESIGN.md,
-//! "Driver".
+//! "Driver". Clients reach it through the node's [`Port`].
 
 mod auth;
 mod bare;
 mod budget;
+mod channels;
 mod connection;
 mod control;
 mod device;
 mod format;
 mod limits;
 mod listeners;
+mod mailbox;
 mod medium;
 mod meters;
+mod network;
 mod open;
+mod port;
 mod reach;
 mod reader;
+mod relay;
 mod ring;
 mod room;
 mod serve;
@@ -26,6 +31,7 @@ pub use bare::BareDevice;
 pub use device::{DeviceError, DeviceFile, DevicePath, WriteCache};
 pub use format::format;
 pub use limits::DriverLimits;
+pub use port::Port;
 pub use reader::DeviceReader;
 #[cfg(test)]
 pub(crate) use ring::replace_file;

@@ -12,9 +12,11 @@ use cairn_proto::message::{Envelope, Message};
 use super::auth::Standing;
 use super::connection::{Connection, Trust};
 use super::control::{Control, ControlQueue};
-use super::limits::{LINGER, REACH_ADDRESSES_MAX, REACH_THREADS_MAX, REACH_TIMEOUT};
-use super::serve::{Serving, prepare};
-use crate::host::{ConnId, HostEvent, PeerId};
+use super::limits::{REACH_ADDRESSES_MAX, REACH_THREADS_MAX, REACH_TIMEOUT};
+use super::listeners::prepare;
+use super::network::new_conn;
+use super::serve::Serving;
+use crate::host::{HostEvent, PeerId};
 
 impl Serving {
     /// Connects to another device.
@@ -47,20 +49,19 @@ impl Serving {
         };
         match result.and_then(|socket| prepare(&socket).map(|()| socket)) {
             Ok(socket) => {
-                let conn = ConnId(self.next_conn);
-                self.next_conn += 1;
+                let conn = new_conn();
                 let address = socket
                     .peer_addr()
                     .map_or_else(|_| "unknown".to_string(), |at| at.to_string());
                 tracing::debug!(device = %self.device, %conn, %address, "connected to another device");
-                let (tls, standing) = (self.auth.call(&card), Standing::Called(peer));
+                let (tls, standing) = (self.network.auth.call(&card), Standing::Called(peer));
                 let mut connection = Connection::remote(self.now, socket.into(), address, tls, standing);
                 connection.peer = Some(peer);
                 // Once it has proved its key, it may send whatever a device answers with.
                 connection.inbox.trust(Trust::Holder);
-                self.connections.insert(conn, connection);
-                self.peers.insert(peer, conn);
-                self.dirty.insert(conn);
+                self.network.connections.insert(conn, connection);
+                self.network.peers.insert(peer, conn);
+                self.network.dirty.insert(conn);
             }
             Err(error) => {
                 tracing::debug!(device = %self.device, ?peer, %error, "can't connect to another device");
@@ -70,23 +71,18 @@ impl Serving {
     }
 
     pub(super) fn send_peer(&mut self, peer: PeerId, envelope: &Envelope) {
-        if let Some(conn) = self.peers.get(&peer).copied() {
-            self.enqueue(conn, envelope);
+        if let Some(conn) = self.network.peers.get(&peer).copied() {
+            self.network.enqueue(conn, envelope.encode());
         }
     }
 
     /// The host has no use for a connection any more.
     pub(super) fn close_peer(&mut self, peer: PeerId) {
         self.reaching.remove(&peer);
-        if let Some(connection) = self
-            .peers
-            .remove(&peer)
-            .map(|conn| (conn, self.connections.get_mut(&conn)))
-            && let (conn, Some(connection)) = connection
-        {
-            tracing::debug!(device = %self.device, %conn, address = connection.address, "closing the connection to another device");
-            connection.closing.get_or_insert(self.now + LINGER);
-            self.dirty.insert(conn);
+        if let Some(conn) = self.network.peers.remove(&peer) {
+            let address = self.address(conn);
+            tracing::debug!(device = %self.device, %conn, address, "closing the connection to another device");
+            self.network.close(conn);
         }
     }
 

@@ -9,7 +9,7 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -18,13 +18,14 @@ use cairn_proto::buffer::BlockBuf;
 use cairn_proto::disk::{DeviceBlock, DiskDone, DiskError, DiskOp, DiskToken};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::time::Time;
+use cairn_wire::busy_poll::BusyPoll;
+use cairn_wire::clock;
 use cairn_wire::file_lock::DeviceLock;
 use io_uring::{IoUring, opcode, squeue, types};
 use slab::Slab;
 
 use super::connection::Target;
 use super::limits::{RING_COMPLETIONS, RING_ENTRIES};
-use super::listeners::Way;
 use crate::host::ConnId;
 
 const EIO: i32 = 5;
@@ -98,10 +99,6 @@ enum InFlight {
         _pieces: Vec<Bytes>,
         _vectors: Vec<IoVec>,
     },
-    Accept {
-        way: Way,
-        _listener: Rc<OwnedFd>,
-    },
     Wake {
         _event: Rc<OwnedFd>,
         _value: Box<[u8; 8]>,
@@ -116,9 +113,7 @@ pub(super) enum Completion {
     Received(ConnId, Target, io::Result<usize>),
     /// So many bytes went out.
     Sent(ConnId, io::Result<usize>),
-    /// Somebody has connected.
-    Accepted(Way, io::Result<OwnedFd>),
-    /// The control thread has something to say.
+    /// Another thread has something to say.
     Woken,
 }
 
@@ -248,14 +243,6 @@ impl Ring {
         });
     }
 
-    /// Waits for a connection.
-    pub(super) fn accept(&mut self, way: Way, listener: &Rc<OwnedFd>) {
-        self.start(InFlight::Accept {
-            way,
-            _listener: listener.clone(),
-        });
-    }
-
     /// Waits for an eventfd.
     pub(super) fn wait_for(&mut self, event: &Rc<OwnedFd>) {
         self.start(InFlight::Wake {
@@ -330,6 +317,27 @@ impl Ring {
         }
     }
 
+    /// Waits until something has ended, for at most so long: awake while that has been worth it lately, then asleep.
+    pub(super) fn wait(
+        &mut self,
+        busy_poll: &mut BusyPoll,
+        began: Time,
+        most: Duration,
+        requests: usize,
+    ) -> io::Result<()> {
+        if most.is_zero() {
+            return self.submit_and_wait(most);
+        }
+        let window = busy_poll.window(began, requests).min(most);
+        if !window.is_zero() {
+            self.submit()?;
+        }
+        let now = busy_poll.look(began, window, || Ok(self.has_news()))?;
+        self.submit_and_wait(most.saturating_sub(now.saturating_since(began)))?;
+        busy_poll.waited(clock::now().saturating_since(began));
+        Ok(())
+    }
+
     /// What has ended next.
     pub(super) fn completion(&mut self) -> Option<Completion> {
         loop {
@@ -384,7 +392,7 @@ impl Drop for Ring {
     fn drop(&mut self) {
         // What is still in flight may be written to by the kernel after the ring is closed: its memory is given up. Its
         // files are closed: the kernel has them open for as long as it is at them, and begins nothing more. So a device
-        // is locked, and a port is taken, until the last operation is over, and no longer.
+        // is locked until the last operation is over, and no longer.
         if self.disk_owes_since().is_some()
             && let Some(lock) = self.lock.take()
         {
@@ -406,7 +414,7 @@ impl InFlight {
             InFlight::Receive { reader, _vectors, .. } => std::mem::forget((reader, _vectors)),
             InFlight::Send { _pieces, _vectors, .. } => std::mem::forget((_pieces, _vectors)),
             InFlight::Wake { _value, .. } => std::mem::forget(_value),
-            InFlight::Flush { .. } | InFlight::Accept { .. } => {}
+            InFlight::Flush { .. } => {}
         }
     }
 }
@@ -470,11 +478,6 @@ fn entry_of(operation: &mut InFlight) -> squeue::Entry {
                 .offset(NO_OFFSET)
                 .build()
         }
-        InFlight::Accept { _listener, .. } => {
-            opcode::Accept::new(fd(_listener), std::ptr::null_mut(), std::ptr::null_mut())
-                .flags(CLOEXEC)
-                .build()
-        }
         InFlight::Wake { _event, _value } => opcode::Read::new(fd(_event), _value.as_mut_ptr(), 8)
             .offset(NO_OFFSET)
             .build(),
@@ -483,8 +486,6 @@ fn entry_of(operation: &mut InFlight) -> squeue::Entry {
 
 /// `RWF_DSYNC`: as if the file were open with `O_DSYNC`.
 const RWF_DSYNC: i32 = 2;
-/// `SOCK_CLOEXEC`.
-const CLOEXEC: i32 = 0o2000000;
 
 fn ended(operation: InFlight, result: Result<usize, i32>) -> Completion {
     let io_result = |result: Result<usize, i32>| result.map_err(io::Error::from_raw_os_error);
@@ -507,11 +508,6 @@ fn ended(operation: InFlight, result: Result<usize, i32>) -> Completion {
         InFlight::Flush { token, .. } => disk(token, result.map(|_| Bytes::new())),
         InFlight::Receive { conn, reader, .. } => Completion::Received(conn, reader, io_result(result)),
         InFlight::Send { conn, .. } => Completion::Sent(conn, io_result(result)),
-        InFlight::Accept { way, .. } => {
-            // SAFETY: a successful accept returns a new descriptor that nobody else has.
-            let socket = |fd: usize| unsafe { OwnedFd::from_raw_fd(fd as i32) };
-            Completion::Accepted(way, io_result(result).map(socket))
-        }
         InFlight::Wake { .. } => Completion::Woken,
     }
 }
@@ -519,6 +515,7 @@ fn ended(operation: InFlight, result: Result<usize, i32>) -> Completion {
 /// Puts another file in the place of one that somebody has open, as a disk that fails does.
 #[cfg(test)]
 pub(crate) fn replace_file(descriptor: std::os::fd::RawFd, by: &std::fs::File) {
+    use std::os::fd::FromRawFd;
     // SAFETY: it stays open, and its owner closes it: here it is not.
     let mut theirs = std::mem::ManuallyDrop::new(unsafe { OwnedFd::from_raw_fd(descriptor) });
     rustix::io::dup2(by, &mut theirs).expect("both are open");

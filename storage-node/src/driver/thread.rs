@@ -1,7 +1,6 @@
 //! The thread of a device, as the rest of the process sees it.
 
 use std::io;
-use std::net::TcpListener;
 use std::sync::Arc;
 
 use cairn_proto::disk::DiskError;
@@ -11,11 +10,12 @@ use cairn_proto::incarnation::IncarnationCard;
 use cairn_wire::clock;
 use tokio::sync::oneshot;
 
-use super::auth::Auth;
 use super::control::{Control, ControlQueue};
 use super::device::DeviceFile;
 use super::limits::DriverLimits;
+use super::mailbox::{Mailbox, Receiver, ToDevice};
 use super::open;
+use super::port::Port;
 use super::ring::Ring;
 use super::serve::Serving;
 use crate::host::limits::HostLimits;
@@ -30,8 +30,6 @@ pub struct ThreadConfig {
     pub format: Option<FormatParams>,
     /// Which device it must be; `None` when it is formatted.
     pub expect: Option<DeviceUuid>,
-    /// Where clients connect.
-    pub listener: TcpListener,
     /// The node's key, the cluster's root, and the revoked keys.
     pub node: cairn_trust::Identity,
     /// Bounds of the host.
@@ -93,16 +91,20 @@ impl DeviceThread {
     ///
     /// # Errors
     /// No thread or eventfd is to be had.
-    pub fn start(config: ThreadConfig) -> io::Result<(DeviceThread, oneshot::Receiver<Opened>)> {
+    pub fn start(config: ThreadConfig, port: &Port) -> io::Result<(DeviceThread, oneshot::Receiver<Opened>)> {
         let control = ControlQueue::new(config.driver.control_messages)?;
         let (opened, when_opened) = oneshot::channel();
         let (ended, when_ended) = oneshot::channel();
+        let mail = Receiver(Mailbox::new(control.event()?));
+        if let Some(device) = config.format.as_ref().map(|params| params.device).or(config.expect) {
+            port.add(device, mail.0.clone(), control.clone());
+        }
         let queue = control.clone();
         std::thread::Builder::new()
             .name("cairn-device".to_string())
             .spawn(move || {
                 // The receiver is gone when nobody cares any more.
-                let _ = ended.send(run(config, &queue, opened));
+                let _ = ended.send(run(config, &queue, mail, opened));
             })?;
         let ended = Some(when_ended);
         Ok((DeviceThread { control, ended }, when_opened))
@@ -166,6 +168,14 @@ impl DeviceThread {
         assert!(self.control.push(Control::Panic));
     }
 
+    /// Blocks it, as a call of the kernel may, until the result is dropped.
+    #[cfg(test)]
+    pub(crate) fn hang(&self) -> std::sync::mpsc::SyncSender<()> {
+        let (hold, until) = std::sync::mpsc::sync_channel(0);
+        assert!(self.control.push(Control::Hang(until)) && hold.send(()).is_ok());
+        hold
+    }
+
     /// Asks it to end: nothing new is accepted, what is in flight ends.
     pub fn stop(&self) {
         self.control.stop();
@@ -206,7 +216,12 @@ pub(super) fn no_ring(error: io::Error) -> DriverError {
     }
 }
 
-fn run(config: ThreadConfig, control: &Arc<ControlQueue>, opened: oneshot::Sender<Opened>) -> Result<(), DriverError> {
+fn run(
+    config: ThreadConfig,
+    control: &Arc<ControlQueue>,
+    mail: Receiver<ToDevice>,
+    opened: oneshot::Sender<Opened>,
+) -> Result<(), DriverError> {
     let mut ring = Ring::new().map_err(no_ring)?;
     let geometry = config.device.geometry();
     let file = config.device.into_fd(&mut ring);
@@ -245,7 +260,7 @@ fn run(config: ThreadConfig, control: &Arc<ControlQueue>, opened: oneshot::Sende
         file,
         host,
         identity.device,
-        (config.listener, Auth::new(config.node)),
+        (mail, config.node),
         config.driver,
         control.clone(),
     )?

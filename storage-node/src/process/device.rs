@@ -1,7 +1,6 @@
 //! One device of the process, from its path to its thread.
 
 use std::io;
-use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -16,7 +15,8 @@ use super::memory::Load;
 use super::swap::Watch;
 use crate::config::NodeConfig;
 use crate::driver::{
-    DeviceError, DeviceFile, DevicePath, DeviceThread, DriverError, DriverLimits, Opened, ThreadConfig, WriteCache,
+    DeviceError, DeviceFile, DevicePath, DeviceThread, DriverError, DriverLimits, Opened, Port, ThreadConfig,
+    WriteCache,
 };
 use crate::host::HostStatus;
 use crate::store::{FormatParams, Identity, OpenError, Probe};
@@ -30,9 +30,9 @@ const PREDECESSOR_INTERVAL: Duration = Duration::from_millis(50);
 /// How far a device is.
 pub(crate) enum Phase {
     /// Nothing is on it, and its thread has not been started.
-    Blank(DeviceFile, TcpListener),
+    Blank(DeviceFile),
     /// It was formatted before, and its thread has not been started.
-    Formatted(DeviceFile, TcpListener),
+    Formatted(DeviceFile),
     /// Its thread formats or recovers it.
     Opening(DeviceThread, oneshot::Receiver<Opened>),
     /// It is served.
@@ -63,10 +63,6 @@ pub(crate) struct Device {
     /// Since when it is served.
     pub(crate) served_since: Option<tokio::time::Instant>,
     pub(crate) path: PathBuf,
-    /// Where it listens.
-    pub(crate) address: SocketAddr,
-    /// Where clients reach it.
-    pub(crate) advertised: String,
     /// Its write cache.
     pub(crate) write_cache: WriteCache,
     pub(crate) phase: Phase,
@@ -87,7 +83,7 @@ pub(crate) struct Device {
 }
 
 impl Device {
-    /// Opens the device with this index of the configuration, sees what is on it, and binds its port. While another
+    /// Opens the device with this index of the configuration, and sees what is on it. While another
     /// process uses the device, it is waited for that long.
     pub(super) fn prepare(config: &NodeConfig, index: usize, timeout: Duration) -> Result<Device, NodeError> {
         let wanted = &config.devices[index];
@@ -104,20 +100,6 @@ impl Device {
         let in_use = |error: &DeviceError| matches!(error, DeviceError::InUse);
         let file = after_predecessor(timeout, || DeviceFile::open(&place), in_use).map_err(of_device)?;
         let found = file.probe().map_err(of_device)?;
-        let mut address = config.listen;
-        if address.port() != 0 {
-            address.set_port(nth_port(address.port(), index)?);
-        }
-        let in_use = |error: &io::Error| error.kind() == io::ErrorKind::AddrInUse;
-        let listener = after_predecessor(PREDECESSOR_BOUND, || TcpListener::bind(address), in_use)
-            .map_err(|error| NodeError::Listen { address, error })?;
-        let address = listener
-            .local_addr()
-            .map_err(|error| NodeError::Listen { address, error })?;
-        let advertised = match split_address(&config.advertise) {
-            Some((host, port)) => format!("{host}:{}", nth_port(port, index)?),
-            None => address.to_string(),
-        };
         let (geometry, write_cache) = (file.geometry(), file.write_cache());
         let store_error = |error| NodeError::Store {
             path: path.clone(),
@@ -125,18 +107,18 @@ impl Device {
         };
         let expected = config.meta.identity().cluster();
         let (phase, identity) = match found {
-            Probe::Blank | Probe::Unfinished => (Phase::Blank(file, listener), None),
+            Probe::Blank | Probe::Unfinished => (Phase::Blank(file), None),
             Probe::Cairn(superblock) if superblock.identity.cluster != expected => {
                 let found = superblock.identity.cluster;
                 return Err(store_error(OpenError::OtherCluster { expected, found }));
             }
-            Probe::Cairn(superblock) => (Phase::Formatted(file, listener), Some(superblock.identity)),
+            Probe::Cairn(superblock) => (Phase::Formatted(file), Some(superblock.identity)),
             Probe::Foreign { words } => return Err(store_error(OpenError::Foreign { words })),
             Probe::Truncated { expected, found } => return Err(store_error(OpenError::Truncated { expected, found })),
             Probe::Damaged { words } => return Err(store_error(OpenError::Damaged { words })),
         };
         tracing::info!(
-            path = %path.display(), %address, advertised, blocks = geometry.blocks, %write_cache, "device"
+            path = %path.display(), blocks = geometry.blocks, %write_cache, "device"
         );
         if let Some(unused) = crate::store::Unused::of(geometry, identity) {
             tracing::warn!(path = %path.display(), "{unused}");
@@ -158,8 +140,6 @@ impl Device {
             failures: 0,
             served_since: None,
             path,
-            address,
-            advertised,
             write_cache,
             phase,
             watch: None,
@@ -205,22 +185,22 @@ impl Device {
     }
 
     /// Starts its thread, if it has had none. A blank device is formatted for the cluster of the node's credential.
-    pub(super) fn start(&mut self, config: &NodeConfig) {
-        if let Phase::Blank(file, _) | Phase::Formatted(file, _) = &self.phase {
+    pub(super) fn start(&mut self, config: &NodeConfig, port: &Port) {
+        if let Phase::Blank(file) | Phase::Formatted(file) = &self.phase {
             self.watch = Watch::begin(&self.path, file.file());
         }
         self.phase = match std::mem::replace(&mut self.phase, Phase::Ended(None)) {
-            Phase::Blank(file, listener) => match fresh(config.meta.identity().cluster()) {
+            Phase::Blank(file) => match fresh(config.meta.identity().cluster()) {
                 Ok(params) => {
                     let (device, incarnation) = (params.device, params.incarnation);
                     tracing::info!(path = %self.path.display(), %device, %incarnation, cluster = %params.cluster, "formatting");
-                    start_thread(config, self.failures, (file, listener), Some(params), None)
+                    start_thread(config, self.failures, (file, port), Some(params), None)
                 }
                 Err(error) => Phase::Ended(Some(error)),
             },
-            Phase::Formatted(file, listener) => {
+            Phase::Formatted(file) => {
                 let expect = self.identity.map(|identity| identity.device.uuid);
-                start_thread(config, self.failures, (file, listener), None, expect)
+                start_thread(config, self.failures, (file, port), None, expect)
             }
             other => other,
         };
@@ -301,26 +281,28 @@ impl Device {
 fn start_thread(
     config: &NodeConfig,
     failures: u32,
-    (device, listener): (DeviceFile, TcpListener),
+    (device, port): (DeviceFile, &Port),
     format: Option<FormatParams>,
     expect: Option<DeviceUuid>,
 ) -> Phase {
     let store = config.store_limits(device.is_block_device());
-    let started = DeviceThread::start(ThreadConfig {
-        device,
-        format,
-        expect,
-        listener,
-        node: config.meta.identity().clone(),
-        host: config.limits.host,
-        background: config.background,
-        store,
-        driver: DriverLimits {
-            trial_pause: config.limits.retry_interval,
-            open_min: pause(config, failures),
-            ..config.limits.driver
+    let started = DeviceThread::start(
+        ThreadConfig {
+            device,
+            format,
+            expect,
+            node: config.meta.identity().clone(),
+            host: config.limits.host,
+            background: config.background,
+            store,
+            driver: DriverLimits {
+                trial_pause: config.limits.retry_interval,
+                open_min: pause(config, failures),
+                ..config.limits.driver
+            },
         },
-    });
+        port,
+    );
     match started {
         Ok((thread, when_opened)) => Phase::Opening(thread, when_opened),
         Err(error) => Phase::Ended(Some(NodeError::System(error))),
@@ -391,14 +373,12 @@ pub(super) fn split_address(address: &str) -> Option<(&str, u16)> {
     (!host.is_empty()).then_some((host, port))
 }
 
-fn nth_port(first: u16, index: usize) -> Result<u16, NodeError> {
-    let port = usize::from(first) + index;
-    u16::try_from(port).map_err(|_| {
-        NodeError::Config(format!(
-            "device {} would be at port {port}, which does not exist: choose a lower first port than {first}",
-            index + 1
-        ))
-    })
+/// Binds the node's port. It may wait for a predecessor to let go of it.
+pub(super) fn bind_port(config: &NodeConfig) -> Result<Port, NodeError> {
+    let address = config.listen;
+    let bind = || Port::bind(address, config.meta.identity(), config.limits.driver);
+    let in_use = |error: &io::Error| error.kind() == io::ErrorKind::AddrInUse;
+    after_predecessor(PREDECESSOR_BOUND, bind, in_use).map_err(|error| NodeError::Listen { address, error })
 }
 
 /// Tries again, for a bounded time, while something is in use.

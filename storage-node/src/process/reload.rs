@@ -1,6 +1,6 @@
 //! What changes while a node runs: which devices it has, its memory, and the rates of their background work.
 //!
-//! A device keeps its place in [`NodeConfig::devices`], and so its port, for as long as the operator wants it. A new
+//! A device keeps its place in [`NodeConfig::devices`] for as long as the operator wants it. A new
 //! device takes the first vacant place.
 
 use std::collections::BTreeSet;

@@ -2,6 +2,7 @@
 
 mod absent;
 mod auth;
+mod channels;
 mod failed;
 mod fetch;
 mod operators;
@@ -22,7 +23,7 @@ use cairn_meta::config::MetaConfig;
 use cairn_proto::buffer::BlockBuf;
 use cairn_proto::capability::{Capability, ClusterKey, Grant, Rights};
 use cairn_proto::checksum::range_checksums;
-use cairn_proto::frame::FrameHeader;
+use cairn_proto::frame::{ChannelId, FrameHeader};
 use cairn_proto::ids::*;
 use cairn_proto::limits::{BLOCK_BYTES, FRAME_HEADER_BYTES};
 use cairn_proto::message::*;
@@ -162,7 +163,7 @@ struct Served {
 impl Served {
     async fn start(config: NodeConfig) -> Served {
         let node = Node::start(config).await.unwrap();
-        let address = node.addresses()[0];
+        let address = node.address();
         let running = Running::spawn(|stopped| node.run(until(stopped)));
         Served { address, running }
     }
@@ -237,6 +238,9 @@ fn tcp(address: SocketAddr) -> TcpStream {
 struct Client {
     stream: Box<dyn Stream>,
     correlation: u64,
+    features: u64,
+    /// Where it sends, and expects answers.
+    channel: ChannelId,
 }
 
 impl Client {
@@ -269,18 +273,32 @@ impl Client {
         Client {
             stream: Box::new(stream),
             correlation: 0,
+            features: features::NONE,
+            channel: ChannelId::FIRST,
         }
     }
 
     fn send(&mut self, message: Message) {
         self.correlation += 1;
-        let frame = Envelope::new(Correlation(self.correlation), message).encode();
+        let frame = Envelope::new(Correlation(self.correlation), message)
+            .encode()
+            .on_channel(self.channel);
         let mut bytes = frame.head.to_vec();
         frame.data.iter().for_each(|piece| bytes.extend_from_slice(piece));
         self.stream.write_all(&bytes).unwrap();
     }
 
     fn receive(&mut self) -> Envelope {
+        loop {
+            let (channel, envelope) = self.receive_any();
+            if self.features == features::NONE || !matches!(envelope.message, Message::Credit(_)) {
+                assert_eq!(channel, self.channel, "{envelope:?}");
+                return envelope;
+            }
+        }
+    }
+
+    fn receive_any(&mut self) -> (ChannelId, Envelope) {
         let mut start = [0; FRAME_HEADER_BYTES];
         self.stream.read_exact(&mut start).unwrap();
         let header = FrameHeader::decode(&start).unwrap();
@@ -289,7 +307,7 @@ impl Client {
         self.stream.read_exact(&mut head[FRAME_HEADER_BYTES..]).unwrap();
         let mut data = vec![0; header.data_bytes as usize];
         self.stream.read_exact(&mut data).unwrap();
-        Envelope::decode(&header, &head, data.into()).unwrap()
+        (header.channel, Envelope::decode(&header, &head, data.into()).unwrap())
     }
 
     fn ask(&mut self, message: Message) -> Message {
@@ -309,19 +327,7 @@ impl Client {
     }
 
     fn hello(&mut self, whom: Whom) -> Message {
-        self.ask(Message::Hello(Hello {
-            version_min: Hello::VERSION,
-            version_max: Hello::VERSION,
-            purpose: Purpose::Guest,
-            features: 0,
-            cluster: whom.cluster,
-            device: whom.device,
-            recovered: CommitSeq(0),
-            commit: CommitSeq(0),
-            client: ClientId([1; 16]),
-            limits: PeerLimits::default(),
-            capability: None,
-        }))
+        self.ask(hello(whom, self.features))
     }
 
     /// Connected, greeted, sealed and joined.
@@ -375,6 +381,22 @@ impl Client {
             })
             .collect()
     }
+}
+
+fn hello(whom: Whom, features: u64) -> Message {
+    Message::Hello(Hello {
+        version_min: Hello::VERSION,
+        version_max: Hello::VERSION,
+        purpose: Purpose::Guest,
+        features,
+        cluster: whom.cluster,
+        device: whom.device,
+        recovered: CommitSeq(0),
+        commit: CommitSeq(0),
+        client: ClientId([1; 16]),
+        limits: PeerLimits::default(),
+        capability: None,
+    })
 }
 
 fn write(generation: u32, seq: u64, range: BlockRange, fill: u8) -> Message {

@@ -56,7 +56,7 @@ pub struct NodeSection {
     /// Its name in the cluster; the host's name unless told otherwise.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// Where its first device listens for clients and other nodes. Each further device takes the next free port.
+    /// Where it listens for clients and other nodes. All its devices share this port.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub listen: Option<SocketAddr>,
     /// How others reach it, `host:port`; where it listens unless told otherwise.

@@ -3,7 +3,7 @@
 use rustix::process::{Resource, getrlimit, setrlimit};
 
 /// Raises the limit to the most that this process may ask for. What it is given is usually 1024, for the sake of programs that call
-/// `select`; a node takes a descriptor for each connection to each of its devices.
+/// `select`; a node takes a descriptor for each connection.
 pub(super) fn raise_limit() {
     let mut limit = getrlimit(Resource::Nofile);
     let given = limit.current;

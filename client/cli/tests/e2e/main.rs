@@ -40,6 +40,7 @@ mod recording;
 mod recover;
 mod refusals;
 mod reload;
+mod shared_connection;
 mod stand_in;
 mod support;
 mod threads;

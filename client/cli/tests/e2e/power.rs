@@ -34,7 +34,7 @@ struct Cluster {
 }
 
 /// Whether shims can be mounted here.
-fn can_mount() -> bool {
+pub(crate) fn can_mount() -> bool {
     let fuse = Path::new("/dev/fuse").exists() || tools::skip("needs /dev/fuse");
     fuse && (rustix::process::geteuid().is_root() || tools::available(&[("fusermount3", "fuse3")]))
 }

@@ -20,14 +20,14 @@ use serde_json::Value;
 use crate::support::cluster::{WHOLE_BOUND, json, log_of, metric, wait_healthy};
 use crate::support::{cairn, start, start_with};
 
-const TAKEN: &str = "SIGHUP: the configuration was read again";
+pub(crate) const TAKEN: &str = "SIGHUP: the configuration was read again";
 const REFUSED: &str = "SIGHUP: nothing was changed";
 
 fn config_file(dev: &Dev, part: &str) -> PathBuf {
     dev.path().join(format!("conf/{part}.toml"))
 }
 
-fn edit<T>(dev: &Dev, part: &str, change: impl FnOnce(&mut Config) -> T) -> T {
+pub(crate) fn edit<T>(dev: &Dev, part: &str, change: impl FnOnce(&mut Config) -> T) -> T {
     let mut config = Config::load(&config_file(dev, part)).unwrap();
     let result = change(&mut config);
     fs::write(config_file(dev, part), config.to_toml()).unwrap();
@@ -36,7 +36,7 @@ fn edit<T>(dev: &Dev, part: &str, change: impl FnOnce(&mut Config) -> T) -> T {
 
 /// Sends SIGHUP, and waits until the part has logged these words once more.
 #[track_caller]
-fn hang_up(dev: &Dev, part: &str, words: &str) {
+pub(crate) fn hang_up(dev: &Dev, part: &str, words: &str) {
     let count = || log_of(dev, part).matches(words).count();
     let before = count();
     assert!(process::signal(dev.pid(part), Signal::HUP));
@@ -128,11 +128,6 @@ fn starts_although_its_metrics_port_is_in_use(dev: &mut Dev, part: &str) {
             .node
             .iter_mut()
             .for_each(|node| node.scrub_rate = Some(ByteSize(0)));
-        // The ports after its own belong to the other parts.
-        let listen = config.node.as_mut().and_then(|node| node.listen.as_mut());
-        listen
-            .into_iter()
-            .for_each(|listen| listen.set_ip([127, 0, 23, 3].into()));
     });
     let line = dev.kill(part);
     dev.restart(part, &line);

@@ -236,6 +236,7 @@ impl ClientCore {
                     addresses: entry.addresses,
                     keys: entry.keys,
                     own_key: Some(peer.own_key),
+                    is_bulk: peer.is_bulk,
                 });
             }
         }

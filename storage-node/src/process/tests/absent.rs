@@ -156,7 +156,8 @@ async fn a_copy_that_appears_late_is_not_served() {
     let Prepared { mut devices, .. } = late::prepare_all(&config).await.unwrap();
     std::fs::copy(&path, &copy).unwrap();
     devices.push(Device::prepare(&config, 1, Duration::ZERO).unwrap());
-    devices[0].start(&config);
+    let port = device::bind_port(&config).unwrap();
+    devices[0].start(&config, &port);
     let error = device::check_together(&devices).unwrap_err();
     assert!(error.to_string().contains("one is a copy of the other"), "{error}");
     meta.running.stop().await;

@@ -66,7 +66,7 @@ async fn unauthenticated_peers_get_few_places_few_bytes_and_little_time() {
     let mut config = config(dir.path(), &meta.address);
     config.metrics_listen = Some(cairn_http::HttpPort::new("127.0.0.1:0".parse().unwrap(), None).unwrap());
     let node = Node::start(config).await.unwrap();
-    let (address, metrics) = (node.addresses()[0], node.metrics_address().unwrap());
+    let (address, metrics) = (node.address(), node.metrics_address().unwrap());
     let running = Running::spawn(|stopped| node.run(until(stopped)));
     let whom = Whom::of(&meta).await;
     let (mut plain, mut endless) = (Client::without_tls(address), Client::without_tls(address));

@@ -28,13 +28,18 @@ fn disk(path: &Path, takes_writes: bool) -> File {
     options.open(path).unwrap()
 }
 
-/// The device, once meta hears that it is served at another place than this one.
-async fn moved_from(meta: &Meta, address: SocketAddr) -> SocketAddr {
+/// Waits until the node serves the device again.
+async fn until_served(address: SocketAddr, whom: Whom) {
     for _ in 0..400 {
-        let device = meta.device().await;
-        let now = device.addresses[0].parse().unwrap();
-        if now != address {
-            return now;
+        let mut client = Client::connect_locally(address);
+        let mut start = [0; FRAME_HEADER_BYTES];
+        let greeting = Envelope::new(Correlation(0), hello(whom, features::NONE));
+        let answered = client
+            .stream
+            .write_all(&greeting.encode().head)
+            .and_then(|()| client.stream.read_exact(&mut start));
+        if answered.is_ok() && FrameHeader::decode(&start).unwrap().kind == greeting.message.kind() {
+            return;
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -68,8 +73,9 @@ async fn a_device_that_fails_writes_is_read_from_until_it_takes_them_and_is_open
     }
 
     replace_open(&path, &disk(&path, true));
-    let address = moved_from(&meta, served.address).await;
-    let mut client = Client::attached(address, whom, 2);
+    assert!(client.is_closed());
+    until_served(served.address, whom).await;
+    let mut client = Client::attached(served.address, whom, 2);
     assert_eq!(client.read(2, range(0, 1)), [7]);
     assert!(matches!(client.write(2, 1, range(0, 1), 9), Message::Durable(_)));
     served.running.stop().await;
@@ -109,7 +115,7 @@ async fn a_device_whose_thread_has_ended_by_a_bug_is_opened_anew_at_its_port() {
         };
         thread.panic();
         serve_until(&mut node, |device| device.failures == failures).await;
-        assert_eq!((node.addresses(), node.devices[0].identity), (vec![listen], identity));
+        assert_eq!((node.address(), node.devices[0].identity), (listen, identity));
     }
     node.stop().await;
     meta.running.stop().await;

@@ -7,16 +7,16 @@ use cairn_proto::card::DeviceCard;
 
 use super::*;
 
-/// A node with two devices, and who they are, in the order of their addresses.
-struct Pair {
+/// A node with two devices, and who they are.
+pub(super) struct Pair {
     meta: Meta,
     running: Running<NodeError>,
-    addresses: Vec<SocketAddr>,
-    whom: Vec<Whom>,
+    pub(super) address: SocketAddr,
+    pub(super) whom: Vec<Whom>,
 }
 
 impl Pair {
-    async fn start(dir: &Path, change: impl FnOnce(&mut NodeConfig)) -> Pair {
+    pub(super) async fn start(dir: &Path, change: impl FnOnce(&mut NodeConfig)) -> Pair {
         let meta = Meta::start(dir).await;
         let mut config = config(dir, &meta.address);
         config.devices.push(DeviceConfig {
@@ -25,13 +25,12 @@ impl Pair {
         });
         change(&mut config);
         let node = Node::start(config).await.unwrap();
-        let addresses = node.addresses().to_vec();
+        let address = node.address();
         let running = Running::spawn(|stopped| node.run(until(stopped)));
         let cluster = Whom::of(&meta).await.cluster;
-        let devices = wait_devices(&meta, addresses.len()).await;
-        let whom = addresses.iter().map(|address| {
-            let at = |device: &&admin::Device| device.addresses == [address.to_string()];
-            let id = devices.iter().find(at).unwrap();
+        let devices = wait_devices(&meta, 2).await;
+        let whom = devices.iter().map(|id| {
+            assert_eq!(id.addresses, [address.to_string()]);
             let device = DeviceId {
                 uuid: id.uuid.parse().unwrap(),
                 incarnation: Incarnation(id.incarnation),
@@ -42,13 +41,13 @@ impl Pair {
         Pair {
             meta,
             running,
-            addresses,
+            address,
             whom,
         }
     }
 
     fn attached(&self, index: usize) -> Client {
-        Client::attached(self.addresses[index], self.whom[index], 1)
+        Client::attached(self.address, self.whom[index], 1)
     }
 
     /// A card of the first device, with any address.
@@ -65,7 +64,7 @@ impl Pair {
             layer: Layer(0),
             range,
             why: CopySource::Resync,
-            from: self.card(&self.addresses[0].to_string()),
+            from: self.card(&self.address.to_string()),
             recovered,
             commit: recovered,
             capability: self.whom[0].capability(1).into(),
@@ -75,7 +74,7 @@ impl Pair {
 
     /// What the first device's hello says that it has recovered.
     fn recovered(&self) -> CommitSeq {
-        let mut client = Client::connect(self.addresses[0]);
+        let mut client = Client::connect(self.address);
         let answer = client.hello(self.whom[0]);
         let Message::Hello(hello) = answer else {
             panic!("{answer:?}")
@@ -84,7 +83,7 @@ impl Pair {
         hello.recovered
     }
 
-    async fn stop(self) {
+    pub(super) async fn stop(self) {
         self.running.stop().await;
         self.meta.running.stop().await;
     }
@@ -143,7 +142,7 @@ async fn what_one_device_lacks_it_reads_from_another_one() {
         "what was never written is no data"
     );
     // The holder is superseded at the source: that one gives nothing any more.
-    let mut newer = Client::attached(pair.addresses[0], pair.whom[0], 2);
+    let mut newer = Client::attached(pair.address, pair.whom[0], 2);
     let answer = target.ask(Message::Fetch(pair.fetch(recovered, range(0, 8))));
     assert_eq!(kind(&answer), Some(FailureKind::NotFetched), "{answer:?}");
     assert_eq!(newer.read(2, range(0, 1)), [1]);
@@ -171,8 +170,6 @@ async fn a_device_that_is_not_there_or_says_nothing_is_not_waited_for() {
         closed.to_string(),
         silent.local_addr().unwrap().to_string(),
         "no address at all".to_string(),
-        // A device, and another one than was wanted.
-        pair.addresses[1].to_string(),
     ] {
         let answer = target.ask(at(address.clone()));
         assert_eq!(
@@ -181,14 +178,18 @@ async fn a_device_that_is_not_there_or_says_nothing_is_not_waited_for() {
             "{address}: {answer:?}"
         );
     }
-    // The right device, whose card names another key.
-    let (keys, address) = ([cairn_proto::keys::Fingerprint([1; 32])], pair.addresses[0].to_string());
-    let from = DeviceCard::sign(&KEY.root(), CLUSTER, pair.whom[0].device, &keys, &address).into();
-    let answer = target.ask(Message::Fetch(Fetch {
-        from,
-        ..pair.fetch(pair.recovered(), range(0, 8))
-    }));
-    assert_eq!(kind(&answer), Some(FailureKind::PeerUnreachable), "{answer:?}");
+    // The right device, whose card names another key. Then the right key, and a device that the node does not have.
+    for (device, key) in [
+        (pair.whom[0].device, cairn_proto::keys::Fingerprint([1; 32])),
+        (DeviceId::default(), HOST.key().fingerprint),
+    ] {
+        let from = DeviceCard::sign(&KEY.root(), CLUSTER, device, &[key], &pair.address.to_string()).into();
+        let answer = target.ask(Message::Fetch(Fetch {
+            from,
+            ..pair.fetch(pair.recovered(), range(0, 8))
+        }));
+        assert_eq!(kind(&answer), Some(FailureKind::PeerUnreachable), "{answer:?}");
+    }
     // Whatever it has waited for, it serves on.
     assert!(matches!(target.write(1, 1, range(0, 4), 4), Message::Durable(_)));
     assert_eq!(target.read(1, range(0, 4)), [4; 4]);

@@ -78,7 +78,7 @@ async fn the_space_of_a_deleted_volume_comes_back() {
         ..config.devices[0].clone()
     });
     let node = Node::start(config).await.unwrap();
-    let addresses = node.addresses();
+    let address = node.address();
     let running = Running::spawn(|stopped| node.run(until(stopped)));
     let whom = Whom::of(&meta).await;
     let control = meta.client();
@@ -93,19 +93,6 @@ async fn the_space_of_a_deleted_volume_comes_back() {
         volume: VolumeId(volume.id),
         ..holder(1)
     };
-    let devices = control
-        .list_devices(admin::ListDevicesRequest::default())
-        .await
-        .unwrap()
-        .devices;
-    let mine = devices
-        .iter()
-        .find(|device| device.uuid == whom.device.uuid.to_string())
-        .unwrap();
-    let address = *addresses
-        .iter()
-        .find(|address| address.to_string() == mine.addresses[0])
-        .unwrap();
 
     let mut client = Client::connect(address);
     assert!(matches!(client.hello(whom), Message::Hello(_)));

@@ -110,7 +110,7 @@ impl Cluster {
             name,
         };
         let node = cairn_storage_node::process::Node::start(config).await.unwrap();
-        self.ports[number] = node.addresses()[0];
+        self.ports[number] = node.address();
         self.nodes[number] = Some(Part::spawn(|stopped| async move {
             node.run(async { drop(stopped.await) }).await.unwrap();
         }));

@@ -97,7 +97,7 @@ impl Operator {
             limits: Default::default(),
         };
         let node = Node::start(config).await.unwrap();
-        proxy.seen().target = Some(node.addresses()[0]);
+        proxy.seen().target = Some(node.address());
         tokio::spawn(node.run(pending()));
         (meta, proxy)
     }

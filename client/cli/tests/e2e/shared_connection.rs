@@ -1,0 +1,119 @@
+//! An export has one connection to a node, however many devices the node has.
+
+use std::fs::{self, File};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use cairn_testkit::dev::{Dev, DevOptions};
+use cairn_testkit::inject::shim::{Effect, Rule, Shim};
+use cairn_testkit::nbd::{Command, Connection};
+use cairn_testkit::process::run;
+use cairn_testkit::wait::wait_until;
+
+use crate::power::can_mount;
+use crate::reload::{TAKEN, edit, hang_up};
+use crate::support::cluster::{WHOLE_BOUND, json, metric};
+use crate::support::{cairn, cluster_dir};
+
+const MIB: u32 = 1 << 20;
+
+/// One node, whose first device has the volume `first`.
+fn start() -> Dev {
+    let options = DevOptions::new(cairn())
+        .volumes(&["first:64M"])
+        .device_size("1GiB")
+        .local_tls(true);
+    let options = options.args(&["--metas", "1", "--nodes", "1", "--export-threads", "1"]);
+    Dev::start(options, cluster_dir()).unwrap_or_else(|error| panic!("{error}"))
+}
+
+/// The node has these devices besides its first.
+fn set_devices(dev: &Dev, more: &[PathBuf]) {
+    edit(dev, "node-1", |config| {
+        let devices = &mut config.node.as_mut().unwrap().devices;
+        devices.truncate(1);
+        devices.extend(more.iter().map(|path| path.clone().into()));
+    });
+    hang_up(dev, "node-1", TAKEN);
+    assert!(wait_until(WHOLE_BOUND, || json(dev, &["status"])["devices_up"] == more.len() + 1));
+}
+
+/// Guests of `first`, and of a new volume whose writes need all of so many devices. Both have written.
+fn guests(dev: &Dev, devices: &str) -> [Connection; 2] {
+    assert!(wait_until(WHOLE_BOUND, || connections(dev).is_empty()));
+    let mut create = dev.cairn(&["volume", "create", "all", "64M", "--failure-domain", "device"]);
+    run(create.args(["--replicas", devices, "--write-quorum", devices])).expect_success();
+    ["first", "all"].map(|volume| {
+        let mut guest = Connection::open(&dev.socket(), volume).unwrap();
+        write_and_read(&mut guest, 1);
+        guest
+    })
+}
+
+/// More than a window and the buffers for answers hold.
+fn write_and_read(guest: &mut Connection, fill: u8) {
+    let data = vec![fill; 16 * MIB as usize];
+    guest.write(0, &data);
+    assert!(guest.read(0, 16 * MIB) == data);
+}
+
+/// The inodes of the export's TCP connections to the node, as the kernel lists them.
+fn connections(dev: &Dev) -> Vec<String> {
+    let listen = edit(dev, "node-1", |config| config.node.as_ref().unwrap().listen.unwrap());
+    let files = fs::read_dir(format!("/proc/{}/fd", dev.pid("export"))).unwrap();
+    let own: Vec<PathBuf> = files.filter_map(|file| fs::read_link(file.ok()?.path()).ok()).collect();
+    let table = fs::read_to_string("/proc/net/tcp").unwrap();
+    let rows = table.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
+    rows.filter(|row| row[2].ends_with(&format!(":{:04X}", listen.port())))
+        .map(|row| format!("socket:[{}]", row[9]))
+        .filter(|socket| own.contains(&socket.into()))
+        .collect()
+}
+
+fn handshakes(dev: &Dev) -> f64 {
+    metric(dev, "export", "cairn_client_device_handshakes_total")
+}
+
+#[test]
+fn four_devices_share_one_connection_which_outlasts_the_removal_of_three() {
+    let dev = start();
+    set_devices(&dev, &["b", "c", "d"].map(|name| dev.path().join("node-1").join(name)));
+    let before = handshakes(&dev);
+    let [mut first, _all] = guests(&dev, "4");
+    // The kernel's list may skip or repeat a row while other tests connect.
+    assert!(wait_until(WHOLE_BOUND, || connections(&dev).len() == 1));
+    set_devices(&dev, &[]);
+    write_and_read(&mut first, 2);
+    assert_eq!(handshakes(&dev), before + 1.0);
+}
+
+#[test]
+fn a_device_serves_while_its_neighbour_on_the_connection_hangs() {
+    if !can_mount() {
+        return;
+    }
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let (backing, mount) = (dir.path().join("backing"), dir.path().join("mount"));
+    File::create(&backing).unwrap().set_len(1 << 30).unwrap();
+    fs::create_dir(&mount).unwrap();
+    let shim = Shim::start(&backing, &mount, 1).unwrap();
+    let dev = start();
+    set_devices(&dev, &[shim.device()]);
+    let before = handshakes(&dev);
+    let [mut first, mut all] = guests(&dev, "2");
+
+    shim.add(Rule::always(None, Effect::Stick)).unwrap();
+    let data = vec![3; 32 * MIB as usize];
+    all.submit(Command::Write { fua: false }, 0, 32 * MIB, &data).unwrap();
+    let is_reported = || {
+        write_and_read(&mut first, 2);
+        json(&dev, &["status"])["waits"][0]["volume"] == "all"
+    };
+    assert!(wait_until(WHOLE_BOUND, is_reported));
+    assert!(shim.waiting() > 0 && all.poll(Duration::from_millis(1)).unwrap().is_none());
+
+    shim.heal();
+    assert_eq!(all.poll(WHOLE_BOUND).unwrap().unwrap().error, 0);
+    assert!(all.read(0, 32 * MIB) == data);
+    assert_eq!(handshakes(&dev), before + 1.0);
+}

@@ -1,0 +1,612 @@
+//! Connections to nodes. Each carries the core's sessions with one or more devices.
+
+use std::collections::VecDeque;
+use std::io::{self, IoSlice};
+use std::net::SocketAddr;
+use std::os::fd::AsFd;
+
+use cairn_proto::buffer::BlockBuf;
+use cairn_proto::frame::{EncodedFrame, FrameError};
+use cairn_proto::ids::Correlation;
+use cairn_proto::keys::Fingerprint;
+use cairn_proto::limits::BLOCK_BYTES;
+use cairn_proto::message::{Envelope, Hello, Message, Purpose, features};
+use cairn_proto::time::Time;
+use cairn_trust::Distrust;
+use cairn_wire::fan_out::{FAN_OUT_MAX, FAN_OUT_PIECES_MAX};
+use cairn_wire::frames::{FrameReader, Next};
+use cairn_wire::limits::RECEIVE_BYTES_MAX;
+use cairn_wire::local::{check_same_user, names_at, prepare_local};
+use cairn_wire::outbox::Outbox;
+use cairn_wire::tcp::send_at_once;
+use cairn_wire::tls::{Records, TlsError, Wire};
+use mio::Interest;
+use mio::net::{TcpStream, UnixStream};
+
+use super::channels::{Channels, Session, Sharing};
+use super::limits::{
+    ADDRESS_TIMEOUT, ADDRESSES_MAX, FRAME_READ_AHEAD_BYTES, LOST_LATELY, LOST_MAX, RECONNECT_JITTER_MAX, ROUNDS_MAX,
+};
+use super::meta::Job;
+use super::socket::{ReadOutcome, Readiness, Stream};
+use super::thread::{Driver, Source, token_of};
+use crate::core::api::{ConnId, Event};
+
+enum Stage {
+    /// Its addresses are names that are being looked up.
+    Resolving,
+    /// It was lost a moment ago; so that not all clients of a node that comes back do so at the same instant.
+    Holding {
+        addresses: VecDeque<SocketAddr>,
+        until: Time,
+    },
+    /// One address is tried, the rest come after it.
+    Connecting {
+        stream: Stream,
+        address: SocketAddr,
+        rest: VecDeque<SocketAddr>,
+        deadline: Time,
+    },
+    /// The socket is connected. The rest is tried if an unauthenticated peer answers the handshake.
+    Up {
+        stream: Stream,
+        reader: FrameReader<BlockBuf>,
+        address: SocketAddr,
+        rest: VecDeque<SocketAddr>,
+    },
+}
+
+/// What sessions have in common that may share a connection. All devices of a node have the same addresses and keys.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Target {
+    pub(super) addresses: Vec<String>,
+    pub(super) keys: Vec<Fingerprint>,
+    pub(super) own_key: Fingerprint,
+    pub(super) purpose: Purpose,
+    pub(super) is_bulk: bool,
+}
+
+/// A connection to a node, or an attempt to make one.
+pub(super) struct Link {
+    pub(super) readiness: Readiness,
+    target: Target,
+    /// The session for which it was made.
+    first: Session,
+    channels: Channels,
+    stage: Stage,
+    /// The keys that the node may have. After a handshake only the one that it has proved.
+    keys: Vec<Fingerprint>,
+    wire: Wire,
+    records: Records,
+    outbox: Outbox,
+    /// A request whose round trip is being measured: one at a time, so that measuring costs next to nothing.
+    measured: Option<(Correlation, Time)>,
+}
+
+/// Why a connection is over.
+#[derive(Debug, thiserror::Error)]
+enum Over {
+    #[error("the node closed it")]
+    Closed,
+    #[error("{0}")]
+    Lost(io::Error),
+    #[error("{0}")]
+    Frame(FrameError),
+    #[error("{0}")]
+    Tls(TlsError),
+    #[error("the key of its node is revoked")]
+    Revoked,
+    /// It takes nothing.
+    #[error("more waits to be sent than any device may ask for")]
+    Stuck,
+}
+
+impl Link {
+    /// Until when the attempt is put off, if it is.
+    pub(super) fn held_until(&self) -> Option<Time> {
+        match self.stage {
+            Stage::Holding { until, .. } => Some(until),
+            _ => None,
+        }
+    }
+
+    /// Whether its socket would take something now.
+    fn takes_more(&self) -> bool {
+        matches!(self.stage, Stage::Up { .. }) && self.readiness.writable
+    }
+
+    pub(super) fn is_overdue(&self, now: Time) -> bool {
+        match &self.stage {
+            Stage::Connecting { deadline: at, .. } | Stage::Holding { until: at, .. } => now >= *at,
+            Stage::Resolving | Stage::Up { .. } => false,
+        }
+    }
+}
+
+impl Driver {
+    /// Gives a session a channel: of a connection that is there, or else of a new one.
+    pub(super) fn connect(&mut self, session: Session, target: Target) {
+        for (_, key) in self.links.range((target.clone(), 0)..=(target.clone(), usize::MAX)) {
+            if let Some(Source::Node(link)) = &mut self.sources[*key]
+                && link.channels.admits(session.device)
+            {
+                self.by_conn.insert(session.conn, (*key, link.channels.add(session)));
+                if link.channels.sharing == Sharing::Shared {
+                    self.core.handle(self.now, Event::Connected { conn: session.conn });
+                }
+                return;
+            }
+        }
+        let key = self.sources.insert(None);
+        self.links.insert((target.clone(), key));
+        let (conn, addresses) = (session.conn, target.addresses.clone());
+        let mut link = Box::new(Link {
+            readiness: Readiness::default(),
+            first: session,
+            channels: Channels::default(),
+            stage: Stage::Resolving,
+            keys: target.keys.clone(),
+            target,
+            wire: Wire::Plain,
+            records: Records::default(),
+            outbox: Outbox::default(),
+            measured: None,
+        });
+        self.by_conn.insert(conn, (key, link.channels.add(session)));
+        if self.keyring.are_revoked(&link.keys) {
+            return self.link_gone(key, &link, true);
+        }
+        let literal = addresses.iter().take(ADDRESSES_MAX).map(|address| address.parse().ok());
+        match literal.collect() {
+            Some(addresses) => self.begin(key, link, addresses),
+            None => match self.ask(Job::Resolve { conn, addresses }) {
+                Ok(()) => self.sources[key] = Some(Source::Node(link)),
+                Err(_) => self.link_gone(key, &link, true),
+            },
+        }
+    }
+
+    pub(super) fn resolved(&mut self, conn: ConnId, addresses: Vec<SocketAddr>) {
+        let Some(&(key, _)) = self.by_conn.get(&conn) else {
+            return;
+        };
+        if let Some(Source::Node(link)) = self.sources[key].take() {
+            self.begin(key, link, addresses.into());
+        }
+    }
+
+    /// Connects at once, or a moment later to a device that was lost lately.
+    fn begin(&mut self, key: usize, mut link: Box<Link>, addresses: VecDeque<SocketAddr>) {
+        let lost_lately = self
+            .lost
+            .get(&link.first.device)
+            .is_some_and(|at| self.now < *at + LOST_LATELY);
+        if !lost_lately {
+            return self.try_addresses(key, link, addresses);
+        }
+        let [drawn] = *cairn_trust::random();
+        let until = self.now + RECONNECT_JITTER_MAX * u32::from(drawn) / u32::from(u8::MAX);
+        self.next_check = self.next_check.min(until);
+        link.stage = Stage::Holding { addresses, until };
+        self.sources[key] = Some(Source::Node(link));
+    }
+
+    /// Tries the first address that does not fail at once.
+    fn try_addresses(&mut self, key: usize, mut link: Box<Link>, mut rest: VecDeque<SocketAddr>) {
+        while let Some(address) = rest.pop_front() {
+            let interests = Interest::READABLE | Interest::WRITABLE;
+            let stream = connect(address, self.keyring.is_tls_only).and_then(|mut stream| {
+                self.poll.registry().register(&mut stream, token_of(key), interests)?;
+                Ok(stream)
+            });
+            match stream {
+                Ok(stream) => {
+                    let deadline = self.now + ADDRESS_TIMEOUT;
+                    link.readiness = Readiness {
+                        queued: link.readiness.queued,
+                        ..Readiness::default()
+                    };
+                    link.stage = Stage::Connecting {
+                        stream,
+                        address,
+                        rest,
+                        deadline,
+                    };
+                    self.sources[key] = Some(Source::Node(link));
+                    return;
+                }
+                Err(error) => tracing::debug!(device = %link.first.device, %address, %error, "can't connect"),
+            }
+        }
+        self.link_gone(key, &link, true);
+    }
+
+    /// The address that is being tried does not answer, or it is time to try the first.
+    pub(super) fn try_next_address(&mut self, key: usize, mut link: Box<Link>) {
+        match std::mem::replace(&mut link.stage, Stage::Resolving) {
+            Stage::Connecting { rest, .. } => self.try_addresses(key, link, rest),
+            Stage::Holding { addresses, .. } => self.try_addresses(key, link, addresses),
+            Stage::Resolving | Stage::Up { .. } => panic!("no address of {} is being tried", link.first.device),
+        }
+    }
+
+    /// Drives a connection that was taken out of the table, and puts it back or ends it.
+    pub(super) fn with_link(&mut self, key: usize, mut link: Box<Link>) {
+        if let Stage::Connecting { stream, .. } = &link.stage {
+            if !link.readiness.writable {
+                self.sources[key] = Some(Source::Node(link));
+                return;
+            }
+            match connected(stream) {
+                Ok(true) => self.link_up(&mut link),
+                Ok(false) => {
+                    link.readiness.writable = false;
+                    self.sources[key] = Some(Source::Node(link));
+                    return;
+                }
+                Err(error) => {
+                    tracing::debug!(device = %link.first.device, %error, "can't connect");
+                    return self.try_next_address(key, link);
+                }
+            }
+        }
+        match self.receive(&mut link) {
+            Err(Over::Tls(TlsError::Distrust(why))) => self.met_unauthenticated_peer(key, link, &why),
+            result => self.put_back(key, link, result),
+        }
+    }
+
+    /// Somebody without the device's key has answered. Nothing was sent to it. The next address may be the right one.
+    fn met_unauthenticated_peer(&mut self, key: usize, mut link: Box<Link>, why: &Distrust) {
+        let Stage::Up { address, rest, .. } = std::mem::replace(&mut link.stage, Stage::Resolving) else {
+            unreachable!("a handshake was under way")
+        };
+        self.metrics.device_wrong_key.increment(1);
+        if self.keyring.impersonated.len() >= LOST_MAX {
+            self.keyring.impersonated.clear();
+        }
+        if self.keyring.impersonated.insert(link.first.device) {
+            let advice = "using the other replicas; find out who listens at that address";
+            tracing::warn!(%why, "an unknown peer answers for device {} at {address}: {advice}", link.first.device);
+        }
+        link.wire = Wire::Plain;
+        self.try_addresses(key, link, rest);
+    }
+
+    /// The socket is connected. The core hears of a TCP connection only after the handshake.
+    fn link_up(&mut self, link: &mut Link) {
+        let stage = std::mem::replace(&mut link.stage, Stage::Resolving);
+        let Stage::Connecting {
+            stream, address, rest, ..
+        } = stage
+        else {
+            unreachable!("it was being connected")
+        };
+        match stream {
+            Stream::Unix(_) => self.core.handle(self.now, Event::Connected { conn: link.first.conn }),
+            Stream::Tcp(_) => {
+                link.wire = self.keyring.call(link.target.own_key, &link.keys);
+                link.records = Records::new(RECEIVE_BYTES_MAX);
+            }
+        }
+        let reader = FrameReader::new(FRAME_READ_AHEAD_BYTES);
+        link.stage = Stage::Up {
+            stream,
+            reader,
+            address,
+            rest,
+        };
+    }
+
+    fn receive(&mut self, link: &mut Link) -> Result<(), Over> {
+        for _ in 0..ROUNDS_MAX {
+            let Stage::Up { stream, reader, .. } = &mut link.stage else {
+                return Ok(());
+            };
+            if !link.readiness.readable {
+                return Ok(());
+            }
+            let [data, ahead] = match link.wire {
+                Wire::Plain => reader.room(),
+                Wire::Tls(_) => [&mut [], link.records.room()],
+            };
+            let outcome = stream.read_into(data, ahead, &mut self.calls).map_err(Over::Lost)?;
+            link.readiness.after_read(outcome);
+            let count = match outcome {
+                ReadOutcome::End => return Err(Over::Closed),
+                ReadOutcome::Nothing => return Ok(()),
+                ReadOutcome::Bytes(count) | ReadOutcome::BytesThenNothing(count) => count,
+            };
+            self.metrics.device_received_bytes.increment(count as u64);
+            let Wire::Tls(tls) = &mut link.wire else {
+                reader.received(count);
+                self.deliver(link)?;
+                continue;
+            };
+            link.records.received(count);
+            if tls.is_handshaking() && tls.shake(&mut link.records).map_err(Over::Tls)? {
+                let peer = self.keyring.identity.check(tls.peer_certificate());
+                link.keys = vec![peer.map_err(|_| Over::Revoked)?.fingerprint];
+                self.keyring.impersonated.remove(&link.first.device);
+                self.metrics.device_handshakes.increment(1);
+                self.core.handle(self.now, Event::Connected { conn: link.first.conn });
+            }
+            while let (Wire::Tls(tls), Stage::Up { reader, .. }) = (&mut link.wire, &mut link.stage)
+                && let count @ 1.. = tls.read(&mut link.records, reader.room()).map_err(Over::Tls)?
+            {
+                reader.received(count);
+                self.deliver(link)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Gives the core every frame that is complete, except those about channels.
+    fn deliver(&mut self, link: &mut Link) -> Result<(), Over> {
+        while let Stage::Up { reader, .. } = &mut link.stage
+            && let Some(envelope) = next_frame(reader)?
+        {
+            let (channel, _) = reader.last_frame();
+            link.channels.is_suspect = false;
+            if link.channels.sharing == Sharing::Unknown {
+                for session in link.channels.learn(&envelope.message) {
+                    match link.channels.sharing {
+                        Sharing::Shared => self.core.handle(self.now, Event::Connected { conn: session.conn }),
+                        _ => self.connect(session, link.target.clone()),
+                    }
+                }
+            }
+            // The node may have sent it before it heard of the channel's end.
+            let Some(Session { conn, .. }) = link.channels.session(channel) else {
+                continue;
+            };
+            match &envelope.message {
+                Message::Credit(credit) => link.channels.credit(channel, credit.bytes, &mut link.outbox),
+                Message::Close(_) => {
+                    link.channels.closed(channel);
+                    link.measured = None;
+                    self.session_gone(conn, false);
+                }
+                message => {
+                    self.metrics.answer(message);
+                    if let Message::Durable(done) = message {
+                        self.busy_poll.wrote(self.now, done.device_time());
+                    }
+                    if let Some((_, since)) = link.measured.take_if(|(sent, _)| *sent == envelope.correlation) {
+                        self.metrics.round_trip(self.now.saturating_since(since));
+                    }
+                    self.core.handle(self.now, Event::Frame { conn, envelope });
+                }
+            }
+        }
+        link.channels.is_used().then_some(()).ok_or(Over::Closed)
+    }
+
+    /// Closes the connections to devices whose keys are revoked.
+    pub(super) fn leave_revoked_devices(&mut self) {
+        for key in self.links.iter().map(|(_, key)| *key).collect::<Vec<_>>() {
+            let is_revoked =
+                |source: &mut Source| matches!(source, Source::Node(it) if self.keyring.are_revoked(&it.keys));
+            if let Some(Source::Node(link)) = self.sources[key].take_if(is_revoked) {
+                self.put_back(key, link, Err(Over::Revoked));
+            }
+        }
+    }
+
+    /// Queues one encoding for all of them.
+    pub(super) fn send(&mut self, to: &[ConnId], envelope: &Envelope) {
+        let frame = encode(envelope);
+        for conn in to {
+            let Some(&(key, channel)) = self.by_conn.get(conn) else {
+                continue;
+            };
+            let Some(Some(Source::Node(link))) = self.sources.get_mut(key) else {
+                continue;
+            };
+            if link.measured.is_none() && envelope.message.is_request() {
+                link.measured = Some((envelope.correlation, self.now));
+            }
+            self.metrics.sent(&envelope.message);
+            link.channels.send(channel, frame.clone(), &mut link.outbox);
+            self.unsent.insert(key);
+        }
+    }
+
+    /// Writes to all devices that something is queued for.
+    pub(super) fn flush_devices(&mut self) {
+        let mut links = Vec::with_capacity(FAN_OUT_MAX);
+        while links.len() < FAN_OUT_MAX
+            && let Some(key) = self.unsent.pop_first()
+        {
+            match self.sources.get_mut(key).and_then(Option::take) {
+                Some(Source::Node(link)) => links.push((key, link)),
+                Some(other) => self.sources[key] = Some(other),
+                None => {}
+            }
+        }
+        if links.len() > 1 {
+            self.send_together(&mut links);
+        }
+        for (key, mut link) in links {
+            let result = self.transmit(&mut link);
+            self.put_back(key, link, result);
+        }
+    }
+
+    /// Sends with one call what the sockets take at once. The rest, and what is wrong with a connection, is left to its
+    /// own next write.
+    fn send_together(&mut self, links: &mut [(usize, Box<Link>)]) {
+        let Some(fan_out) = self
+            .fan_out
+            .take_if(|_| links.iter().all(|(_, link)| link.takes_more()))
+        else {
+            return;
+        };
+        for (_, link) in links.iter_mut() {
+            link.wire.seal(&mut link.outbox);
+        }
+        let mut slices = [[IoSlice::new(&[]); FAN_OUT_PIECES_MAX]; FAN_OUT_MAX];
+        let mut sends = Vec::with_capacity(FAN_OUT_MAX);
+        for ((_, link), slices) in links.iter().zip(&mut slices) {
+            if let Stage::Up { stream, .. } = &link.stage {
+                let used = link.wire.ready(&link.outbox).slices(slices);
+                sends.push((stream.as_fd(), &slices[..used]));
+            }
+        }
+        self.calls.io_uring_enter += 1;
+        match fan_out.send(&sends) {
+            Ok((fan_out, sent)) => {
+                self.fan_out = Some(fan_out);
+                for ((_, link), count) in links.iter_mut().zip(sent) {
+                    link.wire.ready_mut(&mut link.outbox).advance(count);
+                    self.metrics.device_sent_bytes.increment(count as u64);
+                }
+            }
+            Err(error) => {
+                tracing::warn!(%error, "can't send to several devices at once any more; going on with one after the other")
+            }
+        }
+    }
+
+    fn transmit(&mut self, link: &mut Link) -> Result<(), Over> {
+        let Stage::Up { stream, .. } = &mut link.stage else {
+            return Ok(());
+        };
+        while link.readiness.writable {
+            link.wire.seal(&mut link.outbox);
+            let ready = link.wire.ready_mut(&mut link.outbox);
+            let before = ready.bytes();
+            if before == 0 {
+                break;
+            }
+            link.readiness.writable = stream.write_from(ready, &mut self.calls).map_err(Over::Lost)?;
+            self.metrics.device_sent_bytes.increment(before - ready.bytes());
+        }
+        match link.channels.is_overfull(&link.outbox) {
+            true => Err(Over::Stuck),
+            false => Ok(()),
+        }
+    }
+
+    fn put_back(&mut self, key: usize, mut link: Box<Link>, result: Result<(), Over>) {
+        let watched = match &mut link.stage {
+            Stage::Up { stream, .. } => link.readiness.watch(stream, self.poll.registry(), token_of(key)),
+            _ => Ok(()),
+        };
+        if let Err(over) = result.and(watched.map_err(Over::Lost)) {
+            tracing::info!(addresses = ?link.target.addresses, "the connection to a node ended: {over}");
+            if self.lost.len() >= LOST_MAX {
+                self.lost.clear();
+            }
+            self.lost
+                .extend(link.channels.sessions().map(|it| (it.device, self.now)));
+            return self.link_gone(key, &link, false);
+        }
+        link.wire.seal(&mut link.outbox);
+        if link.readiness.writable && !link.wire.ready(&link.outbox).is_empty() {
+            self.unsent.insert(key);
+        }
+        if link.readiness.readable && !std::mem::replace(&mut link.readiness.queued, true) {
+            self.ready.push_back(key);
+        }
+        self.sources[key] = Some(Source::Node(link));
+    }
+
+    /// The core ends a session. The connection ends with its last one.
+    pub(super) fn disconnect(&mut self, conn: ConnId) {
+        let Some((key, channel)) = self.by_conn.remove(&conn) else {
+            return;
+        };
+        let Some(Source::Node(mut link)) = self.sources[key].take() else {
+            unreachable!("{conn:?} has a connection")
+        };
+        link.channels.close(channel, &mut link.outbox);
+        link.measured = None;
+        if link.channels.is_used() {
+            self.unsent.insert(key);
+            self.sources[key] = Some(Source::Node(link));
+            return;
+        }
+        self.remove_link(key, &link);
+        for waiting in link.channels.sessions() {
+            self.connect(waiting, link.target.clone());
+        }
+    }
+
+    fn remove_link(&mut self, key: usize, link: &Link) {
+        self.sources.remove(key);
+        self.links.remove(&(link.target.clone(), key));
+        self.unsent.remove(&key);
+    }
+
+    fn link_gone(&mut self, key: usize, link: &Link, refused: bool) {
+        self.remove_link(key, link);
+        link.channels
+            .sessions()
+            .for_each(|session| self.session_gone(session.conn, refused));
+    }
+
+    fn session_gone(&mut self, conn: ConnId, refused: bool) {
+        self.by_conn.remove(&conn);
+        if refused {
+            self.metrics.device_refused.increment(1);
+        }
+        self.core.handle(self.now, Event::Disconnected { conn, refused });
+    }
+}
+
+/// Encodes a frame. A hello offers to share the connection.
+fn encode(envelope: &Envelope) -> EncodedFrame {
+    let Message::Hello(hello) = &envelope.message else {
+        return envelope.encode();
+    };
+    let features = hello.features | features::CHANNELS;
+    let message = Message::Hello(Hello {
+        features,
+        ..hello.clone()
+    });
+    Envelope { message, ..*envelope }.encode()
+}
+
+fn next_frame(reader: &mut FrameReader<BlockBuf>) -> Result<Option<Envelope>, Over> {
+    let buffer = |bytes: usize| Some(BlockBuf::to_be_filled(bytes / BLOCK_BYTES));
+    match reader.next_frame(|_| Ok(()), buffer).map_err(Over::Frame)? {
+        Next::Frame(envelope) => Ok(Some(envelope)),
+        Next::More | Next::NoMemory => Ok(None),
+    }
+}
+
+/// Begins to connect: to a device on this machine by its Unix socket, if it has one.
+fn connect(address: SocketAddr, is_tls_only: bool) -> io::Result<Stream> {
+    for name in names_at(address).into_iter().filter(|_| !is_tls_only) {
+        let local = UnixStream::connect_addr(&name).and_then(|stream| {
+            check_same_user(&stream)?;
+            prepare_local(&stream)?;
+            Ok(stream)
+        });
+        match local {
+            Ok(stream) => return Ok(Stream::Unix(stream)),
+            Err(error) => tracing::trace!(%address, %error, "no Unix socket"),
+        }
+    }
+    let stream = TcpStream::connect(address)?;
+    send_at_once(&stream)?;
+    Ok(Stream::Tcp(stream))
+}
+
+/// Whether an attempt has come to a good end; an error if to a bad one.
+fn connected(stream: &Stream) -> io::Result<bool> {
+    let Stream::Tcp(stream) = stream else {
+        return Ok(true);
+    };
+    if let Some(error) = stream.take_error()? {
+        return Err(error);
+    }
+    match stream.peer_addr() {
+        // A port nobody listens on may be given to the very socket that asks for it.
+        Ok(peer) if stream.local_addr()? == peer => Err(io::ErrorKind::ConnectionRefused.into()),
+        Ok(_) => Ok(true),
+        Err(error) if error.kind() == io::ErrorKind::NotConnected => Ok(false),
+        Err(error) => Err(error),
+    }
+}

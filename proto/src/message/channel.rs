@@ -1,0 +1,26 @@
+//! What drivers say about the channels of a shared connection. Cores never see it. DESIGN.md, "Channels".
+
+use bytes::Bytes;
+
+use super::no_data;
+use crate::codec::{DecodeError, Put, Reader};
+use crate::frame::DataPart;
+
+/// The device has taken frames of this channel, so the client may send more.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Credit {
+    /// The [`window_cost`](crate::frame::window_cost) of those frames. Zero confirms a new channel.
+    pub bytes: u64,
+}
+
+impl Credit {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) -> DataPart {
+        out.put_u64(self.bytes);
+        DataPart::new()
+    }
+
+    pub(super) fn decode(reader: &mut Reader<'_>, data: Bytes) -> Result<Credit, DecodeError> {
+        no_data(&data)?;
+        Ok(Credit { bytes: reader.u64()? })
+    }
+}

@@ -1,0 +1,389 @@
+//! The connections of one thread, a device's or a relay's: completions of the ring in, frames and events out.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io::{self, IoSlice};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use cairn_proto::frame::{ChannelId, EncodedFrame, window_cost};
+use cairn_proto::message::Envelope;
+use cairn_proto::time::Time;
+use cairn_trust::Identity;
+use cairn_wire::clock;
+use metrics::{Counter, counter};
+use rustix::net::{SendAncillaryBuffer, SendFlags, Shutdown, sendmsg, shutdown};
+
+use super::auth::{Auth, Standing};
+use super::budget::Budget;
+use super::connection::{Connection, Parsed, Target, Trust};
+use super::limits::{DriverLimits, LINGER, SEND_PIECES_NOW};
+use super::listeners::Accepted;
+use super::ring::Ring;
+use crate::host::{ConnId, HostEvent, PeerId};
+
+/// What the owner of the connections must act on.
+pub(super) enum Heard {
+    /// A frame of a client, with its cost in the channel's window.
+    Frame {
+        conn: ConnId,
+        channel: ChannelId,
+        cost: usize,
+        envelope: Envelope,
+    },
+    /// After a `BadFrame` the owner closes the connection before it polls again.
+    Event(HostEvent),
+    /// The connection is not congested any more.
+    Eased(ConnId),
+    /// The budget has room for a channel that waits. The owner takes the room, or has the channel leave.
+    Room(ConnId),
+}
+
+/// An id for a connection or a channel. A device has both, from several threads.
+pub(super) fn new_conn() -> ConnId {
+    static NEXT: AtomicU64 = AtomicU64::new(0);
+    ConnId(NEXT.fetch_add(1, Ordering::Relaxed))
+}
+
+pub(super) struct Network {
+    /// Whom it serves, for logs and metrics.
+    pub(super) device: String,
+    pub(super) auth: Auth,
+    pub(super) limits: DriverLimits,
+    pub(super) budget: Budget,
+    pub(super) connections: BTreeMap<ConnId, Connection>,
+    /// Those that were made to other devices.
+    pub(super) peers: BTreeMap<PeerId, ConnId>,
+    /// Connections of which something may be sent, received or closed.
+    pub(super) dirty: BTreeSet<ConnId>,
+    /// Connections that may have a whole frame.
+    pub(super) readable: VecDeque<ConnId>,
+    pub(super) events: VecDeque<HostEvent>,
+    eased: Vec<ConnId>,
+    /// Bytes that wait to be sent, on all connections.
+    sending: usize,
+    /// Calls of `sendmsg`.
+    pub(super) sends: u64,
+    accepted: Counter,
+    pub(super) now: Time,
+}
+
+impl Network {
+    pub(super) fn new(device: String, identity: Identity, limits: DriverLimits, budget: Budget) -> Network {
+        Network {
+            accepted: counter!("cairn_node_connections_accepted_total", "device" => device.clone()),
+            device,
+            auth: Auth::new(identity),
+            limits,
+            budget,
+            connections: BTreeMap::new(),
+            peers: BTreeMap::new(),
+            dirty: BTreeSet::new(),
+            readable: VecDeque::new(),
+            events: VecDeque::new(),
+            eased: Vec::new(),
+            sending: 0,
+            sends: 0,
+            now: clock::now(),
+        }
+    }
+
+    pub(super) fn admit(&mut self, accepted: Accepted) {
+        let conn = new_conn();
+        tracing::debug!(device = %self.device, %conn, origin = ?accepted.origin, "connected");
+        self.accepted.increment(1);
+        self.dirty.insert(conn);
+        match accepted.origin {
+            Some(from) => self.admit_unauthenticated_peer(conn, accepted.socket, from),
+            None => self.admit_local(conn, accepted.socket),
+        }
+    }
+
+    /// What comes next. To be called until there is nothing, before [`serve_dirty`](Self::serve_dirty).
+    #[inline]
+    pub(super) fn poll(&mut self) -> Option<Heard> {
+        loop {
+            if let Some(event) = self.events.pop_front() {
+                return Some(Heard::Event(event));
+            }
+            if let Some(&conn) = self.readable.front() {
+                match self.parse(conn) {
+                    None => _ = self.readable.pop_front(),
+                    heard => return heard,
+                }
+            } else if let Some(conn) = self.eased.pop() {
+                if !self.is_congested(conn) {
+                    return Some(Heard::Eased(conn));
+                }
+            } else {
+                let conn = self.budget.first_with_room()?;
+                match self.connections.get(&conn) {
+                    None => return Some(Heard::Room(conn)),
+                    Some(connection) if connection.closing.is_some() => self.budget.leave(conn),
+                    Some(_) => self.readable.push_back(conn),
+                }
+                self.dirty.insert(conn);
+            }
+        }
+    }
+
+    /// The connection's next frame, if it is complete.
+    #[inline]
+    fn parse(&mut self, conn: ConnId) -> Option<Heard> {
+        let connection = self.connections.get_mut(&conn).filter(|it| it.closing.is_none())?;
+        connection.starved = false;
+        loop {
+            match (
+                connection.inbox.parse(self.now, conn, &mut self.budget),
+                connection.peer,
+            ) {
+                (Parsed::Frame(envelope), None) => {
+                    let (channel, bytes) = connection.inbox.last_frame();
+                    return Some(Heard::Frame {
+                        conn,
+                        channel,
+                        cost: window_cost(bytes),
+                        envelope,
+                    });
+                }
+                (Parsed::Frame(envelope), Some(peer)) => {
+                    return Some(Heard::Event(HostEvent::PeerFrame { peer, envelope }));
+                }
+                (Parsed::Bad(error), None) => return Some(Heard::Event(HostEvent::BadFrame { conn, error })),
+                (Parsed::Bad(error), Some(_)) => {
+                    tracing::warn!(device = %self.device, %conn, %error, "another device sent what is no frame");
+                    self.broken(conn);
+                }
+                (Parsed::More, _) => match connection.inbox.decrypt(self.now, &mut connection.outgoing.wire) {
+                    Ok(true) => continue,
+                    Ok(false) => {}
+                    Err(error) => self.tls_failed(conn, &error),
+                },
+                (Parsed::NoMemory, _) => connection.starved = true,
+            }
+            return None;
+        }
+    }
+
+    /// Whether the next turn must come at once.
+    pub(super) fn has_work(&self) -> bool {
+        !self.dirty.is_empty() || !self.auth.waiting.is_empty() || self.budget.first_with_room().is_some()
+    }
+
+    /// The connections that are not being closed.
+    pub(super) fn open(&self) -> Vec<ConnId> {
+        let open = self.connections.iter().filter(|(_, it)| it.closing.is_none());
+        open.map(|(conn, _)| *conn).collect()
+    }
+
+    pub(super) fn address(&self, conn: ConnId) -> &str {
+        self.connections.get(&conn).map_or("unknown", |it| &it.address)
+    }
+
+    pub(super) fn is_congested(&self, conn: ConnId) -> bool {
+        self.connections.get(&conn).is_some_and(|it| it.congested)
+    }
+
+    pub(super) fn trust(&mut self, conn: ConnId, trust: Trust) {
+        if let Some(connection) = self.connections.get_mut(&conn) {
+            connection.inbox.trust(trust);
+        }
+    }
+
+    /// Queues a frame. Returns whether the connection has become congested.
+    pub(super) fn enqueue(&mut self, conn: ConnId, frame: EncodedFrame) -> bool {
+        let Some(connection) = self.connections.get_mut(&conn).filter(|it| it.closing.is_none()) else {
+            return false;
+        };
+        self.sending += frame.len();
+        connection.outgoing.push(self.now, frame);
+        self.dirty.insert(conn);
+        let congests = !connection.congested && self.limits.is_congested(connection.outgoing.bytes(), self.sending);
+        connection.congested |= congests;
+        congests
+    }
+
+    /// Sends what is queued, then closes the connection. No event follows.
+    pub(super) fn close(&mut self, conn: ConnId) {
+        if let Some(connection) = self.connections.get_mut(&conn) {
+            connection.closing.get_or_insert(self.now + LINGER);
+            self.dirty.insert(conn);
+        }
+    }
+
+    /// A connection was closed because of what its peer did.
+    pub(super) fn count_closed(&self, why: &'static str) {
+        counter!("cairn_node_connections_closed_total", "device" => self.device.clone(), "why" => why).increment(1);
+    }
+
+    pub(super) fn received(&mut self, conn: ConnId, target: Target, result: io::Result<usize>) {
+        self.dirty.insert(conn);
+        let connection = self
+            .connections
+            .get_mut(&conn)
+            .expect("it goes when nothing is in flight");
+        let count = *result.as_ref().unwrap_or(&0);
+        connection.inbox.received(self.now, target, count);
+        if connection.closing.is_some() {
+            return;
+        }
+        if count == 0 {
+            match result {
+                Ok(_) => tracing::debug!(device = %self.device, %conn, "disconnected by the peer"),
+                Err(error) => tracing::debug!(device = %self.device, %conn, %error, "disconnected"),
+            }
+            return self.broken(conn);
+        }
+        match connection.standing {
+            Standing::Local | Standing::Known(_) => self.readable.push_back(conn),
+            Standing::Unauthenticated(..) | Standing::Called(_) => {
+                self.auth.pending_connections.heard(&conn);
+                self.auth.waiting.push_back(conn);
+            }
+        }
+    }
+
+    pub(super) fn sent(&mut self, conn: ConnId, result: io::Result<usize>) {
+        self.dirty.insert(conn);
+        let connection = self
+            .connections
+            .get_mut(&conn)
+            .expect("it goes when nothing is in flight");
+        let count = *result.as_ref().unwrap_or(&0);
+        self.sending -= connection.outgoing.sent(self.now, count);
+        if let Err(error) = result {
+            tracing::debug!(device = %self.device, %conn, %error, "can't send");
+            self.sending -= connection.outgoing.discard();
+            if connection.closing.is_none() {
+                self.broken(conn);
+            }
+            return;
+        }
+        self.eased(conn);
+    }
+
+    /// The connection does not stand any more.
+    pub(super) fn broken(&mut self, conn: ConnId) {
+        self.auth.pending_connections.leave(&conn);
+        self.auth.waiting.retain(|waiting| *waiting != conn);
+        let connection = self.connections.get_mut(&conn).expect("the caller has looked");
+        connection.closing = Some(self.now);
+        self.sending -= connection.outgoing.discard();
+        self.dirty.insert(conn);
+        let event = match connection.peer {
+            Some(peer) => {
+                self.peers.remove(&peer);
+                HostEvent::PeerEnded { peer }
+            }
+            None => HostEvent::Disconnected { conn },
+        };
+        self.events.push_back(event);
+    }
+
+    /// Closes the connections of slow and of revoked peers.
+    pub(super) fn sweep(&mut self) {
+        self.sweep_auth();
+        let others_wait = self.budget.waiting() > 0;
+        let slow: Vec<_> = self
+            .connections
+            .iter()
+            .filter(|(_, connection)| connection.closing.is_none())
+            .filter_map(|(conn, connection)| {
+                let (now, limits) = (self.now, &self.limits);
+                // The requests of a congested one wait, with their data.
+                let timeout = match others_wait && connection.congested {
+                    true => limits.stall_timeout,
+                    false => limits.send_timeout,
+                };
+                let is_stalled = others_wait && connection.inbox.is_stalled(now, limits);
+                if connection.outgoing.is_stuck(now, timeout) {
+                    Some((*conn, "it does not take its answers"))
+                } else if (is_stalled || connection.inbox.is_late(now, limits)) && !connection.congested {
+                    Some((*conn, "a frame has begun and does not end"))
+                } else {
+                    None
+                }
+            })
+            .collect();
+        for (conn, why) in slow {
+            let address = &self.connections[&conn].address;
+            tracing::warn!(device = %self.device, %conn, %address, "closing the connection: {why}");
+            self.count_closed("slow");
+            self.broken(conn);
+        }
+        // Those that linger are looked at again.
+        let closing = self.connections.iter().filter(|(_, c)| c.closing.is_some());
+        self.dirty.extend(closing.map(|(conn, _)| *conn));
+    }
+
+    /// Sends, receives and closes what can be.
+    pub(super) fn serve_dirty(&mut self, ring: &mut Ring, stopping: bool) {
+        for conn in std::mem::take(&mut self.dirty) {
+            self.send_now(conn);
+            let Some(connection) = self.connections.get_mut(&conn) else {
+                continue;
+            };
+            self.sending -= connection.outgoing.seal();
+            if connection.shut {
+                self.sending -= connection.outgoing.discard();
+            } else if let Some(pieces) = connection.outgoing.next() {
+                ring.send(conn, &connection.socket, pieces);
+            }
+            let done = connection.outgoing.bytes() == 0 && connection.outgoing.is_idle();
+            match connection.closing {
+                Some(until) if !connection.shut && (done || until <= self.now) => {
+                    // Ends what is in flight.
+                    let _ = shutdown(&connection.socket, Shutdown::Both);
+                    connection.shut = true;
+                }
+                Some(_) => {}
+                None if stopping => {}
+                None => {
+                    let waits = connection.congested || connection.starved || connection.inbox.has_records();
+                    if connection.inbox.is_idle() && !waits {
+                        let target = connection.inbox.take_target();
+                        ring.receive(conn, &connection.socket, target);
+                    }
+                }
+            }
+            if connection.shut && connection.inbox.is_idle() && connection.outgoing.is_idle() {
+                self.connections.remove(&conn);
+                self.budget.leave(conn);
+            }
+        }
+    }
+
+    /// Sends what the socket takes without waiting; the ring does the rest, and learns of errors. A send that ends in
+    /// the ring at once would wake the thread for nothing but its completion.
+    fn send_now(&mut self, conn: ConnId) {
+        let Some(connection) = self.connections.get_mut(&conn) else {
+            return;
+        };
+        if connection.shut {
+            return;
+        }
+        self.sending -= connection.outgoing.seal();
+        let mut slices = [IoSlice::new(&[]); SEND_PIECES_NOW];
+        let used = connection.outgoing.slices(&mut slices);
+        if used == 0 {
+            return;
+        }
+        self.sends += 1;
+        let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
+        let mut no_extras = SendAncillaryBuffer::default();
+        if let Ok(count) = sendmsg(&connection.socket, &slices[..used], &mut no_extras, flags) {
+            self.sending -= connection.outgoing.sent(self.now, count);
+            self.eased(conn);
+        }
+    }
+
+    /// Less waits to be sent than before.
+    fn eased(&mut self, conn: ConnId) {
+        let connection = self.connections.get_mut(&conn).expect("the caller has looked");
+        if connection.congested && connection.outgoing.bytes() < self.limits.send_bytes_low {
+            connection.congested = false;
+            connection.inbox.wait_is_over(self.now);
+            self.eased.push(conn);
+            // What it may do now is done in a turn to come, not after the next wait.
+            self.dirty.insert(conn);
+        }
+    }
+}

@@ -1,0 +1,370 @@
+//! A relay serves connections of a node with several devices. It passes each channel's frames to the device's thread,
+//! without a copy. It never touches a disk, and never waits for a device. DESIGN.md, "Port".
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::Ipv4Addr;
+use std::os::fd::OwnedFd;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use cairn_proto::frame::ChannelId;
+use cairn_proto::ids::Correlation;
+use cairn_proto::limits::{CHANNEL_WINDOW_BYTES, CHANNELS_MAX};
+use cairn_proto::message::{Credit, Empty, Envelope, Failed, FailureKind, Hello, Message, features};
+use cairn_proto::time::Time;
+use cairn_trust::Identity;
+use cairn_trust::limits::UNAUTHENTICATED_TIMEOUT;
+use cairn_trust::pending_connections::PendingConnections;
+use cairn_wire::busy_poll::BusyPoll;
+use cairn_wire::clock;
+use rustix::event::{EventfdFlags, eventfd};
+
+use super::budget::Budget;
+use super::channels::data_of;
+use super::connection::Trust;
+use super::limits::{DriverLimits, NEW_CHANNELS_MAX, SWEEP_INTERVAL};
+use super::mailbox::{Batch, Mailbox, Receiver, ReturnPath, ToDevice, ToRelay};
+use super::network::{Heard, Network, new_conn};
+use super::port::{Devices, Entrance};
+use super::ring::{Completion, Ring};
+use crate::host::{ConnId, HostEvent, Remote};
+
+/// A running relay.
+pub(super) struct RelayThread {
+    pub(super) mailbox: Arc<Mailbox<ToRelay>>,
+    pub(super) thread: JoinHandle<()>,
+}
+
+impl RelayThread {
+    pub(super) fn start(devices: Arc<Devices>, identity: Identity, limits: DriverLimits) -> io::Result<RelayThread> {
+        let event = eventfd(0, EventfdFlags::CLOEXEC)?;
+        let mailbox = Mailbox::new(event.try_clone()?);
+        let mail = Receiver(mailbox.clone());
+        let thread = std::thread::Builder::new()
+            .name("cairn-relay".to_string())
+            .spawn(move || {
+                let budget = Budget::for_incomplete_frames(limits.receive_bytes);
+                let relay = Relay {
+                    network: Network::new("all".to_string(), identity, limits, budget),
+                    devices,
+                    mail,
+                    batch: Batch::default(),
+                    clients: BTreeMap::new(),
+                    unused: PendingConnections::default(),
+                    routes: BTreeMap::new(),
+                    is_stopping: false,
+                };
+                if let Err(error) = relay.run(&Rc::new(event)) {
+                    tracing::error!(%error, "the io_uring of a relay failed: its clients connect again");
+                }
+            })?;
+        Ok(RelayThread { mailbox, thread })
+    }
+}
+
+/// A connection whose peer is authenticated.
+struct Client {
+    remote: Option<Remote>,
+    /// Whether its first hello has asked for channels. Otherwise it ends with its only session.
+    is_shared: bool,
+    channels: BTreeMap<ChannelId, ConnId>,
+    /// When it was made, or has lost its last channel.
+    unused_since: Time,
+}
+
+/// The relay's end of a channel. Dropping it tells the device.
+struct Route {
+    id: ConnId,
+    conn: ConnId,
+    channel: ChannelId,
+    device: Arc<Entrance>,
+    is_sealed: bool,
+    /// The cost of the frames for which the client has no credit yet.
+    window_used: usize,
+    /// Bytes of answers that the device still counts as unsent.
+    answered: usize,
+}
+
+impl Drop for Route {
+    fn drop(&mut self) {
+        self.device.mailbox.send(ToDevice::Closed(self.id));
+    }
+}
+
+struct Relay {
+    network: Network,
+    devices: Arc<Devices>,
+    mail: Receiver<ToRelay>,
+    batch: Batch<ToDevice>,
+    clients: BTreeMap<ConnId, Client>,
+    /// Bounds the clients without a channel. The devices bound the others.
+    unused: PendingConnections<ConnId>,
+    routes: BTreeMap<ConnId, Route>,
+    is_stopping: bool,
+}
+
+impl Relay {
+    fn run(mut self, event: &Rc<OwnedFd>) -> io::Result<()> {
+        let mut ring = Ring::new()?;
+        let (mut busy_poll, mut next_sweep) = (BusyPoll::up_to(self.network.limits.busy_poll), Time::ZERO);
+        ring.wait_for(event);
+        loop {
+            self.network.now = clock::now();
+            while let Some(completion) = ring.completion() {
+                match completion {
+                    Completion::Received(conn, target, result) => self.network.received(conn, target, result),
+                    Completion::Sent(conn, result) => self.network.sent(conn, result),
+                    Completion::Woken => ring.wait_for(event),
+                    Completion::Disk(_) => unreachable!("a relay has no disk"),
+                }
+            }
+            self.mail.0.take().into_iter().for_each(|mail| self.handle_mail(mail));
+            if next_sweep <= self.network.now {
+                next_sweep = self.network.now + SWEEP_INTERVAL;
+                self.sweep();
+            }
+            self.network.shake_hands();
+            while let Some(heard) = self.network.poll() {
+                self.handle(heard);
+            }
+            self.batch.flush();
+            self.network.serve_dirty(&mut ring, self.is_stopping);
+            if self.is_stopping && self.network.connections.is_empty() {
+                return Ok(());
+            }
+            let most = match self.network.has_work() {
+                true => Duration::ZERO,
+                false => next_sweep.saturating_since(self.network.now),
+            };
+            ring.wait(&mut busy_poll, clock::now(), most, 0)?;
+        }
+    }
+
+    fn sweep(&mut self) {
+        self.network.sweep();
+        let is_late =
+            |it: &Client| it.channels.is_empty() && it.unused_since + UNAUTHENTICATED_TIMEOUT <= self.network.now;
+        let late = self.clients.iter().filter(|(_, client)| is_late(client));
+        for conn in late.map(|(conn, _)| *conn).collect::<Vec<_>>() {
+            self.refuse(conn, "no-hello");
+        }
+    }
+
+    fn handle(&mut self, heard: Heard) {
+        match heard {
+            Heard::Frame {
+                conn,
+                channel,
+                cost,
+                envelope,
+            } => self.frame(conn, channel, cost, envelope),
+            Heard::Event(HostEvent::Connected { conn, remote }) => {
+                let client = Client {
+                    remote,
+                    is_shared: false,
+                    channels: BTreeMap::new(),
+                    unused_since: self.network.now,
+                };
+                self.clients.insert(conn, client);
+                self.note_unused(conn, remote);
+            }
+            Heard::Event(HostEvent::BadFrame { conn, error }) => {
+                tracing::info!(%conn, address = self.network.address(conn), "closing the connection: {error}");
+                self.refuse(conn, "bad-frame");
+            }
+            Heard::Event(HostEvent::Disconnected { conn }) => self.close(conn),
+            Heard::Eased(conn) => {
+                let routes = self.clients.get(&conn).into_iter().flat_map(|it| it.channels.values());
+                for id in routes.copied().collect::<Vec<_>>() {
+                    self.take_answers(id);
+                }
+            }
+            Heard::Event(_) | Heard::Room(_) => unreachable!("a relay calls nobody, and its budget is for connections"),
+        }
+    }
+
+    fn frame(&mut self, conn: ConnId, channel: ChannelId, cost: usize, mut envelope: Envelope) {
+        let Some(client) = self.clients.get(&conn) else { return };
+        if !client.is_shared && channel != ChannelId::FIRST {
+            return self.refuse(conn, "unexpected");
+        }
+        let id = match (client.channels.get(&channel).copied(), &envelope.message) {
+            (Some(id), Message::Close(_)) => return self.close_route(id),
+            (None, Message::Hello(hello)) => self.open(conn, channel, envelope.correlation, hello),
+            (id, _) => id,
+        };
+        // Without a route, the client has sent it before it heard of the channel's end.
+        let Some(route) = id.and_then(|id| self.routes.get_mut(&id)) else {
+            return;
+        };
+        if route.window_used >= CHANNEL_WINDOW_BYTES {
+            return self.refuse(conn, "flood");
+        }
+        if !route.is_sealed && data_of(&mut envelope.message).is_some() {
+            return self.refuse(conn, "bad-frame");
+        }
+        let (id, device) = (route.id, &route.device);
+        if device.backlog.used() + cost > self.network.limits.backlog_bytes {
+            tracing::warn!(%conn, address = self.network.address(conn), "closing a channel: its device is too far behind");
+            self.network.count_closed("backlog");
+            return self.close_route(id);
+        }
+        route.window_used += cost;
+        self.batch.push(
+            &device.mailbox,
+            ToDevice::Frame(id, Box::new(envelope), device.backlog.charge(cost)),
+        );
+    }
+
+    /// Opens a channel to the device that the hello names. That device judges the hello.
+    fn open(&mut self, conn: ConnId, channel: ChannelId, correlation: Correlation, hello: &Hello) -> Option<ConnId> {
+        let client = self.clients.get_mut(&conn)?;
+        client.is_shared |= hello.features & features::CHANNELS != 0;
+        self.network.trust(conn, Trust::Greeted);
+        if client.is_shared {
+            tell(&mut self.network, conn, channel, Message::Credit(Credit { bytes: 0 }));
+        }
+        let Some(device) = self.devices.find(hello.device.uuid) else {
+            let words = format!(
+                "this node does not serve device {}: ask the metadata servers where that is now",
+                hello.device
+            );
+            let failed = Envelope::new(
+                correlation,
+                Message::Failed(Failed::new(FailureKind::WrongDevice, words)),
+            );
+            self.network.enqueue(conn, failed.encode().on_channel(channel));
+            self.end_channel(conn, channel);
+            return None;
+        };
+        if client.channels.is_empty() && self.devices.only().is_some() {
+            // The only device has just come back. The client's next connection needs no relay.
+            self.close(conn);
+            return None;
+        }
+        if client.channels.len() >= CHANNELS_MAX || device.new_channels.used() >= NEW_CHANNELS_MAX {
+            self.network.count_closed("too-many");
+            self.end_channel(conn, channel);
+            return None;
+        }
+        let (id, relay) = (new_conn(), self.mail.0.clone());
+        let opened = ToDevice::Opened(
+            ReturnPath { id, channel, relay },
+            client.remote,
+            device.new_channels.charge(1),
+        );
+        self.batch.push(&device.mailbox, opened);
+        client.channels.insert(channel, id);
+        self.unused.leave(&conn);
+        self.routes.insert(
+            id,
+            Route {
+                id,
+                conn,
+                channel,
+                device,
+                is_sealed: false,
+                window_used: 0,
+                answered: 0,
+            },
+        );
+        Some(id)
+    }
+
+    fn handle_mail(&mut self, mail: ToRelay) {
+        match mail {
+            ToRelay::Accepted(accepted) => self.network.admit(accepted),
+            ToRelay::Frame(id, frame) => {
+                let Some(route) = self.routes.get_mut(&id) else { return };
+                route.answered += frame.len();
+                self.network.enqueue(route.conn, frame);
+                self.take_answers(id);
+            }
+            ToRelay::Sealed(id) => {
+                let Some(route) = self.routes.get_mut(&id) else { return };
+                route.is_sealed = true;
+                self.network.trust(route.conn, Trust::Holder);
+            }
+            ToRelay::Taken(id, cost) => {
+                let Some(route) = self.routes.get_mut(&id) else { return };
+                route.window_used -= cost;
+                if self.clients[&route.conn].is_shared {
+                    let credit = Message::Credit(Credit { bytes: cost as u64 });
+                    tell(&mut self.network, route.conn, route.channel, credit);
+                }
+            }
+            ToRelay::Closed(id) => self.close_route(id),
+            ToRelay::Stop => {
+                self.is_stopping = true;
+                self.network.open().into_iter().for_each(|conn| self.close(conn));
+            }
+        }
+    }
+
+    /// Lets the device answer more, unless the client is behind with reading.
+    fn take_answers(&mut self, id: ConnId) {
+        let route = self.routes.get_mut(&id).expect("the caller has looked");
+        if route.answered >= self.network.limits.send_bytes_low / 2 && !self.network.is_congested(route.conn) {
+            self.batch.push(
+                &route.device.mailbox,
+                ToDevice::Taken(id, std::mem::take(&mut route.answered)),
+            );
+        }
+    }
+
+    fn close_route(&mut self, id: ConnId) {
+        let Some(route) = self.routes.remove(&id) else { return };
+        let client = self.clients.get_mut(&route.conn).expect("routes go with their client");
+        client.channels.remove(&route.channel);
+        if client.is_shared && client.channels.is_empty() {
+            client.unused_since = self.network.now;
+            let remote = client.remote;
+            self.note_unused(route.conn, remote);
+        }
+        self.end_channel(route.conn, route.channel);
+    }
+
+    /// Tells the client that a channel is over.
+    fn end_channel(&mut self, conn: ConnId, channel: ChannelId) {
+        match self.clients.get(&conn).is_some_and(|client| client.is_shared) {
+            true => tell(&mut self.network, conn, channel, Message::Close(Empty)),
+            false => self.close(conn),
+        }
+    }
+
+    fn note_unused(&mut self, conn: ConnId, remote: Option<Remote>) {
+        let from = remote.map_or(Ipv4Addr::UNSPECIFIED.into(), |remote| remote.address);
+        if let Some(displaced) = self.unused.enter(conn, from) {
+            self.refuse(displaced, "displaced");
+        }
+    }
+
+    fn refuse(&mut self, conn: ConnId, why: &'static str) {
+        tracing::debug!(%conn, address = self.network.address(conn), why, "closing the connection");
+        self.network.count_closed(why);
+        self.close(conn);
+    }
+
+    fn close(&mut self, conn: ConnId) {
+        self.network.close(conn);
+        self.unused.leave(&conn);
+        for id in self
+            .clients
+            .remove(&conn)
+            .into_iter()
+            .flat_map(|client| client.channels.into_values())
+        {
+            self.routes.remove(&id);
+        }
+    }
+}
+
+fn tell(network: &mut Network, conn: ConnId, channel: ChannelId, message: Message) {
+    network.enqueue(
+        conn,
+        Envelope::new(Correlation(0), message).encode().on_channel(channel),
+    );
+}

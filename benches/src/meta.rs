@@ -257,7 +257,6 @@ impl Cluster {
                     repaired_blocks: 0,
                 };
                 view.heard_attachment(*id, report, state, now);
-                view.heard_volumes(NodeId(1), [(*id, volume.generation)], [], state, now);
             }
             let (time, commands) = timed(|| decide(state, view, now, &self.settings));
             times.push(time);

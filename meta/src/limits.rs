@@ -120,6 +120,32 @@ pub const CATCH_UP_TICKS: u64 = 3;
 
 /// How often nodes send heartbeats.
 pub const NODE_HEARTBEAT_MS: u32 = 1000;
+/// From so many nodes on, followers relay heartbeats.
+pub const RELAY_NODES_MIN: usize = 32;
+/// How long a relay gathers heartbeats.
+pub const RELAY_INTERVAL_MS: u64 = 200;
+/// A batch is full with so many heartbeats, or bytes.
+pub const RELAY_BATCH_MAX: (usize, usize) = (1024, MEMBER_BYTES_MAX / 2);
+/// Relayed heartbeats that the leader takes without a pause.
+pub const RELAY_TURN_MAX: usize = 128;
+/// Records of one kind that periodic work visits at a time. It goes on behind them the next time.
+pub const SWEEP_MAX: usize = 512;
+/// Up to so many troubled groups and volumes, healing and `Status` visit all of them each time.
+pub const TROUBLED_MAX: usize = 1024;
+/// With more, a survey visits so many volumes at a time, and keeps so many of the worst.
+pub const SURVEY_VOLUMES_MAX: usize = 256;
+/// The pause between two steps of that survey.
+pub const SURVEY_INTERVAL_MS: u64 = 50;
+/// Repair workers of the cluster, for each task that one node may have.
+pub const TASKS_PER_PLACE_MAX: usize = 128;
+/// Replicas a second for which the leader asks devices for inventories and usage.
+pub const LISTED_PER_SECOND_MAX: u32 = 100_000;
+/// How far it may be ahead of that rate.
+pub const LISTED_AHEAD_MS: u64 = 20;
+/// Up to so many devices, each deletion has all inventories read again, and `Status` checks the drains that it suggests.
+pub const EAGER_DEVICES_MAX: usize = 64;
+/// Replicas on full devices after which one search for something to purge takes no further device.
+pub const ROOM_REPLICAS_MAX: usize = 4096;
 /// After this long without a heartbeat a node no longer seems alive.
 pub const NODE_SILENCE_MS: u64 = 5000;
 /// After this long without a message a metadata server no longer seems alive.
@@ -196,8 +222,6 @@ pub const WAIT_SILENCE_MS: u64 = 5000;
 pub const WAIT_EVENTS_MAX: usize = 8;
 /// The shortest time between two such lots of events.
 pub const WAIT_EVENTS_PAUSE_MS: u64 = 10_000;
-/// Attachments of which the leader keeps what was reported, at the most.
-pub const ATTACHMENTS_HEARD_MAX: usize = VOLUMES_MAX;
 /// After this long without any sign of life the holder of a volume is held for dead, so that a repair worker may take
 /// over. Nothing of a living client may be silent for so long: it reports every 10 s, and its connections show its
 /// generation to the nodes all the time.
@@ -343,6 +367,7 @@ const _: () = assert!(
 const _: () = assert!(KEPT_ENTRIES < SNAPSHOT_ENTRIES);
 const _: () = assert!(HEARTBEAT_TICKS < ELECTION_TICKS);
 const _: () = assert!(NODE_HEARTBEAT_MS as u64 * 3 < NODE_SILENCE_MS);
+const _: () = assert!(NODE_HEARTBEAT_MS as u64 + RELAY_ANSWER_MS + RELAY_FALLBACK_MS < NODE_SILENCE_MS);
 const _: () = assert!(PIECE_BYTES_MAX < MEMBER_BYTES_MAX);
 const _: () = assert!(REBUILDS_MAX.1 <= REBUILDS_MAX.0 && URGENT_TASKS_PER_NODE_MAX <= 4);
 const _: () = assert!(SPREADS_MAX <= DRAINS_MAX && DRAINS_MAX <= REBUILDS_MAX.0);

@@ -161,6 +161,8 @@ planted! {
     LeftLost = ("left-lost", "meta"),
     /// A copy that can be neither compared nor ejected gets no spare.
     LeftRefusing = ("left-refusing", "meta"),
+    /// The leader takes the changes in a heartbeat for all that a node holds, whatever the digest says.
+    DigestUnchecked = ("digest-unchecked", "meta"),
     /// After a recovery, new volumes get the ids that follow the highest known one.
     IdsNotRaised = ("ids-not-raised", "meta"),
     /// After a recovery, the next grant follows the highest known one.

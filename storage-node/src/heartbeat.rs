@@ -4,10 +4,10 @@ mod recovery;
 mod usage;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
 use std::time::Duration;
 
-use cairn_api::limits::{DAMAGED_VOLUMES_MAX, HELD_VOLUMES_MAX};
+use cairn_api::client::Heartbeats;
+use cairn_api::limits::DAMAGED_VOLUMES_MAX;
 use cairn_api::{ClientError, Code, MetaClient, admin, internal};
 use cairn_proto::ids::{ClusterIncarnation, DeviceId, Epoch, Generation, GroupId, GroupIndex, VolumeId};
 use cairn_proto::limits::BLOCK_BYTES;
@@ -57,8 +57,7 @@ pub(crate) struct Reporter {
     interval: Duration,
     disks: Disks,
     usage: BTreeMap<DeviceId, usage::Reported>,
-    /// The last attachment that was named as held: the next heartbeat goes on behind it.
-    held_until: Option<Holder>,
+    heartbeats: Heartbeats,
     /// Where what meta wants to be repaired is told.
     repair_tasks: watch::Sender<RepairTasks>,
     /// Whether the last call failed: said once.
@@ -87,7 +86,7 @@ impl Reporter {
             interval: INTERVAL,
             disks: Disks::default(),
             usage: BTreeMap::new(),
-            held_until: None,
+            heartbeats: Heartbeats::default(),
             silent: false,
             is_wrong_cluster: false,
             planted: config.limits.store.planted,
@@ -244,19 +243,16 @@ impl Reporter {
             .iter()
             .filter_map(|device| report_of(device, &self.disks))
             .collect();
-        let held = next_held(&held(devices), &mut self.held_until);
-        let answer = self
-            .meta
-            .heartbeat(internal::HeartbeatRequest {
-                node_id,
-                run_id: self.run.to_vec(),
-                devices: reports,
-                leaving: false,
-                lights: self.disks.lights(),
-                held: held.into_iter().map(wire_held).collect(),
-                damaged: damaged(devices),
-            })
-            .await?;
+        self.heartbeats.held.set(held(devices));
+        let request = internal::HeartbeatRequest {
+            node_id,
+            run_id: self.run.to_vec(),
+            devices: reports,
+            lights: self.disks.lights(),
+            damaged: damaged(devices),
+            ..internal::HeartbeatRequest::default()
+        };
+        let answer = self.heartbeats.send(&self.meta, request).await?;
         let incarnation = self.check_answer(&answer.incarnation, devices)?;
         self.meta.set_endpoints(answer.members);
         self.set_interval(answer.heartbeat_interval_ms);
@@ -435,16 +431,6 @@ fn held(devices: &[Device]) -> BTreeSet<Holder> {
     statuses.flat_map(|status| status.held.iter().copied()).collect()
 }
 
-/// As many of these as a heartbeat takes, from where the last one ended: a guest that is left out for a minute, and
-/// that can't report itself, is held for dead.
-fn next_held(held: &BTreeSet<Holder>, until: &mut Option<Holder>) -> Vec<Holder> {
-    let from = until.map_or(Bound::Unbounded, Bound::Excluded);
-    let round = held.range((from, Bound::Unbounded)).chain(held);
-    let next: Vec<Holder> = round.take(held.len().min(HELD_VOLUMES_MAX)).copied().collect();
-    *until = next.last().copied();
-    next
-}
-
 /// Volumes of which any of the devices has damaged blocks. One that has failed can't have them mended: its replicas are
 /// made elsewhere.
 fn damaged(devices: &[Device]) -> Vec<u64> {
@@ -485,13 +471,6 @@ fn wire_scrub(scrub: &ScrubStatus) -> admin::DeviceScrub {
 
 fn bytes(blocks: u64) -> u64 {
     blocks * BLOCK_BYTES as u64
-}
-
-fn wire_held(holder: Holder) -> internal::HeldVolume {
-    internal::HeldVolume {
-        volume_id: holder.volume.0,
-        generation: holder.generation.get(),
-    }
 }
 
 fn held_of(held: &internal::HeldGroup) -> Option<HeldReplica> {
@@ -564,28 +543,6 @@ mod tests {
         assert_eq!((held(&devices).len(), damaged(&devices).len()), (1, 1));
         ask(&mut devices).await;
         assert_eq!((held(&devices).len(), damaged(&devices).len()), (0, 0));
-    }
-
-    #[test]
-    fn every_attachment_is_named_though_a_heartbeat_does_not_take_all() {
-        let holder = |volume| Holder {
-            volume: VolumeId(volume),
-            generation: Generation::new(1).unwrap(),
-        };
-        let mut until = None;
-        let few = BTreeSet::from([holder(1), holder(2)]);
-        for _ in 0..2 {
-            assert_eq!(next_held(&few, &mut until).len(), 2);
-        }
-        let count = 2 * HELD_VOLUMES_MAX as u64 + 10;
-        let all: BTreeSet<Holder> = (1..=count).map(holder).collect();
-        let mut named = BTreeSet::new();
-        for _ in 0..3 {
-            let next = next_held(&all, &mut until);
-            assert_eq!(next.len(), HELD_VOLUMES_MAX);
-            named.extend(next);
-        }
-        assert!(named == all, "{} of {count} were named", named.len());
     }
 
     #[test]

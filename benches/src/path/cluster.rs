@@ -151,6 +151,7 @@ impl Cluster {
                 Action::Disconnect { .. } => self.failed = Some("a node was given up".to_string()),
                 Action::Closed { .. }
                 | Action::Report(_)
+                | Action::Digest(_)
                 | Action::Waits(_)
                 | Action::Answer(_)
                 | Action::Incarnation(_)

@@ -61,6 +61,8 @@ pub enum Request {
     Inventory(DeviceId, Vec<HeldReplica>),
     /// How volumes are, by who holds them: by a repair worker of this node.
     Report(Option<NodeId>, Vec<AttachmentReport>),
+    /// The digest of the healthy volumes of a client.
+    Digest(cairn_proto::ids::ClientId, u64),
     /// What is the node of this name to repair?
     RepairTasks(String),
 }
@@ -74,7 +76,9 @@ pub struct Heartbeat {
     pub run: [u8; 16],
     /// How its device is.
     pub device: DeviceReport,
-    /// Attachments with living connections.
+    /// What it says of attachments with living connections.
+    pub changes: cairn_api::internal::HeldChanges,
+    /// All of them. Only the checker reads this.
     pub held: Vec<Holder>,
     /// Volumes with damage.
     pub damaged: Vec<VolumeId>,
@@ -103,10 +107,10 @@ pub enum Answer {
     },
     /// All volumes.
     Volumes(Vec<(VolumeId, Volume)>),
-    /// A heartbeat was heard.
-    Heard,
+    /// A heartbeat or a digest was heard, and the leader has this digest.
+    Heard(u64),
     /// The same, and a recovery wants to know what the device holds.
-    SendFound,
+    SendFound(u64),
     /// A recovery has replaced this server.
     Superseded,
     /// The caller is to ask again after a while.
@@ -148,6 +152,7 @@ impl Request {
             Request::Volumes => "Volumes",
             Request::Heartbeat(_) => "Heartbeat",
             Request::Inventory(..) => "Inventory",
+            Request::Digest(..) => "Digest",
             Request::Report(..) => "Report",
             Request::RepairTasks(_) => "RepairTasks",
         }
@@ -170,8 +175,8 @@ impl Answer {
             Answer::Volume(_) => "Volume",
             Answer::Volumes(_) => "Volumes",
             Answer::Sources { .. } => "Sources",
-            Answer::Heard => "Heard",
-            Answer::SendFound => "SendFound",
+            Answer::Heard(_) => "Heard",
+            Answer::SendFound(_) => "SendFound",
             Answer::Superseded => "Superseded",
             Answer::Later => "Later",
             Answer::Unneeded(_) => "Unneeded",

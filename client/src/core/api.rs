@@ -91,6 +91,8 @@ pub enum Event {
     },
     /// What meta says to an [`Action::Report`].
     Advice(Vec<Advice>),
+    /// Meta's own sum, in answer to an [`Action::Digest`].
+    Digest(u64),
     /// What the leader wants of the holder of a volume. Tasks may be lost, late or repeated.
     Task(Task),
     /// Stop serving a volume: what was submitted is finished, the attachment is released, then [`Action::Closed`].
@@ -216,6 +218,8 @@ pub enum Action {
     },
     /// Tell meta how volumes are: at most 64 of them. It is answered with [`Event::Advice`], or not at all.
     Report(Vec<AttachmentReport>),
+    /// Tell meta the sum of the marks of all healthy volumes. It is answered with [`Event::Digest`], or not at all.
+    Digest(u64),
     /// Tell meta of guests that wait for long, or no longer. Nothing comes back.
     Waits(Vec<WaitReport>),
     /// Answer an [`Event::Task`] without delay. The answer may be lost.
@@ -530,6 +534,10 @@ pub struct AttachmentReport {
     pub generation: Generation,
     /// Whether it is a repair worker's.
     pub is_repair_worker: bool,
+    /// Of a healthy volume: what stands for this report in the client's digest. Else 0.
+    pub mark: u64,
+    /// Of the descriptor that the holder has.
+    pub revision: Revision,
     /// How far the flattening of a clone is.
     pub flattened_bytes: u64,
     /// For each group, how much of its comparison is done, in percent.

@@ -69,6 +69,7 @@ pub struct ClientCore {
     gates: fencing::Gates,
     rotation: keys::Rotation,
     waits: waits::Waits,
+    digests: report::Digests,
     /// See [`ClientCore::take_written_back_blocks`].
     written_back_blocks: u64,
     /// The highest incarnation of the cluster that the client has heard of.
@@ -83,6 +84,7 @@ impl ClientCore {
             gates: fencing::Gates::default(),
             rotation: keys::Rotation::default(),
             waits: waits::Waits::default(),
+            digests: report::Digests::default(),
             written_back_blocks: 0,
             card: None,
             snapshots: snapshot::Snapshots::new(&config.limits),
@@ -121,6 +123,7 @@ impl ClientCore {
             }
             Event::RepairVolume { volume, description } => self.repair_volume(volume, description),
             Event::Advice(advice) => self.advised(&advice),
+            Event::Digest(sum) => self.digests.answered(sum),
             Event::Task(task) => self.take_task(&task),
             Event::CloseVolume { volume } => self.close(volume),
             Event::Grown { volume, size } => {

@@ -91,6 +91,8 @@ pub(super) struct Reporting {
     pub(super) next_at: Time,
     /// When the last report was sent.
     pub(super) last_at: Option<Time>,
+    /// Of the last report.
+    pub(super) mark: u64,
     /// Since when all groups have been whole.
     pub(super) whole_since: Option<Time>,
     /// Blocks that early reads had written back at the last report.
@@ -153,6 +155,7 @@ impl Attachment {
             reporting: Reporting {
                 next_at: now,
                 last_at: None,
+                mark: 0,
                 whole_since: None,
                 written_back_blocks: 0,
             },

@@ -2,7 +2,9 @@
 
 use std::collections::VecDeque;
 
+use cairn_proto::checksum::mark;
 use cairn_proto::replication;
+use cairn_proto::time::Time;
 
 use super::ClientCore;
 use super::api::{Action, Advice, AttachmentReport, VolumeDescription, VolumeHandle};
@@ -10,6 +12,36 @@ use super::limits::{REPORT_SOON, REPORTS_MAX};
 use super::phase::Phase;
 use super::volume::Volume;
 use super::waits::compared_percent;
+
+/// While meta confirms the digest, it stands for the reports of healthy volumes (rule H2).
+#[derive(Debug, Default)]
+pub(super) struct Digests {
+    /// The last one, and when it was sent.
+    sent: (u64, Time),
+    /// When the one was sent that meta has confirmed last.
+    confirmed: Option<Time>,
+}
+
+impl Digests {
+    pub(super) fn answered(&mut self, sum: u64) {
+        self.confirmed = (sum == self.sent.0).then_some(self.sent.1);
+    }
+}
+
+/// Covers all that meta keeps of a healthy volume's report.
+fn mark_of(report: &AttachmentReport) -> u64 {
+    let head = [
+        report.id.0,
+        report.generation.get().into(),
+        report.revision.0.into(),
+        report.flattened_bytes,
+    ];
+    let groups = report
+        .groups
+        .iter()
+        .flat_map(|group| [group.epoch.0, group.damage_found, group.damage_repaired]);
+    mark(head.into_iter().chain(groups))
+}
 
 impl ClientCore {
     /// Opens a volume in order to repair it.
@@ -26,10 +58,12 @@ impl ClientCore {
         let (now, limits) = (self.now, self.config.limits);
         let mut reports = Vec::new();
         let mut repaired = Vec::new();
+        let mut digest = 0u64;
         for (handle, volume) in &mut self.volumes {
             let Phase::Attached(attachment) = &mut volume.phase else {
                 continue;
             };
+            digest = digest.wrapping_add(attachment.reporting.mark);
             if attachment.reporting.next_at > now {
                 continue;
             }
@@ -47,20 +81,38 @@ impl ClientCore {
             if reporting.last_at.is_some_and(is_recent) && whole_for.is_some_and(|span| !span.is_zero()) {
                 continue;
             }
-            reporting.last_at = Some(now);
             let groups = attachment.coordinator.status();
             let written_back: u64 = groups.iter().map(|group| group.written_back_blocks).sum();
             let counted = std::mem::replace(&mut reporting.written_back_blocks, written_back);
             self.written_back_blocks += written_back.saturating_sub(counted);
             let compared = |group| compared_percent(group, volume.layer.size());
-            reports.push(AttachmentReport {
+            let mut report = AttachmentReport {
+                mark: 0,
+                revision: attachment.revision(),
                 compared_percents: groups.iter().map(compared).collect(),
                 id: volume.description.id,
                 generation: attachment.coordinator.generation(),
                 is_repair_worker: volume.is_repair,
                 flattened_bytes: attachment.coordinator.flattened_bytes(),
                 groups,
-            });
+            };
+            let mut members = report.groups.iter().flat_map(|group| &group.members);
+            if is_whole
+                && !has_chores
+                && !volume.is_repair
+                && members.all(|it| it.connected && it.complete && it.lacking_blocks == 0)
+            {
+                report.mark = mark_of(&report);
+            }
+            let reporting = &mut attachment.reporting;
+            if report.mark == 0 || report.mark != reporting.mark || !self.digests.confirmed.is_some_and(is_recent) {
+                (reporting.last_at, reporting.mark) = (Some(now), report.mark);
+                reports.push(report);
+            }
+        }
+        if digest != 0 && now.saturating_since(self.digests.sent.1) >= limits.report_interval_whole / 2 {
+            self.digests.sent = (digest, now);
+            self.actions.push_back(Action::Digest(digest));
         }
         for reports in reports.chunks(REPORTS_MAX) {
             self.actions.push_back(Action::Report(reports.to_vec()));

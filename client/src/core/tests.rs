@@ -66,6 +66,8 @@ struct Bench {
     words: Vec<String>,
     closed: bool,
     reports: Vec<(Time, AttachmentReport)>,
+    /// By how much meta's digest differs; `None` if it does not answer.
+    digest_error: Option<u64>,
     waits: Vec<super::api::WaitReport>,
     classes: BTreeSet<u8>,
     /// A guest holds the volume, so no repair worker gets it.
@@ -155,6 +157,7 @@ impl Bench {
             words: Vec::new(),
             closed: false,
             reports: Vec::new(),
+            digest_error: None,
             waits: Vec::new(),
             classes: BTreeSet::new(),
             held: false,
@@ -213,6 +216,11 @@ impl Bench {
                 Action::Guest(_, action) => self.words.push(format!("{action:?}")),
                 Action::Meta(request) => self.meta(&request),
                 Action::Waits(waits) => self.waits.extend(waits),
+                Action::Digest(sum) => {
+                    if let Some(error) = self.digest_error {
+                        self.core.handle(self.now, Event::Digest(sum ^ error));
+                    }
+                }
                 Action::Report(reports) => {
                     let now = self.now;
                     self.reports.extend(reports.into_iter().map(|report| (now, report)));

@@ -103,6 +103,8 @@ pub(super) enum Command {
     ReadingReported,
     /// An answer to [`Job::Report`](super::meta::Job::Report).
     Advice(Vec<Advice>),
+    /// An answer to [`Job::Digest`](super::meta::Job::Digest).
+    Digest(u64),
     /// Tasks of the leader. The next ones come when the sender is dropped.
     Tasks(Vec<Task>, oneshot::Sender<()>),
     /// A [`Job::Answer`](super::meta::Job::Answer) has ended.

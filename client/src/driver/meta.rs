@@ -115,6 +115,8 @@ pub(super) enum Job {
     Follow(IncarnationCard),
     /// Tell how volumes are.
     Report(Vec<AttachmentReport>),
+    /// Tell the digest of the healthy volumes.
+    Digest(u64),
     /// Tells of guests that wait.
     Waits(Vec<WaitReport>),
     /// Answer a task of the leader.
@@ -134,7 +136,12 @@ impl Job {
             Job::Answer(_) => 4,
             Job::Follow(_) | Job::Reading(_) | Job::Resolve { .. } => 0,
             Job::Describe { .. } | Job::DescribeId { .. } | Job::Bases(_) => 1,
-            Job::Catalogue { .. } | Job::Core(..) | Job::Claim(..) | Job::Report(_) | Job::Waits(_) => 2,
+            Job::Catalogue { .. }
+            | Job::Core(..)
+            | Job::Claim(..)
+            | Job::Report(_)
+            | Job::Digest(_)
+            | Job::Waits(_) => 2,
             Job::Unlock { .. } => 3,
         }
     }
@@ -290,7 +297,11 @@ async fn answer(client: MetaClient, identity: &Identity, job: Job) -> Command {
             client.hear_of(card.clone());
             Command::Incarnation(card)
         }
-        Job::Report(reports) => Command::Advice(report(&client, identity, &reports).await),
+        Job::Report(reports) => {
+            let answer = report(&client, identity, &reports, None).await;
+            Command::Advice(answer.advice.iter().map(advice).collect())
+        }
+        Job::Digest(sum) => Command::Digest(report(&client, identity, &[], Some(sum)).await.digest),
         Job::Waits(waits) => waits::report(&client, &waits).await,
         Job::Answer(answer) => tasks::answer(client, answer).await,
         Job::Claim(id, asked) => Command::Ruled(id, claim(client, identity, id, asked).await),
@@ -314,7 +325,12 @@ async fn claim(client: MetaClient, identity: &Identity, id: VolumeId, mut claim:
 }
 
 /// Tells meta how volumes are. Without an answer there is no advice: it is told again soon.
-async fn report(client: &MetaClient, identity: &Identity, reports: &[AttachmentReport]) -> Vec<Advice> {
+async fn report(
+    client: &MetaClient,
+    identity: &Identity,
+    reports: &[AttachmentReport],
+    digest: Option<u64>,
+) -> internal::ReportAttachmentsResponse {
     let reports = reports
         .iter()
         .map(|report| wire_report(identity.node_id, report))
@@ -323,18 +339,22 @@ async fn report(client: &MetaClient, identity: &Identity, reports: &[AttachmentR
         .report_attachments(internal::ReportAttachmentsRequest {
             reports,
             waits: Vec::new(),
+            digest: digest.map(|sum| internal::ReportDigest {
+                client_id: identity.client.0.to_vec(),
+                sum,
+            }),
         })
         .await;
     recovery::note_cluster(identity, answer.as_ref().err());
     match answer {
         Ok(answer) => {
             // Those that it was started with may all be gone by and by.
-            client.set_endpoints(answer.members);
-            answer.advice.iter().map(advice).collect()
+            client.set_endpoints(answer.members.clone());
+            answer
         }
         Err(error) => {
             tracing::debug!(%error, "can't tell the metadata servers how volumes are");
-            Vec::new()
+            Default::default()
         }
     }
 }
@@ -362,6 +382,8 @@ fn wire_report(node_id: u64, report: &AttachmentReport) -> internal::AttachmentR
             .map(wire_group)
             .collect(),
         flattened_bytes: report.flattened_bytes,
+        mark: report.mark,
+        revision: report.revision.0,
         damaged_blocks: sum(|group| group.damage_found),
         repaired_blocks: sum(|group| group.damage_repaired),
         node_id: if report.is_repair_worker { node_id } else { 0 },

@@ -138,6 +138,7 @@ impl Core for TestCore {
             Event::Meta(answer) => format!("meta {}", answer.request.0),
             Event::RepairVolume { description, .. } => format!("repair {}", description.name),
             Event::Task(task) => format!("task for {}", task.volume),
+            Event::Digest(_) => "digest".to_string(),
             Event::Advice(advice) => format!("advice on {}", advice.len()),
         };
         shared.told.push(told);

@@ -344,6 +344,7 @@ impl Driver {
             }
             // When the channel is full it is told again soon.
             Action::Report(reports) => drop(self.ask(Job::Report(reports))),
+            Action::Digest(sum) => drop(self.ask(Job::Digest(sum))),
             Action::Waits(waits) => drop(self.ask(Job::Waits(waits))),
             // When the channel is full, the leader repeats its task.
             Action::Answer(answer) => drop(self.ask(Job::Answer(answer))),
@@ -420,6 +421,7 @@ impl Driver {
             Command::Bases((id, tag), answer) => self.tell(id, frontend::Event::Bases(tag, answer)),
             Command::ReadingReported => self.reading_reported(),
             Command::Incarnation(card) => self.core.handle(self.now, Event::Incarnation(card)),
+            Command::Digest(sum) => self.core.handle(self.now, Event::Digest(sum)),
             Command::Advice(advice) => self.core.handle(self.now, Event::Advice(advice)),
             Command::Tasks(tasks, _taken) => tasks
                 .into_iter()

@@ -15,6 +15,7 @@ use tonic::service::Interceptor;
 use tonic::{Request, Status};
 
 use crate::api::convert;
+use crate::api::internal::relay::Relay;
 use crate::limits::{REFUSAL_LOG_INTERVAL_MS, REFUSED_CALLERS_MAX};
 use crate::server::backups::Backups;
 use crate::server::driver::{Failure, Handle, World};
@@ -64,6 +65,7 @@ pub(crate) struct Calls {
     identity: Identity,
     pub(super) authority: Arc<Authority>,
     pub(super) backups: Arc<Backups>,
+    pub(super) relay: Arc<Relay>,
     refusals: Arc<Mutex<Refusals>>,
 }
 
@@ -76,6 +78,7 @@ impl Calls {
         backups: Arc<Backups>,
     ) -> Calls {
         Calls {
+            relay: Arc::new(Relay::new(identity.clone())),
             handle,
             id,
             identity,
@@ -299,10 +302,7 @@ impl Call {
     }
 
     fn judge(&self, world: &mut World<'_>) -> Result<Access, Refusal> {
-        let access = world.state.access(&self.caller, world.clocks().passed_ms())?;
-        if world.leads {
-            world.soft.keys.heard(world.state, &self.caller);
-        }
+        let access = world.admit(&self.caller)?;
         match &self.volume {
             Some(volume) => access.check_volume(world.state, self.rpc, volume, |id| world.repairs(&access, id))?,
             None => access.check(self.rpc)?,
@@ -335,6 +335,15 @@ impl Call {
 }
 
 impl World<'_> {
+    /// What a caller may do. The leader notes the use of its key.
+    pub(crate) fn admit(&mut self, caller: &Caller) -> Result<Access, Refusal> {
+        let access = self.state.access(caller, self.clocks().passed_ms())?;
+        if self.leads {
+            self.soft.keys.heard(self.state, caller);
+        }
+        Ok(access)
+    }
+
     /// Whether a call of this caller may touch the volume. False if there is no such volume.
     pub(crate) fn reaches(&self, access: &Access, rpc: Rpc, id: VolumeId) -> bool {
         let volume = self.state.volumes().get(&id);

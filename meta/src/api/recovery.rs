@@ -84,7 +84,8 @@ fn ask_for_usage(world: &mut World<'_>) {
 fn awaits_clients(world: &World<'_>) -> bool {
     let (state, view) = (world.state, &world.soft.heal);
     let is_within = |ms| world.now.saturating_since(view.leader_since) < Duration::from_millis(ms);
-    let is_awaited = |(id, found): (&VolumeId, &Found)| found.holder.is_none() && view.is_held(*id, world.now);
+    let is_awaited =
+        |(id, found): (&VolumeId, &Found)| found.holder.is_none() && view.is_held(*id, world.state, world.now);
     let (any_ms, holder_ms) = CLIENTS_RETURN_MS;
     state.is_recovering() && (is_within(any_ms) || is_within(holder_ms) && state.found().iter().any(is_awaited))
 }
@@ -174,23 +175,26 @@ pub(crate) fn problems(world: &World<'_>, say: &mut impl FnMut(ProblemCode, Stri
             refusal.message,
         );
     }
-    let unclaimed = state
-        .volumes()
-        .iter()
-        .take_while(|_| state.recovery().has_begun)
-        .filter(|(_, volume)| volume.unclaimed);
-    let recovered = state.volumes().values().take_while(|_| state.recovery().has_begun);
-    let origins = recovered.filter_map(|volume| volume.history.origin);
+    let unclaimed = state.watchlist().unclaimed.iter().take(crate::limits::TROUBLED_MAX);
+    let clones = state
+        .watchlist()
+        .clones
+        .values()
+        .take_while(|_| state.recovery().has_begun);
+    let origins = clones.filter_map(|all| Some((state.volumes()[all.first()?].history.origin?, all.len())));
     for (code, count, what) in [
         (
             ProblemCode::OriginMissing,
-            origins.filter(|origin| state.source_of(origin).is_none()).count(),
+            origins
+                .filter(|(origin, _)| state.source_of(origin).is_none())
+                .map(|(_, count)| count)
+                .sum::<usize>(),
             "that are clones of a snapshot which the recovery has not brought back",
         ),
         (
             ProblemCode::AttachmentUnknown,
             unclaimed
-                .filter(|(id, _)| world.soft.heal.is_held(**id, world.now))
+                .filter(|id| world.soft.heal.is_held(**id, world.state, world.now))
                 .count(),
             "whose client has not reported since the recovery, and may need a new credential",
         ),

@@ -5,25 +5,22 @@
 
 use cairn_proto::ids::GroupId;
 use cairn_proto::limits::BLOCK_BYTES;
+use cairn_proto::time::Time;
 
+use crate::heal::View;
 use crate::heal::condition::{Repair, RepairState, VolumeCondition, time_for};
-use crate::server::driver::World;
+use crate::retention::Usage;
 
 /// Completes the repairs of a volume that are rebuilds, under way or waiting for their turn.
-pub(crate) fn estimate(world: &World<'_>, condition: &mut VolumeCondition) {
+pub(crate) fn estimate(view: &View, usage: &Usage, now: Time, condition: &mut VolumeCondition) {
     for repair in &mut condition.repairs {
         let is_rebuild = match repair.state {
             RepairState::Comparing => repair.rebuild,
-            RepairState::Waiting => repair.rebuild || !world.hears(&repair.device),
+            RepairState::Waiting => repair.rebuild || view.served_for(&repair.device, now).is_none(),
             _ => false,
         };
         let (volume, index) = (condition.volume, repair.index);
-        if let Some(held) = world
-            .soft
-            .usage
-            .of_group(GroupId { volume, index })
-            .filter(|_| is_rebuild)
-        {
+        if let Some(held) = usage.of_group(GroupId { volume, index }).filter(|_| is_rebuild) {
             expect(repair, held / BLOCK_BYTES as u64);
         }
     }
@@ -34,16 +31,6 @@ fn expect(repair: &mut Repair, blocks: u64) {
     repair.lacking_blocks = repair.lacking_blocks.max(blocks.saturating_sub(repair.copied_blocks));
     let rate = repair.bytes_per_second.map(|rate| rate / BLOCK_BYTES as u64);
     repair.remaining_ms = rate.and_then(|rate| time_for(repair.lacking_blocks, rate));
-}
-
-/// The bytes that all these repairs have yet to copy, and the milliseconds that they need at their present rates.
-pub(crate) fn of_all<'a>(repairs: impl Iterator<Item = &'a Repair>) -> (u64, Option<u64>) {
-    let (mut bytes, mut rate) = (0u64, 0u64);
-    for repair in repairs.filter(|repair| repair.state >= RepairState::Waiting) {
-        bytes = bytes.saturating_add(repair.lacking_blocks.saturating_mul(BLOCK_BYTES as u64));
-        rate = rate.saturating_add(repair.bytes_per_second.unwrap_or(0));
-    }
-    (bytes, time_for(bytes, rate))
 }
 
 #[cfg(test)]
@@ -75,7 +62,22 @@ mod tests {
         expect(&mut running, 1000 * GIB);
         expect(&mut waiting, 1000 * GIB);
         assert_eq!((running.remaining_ms, waiting.remaining_ms), (Some(900_000), None));
-        assert_eq!(of_all([running, waiting].iter()), (1900 << 30, Some(1_900_000)));
-        assert_eq!(of_all([waiting].iter()), (1000 << 30, None));
+        let of_all = |repairs| {
+            let mut totals = crate::heal::condition::Totals::default();
+            totals.add(&VolumeCondition {
+                volume: Default::default(),
+                groups: vec![],
+                repairs,
+                damaged: false,
+                repair_worker: false,
+                damaged_blocks: (0, 0),
+            });
+            (
+                totals.lacking_bytes,
+                time_for(totals.lacking_bytes, totals.bytes_per_second),
+            )
+        };
+        assert_eq!(of_all(vec![running, waiting]), (1900 << 30, Some(1_900_000)));
+        assert_eq!(of_all(vec![waiting]), (1000 << 30, None));
     }
 }

@@ -1,16 +1,16 @@
 //! How the cluster is, in numbers and in words.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use cairn_api::admin::{ClientAttachments, ClusterStatus, Drain, DrainState, Health, Problem, VolumeHealth};
 use cairn_api::{ProblemCode, admin};
-use cairn_proto::ids::{ClientId, DeviceId, NodeId, VolumeId};
+use cairn_proto::ids::{DeviceId, NodeId, VolumeId};
 use cairn_proto::units::ByteSize;
 
 use crate::api::{convert, nodes, remaining};
 use crate::heal::HealSettings;
-use crate::heal::condition::{Conditions, GroupCondition, RepairState, Totals, VolumeCondition};
-use crate::limits::UNHEALTHY_MAX;
+use crate::heal::condition::{Conditions, GroupCondition, RepairState, Survey, Totals, VolumeCondition, time_for};
+use crate::limits::{EAGER_DEVICES_MAX, SPARE_SEARCHES_MAX, UNHEALTHY_MAX};
 use crate::server::driver::World;
 use crate::server::waits;
 use crate::state::access::{Access, Rpc};
@@ -84,16 +84,38 @@ fn survey(world: &World<'_>, access: &Access) -> ClusterStatus {
         answer.problems = problems(world, &Totals::default(), &[]);
         return answer;
     }
-    let (totals, mut unwell) = conditions(world).survey();
-    answer.volumes_unhealthy = unwell.len() as u64;
-    unwell
-        .iter_mut()
-        .for_each(|condition| remaining::estimate(world, condition));
-    let repairs = unwell.iter().flat_map(|condition| &condition.repairs);
-    (answer.repair_remaining_bytes, answer.repair_remaining_ms) = remaining::of_all(repairs);
+    let Survey {
+        totals,
+        mut unwell,
+        is_partial,
+    } = conditions(world).survey_with(|view, it| remaining::estimate(view, &world.soft.usage, world.now, it));
+    answer.volumes_unhealthy = totals.unwell_volumes;
+    answer.repair_remaining_bytes = totals.lacking_bytes;
+    answer.repair_remaining_ms = time_for(totals.lacking_bytes, totals.bytes_per_second);
+    let is_cut = totals.unwell_volumes > unwell.len() as u64;
     let clones = clone_problem(world, access, &unwell);
     unwell.retain(|condition| world.reaches(access, Rpc::GetVolume, condition.volume));
     answer.problems = problems(world, &totals, &unwell);
+    if is_partial || is_cut {
+        let message = match is_partial {
+            true => {
+                "the leader still counts the volumes that are not healthy, so the numbers are too low: ask again soon"
+                    .to_string()
+            }
+            false => format!(
+                "{} volumes are not healthy, and {} of them unavailable. The other problems count only the worst",
+                totals.unwell_volumes, totals.unavailable_volumes
+            ),
+        };
+        let code = if is_partial {
+            ProblemCode::HealthUnknown
+        } else {
+            ProblemCode::VolumesDegraded
+        };
+        answer
+            .problems
+            .extend((is_partial || totals.degraded > totals.excused).then(|| Problem::new(code, message)));
+    }
     answer.waits = waits::all(world, access);
     answer.problems.extend(waits::problems(&answer.waits));
     answer.waits.truncate(UNHEALTHY_MAX);
@@ -109,33 +131,42 @@ fn survey(world: &World<'_>, access: &Access) -> ClusterStatus {
         .map(|condition| convert::to_volume_health(condition, state, false))
         .collect();
     answer.drains = drains(world);
-    answer.attachments = holders(world, access);
-    answer.client_count = answer.attachments.len() as u64;
-    answer.attachments.truncate(HOLDERS_MAX);
+    (answer.client_count, answer.attachments) = holders(world, access);
     answer
 }
 
-/// The clients that hold volumes which the caller may look at. Those with the most come first.
-fn holders(world: &World<'_>, access: &Access) -> Vec<ClientAttachments> {
-    let mut by_client: BTreeMap<(&str, ClientId), ClientAttachments> = BTreeMap::new();
-    for (id, volume) in world.state.volumes() {
-        if let Some(holder) = volume.holder.as_ref().filter(|holder| !holder.repair_worker)
-            && world.reaches(access, Rpc::GetVolume, *id)
-        {
-            let held = by_client.entry((&holder.address, holder.client)).or_default();
-            held.volume_count += 1;
-            if held.volumes.len() < NAMES_MAX {
-                held.volumes.push(volume.name.clone());
-            }
-        }
-    }
-    let named = by_client.into_iter().map(|((address, _), held)| ClientAttachments {
-        client: address.to_string(),
-        ..held
+/// How many clients hold volumes that the caller may look at, and those with the most.
+fn holders(world: &World<'_>, access: &Access) -> (u64, Vec<ClientAttachments>) {
+    let reaches = |tenant: &str| access.reaches(Rpc::GetVolume, tenant, false);
+    let counted = world.state.watchlist().clients.values().map(|held| {
+        let counts = held.tenants.iter().filter(|(tenant, _)| reaches(tenant));
+        (counts.map(|(_, count)| count).sum::<u64>(), &held.volumes)
     });
-    let mut holders: Vec<ClientAttachments> = named.collect();
-    holders.sort_by_key(|held| std::cmp::Reverse(held.volume_count));
-    holders
+    let mut counted = Vec::from_iter(counted.filter(|(count, _)| *count > 0));
+    counted.sort_by_key(|(count, _)| std::cmp::Reverse(*count));
+    let mut holders = Vec::from_iter(counted.iter().take(HOLDERS_MAX).filter_map(|(count, ids)| {
+        let volumes = ids
+            .iter()
+            .map(|id| &world.state.volumes()[id])
+            .filter(|it| reaches(&it.tenant));
+        let volumes = Vec::from_iter(volumes.take(NAMES_MAX));
+        Some(ClientAttachments {
+            client: volumes.first()?.holder.as_ref()?.address.clone(),
+            volume_count: *count,
+            volumes: volumes.iter().map(|volume| volume.name.clone()).collect(),
+        })
+    }));
+    holders.sort_by_key(|held| (std::cmp::Reverse(held.volume_count), held.client.clone()));
+    (counted.len() as u64, holders)
+}
+
+/// Takes a step of the survey of a backlog. Returns whether there is one.
+pub(crate) fn survey_on(world: &mut World<'_>) -> bool {
+    let (soft, now) = (&mut *world.soft, world.now);
+    soft.heal
+        .survey_on(world.state, now, &HealSettings::of(world.state), |view, it| {
+            remaining::estimate(view, &soft.usage, now, it)
+        })
 }
 
 /// A clone with all its replicas still waits while an origin can't be read.
@@ -166,6 +197,12 @@ fn drains(world: &World<'_>) -> Vec<Drain> {
         .devices()
         .iter()
         .filter_map(|(id, device)| Some((device.node, Some(*id), device.life.draining.as_ref()?)));
+    let moves = Vec::from_iter(
+        state
+            .resolve(state.groups_under_way())
+            .filter_map(|(.., group)| group.moving.as_ref()),
+    );
+    let mut searches = 0..SPARE_SEARCHES_MAX;
     let drain = |(id, only, draining): (NodeId, Option<DeviceId>, &model::Drain)| {
         let mut drain = Drain {
             node_id: id.0,
@@ -175,16 +212,18 @@ fn drains(world: &World<'_>) -> Vec<Drain> {
             replicas_at_start: draining.copies,
             ..Drain::default()
         };
-        for (group_id, group, device) in state
-            .replicas_on(id)
-            .filter(|(.., device)| only.is_none_or(|only| only == *device))
+        for (device, _) in state
+            .devices_of(id)
+            .filter(|(device, _)| only.is_none_or(|only| only == **device))
         {
-            drain.replicas_left += 1;
-            let moves = group.moving.as_ref().is_some_and(|moving| moving.from == device);
-            drain.replicas_moving += u64::from(moves);
-            let waits = !moves && group.has(&device);
-            let volume = &state.volumes()[&group_id.volume];
-            drain.replicas_without_place += u64::from(waits && !conditions.has_spare(volume, group, &device));
+            drain.replicas_left += state.groups_on(device).len() as u64;
+            drain.replicas_moving += moves.iter().filter(|moving| moving.from == *device).count() as u64;
+            let waiting = state.resolve(state.groups_on(device)).filter(|(.., group)| {
+                group.has(device) && group.moving.as_ref().is_none_or(|moving| moving.from != *device)
+            });
+            for ((_, volume, group), _) in waiting.zip(&mut searches) {
+                drain.replicas_without_place += u64::from(!conditions.has_spare(volume, group, device));
+            }
         }
         let is_here = |device: &&DeviceId| {
             only.is_none_or(|only| only == **device) && state.device(device).is_ok_and(|device| device.node == id)
@@ -285,10 +324,13 @@ fn problems(world: &World<'_>, totals: &Totals, unwell: &[VolumeCondition]) -> V
 
 /// The next step that gets rid of a lost device. It names a command only if meta would carry it out now.
 fn way_out(world: &World<'_>, id: &DeviceId) -> String {
-    let silent = world.soft.silent(world.state, world.now);
+    let silent = || world.soft.silent(world.state, world.now);
     if world.state.replicas_on_device(*id).next().is_none() {
         format!("run `cairn device remove {}`", id.uuid)
-    } else if world.state.check_drain(*id, &silent).is_ok() {
+    } else if world.state.devices().len() > EAGER_DEVICES_MAX {
+        // The check searches a place for each replica, and a large cluster may have many such devices.
+        format!("try to give it up with `cairn device drain {}`", id.uuid)
+    } else if world.state.check_drain(*id, &silent()).is_ok() {
         format!("give it up with `cairn device drain {}`", id.uuid)
     } else {
         "put in a blank disk: no other device can take its replicas".to_string()
@@ -382,7 +424,7 @@ pub(crate) fn is_full(device: &cairn_api::admin::Device) -> bool {
 /// How a volume is, all its groups included.
 pub(crate) fn volume(world: &World<'_>, id: VolumeId) -> Option<VolumeHealth> {
     let mut condition = conditions(world).volume(id)?;
-    remaining::estimate(world, &mut condition);
+    remaining::estimate(&world.soft.heal, &world.soft.usage, world.now, &mut condition);
     let mut health = VolumeHealth {
         wait: waits::of_volume(world, id),
         device_full: convert::heard_devices(world, id).iter().any(is_full),
@@ -504,24 +546,20 @@ fn volume_problems(
 
 /// The numbers for whoever watches.
 pub(crate) fn gauge(world: &World<'_>) {
-    let (totals, unwell) = match world.leads {
-        true => conditions(world).survey(),
-        false => (Totals::default(), vec![]),
+    let totals = match world.leads {
+        true => conditions(world).survey().0,
+        false => Totals::default(),
     };
     let set = |name: &'static str, value: u64| metrics::gauge!(name).set(value as f64);
     set("cairn_meta_groups", totals.groups);
     set("cairn_meta_groups_degraded", totals.degraded - totals.excused);
     set("cairn_meta_groups_unavailable", totals.below_quorum);
-    set("cairn_meta_volumes_unhealthy", unwell.len() as u64);
+    set("cairn_meta_volumes_unhealthy", totals.unwell_volumes);
     set("cairn_meta_volumes_damaged", totals.damaged_volumes);
     set("cairn_meta_repairs", totals.repairs);
     set("cairn_meta_repairs_without_spare", totals.no_spare);
     set("cairn_meta_repair_workers", totals.repair_workers);
-    let repairs = unwell.iter().flat_map(|condition| &condition.repairs);
-    let rate = repairs
-        .filter_map(|repair| repair.bytes_per_second)
-        .fold(0, u64::saturating_add);
-    set("cairn_meta_repair_bytes_per_second", rate);
+    set("cairn_meta_repair_bytes_per_second", totals.bytes_per_second);
     let (waiting, longest) = world.soft.waits.totals();
     set("cairn_meta_volumes_waiting", waiting as u64);
     set("cairn_meta_longest_wait_seconds", longest.as_secs());

@@ -443,11 +443,11 @@ pub(crate) fn problem(world: &World<'_>, access: &Access) -> Option<Problem> {
 /// Tells of volumes that a command has left unfinished, as far as the caller may look at them.
 pub(crate) fn unfinished(world: &World<'_>, access: &Access) -> Vec<Problem> {
     let settled_ms = world.clocks().passed_ms().saturating_sub(COMMAND_SILENCE_MS);
-    let left = world.state.volumes().iter().filter_map(|(id, volume)| {
+    let left = world.state.watchlist().unfinished.iter().filter_map(|id| {
+        let volume = &world.state.volumes()[id];
         let name = &volume.name;
-        let is_partial = name.ends_with(".copying") || name.contains(".importing-");
-        let is_marked = volume.history.import.is_some() || (is_partial && volume.created_ms <= settled_ms);
-        if !is_marked || volume.trash.is_some() || !world.reaches(access, Rpc::GetVolume, *id) {
+        let is_marked = volume.history.import.is_some() || volume.created_ms <= settled_ms;
+        if !is_marked || !world.reaches(access, Rpc::GetVolume, *id) {
             return None;
         }
         if volume.is_held_for_guest() && world.soft.heal.displaceable(*id, world.state, world.now).is_none() {

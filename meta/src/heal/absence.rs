@@ -29,7 +29,10 @@ impl View {
 pub(super) fn notes(state: &State, view: &mut View, now: Time) -> Vec<DeviceNote> {
     view.waited.retain(|id, _| state.devices().contains_key(id));
     let mut notes = Vec::new();
-    for (id, device) in state.devices().iter().filter(|(_, device)| device.is_in_use()) {
+    let absent = view.hearing(state, now).filter(|(_, device, is_heard)| {
+        device.is_in_use() && (!is_heard || device.silent || device.life.absent_ms > 0)
+    });
+    for (id, device, _) in Vec::from_iter(absent) {
         let mut absence = Duration::ZERO;
         if view.served_for(id, now).is_none() {
             if !state.is_in_maintenance(id) {

@@ -1,6 +1,6 @@
 //! Work for repair workers that is no repair: telling devices a table, flattening, and holding a volume for a snapshot.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use cairn_proto::ids::VolumeId;
@@ -44,6 +44,10 @@ impl Chores {
         self.wanted.contains_key(volume)
     }
 
+    pub(super) fn wanted(&self) -> impl Iterator<Item = &VolumeId> {
+        self.wanted.keys()
+    }
+
     pub(super) fn rest(&mut self, volume: VolumeId, now: Time) {
         self.resting
             .insert(volume, now + Duration::from_millis(REPAIR_PAUSE_MS.0));
@@ -53,10 +57,11 @@ impl Chores {
         self.flattened.get(volume).map_or(Time::ZERO, |(_, moved)| *moved)
     }
 
-    /// Adds the volumes that need a holder, with their ranks.
+    /// Adds those of the volumes that need a holder, with their ranks.
     pub(super) fn add_to(
         &mut self,
         needy: &mut BTreeMap<VolumeId, usize>,
+        volumes: &BTreeSet<VolumeId>,
         state: &State,
         standings: &Standings,
         now: Time,
@@ -66,7 +71,7 @@ impl Chores {
         self.resting.retain(|_, until| *until > now);
         self.flattened
             .retain(|id, _| state.volumes().get(id).is_some_and(|volume| volume.history.flatten));
-        for (id, volume) in state.volumes() {
+        for (id, volume) in volumes.iter().map(|id| (id, &state.volumes()[id])) {
             let Some(rank) = self.rank(state, id, volume, planted) else {
                 continue;
             };
@@ -82,7 +87,7 @@ impl Chores {
         }
     }
 
-    fn rank(&self, state: &State, id: &VolumeId, volume: &Volume, planted: Planted) -> Option<usize> {
+    pub(super) fn rank(&self, state: &State, id: &VolumeId, volume: &Volume, planted: Planted) -> Option<usize> {
         let is_untold = volume.history.is_untold() && !planted.is(Planted::LeftUntold);
         // Guests wait until an import is undone. A living importer keeps its volume.
         let is_to_undo = volume.history.import.is_some() && !volume.replicas_equal;

@@ -1,8 +1,6 @@
 //! How volumes are, and how far their repairs are. All of it is derived from the state and from what the leader has
 //! heard.
 
-use std::collections::BTreeSet;
-
 use cairn_proto::ids::{DeviceId, GroupId, GroupIndex, VolumeId};
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::replication::GroupPhase;
@@ -10,7 +8,7 @@ use cairn_proto::time::Time;
 
 use super::decide::{HealSettings, Standing, Standings, kept_though_lost};
 use super::view::{GroupReport, View};
-use crate::limits::SPARE_SEARCHES_MAX;
+use crate::limits::{SPARE_SEARCHES_MAX, TROUBLED_MAX};
 use crate::state::model::{Group, State, Volume};
 use crate::state::placement::Spares;
 
@@ -116,16 +114,27 @@ impl VolumeCondition {
     }
 }
 
+/// How all volumes are.
+#[derive(Clone, Debug, Default)]
+pub struct Survey {
+    /// The sums.
+    pub totals: Totals,
+    /// The volumes that are not well, those with the fewest replicas first. With a backlog, only the first of them.
+    pub unwell: Vec<VolumeCondition>,
+    /// There is a backlog, and its first survey has not ended. The sums are too low.
+    pub is_partial: bool,
+}
+
 /// Derives the conditions of the volumes at one moment.
 pub struct Conditions<'a> {
     state: &'a State,
     view: &'a View,
     now: Time,
     settings: HealSettings,
-    standings: Standings,
+    pub(super) standings: Standings,
     spares: Option<Spares<'a>>,
     /// For how many more copies a spare may be searched.
-    spare_searches: usize,
+    pub(super) spare_searches: usize,
 }
 
 impl<'a> Conditions<'a> {
@@ -144,13 +153,23 @@ impl<'a> Conditions<'a> {
 
     /// Sums over all volumes, and the volumes that are not well: those with the fewest replicas first.
     pub fn survey(&mut self) -> (Totals, Vec<VolumeCondition>) {
-        let (state, suspects) = (self.state, self.suspects());
-        let (mut totals, mut unwell) = (Totals::default(), Vec::new());
-        for condition in suspects.iter().filter_map(|id| self.volume(*id)) {
-            totals.add(&condition);
-            if !condition.is_well() {
-                unwell.push(condition);
-            }
+        let survey = self.survey_with(|_, _| ());
+        (survey.totals, survey.unwell)
+    }
+
+    /// The same, after `complete` has added to each condition. With a backlog it is the last result of
+    /// [`View::survey_on`].
+    pub fn survey_with(&mut self, complete: impl Fn(&View, &mut VolumeCondition)) -> Survey {
+        let (state, mut survey) = (self.state, Survey::default());
+        let suspects = Vec::from_iter(
+            self.standings
+                .suspects(state, self.view, VolumeId(0))
+                .take(TROUBLED_MAX + 1),
+        );
+        survey.is_partial = suspects.len() > TROUBLED_MAX;
+        match self.view.backlog.survey.as_ref().filter(|_| survey.is_partial) {
+            Some(last) => survey.clone_from(last),
+            None => self.add_to(&mut survey, &suspects, complete),
         }
         if state.checks_itself() {
             let others = state.volumes().keys().filter(|id| !suspects.contains(id));
@@ -161,22 +180,30 @@ impl<'a> Conditions<'a> {
                 );
             }
         }
-        totals.groups = state.groups().len() as u64;
-        unwell.sort_by_key(|condition| (condition.fewest_replicas(), condition.volume));
-        (totals, unwell)
+        survey.totals.groups = state.groups().len() as u64;
+        survey
+            .unwell
+            .retain(|condition| state.volumes().contains_key(&condition.volume));
+        survey
     }
 
-    /// The volumes that may add anything but whole groups to the sums.
-    fn suspects(&self) -> BTreeSet<VolumeId> {
-        let troubled = self.standings.troubled(self.state).into_iter().map(|id| id.volume);
-        let damaged = self.view.damaged().flat_map(|(_, volumes)| volumes).copied();
-        let volumes = self.state.volumes().iter();
-        let in_repair = volumes.filter_map(|(id, volume)| volume.holder.as_ref()?.repair_worker.then_some(*id));
-        troubled
-            .chain(damaged)
-            .chain(in_repair)
-            .chain(self.view.with_reported_trouble())
-            .collect()
+    pub(super) fn add_to(
+        &mut self,
+        survey: &mut Survey,
+        volumes: &[VolumeId],
+        complete: impl Fn(&View, &mut VolumeCondition),
+    ) {
+        let view = self.view;
+        for mut condition in volumes.iter().filter_map(|id| self.volume(*id)) {
+            complete(view, &mut condition);
+            survey.totals.add(&condition);
+            if !condition.is_well() {
+                survey.unwell.push(condition);
+            }
+        }
+        survey
+            .unwell
+            .sort_by_key(|condition| (condition.fewest_replicas(), condition.volume));
     }
 
     /// How a volume is; `None` if there is none with this id.
@@ -225,7 +252,9 @@ impl<'a> Conditions<'a> {
             joining: group.joining.len(),
             stale: group.stale.len(),
             below_quorum: answering.count() < volume.quorums().write(in_sync),
-            phase: said.map(|said| said.phase),
+            phase: said
+                .map(|said| said.phase)
+                .or_else(|| self.view.healthy_in(id).map(|_| GroupPhase::Serving)),
             // A release with equal replicas is newer than any report.
             compared_percent: said
                 .filter(|said| said.is_comparing() && !volume.replicas_equal)
@@ -329,6 +358,14 @@ pub struct Totals {
     pub damaged_volumes: u64,
     /// Volumes that a repair worker holds.
     pub repair_workers: u64,
+    /// Volumes that are not well.
+    pub unwell_volumes: u64,
+    /// Volumes with a group in which writes wait.
+    pub unavailable_volumes: u64,
+    /// What repairs have yet to copy.
+    pub lacking_bytes: u64,
+    /// How fast they copy.
+    pub bytes_per_second: u64,
 }
 
 impl Totals {
@@ -345,5 +382,19 @@ impl Totals {
         self.no_spare += condition.repairs.iter().filter(no_spare).count() as u64;
         self.damaged_volumes += u64::from(condition.damaged);
         self.repair_workers += u64::from(condition.repair_worker);
+        self.unwell_volumes += u64::from(!condition.is_well());
+        self.unavailable_volumes += count(|group| group.below_quorum).min(1);
+        for repair in condition
+            .repairs
+            .iter()
+            .filter(|repair| repair.state >= RepairState::Waiting)
+        {
+            self.lacking_bytes = self
+                .lacking_bytes
+                .saturating_add(repair.lacking_blocks.saturating_mul(BLOCK_BYTES as u64));
+            self.bytes_per_second = self
+                .bytes_per_second
+                .saturating_add(repair.bytes_per_second.unwrap_or(0));
+        }
     }
 }

@@ -16,7 +16,8 @@ use super::chores::places;
 use super::moves::moves;
 use super::view::{Task, View};
 use crate::limits::{
-    NODE_SILENCE_MS, REBUILD_AFTER_MS, REBUILDS_MAX, REPAIR_PAUSE_MS, REPAIR_STUCK_MS, UNEQUAL_REPLICAS_PAUSE_MS,
+    NODE_SILENCE_MS, REBUILD_AFTER_MS, REBUILDS_MAX, REPAIR_PAUSE_MS, REPAIR_STUCK_MS, SURVEY_VOLUMES_MAX, SWEEP_MAX,
+    TASKS_PER_PLACE_MAX, UNEQUAL_REPLICAS_PAUSE_MS,
 };
 use crate::state::command::{Command, MoveMember, NoteDevices, ReplaceMember};
 use crate::state::model::{DeviceState, Group, State, Volume};
@@ -68,9 +69,11 @@ pub(crate) enum Standing {
 
 /// How each device is.
 pub(crate) struct Standings {
-    unwell: BTreeMap<DeviceId, Standing>,
+    pub(super) unwell: BTreeMap<DeviceId, Standing>,
+    /// The groups that this round of healing visits.
+    visited: BTreeSet<GroupId>,
     /// Replicas that can't be compared though their device may be well. Their group is not served.
-    refusing: BTreeSet<(GroupId, DeviceId)>,
+    pub(super) refusing: BTreeSet<(GroupId, DeviceId)>,
     /// Replicas that may have blocks which their group has lost.
     may_mend: BTreeSet<(GroupId, DeviceId)>,
 }
@@ -87,8 +90,12 @@ impl Standings {
             DeviceState::Active if view.absence(id, device, now) >= timeout => Standing::Lost,
             DeviceState::Active => Standing::Away,
         };
-        let all = state.devices().iter().map(|(id, device)| (*id, standing(id, device)));
+        let doubtful = view
+            .hearing(state, now)
+            .filter(|(_, device, is_heard)| !is_heard || device.state != DeviceState::Active);
+        let all = doubtful.map(|(id, device, _)| (*id, standing(id, device)));
         Standings {
+            visited: BTreeSet::new(),
             unwell: all.filter(|(_, standing)| *standing != Standing::Well).collect(),
             refusing: view.refusing(now),
             may_mend: view
@@ -112,16 +119,10 @@ impl Standings {
         self.refusing.contains(&(id, *device))
     }
 
-    /// The groups that may need healing: those that are not whole, name a device that is not well, or have a replica that
-    /// refuses.
+    /// The groups that this round of healing visits: all that may need it, unless there is a backlog.
     pub(crate) fn troubled<'a>(&self, state: &'a State) -> BTreeSet<&'a GroupId> {
-        let on_unwell = self.unwell.keys().flat_map(|device| state.groups_on(device));
-        let refused = self
-            .refusing
-            .iter()
-            .filter_map(|(id, _)| state.groups().get_key_value(id));
-        let mut troubled: BTreeSet<&GroupId> = on_unwell.chain(state.groups_not_whole()).collect();
-        troubled.extend(refused.map(|(id, _)| id));
+        let existing = self.visited.iter().filter_map(|id| state.groups().get_key_value(id));
+        let troubled: BTreeSet<&GroupId> = existing.map(|(id, _)| id).collect();
         if state.checks_itself() {
             for (id, volume, group) in state.resolve(state.groups().keys().filter(|id| !troubled.contains(id))) {
                 let is_calm = want(state, id, volume, group, self).is_none() && !is_actionable(volume, group, self);
@@ -140,7 +141,8 @@ impl Standings {
 pub fn decide(state: &State, view: &mut View, now: Time, settings: &HealSettings) -> Vec<Command> {
     view.timeout = settings.timeout();
     view.follow(state, now);
-    let standings = Standings::new(state, view, now, settings);
+    let mut standings = Standings::new(state, view, now, settings);
+    standings.visited = view.next_groups(state, &standings, now);
     assign(state, view, &standings, now);
     let mut commands: Vec<Command> = Vec::new();
     let notes = notes(state, view, now);
@@ -344,11 +346,44 @@ fn is_actionable(volume: &Volume, group: &Group, standings: &Standings) -> bool 
     group.in_sync.len() > volume.quorums().in_sync_min() && group.in_sync.iter().any(|device| standings.is_lost(device))
 }
 
+/// The replicas within reach of a group that waits for a spare or for a repair worker.
+pub(super) fn urgency(state: &State, view: &View, standings: &Standings, id: GroupId, now: Time) -> Option<usize> {
+    let (group, volume) = (state.groups().get(&id)?, &state.volumes()[&id.volume]);
+    let needs_worker = || {
+        let is_paused = view.paused.get(&id.volume).is_some_and(|(until, _)| *until > now);
+        is_actionable(volume, group, standings)
+            && !is_paused
+            && !view.tasks.contains_key(&id.volume)
+            && may_be_repaired(state, view, id.volume, now)
+    };
+    replicas_within_reach(volume, group, standings)
+        .filter(|_| want(state, id, volume, group, standings).is_some() || needs_worker())
+}
+
 /// Chooses the nodes that repair volumes which no living guest holds. Volumes with the fewest replicas come first.
 fn assign(state: &State, view: &mut View, standings: &Standings, now: Time) {
-    let mut needy = needy(state, view, standings, now);
-    view.paused.retain(|volume, _| needy.contains_key(volume));
-    view.chores.add_to(&mut needy, state, standings, now, view.planted);
+    let volumes = view.next_volumes(state, now);
+    let mut needy = needy(state, view, standings, &volumes, now);
+    if state.checks_itself() && state.volumes().len() <= SWEEP_MAX {
+        for (id, volume) in state.volumes().iter().filter(|(id, _)| !volumes.contains(id)) {
+            let has_chore = view.chores.rank(state, id, volume, view.planted).is_some();
+            assert!(
+                !has_chore && !view.needs_equal_replicas(*id, state, now),
+                "healing overlooks volume {id}"
+            );
+        }
+    }
+    let paused = view
+        .backlog
+        .paused
+        .next(|from| view.paused.range(from..).map(|(id, _)| *id));
+    for volume in paused {
+        if need(state, view, standings, volume, now).is_none() {
+            view.paused.remove(&volume);
+        }
+    }
+    view.chores
+        .add_to(&mut needy, &volumes, state, standings, now, view.planted);
     needy.retain(|volume, _| may_be_repaired(state, view, *volume, now));
     end_tasks(view, &needy, now);
     renew_tasks(state, view, now);
@@ -370,10 +405,14 @@ fn assign(state: &State, view: &mut View, standings: &Standings, now: Time) {
         }
         // A node that already repairs the volume, perhaps for an earlier leader, goes on.
         let at_work = view.attachment(volume).and_then(|report| report.repair_worker);
-        let mut able = able_nodes(state, view, standings, volume, now);
+        let mut able = match view.tasks.len() < places(rank) * TASKS_PER_PLACE_MAX {
+            true => able_nodes(state, view, standings, volume, now),
+            false => BTreeSet::new(),
+        };
         able.retain(|node| load.get(node).copied().unwrap_or(0) < places(rank) || at_work == Some(*node));
         let best = |node: &NodeId| (at_work != Some(*node), load.get(node).copied().unwrap_or(0), *node);
         let Some(node) = able.into_iter().min_by_key(best) else {
+            view.backlog.waiting.push(volume);
             continue;
         };
         *load.entry(node).or_default() += 1;
@@ -385,6 +424,8 @@ fn assign(state: &State, view: &mut View, standings: &Standings, now: Time) {
         };
         view.tasks.insert(volume, task);
     }
+    view.backlog.waiting.truncate(SURVEY_VOLUMES_MAX);
+    view.tasks_by_node = view.tasks.iter().map(|(id, task)| (task.node, *id)).collect();
 }
 
 /// How many in-sync members of a group are within reach. `None` if they are too few for a coordinator to serve the
@@ -401,40 +442,38 @@ pub(super) fn replicas_within_reach(volume: &Volume, group: &Group, standings: &
     (copies >= volume.quorums().seal(group.in_sync.len())).then_some(copies)
 }
 
-/// Volumes for which a coordinator could do something, with the replicas that the worst of its groups has.
-fn needy(state: &State, view: &View, standings: &Standings, now: Time) -> BTreeMap<VolumeId, usize> {
-    let mut needy: BTreeMap<VolumeId, usize> = BTreeMap::new();
-    let mut add = |volume: VolumeId, group: &Group| {
-        if let Some(copies) = replicas_within_reach(&state.volumes()[&volume], group, standings) {
-            let least = needy.entry(volume).or_insert(copies);
-            *least = copies.min(*least);
-        }
-    };
-    for (id, volume, group) in state.resolve(standings.troubled(state)) {
-        if is_actionable(volume, group, standings) {
-            add(id.volume, group);
-        }
-    }
-    let damaged: BTreeSet<VolumeId> = view.damaged().flat_map(|(_, volumes)| volumes).copied().collect();
-    for volume in damaged {
-        for (_, group) in state.groups_of(volume) {
-            add(volume, group);
-        }
-    }
-    for volume in view
-        .without_reporting_guest(state, now)
-        .filter(|id| view.needs_equal_replicas(**id, state, now))
-    {
-        // While a member is away the volume waits for it: a coordinator that started now would have to eject it.
-        // But a revoked holder must be fenced now.
-        let mut members = state.groups_of(*volume).flat_map(|(_, group)| &group.in_sync);
-        if state.volumes()[volume].holder_revoked || members.all(|device| standings.is_well(device)) {
-            for (_, group) in state.groups_of(*volume) {
-                add(*volume, group);
-            }
-        }
-    }
-    needy
+/// The volumes of this round for which a repair worker could do something, each with its [`need`].
+fn needy(
+    state: &State,
+    view: &View,
+    standings: &Standings,
+    volumes: &BTreeSet<VolumeId>,
+    now: Time,
+) -> BTreeMap<VolumeId, usize> {
+    let actionable = state
+        .resolve(standings.troubled(state))
+        .filter(|(_, volume, group)| is_actionable(volume, group, standings));
+    let all = BTreeSet::from_iter(actionable.map(|(id, ..)| id.volume).chain(volumes.iter().copied()));
+    let free = all.into_iter().filter(|id| may_be_repaired(state, view, *id, now));
+    free.filter_map(|id| Some((id, need(state, view, standings, id, now)?)))
+        .collect()
+}
+
+/// The replicas of the worst group of a volume for which a coordinator could do something.
+fn need(state: &State, view: &View, standings: &Standings, id: VolumeId, now: Time) -> Option<usize> {
+    let volume = state.volumes().get(&id)?;
+    let is_unequal = !view.has_reporting_guest(id, volume, now) && view.needs_equal_replicas(id, state, now);
+    // While a member is away the volume waits for it: a coordinator that started now would have to eject it.
+    // But a revoked holder must be fenced now.
+    let mut members = state.groups_of(id).flat_map(|(_, group)| &group.in_sync);
+    let needs_all = view.is_damaged(id)
+        || (is_unequal && (volume.holder_revoked || members.all(|device| standings.is_well(device))));
+    let groups = state
+        .groups_of(id)
+        .filter(|(_, group)| needs_all || is_actionable(volume, group, standings));
+    groups
+        .filter_map(|(_, group)| replicas_within_reach(volume, group, standings))
+        .min()
 }
 
 /// Whether a repair worker may attach the volume: nobody holds it, or its holder counts as dead, or is a repair worker

@@ -48,7 +48,9 @@ impl View {
             .into_iter()
             .flat_map(|it| &it.members);
         let told = members.filter(|(device, progress)| progress.complete && group.in_sync.contains(device));
-        (volume.holder.is_none() && volume.replicas_equal) || told.count() >= usize::from(volume.write_quorum)
+        (volume.holder.is_none() && volume.replicas_equal)
+            || self.healthy_in(id) == Some(group.epoch)
+            || told.count() >= usize::from(volume.write_quorum)
     }
 
     /// Whether blocks of the group may be damaged on all members. That can't be ruled out when a node has named as many
@@ -60,10 +62,8 @@ impl View {
         let mut members = state.groups().get(&id).into_iter().flat_map(|group| &group.in_sync);
         let node_of = |device: &DeviceId| state.devices().get(device).map(|known| known.node);
         let own = node_of(device).filter(|own| members.clone().all(|member| node_of(member) != Some(*own)));
-        let mut others = self.damaged().filter(|(node, _)| Some(*node) != own);
-        others.any(|(_, volumes)| volumes.contains(&id.volume))
-            || is_cut_short
-            || members.any(|device| self.is_unknown(device, now))
+        let mut damaged = self.damage.get(&id.volume).into_iter().flatten();
+        damaged.any(|node| Some(*node) != own) || is_cut_short || members.any(|device| self.is_unknown(device, now))
     }
 
     /// Whether the device may have blocks that the group has lost, and was not compared with the others yet.

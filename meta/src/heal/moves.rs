@@ -66,7 +66,7 @@ impl Load {
             moving: 0,
             rebuilding: 0,
         };
-        for (_, volume, group) in state.resolve(state.groups_not_whole()) {
+        for (_, volume, group) in state.resolve(state.groups_under_way()) {
             if group.rebuilding.is_empty() || replicas_within_reach(volume, group, standings).is_none() {
                 continue;
             }
@@ -239,7 +239,7 @@ pub(super) fn whole_groups<'a>(
 /// Ends moves that are not wanted any more. The device that was to get the replica is released.
 fn ended(state: &State, view: &View, standings: &Standings, now: Time) -> impl Iterator<Item = ReplaceMember> {
     state
-        .resolve(state.groups_not_whole())
+        .resolve(state.groups_under_way())
         .filter_map(move |(id, _, group)| {
             let moving = group
                 .moving

@@ -4,6 +4,7 @@ mod late;
 mod moving;
 mod nodes;
 mod placeholders;
+mod quiet;
 mod unequal_replicas;
 
 use std::time::Duration;
@@ -79,6 +80,17 @@ impl Story {
                 self.fixture.apply(command).unwrap();
             }
         }
+    }
+
+    /// Node 2 has a living connection with this generation.
+    fn held(&mut self, generation: Generation) {
+        let mut sender = cairn_api::held::HeldSender::default();
+        sender.set([cairn_proto::message::Holder {
+            volume: VolumeId(1),
+            generation,
+        }]);
+        self.view
+            .heard_held(NodeId(2), &sender.changes(), &self.fixture.0, self.now);
     }
 
     fn dies(&mut self, number: u8) {
@@ -473,10 +485,7 @@ fn a_living_guest_is_left_alone_however_it_is_seen_to_live() {
     let displaceable = |story: &Story| story.view.displaceable(VolumeId(1), &story.fixture.0, story.now);
     // It says nothing itself, but its connections live.
     for _ in 0..120 {
-        let held = [(VolumeId(1), generation)];
-        story
-            .view
-            .heard_volumes(NodeId(2), held, [], &story.fixture.0, story.now);
+        story.held(generation);
         story.pass(1);
     }
     assert_eq!((displaceable(&story), story.keeper()), (None, None));
@@ -516,10 +525,7 @@ fn a_guest_that_is_at_work_out_of_hearing_is_left_alone() {
     story.pass(5);
     for _ in 0..120 {
         assert_eq!(story.keeper(), None);
-        let held = [(VolumeId(1), generation)];
-        story
-            .view
-            .heard_volumes(NodeId(2), held, [], &story.fixture.0, story.now);
+        story.held(generation);
         story.pass(1);
     }
     // Now it dies, and two devices are enough to know that.
@@ -550,9 +556,7 @@ fn a_group_that_is_beyond_help_does_not_keep_the_others_from_it() {
     let keeper = |story: &Story| story.view.tasks.get(&VolumeId(2)).map(|task| task.node);
     // There is something to do from the beginning.
     let node = NodeId(story.alive[0].into());
-    story
-        .view
-        .heard_volumes(node, [], [VolumeId(2)], &story.fixture.0, story.now);
+    story.view.heard_damaged(node, [VolumeId(2)], &story.fixture.0);
     story.pass(290);
     assert_eq!(keeper(&story), None, "it may be at work with the two that are cut off");
     story.pass(20);
@@ -629,9 +633,7 @@ fn a_guest_that_comes_and_goes_between_two_looks_leaves_the_volume_to_its_repair
 #[test]
 fn a_repair_worker_that_gets_nowhere_makes_room_for_others_and_is_tried_again_later() {
     let mut story = Story::new();
-    story
-        .view
-        .heard_volumes(NodeId(2), [], [VolumeId(1)], &story.fixture.0, story.now);
+    story.view.heard_damaged(NodeId(2), [VolumeId(1)], &story.fixture.0);
     story.pass(1);
     assert_eq!(story.keeper(), Some(NodeId(1)), "it repairs damage at once");
     story.attach(8, true);
@@ -645,7 +647,7 @@ fn a_repair_worker_that_gets_nowhere_makes_room_for_others_and_is_tried_again_la
     story.pass(REPAIR_STUCK_MS.0 / 1000 + 2);
     story.pass(REPAIR_PAUSE_MS.0 / 1000 + 10);
     assert_eq!(story.keeper(), None, "twice as long now");
-    story.view.heard_volumes(NodeId(2), [], [], &story.fixture.0, story.now);
+    story.view.heard_damaged(NodeId(2), [], &story.fixture.0);
     story.pass(1);
     assert!(story.view.paused.is_empty(), "it is well");
 }
@@ -659,9 +661,7 @@ fn no_node_gets_more_volumes_than_it_can_take_care_of() {
             other => panic!("{other:?}"),
         })
         .collect();
-    story
-        .view
-        .heard_volumes(NodeId(2), [], volumes, &story.fixture.0, story.now);
+    story.view.heard_damaged(NodeId(2), volumes, &story.fixture.0);
     story.pass(1);
     for number in 1..=NODES {
         let tasks = story.view.tasks_of(NodeId(number.into()));

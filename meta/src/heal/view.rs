@@ -10,13 +10,17 @@ use cairn_proto::planted::Planted;
 use cairn_proto::replication::GroupPhase;
 use cairn_proto::time::Time;
 
+use super::backlog::Backlog;
 use super::chores::Chores;
 use super::cursor::Cursor;
+use super::digests::{Healthy, Sum};
+use super::held::HeldList;
 use crate::limits::{
-    ATTACHMENTS_HEARD_MAX, COMMAND_SILENCE_MS, DAMAGED_VOLUMES_MAX, HELD_VOLUMES_MAX, HOLDER_SILENCE_MS,
-    NODE_SILENCE_MS, RATE_SAMPLE_MS, REPAIR_WORKER_SILENCE_MS, UNEQUAL_REPLICAS_PAUSE_MS,
+    COMMAND_SILENCE_MS, DAMAGED_VOLUMES_MAX, HOLDER_SILENCE_MS, NODE_SILENCE_MS, RATE_SAMPLE_MS,
+    REPAIR_WORKER_SILENCE_MS, UNEQUAL_REPLICAS_PAUSE_MS,
 };
-use crate::state::model::{Group, State, Volume};
+use crate::state::model::{Device, Group, State, Volume};
+use crate::state::watchlist::Client;
 
 /// A member of a group as its coordinator sees it. Blocks are of 4096 bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -83,7 +87,7 @@ pub struct AttachmentReport {
 
 /// How fast a member is filled, measured over reports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Rate {
+pub(super) struct Rate {
     copied_blocks: u64,
     since: Time,
     blocks_per_second: Option<u64>,
@@ -91,14 +95,13 @@ struct Rate {
 
 /// What was heard of an attachment.
 #[derive(Clone, Debug)]
-struct Attachment {
-    report: AttachmentReport,
-    heard: Time,
+pub(super) struct Attachment {
+    pub(super) report: AttachmentReport,
+    pub(super) heard: Time,
     /// When anything in its groups was last seen to move.
     moved: Time,
-    rates: BTreeMap<(GroupIndex, DeviceId), Rate>,
-    /// Some member lacks something, or is out of reach.
-    has_trouble: bool,
+    pub(super) rates: BTreeMap<(GroupIndex, DeviceId), Rate>,
+    pub(super) healthy: Option<Healthy>,
 }
 
 /// A volume that a node repairs.
@@ -114,7 +117,7 @@ pub(crate) struct Task {
 
 /// When a device was heard of.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Heard {
+pub(super) struct Heard {
     last: Time,
     /// Since when it was never silent.
     since: Time,
@@ -126,22 +129,40 @@ pub struct View {
     pub(crate) leader_since: Time,
     /// How long a silent device is waited for.
     pub(crate) timeout: Duration,
-    devices: BTreeMap<DeviceId, Heard>,
+    pub(super) devices: BTreeMap<DeviceId, Heard>,
     /// Devices that their node did not serve any more when it was restarted, until they are heard of again.
-    left: BTreeSet<DeviceId>,
-    nodes: BTreeMap<NodeId, Time>,
+    pub(super) left: BTreeSet<DeviceId>,
+    pub(super) nodes: BTreeMap<NodeId, Time>,
     /// Nodes that have said goodbye, and the run that said it.
-    goodbyes: BTreeMap<NodeId, [u8; 16]>,
+    pub(super) goodbyes: BTreeMap<NodeId, [u8; 16]>,
     /// For devices that are not heard: a moment, and how long they had been waited for then.
     pub(super) waited: BTreeMap<DeviceId, (Time, Duration)>,
-    /// The grant of each held volume, and since when this leader knows it.
-    grants: BTreeMap<VolumeId, (Generation, Time)>,
-    /// Volumes that nobody holds and whose replicas may be unequal: the last grant, and since when this leader knows it.
-    abandoned: BTreeMap<VolumeId, (Generation, Time)>,
-    attachments: BTreeMap<VolumeId, Attachment>,
-    /// The highest generation that a node has said a living connection shows, and when it last did.
-    held: BTreeMap<VolumeId, (Generation, Time)>,
+    /// The state when this leader looked last, and when it looked first.
+    pub(super) followed: Option<(State, Time)>,
+    /// Reported volumes that are not in that state.
+    pub(super) unfollowed: BTreeSet<VolumeId>,
+    /// When it saw the last grant or release of a volume, if that was after its first look.
+    pub(super) grants: BTreeMap<VolumeId, Time>,
+    pub(super) dismissals: BTreeMap<DeviceId, u64>,
+    pub(super) attachments: BTreeMap<VolumeId, Attachment>,
+    /// Those in which some member lacks something, or is out of reach.
+    pub(super) with_trouble: BTreeSet<VolumeId>,
+    /// Those of them in which a member refuses.
+    with_refusal: BTreeSet<VolumeId>,
+    pub(super) sums: BTreeMap<Client, Sum>,
+    /// Where the search for dead guests goes on.
+    pub(super) unconfirmed_from: Option<(Client, VolumeId)>,
+    pub(super) held: BTreeMap<NodeId, HeldList>,
+    /// Attachments that have left a node's list, and when they were last in it.
+    pub(super) held_until: BTreeMap<VolumeId, (Generation, Time)>,
     damaged: BTreeMap<NodeId, BTreeSet<VolumeId>>,
+    /// The same by volume.
+    pub(super) damage: BTreeMap<VolumeId, BTreeSet<NodeId>>,
+    pub(super) backlog: Backlog,
+    /// How many volumes and groups healing has visited.
+    pub(crate) visits: u64,
+    /// The keys of `tasks`, by node.
+    pub(super) tasks_by_node: BTreeSet<(NodeId, VolumeId)>,
     /// Replicas that are kept although others have replaced them, and whether they have yet to be compared.
     pub(super) late: BTreeMap<(GroupId, DeviceId), bool>,
     /// When replicas that could stand further apart were searched last.
@@ -204,53 +225,51 @@ impl View {
         for device in served {
             self.heard_device(*device, now);
         }
-        let devices = state.devices().iter().filter(|(_, device)| device.node == node);
+        let devices = state.devices_of(node);
         self.left
             .extend(devices.map(|(id, _)| *id).filter(|id| !served.contains(id)));
     }
 
-    /// What a node said of attachments with living connections, and of volumes with damage. Only volumes that exist are
-    /// noted, so that this is bounded by their number.
-    pub fn heard_volumes(
-        &mut self,
-        node: NodeId,
-        held: impl IntoIterator<Item = (VolumeId, Generation)>,
-        damaged: impl IntoIterator<Item = VolumeId>,
-        state: &State,
-        now: Time,
-    ) {
-        for (volume, generation) in held.into_iter().take(HELD_VOLUMES_MAX) {
-            if state.generation_of(volume) == Some(generation) {
-                self.held.insert(volume, (generation, now));
-            }
-        }
+    /// What a node said of volumes with damage. Only volumes that exist are noted.
+    pub fn heard_damaged(&mut self, node: NodeId, damaged: impl IntoIterator<Item = VolumeId>, state: &State) {
         let damaged: BTreeSet<VolumeId> = damaged
             .into_iter()
             .filter(|volume| state.volumes().contains_key(volume))
             .take(DAMAGED_VOLUMES_MAX)
             .collect();
-        if damaged.is_empty() {
-            self.damaged.remove(&node);
-        } else {
+        for volume in self.damaged.remove(&node).unwrap_or_default() {
+            if self
+                .damage
+                .get_mut(&volume)
+                .is_some_and(|nodes| nodes.remove(&node) && nodes.is_empty())
+            {
+                self.damage.remove(&volume);
+            }
+        }
+        for volume in &damaged {
+            self.damage.entry(*volume).or_default().insert(node);
+        }
+        if !damaged.is_empty() {
             self.damaged.insert(node, damaged);
         }
     }
 
-    /// Takes the report of a volume's holder. A report of an older attachment is ignored.
-    pub fn heard_attachment(&mut self, volume: VolumeId, report: AttachmentReport, state: &State, now: Time) {
+    /// Takes the report of a volume's holder. Returns false for a report of an older attachment, which is ignored.
+    pub fn heard_attachment(&mut self, volume: VolumeId, report: AttachmentReport, state: &State, now: Time) -> bool {
         let known = state.volumes().get(&volume);
         let known = known.filter(|known| known.generation == report.generation);
         let Some(holder) = known.and_then(|known| known.holder.as_ref()) else {
-            return;
+            return false;
         };
-        if self.attachments.len() >= ATTACHMENTS_HEARD_MAX && !self.attachments.contains_key(&volume) {
-            return;
+        if !self.follows(volume) {
+            self.unfollowed.insert(volume);
         }
         if let Some(node) = report.repair_worker
             && holder.repair_worker
             && now.saturating_since(self.leader_since) < ms(REPAIR_WORKER_SILENCE_MS)
         {
             // An earlier leader has given it this task.
+            self.tasks_by_node.insert((node, volume));
             self.tasks.entry(volume).or_insert(Task {
                 node,
                 generation_seen: report.generation,
@@ -258,7 +277,7 @@ impl View {
                 over: None,
             });
         }
-        let before = self.attachments.remove(&volume);
+        let before = self.forget_attachment(volume);
         let before = before.filter(|before| before.report.generation == report.generation);
         let mut rates = BTreeMap::new();
         for (index, group) in &report.groups {
@@ -269,8 +288,11 @@ impl View {
             }
         }
         let mut members = report.groups.values().flat_map(|group| group.members.values());
+        let refuses = members.clone().any(|member| member.refuses);
         let has_trouble = members.any(|member| !member.connected || !member.complete || member.lacking_blocks > 0)
             || report.groups.values().any(GroupReport::is_comparing);
+        self.with_trouble.extend(has_trouble.then_some(volume));
+        self.with_refusal.extend((has_trouble && refuses).then_some(volume));
         let moved = match &before {
             Some(before) if before.report.groups == report.groups => before.moved,
             _ => now,
@@ -282,61 +304,32 @@ impl View {
                 heard: now,
                 moved,
                 rates,
-                has_trouble,
+                healthy: None,
             },
         );
+        true
     }
 
-    /// Notes new grants. Forgets volumes, devices and nodes that don't exist any more, and what was said of older
-    /// attachments.
-    pub(crate) fn follow(&mut self, state: &State, now: Time) {
-        let mut grants = Cursor::new(&self.grants);
-        let held = state
-            .volumes()
-            .iter()
-            .filter(|(_, known)| known.holder.is_some() || known.unclaimed);
-        self.grants = held
-            .map(|(volume, known)| {
-                let seen = grants.seek(volume).filter(|seen| seen.0 == known.generation);
-                (*volume, seen.copied().unwrap_or((known.generation, now)))
-            })
-            .collect();
+    pub(super) fn forget_attachment(&mut self, volume: VolumeId) -> Option<Attachment> {
+        self.unmark(volume);
+        self.with_trouble.remove(&volume);
+        self.with_refusal.remove(&volume);
+        self.attachments.remove(&volume)
+    }
 
-        let mut abandoned = Cursor::new(&self.abandoned);
-        let unequal = state.volumes().iter().filter(|(_, known)| !known.replicas_equal);
-        let free = unequal.filter(|(_, known)| known.holder.is_none());
-        self.abandoned = free
-            .map(|(volume, known)| {
-                let seen = abandoned.seek(volume).filter(|seen| seen.0 == known.generation);
-                (*volume, seen.copied().unwrap_or((known.generation, now)))
-            })
-            .collect();
-
-        let mut volumes = Cursor::new(state.volumes());
-        self.attachments.retain(|id, known| {
-            volumes
+    /// All devices, and whether this leader hears each. It is much quicker than asking for each.
+    pub(crate) fn hearing<'a>(
+        &self,
+        state: &'a State,
+        now: Time,
+    ) -> impl Iterator<Item = (&'a DeviceId, &'a Device, bool)> {
+        let mut heard = Cursor::new(&self.devices);
+        state.devices().iter().map(move |(id, device)| {
+            let is_fresh = heard
                 .seek(id)
-                .is_some_and(|volume| volume.generation == known.report.generation)
-        });
-        let mut volumes = Cursor::new(state.volumes());
-        self.held.retain(|id, (shown, _)| {
-            volumes
-                .seek(id)
-                .map(|volume| volume.generation)
-                .or_else(|| state.generation_of(*id))
-                == Some(*shown)
-        });
-        let mut devices = Cursor::new(state.devices());
-        self.devices.retain(|id, _| devices.seek(id).is_some());
-        self.left.retain(|device| state.devices().contains_key(device));
-        self.nodes.retain(|node, _| state.nodes().contains_key(node));
-        self.goodbyes.retain(|node, _| state.nodes().contains_key(node));
-        self.damaged.retain(|node, volumes| {
-            volumes.retain(|volume| state.volumes().contains_key(volume));
-            !volumes.is_empty() && state.nodes().contains_key(node)
-        });
-        self.paused.retain(|volume, _| state.volumes().contains_key(volume));
-        self.follow_late(state, now);
+                .is_some_and(|heard| now.saturating_since(heard.last) < ms(NODE_SILENCE_MS));
+            (id, device, is_fresh && !self.left.contains(id))
+        })
     }
 
     /// How long nobody has said that it serves the device, counted at most from when this member began to lead.
@@ -399,7 +392,8 @@ impl View {
         if self.planted.is(Planted::LeftRefusing) {
             return refusing;
         }
-        for (&volume, known) in self.attachments.iter().filter(|(_, it)| it.has_trouble && is_fresh(it)) {
+        let reported = self.with_refusal.iter().map(|id| (*id, &self.attachments[id]));
+        for (volume, known) in reported.filter(|(_, it)| is_fresh(it)) {
             for (&index, group) in &known.report.groups {
                 let members = group.members.iter().filter(|(_, member)| member.refuses);
                 refusing.extend(members.map(|(device, _)| (GroupId { volume, index }, *device)));
@@ -412,13 +406,6 @@ impl View {
     pub fn heard_ms_ago(&self, node: NodeId, now: Time) -> Option<u64> {
         let heard = self.nodes.get(&node)?;
         Some(now.saturating_since(*heard).as_millis() as u64)
-    }
-
-    /// Whether a node has just said that a client with the volume's last generation is connected.
-    pub fn is_held(&self, volume: VolumeId, now: Time) -> bool {
-        self.held
-            .get(&volume)
-            .is_some_and(|(_, at)| now.saturating_since(*at) < ms(NODE_SILENCE_MS))
     }
 
     /// What the holder of the volume has said last.
@@ -434,7 +421,7 @@ impl View {
 
     /// Whether a node knows of damage in the volume that is not repaired.
     pub fn is_damaged(&self, volume: VolumeId) -> bool {
-        self.damaged.values().any(|volumes| volumes.contains(&volume))
+        self.damage.contains_key(&volume)
     }
 
     /// Volumes with damage, and the nodes that know of it.
@@ -460,14 +447,12 @@ impl View {
         }
         let is_repair_worker = !known.unclaimed && known.holder.as_ref()?.repair_worker;
         let generation = known.generation;
-        let granted = self.grants.get(&volume).filter(|seen| seen.0 == generation)?.1;
+        let granted = self.known_since(volume, known)?;
+        let heard = self
+            .reported_at(volume)
+            .map_or(granted, |reported| reported.max(granted));
         let silent_for = |bound: u64| {
-            let silent = |heard: Option<Time>| heard.is_none_or(|heard| now.saturating_since(heard) >= ms(bound));
-            let reported = self.attachments.get(&volume);
-            let reported = reported.filter(|known| known.report.generation == generation);
-            let held = self.held.get(&volume).filter(|held| held.0 == generation);
-            let known = now.saturating_since(granted) >= ms(bound);
-            known && silent(reported.map(|known| known.heard)) && (is_repair_worker || silent(held.map(|held| held.1)))
+            now.saturating_since(heard) >= ms(bound) && (is_repair_worker || !self.was_held(volume, bound, state, now))
         };
         let is_dead = if is_repair_worker {
             silent_for(REPAIR_WORKER_SILENCE_MS)
@@ -475,7 +460,7 @@ impl View {
             silent_for(COMMAND_SILENCE_MS)
         } else {
             let mut groups = state.groups_of(volume);
-            silent_for(HOLDER_SILENCE_MS) && !groups.any(|(_, group)| self.is_out_of_hearing(known, group, now))
+            silent_for(HOLDER_SILENCE_MS) && !groups.any(|(_, group)| self.is_out_of_hearing(state, known, group, now))
         };
         is_dead.then_some(generation)
     }
@@ -483,37 +468,25 @@ impl View {
     /// Whether a client could write to the group without this leader hearing of it: a write quorum of members was
     /// silent within the time after which a client counts as dead. Once a write quorum is lost for good, the client
     /// counts as lost with it.
-    fn is_out_of_hearing(&self, volume: &Volume, group: &Group, now: Time) -> bool {
+    fn is_out_of_hearing(&self, state: &State, volume: &Volume, group: &Group, now: Time) -> bool {
         let quorum = usize::from(volume.write_quorum).min(group.in_sync.len());
         let is_heard = |device: &DeviceId| {
             let served = self.served_for(device, now);
             served.is_some_and(|served| served >= ms(HOLDER_SILENCE_MS))
+                && !self.doubts(state.devices()[device].node, now)
         };
         let unheard = group.in_sync.iter().filter(|device| !is_heard(device));
         let is_lost = |device: &&DeviceId| self.silence(device, now) >= self.timeout;
         unheard.clone().count() >= quorum && unheard.filter(is_lost).count() < quorum
     }
 
-    /// The volumes whose replicas may be unequal, except those whose guest has reported lately. Call it after
-    /// [`follow`](Self::follow), which forgets the reports of earlier holders.
-    pub(super) fn without_reporting_guest<'a>(
-        &'a self,
-        state: &'a State,
-        now: Time,
-    ) -> impl Iterator<Item = &'a VolumeId> {
-        let mut attachments = Cursor::new(&self.attachments);
-        state.volumes().iter().filter_map(move |(id, volume)| {
-            let is_guest = volume.holder.as_ref().is_some_and(|holder| !holder.repair_worker);
-            let is_fresh = |known: &Attachment| now.saturating_since(known.heard) < ms(HOLDER_SILENCE_MS);
-            let reports = is_guest && attachments.seek(id).is_some_and(is_fresh);
-            (!volume.replicas_equal && !reports).then_some(id)
-        })
-    }
-
-    /// The volumes whose holder has reported a member that lacks something, or is out of its reach.
-    pub(super) fn with_reported_trouble(&self) -> impl Iterator<Item = VolumeId> {
-        let reported = self.attachments.iter().filter(|(_, known)| known.has_trouble);
-        reported.map(|(id, _)| *id)
+    /// Whether a guest holds the volume, and has reported it lately. Call it after [`follow`](Self::follow), which
+    /// forgets the reports of earlier holders.
+    pub(super) fn has_reporting_guest(&self, id: VolumeId, volume: &Volume, now: Time) -> bool {
+        volume.is_held_for_guest()
+            && self
+                .reported_at(id)
+                .is_some_and(|at| now.saturating_since(at) < ms(HOLDER_SILENCE_MS))
     }
 
     /// Whether the replicas of a volume may be unequal, and only a repair worker can make them equal: it was released so
@@ -527,7 +500,7 @@ impl View {
         }
         match &known.holder {
             None => {
-                let since = self.abandoned.get(&volume).map(|(_, since)| *since);
+                let since = self.known_since(volume, known);
                 since.is_some_and(|since| now.saturating_since(since) >= ms(UNEQUAL_REPLICAS_PAUSE_MS))
             }
             Some(holder) => holder.repair_worker || self.displaceable(volume, state, now).is_some(),
@@ -546,7 +519,12 @@ impl View {
 
     /// The volumes that this node shall repair, with the generation that each had when the task was given.
     pub fn tasks_of(&self, node: NodeId) -> Vec<(VolumeId, Generation)> {
-        let tasks = self.tasks.iter().filter(|(_, task)| task.node == node);
+        let listed = self
+            .tasks_by_node
+            .range((node, VolumeId(0))..=(node, VolumeId(u64::MAX)));
+        let tasks = listed
+            .filter_map(|(_, id)| self.tasks.get_key_value(id))
+            .filter(|(_, task)| task.node == node);
         tasks.map(|(volume, task)| (*volume, task.generation_seen)).collect()
     }
 

@@ -17,7 +17,7 @@ mod usage;
 
 use std::time::Duration;
 
-use cairn_proto::ids::{Layer, VolumeId};
+use cairn_proto::ids::{DeviceId, Layer, VolumeId};
 use cairn_proto::time::Time;
 pub use usage::{Usage, ViewBytes};
 
@@ -25,6 +25,7 @@ use crate::limits::{FIRST_REPORTS_MS, RETENTION_COMMANDS_MAX, ROOM_INTERVAL_MS};
 use crate::snapshot_jobs::SnapshotJobs;
 use crate::state::State;
 use crate::state::command::Command;
+use crate::state::watchlist::Sweep;
 
 /// What the leader knows at one moment.
 pub struct Moment<'a> {
@@ -55,6 +56,10 @@ pub struct Plan {
 #[derive(Debug, Default)]
 pub struct Retention {
     scheduler: schedule::Scheduler,
+    unfinished: Sweep<VolumeId>,
+    ageing: Sweep<VolumeId>,
+    /// The full device with which the next search for room begins.
+    full_from: DeviceId,
     /// Until then readers may not have reported.
     begins: Time,
     /// Until then the devices may not have reported what the last purge has freed, also that of another leader.
@@ -82,11 +87,13 @@ impl Retention {
         if moment.now < self.begins {
             return Plan::default();
         }
-        let due = moment.abandoned_imports().chain(moment.outdated());
+        let watchlist = moment.state.watchlist();
+        let imports = moment.abandoned_imports(self.unfinished.next_of(&watchlist.unfinished));
+        let due = imports.chain(moment.outdated(self.ageing.next_of(&watchlist.ageing)));
         let mut commands = Vec::from_iter(due.take(RETENTION_COMMANDS_MAX));
         if moment.now >= self.makes_room_from && moment.state.settings().purge_when_full {
             self.makes_room_from = moment.now + Duration::from_millis(ROOM_INTERVAL_MS);
-            commands.extend(moment.make_room());
+            commands.extend(moment.make_room(&mut self.full_from));
         }
         Plan {
             commands,

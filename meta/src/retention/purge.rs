@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use cairn_proto::ids::{DeviceId, Layer, VolumeId};
 
 use super::Moment;
-use crate::limits::{RETENTION_COMMANDS_MAX, ROOM_FREE_PERCENT};
+use crate::limits::{RETENTION_COMMANDS_MAX, ROOM_FREE_PERCENT, ROOM_REPLICAS_MAX};
 use crate::state::command::{Command, DeleteSnapshots, PurgeVolume, Selector, UndoImport};
 use crate::state::history::{Kind, Snapshot};
 use crate::state::model::{Device, DeviceState};
@@ -16,18 +16,18 @@ type Victim = (VolumeId, Option<Layer>);
 
 impl Moment<'_> {
     /// Undoes the imports whose clients have gone.
-    pub(super) fn abandoned_imports(&self) -> impl Iterator<Item = Command> {
-        self.state.volumes().iter().filter_map(|(id, volume)| {
+    pub(super) fn abandoned_imports(&self, ids: Vec<VolumeId>) -> impl Iterator<Item = Command> {
+        ids.into_iter().filter_map(|id| {
+            let (id, volume) = self.state.volumes().get_key_value(&id)?;
             let import = volume.abandoned_import().filter(|_| !(self.is_in_doubt)(*id))?;
             Some(UndoImport { volume: *id, import }.into())
         })
     }
 
     /// Deletes what has had its time. Snapshots in the trash stay, so that a restore brings all back.
-    pub(super) fn outdated(&self) -> impl Iterator<Item = Command> {
-        let volumes = self.state.volumes().iter().filter(|(id, volume)| {
-            (volume.trash.is_some() || !volume.history.snapshots.is_empty()) && !(self.is_in_doubt)(**id)
-        });
+    pub(super) fn outdated(&self, ids: Vec<VolumeId>) -> impl Iterator<Item = Command> {
+        let sure = ids.into_iter().filter(|id| !(self.is_in_doubt)(*id));
+        let volumes = sure.filter_map(|id| self.state.volumes().get_key_value(&id));
         volumes.flat_map(move |(id, volume)| {
             let is_over = |end: Option<u64>| end.zip(self.unix_ms).is_some_and(|(end, now)| end <= now);
             if let Some(stay) = volume.trash {
@@ -54,7 +54,7 @@ impl Moment<'_> {
     }
 
     /// Deletes just so much that each full device has enough free space again.
-    pub(super) fn make_room(&self) -> Vec<Command> {
+    pub(super) fn make_room(&self, from: &mut DeviceId) -> Vec<Command> {
         let lacking = |device: &Device| {
             let free = device.capacity_bytes.saturating_sub(device.used_bytes);
             (device.capacity_bytes / 100 * ROOM_FREE_PERCENT).saturating_sub(free)
@@ -68,7 +68,13 @@ impl Moment<'_> {
             members.any(|member| full.get(member).is_some_and(|other| other.node != first.node))
         };
         let (mut chosen, mut commands) = (BTreeSet::new(), Vec::new());
-        for (id, device) in &full {
+        let (first, mut visited) = (std::mem::take(from), 0);
+        for (id, device) in full.iter().skip_while(|(id, _)| ***id < first) {
+            if visited >= ROOM_REPLICAS_MAX {
+                *from = **id;
+                break;
+            }
+            visited += self.state.groups_on(id).len();
             let (mut lacking, words) = (lacking(device), self.state.device_message(id));
             let cause = format!("{words} had less than {ROOM_FREE_PERCENT} % free, and purge-when-full is on");
             for (victim, bytes) in self

@@ -10,10 +10,11 @@ use cairn_proto::ids::VolumeId;
 use cairn_proto::time::Time;
 
 use super::Moment;
-use crate::limits::{SCHEDULE_PAUSE_MS, SCHEDULE_TIMEOUT_MS, SCHEDULED_AT_ONCE_MAX};
+use crate::limits::{SCHEDULE_PAUSE_MS, SCHEDULE_TIMEOUT_MS, SCHEDULED_AT_ONCE_MAX, SWEEP_MAX};
 use crate::snapshot_jobs::{Progress, SnapshotJobs, Wish};
 use crate::state::history::{Details, Kind, RequestId, utc_stamp};
 use crate::state::model::Volume;
+use crate::state::watchlist::Sweep;
 
 #[derive(Debug, Default)]
 pub(super) struct Scheduler {
@@ -23,22 +24,33 @@ pub(super) struct Scheduler {
     pub(super) failing: BTreeMap<VolumeId, (Time, String)>,
     /// The search goes on from here, so that volumes that fail do not keep the others waiting for ever.
     cursor: VolumeId,
+    rechecked: Sweep<VolumeId>,
 }
 
 impl Scheduler {
     /// Returns why snapshots have failed.
     pub(super) fn step(&mut self, moment: &Moment<'_>, snapshot_jobs: &mut SnapshotJobs) -> Vec<String> {
         let (now, volumes, mut failures) = (moment.now, moment.state.volumes(), Vec::new());
-        self.failing
-            .retain(|id, _| volumes.get(id).is_some_and(|volume| due(moment, *id, volume).is_some()));
-        for (id, volume) in volumes.range(self.cursor..).chain(volumes.range(..self.cursor)) {
-            if self.taking.len() >= SCHEDULED_AT_ONCE_MAX {
+        for id in self
+            .rechecked
+            .next(|from| self.failing.range(from..).map(|(id, _)| *id))
+        {
+            if volumes.get(&id).is_none_or(|volume| due(moment, id, volume).is_none()) {
+                self.failing.remove(&id);
+            }
+        }
+        let ids = match moment.state.label_schedules().is_empty() {
+            true => &moment.state.watchlist().scheduled,
+            false => &moment.state.watchlist().schedulable,
+        };
+        for (visited, id) in ids.range(self.cursor..).chain(ids.range(..self.cursor)).enumerate() {
+            if self.taking.len() >= SCHEDULED_AT_ONCE_MAX || visited >= SWEEP_MAX {
                 self.cursor = *id;
                 break;
             }
             if !self.taking.contains_key(id)
                 && self.failing.get(id).is_none_or(|(again, _)| *again <= now)
-                && let Some(wish) = due(moment, *id, volume)
+                && let Some(wish) = due(moment, *id, &volumes[id])
             {
                 self.taking
                     .insert(*id, (wish, now + Duration::from_millis(SCHEDULE_TIMEOUT_MS)));

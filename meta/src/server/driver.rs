@@ -18,7 +18,7 @@ use super::succession::Succession;
 use super::transport::Transport;
 use crate::api::status;
 use crate::heal;
-use crate::limits::{CONDITION_INTERVAL_MS, EVENTS_MAX, HEAL_INTERVAL_MS, REQUEST_TIMEOUT_MS};
+use crate::limits::{CONDITION_INTERVAL_MS, EVENTS_MAX, HEAL_INTERVAL_MS, REQUEST_TIMEOUT_MS, SURVEY_INTERVAL_MS};
 use crate::log::sled::SledLogStore;
 use crate::raft::{Answer, MetaAction, MetaNode, MetaStatus, NodeError, Ticket};
 use crate::snapshot_jobs::{Action, Proposal};
@@ -282,6 +282,8 @@ pub(crate) struct Driver {
     /// A proposal of the housekeeping is under way.
     housekeeping: Option<Ticket>,
     healed: Time,
+    /// When the survey of a backlog takes its next step.
+    survey_at: Time,
     /// When the metrics of health were derived last.
     gauged: Time,
     /// What healing or retention has proposed and is not answered yet.
@@ -320,6 +322,7 @@ impl Driver {
             housekept: Time::ZERO,
             housekeeping: None,
             healed: Time::ZERO,
+            survey_at: Time::ZERO,
             gauged: Time::ZERO,
             healing: BTreeSet::new(),
             job_outputs: BTreeMap::new(),
@@ -623,6 +626,15 @@ impl Driver {
 
     fn housekeep(&mut self) {
         let now = self.now();
+        if now >= self.survey_at && self.node.leads() {
+            let has_backlog = status::survey_on(&mut self.world());
+            self.survey_at = self.now()
+                + Duration::from_millis(if has_backlog {
+                    SURVEY_INTERVAL_MS
+                } else {
+                    HEAL_INTERVAL_MS
+                });
+        }
         if now.saturating_since(self.housekept) < HOUSEKEEPING_INTERVAL {
             return;
         }
@@ -687,11 +699,14 @@ impl Driver {
         if let Some(waits) = self.soft.waits.due(now, clocks.stamp_ms()) {
             return Some(waits);
         }
-        let devices = self.soft.due_reports(state, now);
-        match devices.is_empty() {
-            true => self.soft.keys.due(state, now).or_else(|| self.soft.disks.due()),
-            false => Some(ReportDevices { devices }.into()),
+        // A large cluster always has some usage to write down, so that comes last.
+        if !self.soft.has_urgent_report()
+            && let Some(command) = self.soft.keys.due(state, now).or_else(|| self.soft.disks.due())
+        {
+            return Some(command);
         }
+        let devices = self.soft.due_reports(state, now);
+        (!devices.is_empty()).then(|| ReportDevices { devices }.into())
     }
 
     fn gauge(&mut self) {

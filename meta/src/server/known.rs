@@ -7,17 +7,23 @@ use cairn_proto::ids::{DeviceId, GroupId, NodeId, VolumeId};
 use super::driver::World;
 use crate::api::convert::to_device;
 use crate::api::status::is_full;
-use crate::limits::FIRST_REPORTS_MS;
+use crate::limits::{FIRST_REPORTS_MS, NODE_SILENCE_MS};
 
 impl World<'_> {
     /// Whether this server can't tell yet how the cluster is. For a leader that ends within 5 s.
     pub(crate) fn is_anything_unknown(&self) -> bool {
-        let state = self.state;
+        let (state, watchlist) = (self.state, self.state.watchlist());
+        let is_new = self.now.saturating_since(self.soft.heal.leader_since) < Duration::from_millis(NODE_SILENCE_MS);
+        let mut held = watchlist
+            .clients
+            .values()
+            .flat_map(|held| &held.volumes)
+            .chain(&watchlist.in_repair);
         !self.leads
             || state.members().keys().any(|id| self.is_member_unknown(*id))
-            || state.nodes().keys().any(|id| self.is_node_unknown(*id))
-            || state.devices().keys().any(|id| self.is_device_unknown(id))
-            || (self.awaits_reports() && state.volumes().keys().any(|id| self.is_holder_unknown(*id)))
+            || (is_new && state.nodes().keys().any(|id| self.is_node_unknown(*id)))
+            || (is_new && state.devices().keys().any(|id| self.is_device_unknown(id)))
+            || (self.awaits_reports() && held.any(|id| self.is_holder_unknown(*id)))
     }
 
     pub(crate) fn is_member_unknown(&self, id: u64) -> bool {

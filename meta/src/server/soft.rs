@@ -1,7 +1,7 @@
 //! What the leader has heard of nodes, devices and metadata servers. It is not in the log: a new leader begins with
 //! nothing, and gives everybody time to be heard before it takes anybody for dead.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use cairn_api::Code;
@@ -16,13 +16,18 @@ use super::stale_state::Evidence;
 use super::waits::Waits;
 use crate::api::internal::tasks::Listeners;
 use crate::heal::View;
-use crate::limits::{MEMBER_SILENCE_MS, RELEASE_INTERVAL_MS, REPORT_INTERVAL_MS, REPORTS_MAX};
+use crate::heal::cursor::Cursor;
+use crate::limits::{
+    EAGER_DEVICES_MAX, LISTED_AHEAD_MS, LISTED_PER_SECOND_MAX, MEMBER_SILENCE_MS, RELEASE_INTERVAL_MS,
+    REPORT_INTERVAL_MS, REPORTS_MAX,
+};
 use crate::retention::{Retention, Usage};
 use crate::snapshot_jobs::SnapshotJobs;
 use crate::state::Refusal;
 use crate::state::command::DeviceReport;
 use crate::state::devices::is_address;
 use crate::state::model::{DeviceState, State};
+use crate::state::watchlist::Sweep;
 
 /// What was heard of a device.
 #[derive(Clone, Debug)]
@@ -43,20 +48,42 @@ struct SoftDevice {
 pub(crate) struct Looked {
     /// Of the groups that the device holds.
     pub(crate) digest: u64,
-    /// How many volumes were ever deleted.
+    /// How often it has probably got something to drop.
     pub(crate) deletions: u64,
     /// How often replicas may have become superfluous.
     pub(crate) releases: u64,
 }
 
 impl Looked {
-    /// As it is now.
-    pub(crate) fn at(digest: u64, state: &State) -> Looked {
+    /// As it is now. In a large cluster a deletion concerns few devices, so the others are in no hurry.
+    pub(crate) fn at(device: &DeviceId, digest: u64, state: &State, view: &View) -> Looked {
+        let is_small = state.devices().len() <= EAGER_DEVICES_MAX;
         Looked {
             digest,
-            deletions: state.deletions(),
-            releases: state.releases(),
+            deletions: if is_small {
+                state.deletions()
+            } else {
+                view.dismissals(device)
+            },
+            releases: state.releases() + state.deletions(),
         }
+    }
+}
+
+/// Paces the requests for inventories and usage. A new leader would else get all lists of all devices at once, and
+/// lose its followers while it reads them.
+#[derive(Debug, Default)]
+pub(crate) struct Listings {
+    busy_until: Time,
+}
+
+impl Listings {
+    pub(crate) fn has_room(&self, now: Time) -> bool {
+        self.busy_until.saturating_since(now) <= Duration::from_millis(LISTED_AHEAD_MS)
+    }
+
+    pub(crate) fn ask(&mut self, replicas: usize, now: Time) {
+        self.busy_until = self.busy_until.max(now) + Duration::from_secs(replicas as u64) / LISTED_PER_SECOND_MAX;
     }
 }
 
@@ -83,7 +110,11 @@ pub(crate) struct Soft {
     pub(crate) retention: Retention,
     pub(crate) keys: KeyUse,
     pub(crate) waits: Waits,
+    pub(crate) listings: Listings,
     devices: BTreeMap<DeviceId, SoftDevice>,
+    /// Devices that say that they have failed or recovered, while the state differs.
+    urgent: BTreeSet<DeviceId>,
+    reports: Sweep<DeviceId>,
     /// Devices that an operator wants to be verified, with the pass that they were at, until they begin.
     wanted_scrubs: BTreeMap<DeviceId, u64>,
     pub(crate) members: BTreeMap<u64, SeenMember>,
@@ -125,6 +156,9 @@ impl Soft {
 
     /// This member has just become the leader, or has ceased to be.
     pub(crate) fn reset(&mut self, now: Time) {
+        // Freeing what was heard of a million volumes takes long. If no thread starts, it is freed here.
+        let old = std::mem::take(&mut self.heal);
+        drop(std::thread::Builder::new().spawn(move || drop(old)));
         self.heal.reset(now);
         self.keys = KeyUse::default();
         self.waits = Waits::default();
@@ -173,6 +207,7 @@ impl Soft {
 
     /// Notes what a device says of itself. Whether its inventory should be looked at.
     pub(crate) fn heard_device(&mut self, report: DeviceReport, now_is: Looked, now: Time) -> bool {
+        let count = self.devices.len();
         let device = self.devices.entry(report.id).or_insert_with(|| SoftDevice {
             report: report.clone(),
             write_cache: WriteCache::Unspecified,
@@ -187,7 +222,12 @@ impl Soft {
             return true;
         };
         // What nobody needs any more takes space, and nothing else: there is no hurry.
-        let is_old = now.saturating_since(at) >= Duration::from_millis(RELEASE_INTERVAL_MS);
+        // Without a sign that it has any, one device of a large cluster is asked each second.
+        let is_old = now.saturating_since(at)
+            >= match count <= EAGER_DEVICES_MAX || was.releases == u64::MAX {
+                true => Duration::from_millis(RELEASE_INTERVAL_MS),
+                false => Duration::from_secs(count as u64),
+            };
         (was.digest, was.deletions) != (now_is.digest, now_is.deletions) || (was != now_is && is_old)
     }
 
@@ -289,11 +329,11 @@ impl Soft {
     /// # Errors
     /// It does not know yet.
     pub(crate) fn known_silent(&self, state: &State, now: Time) -> Result<Vec<DeviceId>, Refusal> {
-        let mut active = state
-            .devices()
-            .iter()
-            .filter(|(_, device)| device.state == DeviceState::Active);
-        active.try_for_each(|(id, _)| self.check_known(id, now))?;
+        let mut unheard = self
+            .heal
+            .hearing(state, now)
+            .filter(|(_, device, is_heard)| !is_heard && device.state == DeviceState::Active);
+        unheard.try_for_each(|(id, ..)| self.check_known(id, now))?;
         Ok(self.silent(state, now))
     }
 
@@ -310,26 +350,52 @@ impl Soft {
 
     /// Devices on which nothing new should be placed.
     pub(crate) fn silent(&self, state: &State, now: Time) -> Vec<DeviceId> {
-        let devices = state
-            .devices()
+        let resting = state
+            .nodes()
             .iter()
-            .filter(|(_, device)| device.state == DeviceState::Active);
-        let silent = devices.filter(|(id, _)| {
-            let failed = self.report(id).is_some_and(|report| report.failed);
-            failed || !self.is_served(id, now) || state.is_in_maintenance(id)
+            .filter(|(_, node)| node.maintenance_until_ms.is_some());
+        let (resting, mut reports) = (
+            BTreeSet::from_iter(resting.map(|(id, _)| id)),
+            Cursor::new(&self.devices),
+        );
+        let silent = self.heal.hearing(state, now).filter(|(id, device, is_heard)| {
+            let failed = reports.seek(id).is_some_and(|soft| soft.report.failed);
+            device.state == DeviceState::Active
+                && (failed || !(*is_heard || self.is_served(id, now)) || resting.contains(&device.node))
         });
-        silent.map(|(id, _)| *id).collect()
+        silent.map(|(id, ..)| *id).collect()
+    }
+
+    /// Notes whether the state must learn of this report at once.
+    pub(crate) fn weigh_report(&mut self, report: &DeviceReport, state: &State) {
+        let before = if report.failed {
+            DeviceState::Active
+        } else {
+            DeviceState::Failed
+        };
+        if state
+            .devices()
+            .get(&report.id)
+            .is_some_and(|device| device.state == before)
+        {
+            self.urgent.insert(report.id);
+        }
+    }
+
+    pub(crate) fn has_urgent_report(&self) -> bool {
+        !self.urgent.is_empty()
     }
 
     /// What should be written to the log now: at once when a device fails or recovers, now and then when its usage or
     /// commit sequence has moved.
     pub(crate) fn due_reports(&mut self, state: &State, now: Time) -> Vec<DeviceReport> {
-        // The last words of a revoked node count no more.
-        self.devices
-            .retain(|id, _| state.devices().get(id).is_some_and(|device| !state.is_shut_out(device)));
-        let mut due = Vec::new();
-        for (id, soft) in &mut self.devices {
-            let Some(device) = state.devices().get(id) else {
+        let (mut ids, mut due) = (std::mem::take(&mut self.urgent), Vec::new());
+        ids.extend(self.reports.next(|from| self.devices.range(from..).map(|(id, _)| *id)));
+        for id in &ids {
+            // The last words of a revoked node count no more.
+            let device = state.devices().get(id).filter(|device| !state.is_shut_out(device));
+            let (Some(device), Some(soft)) = (device, self.devices.get_mut(id)) else {
+                self.devices.remove(id);
                 continue;
             };
             let report = &soft.report;
@@ -409,6 +475,46 @@ mod tests {
         assert!(soft.is_served(&device, at(2000)) && !soft.is_served(&device, at(9001)));
         soft.heard_served(device, at(9000));
         assert!(soft.is_served(&device, at(9001)));
+    }
+
+    #[test]
+    fn lists_are_asked_for_at_a_bounded_rate() {
+        let (mut listings, mut asked) = (Listings::default(), 0);
+        for heartbeat in 0..5000 {
+            if listings.has_room(at(heartbeat / 5)) {
+                listings.ask(1000, at(heartbeat / 5));
+                asked += 1000;
+            }
+        }
+        assert!(LISTED_PER_SECOND_MAX.abs_diff(asked) <= 3000, "{asked}");
+    }
+
+    #[test]
+    fn a_deletion_in_a_large_cluster_has_only_the_devices_of_the_volume_asked() {
+        use crate::state::tests::{Fixture, GIB, by_name, create};
+        let (mut fixture, mut soft) = (Fixture::new(100), Soft::default());
+        let mut asked = |state: &State, now| {
+            soft.heal.follow(state, now);
+            let asked = state.devices().keys().filter(|id| {
+                let looked = Looked::at(id, 0, state, &soft.heal);
+                let is_asked = soft.heard_device(DeviceReport { id: **id, ..report() }, looked, now);
+                if is_asked {
+                    soft.heard_inventory(**id, 0, true, looked, now);
+                }
+                is_asked
+            });
+            asked.count()
+        };
+        fixture.apply(create("v", GIB)).unwrap();
+        assert_eq!(asked(&fixture.0, at(0)), 100);
+        fixture
+            .apply(crate::state::command::DeleteVolume {
+                force: false,
+                volume: by_name("v"),
+            })
+            .unwrap();
+        assert_eq!(asked(&fixture.0, at(2 * RELEASE_INTERVAL_MS)), 3);
+        assert_eq!(asked(&fixture.0, at(100_000)), 97, "they may remember its generation");
     }
 
     #[test]

@@ -118,6 +118,7 @@ table! {
     RemoveMember:      All      No       No         No          No     No   All  "remove metadata servers";
     AddMember:         No       No       No         No          No     No   All  "add metadata servers";
     Deliver:           No       No       No         No          No     No   All  "send Raft messages";
+    Relay:             No       No       No         No          No     No   All  "relay heartbeats";
     RegisterNode:      No       No       No         No          No     All  No   "serve devices";
     Heartbeat:         No       No       No         No          No     All  No   "send heartbeats";
     ReportInventory:   No       No       No         No          No     All  No   "report inventories";

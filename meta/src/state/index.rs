@@ -27,6 +27,7 @@ struct Index {
     /// Has only devices that a group names.
     devices: Map<DeviceId, Duties>,
     not_whole: Set<GroupId>,
+    under_way: Set<GroupId>,
 }
 
 /// What the index needs of a volume.
@@ -136,6 +137,11 @@ impl State {
         &self.groups.index.not_whole
     }
 
+    /// The groups in which a spare is filled, or a replica moves.
+    pub fn groups_under_way(&self) -> &Set<GroupId> {
+        &self.groups.index.under_way
+    }
+
     /// Looks up groups that exist, each with its volume.
     pub(crate) fn resolve<'a>(
         &self,
@@ -175,6 +181,9 @@ impl Index {
         if named.len() != shape.replicas || named != group.in_sync {
             self.not_whole.insert(id);
         }
+        if !group.rebuilding.is_empty() || group.moving.is_some() {
+            self.under_way.insert(id);
+        }
         for device in &named {
             let duties = self.devices.get_or_insert_with(*device, Duties::default);
             duties.groups.insert(id);
@@ -189,6 +198,7 @@ impl Index {
     fn subtract(&mut self, id: GroupId, group: &Group) {
         let (shape, named) = (self.shapes[&id.volume], named(group));
         self.not_whole.remove(&id);
+        self.under_way.remove(&id);
         for device in &named {
             let duties = self.devices.get_mut(device).expect("the group was added");
             duties.groups.remove(&id);

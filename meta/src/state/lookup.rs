@@ -25,6 +25,7 @@ pub(crate) struct Lookup {
 /// What can be looked up.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Tables {
+    pub(crate) watchlist: super::watchlist::Watchlist,
     /// Snapshots and bookmarks of all volumes.
     pub(crate) snapshots: usize,
     pub(crate) volumes_with_snapshots: Set<VolumeId>,
@@ -77,7 +78,11 @@ fn follow<K: Ord + Clone, V: Clone + Eq>(seen: &mut Map<K, V>, now: &Map<K, V>, 
     *seen = now.clone();
 }
 
-fn follow_set(set: &mut Set<VolumeId>, (id, old, new): Change<'_, VolumeId, Volume>, belongs: fn(&Volume) -> bool) {
+pub(super) fn follow_set(
+    set: &mut Set<VolumeId>,
+    (id, old, new): Change<'_, VolumeId, Volume>,
+    belongs: fn(&Volume) -> bool,
+) {
     match (old.is_some_and(belongs), new.is_some_and(belongs)) {
         (false, true) => set.insert(*id),
         (true, false) => set.remove(id),
@@ -109,6 +114,7 @@ impl State {
                 .volumes_by_holder
                 .follow(change, |it| Some(it.holder.as_ref()?.principal.clone()));
             tables.volumes_by_origin.follow(change, origin);
+            tables.watchlist.follow(change);
         });
         follow(&mut seen.found, &self.recovery.found, |change| {
             tables.found_by_origin.follow(change, |it| origin(it.record.as_ref()?));
@@ -124,6 +130,10 @@ impl State {
         });
         follow(&mut seen.principals, &self.principals, |change| {
             tables.principals_by_key.follow(change, Principal::keys);
+            match change.2.is_some_and(|it| it.old_key.is_some()) {
+                true => tables.watchlist.rotating.insert(change.0.clone()),
+                false => tables.watchlist.rotating.remove(change.0),
+            };
         });
     }
 }

@@ -39,6 +39,7 @@ pub(crate) mod tests;
 pub mod trash;
 mod volume_keys;
 mod volumes;
+pub(crate) mod watchlist;
 
 use std::collections::BTreeMap;
 

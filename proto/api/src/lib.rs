@@ -12,6 +12,7 @@
 pub mod client;
 mod code;
 mod convert;
+pub mod held;
 mod json;
 pub mod limits;
 mod problem;

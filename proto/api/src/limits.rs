@@ -4,8 +4,16 @@
 pub const VOLUMES_MAX: usize = 10_000;
 /// Volumes with damage in one heartbeat of a node at the most.
 pub const DAMAGED_VOLUMES_MAX: usize = 64;
-/// Attachments in one heartbeat of a node at the most.
+/// Changes of attachments in one heartbeat of a node at the most.
 pub const HELD_VOLUMES_MAX: usize = 4096;
+/// A larger heartbeat goes to the leader, not to a relay.
+pub const RELAYED_BYTES_MAX: usize = 16 << 10;
+/// How long a node waits for the answer of a relay.
+pub const RELAY_ANSWER_MS: u64 = 1000;
+/// How long it then waits for each other server.
+pub const RELAY_FALLBACK_MS: u64 = 2000;
+/// Heartbeats that it then sends to the leader.
+pub const RELAY_SHUNNED_HEARTBEATS: u32 = 30;
 /// Requests in work at one gRPC connection at the most.
 pub const RPCS_PER_CONNECTION_MAX: u32 = 48;
 /// The same with volumes that somebody waits for. Repairs may take hours.

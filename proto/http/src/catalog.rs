@@ -103,6 +103,7 @@ pub const ALL: &[(&str, &[Metric])] = &[
         histogram("cairn_meta_drive_seconds", "The time of one round of the server's loop, with its writes to the log."),
         gauge("cairn_meta_requests_waiting", "Proposals and reads without an outcome yet."),
         counter("cairn_meta_messages_dropped_total", "Raft messages that found no room in a queue."),
+        counter("cairn_meta_heartbeats_relayed_total", "Heartbeats that this leader took from other metadata servers."),
         counter("cairn_meta_auth_failures_total", "Calls that were refused for their credential or its roles, by reason."),
         counter("cairn_meta_request_errors_total", "Calls that ended with an error, by code."),
         counter("cairn_meta_audit_failures_total", "Lines that could not be written to the audit log."),

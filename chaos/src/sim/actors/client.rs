@@ -277,6 +277,10 @@ impl ClientActor {
                 Action::Guest(id, action) => self.do_for_gate(ctx, id, *action),
                 // Only people hear of them.
                 Action::Waits(_) => {}
+                Action::Digest(sum) => {
+                    let call = self.call(ctx, Request::Digest(self.client, sum));
+                    self.reporting.insert(call);
+                }
                 Action::Report(reports) => {
                     let call = self.call(ctx, Request::Report(self.node, reports));
                     self.reporting.insert(call);
@@ -454,8 +458,10 @@ impl ClientActor {
             return self.ruled(ctx, id, answer);
         }
         if self.reporting.remove(&call) {
-            if let Some(Answer::Advice(advice)) = answer {
-                self.core.handle(ctx.now, Event::Advice(advice));
+            match answer {
+                Some(Answer::Advice(advice)) => self.core.handle(ctx.now, Event::Advice(advice)),
+                Some(Answer::Heard(sum)) => self.core.handle(ctx.now, Event::Digest(sum)),
+                _ => {}
             }
             return;
         }

@@ -104,6 +104,7 @@ impl Healing {
                 let advice = reports.iter().map(|report| self.report(state, now, *node, report));
                 Some(Answer::Advice(advice.collect()))
             }
+            Request::Digest(client, sum) => Some(Answer::Heard(self.view.heard_digest("", *client, *sum, now))),
             Request::RepairTasks(name) => {
                 let node = state.nodes().iter().find(|(_, node)| node.name == *name);
                 let node = node.map(|(id, _)| *id);
@@ -144,13 +145,18 @@ impl Healing {
             self.view.heard_device(id, now);
             self.reports.insert(id, heartbeat.device.clone());
         }
-        let held = heartbeat.held.iter().map(|held| (held.volume, held.generation));
-        let damaged = heartbeat.damaged.iter().copied();
-        self.view.heard_volumes(node, held, damaged, state, now);
+        let digest = self.view.heard_held(node, &heartbeat.changes, state, now);
+        self.view.heard_damaged(node, heartbeat.damaged.iter().copied(), state);
+        for held in &heartbeat.held {
+            assert!(
+                !self.view.rules_out(node, held, now),
+                "rule H1: the leader believes that node {node} does not serve {held:?}"
+            );
+        }
         if state.wants_found(&id) {
-            Answer::SendFound
+            Answer::SendFound(digest)
         } else {
-            Answer::Heard
+            Answer::Heard(digest)
         }
     }
 
@@ -178,7 +184,8 @@ impl Healing {
         if is_last && state.volumes()[&volume].history.flatten {
             self.view.heard_flatten(volume, report.flattened_bytes, now);
         }
-        self.view.heard_attachment(volume, said, state, now);
+        self.view
+            .heard_marked(volume, said, (report.mark, report.revision), state, now);
         Advice {
             id: volume,
             give_way: repair_worker.is_some_and(|node| !is_last || !self.view.is_repaired_by(volume, node)),

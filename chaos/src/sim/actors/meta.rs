@@ -357,7 +357,7 @@ fn look(state: &State, request: &Request) -> Answer {
             Answer::Unneeded(held.iter().filter(unneeded).copied().collect())
         }
         // Only a leader says anything about these, and by itself.
-        Request::Heartbeat(_) | Request::Report(..) | Request::RepairTasks(_) => Answer::Unknown,
+        Request::Heartbeat(_) | Request::Report(..) | Request::Digest(..) | Request::RepairTasks(_) => Answer::Unknown,
         Request::Command(_) => unreachable!("a command is proposed"),
     }
 }

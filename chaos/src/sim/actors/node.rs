@@ -127,6 +127,7 @@ pub struct NodeActor {
     /// When it speaks to meta next.
     beat_at: Option<Time>,
     beats: u64,
+    held: cairn_api::held::HeldSender,
     /// The call with a page of its listing, the listing's incarnation, and the volumes that are not sent yet.
     reporting: Option<(u64, ClusterIncarnation, Vec<FoundVolume>)>,
     /// How often a thief has tried a capability here.
@@ -158,6 +159,7 @@ impl NodeActor {
             confirms_forgot: false,
             beat_at: None,
             beats: 0,
+            held: Default::default(),
             reporting: None,
             thefts: 0,
             cuts_tried: BTreeSet::new(),
@@ -531,7 +533,9 @@ impl NodeActor {
             failed: status.failed.is_some(),
             trouble: status.failed.unwrap_or_default(),
         };
+        self.held.set(status.held.iter().copied());
         let heartbeat = Heartbeat {
+            changes: self.held.changes(),
             node,
             run: self.run(),
             device,
@@ -584,6 +588,9 @@ impl NodeActor {
             }
             return;
         }
+        if let Some(Answer::Heard(digest) | Answer::SendFound(digest)) = answer {
+            self.held.answered(digest);
+        }
         let again = Some(ctx.now + Duration::from_millis(NODE_HEARTBEAT_MS.into()));
         match answer {
             Some(Answer::Done {
@@ -598,7 +605,7 @@ impl NodeActor {
                 self.registered = (!is_refused && !must_confirm).then_some(node);
                 self.beat_at = again;
             }
-            Some(Answer::SendFound) if self.reporting.is_none() => {
+            Some(Answer::SendFound(_)) if self.reporting.is_none() => {
                 if let Some((of, volumes)) = self.listing().filter(|(of, _)| *of == sender) {
                     self.send_page(ctx, of, volumes);
                 }

@@ -52,6 +52,27 @@ fn meta_is_told_every_ten_seconds_of_a_whole_volume_and_every_two_of_one_that_is
 }
 
 #[test]
+fn a_digest_stands_for_a_healthy_volume_only_while_meta_confirms_it() {
+    let mut bench = Bench::new();
+    bench.write(1, 0);
+    for failure in [Some(1), None] {
+        bench.digest_error = Some(0);
+        bench.pass(seconds(8));
+        bench.reports.clear();
+        bench.pass(seconds(60));
+        assert!(bench.reports.is_empty(), "{:?}", told_at(&bench));
+        bench.digest_error = failure;
+        bench.pass(seconds(10));
+        assert_eq!(bench.reports.len(), 1, "{failure:?}");
+    }
+    (bench.digest_error, bench.refuse) = (Some(0), true);
+    bench.pass(seconds(8));
+    bench.lose(device(3));
+    bench.pass(seconds(2));
+    assert_eq!(bench.reports.last().unwrap().1.mark, 0, "trouble is reported at once");
+}
+
+#[test]
 fn a_newer_configuration_is_asked_for_when_meta_says_that_there_is_one() {
     let mut bench = Bench::new();
     bench.write(1, 0);

@@ -9,6 +9,7 @@ use crate::core::api::{WaitReason, WaitReport};
 pub(super) async fn report(client: &MetaClient, waits: &[WaitReport]) -> Command {
     let request = internal::ReportAttachmentsRequest {
         reports: Vec::new(),
+        digest: None,
         waits: waits.iter().map(wire_wait).collect(),
     };
     if let Err(error) = client.report_attachments(request).await {

@@ -31,10 +31,7 @@ pub(crate) fn advise(
     let is_last = known.is_some_and(|known| known.generation == report.generation);
     let is_wanted = |node| world.soft.heal.is_repaired_by(volume, node);
     // The holder must know a node's new key before it has to connect again: meta may be down then.
-    let is_rotating = |device: &DeviceId| {
-        let owner = world.state.principals.get(&world.state.devices()[device].principal);
-        owner.is_some_and(|owner| owner.old_key.is_some())
-    };
+    let is_rotating = |device: &DeviceId| world.state.is_rotating(device);
     let newer = |index: &GroupIndex, epoch: Epoch| {
         let group = world.state.groups().get(&GroupId { volume, index: *index });
         known.is_some() && group.is_some_and(|group| group.epoch > epoch || group.named().any(is_rotating))

@@ -156,7 +156,7 @@ async fn attach(mut call: Call, request: AttachRequest) -> Result<AttachResponse
         move |world, _| {
             let (volume, known) = world.state.find(&attach.volume)?;
             world.check_grant_is_new(volume)?;
-            if known.unclaimed && !attach.force && world.soft.heal.is_held(volume, world.now) {
+            if known.unclaimed && !attach.force && world.soft.heal.is_held(volume, world.state, world.now) {
                 return Err(holder_unknown());
             }
             if attach.repair_worker {
@@ -332,12 +332,22 @@ async fn report_attachments(
                 if world.holds(access, volume) {
                     let heal = &mut world.soft.heal;
                     heal.heard_flatten(volume, told.flattened_bytes, world.now);
-                    heal.heard_attachment(volume, report.clone(), world.state, world.now);
+                    let mark = (told.mark, Revision(told.revision));
+                    heal.heard_marked(volume, report.clone(), mark, world.state, world.now);
                 }
                 advise(world, access, volume, &report)
             });
         Ok(ReportAttachmentsResponse {
             advice: advice.collect(),
+            digest: match request.digest {
+                Some(told) => {
+                    world
+                        .soft
+                        .heal
+                        .heard_digest(&access.name, client_id(&told.client_id)?, told.sum, world.now)
+                }
+                None => 0,
+            },
             members: convert::addresses(world),
         })
     });

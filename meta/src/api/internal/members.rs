@@ -117,6 +117,11 @@ impl Members for Calls {
         Ok(Response::new(DeliverResponse {}))
     }
 
+    async fn relay(&self, request: Request<RelayRequest>) -> Result<Response<RelayResponse>, Status> {
+        let (call, request) = self.begin(Rpc::Relay, request)?;
+        super::relay::take_batch(call, request).await.map(Response::new)
+    }
+
     async fn add_member(&self, request: Request<AddMemberRequest>) -> Result<Response<AddMemberResponse>, Status> {
         let (call, request) = self.begin(Rpc::AddMember, request)?;
         let AddMemberRequest { id, address, directory } = request;

@@ -5,4 +5,5 @@ mod clients;
 mod members;
 mod nodes;
 mod readers;
+pub(crate) mod relay;
 pub(crate) mod tasks;

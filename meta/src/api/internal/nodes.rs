@@ -11,6 +11,7 @@ use cairn_proto::ids::{
 use cairn_proto::limits::{BLOCK_BYTES, FOUND_PAGE_MAX};
 use tonic::Status;
 
+use super::relay;
 use crate::api::call::{Call, refuse};
 use crate::api::convert::*;
 use crate::api::{convert, recovery};
@@ -185,83 +186,96 @@ async fn register_node(call: Call, request: RegisterNodeRequest) -> Result<Regis
 }
 
 async fn heartbeat(call: Call, request: HeartbeatRequest) -> Result<HeartbeatResponse, Status> {
-    if request.devices.len().max(request.lights.len()) > DEVICES_PER_NODE_MAX {
-        return Err(refuse(invalid(format!(
-            "a node serves at most {DEVICES_PER_NODE_MAX} devices"
-        ))));
+    if request.relay {
+        return relay::pass_on(call, request).await;
     }
-    if request.held.len() > HELD_VOLUMES_MAX || request.damaged.len() > DAMAGED_VOLUMES_MAX {
-        return Err(refuse(invalid(format!(
-            "a heartbeat names at most {HELD_VOLUMES_MAX} volumes that are held and {DAMAGED_VOLUMES_MAX} with damage"
-        ))));
-    }
-    let run = run_id(&request.run_id).map_err(refuse)?;
     let incarnation = call.calls.succession().card_bytes();
-    let answer = call.look(move |world, access| {
-        let node = NodeId(request.node_id);
-        check_node(world, access, node, run)?;
-        if request.leaving || world.soft.heal.has_left(node, run) {
-            world.soft.heal.heard_goodbye(node, run, world.state, world.now);
-            return Ok(HeartbeatResponse::default());
+    call.look(move |world, access| take_heartbeat(world, access, &request, incarnation))
+        .await
+}
+
+/// Answers a heartbeat, whichever way it came.
+pub(super) fn take_heartbeat(
+    world: &mut World<'_>,
+    access: &Access,
+    request: &HeartbeatRequest,
+    incarnation: Vec<u8>,
+) -> Result<HeartbeatResponse, Refusal> {
+    if request.devices.len().max(request.lights.len()) > DEVICES_PER_NODE_MAX {
+        return Err(invalid(format!("a node serves at most {DEVICES_PER_NODE_MAX} devices")));
+    }
+    let none = HeldChanges::default();
+    let held = request.held.as_ref().unwrap_or(&none);
+    if held.added.len() + held.removed.len() > HELD_VOLUMES_MAX || request.damaged.len() > DAMAGED_VOLUMES_MAX {
+        return Err(invalid(format!(
+            "a heartbeat names at most {HELD_VOLUMES_MAX} volumes that are held and {DAMAGED_VOLUMES_MAX} with damage"
+        )));
+    }
+    let (node, run, state, now) = (
+        NodeId(request.node_id),
+        run_id(&request.run_id)?,
+        world.state,
+        world.now,
+    );
+    check_node(world, access, node, run)?;
+    if request.leaving || world.soft.heal.has_left(node, run) {
+        world.soft.heal.heard_goodbye(node, run, state, now);
+        return Ok(HeartbeatResponse::default());
+    }
+    world.soft.heard_node(node, now);
+    world
+        .soft
+        .heal
+        .heard_damaged(node, request.damaged.iter().copied().map(VolumeId), state);
+    let task = |(volume, generation): (VolumeId, Generation)| RepairTask {
+        volume_id: volume.0,
+        generation_seen: generation.get(),
+    };
+    let leader = state.members().get(&world.status.id);
+    let mut answer = HeartbeatResponse {
+        incarnation,
+        heartbeat_interval_ms: NODE_HEARTBEAT_MS,
+        held_digest: world.soft.heal.heard_held(node, held, state, now),
+        locate: world.soft.disks.lights_of(state, node, &request.lights, now),
+        members: convert::addresses(world),
+        relay: relay::relay_of(world, node).unwrap_or_default(),
+        leader: leader.map(|member| member.address.clone()).unwrap_or_default(),
+        feature_level: state.feature_level(),
+        repair_tasks: world.soft.heal.tasks_of(node).into_iter().map(task).collect(),
+        ..HeartbeatResponse::default()
+    };
+    let may_list = world.soft.listings.has_room(now);
+    for device in &request.devices {
+        let report = device_report(device)?;
+        let id = report.id;
+        if !is_own(world, access, node, &id) {
+            continue;
         }
-        world.soft.heard_node(node, world.now);
-        let (mut send_inventory, mut send_usage) = (Vec::new(), Vec::new());
-        let (mut scrub, mut send_found) = (Vec::new(), Vec::new());
-        for device in &request.devices {
-            let report = device_report(device)?;
-            let id = report.id;
-            if !is_own(world, access, node, &id) {
-                continue;
-            }
-            world.soft.heard_served(id, world.now);
-            if world
-                .soft
-                .heard_device(report, Looked::at(device.inventory_digest, world.state), world.now)
-            {
-                send_inventory.push(id.into());
-            }
-            world.soft.disks.heard(world.state, id, device.hardware.as_ref());
-            world
-                .soft
-                .evidence
-                .heard_last_volume(world.state, id, device.last_volume_id);
-            send_usage.extend((!world.soft.usage.knows(&id)).then(|| id.into()));
-            send_found.extend(world.state.wants_found(&id).then(|| id.into()));
-            world.soft.heard_write_cache(&id, device.write_cache());
-            world.soft.heard_memory(&id, device.memory);
-            if world.soft.heard_scrub(&id, device.scrub) {
-                scrub.push(id.into());
+        let soft = &mut *world.soft;
+        soft.heard_served(id, now);
+        soft.weigh_report(&report, state);
+        let looked = Looked::at(&id, device.inventory_digest, state, &soft.heal);
+        let wants_inventory = soft.heard_device(report, looked, now);
+        let wants_usage = !soft.usage.knows(&id);
+        for (is_wanted, list) in [
+            (wants_inventory, &mut answer.send_inventory),
+            (wants_usage, &mut answer.send_usage),
+        ] {
+            if is_wanted && may_list {
+                soft.listings.ask(state.groups_on(&id).len(), now);
+                list.push(id.into());
             }
         }
-        // A generation that can't be is none that was granted.
-        let held = request.held.iter();
-        let held = held.filter_map(|held| Some((VolumeId(held.volume_id), Generation::new(held.generation)?)));
-        let damaged = request.damaged.iter().map(|volume| VolumeId(*volume));
-        world
-            .soft
-            .heal
-            .heard_volumes(node, held, damaged, world.state, world.now);
-        let task = |(volume, generation): (VolumeId, Generation)| RepairTask {
-            volume_id: volume.0,
-            generation_seen: generation.get(),
-        };
-        Ok(HeartbeatResponse {
-            incarnation,
-            send_found,
-            send_usage,
-            heartbeat_interval_ms: NODE_HEARTBEAT_MS,
-            send_inventory,
-            locate: world
-                .soft
-                .disks
-                .lights_of(world.state, node, &request.lights, world.now),
-            scrub,
-            members: convert::addresses(world),
-            feature_level: world.state.feature_level(),
-            repair_tasks: world.soft.heal.tasks_of(node).into_iter().map(task).collect(),
-        })
-    });
-    answer.await
+        soft.disks.heard(state, id, device.hardware.as_ref());
+        soft.evidence.heard_last_volume(state, id, device.last_volume_id);
+        soft.heard_write_cache(&id, device.write_cache());
+        soft.heard_memory(&id, device.memory);
+        answer.send_found.extend(state.wants_found(&id).then(|| id.into()));
+        answer
+            .scrub
+            .extend(soft.heard_scrub(&id, device.scrub).then(|| id.into()));
+    }
+    Ok(answer)
 }
 
 async fn report_usage(call: Call, request: ReportUsageRequest) -> Result<ReportUsageResponse, Status> {
@@ -316,7 +330,7 @@ async fn report_inventory(call: Call, request: ReportInventoryRequest) -> Result
         check_node(world, access, NodeId(request.node_id), run)?;
         check_own(world, access, NodeId(request.node_id), &device)?;
         world.soft.evidence.heard_inventory(world.state, device, &request);
-        let looked = Looked::at(request.inventory_digest, world.state);
+        let looked = Looked::at(&device, request.inventory_digest, world.state, &world.soft.heal);
         world
             .soft
             .heard_inventory(device, request.page, request.last, looked, world.now);
@@ -328,7 +342,8 @@ async fn report_inventory(call: Call, request: ReportInventoryRequest) -> Result
             let (id, last) = (GroupId { volume, index }, Epoch(held.epoch));
             let heal = &mut world.soft.heal;
             let is_unneeded = heal.is_unneeded(world.state, id, &device, last, world.now);
-            if !is_unneeded && world.state.is_unnamed(id, &device, last) {
+            let group = world.state.groups().get(&id);
+            if !is_unneeded && group.is_some_and(|group| group.named().all(|named| *named != device)) {
                 world.soft.look_again(&device);
             }
             is_unneeded

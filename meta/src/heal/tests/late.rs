@@ -26,8 +26,8 @@ fn with_one_back() -> Story {
 /// Node 1 can't read some block of the volume, or can again.
 fn damage(story: &mut Story, is_there: bool) {
     let damaged = is_there.then_some(VolumeId(1));
-    let (state, now) = (&story.fixture.0, story.now);
-    story.view.heard_volumes(NodeId(1), [], damaged, state, now);
+    let state = &story.fixture.0;
+    story.view.heard_damaged(NodeId(1), damaged, state);
 }
 
 /// The holder says that so many members have the configuration of this epoch.
@@ -129,9 +129,9 @@ fn a_drained_device_keeps_its_copy_until_it_was_compared_with_a_group_that_has_l
 #[test]
 fn a_copy_is_not_kept_for_its_own_damage() {
     let mut story = with_one_back();
-    let (state, now) = (&story.fixture.0, story.now);
+    let state = &story.fixture.0;
     let node = state.devices()[&device(3)].node;
-    story.view.heard_volumes(node, [], [VolumeId(1)], state, now);
+    story.view.heard_damaged(node, [VolumeId(1)], state);
     assert!(drops(&mut story, 3));
     damage(&mut story, true);
     assert!(!drops(&mut story, 3), "a member has damage too");

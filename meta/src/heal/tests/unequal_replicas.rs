@@ -55,10 +55,7 @@ fn a_holder_that_dies_leaves_a_volume_that_is_cared_for_and_a_living_one_does_no
     let mut story = Story::new();
     let generation = story.attach(1, false);
     for _ in 0..300 {
-        let held = [(VolumeId(1), generation)];
-        story
-            .view
-            .heard_volumes(NodeId(2), held, [], &story.fixture.0, story.now);
+        story.held(generation);
         story.pass(1);
         assert_eq!(story.keeper(), None, "its connections live");
     }

@@ -38,7 +38,11 @@ async fn a_holder_that_reports_hears_what_has_changed() {
     let advice = async |report| {
         let reports = vec![report];
         let answer = client
-            .report_attachments(ReportAttachmentsRequest { reports, waits: vec![] })
+            .report_attachments(ReportAttachmentsRequest {
+                reports,
+                waits: vec![],
+                digest: None,
+            })
             .await;
         answer.unwrap().advice.remove(0)
     };
@@ -74,6 +78,7 @@ async fn a_holder_that_reports_hears_what_has_changed() {
     let odd = ReportAttachmentsRequest {
         reports: vec![odd],
         waits: vec![],
+        digest: None,
     };
     assert_eq!(code(client.report_attachments(odd).await), Code::InvalidArgument);
     cluster.stop(1).await.unwrap();
@@ -189,7 +194,11 @@ async fn a_device_that_is_gone_is_replaced_and_all_of_it_is_told() {
     };
     let reports = vec![report(50)];
     let advice = client
-        .report_attachments(ReportAttachmentsRequest { reports, waits: vec![] })
+        .report_attachments(ReportAttachmentsRequest {
+            reports,
+            waits: vec![],
+            digest: None,
+        })
         .await;
     assert_eq!(advice.unwrap().advice[0].look, [0]);
     let health = health(&client).await;
@@ -355,4 +364,55 @@ async fn unchecked_copies_are_not_called_equal_and_count_only_where_they_can_be_
         assert_eq!(told.await.unwrap().stopped.unwrap().count, full);
     }
     cluster.stop(1).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_large_cluster_relays_heartbeats_and_a_frozen_or_dead_relay_loses_none() {
+    let mut cluster = Cluster::start(3).await;
+    let (client, mut requests) = (cluster.client(), Vec::new());
+    for number in 1..=crate::limits::RELAY_NODES_MIN as u8 {
+        if let Some(request) = requests.last().cloned() {
+            assert_eq!(client.heartbeat(request).await.unwrap().relay, "", "it is small");
+        }
+        let node_id = client.register_node(registration(number)).await.unwrap().node_id;
+        requests.push(HeartbeatRequest {
+            node_id,
+            run_id: vec![number; 16],
+            ..HeartbeatRequest::default()
+        });
+    }
+    let mut by_relay: BTreeMap<String, Vec<_>> = BTreeMap::new();
+    for request in requests {
+        let mut sender = cairn_api::client::Heartbeats::default();
+        let relay = sender.send(&client, request.clone()).await.unwrap().relay;
+        by_relay.entry(relay).or_default().push((sender, request));
+    }
+    assert_eq!(by_relay.len(), 3, "each server has its share");
+    let (relay, mut nodes) = by_relay.pop_last().unwrap();
+
+    let follower = client_of(vec![relay.clone()]).with_deadline(Duration::from_secs(3));
+    let good = HeartbeatRequest {
+        relay: true,
+        ..nodes[0].1.clone()
+    };
+    let of_old_run = HeartbeatRequest {
+        run_id: vec![99; 16],
+        ..good.clone()
+    };
+    let (refused, answered) = tokio::join!(follower.heartbeat(of_old_run), follower.heartbeat(good));
+    assert!(refused.is_err());
+    assert_eq!(answered.unwrap().relay, relay);
+
+    let id = *cluster
+        .addresses
+        .iter()
+        .find(|(_, at)| at.to_string() == relay)
+        .unwrap()
+        .0;
+    cluster.stop(id).await.unwrap();
+    let (mut sender, request) = nodes.pop().unwrap();
+    sender.send(&client, request).await.unwrap();
+    let _frozen = TcpListener::bind(&relay).await.unwrap();
+    let (mut sender, request) = nodes.pop().unwrap();
+    sender.send(&client, request).await.unwrap();
 }

@@ -3,6 +3,7 @@
 mod backup;
 mod connector;
 mod encoded;
+mod heartbeats;
 mod incarnation;
 mod pages;
 mod snapshots;
@@ -19,6 +20,7 @@ use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::keys::Fingerprint;
 use cairn_trust::{Credential, Distrust, Identity, OwnKey, tls};
 pub use connector::{ALPN, Connector};
+pub use heartbeats::Heartbeats;
 pub use incarnation::{card_in, show_card};
 use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
@@ -66,6 +68,7 @@ impl ClientError {
 pub struct MetaClient {
     shared: Arc<Shared>,
     deadline: Duration,
+    attempt_timeout: Duration,
     /// Its calls change nothing: see [`check`](Self::check).
     is_checking: bool,
 }
@@ -119,6 +122,7 @@ impl MetaClient {
                 state: Mutex::default(),
             }),
             deadline: CALL_DEADLINE,
+            attempt_timeout: ATTEMPT_TIMEOUT,
             is_checking: false,
         }
     }
@@ -260,7 +264,10 @@ impl MetaClient {
                         ..last_error
                     });
                 }
-                match self.attempt(&address, left.min(ATTEMPT_TIMEOUT), &request, &send).await {
+                match self
+                    .attempt(&address, left.min(self.attempt_timeout), &request, &send)
+                    .await
+                {
                     Attempt::Done(response) => {
                         lock(&self.shared.state).leader = Some(address);
                         return Ok(response);

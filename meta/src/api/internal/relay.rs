@@ -1,0 +1,142 @@
+//! Followers gather the heartbeats of a large cluster, and pass them to the leader in batches.
+//!
+//! A relay keeps nothing and decides nothing. Whatever fails here, the node sends the heartbeat to the leader itself.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use cairn_api::internal::{HeartbeatRequest, HeartbeatResponse, RelayRequest, RelayResponse, RelayedHeartbeat};
+use cairn_api::{Code, MetaClient};
+use cairn_proto::checksum::mark;
+use cairn_proto::codec::Reader;
+use cairn_proto::ids::NodeId;
+use cairn_trust::Identity;
+use prost::Message as _;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+use tonic::Status;
+
+use super::nodes::take_heartbeat;
+use crate::api::call::{Call, refuse};
+use crate::api::convert::{self, invalid};
+use crate::limits::{RELAY_ANSWER_MS, RELAY_BATCH_MAX, RELAY_INTERVAL_MS, RELAY_NODES_MIN, RELAY_TURN_MAX};
+use crate::server::driver::{Handle, World};
+use crate::server::lock;
+use crate::state::Refusal;
+use crate::state::access::{Caller, Rpc};
+use crate::state::codec::Code as _;
+
+/// The side of the server that gathers.
+pub(crate) struct Relay {
+    leader: MetaClient,
+    batch: Mutex<Batch>,
+}
+
+#[derive(Default)]
+struct Batch {
+    request: RelayRequest,
+    waiting: Vec<oneshot::Sender<HeartbeatResponse>>,
+    bytes: usize,
+}
+
+impl Relay {
+    pub(crate) fn new(identity: Identity) -> Relay {
+        Relay {
+            leader: MetaClient::new(Vec::new(), identity),
+            batch: Mutex::default(),
+        }
+    }
+
+    /// Sends the batch that began at `begun`. Its nodes wait only so long, so an older one is dropped.
+    async fn send(self: Arc<Self>, handle: Handle, begun: Instant) -> Option<()> {
+        tokio::time::sleep(Duration::from_millis(RELAY_INTERVAL_MS)).await;
+        let batch = std::mem::take(&mut *lock(&self.batch));
+        self.leader
+            .set_endpoints(handle.look(|world| Ok(convert::addresses(world))).await.ok()?);
+        let left = Duration::from_millis(RELAY_ANSWER_MS).checked_sub(begun.elapsed())?;
+        let mut answers = self
+            .leader
+            .clone()
+            .with_deadline(left)
+            .relay(batch.request)
+            .await
+            .ok()?
+            .answers;
+        for (place, node) in (0..).zip(batch.waiting) {
+            // The node may have given up.
+            let _ = answers.remove(&place).map(|answer| node.send(answer));
+        }
+        Some(())
+    }
+}
+
+/// Puts a heartbeat into the next batch, and waits for the leader's answer.
+pub(super) async fn pass_on(call: Call, request: HeartbeatRequest) -> Result<HeartbeatResponse, Status> {
+    let failed = || {
+        refuse(Refusal::new(
+            Code::Busy,
+            "the heartbeat was not relayed: send it to the leader",
+        ))
+    };
+    let mut relayed = RelayedHeartbeat {
+        caller: Vec::new(),
+        request: Some(request),
+    };
+    call.caller.encode(&mut relayed.caller);
+    let (relay, (sender, answer)) = (&call.calls.relay, oneshot::channel());
+    {
+        let mut batch = lock(&relay.batch);
+        if batch.waiting.len() >= RELAY_BATCH_MAX.0 || batch.bytes >= RELAY_BATCH_MAX.1 {
+            return Err(failed());
+        }
+        if batch.waiting.is_empty() {
+            tokio::spawn(relay.clone().send(call.calls.handle.clone(), Instant::now()));
+        }
+        batch.bytes += relayed.encoded_len();
+        batch.request.heartbeats.push(relayed);
+        batch.waiting.push(sender);
+    }
+    answer.await.map_err(|_| failed())
+}
+
+/// The leader takes a batch, a part in each turn of its thread.
+pub(super) async fn take_batch(call: Call, request: RelayRequest) -> Result<RelayResponse, Status> {
+    if request.heartbeats.len() > RELAY_BATCH_MAX.0 {
+        return Err(refuse(invalid(format!(
+            "a batch has at most {} heartbeats",
+            RELAY_BATCH_MAX.0
+        ))));
+    }
+    let (mut rest, mut response) = ((0..).zip(request.heartbeats).peekable(), RelayResponse::default());
+    loop {
+        let part: Vec<(u32, RelayedHeartbeat)> = rest.by_ref().take(RELAY_TURN_MAX).collect();
+        let card = call.calls.succession().card_bytes();
+        let answers = call.look(move |world, _| {
+            world.check_leads()?;
+            Ok(Vec::from_iter(part.into_iter().filter_map(|(place, relayed)| {
+                let access = world
+                    .admit(&Caller::decode(&mut Reader::new(&relayed.caller)).ok()?)
+                    .ok()?;
+                access.check(Rpc::Heartbeat).ok()?;
+                Some((
+                    place,
+                    take_heartbeat(world, &access, &relayed.request?, card.clone()).ok()?,
+                ))
+            })))
+        });
+        response.answers.extend(answers.await?);
+        if rest.peek().is_none() {
+            metrics::counter!("cairn_meta_heartbeats_relayed_total").increment(response.answers.len() as u64);
+            return Ok(response);
+        }
+    }
+}
+
+/// The living follower that shall relay a node's heartbeats. A small cluster needs none, and saves the delay.
+pub(super) fn relay_of(world: &World<'_>, node: NodeId) -> Option<String> {
+    let members = world.state.members();
+    let place = mark([node.0]).checked_rem(members.len() as u64)?;
+    let (id, member) = members.iter().nth(place as usize)?;
+    let is_able = *id != world.status.id && world.soft.is_member_alive(*id, world.now);
+    (is_able && world.state.nodes().len() >= RELAY_NODES_MIN).then(|| member.address.clone())
+}

@@ -1,0 +1,182 @@
+//! Which groups and volumes a round of healing visits, and the survey of more trouble than one call may visit.
+//!
+//! A round visits what is under way, the most urgent groups that are known, and the next part of all the rest. So the
+//! groups with the fewest replicas come first after one survey, and those beyond help keep nobody waiting for ever.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeSet, BinaryHeap};
+
+use cairn_proto::ids::{GroupId, GroupIndex, VolumeId};
+use cairn_proto::time::Time;
+
+use super::condition::{Conditions, Survey, VolumeCondition};
+use super::decide::{HealSettings, Standings, urgency};
+use super::view::View;
+use crate::limits::{SPARE_SEARCHES_MAX, SURVEY_VOLUMES_MAX, TROUBLED_MAX};
+use crate::state::State;
+use crate::state::watchlist::Sweep;
+
+#[derive(Debug, Default)]
+pub(super) struct Backlog {
+    troubled: Sweep<GroupId>,
+    unsettled: Sweep<VolumeId>,
+    damaged: Sweep<VolumeId>,
+    pub(super) paused: Sweep<VolumeId>,
+    /// Groups for which the leader can do something, by the replicas that they have.
+    urgent: BTreeSet<(usize, GroupId)>,
+    /// Volumes that need a repair worker and have found no free node, by rank.
+    pub(super) waiting: Vec<VolumeId>,
+    /// The survey under way: where it goes on, how many spares it may still search, and what it has found.
+    open: Option<(VolumeId, usize, Survey)>,
+    /// The last complete one.
+    pub(super) survey: Option<Survey>,
+}
+
+type Keys<'a, K> = Box<dyn Iterator<Item = K> + 'a>;
+
+/// The keys of ordered lists, in order, each once.
+fn merged<'a, K: Ord + Copy>(mut lists: Vec<Keys<'a, K>>) -> impl Iterator<Item = K> + use<'a, K> {
+    let heads = lists
+        .iter_mut()
+        .enumerate()
+        .filter_map(|(at, list)| Some(Reverse((list.next()?, at))));
+    let (mut heads, mut last) = (BinaryHeap::from_iter(heads), None);
+    let all = std::iter::from_fn(move || {
+        let Reverse((key, at)) = heads.pop()?;
+        heads.extend(lists[at].next().map(|next| Reverse((next, at))));
+        Some(key)
+    });
+    all.filter(move |key| last.replace(*key) != Some(*key))
+}
+
+impl Standings {
+    /// The groups that may need healing: those that are not whole, name a device that is not well, or have a replica
+    /// that refuses.
+    pub(super) fn troubled_from<'a>(&'a self, state: &'a State, from: GroupId) -> impl Iterator<Item = GroupId> + 'a {
+        let mut lists: Vec<Keys<'a, GroupId>> = vec![
+            Box::new(state.groups_not_whole().range(from..).copied()),
+            Box::new(self.refusing.iter().map(|(id, _)| *id).filter(move |id| *id >= from)),
+        ];
+        for device in self.unwell.keys() {
+            lists.push(Box::new(state.groups_on(device).range(from..).copied()));
+        }
+        merged(lists)
+    }
+
+    /// The volumes that may add anything but whole groups to the sums of a survey.
+    pub(super) fn suspects<'a>(
+        &'a self,
+        state: &'a State,
+        view: &'a View,
+        from: VolumeId,
+    ) -> impl Iterator<Item = VolumeId> + 'a {
+        let first = GroupId {
+            volume: from,
+            index: GroupIndex(0),
+        };
+        merged(vec![
+            Box::new(self.troubled_from(state, first).map(|id| id.volume)),
+            Box::new(view.damage.range(from..).map(|(id, _)| *id)),
+            Box::new(view.with_trouble.range(from..).copied()),
+            Box::new(state.watchlist().in_repair.range(from..).copied()),
+        ])
+    }
+
+    /// Whether there is more trouble than one call may visit.
+    pub(super) fn has_backlog(&self, state: &State, view: &View) -> bool {
+        self.suspects(state, view, VolumeId(0)).nth(TROUBLED_MAX).is_some()
+    }
+}
+
+impl View {
+    /// The groups that this round visits.
+    pub(super) fn next_groups(&mut self, state: &State, standings: &Standings, now: Time) -> BTreeSet<GroupId> {
+        let mut groups = BTreeSet::from_iter(
+            standings
+                .troubled_from(state, GroupId::default())
+                .take(TROUBLED_MAX + 1),
+        );
+        let urgent = std::mem::take(&mut self.backlog.urgent);
+        if groups.len() > TROUBLED_MAX {
+            groups = BTreeSet::from_iter(self.backlog.troubled.next(|from| standings.troubled_from(state, from)));
+            groups.extend(urgent.into_iter().map(|(_, id)| id));
+            groups
+                .iter()
+                .for_each(|id| self.note_urgency(state, standings, *id, now));
+            groups.extend(state.groups_under_way());
+        }
+        self.visits += groups.len() as u64;
+        groups
+    }
+
+    fn note_urgency(&mut self, state: &State, standings: &Standings, id: GroupId, now: Time) {
+        let copies = urgency(state, self, standings, id, now);
+        self.backlog.urgent.extend(copies.map(|copies| (copies, id)));
+        if self.backlog.urgent.len() > SURVEY_VOLUMES_MAX {
+            self.backlog.urgent.pop_last();
+        }
+    }
+
+    /// The volumes that this round visits, beside those of its groups.
+    pub(super) fn next_volumes(&mut self, state: &State, now: Time) -> BTreeSet<VolumeId> {
+        let mut volumes = BTreeSet::from_iter(self.next_unconfirmed(state, now));
+        volumes.extend(self.backlog.unsettled.next_of(&state.watchlist().unsettled));
+        volumes.extend(
+            self.backlog
+                .damaged
+                .next(|from| self.damage.range(from..).map(|(id, _)| *id)),
+        );
+        volumes.extend(self.backlog.waiting.drain(..));
+        volumes.extend(self.tasks.keys().chain(self.chores.wanted()));
+        volumes.retain(|id| state.volumes().contains_key(id));
+        self.visits += volumes.len() as u64;
+        volumes
+    }
+
+    /// Takes one step of the survey. Returns false if there is so little trouble that none is needed.
+    pub fn survey_on(
+        &mut self,
+        state: &State,
+        now: Time,
+        settings: &HealSettings,
+        complete: impl Fn(&View, &mut VolumeCondition),
+    ) -> bool {
+        let (from, searches, mut survey) =
+            self.backlog
+                .open
+                .take()
+                .unwrap_or((VolumeId(0), SPARE_SEARCHES_MAX, Survey::default()));
+        let mut conditions = Conditions::new(state, self, now, settings);
+        if !conditions.standings.has_backlog(state, self) {
+            self.backlog.survey = None;
+            return false;
+        }
+        conditions.spare_searches = searches;
+        let mut volumes = Vec::from_iter(
+            conditions
+                .standings
+                .suspects(state, self, from)
+                .take(SURVEY_VOLUMES_MAX + 1),
+        );
+        let next = volumes.get(SURVEY_VOLUMES_MAX).copied();
+        volumes.truncate(SURVEY_VOLUMES_MAX);
+        conditions.add_to(&mut survey, &volumes, complete);
+        survey.unwell.truncate(SURVEY_VOLUMES_MAX);
+        let Conditions {
+            standings,
+            spare_searches,
+            ..
+        } = { conditions };
+        self.visits += volumes.len() as u64;
+        for volume in volumes {
+            for (index, _) in state.groups_of(volume) {
+                self.note_urgency(state, &standings, GroupId { volume, index }, now);
+            }
+        }
+        match next {
+            Some(next) => self.backlog.open = Some((next, spare_searches, survey)),
+            None => self.backlog.survey = Some(survey),
+        }
+        true
+    }
+}

@@ -1,0 +1,169 @@
+//! Reports of healthy volumes, for which one digest of their client stands (rule H2).
+//!
+//! The leader adds up the marks of the reports to which it has no advice. It takes a mark out when it gets some. Then
+//! the sums differ, and the client reports each volume, as it does when it gets no answer.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use cairn_proto::ids::{ClientId, Epoch, GroupId, Revision, VolumeId};
+use cairn_proto::time::Time;
+
+use super::view::{AttachmentReport, View};
+use crate::limits::{COMMAND_SILENCE_MS, SWEEP_MAX};
+use crate::state::State;
+use crate::state::watchlist::Client;
+
+/// What is kept of a report in place of its groups.
+#[derive(Clone, Debug)]
+pub(super) struct Healthy {
+    epochs: Vec<Epoch>,
+    revision: Revision,
+    /// While it counts in a sum.
+    mark: Option<(Client, u64)>,
+}
+
+/// The marks of one client.
+#[derive(Debug, Default)]
+pub(super) struct Sum {
+    marks: u64,
+    count: usize,
+    /// When the client last had the same sum.
+    confirmed: Option<Time>,
+}
+
+impl Healthy {
+    /// Whether its holder has nothing to learn.
+    fn is_current(&self, id: VolumeId, state: &State) -> bool {
+        let volume = state.volumes().get(&id);
+        volume.is_some_and(|it| it.is_held_for_guest() && !it.unclaimed && it.revision <= self.revision)
+            && state.groups_of(id).map(|(_, group)| &group.epoch).eq(&self.epochs)
+            && !state
+                .groups_of(id)
+                .flat_map(|(_, group)| group.named())
+                .any(|device| state.is_rotating(device))
+    }
+}
+
+impl View {
+    /// Takes a report with its mark, and the revision of the descriptor that its holder has.
+    pub fn heard_marked(
+        &mut self,
+        id: VolumeId,
+        report: AttachmentReport,
+        (mark, revision): (u64, Revision),
+        state: &State,
+        now: Time,
+    ) {
+        let epochs = report.groups.values().map(|group| group.epoch).collect();
+        let mut healthy = Healthy {
+            epochs,
+            revision,
+            mark: None,
+        };
+        if self.heard_attachment(id, report, state, now)
+            && mark != 0
+            && !self.with_trouble.contains(&id)
+            && healthy.is_current(id, state)
+            && let (Some(known), Some(client)) = (self.attachments.get_mut(&id), state.volumes()[&id].client())
+        {
+            let sum = self.sums.entry(client.clone()).or_default();
+            (sum.marks, sum.count) = (sum.marks.wrapping_add(mark), sum.count + 1);
+            healthy.mark = Some((client, mark));
+            (known.healthy, known.report.groups, known.rates) = (Some(healthy), BTreeMap::new(), BTreeMap::new());
+        }
+    }
+
+    /// Takes the digest of a client, and returns the leader's own.
+    pub fn heard_digest(&mut self, principal: &str, client: ClientId, digest: u64, now: Time) -> u64 {
+        let Some(sum) = self.sums.get_mut(&(client, principal.to_string())) else {
+            return 0;
+        };
+        if sum.marks == digest {
+            sum.confirmed = Some(now);
+        }
+        sum.marks
+    }
+
+    /// When the holder of a volume last reported it, by itself or in a digest.
+    pub(super) fn reported_at(&self, id: VolumeId) -> Option<Time> {
+        let known = self.attachments.get(&id)?;
+        let mark = known.healthy.as_ref().and_then(|healthy| healthy.mark.as_ref());
+        Some(known.heard).max(mark.and_then(|(client, _)| self.sums[client].confirmed))
+    }
+
+    /// The epoch in which the last report has called the group healthy, if only that is kept of it.
+    pub(super) fn healthy_in(&self, id: GroupId) -> Option<Epoch> {
+        let healthy = self.attachments.get(&id.volume)?.healthy.as_ref()?;
+        healthy.epochs.get(usize::from(id.index.0)).copied()
+    }
+
+    /// Takes the volume out of its client's sum.
+    pub(super) fn unmark(&mut self, id: VolumeId) {
+        let Some(known) = self.attachments.get_mut(&id) else {
+            return;
+        };
+        let Some((client, mark)) = known.healthy.as_mut().and_then(|healthy| healthy.mark.take()) else {
+            return;
+        };
+        let sum = self.sums.get_mut(&client).expect("the mark was added");
+        (sum.marks, sum.count) = (sum.marks.wrapping_sub(mark), sum.count - 1);
+        known.heard = known.heard.max(sum.confirmed.unwrap_or_default());
+        if sum.count == 0 {
+            self.sums.remove(&client);
+        }
+    }
+
+    /// The volume or one of its groups has changed.
+    pub(super) fn recheck_mark(&mut self, id: VolumeId, state: &State) {
+        let healthy = self.attachments.get(&id).and_then(|known| known.healthy.as_ref());
+        if healthy.is_some_and(|healthy| !healthy.is_current(id, state)) {
+            self.unmark(id);
+        }
+    }
+
+    /// Panics unless each mark is of a current report, and the sums are those of the marks.
+    pub(super) fn check_marks(&self, state: &State) {
+        let mut total = 0u64;
+        for (id, healthy) in self
+            .attachments
+            .iter()
+            .filter_map(|(id, it)| Some((id, it.healthy.as_ref()?)))
+        {
+            if let Some((_, mark)) = healthy.mark {
+                assert!(
+                    healthy.is_current(*id, state),
+                    "rule H2: a digest hides news of volume {id}"
+                );
+                total = total.wrapping_add(mark);
+            }
+        }
+        assert_eq!(
+            total,
+            self.sums.values().map(|sum| sum.marks).fold(0, u64::wrapping_add)
+        );
+    }
+
+    /// The next volumes of clients whose digests do not cover all that they hold. Their guests may be dead.
+    pub(super) fn next_unconfirmed(&mut self, state: &State, now: Time) -> Vec<VolumeId> {
+        let (first, from) = self.unconfirmed_from.take().unwrap_or_default();
+        let is_fresh = |at| now.saturating_since(at) < Duration::from_millis(COMMAND_SILENCE_MS);
+        let (mut sums, mut volumes) = (super::cursor::Cursor::new(&self.sums), Vec::new());
+        for (client, held) in state.watchlist().clients.range(&first..) {
+            if sums
+                .seek(client)
+                .is_some_and(|sum| sum.count == held.volumes.len() && sum.confirmed.is_some_and(is_fresh))
+            {
+                continue;
+            }
+            for id in held.volumes.range(if *client == first { from } else { VolumeId(0) }..) {
+                if volumes.len() == SWEEP_MAX {
+                    self.unconfirmed_from = Some((client.clone(), *id));
+                    return volumes;
+                }
+                volumes.push(*id);
+            }
+        }
+        volumes
+    }
+}

@@ -1,0 +1,124 @@
+//! Keeps the view in step with the state. The work follows what has changed, not what there is.
+
+use cairn_proto::ids::{DeviceId, VolumeId};
+use cairn_proto::time::Time;
+
+use super::view::View;
+use crate::state::model::{State, Volume};
+
+/// What must stay as it is for a silence to count.
+fn grant_of(volume: &Volume) -> impl Eq + use<> {
+    let is_held = volume.holder.is_some();
+    (
+        volume.generation,
+        is_held,
+        volume.unclaimed,
+        is_held || volume.replicas_equal,
+    )
+}
+
+impl View {
+    /// Notes new grants. Forgets volumes, devices and nodes that don't exist any more, and what was said of older
+    /// attachments.
+    pub(crate) fn follow(&mut self, state: &State, now: Time) {
+        let (old, since) = self.followed.take().unwrap_or_else(|| (state.clone(), now));
+        self.followed = Some((state.clone(), since));
+        // A volume may have come, been reported and gone between two calls.
+        for id in std::mem::take(&mut self.unfollowed) {
+            self.follow_volume(id, state);
+        }
+        for (id, old, new) in state.volumes().changes_since(old.volumes()) {
+            if new.is_none_or(|new| new.is_at_rest() && !new.unclaimed) {
+                self.grants.remove(id);
+            } else if old.map(grant_of) != new.map(grant_of) {
+                self.grants.insert(*id, now);
+            }
+            self.follow_volume(*id, state);
+        }
+        for (id, old, new) in state.groups().changes_since(old.groups()) {
+            self.recheck_mark(id.volume, state);
+            let has_left = |device: &&DeviceId| new.is_none_or(|new| new.named().all(|named| named != *device));
+            for device in old.into_iter().flat_map(|old| old.named()).filter(has_left) {
+                *self.dismissals.entry(*device).or_default() += 1;
+            }
+        }
+        self.follow_devices(&old, state);
+        self.follow_late(state, now);
+        if state.checks_itself() {
+            self.check_marks(state);
+            for (id, known) in &self.attachments {
+                assert_eq!(
+                    state.generation_of(*id),
+                    Some(known.report.generation),
+                    "an old report of volume {id} is kept"
+                );
+            }
+        }
+    }
+
+    fn follow_volume(&mut self, id: VolumeId, state: &State) {
+        self.visits += 1;
+        let generation = state.volumes().get(&id).map(|volume| volume.generation);
+        if self
+            .attachment(id)
+            .is_some_and(|report| Some(report.generation) != generation)
+        {
+            self.forget_attachment(id);
+        }
+        self.recheck_mark(id, state);
+        if generation.is_none() {
+            self.held_until.remove(&id);
+            self.paused.remove(&id);
+            self.damage.remove(&id);
+        }
+    }
+
+    fn follow_devices(&mut self, old: &State, state: &State) {
+        let mut rekeyed = Vec::new();
+        for (id, old, new) in state.devices().changes_since(old.devices()) {
+            if new.is_none() {
+                self.devices.remove(id);
+                self.left.remove(id);
+                self.dismissals.remove(id);
+            } else if old.map(|it| &it.principal) != new.map(|it| &it.principal) {
+                rekeyed.push(id);
+            }
+        }
+        for (name, old, new) in state.principals.changes_since(&old.principals) {
+            if new.is_some_and(|new| new.old_key.is_some() && old.is_none_or(|old| old.keys().ne(new.keys()))) {
+                rekeyed.extend(state.lookup().devices_by_principal.of(name));
+            }
+        }
+        for group in rekeyed.into_iter().flat_map(|device| state.groups_on(device)) {
+            self.unmark(group.volume);
+        }
+        for (id, ..) in state
+            .nodes()
+            .changes_since(old.nodes())
+            .filter(|(.., new)| new.is_none())
+        {
+            self.nodes.remove(id);
+            self.goodbyes.remove(id);
+            self.held.remove(id);
+            self.heard_damaged(*id, [], state);
+        }
+    }
+
+    /// Whether the next [`follow`](Self::follow) finds each change of this volume.
+    pub(super) fn follows(&self, id: VolumeId) -> bool {
+        self.followed
+            .as_ref()
+            .is_some_and(|(state, _)| state.volumes().contains_key(&id))
+    }
+
+    /// Since when this leader knows the volume's last grant or release. `None` before it has looked.
+    pub(super) fn known_since(&self, id: VolumeId, volume: &Volume) -> Option<Time> {
+        let (followed, since) = self.followed.as_ref()?;
+        (grant_of(followed.volumes().get(&id)?) == grant_of(volume)).then(|| *self.grants.get(&id).unwrap_or(since))
+    }
+
+    /// How often a group has ceased to name the device. Each time it may have a replica to drop.
+    pub(crate) fn dismissals(&self, device: &DeviceId) -> u64 {
+        self.dismissals.get(device).copied().unwrap_or(0)
+    }
+}

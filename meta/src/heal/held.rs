@@ -1,0 +1,122 @@
+//! The leader's copies of the nodes' lists of living attachments (rule H1). `cairn_api::held` is the other side.
+//!
+//! That a copy lacks an attachment means nothing unless the node's digests confirm the copy. *Why:* 1. A guest is cut
+//! off from meta, and writes on. 2. A new leader has empty copies. It hears heartbeats that say "no change", and its
+//! answers are lost. 3. After a minute it has heard all members, and none has named the guest. 4. The guest is fenced.
+
+use std::time::Duration;
+
+use cairn_api::held::digest;
+use cairn_api::internal::{HeldChanges, HeldVolume};
+use cairn_proto::ids::{Generation, NodeId, VolumeId};
+use cairn_proto::message::Holder;
+use cairn_proto::planted::Planted;
+use cairn_proto::time::Time;
+
+use super::view::View;
+use crate::limits::{HELD_VOLUMES_MAX, HOLDER_SILENCE_MS, NODE_SILENCE_MS};
+use crate::state::State;
+
+/// The copy of one node's list.
+#[derive(Debug, Default)]
+pub(super) struct HeldList {
+    /// Sorted.
+    held: Vec<Holder>,
+    digest: u64,
+    heard: Time,
+    /// When a heartbeat last had another digest.
+    doubted: Option<Time>,
+}
+
+impl HeldList {
+    fn has(&self, holder: &Holder) -> bool {
+        self.held.binary_search(holder).is_ok()
+    }
+
+    /// Returns what has left the list.
+    fn apply(&mut self, changes: &HeldChanges, len_max: usize) -> Vec<Holder> {
+        let removed = sorted(&changes.removed);
+        let stays = |holder: &&Holder| changes.base != 0 && removed.binary_search(holder).is_err();
+        let (mut held, mut gone): (Vec<Holder>, _) = self.held.iter().partition(stays);
+        held.extend(
+            sorted(&changes.added)
+                .into_iter()
+                .take(len_max.saturating_sub(held.len())),
+        );
+        held.sort();
+        held.dedup();
+        held.shrink_to_fit();
+        (self.digest, self.held) = (digest(&held), held);
+        gone.retain(|holder| !self.has(holder));
+        gone
+    }
+}
+
+fn sorted(told: &[HeldVolume]) -> Vec<Holder> {
+    let known = |it: &HeldVolume| {
+        Some(Holder {
+            volume: VolumeId(it.volume_id),
+            generation: Generation::new(it.generation)?,
+        })
+    };
+    let mut holders = Vec::from_iter(told.iter().filter_map(known));
+    holders.sort_unstable();
+    holders
+}
+
+impl View {
+    /// Takes what a heartbeat says of living attachments. Returns the digest of the copy, for the answer.
+    pub fn heard_held(&mut self, node: NodeId, changes: &HeldChanges, state: &State, now: Time) -> u64 {
+        let list = self.held.entry(node).or_default();
+        if list.digest != changes.digest && [0, list.digest].contains(&changes.base) {
+            // Devices of one node may know different generations of a volume.
+            let len_max = 2 * (state.volumes().len() + state.found().len()) + HELD_VOLUMES_MAX;
+            for gone in list.apply(changes, len_max) {
+                if state.generation_of(gone.volume) == Some(gone.generation) {
+                    let last = (gone.generation, list.heard);
+                    let known = self.held_until.entry(gone.volume).or_insert(last);
+                    *known = last.max(*known);
+                }
+            }
+        }
+        list.heard = now;
+        if list.digest != changes.digest && !self.planted.is(Planted::DigestUnchecked) {
+            list.doubted = Some(now);
+        }
+        list.digest
+    }
+
+    /// Whether the node may have had an attachment in the last minute that this leader has not learnt of.
+    pub(super) fn doubts(&self, node: NodeId, now: Time) -> bool {
+        let doubted = self.held.get(&node).and_then(|list| list.doubted);
+        doubted.is_some_and(|at| now.saturating_since(at) < Duration::from_millis(HOLDER_SILENCE_MS))
+    }
+
+    /// Whether this leader is sure that the node does not have the attachment.
+    pub fn rules_out(&self, node: NodeId, holder: &Holder, now: Time) -> bool {
+        !self.doubts(node, now) && !self.held.get(&node).is_some_and(|list| list.has(holder))
+    }
+
+    /// Whether a node of the volume has had a living connection with its last generation within this time.
+    pub(super) fn was_held(&self, volume: VolumeId, within_ms: u64, state: &State, now: Time) -> bool {
+        let Some(generation) = state.generation_of(volume) else {
+            return false;
+        };
+        let is_recent = |at| now.saturating_since(at) < Duration::from_millis(within_ms);
+        let served = state.groups_of(volume).flat_map(|(_, group)| group.named()).copied();
+        let found = state.found().get(&volume).into_iter().flat_map(|found| found.named());
+        let mut lists = served
+            .chain(found)
+            .filter_map(|id| self.held.get(&state.devices().get(&id)?.node));
+        lists.any(|list| is_recent(list.heard) && list.has(&Holder { volume, generation }))
+            || self
+                .held_until
+                .get(&volume)
+                .is_some_and(|(shown, at)| *shown == generation && is_recent(*at))
+    }
+
+    /// Whether a node has just said that a client with the volume's last generation is connected.
+    pub fn is_held(&self, volume: VolumeId, state: &State, now: Time) -> bool {
+        self.was_held(volume, NODE_SILENCE_MS, state, now)
+    }
+}

@@ -1,0 +1,154 @@
+//! The records that periodic work and `Status` must visit, so that they visit no others. Derived, not encoded.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use cairn_proto::ids::{ClientId, DeviceId, Layer, VolumeId};
+
+use crate::limits::SWEEP_MAX;
+use crate::state::map::{Map, Set};
+use crate::state::model::{State, Volume};
+
+/// A client and its principal. Another principal may claim the same id.
+pub(crate) type Client = (ClientId, String);
+
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Watchlist {
+    /// All holders but repair workers.
+    pub(crate) clients: Map<Client, Attached>,
+    /// They may need a repair worker, though their groups are whole and no guest has died.
+    pub(crate) unsettled: Set<VolumeId>,
+    /// A repair worker holds them.
+    pub(crate) in_repair: Set<VolumeId>,
+    /// A command is at work on them, or has left them.
+    pub(crate) unfinished: Set<VolumeId>,
+    pub(crate) unclaimed: Set<VolumeId>,
+    /// They are in the trash, or have snapshots that go by themselves.
+    pub(crate) ageing: Set<VolumeId>,
+    /// They have schedules of their own.
+    pub(crate) scheduled: Set<VolumeId>,
+    /// The same, or they have labels.
+    pub(crate) schedulable: Set<VolumeId>,
+    /// By the snapshot that they come from.
+    pub(crate) clones: Map<(VolumeId, Layer), BTreeSet<VolumeId>>,
+    /// Principals with two keys.
+    pub(crate) rotating: Set<String>,
+}
+
+/// What one client holds.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Attached {
+    pub(crate) volumes: BTreeSet<VolumeId>,
+    /// How many of them each tenant has.
+    pub(crate) tenants: BTreeMap<String, u64>,
+}
+
+type Change<'a> = (&'a VolumeId, Option<&'a Volume>, Option<&'a Volume>);
+
+impl Watchlist {
+    pub(super) fn follow(&mut self, change: Change<'_>) {
+        let follow = |set: &mut Set<VolumeId>, belongs| super::lookup::follow_set(set, change, belongs);
+        follow(&mut self.unsettled, |it| {
+            let has_work = !it.replicas_equal || it.history.flatten || it.history.is_untold();
+            it.is_evicted() || it.history.import.is_some() || (has_work && !it.is_held_for_guest())
+        });
+        follow(&mut self.in_repair, |it| {
+            it.holder.as_ref().is_some_and(|holder| holder.repair_worker)
+        });
+        follow(&mut self.unfinished, |it| {
+            it.trash.is_none() && (it.history.import.is_some() || it.is_partial())
+        });
+        follow(&mut self.unclaimed, |it| it.unclaimed);
+        follow(&mut self.ageing, |it| {
+            let mut snapshots = it.history.snapshots.values();
+            it.trash.is_some() || snapshots.any(|it| it.expires_ms.is_some() || !it.schedule.is_empty())
+        });
+        follow(&mut self.scheduled, |it| !it.notes.schedules.is_empty());
+        follow(&mut self.schedulable, |it| {
+            !it.notes.schedules.is_empty() || !it.notes.labels.is_empty()
+        });
+        self.follow_clone(change);
+        self.follow_client(change);
+    }
+
+    fn follow_clone(&mut self, (id, old, new): Change<'_>) {
+        let [old, new] = [old, new].map(|volume| volume?.history.origin.map(|it| (it.volume, it.layer)));
+        if old == new {
+            return;
+        }
+        if let Some(origin) = old
+            && self
+                .clones
+                .get_mut(&origin)
+                .is_some_and(|all| all.remove(id) && all.is_empty())
+        {
+            self.clones.remove(&origin);
+        }
+        if let Some(origin) = new {
+            self.clones.get_or_insert_with(origin, BTreeSet::new).insert(*id);
+        }
+    }
+
+    fn follow_client(&mut self, (id, old, new): Change<'_>) {
+        let [old, new] = [old, new].map(|volume| Some((volume?.client()?, &volume?.tenant)));
+        if old == new {
+            return;
+        }
+        if let Some((client, tenant)) = old {
+            let held = self.clients.get_mut(&client).expect("the volume was added");
+            held.volumes.remove(id);
+            let left = held.tenants.remove_entry(tenant).filter(|(_, count)| *count > 1);
+            held.tenants.extend(left.map(|(tenant, count)| (tenant, count - 1)));
+            if held.volumes.is_empty() {
+                self.clients.remove(&client);
+            }
+        }
+        if let Some((client, tenant)) = new {
+            let held = self.clients.get_or_insert_with(client, Attached::default);
+            held.volumes.insert(*id);
+            *held.tenants.entry(tenant.clone()).or_default() += 1;
+        }
+    }
+}
+
+impl Volume {
+    /// Its holder, unless that is a repair worker.
+    pub(crate) fn client(&self) -> Option<Client> {
+        let holder = self.holder.as_ref().filter(|holder| !holder.repair_worker)?;
+        Some((holder.client, holder.principal.clone()))
+    }
+
+    /// Whether it has the name under which a command fills a new volume.
+    pub(crate) fn is_partial(&self) -> bool {
+        self.name.ends_with(".copying") || self.name.contains(".importing-")
+    }
+}
+
+impl State {
+    pub(crate) fn watchlist(&self) -> &Watchlist {
+        &self.lookup().watchlist
+    }
+
+    /// Whether the node of the device has two keys.
+    pub(crate) fn is_rotating(&self, device: &DeviceId) -> bool {
+        let rotating = &self.watchlist().rotating;
+        !rotating.is_empty() && rotating.contains(&self.devices[device].principal)
+    }
+}
+
+/// Goes round an ordered collection, [`SWEEP_MAX`] keys at a time. It visits all of a smaller one each time.
+#[derive(Debug, Default)]
+pub(crate) struct Sweep<K>(K);
+
+impl<K: Ord + Copy + Default> Sweep<K> {
+    /// The next keys. `from` lists those that are not below a key.
+    pub(crate) fn next<I: Iterator<Item = K>>(&mut self, from: impl FnOnce(K) -> I) -> Vec<K> {
+        let mut keys = from(self.0).fuse();
+        let page = keys.by_ref().take(SWEEP_MAX).collect();
+        self.0 = keys.next().unwrap_or_default();
+        page
+    }
+
+    pub(crate) fn next_of(&mut self, set: &Set<K>) -> Vec<K> {
+        self.next(|from| set.range(from..).copied())
+    }
+}

@@ -1,15 +1,15 @@
 //! Backups of the metadata: the state and its time in one file. A backup holds no secret key.
 //!
-//! `b"CAIRNBAK"`, `u16` format, `u64` Unix time in milliseconds, the state as in a snapshot, and a `u32` CRC-32.
+//! A stream of parts with the magic `CAIRNBAK` and the Unix time in milliseconds, then the state as in a snapshot.
 
-use std::io::Read as _;
+use std::io::{self, Read, Write};
 use std::path::Path;
 
-use cairn_proto::codec::Put as _;
-
 use crate::state::State;
+use crate::state::parts::{PartReader, PartWriter};
+use crate::state::snapshot::StateError;
 
-const HEAD: &[u8; 10] = b"CAIRNBAK\x01\0";
+const HEAD: &[u8; 8] = b"CAIRNBAK";
 
 /// The state of a cluster at one time.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -21,29 +21,34 @@ pub struct Backup {
 }
 
 impl Backup {
-    /// The content of a backup file.
-    pub fn encode(state: &State, time_ms: u64) -> Vec<u8> {
-        let mut bytes = [&HEAD[..], &time_ms.to_le_bytes(), &state.encode()].concat();
-        bytes.put_u32(crc32fast::hash(&bytes));
-        bytes
+    /// Writes the content of a backup file.
+    pub(crate) fn write(&self, out: &mut dyn Write) -> io::Result<()> {
+        let mut head = PartWriter::new(out, HEAD)?;
+        head.record(&self.time_ms)?;
+        head.finish()?;
+        self.state.write(out)
     }
 
     /// Reads the content of a backup file.
     ///
     /// # Errors
     /// It is something else, or damaged; in words.
-    pub fn decode(bytes: &[u8]) -> Result<Backup, String> {
-        let rest = bytes
-            .strip_prefix(HEAD)
-            .ok_or("this is no backup that this version of Cairn can read")?;
-        let parts = rest
-            .split_first_chunk()
-            .and_then(|(time, rest)| Some((time, rest.split_last_chunk()?)));
-        let whole = parts.filter(|(_, (_, sum))| crc32fast::hash(&bytes[..bytes.len() - 4]).to_le_bytes() == **sum);
-        let (time, (state, _)) = whole.ok_or("the backup is damaged: its checksum does not match")?;
-        Ok(Backup {
-            time_ms: u64::from_le_bytes(*time),
-            state: State::decode(state).map_err(|error| error.to_string())?,
+    pub fn decode(mut bytes: &[u8]) -> Result<Backup, String> {
+        Backup::read(&mut bytes)
+    }
+
+    fn read(input: &mut dyn Read) -> Result<Backup, String> {
+        let mut read = || {
+            let mut head = PartReader::new(input, HEAD)?;
+            let time_ms = head.record()?;
+            head.finish()?;
+            State::read(input).map(|state| Backup { time_ms, state })
+        };
+        read().map_err(|error| match error {
+            StateError::NotAState => "this is no backup that this version of Cairn can read".to_string(),
+            StateError::Checksum => "the backup is damaged: its checksum does not match".to_string(),
+            StateError::Damaged(why) => format!("the backup is damaged: {why}"),
+            other => other.to_string(),
         })
     }
 
@@ -61,9 +66,9 @@ impl Backup {
     /// # Errors
     /// As [`decode`](Self::decode), or the file can't be read.
     pub fn load(path: &Path) -> Result<Backup, String> {
-        let bytes = std::fs::read(path).map_err(|error| error.to_string());
-        bytes
-            .and_then(|bytes| Backup::decode(&bytes))
+        std::fs::File::open(path)
+            .map_err(|error| error.to_string())
+            .and_then(|mut file| Backup::read(&mut file))
             .map_err(|why| format!("can't use {}: {why}", path.display()))
     }
 }
@@ -76,7 +81,8 @@ mod tests {
     #[test]
     fn a_damaged_or_short_backup_is_refused() {
         let state = Fixture::new(1).0;
-        let mut bytes = Backup::encode(&state, 7);
+        let (backup, mut bytes) = (Backup { time_ms: 7, state }, Vec::new());
+        backup.write(&mut bytes).unwrap();
         for at in 0..bytes.len() {
             bytes[at] ^= 1;
             assert!(
@@ -85,6 +91,6 @@ mod tests {
             );
             bytes[at] ^= 1;
         }
-        assert_eq!(Backup::decode(&bytes), Ok(Backup { time_ms: 7, state }));
+        assert_eq!(Backup::decode(&bytes), Ok(backup));
     }
 }

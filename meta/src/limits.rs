@@ -4,9 +4,9 @@ pub use cairn_api::limits::*;
 use cairn_proto::limits::{GROUPS_PER_VOLUME_MAX, MEMBERS_MAX, REPLICAS_MAX};
 
 /// Storage nodes of one cluster at the most.
-pub const NODES_MAX: usize = 1024;
+pub const NODES_MAX: usize = 5000;
 /// Devices of one cluster at the most, those that were replaced or removed included.
-pub const DEVICES_MAX: usize = 4096;
+pub const DEVICES_MAX: usize = 65_536;
 /// Devices of one node at the most.
 pub const DEVICES_PER_NODE_MAX: usize = 64;
 /// Metadata servers at the most.
@@ -25,6 +25,10 @@ pub const CHANGES_MAX: usize = GROUPS_PER_VOLUME_MAX as usize;
 pub const REPORTS_MAX: usize = 1024;
 /// Items of one page of an answer at the most.
 pub const PAGE_MAX: usize = 1000;
+/// Volumes that are not served, among which the last page of a list looks for those of the caller.
+pub const PAGE_VISITS_MAX: usize = 20_000;
+/// Groups that `explain stop` counts in search of more nodes that may stop. It names no further node then.
+pub const STOP_VISITS_MAX: usize = 50_000;
 /// Groups in one page of an inventory at the most.
 pub const INVENTORY_PAGE_MAX: usize = 4096;
 /// Distinct replica sets that one device takes part in, as far as placement can choose.
@@ -79,10 +83,18 @@ pub const TRASH_KEEP_MS_MAX: u64 = 366 * 86_400_000;
 
 /// Bytes of one encoded command at the most.
 pub const COMMAND_BYTES_MAX: usize = 512 << 10;
-/// Bytes of an encoded state at the most. Lost guests take up to 120 MiB of them, and so do labels.
-pub const STATE_BYTES_MAX: usize = 576 << 20;
-/// Bytes of one Raft message at the most: a snapshot and its frame.
-pub const RAFT_MESSAGE_BYTES_MAX: usize = STATE_BYTES_MAX + (1 << 20);
+/// A part of an encoded state ends when it has this many bytes.
+pub const PART_BYTES: usize = 1 << 20;
+/// Bytes of a part at the most. The largest record is a volume of which all others are clones.
+pub const PART_BYTES_MAX: usize = 64 << 20;
+/// A snapshot or a backup is flushed after this many bytes, so that a flush of the log never waits behind more.
+pub const UNSYNCED_BYTES_MAX: usize = 4 << 20;
+/// Pieces of a snapshot or a backup that wait between a thread and a connection.
+pub const PIECES_QUEUED_MAX: usize = 4;
+/// How long the sender or the receiver of such a piece waits for the other.
+pub const PIECE_TIMEOUT_MS: u64 = 30_000;
+/// Bytes of one Raft message at the most.
+pub const RAFT_MESSAGE_BYTES_MAX: usize = 16 << 20;
 /// Bytes of the entries of one append message, as Raft counts them. One entry may be larger.
 pub const APPEND_BYTES_MAX: u64 = 256 << 10;
 /// Append messages to one follower without an answer at the most.
@@ -104,6 +116,12 @@ pub const SNAPSHOT_ENTRIES: u64 = 4096;
 pub const SNAPSHOT_BYTES: u64 = 16 << 20;
 /// Entries that are kept behind a snapshot, so that a follower that is a little late needs none.
 pub const KEPT_ENTRIES: u64 = 1024;
+/// These three bounds count once more for each such part of the last snapshot.
+pub const SNAPSHOT_SCALE_BYTES: u64 = 128 << 20;
+/// While a follower loads a snapshot, the leader waits so many times longer with the next one.
+pub const SNAPSHOT_DELAY_FACTOR: u64 = 8;
+/// Entries that are dropped from the log in one step.
+pub const COMPACTION_ENTRIES_MAX: u64 = 256;
 
 /// Ticks between two heartbeats of the leader.
 pub const HEARTBEAT_TICKS: usize = 2;
@@ -193,7 +211,7 @@ pub const SPREAD_INTERVAL_MS: u64 = 10_000;
 /// Groups that are checked each time. The next time goes on behind them.
 pub const SPREAD_GROUPS_MAX: usize = 2048;
 /// Searches for a better place each time, multiplied by the devices of the cluster.
-pub const SPREAD_LOOKS_MAX: usize = DEVICES_MAX;
+pub const SPREAD_LOOKS_MAX: usize = 4096;
 /// For how long all that have a part in it must have been heard of without a pause: a device that goes to and fro
 /// between two nodes moves nothing.
 pub const SPREAD_STEADY_MS: u64 = 60_000;
@@ -253,6 +271,8 @@ pub const LATE_EPOCHS_MAX: u64 = 1 << 20;
 pub const START_DOUBT_MS: u64 = 60_000;
 /// The highest epoch that a report may name, so that no later one overflows.
 pub const EPOCH_MAX: u64 = 1 << 62;
+/// Missing devices that the status of a recovery lists at the most.
+pub const MISSING_LISTED_MAX: usize = 4096;
 /// Replicas of one group that a recovery remembers; the oldest go first.
 pub const FOUND_REPLICAS_MAX: usize = 64;
 /// How long a leader waits before it finishes a recovery: for any client, and for a holder that nodes still serve.
@@ -281,7 +301,7 @@ pub const MEMBER_BYTES_MAX: usize = 4 << 20;
 /// Bytes of one request that may be on their way.
 pub const RPC_WINDOW_BYTES: u32 = 64 << 10;
 /// Connections of known peers to one server at the most.
-pub const CONNECTIONS_MAX: usize = 16_384;
+pub const CONNECTIONS_MAX: usize = 65_536;
 /// How many of them one key may have.
 pub const CONNECTIONS_PER_KEY_MAX: usize = 256;
 /// How long a request may wait for its outcome.
@@ -314,7 +334,7 @@ pub const REFUSAL_LOG_INTERVAL_MS: u64 = 60_000;
 /// Pairs of caller and reason that are logged in that time. The metric counts all refusals.
 pub const REFUSED_CALLERS_MAX: usize = 1024;
 /// Snapshots and bookmarks of one cluster at the most.
-pub const SNAPSHOTS_MAX: usize = 50_000;
+pub const SNAPSHOTS_MAX: usize = 5_000_000;
 /// Bytes of all keys and values of a snapshot's labels at the most.
 pub const SNAPSHOT_LABEL_BYTES_MAX: usize = 512;
 /// How much of each device of a volume must be free for a new snapshot.
@@ -364,6 +384,7 @@ const _: () = assert!(
     STALE_MAX + 2 * MEMBERS_MAX < PLACEMENT_SAMPLE,
     "a full sample has a device that the group does not name"
 );
+const _: () = assert!(16 * VOLUMES_MAX < PART_BYTES_MAX);
 const _: () = assert!(KEPT_ENTRIES < SNAPSHOT_ENTRIES);
 const _: () = assert!(HEARTBEAT_TICKS < ELECTION_TICKS);
 const _: () = assert!(NODE_HEARTBEAT_MS as u64 * 3 < NODE_SILENCE_MS);

@@ -454,7 +454,10 @@ async fn catalogue(client: &MetaClient) -> Result<Vec<(String, VolumeId)>, MetaE
     loop {
         let after = names.last().map(|(name, _)| name.clone()).unwrap_or_default();
         let page = client
-            .list_volumes(admin::ListVolumesRequest { after, limit: 0 })
+            .list_volumes(admin::ListVolumesRequest {
+                after,
+                ..Default::default()
+            })
             .await
             .map_err(failed)?;
         let more = page.more && !page.volumes.is_empty() && names.len() <= LISTED_VOLUMES_MAX;

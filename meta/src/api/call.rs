@@ -1,6 +1,7 @@
 //! The way from a request to the driver. Services reach the state only through a [`Call`], which judges the caller.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -66,6 +67,7 @@ pub(crate) struct Calls {
     pub(super) authority: Arc<Authority>,
     pub(super) backups: Arc<Backups>,
     pub(super) relay: Arc<Relay>,
+    pub(super) dir: Arc<Path>,
     refusals: Arc<Mutex<Refusals>>,
 }
 
@@ -76,6 +78,7 @@ impl Calls {
         identity: Identity,
         authority: Authority,
         backups: Arc<Backups>,
+        dir: &Path,
     ) -> Calls {
         Calls {
             relay: Arc::new(Relay::new(identity.clone())),
@@ -84,6 +87,7 @@ impl Calls {
             identity,
             authority: Arc::new(authority),
             backups,
+            dir: dir.into(),
             refusals: Arc::default(),
         }
     }

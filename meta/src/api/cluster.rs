@@ -9,8 +9,9 @@ use super::recovery::{adopt_volume, discard_found, finish_recovery, get_recovery
 use super::{convert, status};
 use crate::api::convert::{page, to_event};
 use crate::backup::Backup;
-use crate::limits::{PIECE_BYTES_MAX, READY_ENTRIES};
+use crate::limits::READY_ENTRIES;
 use crate::server::driver::{World, unix_ms};
+use crate::server::streams;
 use crate::state::access::{Access, Rpc};
 use crate::state::{Refusal, command, events};
 
@@ -90,14 +91,18 @@ async fn change_settings(call: Call, request: ChangeSettingsRequest) -> Result<S
         .await
 }
 
-type Pieces = tokio_stream::Iter<std::vec::IntoIter<Result<BackupPiece, Status>>>;
+type Pieces = streams::Pieces<BackupPiece>;
 
 async fn backup(call: Call, _: BackupRequest) -> Result<Pieces, Status> {
-    let bytes = call.read(|world, _| Ok(Backup::encode(world.state, unix_ms()))).await?;
-    let pieces = bytes
-        .chunks(PIECE_BYTES_MAX)
-        .map(|data| Ok(BackupPiece { data: data.to_vec() }));
-    Ok(tokio_stream::iter(Vec::from_iter(pieces)))
+    let backup = call
+        .read(|world, _| {
+            Ok(Backup {
+                time_ms: unix_ms(),
+                state: world.state.clone(),
+            })
+        })
+        .await?;
+    Ok(streams::send(move |out| backup.write(out), |data| BackupPiece { data }))
 }
 
 async fn remove_member(

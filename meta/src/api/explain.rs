@@ -32,7 +32,10 @@ pub(crate) fn stop(
         .map(|uuid| device_named(state, uuid))
         .transpose()?;
     let stops = |id: &DeviceId| single == Some(*id) || nodes.contains(&state.devices()[id].node);
-    let mut outage = Outage::new(state, stops, |group, device| world.is_sound(group, device));
+    let devices = nodes.iter().flat_map(|node| state.devices_of(*node)).map(|(id, _)| *id);
+    let mut outage = Outage::new(state, devices.chain(single), |group, device| {
+        world.is_sound(group, device)
+    });
 
     let beside = members_beside(state);
     let members_of = |node: &NodeId| beside.get(node).cloned().unwrap_or_default();

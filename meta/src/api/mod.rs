@@ -29,6 +29,7 @@ pub(crate) mod convert;
 mod explain;
 pub(crate) mod internal;
 mod nodes;
+mod pages;
 mod recovery;
 mod remaining;
 mod snapshots;

@@ -1,6 +1,5 @@
 //! The service `Nodes`.
 
-use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
 
 use cairn_api::Code;
@@ -12,6 +11,7 @@ use super::call::{Call, refuse};
 use super::convert::{invalid, page, parse, to_device, to_node};
 use super::explain;
 use crate::limits::DEVICES_PER_NODE_MAX;
+use crate::limits::PAGE_MAX;
 use crate::server::driver::World;
 use crate::state::model::DeviceState;
 use crate::state::{Refusal, State, command};
@@ -53,32 +53,37 @@ fn devices<'a>(world: &'a World<'_>, after: Option<DeviceUuid>) -> impl Iterator
     let incarnation = Incarnation(u64::MAX);
     let after = after.map_or(Unbounded, |uuid| Excluded(DeviceId { uuid, incarnation }));
     let all = world.state.devices().range((after, Unbounded));
-    all.filter(|(_, device)| device.state != DeviceState::Removed)
-        .filter_map(|(id, _)| {
-            let groups = world
-                .state
-                .groups_on(id)
-                .iter()
-                .map(|group| &world.state.groups()[group]);
-            let groups = groups.filter(|group| group.in_sync.contains(id) || group.joining.contains(id));
-            Some(Device {
-                groups: groups.count() as u64,
-                ..to_device(id, world)?
-            })
-        })
+    all.filter_map(|(id, _)| listed_device(world, id))
+}
+
+/// `None` for a device that was removed.
+fn listed_device(world: &World<'_>, id: &DeviceId) -> Option<Device> {
+    (world.state.devices()[id].state != DeviceState::Removed).then_some(())?;
+    Some(Device {
+        groups: world.state.memberships(id),
+        ..to_device(id, world)?
+    })
 }
 
 async fn list_nodes(call: Call, request: ListNodesRequest) -> Result<ListNodesResponse, Status> {
     let read = call.read(move |world, _| {
-        let mut of_node: BTreeMap<u64, Vec<Device>> = BTreeMap::new();
-        for device in devices(world, None) {
-            of_node.entry(device.node_id).or_default().push(device);
-        }
         let mut found = world.state.nodes().range((Excluded(NodeId(request.after)), Unbounded));
-        let nodes = found.by_ref().take(page(request.limit));
-        let nodes = nodes.map(|(id, node)| to_node(*id, node, world, of_node.remove(&id.0).unwrap_or_default()));
+        let (mut nodes, mut device_count) = (Vec::new(), 0);
+        while nodes.len() < page(request.limit)
+            && device_count < PAGE_MAX
+            && let Some((id, node)) = found.next()
+        {
+            let devices = Vec::from_iter(
+                world
+                    .state
+                    .devices_of(*id)
+                    .filter_map(|(id, _)| listed_device(world, id)),
+            );
+            device_count += devices.len();
+            nodes.push(to_node(*id, node, world, devices));
+        }
         Ok(ListNodesResponse {
-            nodes: nodes.collect(),
+            nodes,
             more: found.next().is_some(),
         })
     });

@@ -13,7 +13,7 @@ use tonic::Status;
 use crate::api::call::{Call, refuse};
 use crate::api::convert::{invalid, parse};
 use crate::api::volumes::volume_of;
-use crate::limits::{CLIENTS_RETURN_MS, DEVICES_MAX, PAGE_MAX};
+use crate::limits::{CLIENTS_RETURN_MS, MISSING_LISTED_MAX, PAGE_MAX};
 use crate::server::driver::World;
 use crate::state::recovery::{AdoptVolume, DiscardFound, FinishRecovery, Found, Sight};
 use crate::state::{Refusal, State};
@@ -24,7 +24,7 @@ pub(crate) fn found_volume(volume: &internal::FoundVolume) -> Result<FoundVolume
 }
 
 pub(crate) async fn get_recovery(call: Call, _: GetRecoveryRequest) -> Result<Recovery, Status> {
-    call.read(|world, _| Ok(overview(world))).await
+    overview(call.read(|world, _| Ok(moment(world))).await?).await
 }
 
 fn uuids(list: &[String]) -> Result<Vec<DeviceUuid>, Status> {
@@ -45,10 +45,10 @@ pub(crate) async fn finish_recovery(call: Call, request: FinishRecoveryRequest) 
         },
         |_, world| {
             ask_for_usage(world);
-            overview(world)
+            moment(world)
         },
     );
-    finished.await
+    overview(finished.await?).await
 }
 
 pub(crate) async fn adopt_volume(call: Call, request: AdoptVolumeRequest) -> Result<admin::Volume, Status> {
@@ -71,8 +71,11 @@ pub(crate) async fn discard_found(call: Call, request: DiscardFoundRequest) -> R
     let discard = DiscardFound {
         volume: VolumeId(request.volume_id),
     };
-    call.propose(|_, _| Ok(discard.into()), |_, world| overview(world))
-        .await
+    overview(
+        call.propose(|_, _| Ok(discard.into()), |_, world| moment(world))
+            .await?,
+    )
+    .await
 }
 
 /// Has all nodes report their usage again. What they said of volumes that were not served has been dropped.
@@ -90,8 +93,19 @@ fn awaits_clients(world: &World<'_>) -> bool {
     state.is_recovering() && (is_within(any_ms) || is_within(holder_ms) && state.found().iter().any(is_awaited))
 }
 
-pub(crate) fn overview(world: &World<'_>) -> Recovery {
-    let (state, recovery) = (world.state, world.state.recovery());
+/// A copy of the state, and whether clients are awaited.
+fn moment(world: &World<'_>) -> (State, bool) {
+    (world.state.clone(), awaits_clients(world))
+}
+
+/// It visits all found volumes, so it runs beside the Raft thread.
+async fn overview((state, awaits_clients): (State, bool)) -> Result<Recovery, Status> {
+    let described = tokio::task::spawn_blocking(move || describe(&state, awaits_clients)).await;
+    described.map_err(|error| refuse(Refusal::new(Code::Internal, error.to_string())))
+}
+
+fn describe(state: &State, awaits_clients: bool) -> Recovery {
+    let recovery = state.recovery();
     let node_of = |id: &DeviceId| Some(state.nodes().get(&state.devices().get(id)?.node)?.name.clone());
     let missing = |id: DeviceId| MissingDevice {
         uuid: id.uuid.to_string(),
@@ -111,7 +125,7 @@ pub(crate) fn overview(world: &World<'_>) -> Recovery {
         missing_devices: state
             .missing_devices()
             .into_iter()
-            .take(DEVICES_MAX)
+            .take(MISSING_LISTED_MAX)
             .map(missing)
             .collect(),
         volume_count: volumes.len() as u64,
@@ -121,7 +135,7 @@ pub(crate) fn overview(world: &World<'_>) -> Recovery {
             .count() as u64,
         volumes: volumes.into_iter().take(PAGE_MAX).collect(),
         principals_returned: returned.take(REVOKED_KEYS_MAX).cloned().collect(),
-        awaits_clients: awaits_clients(world),
+        awaits_clients,
     }
 }
 

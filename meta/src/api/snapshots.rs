@@ -1,5 +1,6 @@
 //! The service `Snapshots`.
 
+use std::ops::Bound::Included;
 use std::time::Duration;
 
 use cairn_api::admin::*;
@@ -290,14 +291,18 @@ async fn list_snapshots(mut call: Call, mut request: ListSnapshotsRequest) -> Re
     let read = call.read(move |world, access| {
         world.state.check_not_recovering()?;
         let after = request.after.map(|key| (VolumeId(key.volume_id), Layer(key.layer)));
+        let (listing, from) = (
+            &world.state.lookup().listings.with_snapshots,
+            Included(after.unwrap_or_default().0),
+        );
         let ids = match &only {
-            Some(only) => world.state.find(only).map(|(id, _)| id..=id)?,
-            None => after.unwrap_or_default().0..=VolumeId(u64::MAX),
+            Some(only) => vec![world.state.find(only)?.0],
+            // The first volume may have no snapshot left to list.
+            None => world.listed(access, Rpc::ListSnapshots, listing, from, page(request.limit) + 2),
         };
-        let volumes = world.state.volumes().range(ids).filter(|(id, volume)| {
-            (only.is_some() || volume.trash.is_none())
-                && access.reaches_volume(Rpc::ListSnapshots, volume, world.repairs(access, **id))
-        });
+        let volumes = ids.iter().map(|id| (id, &world.state.volumes()[id]));
+        let volumes = volumes
+            .filter(|(id, volume)| access.reaches_volume(Rpc::ListSnapshots, volume, world.repairs(access, **id)));
         let keys = volumes.flat_map(|(id, volume)| volume.history.snapshots.keys().map(|layer| (*id, *layer)));
         let mut keys = keys.filter(|key| Some(*key) > after);
         let snapshots = keys

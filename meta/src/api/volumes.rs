@@ -1,6 +1,6 @@
 //! The service `Volumes`.
 
-use std::ops::Bound::{Excluded, Unbounded};
+use std::ops::Bound::{Excluded, Included};
 
 use cairn_api::admin::*;
 use cairn_api::{Code, ProblemCode, admin};
@@ -12,7 +12,9 @@ use crate::api::call::{Call, refuse};
 use crate::api::convert::{invalid, page, parse, spread, to_placement, to_schedule, to_volume, volume_key};
 use crate::api::snapshots::layer_of;
 use crate::api::{recovery, status};
-use crate::limits::{COMMAND_SILENCE_MS, FLATTEN_FREE_PERCENT_MIN, PAGE_BYTES_MAX, PAGE_MAX, UNHEALTHY_MAX};
+use crate::limits::{
+    COMMAND_SILENCE_MS, FLATTEN_FREE_PERCENT_MIN, PAGE_BYTES_MAX, PAGE_MAX, PAGE_VISITS_MAX, UNHEALTHY_MAX,
+};
 use crate::retention::Moment;
 use crate::server::driver::World;
 use crate::state::access::{Access, Rpc};
@@ -192,17 +194,25 @@ async fn rekey_volume(mut call: Call, request: RekeyVolumeRequest) -> Result<Vol
 async fn list_volumes(call: Call, request: ListVolumesRequest) -> Result<ListVolumesResponse, Status> {
     let read = call.read(move |world, access| {
         world.state.check_not_recovering()?;
-        let ids = world
+        let (all, limit) = (&world.state.lookup().listings, page(request.limit));
+        let listing = if request.scheduled { &all.scheduled } else { &all.live };
+        let from = match request.after < request.prefix {
+            true => Included(request.prefix.clone()),
+            false => Excluded(request.after),
+        };
+        let names = world.listed(access, Rpc::ListVolumes, listing, from, limit + 1);
+        let names = names.iter().take_while(|name| name.starts_with(&request.prefix));
+        let (volumes, more) = page_of(world, names.map(|name| world.state.names()[name]), limit);
+        let found = world
             .state
-            .names()
-            .range((Excluded(request.after), Unbounded))
-            .map(|(_, id)| *id);
-        let ids = ids.filter(|id| world.reaches(access, Rpc::ListVolumes, *id));
-        let (volumes, more) = page_of(world, ids, page(request.limit));
-        let found = world.state.found().iter().filter(|(_, found)| {
-            let tenant = found.record.as_ref().map_or("", |volume| &volume.tenant);
-            !more && access.reaches(Rpc::ListVolumes, tenant, false)
-        });
+            .found()
+            .iter()
+            .take(if more { 0 } else { PAGE_VISITS_MAX })
+            .filter(|(_, found)| {
+                let tenant = found.record.as_ref().map_or("", |volume| &volume.tenant);
+                found.name().unwrap_or_default().starts_with(&request.prefix)
+                    && access.reaches(Rpc::ListVolumes, tenant, false)
+            });
         let not_served = found
             .take(PAGE_MAX)
             .map(|(id, found)| recovery::to_found(world.state, *id, found));
@@ -218,12 +228,9 @@ async fn list_volumes(call: Call, request: ListVolumesRequest) -> Result<ListVol
 async fn list_trash(call: Call, request: ListTrashRequest) -> Result<ListTrashResponse, Status> {
     let read = call.read(move |world, access| {
         world.state.check_not_recovering()?;
-        let all = world
-            .state
-            .volumes()
-            .range((Excluded(VolumeId(request.after)), Unbounded));
-        let trashed = all.filter(|(id, volume)| volume.trash.is_some() && world.reaches(access, Rpc::ListTrash, **id));
-        let (volumes, more) = page_of(world, trashed.map(|(id, _)| *id), PAGE_MAX);
+        let (trash, from) = (&world.state.lookup().listings.trash, Excluded(VolumeId(request.after)));
+        let ids = world.listed(access, Rpc::ListTrash, trash, from, PAGE_MAX + 1);
+        let (volumes, more) = page_of(world, ids.into_iter(), PAGE_MAX);
         Ok(ListTrashResponse { volumes, more })
     });
     read.await

@@ -3,6 +3,7 @@
 use raft::eraftpb::{Entry, HardState, Snapshot};
 
 use crate::log::{LogError, LogStore, Stored};
+use crate::state::State;
 
 /// A write that has not been flushed.
 #[derive(Clone, Debug)]
@@ -18,6 +19,9 @@ pub struct MemoryLogStore {
     buffered: Vec<Write>,
     flushes: u64,
     fail_flush: bool,
+    /// The snapshot that is being written, and the polls that it still takes.
+    writing: Option<(Snapshot, u32)>,
+    snapshot_polls: u32,
 }
 
 impl MemoryLogStore {
@@ -51,6 +55,11 @@ impl MemoryLogStore {
     /// From now on flushes fail, until the next crash.
     pub fn fail_flushes(&mut self) {
         self.fail_flush = true;
+    }
+
+    /// From now on a snapshot becomes durable only after so many polls.
+    pub fn delay_snapshots(&mut self, polls: u32) {
+        self.snapshot_polls = polls;
     }
 
     /// What would be there after a crash now.
@@ -93,6 +102,7 @@ fn apply(stored: &mut Stored, write: Write) {
 impl LogStore for MemoryLogStore {
     fn load(&mut self) -> Result<Stored, LogError> {
         self.buffered.clear();
+        self.writing = None;
         Ok(self.durable.clone())
     }
 
@@ -106,15 +116,36 @@ impl LogStore for MemoryLogStore {
         Ok(())
     }
 
-    fn save_snapshot(&mut self, snapshot: &Snapshot) -> Result<(), LogError> {
-        self.check()?;
-        self.durable.snapshot = snapshot.clone();
+    fn load_state(&mut self) -> Result<State, LogError> {
+        State::decode(&self.durable.snapshot.data).map_err(|error| LogError::damaged(format!("the snapshot ({error})")))
+    }
+
+    fn begin_snapshot(&mut self, mut snapshot: Snapshot, state: &State) -> Result<(), LogError> {
+        snapshot.data = state.encode().into();
+        self.writing = Some((snapshot, self.snapshot_polls));
         Ok(())
+    }
+
+    fn poll_snapshot(&mut self) -> Result<Option<Snapshot>, LogError> {
+        match self.writing.take() {
+            Some((snapshot, 0)) => {
+                self.check()?;
+                self.durable.snapshot = snapshot.clone();
+                return Ok(Some(snapshot));
+            }
+            other => self.writing = other.map(|(snapshot, polls)| (snapshot, polls - 1)),
+        }
+        Ok(None)
+    }
+
+    fn snapshot_bytes(&self) -> u64 {
+        self.durable.snapshot.data.len() as u64
     }
 
     fn install_snapshot(&mut self, snapshot: &Snapshot, hard_state: &HardState) -> Result<(), LogError> {
         self.check()?;
         self.buffered.clear();
+        self.writing = None;
         self.durable = Stored {
             hard_state: hard_state.clone(),
             ..Stored::bootstrap(snapshot.clone())

@@ -5,15 +5,18 @@ mod durable;
 pub(crate) mod file;
 pub mod memory;
 pub mod sled;
+pub(crate) mod snapshot_file;
 
 use raft::eraftpb::{Entry, HardState, Snapshot};
+
+use crate::state::State;
 
 /// All that a store holds, as it is read at start.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Stored {
     /// Term, vote and commit.
     pub hard_state: HardState,
-    /// The last snapshot; empty (index 0) when there is none.
+    /// The last snapshot; empty (index 0) when there is none. It has no data if the store keeps the state in a file.
     pub snapshot: Snapshot,
     /// Index and term of the last entry that was compacted away. Not above the snapshot.
     pub truncated: (u64, u64),
@@ -50,11 +53,23 @@ pub trait LogStore {
     /// Drops the entries up to and including this index, whose term is given. Buffered.
     fn compact(&mut self, index: u64, term: u64) -> Result<(), LogError>;
 
-    /// Keeps a snapshot of the own state in place of the one before. The log stays. Durable when it returns.
-    fn save_snapshot(&mut self, snapshot: &Snapshot) -> Result<(), LogError>;
+    /// The state of the snapshot that [`load`](LogStore::load) has found.
+    fn load_state(&mut self) -> Result<State, LogError>;
+
+    /// Begins to keep a snapshot of the own state in place of the one before. The log stays.
+    fn begin_snapshot(&mut self, snapshot: Snapshot, state: &State) -> Result<(), LogError>;
+
+    /// Returns that snapshot once, when it is durable.
+    fn poll_snapshot(&mut self) -> Result<Option<Snapshot>, LogError>;
+
+    /// The size of the last durable snapshot.
+    fn snapshot_bytes(&self) -> u64;
+
+    /// Frees a state without holding up the caller.
+    fn release(&mut self, _state: State) {}
 
     /// Replaces everything by a snapshot that the leader has sent. Durable when it returns; after a crash in between
-    /// there is either the old or the new.
+    /// there is either the old or the new. An own snapshot that is not finished is given up.
     fn install_snapshot(&mut self, snapshot: &Snapshot, hard_state: &HardState) -> Result<(), LogError>;
 
     /// Everything written before is durable when it returns.

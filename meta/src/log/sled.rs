@@ -10,7 +10,7 @@
 //!
 //! Two plain files, each replaced as a whole: written under another name, made durable, renamed.
 //!
-//! - `snapshot`: `b"CAIRNSNP"`, `u16` format (1), a snapshot, `u32` CRC-32 over all of that;
+//! - `snapshot`: see `snapshot_file.rs`;
 //! - `vote`: `b"CAIRNVOT"`, `u16` format (1), `u64` term, `u64` vote, `u64` member id, `u64` directory id, `u32` CRC-32
 //!   over all of that.
 //!
@@ -27,18 +27,17 @@ use sled::{Batch, Db, IVec, Mode, Tree};
 
 use crate::log::closing::Closing;
 use crate::log::durable::Durable;
+use crate::log::snapshot_file::{self, Writing};
 use crate::log::{LogError, LogStore, Stored, file};
-use crate::raft::message::{
-    decode_entry, decode_hard_state, decode_snapshot, encode_entry, encode_hard_state, encode_snapshot,
-};
+use crate::raft::message::{decode_entry, decode_hard_state, encode_entry, encode_hard_state};
+use crate::state::State;
 
 const IDENTITY_KEY: &[u8] = b"i";
 const HARD_STATE_KEY: &[u8] = b"h";
 const TRUNCATED_KEY: &[u8] = b"t";
 const ENTRY_PREFIX: u8 = b'e';
 const IDENTITY_FORMAT: u16 = 1;
-const SNAPSHOT_MAGIC: &[u8; 8] = b"CAIRNSNP";
-const SNAPSHOT_FORMAT: u16 = 2;
+
 const VOTE_MAGIC: &[u8; 8] = b"CAIRNVOT";
 const VOTE_FORMAT: u16 = 1;
 /// What `sled` may keep in memory: the entries are in memory anyway.
@@ -60,6 +59,8 @@ type Vote = (u64, u64);
 #[derive(Debug)]
 pub struct SledLogStore {
     dir: PathBuf,
+    /// Its thread ends before the directory is unlocked.
+    writing: Option<Writing>,
     _db: Db,
     tree: Tree,
     /// Fields are dropped in order, so this one follows the handles of `sled`.
@@ -110,6 +111,7 @@ impl SledLogStore {
             _db: db,
             tree,
             _closing: closing.expect("the database is open"),
+            writing: None,
             identity: None,
             vote: (0, 0),
             bounds: (0, 0),
@@ -157,8 +159,8 @@ impl SledLogStore {
             stored.entries.is_empty(),
             "a log begins with a snapshot or with nothing"
         );
-        if !stored.snapshot.is_empty() {
-            self.write_snapshot_file(&stored.snapshot)?;
+        if !stored.snapshot.data.is_empty() {
+            snapshot_file::replace(&self.dir, &stored.snapshot, None)?;
         }
         // A vote without a log would be taken for a lost log, so its file comes last.
         let mut batch = Batch::default();
@@ -214,21 +216,6 @@ impl SledLogStore {
             entries.push(entry);
         }
         Ok(entries)
-    }
-
-    fn read_snapshot_file(&self) -> Result<Option<Snapshot>, LogError> {
-        let Some(body) = file::read(&self.dir, "snapshot", SNAPSHOT_MAGIC, SNAPSHOT_FORMAT)? else {
-            return Ok(None);
-        };
-        let mut reader = Reader::new(&body);
-        let snapshot = decode_snapshot(&mut reader).and_then(|snapshot| reader.finish().map(|()| snapshot));
-        snapshot.map(Some).map_err(|error| self.damaged("the snapshot", error))
-    }
-
-    fn write_snapshot_file(&self, snapshot: &Snapshot) -> Result<(), LogError> {
-        let mut body = Vec::with_capacity(snapshot.data.len() + 128);
-        encode_snapshot(&mut body, snapshot);
-        file::write(&self.dir, "snapshot", SNAPSHOT_MAGIC, SNAPSHOT_FORMAT, &body)
     }
 
     fn read_vote(&self) -> Result<Option<(Identity, Vote)>, LogError> {
@@ -311,7 +298,7 @@ impl LogStore for SledLogStore {
         };
         let truncated = truncated.map_err(|error| self.damaged("the start of the log", error))?;
         let entries = self.read_entries(truncated.0)?;
-        let snapshot = self.read_snapshot_file()?.unwrap_or_default();
+        let snapshot = snapshot_file::load_head(&self.dir)?;
         let (index, term) = (snapshot.get_metadata().index, snapshot.get_metadata().term);
         if index < truncated.0 {
             return Err(self.damaged(
@@ -386,12 +373,42 @@ impl LogStore for SledLogStore {
         self.apply(batch)
     }
 
-    fn save_snapshot(&mut self, snapshot: &Snapshot) -> Result<(), LogError> {
-        self.write_snapshot_file(snapshot)
+    fn load_state(&mut self) -> Result<State, LogError> {
+        snapshot_file::load_state(&self.dir)
+    }
+
+    fn begin_snapshot(&mut self, snapshot: Snapshot, state: &State) -> Result<(), LogError> {
+        self.writing = Some(Writing::begin(&self.dir, snapshot, state.clone())?);
+        Ok(())
+    }
+
+    fn poll_snapshot(&mut self) -> Result<Option<Snapshot>, LogError> {
+        self.writing
+            .as_mut()
+            .map_or(Ok(None), |writing| writing.poll(&self.dir))
+    }
+
+    fn snapshot_bytes(&self) -> u64 {
+        let bytes = self
+            .dir
+            .join(snapshot_file::CURRENT)
+            .metadata()
+            .map_or(0, |file| file.len());
+        metrics::gauge!("cairn_meta_snapshot_bytes").set(bytes as f64);
+        bytes
+    }
+
+    fn release(&mut self, state: State) {
+        snapshot_file::drop_elsewhere(state);
     }
 
     fn install_snapshot(&mut self, snapshot: &Snapshot, hard_state: &HardState) -> Result<(), LogError> {
-        self.write_snapshot_file(snapshot)?;
+        self.writing = None;
+        match snapshot.data.is_empty() {
+            true => snapshot_file::put_in_place(&self.dir, snapshot_file::RECEIVED)?,
+            false => snapshot_file::replace(&self.dir, snapshot, None)?,
+        }
+        metrics::counter!("cairn_meta_snapshots_installed_total").increment(1);
         self.reset(
             (snapshot.get_metadata().index, snapshot.get_metadata().term),
             hard_state,
@@ -526,7 +543,7 @@ mod tests {
         assert_eq!((stored.truncated, &stored.snapshot), ((1, 1), &snapshot(1, 1)));
         assert_eq!(stored.entries, [entries(2..=6, 1), entries(7..=8, 2)].concat());
 
-        store.save_snapshot(&snapshot(6, 1)).unwrap();
+        snapshot_file::replace(dir.path(), &snapshot(6, 1), None).unwrap();
         store.compact(4, 1).unwrap();
         store.write(&[], Some(&hard_state(2, 8))).unwrap();
         store.flush().unwrap();
@@ -550,13 +567,32 @@ mod tests {
     }
 
     #[test]
+    fn an_own_snapshot_that_ends_late_does_not_replace_the_leaders() {
+        let (dir, leader) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let (mut store, state) = (fresh(dir.path()), crate::state::tests::Fixture::new(3).0);
+        let sent = Snapshot {
+            data: Default::default(),
+            ..snapshot(50, 4)
+        };
+        snapshot_file::replace(leader.path(), &sent, Some(&state)).unwrap();
+        let bytes = std::fs::read(leader.path().join("snapshot")).unwrap();
+        store.begin_snapshot(snapshot(1, 1), &State::default()).unwrap();
+        assert!(snapshot_file::receive(dir.path(), &mut &bytes[..bytes.len() - 1]).is_err());
+        let received = snapshot_file::receive(dir.path(), &mut &bytes[..]).unwrap();
+        store.install_snapshot(&received.0, &hard_state(4, 50)).unwrap();
+        assert_eq!(store.poll_snapshot().unwrap(), None);
+        let (mut store, stored) = reopen(store, dir.path());
+        assert_eq!((stored.snapshot, store.load_state().unwrap()), (sent, state));
+    }
+
+    #[test]
     fn the_power_fails_between_snapshot_and_log() {
         let dir = tempfile::tempdir().unwrap();
         let mut store = fresh(dir.path());
         store.write(&entries(2..=9, 1), Some(&hard_state(1, 5))).unwrap();
         store.flush().unwrap();
         // The file is in its place, and the log still is what it was.
-        store.write_snapshot_file(&snapshot(50, 4)).unwrap();
+        snapshot_file::replace(dir.path(), &snapshot(50, 4), None).unwrap();
         let (store, stored) = reopen(store, dir.path());
         assert_eq!(
             (stored.truncated, stored.entries.len(), stored.hard_state.commit),
@@ -570,7 +606,7 @@ mod tests {
         let mut store = fresh(dir.path());
         store.write(&entries(2..=9, 1), Some(&hard_state(1, 9))).unwrap();
         store.flush().unwrap();
-        store.save_snapshot(&snapshot(8, 1)).unwrap();
+        snapshot_file::replace(dir.path(), &snapshot(8, 1), None).unwrap();
         let (_, stored) = reopen(store, dir.path());
         assert_eq!((stored.truncated, stored.entries.len()), ((1, 1), 8));
     }

@@ -24,7 +24,7 @@ pub struct NodeConfig {
     pub run: u64,
     /// The time between two ticks.
     pub tick: Duration,
-    /// After how many entries there is a snapshot.
+    /// After how many entries there is a snapshot of a small state.
     pub snapshot_entries: u64,
     /// How many entries are kept behind a snapshot.
     pub kept_entries: u64,
@@ -142,6 +142,10 @@ pub enum StepError {
     /// It says what no member that works would say; in words.
     #[error("a Raft message was refused: {0}; the member that sent it may have lost part of its log")]
     Contradiction(&'static str),
+    /// It offers a snapshot that this member needs: fetch that, and call
+    /// [`step_snapshot`](super::MetaNode::step_snapshot).
+    #[error("a snapshot from the leader has come without its state")]
+    WithoutState,
     /// Its snapshot can't be read.
     #[error("a snapshot from the leader can't be used: {0}")]
     Snapshot(StateError),
@@ -164,9 +168,7 @@ pub enum NodeError {
     /// Its log can't be used.
     #[error("{0}")]
     Log(#[from] LogError),
-    /// Its state can't be read.
-    #[error("{0}")]
-    State(StateError),
+
     /// A committed command can't be applied by this version.
     #[error("entry {0} of the log can't be applied: {1}")]
     Command(u64, CommandError),

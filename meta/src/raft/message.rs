@@ -4,7 +4,7 @@
 //! - entry: `u8` kind (0 normal, 1 change of members), `u64` term, `u64` index, `u32` count and bytes of data, `u32`
 //!   count and bytes of context;
 //! - snapshot: `u64` index, `u64` term, `u32` count and `u64` ids of voters, the same of learners, `u32` count and
-//!   bytes of the state;
+//!   bytes of the state (none if it lies in a file);
 //! - message: `u8` format (1), `u8` kind, `u64` to, from, term, log term, index, commit, commit term, request snapshot,
 //!   reject hint, `u8` reject, `i64` priority, context (as above), `u32` count of entries and those, `u8` whether there
 //!   is a snapshot, and that.
@@ -13,9 +13,7 @@ use bytes::Bytes;
 use cairn_proto::codec::{DecodeError, Put, Reader};
 use raft::eraftpb::{Entry, EntryType, HardState, Message, MessageType, Snapshot};
 
-use crate::limits::{
-    COMMAND_BYTES_MAX, MESSAGE_ENTRIES_MAX, META_MEMBERS_MAX, RAFT_MESSAGE_BYTES_MAX, STATE_BYTES_MAX,
-};
+use crate::limits::{COMMAND_BYTES_MAX, MESSAGE_ENTRIES_MAX, META_MEMBERS_MAX, RAFT_MESSAGE_BYTES_MAX};
 
 /// The format of messages.
 pub const MESSAGE_FORMAT: u8 = 1;
@@ -131,7 +129,7 @@ pub fn decode_snapshot(reader: &mut Reader<'_>) -> Result<Snapshot, DecodeError>
             ids.push(reader.u64()?);
         }
     }
-    snapshot.data = block(reader, "state", STATE_BYTES_MAX)?;
+    snapshot.data = block(reader, "state", RAFT_MESSAGE_BYTES_MAX)?;
     Ok(snapshot)
 }
 

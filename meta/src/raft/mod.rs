@@ -24,10 +24,17 @@ pub fn bootstrap(members: BTreeMap<u64, Member>) -> Stored {
 
 /// The first log of a cluster that begins with this state.
 pub fn bootstrap_with(state: &State) -> Stored {
+    Stored::bootstrap(Snapshot {
+        data: state.encode().into(),
+        ..first_snapshot(state)
+    })
+}
+
+/// Raft's record of a first state, without data.
+pub(crate) fn first_snapshot(state: &State) -> Snapshot {
     let mut snapshot = Snapshot::default();
     let metadata = snapshot.mut_metadata();
     (metadata.index, metadata.term) = (1, 1);
     metadata.mut_conf_state().voters = state.members().keys().copied().collect();
-    snapshot.data = state.encode().into();
-    Stored::bootstrap(snapshot)
+    snapshot
 }

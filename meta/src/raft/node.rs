@@ -1,13 +1,16 @@
 //! One member of the Raft group, without clock, socket or thread.
 
+mod snapshots;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 
 use cairn_api::Code;
 use cairn_proto::codec::{Put, Reader};
 use cairn_proto::time::Time;
-use raft::eraftpb::{ConfChange, ConfChangeType, Entry, EntryType, Message, MessageType, Snapshot};
-use raft::{ProgressState, RawNode, ReadState, Ready, SnapshotStatus, StateRole, Storage as _};
+use raft::eraftpb::{ConfChange, ConfChangeType, Entry, EntryType, Message, MessageType};
+use raft::{RawNode, ReadState, Ready, StateRole};
+use snapshots::Snapshots;
 
 use super::api::*;
 use super::inbound::Own;
@@ -42,10 +45,7 @@ pub struct MetaNode<L> {
     reads: Reads,
     ticks: u64,
     next_tick: Option<Time>,
-    /// When a snapshot was sent to whom, in ticks.
-    snapshots_sent: BTreeMap<u64, u64>,
-    /// A snapshot that was stepped in, decoded already.
-    incoming: Option<(u64, State)>,
+    snapshots: Snapshots,
     leader: (u64, u64),
     removed: bool,
 }
@@ -86,7 +86,7 @@ impl<L: LogStore> MetaNode<L> {
         let state = if snapshot.is_empty() {
             State::default()
         } else {
-            State::decode(&snapshot.data).map_err(NodeError::State)?
+            log.load_state()?
         };
         let applied = snapshot.get_metadata().index;
         let conf_state = snapshot.get_metadata().get_conf_state().clone();
@@ -100,6 +100,7 @@ impl<L: LogStore> MetaNode<L> {
         }
         Ok(MetaNode {
             audit: config.audit.then(|| vec![Applied::Snapshot { index: applied }]),
+            snapshots: Snapshots::after(log.snapshot_bytes()),
             config,
             raw,
             log,
@@ -113,8 +114,6 @@ impl<L: LogStore> MetaNode<L> {
             reads: Reads::default(),
             ticks: 0,
             next_tick: None,
-            snapshots_sent: BTreeMap::new(),
-            incoming: None,
             leader: (0, 0),
             removed,
         })
@@ -125,13 +124,18 @@ impl<L: LogStore> MetaNode<L> {
     /// # Errors
     /// It was not taken.
     pub fn step(&mut self, bytes: &[u8]) -> Result<(), StepError> {
-        let message = decode_message(bytes).map_err(StepError::Damaged)?;
+        self.step_message(decode_message(bytes).map_err(StepError::Damaged)?, &mut None)
+    }
+
+    /// Takes `state` if the message has a snapshot that this member needs.
+    fn step_message(&mut self, message: Message, state: &mut Option<State>) -> Result<(), StepError> {
         let (from, to) = (message.from, message.to);
         if to != self.config.id || from == to || from == 0 {
             return Err(StepError::Misdirected { from, to });
         }
         self.finish_ready();
         self.check_message(&message)?;
+        self.prepare_install(&message, state)?;
         if !self.failed {
             // What Raft refuses here (a proposal, an unknown peer) needs no answer.
             let _ = self.raw.step(message);
@@ -139,7 +143,7 @@ impl<L: LogStore> MetaNode<L> {
         Ok(())
     }
 
-    fn check_message(&mut self, message: &Message) -> Result<(), StepError> {
+    fn check_message(&self, message: &Message) -> Result<(), StepError> {
         let last = self.raw.raft.raft_log.last_index();
         if message.get_msg_type() == MessageType::MsgHeartbeat
             && message.commit > last
@@ -153,11 +157,6 @@ impl<L: LogStore> MetaNode<L> {
         }
         if let Some(words) = Own::of(&self.raw.raft).contradiction(message) {
             return Err(StepError::Contradiction(words));
-        }
-        if message.get_msg_type() == MessageType::MsgSnapshot {
-            let snapshot = message.get_snapshot();
-            let state = State::decode(&snapshot.data).map_err(StepError::Snapshot)?;
-            self.incoming = Some((snapshot.get_metadata().index, state));
         }
         Ok(())
     }
@@ -178,6 +177,9 @@ impl<L: LogStore> MetaNode<L> {
         self.next_tick = Some(now + self.config.tick);
         self.retry_snapshots();
         self.give_up();
+        if let Err(error) = self.compact() {
+            self.fail(error);
+        }
     }
 
     /// When [`tick`](Self::tick) is due.
@@ -460,13 +462,17 @@ impl<L: LogStore> MetaNode<L> {
         if let Some(ready) = self.unpersisted.take()
             && let Err(error) = self.persist(ready)
         {
-            self.failure = Some(error);
-            self.failed = true;
-            self.end_all(&Refusal::new(
-                Code::Internal,
-                "this metadata server has stopped: see its log",
-            ));
+            self.fail(error);
         }
+    }
+
+    fn fail(&mut self, error: NodeError) {
+        self.failure = Some(error);
+        self.failed = true;
+        self.end_all(&Refusal::new(
+            Code::Internal,
+            "this metadata server has stopped: see its log",
+        ));
     }
 
     fn persist(&mut self, mut ready: Ready) -> Result<(), NodeError> {
@@ -504,29 +510,6 @@ impl<L: LogStore> MetaNode<L> {
         self.answer_reads();
         self.note_leader();
         self.compact()
-    }
-
-    fn install(&mut self, snapshot: Snapshot, ready: &Ready) -> Result<(), NodeError> {
-        let index = snapshot.get_metadata().index;
-        let state = match self.incoming.take() {
-            Some((incoming, state)) if incoming == index => state,
-            _ => State::decode(&snapshot.data).map_err(NodeError::State)?,
-        };
-        let mut hard_state = ready
-            .hs()
-            .cloned()
-            .unwrap_or_else(|| self.raw.store().stored.hard_state.clone());
-        hard_state.commit = hard_state.commit.max(index);
-        self.log.install_snapshot(&snapshot, &hard_state)?;
-        let mirror = self.raw.mut_store();
-        mirror.install(snapshot);
-        mirror.stored.hard_state = hard_state;
-        self.state = state;
-        self.applied = index;
-        if let Some(audit) = &mut self.audit {
-            audit.push(Applied::Snapshot { index });
-        }
-        Ok(())
     }
 
     fn apply(&mut self, entries: Vec<Entry>) -> Result<(), NodeError> {
@@ -588,71 +571,21 @@ impl<L: LogStore> MetaNode<L> {
         }
         let conf_state = self.raw.apply_conf_change(&change)?;
         self.raw.mut_store().conf_state = conf_state;
-        // Whoever is new can use only a snapshot that names it.
-        self.take_snapshot()
-    }
-
-    fn compact(&mut self) -> Result<(), NodeError> {
-        let mirror = self.raw.store();
-        let since = self.applied - mirror.stored.snapshot.get_metadata().index;
-        let large = mirror.bytes() > SNAPSHOT_BYTES && since > 0;
-        if since < self.config.snapshot_entries && !large {
-            return Ok(());
-        }
-        self.take_snapshot()?;
-        let kept = if large { 0 } else { self.config.kept_entries };
-        let index = self.applied.saturating_sub(kept);
-        if index > self.raw.store().stored.truncated.0 {
-            let term = self.raw.store().term(index)?;
-            self.log.compact(index, term)?;
-            self.raw.mut_store().compact(index, term);
-        }
-        Ok(())
-    }
-
-    fn take_snapshot(&mut self) -> Result<(), NodeError> {
-        let data = self.state.encode().into();
-        let mut snapshot = Snapshot {
-            data,
-            ..Snapshot::default()
-        };
-        let mirror = self.raw.mut_store();
-        let metadata = snapshot.mut_metadata();
-        metadata.index = self.applied;
-        metadata.term = mirror.term(self.applied)?;
-        metadata.set_conf_state(mirror.conf_state.clone());
-        self.log.save_snapshot(&snapshot)?;
-        mirror.stored.snapshot = snapshot;
-        Ok(())
+        // The commit index must be durable. 1. One of two members is removed, and ends. 2. The other one crashes, and
+        // forgets that this was committed. 3. It needs two votes for ever.
+        Ok(self.log.flush()?)
     }
 
     fn send(&mut self, messages: Vec<Message>) {
         for message in messages {
             if message.get_msg_type() == MessageType::MsgSnapshot {
-                self.snapshots_sent.insert(message.to, self.ticks);
+                self.snapshots.offered(message.to, self.ticks);
             }
             if let Some(bytes) = encode_message(&message) {
                 self.actions.push_back(MetaAction::Send {
                     to: message.to,
                     message: bytes,
                 });
-            }
-        }
-    }
-
-    /// A follower that was sent a snapshot gets nothing else until it answers. If either was lost, it gets another one.
-    fn retry_snapshots(&mut self) {
-        let ticks = self.ticks;
-        let due = self
-            .snapshots_sent
-            .iter()
-            .filter(|(_, sent)| ticks - **sent >= SNAPSHOT_RETRY_TICKS);
-        let due: Vec<u64> = due.map(|(id, _)| *id).collect();
-        for id in due {
-            self.snapshots_sent.remove(&id);
-            let progress = self.raw.raft.prs().get(id);
-            if progress.is_some_and(|progress| progress.state == ProgressState::Snapshot) {
-                self.raw.report_snapshot(id, SnapshotStatus::Failure);
             }
         }
     }

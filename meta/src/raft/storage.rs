@@ -28,9 +28,9 @@ impl Mirror {
         let Some(first) = entries.first() else { return };
         let keep = (first.index - self.stored.truncated.0 - 1) as usize;
         assert!(keep <= self.stored.entries.len(), "a log without gaps");
-        self.stored.entries.truncate(keep);
+        self.bytes -= self.stored.entries.drain(keep..).map(|entry| size(&entry)).sum::<u64>();
         self.stored.entries.extend_from_slice(entries);
-        self.bytes = self.stored.entries.iter().map(size).sum();
+        self.bytes += entries.iter().map(size).sum::<u64>();
     }
 
     pub(super) fn install(&mut self, snapshot: Snapshot) {
@@ -43,9 +43,13 @@ impl Mirror {
 
     pub(super) fn compact(&mut self, index: u64, term: u64) {
         let count = index.saturating_sub(self.stored.truncated.0) as usize;
-        self.stored.entries.drain(..count);
+        self.bytes -= self
+            .stored
+            .entries
+            .drain(..count)
+            .map(|entry| size(&entry))
+            .sum::<u64>();
         self.stored.truncated = (index, term);
-        self.bytes = self.stored.entries.iter().map(size).sum();
     }
 
     pub(super) fn last(&self) -> u64 {
@@ -119,9 +123,12 @@ impl Storage for Mirror {
         Ok(self.last())
     }
 
-    fn snapshot(&self, request_index: u64, _to: u64) -> raft::Result<Snapshot> {
+    fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         let snapshot = &self.stored.snapshot;
-        if snapshot.is_empty() || snapshot.get_metadata().index < request_index {
+        // A new member can use only a snapshot that names it. That one is being written.
+        if !snapshot.get_metadata().get_conf_state().voters.contains(&to)
+            || snapshot.get_metadata().index < request_index
+        {
             return Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable));
         }
         Ok(snapshot.clone())

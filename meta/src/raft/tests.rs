@@ -86,8 +86,10 @@ impl World {
         world
     }
 
-    fn start(&mut self, id: u64, log: MemoryLogStore) {
+    fn start(&mut self, id: u64, mut log: MemoryLogStore) {
         self.runs += 1;
+        // Members that restart write their snapshots slowly.
+        log.delay_snapshots(if self.runs > 3 { 20 } else { 0 });
         self.nodes
             .insert(id, MetaNode::new(config(id, self.runs), log).unwrap());
     }
@@ -731,4 +733,40 @@ fn nonsense_and_misdirected_messages_change_nothing() {
     let bytes = message::encode_message(&message).unwrap();
     assert_eq!(node.step(&bytes), Err(StepError::Misdirected { from: 3, to: 2 }));
     world.write(3);
+}
+
+#[test]
+fn a_member_serves_and_keeps_its_log_while_a_snapshot_is_written() {
+    let mut world = World::new(1, 1);
+    world.init();
+    world.nodes.get_mut(&1).unwrap().log_mut().delay_snapshots(u32::MAX);
+    (2..100).for_each(|level| world.write(level));
+    assert_eq!(world.nodes[&1].log().durable().truncated.0, 1);
+    world.crash(1);
+    world.restart(1);
+    world.until("it has all entries", |world| {
+        world.nodes[&1].state().feature_level() == 99
+    });
+}
+
+#[test]
+fn the_leader_keeps_its_log_for_a_follower_that_loads_a_snapshot_but_not_for_ever() {
+    let mut world = World::new(3, 1);
+    world.init();
+    let leader = world.await_leader();
+    let away = leader % 3 + 1;
+    world.crash(away);
+    (2..60).for_each(|level| world.write(level));
+    world.restart(away);
+    world.until("a snapshot is on its way", |world| {
+        let has_snapshot = |bytes| super::message::decode_message(bytes).unwrap().has_snapshot();
+        world.network.iter().any(|(_, _, bytes)| has_snapshot(bytes))
+    });
+    world.crash(away);
+    let snapshot = |world: &World| world.nodes[&leader].log().durable().snapshot.get_metadata().index;
+    let offered = snapshot(&world);
+    (60..160).for_each(|level| world.write(level));
+    assert_eq!(snapshot(&world), offered);
+    (160..260).for_each(|level| world.write(level));
+    assert!(snapshot(&world) > offered);
 }

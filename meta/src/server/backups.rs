@@ -14,6 +14,7 @@ use super::driver::{Handle, unix_ms};
 use crate::backup::Backup;
 use crate::config::MetaConfig;
 use crate::limits::{BACKUP_CHECK_S, BACKUP_INTERVAL_S, BACKUP_OLD_S, BACKUPS_KEPT_S};
+use crate::log::snapshot_file::Paced;
 use crate::server::lock;
 
 const DAY_S: u64 = 86_400;
@@ -55,14 +56,17 @@ impl Backups {
                     world.status.leader != 0 && world.state.cluster().is_some() && world.check_not_behind().is_ok();
                 // A clock that is far ahead would make all earlier backups seem too old.
                 let now_ms = world.clocks().passed_ms();
-                Ok((is_current && !world.state.is_recovering()).then(|| (now_ms, Backup::encode(world.state, now_ms))))
+                Ok((is_current && !world.state.is_recovering()).then(|| Backup {
+                    time_ms: now_ms,
+                    state: world.state.clone(),
+                }))
             });
-            let Ok(Some((now_ms, bytes))) = state.await else {
+            let Ok(Some(backup)) = state.await else {
                 continue;
             };
             let backups = self.clone();
             // `store` logs its errors.
-            let _ = tokio::task::spawn_blocking(move || backups.store(now_ms / 1000, &bytes)).await;
+            let _ = tokio::task::spawn_blocking(move || backups.store(backup.time_ms / 1000, &backup)).await;
             tokio::time::sleep(Duration::from_secs(BACKUP_INTERVAL_S - BACKUP_CHECK_S)).await;
         }
     }
@@ -79,12 +83,12 @@ impl Backups {
         (age_s >= BACKUP_OLD_S).then(|| Problem::new(ProblemCode::BackupOld, message()))
     }
 
-    fn store(&self, now_s: u64, bytes: &[u8]) {
+    fn store(&self, now_s: u64, backup: &Backup) {
         // Only the own directory is made. A missing `backup_to` may be a disk that is not mounted.
         let _ = fs::create_dir(&self.dirs[0]);
         let mut newest_s = now_s;
         for dir in &self.dirs {
-            if let Err(error) = self.store_in(dir, now_s, bytes) {
+            if let Err(error) = self.store_in(dir, now_s, backup) {
                 tracing::error!("can't keep a backup in {}: {error}", dir.display());
                 let before = self.times(dir).last().copied().or(*lock(&self.newest_s));
                 newest_s = newest_s.min(before.unwrap_or(self.started_s));
@@ -94,9 +98,9 @@ impl Backups {
         metrics::gauge!("cairn_meta_backup_timestamp_seconds").set(newest_s as f64);
     }
 
-    fn store_in(&self, dir: &Path, now_s: u64, bytes: &[u8]) -> io::Result<()> {
+    fn store_in(&self, dir: &Path, now_s: u64, backup: &Backup) -> io::Result<()> {
         let path = |time_s| dir.join(format!("{}{time_s}{SUFFIX}", self.prefix));
-        whole_file::write_bytes(&path(now_s), 0o600, bytes)?;
+        whole_file::write_with(&path(now_s), 0o600, &|file| backup.write(&mut Paced::new(file, None)))?;
         let mut periods = BTreeSet::new();
         // The oldest backup of a period stays: it may be the last one before a disaster.
         for time_s in self.times(dir).into_iter().filter(|time_s| *time_s != now_s) {
@@ -154,18 +158,21 @@ mod tests {
         {
             fs::write(other.join(name + SUFFIX), "").unwrap();
         }
-        backups.store(now, b"state");
+        backups.store(now, &Backup::default());
         let kept = backups.times(&other);
         assert_eq!(
             (kept.range(..=38 * DAY_S).count(), kept.range(38 * DAY_S + 1..).count()),
             (29, 49)
         );
         assert!(other.join("b-1.backup").exists(), "it belongs to another server");
-        assert_eq!(fs::read(own.join(format!("a-{now}.backup"))).unwrap(), b"state");
+        assert_eq!(
+            Backup::load(&own.join(format!("a-{now}.backup"))).unwrap(),
+            Backup::default()
+        );
 
         fs::remove_dir_all(&other).unwrap();
         let is_old_after = |hours: u64| {
-            backups.store(now + hours * 3600, b"");
+            backups.store(now + hours * 3600, &Backup::default());
             backups.problem(now + hours * 3600).is_some()
         };
         assert!(!is_old_after(25) && is_old_after(26));

@@ -7,6 +7,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 use std::time::Duration;
 
+use cairn_proto::codec::Reader;
 use cairn_proto::ids::{ClusterId, ClusterIncarnation};
 use cairn_proto::keys::{ClusterKey, SecretKey};
 use cairn_proto::planted::Planted;
@@ -16,18 +17,19 @@ use super::driver::unix_ms;
 use super::{MetaError, check_address, new_directory};
 use crate::backup::Backup;
 use crate::log::sled::{Identity, SledLogStore};
-use crate::log::{LogError, file};
-use crate::raft::{MetaNode, NodeConfig, bootstrap_with};
+use crate::log::{LogError, Stored, file, snapshot_file};
+use crate::raft::{MetaNode, NodeConfig, first_snapshot};
+use crate::state::codec::Code;
 use crate::state::command::{Command, CreatePrincipal, InitCluster, Logged};
 use crate::state::model::Member;
 use crate::state::principals::Profile;
 use crate::state::recovery::{ReadmitPrincipal, Restart};
 use crate::state::{FEATURE_LEVEL, State};
 
-/// The file with the first state. The first start of the server makes its log from it, and removes it.
+/// The file with the server's ids, beside the first snapshot. The first start makes the log, and removes this file.
 const FILE: &str = "bootstrap";
 const MAGIC: &[u8; 8] = b"CAIRNNEW";
-const FORMAT: u16 = 1;
+const FORMAT: u16 = 2;
 
 /// A new or a recovered cluster of one metadata server. It exists only in memory until [`store`](Self::store).
 #[derive(Debug)]
@@ -179,16 +181,31 @@ impl Bootstrap {
     /// # Errors
     /// The directory belongs to a server already, or can't be written.
     pub fn store(self, dir: &Path) -> Result<(), MetaError> {
+        self.store_member(*self.state.members.keys().next().expect("there is a member"), dir)
+    }
+
+    /// As [`store`](Self::store), for one of several members that begin with the same state.
+    ///
+    /// # Errors
+    /// As [`store`](Self::store).
+    pub fn store_member(&self, id: u64, dir: &Path) -> Result<(), MetaError> {
         if is_used(dir) {
             return Err(MetaError::Created(dir.to_path_buf()));
         }
         let made = DirBuilder::new().recursive(true).mode(0o700).create(dir);
         made.and_then(|()| File::open(dir.join(".."))?.sync_all())
             .map_err(failed("make", dir))?;
-        Ok(file::write(dir, FILE, MAGIC, FORMAT, &self.state.encode())?)
+        snapshot_file::replace(dir, &first_snapshot(&self.state), Some(&self.state))?;
+        let mut ids = Vec::new();
+        (id, self.state.members[&id].directory).encode(&mut ids);
+        Ok(file::write(dir, FILE, MAGIC, FORMAT, &ids)?)
     }
 
-    fn apply(&mut self, command: Command) -> Result<(), MetaError> {
+    /// Changes the first state.
+    ///
+    /// # Errors
+    /// The command is refused.
+    pub fn apply(&mut self, command: Command) -> Result<(), MetaError> {
         let applied = self.state.apply(&Logged {
             time_ms: unix_ms(),
             by: None,
@@ -244,14 +261,11 @@ pub(crate) fn finish(dir: &Path, log: &mut SledLogStore) -> Result<(), LogError>
     };
     if log.identity().is_none() {
         let damaged = || LogError::damaged(path.display().to_string());
-        let state = State::decode(&bytes).map_err(|_| damaged())?;
-        let (&id, member) = state.members().first_key_value().ok_or_else(damaged)?;
+        let (id, directory) = Code::decode(&mut Reader::new(&bytes)).map_err(|_| damaged())?;
+        let first = Some(snapshot_file::load_head(dir)?).filter(|snapshot| !snapshot.is_empty());
         log.initialise(
-            Identity {
-                id,
-                directory: member.directory,
-            },
-            &bootstrap_with(&state),
+            Identity { id, directory },
+            &Stored::bootstrap(first.ok_or_else(damaged)?),
         )?;
     }
     fs::remove_file(&path)
@@ -265,6 +279,7 @@ mod tests {
 
     use super::*;
     use crate::log::LogStore as _;
+    use crate::raft::bootstrap_with;
     use crate::state::tests::{Fixture, GIB, create};
 
     #[test]

@@ -20,7 +20,8 @@ use crate::api::status;
 use crate::heal;
 use crate::limits::{CONDITION_INTERVAL_MS, EVENTS_MAX, HEAL_INTERVAL_MS, REQUEST_TIMEOUT_MS, SURVEY_INTERVAL_MS};
 use crate::log::sled::SledLogStore;
-use crate::raft::{Answer, MetaAction, MetaNode, MetaStatus, NodeError, Ticket};
+use crate::log::snapshot_file::Received;
+use crate::raft::{Answer, MetaAction, MetaNode, MetaStatus, NodeError, StepError, Ticket};
 use crate::snapshot_jobs::{Action, Proposal};
 use crate::state::access::Caller;
 use crate::state::command::{Command, Logged, ReportDevices};
@@ -104,6 +105,8 @@ pub(crate) enum Event {
         unix_ms: u64,
         bytes: Vec<u8>,
     },
+    /// The message that has offered a snapshot, and what fetching it has brought.
+    Fetched(Vec<u8>, Result<Received, Status>),
     /// A command, made here of what is known here.
     Propose(Caller, Make, Then),
     /// A linearizable read.
@@ -158,6 +161,11 @@ impl Handle {
                 Refusal::new(Code::Internal, "this metadata server has stopped: see its log")
             }
         })
+    }
+
+    /// Hands over an event that must not be lost. It blocks until there is room, or the driver has ended.
+    pub(crate) fn deliver(&self, event: Event) {
+        drop(self.events.send(event));
     }
 
     /// The process is to stop: somebody else should lead, and streams end. Waits for that a little.
@@ -251,6 +259,7 @@ pub(crate) struct Myself {
     pub(crate) id: u64,
     pub(crate) address: String,
     pub(crate) directory: u64,
+    pub(crate) dir: std::path::PathBuf,
     /// Its key for this run.
     pub(crate) identity: Identity,
 }
@@ -273,6 +282,8 @@ pub(crate) struct Driver {
     audit: Option<AuditLog>,
     /// How many revoked keys the identity was told.
     revoked_told: usize,
+    /// A snapshot is on its way from the leader.
+    is_fetching: bool,
     soft: Soft,
     origin: Instant,
     last_ticket: u64,
@@ -315,6 +326,7 @@ impl Driver {
             rejections,
             audit,
             revoked_told: 0,
+            is_fetching: false,
             origin: Instant::now(),
             last_ticket: 0,
             proposals: BTreeMap::new(),
@@ -379,6 +391,7 @@ impl Driver {
                 unix_ms,
                 bytes,
             } => self.take_message(from, address, directory, unix_ms, &bytes),
+            Event::Fetched(offer, received) => return self.install(&offer, received).err().map(End::Failed),
             Event::Propose(by, make, then) => self.propose(by, make, then),
             Event::Read(query) => {
                 let ticket = self.ticket();
@@ -415,9 +428,28 @@ impl Driver {
                 unix_ms,
             },
         );
-        if let Err(error) = self.node.step(bytes) {
-            tracing::error!(from, "{error}");
+        match self.node.step(bytes) {
+            Ok(()) => {}
+            Err(StepError::WithoutState) if self.is_fetching => {}
+            Err(StepError::WithoutState) => {
+                self.is_fetching = true;
+                self.transport
+                    .fetch_snapshot(self.soft.members[&from].address.clone(), bytes.to_vec());
+            }
+            Err(error) => tracing::error!(from, "{error}"),
         }
+    }
+
+    /// After a failure the leader offers its snapshot again.
+    fn install(&mut self, offer: &[u8], received: Result<Received, Status>) -> Result<(), NodeError> {
+        match received.map(|it| self.node.step_snapshot(offer, it.0, it.1)) {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => tracing::warn!("{error}"),
+            Err(status) => tracing::warn!("can't fetch the leader's snapshot: {}", status.message()),
+        }
+        self.is_fetching = false;
+        // The file must be in its place before another message begins to fetch the next one.
+        self.pump()
     }
 
     /// Why a member may not speak: it was removed, or it is an empty shell of what it was.

@@ -13,6 +13,7 @@ pub(crate) mod readers;
 pub(crate) mod search;
 pub(crate) mod soft;
 pub(crate) mod stale_state;
+pub(crate) mod streams;
 pub(crate) mod succession;
 #[cfg(test)]
 mod tests;
@@ -154,6 +155,7 @@ async fn run_until(
         id,
         address: address(&config, &listener, known.map(|member| member.address.as_str()))?,
         directory,
+        dir: config.dir.clone(),
         identity,
     };
     tracing::info!(id, address = %myself.address, dir = %config.dir.display(), "metadata server starts");
@@ -333,7 +335,14 @@ async fn serve(
     end: oneshot::Receiver<End>,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), MetaError> {
-    let calls = Calls::new(handle.clone(), myself.id, myself.identity.clone(), authority, backups);
+    let calls = Calls::new(
+        handle.clone(),
+        myself.id,
+        myself.identity.clone(),
+        authority,
+        backups,
+        &myself.dir,
+    );
     let (admitted, connections) = mpsc::channel(1);
     let (stop, stopped) = oneshot::channel::<()>();
     let server = tonic::transport::Server::builder()

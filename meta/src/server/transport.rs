@@ -8,19 +8,21 @@ use std::time::Duration;
 
 use cairn_api::Code;
 use cairn_api::client::{Connector, card_in, code_of, show_card};
-use cairn_api::internal::RaftPiece;
 use cairn_api::internal::members_client::MembersClient;
+use cairn_api::internal::{FetchSnapshotRequest, RaftPiece};
 use cairn_proto::ids::ClusterId;
 use tokio::runtime;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
-use tonic::transport::Endpoint;
+use tonic::transport::{Channel, Endpoint};
 
 use super::driver::{Event, Handle, Myself, unix_ms};
 use super::search::Places;
+use super::streams;
 use super::succession::Succession;
 use crate::limits::{META_MEMBERS_MAX, OUTGOING_BYTES_MAX, OUTGOING_MAX, PIECE_BYTES_MAX};
+use crate::log::snapshot_file::Received;
 use crate::state::Refusal;
 
 /// How long a piece may wait for room on the wire before the connection is held for dead.
@@ -101,6 +103,19 @@ impl Transport {
         }
     }
 
+    /// Fetches a snapshot over a connection of its own, so that heartbeats don't wait. [`Event::Fetched`] follows.
+    pub(crate) fn fetch_snapshot(&self, address: String, offer: Vec<u8>) {
+        tracing::info!(%address, "fetching the leader's snapshot");
+        let (handle, myself) = (self.handle.clone(), self.myself.clone());
+        self.runtime.spawn(async move {
+            let received = tokio::select! {
+                received = fetch(&address, &myself, &handle.succession) => received,
+                () = handle.stopping() => return,
+            };
+            tokio::task::spawn_blocking(move || handle.deliver(Event::Fetched(offer, received)));
+        });
+    }
+
     fn connect(&self, to: u64, address: String) -> Peer {
         let (queue, messages) = mpsc::channel(OUTGOING_MAX);
         let queued_bytes = Arc::new(AtomicUsize::new(0));
@@ -161,22 +176,10 @@ impl Link {
 
     /// One connection. `Ok` when the queue is given up; else why it ended, and whether anything was sent.
     async fn serve(&mut self) -> Result<(), (Status, bool)> {
-        let invalid = |_| {
-            (
-                Status::invalid_argument(format!("`{}` is no address", self.address)),
-                false,
-            )
-        };
-        let endpoint = Endpoint::from_shared(format!("http://{}", self.address)).map_err(invalid)?;
-        let endpoint = endpoint
-            .http2_keep_alive_interval(KEEPALIVE.0)
-            .keep_alive_timeout(KEEPALIVE.1);
-        let channel = endpoint
-            .connect_with_connector(Connector::new(&self.myself.identity, &self.myself.identity.key()))
+        let mut client = dial(&self.address, &self.myself)
             .await
-            .map_err(|error| (Status::from_error(Box::new(error)), false))?;
+            .map_err(|status| (status, false))?;
         let (pieces, stream) = mpsc::channel(PIECES_MAX);
-        let mut client = MembersClient::new(channel);
         let mut request = tonic::Request::new(ReceiverStream::new(stream));
         show_card(request.metadata_mut(), self.handle.succession.card().as_ref());
         let call = client.deliver(request);
@@ -241,6 +244,31 @@ impl Link {
             None => tracing::debug!(to = self.to, address = %self.address, "connection ended: {status}"),
         }
     }
+}
+
+async fn dial(address: &str, myself: &Myself) -> Result<MembersClient<Channel>, Status> {
+    let invalid = |_| Status::invalid_argument(format!("`{address}` is no address"));
+    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(invalid)?;
+    let endpoint = endpoint
+        .http2_keep_alive_interval(KEEPALIVE.0)
+        .keep_alive_timeout(KEEPALIVE.1);
+    let channel = endpoint
+        .connect_with_connector(Connector::new(&myself.identity, &myself.identity.key()))
+        .await;
+    channel
+        .map(MembersClient::new)
+        .map_err(|error| Status::from_error(Box::new(error)))
+}
+
+async fn fetch(address: &str, myself: &Myself, succession: &Succession) -> Result<Received, Status> {
+    let mut request = tonic::Request::new(FetchSnapshotRequest {
+        incarnation: succession.incarnation().0,
+    });
+    show_card(request.metadata_mut(), succession.card().as_ref());
+    let open = async { dial(address, myself).await?.fetch_snapshot(request).await };
+    let opened = tokio::time::timeout(streams::PIECE_TIMEOUT, open).await;
+    let pieces = opened.map_err(|_| Status::unavailable("the other end does not answer"))??;
+    streams::receive(myself.dir.clone(), pieces.into_inner()).await
 }
 
 async fn send_pieces(pieces: &mpsc::Sender<RaftPiece>, message: Vec<RaftPiece>) -> Result<(), Status> {

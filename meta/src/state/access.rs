@@ -119,6 +119,7 @@ table! {
     AddMember:         No       No       No         No          No     No   All  "add metadata servers";
     Deliver:           No       No       No         No          No     No   All  "send Raft messages";
     Relay:             No       No       No         No          No     No   All  "relay heartbeats";
+    FetchSnapshot:     No       No       No         No          No     No   All  "fetch a Raft snapshot";
     RegisterNode:      No       No       No         No          No     All  No   "serve devices";
     Heartbeat:         No       No       No         No          No     All  No   "send heartbeats";
     ReportInventory:   No       No       No         No          No     All  No   "report inventories";

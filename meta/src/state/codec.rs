@@ -281,20 +281,6 @@ impl<K: Code + Ord, V: Code> Code for std::collections::BTreeMap<K, V> {
     }
 }
 
-impl<K: Code + Ord + Clone, V: Code + Clone> Code for crate::state::map::Map<K, V> {
-    fn encode(&self, out: &mut Vec<u8>) {
-        out.put_u32(self.len() as u32);
-        for (key, value) in self {
-            key.encode(out);
-            value.encode(out);
-        }
-    }
-
-    fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        std::collections::BTreeMap::decode(reader).map(Self::from_iter)
-    }
-}
-
 /// A struct whose encoding is its fields in the order of declaration. The order is part of the format.
 macro_rules! record {
     ($(#[$doc:meta])* pub struct $name:ident { $($(#[$field_doc:meta])* pub $field:ident: $type:ty,)* }) => {

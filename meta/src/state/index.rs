@@ -40,6 +40,8 @@ struct Shape {
 /// What the groups ask of one device.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Duties {
+    /// In how many groups it is in sync or joining.
+    memberships: u64,
     /// The groups that name it.
     groups: BTreeSet<GroupId>,
     /// Bytes that these groups take if their volumes are filled.
@@ -49,6 +51,7 @@ pub(super) struct Duties {
 }
 
 static NO_DUTIES: Duties = Duties {
+    memberships: 0,
     groups: BTreeSet::new(),
     promised_bytes: 0,
     copysets: BTreeMap::new(),
@@ -132,6 +135,11 @@ impl State {
         &self.duties(device).groups
     }
 
+    /// In how many groups the device is in sync or joining.
+    pub(crate) fn memberships(&self, device: &DeviceId) -> u64 {
+        self.duties(device).memberships
+    }
+
     /// All groups except those that have exactly `R` members, all in sync.
     pub fn groups_not_whole(&self) -> &Set<GroupId> {
         &self.groups.index.not_whole
@@ -186,6 +194,7 @@ impl Index {
         }
         for device in &named {
             let duties = self.devices.get_or_insert_with(*device, Duties::default);
+            duties.memberships += u64::from(group.has(device));
             duties.groups.insert(id);
             duties.promised_bytes += u128::from(shape.group_bytes);
             // While a replica moves, the group names a device more and counts for no replica set.
@@ -201,6 +210,7 @@ impl Index {
         self.under_way.remove(&id);
         for device in &named {
             let duties = self.devices.get_mut(device).expect("the group was added");
+            duties.memberships -= u64::from(group.has(device));
             duties.groups.remove(&id);
             duties.promised_bytes -= u128::from(shape.group_bytes);
             if named.len() == shape.replicas {

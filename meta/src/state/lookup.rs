@@ -3,6 +3,8 @@
 //! It keeps a copy of each map, and follows what differs from it. So no change can bypass it. It is current between
 //! commands; a command that needs its own changes calls [`State::follow_changes`].
 
+use std::ops::Bound;
+
 use cairn_proto::ids::{DeviceId, NodeId, VolumeId};
 use cairn_proto::keys::Fingerprint;
 
@@ -30,6 +32,7 @@ pub(crate) struct Tables {
     pub(crate) snapshots: usize,
     pub(crate) volumes_with_snapshots: Set<VolumeId>,
     pub(crate) volumes_in_trash: Set<VolumeId>,
+    pub(crate) listings: Listings,
     /// By the principal of the holder.
     pub(crate) volumes_by_holder: Table<String, VolumeId>,
     pub(crate) volumes_by_origin: Table<VolumeId, VolumeId>,
@@ -70,6 +73,117 @@ impl<K: Ord, I: Ord> Default for Table<K, I> {
         Table(Set::new())
     }
 }
+
+/// What the calls that list volumes go through.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Listings {
+    pub(crate) live: Listing<String>,
+    pub(crate) scheduled: Listing<String>,
+    pub(crate) with_snapshots: Listing<VolumeId>,
+    pub(crate) trash: Listing<VolumeId>,
+}
+
+/// Who may see a volume.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum Audience {
+    All,
+    Public,
+    Tenant(String),
+}
+
+/// Some of the volumes in the order of a key, for each audience.
+#[derive(Clone, Debug)]
+pub(crate) struct Listing<K: Ord> {
+    /// `None` for a volume that is not listed. No two volumes have the same key.
+    pub(crate) key: fn(VolumeId, &Volume) -> Option<K>,
+    /// The id keeps two volumes apart while one takes over the key of the other.
+    keys: Map<Audience, Set<(K, VolumeId)>>,
+}
+
+impl Default for Listings {
+    fn default() -> Listings {
+        Listings {
+            live: Listing::new(|_, it| it.trash.is_none().then(|| it.name.clone())),
+            scheduled: Listing::new(|_, it| {
+                (it.trash.is_none() && !it.notes.schedules.is_empty()).then(|| it.name.clone())
+            }),
+            with_snapshots: Listing::new(|id, it| {
+                (it.trash.is_none() && !it.history.snapshots.is_empty()).then_some(id)
+            }),
+            trash: Listing::new(|id, it| it.trash.is_some().then_some(id)),
+        }
+    }
+}
+
+impl Listings {
+    fn follow(&mut self, change: Change<'_, VolumeId, Volume>) {
+        self.live.follow(change);
+        self.scheduled.follow(change);
+        self.with_snapshots.follow(change);
+        self.trash.follow(change);
+    }
+}
+
+impl<K: Ord + Clone> Listing<K> {
+    fn new(key: fn(VolumeId, &Volume) -> Option<K>) -> Self {
+        Listing {
+            key,
+            keys: Map::default(),
+        }
+    }
+
+    pub(crate) fn keys(&self, audience: Audience, from: Bound<K>) -> impl Iterator<Item = &K> {
+        let id = VolumeId(if matches!(from, Bound::Included(_)) {
+            0
+        } else {
+            u64::MAX
+        });
+        let range = (from.map(|key| (key, id)), Bound::Unbounded);
+        self.keys
+            .get(&audience)
+            .map(|keys| keys.range(range))
+            .into_iter()
+            .flatten()
+            .map(|(key, _)| key)
+    }
+
+    fn follow(&mut self, (id, old, new): Change<'_, VolumeId, Volume>) {
+        let place = |it: &Volume| {
+            let key = ((self.key)(*id, it)?, *id);
+            let tenant = (!it.tenant.is_empty()).then(|| Audience::Tenant(it.tenant.clone()));
+            Some((
+                key,
+                [Some(Audience::All), it.public.then_some(Audience::Public), tenant],
+            ))
+        };
+        let (old, new) = (old.and_then(place), new.and_then(place));
+        if old == new {
+            return;
+        }
+        if let Some((key, audiences)) = old {
+            for audience in audiences.iter().flatten() {
+                let keys = self.keys.get_mut(audience).expect("the volume was listed");
+                keys.remove(&key);
+                if keys.is_empty() {
+                    self.keys.remove(audience);
+                }
+            }
+        }
+        if let Some((key, audiences)) = new {
+            for audience in audiences.into_iter().flatten() {
+                self.keys.get_or_insert_with(audience, Set::new).insert(key.clone());
+            }
+        }
+    }
+}
+
+impl<K: Ord> PartialEq for Listing<K> {
+    fn eq(&self, other: &Self) -> bool {
+        self.keys == other.keys
+    }
+}
+
+impl<K: Ord> Eq for Listing<K> {}
 
 type Change<'a, K, V> = (&'a K, Option<&'a V>, Option<&'a V>);
 
@@ -115,6 +229,7 @@ impl State {
                 .follow(change, |it| Some(it.holder.as_ref()?.principal.clone()));
             tables.volumes_by_origin.follow(change, origin);
             tables.watchlist.follow(change);
+            tables.listings.follow(change);
         });
         follow(&mut seen.found, &self.recovery.found, |change| {
             tables.found_by_origin.follow(change, |it| origin(it.record.as_ref()?));

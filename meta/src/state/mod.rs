@@ -19,13 +19,14 @@ mod healing_tests;
 pub mod history;
 mod index;
 pub mod labels;
-mod lookup;
+pub(crate) mod lookup;
 pub mod map;
 mod members;
 pub mod model;
 pub mod nodes;
 #[cfg(test)]
 mod nodes_tests;
+pub(crate) mod parts;
 pub(crate) mod placement;
 pub mod principals;
 #[cfg(test)]

@@ -216,7 +216,7 @@ impl State {
     /// `would-stop`.
     pub fn check_may_stop(&self, node: NodeId, is_sound: impl Fn(GroupId, &DeviceId) -> bool) -> Result<(), Refusal> {
         self.check_not_recovering()?;
-        let stopped = Outage::new(self, |device| self.devices[device].node == node, is_sound).stopped;
+        let stopped = Outage::new(self, self.devices_of(node).map(|(id, _)| *id), is_sound).stopped;
         let Some(first) = stopped.first() else { return Ok(()) };
         let others = match stopped.len() - 1 {
             0 => String::new(),

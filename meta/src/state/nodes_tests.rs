@@ -117,7 +117,8 @@ fn maintenance_ends_with_a_restart_with_its_time_or_by_hand() {
 
 #[test]
 fn an_outage_tells_single_copies_and_which_nodes_may_stop_too() {
-    let mut outage = Outage::new(&fixture().0, |id| *id == device(4), |_, _| true);
+    let state = fixture().0;
+    let mut outage = Outage::new(&state, [device(4)], |_, _| true);
     assert_eq!(
         [1, 2, 3, 5].map(|node| outage.try_stop(NodeId(node))),
         [true, false, false, true]
@@ -131,7 +132,7 @@ fn an_outage_tells_single_copies_and_which_nodes_may_stop_too() {
         })
         .unwrap();
     }
-    let outage = Outage::new(&pair.0, |id| *id == device(1), |_, _| true);
+    let outage = Outage::new(&pair.0, [device(1)], |_, _| true);
     assert_eq!(
         (outage.stopped, outage.one_replica_left),
         ([VolumeId(1)].into(), [VolumeId(2)].into())

@@ -304,6 +304,7 @@ impl State {
 
     /// Refuses if a group could not acknowledge writes without the devices of this principal.
     fn check_dispensable(&self, name: &str, silent: &[DeviceId]) -> Result<(), Refusal> {
+        let silent = std::collections::BTreeSet::from_iter(silent);
         let is_theirs = |id: &DeviceId| self.devices[id].principal == name;
         let stays =
             |id: &&DeviceId| !is_theirs(id) && self.devices[*id].state == DeviceState::Active && !silent.contains(id);

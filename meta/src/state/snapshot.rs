@@ -1,17 +1,19 @@
 //! The whole state as bytes: what a Raft snapshot carries and a snapshot file holds.
 //!
-//! `b"CAIRNMET"`, `u16` format (1), the fields in the order below, and a `u32` CRC-32 over all of that.
+//! A stream of parts (`parts.rs`) with the magic `CAIRNMET` and the fields in the order below.
 
-use cairn_proto::codec::{DecodeError, Put, Reader};
+use std::io::{self, Read, Write};
 
-use crate::limits::STATE_BYTES_MAX;
-use crate::state::codec::Code;
+use cairn_proto::codec::{DecodeError, Reader};
+
 use crate::state::index::Groups;
 use crate::state::model::State;
+use crate::state::parts::{PartReader, PartWriter};
+use crate::state::recovery::Recovery;
 
 const MAGIC: &[u8; 8] = b"CAIRNMET";
 /// The format that this program writes.
-pub const STATE_FORMAT: u16 = 1;
+pub const STATE_FORMAT: u16 = 2;
 
 /// Why bytes are no state.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -25,82 +27,98 @@ pub enum StateError {
     /// Their checksum does not match.
     #[error("the state is damaged: its checksum does not match")]
     Checksum,
-    /// Their checksum matches, and still they can't be read.
-    #[error("the state can't be read: {0}")]
+    /// They end too early, or can't be decoded.
+    #[error("the state is damaged: {0}")]
     Damaged(#[from] DecodeError),
     /// What they say contradicts itself.
     #[error("the state contradicts itself: {0}")]
     Inconsistent(String),
+    /// The system could not deliver them.
+    #[error("the state can't be read: {0}")]
+    Io(String),
+}
+
+impl From<io::Error> for StateError {
+    fn from(error: io::Error) -> StateError {
+        match error.kind() {
+            io::ErrorKind::UnexpectedEof => DecodeError::Truncated.into(),
+            _ => StateError::Io(error.to_string()),
+        }
+    }
 }
 
 impl State {
-    /// Equal states give equal bytes.
+    /// As [`write`](Self::write), into memory.
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = MAGIC.to_vec();
-        out.put_u16(STATE_FORMAT);
-        self.cluster.encode(&mut out);
-        self.incarnation.encode(&mut out);
-        self.recovery.encode(&mut out);
-        self.feature_level.encode(&mut out);
-        self.last_volume.encode(&mut out);
-        self.last_node.encode(&mut out);
-        self.deletions.encode(&mut out);
-        self.releases.encode(&mut out);
-        self.former_members.encode(&mut out);
-        self.principals.encode(&mut out);
-        self.revoked.encode(&mut out);
-        self.volumes.encode(&mut out);
-        self.groups.encode(&mut out);
-        self.devices.encode(&mut out);
-        self.nodes.encode(&mut out);
-        self.settings.encode(&mut out);
-        self.members.encode(&mut out);
-        self.last_event.encode(&mut out);
-        self.events.encode(&mut out);
-        out.put_u32(crc32fast::hash(&out));
-        assert!(
-            out.len() <= STATE_BYTES_MAX,
-            "a state of {} bytes: the bounds of its parts are wrong",
-            out.len()
-        );
-        out
+        let mut bytes = Vec::new();
+        self.write(&mut bytes).expect("each record fits into a part");
+        bytes
     }
 
+    /// As [`read`](Self::read), from memory.
+    ///
     /// # Errors
-    /// The bytes are not what [`Self::encode`] of this or an earlier version wrote.
-    pub fn decode(bytes: &[u8]) -> Result<State, StateError> {
-        if !bytes.starts_with(MAGIC) {
-            return Err(StateError::NotAState);
-        }
-        let (body, checksum) = bytes.split_last_chunk::<4>().ok_or(DecodeError::Truncated)?;
-        let mut reader = Reader::new(body.get(MAGIC.len()..).ok_or(DecodeError::Truncated)?);
-        let format = reader.u16()?;
-        if format != STATE_FORMAT {
-            return Err(StateError::Format(format));
-        }
-        if crc32fast::hash(body) != u32::from_le_bytes(*checksum) {
-            return Err(StateError::Checksum);
-        }
+    /// The bytes are not what [`Self::encode`] wrote.
+    pub fn decode(mut bytes: &[u8]) -> Result<State, StateError> {
+        let state = State::read(&mut bytes)?;
+        Reader::new(bytes).finish()?;
+        Ok(state)
+    }
+
+    /// Writes the state part by part. Equal states give equal bytes.
+    ///
+    /// # Errors
+    /// The writer fails.
+    pub fn write(&self, out: &mut dyn Write) -> io::Result<()> {
+        let mut out = PartWriter::new(out, MAGIC)?;
+        out.record(&self.cluster)?;
+        out.record(&self.incarnation)?;
+        self.recovery.write(&mut out)?;
+        out.record(&self.feature_level)?;
+        out.record(&self.last_volume)?;
+        out.record(&self.last_node)?;
+        out.record(&self.deletions)?;
+        out.record(&self.releases)?;
+        out.record(&self.former_members)?;
+        out.map(&self.principals)?;
+        out.record(&self.revoked)?;
+        out.map(&self.volumes)?;
+        out.map(&self.groups)?;
+        out.map(&self.devices)?;
+        out.map(&self.nodes)?;
+        out.record(&self.settings)?;
+        out.record(&self.members)?;
+        out.record(&self.last_event)?;
+        out.map(&self.events)?;
+        out.finish()
+    }
+
+    /// Reads a state part by part, and builds its indexes.
+    ///
+    /// # Errors
+    /// The bytes are not what [`Self::write`] wrote.
+    pub fn read(input: &mut dyn Read) -> Result<State, StateError> {
+        let mut reader = PartReader::new(input, MAGIC)?;
         let mut state = State {
-            cluster: Code::decode(&mut reader)?,
-            incarnation: Code::decode(&mut reader)?,
-            recovery: Code::decode(&mut reader)?,
-            feature_level: Code::decode(&mut reader)?,
-            last_volume: Code::decode(&mut reader)?,
-            last_node: Code::decode(&mut reader)?,
-            deletions: Code::decode(&mut reader)?,
-            releases: Code::decode(&mut reader)?,
-            former_members: Code::decode(&mut reader)?,
-            principals: Code::decode(&mut reader)?,
-            revoked: Code::decode(&mut reader)?,
-            volumes: Code::decode(&mut reader)?,
-            groups: Groups::unindexed(Code::decode(&mut reader)?),
-            devices: Code::decode(&mut reader)?,
-            nodes: Code::decode(&mut reader)?,
-            settings: Code::decode(&mut reader)?,
-            members: Code::decode(&mut reader)?,
-            last_event: Code::decode(&mut reader)?,
-            events: Code::decode(&mut reader)?,
+            cluster: reader.record()?,
+            incarnation: reader.record()?,
+            recovery: Recovery::read(&mut reader)?,
+            feature_level: reader.record()?,
+            last_volume: reader.record()?,
+            last_node: reader.record()?,
+            deletions: reader.record()?,
+            releases: reader.record()?,
+            former_members: reader.record()?,
+            principals: reader.map()?,
+            revoked: reader.record()?,
+            volumes: reader.map()?,
+            groups: Groups::unindexed(reader.map()?),
+            devices: reader.map()?,
+            nodes: reader.map()?,
+            settings: reader.record()?,
+            members: reader.record()?,
+            last_event: reader.record()?,
+            events: reader.map()?,
             ..State::default()
         };
         reader.finish()?;
@@ -110,5 +128,39 @@ impl State {
         state.reindex();
         state.check_invariants().map_err(StateError::Inconsistent)?;
         Ok(state)
+    }
+}
+
+impl Recovery {
+    fn write(&self, out: &mut PartWriter<'_>) -> io::Result<()> {
+        out.record(&self.has_begun)?;
+        out.record(&self.is_on)?;
+        out.record(&self.has_new_root)?;
+        out.record(&self.source_ms)?;
+        out.record(&self.generation_step)?;
+        out.record(&self.unknown)?;
+        out.map(&self.found)?;
+        out.map(&self.last_grants)?;
+        out.record(&self.heard)?;
+        out.record(&self.lost)?;
+        out.map(&self.newer)?;
+        out.record(&self.returned)
+    }
+
+    fn read(reader: &mut PartReader<'_>) -> Result<Recovery, StateError> {
+        Ok(Recovery {
+            has_begun: reader.record()?,
+            is_on: reader.record()?,
+            has_new_root: reader.record()?,
+            source_ms: reader.record()?,
+            generation_step: reader.record()?,
+            unknown: reader.record()?,
+            found: reader.map()?,
+            last_grants: reader.map()?,
+            heard: reader.record()?,
+            lost: reader.record()?,
+            newer: reader.map()?,
+            returned: reader.record()?,
+        })
     }
 }

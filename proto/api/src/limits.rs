@@ -1,7 +1,7 @@
 //! The bounds that both sides of a call must know.
 
 /// Volumes of one cluster at the most.
-pub const VOLUMES_MAX: usize = 10_000;
+pub const VOLUMES_MAX: usize = 1_000_000;
 /// Volumes with damage in one heartbeat of a node at the most.
 pub const DAMAGED_VOLUMES_MAX: usize = 64;
 /// Changes of attachments in one heartbeat of a node at the most.

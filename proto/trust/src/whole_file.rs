@@ -1,4 +1,4 @@
-//! Small files that are replaced as a whole.
+//! Files that are replaced as a whole.
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, Write as _};
@@ -18,7 +18,7 @@ pub fn write(path: &Path, mode: u32, text: &str) -> io::Result<()> {
 /// # Errors
 /// The directory can't be written, or this user may not give the file away.
 pub fn write_for(path: &Path, mode: u32, owner: (Option<u32>, Option<u32>), text: &str) -> io::Result<()> {
-    replace(path, mode, owner, text.as_bytes())
+    replace(path, mode, owner, &|mut file| file.write_all(text.as_bytes()))
 }
 
 /// As [`write()`], for content that is not text.
@@ -26,21 +26,34 @@ pub fn write_for(path: &Path, mode: u32, owner: (Option<u32>, Option<u32>), text
 /// # Errors
 /// The directory can't be written.
 pub fn write_bytes(path: &Path, mode: u32, bytes: &[u8]) -> io::Result<()> {
-    replace(path, mode, (None, None), bytes)
+    write_with(path, mode, &|mut file| file.write_all(bytes))
 }
 
-fn replace(path: &Path, mode: u32, (user, group): (Option<u32>, Option<u32>), bytes: &[u8]) -> io::Result<()> {
+/// As [`write()`], for content that is too large for memory.
+///
+/// # Errors
+/// The directory can't be written, or `fill` fails.
+pub fn write_with(path: &Path, mode: u32, fill: &dyn Fn(&File) -> io::Result<()>) -> io::Result<()> {
+    replace(path, mode, (None, None), fill)
+}
+
+fn replace(
+    path: &Path,
+    mode: u32,
+    (user, group): (Option<u32>, Option<u32>),
+    fill: &dyn Fn(&File) -> io::Result<()>,
+) -> io::Result<()> {
     let path = std::path::absolute(path)?;
     let dir = path.parent().ok_or(io::ErrorKind::IsADirectory)?;
     // A new file under a name that nobody can guess: a link in its place would lead the text elsewhere.
     let new = dir.join(format!(".new-{:016x}", u64::from_le_bytes(*crate::random())));
     let written = (|| {
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new)?;
+        let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new)?;
         if user.or(group).is_some() {
             fchown(&file, user, group)?;
         }
         file.set_permissions(Permissions::from_mode(mode))?;
-        file.write_all(bytes)?;
+        fill(&file)?;
         file.sync_all()?;
         fs::rename(&new, &path)
     })();

@@ -79,7 +79,9 @@ impl MetaActor {
     pub fn new(setup: MetaSetup) -> MetaActor {
         let mut config = NodeConfig::new(u64::from(setup.index) + 1, u64::from(setup.run) + 1);
         (config.snapshot_entries, config.kept_entries) = setup.snapshots;
-        let node = MetaNode::new(config, setup.log).expect("a log that was only cut off is usable");
+        let mut log = setup.log;
+        log.delay_snapshots(8 * u32::from(setup.index));
+        let node = MetaNode::new(config, log).expect("a log that was only cut off is usable");
         let healing = Healing::new(setup.heal, setup.planted);
         MetaActor {
             node,

@@ -318,14 +318,14 @@ impl World {
             return Err(self.broken("a snapshot stays until it is deleted", words));
         }
         for (&id, volume) in &state.volumes().clone() {
-            self.note_clone(id, &volume)?;
+            self.note_clone(id, volume)?;
             for (layer, snapshot) in &volume.history.snapshots {
                 if volume.history.rollback.as_ref().is_some_and(|last| last.head <= *layer) {
-                    self.note_rollback(id, &volume);
+                    self.note_rollback(id, volume);
                 }
                 self.note_snapshot(id, *layer, snapshot);
             }
-            self.note_rollback(id, &volume);
+            self.note_rollback(id, volume);
         }
         Ok(())
     }

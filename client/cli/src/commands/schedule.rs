@@ -118,7 +118,7 @@ fn change(global: &Global, volume: Option<&str>, set: Vec<Schedule>, remove: Vec
 
 async fn all(meta: &MetaClient) -> Result<Schedules, ClientError> {
     let mut all = meta.list_schedules(ListSchedulesRequest {}).await?;
-    let volumes = meta.all_volumes().await?.volumes;
+    let volumes = meta.all_scheduled_volumes().await?.volumes;
     all.schedules
         .extend(volumes.into_iter().flat_map(|volume| volume.schedules));
     Ok(all)

@@ -2,6 +2,7 @@
 
 use std::str::FromStr;
 
+use cairn_api::ClientError;
 use cairn_api::admin::*;
 use cairn_api::{Code, Json, MetaClient};
 use cairn_ops::settle::{Obstacle, look_up_settled};
@@ -26,16 +27,17 @@ use crate::output::{self, Table, count};
 pub(crate) enum VolumeCommand {
     /// Create a volume
     Create(CreateVolume),
-    /// List all volumes
+    /// List volumes
     #[command(
         visible_alias = "ls",
         after_help = "\
 DATA counts one replica with its snapshots, and follows a change with a delay.
 
 Example:
-  cairn volume list --json"
+  cairn volume list --json
+  cairn volume list --prefix vm- --sort used --limit 10"
     )]
-    List,
+    List(ListVolumes),
     /// Show one volume and where its replicas are
     Show(ShowVolume),
     /// Make a volume larger
@@ -61,6 +63,28 @@ Example:
     Delete(DeleteVolume),
     /// Serve a volume that a recovery of the metadata has left out
     Adopt(AdoptVolume),
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct ListVolumes {
+    /// Only names that begin with this
+    #[arg(long, value_name = "TEXT")]
+    prefix: Option<String>,
+    /// Only names after this one
+    #[arg(long, value_name = "NAME")]
+    after: Option<String>,
+    /// At most this many volumes
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    limit: Option<u32>,
+    /// By name, or with the most data first
+    #[arg(long, value_name = "ORDER", default_value = "name")]
+    sort: Order,
+}
+
+#[derive(clap::ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
+enum Order {
+    Name,
+    Used,
 }
 
 #[derive(Args, Debug)]
@@ -288,7 +312,7 @@ pub(crate) fn run(global: &Global, command: &VolumeCommand) -> Result<(), Failur
     block_on(async {
         match command {
             VolumeCommand::Create(args) => create(global, meta, args).await,
-            VolumeCommand::List => list(global, meta).await,
+            VolumeCommand::List(args) => list(global, meta, args).await,
             VolumeCommand::Show(args) => show(global, meta, args).await,
             VolumeCommand::Resize(args) => resize(global, ops, args).await,
             VolumeCommand::Rename(args) => rename(global, ops, args).await,
@@ -358,18 +382,54 @@ async fn create(global: &Global, meta: &MetaClient, args: &CreateVolume) -> Resu
     )
 }
 
-async fn list(global: &Global, meta: &MetaClient) -> Result<(), Failure> {
-    let all = meta
-        .all_volumes()
+/// Asks page by page, and keeps only what will be shown.
+async fn listed(meta: &MetaClient, args: &ListVolumes) -> Result<ListVolumesResponse, ClientError> {
+    let limit = args.limit.map_or(usize::MAX, |limit| limit as usize);
+    let mut request = ListVolumesRequest {
+        prefix: args.prefix.clone().unwrap_or_default(),
+        after: args.after.clone().unwrap_or_default(),
+        limit: args.limit.filter(|_| args.sort == Order::Name).unwrap_or(0),
+        scheduled: false,
+    };
+    let (mut volumes, mut seen) = (Vec::new(), 0);
+    loop {
+        let page = meta.list_volumes(request.clone()).await?;
+        let next = page.volumes.last().filter(|_| page.more).map(|last| last.name.clone());
+        seen += page.volumes.len();
+        volumes.extend(page.volumes);
+        if args.sort == Order::Used && (next.is_none() || seen > limit) {
+            volumes.sort_by_key(|volume| std::cmp::Reverse(volume.used_bytes));
+        }
+        volumes.truncate(limit);
+        match next.filter(|_| args.sort == Order::Used || seen < limit) {
+            Some(name) => request.after = name,
+            None => {
+                return Ok(ListVolumesResponse {
+                    volumes,
+                    more: page.more || seen > limit,
+                    ..page
+                });
+            }
+        }
+    }
+}
+
+async fn list(global: &Global, meta: &MetaClient, args: &ListVolumes) -> Result<(), Failure> {
+    let all = listed(meta, args)
         .await
         .map_err(|error| failed(meta, "list volumes".into(), &error))?;
     let waits = |RecoveredVolume { name, id, .. }: &RecoveredVolume| {
         format!("{name} (id {id}) is not served: see `cairn meta recover status`\n")
     };
+    let last = all.volumes.last().filter(|_| all.more && args.sort == Order::Name);
+    let next = last.map(|last| format!("there are more: go on with --after {}\n", last.name));
     output::show(global.json, &Json(&all), || {
         match String::from_iter(all.not_served.iter().map(waits)) {
             waiting if all.volumes.is_empty() && !waiting.is_empty() => waiting,
-            waiting => table(&all.volumes) + &waiting,
+            _ if all.volumes.is_empty() && (args.prefix.is_some() || args.after.is_some()) => {
+                "no volume matches\n".to_string()
+            }
+            waiting => table(&all.volumes) + &waiting + &next.unwrap_or_default(),
         }
     })
 }

@@ -82,10 +82,23 @@ pub(super) async fn describe(client: &MetaClient, name: &str) -> Result<VolumeDe
     })
 }
 
-/// The names of all snapshots that can be opened, with the ids of their volumes.
+/// The names of the first snapshots that can be opened, with the ids of their volumes.
 pub(super) async fn catalogue(client: &MetaClient) -> Result<Vec<(String, VolumeId)>, MetaError> {
-    let all = client.all_snapshots(None).await.map_err(failed)?;
-    let disks = all.snapshots.into_iter().filter(|it| !it.bookmark && !it.hidden);
+    let (mut all, mut more) = (Vec::<admin::Snapshot>::new(), true);
+    while more && all.len() <= super::LISTED_VOLUMES_MAX {
+        let after = all.last().map(|it| admin::SnapshotKey {
+            volume_id: it.volume_id,
+            layer: it.layer,
+        });
+        let request = admin::ListSnapshotsRequest {
+            after,
+            ..Default::default()
+        };
+        let page = client.list_snapshots(request).await.map_err(failed)?;
+        more = page.more && !page.snapshots.is_empty();
+        all.extend(page.snapshots);
+    }
+    let disks = all.into_iter().filter(|it| !it.bookmark && !it.hidden);
     Ok(disks
         .map(|it| (format!("{}@{}", it.volume, it.name), VolumeId(it.volume_id)))
         .collect())

@@ -12,7 +12,9 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::api::call::Calls;
 use crate::limits::{MEMBER_ANSWER_MS, PIECE_BYTES_MAX, RAFT_MESSAGE_BYTES_MAX};
+use crate::log::snapshot_file;
 use crate::server::driver::{Event, Failure};
+use crate::server::streams;
 use crate::state::access::Rpc;
 use crate::state::{Refusal, command};
 
@@ -80,6 +82,25 @@ async fn check_answers(identity: &Identity, id: u64, address: &str) -> Result<()
 
 #[tonic::async_trait]
 impl Members for Calls {
+    type FetchSnapshotStream = streams::Pieces<SnapshotPiece>;
+
+    async fn fetch_snapshot(
+        &self,
+        request: Request<FetchSnapshotRequest>,
+    ) -> Result<Response<Self::FetchSnapshotStream>, Status> {
+        let (call, request) = self.begin(Rpc::FetchSnapshot, request)?;
+        call.look(|_, _| Ok(())).await?;
+        self.handle
+            .succession
+            .check_member(ClusterIncarnation(request.incarnation))?;
+        let path = self.dir.join(snapshot_file::CURRENT);
+        let pieces = streams::send(
+            |out| std::io::copy(&mut std::fs::File::open(path)?, out).map(drop),
+            |data| SnapshotPiece { data },
+        );
+        Ok(Response::new(pieces))
+    }
+
     async fn deliver(&self, request: Request<Streaming<RaftPiece>>) -> Result<Response<DeliverResponse>, Status> {
         let (call, mut stream) = self.begin(Rpc::Deliver, request)?;
         call.look(|_, _| Ok(())).await?;

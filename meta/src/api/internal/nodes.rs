@@ -97,7 +97,7 @@ fn registration(device: &RegisterDevice) -> Result<DeviceRegistration, Refusal> 
 /// does not know that, and the node is told to ask again. If it were refused, it would give up a device that was moved
 /// to it.
 fn may_displace(world: &World<'_>, node: &str, uuid: DeviceUuid) -> Result<bool, Refusal> {
-    let formats = world.state.devices().iter().filter(|(id, _)| id.uuid == uuid);
+    let formats = world.state.devices_with(uuid);
     let mut is_free = true;
     for (id, device) in formats {
         let is_elsewhere = world

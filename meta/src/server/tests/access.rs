@@ -519,3 +519,49 @@ async fn only_the_holder_gets_a_task_and_only_its_answer_counts() {
     assert_eq!((taken.unwrap().cut, answered), (cut, Ok(())));
     assert!(stolen.try_recv().is_err());
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pages_of_volumes_follow_the_prefix_the_tenant_and_the_trash() {
+    let cluster = Cluster::start(1).await;
+    let admin = cluster.client();
+    furnish(&admin).await;
+    for (name, tenant) in [
+        ("a", "own"),
+        ("b", "own"),
+        ("b1", "foreign"),
+        ("b2", "own"),
+        ("b3", "own"),
+        ("b4", ""),
+    ] {
+        admin.create_volume(of_tenant(name, tenant)).await.unwrap();
+    }
+    let tenant = with_role(&admin, Role::Provisioner).await;
+    let page = async |client: &MetaClient, after: &str| {
+        let request = ListVolumesRequest {
+            after: after.into(),
+            prefix: "b".into(),
+            limit: 2,
+            scheduled: false,
+        };
+        let page = client.list_volumes(request).await.unwrap();
+        (
+            Vec::from_iter(page.volumes.into_iter().map(|it| it.name)).join(" "),
+            page.more,
+        )
+    };
+    assert_eq!(page(&admin, "").await, ("b b1".into(), true));
+    assert_eq!(page(&tenant, "").await, ("b b2".into(), true));
+    assert_eq!(page(&tenant, "b").await, ("b2 b3".into(), false));
+    for name in ["b1", "b2"] {
+        admin
+            .trash_volume(TrashVolumeRequest {
+                volume: by_name(name),
+                ..Default::default()
+            })
+            .await
+            .unwrap();
+    }
+    assert_eq!(page(&tenant, "").await, ("b b3".into(), false));
+    assert_eq!(tenant.all_trash().await.unwrap().volumes.len(), 1);
+    assert_eq!(admin.all_trash().await.unwrap().volumes.len(), 2);
+}

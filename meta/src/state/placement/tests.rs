@@ -28,6 +28,7 @@ fn fill(state: &mut State, count: usize) {
         let command = create(&format!("v{}", state.last_volume), 128 * GIB);
         state.create_volume(0, &command).unwrap();
     }
+    state.follow_changes();
 }
 
 #[test]

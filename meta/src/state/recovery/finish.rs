@@ -1,6 +1,6 @@
 //! The operator's decisions: found volumes are served again, or discarded.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use cairn_api::Code;
 use cairn_proto::ids::*;
@@ -89,13 +89,15 @@ impl State {
         }
         self.recovery.is_on = false;
         self.give_up(time_ms, missing);
-        let owners = self.owners_of_names();
+
         for id in Vec::from_iter(self.found().keys().copied()) {
             if let Ok(groups) = self.plan(id, command.accept_loss.contains(&id)) {
-                self.serve(time_ms, id, groups, &owners);
+                self.serve(time_ms, id, groups);
             }
         }
-        self.link_clones();
+        for id in Vec::from_iter(self.volumes.keys().copied()) {
+            self.link_clones(id);
+        }
         let (served, left) = (self.volumes.len(), self.found().len());
         let message = format!("the recovery is finished; volumes served: {served}, not served: {left}");
         self.note(Event::new(time_ms, EventKind::RecoveryFinished, message));
@@ -110,8 +112,8 @@ impl State {
             self.check_given_up(&missing, &command.lost)?;
             let groups = self.plan(id, command.accept_loss)?;
             self.give_up(time_ms, missing);
-            self.serve(time_ms, id, groups, &self.owners_of_names());
-            self.link_clones();
+            self.serve(time_ms, id, groups);
+            self.link_clones(id);
             let name = &self.volumes[&id].name;
             let message = format!("volume `{name}` is served again");
             self.note(Event::new(time_ms, EventKind::VolumeAdopted, message).of_volume(id, name));
@@ -234,27 +236,26 @@ impl State {
     }
 
     /// A name belongs to the volume that got it last. The others were deleted or renamed after the backup.
-    fn owners_of_names(&self) -> BTreeMap<String, VolumeId> {
-        let records = self
-            .found()
-            .iter()
-            .filter_map(|(id, found)| Some((found.record.as_ref()?, *id)));
-        let mut live = Vec::from_iter(records.filter(|(volume, _)| volume.trash.is_none()));
-        live.sort_by_key(|(volume, _)| volume.named);
-        live.into_iter().map(|(volume, id)| (volume.name.clone(), id)).collect()
+    fn owner_of_name(&self, name: &str) -> Option<VolumeId> {
+        let ids = self.lookup().found_by_name.of(name);
+        let records = ids.filter_map(|id| Some((self.found().get(id)?.record.as_ref()?, *id)));
+        let live = records.filter(|(volume, _)| volume.trash.is_none());
+        live.max_by_key(|(volume, _)| volume.named).map(|(_, id)| id)
     }
 
     /// The name itself if it is free, else `NAME-ID` (M6).
-    fn free_name(&self, id: VolumeId, name: &str, owners: &BTreeMap<String, VolumeId>) -> String {
+    fn free_name(&self, id: VolumeId, name: &str) -> String {
         let suffixes = [String::new(), format!("-{id}")]
             .into_iter()
             .chain((2u64..).map(|n| format!("-{id}-{n}")));
         let mut names = suffixes.map(|end| format!("{name:.*}{end}", VOLUME_NAME_BYTES_MAX - end.len()));
-        let is_free = |name: &String| !self.names.contains_key(name) && owners.get(name).is_none_or(|own| *own == id);
+        let is_free =
+            |name: &String| !self.names.contains_key(name) && self.owner_of_name(name).is_none_or(|own| own == id);
         names.find(is_free).expect("there are more suffixes than volumes")
     }
 
-    fn serve(&mut self, time_ms: u64, id: VolumeId, groups: Vec<Group>, owners: &BTreeMap<String, VolumeId>) {
+    fn serve(&mut self, time_ms: u64, id: VolumeId, groups: Vec<Group>) {
+        let name = self.free_name(id, self.found()[&id].name().unwrap_or_default());
         let found = self.recovery.found.remove(&id).expect("the volume has a plan");
         let old = found.record.expect("the volume has a plan");
         let revision = Revision(found.revision.0.saturating_add(RECOVERY_STEP));
@@ -267,7 +268,7 @@ impl State {
         let mut volume = Volume {
             name: match old.trash {
                 Some(_) => old.name.clone(),
-                None => self.free_name(id, &old.name, owners),
+                None => name,
             },
             trash: old.trash.map(|stay| Trashed { until_ms: None, ..stay }),
             revision,

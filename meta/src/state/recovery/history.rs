@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use cairn_api::Code;
 use cairn_proto::ids::{Generation, Layer, TableRevision, VolumeId};
+use cairn_proto::tasks::CloneOrigin;
 use cairn_proto::views::{Kept, StampedTable, View, ViewTable};
 
 use crate::limits::RECOVERY_STEP;
@@ -109,12 +110,8 @@ impl State {
     /// The table without a view that was not committed. A clone of that view proves that it was committed after all.
     fn committed(&self, id: VolumeId, table: &ViewTable) -> ViewTable {
         let is_cloned = |view: &&View| {
-            let all = self
-                .found()
-                .values()
-                .filter_map(|found| found.record.as_ref())
-                .chain(self.volumes.values());
-            all.filter_map(|clone| clone.history.origin)
+            self.origins_in(id)
+                .map(|(_, origin)| origin)
                 .any(|it| (it.volume, it.layer, it.cut) == (id, view.layer, view.cut))
         };
         let (before, proven) = (table.give_up(), table.uncommitted().filter(is_cloned));
@@ -133,21 +130,28 @@ impl State {
             volume.revise();
             self.volumes.insert(id, volume);
             self.reindex_volume(id);
-            self.link_clones();
+            self.link_clones(id);
         }
     }
 
-    /// Tells the snapshots which clones they have. Volumes are served again in any order.
-    pub(super) fn link_clones(&mut self) {
-        let served = self
-            .volumes
-            .iter()
-            .filter_map(|(id, volume)| Some((Some(*id), volume.history.origin?)));
-        let found = self
-            .found()
-            .values()
-            .filter_map(|found| Some((None, found.record.as_ref()?.history.origin?)));
-        for (clone, origin) in Vec::from_iter(served.chain(found)) {
+    /// The origins of a volume's clones, each with the clone's id if that is served.
+    fn origins_in(&self, id: VolumeId) -> impl Iterator<Item = (Option<VolumeId>, CloneOrigin)> {
+        let ids = self
+            .lookup()
+            .volumes_by_origin
+            .of(id)
+            .chain(self.lookup().found_by_origin.of(id));
+        // The running command may have served a clone already.
+        ids.filter_map(|id| match self.volumes.get(id) {
+            Some(volume) => Some((Some(*id), volume.history.origin?)),
+            None => Some((None, self.found().get(id)?.record.as_ref()?.history.origin?)),
+        })
+    }
+
+    /// Links a served volume with its origin and its clones. Volumes are served again in any order.
+    pub(super) fn link_clones(&mut self, id: VolumeId) {
+        let own = self.volumes[&id].history.origin.map(|origin| (Some(id), origin));
+        for (clone, origin) in Vec::from_iter(self.origins_in(id).chain(own)) {
             self.change_source(&origin, |source| {
                 source.clones.extend(clone);
                 source.may_have_clones |= clone.is_none();
@@ -157,11 +161,9 @@ impl State {
 
     /// Refuses to discard a found volume that a served clone needs.
     pub(super) fn check_is_no_origin(&self, id: VolumeId) -> Result<(), Refusal> {
-        let is_clone = |volume: &&Volume| volume.history.origin.is_some_and(|origin| origin.volume == id);
-        match self
-            .volumes
-            .values()
-            .find(is_clone)
+        let clone = self.lookup().volumes_by_origin.of(id).next();
+        match clone
+            .map(|clone| &self.volumes[clone])
             .filter(|_| self.found().contains_key(&id))
         {
             Some(clone) => {

@@ -31,7 +31,6 @@ pub use report::{LastGrant, NoteFound, NoteHolding, ReadmitPrincipal};
 use unknown::UnknownIds;
 
 use crate::limits::GENERATION_STEP;
-use crate::state::codec::record;
 use crate::state::command::Selector;
 use crate::state::events::{Event, EventKind};
 use crate::state::map::Map;
@@ -44,35 +43,33 @@ pub const NO_RUN: [u8; 16] = [0; 16];
 /// The node of a device that only a configuration names.
 pub const NO_NODE: NodeId = NodeId(0);
 
-record! {
-    /// The last recovery, and what all recoveries have left open.
-    #[derive(Default)]
-    pub struct Recovery {
-        /// Whether the cluster was ever recovered.
-        pub has_begun: bool,
-        /// Whether the last recovery is not finished.
-        pub is_on: bool,
-        /// Whether the cluster key was ever lost, so that old signatures prove nothing.
-        pub has_new_root: bool,
-        /// See [`Restart::source_ms`].
-        pub source_ms: u64,
-        /// How far the next grant of each volume lies above its highest known generation (M4).
-        pub generation_step: u32,
-        /// Ids that earlier incarnations may have drawn (M3).
-        pub unknown: UnknownIds,
-        /// The volumes that are not served.
-        pub found: Map<VolumeId, Found>,
-        /// The last grant that the old state knows, for each volume that had a guest (M4).
-        pub last_grants: Map<VolumeId, LastGrant>,
-        /// The devices that have reported all that they hold.
-        pub heard: BTreeSet<DeviceId>,
-        /// The devices that the operator has given up.
-        pub lost: BTreeSet<DeviceId>,
-        /// Devices whose replicas of a served volume may be newer than what is served (M5).
-        pub newer: Map<VolumeId, BTreeSet<DeviceId>>,
-        /// The principals that were listed again (M9).
-        pub returned: BTreeSet<String>,
-    }
+/// The last recovery, and what all recoveries have left open.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Recovery {
+    /// Whether the cluster was ever recovered.
+    pub has_begun: bool,
+    /// Whether the last recovery is not finished.
+    pub is_on: bool,
+    /// Whether the cluster key was ever lost, so that old signatures prove nothing.
+    pub has_new_root: bool,
+    /// See [`Restart::source_ms`].
+    pub source_ms: u64,
+    /// How far the next grant of each volume lies above its highest known generation (M4).
+    pub generation_step: u32,
+    /// Ids that earlier incarnations may have drawn (M3).
+    pub unknown: UnknownIds,
+    /// The volumes that are not served.
+    pub found: Map<VolumeId, Found>,
+    /// The last grant that the old state knows, for each volume that had a guest (M4).
+    pub last_grants: Map<VolumeId, LastGrant>,
+    /// The devices that have reported all that they hold.
+    pub heard: BTreeSet<DeviceId>,
+    /// The devices that the operator has given up.
+    pub lost: BTreeSet<DeviceId>,
+    /// Devices whose replicas of a served volume may be newer than what is served (M5).
+    pub newer: Map<VolumeId, BTreeSet<DeviceId>>,
+    /// The principals that were listed again (M9).
+    pub returned: BTreeSet<String>,
 }
 
 /// What a recovery begins with.

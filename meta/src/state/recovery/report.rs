@@ -126,7 +126,9 @@ impl State {
             }
         }
         if command.last {
-            self.recovery.heard.retain(|known| self.devices.contains_key(known));
+            if self.recovery.heard.len() >= self.devices.len() {
+                self.recovery.heard.retain(|known| self.devices.contains_key(known));
+            }
             self.recovery.heard.insert(device);
             self.recovery.lost.remove(&device);
             // The device may drop replicas from now on.

@@ -28,7 +28,16 @@ impl MetaClient {
         /// All volumes outside the trash.
         all_volumes() -> ListVolumesResponse = list_volumes.volumes, |last| ListVolumesRequest {
             after: last.map_or(String::new(), |it: &Volume| it.name.clone()),
-            limit: 0,
+            ..Default::default()
+        }
+    }
+
+    all_pages! {
+        /// All volumes with schedules of their own.
+        all_scheduled_volumes() -> ListVolumesResponse = list_volumes.volumes, |last| ListVolumesRequest {
+            after: last.map_or(String::new(), |it: &Volume| it.name.clone()),
+            scheduled: true,
+            ..Default::default()
         }
     }
 

@@ -394,3 +394,23 @@ fn a_process_that_lacks_something_says_what() {
     ]);
     assert!(text.contains("is no filter for logs"), "{text}");
 }
+
+#[test]
+fn volumes_are_listed_by_prefix_and_in_pages() {
+    let cluster = Cluster::start();
+    cluster.register_nodes(3);
+    for name in ["db", "vm-1", "vm-2", "web"] {
+        cluster.succeeds(&["volume", "create", name, "1GiB"]);
+    }
+    let list =
+        |more: &[&str]| cluster.succeeds(&[&["volume", "list", "--prefix", "vm-", "--limit", "1"], more].concat());
+    let first = list(&[]);
+    assert!(
+        first.ends_with("go on with --after vm-1\n") && !first.contains("vm-2"),
+        "{first}"
+    );
+    let second = list(&["--after", "vm-1"]);
+    assert!(second.contains("vm-2") && !second.contains("--after"), "{second}");
+    assert_eq!(list(&["--after", "vm-2"]), "no volume matches\n");
+    assert_eq!(list(&["--sort", "used"]).lines().count(), 2);
+}

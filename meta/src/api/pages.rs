@@ -1,0 +1,50 @@
+//! Finds the volumes of one page without visiting those that the caller may not see.
+
+use std::collections::BTreeSet;
+use std::ops::{Bound, RangeBounds as _};
+
+use cairn_proto::ids::VolumeId;
+
+use crate::server::driver::World;
+use crate::state::access::{Access, Rpc};
+use crate::state::lookup::{Audience, Listing};
+
+impl World<'_> {
+    /// The first `count` keys of a listing from `from` on that the caller may see.
+    pub(super) fn listed<K: Ord + Clone>(
+        &self,
+        access: &Access,
+        rpc: Rpc,
+        listing: &Listing<K>,
+        from: Bound<K>,
+        count: usize,
+    ) -> Vec<K> {
+        let first = |audience| listing.keys(audience, from.clone()).take(count).cloned();
+        // Only a caller without tenants reaches the volumes without one.
+        if access.reaches(rpc, "", false) {
+            return first(Audience::All).collect();
+        }
+        let tenants = access
+            .tenants
+            .iter()
+            .filter(|tenant| access.reaches(rpc, tenant, false));
+        let mut audiences = Vec::from_iter(tenants.cloned().map(Audience::Tenant));
+        if rpc == Rpc::ListSnapshots && !audiences.is_empty() {
+            audiences.push(Audience::Public);
+        }
+        let mut keys = BTreeSet::from_iter(audiences.into_iter().flat_map(first));
+        if access.reaches(rpc, "", true) {
+            let held = self.state.lookup().volumes_by_holder.of(&access.name);
+            let repaired = held
+                .chain(self.soft.heal.tasks.keys())
+                .filter(|id| self.repairs(access, **id));
+            let key = |id: &VolumeId| (listing.key)(*id, self.state.volumes().get(id)?);
+            keys.extend(
+                repaired
+                    .filter_map(key)
+                    .filter(|key| (from.as_ref(), Bound::Unbounded).contains(key)),
+            );
+        }
+        keys.into_iter().take(count).collect()
+    }
+}

@@ -1,0 +1,206 @@
+//! The file `snapshot`: a stream of parts with the magic `CAIRNSNP` and Raft's record of the snapshot, then the state.
+//!
+//! Other threads write its successors under other names. Only the owner of the log renames one into place. *Why:*
+//! 1. A member begins its own snapshot. 2. It installs a later one from the leader, and drops its log. 3. The writer
+//!    ends, and puts the older snapshot into place.
+
+use std::fs::{self, File};
+use std::io::{self, Read, Write};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::{self, JoinHandle};
+
+use cairn_proto::codec::{DecodeError, Reader};
+use raft::eraftpb::Snapshot;
+
+use crate::limits::UNSYNCED_BYTES_MAX;
+use crate::log::LogError;
+use crate::raft::message::{decode_snapshot, encode_snapshot};
+use crate::state::State;
+use crate::state::codec::Code;
+use crate::state::parts::{PartReader, PartWriter};
+use crate::state::snapshot::StateError;
+
+const MAGIC: &[u8; 8] = b"CAIRNSNP";
+pub(crate) const CURRENT: &str = "snapshot";
+const OWN: &str = "snapshot.new";
+pub(super) const RECEIVED: &str = "snapshot.received";
+
+/// A snapshot of another member, durable under the name [`RECEIVED`].
+pub(crate) type Received = Box<(Snapshot, State)>;
+
+/// A snapshot that another thread writes. Dropping it ends that thread.
+#[derive(Debug)]
+pub(super) struct Writing {
+    thread: Option<JoinHandle<Result<Snapshot, LogError>>>,
+    is_cancelled: Arc<AtomicBool>,
+}
+
+impl Writing {
+    pub(super) fn begin(dir: &Path, snapshot: Snapshot, state: State) -> Result<Writing, LogError> {
+        let is_cancelled = Arc::<AtomicBool>::default();
+        let (dir, flag) = (dir.to_path_buf(), is_cancelled.clone());
+        let work = move || write(&dir, &snapshot, Some(&state), Some(&flag)).map(|()| snapshot);
+        let thread = thread::Builder::new().name("snapshot".into()).spawn(work);
+        let thread = Some(thread.map_err(|error| LogError::io("start a thread", error))?);
+        Ok(Writing { thread, is_cancelled })
+    }
+
+    /// Puts the snapshot into place if it has just become complete.
+    pub(super) fn poll(&mut self, dir: &Path) -> Result<Option<Snapshot>, LogError> {
+        let Some(thread) = self.thread.take_if(|thread| thread.is_finished()) else {
+            return Ok(None);
+        };
+        let snapshot = thread.join().expect("writing a snapshot does not panic")?;
+        put_in_place(dir, OWN)?;
+        metrics::counter!("cairn_meta_snapshots_written_total").increment(1);
+        Ok(Some(snapshot))
+    }
+}
+
+impl Drop for Writing {
+    fn drop(&mut self) {
+        self.is_cancelled.store(true, Ordering::Relaxed);
+        drop(self.thread.take().map(JoinHandle::join));
+    }
+}
+
+/// Replaces the file on this thread. A snapshot that has its state as data needs no other.
+pub(crate) fn replace(dir: &Path, snapshot: &Snapshot, state: Option<&State>) -> Result<(), LogError> {
+    write(dir, snapshot, state, None)?;
+    put_in_place(dir, OWN)
+}
+
+fn write(
+    dir: &Path,
+    snapshot: &Snapshot,
+    state: Option<&State>,
+    is_cancelled: Option<&AtomicBool>,
+) -> Result<(), LogError> {
+    create(&dir.join(OWN), is_cancelled, |out| {
+        let mut head = PartWriter::new(out, MAGIC)?;
+        head.record(snapshot)?;
+        head.finish()?;
+        state.map_or(Ok(()), |state| state.write(out))
+    })
+}
+
+fn create(
+    path: &Path,
+    is_cancelled: Option<&AtomicBool>,
+    fill: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+) -> Result<(), LogError> {
+    // A thread of a server that has just stopped may still write to the old file.
+    let _ = fs::remove_file(path);
+    let written = File::create_new(path).and_then(|file| {
+        fill(&mut Paced::new(&file, is_cancelled))?;
+        file.sync_all()
+    });
+    written.map_err(|error| LogError::io(format!("write {}", path.display()), error))
+}
+
+/// Stores the file of another member, and decodes it.
+pub(crate) fn receive(dir: &Path, input: &mut dyn Read) -> Result<Received, LogError> {
+    let path = dir.join(RECEIVED);
+    let stored = create(&path, None, |out| io::copy(input, out).map(drop));
+    let unusable = |error| LogError::io("read what was sent", io::Error::other(error));
+    let received = stored.and_then(|()| read(&path).map(Box::new).map_err(unusable));
+    // The rest of a file that has filled the disk would stop the log.
+    received.inspect_err(|_| drop(fs::remove_file(&path)))
+}
+
+pub(super) fn put_in_place(dir: &Path, name: &str) -> Result<(), LogError> {
+    let path = dir.join(CURRENT);
+    // Whoever closes the old file last waits until its blocks are free.
+    let old = File::open(&path);
+    let renamed = fs::rename(dir.join(name), &path).and_then(|()| File::open(dir)?.sync_all());
+    drop_elsewhere(old);
+    renamed.map_err(|error| LogError::io(format!("write {}", path.display()), error))
+}
+
+/// Raft's record of the snapshot; an empty one if there is no file.
+pub(crate) fn load_head(dir: &Path) -> Result<Snapshot, LogError> {
+    match File::open(dir.join(CURRENT)) {
+        Ok(mut file) => read_head(&mut file).map_err(|error| explain(dir, error)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Snapshot::default()),
+        Err(error) => Err(explain(dir, error.into())),
+    }
+}
+
+pub(super) fn load_state(dir: &Path) -> Result<State, LogError> {
+    Ok(read(&dir.join(CURRENT)).map_err(|error| explain(dir, error))?.1)
+}
+
+fn read(path: &Path) -> Result<(Snapshot, State), StateError> {
+    let mut file = File::open(path)?;
+    let snapshot = read_head(&mut file)?;
+    let state = State::read(&mut snapshot.data[..].chain(file))?;
+    Ok((snapshot, state))
+}
+
+fn read_head(file: &mut File) -> Result<Snapshot, StateError> {
+    let mut head = PartReader::new(file, MAGIC)?;
+    let snapshot = head.record()?;
+    head.finish().map(|()| snapshot)
+}
+
+fn explain(dir: &Path, error: StateError) -> LogError {
+    let path = dir.join(CURRENT).display().to_string();
+    match error {
+        StateError::Io(why) => LogError::io(format!("read {path}"), io::Error::other(why)),
+        StateError::Format(_) => LogError::Foreign {
+            what: format!("{path}: {error}"),
+        },
+        _ => LogError::damaged(format!("{path} ({error})")),
+    }
+}
+
+/// Frees something large on another thread, or here if there is none to be had.
+pub(super) fn drop_elsewhere(large: impl Send + 'static) {
+    drop(thread::Builder::new().name("release".into()).spawn(|| drop(large)));
+}
+
+impl Code for Snapshot {
+    fn encode(&self, out: &mut Vec<u8>) {
+        encode_snapshot(out, self);
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        decode_snapshot(reader)
+    }
+}
+
+/// Writes a large file beside the log, and flushes it as it goes.
+pub(crate) struct Paced<'a> {
+    file: &'a File,
+    unsynced_bytes: usize,
+    is_cancelled: Option<&'a AtomicBool>,
+}
+
+impl<'a> Paced<'a> {
+    pub(crate) fn new(file: &'a File, is_cancelled: Option<&'a AtomicBool>) -> Self {
+        Paced {
+            file,
+            unsynced_bytes: 0,
+            is_cancelled,
+        }
+    }
+}
+
+impl Write for Paced<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.is_cancelled.is_some_and(|flag| flag.load(Ordering::Relaxed)) {
+            return Err(io::Error::other("the file is no longer wanted"));
+        }
+        if self.unsynced_bytes >= UNSYNCED_BYTES_MAX {
+            self.flush()?;
+        }
+        self.file.write(bytes).inspect(|count| self.unsynced_bytes += count)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.unsynced_bytes = 0;
+        self.file.sync_data()
+    }
+}

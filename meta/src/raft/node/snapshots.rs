@@ -1,0 +1,181 @@
+//! When a member takes a snapshot, shortens its log, and installs the leader's snapshot.
+//!
+//! - An entry is dropped only when a durable snapshot covers it.
+//! - Raft hears of a snapshot that it will install only when the state is at hand.
+
+use std::collections::BTreeMap;
+
+use raft::eraftpb::{Message, MessageType, Snapshot};
+use raft::{ProgressState, Ready, SnapshotStatus, Storage as _};
+
+use super::MetaNode;
+use crate::limits::*;
+use crate::log::LogStore;
+use crate::raft::message::decode_message;
+use crate::raft::{Applied, NodeError, StepError};
+use crate::state::State;
+
+#[derive(Default)]
+pub(super) struct Snapshots {
+    /// The size of the last one.
+    bytes: u64,
+    /// While one is being written: up to which index the log may go when it is durable.
+    writing: Option<u64>,
+    /// Up to which index the log may go now.
+    droppable: u64,
+    /// When one was offered to whom, in ticks.
+    sent: BTreeMap<u64, u64>,
+    /// Until this tick a follower counts as loading one.
+    loading_until: u64,
+    /// The state of the one that Raft is about to install, with its index.
+    incoming: Option<(u64, State)>,
+}
+
+impl Snapshots {
+    pub(super) fn after(bytes: u64) -> Snapshots {
+        Snapshots {
+            bytes,
+            ..Snapshots::default()
+        }
+    }
+
+    pub(super) fn offered(&mut self, to: u64, tick: u64) {
+        self.sent.insert(to, tick);
+        self.loading_until = tick + 2 * SNAPSHOT_RETRY_TICKS;
+    }
+}
+
+impl<L: LogStore> MetaNode<L> {
+    /// Takes a message that has ended with [`StepError::WithoutState`], with the snapshot that was fetched from its
+    /// sender. That may be a later one than the message has offered.
+    ///
+    /// # Errors
+    /// It was not taken.
+    pub fn step_snapshot(&mut self, offer: &[u8], snapshot: Snapshot, state: State) -> Result<(), StepError> {
+        let (mut message, mut state) = (decode_message(offer).map_err(StepError::Damaged)?, Some(state));
+        message.set_snapshot(snapshot);
+        let result = self.step_message(message, &mut state);
+        if let Some(unused) = state {
+            self.log.release(unused);
+        }
+        result
+    }
+
+    /// Keeps the state of a snapshot that Raft will install. The conditions are those of `Raft::restore`.
+    pub(super) fn prepare_install(&mut self, message: &Message, state: &mut Option<State>) -> Result<(), StepError> {
+        let (raft, snapshot) = (&self.raw.raft, message.get_snapshot());
+        let metadata = snapshot.get_metadata();
+        if message.get_msg_type() != MessageType::MsgSnapshot
+            || message.term < raft.term
+            || metadata.index < raft.raft_log.committed
+            || raft.raft_log.match_term(metadata.index, metadata.term)
+        {
+            return Ok(());
+        }
+        if !metadata.get_conf_state().voters.contains(&self.config.id) {
+            return Err(StepError::Contradiction("its snapshot does not name this member"));
+        }
+        let state = match state.take() {
+            Some(state) => state,
+            None if snapshot.data.is_empty() => return Err(StepError::WithoutState),
+            None => State::decode(&snapshot.data).map_err(StepError::Snapshot)?,
+        };
+        self.snapshots.incoming = Some((metadata.index, state));
+        Ok(())
+    }
+
+    pub(super) fn install(&mut self, snapshot: Snapshot, ready: &Ready) -> Result<(), NodeError> {
+        let index = snapshot.get_metadata().index;
+        let (prepared, state) = self.snapshots.incoming.take().expect("the snapshot was prepared");
+        assert_eq!(prepared, index, "the state of another snapshot");
+        let mut hard_state = ready
+            .hs()
+            .cloned()
+            .unwrap_or_else(|| self.raw.store().stored.hard_state.clone());
+        hard_state.commit = hard_state.commit.max(index);
+        self.log.install_snapshot(&snapshot, &hard_state)?;
+        let mirror = self.raw.mut_store();
+        mirror.install(snapshot);
+        mirror.stored.hard_state = hard_state;
+        self.snapshots = Snapshots::after(self.log.snapshot_bytes());
+        self.log.release(std::mem::replace(&mut self.state, state));
+        self.applied = index;
+        if let Some(audit) = &mut self.audit {
+            audit.push(Applied::Snapshot { index });
+        }
+        Ok(())
+    }
+
+    /// Does a bounded step towards a shorter log.
+    pub(super) fn compact(&mut self) -> Result<(), NodeError> {
+        if self.snapshots.writing.is_none() {
+            self.begin_snapshot_if_due()?;
+        }
+        if let Some(snapshot) = self.log.poll_snapshot()? {
+            self.raw.mut_store().stored.snapshot = snapshot;
+            self.snapshots.droppable = self.snapshots.writing.take().expect("the snapshot was begun");
+            self.snapshots.bytes = self.log.snapshot_bytes();
+        }
+        let dropped = self.raw.store().stored.truncated.0;
+        let index = self.snapshots.droppable.min(dropped + COMPACTION_ENTRIES_MAX);
+        if index > dropped {
+            let term = self.raw.store().term(index)?;
+            self.log.compact(index, term)?;
+            self.raw.mut_store().compact(index, term);
+        }
+        Ok(())
+    }
+
+    fn begin_snapshot_if_due(&mut self) -> Result<(), NodeError> {
+        let mirror = self.raw.store();
+        let last = mirror.stored.snapshot.get_metadata();
+        let scale = 1 + self.snapshots.bytes / SNAPSHOT_SCALE_BYTES;
+        // 1. A follower loads a snapshot for a minute. 2. The leader takes the next one, and drops the entries between
+        // the two. 3. The follower needs another snapshot, and so on for ever.
+        let interval = match self.ticks < self.snapshots.loading_until {
+            true => scale * SNAPSHOT_DELAY_FACTOR,
+            false => scale,
+        };
+        let since = self.applied - last.index;
+        let is_long = since >= self.config.snapshot_entries.saturating_mul(interval);
+        let is_large =
+            mirror.bytes() > SNAPSHOT_BYTES * interval && mirror.stored.truncated.0 >= self.snapshots.droppable;
+        let has_new_member = mirror
+            .conf_state
+            .voters
+            .iter()
+            .any(|id| !last.get_conf_state().voters.contains(id));
+        let has_other_members = has_new_member || mirror.conf_state.voters.len() != last.get_conf_state().voters.len();
+        if since == 0 || !(is_long || is_large || has_other_members) {
+            return Ok(());
+        }
+        let mut snapshot = Snapshot::default();
+        let metadata = snapshot.mut_metadata();
+        (metadata.index, metadata.term) = (self.applied, mirror.term(self.applied)?);
+        metadata.set_conf_state(mirror.conf_state.clone());
+        let mut kept = self.config.kept_entries * scale;
+        if is_large {
+            kept = kept.min(since / 4);
+        }
+        self.snapshots.writing = Some(self.applied.saturating_sub(kept));
+        Ok(self.log.begin_snapshot(snapshot, &self.state)?)
+    }
+
+    /// A follower that was sent a snapshot gets nothing else until it answers. If either was lost, it gets another one.
+    pub(super) fn retry_snapshots(&mut self) {
+        let ticks = self.ticks;
+        let due = self
+            .snapshots
+            .sent
+            .iter()
+            .filter(|(_, sent)| ticks - **sent >= SNAPSHOT_RETRY_TICKS);
+        let due: Vec<u64> = due.map(|(id, _)| *id).collect();
+        for id in due {
+            self.snapshots.sent.remove(&id);
+            let progress = self.raw.raft.prs().get(id);
+            if progress.is_some_and(|progress| progress.state == ProgressState::Snapshot) {
+                self.raw.report_snapshot(id, SnapshotStatus::Failure);
+            }
+        }
+    }
+}

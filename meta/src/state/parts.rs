@@ -1,0 +1,164 @@
+//! A stream of records in parts, so that neither its writer nor its reader holds all of it.
+//!
+//! A magic of 8 bytes, a `u16` format, and the parts. A part is a `u32` length, whole records, and a `u32` CRC-32 over
+//! the records of all parts so far: so a part that is missing or out of place shows. An empty part ends the stream.
+
+use std::io::{self, Read, Write};
+
+use cairn_proto::codec::{DecodeError, Reader};
+
+use crate::limits::{PART_BYTES, PART_BYTES_MAX};
+use crate::state::codec::Code;
+use crate::state::map::Map;
+use crate::state::snapshot::{STATE_FORMAT, StateError};
+
+pub(crate) struct PartWriter<'a> {
+    out: &'a mut dyn Write,
+    part: Vec<u8>,
+    checksum: crc32fast::Hasher,
+}
+
+impl<'a> PartWriter<'a> {
+    pub(crate) fn new(out: &'a mut dyn Write, magic: &[u8; 8]) -> io::Result<Self> {
+        out.write_all(&[&magic[..], &STATE_FORMAT.to_le_bytes()].concat())?;
+        Ok(PartWriter {
+            out,
+            part: Vec::new(),
+            checksum: Default::default(),
+        })
+    }
+
+    pub(crate) fn record(&mut self, record: &impl Code) -> io::Result<()> {
+        if self.part.len() >= PART_BYTES {
+            self.end_part()?;
+        }
+        record.encode(&mut self.part);
+        Ok(())
+    }
+
+    pub(crate) fn map<K: Code + Ord + Clone, V: Code + Clone>(&mut self, map: &Map<K, V>) -> io::Result<()> {
+        self.record(&(map.len() as u64))?;
+        map.iter()
+            .try_for_each(|(key, value)| self.record(key).and_then(|()| self.record(value)))
+    }
+
+    /// Ends a stream that has at least one record.
+    pub(crate) fn finish(mut self) -> io::Result<()> {
+        self.end_part()?;
+        self.end_part()
+    }
+
+    fn end_part(&mut self) -> io::Result<()> {
+        if self.part.len() > PART_BYTES_MAX {
+            return Err(io::Error::other("a record of the state is too large to be read again"));
+        }
+        self.checksum.update(&self.part);
+        self.out.write_all(&(self.part.len() as u32).to_le_bytes())?;
+        self.part.extend(self.checksum.clone().finalize().to_le_bytes());
+        self.out.write_all(&self.part)?;
+        self.part.clear();
+        Ok(())
+    }
+}
+
+/// Decodes no byte before it has checked its part, and reads no byte beyond the stream.
+pub(crate) struct PartReader<'a> {
+    input: &'a mut dyn Read,
+    part: Vec<u8>,
+    unread: usize,
+    checksum: crc32fast::Hasher,
+}
+
+impl<'a> PartReader<'a> {
+    pub(crate) fn new(input: &'a mut dyn Read, magic: &[u8; 8]) -> Result<Self, StateError> {
+        let mut reader = PartReader {
+            input,
+            part: Vec::new(),
+            unread: 0,
+            checksum: Default::default(),
+        };
+        match reader.array() {
+            Ok(found) if found == *magic => {}
+            Err(error @ StateError::Io(_)) => return Err(error),
+            _ => return Err(StateError::NotAState),
+        }
+        match u16::from_le_bytes(reader.array()?) {
+            STATE_FORMAT => Ok(reader),
+            other => Err(StateError::Format(other)),
+        }
+    }
+
+    pub(crate) fn record<T: Code>(&mut self) -> Result<T, StateError> {
+        if self.unread == 0 {
+            self.next_part()?;
+        }
+        let mut reader = Reader::new(&self.part[self.part.len() - self.unread..]);
+        let record = T::decode(&mut reader)?;
+        self.unread = reader.remaining();
+        Ok(record)
+    }
+
+    pub(crate) fn map<K: Code + Ord + Clone, V: Code + Clone>(&mut self) -> Result<Map<K, V>, StateError> {
+        let (mut map, mut last) = (Map::default(), None);
+        for _ in 0..self.record::<u64>()? {
+            let key: K = self.record()?;
+            if last.replace(key.clone()).is_some_and(|last| last >= key) {
+                return Err(DecodeError::Invalid("order of keys").into());
+            }
+            map.insert(key, self.record()?);
+        }
+        Ok(map)
+    }
+
+    pub(crate) fn finish(mut self) -> Result<(), StateError> {
+        if self.unread == 0 {
+            self.next_part()?;
+        }
+        Ok(Reader::new(&self.part[..self.unread]).finish()?)
+    }
+
+    fn next_part(&mut self) -> Result<(), StateError> {
+        self.unread = u32::from_le_bytes(self.array()?) as usize;
+        if self.unread > PART_BYTES_MAX {
+            return Err(DecodeError::Invalid("length of a part").into());
+        }
+        self.part.clear();
+        self.input.take(self.unread as u64).read_to_end(&mut self.part)?;
+        self.checksum.update(&self.part);
+        match self.array()? == self.checksum.clone().finalize().to_le_bytes() && self.part.len() == self.unread {
+            true => Ok(()),
+            false => Err(StateError::Checksum),
+        }
+    }
+
+    fn array<const N: usize>(&mut self) -> Result<[u8; N], StateError> {
+        let mut bytes = [0; N];
+        self.input.read_exact(&mut bytes)?;
+        Ok(bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_map_spans_parts_and_a_missing_part_is_noticed() {
+        let map = Map::from_iter((0..40u64).map(|key| (key, "x".repeat(PART_BYTES / 10))));
+        let mut bytes = Vec::new();
+        let mut out = PartWriter::new(&mut bytes, b"CAIRNTST").unwrap();
+        out.map(&map).unwrap();
+        out.finish().unwrap();
+        let read = |mut bytes: &[u8]| {
+            let mut input = PartReader::new(&mut bytes, b"CAIRNTST")?;
+            let is_equal = input.map()? == map;
+            input.finish().map(|()| is_equal)
+        };
+        assert_eq!(read(&bytes), Ok(true));
+        let next = |at: usize| at + 8 + Reader::new(&bytes[at..]).u32().unwrap() as usize;
+        let second = next(10)..next(next(10));
+        assert!((PART_BYTES..2 * PART_BYTES).contains(&second.len()));
+        bytes.drain(second);
+        assert_eq!(read(&bytes), Err(StateError::Checksum));
+    }
+}

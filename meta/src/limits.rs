@@ -289,6 +289,8 @@ pub const BACKUPS_KEPT_S: (u64, u64) = (2 * 86_400, 30 * 86_400);
 pub const BACKUP_OLD_S: u64 = 26 * 3600;
 /// Requests to the driver thread that wait at the most.
 pub const EVENTS_MAX: usize = 1024;
+/// For how long the driver takes waiting requests before Raft has its turn.
+pub const TURN_MS: u64 = 5;
 /// Messages to one member that wait at the most; more are dropped, and Raft sends again.
 pub const OUTGOING_MAX: usize = 256;
 /// Bytes of messages to one member that wait at the most, a single larger one excepted.

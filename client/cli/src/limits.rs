@@ -41,6 +41,8 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub(crate) const RECOVERY_ASK_DEADLINE: Duration = Duration::from_secs(2);
 /// The pause between two looks at a recovery.
 pub(crate) const RECOVERY_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How long a server may take to go through all volumes of a recovery.
+pub(crate) const RECOVERY_PATIENCE: Duration = Duration::from_secs(600);
 /// The pause before a process that died is started again: the first, and the longest.
 pub(crate) const RESTART_PAUSES: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
 /// A process that ran this long before it died is started again without a longer pause.

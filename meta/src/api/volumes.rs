@@ -61,7 +61,7 @@ async fn create_volume(call: Call, request: CreateVolumeRequest) -> Result<Volum
 
 fn creation(
     request: CreateVolumeRequest,
-    world: &World<'_>,
+    world: &mut World<'_>,
     access: &Access,
 ) -> Result<command::CreateVolume, Refusal> {
     let replicas = if request.replicas == 0 { 3 } else { request.replicas };
@@ -84,7 +84,7 @@ fn creation(
         kek: request.kek,
         spread: spread(request.failure_domain)?,
         shared: request.shared,
-        silent: world.soft.known_silent(world.state, world.now)?,
+        silent: world.soft.recently_silent(world.state, world.now)?,
     })
 }
 
@@ -115,10 +115,10 @@ async fn clone_volume(call: Call, request: CloneVolumeRequest) -> Result<Volume,
         if new.tenant.is_empty() && access.reaches(Rpc::CreateVolume, &source.tenant, false) {
             new.tenant.clone_from(&source.tenant);
         }
-        let has_spread = new.failure_domain != 0;
+        let (has_spread, spread) = (new.failure_domain != 0, source.spread);
         let mut volume = creation(new, world, access)?;
         if !has_spread {
-            volume.spread = source.spread;
+            volume.spread = spread;
         }
         Ok(command::CloneVolume {
             source: (id, layer),

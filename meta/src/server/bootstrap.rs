@@ -19,6 +19,7 @@ use crate::backup::Backup;
 use crate::log::sled::{Identity, SledLogStore};
 use crate::log::{LogError, Stored, file, snapshot_file};
 use crate::raft::{MetaNode, NodeConfig, first_snapshot};
+use crate::state::access::Caller;
 use crate::state::codec::Code;
 use crate::state::command::{Command, CreatePrincipal, InitCluster, Logged};
 use crate::state::model::Member;
@@ -206,9 +207,28 @@ impl Bootstrap {
     /// # Errors
     /// The command is refused.
     pub fn apply(&mut self, command: Command) -> Result<(), MetaError> {
+        self.apply_as(None, command)
+    }
+
+    /// For benches: repeats the volumes on the same devices until there are so many. No command may follow.
+    pub fn repeat_volumes(&mut self, count: usize) {
+        self.state.repeat_volumes(count);
+    }
+
+    /// As [`apply`](Self::apply), in the name of a principal.
+    ///
+    /// # Errors
+    /// The command is refused.
+    pub fn apply_as(&mut self, principal: Option<&str>, command: Command) -> Result<(), MetaError> {
+        let by = principal.map(|name| Caller {
+            name: name.to_string(),
+            key: self.state.principals[name].key,
+            from: String::new(),
+            own_roles: None,
+        });
         let applied = self.state.apply(&Logged {
             time_ms: unix_ms(),
-            by: None,
+            by,
             command,
         });
         applied.map(drop).map_err(|refusal| MetaError::Config(refusal.message))

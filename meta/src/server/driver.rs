@@ -18,7 +18,9 @@ use super::succession::Succession;
 use super::transport::Transport;
 use crate::api::status;
 use crate::heal;
-use crate::limits::{CONDITION_INTERVAL_MS, EVENTS_MAX, HEAL_INTERVAL_MS, REQUEST_TIMEOUT_MS, SURVEY_INTERVAL_MS};
+use crate::limits::{
+    CONDITION_INTERVAL_MS, EVENTS_MAX, HEAL_INTERVAL_MS, REQUEST_TIMEOUT_MS, SURVEY_INTERVAL_MS, TURN_MS,
+};
 use crate::log::sled::SledLogStore;
 use crate::log::snapshot_file::Received;
 use crate::raft::{Answer, MetaAction, MetaNode, MetaStatus, NodeError, StepError, Ticket};
@@ -305,6 +307,8 @@ pub(crate) struct Driver {
     drive_seconds: Seconds,
     /// How long proposals took.
     proposal_seconds: Seconds,
+    turn_seconds: Seconds,
+    heal_seconds: Seconds,
 }
 
 #[expect(clippy::disallowed_methods, reason = "the driver is where clocks are read")]
@@ -339,6 +343,8 @@ impl Driver {
             healing: BTreeSet::new(),
             job_outputs: BTreeMap::new(),
             drive_seconds: Seconds::new("cairn_meta_drive_seconds", Vec::new()),
+            turn_seconds: Seconds::new("cairn_meta_turn_seconds", Vec::new()),
+            heal_seconds: Seconds::new("cairn_meta_heal_seconds", Vec::new()),
             proposal_seconds: Seconds::new("cairn_meta_proposal_seconds", Vec::new()),
         }
     }
@@ -355,7 +361,9 @@ impl Driver {
                 .node
                 .poll_timeout()
                 .map_or(HOUSEKEEPING_INTERVAL, |due| due.saturating_since(self.now()));
-            match self.events.recv_timeout(timeout) {
+            let first = self.events.recv_timeout(timeout);
+            let woken = Instant::now();
+            match first {
                 Ok(event) => {
                     if let Some(end) = self.handle(event) {
                         return end;
@@ -365,7 +373,7 @@ impl Driver {
                 Err(RecvTimeoutError::Disconnected) => return End::Stopped,
             }
             // What has come in meanwhile shares the flush.
-            for _ in 0..EVENTS_MAX {
+            while woken.elapsed() < Duration::from_millis(TURN_MS) {
                 let Ok(event) = self.events.try_recv() else { break };
                 if let Some(end) = self.handle(event) {
                     return end;
@@ -376,6 +384,7 @@ impl Driver {
             if let Err(error) = self.work() {
                 return End::Failed(error);
             }
+            self.turn_seconds.record(woken.elapsed());
             if self.node.is_removed() {
                 return End::Removed;
             }
@@ -696,6 +705,7 @@ impl Driver {
             return;
         }
         self.healed = now;
+        let began = Instant::now();
         let settings = heal::HealSettings::of(self.node.state());
         let commands = heal::decide(self.node.state(), &mut self.soft.heal, now, &settings);
         for command in commands
@@ -707,6 +717,7 @@ impl Driver {
             self.healing.insert(ticket);
             self.node.propose(ticket, time_ms, command);
         }
+        self.heal_seconds.record(began.elapsed());
     }
 
     /// What the leader should put into the log by itself.
@@ -743,6 +754,8 @@ impl Driver {
 
     fn gauge(&mut self) {
         self.drive_seconds.publish();
+        self.turn_seconds.publish();
+        self.heal_seconds.publish();
         self.proposal_seconds.publish();
         let status = self.node.status();
         metrics::gauge!("cairn_meta_leader").set(f64::from(u8::from(status.leader == self.myself.id)));

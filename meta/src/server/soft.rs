@@ -18,8 +18,8 @@ use crate::api::internal::tasks::Listeners;
 use crate::heal::View;
 use crate::heal::cursor::Cursor;
 use crate::limits::{
-    EAGER_DEVICES_MAX, LISTED_AHEAD_MS, LISTED_PER_SECOND_MAX, MEMBER_SILENCE_MS, RELEASE_INTERVAL_MS,
-    REPORT_INTERVAL_MS, REPORTS_MAX,
+    EAGER_DEVICES_MAX, LISTED_AHEAD_MS, LISTED_PER_SECOND_MAX, MEMBER_SILENCE_MS, NODE_HEARTBEAT_MS,
+    RELEASE_INTERVAL_MS, REPORT_INTERVAL_MS, REPORTS_MAX,
 };
 use crate::retention::{Retention, Usage};
 use crate::snapshot_jobs::SnapshotJobs;
@@ -111,6 +111,8 @@ pub(crate) struct Soft {
     pub(crate) keys: KeyUse,
     pub(crate) waits: Waits,
     pub(crate) listings: Listings,
+    /// The silent devices as a creation has last found them, and when.
+    last_silent: Option<(Time, Vec<DeviceId>)>,
     devices: BTreeMap<DeviceId, SoftDevice>,
     /// Devices that say that they have failed or recovered, while the state differs.
     urgent: BTreeSet<DeviceId>,
@@ -335,6 +337,18 @@ impl Soft {
             .filter(|(_, device, is_heard)| !is_heard && device.state == DeviceState::Active);
         unheard.try_for_each(|(id, ..)| self.check_known(id, now))?;
         Ok(self.silent(state, now))
+    }
+
+    /// As [`known_silent`](Self::known_silent). In a large cluster the creations of one second share a look at all
+    /// devices. A device that leaves in that second is like one that leaves just after the creation.
+    pub(crate) fn recently_silent(&mut self, state: &State, now: Time) -> Result<Vec<DeviceId>, Refusal> {
+        if let Some((at, silent)) = &self.last_silent
+            && state.devices().len() > EAGER_DEVICES_MAX
+            && now.saturating_since(*at) < Duration::from_millis(NODE_HEARTBEAT_MS.into())
+        {
+            return Ok(silent.clone());
+        }
+        Ok(self.last_silent.insert((now, self.known_silent(state, now)?)).1.clone())
     }
 
     /// Refuses while this member can't know whether the device is there.

@@ -3,8 +3,9 @@
 //! The index is not encoded. It depends only on the groups and volumes that exist, never on how they came to be.
 //! Otherwise a member that starts from a snapshot would place volumes differently from the others.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::Deref;
+use std::sync::LazyLock;
 
 use cairn_proto::ids::{DeviceId, GroupId, VolumeId};
 
@@ -43,19 +44,14 @@ pub(super) struct Duties {
     /// In how many groups it is in sync or joining.
     memberships: u64,
     /// The groups that name it.
-    groups: BTreeSet<GroupId>,
+    groups: Set<GroupId>,
     /// Bytes that these groups take if their volumes are filled.
     pub(super) promised_bytes: u128,
     /// Its replica sets, each sorted, and how many groups use each.
     pub(super) copysets: BTreeMap<Vec<DeviceId>, u32>,
 }
 
-static NO_DUTIES: Duties = Duties {
-    memberships: 0,
-    groups: BTreeSet::new(),
-    promised_bytes: 0,
-    copysets: BTreeMap::new(),
-};
+static NO_DUTIES: LazyLock<Duties> = LazyLock::new(Duties::default);
 
 impl Deref for Groups {
     type Target = Map<GroupId, Group>;
@@ -120,6 +116,32 @@ impl State {
         self.follow_changes();
     }
 
+    /// Repeats the volumes and their groups until there are so many. No index follows, so the
+    /// result can only be stored.
+    pub(crate) fn repeat_volumes(&mut self, count: usize) {
+        let pattern = self.clone();
+        for (id, volume) in pattern
+            .volumes
+            .iter()
+            .cycle()
+            .take(count.saturating_sub(pattern.volumes.len()))
+        {
+            self.last_volume += 1;
+            let new = VolumeId(self.last_volume);
+            self.volumes.insert(
+                new,
+                Volume {
+                    name: format!("copy-{new}"),
+                    ..volume.clone()
+                },
+            );
+            let groups = pattern.groups_of(*id);
+            self.groups
+                .map
+                .extend(groups.map(|(index, group)| (GroupId { volume: new, index }, group.clone())));
+        }
+    }
+
     /// Whether the index equals one that is computed anew.
     pub(super) fn is_indexed(&self) -> bool {
         self.groups.index == Index::of(self)
@@ -131,7 +153,7 @@ impl State {
     }
 
     /// The groups that name the device in any role, in order.
-    pub fn groups_on(&self, device: &DeviceId) -> &BTreeSet<GroupId> {
+    pub fn groups_on(&self, device: &DeviceId) -> &Set<GroupId> {
         &self.duties(device).groups
     }
 

@@ -30,8 +30,7 @@ pub(crate) struct Tables {
     pub(crate) watchlist: super::watchlist::Watchlist,
     /// Snapshots and bookmarks of all volumes.
     pub(crate) snapshots: usize,
-    pub(crate) volumes_with_snapshots: Set<VolumeId>,
-    pub(crate) volumes_in_trash: Set<VolumeId>,
+
     pub(crate) listings: Listings,
     /// By the principal of the holder.
     pub(crate) volumes_by_holder: Table<String, VolumeId>,
@@ -220,10 +219,7 @@ impl State {
         follow(&mut seen.volumes, &self.volumes, |change| {
             let count = |volume: Option<&Volume>| volume.map_or(0, |it| it.history.snapshots.len());
             tables.snapshots = tables.snapshots + count(change.2) - count(change.1);
-            follow_set(&mut tables.volumes_with_snapshots, change, |it| {
-                !it.history.snapshots.is_empty()
-            });
-            follow_set(&mut tables.volumes_in_trash, change, |it| it.trash.is_some());
+
             tables
                 .volumes_by_holder
                 .follow(change, |it| Some(it.holder.as_ref()?.principal.clone()));

@@ -143,6 +143,12 @@ impl MetaClient {
         self
     }
 
+    /// As [`with_deadline`](Self::with_deadline), and one server may take all of that time.
+    pub fn with_patience(mut self, deadline: Duration) -> MetaClient {
+        (self.deadline, self.attempt_timeout) = (deadline, deadline);
+        self
+    }
+
     /// Asks whether a destructive call would be carried out now, and changes nothing.
     ///
     /// # Errors

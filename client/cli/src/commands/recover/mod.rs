@@ -16,7 +16,7 @@ use super::block_on;
 use super::meta::FirstServer;
 use crate::args::Global;
 use crate::context::meta_client;
-use crate::limits::RECOVERY_POLL_INTERVAL;
+use crate::limits::{RECOVERY_PATIENCE, RECOVERY_POLL_INTERVAL};
 use crate::output::{self, confirm, count};
 
 #[derive(Args, Debug)]
@@ -137,7 +137,15 @@ pub(crate) fn run(global: &Global, args: &RecoverMeta) -> Result<(), Failure> {
 }
 
 async fn look(meta: &MetaClient) -> Result<Report, Failure> {
-    let answer = meta.get_recovery(admin::GetRecoveryRequest {}).await;
+    let mut answer = meta.get_recovery(admin::GetRecoveryRequest {}).await;
+    if answer.as_ref().is_err_and(|error| error.outcome_unknown) {
+        output::say("the server is busy: waiting, for it may have many volumes to go through");
+        answer = meta
+            .clone()
+            .with_patience(RECOVERY_PATIENCE)
+            .get_recovery(admin::GetRecoveryRequest {})
+            .await;
+    }
     answer
         .map(Report)
         .map_err(|error| Failure::of_meta("look at the recovery", &meta.endpoints(), &error))
@@ -158,6 +166,17 @@ async fn finish(meta: &MetaClient, args: &FinishRecovery) -> Result<Report, Fail
         lost: given_up(&report, &args.give_up, &args.accept_loss)?,
     };
     let answer = meta.finish_recovery(request).await;
+    // With many volumes the server goes on long after the call has run out of time.
+    let may_be_done = answer
+        .as_ref()
+        .is_err_and(|error| error.outcome_unknown || error.code == cairn_api::Code::NotRecovering);
+    if report.recovering
+        && may_be_done
+        && let Ok(now) = look(meta).await
+        && !now.recovering
+    {
+        return Ok(now);
+    }
     answer
         .map(Report)
         .map_err(|error| Failure::of_meta("finish the recovery", &meta.endpoints(), &error))

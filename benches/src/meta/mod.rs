@@ -1,12 +1,18 @@
-//! What the metadata servers compute in a large cluster: the real state machine and healing, without Raft and network.
+//! What the metadata servers compute in a large cluster. `live.rs` runs real servers. This file runs the state machine
+//! and healing alone, without Raft and network.
+
+mod live;
+mod servers;
+mod stand_ins;
 
 use std::hint::black_box;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, bail};
 use cairn_meta::heal::condition::Conditions;
 use cairn_meta::heal::{AttachmentReport, HealSettings, View, decide};
-use cairn_meta::limits::{DEVICES_MAX, VOLUMES_MAX};
+use cairn_meta::limits::{NODES_MAX, VOLUMES_MAX};
 use cairn_meta::state::command::*;
 use cairn_meta::state::model::{FailureDomain, Spread};
 use cairn_meta::state::{FEATURE_LEVEL, State};
@@ -17,6 +23,7 @@ use cairn_testkit::rng::Rng;
 use crate::store::work::thread_cpu;
 
 const DEVICES_PER_NODE: usize = 4;
+const VOLUME_BYTES: u64 = 100 << 30;
 const NODES_PER_RACK: u32 = 20;
 /// The most that one creation may take.
 const CREATION_MAX: Duration = Duration::from_millis(5);
@@ -27,11 +34,23 @@ const HEALING_MAX: Duration = Duration::from_millis(20);
 #[derive(clap::Args, Debug)]
 pub struct MetaOptions {
     /// Storage nodes, with 4 devices each, in racks of 20.
-    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(4..=(DEVICES_MAX / DEVICES_PER_NODE) as i64))]
+    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(80..=NODES_MAX as i64))]
     pub nodes: u32,
-    /// Volumes of 100 GiB. All are attached.
-    #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=VOLUMES_MAX as i64))]
+    /// Volumes of 100 GiB.
+    #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1000..=VOLUMES_MAX as i64))]
     pub volumes: u32,
+    /// Percent of the volumes that are attached.
+    #[arg(long, default_value_t = 25, value_parser = clap::value_parser!(u32).range(1..=100))]
+    pub attached: u32,
+    /// No servers: only the CPU time of the state machine and of healing, with all volumes attached.
+    #[arg(long)]
+    pub state_only: bool,
+    /// Where the servers keep their files.
+    #[arg(long)]
+    pub dir: Option<PathBuf>,
+    /// The `cairn` program; built in the profile of this one when not given.
+    #[arg(long)]
+    pub cairn: Option<PathBuf>,
 }
 
 #[derive(Default)]
@@ -46,8 +65,11 @@ struct Cluster {
 /// Prints a table of CPU times.
 ///
 /// # Errors
-/// A bound is missed, or the state machine refuses a command.
+/// A bound is missed, the leader changes, or the state machine refuses a command.
 pub fn run(options: &MetaOptions) -> anyhow::Result<()> {
+    if !options.state_only {
+        return live::run(options);
+    }
     let began = Instant::now();
     let mut cluster = Cluster::default();
     cluster.settings.rebuild_after = Duration::from_secs(5);
@@ -126,6 +148,64 @@ fn timed<T>(work: impl FnOnce() -> T) -> (Duration, T) {
     (thread_cpu() - began, result)
 }
 
+fn registration(node: u32, rng: &mut Rng) -> RegisterNode {
+    let device = |_| {
+        let mut id = DeviceId::default();
+        rng.fill(&mut id.uuid.0);
+        DeviceRegistration {
+            id,
+            addresses: vec![format!("host-{node}:7000")],
+            capacity_bytes: 16 << 40,
+            used_bytes: 1 << 40,
+            commit_seq: CommitSeq(0),
+            cluster: None,
+            displace: false,
+            confirms_forgot: false,
+        }
+    };
+    RegisterNode {
+        name: format!("node-{node}"),
+        run: [1; 16],
+        domain: FailureDomain {
+            room: "room".to_string(),
+            rack: format!("rack-{}", node / NODES_PER_RACK),
+            host: format!("host-{node}"),
+        },
+        version: String::new(),
+        feature_level: FEATURE_LEVEL,
+        devices: (0..DEVICES_PER_NODE).map(device).collect(),
+    }
+}
+
+fn creation(number: u32) -> CreateVolume {
+    CreateVolume {
+        name: format!("volume-{number}"),
+        tenant: String::new(),
+        size_bytes: VOLUME_BYTES,
+        replicas: 3,
+        write_quorum: 2,
+        allow_single_replica: false,
+        kek: None,
+        spread: Spread::Host,
+        shared: false,
+        silent: vec![],
+    }
+}
+
+fn attachment(number: u32) -> Attach {
+    Attach {
+        process: Default::default(),
+        volume: Selector::Name(creation(number).name),
+        client: ClientId([1; 16]),
+        address: "hypervisor".to_string(),
+        force: false,
+        repair_worker: false,
+        displace: None,
+        after: None,
+        turn: None,
+    }
+}
+
 impl Cluster {
     fn apply(&mut self, command: impl Into<Command>) -> anyhow::Result<()> {
         let logged = Logged {
@@ -147,64 +227,17 @@ impl Cluster {
         })?;
         let mut rng = Rng::new(1);
         for node in 0..nodes {
-            let device = |_| {
-                let mut id = DeviceId::default();
-                rng.fill(&mut id.uuid.0);
-                DeviceRegistration {
-                    id,
-                    addresses: vec![format!("host-{node}:7000")],
-                    capacity_bytes: 4 << 40,
-                    used_bytes: 1 << 40,
-                    commit_seq: CommitSeq(0),
-                    cluster: None,
-                    displace: false,
-                    confirms_forgot: false,
-                }
-            };
-            self.apply(RegisterNode {
-                name: format!("node-{node}"),
-                run: [1; 16],
-                domain: FailureDomain {
-                    room: "room".to_string(),
-                    rack: format!("rack-{}", node / NODES_PER_RACK),
-                    host: format!("host-{node}"),
-                },
-                version: String::new(),
-                feature_level: FEATURE_LEVEL,
-                devices: (0..DEVICES_PER_NODE).map(device).collect(),
-            })?;
+            self.apply(registration(node, &mut rng))?;
         }
         Ok(())
     }
 
     /// Creates and attaches a volume. Returns the time of the creation.
     fn create(&mut self, number: u32) -> anyhow::Result<Duration> {
-        let name = format!("volume-{number}");
-        let command = CreateVolume {
-            name: name.clone(),
-            tenant: String::new(),
-            size_bytes: 100 << 30,
-            replicas: 3,
-            write_quorum: 2,
-            allow_single_replica: false,
-            kek: None,
-            spread: Spread::Host,
-            shared: false,
-            silent: vec![],
-        };
+        let command = creation(number);
         let (time, created) = timed(|| self.apply(command));
         created?;
-        self.apply(Attach {
-            process: Default::default(),
-            volume: Selector::Name(name),
-            client: ClientId([1; 16]),
-            address: "hypervisor".to_string(),
-            force: false,
-            repair_worker: false,
-            displace: None,
-            after: None,
-            turn: None,
-        })?;
+        self.apply(attachment(number))?;
         Ok(time)
     }
 

@@ -52,10 +52,21 @@ pub fn run(options: &RebuildOptions) -> anyhow::Result<()> {
     let dir = DevDir::new(&dir).map_err(|error| anyhow!("{}: {error}", dir.display()))?;
     let device = ByteSize(options.size.0 * 2);
     let dev = DevOptions::new(cairn)
-        .volumes(&[&format!("{VOLUME}:{}", options.size.0)])
+        .volumes(&[])
         .device_size(&device.0.to_string())
         .args(&["--nodes", "4", "--rebuild-after", REBUILD_AFTER]);
     let mut dev = Dev::start(dev, dir)?;
+    // With a single group the lost node has the whole volume.
+    let create = [
+        "volume",
+        "create",
+        VOLUME,
+        &options.size.0.to_string(),
+        "--group-size",
+        "256T",
+    ];
+    let created = dev.cairn(&create).output()?;
+    anyhow::ensure!(created.status.success(), "{}", String::from_utf8_lossy(&created.stderr));
     let target = Target::Nbd(dev.uri(VOLUME));
     let size = format!("--size={}", options.size.0);
     let fill = ["--rw=write", "--bs=1M", "--iodepth=8", &size];

@@ -97,6 +97,9 @@ enum Command {
         /// Guests also read sequentially, and clients read ahead of them
         #[arg(long)]
         scans: bool,
+        /// Volumes grow often, and get new groups
+        #[arg(long, conflicts_with = "size")]
+        grow: bool,
         /// Each seed is about split holders, whose requests arrive late on connections that have ended
         #[arg(long, conflicts_with = "vhost")]
         strays: bool,
@@ -222,6 +225,7 @@ fn main() -> ExitCode {
             vhost,
             snapshots,
             scans,
+            grow,
             strays,
             size,
             planted,
@@ -239,6 +243,7 @@ fn main() -> ExitCode {
                 vhost,
                 snapshots,
                 scans,
+                grow,
                 strays,
                 size,
             };
@@ -355,13 +360,14 @@ fn replay(seed: u64, given: Given) -> String {
     let recover = if given.recover { " --recover" } else { "" };
     let vhost = if given.vhost { " --vhost" } else { "" };
     let scans = if given.scans { " --scans" } else { "" };
+    let grow = if given.grow { " --grow" } else { "" };
     let strays = if given.strays { " --strays" } else { "" };
     let size = if given.size { " --size" } else { "" };
     let snapshots = given
         .snapshots
         .map(|are_used| format!(" --snapshots {are_used}"))
         .unwrap_or_default();
-    format!("chaos sim --seed {seed}{store}{replicas}{recover}{vhost}{snapshots}{scans}{strays}{size} --trace")
+    format!("chaos sim --seed {seed}{store}{replicas}{recover}{vhost}{snapshots}{scans}{grow}{strays}{size} --trace")
 }
 
 fn print_verdict(report: &Report) {

@@ -37,6 +37,8 @@ pub const COPYSETS_PER_DEVICE: usize = 8;
 pub const COPYSETS_PER_DEVICE_MIN: usize = 4;
 /// Fitting devices that are compared for a new volume, or for a spare.
 pub const PLACEMENT_SAMPLE: usize = 64;
+/// So many full groups should fit a device, so that balancing can move a few per cent of it.
+pub const GROUPS_PER_DEVICE: u64 = 32;
 /// Groups and devices up to which a build with debug assertions checks the whole state after each command.
 pub const SELF_CHECK_RECORDS_MAX: usize = 1024;
 

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::limits::{GROUPS_PER_VOLUME_MAX, SEQ_BITS, VERSION_BITS};
+use crate::limits::{SEQ_BITS, VERSION_BITS};
 
 macro_rules! number {
     ($(#[$doc:meta])* $name:ident($inner:ty)) => {
@@ -301,29 +301,6 @@ impl fmt::Display for GroupId {
     }
 }
 
-/// How many groups a volume has: fixed at its creation, `1 ..= 32`.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub struct GroupCount(u8);
-
-impl GroupCount {
-    /// `None` unless within `1 ..= 32`.
-    pub fn new(count: u8) -> Option<GroupCount> {
-        (1..=GROUPS_PER_VOLUME_MAX)
-            .contains(&count)
-            .then_some(GroupCount(count))
-    }
-
-    /// The number.
-    pub fn get(self) -> u8 {
-        self.0
-    }
-
-    /// The group of a chunk: chunks are dealt to the groups in turn.
-    pub fn group_of(self, chunk: ChunkIndex) -> GroupIndex {
-        GroupIndex((chunk.0 % u32::from(self.0)) as u8)
-    }
-}
-
 /// The text is not a UUID: 32 hexadecimal digits, with or without dashes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("not a UUID: expected 32 hexadecimal digits, with or without dashes")]
@@ -366,14 +343,5 @@ mod tests {
         assert!("".parse::<DeviceUuid>().is_err());
         assert!("a5".repeat(17).parse::<DeviceUuid>().is_err());
         assert!("zz".repeat(16).parse::<DeviceUuid>().is_err());
-    }
-
-    #[test]
-    fn chunks_are_dealt_to_groups_in_turn() {
-        let groups = GroupCount::new(3).unwrap();
-        assert_eq!(groups.group_of(ChunkIndex(0)), GroupIndex(0));
-        assert_eq!(groups.group_of(ChunkIndex(5)), GroupIndex(2));
-        assert!(GroupCount::new(0).is_none());
-        assert!(GroupCount::new(33).is_none());
     }
 }

@@ -16,6 +16,7 @@ pub mod guests;
 pub mod ids;
 pub mod incarnation;
 pub mod keys;
+pub mod layout;
 pub mod limits;
 pub mod message;
 pub mod planted;

@@ -9,11 +9,15 @@ pub const BLOCKS_PER_CHUNK: u32 = (CHUNK_BYTES / BLOCK_BYTES as u64) as u32;
 /// Bytes of a sector as guests address it.
 pub const SECTOR_BYTES: usize = 512;
 
-/// Groups of one volume at the most.
-pub const GROUPS_PER_VOLUME_MAX: u8 = 32;
-/// A volume gets one group for each this many bytes of its size at creation, up to the maximum.
-pub const BYTES_PER_GROUP: u64 = 16 << 30;
-/// The largest volume: 256 TiB, so that a chunk index fits 22 bits and a group has at most 2¹⁷ chunks.
+/// Groups of one volume at the most. All their configurations must fit one request to the metadata servers.
+pub const GROUPS_PER_VOLUME_MAX: u8 = 192;
+/// Groups of a new volume at the most. The other indexes are left for its growth.
+pub const STRIPES_MAX: u8 = 128;
+/// Up to so many groups of a volume have the size that suits the devices.
+pub const EVEN_GROUPS: u8 = 32;
+/// A new volume gets more than [`EVEN_GROUPS`] only if each has this size. So a thin one on small devices stays cheap.
+pub const LARGE_GROUP_BYTES: u64 = 64 << 30;
+/// The largest volume: 256 TiB, so that a chunk index fits 22 bits.
 pub const VOLUME_BYTES_MAX: u64 = 256 << 40;
 /// The longest name of a volume, in bytes.
 pub const VOLUME_NAME_BYTES_MAX: usize = 128;

@@ -89,6 +89,10 @@ planted! {
     AnswerWithoutConfig = ("answer-without-config", "coordinator"),
     /// Members get a changed descriptor only when they connect.
     WriteBeforeDescribe = ("write-before-describe", "coordinator"),
+    /// A group that a growth adds numbers its writes from 1, below the cut of a snapshot.
+    NewGroupBelowCut = ("new-group-below-cut", "coordinator"),
+    /// A group that a growth adds is written before an older group has the descriptor.
+    NewGroupUnannounced = ("new-group-unannounced", "coordinator"),
     /// A write is acknowledged when one replica is durable.
     AckAtOneCopy = ("ack-at-one-copy", "coordinator"),
     /// Members are read that are known to lack blocks of the range.

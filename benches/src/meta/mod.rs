@@ -182,6 +182,7 @@ fn creation(number: u32) -> CreateVolume {
         name: format!("volume-{number}"),
         tenant: String::new(),
         size_bytes: VOLUME_BYTES,
+        layout: None,
         replicas: 3,
         write_quorum: 2,
         allow_single_replica: false,

@@ -14,10 +14,9 @@ use cairn_client::volume::api::{OpId, VolumeOp};
 use cairn_proto::capability::{self, ClusterKey, Rights};
 use cairn_proto::checksum::ChecksumAlgorithm;
 use cairn_proto::descriptor::Descriptor;
-use cairn_proto::ids::{
-    ClientId, ClusterId, DeviceId, DeviceUuid, Epoch, Generation, GroupCount, Incarnation, Layer, Revision,
-};
+use cairn_proto::ids::{ClientId, ClusterId, DeviceId, DeviceUuid, Epoch, Generation, Incarnation, Layer, Revision};
 use cairn_proto::keys::Fingerprint;
+use cairn_proto::layout::Layout;
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::message::Envelope;
 use cairn_proto::quorum::Quorums;
@@ -78,7 +77,7 @@ impl Cluster {
             id: VOLUME,
             name: "bench".to_string(),
             size: ByteSize((blocks * BLOCK_BYTES as u64).next_multiple_of(64 << 20)),
-            groups: GroupCount::new(1).expect("one is allowed"),
+            layout: Layout::fixed(1),
             replicas: COPIES,
             quorums: Quorums {
                 write_quorum: 2,

@@ -5,7 +5,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use cairn_proto::ids::{ChunkIndex, Generation, GroupCount, VolumeId};
+use cairn_proto::ids::{ChunkIndex, Generation, VolumeId};
+use cairn_proto::layout::Layout;
 use cairn_proto::limits::BLOCKS_PER_CHUNK;
 use cairn_proto::time::Time;
 
@@ -54,7 +55,7 @@ impl Tally {
 #[derive(Default)]
 struct Inner {
     history: History,
-    groups: BTreeMap<VolumeId, GroupCount>,
+    layouts: BTreeMap<VolumeId, Layout>,
     /// Operations under way, by block.
     busy: BTreeMap<(VolumeId, u64), u32>,
     broken: Option<Broken>,
@@ -99,8 +100,8 @@ impl Ledger {
     }
 
     /// A volume has so many groups.
-    pub fn add_volume(&self, volume: VolumeId, groups: GroupCount) {
-        self.lock().groups.insert(volume, groups);
+    pub fn add_volume(&self, volume: VolumeId, layout: Layout) {
+        self.lock().layouts.insert(volume, layout);
     }
 
     /// Operations of this session count as those of one attachment, younger than all of lower numbers.
@@ -189,7 +190,7 @@ impl Ledger {
         }
         let group_of = |volume: VolumeId, block: u64| {
             let chunk = ChunkIndex((block / u64::from(BLOCKS_PER_CHUNK)) as u32);
-            inner.groups.get(&volume).map_or(0, |groups| groups.group_of(chunk).0)
+            inner.layouts.get(&volume).map_or(0, |layout| layout.group_of(chunk).0)
         };
         inner.history.check(&group_of)
     }

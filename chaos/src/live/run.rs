@@ -8,7 +8,8 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use cairn_proto::ids::{GroupCount, VolumeId};
+use cairn_proto::ids::VolumeId;
+use cairn_proto::layout::Layout;
 use cairn_testkit::cluster::{Cluster, ClusterError, ClusterOptions, Part};
 use cairn_testkit::inject::proxy::Proxy;
 use cairn_testkit::inject::shim::{self, Effect, Kind, Rule, Shim};
@@ -346,12 +347,9 @@ impl Run {
         let (size, kek) = (volume.bytes.to_string(), volume.kek.as_deref());
         let shown = self.cluster.create_volume_under(&volume.name, &size, kek)?;
         let id = VolumeId(self.disks.len() as u64 + 1);
-        let groups = shown["group_count"]
-            .as_u64()
-            .and_then(|groups| GroupCount::new(groups as u8));
-        let groups =
-            groups.ok_or_else(|| Failure::new(FailureKind::Operation, format!("a volume without groups: {shown}")))?;
-        self.ledger.add_volume(id, groups);
+        let layout = layout_of(&shown)
+            .ok_or_else(|| Failure::new(FailureKind::Operation, format!("a volume without groups: {shown}")))?;
+        self.ledger.add_volume(id, layout);
         let disk = Disk::new(id, &volume.name, volume.bytes);
         self.disks.push((disk.clone(), volume.export));
         Ok(disk)
@@ -739,4 +737,12 @@ impl Drop for Run {
         let running = self.cluster.running();
         self.cluster.kill(&running);
     }
+}
+
+/// The layout in the JSON of a volume.
+pub(super) fn layout_of(shown: &serde_json::Value) -> Option<Layout> {
+    Layout::new(
+        shown["first_groups"].as_u64()?.try_into().ok()?,
+        shown["group_bytes"].as_u64()?,
+    )
 }

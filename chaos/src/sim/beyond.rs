@@ -74,7 +74,7 @@ impl World {
         let chunk = ChunkIndex((block / u64::from(BLOCKS_PER_CHUNK)) as u32);
         GroupId {
             volume: created.id,
-            index: created.volume.group_count.group_of(chunk),
+            index: created.volume.layout.group_of(chunk),
         }
     }
 

@@ -26,6 +26,10 @@ pub struct Found {
 fn is_about(planted: Planted, options: &Options) -> bool {
     match planted {
         Planted::LostTooEarly => options.rot,
+        // A new group must have other members than the old ones.
+        Planted::NewGroupUnannounced => {
+            options.nodes >= 5 && options.has_faults() && !options.loss && !options.lonely && !options.rot
+        }
         Planted::NameOfRun | Planted::ReleaseIsGoodbye => options.names && options.clients > 1,
         // Production's store makes a seal durable after the writes that came before it, whatever its host waits for.
         Planted::WritesOvertakeSeal => options.model_store,
@@ -74,6 +78,7 @@ const OF_RECOVERY: &[Planted] = &[
     Planted::OldCapabilityTaken,
     Planted::AnswerWithoutConfig,
     Planted::WriteBeforeDescribe,
+    Planted::NewGroupUnannounced,
 ];
 
 /// What users must do with snapshots to show a bug; `None` for bugs that need no snapshots.
@@ -87,6 +92,7 @@ fn focus_of(planted: Planted) -> Option<Focus> {
         | P::OlderTableTaken
         | P::CopyAcrossMerge
         | P::LateTable
+        | P::NewGroupBelowCut
         | P::EarlyProposal
         | P::HoldersOfOneLayer
         | P::ReusedNumber => Some(Focus::Merges),
@@ -146,6 +152,9 @@ pub fn options_of(planted: Planted, seed: u64) -> Options {
     options.names &= matches!(planted, Planted::NameOfRun | Planted::ReleaseIsGoodbye);
     if let focus @ Some(_) = focus_of(planted) {
         options.use_snapshots(focus);
+    }
+    if matches!(planted, Planted::NewGroupBelowCut | Planted::NewGroupUnannounced) {
+        options.gain_groups();
     }
     if planted == Planted::HandoverIgnored {
         options.use_vhost();

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cairn_proto::ids::NodeId;
+use cairn_proto::ids::{DeviceId, VolumeId};
 use cairn_proto::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK};
 use cairn_testkit::rng::{Rng, mix};
 
@@ -508,12 +509,35 @@ impl World {
     fn grow(&mut self) -> Result<(), Broken> {
         let volume = self.faulting.rng.index(self.volumes.len());
         let blocks = self.faulting.rng.within(GROWN_BLOCKS, u64::from(BLOCKS_PER_CHUNK));
+        let blocks = blocks
+            * if self.options.volumes[volume].gains_groups {
+                3
+            } else {
+                1
+            };
         let bytes = self.options.volumes[volume].bytes + blocks * BLOCK_BYTES as u64;
         if self.options.volumes[volume].regions.len() > GROWN_REGIONS_MAX {
             return Ok(());
         }
         let id = self.volumes[volume].created.id;
-        self.deliver(Process::Operator, Input::Operator(operator::Wish::Grow(id, bytes)))
+        self.grow_to(id, bytes)
+    }
+
+    pub(super) fn grow_to(&mut self, id: VolumeId, bytes: u64) -> Result<(), Broken> {
+        let wish = operator::Wish::Grow(id, bytes, self.gone_devices());
+        self.deliver(Process::Operator, Input::Operator(wish))
+    }
+
+    /// The devices that get no new groups.
+    pub(super) fn gone_devices(&self) -> Vec<DeviceId> {
+        let newest = self.meta_states().max_by_key(|(applied, _)| *applied);
+        let devices = newest
+            .into_iter()
+            .flat_map(|(_, state)| state.devices().keys().copied());
+        let is_gone = |node| self.losses.holds(Process::Node(node));
+        devices
+            .filter(|device| self.setup.node_of(device).is_none_or(is_gone))
+            .collect()
     }
 
     /// Of nodes no clock jumps: that none does by itself, only together with the time that a host was suspended, is what

@@ -174,7 +174,7 @@ impl World {
         };
         blocks.clone().any(|block| {
             let chunk = ChunkIndex((block / u64::from(BLOCKS_PER_CHUNK)) as u32);
-            let index = volume.created.volume.group_count.group_of(chunk);
+            let index = volume.created.volume.layout.group_of(chunk);
             let id = GroupId { volume: of, index };
             let known = self.meta_states().filter_map(|(_, state)| state.groups().get(&id));
             let newest = known.max_by_key(|group| group.epoch).map(|group| &group.in_sync);

@@ -3,7 +3,8 @@
 use std::fmt;
 use std::time::Duration;
 
-use cairn_proto::limits::{BLOCKS_PER_CHUNK, BYTES_PER_GROUP, CHUNK_BYTES};
+use cairn_proto::layout::Layout;
+use cairn_proto::limits::{BLOCKS_PER_CHUNK, CHUNK_BYTES};
 use cairn_proto::planted::Planted;
 use cairn_testkit::rng::Rng;
 
@@ -18,6 +19,10 @@ const OPERATIONS_PERMILLE: u32 = 250;
 
 /// Seeds in which devices are full now and then, of those in which any node may be at fault and none is lost.
 const FULL_PERMILLE: u32 = 250;
+/// The share of seeds in which volumes get new groups.
+const GROWTH_PERMILLE: u32 = 200;
+/// A new volume has one group for each so many bytes.
+pub(super) const BYTES_PER_GROUP: u64 = 16 << 30;
 
 /// Seeds that lose all metadata, of those in which any node may be at fault and none is lost.
 const RECOVERY_PERMILLE: u32 = 120;
@@ -33,6 +38,8 @@ pub(super) const UNWRITTEN: (u64, u64) = (1000, 2000);
 pub struct VolumeOptions {
     /// Its size in bytes: it decides how many groups there are.
     pub bytes: u64,
+    /// Whether its first groups are full, so that a growth adds more.
+    pub gains_groups: bool,
     /// Where I/O goes: runs of blocks, first and count. They cross the borders of chunks and groups.
     pub regions: Vec<(u64, u64)>,
     /// Operations of one client at once.
@@ -54,6 +61,15 @@ pub struct VolumeOptions {
 }
 
 impl VolumeOptions {
+    /// The layout of this volume, or of a clone of it, at this first size. It does not follow the tiny devices.
+    pub(super) fn layout(&self, bytes: u64) -> Option<Layout> {
+        let groups = (bytes / BYTES_PER_GROUP).clamp(1, 32);
+        match self.gains_groups {
+            true => Layout::new(groups as u32, bytes.div_ceil(groups).next_multiple_of(CHUNK_BYTES)),
+            false => Some(Layout::fixed(groups as u8)),
+        }
+    }
+
     /// As a volume is created with so many replicas and nothing said about its quorum.
     pub(super) fn set_copies(&mut self, copies: u8) {
         (self.copies, self.write_quorum) = (copies, copies / 2 + 1);
@@ -294,6 +310,7 @@ impl Options {
         }
         if !calm && !lonely && !rot && !loss {
             options.fill();
+            options.grow();
         }
         options.choose_copies();
         options
@@ -460,6 +477,19 @@ impl Options {
         }
     }
 
+    /// In some seeds volumes get new groups, whatever else goes wrong.
+    fn grow(&mut self) {
+        if Rng::stream(self.seed, "growth").permille(GROWTH_PERMILLE) {
+            self.gain_groups();
+        }
+    }
+
+    /// Lets volumes grow often, and get new groups by that.
+    pub fn gain_groups(&mut self) {
+        self.add_faults(|kind| kind == FaultKind::Grow);
+        self.volumes.iter_mut().for_each(|volume| volume.gains_groups = true);
+    }
+
     /// Lets some kinds of fault come beside those that the seed has chosen.
     fn add_faults(&mut self, which: impl Fn(FaultKind) -> bool) {
         let others: u32 = self.faults.weights.iter().sum();
@@ -502,6 +532,7 @@ fn volume(rng: &mut Rng) -> VolumeOptions {
     }
     VolumeOptions {
         bytes,
+        gains_groups: false,
         regions,
         depth: *rng.pick(&[1, 2, 4, 8]),
         mix: [

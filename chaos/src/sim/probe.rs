@@ -72,7 +72,7 @@ impl World {
         let chunk = ChunkIndex((block / u64::from(BLOCKS_PER_CHUNK)) as u32);
         let group = GroupId {
             volume: created.id,
-            index: created.volume.group_count.group_of(chunk),
+            index: created.volume.layout.group_of(chunk),
         };
         let at = (block % u64::from(BLOCKS_PER_CHUNK)) as u32;
         let range = BlockRange::new(chunk, at, 1).expect("one block of a chunk");

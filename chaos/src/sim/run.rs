@@ -136,6 +136,8 @@ pub struct Given {
     pub snapshots: Option<bool>,
     /// Whether guests also read sequentially.
     pub scans: bool,
+    /// Whether volumes get new groups.
+    pub grow: bool,
     /// Whether requests of split holders arrive late.
     pub strays: bool,
     /// Whether the seed is about size. Nothing else is given then.
@@ -163,6 +165,9 @@ pub fn run_seed_with(seed: u64, given: Given, keep: Keep) -> (Report, Trace) {
     }
     if given.snapshots.unwrap_or(options.draws_snapshots()) {
         options.use_snapshots(None);
+    }
+    if given.grow {
+        options.gain_groups();
     }
     if given.scans {
         options.use_scans();
@@ -242,7 +247,7 @@ impl World {
         let group_of = |volume: VolumeId, block: u64| {
             let known = volumes.iter().find(|known| known.created.id == volume);
             let chunk = ChunkIndex((block / u64::from(BLOCKS_PER_CHUNK)) as u32);
-            known.map_or(0, |known| known.created.volume.group_count.group_of(chunk).0)
+            known.map_or(0, |known| known.created.volume.layout.group_of(chunk).0)
         };
         self.history.check(&group_of)
     }

@@ -161,7 +161,7 @@ impl World {
         let chunk = ChunkIndex((focus.0 / u64::from(BLOCKS_PER_CHUNK)) as u32);
         let group = GroupId {
             volume: created.id,
-            index: created.volume.group_count.group_of(chunk),
+            index: created.volume.layout.group_of(chunk),
         };
         let Some(mut members) = self.in_sync_nodes(group) else {
             return;

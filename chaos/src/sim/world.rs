@@ -468,10 +468,19 @@ impl World {
         let Some(volume) = self.volumes.iter().position(|volume| volume.created.id == id) else {
             return;
         };
+        let layout = self.volumes[volume].created.volume.layout;
         let volume = &mut self.options.volumes[volume];
+        if layout.group_count(bytes) > layout.group_count(volume.bytes) {
+            *self.faulting.counts.entry("new-groups").or_default() += 1;
+        }
         if bytes > volume.bytes {
             let former_end = volume.bytes / BLOCK_BYTES as u64;
             volume.regions.push((former_end - 2, GROWN_BLOCKS));
+            if volume.gains_groups {
+                volume
+                    .regions
+                    .push((bytes / BLOCK_BYTES as u64 - GROWN_BLOCKS, GROWN_BLOCKS));
+            }
             volume.bytes = bytes;
         }
     }

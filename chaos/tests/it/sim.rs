@@ -78,10 +78,11 @@ fn a_volume_with_a_block_that_is_damaged_on_all_replicas_is_settled() {
 #[test]
 fn volumes_that_grow_again_and_again_keep_all_promises() {
     for mut options in [58, 62, 70, 80, 175, 270].map(Options::of_seed) {
+        options.gain_groups();
         options.faults.weights[FaultKind::Grow as usize] = options.faults.weights.iter().sum();
         let (report, _) = run(options, Keep::Hash);
         assert_kept(&report);
-        assert!(report.stats.faults.contains_key("grow"), "seed {}", report.seed);
+        assert!(report.stats.faults.contains_key("new-groups"), "seed {}", report.seed);
     }
 }
 

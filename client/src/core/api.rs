@@ -10,10 +10,11 @@ use cairn_proto::descriptor::Descriptor;
 use cairn_proto::found::FoundVolume;
 use cairn_proto::guests::Guest;
 use cairn_proto::ids::{
-    ClientId, ClusterId, DeviceId, Generation, GroupCount, GuestTurn, Layer, Revision, TableRevision, Version, VolumeId,
+    ClientId, ClusterId, DeviceId, Generation, GuestTurn, Layer, Revision, TableRevision, Version, VolumeId,
 };
 use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::keys::Fingerprint;
+use cairn_proto::layout::Layout;
 use cairn_proto::message::{Envelope, Purpose};
 use cairn_proto::quorum::Quorums;
 pub use cairn_proto::replication::{
@@ -455,6 +456,8 @@ pub struct Source {
     pub encryption: Encryption,
     /// The proof that this client may read it.
     pub capability: Capability,
+    /// Of its volume.
+    pub layout: Layout,
     /// The configuration of each group of its volume, in order of the group index.
     pub groups: Vec<GroupConfig>,
     /// Where the devices are.
@@ -616,8 +619,8 @@ pub struct VolumeDescription {
     pub name: String,
     /// Its size: a multiple of a sector.
     pub size: ByteSize,
-    /// Its groups.
-    pub groups: GroupCount,
+    /// Which chunk is in which group.
+    pub layout: Layout,
     /// Copies that each group should have.
     pub replicas: u8,
     /// How many copies its groups need for what.

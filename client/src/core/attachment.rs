@@ -224,11 +224,13 @@ impl ClientCore {
                 for answer in attachment.doubts.resolve() {
                     attachment.coordinator.handle(now, answer);
                 }
+                let described = descriptor.map(|descriptor| Described { descriptor, size });
+                self.regranted(handle, generation, capability, described, &groups);
+                self.take_lineage(handle, generation, &groups, *lineage);
+                // New groups may bring new devices, and only known devices take an address.
+                self.more_devices(handle);
                 self.take_addresses(devices);
                 self.connect_due();
-                let described = descriptor.map(|descriptor| Described { descriptor, size });
-                self.regranted(handle, generation, capability, described);
-                self.take_lineage(handle, generation, &groups, *lineage);
                 self.renew(handle);
             }
             Ok(MetaReply::Noted) => {

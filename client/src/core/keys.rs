@@ -17,7 +17,7 @@ use cairn_proto::time::Time;
 use cairn_proto::units::{BlockRange, ByteSize};
 
 use super::ClientCore;
-use super::api::{Described, MemberRole, Notice, VolumeHandle};
+use super::api::{Described, GroupConfig, MemberRole, Notice, VolumeHandle};
 use super::limits::{OWN_KEYS_MAX, ROTATION_TICK, ROTATION_TIMEOUT};
 use super::phase::{Attachment, Phase};
 
@@ -101,10 +101,12 @@ impl Attachment {
         self.coordinator.handle(now, replication::Event::Capability(capability));
     }
 
-    fn take_descriptor(&mut self, now: Time, described: Described) {
+    fn take_descriptor(&mut self, now: Time, described: Described, groups: &[GroupConfig]) {
         self.capabilities.described = described.size;
         self.coordinator
             .handle(now, replication::Event::Descriptor(Box::new(described.descriptor)));
+        self.coordinator
+            .handle(now, replication::Event::Groups(groups.to_vec()));
         for (op, operation) in std::mem::take(&mut self.capabilities.waiting) {
             self.submit(now, op, operation);
         }
@@ -167,6 +169,7 @@ impl ClientCore {
         seen: Generation,
         capability: Option<Capability>,
         described: Option<Described>,
+        groups: &[GroupConfig],
     ) {
         let incarnation = self.incarnation();
         let Some(attachment) = self.volumes.get_mut(&handle).and_then(|volume| volume.attachment()) else {
@@ -178,7 +181,7 @@ impl ClientCore {
             attachment.take_capability(self.now, changed);
         }
         if let Some(described) = described.filter(|_| capability.is_some()) {
-            attachment.take_descriptor(self.now, described);
+            attachment.take_descriptor(self.now, described, groups);
         }
         // The recovered servers know another holder. Its generation may be lower, so no device would ever say so.
         if capability.is_none() && attachment.capabilities.newest().incarnation < incarnation {

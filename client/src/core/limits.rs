@@ -116,6 +116,8 @@ const _: () = assert!(PROBE_SILENCE.as_millis() > 2 * cairn_proto::limits::READ_
 
 /// Volumes in one report to meta, at the most: with all their groups it stays below what meta takes.
 pub const REPORTS_MAX: usize = 16;
+/// Groups of all attachments in one report at the most.
+pub const REPORTED_GROUPS_MAX: usize = 2 * cairn_proto::limits::GROUPS_PER_VOLUME_MAX as usize;
 
 /// Keys of its own that a client keeps, the newest included. An attachment keeps as many capabilities.
 pub const OWN_KEYS_MAX: usize = 4;

@@ -224,7 +224,7 @@ impl Probe {
             self.is_asking = true;
             return self.actions.push_back(ProbeAction::Attach);
         };
-        if held.groups.len() != usize::from(self.settings.groups.get()) {
+        if held.groups.len() < usize::from(self.settings.layout.stripes()) {
             return;
         }
         if self.held.as_ref().is_none_or(|before| !is_same(before, &held)) {
@@ -369,8 +369,12 @@ impl Probe {
         let mut is_complete = false;
         for (id, read) in &mut self.reads {
             let range = read.operation.range();
-            let group = self.settings.groups.group_of(range.chunk());
-            let members = &held.groups[usize::from(group.0)].in_sync;
+            let group = self.settings.layout.group_of(range.chunk());
+            // The next retry asks meta for a group that a growth has added.
+            let members = held
+                .groups
+                .get(usize::from(group.0))
+                .map_or(&[][..], |config| &config.in_sync);
             if read.complete.is_none() && read.is_unwritten(members.len()) {
                 let absent = (BlockState::ABSENT, Some(Bytes::new()));
                 read.blocks = vec![absent; range.count() as usize];

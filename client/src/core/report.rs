@@ -8,7 +8,7 @@ use cairn_proto::time::Time;
 
 use super::ClientCore;
 use super::api::{Action, Advice, AttachmentReport, VolumeDescription, VolumeHandle};
-use super::limits::{REPORT_SOON, REPORTS_MAX};
+use super::limits::{REPORT_SOON, REPORTED_GROUPS_MAX, REPORTS_MAX};
 use super::phase::Phase;
 use super::volume::Volume;
 use super::waits::compared_percent;
@@ -114,7 +114,8 @@ impl ClientCore {
             self.digests.sent = (digest, now);
             self.actions.push_back(Action::Digest(digest));
         }
-        for reports in reports.chunks(REPORTS_MAX) {
+        let widest = reports.iter().map(|report| report.groups.len()).fold(1, usize::max);
+        for reports in reports.chunks(REPORTS_MAX.min(REPORTED_GROUPS_MAX / widest)) {
             self.actions.push_back(Action::Report(reports.to_vec()));
         }
         for handle in repaired {

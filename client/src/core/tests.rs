@@ -20,6 +20,7 @@ use cairn_proto::capability::{self, ClusterKey, Rights};
 use cairn_proto::checksum::ChecksumAlgorithm;
 use cairn_proto::ids::*;
 use cairn_proto::keys::Fingerprint;
+use cairn_proto::layout::Layout;
 use cairn_proto::limits::BLOCK_BYTES;
 use cairn_proto::message::*;
 use cairn_proto::quorum::Quorums;
@@ -105,7 +106,7 @@ fn description() -> VolumeDescription {
         id: VolumeId(5),
         name: "disk".to_string(),
         size: ByteSize(1 << 30),
-        groups: GroupCount::new(2).unwrap(),
+        layout: Layout::new(2, 4 << 30).unwrap(),
         replicas: 3,
         quorums: Quorums {
             write_quorum: 2,

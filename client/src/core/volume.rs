@@ -73,7 +73,7 @@ impl Volume {
     pub(super) fn settings(&self) -> VolumeSettings {
         VolumeSettings {
             id: self.description.id,
-            groups: self.description.groups,
+            layout: self.description.layout,
             replicas: self.description.replicas,
             quorums: self.description.quorums,
         }

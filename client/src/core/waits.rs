@@ -77,12 +77,18 @@ impl ClientCore {
 impl Volume {
     /// The gravest of the reasons that its open operations have.
     fn wait_reason(&self) -> WaitReason {
-        let groups = match &self.phase {
+        let (groups, awaited) = match &self.phase {
             Phase::Asking(_) => return WaitReason::Attachment,
             _ if self.layer.lacks_key() => return WaitReason::Key,
-            Phase::Attached(attachment) => attachment.coordinator.status(),
-            _ => Vec::new(),
+            Phase::Attached(attachment) => (
+                attachment.coordinator.status(),
+                attachment.coordinator.awaited_groups().max(),
+            ),
+            _ => (Vec::new(), None),
         };
+        if awaited.is_some_and(|group| usize::from(group.0) >= groups.len()) {
+            return WaitReason::Metadata;
+        }
         let reason = |group: &GroupStatus| {
             let in_sync = group.members.iter().filter(|member| member.role == MemberRole::InSync);
             let needed = self.description.quorums.write(in_sync.clone().count());
@@ -97,7 +103,7 @@ impl Volume {
         };
         let busy = groups
             .iter()
-            .filter(|group| group.writes + group.reads + group.queued > 0);
+            .filter(|group| group.writes + group.reads + group.queued > 0 || awaited.is_some());
         busy.map(reason).min().unwrap_or(match self.resolver {
             Some(_) => WaitReason::Origin,
             None => WaitReason::Devices,

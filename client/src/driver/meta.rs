@@ -16,9 +16,10 @@ use cairn_proto::card::DeviceCard;
 use cairn_proto::checksum::ChecksumAlgorithm;
 use cairn_proto::codec::Reader;
 use cairn_proto::guests::{Claim, Ruling};
-use cairn_proto::ids::{ClientId, ClusterId, DeviceId, Generation, GroupCount, GuestTurn, Layer, Revision, VolumeId};
+use cairn_proto::ids::{ClientId, ClusterId, DeviceId, Generation, GuestTurn, Layer, Revision, VolumeId};
 use cairn_proto::incarnation::IncarnationCard;
 use cairn_proto::keys::Fingerprint;
+use cairn_proto::layout::Layout;
 use cairn_proto::limits::GUEST_MESSAGE_BYTES_MAX;
 use cairn_proto::quorum::Quorums;
 use cairn_proto::tasks::TaskAnswer;
@@ -755,12 +756,11 @@ fn description(volume: &admin::Volume) -> Result<VolumeDescription, MetaError> {
             .filter(|value| *value > 0)
             .ok_or_else(|| nonsense(what))
     };
-    let groups = byte(volume.group_count, "group count").ok().and_then(GroupCount::new);
     Ok(VolumeDescription {
         id: VolumeId(volume.id),
         name: volume.name.clone(),
         size: ByteSize(volume.size_bytes),
-        groups: groups.ok_or_else(|| nonsense("group count"))?,
+        layout: Layout::new(volume.first_groups, volume.group_bytes).ok_or_else(|| nonsense("layout"))?,
         replicas: byte(volume.replicas, "replicas")?,
         quorums: Quorums {
             write_quorum: byte(volume.write_quorum, "write quorum")?,

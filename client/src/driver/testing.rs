@@ -12,8 +12,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use cairn_proto::checksum::ChecksumAlgorithm;
-use cairn_proto::ids::{ClusterId, GroupCount, Layer, VolumeId};
+use cairn_proto::ids::{ClusterId, Layer, VolumeId};
 use cairn_proto::keys::ClusterKey;
+use cairn_proto::layout::Layout;
 use cairn_proto::message::Envelope;
 use cairn_proto::quorum::Quorums;
 use cairn_proto::time::Time;
@@ -201,7 +202,7 @@ pub(super) fn description(name: &str) -> Option<VolumeDescription> {
         id: VolumeId(id),
         name: name.to_string(),
         size: ByteSize(SIZE as u64),
-        groups: GroupCount::new(1).unwrap(),
+        layout: Layout::fixed(1),
         replicas: 3,
         quorums: Quorums {
             write_quorum: 2,

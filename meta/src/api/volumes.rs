@@ -5,6 +5,8 @@ use std::ops::Bound::{Excluded, Included};
 use cairn_api::admin::*;
 use cairn_api::{Code, ProblemCode, admin};
 use cairn_proto::ids::{Layer, VolumeId};
+use cairn_proto::layout::Layout;
+use cairn_proto::limits::CHUNK_BYTES;
 use prost::Message as _;
 use tonic::Status;
 
@@ -70,6 +72,9 @@ fn creation(
     } else {
         request.write_quorum
     };
+    if !request.group_bytes.is_multiple_of(CHUNK_BYTES) {
+        return Err(invalid("a group consists of chunks: give it a multiple of 64 MiB"));
+    }
     world.check_ids_are_new()?;
     Ok(command::CreateVolume {
         name: request.name,
@@ -78,6 +83,7 @@ fn creation(
             _ => request.tenant,
         },
         size_bytes: request.size_bytes,
+        layout: (request.group_bytes > 0).then(|| Layout::choose(request.size_bytes, request.group_bytes)),
         replicas: small(replicas, "number of replicas")?,
         write_quorum: small(quorum, "write quorum")?,
         allow_single_replica: request.allow_single_replica,
@@ -179,7 +185,16 @@ async fn get_volume(mut call: Call, request: GetVolumeRequest) -> Result<Volume,
 
 async fn resize_volume(mut call: Call, request: ResizeVolumeRequest) -> Result<Volume, Status> {
     let (volume, size_bytes) = (call.about(request.volume)?, request.size_bytes);
-    change_volume(&call, command::GrowVolume { volume, size_bytes }).await
+    let grow = move |world: &mut World<'_>, _: &Access| {
+        let silent = world.soft.known_silent(world.state, world.now)?;
+        Ok(command::GrowVolume {
+            volume,
+            size_bytes,
+            silent,
+        }
+        .into())
+    };
+    call.propose(grow, |outcome, _| volume_of(outcome)).await
 }
 
 async fn rekey_volume(mut call: Call, request: RekeyVolumeRequest) -> Result<Volume, Status> {

@@ -279,7 +279,11 @@ fn an_import_is_finished_by_its_client_or_undone_before_a_guest_comes() {
         assert_eq!(
             leader
                 .fixture
-                .apply(GrowVolume { volume, size_bytes })
+                .apply(GrowVolume {
+                    volume,
+                    size_bytes,
+                    silent: Vec::new()
+                })
                 .unwrap_err()
                 .code,
             Code::Recovering

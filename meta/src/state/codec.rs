@@ -6,6 +6,7 @@ use cairn_proto::descriptor::Descriptor;
 use cairn_proto::found::FoundVolume;
 use cairn_proto::ids::*;
 use cairn_proto::keys::Fingerprint;
+use cairn_proto::layout::Layout;
 use cairn_proto::replication::{GroupConfig, Origin};
 use cairn_proto::tasks::CloneOrigin;
 use cairn_proto::views::{StampedTable, ViewTable};
@@ -175,13 +176,14 @@ impl Code for Version {
     }
 }
 
-impl Code for GroupCount {
+impl Code for Layout {
     fn encode(&self, out: &mut Vec<u8>) {
-        out.put_u8(self.get());
+        out.put_u8(self.stripes());
+        out.put_u64(self.group_bytes());
     }
 
     fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        GroupCount::new(reader.u8()?).ok_or(DecodeError::Invalid("group count"))
+        Layout::new(reader.u8()?.into(), reader.u64()?).ok_or(DecodeError::Invalid("layout"))
     }
 }
 

@@ -6,6 +6,7 @@
 
 use cairn_proto::codec::{DecodeError, Put, Reader};
 use cairn_proto::ids::*;
+use cairn_proto::layout::Layout;
 
 pub use super::history::UndoImport;
 use crate::limits::COMMAND_BYTES_MAX;
@@ -158,6 +159,8 @@ record! {
         pub tenant: String,
         /// A multiple of 512.
         pub size_bytes: u64,
+        /// `None` lets the size of its groups follow the devices.
+        pub layout: Option<Layout>,
         /// `R`.
         pub replicas: u8,
         /// `W`.
@@ -182,6 +185,8 @@ record! {
         pub volume: Selector,
         /// Not below what it is.
         pub size_bytes: u64,
+        /// Devices that the proposer holds for dead: no new group is placed there.
+        pub silent: Vec<DeviceId>,
     }
 }
 

@@ -35,8 +35,8 @@ impl State {
                 format!("give 1 to {CHANGES_MAX} changes, each of another group"),
             );
         }
-        if let Some(index) = indexes.iter().find(|index| index.0 >= volume.group_count.get()) {
-            let count = volume.group_count.get();
+        if let Some(index) = indexes.iter().find(|index| index.0 >= volume.group_count()) {
+            let count = volume.group_count();
             return refuse(
                 Code::InvalidArgument,
                 format!(

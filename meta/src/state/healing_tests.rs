@@ -323,9 +323,9 @@ fn what_happens_to_a_volume_is_told_with_its_cause() {
 #[test]
 fn a_device_that_leaves_many_groups_of_a_volume_makes_one_event() {
     let mut fixture = Fixture::new(3);
-    fixture.apply(create("v", 64 * GIB)).unwrap();
+    fixture.apply(create("v", 128 * GIB)).unwrap();
     fixture.apply(attach("v", 1, false)).unwrap();
-    let count = fixture.0.volumes()[&VolumeId(1)].group_count.get();
+    let count = fixture.0.volumes()[&VolumeId(1)].group_count();
     assert!(count > 2);
     let change = |index| GroupChange {
         index: GroupIndex(index),

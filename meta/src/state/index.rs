@@ -8,6 +8,7 @@ use std::ops::Deref;
 use std::sync::LazyLock;
 
 use cairn_proto::ids::{DeviceId, GroupId, VolumeId};
+use cairn_proto::layout::Layout;
 
 use crate::limits::SELF_CHECK_RECORDS_MAX;
 use crate::state::map::{Map, Set};
@@ -34,7 +35,8 @@ struct Index {
 /// What the index needs of a volume.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Shape {
-    group_bytes: u64,
+    layout: Layout,
+    extent_bytes: u64,
     replicas: usize,
 }
 
@@ -186,13 +188,6 @@ impl State {
     }
 }
 
-impl Volume {
-    /// Bytes that one of its groups takes if the volume is filled.
-    pub(super) fn group_bytes(&self) -> u64 {
-        self.size_bytes / u64::from(self.group_count.get())
-    }
-}
-
 impl Index {
     fn of(state: &State) -> Index {
         let mut index = Index::default();
@@ -204,7 +199,8 @@ impl Index {
 
     fn add(&mut self, id: GroupId, group: &Group, volume: &Volume) {
         let shape = *self.shapes.get_or_insert_with(id.volume, || Shape {
-            group_bytes: volume.group_bytes(),
+            layout: volume.layout,
+            extent_bytes: volume.extent_bytes(),
             replicas: volume.replicas.into(),
         });
         let named = named(group);
@@ -218,7 +214,7 @@ impl Index {
             let duties = self.devices.get_or_insert_with(*device, Duties::default);
             duties.memberships += u64::from(group.has(device));
             duties.groups.insert(id);
-            duties.promised_bytes += u128::from(shape.group_bytes);
+            duties.promised_bytes += u128::from(shape.layout.bytes_of(id.index, shape.extent_bytes));
             // While a replica moves, the group names a device more and counts for no replica set.
             if named.len() == shape.replicas {
                 *duties.copysets.entry(named.clone()).or_default() += 1;
@@ -234,7 +230,7 @@ impl Index {
             let duties = self.devices.get_mut(device).expect("the group was added");
             duties.memberships -= u64::from(group.has(device));
             duties.groups.remove(&id);
-            duties.promised_bytes -= u128::from(shape.group_bytes);
+            duties.promised_bytes -= u128::from(shape.layout.bytes_of(id.index, shape.extent_bytes));
             if named.len() == shape.replicas {
                 let count = duties.copysets.get_mut(&named).expect("the group was added");
                 *count -= 1;

@@ -136,8 +136,11 @@ impl State {
             return Err(Refusal::new(Code::TooMany, words));
         }
         let growth = command.import.filter(|it| !it.finish && it.size_bytes > old.size_bytes);
+        let silent = || Vec::from_iter(self.devices.iter().filter(|(_, it)| it.silent).map(|(id, _)| *id));
+        let growth = growth
+            .map(|it| self.plan_growth(old, it.size_bytes, &silent()))
+            .transpose()?;
         if let Some(step) = command.import {
-            growth.map_or(Ok(()), |it| super::volumes::check_size(it.size_bytes))?;
             new.step_import(step)?;
         }
         let ended = old.history.import.filter(|_| new.history.import.is_none());
@@ -175,8 +178,8 @@ impl State {
             };
             self.note(Event::new(time_ms, kind, format!("volume `{name}` {words}")).of_volume(id, &new.name));
         }
-        if let Some(step) = growth {
-            self.grow(time_ms, id, step.size_bytes);
+        if let Some(growth) = growth {
+            self.grow(time_ms, id, growth);
         }
         if let Some(undo) = ended.and_then(|import| import.undo) {
             self.drop_undo(time_ms, id, undo);

@@ -12,6 +12,7 @@ pub(crate) mod devices;
 mod drain;
 pub mod events;
 mod groups;
+mod growth;
 pub mod guests;
 mod healing;
 #[cfg(test)]
@@ -259,8 +260,8 @@ impl State {
                 ));
             }
             let count = self.groups_of(*id).count();
-            if count != usize::from(volume.group_count.get()) {
-                return fail(format!("volume {id} has {count} of {:?} groups", volume.group_count));
+            if count != usize::from(volume.group_count()) {
+                return fail(format!("volume {id} has {count} of {} groups", volume.group_count()));
             }
             self.check_history(*id, volume)?;
             groups += count;

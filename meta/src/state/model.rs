@@ -6,6 +6,7 @@ use cairn_proto::checksum::ChecksumAlgorithm;
 use cairn_proto::codec::{DecodeError, Reader};
 use cairn_proto::ids::*;
 use cairn_proto::keys::Fingerprint;
+use cairn_proto::layout::Layout;
 use cairn_proto::quorum::Quorums;
 use cairn_proto::replication::{self, GroupConfig, Origin};
 
@@ -121,8 +122,8 @@ record! {
         pub trash: Option<Trashed>,
         /// A multiple of 512.
         pub size_bytes: u64,
-        /// Fixed at creation.
-        pub group_count: GroupCount,
+        /// Which chunk is in which group. Fixed at creation.
+        pub layout: Layout,
         /// `R`: replicas that it was created with.
         pub replicas: u8,
         /// `W`: durable answers that acknowledge a write.

@@ -20,8 +20,7 @@ pub(crate) use spares::{Spares, is_apart};
 
 use crate::limits::{COPYSETS_PER_DEVICE, COPYSETS_PER_DEVICE_MIN, PLACEMENT_SAMPLE};
 use crate::state::Refusal;
-use crate::state::command::CreateVolume;
-use crate::state::model::{Device, DeviceState, Spread, State};
+use crate::state::model::{Device, DeviceState, Spread, State, Volume};
 
 /// A device that is fuller than this is chosen only if there is no other.
 const NEARLY_FULL_PERCENT: u64 = 95;
@@ -85,25 +84,30 @@ impl<'a> Candidate<'a> {
 }
 
 /// The devices for each group of the next volume, in order.
-pub(super) fn place(state: &State, command: &CreateVolume, count: GroupCount) -> Result<Vec<Placed>, Refusal> {
+pub(super) fn place(
+    state: &State,
+    volume: &Volume,
+    silent: &[DeviceId],
+    group_bytes: &[u64],
+) -> Result<Vec<Placed>, Refusal> {
     let mut placer = Placer {
         state,
-        command,
-        silent: command.silent.iter().collect(),
+        volume,
+        silent: silent.iter().collect(),
         candidates: BTreeMap::new(),
         new_sets: BTreeSet::new(),
     };
     placer.sample();
-    let group_bytes = command.size_bytes / u64::from(count.get());
-    (0..count.get())
-        .map(|_| placer.place(group_bytes).ok_or_else(|| placer.not_enough()))
+    group_bytes
+        .iter()
+        .map(|bytes| placer.place(*bytes).ok_or_else(|| placer.not_enough()))
         .collect()
 }
 
 /// The placement of one volume.
 struct Placer<'a> {
     state: &'a State,
-    command: &'a CreateVolume,
+    volume: &'a Volume,
     silent: BTreeSet<&'a DeviceId>,
     /// The sample, and the members of the replica sets that were considered.
     candidates: BTreeMap<DeviceId, Candidate<'a>>,
@@ -123,7 +127,7 @@ impl<'a> Placer<'a> {
     /// Draws devices until there are enough good ones, in a failure domain for each replica. If there are not, it takes
     /// all. So a sample never costs a volume a replica.
     fn sample(&mut self) {
-        let CreateVolume { spread, replicas, .. } = *self.command;
+        let Volume { spread, replicas, .. } = *self.volume;
         let mut rest: Vec<&DeviceId> = self.state.devices.keys().collect();
         let (mut good, mut domains) = (0, BTreeSet::new());
         while !rest.is_empty() && (good < PLACEMENT_SAMPLE || domains.len() < replicas.into()) {
@@ -157,15 +161,15 @@ impl<'a> Placer<'a> {
         if !self.candidates[&set[0]].copysets.contains_key(&set) {
             self.new_sets.insert(set);
         }
-        (in_sync.len() >= self.command.write_quorum.into()).then_some(Placed { in_sync, stale })
+        (in_sync.len() >= self.volume.write_quorum.into()).then_some(Placed { in_sync, stale })
     }
 
     /// Chooses the least loaded device first. Each further one is the furthest from those chosen; of several, the least
     /// loaded. Absent devices come last.
     fn fresh_set(&self) -> Option<Vec<DeviceId>> {
-        let spread = self.command.spread;
+        let spread = self.volume.spread;
         let (mut set, mut sites, mut taken) = (Vec::new(), Vec::new(), Vec::new());
-        for _ in 0..self.command.replicas {
+        for _ in 0..self.volume.replicas {
             let apart = self
                 .candidates
                 .values()
@@ -204,12 +208,12 @@ impl<'a> Placer<'a> {
     fn sets_of(&self, device: &DeviceId) -> impl Iterator<Item = &Vec<DeviceId>> {
         let new = self.new_sets.iter().filter(|set| set.contains(device));
         let all = self.candidates[device].copysets.keys().chain(new);
-        all.filter(|set| set.len() == usize::from(self.command.replicas))
+        all.filter(|set| set.len() == usize::from(self.volume.replicas))
     }
 
     /// `None` if the volume can't use the set.
     fn burden(&mut self, set: &[DeviceId]) -> Option<Burden> {
-        let (spread, mut burden, mut taken) = (self.command.spread, Burden::default(), Vec::new());
+        let (spread, mut burden, mut taken) = (self.volume.spread, Burden::default(), Vec::new());
         for device in set {
             let candidate = self
                 .candidate(device)
@@ -223,12 +227,12 @@ impl<'a> Placer<'a> {
     }
 
     fn not_enough(&self) -> Refusal {
-        let CreateVolume {
+        let Volume {
             spread,
             replicas,
             write_quorum,
             ..
-        } = *self.command;
+        } = *self.volume;
         let domains = |absent_too: bool| {
             let counted = self.candidates.values().filter(|it| absent_too || !it.absent);
             counted.map(|it| it.site.domain(spread)).collect::<BTreeSet<_>>().len()

@@ -121,6 +121,7 @@ fn any_command() -> impl Strategy<Value = Command> {
                     tenant: String::new(),
                     name,
                     size_bytes,
+                    layout: None,
                     replicas,
                     write_quorum,
                     allow_single_replica,
@@ -141,7 +142,12 @@ fn any_command() -> impl Strategy<Value = Command> {
             .into()
         }),
         (any_selector(), any_key(), any_key()).prop_map(|(volume, old, new)| RekeyVolume { volume, old, new }.into()),
-        (any_selector(), sizes).prop_map(|(volume, size_bytes)| GrowVolume { volume, size_bytes }.into()),
+        (any_selector(), sizes).prop_map(|(volume, size_bytes)| GrowVolume {
+            volume,
+            size_bytes,
+            silent: Vec::new()
+        }
+        .into()),
         (any_selector(), any::<bool>()).prop_map(|(volume, force)| DeleteVolume { volume, force }.into()),
         (any_selector(), 0..3u8, any::<bool>()).prop_map(|(volume, client, force)| {
             Attach {

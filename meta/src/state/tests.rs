@@ -50,6 +50,7 @@ pub(crate) fn create(name: &str, size_bytes: u64) -> CreateVolume {
     CreateVolume {
         name: name.into(),
         size_bytes,
+        layout: None,
         replicas: 3,
         write_quorum: 2,
         allow_single_replica: false,
@@ -192,31 +193,13 @@ fn the_state_does_not_grow_with_the_size_of_volumes() {
         fixture.0.events.clear();
         fixture.0.encode().len()
     };
-    let groups = |size| volumes::group_count(size).get();
     assert_eq!(
-        (groups(4096), groups(GIB), groups(16 * GIB), groups(32 * GIB)),
-        (1, 1, 1, 2)
-    );
-    assert_eq!((groups(512 * GIB), groups(VOLUME_BYTES_MAX)), (32, 32));
-    assert_eq!(
-        bytes(512 * GIB),
+        bytes(VOLUME_BYTES_MAX / 2),
         bytes(VOLUME_BYTES_MAX),
-        "512 times the size, not a byte more"
+        "twice the size, not a byte more"
     );
-    let growth = bytes(VOLUME_BYTES_MAX) - bytes(GIB);
-    assert!(growth <= 31 * 128, "31 groups more, and nothing else: {growth} bytes");
-    let mut fixture = Fixture::new(3);
-    fixture.apply(create("v", GIB)).unwrap();
-    fixture.0.events.clear();
-    let before = fixture.0.encode().len();
-    fixture
-        .apply(GrowVolume {
-            volume: by_name("v"),
-            size_bytes: VOLUME_BYTES_MAX,
-        })
-        .unwrap();
-    fixture.0.events.clear();
-    assert_eq!(fixture.0.encode().len(), before);
+    let growth = bytes(VOLUME_BYTES_MAX) - bytes(4096);
+    assert!(growth <= 127 * 128, "127 groups more, and nothing else: {growth} bytes");
 }
 
 #[test]
@@ -247,12 +230,14 @@ fn volumes_are_created_grown_and_deleted_and_ids_are_never_reused() {
     let shrink = GrowVolume {
         volume: by_name("v"),
         size_bytes: GIB / 2,
+        silent: Vec::new(),
     };
     assert_eq!(fixture.refused(shrink), ErrorCode::InvalidSize);
     fixture
         .apply(GrowVolume {
             volume: by_name("v"),
             size_bytes: 2 * GIB,
+            silent: Vec::new(),
         })
         .unwrap();
 

@@ -3,10 +3,8 @@
 use cairn_api::Code;
 use cairn_proto::checksum::ChecksumAlgorithm;
 use cairn_proto::ids::*;
-use cairn_proto::limits::{
-    BYTES_PER_GROUP, GROUPS_PER_VOLUME_MAX, REPLICAS_MAX, SECTOR_BYTES, VOLUME_BYTES_MAX, VOLUME_NAME_BYTES_MAX,
-};
-use cairn_proto::replication::Origin;
+use cairn_proto::layout::Layout;
+use cairn_proto::limits::{REPLICAS_MAX, SECTOR_BYTES, VOLUME_BYTES_MAX, VOLUME_NAME_BYTES_MAX};
 use cairn_proto::units::{ByteSize, nearest_sizes};
 
 use crate::limits::{TENANT_BYTES_MAX, TEXT_BYTES_MAX, VOLUMES_MAX};
@@ -16,13 +14,7 @@ use crate::state::guests::Guests;
 use crate::state::model::{Group, Holder, State, Volume, VolumeKey};
 use crate::state::principals::check_name;
 use crate::state::recovery::holder_unknown;
-use crate::state::{Outcome, Refusal, placement};
-
-/// How many groups a volume of this size gets: one for each [`BYTES_PER_GROUP`], at least one.
-pub(crate) fn group_count(size_bytes: u64) -> GroupCount {
-    let count = (size_bytes / BYTES_PER_GROUP).clamp(1, u64::from(GROUPS_PER_VOLUME_MAX));
-    GroupCount::new(count as u8).expect("it was clamped to what is allowed")
-}
+use crate::state::{Outcome, Refusal};
 
 pub(super) fn check_size(size_bytes: u64) -> Result<(), Refusal> {
     let refuse = |why: &str| {
@@ -128,10 +120,9 @@ impl State {
                 ),
             ));
         }
-        let group_count = group_count(command.size_bytes);
-        let sets = placement::place(self, command, group_count)?;
-        self.last_volume += 1;
-        let id = VolumeId(self.last_volume);
+        let layout = command
+            .layout
+            .unwrap_or_else(|| Layout::choose(command.size_bytes, self.wanted_group_bytes()));
         let volume = Volume {
             name: name.clone(),
             tenant: command.tenant.clone(),
@@ -139,7 +130,7 @@ impl State {
             notes: Default::default(),
             trash: None,
             size_bytes: command.size_bytes,
-            group_count,
+            layout,
             replicas: command.replicas,
             write_quorum: command.write_quorum,
             allow_single_replica: command.allow_single_replica,
@@ -163,30 +154,12 @@ impl State {
             replicas_equal: true,
             holder_revoked: false,
         };
+        let placed = self.place_from(&volume, 0, &command.silent)?;
+        self.last_volume += 1;
+        let id = VolumeId(self.last_volume);
         self.names.insert(name.clone(), id);
         self.volumes.insert(id, volume.clone());
-        for (placement::Placed { in_sync, stale }, index) in sets.into_iter().zip(0..) {
-            let group = Group {
-                epoch: Epoch(1),
-                origin: Origin {
-                    incarnation: self.incarnation,
-                    ..Origin::default()
-                },
-                in_sync,
-                joining: vec![],
-                stale,
-                rescue: vec![],
-                rebuilding: vec![],
-                moving: None,
-            };
-            self.put_group(
-                GroupId {
-                    volume: id,
-                    index: GroupIndex(index),
-                },
-                group,
-            );
-        }
+        self.add_groups(id, placed);
         let message = format!(
             "volume `{name}` was created ({}, {} replicas)",
             ByteSize(command.size_bytes),
@@ -217,26 +190,10 @@ impl State {
             ));
         }
         if command.size_bytes > volume.size_bytes {
-            self.grow(time_ms, id, command.size_bytes);
+            let growth = self.plan_growth(volume, command.size_bytes, &command.silent)?;
+            self.grow(time_ms, id, growth);
         }
         Ok(Outcome::Volume(id, self.volumes[&id].clone()))
-    }
-
-    /// Gives a volume a larger size that was checked.
-    pub(super) fn grow(&mut self, time_ms: u64, id: VolumeId, size_bytes: u64) {
-        let volume = self.volumes.get_mut(&id).expect("the caller has found it");
-        let (name, before) = (
-            volume.name.clone(),
-            std::mem::replace(&mut volume.size_bytes, size_bytes),
-        );
-        volume.revise_at_once();
-        self.reindex_volume(id);
-        let message = format!(
-            "volume `{name}` has grown from {} to {}",
-            ByteSize(before),
-            ByteSize(size_bytes)
-        );
-        self.note(Event::new(time_ms, EventKind::VolumeGrown, message).of_volume(id, &name));
     }
 
     /// Whether a volume that exists may be deleted, or put into the trash.

@@ -187,6 +187,8 @@ pub enum Event {
     Capability(Capability),
     /// The volume's descriptor, or a changed one. From now on only members that have it count (rule 63).
     Descriptor(Box<Descriptor>),
+    /// The configurations that meta has named with the last descriptor, in order. A growth may have added some.
+    Groups(Vec<GroupConfig>),
     /// What this incarnation of meta has said while the attachment was the volume's last one.
     Lineage(ClusterIncarnation, Lineage),
     /// The leader wants something. The size is the volume's, as its descriptor has it.

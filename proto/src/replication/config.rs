@@ -2,6 +2,7 @@
 
 use crate::codec::{DecodeError, Put, Reader};
 use crate::ids::*;
+use crate::layout::Layout;
 use crate::limits::{MEMBERS_MAX, STALE_MAX};
 use crate::quorum::Quorums;
 
@@ -155,8 +156,8 @@ impl GroupConfig {
 pub struct VolumeSettings {
     /// Which volume.
     pub id: VolumeId,
-    /// How many groups its chunks are divided into.
-    pub groups: GroupCount,
+    /// Which chunk is in which group.
+    pub layout: Layout,
     /// `R`: copies that each group should have.
     pub replicas: u8,
     /// How many copies its groups need for what.

@@ -145,6 +145,8 @@ pub(super) const SMALL_COPIES_PER_COPY: u32 = 8;
 
 /// Pairs of devices that an attachment remembers as unable to connect.
 pub(super) const CUT_PAIRS_MAX: usize = 256;
+/// With debug assertions, up to so many groups are all checked after each event.
+pub(crate) const CHECKED_GROUPS_MAX: usize = 8;
 
 /// Runs of lost blocks that are noted exactly. Further blocks count as whole chunks.
 pub(super) const LOST_RUNS_MAX: usize = 1 << 18;
@@ -243,6 +245,8 @@ planted! {
     impatient: Impatient,
     answer_without_config: AnswerWithoutConfig,
     write_before_describe: WriteBeforeDescribe,
+    new_group_below_cut: NewGroupBelowCut,
+    new_group_unannounced: NewGroupUnannounced,
     reused_number: ReusedNumber,
     late_table: LateTable,
     early_proposal: EarlyProposal,

@@ -15,7 +15,8 @@ use bytes::Bytes;
 use cairn_proto::buffer::BlockBuf;
 use cairn_proto::checksum::{Checksum, Checksums, block_checksum};
 use cairn_proto::disk::{DiskDone, DiskGeometry, DiskOp};
-use cairn_proto::ids::{ChunkIndex, CommitSeq, Generation, GroupCount, GroupId, Layer, Seq, Version, VolumeId};
+use cairn_proto::ids::{ChunkIndex, CommitSeq, Generation, GroupId, Layer, Seq, Version, VolumeId};
+use cairn_proto::layout::Layout;
 use cairn_proto::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK};
 use cairn_proto::time::Time;
 use cairn_proto::units::BlockRange;
@@ -40,7 +41,7 @@ pub struct Filling {
     /// Which volume.
     pub volume: VolumeId,
     /// Its groups.
-    pub groups: GroupCount,
+    pub layout: Layout,
     /// Its length in chunks.
     pub chunks: u32,
     /// A generation that meta has granted, and that has written nothing.
@@ -136,7 +137,7 @@ impl Filler {
     fn write_chunk(&mut self, filling: &Filling, chunk: ChunkIndex, checksums: &ZeroChecksums) -> io::Result<()> {
         let group = GroupId {
             volume: filling.volume,
-            index: filling.groups.group_of(chunk),
+            index: filling.layout.group_of(chunk),
         };
         let mut version = Version::ZERO;
         for start in (0..BLOCKS_PER_CHUNK).step_by(WRITE_BLOCKS as usize) {
@@ -346,15 +347,15 @@ mod tests {
     fn a_hollow_device_takes_little_room_and_reads_back_with_right_checksums() {
         const CHUNKS: u32 = 512;
         let dir = tempfile::tempdir().unwrap();
-        let (path, groups) = (dir.path().join("device"), GroupCount::new(1).unwrap());
+        let (path, layout) = (dir.path().join("device"), Layout::fixed(1));
         let group = GroupId {
             volume: VOLUME,
-            index: groups.group_of(ChunkIndex(0)),
+            index: layout.group_of(ChunkIndex(0)),
         };
         device(&path, 40 << 30, group);
         let filling = Filling {
             volume: VOLUME,
-            groups,
+            layout,
             chunks: CHUNKS,
             generation: Generation::new(1).unwrap(),
             is_stable: true,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use cairn_proto::ids::{Generation, GroupCount, VolumeId};
+use cairn_proto::ids::{Generation, VolumeId};
 use cairn_proto::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK};
 use cairn_proto::units::ByteSize;
 use cairn_testkit::cluster::{Cluster, ClusterOptions, Part};
@@ -163,7 +163,7 @@ impl Rig {
             let shown = Some(self.cluster.ask(&["volume", "show", name]).json).filter(is_served)?;
             Some(Filling {
                 volume: VolumeId(shown["id"].as_u64()?),
-                groups: GroupCount::new(shown["group_count"].as_u64()?.try_into().ok()?)?,
+                layout: crate::live::run::layout_of(&shown)?,
                 chunks: size.chunks().try_into().ok()?,
                 generation: Generation::new(shown["generation"].as_u64()?.try_into().ok()?)?,
                 is_stable,

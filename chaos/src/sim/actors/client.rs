@@ -655,7 +655,7 @@ pub(in crate::sim) fn describe_volume(id: VolumeId, volume: &Volume) -> VolumeDe
     let Volume {
         name,
         size_bytes,
-        group_count,
+        layout,
         replicas,
         checksum,
         layer,
@@ -665,7 +665,7 @@ pub(in crate::sim) fn describe_volume(id: VolumeId, volume: &Volume) -> VolumeDe
         id,
         name: name.clone(),
         size: ByteSize(*size_bytes),
-        groups: *group_count,
+        layout: *layout,
         replicas: *replicas,
         quorums: volume.quorums(),
         layer: *layer,

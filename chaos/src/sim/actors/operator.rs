@@ -24,8 +24,8 @@ const PAUSE: Duration = Duration::from_millis(200);
 pub enum Wish {
     /// Create these volumes, while these devices count as silent.
     Create(Vec<VolumeOptions>, Vec<DeviceId>),
-    /// Let a volume have this size.
-    Grow(VolumeId, u64),
+    /// Let a volume have this size, while these devices count as silent.
+    Grow(VolumeId, u64, Vec<DeviceId>),
     /// Let a node hold nothing, or let it hold replicas again.
     Drain(NodeId, bool),
 }
@@ -50,6 +50,8 @@ pub struct OperatorActor {
     created: Vec<Created>,
     count: usize,
     retry_at: Option<Time>,
+    /// The silent devices of the last wish to grow.
+    gone: Vec<DeviceId>,
     growing: BTreeMap<u64, (VolumeId, u64)>,
     /// What is wanted of nodes, until they have it.
     drains: BTreeMap<NodeId, bool>,
@@ -67,6 +69,7 @@ impl OperatorActor {
             created: Vec::new(),
             count: 0,
             retry_at: None,
+            gone: Vec::new(),
             growing: BTreeMap::new(),
             drains: BTreeMap::new(),
             draining: BTreeMap::new(),
@@ -81,8 +84,11 @@ impl OperatorActor {
                 self.create(ctx);
             }
             // One step after the other: volumes never become smaller.
-            Input::Operator(Wish::Grow(id, _)) if self.growing.values().any(|(growing, _)| *growing == id) => {}
-            Input::Operator(Wish::Grow(id, size_bytes)) => self.grow(ctx, id, size_bytes),
+            Input::Operator(Wish::Grow(id, ..)) if self.growing.values().any(|(growing, _)| *growing == id) => {}
+            Input::Operator(Wish::Grow(id, size_bytes, silent)) => {
+                self.gone = silent;
+                self.grow(ctx, id, size_bytes);
+            }
             Input::Operator(Wish::Drain(node, drain)) => {
                 self.drains.insert(node, drain);
                 // Not two at once: which of them comes last would be left to chance.
@@ -127,6 +133,7 @@ impl OperatorActor {
         let command = CreateVolume {
             name: format!("volume-{}", self.count),
             size_bytes: volume.bytes,
+            layout: volume.layout(volume.bytes),
             replicas: volume.copies,
             write_quorum: volume.write_quorum,
             allow_single_replica: volume.allow_single_replica,
@@ -146,6 +153,7 @@ impl OperatorActor {
         let command = Command::GrowVolume(GrowVolume {
             volume: Selector::Id(id),
             size_bytes,
+            silent: self.gone.clone(),
         });
         let mut calls = Vec::new();
         let call = self.caller.call(ctx.now, Request::Command(command), &mut calls);
@@ -188,6 +196,8 @@ impl OperatorActor {
         if let Some((id, size_bytes)) = self.growing.remove(&call) {
             match answer {
                 Some(Answer::Done { .. }) => ctx.out.push(Output::Grown(id, size_bytes)),
+                // New groups have no place now.
+                Some(Answer::Refused(refusal)) if refusal.code == Code::NotEnoughDevices => {}
                 Some(Answer::Refused(refusal)) => ctx
                     .out
                     .push(Output::Broken(format!("volume {id} can't grow: {refusal}"))),

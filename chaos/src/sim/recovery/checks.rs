@@ -37,7 +37,8 @@ pub(in crate::sim) struct Seen {
     grants: BTreeMap<(VolumeId, Generation), (ClientId, ClusterIncarnation)>,
     /// The grants that servers made after a recovery had replaced them.
     late_grants: BTreeSet<(VolumeId, Generation)>,
-    sizes: BTreeMap<(VolumeId, (ClusterIncarnation, Revision)), u64>,
+    /// The size and the number of groups in each descriptor.
+    sizes: BTreeMap<(VolumeId, (ClusterIncarnation, Revision)), (u64, u8)>,
     writers: BTreeMap<(GroupId, (ClusterIncarnation, Epoch)), Writers>,
     holds: BTreeMap<(Process, VolumeId), Hold>,
     /// The first listing of each node for the current incarnation.
@@ -58,8 +59,10 @@ impl Seen {
                 .insert((*id, (incarnation, group.epoch)), (group.in_sync.clone(), quorum));
         }
         for (id, volume) in state.volumes() {
-            self.sizes
-                .insert((*id, (incarnation, volume.revision)), volume.size_bytes);
+            self.sizes.insert(
+                (*id, (incarnation, volume.revision)),
+                (volume.size_bytes, volume.group_count()),
+            );
             let Some(holder) = &volume.holder else { continue };
             let is_replaced = self.applied.keys().any(|other| *other > incarnation);
             if is_replaced && !self.grants.contains_key(&(*id, holder.generation)) {
@@ -266,29 +269,38 @@ impl World {
             .get(&(Process::Client(session.client), op.volume));
         let held_since = hold.and_then(|hold| hold.epochs.get(&(of_session, index)));
         let epoch = held_since.copied().unwrap_or(group.epoch);
-        let shows = |found: &FoundVolume| {
-            let sizes = &self.recoveries.seen.sizes;
-            let size = found.descriptor.as_ref().map(|it| sizes.get(&(op.volume, it.age())));
+        let describes = |found: &FoundVolume, bytes: u64| {
+            let known = found
+                .descriptor
+                .as_ref()
+                .map(|it| self.recoveries.seen.sizes.get(&(op.volume, it.age())));
             found.volume == op.volume
-                && size.is_some_and(|size| size.is_none_or(|bytes| *bytes >= end_bytes(op)))
+                && known.is_some_and(|it| it.is_none_or(|(size, groups)| *size >= bytes && *groups > index.0))
+        };
+        let count = |shows: &dyn Fn(&FoundVolume) -> bool| {
+            let nodes = 0..self.options.nodes;
+            nodes
+                .filter(|node| self.listing(*node).is_none_or(|(_, all)| all.iter().any(shows)))
+                .count()
+        };
+        let own = count(&|found| {
+            describes(found, end_bytes(op))
                 && found
                     .groups
                     .iter()
                     .any(|(of, config)| *of == index && config.epoch >= epoch)
-        };
-        let nodes =
-            (0..self.options.nodes).filter(|node| self.listing(*node).is_none_or(|(_, all)| all.iter().any(shows)));
-        let (count, volume) = (nodes.count(), &self.volumes[session.volume].created.volume);
-        if count
-            >= if volume.allow_single_replica {
-                1
-            } else {
-                volume.write_quorum.into()
-            }
-        {
+        });
+        // Rule G3.
+        let older = || count(&|found| describes(found, 0) && found.groups.iter().any(|(of, _)| *of < index));
+        let volume = &self.volumes[session.volume].created.volume;
+        let needed = volume.quorums().in_sync_min();
+        let words = if own < needed {
+            format!("only {own} devices have epoch {epoch} and the size for this: {op}")
+        } else if index.0 >= volume.layout.stripes() && older() < needed {
+            format!("too few devices of older groups know of group {index}: {op}")
+        } else {
             return Ok(());
-        }
-        let words = format!("only {count} devices have epoch {epoch} and the size for this: {op}");
+        };
         Err(self.broken("a recovery would find what is acknowledged", words))
     }
 
@@ -299,7 +311,7 @@ impl World {
                 it.name.clone(),
                 it.replicas,
                 it.quorums(),
-                it.group_count,
+                it.layout,
                 (!self.options.snapshots).then_some(it.layer),
                 it.checksum,
             )

@@ -397,7 +397,7 @@ impl World {
         for index in 0..self.volumes.len() {
             let (id, bytes) = (self.volumes[index].created.id, self.options.volumes[index].bytes);
             if self.served_bytes(id).is_some_and(|served| served < bytes) {
-                self.deliver(Process::Operator, Input::Operator(operator::Wish::Grow(id, bytes)))?;
+                self.grow_to(id, bytes)?;
             }
         }
         Ok(())

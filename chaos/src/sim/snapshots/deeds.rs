@@ -6,15 +6,15 @@ use cairn_meta::snapshot_jobs::Wish;
 use cairn_meta::state::command::{CloneVolume, CreateVolume, DeleteSnapshots, RollBack};
 use cairn_meta::state::history::{Details, Target};
 use cairn_meta::state::model::Volume;
-use cairn_proto::ids::{DeviceId, VolumeId};
-use cairn_proto::limits::{BYTES_PER_GROUP, CHUNK_BYTES};
+use cairn_proto::ids::VolumeId;
+use cairn_proto::limits::CHUNK_BYTES;
 use cairn_testkit::rng::Rng;
 
 use super::Taken;
 use crate::checker::history::Broken;
 use crate::sim::actors::meta::Order;
+use crate::sim::options::BYTES_PER_GROUP;
 use crate::sim::options::Focus;
-use crate::sim::process::Process;
 use crate::sim::world::World;
 
 /// Deeds in the phase with faults, on average.
@@ -218,21 +218,14 @@ impl World {
         let more_bytes = *self.users.rng.pick(&[0, 0, 2 * BYTES_PER_GROUP]);
         let Taken { volume: id, layer, .. } = self.users.taken[at];
         let source = self.record_of(id).expect("it has a living snapshot");
-        let devices = self
-            .watched_state()
-            .into_iter()
-            .flat_map(|state| state.devices().keys().copied());
-        let is_gone = |device: &DeviceId| {
-            self.setup
-                .node_of(device)
-                .is_none_or(|node| self.losses.holds(Process::Node(node)))
-        };
+        let size_bytes = source
+            .extent_bytes()
+            .max(source.history.snapshots[&layer].size_bytes)
+            .max(more_bytes);
         let volume = CreateVolume {
             name: format!("clone-{}", self.users.requests.len()),
-            size_bytes: source
-                .extent_bytes()
-                .max(source.history.snapshots[&layer].size_bytes)
-                .max(more_bytes),
+            size_bytes,
+            layout: self.options.volumes[self.index_of(id)].layout(size_bytes),
             replicas: source.replicas,
             write_quorum: source.write_quorum,
             allow_single_replica: source.allow_single_replica,
@@ -240,7 +233,7 @@ impl World {
             tenant: String::new(),
             spread: source.spread,
             shared: false,
-            silent: devices.filter(is_gone).collect(),
+            silent: self.gone_devices(),
         };
         Some(
             self.order(

@@ -25,7 +25,7 @@ use cairn_proto::views::Kept;
 use cairn_testkit::rng::Rng;
 
 use super::actors::meta::Order;
-use super::actors::operator::{self, Created};
+use super::actors::operator::Created;
 use super::actors::{Actor, Input};
 use super::options::Options;
 use super::process::Process;
@@ -276,7 +276,7 @@ impl World {
             return Ok(());
         };
         if record.size_bytes < bytes && self.users.rolled_back.contains_key(&id) {
-            self.deliver(Process::Operator, Input::Operator(operator::Wish::Grow(id, bytes)))
+            self.grow_to(id, bytes)
         } else if self.users.flattening.contains(&id) && record.history.origin.is_some() && !record.history.flatten {
             let order = Order::Command(
                 FlattenVolume {

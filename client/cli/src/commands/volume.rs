@@ -114,6 +114,9 @@ pub(crate) struct CreateVolume {
     /// Let all guests of one export write at once: only for cluster file systems
     #[arg(long)]
     pub(crate) shared: bool,
+    /// The size of the pieces that are placed on devices, a multiple of 64MiB [default: about 3 % of a device]
+    #[arg(long, value_name = "SIZE")]
+    pub(crate) group_size: Option<ByteSize>,
     /// Succeed if the same volume exists already
     #[arg(long)]
     pub(crate) if_missing: bool,
@@ -346,6 +349,7 @@ async fn create(global: &Global, meta: &MetaClient, args: &CreateVolume) -> Resu
         failure_domain: args.failure_domain.into(),
         kek: args.encrypt.kek(None),
         shared: args.shared,
+        group_bytes: args.group_size.unwrap_or_default().0,
         ..create_request(&args.name, args.size, args.replicas)
     };
     let (volume, is_new) = match meta.create_volume(request.clone()).await {
@@ -727,7 +731,7 @@ mod tests {
 
     #[test]
     fn volumes_have_stable_keys_for_programs() {
-        insta::assert_snapshot!(output::keys(&Json(&volume("demo", None))), @"allow_single_replica attachment checksum_algorithm created_unix_ms description failure_domain flatten generation group_count guest guest_turn health id importing key labels layer name origin placement public purge_unix_ms replicas replicas_missing schedules shared size_before_import size_bytes tenant trashed_unix_ms used_bytes write_quorum");
+        insta::assert_snapshot!(output::keys(&Json(&volume("demo", None))), @"allow_single_replica attachment checksum_algorithm created_unix_ms description failure_domain first_groups flatten generation group_bytes group_count guest guest_turn health id importing key labels layer name origin placement public purge_unix_ms replicas replicas_missing schedules shared size_before_import size_bytes tenant trashed_unix_ms used_bytes write_quorum");
     }
 
     #[test]

@@ -8,7 +8,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::support::cluster::{WHOLE_BOUND, device_file, events, json, log_of, settled_hosts, wait_healthy};
-use crate::support::{cairn, start, start_with};
+use crate::support::{cairn, start, start_with, start_with_one_group};
 
 /// Runs a command that must end with this code, and returns all that it printed.
 #[track_caller]
@@ -47,7 +47,7 @@ fn stop(dev: &Dev, part: &str) -> CommandLine {
 
 /// A cluster whose volume `demo` has data, a guest, and the nodes with its replicas.
 fn cluster(nodes: &str) -> (Dev, Connection, [String; 3]) {
-    let dev = start_with(DevOptions::new(cairn()).args(&["--metas", "1", "--nodes", nodes]));
+    let dev = start_with_one_group("256M", &["--metas", "1", "--nodes", nodes]);
     let mut guest = Connection::open(&dev.socket(), "demo").unwrap();
     guest.write(0, &[7; 8192]);
     wait_healthy(&dev);

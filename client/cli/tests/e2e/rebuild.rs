@@ -15,7 +15,7 @@ use cairn_testkit::wait::{wait_for, wait_until};
 use crate::support::cluster::{
     WHOLE_BOUND, assert_on_device, events, held_on, is_held, json, log_of, metric, settled_hosts, wait_healthy,
 };
-use crate::support::{cairn, start_with};
+use crate::support::{cairn, start_with, start_with_one_group};
 
 /// What data was copied through the holder of a volume.
 const COPIED_BYTES: &str = "cairn_client_copied_bytes_total";
@@ -27,7 +27,7 @@ const REGIONS: [(u64, u64); 2] = [(0, 800), (20_000, 800)];
 /// A cluster of four nodes, which rebuilds what is gone for so long.
 fn start_four(rebuild_after: &str) -> Dev {
     let args = ["--nodes", "4", "--rebuild-after", rebuild_after];
-    start_with(DevOptions::new(cairn()).volumes(&["demo:128M"]).args(&args))
+    start_with_one_group("128M", &args)
 }
 
 /// Bytes that were copied to a node: through the holder, and from other nodes.
@@ -365,7 +365,7 @@ fn a_rebuild_goes_on_from_where_it_was_when_the_export_is_started_again() {
     const FILLED: u64 = 32_768;
     const SPAN: u64 = 256;
     let args = ["--nodes", "4", "--rebuild-after", "3s"];
-    let mut dev = start_with(DevOptions::new(cairn()).volumes(&["demo:256M"]).args(&args));
+    let mut dev = start_with_one_group("256M", &args);
     let (hosts, spare) = hosts(&dev);
     let gone = hosts.first().expect("three hosts").clone();
     let data = |first: u64| -> Vec<u8> { (first..first + SPAN).flat_map(|block| content(block, 1)).collect() };

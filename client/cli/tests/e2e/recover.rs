@@ -11,6 +11,7 @@ use cairn_testkit::process::{Ran, run};
 use cairn_testkit::wait::wait_until;
 use serde_json::{Value, json};
 
+use crate::support::cluster::held_on;
 use crate::support::{cairn, start_with};
 
 const BOUND: Duration = Duration::from_secs(60);
@@ -113,6 +114,74 @@ fn dev_refuses_to_start_without_its_metadata_and_recovers_names_sizes_and_keys()
         );
     }
     wait_for(&dev, "status", |said| said["problems"] == json!([]));
+}
+
+#[test]
+fn a_grown_volume_uses_all_devices_and_is_recovered_with_its_snapshots_and_its_clone() {
+    const CHUNK: u64 = 64 * MIB;
+    // The old groups, all groups of one chunk, and the ends of striped ranges.
+    let chunks = || (0..43).chain([63, 64, 1599]);
+    let block = |round: u8, chunk: u64| [round, chunk as u8].repeat(2048);
+    let write = |disk: &mut Connection, round: u8, step: u64| {
+        let end = disk.size / CHUNK;
+        chunks()
+            .filter(|chunk| *chunk < end && chunk % step == 0)
+            .for_each(|chunk| disk.write(chunk * CHUNK, &block(round, chunk)));
+    };
+    let options = |args| {
+        DevOptions::new(cairn())
+            .volumes(&["v:256M"])
+            .device_size("512M")
+            .args(args)
+    };
+    let dev = start_with(options(&["--metas", "1", "--nodes", "6"]));
+    let mut old_guest = disk(&dev, "v");
+    write(&mut old_guest, 1, 1);
+    ask(&dev, "snapshot create v@before");
+    let attached = ask(&dev, "volume show v");
+    let mut resize = dev.cairn(&["volume", "resize", "v", "100G"]);
+    let resize = std::thread::spawn(move || run(&mut resize));
+    while !resize.is_finished() {
+        write(&mut old_guest, 9, 1);
+    }
+    resize.join().unwrap().expect_success();
+    // NBD tells the size only to a new connection.
+    let mut guest = disk(&dev, "v");
+    write(&mut guest, 2, 1);
+    ask(&dev, "snapshot create v@after");
+    write(&mut guest, 3, 2);
+    let grown = ask(&dev, "volume show v");
+    assert_eq!(attached["generation"], grown["generation"]);
+    let clone = ask(&dev, "volume clone v@after clone");
+    assert_eq!([&grown["group_count"], &clone["group_count"]], [86, 32]);
+    write(&mut disk(&dev, "clone"), 4, 3);
+    wait_for(&dev, "status", |said| said["problems"] == json!([]));
+
+    let dir = dev.kill_all();
+    fs::remove_dir_all(dir.path().join("meta-1")).unwrap();
+    let mut dev = Dev::start(options(&["--recover"]), dir).unwrap();
+    let listed = ask(&dev, "snapshot list v");
+    let [before, after] = [0, 1].map(|at| format!("v@{}", listed["snapshots"][at]["name"].as_str().unwrap()));
+    let [mut before, mut after, mut head, mut clone] = [&before, &after, "v", "clone"].map(|name| disk(&dev, name));
+    for chunk in chunks() {
+        let read = |disk: &mut Connection| disk.read(chunk * CHUNK, 4096);
+        assert_eq!(read(&mut head), block(if chunk % 2 == 0 { 3 } else { 2 }, chunk));
+        assert_eq!(read(&mut clone), block(if chunk % 3 == 0 { 4 } else { 2 }, chunk));
+        assert_eq!(read(&mut after), block(2, chunk));
+        // Devices don't know the size of a snapshot, so it comes back with that of its volume.
+        assert_eq!(
+            read(&mut before),
+            if chunk < 4 { block(1, chunk) } else { vec![0; 4096] }
+        );
+    }
+    for node in (1..=6).map(|number| format!("node-{number}")) {
+        dev.kill(&node);
+        let held = held_on(&dev, &node);
+        let written = held
+            .iter()
+            .filter(|((volume, _), bytes)| grown["id"] == *volume && **bytes > 0);
+        assert!((12..=32).contains(&written.count()), "{node}: {held:?}");
+    }
 }
 
 #[test]

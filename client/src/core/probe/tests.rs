@@ -1,8 +1,9 @@
 //! A probe beside a holder that writes, changes configurations and is taken over from, with answers in any order.
 
 use cairn_proto::capability::{ClusterKey, Grant, Rights};
-use cairn_proto::ids::{ClusterId, DeviceUuid, Epoch, Generation, GroupCount, Incarnation, Version};
+use cairn_proto::ids::{ClusterId, DeviceUuid, Epoch, Generation, Incarnation, Version};
 use cairn_proto::keys::Fingerprint;
+use cairn_proto::layout::Layout;
 use cairn_proto::message::{Empty, Failed};
 use cairn_proto::quorum::Quorums;
 use cairn_proto::replication::GroupConfig;
@@ -74,7 +75,7 @@ impl World {
     fn new() -> World {
         let settings = VolumeSettings {
             id: VolumeId(1),
-            groups: GroupCount::new(1).unwrap(),
+            layout: Layout::fixed(1),
             replicas: 3,
             quorums: Quorums {
                 write_quorum: QUORUM as u8,

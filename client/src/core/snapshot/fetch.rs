@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use cairn_proto::block::{Content, Cursor};
 use cairn_proto::checksum::block_checksum;
 use cairn_proto::frame::Class;
-use cairn_proto::ids::{Correlation, DeviceId, GroupCount, GroupIndex, Layer, Version, VolumeId};
+use cairn_proto::ids::{Correlation, DeviceId, GroupIndex, Layer, Version, VolumeId};
 use cairn_proto::limits::FRAME_BLOCKS_MAX;
 use cairn_proto::message::{CollectSnapshot, Collected, Envelope, FailureKind, Message, ReadAnswer, ReadSnapshot};
 use cairn_proto::replication::Listed;
@@ -483,10 +483,9 @@ impl Fetch {
 
 impl Source {
     fn group_of(&self, range: BlockRange) -> GroupIndex {
-        let count = u8::try_from(self.groups.len()).ok().and_then(GroupCount::new);
-        count
-            .expect("a source has all groups of its volume")
-            .group_of(range.chunk())
+        // A recovery may lose groups that were never written. Any other group says that their blocks are absent.
+        let last = GroupIndex((self.groups.len() - 1) as u8);
+        self.layout.group_of(range.chunk()).min(last)
     }
 
     fn members(&self, range: BlockRange) -> &[DeviceId] {

@@ -138,6 +138,7 @@ impl Bench {
                 other => other.clone(),
             },
             capability: self.capability(*volume, Rights::Snapshot(Layer(0))),
+            layout: description().layout,
             groups: self.configs.clone(),
             devices: devices.to_vec(),
         };

@@ -168,6 +168,33 @@ fn a_write_to_what_has_grown_waits_until_a_quorum_has_the_new_size() {
 }
 
 #[test]
+fn a_new_group_is_written_in_the_same_attachment_once_an_older_group_has_the_new_size() {
+    for (planted, is_early) in [(Planted::Nothing, false), (Planted::NewGroupUnannounced, BUILT_IN)] {
+        let mut bench = Bench::with_bug(planted);
+        let in_sync = Vec::from_iter((4..=6).map(device));
+        let node = || Node {
+            cluster: CLUSTER,
+            ..Node::default()
+        };
+        bench.nodes.extend(in_sync.iter().map(|device| (*device, node())));
+        bench.configs.push(GroupConfig {
+            in_sync,
+            ..bench.configs[0].clone()
+        });
+        let size = ByteSize(9 << 30);
+        (bench.metadata.size, bench.metadata.revision, bench.chunks) = (size, 2, 9 * 16);
+        bench.refuse_on(&[2, 3], "Describe");
+        bench.tell(Event::Grown { volume: V, size });
+        bench.write(2, 8 << 30);
+        bench.pass(A_WHILE);
+        assert_eq!(bench.has_done(2), is_early);
+        bench.refuse_on(&[2], "");
+        bench.pass(A_WHILE);
+        assert_eq!((bench.has_done(2), bench.generation), (true, 1));
+    }
+}
+
+#[test]
 fn a_holder_names_only_a_revision_that_all_members_have() {
     for (refused, expected) in [("", 2), ("Describe", 0)] {
         let mut bench = Bench::with_bug(Planted::Nothing);

@@ -56,19 +56,23 @@ pub(super) async fn describe_key(
         grant,
         described,
         lineage,
-        ..
+        groups,
+        devices,
     } = &mut reply
     else {
         return Ok(reply);
     };
-    (*described, *lineage) = match refresh(client, identity, id).await? {
+    // The volume may have grown meanwhile.
+    (*described, *lineage, *groups, *devices) = match refresh(client, identity, id).await? {
         MetaReply::Refreshed {
             descriptor: Some(descriptor),
             size,
             lineage,
+            groups,
+            devices,
             generation,
             ..
-        } if generation == grant.generation => (Described { descriptor, size }, lineage),
+        } if generation == grant.generation => (Described { descriptor, size }, lineage, groups, devices),
         MetaReply::Refreshed {
             descriptor: None,
             generation,

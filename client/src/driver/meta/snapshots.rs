@@ -125,7 +125,7 @@ pub(super) async fn sources(unlocker: &Unlocker<'_>, disk: DiskId, with_keys: bo
     for source in response.sources {
         let volume = source.volume.unwrap_or_default();
         let described = description(&volume)?;
-        if source.groups.len() != usize::from(described.groups.get()) {
+        if source.groups.len() < usize::from(described.layout.group_count(source.size_bytes)) {
             return Err(nonsense("list of groups"));
         }
         let key = if with_keys {
@@ -141,6 +141,7 @@ pub(super) async fn sources(unlocker: &Unlocker<'_>, disk: DiskId, with_keys: bo
             size: ByteSize(source.size_bytes),
             encryption: key.map_or(described.encryption, Encryption::Unlocked),
             capability: capability(&source.capability)?,
+            layout: described.layout,
             groups: group_configs(source.groups)?,
             devices: devices(&source.devices)?,
         });

@@ -14,7 +14,8 @@ fn volume() -> admin::Volume {
         id: 7,
         name: "disk".to_string(),
         size_bytes: 1 << 30,
-        group_count: 2,
+        first_groups: 2,
+        group_bytes: 1 << 30,
         replicas: 3,
         write_quorum: 2,
         checksum_algorithm: 1,
@@ -27,7 +28,7 @@ fn volume() -> admin::Volume {
 fn a_description_is_taken_over_and_nonsense_is_refused() {
     let described = description(&volume()).unwrap();
     assert_eq!(
-        (described.id, described.size.0, described.groups.get()),
+        (described.id, described.size.0, described.layout.stripes()),
         (VolumeId(7), 1 << 30, 2)
     );
     let mut quorums = Quorums {
@@ -42,8 +43,8 @@ fn a_description_is_taken_over_and_nonsense_is_refused() {
     quorums.allow_single_replica = true;
     assert_eq!(description(&one).unwrap().quorums, quorums);
     let bad: [fn(&mut admin::Volume); 5] = [
-        |volume| volume.group_count = 33,
-        |volume| volume.group_count = 0,
+        |volume| volume.first_groups = 129,
+        |volume| volume.group_bytes = 0,
         |volume| volume.replicas = 300,
         |volume| volume.write_quorum = 0,
         |volume| volume.checksum_algorithm = 2,

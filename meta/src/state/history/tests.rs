@@ -210,6 +210,7 @@ fn a_rollback_can_be_undone_and_a_repeated_or_late_one_undoes_nothing() {
         .apply(GrowVolume {
             volume: by_name("v"),
             size_bytes: 2 * GIB,
+            silent: Vec::new(),
         })
         .unwrap();
     let before_guest = fixture.rollback(small, true);

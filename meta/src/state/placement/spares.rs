@@ -175,7 +175,9 @@ impl<'a> Spares<'a> {
             )
         })?;
         let spare = &mut self.spares[best];
-        spare.candidate.promise(volume.group_bytes().into());
+        spare
+            .candidate
+            .promise(volume.group_bytes(cairn_proto::ids::GroupIndex(0)).into());
         spare.given_bytes = spare.given_bytes.saturating_add(bytes);
         Some(spare.candidate.id)
     }
@@ -244,5 +246,5 @@ fn copy_bytes(state: &State, volume: &Volume, group: &Group) -> u64 {
     let devices = group.in_sync.iter().filter_map(|device| state.devices.get(device));
     devices
         .map(|device| device.used_bytes)
-        .fold(volume.group_bytes(), u64::min)
+        .fold(volume.group_bytes(cairn_proto::ids::GroupIndex(0)), u64::min)
 }

@@ -1,6 +1,7 @@
 //! Placement in clusters that have more devices than one sample, and with devices that are absent.
 
 use super::*;
+use crate::state::command::CreateVolume;
 use crate::state::tests::{Fixture, GIB, create, device, node, registration};
 
 fn add_node(fixture: &mut Fixture, rack: &str, numbers: std::ops::Range<u8>) {
@@ -25,7 +26,7 @@ fn large() -> Fixture {
 /// Creates volumes of 8 groups, without the checks of [`Fixture::apply`].
 fn fill(state: &mut State, count: usize) {
     for _ in 0..count {
-        let command = create(&format!("v{}", state.last_volume), 128 * GIB);
+        let command = create(&format!("v{}", state.last_volume), 256 * GIB);
         state.create_volume(0, &command).unwrap();
     }
     state.follow_changes();
@@ -79,7 +80,7 @@ fn the_only_device_that_fits_is_found_among_many() {
 fn an_absent_device_is_named_only_if_no_other_fits_and_the_rest_can_write() {
     let without = |name: &str, numbers: &[u8]| CreateVolume {
         silent: numbers.iter().copied().map(device).collect(),
-        ..create(name, 512 * GIB)
+        ..create(name, 1024 * GIB)
     };
     let mut fixture = Fixture::new(4);
     fixture.apply(without("whole", &[1])).unwrap();

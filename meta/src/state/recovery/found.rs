@@ -220,5 +220,5 @@ impl FoundGroup {
 }
 
 fn indexes(volume: &Volume) -> impl Iterator<Item = GroupIndex> {
-    (0..volume.group_count.get()).map(GroupIndex)
+    (0..volume.group_count()).map(GroupIndex)
 }

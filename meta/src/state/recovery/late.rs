@@ -15,7 +15,11 @@ impl State {
         let volume = report.volume;
         let is_newer = |(index, config): &(GroupIndex, GroupConfig)| {
             let group = self.groups.get(&GroupId { volume, index: *index });
-            group.is_some_and(|group| !group.has(&device) && Shown::of(config).may_be_newer_than(&group.origin))
+            match group {
+                Some(group) => !group.has(&device) && Shown::of(config).may_be_newer_than(&group.origin),
+                // The recovery has lost a growth. Only with an accepted loss can its groups have data (rule G3).
+                None => self.groups_of(volume).any(|(_, group)| group.origin.loss_accepted),
+            }
         };
         if report.groups.iter().any(is_newer) {
             self.keep_newer(time_ms, volume, device);
@@ -47,13 +51,26 @@ impl State {
         let Some(told) = report.descriptor.as_ref().and_then(Volume::described) else {
             return;
         };
+        let known = volume.group_count();
         volume.size_bytes = volume.size_bytes.max(told.size_bytes);
+        volume.history.largest_bytes = volume.history.largest_bytes.max(told.history.largest_bytes);
         if let Some((key, told)) = volume.key.as_mut().filter(|key| !key.is_drawn()).zip(told.key) {
             *key = told;
         }
         volume.revision = volume.revision.max(told.revision);
         volume.revise_at_once();
+        let added = (known..volume.group_count()).map(GroupIndex);
         self.reindex_volume(report.volume);
+        // These groups were never written (rule G3), so any devices will do. A placement could be refused.
+        let id = |index| GroupId {
+            volume: report.volume,
+            index,
+        };
+        let group = Group {
+            epoch: self.first_epoch(report.volume),
+            ..self.groups[&id(GroupIndex(0))].clone()
+        };
+        added.for_each(|index| self.put_group(id(index), group.clone()));
     }
 
     /// Raises the next grant, layer number and epochs above those of an earlier recovery that this one did not see.

@@ -95,6 +95,7 @@ impl Fixture {
         self.apply(GrowVolume {
             volume: by_name("v"),
             size_bytes,
+            silent: Vec::new(),
         })
         .unwrap();
     }
@@ -132,6 +133,27 @@ fn the_newest_of_everything_counts_in_any_order_and_all_numbers_rise() {
         assert_eq!((group.epoch, group.in_sync.len()), (Epoch(1002), 2));
         assert!(new.0.names["w"].0 > new.0.incarnation.0);
     }
+}
+
+#[test]
+fn a_grown_volume_needs_its_new_groups_and_a_late_holder_brings_back_a_lost_growth() {
+    let mut old = cluster();
+    let small = old.replica(V);
+    old.grow(96 * GIB);
+    let (large, mut first_group) = (old.replica(V), old.replica(V));
+    first_group.groups.retain(|(index, _)| *index == GROUP.index);
+    let mut new = recovered(&State::default(), 10);
+    new.hear(&[1, 2, 3], &[&first_group]);
+    assert_eq!(new.sight(), Sight::Short);
+
+    let mut new = recovered(&State::default(), 10);
+    new.hear(&[1, 2, 3], &[&small]);
+    new.apply(finish(&[], &[])).unwrap();
+    new.apply(holding(1, &large)).unwrap();
+    assert_eq!(
+        Vec::from_iter(new.0.groups_of(V).map(|(_, group)| group.epoch)),
+        [Epoch(1001); 3]
+    );
 }
 
 #[test]

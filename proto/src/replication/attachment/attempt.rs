@@ -147,6 +147,7 @@ impl Coordinator {
         for g in self.groups.keys() {
             self.groups[g].continue_above(&mut self.cx, last);
         }
+        self.growth.last_cut = Some(last);
         self.switch_table(table);
         let (stage, timeout) = match hold {
             Some(hold) => (Stage::Holding, hold.min(HOLD_MAX)),

@@ -45,6 +45,8 @@ pub(crate) struct Context {
     pub(crate) meta: MetaContact,
     pub(crate) pace: CopyPace,
     pub(crate) views: ViewState,
+    /// False only while no read waits for a confirmation. It spares each answer a look at all groups.
+    pub(crate) may_hold_reads: bool,
     /// While other volumes close their heads: writes that are durable, and whose guest must not know it yet.
     pub(crate) held_back: Option<Vec<OpToken>>,
 }
@@ -72,6 +74,7 @@ impl Context {
             meta: MetaContact::default(),
             pace: CopyPace::default(),
             views: ViewState::default(),
+            may_hold_reads: false,
             held_back: None,
         }
     }

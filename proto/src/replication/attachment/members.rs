@@ -405,10 +405,14 @@ impl Coordinator {
 
     /// A device has confirmed our generation: reads may have waited for that.
     pub(super) fn member_vouched(&mut self, m: MemberId) {
+        if !self.cx.may_hold_reads {
+            return;
+        }
         for i in 0..self.cx.members[m].groups.len() {
             let (group, _) = self.cx.members[m].groups[i];
             self.groups[group].finish_held_reads(&mut self.cx);
         }
+        self.cx.may_hold_reads = self.groups.values().any(|group| group.holds_reads());
     }
 
     /// An attempt to connect to a device failed at once: nothing answers there.

@@ -14,6 +14,8 @@ use crate::time::Time;
 pub(crate) struct MetaContact {
     /// Whether to ask for the configurations.
     pub(crate) is_wanted: bool,
+    /// False only while no group is changing. It spares each event a look at all groups.
+    pub(crate) may_change: bool,
     /// When meta answered last; `None` if it did not answer the last question.
     seen: Option<Time>,
 }
@@ -45,12 +47,9 @@ impl Context {
 impl Coordinator {
     /// Asks meta the next question, if one is wanted and none is open.
     pub(super) fn ask_meta(&mut self) {
+        self.cx.meta.may_change = self.cx.meta.may_change && self.groups.values().any(|group| group.is_changing());
         let is_idle = self.questions.open.is_none() && self.cx.is_active();
-        let wants = || {
-            self.cx.meta.is_wanted
-                || self.cx.views.amendment.is_some()
-                || self.groups.values().any(|group| group.is_changing())
-        };
+        let wants = || self.cx.meta.is_wanted || self.cx.views.amendment.is_some() || self.cx.meta.may_change;
         if !is_idle || self.cx.now < self.questions.retry_at || !wants() {
             return;
         }

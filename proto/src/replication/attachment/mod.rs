@@ -11,6 +11,7 @@
 mod attempt;
 pub(crate) mod context;
 pub(crate) mod describe;
+mod growth;
 pub(crate) mod members;
 mod meta;
 pub(crate) mod pace;
@@ -21,13 +22,15 @@ mod views;
 
 use self::attempt::Attempts;
 use self::context::Context;
+use self::growth::Growth;
 use self::meta::Questions;
 use super::api::{Action, Event, GroupStatus, Notice, OpError, OpToken, Operation, Renewal};
 use super::config::{Grant, GroupConfig, VolumeSettings};
 use super::group::Group;
-use super::limits::ReplicationLimits;
+use super::limits::{CHECKED_GROUPS_MAX, ReplicationLimits};
 use crate::descriptor::Descriptor;
 use crate::ids::{DeviceId, Generation, GroupIndex};
+use crate::limits::GROUPS_PER_VOLUME_MAX;
 use crate::table::{Key, Table};
 use crate::time::Time;
 
@@ -41,6 +44,7 @@ pub struct Coordinator {
     /// What meta was asked.
     questions: Questions,
     attempts: Attempts,
+    growth: Growth,
     /// The group whose invariants were checked last in turn.
     checked: GroupIndex,
 }
@@ -89,7 +93,8 @@ impl Coordinator {
         groups: Vec<GroupConfig>,
         limits: ReplicationLimits,
     ) -> Result<Coordinator, &'static str> {
-        if groups.len() != usize::from(settings.groups.get()) {
+        let stripes = usize::from(settings.layout.stripes());
+        if !(stripes..=GROUPS_PER_VOLUME_MAX.into()).contains(&groups.len()) {
             return Err("there is not one configuration for each group");
         }
         if let Some(problem) = groups.iter().find_map(GroupConfig::problem) {
@@ -104,6 +109,10 @@ impl Coordinator {
             descriptor: None,
             questions: Questions::default(),
             attempts: Attempts::default(),
+            growth: Growth {
+                open: stripes,
+                ..Growth::default()
+            },
             checked: GroupIndex(0),
         };
         for (config, index) in groups.into_iter().zip(0..) {
@@ -176,13 +185,17 @@ impl Coordinator {
             } => self.located(device, card, can_fetch),
             Event::Capability(capability) => self.show_capability(capability),
             Event::Descriptor(descriptor) => self.take_descriptor(descriptor),
+            Event::Groups(configs) => self.take_groups(configs),
             Event::Lineage(incarnation, lineage) => self.take_lineage(incarnation, lineage),
             Event::Task(task, size) => self.take_task(task, size),
             Event::Origin { read, blocks } => self.groups[read.group].origin_read(&mut self.cx, read, blocks),
             Event::Look => self.cx.meta.is_wanted = true,
             Event::Pace(pace) => self.set_pace(pace),
             Event::Meta(told) => self.meta_told(told),
-            Event::Submit { op, operation } => about = Some(self.submit(op, operation)),
+            Event::Submit { op, operation } => {
+                assert!(!self.cx.release.has_begun(), "submitted after the release");
+                about = self.submit(op, operation);
+            }
             Event::Release => self.start_release(),
         }
         self.follow_up(about);
@@ -229,6 +242,7 @@ impl Coordinator {
 
     /// Does what follows from an event. `about` is its group, if it concerned a single one.
     fn follow_up(&mut self, about: Option<GroupIndex>) {
+        self.open_groups();
         while let Some(g) = self.cx.touched.pop_first() {
             self.groups[g].catch_up(&mut self.cx);
         }
@@ -241,16 +255,18 @@ impl Coordinator {
         self.check_invariants(about);
     }
 
-    /// Gives an operation to its group, and returns which one that is.
-    fn submit(&mut self, op: OpToken, operation: Operation) -> GroupIndex {
-        assert!(!self.cx.release.has_begun(), "submitted after the release");
-        let g = self.cx.settings.groups.group_of(operation.range().chunk());
+    /// Gives an operation to its group, and returns that group if it is open.
+    fn submit(&mut self, op: OpToken, operation: Operation) -> Option<GroupIndex> {
+        let g = self.cx.settings.layout.group_of(operation.range().chunk());
+        let is_open = g.place() < self.growth.open;
         if self.cx.fenced.is_some() && !self.cx.limits.ignore_fenced() {
             self.cx.done(op, Err(OpError::Fenced));
-        } else {
+        } else if is_open {
             self.groups[g].submit(&mut self.cx, op, operation);
+        } else {
+            self.await_group(op, operation);
         }
-        g
+        is_open.then_some(g)
     }
 
     /// Somebody waits until all groups are served.
@@ -300,6 +316,7 @@ impl Coordinator {
         for g in self.groups.keys() {
             self.groups[g].end(&mut self.cx, OpError::Fenced);
         }
+        self.submit_waiting();
         self.cx.members.stop();
     }
 
@@ -309,7 +326,7 @@ impl Coordinator {
         if let Some(seen) = self.cx.fenced {
             self.check_fenced(seen);
         }
-        match about.filter(|_| !cfg!(debug_assertions)) {
+        match about.filter(|_| !cfg!(debug_assertions) || self.groups.len() > CHECKED_GROUPS_MAX) {
             None => self.groups.values().for_each(|group| group.check(&self.cx)),
             Some(g) => {
                 self.groups[g].check(&self.cx);

@@ -38,7 +38,7 @@ impl Coordinator {
     /// Releases the devices once every operation has ended, and says so when they have answered.
     pub(super) fn check_release(&mut self) {
         if self.cx.release == Release::Draining {
-            if self.groups.values().any(|group| group.is_busy()) {
+            if self.groups.values().any(|group| group.is_busy()) || !self.growth.waiting.is_empty() {
                 return;
             }
             self.cx.release = Release::Asked;
@@ -48,6 +48,8 @@ impl Coordinator {
                 if self.cx.members[m].sealed && self.cx.fenced.is_none() {
                     let holder = self.cx.holder;
                     let groups = self.cx.members[m].groups.iter();
+                    // A watermark tells the next holder that the group was open (rule G3).
+                    let groups = groups.filter(|(g, _)| usize::from(g.0) < self.growth.open);
                     let stable = groups.filter_map(|(g, slot)| Some((*g, self.groups[*g].stable_for(*slot)?)));
                     let stable = stable.collect();
                     self.cx

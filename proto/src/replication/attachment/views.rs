@@ -197,8 +197,8 @@ impl Coordinator {
         self.switch_table(table);
     }
 
-    /// A recovery has made views that the dirty maps don't fit. The next attachment compares the members (rule 66).
-    fn leave_to_next_attachment(&mut self) {
+    /// A recovery has made views or groups that don't fit this attachment. The next one compares the members (rule 66).
+    pub(super) fn leave_to_next_attachment(&mut self) {
         for g in self.groups.keys() {
             self.groups[g].await_renewal(&mut self.cx);
         }

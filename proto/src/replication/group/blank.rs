@@ -133,7 +133,7 @@ fn list_end(cx: &Context, layer: Layer, range: BlockRange, looks_ahead: bool) ->
     if !looks_ahead {
         return Cursor::behind(layer, &range);
     }
-    let chunks = BLANK_AHEAD_CHUNKS * u32::from(cx.settings.groups.get());
+    let chunks = BLANK_AHEAD_CHUNKS * cx.settings.layout.stride_at(range.chunk());
     Cursor::behind(layer, &BlockRange::whole(ChunkIndex(range.chunk().0 + chunks)))
 }
 

@@ -61,6 +61,7 @@ impl Group {
             cx.meta.is_wanted = true;
             return;
         }
+        cx.meta.may_change = true;
         self.change = Some(Change {
             in_sync,
             joining,

@@ -9,7 +9,7 @@ use crate::block::{BlockState, Content, Cursor};
 use crate::buffer::joined;
 use crate::frame::Class;
 use crate::ids::{ChunkIndex, CommitSeq, Version};
-use crate::limits::{BLOCKS_PER_CHUNK, FRAME_BLOCKS_MAX};
+use crate::limits::{BLOCKS_PER_CHUNK, FRAME_BLOCKS_MAX, VOLUME_BYTES_MAX};
 use crate::message::{Blocks, Collect, Collected, Copy, CopyHole, CopySource, Message};
 use crate::replication::api::{Action, Notice};
 use crate::replication::attachment::context::Context;
@@ -124,9 +124,10 @@ impl Group {
     /// Begins the next step, or ends the walk.
     fn list_holes(&mut self, cx: &mut Context) {
         let per_chunk = u64::from(BLOCKS_PER_CHUNK);
-        let chunk = self.flatten.done / per_chunk * u64::from(cx.settings.groups.get()) + u64::from(self.index.0);
-        let (chunk, block) = (ChunkIndex(chunk as u32), (self.flatten.done % per_chunk) as u32);
-        let rest = BlockRange::new(chunk, block, BLOCKS_PER_CHUNK - block);
+        let mut chunks = cx.settings.layout.chunks(self.index, VOLUME_BYTES_MAX);
+        let chunk = chunks.nth((self.flatten.done / per_chunk) as usize).map(ChunkIndex);
+        let block = (self.flatten.done % per_chunk) as u32;
+        let rest = chunk.and_then(|chunk| BlockRange::new(chunk, block, BLOCKS_PER_CHUNK - block));
         let Some(range) = rest.and_then(|rest| within_origin(cx, rest)) else {
             let commit = |slot| (slot, cx.members[self.member_at(slot)].commit);
             self.flatten.filled = Some(self.in_sync.iter().map(commit).collect());
@@ -137,7 +138,11 @@ impl Group {
         let list = Collect {
             holder: cx.holder,
             group: self.index,
-            from: Cursor { chunk, layer, block },
+            from: Cursor {
+                chunk: range.chunk(),
+                layer,
+                block,
+            },
             to: Cursor::behind(layer, &range),
             above: Version::ZERO,
             blocks: Blocks::Born(cx.views.number),

@@ -2,6 +2,7 @@
 //! (rules 63 and 64). This file also decides what follows from a recovered configuration (rule 66).
 
 use super::{Group, Mask, Slot, Step};
+use crate::ids::Version;
 use crate::replication::api::Action;
 use crate::replication::attachment::context::Context;
 use crate::replication::config::GroupConfig;
@@ -15,6 +16,16 @@ impl Group {
     /// The configuration or the descriptor has changed: no member counts until it has joined again.
     pub(crate) fn forget_informed(&mut self) {
         (self.informed, self.informing) = (Mask::NONE, Mask::NONE);
+    }
+
+    /// Whether any `S(I)` members would show the current descriptor.
+    pub(crate) fn is_described(&self, cx: &Context) -> bool {
+        self.is_confirm_quorum(&cx.settings, self.informed)
+    }
+
+    /// Whether a holder had told some member a watermark before it joined.
+    pub(crate) fn has_watermark(&self) -> bool {
+        self.replicas.values().any(|replica| replica.stable > Version::ZERO)
     }
 
     /// A member has answered a join. If that is out of date by now, the member gets another one.

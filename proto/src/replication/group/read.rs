@@ -465,6 +465,11 @@ impl Group {
         self.finish_held_reads(cx);
     }
 
+    /// Whether reads wait until members vouch for them.
+    pub(crate) fn holds_reads(&self) -> bool {
+        !self.io.held_reads.is_empty()
+    }
+
     /// Ends reads that have their result, if enough members vouch for them by now.
     pub(crate) fn finish_held_reads(&mut self, cx: &mut Context) {
         if self.io.held_reads.is_empty() {
@@ -692,6 +697,7 @@ impl Group {
         let began = state.began;
         if !state.is_ahead && !self.is_vouched(cx, began) {
             self.io.held_reads.insert(read);
+            cx.may_hold_reads = true;
             self.watch(cx);
             return self.ask_to_vouch(cx, began, None);
         }

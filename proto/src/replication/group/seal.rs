@@ -18,6 +18,13 @@ impl Group {
         self.update_phase(cx);
     }
 
+    /// The group is new in its attachment. Some of its members may be sealed already.
+    pub(crate) fn meet_sealed(&mut self, cx: &mut Context) {
+        for slot in self.slots(|replica| cx.members[replica.member].sealed).iter() {
+            self.member_sealed(cx, slot);
+        }
+    }
+
     /// Asks a member to join the group, if its device is sealed and has the descriptor. One join is open at a time.
     pub(crate) fn join(&mut self, cx: &mut Context, slot: Slot) {
         let replica = &self.replicas[slot];

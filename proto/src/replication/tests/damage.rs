@@ -8,7 +8,7 @@ use super::stories::{attached, is_served, range};
 use super::world::{Link, World};
 use super::{GROUPS, usual};
 use crate::block::Content;
-use crate::ids::GroupCount;
+use crate::layout::Layout;
 use crate::message::Message;
 use crate::planted::{BUILT_IN, Planted};
 use crate::replication::{GroupPhase, Notice, ReplicationLimits};
@@ -472,7 +472,7 @@ fn a_member_that_takes_no_copies_any_more_is_ejected_after_a_while() {
     world.devices[1].unlisted = true;
     world.tell_damage(0, 1);
     let damaged = world.devices[1].id;
-    let groups = GroupCount::new(GROUPS).unwrap();
+    let groups = Layout::fixed(GROUPS);
     let at = usize::from(groups.group_of(range(3, 1).chunk()).0);
     let began = world.now;
     world.run_until("it is ejected", |world| {

@@ -9,6 +9,7 @@ use crate::block::{Apply, BlockState, Content, Cursor, Run};
 use crate::buffer::BlockBuf;
 use crate::checksum::range_checksums;
 use crate::ids::*;
+use crate::layout::Layout;
 use crate::limits::{BLOCK_BYTES, READ_GRANT_MS};
 use crate::message::*;
 use crate::time::Time;
@@ -359,7 +360,7 @@ impl Device {
 
     /// What of a group it can't read.
     pub(super) fn damage(&self, group: GroupIndex) -> Vec<(Layer, BlockRange)> {
-        let groups = GroupCount::new(super::GROUPS).unwrap();
+        let groups = Layout::fixed(super::GROUPS);
         let damaged = self
             .blocks
             .iter()
@@ -370,7 +371,7 @@ impl Device {
     }
 
     fn collect(&self, collect: &Collect) -> Message {
-        let groups = GroupCount::new(super::GROUPS).unwrap();
+        let groups = Layout::fixed(super::GROUPS);
         let from = (collect.from.chunk, collect.from.layer, collect.from.block);
         let mut runs = Vec::new();
         let mut next = None;

@@ -17,6 +17,7 @@ use crate::capability::{self, ClusterKey, Rights};
 use crate::card::DeviceCard;
 use crate::ids::*;
 use crate::keys::Fingerprint;
+use crate::layout::Layout;
 use crate::limits::BLOCK_BYTES;
 use crate::message::{CopySource, Damaged, Holder as Attachment, Message};
 use crate::replication::*;
@@ -155,7 +156,7 @@ impl World {
             .sign(&key.root(), ClusterId([2; 16]));
         let settings = VolumeSettings {
             id: VOLUME,
-            groups: GroupCount::new(GROUPS).unwrap(),
+            layout: Layout::fixed(GROUPS),
             replicas: self.copies,
             quorums: self.meta.quorums,
         };
@@ -225,7 +226,7 @@ impl World {
         let blocks = (0..op.range.count()).map(|i| op.range.volume_block(i));
         // No guest hears of these: a write or a read follows.
         if result.is_ok() && !matches!(result, Ok(Outcome::Blank(false) | Outcome::Skipped)) {
-            let group = GroupCount::new(GROUPS).unwrap().group_of(op.range.chunk());
+            let group = Layout::fixed(GROUPS).group_of(op.range.chunk());
             self.history.completed(group.0, h, self.step);
         }
         if let (Ok(Outcome::Written), Some(value)) = (&result, op.value) {
@@ -305,7 +306,7 @@ impl World {
         let is_shown = |version: Version| table.view_of_version(version).is_some();
         self.acked.retain(|_, version| is_shown(*version));
         for (key, version) in &self.acked {
-            let group = GroupCount::new(GROUPS).unwrap().group_of(key.0);
+            let group = Layout::fixed(GROUPS).group_of(key.0);
             let in_sync = &self.meta.configs[usize::from(group.0)].in_sync;
             let has = |device: &&Device| {
                 device

@@ -51,6 +51,7 @@ impl ClientActor {
                 capability: self
                     .signer
                     .right_to_read(placed.id, *layer, ctx.me, ctx.following.sender),
+                layout: placed.volume.layout,
                 groups: placed.groups.iter().map(Group::config).collect(),
                 devices: entries(&self.signer, &placed.devices),
             }

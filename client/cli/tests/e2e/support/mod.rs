@@ -29,3 +29,11 @@ pub(crate) fn start_with(options: DevOptions) -> Dev {
     let options = options.args(&["--export-threads", "3"]);
     Dev::start(options, cluster_dir()).unwrap_or_else(|error| panic!("{error}"))
 }
+
+/// A cluster whose volume `demo` has this size and a single group, so that three nodes have all of it.
+pub(crate) fn start_with_one_group(size: &str, args: &[&str]) -> Dev {
+    let dev = start_with(DevOptions::new(cairn()).volumes(&[]).args(args));
+    let created = cluster::json(&dev, &["volume", "create", "demo", size, "--group-size", size]);
+    assert_eq!(created["group_count"], 1, "{created}");
+    dev
+}

@@ -62,7 +62,7 @@ impl Group {
             return;
         }
         for (layer, range) in runs {
-            if cx.settings.groups.group_of(range.chunk()) != self.index {
+            if cx.settings.layout.group_of(range.chunk()) != self.index {
                 let words = format!("it says that {range} is damaged, which is not of group {}", self.index);
                 return cx.refused(member, words);
             }

@@ -1,6 +1,7 @@
 //! The leader's side of snapshots and of flattening, and the check that a snapshot never changes.
 
 use super::*;
+use crate::layout::Layout;
 use crate::tasks::{Reply, Step, Task, TaskAnswer};
 use crate::units::ByteSize;
 
@@ -99,7 +100,7 @@ impl World {
         for (snapshot, (from, until)) in &self.leader.taken {
             let cut = self.meta.lineage.views.table.view(*snapshot).unwrap().cut;
             for block in (0..24).map(|i| BlockRange::new(ChunkIndex(i / 8), i % 8, 1).unwrap()) {
-                let group = GroupCount::new(GROUPS).unwrap().group_of(block.chunk());
+                let group = Layout::fixed(GROUPS).group_of(block.chunk());
                 let whole = self
                     .devices
                     .iter()

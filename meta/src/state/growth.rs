@@ -1,0 +1,163 @@
+//! The groups of a volume: how large they are, and which ones a larger size adds (rule G1).
+//!
+//! Invariant: a volume has exactly the groups that its layout gives the largest size that it has had.
+
+use cairn_proto::ids::{DeviceId, Epoch, GroupId, GroupIndex, VolumeId};
+use cairn_proto::replication::Origin;
+use cairn_proto::units::ByteSize;
+
+use crate::limits::{GROUPS_PER_DEVICE, PLACEMENT_SAMPLE};
+use crate::state::Refusal;
+use crate::state::events::{Event, EventKind};
+use crate::state::model::{DeviceState, Group, State, Volume};
+use crate::state::placement::{self, Placed};
+
+/// A larger size, with the devices of the groups that it adds.
+pub(super) struct Growth {
+    size_bytes: u64,
+    placed: Vec<Placed>,
+}
+
+impl Volume {
+    /// How many groups it has. A rollback to a smaller size takes none away.
+    pub fn group_count(&self) -> u8 {
+        self.layout.group_count(self.extent_bytes())
+    }
+
+    /// Bytes that one of its groups takes if the volume is filled.
+    pub fn group_bytes(&self, index: GroupIndex) -> u64 {
+        self.layout.bytes_of(index, self.extent_bytes())
+    }
+}
+
+impl State {
+    /// The size that the groups of a new volume should have: a small part of a small device. The lower quartile counts,
+    /// so that one tiny device does not multiply the groups of all volumes.
+    pub(super) fn wanted_group_bytes(&self) -> u64 {
+        // UUIDs are random, so the first devices are a fair sample.
+        let active = self
+            .devices
+            .values()
+            .filter(|device| device.state == DeviceState::Active);
+        let mut sizes = Vec::from_iter(active.take(PLACEMENT_SAMPLE).map(|device| device.capacity_bytes));
+        sizes.sort_unstable();
+        sizes.get(sizes.len() / 4).map_or(0, |bytes| bytes / GROUPS_PER_DEVICE)
+    }
+
+    /// Finds devices for the groups of a volume from this index on.
+    pub(super) fn place_from(&self, volume: &Volume, first: u8, silent: &[DeviceId]) -> Result<Vec<Placed>, Refusal> {
+        let bytes = Vec::from_iter((first..volume.group_count()).map(|index| volume.group_bytes(GroupIndex(index))));
+        match bytes.is_empty() {
+            true => Ok(Vec::new()),
+            false => placement::place(self, volume, silent, &bytes),
+        }
+    }
+
+    /// Appends groups to those that the volume has.
+    pub(super) fn add_groups(&mut self, volume: VolumeId, placed: Vec<Placed>) {
+        let (first, epoch) = (self.groups_of(volume).count() as u8, self.first_epoch(volume));
+        for (Placed { in_sync, stale }, index) in placed.into_iter().zip((first..).map(GroupIndex)) {
+            let group = Group {
+                epoch,
+                origin: Origin {
+                    incarnation: self.incarnation,
+                    ..Origin::default()
+                },
+                in_sync,
+                joining: vec![],
+                stale,
+                rescue: vec![],
+                rebuilding: vec![],
+                moving: None,
+            };
+            self.put_group(GroupId { volume, index }, group);
+        }
+    }
+
+    /// The epoch of a new group. A recovery may have lost a group of the same index, and devices remember its epochs.
+    /// That recovery has raised those of the other groups (rule M5).
+    pub(super) fn first_epoch(&self, volume: VolumeId) -> Epoch {
+        self.groups_of(volume)
+            .map(|(_, group)| group.epoch)
+            .fold(Epoch(1), Epoch::max)
+    }
+
+    /// Checks a larger size, and changes nothing.
+    pub(super) fn plan_growth(&self, volume: &Volume, size_bytes: u64, silent: &[DeviceId]) -> Result<Growth, Refusal> {
+        super::volumes::check_size(size_bytes)?;
+        let grown = Volume {
+            size_bytes,
+            ..volume.clone()
+        };
+        let placed = self.place_from(&grown, volume.group_count(), silent)?;
+        Ok(Growth { size_bytes, placed })
+    }
+
+    pub(super) fn grow(&mut self, time_ms: u64, id: VolumeId, Growth { size_bytes, placed }: Growth) {
+        let volume = self.volumes.get_mut(&id).expect("the caller has found it");
+        let name = volume.name.clone();
+        let before = ByteSize(std::mem::replace(&mut volume.size_bytes, size_bytes));
+        volume.revise_at_once();
+        self.reindex_volume(id);
+        self.add_groups(id, placed);
+        let message = format!("volume `{name}` has grown from {before} to {}", ByteSize(size_bytes));
+        self.note(Event::new(time_ms, EventKind::VolumeGrown, message).of_volume(id, &name));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cairn_api::Code;
+    use cairn_proto::limits::CHUNK_BYTES;
+
+    use super::*;
+    use crate::state::command::{DeviceRegistration, GrowVolume};
+    use crate::state::tests::{Fixture, GIB, by_name, create, device, node, registration};
+
+    const V: VolumeId = VolumeId(1);
+
+    fn volume_on(capacities: &[u64], size_bytes: u64) -> Fixture {
+        let mut fixture = Fixture::new(0);
+        for (&capacity_bytes, number) in capacities.iter().zip(1..) {
+            let devices = vec![DeviceRegistration {
+                capacity_bytes,
+                ..registration(device(number))
+            }];
+            let name = format!("n{number}");
+            fixture.apply(node(&name, ["", "", &name], devices)).unwrap();
+        }
+        fixture.apply(create("v", size_bytes)).unwrap();
+        fixture
+    }
+
+    fn grow(size_bytes: u64, silent: &[u8]) -> GrowVolume {
+        GrowVolume {
+            volume: by_name("v"),
+            size_bytes,
+            silent: silent.iter().copied().map(device).collect(),
+        }
+    }
+
+    #[test]
+    fn the_size_of_groups_follows_the_devices() {
+        let groups = |capacities: &[u64], size| volume_on(capacities, size).0.groups_of(V).count();
+        assert_eq!(groups(&[2 * GIB; 3], GIB), 16);
+        assert_eq!(groups(&[2048 * GIB; 3], 100 * GIB), 2);
+        assert_eq!(groups(&[GIB, 2048 * GIB, 2048 * GIB, 2048 * GIB], 100 * GIB), 2);
+    }
+
+    #[test]
+    fn a_growth_adds_groups_on_living_devices_or_changes_nothing() {
+        let mut fixture = volume_on(&[2 * GIB; 4], 4096);
+        let first = fixture.0.groups_of(V).next().unwrap().1.clone();
+        fixture.apply(grow(CHUNK_BYTES, &[1, 2, 3])).unwrap();
+        assert_eq!(fixture.refused(grow(GIB, &[1, 2, 3])), Code::NotEnoughDevices);
+        assert_eq!(fixture.0.volumes[&V].size_bytes, CHUNK_BYTES);
+        for step in 5..=256 {
+            fixture.apply(grow(step * GIB / 64, &[1])).unwrap();
+        }
+        let groups = Vec::from_iter(fixture.0.groups_of(V).map(|(_, group)| group));
+        assert_eq!((groups.len(), groups[0]), (41, &first));
+        assert!(groups[1..].iter().all(|group| group.in_sync == [2, 3, 4].map(device)));
+    }
+}

@@ -1,0 +1,215 @@
+//! Which chunk of a volume is in which group.
+//!
+//! A layout is chosen at creation, and covers every size that the volume can ever have. So a chunk never changes its
+//! group, and the number of groups follows from the largest size so far. Nobody can have an outdated layout, and many
+//! small growths give the same groups as one large growth.
+//!
+//! The chunks form ranges. Each range is striped over groups of its own:
+//! 1. The first range has the groups of the new volume.
+//! 2. Ranges of one group each follow, up to [`EVEN_GROUPS`] groups. All groups so far have the same size.
+//! 3. Each further range doubles the volume. These ranges share the remaining group indexes equally.
+
+use crate::ids::{ChunkIndex, GroupIndex};
+use crate::limits::{
+    CHUNK_BYTES, EVEN_GROUPS, GROUPS_PER_VOLUME_MAX, LARGE_GROUP_BYTES, STRIPES_MAX, VOLUME_BYTES_MAX,
+};
+
+const CHUNKS_MAX: u32 = (VOLUME_BYTES_MAX / CHUNK_BYTES) as u32;
+
+const _: () = assert!(EVEN_GROUPS <= STRIPES_MAX && CHUNKS_MAX.checked_mul(STRIPES_MAX as u32).is_some());
+const _: () = assert!((GROUPS_PER_VOLUME_MAX - STRIPES_MAX) as u32 >= CHUNKS_MAX.ilog2());
+
+/// The groups of a volume at all of its sizes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Layout {
+    stripes: u8,
+    group_chunks: u32,
+}
+
+/// The chunks `start..end`, dealt in turn to `groups` groups from `first_group` on.
+struct Range {
+    start: u32,
+    end: u32,
+    first_group: u32,
+    groups: u32,
+}
+
+impl Layout {
+    /// The layout that begins with so many groups of this size. `None` unless they are 1 to [`STRIPES_MAX`], and the
+    /// size is a whole number of chunks that a volume can have.
+    pub fn new(stripes: u32, group_bytes: u64) -> Option<Layout> {
+        let is_valid = (1..=STRIPES_MAX.into()).contains(&stripes)
+            && (1..=VOLUME_BYTES_MAX).contains(&group_bytes)
+            && group_bytes.is_multiple_of(CHUNK_BYTES);
+        is_valid.then_some(Layout {
+            stripes: stripes as u8,
+            group_chunks: (group_bytes / CHUNK_BYTES) as u32,
+        })
+    }
+
+    /// So many groups at every size.
+    ///
+    /// # Panics
+    /// They are not 1 to [`STRIPES_MAX`].
+    pub fn fixed(groups: u8) -> Layout {
+        Layout::new(groups.into(), VOLUME_BYTES_MAX).expect("a possible number of groups")
+    }
+
+    /// The layout of a new volume whose groups should have `wanted_bytes`. They are larger if they would be too many.
+    pub fn choose(size_bytes: u64, wanted_bytes: u64) -> Layout {
+        let chunks = chunks_of(size_bytes);
+        let wanted = chunks_of(wanted_bytes - wanted_bytes % CHUNK_BYTES);
+        let most = (size_bytes / LARGE_GROUP_BYTES).clamp(EVEN_GROUPS.into(), STRIPES_MAX.into());
+        let group_chunks = wanted.max(chunks.div_ceil(most as u32));
+        Layout {
+            stripes: chunks.div_ceil(group_chunks) as u8,
+            group_chunks,
+        }
+    }
+
+    /// The groups of the first range. The volume has them from its creation on.
+    pub fn stripes(self) -> u8 {
+        self.stripes
+    }
+
+    /// Bytes to which each of these groups can grow.
+    pub fn group_bytes(self) -> u64 {
+        u64::from(self.group_chunks) * CHUNK_BYTES
+    }
+
+    /// The group of a chunk.
+    pub fn group_of(self, chunk: ChunkIndex) -> GroupIndex {
+        // A peer may name any chunk.
+        let chunk = chunk.0.min(CHUNKS_MAX - 1);
+        let range = self.range_of_chunk(chunk);
+        GroupIndex((range.first_group + (chunk - range.start) % range.groups) as u8)
+    }
+
+    /// How many groups a volume of this size needs.
+    pub fn group_count(self, size_bytes: u64) -> u8 {
+        let chunks = chunks_of(size_bytes);
+        let last = self.range_of_chunk(chunks - 1);
+        self.stripes
+            .max((last.first_group + last.groups.min(chunks - last.start)) as u8)
+    }
+
+    /// How far apart the chunks of one group are around this chunk.
+    pub fn stride_at(self, chunk: ChunkIndex) -> u32 {
+        self.range_of_chunk(chunk.0.min(CHUNKS_MAX - 1)).groups
+    }
+
+    /// The chunks of a group in a volume of this size, in order. `len` and `nth` take constant time.
+    pub fn chunks(self, group: GroupIndex, size_bytes: u64) -> impl ExactSizeIterator<Item = u32> {
+        let range = self.range_of_group(group.0.into());
+        let first = range.start + u32::from(group.0) - range.first_group;
+        (first..range.end.min(chunks_of(size_bytes))).step_by(range.groups as usize)
+    }
+
+    /// Bytes of a group in a volume of this size.
+    pub fn bytes_of(self, group: GroupIndex, size_bytes: u64) -> u64 {
+        let (all, bytes) = (
+            chunks_of(size_bytes),
+            self.chunks(group, size_bytes).len() as u64 * CHUNK_BYTES,
+        );
+        match self.group_of(ChunkIndex(all - 1)) == group {
+            true => bytes - (u64::from(all) * CHUNK_BYTES).saturating_sub(size_bytes),
+            false => bytes,
+        }
+    }
+
+    fn even_groups(self) -> u32 {
+        self.stripes.max(EVEN_GROUPS).into()
+    }
+
+    fn range_of_chunk(self, chunk: u32) -> Range {
+        match chunk / self.group_chunks {
+            place if place < self.even_groups() => self.even_range(place),
+            place => self.doubling((place / self.even_groups()).ilog2()),
+        }
+    }
+
+    fn range_of_group(self, group: u32) -> Range {
+        match group.checked_sub(self.even_groups()) {
+            None => self.even_range(group),
+            Some(beyond) => self.doubling(beyond / self.doubling(0).groups),
+        }
+    }
+
+    fn even_range(self, group: u32) -> Range {
+        let stripes = u32::from(self.stripes);
+        let (first_group, groups) = if group < stripes { (0, stripes) } else { (group, 1) };
+        Range {
+            start: first_group * self.group_chunks,
+            end: (first_group + groups) * self.group_chunks,
+            first_group,
+            groups,
+        }
+    }
+
+    fn doubling(self, number: u32) -> Range {
+        let even = self.even_groups();
+        let even_chunks = even * self.group_chunks;
+        let doublings = ((CHUNKS_MAX - 1) / even_chunks).max(1).ilog2() + 1;
+        let groups = even.min((u32::from(GROUPS_PER_VOLUME_MAX) - even) / doublings);
+        Range {
+            start: even_chunks << number.min(doublings),
+            end: even_chunks << (number + 1).min(doublings),
+            first_group: even + number * groups,
+            groups,
+        }
+    }
+}
+
+fn chunks_of(bytes: u64) -> u32 {
+    bytes.div_ceil(CHUNK_BYTES).clamp(1, CHUNKS_MAX.into()) as u32
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const GIB: u64 = 1 << 30;
+
+    #[test]
+    fn a_new_volume_has_groups_of_the_wanted_size_unless_they_are_too_many() {
+        let groups = |size, wanted| {
+            let layout = Layout::choose(size, wanted);
+            (layout.group_count(size), layout.bytes_of(GroupIndex(0), size))
+        };
+        assert_eq!(groups(512, 0), (1, 512));
+        assert_eq!(groups(3 * GIB / 2, CHUNK_BYTES), (24, CHUNK_BYTES));
+        assert_eq!(groups(100 * GIB, 64 * GIB), (2, 50 * GIB));
+        assert_eq!(groups(1024 * GIB, CHUNK_BYTES), (32, 32 * GIB));
+        assert_eq!(groups(VOLUME_BYTES_MAX, 512 * GIB), (128, 2048 * GIB));
+        for (stripes, bytes) in [(0, GIB), (129, GIB), (1, 0), (1, GIB + 1), (1, 2 * VOLUME_BYTES_MAX)] {
+            assert_eq!(Layout::new(stripes, bytes), None);
+        }
+    }
+
+    fn any_bytes() -> impl Strategy<Value = u64> {
+        (20..=48u32).prop_flat_map(|bits| prop_oneof![1..=1u64 << bits, Just(1 << bits)])
+    }
+
+    proptest! {
+        #[test]
+        fn the_groups_share_the_volume_and_none_has_much_of_it(a in any_bytes(), b in any_bytes(), wanted in any_bytes()) {
+            let (layout, size) = (Layout::choose(a.min(b), wanted), a.max(b));
+            prop_assert_eq!(Layout::new(layout.stripes().into(), layout.group_bytes()), Some(layout));
+            prop_assert_eq!(layout.group_count(a.min(b)), layout.stripes());
+            prop_assert!(layout.group_of(ChunkIndex(u32::MAX)).0 < GROUPS_PER_VOLUME_MAX);
+            let mut sum = 0;
+            for group in (0..=u8::MAX).map(GroupIndex) {
+                let (bytes, chunks) = (layout.bytes_of(group, size), || layout.chunks(group, size));
+                prop_assert_eq!(bytes > 0, group.0 < layout.group_count(size));
+                prop_assert!(bytes <= layout.group_bytes().max(size / 12));
+                for chunk in chunks().take(2).chain(chunks().nth(chunks().len().saturating_sub(1))) {
+                    prop_assert_eq!(layout.group_of(ChunkIndex(chunk)), group);
+                }
+                sum += bytes;
+            }
+            prop_assert_eq!(sum, size);
+        }
+    }
+}

@@ -56,6 +56,9 @@ pub const SEQ_BITS: u32 = 36;
 /// Bits of a version: generation and write number. An index entry of the store needs the other four for its place.
 pub const VERSION_BITS: u32 = 60;
 
+/// A device refuses guests' new data while so many percent of the capacity that it reports are used.
+pub const DEVICE_FULL_PERCENT: u64 = 95;
+
 /// Bytes of a frame's header.
 pub const FRAME_HEADER_BYTES: usize = 64;
 /// Bytes of a frame's control part at the most.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use cairn_api::MetaClient;
 use cairn_http::HttpPort;
+use cairn_proto::limits::DEVICE_FULL_PERCENT;
 use cairn_proto::units::ByteSize;
 
 use crate::driver::DriverLimits;
@@ -97,7 +98,10 @@ impl Default for NodeLimits {
         NodeLimits {
             retry_interval: Duration::from_secs(30),
             host: HostLimits::default(),
-            store: StoreLimits::default(),
+            store: StoreLimits {
+                headroom_percent: 100 - DEVICE_FULL_PERCENT,
+                ..StoreLimits::default()
+            },
             driver: DriverLimits::default(),
         }
     }

@@ -186,6 +186,7 @@ fn creation(number: u32) -> CreateVolume {
         replicas: 3,
         write_quorum: 2,
         allow_single_replica: false,
+        waits_when_full: false,
         kek: None,
         spread: Spread::Host,
         shared: false,

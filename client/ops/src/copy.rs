@@ -65,6 +65,7 @@ pub async fn run(ops: &Ops, args: &CopyJob) -> Result<Copied, Failure> {
         tenant: source.tenant().to_string(),
         write_quorum: source.write_quorum,
         allow_single_replica: source.allow_single_replica,
+        on_full: source.on_full,
         shared: source.shared,
         failure_domain: args.failure_domain.into(),
         kek: match (args.encrypt, source.key.as_ref().map(|key| key.kek.clone())) {

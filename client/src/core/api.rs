@@ -576,6 +576,8 @@ pub enum WaitReason {
     },
     /// A change of a group's members.
     Metadata,
+    /// Devices have refused a write, and the volume lets it wait.
+    Space,
     /// Answers of devices that are within reach.
     Devices,
     /// A snapshot, or the origin of a clone.

@@ -169,6 +169,7 @@ impl ClientCore {
         // The target of a migration has opened the volume long before, and its guest may know of a growth.
         volume.layer.grow(described.size.0);
         volume.layer.attached();
+        volume.layer.wait_when_full(lineage.waits_when_full);
         let (settings, lineage) = (volume.settings(), volume.feasible(lineage));
         let mut coordinator = match Coordinator::new(settings, grant, groups, self.config.limits.replication) {
             Ok(coordinator) => coordinator.with_lineage(lineage),
@@ -220,6 +221,7 @@ impl ClientCore {
                 lineage,
             }) => {
                 attachment.refresh.reported = Reported::NotAsked;
+                volume.layer.wait_when_full(lineage.waits_when_full);
                 volume.layer.grow(size.0);
                 for answer in attachment.doubts.resolve() {
                     attachment.coordinator.handle(now, answer);
@@ -400,6 +402,12 @@ impl ClientCore {
             return;
         }
         self.touched.insert(handle);
+        if volume.retry_at.take_if(|at| *at <= now).is_some() {
+            // The next guest waits for the writes of the last one, and may be about to make room.
+            let is_gone = |session: &_| self.gates.is_orphaned(volume.description.id, *session);
+            let is_abandoned = |op| volume.closing.is_some() || volume.guest_writes.get(&op).is_some_and(is_gone);
+            volume.layer.retry_parked(now, is_abandoned);
+        }
         if volume.scan_at.take_if(|at| *at <= now).is_some() {
             volume.layer.age_scan();
         }

@@ -45,6 +45,10 @@ impl Gates {
         gates.filter_map(|(id, entry)| Some((*id, entry.gate.waits_since()?)))
     }
 
+    pub(super) fn is_orphaned(&self, id: VolumeId, session: SessionId) -> bool {
+        self.by_id[&id].gate.is_orphaned(session)
+    }
+
     /// A guest's write has ended.
     pub(super) fn written(&mut self, id: VolumeId, session: SessionId) {
         let entry = self.by_id.get_mut(&id).expect("a gate outlives its writes");

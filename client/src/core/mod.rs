@@ -46,6 +46,7 @@ use self::volume::{Closing, ClosingStep, Volume};
 use crate::fencing::Gate;
 use crate::volume::Output;
 use crate::volume::api::{AheadBytes, OpId, VolumeError, VolumeOp};
+use crate::volume::limits::SPACE_RETRY_INTERVAL;
 
 /// The state machine of a client process: every volume that it serves, over one guest session per device.
 pub struct ClientCore {
@@ -312,6 +313,9 @@ impl ClientCore {
     fn set_timer(&mut self, handle: VolumeHandle) {
         let limits = &self.config.limits;
         let at = self.volumes.get_mut(&handle).and_then(|volume| {
+            if volume.layer.has_parked() {
+                volume.retry_at.get_or_insert(self.now + SPACE_RETRY_INTERVAL);
+            }
             if volume.layer.is_scanning() {
                 volume.scan_at.get_or_insert(self.now + limits.volume.ahead.timeout);
             }

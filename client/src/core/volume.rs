@@ -27,6 +27,8 @@ pub(super) struct Volume {
     pub(super) guest_writes: Map<OpId, SessionId>,
     /// When the layer's scan is aged next.
     pub(super) scan_at: Option<Time>,
+    /// When writes that wait for space are tried next.
+    pub(super) retry_at: Option<Time>,
     /// `None` until it is to be closed.
     pub(super) closing: Option<Closing>,
 }
@@ -66,6 +68,7 @@ impl Volume {
             only_probes: true,
             guest_writes: Map::default(),
             scan_at: None,
+            retry_at: None,
             closing: None,
         }
     }
@@ -97,7 +100,13 @@ impl Volume {
             ClosingStep::FinishOperations | ClosingStep::Release => closing.by,
         });
         let resolver = self.resolver.as_ref().and_then(|resolver| resolver.timeout());
-        earliest([self.phase.timeout(limits), closing, resolver, self.scan_at])
+        earliest([
+            self.phase.timeout(limits),
+            closing,
+            resolver,
+            self.scan_at,
+            self.retry_at,
+        ])
     }
 
     pub(super) fn status(&self) -> VolumeStatus {

@@ -104,7 +104,8 @@ impl Volume {
         let busy = groups
             .iter()
             .filter(|group| group.writes + group.reads + group.queued > 0 || awaited.is_some());
-        busy.map(reason).min().unwrap_or(match self.resolver {
+        let space = self.layer.lacks_space().then_some(WaitReason::Space);
+        busy.map(reason).chain(space).min().unwrap_or(match self.resolver {
             Some(_) => WaitReason::Origin,
             None => WaitReason::Devices,
         })

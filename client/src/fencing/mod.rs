@@ -198,6 +198,11 @@ impl<T> Gate<T> {
         waiting.map(|session| session.waits_since).min()
     }
 
+    /// Whether the running writes of this session belong to a guest that has left, or has lost the disk.
+    pub fn is_orphaned(&self, id: SessionId) -> bool {
+        self.sessions.get(&id).is_none_or(|session| session.writes == 0)
+    }
+
     /// A write of this session has ended, in success or not. Returns whether there may be new effects.
     pub fn written(&mut self, id: SessionId) -> bool {
         if let Some(session) = self.sessions.get_mut(&id).filter(|session| session.writes > 0) {

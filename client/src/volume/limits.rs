@@ -58,6 +58,13 @@ impl Default for VolumeLimits {
     }
 }
 
+/// How long a write waits for space, if its volume says so.
+pub const SPACE_WAIT_MAX: Duration = Duration::from_secs(600);
+/// How often such writes are tried again.
+pub const SPACE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Bytes that are tried each time until one write succeeds. One write may pass it.
+pub const SPACE_RETRY_BYTES: u64 = 1 << 20;
+
 /// Reads ahead of one volume that are under way at a time.
 pub const WINDOWS_READING_MAX: usize = 8;
 /// After a guest had a deep queue, read-ahead pauses for so many times [`AheadLimits::bytes_max`] of its scan.

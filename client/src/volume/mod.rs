@@ -5,12 +5,13 @@
 //! (rule 15). A piece of zeroes first asks whether its blocks are blank, and then writes nothing (rule 54).
 //!
 //! Reading order: [`api`] (the seam to exports), `piece` (splitting), `order` (overlaps), this file, `assemble`
-//! (bytes out of blocks), `ahead` (scans), [`crypt`].
+//! (bytes out of blocks), `ahead` (scans), `full` (waits for space), [`crypt`].
 
 mod ahead;
 pub mod api;
 mod assemble;
 pub mod crypt;
+mod full;
 pub mod limits;
 mod order;
 mod piece;
@@ -60,6 +61,7 @@ pub struct VolumeLayer {
     /// Operations without a permit, in order, and when they came.
     waiting: VecDeque<(OpId, VolumeOp, Time)>,
     ops: Slab<Op>,
+    parked: full::Parked,
     /// Operations of which some pieces are not made yet, in order.
     unsplit: VecDeque<OpKey>,
     pieces: Slab<Piece>,
@@ -99,10 +101,21 @@ struct Op {
     /// Pieces that have not ended.
     active: usize,
     error: Option<VolumeError>,
+    /// Pieces that have ended without effect. They are made again if it waits for space.
+    undone: Vec<Span>,
+    /// When that wait ends.
+    space_deadline: Option<Time>,
     /// Results of reads, by piece.
     read: SmallVec<[Vec<Bytes>; 1]>,
     /// Results of block status, by piece.
     status: Vec<Vec<(u32, bool)>>,
+}
+
+impl Op {
+    /// Whether it gets no more pieces.
+    fn is_split(&self) -> bool {
+        (self.at >= self.end && self.undone.is_empty()) || self.error.is_some()
+    }
 }
 
 /// A piece of an operation.
@@ -148,6 +161,7 @@ impl VolumeLayer {
             now: Time::ZERO,
             waiting: VecDeque::new(),
             ops: Slab::new(),
+            parked: full::Parked::default(),
             unsplit: VecDeque::new(),
             pieces: Slab::new(),
             parts: Slab::new(),
@@ -214,7 +228,7 @@ impl VolumeLayer {
 
     /// Operations without a reply.
     pub fn operations(&self) -> usize {
-        self.waiting.len() + self.ops.len()
+        self.waiting.len() + self.ops.len() + self.parked.ops.len()
     }
 
     /// Operations that are submitted from now on have come at this time.
@@ -224,7 +238,12 @@ impl VolumeLayer {
 
     /// When the oldest operation without a reply has come. Operations get their permits in order.
     pub fn waits_since(&self) -> Option<Time> {
-        self.ops.iter().map(|(_, op)| op.since).min()
+        self.ops
+            .iter()
+            .map(|(_, op)| op)
+            .chain(&self.parked.ops)
+            .map(|op| op.since)
+            .min()
     }
 
     /// Whether it waits for nothing, not even for a read ahead.
@@ -383,6 +402,7 @@ impl VolumeLayer {
         self.op_bytes = 0;
         self.output.retain(|output| matches!(output, Output::Reply(..)));
         let ops = std::mem::take(&mut self.ops).into_iter().map(|(_, op)| op.id);
+        let ops = ops.chain(self.parked.ops.drain(..).map(|op| op.id));
         let ids: Vec<OpId> = ops.chain(self.waiting.drain(..).map(|(id, ..)| id)).collect();
         for id in ids {
             self.reply(id, Err(error.clone()));
@@ -513,6 +533,8 @@ impl VolumeLayer {
             made: 0,
             active: 0,
             error: None,
+            undone: Vec::new(),
+            space_deadline: None,
             read: SmallVec::new(),
             status: Vec::new(),
         };
@@ -530,7 +552,7 @@ impl VolumeLayer {
                 .ops
                 .get_mut(key.0)
                 .expect("an operation with pieces to make has not ended");
-            if op.at >= op.end || op.error.is_some() {
+            if op.is_split() {
                 self.unsplit.pop_front();
                 turns -= 1;
                 self.end_op(key);
@@ -542,8 +564,8 @@ impl VolumeLayer {
                 turns -= 1;
                 continue;
             }
-            let span = op.work.next_span(op.at, op.end);
-            op.at = span.end();
+            let span = op.undone.pop().unwrap_or_else(|| op.work.next_span(op.at, op.end));
+            op.at = op.at.max(span.end());
             let index = op.made;
             op.made += 1;
             op.active += 1;
@@ -692,6 +714,7 @@ impl VolumeLayer {
             return;
         }
         if self.ops[op.0].error.is_some() {
+            self.ops[op.0].undone.push(piece.span);
             return self.end_piece(key, None);
         }
         self.write_piece(key);
@@ -722,6 +745,7 @@ impl VolumeLayer {
         let op = self.ops.get_mut(piece.op.0).expect("an operation outlives its pieces");
         op.active -= 1;
         if let Some(error) = error {
+            op.undone.push(piece.span);
             op.error.get_or_insert(volume_error(error));
         }
         self.end_op(piece.op);
@@ -733,13 +757,19 @@ impl VolumeLayer {
     /// Replies to the operation, if all its pieces have ended.
     fn end_op(&mut self, key: OpKey) {
         let op = &self.ops[key.0];
-        let split = op.at >= op.end || op.error.is_some();
-        if op.active > 0 || !split {
+        if op.active > 0 || !op.is_split() {
             return;
         }
         let mut op = self.ops.remove(key.0);
         self.unsplit.retain(|other| *other != key);
         self.op_bytes -= op.permit_bytes;
+        if self.parked.is_allowed
+            && op.error == Some(VolumeError::NoSpace)
+            && matches!(op.work, Work::Write(_) | Work::Zero | Work::Discard)
+        {
+            return self.parked.ops.push_back(op);
+        }
+        self.parked.has_found_space |= op.space_deadline.is_some() && op.error.is_none();
         let result = match (op.error, &op.work) {
             (Some(error), _) => Err(error),
             (None, Work::Read) if op.read.len() == 1 => Ok(VolumeReply::Read(op.read.swap_remove(0))),

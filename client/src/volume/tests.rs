@@ -11,6 +11,7 @@ use super::api::StatusExtent;
 use super::*;
 
 mod ahead;
+mod full;
 
 const SIZE: u64 = 2 * CHUNK_BYTES;
 

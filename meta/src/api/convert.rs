@@ -221,6 +221,10 @@ pub(crate) fn to_volume(id: VolumeId, volume: &Volume) -> admin::Volume {
         replicas: volume.replicas.into(),
         write_quorum: volume.write_quorum.into(),
         allow_single_replica: volume.allow_single_replica,
+        on_full: match volume.waits_when_full {
+            true => admin::OnFull::Wait.into(),
+            false => admin::OnFull::Error.into(),
+        },
         checksum_algorithm: volume.checksum as u32,
         key: volume
             .key

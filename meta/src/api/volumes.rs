@@ -87,6 +87,7 @@ fn creation(
         replicas: small(replicas, "number of replicas")?,
         write_quorum: small(quorum, "write quorum")?,
         allow_single_replica: request.allow_single_replica,
+        waits_when_full: waits_when_full(request.on_full)?.unwrap_or(false),
         kek: request.kek,
         spread: spread(request.failure_domain)?,
         shared: request.shared,
@@ -100,6 +101,12 @@ fn created(outcome: Outcome, world: &mut World<'_>) -> Volume {
         replicas_missing: Some(world.state.replicas_missing(VolumeId(volume.id)) as u32),
         ..volume
     }
+}
+
+/// `None` if the request does not say.
+fn waits_when_full(on_full: i32) -> Result<Option<bool>, Refusal> {
+    let on_full = OnFull::try_from(on_full).map_err(|_| invalid("`on_full` is unknown: say `error` or `wait`"))?;
+    Ok((on_full != OnFull::Unspecified).then_some(on_full == OnFull::Wait))
 }
 
 /// A small number of a request that must fit where it goes.
@@ -122,6 +129,9 @@ async fn clone_volume(call: Call, request: CloneVolumeRequest) -> Result<Volume,
             new.tenant.clone_from(&source.tenant);
         }
         let (has_spread, spread) = (new.failure_domain != 0, source.spread);
+        if new.on_full == 0 && source.waits_when_full {
+            new.set_on_full(OnFull::Wait);
+        }
         let mut volume = creation(new, world, access)?;
         if !has_spread {
             volume.spread = spread;
@@ -295,6 +305,7 @@ async fn update_volume(mut call: Call, request: UpdateVolumeRequest) -> Result<V
         name: request.name,
         force: request.force,
         public: request.public,
+        waits_when_full: waits_when_full(request.on_full).map_err(refuse)?,
         description: request.description,
         labels: edits(request.set_labels.into_iter(), request.remove_labels),
         schedules: edits(

@@ -7,6 +7,7 @@ use cairn_api::admin::{GuestWait, Problem, WaitReason};
 use cairn_api::internal::WaitReport;
 use cairn_api::{ProblemCode, admin};
 use cairn_proto::ids::VolumeId;
+use cairn_proto::limits::DEVICE_FULL_PERCENT;
 use cairn_proto::time::Time;
 
 use super::driver::World;
@@ -77,7 +78,7 @@ pub(crate) fn of_volume(world: &World<'_>, id: VolumeId) -> Option<GuestWait> {
         .get(&id)
         .filter(|(_, at)| is_fresh(*at, world.now))?;
     let volume = world.state.volumes().get(&id)?.shown_name();
-    let is_full = |device: &admin::Device| device.used_bytes >= device.capacity_bytes;
+    let is_full = |device: &admin::Device| device.used_bytes >= device.capacity_bytes / 100 * DEVICE_FULL_PERCENT;
     let reason = match report.reason() {
         WaitReason::Comparison | WaitReason::Devices if heard_devices(world, id).iter().any(is_full) => {
             WaitReason::Space

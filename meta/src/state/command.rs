@@ -167,6 +167,8 @@ record! {
         pub write_quorum: u8,
         /// Whether writes go on with a single in-sync replica.
         pub allow_single_replica: bool,
+        /// Whether writes wait for space instead of failing.
+        pub waits_when_full: bool,
         /// The KEK that will wrap its key; `None` for no encryption.
         pub kek: Option<String>,
         /// How far apart the replicas stand at least.

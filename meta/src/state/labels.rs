@@ -66,6 +66,8 @@ record! {
         pub force: bool,
         /// See [`Volume::public`].
         pub public: Option<bool>,
+        /// See [`Volume::waits_when_full`].
+        pub waits_when_full: Option<bool>,
         /// See [`Notes::description`].
         pub description: Option<String>,
         /// See [`Notes::labels`].
@@ -121,6 +123,7 @@ impl State {
         let mut new = Volume {
             name: command.name.as_ref().unwrap_or(&old.name).clone(),
             public: command.public.unwrap_or(old.public),
+            waits_when_full: command.waits_when_full.unwrap_or(old.waits_when_full),
             notes: old.notes.updated(command)?,
             ..old.clone()
         };
@@ -155,6 +158,10 @@ impl State {
         if new.public != old.public {
             let now = if new.public { "public" } else { "private" };
             events.push((EventKind::VolumeSet, format!("is {now} now")));
+        }
+        if new.waits_when_full != old.waits_when_full {
+            let now = if new.waits_when_full { "wait" } else { "error" };
+            events.push((EventKind::VolumeSet, format!("has `on_full = {now}` now")));
         }
         if !events.is_empty() {
             new.revise_at_once();
@@ -307,6 +314,7 @@ pub(crate) mod tests {
             name: None,
             force: false,
             public: None,
+            waits_when_full: None,
             description: None,
             labels: Edits::new(),
             schedules: Edits::new(),

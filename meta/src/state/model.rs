@@ -130,6 +130,8 @@ record! {
         pub write_quorum: u8,
         /// Whether writes go on with a single in-sync replica.
         pub allow_single_replica: bool,
+        /// Whether writes wait for space instead of failing.
+        pub waits_when_full: bool,
         /// How block checksums are computed.
         pub checksum: ChecksumAlgorithm,
         /// How far apart its replicas stand at least.

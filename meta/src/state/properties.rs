@@ -125,6 +125,7 @@ fn any_command() -> impl Strategy<Value = Command> {
                     replicas,
                     write_quorum,
                     allow_single_replica,
+                    waits_when_full: false,
                     kek,
                     spread,
                     shared: false,

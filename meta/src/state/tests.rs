@@ -54,6 +54,7 @@ pub(crate) fn create(name: &str, size_bytes: u64) -> CreateVolume {
         replicas: 3,
         write_quorum: 2,
         allow_single_replica: false,
+        waits_when_full: false,
         kek: None,
         tenant: String::new(),
         spread: Spread::Host,

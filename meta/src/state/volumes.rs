@@ -134,6 +134,7 @@ impl State {
             replicas: command.replicas,
             write_quorum: command.write_quorum,
             allow_single_replica: command.allow_single_replica,
+            waits_when_full: command.waits_when_full,
             checksum: ChecksumAlgorithm::Crc32,
             key,
             spread: command.spread,

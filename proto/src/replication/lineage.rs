@@ -14,6 +14,8 @@ pub struct Lineage {
     pub origin_size: Option<ByteSize>,
     /// Whether the holder shall copy the origin's blocks, and then end the origin.
     pub flattens: bool,
+    /// Whether the holder repeats writes that found no space. The coordinator ends them all the same.
+    pub waits_when_full: bool,
 }
 
 /// A change of the [`Lineage`] that the holder proposes. Proposing it twice is harmless.

@@ -222,6 +222,8 @@ pub struct StoreLimits {
     /// index pages than they give back blocks, and repair copies, may use half of them; so at least twice
     /// [`REQUEST_BLOCKS_MAX`].
     pub overwrite_reserve_blocks: u64,
+    /// Percent of the capacity without all reserves that guests' new data may not use. Copies between replicas may.
+    pub headroom_percent: u64,
     /// Entries in the list of recent changes at the most, for all groups together: one for each write or copy, of
     /// [`RECENT_CHANGE_BYTES`] each. A member that is further behind is compared by a walk over the index.
     pub recent_changes_max: usize,
@@ -271,6 +273,7 @@ impl Default for StoreLimits {
             index_memory_max: 64 << 20,
             reclaim_pages_max: 64,
             overwrite_reserve_blocks: 1024,
+            headroom_percent: 0,
             recent_changes_max: RECENT_CHANGES_MAX,
             stable_checkpoint_after: Duration::from_secs(10),
             stable_checkpoint_blocks: 1024,

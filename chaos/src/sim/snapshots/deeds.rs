@@ -229,6 +229,7 @@ impl World {
             replicas: source.replicas,
             write_quorum: source.write_quorum,
             allow_single_replica: source.allow_single_replica,
+            waits_when_full: false,
             kek: None,
             tenant: String::new(),
             spread: source.spread,

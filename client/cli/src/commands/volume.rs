@@ -106,6 +106,9 @@ pub(crate) struct CreateVolume {
     /// Go on writing when a single replica is left: no wait, and no second replica of what is written then
     #[arg(long)]
     pub(crate) allow_single_replica: bool,
+    /// What becomes of a write when devices are full
+    #[arg(long, value_enum, default_value_t = OnFullArg::Error)]
+    pub(crate) on_full: OnFullArg,
     #[command(flatten)]
     pub(crate) encrypt: Encrypt,
     /// What the replicas of a block must not share
@@ -133,6 +136,15 @@ pub(crate) enum DomainArg {
     Rack,
     /// In distinct rooms
     Room,
+}
+
+/// What becomes of a write when devices are full.
+#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum OnFullArg {
+    /// It fails at once
+    Error = OnFull::Error as isize,
+    /// It waits for up to 10 minutes
+    Wait = OnFull::Wait as isize,
 }
 
 /// Whether a new volume is encrypted.
@@ -227,6 +239,9 @@ pub(crate) struct SetVolume {
     /// Let all tenants read and clone its snapshots
     #[arg(long, group = "change", value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     pub(crate) public: Option<bool>,
+    /// What becomes of a write when devices are full; a running guest follows within seconds
+    #[arg(long, group = "change", value_enum, conflicts_with = "shared")]
+    pub(crate) on_full: Option<OnFullArg>,
     /// Let all guests of one export write at once: only for cluster file systems. The volume must not be in use
     #[arg(long, group = "change", value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     #[arg(conflicts_with_all = ["labels", "remove_labels", "description", "public"])]
@@ -346,6 +361,7 @@ async fn create(global: &Global, meta: &MetaClient, args: &CreateVolume) -> Resu
         tenant: args.tenant.clone().unwrap_or_default(),
         write_quorum: args.write_quorum.unwrap_or(0),
         allow_single_replica: args.allow_single_replica,
+        on_full: args.on_full as i32,
         failure_domain: args.failure_domain.into(),
         kek: args.encrypt.kek(None),
         shared: args.shared,
@@ -523,6 +539,9 @@ fn facts(volume: &Volume) -> Table {
             volume.replicas, volume.write_quorum
         ),
     ]);
+    if volume.on_full() == OnFull::Wait {
+        table.row(["on full", "writes wait for up to 10 min"]);
+    }
     table.row(["created", &format!("{} ago", ago(since(volume.created_unix_ms)))]);
     let used = |it: &Attachment| format!("{} for {}", it.address, ago(since(it.since_unix_ms)));
     table.row(["used by", &volume.attachment.as_ref().map_or("nobody".into(), used)]);
@@ -613,6 +632,7 @@ async fn set(global: &Global, meta: &MetaClient, args: &SetVolume) -> Result<(),
     let request = UpdateVolumeRequest {
         volume: VolumeSelector::name(&args.name),
         public: args.public,
+        on_full: args.on_full.map_or(0, |it| it as i32),
         description: args.description.clone(),
         set_labels: args.labels.iter().cloned().collect(),
         remove_labels: args.remove_labels.clone(),
@@ -731,7 +751,7 @@ mod tests {
 
     #[test]
     fn volumes_have_stable_keys_for_programs() {
-        insta::assert_snapshot!(output::keys(&Json(&volume("demo", None))), @"allow_single_replica attachment checksum_algorithm created_unix_ms description failure_domain first_groups flatten generation group_bytes group_count guest guest_turn health id importing key labels layer name origin placement public purge_unix_ms replicas replicas_missing schedules shared size_before_import size_bytes tenant trashed_unix_ms used_bytes write_quorum");
+        insta::assert_snapshot!(output::keys(&Json(&volume("demo", None))), @"allow_single_replica attachment checksum_algorithm created_unix_ms description failure_domain first_groups flatten generation group_bytes group_count guest guest_turn health id importing key labels layer name on_full origin placement public purge_unix_ms replicas replicas_missing schedules shared size_before_import size_bytes tenant trashed_unix_ms used_bytes write_quorum");
     }
 
     #[test]

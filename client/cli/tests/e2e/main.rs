@@ -31,6 +31,7 @@ mod migrate;
 mod missing_copy;
 mod nbd_clients;
 mod nodes;
+mod on_full;
 mod one_guest;
 mod ports;
 mod power;

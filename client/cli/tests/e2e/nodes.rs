@@ -179,7 +179,8 @@ fn a_copy_on_a_full_device_is_not_in_sync() {
     guest.write(0, &[1; 4096]);
     let data = vec![2; 1 << 20];
     assert!((0..64).any(|mib| filler.try_write(mib << 20, &data).unwrap().is_err()));
-    (0..4).for_each(|mib| guest.write(mib << 20, &data));
+    // More than the device keeps for copies.
+    (0..8).for_each(|mib| guest.write(mib << 20, &data));
 
     // The holder ejects the copy later. The truth must not wait for that.
     let status = wait_status(&dev, |status| status["groups_degraded"] == 1);

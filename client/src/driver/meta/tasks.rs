@@ -92,5 +92,6 @@ pub(super) fn lineage(volume: &admin::Volume, views: Option<internal::VolumeView
         views: views.ok_or_else(|| nonsense("table of snapshots"))?,
         origin_size: volume.origin.as_ref().map(|origin| ByteSize(origin.size_bytes)),
         flattens: volume.flatten,
+        waits_when_full: volume.on_full() == admin::OnFull::Wait,
     })
 }

@@ -26,6 +26,7 @@ fn wire_wait(wait: &WaitReport) -> internal::WaitReport {
         Some(WaitReason::Replicas) => (admin::WaitReason::Replicas, None),
         Some(WaitReason::Comparison { percent }) => (admin::WaitReason::Comparison, Some(percent.into())),
         Some(WaitReason::Metadata) => (admin::WaitReason::Metadata, None),
+        Some(WaitReason::Space) => (admin::WaitReason::Space, None),
         Some(WaitReason::Devices) => (admin::WaitReason::Devices, None),
         Some(WaitReason::Origin) => (admin::WaitReason::Origin, None),
     };

@@ -113,6 +113,8 @@ pub(crate) struct Plan {
     pages: u32,
     /// Whether it makes members of a group equal, which may have to be before anybody can use it.
     is_repair: bool,
+    /// It copies what another replica has, and not the origin of a clone.
+    is_of_replica: bool,
     /// Whether it puts back what a refused write has replaced. Nothing frees space while a group waits for that.
     puts_back: bool,
     /// Bytes by which its note makes a checkpoint's root grow at the most.
@@ -489,8 +491,13 @@ impl Planner<'_> {
         };
         let plan = plan_runs(shown, at.range, applies, cost)?;
         // No group waits for the copies of a clone's origin.
-        let is_repair = apply == Apply::IfNewer && blocks.iter().any(|block| block.version > Version::OF_ORIGIN);
-        Some(Plan { is_repair, ..plan })
+        let is_own = blocks.iter().any(|block| block.version > Version::OF_ORIGIN);
+        let (is_repair, is_of_replica) = (apply == Apply::IfNewer && is_own, apply != Apply::IfNewer || is_own);
+        Some(Plan {
+            is_repair,
+            is_of_replica,
+            ..plan
+        })
     }
 
     fn plan_hole(&self, at: Target, hole: Hole, version: Version, apply: Apply) -> Option<Plan> {
@@ -536,7 +543,18 @@ impl Planner<'_> {
             return Ok(false);
         }
         let spared = plan.spares(self.cx.limits.overwrite_reserve_blocks);
-        let needed = self.checkpoints.reserve(&self.cx.index, &self.cx.space) + building.blocks_with(plan) + spared;
+        let (reserve, batch) = (
+            self.checkpoints.reserve(&self.cx.index, &self.cx.space),
+            building.blocks_with(plan),
+        );
+        // These count as free, and can stay as they are while they are part of the headroom.
+        let (recent, unpromised) = (self.cx.index.recent().blocks(), self.cx.space.allocator.beyond());
+        let headroom = match plan.blocks > plan.gives_back && !plan.is_of_replica && !plan.puts_back {
+            true => self.headroom(reserve).saturating_sub(recent + unpromised),
+            false => 0,
+        };
+        // The last batch may reach into the headroom. So a device that refuses also reports that it is full.
+        let needed = reserve + spared + batch.max(headroom);
         let space = &mut self.cx.space;
         if space.free() >= needed {
             return Ok(space.want_at_hand(u64::from(building.blocks + plan.blocks)));
@@ -552,12 +570,11 @@ impl Planner<'_> {
             queued.waits_since_checkpoint = None;
             return Ok(false);
         }
-        space.note_needed(needed);
-        let soon = unread
-            + self.checkpoints.to_be_freed(space)
-            + self.cx.index.recent().blocks()
-            + space.being_zeroed()
-            + space.to_be_promised();
+        let mut soon = unread + self.checkpoints.to_be_freed(space) + space.being_zeroed();
+        if headroom <= batch {
+            space.note_needed(needed);
+            soon += recent + space.to_be_promised();
+        }
         // What buffered changes have replaced comes back by merges. A pass under way may be beyond some of them.
         let passes = self.merges.passes();
         if soon < needed
@@ -575,6 +592,12 @@ impl Planner<'_> {
         }
         self.checkpoints.want_for_space();
         Ok(false)
+    }
+
+    /// Blocks beyond the reserves that guests' new data leaves free. `reserve` is that of the checkpoints.
+    fn headroom(&self, reserve: u64) -> u64 {
+        let (all, limits) = (self.cx.space.allocator.space(), &self.cx.limits);
+        (all.end - all.start).saturating_sub(reserve + limits.overwrite_reserve_blocks) * limits.headroom_percent / 100
     }
 }
 
@@ -636,6 +659,7 @@ fn plan_runs(
         new_pages,
         pages: (range.end() - 1) / PAGE_ENTRIES - range.start() / PAGE_ENTRIES + 1 + LEAVES_PER_CHANGE,
         is_repair: false,
+        is_of_replica: false,
         puts_back: false,
         root_bytes: 0,
         is_new_subject: false,
@@ -663,6 +687,7 @@ impl Plan {
             new_pages: 0,
             pages: 0,
             is_repair: false,
+            is_of_replica: false,
             puts_back: false,
             root_bytes: 0,
             is_new_subject: false,

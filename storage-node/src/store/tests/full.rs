@@ -89,6 +89,31 @@ fn a_full_device_takes_the_copies_that_make_members_equal_and_can_be_overwritten
     rig.store.check_invariants();
 }
 
+#[test]
+fn the_headroom_is_closed_to_new_data_and_open_to_copies_and_overwrites() {
+    use crate::host::ReplicaStore;
+
+    let limits = StoreLimits {
+        overwrite_reserve_blocks: 64,
+        headroom_percent: 20,
+        ..StoreLimits::tiny()
+    };
+    let mut rig = Rig::new(2000, limits, 1);
+    rig.create();
+    let percent = |rig: &Rig| rig.store.used_blocks() * 100 / rig.store.capacity_blocks();
+    let blocks = fill(&mut rig, 0, 1);
+    assert!((80..=84).contains(&percent(&rig)), "{}", percent(&rig));
+    for block in 0..300 {
+        assert!(matches!(
+            rig.call(copy_request(1, block, 1, 2)),
+            StoreReply::Durable { .. }
+        ));
+        assert!(matches!(rig.write(0, block, 1, 3), StoreReply::Durable { .. }));
+    }
+    assert_eq!(fill(&mut rig, blocks, 4), blocks);
+    rig.store.check_invariants();
+}
+
 /// What overwrites free can't be used before reads that were sent earlier have ended.
 #[test]
 fn overwrites_of_a_full_device_wait_for_a_slow_read_and_do_not_fail() {

@@ -68,6 +68,7 @@ pub(super) fn lineage(volume: &Volume) -> Lineage {
         views: volume.views(),
         origin_size: volume.history.origin.map(|origin| ByteSize(origin.size_bytes)),
         flattens: volume.history.flatten,
+        waits_when_full: volume.waits_when_full,
     }
 }
 

@@ -34,11 +34,12 @@ impl Planner<'_> {
             new_pages: 0,
             pages: LEAVES_PER_CHANGE,
             is_repair: false,
+            is_of_replica: false,
             puts_back: false,
             root_bytes: 0,
             is_new_subject: false,
         };
-        let needed = building.blocks_with(&plan) + 2 * limits.overwrite_reserve_blocks;
+        let needed = building.blocks_with(&plan) + 2 * limits.overwrite_reserve_blocks + self.headroom(0);
         (self.checkpoints.spare_blocks(self.cx) >= needed).then_some(plan)
     }
 }
